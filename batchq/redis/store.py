@@ -652,22 +652,8 @@ class RedisStore(Store):
         triples = [(marks[i].decode(), marks[i + 1].decode(), int(marks[i + 2])) for i in range(0, len(marks), 3)]
         return Renewal(tuple(_words(words)), tuple(triples))
 
-    def _settle(self, kind: type, queue: str, worker: str, outcomes: Sequence[Any], again: bool) -> list[Word]:
-        name, pack, weigh = _SETTLE[kind]
-        move = _gated(name, outcomes)
-        chunks = list(_chunks(outcomes, weigh))
-        words: list[Word] = []
-        # Each release goes to the head: the last chunk first, or the batch would not keep its order.
-        for chunk in reversed(chunks) if name == "release" else chunks:
-            argv = [arg for out in chunk for arg in pack(out)]
-
-            def send(link: Link, flag: int, argv: list[Arg] = argv) -> list[Reply]:
-                return self._ask(link, [self._eval(move, queue, [flag, *argv], worker)])
-
-            got = _words(self._run_settling(queue, worker, send, again)[0])
-            self._count_fenced(queue, got)
-            words = got + words if name == "release" else words + got
-        return words
+    def _settle(self, queue: str, worker: str, outcomes: Sequence[Outcome], again: bool) -> list[Word]:
+        return list(self.exchange(queue, worker, outcomes, 0, 0, again=again).words)
 
     def _run_settling(
         self, queue: str, worker: str, send: Callable[[Link, int], list[Reply]], again: bool
@@ -694,19 +680,19 @@ class RedisStore(Store):
                 self._run(("HINCRBY", self._of(queue, "meta"), "fenced", stale))
 
     def complete(self, queue: str, worker: str, outcomes: Sequence[Completed], *, again: bool = False) -> list[Word]:
-        return self._settle(Completed, queue, worker, outcomes, again)
+        return self._settle(queue, worker, outcomes, again)
 
     def retry(self, queue: str, worker: str, outcomes: Sequence[Retried], *, again: bool = False) -> list[Word]:
-        return self._settle(Retried, queue, worker, outcomes, again)
+        return self._settle(queue, worker, outcomes, again)
 
     def bury(self, queue: str, worker: str, outcomes: Sequence[Buried], *, again: bool = False) -> list[Word]:
-        return self._settle(Buried, queue, worker, outcomes, again)
+        return self._settle(queue, worker, outcomes, again)
 
     def snooze(self, queue: str, worker: str, outcomes: Sequence[Snoozed], *, again: bool = False) -> list[Word]:
-        return self._settle(Snoozed, queue, worker, outcomes, again)
+        return self._settle(queue, worker, outcomes, again)
 
     def release(self, queue: str, worker: str, outcomes: Sequence[Released], *, again: bool = False) -> list[Word]:
-        return self._settle(Released, queue, worker, outcomes, again)
+        return self._settle(queue, worker, outcomes, again)
 
     def exchange(
         self, queue: str, worker: str, outcomes: Sequence[Outcome], want: int, held: int, *, again: bool = False
