@@ -41,10 +41,10 @@ class Pool:
         before, began = self._done(), time.perf_counter()
         self._store.resume(self.queue)
         time.sleep(seconds)
-        done = self._done()
-        self.rates.append((done - before) / (time.perf_counter() - began))
         self._store.pause(self.queue)
-        rig.wait_until(lambda: not self._count("active"), "the workers rest")
+        # What is finished and not yet settled counts as well: the more workers, the more it is.
+        rig.wait_until(lambda: not self._count("active"), "the workers rest", look_s=0.002)
+        self.rates.append((self._done() - before) / (time.perf_counter() - began))
         if not self._count("pending"):
             raise RuntimeError(f"{self.queue}: nothing was left to do; more --jobs, or fewer --seconds")
 
