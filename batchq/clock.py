@@ -52,7 +52,7 @@ MAX_FIRE_MS = 2**41 - 1
 
 SYSTEM = SystemClock()
 
-#: The monotonic clock in whole nanoseconds; all processes of a host share it. The hot path calls it twice a job.
+#: The monotonic clock in whole nanoseconds; all processes of a host share it.
 monotonic_ns = time.monotonic_ns
 #: The same in seconds.
 monotonic = time.monotonic

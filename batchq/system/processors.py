@@ -14,7 +14,8 @@ class RunDelay:
     """
 
     def __init__(self) -> None:
-        self._before = 0
+        #: When the batch began, and when a run of it was last looked at.
+        self._batch = self._run = 0
         try:
             self._file = os.open("/proc/self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
         except OSError:
@@ -31,10 +32,19 @@ class RunDelay:
             self._file = -1
             return 0
 
-    def start(self) -> None:
-        """What is taken off counts from now on."""
-        self._before = self._ns()
+    def begin_batch(self) -> None:
+        self._batch = self._run = self._ns()
 
-    def without(self, took_ms: float) -> float:
-        """A time that began after the start and ends now, less the delay since the start."""
-        return max(0.0, took_ms - max(0, self._ns() - self._before) / 1e6)
+    def off_batch(self, took_ms: float) -> float:
+        """A time since the batch began, without the delay."""
+        return _less(took_ms, self._ns() - self._batch)
+
+    def off_run(self, took_ms: float) -> float:
+        """The time of a run that has just ended, without the delay. Those that are not looked at leave theirs to the
+        next that is."""
+        before, self._run = self._run, self._ns()
+        return _less(took_ms, self._run - before)
+
+
+def _less(took_ms: float, delay_ns: int) -> float:
+    return max(0.0, took_ms - max(0, delay_ns) / 1e6)

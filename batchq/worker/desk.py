@@ -64,10 +64,12 @@ class Got(NamedTuple):
 
 
 class Ahead(NamedTuple):
-    """What was sent ahead."""
+    """An exchange whose answer nobody has heard yet."""
 
     queue: str
     outcomes: Sequence[Outcome]
+    #: What the worker held beside them when it was sent.
+    held: Sequence[Prepared]
     sent: Sent[Exchange]
 
 
@@ -172,19 +174,27 @@ class Desk:
                 notices.tell()
         return answer.claimed
 
-    def settle_ahead(self, queue: str, outcomes: Sequence[Outcome], want: int, held: int) -> Ahead | None:
+    def settle_ahead(
+        self, queue: str, outcomes: Sequence[Outcome], want: int, held: Sequence[Prepared]
+    ) -> Ahead | None:
         """`settle` whose answer is heard later. None where it can't be, or where jobs may die whose hooks are to be
         called."""
-        sent = None if self._doomed(outcomes) else self._store.exchange_ahead(queue, self.id, outcomes, want, held)
-        return None if sent is None else Ahead(queue, outcomes, sent)
+        if self._doomed(outcomes):
+            return None
+        sent = self._store.exchange_ahead(queue, self.id, outcomes, want, len(held))
+        return None if sent is None else Ahead(queue, outcomes, held, sent)
 
-    def hear_ahead(self, ahead: Ahead) -> Claims:
-        """The answer, and what of it is told. Raises StoreError: then the outcomes may be settled or not."""
+    def hear_ahead(self, ahead: Ahead) -> Claims | None:
+        """The claims; None where there is anything else to be learned, which the next call tells. Raises StoreError:
+        then the outcomes may be settled or not."""
         answer = ahead.sent.answer()
         self._told.pop("call", None)
         for outcome, word in zip(ahead.outcomes, answer.words, strict=True):
             self._tell(ahead.queue, outcome, word)
-        return answer.claimed
+        if answer.claimed.word is Word.HELD:
+            held = {(ready.claim.id, ready.claim.token) for ready in ahead.held}
+            self.receive(ahead.queue, answer.claimed, lambda claim: (claim.id, claim.token) in held)
+        return answer.claimed if answer.claimed.word is Word.OK else None
 
     def _doomed(self, outcomes: Sequence[Outcome]) -> list[Outcome]:
         """Those that may end their job as dead, where somebody wants to know."""
@@ -192,8 +202,8 @@ class Desk:
 
     def return_strays(self, queues: Sequence[str]) -> None:
         """Gives back what a late copy of a claim took on queues where the worker holds nothing and does not ask: they
-        are looked at each second for a while after an answer was lost. (Where it holds something, a copy takes
-        nothing.)"""
+        are looked at each second for a while after an answer was lost. (Where it holds something, its next claim
+        finds them.)"""
         if not queues or not self._store.is_unsure or monotonic() < self._stray_at:
             return
         self._stray_at = monotonic() + STRAY_S

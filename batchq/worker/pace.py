@@ -15,7 +15,7 @@ SHORT_MS = 10.0
 RUSH_SHORT_MS = 25.0
 #: So many whole batches in a row are a rush.
 RUSH = 16
-#: A run that passes this is a surprise: what stands behind it is given back.
+#: A run or a batch that passes this is a surprise: what stands behind it is given back.
 SURPRISE_MS = 100.0
 
 

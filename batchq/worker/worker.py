@@ -4,6 +4,8 @@
     run the k handlers, one after the other
     repeat
 
+In a rush of very short jobs that round trip goes ahead, beside the batch before: see `Pace.goes_ahead`.
+
 Two threads at most: the main one runs handlers; a helper, only while a batch stands behind a running job, settles what
 is finished and gives back what has not started when that job passes 100 ms. One lock is held for popping the next job
 and for every call of the store.
@@ -36,13 +38,16 @@ from batchq.worker.admission import at_same_rate, read
 from batchq.worker.base import DONE, REST_S, UNSETTLED, WorkerBase, error_of
 from batchq.worker.desk import Ahead
 from batchq.worker.grouped import Calling, gather, run_group
-from batchq.worker.pace import MOST, SHORT_MS, SURPRISE_MS, Pace, Runtimes
+from batchq.worker.pace import MOST, SURPRISE_MS, Pace, Runtimes
 from batchq.worker.runner import Interrupted, Prepared
 
 #: Where the code of the stores is, and that which calls handlers.
 _HERE = os.path.dirname(__file__)
 _STORES = tuple(os.path.join(os.path.dirname(_HERE), name, "") for name in ("redis", "spool"))
 _RUNNERS = (os.path.join(_HERE, "runner.py"), os.path.join(_HERE, "grouped.py"))
+
+#: Of shorter runs nobody asks whether they waited for a processor: that is a system call.
+GLANCE_MS = 1.0
 
 
 class Worker(WorkerBase):
@@ -53,7 +58,6 @@ class Worker(WorkerBase):
     ) -> None:
         super().__init__(app, store, settings, slot, queues, wakeup_fd)
         self._runtimes = Runtimes()
-        #: Since the batch began.
         self._run_delay = RunDelay()
         self._paces = {name: Pace() for name in self._names}
         #: What a batch handler wants next from a queue.
@@ -243,8 +247,11 @@ class Worker(WorkerBase):
                 self._give_back()
                 self._queue = queue
             self._hear_ahead()
+            if self._finished and self._came is not None and not self._is_rushing(queue, len(self._came.claims)):
+                # What has ended is not to wait for the end of those that came, nor they for a worker that is slow now.
+                self._give_back()
             came, self._came = self._came, None
-            if came is not None and (came.claims or not self._finished):
+            if came is not None:
                 got = self._desk.receive(queue, came)
             else:
                 got = self._desk.exchange(queue, self._finished, want, 0, self._forget_finished)
@@ -257,23 +264,29 @@ class Worker(WorkerBase):
     def _forget_finished(self) -> None:
         self._finished = []
 
+    def _is_rushing(self, queue: str, claims: int) -> bool:
+        """Whole batches of very short jobs follow each other."""
+        return claims == MOST and self._paces[queue].goes_ahead
+
     def _go_ahead(self, queue: str) -> None:
-        """Settles what is finished and claims the next batch, without waiting for the answer."""
-        self._ahead = self._desk.settle_ahead(queue, self._finished, MOST, len(self._tail))
-        if self._ahead is not None:
-            self._finished = []
+        """Settles what is finished and claims the next batch without waiting for the answer, in a rush of jobs that
+        run one by one and at once."""
+        plain = len(self._names) == 1 and not self._runner.is_limited
+        if plain and not self._is_resting and not any(ready.spec.batch for ready in self._tail):
+            self._ahead = self._desk.settle_ahead(queue, self._finished, MOST, tuple(self._tail))
+            if self._ahead is not None:
+                self._finished = []
 
     def _hear_ahead(self) -> None:
         """The answer to that."""
         ahead, self._ahead = self._ahead, None
-        if ahead is not None:
-            try:
-                claims = self._desk.hear_ahead(ahead)
-            except StoreError:
-                self._finished = [*ahead.outcomes, *self._finished]
-                raise
-            # Of anything else the next claim learns, once all is settled that has ended since.
-            self._came = claims if claims.word is Word.OK else None
+        if ahead is None:
+            return
+        try:
+            self._came = self._desk.hear_ahead(ahead)
+        except StoreError:
+            self._finished = [*ahead.outcomes, *self._finished]
+            raise
 
     def _give_back(self) -> None:
         """Settles what is finished and releases what has not started."""
@@ -300,11 +313,12 @@ class Worker(WorkerBase):
 
     def _run_batch(self, queue: str, claims: Sequence[Claim]) -> None:
         began = monotonic_ns()
-        self._run_delay.start()
+        due = began + int(SURPRISE_MS * 1e6)
+        self._run_delay.begin_batch()
         with self._lock:
             self._take_in(queue, claims)
             self._surprised = False
-            if len(self._names) == 1 and self._paces[queue].goes_ahead:
+            if self._is_rushing(queue, len(self._tail)):
                 self._go_ahead(queue)
         short_ms = self._paces[queue].short_ms
         if len(claims) > 1 or self._store.is_unsure:
@@ -326,25 +340,34 @@ class Worker(WorkerBase):
                             self._title.say(f"{ready.spec.name} {ready.claim.id} of {ready.claim.queue}")
                             self._give_back()
                         if ready.gates:
-                            self._hear_ahead()
                             admitted = self._desk.admit(queue, [ready])
                             if not admitted:
                                 self._wait_too(queue, [gate.name for gate in ready.rates])
                                 continue
                             [ready] = admitted
-                    self._running_since = 0 if grouped else monotonic_ns()
+                    self._running_since = started = 0 if grouped else monotonic_ns()
                 if grouped:
                     ran += self._run_group(queue, ready)
                     continue
                 outcome = self._call(ready)
                 ran += 1
+                ended = monotonic_ns()
+                run_ms = (ended - started) / 1e6
+                self._runtimes.ran(ready.spec.name, run_ms if run_ms < GLANCE_MS else self._run_delay.off_run(run_ms))
                 with self._lock:
                     self._running_since = 0
                     self._finished.append(outcome)
+                    if ended > due and self._keeps_waiting((ended - began) / 1e6):
+                        self._give_back()
         finally:
             self._batch.clear()
-        took_ms = self._run_delay.without((monotonic_ns() - began) / 1e6)
+        took_ms = self._run_delay.off_batch((monotonic_ns() - began) / 1e6)
         self._paces[queue].ran(ran, took_ms, surprise=self._surprised)
+
+    def _keeps_waiting(self, took_ms: float) -> bool:
+        """Claims stand behind a batch that takes longer than any should: its jobs have all become slower, or the worker
+        was frozen and no signal told."""
+        return bool(self._tail or self._ahead) and self._run_delay.off_batch(took_ms) > SURPRISE_MS
 
     def _wait_too(self, queue: str, rates: Sequence[str]) -> None:
         """One had to wait at these: those behind it at the same rates are asked for in one call, not each by itself."""
@@ -397,10 +420,7 @@ class Worker(WorkerBase):
         with self._lock:
             if self._is_resting:
                 return False
-            self._hear_ahead()
-            claimed, self._came = self._came, None
-            if claimed is None:
-                claimed = self._store.claim(queue, self._desk.id, min(want, MAX_JOBS), held + len(self._finished))
+            claimed = self._store.claim(queue, self._desk.id, min(want, MAX_JOBS), held + len(self._finished))
             if claimed.word is not Word.OK or not claimed.claims:
                 return False
             self._desk.claimed += len(claimed.claims)
@@ -430,7 +450,7 @@ class Worker(WorkerBase):
         ready = group[0]
         self._ordered = scoreboard.NOTHING
         self._limit_ms = ready.timeout_ms
-        started = monotonic_ns()
+        started = self._running_since
 
         def enter() -> None:
             # As late as can be: what is killed behind this mark and before the handler's first line is charged for it.
@@ -451,9 +471,6 @@ class Worker(WorkerBase):
             outcomes = [self._runner.outcome_of(one, late) for one in group]
         self._leave_copy()
         self._slot.end()
-        took_ms = (monotonic_ns() - started) / 1e6
-        # Most are short by the clock already, which costs no system call.
-        self._runtimes.ran(ready.spec.name, took_ms if took_ms < SHORT_MS else self._run_delay.without(took_ms))
         if self._ordered != scoreboard.NOTHING:
             ends = zip(group, outcomes, strict=True)
             outcomes = [self._as_ordered(self._ordered, one, outcome) for one, outcome in ends]

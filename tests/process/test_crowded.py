@@ -37,28 +37,24 @@ def crowd() -> Iterator[int]:
         yield processor
 
 
-def took_ms(run_delay: RunDelay, since: float) -> float:
-    return run_delay.without(1000 * (time.perf_counter() - since))
-
-
-def test_time_that_others_had_is_not_counted(crowd: int) -> None:
-    """What is left is what it ran."""
-    run_delay = RunDelay()
-    run_delay.start()
+def burn() -> tuple[float, float]:
+    """Half a second by the clock. Answers in ms how long it was, and how long of it this thread ran."""
     began, own = time.perf_counter(), time.thread_time()
     while time.perf_counter() - began < 0.5:
         pass
-    own_ms = 1000 * (time.thread_time() - own)
-    assert own_ms < 300
-    assert took_ms(run_delay, began) == pytest.approx(own_ms, abs=20)
+    return 1000 * (time.perf_counter() - began), 1000 * (time.thread_time() - own)
 
 
-def test_time_asleep_is_counted() -> None:
+def test_only_the_time_that_others_had_is_not_counted(crowd: int) -> None:
+    """What is left is what it ran; and what it waited for anything else, also behind such a run."""
     run_delay = RunDelay()
-    run_delay.start()
-    began = time.perf_counter()
+    run_delay.begin_batch()
+    took_ms, own_ms = burn()
+    assert own_ms < took_ms / 2
+    assert run_delay.off_run(took_ms) == pytest.approx(own_ms, abs=30)
     let_pass(0.1)
-    assert took_ms(run_delay, began) > 50
+    assert run_delay.off_run(100) > 50
+    assert own_ms + 20 < run_delay.off_batch(took_ms + 100) < own_ms + 130
 
 
 def test_worker_goes_on_with_whole_batches(redis_rig: Rig, crowd: int) -> None:
@@ -70,5 +66,5 @@ def test_worker_goes_on_with_whole_batches(redis_rig: Rig, crowd: int) -> None:
     rig.run_burst(within=60)
     totals = rig.stats().totals
     assert totals["completed"] == jobs
-    # At most one batch: a stall of the machine is none of theirs.
-    assert totals["released"] < 128
+    # By the clock alone it is an eighth of them. Each stall of the whole machine gives back two batches either way.
+    assert totals["released"] < jobs / 25

@@ -5,21 +5,56 @@ from __future__ import annotations
 import os
 import signal
 
-import pytest
-import redis
-
-from batchq.worker.pace import MOST
+from batchq.worker.pace import MOST, SURPRISE_MS
 from tests.process.rig import Pool, Rig, is_stopped
 
-JOBS = 60_000
-#: A run is a byte.
+JOBS = 30_000
+#: A run is a byte. The handler itself finds the moments at which its worker holds more than a batch, so that no test
+#: races the worker for one: `{then}` is done at the first `{times}` of them, and noted.
 APP = """
 _runs = os.open("runs", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 
 
 @app.job
-def nothing():
+def nothing(n):
     os.write(_runs, b".")
+    if n % 500 == 0 and is_wanted() and app.store.stats("default").counts["active"] > {most}:
+        note("S")
+        {then}
+
+
+def is_wanted():
+    with open(os.environ["LEDGER"]) as ledger:
+        return len(ledger.readlines()) < {times}
+"""
+#: Reads away what has come on any connection of the process, and ends it.
+LOSE_ANSWERS = """
+import contextlib, socket
+
+
+def lose_answers():
+    for descriptor in os.listdir("/dev/fd"):
+        with contextlib.suppress(OSError), socket.socket(fileno=os.dup(int(descriptor))) as copy:
+            if copy.family == socket.AF_INET and copy.recv(1 << 20, socket.MSG_DONTWAIT):
+                copy.shutdown(socket.SHUT_RDWR)
+"""
+#: From the first job of a whole batch on each takes 5 ms, until one comes that was given back.
+SLOWER = f"""
+phase = "quick"
+
+
+@app.job
+def work(n):
+    global phase
+    if phase == "quick" and n >= 1000 and n % 7 == 0:
+        stats = app.store.stats("default")
+        if stats.totals["completed"] == n and stats.counts["active"] >= {MOST} and current_job().token == 1:
+            phase = "slow"
+    if phase == "slow" and current_job().token > 1:
+        phase = "over"
+    if phase == "slow" and os.fstat(_ledger).st_size < 64 * {MOST}:
+        note("S")
+        time.sleep(0.005)
 """
 
 
@@ -27,79 +62,107 @@ def runs(rig: Rig) -> int:
     return (rig.folder / "runs").stat().st_size
 
 
-@pytest.fixture
-def rush(redis_rig: Rig) -> tuple[Rig, Pool]:
-    """One worker that holds more than a batch."""
-    rig = redis_rig
-    rig.app(APP)
-    for _ in range(JOBS // 400):
-        rig.enqueue_many("nothing", [()] * 400)
-    pool = rig.start()
-    until_ahead(rig)
-    return rig, pool
+def fill(rig: Rig, handler: str, jobs: int = JOBS) -> None:
+    for first in range(0, jobs, 400):
+        rig.enqueue_many(handler, [(n,) for n in range(first, min(jobs, first + 400))])
 
 
-def until_ahead(rig: Rig) -> None:
-    rig.until(lambda: rig.stats().counts["active"] > MOST, "the next batch has come before the last has ended")
+def rush(rig: Rig, then: str, *args: str, times: int = 1, head: str = "") -> Pool:
+    """A pool of one worker, once that has come to the first such moment."""
+    rig.app(head + APP.format(most=MOST, then=then, times=times))
+    fill(rig, "nothing")
+    pool = rig.start(*args, ready=False)
+    rig.until(rig.ledger.starts, "the next batch has come before the last has ended")
+    return pool
 
 
-def test_stop_gives_back_what_came_ahead(rush: tuple[Rig, Pool]) -> None:
+def test_stop_gives_back_what_came_ahead(redis_rig: Rig) -> None:
     """All that ran is settled, and nothing else."""
-    rig, pool = rush
-    assert pool.stop() == 0
+    rig = redis_rig
+    pool = rush(rig, "os.kill(os.getppid(), signal.SIGTERM); os.kill(os.getpid(), signal.SIGTERM)")
+    assert pool.wait() == 0
     stats = rig.stats()
     assert stats.counts["active"] == 0
     assert stats.counts["pending"] == JOBS - stats.totals["completed"] > 0
     assert runs(rig) == stats.totals["completed"]
 
 
-def test_pause_and_resume(rush: tuple[Rig, Pool]) -> None:
+def test_pause_ends_a_rush_with_all_settled(redis_rig: Rig) -> None:
     """What was claimed is done, nothing more; then it goes on."""
-    rig, pool = rush
-    rig.store.pause("default")
+    rig = redis_rig
+    rush(rig, "app.store.pause('default')")
+    rig.until(lambda: rig.stats().paused, "it is paused")
     stats = rig.until_counts(active=0)
     assert stats.counts["pending"] > 0
     assert runs(rig) == stats.totals["completed"]
     rig.store.resume("default")
     rig.until_counts(done=JOBS)
     assert runs(rig) == JOBS
-    assert pool.stop() == 0
 
 
-def test_worker_that_was_stopped_for_a_moment_runs_nothing_twice(rush: tuple[Rig, Pool]) -> None:
-    rig, pool = rush
-    [pid] = pool.workers()
-    for _ in range(20):
-        until_ahead(rig)
-        os.kill(pid, signal.SIGSTOP)
-        rig.until(lambda: is_stopped(pid), "it is stopped")
-        os.kill(pid, signal.SIGCONT)
+def test_nothing_stands_behind_a_long_job_in_a_rush(redis_rig: Rig) -> None:
+    """Neither the rest of its batch nor the one that came ahead."""
+    rig = redis_rig
+    rush(rig, "time.sleep(600)")
+    assert rig.until_counts(active=1).totals["completed"] == runs(rig) - 1
+
+
+def test_worker_that_was_frozen_begins_nothing_that_others_have_done(redis_rig: Rig) -> None:
+    """No signal tells it, as in a container that was paused. Only what had run before runs twice."""
+    rig = redis_rig
+    freeze = "signal.signal(signal.SIGCONT, signal.SIG_IGN); os.kill(os.getpid(), signal.SIGSTOP)"
+    pool = rush(rig, freeze, "--lease", "1s")
+    [frozen] = rig.ledger.starts()
+    rig.until(lambda: is_stopped(frozen.pid), "it is stopped")
+    rig.start()
     rig.until_counts(done=JOBS)
+    before = runs(rig)
+    os.kill(frozen.pid, signal.SIGCONT)
+    rig.until(lambda: pool.lines("sealed"), "it has learned that it was sealed")
+    assert runs(rig) == before
+
+
+def test_killed_worker_loses_nothing(redis_rig: Rig) -> None:
+    """At most what had ended and was not settled yet runs again, and only the job that ran is charged."""
+    rig = redis_rig
+    rush(rig, "os.kill(os.getpid(), signal.SIGKILL)", times=2)
+    assert rig.until_counts(done=JOBS).totals["crashed"] == 2
+    assert JOBS < runs(rig) <= JOBS + 2 * 2 * MOST
+
+
+def test_call_is_made_again_where_scripts_were_flushed(redis_rig: Rig) -> None:
+    rig = redis_rig
+    rush(rig, f"redis.Redis.from_url({rig.url!r}).script_flush()", times=5, head="import redis\n")
+    assert rig.until_counts(done=JOBS).totals["fenced"] == 0
     assert runs(rig) == JOBS
-    assert pool.stop() == 0
 
 
-def test_killed_worker_loses_nothing(rush: tuple[Rig, Pool]) -> None:
-    """At most what had ended and was not settled yet runs again."""
-    rig, pool = rush
-    for _ in range(3):
-        until_ahead(rig)
-        [pid] = rig.until(pool.workers, "there is a worker")
-        os.kill(pid, signal.SIGKILL)
-        rig.until(lambda pid=pid: pool.workers() not in ([], [pid]), "there is another")  # type: ignore[misc]
-    rig.until_counts(done=JOBS)
-    assert JOBS <= runs(rig) <= JOBS + 3 * 2 * MOST
-    assert pool.stop() == 0
-
-
-def test_scripts_that_are_flushed_and_connections_that_are_cut(rush: tuple[Rig, Pool]) -> None:
-    """The call is made again; what a lost answer had claimed is given back."""
-    rig, pool = rush
-    with redis.Redis.from_url(rig.url) as client:
-        for _ in range(20):
-            until_ahead(rig)
-            client.script_flush()
-            client.client_kill_filter(_type="normal", skipme=True)
-    rig.until_counts(done=JOBS)
+def test_what_a_lost_answer_had_claimed_is_given_back(redis_rig: Rig) -> None:
+    """And nothing of the batch that ran meanwhile."""
+    rig = redis_rig
+    pool = rush(rig, "lose_answers()", times=3, head=LOSE_ANSWERS)
+    assert rig.until_counts(done=JOBS).totals["fenced"] == 0
     assert runs(rig) == JOBS
-    assert pool.stop() == 0
+    assert pool.lines("unknown_claims")
+
+
+def test_batch_handler_behind_a_rush_has_whole_batches(redis_rig: Rig) -> None:
+    """It claims more by itself, which no call may be ahead of."""
+    rig = redis_rig
+    many = "@app.job(batch=250, max_attempts=1)\ndef many(jobs):\n    assert len(jobs) == 250\n"
+    rig.app(many + APP.format(most=MOST, then="pass", times=1))
+    for _ in range(4):
+        fill(rig, "nothing", 5_000)
+        fill(rig, "many", 1_000)
+    pool = rig.run_burst(within=60)
+    assert rig.ledger.starts()
+    assert (runs(rig), rig.stats().totals["completed"]) == (20_000, 24_000)
+    assert not pool.lines("unknown_claims")
+
+
+def test_batch_whose_jobs_have_all_become_slower_is_given_back(rig: Rig) -> None:
+    """None of them is long, and together they would keep others waiting for most of a second."""
+    rig.app(SLOWER)
+    fill(rig, "work", 10_000)
+    rig.run_burst(within=60)
+    assert 0 < len(rig.ledger.starts()) < 2 * SURPRISE_MS / 5
