@@ -409,8 +409,9 @@ class App:
             words = store.enqueue(queue, jobs) if sent is None else sent.answer()
         if words is None:
             return [True] * len(jobs), True
-        created = [word is not Word.KNOWN for word in words]
-        if not all(created):
+        created = [True] * len(words)
+        if Word.KNOWN in words:
+            created = [word is not Word.KNOWN for word in words]
             _check_known(queue, jobs, created)
         if self._harness is not None:
             self._harness.sent()

@@ -60,7 +60,7 @@ def pack_arguments(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
     """The rest of a row behind its head: arguments and closing brace. Raises TypeError and ValueError (see payload)."""
     if not args and not kwargs:
         return b"}"
-    body: dict[str, Any] = {"args": list(args)} if args else {}
+    body: dict[str, Any] = {"args": [*args]} if args else {}
     if kwargs:
         body["kwargs"] = kwargs
     try:

@@ -73,11 +73,13 @@ class _Ids:
 
     def redraw(self) -> None:
         """Draws the random part anew."""
-        self._tail = self._written(int.from_bytes(os.urandom(8), "big"), self._parts[2])
+        tail = self._written(int.from_bytes(os.urandom(8), "big"), self._parts[2])
+        #: The last digit of the counter with the random part; the first is last.
+        self._ends = [digit + tail for digit in reversed(self._digits)]
         self._last_ms = 0
         self._count = 0
-        #: All but the last digit of the counter, and the random part.
-        self._head = ""
+        #: Ids that differ in their ends alone: until which ns they are given out, their head, the ends that are left.
+        self._block: tuple[int, str, list[str]] = (0, "", [])
 
     def _written(self, number: int, width: int) -> str:
         digits = ""
@@ -87,20 +89,28 @@ class _Ids:
         return digits
 
     def new(self) -> str:
+        until_ns, head, ends = self._block
+        now_ns = time.time_ns()
+        if now_ns < until_ns:
+            try:
+                # Atomic: threads need the lock only for a new block.
+                return head + ends.pop()
+            except IndexError:
+                pass
+        return self._first_of_block(now_ns // 1_000_000)
+
+    def _first_of_block(self, now_ms: int) -> str:
         with self._lock:
-            now = time.time_ns() // 1_000_000
-            if now > self._last_ms:
-                self._last_ms, self._count = now, 0
+            if now_ms > self._last_ms:
+                self._last_ms, self._count = now_ms, 0
             else:
                 # The clock stood or went back: order of creation is kept by the counter, and by the ms it spills into.
-                self._count += 1
+                self._count += 62
                 if self._count >= self._most:
                     self._last_ms, self._count = self._last_ms + 1, 0
-            last = self._count % 62
-            if last == 0:
-                others = self._written(self._count // 62, self._parts[1] - 1)
-                self._head = self._written(self._last_ms, self._parts[0]) + others
-            return self._head + self._digits[last] + self._tail
+            head = self._written(self._last_ms, self._parts[0]) + self._written(self._count // 62, self._parts[1] - 1)
+            self._block = ((self._last_ms + 1) * 1_000_000, head, self._ends[:-1])
+            return head + self._ends[-1]
 
 
 _ids = _Ids()
