@@ -10,6 +10,7 @@ import mmap
 import os
 import struct
 import time
+from functools import cache
 from typing import Any
 
 #: Number of the job and what is noted, pid, time of the note, time from the payload; both ns of CLOCK_REALTIME.
@@ -63,13 +64,20 @@ def note(number: int, at_ns: int = 0) -> None:
     os.write(_out, NOTE.pack(number, os.getpid(), time.time_ns(), at_ns))
 
 
+@cache
+def _tried() -> mmap.mmap:
+    """A byte a job. Mapped once a process: that takes longer than a quick queue needs for an attempt."""
+    with open(os.environ["PEERS_TRIED"], "r+b") as file:
+        return mmap.mmap(file.fileno(), 0)
+
+
 def fail_once(number: int) -> None:
     """The first attempt raises ValueError, the second goes well."""
-    with open(os.environ["PEERS_TRIED"], "r+b") as file, mmap.mmap(file.fileno(), 0) as tried:
-        if tried[number]:
-            note(number)
-            return
-        tried[number] = 1
+    tried = _tried()
+    if tried[number]:
+        note(number)
+        return
+    tried[number] = 1
     note(number | FAILED)
     raise ValueError("fails once")
 
