@@ -70,6 +70,8 @@ class Ahead(NamedTuple):
     outcomes: Sequence[Outcome]
     #: What the worker held beside them when it was sent.
     held: Sequence[Prepared]
+    #: When that was, on the monotonic clock.
+    at_ns: int
     sent: Sent[Exchange]
 
 
@@ -182,7 +184,7 @@ class Desk:
         if self._doomed(outcomes):
             return None
         sent = self._store.exchange_ahead(queue, self.id, outcomes, want, len(held))
-        return None if sent is None else Ahead(queue, outcomes, held, sent)
+        return None if sent is None else Ahead(queue, outcomes, held, monotonic_ns(), sent)
 
     def hear_ahead(self, ahead: Ahead) -> Claims | None:
         """The claims; None where there is anything else to be learned, which the next call tells. Raises StoreError:

@@ -75,7 +75,7 @@ class Worker(WorkerBase):
         #: Settles the last batch and claims the next, while this one runs.
         self._ahead: Ahead | None = None
         self._lease_ms = settings.lease_ms
-        #: A signal had stopped it.
+        #: It was frozen: by a signal, or by the age of an answer.
         self._was_stopped = False
         #: A batch is under way: the helper looks after it.
         self._batch = threading.Event()
@@ -104,7 +104,8 @@ class Worker(WorkerBase):
                 if not self._stop:
                     raise
                 # The stop waits for no store; what had ended runs again.
-                log.event("warning", "not_settled", worker=self._desk.id, queue=self._queue, jobs=len(self._finished))
+                ended = sum(outcome != Released(outcome.claim) for outcome in self._finished)
+                log.event("warning", "not_settled", worker=self._desk.id, queue=self._queue, jobs=ended)
                 return UNSETTLED
             finally:
                 self._runner.call_hooks(self._app.worker_stop_hooks)
@@ -287,27 +288,24 @@ class Worker(WorkerBase):
         except StoreError:
             self._finished = [*ahead.outcomes, *self._finished]
             raise
+        if monotonic_ns() - ahead.at_ns > self._lease_ms * 1e6 / 2:
+            # It may have been frozen and reaped meanwhile, and no signal told.
+            self._was_stopped = True
 
     def _give_back(self) -> None:
         """Settles what is finished and releases what has not started."""
         with self._lock:
             self._hear_ahead()
-            unseen = self._came.claims if self._came is not None and self._came.word is Word.OK else ()
-            outcomes = [
-                *self._finished,
-                *(Released(ready.claim) for ready in self._tail),
-                *(Released(claim) for claim in unseen),
-            ]
-            if not outcomes:
-                return
-            given_back = len(self._tail)
-            self._desk.settle(self._queue, outcomes, 0, 0, self._forget_all)
-            if given_back:
-                self._order.drew(self._queue, -given_back)
-
-    def _forget_all(self) -> None:
-        self._finished, self._came = [], None
-        self._tail.clear()
+            # Outcomes before the call: one that fails may have released them all the same, so none is begun here.
+            if self._tail:
+                self._order.drew(self._queue, -len(self._tail))
+                self._finished += [Released(ready.claim) for ready in self._tail]
+                self._tail.clear()
+            if self._came is not None and self._came.word is Word.OK:
+                self._finished += map(Released, self._came.claims)
+                self._came = None
+            if self._finished:
+                self._desk.settle(self._queue, self._finished, 0, 0, self._forget_finished)
 
     # -- run
 

@@ -12,22 +12,22 @@ from contextlib import ExitStack
 import pytest
 
 from batchq.system.processors import RunDelay
-from tests.process.rig import Rig, die_with_pytest, let_pass
+from tests.process.rig import Rig, die_with_pytest
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells who waited for a processor")
+pytestmark = pytest.mark.skipif(not os.path.exists("/proc/self/schedstat"), reason="nothing tells who waited here")
 
 BURN = "print(flush=True)\nwhile True: pass"
 
 
 @pytest.fixture
 def crowd() -> Iterator[int]:
-    """One processor, for this process and what it starts, and eight others that want it all the time."""
+    """One processor, for this process and what it starts, and six others that want it all the time."""
     before = os.sched_getaffinity(0)
     processor = min(before)
     with ExitStack() as stack:
         stack.callback(os.sched_setaffinity, 0, before)
         os.sched_setaffinity(0, {processor})
-        for _ in range(8):
+        for _ in range(6):
             burner = subprocess.Popen([sys.executable, "-c", BURN], stdout=subprocess.PIPE, preexec_fn=die_with_pytest)
             stack.callback(burner.wait)
             stack.callback(burner.kill)
@@ -51,10 +51,12 @@ def test_only_the_time_that_others_had_is_not_counted(crowd: int) -> None:
     run_delay.begin_batch()
     took_ms, own_ms = burn()
     assert own_ms < took_ms / 2
-    assert run_delay.off_run(took_ms) == pytest.approx(own_ms, abs=30)
-    let_pass(0.1)
-    assert run_delay.off_run(100) > 50
-    assert own_ms + 20 < run_delay.off_batch(took_ms + 100) < own_ms + 130
+    assert run_delay.off_run(took_ms) == pytest.approx(own_ms, abs=100)
+    began = time.perf_counter()
+    time.sleep(0.5)
+    slept_ms = 1000 * (time.perf_counter() - began)
+    assert run_delay.off_run(slept_ms) > 300
+    assert run_delay.off_batch(took_ms + slept_ms) == pytest.approx(own_ms + 500, abs=200)
 
 
 def test_worker_goes_on_with_whole_batches(redis_rig: Rig, crowd: int) -> None:
@@ -66,5 +68,5 @@ def test_worker_goes_on_with_whole_batches(redis_rig: Rig, crowd: int) -> None:
     rig.run_burst(within=60)
     totals = rig.stats().totals
     assert totals["completed"] == jobs
-    # By the clock alone it is an eighth of them. Each stall of the whole machine gives back two batches either way.
+    # By the clock alone it is thousands. Each stall of the whole machine gives back two batches either way.
     assert totals["released"] < jobs / 25

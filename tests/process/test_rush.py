@@ -5,6 +5,9 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+import redis
+
 from batchq.worker.pace import MOST, SURPRISE_MS
 from tests.process.rig import Pool, Rig, is_stopped
 
@@ -38,7 +41,19 @@ def lose_answers():
             if copy.family == socket.AF_INET and copy.recv(1 << 20, socket.MSG_DONTWAIT):
                 copy.shutdown(socket.SHUT_RDWR)
 """
-#: From the first job of a whole batch on each takes 5 ms, until one comes that was given back.
+#: Freezes the process, and no signal tells it so: as a container that is paused.
+FREEZE = """
+def freeze():
+    signal.signal(signal.SIGCONT, signal.SIG_IGN)
+    os.kill(os.getpid(), signal.SIGSTOP)
+
+
+def before_the_answer(frame, event, arg):
+    if frame.f_code.co_name == "hear_ahead":
+        sys.setprofile(None)
+        freeze()
+"""
+#: From a job early in a whole batch on each takes 5 ms, until one comes that was given back.
 SLOWER = f"""
 phase = "quick"
 
@@ -46,15 +61,31 @@ phase = "quick"
 @app.job
 def work(n):
     global phase
-    if phase == "quick" and n >= 1000 and n % 7 == 0:
+    if phase == "quick" and n >= 4000 and n % 100 == 0:
         stats = app.store.stats("default")
-        if stats.totals["completed"] == n and stats.counts["active"] >= {MOST} and current_job().token == 1:
+        if n - stats.totals["completed"] < 40 and stats.counts["active"] >= {MOST} and current_job().token == 1:
             phase = "slow"
     if phase == "slow" and current_job().token > 1:
         phase = "over"
     if phase == "slow" and os.fstat(_ledger).st_size < 64 * {MOST}:
         note("S")
         time.sleep(0.005)
+"""
+#: The batch passes 100 ms with its last job. That fails, and the script that would settle that can't.
+BREAKS = """
+import redis
+
+
+def fail_last():
+    last = app.store.stats("default").totals["completed"] + {most} - 1
+
+    def before(frame, event, arg):
+        if frame.f_code.co_name == "nothing" and event == "call" and frame.f_locals["n"] >= last:
+            redis.Redis.from_url(os.environ["BATCHQ_URL"]).set({key!r}, "of another type")
+            time.sleep(0.1)
+            raise Retry(after=0)
+
+    sys.setprofile(before)
 """
 
 
@@ -107,11 +138,11 @@ def test_nothing_stands_behind_a_long_job_in_a_rush(redis_rig: Rig) -> None:
     assert rig.until_counts(active=1).totals["completed"] == runs(rig) - 1
 
 
-def test_worker_that_was_frozen_begins_nothing_that_others_have_done(redis_rig: Rig) -> None:
-    """No signal tells it, as in a container that was paused. Only what had run before runs twice."""
+@pytest.mark.parametrize("freeze", ["freeze()", "sys.setprofile(before_the_answer)"], ids=["in a job", "between two"])
+def test_worker_that_was_frozen_begins_nothing_that_others_have_done(redis_rig: Rig, freeze: str) -> None:
+    """Only what had run before runs twice."""
     rig = redis_rig
-    freeze = "signal.signal(signal.SIGCONT, signal.SIG_IGN); os.kill(os.getpid(), signal.SIGSTOP)"
-    pool = rush(rig, freeze, "--lease", "1s")
+    pool = rush(rig, freeze, "--lease", "1s", head=FREEZE)
     [frozen] = rig.ledger.starts()
     rig.until(lambda: is_stopped(frozen.pid), "it is stopped")
     rig.start()
@@ -144,6 +175,18 @@ def test_what_a_lost_answer_had_claimed_is_given_back(redis_rig: Rig) -> None:
     assert rig.until_counts(done=JOBS).totals["fenced"] == 0
     assert runs(rig) == JOBS
     assert pool.lines("unknown_claims")
+
+
+def test_what_a_call_that_failed_in_part_has_given_back_is_not_begun(redis_rig: Rig) -> None:
+    """Of the scripts of one call each fails by itself."""
+    rig = redis_rig
+    key = f"{rig.prefix}:{{default}}:traces"
+    pool = rush(rig, "fail_last()", head=BREAKS.format(key=key, most=MOST))
+    rig.until(lambda: "traces" in pool.log() and pool.lines("store_failed"), "the call has failed")
+    with redis.Redis.from_url(rig.url) as client:
+        client.delete(key)
+    rig.until_counts(done=JOBS)
+    assert runs(rig) == JOBS
 
 
 def test_batch_handler_behind_a_rush_has_whole_batches(redis_rig: Rig) -> None:
