@@ -568,6 +568,8 @@ def test_a_grandchild_in_a_session_of_its_own_holds_nothing_of_ours(rig: Rig) ->
     try:
         assert gaps_s(rig.ledger.entries(job=job))[0] < 15
         rig.until(lambda: psutil.Process(grandchild).name() == "sleep", "it is what it became")
+        # Until then it opens and closes libraries and locales.
+        rig.until(lambda: psutil.Process(grandchild).status() == psutil.STATUS_SLEEPING, "it sleeps")
         held = [os.readlink(f"/proc/{grandchild}/fd/{fd}") for fd in os.listdir(f"/proc/{grandchild}/fd")]
         mine = [
             name for name in held if re.match(r"socket:|pipe:|anon_inode|.*(pool\.pid|\.lock|queue\.db|gate)", name)
