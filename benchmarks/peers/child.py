@@ -8,6 +8,7 @@ from __future__ import annotations
 import argparse
 import asyncio
 import csv
+import gc
 import importlib
 import importlib.metadata
 import inspect
@@ -45,6 +46,8 @@ async def enqueue(producer: Any, args: argparse.Namespace) -> dict[str, Any]:
         if is_async:
             await answer
 
+    # The first collection of what imports have left takes milliseconds, and would fall on a job by chance.
+    gc.collect()
     began = time.perf_counter()
     until = began + args.seconds
     while sent < args.jobs and time.perf_counter() < until:
