@@ -4,6 +4,9 @@ from __future__ import annotations
 
 import os
 
+#: Smaller batches go by the clock: little stands behind their jobs, and too few share what the looks cost.
+_WORTH_JOBS = 8
+
 
 class RunDelay:
     """For run times of the main thread. What had to wait for a processor looks long by the clock, though nobody could
@@ -14,7 +17,8 @@ class RunDelay:
     """
 
     def __init__(self) -> None:
-        #: When the batch began, and when a run of it was last looked at.
+        self._is_worth = False
+        #: The delay so far when the batch began, and when a run of it was last looked at.
         self._batch = self._run = 0
         try:
             self._file = os.open("/proc/self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
@@ -22,8 +26,8 @@ class RunDelay:
             self._file = -1
 
     def _ns(self) -> int:
-        """Since the thread began."""
-        if self._file < 0:
+        """Since the thread began; 0 where it is not looked at."""
+        if self._file < 0 or not self._is_worth:
             return 0
         try:
             return int(os.pread(self._file, 64, 0).split()[1])
@@ -32,7 +36,8 @@ class RunDelay:
             self._file = -1
             return 0
 
-    def begin_batch(self) -> None:
+    def begin_batch(self, jobs: int) -> None:
+        self._is_worth = jobs >= _WORTH_JOBS
         self._batch = self._run = self._ns()
 
     def off_batch(self, took_ms: float) -> float:

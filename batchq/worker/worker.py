@@ -312,7 +312,7 @@ class Worker(WorkerBase):
     def _run_batch(self, queue: str, claims: Sequence[Claim]) -> None:
         began = monotonic_ns()
         due = began + int(SURPRISE_MS * 1e6)
-        self._run_delay.begin_batch()
+        self._run_delay.begin_batch(len(claims))
         with self._lock:
             self._take_in(queue, claims)
             self._surprised = False

@@ -48,7 +48,7 @@ def burn() -> tuple[float, float]:
 def test_only_the_time_that_others_had_is_not_counted(crowd: int) -> None:
     """What is left is what it ran; and what it waited for anything else, also behind such a run."""
     run_delay = RunDelay()
-    run_delay.begin_batch()
+    run_delay.begin_batch(128)
     took_ms, own_ms = burn()
     assert own_ms < took_ms / 2
     assert run_delay.off_run(took_ms) == pytest.approx(own_ms, abs=100)
