@@ -212,7 +212,8 @@ def test_calls_that_fail_fast_take_no_time_while_the_server_is_away(redis_server
         links.run(ping)
         proxy.silent = True
         took: list[float] = []
-        until = time.monotonic() + 2.5
+        # Five probes: one stall of the machine does not move their median.
+        until = time.monotonic() + 7
         while time.monotonic() < until:
             began = time.monotonic()
             with pytest.raises(StoreUnavailable):
@@ -221,7 +222,7 @@ def test_calls_that_fail_fast_take_no_time_while_the_server_is_away(redis_server
             time.sleep(0.002)
         assert 0.35 < took[0] < 2
         slow = [t for t in took[1:] if t > 0.05]
-        # Without the circuit each of them would take the patience: six in this time and none that is quick.
+        # Without the circuit each of them would take the patience: none would be quick.
         assert len(slow) >= 1
         assert len(slow) < len(took) / 4
         assert sorted(slow)[len(slow) // 2] < connect.PROBE_WAIT_S + 0.1
