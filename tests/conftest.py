@@ -63,6 +63,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     for test, several in cases.items():
         del several[zlib.crc32(test.encode()) % len(several)]
     left = set(chain.from_iterable(cases.values()))
+    if config.args_source is pytest.Config.ArgsSource.TESTPATHS:
+        left.update(item for item in items if item.get_closest_marker("extended"))
     config.hook.pytest_deselected(items=[item for item in items if item in left])
     items[:] = [item for item in items if item not in left]
 
