@@ -43,6 +43,7 @@ from batchq.master.stopping import Stop
 from batchq.master.sweeps import Death
 from batchq.stores import attach_inbox, make_offline, open_store
 from batchq.system import scoreboard, streams
+from batchq.system.identity import boot_id
 from batchq.system.meters import Meters
 from batchq.system.notify import Notifier
 from batchq.system.parent import birth_of, die_with, reap_child
@@ -50,7 +51,6 @@ from batchq.system.pidfile import PidFile
 from batchq.system.scoreboard import Owner, Scoreboard
 from batchq.system.titles import Title
 from batchq.worker.base import ORDER_SIGNAL
-from batchq.worker.desk import boot_id
 from batchq.worker.runner import Runner
 
 if TYPE_CHECKING:

@@ -8,15 +8,17 @@ import os
 import signal
 from collections.abc import Sequence
 
+from batchq import log
 from batchq.app import App
 from batchq.config import Settings
-from batchq.errors import JobCancelled, JobTimeout
-from batchq.job import Outcome, Retried
-from batchq.store import Store
+from batchq.errors import JobCancelled, JobTimeout, StoreError, StoreVersion
+from batchq.execution.session import Session
+from batchq.job import Outcome, Released, Retried
+from batchq.store import Store, Waiter
 from batchq.system import scoreboard
+from batchq.system.identity import new_worker_id
 from batchq.system.scoreboard import Slot
 from batchq.system.titles import Title
-from batchq.worker.desk import Desk
 from batchq.worker.pace import Order
 from batchq.worker.recycle import Recycling
 from batchq.worker.runner import Interrupted, Prepared, Runner
@@ -44,7 +46,17 @@ class WorkerBase:
         self._order = Order(queues, strict=settings.strict_order)
         self._wakeup_fd = wakeup_fd
         self._runner = Runner(app.registry, settings)
-        self._desk = Desk(app, store, settings, slot, self._names, self._runner)
+        self._session = Session(
+            store,
+            self._runner,
+            self._names,
+            settings.lease_ms,
+            self._new_id,
+            dead_hooks=app.dead_hooks,
+            journal=slot.notices,
+            on_incompatible=self._fail,
+        )
+        self._fatal: StoreVersion | None = None
         self._recycling = Recycling(settings)
         self._title = Title(f"worker of {app.name}")
         #: A plain flag: a signal handler sets it, and may not take a lock.
@@ -64,8 +76,46 @@ class WorkerBase:
     def stopping(self) -> bool:
         return self._stop
 
+    def _new_id(self) -> str:
+        worker = new_worker_id()
+        # The master must learn the id before the store does, so that it can reap a worker that dies in between.
+        self._slot.enter(worker)
+        return worker
+
+    def _fail(self, error: StoreVersion) -> None:
+        """Stop gracefully, then exit with this error."""
+        self._fatal = error
+        self.stop()
+
+    def _exit_code(self, unsent: Sequence[Outcome] = ()) -> int:
+        """Log the outcomes that were never recorded; those jobs will run again. Raises the fatal error, if any."""
+        left = [*unsent, *(outcome for one in self._session.suspended.values() for outcome in one.outcomes)]
+        if left:
+            queues = ",".join(sorted({outcome.claim.queue for outcome in left}))
+            jobs = sum(outcome != Released(outcome.claim) for outcome in left)
+            log.event("warning", "not_settled", worker=self._session.id, queue=queues, jobs=jobs)
+        if self._fatal is not None:
+            raise self._fatal
+        return UNSETTLED if left else DONE
+
+    def _take_notification(self, waiter: Waiter) -> bool:
+        """Consume a wake-up. Returns False if the store cannot send any, so that the worker must poll."""
+        try:
+            waiter.take()
+        except StoreError as error:
+            self._session.report_error(error)
+            return False
+        return True
+
+    def _run_requested_hooks(self) -> None:
+        """Run the `on_dead` hooks for a job that the master reaped."""
+        if (request := self._slot.errand()) is not None:
+            self._slot.take(request)
+            self._session.call_dead_hooks(request.queue, request.id)
+            self._slot.did(request)
+
     def _say(self, state: int) -> None:
-        self._slot.say(state, self._desk.claimed)
+        self._slot.say(state, self._session.claimed)
         self._title.say(scoreboard.STATES[state])
 
     def _as_ordered(self, order: int, ready: Prepared, outcome: Outcome) -> Outcome:

@@ -27,6 +27,7 @@ from batchq.app import App
 from batchq.clock import monotonic_ns
 from batchq.config import Settings
 from batchq.errors import ConfigError, StoreError, StoreUnavailable
+from batchq.execution.session import RETRY_S, Received
 from batchq.gates import LATE_MS
 from batchq.job import Outcome, Released
 from batchq.registry import Registry, place
@@ -35,9 +36,8 @@ from batchq.system import scoreboard
 from batchq.system.pipes import drain
 from batchq.system.scoreboard import Entry, Slot
 from batchq.worker.admission import portion, read
-from batchq.worker.base import DONE, REST_S, UNSETTLED, WorkerBase, error_of
+from batchq.worker.base import REST_S, WorkerBase, error_of
 from batchq.worker.blocking import LoopWatch
-from batchq.worker.desk import STRAY_S, Got
 from batchq.worker.runner import Interrupted, Prepared
 
 T = TypeVar("T")
@@ -165,16 +165,16 @@ class ConcurrentWorker(WorkerBase):
                 # From a task that a handler has made: asyncio lets it out of the loop. It ends nobody else.
                 if life.done():
                     raise
-                log.event("error", "task_exited", worker=self._desk.id, error=repr(error))
+                log.event("error", "task_exited", worker=self._session.id, error=repr(error))
 
     def obey(self, signum: int, frame: FrameType | None) -> None:
         """Handles the signal of orders: nothing here. The loop reads them, woken by the same signal."""
 
     async def _live(self) -> int:
         self._loop.add_reader(self._wakeup_fd, self._on_signal)
-        await self._ask(self._desk.take_new_id)
+        await self._ask(self._session.register)
         if self._stop:
-            return DONE
+            return self._exit_code()
         watch = LoopWatch(self._loop)
         await _call_hooks(self._app.worker_start_hooks)
         watch.start()
@@ -212,13 +212,13 @@ class ConcurrentWorker(WorkerBase):
             try:
                 if await self._exchange():
                     continue
-                await self._return_strays()
+                await self._release_strays()
             except StoreUnavailable:
                 # Only in a stop: the patience of a worker is endless. What ended meanwhile is offered again.
                 if not self._stop:
                     raise
             except StoreError as error:
-                self._desk.tell_failure(error)
+                self._session.report_error(error)
                 self._hungry = True
                 with contextlib.suppress(TimeoutError):
                     await asyncio.wait_for(self._news.wait(), REST_S)
@@ -244,7 +244,7 @@ class ConcurrentWorker(WorkerBase):
             # Hints are for others meanwhile.
             self._stand_down()
         if self._slot.errand() is not None:
-            await self._ask(self._desk.do_errand)
+            await self._ask(self._run_requested_hooks)
 
     async def _rest(self) -> None:
         """Until something ends, a hint or a signal comes, or the store's own limit is over."""
@@ -255,18 +255,18 @@ class ConcurrentWorker(WorkerBase):
             wait_s = OFFER_S
         elif self._free and not self._claims_no_more and not self._listens:
             await self._listen()
-        if self._store.is_unsure:
-            wait_s = min(wait_s, STRAY_S)
+        if self._store.is_unsure or self._session.suspended:
+            wait_s = min(wait_s, RETRY_S)
         try:
             await asyncio.wait_for(self._news.wait(), wait_s)
         except TimeoutError:
             self._hungry, self._listens = True, False
 
-    async def _return_strays(self) -> None:
+    async def _release_strays(self) -> None:
         """On queues that nobody asks while every place is taken."""
         if self._store.is_unsure:
             asked = {run.ready.claim.queue for run in self._runs.values()} | self._finished.keys()
-            await self._ask(self._desk.return_strays, [name for name in self._names if name not in asked])
+            await self._ask(self._session.release_strays, [name for name in self._names if name not in asked])
 
     async def _listen(self) -> None:
         if self._waiter is None:
@@ -289,7 +289,7 @@ class ConcurrentWorker(WorkerBase):
         # Taking the hint may close the descriptor, and another may get its number.
         self._deafen()
         # Where nobody can wait for hints: until the store's own limit is over.
-        self._listens = self._waiter is not None and not self._desk.hear(self._waiter)
+        self._listens = self._waiter is not None and not self._take_notification(self._waiter)
         self._hungry = True
         self._news.set()
 
@@ -309,6 +309,8 @@ class ConcurrentWorker(WorkerBase):
 
     async def _exchange(self) -> bool:
         """Settles what has ended, and fills the free places. False where nothing was settled or found."""
+        if self._session.suspended and await self._ask(self._session.resume):
+            self._hungry = True
         # Before the look: a hint that comes while it is under way is for the next one.
         looks, self._hungry = self._hungry, False
         names = self._order.next()
@@ -329,8 +331,8 @@ class ConcurrentWorker(WorkerBase):
         if looks and (not self._free or self._slot.pool_is_quiet):
             # There may be more.
             self._hungry = True
-        if moved and (why := self._recycling.due(self._desk.claimed)) is not None and not self._claims_no_more:
-            log.event("info", "recycled", worker=self._desk.id, pid=os.getpid(), why=why)
+        if moved and (why := self._recycling.due(self._session.claimed)) is not None and not self._claims_no_more:
+            log.event("info", "recycled", worker=self._session.id, pid=os.getpid(), why=why)
             self._leaving = True
         return moved
 
@@ -346,14 +348,13 @@ class ConcurrentWorker(WorkerBase):
         outcomes = self._finished.pop(queue, [])
         mine = {(run.ready.claim.id, run.ready.claim.token): run for run in self._runs.values() if _is_on(run, queue)}
         held = sum(not run.is_lost for run in mine.values())
-        taken = threading.Event()
+        count = len(outcomes)
         try:
             got = await self._ask(
-                self._desk.exchange,
-                *(queue, outcomes, want, held, taken.set, lambda claim: (claim.id, claim.token) in mine),
+                self._session.exchange, queue, outcomes, want, held, lambda claim: (claim.id, claim.token) in mine
             )
         finally:
-            if outcomes and not taken.is_set():
+            if outcomes:
                 # What the store did not take is still ours to settle.
                 self._finished[queue] = outcomes + self._finished.get(queue, [])
         self._believe(got, mine)
@@ -366,7 +367,7 @@ class ConcurrentWorker(WorkerBase):
         for outcome in ended:
             self._end(outcome)
         await self._begin_all(queue, ready)
-        return len(outcomes) + got.renewed, len(got.claims)
+        return count + got.renewed, len(got.claims)
 
     async def _begin_all(self, queue: str, ready: Sequence[Prepared]) -> None:
         """Begins those that may run. What has a rate is asked for in portions: each begins before the next is asked
@@ -376,7 +377,7 @@ class ConcurrentWorker(WorkerBase):
         try:
             while some or rated:
                 some = some or portion(rated, full)
-                may = await self._ask(self._desk.admit, queue, some) if any(one.has_to_ask for one in some) else some
+                may = await self._ask(self._session.admit, queue, some) if any(one.has_to_ask for one in some) else some
                 passed = {one.claim.id for one in may}
                 full |= {gate.name for one in some if one.claim.id not in passed for gate in one.rates}
                 some = []
@@ -387,7 +388,7 @@ class ConcurrentWorker(WorkerBase):
                 self._end(Released(one.claim._replace(gated=True)))
             raise
 
-    def _believe(self, got: Got, mine: dict[tuple[str, int], _Run]) -> None:
+    def _believe(self, got: Received, mine: dict[tuple[str, int], _Run]) -> None:
         """What the store counts as this worker's no more is finished all the same; its settling will be refused."""
         if got.renewed:
             for run in self._runs.values():
@@ -404,13 +405,12 @@ class ConcurrentWorker(WorkerBase):
             while self._finished:
                 for queue in list(self._finished):
                     await self._exchange_on(queue, 0)
+            await self._ask(partial(self._session.resume, force=True))
         except StoreUnavailable:
-            jobs = sum(map(len, self._finished.values()))
-            log.event("warning", "not_settled", worker=self._desk.id, queue=",".join(self._finished), jobs=jobs)
-            return UNSETTLED
+            pass
         finally:
             self._stand_down()
-        return DONE
+        return self._exit_code([outcome for outcomes in self._finished.values() for outcome in outcomes])
 
     # -- run
 
@@ -452,13 +452,13 @@ class ConcurrentWorker(WorkerBase):
         window: it asks again. But no worker that is always late does so for ever."""
         if not ready.admitted_ns:
             return False
-        late_ms = (monotonic_ns() - ready.admitted_ns - self._desk.way_ns) // 1_000_000
+        late_ms = (monotonic_ns() - ready.admitted_ns - self._session.round_trip_ns) // 1_000_000
         self._late = self._late + 1 if late_ms > LATE_MS else 0
         if self._late <= MOST_LATE:
             return self._late > 0
         self._late = 0
         told: dict[str, Any] = {"queue": ready.claim.queue, "job": ready.claim.id, "handler": ready.spec.name}
-        log.event("warning", "rate_late", worker=self._desk.id, **told, for_ms=late_ms)
+        log.event("warning", "rate_late", worker=self._session.id, **told, for_ms=late_ms)
         return False
 
     def _ended(self, run: _Run, future: asyncio.Future[Outcome]) -> None:

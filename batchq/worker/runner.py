@@ -13,11 +13,11 @@ from batchq import context, log, payload, tracing
 from batchq.backoff import DEFAULT, Called, Curve
 from batchq.clock import SYSTEM, Clock
 from batchq.config import Settings, scrub
+from batchq.core.attempt import MAX_INTEGER, parse_row
 from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze, UnknownHandler
 from batchq.flow import gates_of
 from batchq.gates import Gate
 from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Outcome, Released, Retried, Snoozed, pack_error
-from batchq.jsons import orjson
 from batchq.registry import HandlerSpec, Registry
 from batchq.worker.grouped import Group
 from batchq.worker.traces import trace_of
@@ -29,6 +29,8 @@ if TYPE_CHECKING:
 PARK_MS, PARK_MAX_MS = 5_000, 60_000
 #: So often at least, however short the grace is.
 PARKS = 5
+#: Inbox files may ask for longer retention than a store can add to its clock.
+MAX_KEEP_MS = MAX_INTEGER // 2
 
 
 class Interrupted(BaseException):
@@ -97,12 +99,14 @@ class Runner:
         """Reads the row, finds the handler, and what the job has to pass; an outcome where there is nothing that could
         run."""
         try:
-            row = orjson.loads(claim.row)
+            row = parse_row(claim)
+        except ValueError as error:
+            return Buried(claim, "unreadable", self._error(claim, "StoreCorrupt", f"Invalid job record: {error}"))
+        ready_ms = max(row["t"], row["at"]) if row.get("at") else row["t"]
+        try:
             spec = self._registry.get(row["job"])
         except UnknownHandler as error:
-            return self._park(claim, row, error)
-        except (ValueError, KeyError, TypeError) as error:
-            return Buried(claim, "unreadable", self._error(claim, "StoreCorrupt", f"the row can't be read: {error}"))
+            return self._park(claim, row["job"], ready_ms, error)
         settings = self._settings
         ready = Prepared(
             claim,
@@ -111,9 +115,9 @@ class Runner:
             row.get("kwargs") or {},
             row.get("max") or spec.max_attempts or settings.max_attempts,
             row.get("timeout") or spec.timeout_ms or settings.timeout_ms or 0,
-            spec.keep_ms if row.get("keep") is None else row["keep"],
-            row.get("t", 0),
-            max(row.get("t", 0), row.get("at", 0)),
+            spec.keep_ms if row.get("keep") is None else min(row["keep"], MAX_KEEP_MS),
+            row["t"],
+            ready_ms,
         )
         return self._with_gates(ready) if self.is_limited else ready
 
@@ -128,12 +132,12 @@ class Runner:
         limit = self._registry.queue_limits.get(queue)
         return ready._replace(gates=found if limit is None else (*found, limit.gate(f"queue {queue}")))
 
-    def _park(self, claim: Claim, row: dict[str, Any], error: UnknownHandler) -> Outcome:
+    def _park(self, claim: Claim, handler: str, ready_ms: int, error: UnknownHandler) -> Outcome:
         # By both: a job that only waited long is given its chances, and one that was parked often enough is let go.
-        waited_ms = self._clock.now_us() // 1000 - max(row.get("t", 0), row.get("at", 0))
+        waited_ms = self._clock.now_us() // 1000 - ready_ms
         if claim.forgiven >= PARKS and waited_ms > self._settings.unknown_grace_ms:
             return Buried(claim, "no_handler", self._error(claim, "UnknownHandler", str(error)))
-        log.event("warning", "parked", queue=claim.queue, job=claim.id, token=claim.token, handler=row["job"])
+        log.event("warning", "parked", queue=claim.queue, job=claim.id, token=claim.token, handler=handler)
         # A short grace leaves room for the chances all the same.
         most = min(PARK_MAX_MS, max(SNOOZE_MIN_MS, self._settings.unknown_grace_ms // PARKS))
         return Snoozed(claim, min(most, PARK_MS << min(claim.forgiven, 10)))
@@ -262,7 +266,7 @@ class Runner:
         return pack_error(
             kind,
             text,
-            attempt=claim.attempt,
+            attempt=max(0, min(claim.attempt, MAX_INTEGER)),
             at_ms=SYSTEM.now_us() // 1000,
             started_ms=here.started_ms if here is not None else 0,
             delay_ms=delay_ms,
@@ -273,10 +277,8 @@ class Runner:
     def terms(self, claim: Claim) -> Terms:
         """Budget and declarative backoff of a claim, without running anything of the user's."""
         try:
-            row = orjson.loads(claim.row)
+            row = parse_row(claim)
         except ValueError:
-            row = None
-        if not isinstance(row, dict):
             row = {}
         name = row.get("job", "")
         spec = self._registry.get(name) if name in self._registry else None

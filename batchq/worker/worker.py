@@ -27,6 +27,7 @@ from batchq.app import App
 from batchq.clock import monotonic_ns
 from batchq.config import Settings
 from batchq.errors import JobCancelled, JobTimeout, StoreError, StoreUnavailable
+from batchq.execution.session import RETRY_S, Pipelined
 from batchq.job import Claim, Claims, Outcome, Released
 from batchq.lifecycle import Word
 from batchq.store import MAX_JOBS, StandingClaim, Store, Waiter
@@ -35,8 +36,7 @@ from batchq.system.pipes import drain, wait_for
 from batchq.system.processors import RunDelay
 from batchq.system.scoreboard import Slot
 from batchq.worker.admission import at_same_rate, read
-from batchq.worker.base import DONE, REST_S, UNSETTLED, WorkerBase, error_of
-from batchq.worker.desk import Ahead
+from batchq.worker.base import REST_S, WorkerBase, error_of
 from batchq.worker.grouped import Calling, gather, run_group
 from batchq.worker.pace import MOST, SURPRISE_MS, Pace, Runtimes
 from batchq.worker.runner import Interrupted, Prepared
@@ -73,7 +73,7 @@ class Worker(WorkerBase):
         #: What it has brought, or the call that went ahead.
         self._came: Claims | None = None
         #: Settles the last batch and claims the next, while this one runs.
-        self._ahead: Ahead | None = None
+        self._ahead: Pipelined | None = None
         self._lease_ms = settings.lease_ms
         #: It was frozen: by a signal, or by the age of an answer.
         self._was_stopped = False
@@ -94,7 +94,7 @@ class Worker(WorkerBase):
 
     def run(self) -> int:
         """The whole life of the worker."""
-        self._desk.take_new_id()
+        self._session.register()
         if not self._stop:
             threading.Thread(target=self._help, name="batchq-helper", daemon=True).start()
             self._runner.call_hooks(self._app.worker_start_hooks)
@@ -103,14 +103,10 @@ class Worker(WorkerBase):
             except StoreUnavailable:
                 if not self._stop:
                     raise
-                # The stop waits for no store; what had ended runs again.
-                ended = sum(outcome != Released(outcome.claim) for outcome in self._finished)
-                log.event("warning", "not_settled", worker=self._desk.id, queue=self._queue, jobs=ended)
-                return UNSETTLED
             finally:
                 self._runner.call_hooks(self._app.worker_stop_hooks)
         self._runner.close()
-        return DONE
+        return self._exit_code(self._finished)
 
     def go_on(self) -> None:
         """A signal had stopped it. Safe in a signal handler. The other threads block SIGCONT."""
@@ -136,18 +132,23 @@ class Worker(WorkerBase):
                     raise
                 except StoreError as error:
                     self._stop_waiting()
-                    self._desk.tell_failure(error)
+                    self._session.report_error(error)
                     self._pause()
                     continue
-                if busy and (why := self._recycling.due(self._desk.claimed)) is not None:
-                    log.event("info", "recycled", worker=self._desk.id, pid=os.getpid(), why=why)
+                if busy and (why := self._recycling.due(self._session.claimed)) is not None:
+                    log.event("info", "recycled", worker=self._session.id, pid=os.getpid(), why=why)
                     break
             self._give_back()
+            with self._lock:
+                self._session.resume(force=True)
         finally:
             self._stop_waiting()
 
     def _round(self) -> bool:
         """Runs a batch, or waits for one. Whether it ran any."""
+        if self._session.suspended:
+            with self._lock:
+                self._session.resume()
         if self._was_stopped:
             # Its master may have reaped it meanwhile: what has come may be another's, and the store is asked.
             self._stop_waiting()
@@ -163,7 +164,7 @@ class Worker(WorkerBase):
             # Nothing that could run elsewhere is claimed to stand behind the hooks.
             self._stop_waiting()
             self._give_back()
-            self._desk.do_errand()
+            self._run_requested_hooks()
         if self._tail:
             # Left by a call that failed.
             self._give_back()
@@ -176,7 +177,7 @@ class Worker(WorkerBase):
         """Until a signal comes, the master's that the pool is to go on among them; or for a second."""
         self._say(scoreboard.QUIET)
         # A claim that stood may have been made.
-        self._desk.return_strays(self._names)
+        self._session.release_strays(self._names)
         self._pause()
 
     def _pause(self) -> None:
@@ -192,24 +193,29 @@ class Worker(WorkerBase):
 
     def _wait(self) -> None:
         """Until a hint or a signal comes, or the store's own limit is over."""
+        if len(self._session.suspended) == len(self._names):
+            self._stop_waiting()
+            self._pause()
+            return
         self._say(scoreboard.IDLE)
         for pace in self._paces.values():
             pace.waited()
         waiter = self._waiter or self._new_waiter()
         try:
             if self._standing is not None:
-                self._standing.arm_for(self._desk.id, self._paces[self._queue].want, self._lease_ms)
+                self._standing.arm_for(self._session.id, self._paces[self._queue].want, self._lease_ms)
             else:
                 waiter.arm()
         except StoreUnavailable:
             return  # The next claim waits for the store, and says so.
         if self._stop or self._slot.pool_is_quiet:
             return
-        ready = wait_for(waiter.fileno(), self._wakeup_fd, seconds=self._store.traits.idle_wait_s)
+        wait_s = RETRY_S if self._session.suspended else self._store.traits.idle_wait_s
+        ready = wait_for(waiter.fileno(), self._wakeup_fd, seconds=wait_s)
         if self._wakeup_fd in ready:
             drain(self._wakeup_fd)
         if waiter.fileno() in ready and not self._was_stopped:
-            hears = self._desk.hear(waiter)
+            hears = self._take_notification(waiter)
             if self._standing is not None:
                 self._came = self._standing.claims()
             if not hears and not (self._came and self._came.claims):
@@ -253,17 +259,14 @@ class Worker(WorkerBase):
                 self._give_back()
             came, self._came = self._came, None
             if came is not None:
-                got = self._desk.receive(queue, came)
+                got = self._session.receive(queue, came)
             else:
-                got = self._desk.exchange(queue, self._finished, want, 0, self._forget_finished)
+                got = self._session.exchange(queue, self._finished, want)
             if not got.renewed:
                 self._order.drew(queue, len(got.claims))
                 return got.claims
             # At once: the hint that led here is taken, and nobody else may be roused for what is ready.
             return () if self._stop else self._exchange(queue, want)
-
-    def _forget_finished(self) -> None:
-        self._finished = []
 
     def _is_rushing(self, queue: str, claims: int) -> bool:
         """Whole batches of very short jobs follow each other."""
@@ -274,7 +277,7 @@ class Worker(WorkerBase):
         run one by one and at once."""
         plain = len(self._names) == 1 and not self._runner.is_limited
         if plain and not self._is_resting and not any(ready.spec.batch for ready in self._tail):
-            self._ahead = self._desk.settle_ahead(queue, self._finished, MOST, tuple(self._tail))
+            self._ahead = self._session.send_pipelined(queue, self._finished, MOST, tuple(self._tail))
             if self._ahead is not None:
                 self._finished = []
 
@@ -284,7 +287,7 @@ class Worker(WorkerBase):
         if ahead is None:
             return
         try:
-            self._came = self._desk.hear_ahead(ahead)
+            self._came = self._session.read_pipelined(ahead)
         except StoreError:
             self._finished = [*ahead.outcomes, *self._finished]
             raise
@@ -305,7 +308,7 @@ class Worker(WorkerBase):
                 self._finished += map(Released, self._came.claims)
                 self._came = None
             if self._finished:
-                self._desk.settle(self._queue, self._finished, 0, 0, self._forget_finished)
+                self._session.acknowledge(self._queue, self._finished)
 
     # -- run
 
@@ -338,7 +341,7 @@ class Worker(WorkerBase):
                             self._title.say(f"{ready.spec.name} {ready.claim.id} of {ready.claim.queue}")
                             self._give_back()
                         if ready.gates:
-                            admitted = self._desk.admit(queue, [ready])
+                            admitted = self._session.admit(queue, [ready])
                             if not admitted:
                                 self._wait_too(queue, [gate.name for gate in ready.rates])
                                 continue
@@ -372,7 +375,7 @@ class Worker(WorkerBase):
         behind = [n for n, ready in enumerate(self._tail) if at_same_rate(ready, rates)]
         if behind:
             asked = [self._tail[n] for n in behind]
-            may = {ready.claim.id: ready for ready in self._desk.admit(queue, asked)}
+            may = {ready.claim.id: ready for ready in self._session.admit(queue, asked)}
             left = {n: may.get(ready.claim.id) for n, ready in zip(behind, asked, strict=True)}
             tail = (left.get(n, ready) for n, ready in enumerate(self._tail))
             self._tail = deque(ready for ready in tail if ready is not None)
@@ -390,7 +393,7 @@ class Worker(WorkerBase):
             self._wants[queue] = 1 if first.claim.crashes else min(first.spec.batch, MAX_JOBS)
             # What stands behind it is for others.
             self._give_back()
-            group = self._desk.admit(queue, group)
+            group = self._session.admit(queue, group)
         if not group:
             return 0
         ran = 0
@@ -418,20 +421,18 @@ class Worker(WorkerBase):
         with self._lock:
             if self._is_resting:
                 return False
-            claimed = self._store.claim(queue, self._desk.id, min(want, MAX_JOBS), held + len(self._finished))
-            if claimed.word is not Word.OK or not claimed.claims:
-                return False
-            self._desk.claimed += len(claimed.claims)
-            self._order.drew(queue, len(claimed.claims))
-            self._take_in(queue, claimed.claims)
-            return True
+            claims = self._session.claim(queue, want, held + len(self._finished))
+            if claims:
+                self._order.drew(queue, len(claims))
+                self._take_in(queue, claims)
+            return bool(claims)
 
     def _take_in(self, queue: str, claims: Sequence[Claim]) -> None:
         """Into the tail, but for those that have ended or have to wait. What has a rate is asked for when its turn
         comes."""
         ready, ended = read(self._runner, claims)
         self._finished += ended
-        self._tail.extend(self._desk.admit(queue, ready, rated=False))
+        self._tail.extend(self._session.admit(queue, ready, rated=False))
 
     def _linger(self, seconds: float) -> bool:
         """Waits for more jobs to come. False: the worker is to rest."""
@@ -517,9 +518,9 @@ class Worker(WorkerBase):
             try:
                 with self._lock:
                     # On its own queue the next claim finds them.
-                    self._desk.return_strays([name for name in self._names if name != self._queue])
+                    self._session.release_strays([name for name in self._names if name != self._queue])
             except StoreError as error:
-                log.event("warning", "give_back_failed", queue=self._queue, worker=self._desk.id, error=str(error))
+                log.event("warning", "give_back_failed", queue=self._queue, worker=self._session.id, error=str(error))
             since = self._running_since
             if since == 0 or monotonic_ns() - since < SURPRISE_MS * 1e6:
                 continue
@@ -531,7 +532,7 @@ class Worker(WorkerBase):
                         self._give_back()
                     except StoreError as error:
                         log.event(
-                            "warning", "give_back_failed", queue=self._queue, worker=self._desk.id, error=str(error)
+                            "warning", "give_back_failed", queue=self._queue, worker=self._session.id, error=str(error)
                         )
 
 

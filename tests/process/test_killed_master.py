@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from batchq.master.leavings import clear_away, end_left
+from batchq.system.identity import boot_id
 from batchq.system.parent import birth_of
 from batchq.system.scoreboard import Owner, Scoreboard
-from batchq.worker.desk import boot_id
 from tests.process.rig import Rig, is_running, is_stopped, opened
 from tests.servers import Server, flavours
 

@@ -8,7 +8,7 @@ import pytest
 
 from batchq import App
 from batchq.config import Settings
-from batchq.job import Claim, NewJob, Retried, new_id, pack_row
+from batchq.job import Claim, NewJob, Retried, new_id, pack_row, stamp_row
 from batchq.memory_store import MemoryStore
 from batchq.worker.admission import admit, portion, read
 from batchq.worker.runner import Prepared, Runner
@@ -19,7 +19,7 @@ def ready_for(rate: str, keys: str) -> list[Prepared]:
     """A job a key, as a worker has read them."""
     app = App("memory:")
     app.job(name="call", rate=rate, key=lambda key: key)(print)
-    claims = [Claim(Q, f"{n}", 1, pack_row("call", [key])) for n, key in enumerate(keys)]
+    claims = [Claim(Q, f"{n}", 1, stamp_row(pack_row("call", [key]), 0, None)) for n, key in enumerate(keys)]
     return read(Runner(app.registry, Settings()), claims).ready
 
 
@@ -73,7 +73,7 @@ def test_a_key_that_wants_to_leave_is_a_failed_attempt() -> None:
     """And not the end of each worker that reads the job, one after the other."""
     app = App("memory:")
     app.job(name="call", limit=1, key=leave)(print)
-    [ended] = read(Runner(app.registry, Settings()), [Claim(Q, "1", 1, pack_row("call"))]).ended
+    [ended] = read(Runner(app.registry, Settings()), [Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))]).ended
     assert isinstance(ended, Retried)
     assert b"away" in ended.error
 
@@ -81,6 +81,6 @@ def test_a_key_that_wants_to_leave_is_a_failed_attempt() -> None:
 def test_a_policy_that_wants_to_leave_costs_nothing_but_itself() -> None:
     app = App("memory:")
     app.job(name="call", backoff=leave)(lambda: 1 / 0)
-    ended = Runner(app.registry, Settings()).run(Claim(Q, "1", 1, pack_row("call")))
+    ended = Runner(app.registry, Settings()).run(Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None)))
     assert isinstance(ended, Retried)
     assert b"ZeroDivisionError" in ended.error

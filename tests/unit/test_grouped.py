@@ -12,7 +12,7 @@ import pytest
 
 from batchq import App, BatchJob, ConfigError, Dead, Retry, Snooze, State
 from batchq.config import Settings
-from batchq.job import Claim, pack_row
+from batchq.job import Claim, pack_row, stamp_row
 from batchq.testing import Harness, Ran
 from batchq.worker.admission import read
 from batchq.worker.concurrent import check_concurrency
@@ -294,7 +294,10 @@ def test_a_pool_with_a_concurrency_does_not_serve_batch_handlers() -> None:
 
 def claims(*specs: tuple[str, int]) -> list[Claim]:
     """(handler, crashes) each."""
-    return [Claim("q", f"{n}", 1, pack_row(name, [n]), crashes=crashes) for n, (name, crashes) in enumerate(specs)]
+    return [
+        Claim("q", f"{n}", 1, stamp_row(pack_row(name, [n]), 0, None), crashes=crashes)
+        for n, (name, crashes) in enumerate(specs)
+    ]
 
 
 def test_gathering() -> None:
@@ -303,7 +306,12 @@ def test_gathering() -> None:
     app.job(name="other")(print)
     runner = Runner(app.registry, Settings())
     first, *rest = read(runner, claims(("load", 0), ("other", 0), ("load", 0), ("load", 1))).ready
-    more = [[Claim("q", "x", 1, pack_row("load", [9])), Claim("q", "y", 1, pack_row("other", []))]]
+    more = [
+        [
+            Claim("q", "x", 1, stamp_row(pack_row("load", [9]), 0, None)),
+            Claim("q", "y", 1, stamp_row(pack_row("other", []), 0, None)),
+        ]
+    ]
     asked: list[tuple[int, int]] = []
     tail = deque(rest)
 

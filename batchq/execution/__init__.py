@@ -1,0 +1,1 @@
+"""Runs claimed jobs and records their outcomes. Shared by both worker loops and the test harness."""
