@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from batchq.job import Claim, Claims, Promoted
 from batchq.lifecycle import Word
-from batchq.spool import batches, gates
+from batchq.spool import batches, damage, gates
 from batchq.spool.ledger import Book, Ledger
 from batchq.spool.rows import delete, earliest, held, lease_of
 from batchq.spool.schema import sql
@@ -22,7 +22,8 @@ _OVER = 1000
 
 _COUNT = sql("SELECT count(*) FROM job WHERE state=2 AND queue=? AND owner=?")
 _PENDING = sql(
-    "SELECT id,attempts,row,forgiven,crashes,lost FROM job WHERE state=0 AND queue=? ORDER BY rank,place LIMIT ?"
+    f"SELECT id,attempts,CAST(row AS BLOB),forgiven,crashes,lost,seq,{damage.VALID},{damage.HISTORY} "
+    "FROM job WHERE state=0 AND queue=? ORDER BY rank,place LIMIT ?"
 )
 # The same ones again, in one statement: half the price of one each. ROLLBACK, for a journal of the statement would be
 # a file each time, and a move that fails is undone whole anyway.
@@ -34,7 +35,7 @@ _PROBE = sql(
     "SELECT n_pending,paused,"
     "(SELECT until FROM lease WHERE queue=?1 AND worker=?2),"
     "(SELECT count(*) FROM job WHERE state=2 AND queue=?1 AND owner=?2),"
-    "(SELECT at FROM job WHERE state=1 AND queue=?1 ORDER BY at,place LIMIT 1) "
+    f"(SELECT at FROM job WHERE state=1 AND queue=?1 AND at<{damage.MAX_NUMBER} ORDER BY at,place LIMIT 1) "
     "FROM tally WHERE queue=?1"
 )
 _DUE = sql("SELECT seq FROM job WHERE state=1 AND queue=? AND at<=? ORDER BY at,place LIMIT ?")
@@ -42,6 +43,7 @@ _READY = sql("UPDATE job SET state=0,place=? WHERE seq=?")
 _STIRS = sql(
     "SELECT n_pending,paused,"
     "(SELECT at FROM job WHERE state=1 AND queue=?1 ORDER BY at,place LIMIT 1),"
+    f"EXISTS(SELECT 1 FROM job WHERE state=1 AND queue=?1 AND at>={damage.MAX_NUMBER}),"
     "EXISTS(SELECT 1 FROM gone WHERE queue=?1 AND until<=?2),"
     "EXISTS(SELECT 1 FROM job WHERE state=4 AND queue=?1 AND at<=?2),"
     "EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND ended<=?3),"
@@ -93,16 +95,31 @@ def claim(book: Book, worker: str, want: int, held_count: int, *, holds: int | N
     return Word.OK, taken
 
 
-def _take(book: Book, worker: str, want: int) -> list[Taken]:
+def _next_pending(book: Book, want: int) -> tuple[list[Taken], list[int]]:
+    """Return the next claims, and the row ids of the damaged jobs among them."""
     taken: list[Taken] = []
+    damaged = []
     size = 0
     cursor = book.db.execute(_PENDING, (book.queue, want))
-    for id, attempts, row, forgiven, crashes, lost in cursor:
+    for id, attempts, row, forgiven, crashes, lost, seq, is_valid, history in cursor:
+        if not is_valid or (history and not damage.is_valid_history(history)):
+            damaged.append(seq)
+            continue
         size += len(row)
         if size > MAX_BYTES and taken:
             break
         taken.append((id, attempts + 1, row, forgiven, crashes, lost))
     cursor.close()
+    return taken, damaged
+
+
+def _take(book: Book, worker: str, want: int) -> list[Taken]:
+    taken, damaged = _next_pending(book, want)
+    while damaged:
+        damage.bury(book, damaged)
+        taken, damaged = _next_pending(book, want)
+    if not taken and book.n["n_pending"]:
+        damage.bury_stateless(book)
     book.db.execute(_TAKE, (worker, book.queue, len(taken)))
     book.n["n_pending"] -= len(taken)
     book.n["n_active"] += len(taken)
@@ -136,13 +153,14 @@ def quiet(ledger: Ledger, queue: str, limits: Limits) -> tuple[Promoted, bool] |
     rows = ledger.look(_STIRS, (queue, now_us // 1000, now_us // 1000 - limits.batch_keep_ms))
     if not rows:
         return Promoted(0, None), False
-    pending, paused, fire, forget, expired, batch, visit = rows[0]
-    if forget or expired or batch or visit or (fire is not None and fire <= now_us // 1000):
+    pending, paused, fire, *work = rows[0]
+    if any(work) or (fire is not None and fire <= now_us // 1000):
         return None
     return Promoted(0, None if fire is None else fire - now_us / 1000), bool(pending and not paused)
 
 
 def promote(book: Book, limit: int, limits: Limits) -> Promoted:
+    damage.bury_never_due(book)
     gates.look_after(book)
     moved = promote_due(book, limit)
     book.db.execute(_FORGET, (book.queue, book.now, _OVER))

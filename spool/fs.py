@@ -19,6 +19,8 @@ from typing import NamedTuple
 
 _PRIVATE_FILE = 0o600
 _PRIVATE_DIR = 0o700
+#: The kernel follows at most this many symbolic links in one path.
+_MAX_LINKS = 40
 _SAFE = os.O_NOFOLLOW | os.O_CLOEXEC
 
 #: File systems where SQLite's WAL corrupts or locks: they are shared between hosts, or emulate locks and mmap.
@@ -45,19 +47,34 @@ def passed(point: str) -> None:
 
 
 def make_dir(path: str) -> bool:
-    """Makes a directory that only its owner may enter, and its missing parents alike. True where it is new."""
+    """Create a private directory and its missing parents, each synced in its parent. Return True if it is new."""
+    if is_there(path):
+        return False
+    parent = os.path.dirname(os.path.abspath(path))
+    make_dir(parent)
     try:
         os.mkdir(path, _PRIVATE_DIR)
     except FileExistsError:
         return False
-    except FileNotFoundError:
-        # Where the parent stands already, nothing can be made below it (/proc), and a second try fails the same way.
-        if not make_dir(os.path.dirname(path)):
-            raise
-        return make_dir(path)
-    # The umask takes bits away; a strange one would lock the owner out.
+    # An unusual umask could lock the owner out.
     os.chmod(path, _PRIVATE_DIR)
+    _flush_if_readable(os.path.realpath(parent))
     return True
+
+
+def flush_parents(path: str) -> None:
+    """Sync the directories above a path, up to its mount point."""
+    path = os.path.realpath(path)
+    while not os.path.ismount(path):
+        path = os.path.dirname(path)
+        if os.access(path, os.W_OK):
+            _flush_if_readable(path)
+
+
+def _flush_if_readable(path: str) -> None:
+    # fsync needs read permission, which a directory above the spool may not grant.
+    with suppress(PermissionError):
+        flush_dir(path)
 
 
 def open_private(path: str, flags: int) -> int:
@@ -508,8 +525,35 @@ def drain(fd: int) -> bool:
 
 
 def real_path(path: str) -> str:
-    """The absolute path without symbolic links: a later chdir changes nothing."""
-    return os.path.realpath(Path(path).expanduser())
+    """Return the absolute path with symbolic links resolved.
+
+    A path through an untrusted link stays unresolved, so that opening it as a spool still finds and refuses the link.
+    """
+    path = str(Path(path).expanduser().absolute())
+    resolved = os.path.realpath(path)
+    return path if resolved != path and untrusted_link(path) else resolved
+
+
+def untrusted_link(path: str) -> str | None:
+    """Find a symbolic link that lets another user (not root) choose where an absolute path leads.
+
+    Links above the last component count only in world-writable directories: a deploy user's `current` link is normal.
+    """
+    current, parts, followed = "/", list(Path(path).parts), 0
+    while parts and followed <= _MAX_LINKS:
+        step = os.path.normpath(os.path.join(current, parts.pop(0)))
+        if not is_link(step):
+            current = step
+            continue
+        if os.lstat(step).st_uid not in (os.geteuid(), 0) and (not parts or os.stat(current).st_mode & stat.S_IWOTH):
+            return step
+        parts[:0] = Path(os.readlink(step)).parts
+        followed += 1
+    return None
+
+
+def is_link(path: str) -> bool:
+    return os.path.islink(path)
 
 
 def fault_of_dir(path: str) -> str:

@@ -12,7 +12,7 @@ from batchq.errors import ConfigError, SpoolError, StoreFull
 from batchq.job import Job
 from batchq.jsons import orjson
 from batchq.spool import fs
-from batchq.spool.layout import Layout
+from batchq.spool.layout import Layout, check_links
 from batchq.spool.ledger import Flush, Ledger
 from batchq.spool.parcel import MAX_FILE, read_parcel
 
@@ -45,6 +45,7 @@ def content(layout: Layout, path: str) -> bytes:
     if len(parts) != 3 or parts[0] != "inbox" or parts[1] not in FOLDERS or parts[2] in ("", ".", ".."):
         raise SpoolError(f"{path!r:.200}: expected inbox/<folder>/<file>, the folder one of {', '.join(FOLDERS)}")
     try:
+        check_links(layout)
         read = fs.read_foreign(layout.at(*parts), limit=MAX_FILE, owners=fs.owners_of(layout.new))
     except OSError as error:
         raise SpoolError(f"{path!r:.200}: can't be read ({error.strerror})") from error

@@ -267,6 +267,8 @@ class Sweeper:
                 try:
                     return self._sweep() if fs.try_lock(lock) else Ingested(0, 0, 0)
                 finally:
+                    # A child forked meanwhile has a copy of the descriptor, which would keep the lock.
+                    fs.unlock(lock)
                     fs.close(lock)
             except OSError as error:
                 raise StoreUnavailable(

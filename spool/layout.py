@@ -14,6 +14,7 @@ from batchq.spool import fs
 MAJOR = 1
 _FORMAT = re.compile(rb"batchq-spool (\d{1,9})\n")
 _DB = ("queue.db", "queue.db-wal", "queue.db-shm", "queue.db-journal")
+_INBOX = ("inbox", "inbox/tmp", "inbox/new", "inbox/work", "inbox/bad")
 _LOCKS = ("gate", "seats", "sweep")
 _OURS = frozenset((*_DB, *_LOCKS, "FORMAT", "waiters", "waiting", "ballast", "inbox", "offline", "lost+found"))
 #: Spools that serve while a server is away, and the ledger as it was before it was brought up to date.
@@ -110,6 +111,7 @@ def find(path: str) -> Layout | None:
     """
     layout = Layout(fs.real_path(path))
     try:
+        check_links(layout)
         if not fs.is_there(layout.root):
             return None
         if fault := fs.fault_of_dir(layout.root):
@@ -130,7 +132,9 @@ def prepare(path: str, *, ledger: bool) -> Layout:
     Raises ConfigError (not private, not empty and no spool), StoreError (file system), StoreVersion, StoreUnavailable.
     """
     root = fs.real_path(path)
+    layout = Layout(root)
     try:
+        check_links(layout)
         fs.make_dir(root)
         if fault := fs.fault_of_dir(root):
             raise ConfigError(f"spool: {root}: {fault}")
@@ -139,16 +143,28 @@ def prepare(path: str, *, ledger: bool) -> Layout:
                 f"spool: {root}: lies on {kind}, where SQLite's locks and shared memory do not hold; "
                 "use a local file system (ext4, xfs, btrfs, apfs, tmpfs)"
             )
-        layout = Layout(root)
-        _stamp(layout)
-        for part in ("inbox", "inbox/tmp", "inbox/new", "inbox/work", "inbox/bad"):
+        is_new = not _check_present(layout, fs.names(root))
+        for part in _INBOX:
             fs.make_dir(layout.at(part))
         if ledger:
             fs.make_dir(layout.waiters)
             fs.make_dir(layout.waiting)
+        if is_new:
+            _stamp(layout)
     except OSError as error:
         raise _unusable(root, error) from error
     return layout
+
+
+def check_links(layout: Layout) -> None:
+    """Raise ConfigError if another user's symbolic link replaces the spool, one of its folders or its database."""
+    inside = map(layout.at, (*_INBOX, "inbox/sent", "waiters", "waiting", "ballast", "queue.db"))
+    for path in (layout.root, *filter(fs.is_link, inside)):
+        if link := fs.untrusted_link(path):
+            raise ConfigError(
+                f"spool: {link} is a symbolic link owned by another user (uid {fs.facts(link).st_uid}). "
+                "Remove it, or configure the real path of the spool."
+            )
 
 
 def _unusable(root: str, error: OSError) -> StoreUnavailable:
@@ -156,9 +172,9 @@ def _unusable(root: str, error: OSError) -> StoreUnavailable:
 
 
 def _stamp(layout: Layout) -> None:
-    """Writes FORMAT, or reads it and refuses what this code does not know."""
-    if _check_present(layout, fs.names(layout.root)):
-        return
+    """Write FORMAT. It comes last, so a process that finds it knows that the directories are durable."""
+    # Another process may have created some of them and not synced them yet.
+    fs.flush_parents(layout.new)
     # Two may do this at once: both write the same.
     temporary = f"{layout.format}.{os.getpid()}.{os.urandom(4).hex()}"
     fs.write_whole(temporary, layout.format, b"batchq-spool %d\n" % MAJOR)

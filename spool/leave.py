@@ -8,13 +8,13 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from batchq.lifecycle import State
+from batchq.spool.damage import HISTORY
 from batchq.spool.ledger import Ledger
 from batchq.spool.schema import sql
 
-_LEAVING = (
-    "id,-rank,at,attempts,forgiven,crashes,lost,given,row,"
-    "CASE WHEN noted THEN (SELECT errors FROM note WHERE note.seq=job.seq) END"
-)
+_NUMBERS = ("-rank", "at", "attempts", "forgiven", "crashes", "lost", "given")
+# The casts keep a value of the wrong type from reaching the other store.
+_LEAVING = f"id,{','.join(f'CAST({name} AS INTEGER)' for name in _NUMBERS)},CAST(row AS BLOB),{HISTORY}"
 _LISTS = {
     State.PENDING: sql(f"SELECT {_LEAVING} FROM job WHERE state=0 AND queue=? ORDER BY rank,place LIMIT ?"),
     State.DELAYED: sql(f"SELECT {_LEAVING} FROM job WHERE state=1 AND queue=? ORDER BY at,place LIMIT ?"),

@@ -112,10 +112,10 @@ class Ledger:
         self.layout: Layout = found or Layout(fs.real_path(path))
         self.clock = clock
         self._least = _LEAST[durability]
-        self.lock = threading.RLock()
+        self._lock = threading.RLock()
         self._db: sqlite3.Connection | None = None
         self._gate = WriteLock(self.layout.gate)
-        self.seats = Seats(self.layout, self._gate, self.lock, self._gate_is_free)
+        self._seats = Seats(self.layout, self._gate, self._lock, self._gate_is_free)
         self._pid = os.getpid()
         self._writing = False
         self._wal = Wal(self.layout, clock)
@@ -124,6 +124,19 @@ class Ledger:
         with self.lock:
             self._opened()
         _LEDGERS.add(self)
+
+    @property
+    def lock(self) -> threading.RLock:
+        """The lock that serializes this process's threads."""
+        # uWSGI forks without running Python's fork hooks, so compare the pid on every call.
+        if self._pid != os.getpid():
+            self.drop_inherited()
+        return self._lock
+
+    @property
+    def seats(self) -> Seats:
+        self.drop_inherited()
+        return self._seats
 
     # -- transactions ----------------------------------------------------------------------------------------------
 
@@ -159,7 +172,7 @@ class Ledger:
             except (TypeError, AttributeError) as error:
                 # A number that is text, say. Nobody may die of it: what a worker has run and not settled runs again.
                 raise StoreCorrupt(
-                    f"spool: {self.layout.db}: a value in it is none that can stand there ({type(error).__name__}: "
+                    f"spool: {self.layout.db}: the database contains an invalid value ({type(error).__name__}: "
                     f"{error}); stop everything, copy the directory, then check it"
                 ) from error
             finally:
@@ -341,12 +354,15 @@ class Ledger:
 
     def _opened(self) -> sqlite3.Connection:
         """The connection of this process, under `lock`."""
-        if self._pid != os.getpid():
-            self.drop_inherited()
+        if self._db is None:
+            # Another handle may have inherited a connection to the same file.
+            for other in list(_LEDGERS):
+                other.drop_inherited()
         if self.layout.db in _POISONED:
             raise StoreError(
-                f"spool: {self.layout.db}: this process was forked from inside a call of the store, and SQLite's locks "
-                "do not cross a fork; fork outside of it, or exec"
+                f"spool: {self.layout.db}: this process inherited the open database through a fork, and SQLite's "
+                "locks do not survive one. Under uWSGI, use --lazy-apps or --py-call-uwsgi-fork-hooks. Otherwise "
+                "call app.close() before forking, and do not fork inside a store call."
             )
         if self._broken:
             self._broken = False
@@ -377,7 +393,7 @@ class Ledger:
             with suppress(sqlite3.Error):
                 db.close()
             self._gate.close()
-        self.seats.close()
+        self._seats.close()
         self._wal.close()
 
     def close(self) -> None:
@@ -393,24 +409,33 @@ class Ledger:
         """In a forked child: lets go of the parent's handles without touching SQLite."""
         if self._pid == os.getpid():
             return
-        self._pid = os.getpid()
-        self._writing = self._broken = False
-        if self._db is not None:
-            _abandon(self._db)
-            self._db = None
-            # SQLite keeps its locks on a file a process: the child would believe in those of its parent.
-            _POISONED.add(self.layout.db)
-        # Closed, not unlocked: the lock is shared with the parent, who may hold it.
-        self._gate.close()
-        self.seats.close()
-        self._wal.drop_inherited()
+        with _RESET_LOCKS.setdefault(os.getpid(), threading.RLock()):
+            if self._pid == os.getpid():
+                return
+            # A thread of the parent may have held the lock.
+            self._lock = threading.RLock()
+            self._writing = self._broken = False
+            if self._db is not None:
+                _abandon(self._db)
+                self._db = None
+                if not self.is_absent:
+                    # SQLite tracks file locks per process: the child would assume that it holds its parent's.
+                    _POISONED.add(self.layout.db)
+            self._gate.close()
+            self._seats.close()
+            self._seats = Seats(self.layout, self._gate, self._lock, self._gate_is_free)
+            self._wal.drop_inherited()
+            # Last, so that other threads wait until the reset is complete.
+            self._pid = os.getpid()
 
 
 # -- forks ---------------------------------------------------------------------------------------------------------
 
 _LEDGERS: weakref.WeakSet[Ledger] = weakref.WeakSet()
-_parted: list[Ledger] = []
-#: Databases that a child inherited open, because the fork came from inside a transaction: it must not use them.
+_held_for_fork: list[threading.RLock] = []
+#: One lock per pid, so that a child never uses one that it inherited locked.
+_RESET_LOCKS: dict[int, threading.RLock] = {}
+#: Databases that a child inherited open. It must not use them.
 _POISONED: set[str] = set()
 
 
@@ -425,19 +450,17 @@ def before_fork() -> None:
     """A connection carried over a fork corrupts databases. Whoever forks, all ledgers of the process close first.
     It can be called twice for one fork."""
     for ledger in list(_LEDGERS):
-        ledger.lock.acquire()
-        ledger._wal.lock.acquire()
-        _parted.append(ledger)
+        for lock in (ledger.lock, ledger._wal.lock):
+            lock.acquire()
+            _held_for_fork.append(lock)
         with suppress(Exception):
             ledger.close()
     writelock.before_fork()
 
 
 def _after_fork() -> None:
-    while _parted:
-        ledger = _parted.pop()
-        ledger._wal.lock.release()
-        ledger.lock.release()
+    while _held_for_fork:
+        _held_for_fork.pop().release()
 
 
 os.register_at_fork(before=before_fork, after_in_parent=_after_fork, after_in_child=_after_fork)

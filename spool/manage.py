@@ -20,7 +20,7 @@ _PURGED = (State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD)
 
 def _find(book: Book, job_id: str) -> tuple[State, Standing] | None:
     row = book.db.execute(_FIND, (book.queue, job_id)).fetchone()
-    return None if row is None else (STATE_OF[row[0]], Standing._make(row[1:]))
+    return None if row is None or row[0] not in STATE_OF else (STATE_OF[row[0]], Standing._make(row[1:]))
 
 
 def cancel(book: Book, ids: Sequence[str], limits: Limits) -> list[Word]:

@@ -5,18 +5,18 @@ from __future__ import annotations
 import sqlite3
 from typing import Any, NoReturn
 
-from batchq.errors import ConfigError, StoreCorrupt
+from batchq.errors import ConfigError
 from batchq.job import Job, Page, QueueStats
-from batchq.jsons import orjson
 from batchq.lifecycle import TOTALS, State
+from batchq.spool.damage import HISTORY, parse, read_history
 from batchq.spool.ledger import TALLY_OF, Ledger
 from batchq.spool.schema import COUNTS, STATE_OF, TALLY, sql
 
 _JOB = (
-    "seq,id,state,rank,place,at,attempts,forgiven,crashes,lost,cancel,owner,row,batch,"
+    "seq,id,state,rank,place,at,attempts,forgiven,crashes,lost,cancel,owner,CAST(row AS BLOB),batch,"
     "CASE WHEN noted THEN (SELECT reason FROM note WHERE note.seq=job.seq) END,"
-    "CASE WHEN noted THEN (SELECT errors FROM note WHERE note.seq=job.seq) END,"
-    "CASE WHEN noted THEN (SELECT result FROM note WHERE note.seq=job.seq) END"
+    f"{HISTORY},"
+    "CASE WHEN noted THEN (SELECT CAST(result AS BLOB) FROM note WHERE note.seq=job.seq) END"
 )
 _QUEUES = sql(
     "SELECT queue FROM tally WHERE enqueued>0 OR EXISTS(SELECT 1 FROM batch WHERE batch.queue=tally.queue) "
@@ -75,7 +75,8 @@ def _oldest(db: sqlite3.Connection, queue: str) -> int | None:
     rank = _LEAST
     while row := db.execute(_TOP, (queue, rank)).fetchone():
         rank, at = row
-        since = at if since is None else min(since, at)
+        if isinstance(at, int):
+            since = at if since is None else min(since, at)
     return since
 
 
@@ -89,6 +90,9 @@ def jobs(ledger: Ledger, queue: str, state: State, cursor: str, limit: int) -> P
         return Page((), "")
     limit = max(1, limit)
     rows = ledger.look(_LISTS[state], (queue, *_place_of(cursor, state), limit + 1))
+    if len(rows) > limit and not all(isinstance(key, int) for key in rows[limit - 1][3:6]):
+        # A cursor cannot point at a damaged sort key, so the page grows past it.
+        return jobs(ledger, queue, state, cursor, 2 * limit)
     page = tuple(_job(queue, row) for row in rows[:limit])
     return Page(page, _cursor_of(rows[limit - 1], state) if len(rows) > limit else "")
 
@@ -124,38 +128,36 @@ def _refuse(cursor: str, state: State) -> NoReturn:
     )
 
 
+def _typed(value: object, kind: type, default: object = None) -> Any:
+    return value if isinstance(value, kind) else default
+
+
 def _job(queue: str, columns: tuple[Any, ...]) -> Job:
-    _, job_id, state, rank, _, at, attempts, forgiven, crashes, lost, cancel, owner, raw, batch, *told = columns
-    reason, errors, result = told
-    try:
-        row = orjson.loads(raw)
-        entries = tuple(orjson.loads(line) for line in (errors or b"").split(b"\n") if line)
-        value = orjson.loads(result) if result else None
-        return Job(
-            id=job_id,
-            queue=queue,
-            job=row["job"],
-            state=STATE_OF[state],
-            attempts=attempts,
-            priority=-rank,
-            enqueued_ms=row["t"],
-            args=row.get("args", []),
-            kwargs=row.get("kwargs", {}),
-            since_ms=at,
-            forgiven=forgiven,
-            crashes=crashes,
-            lost=lost,
-            reason=reason or "",
-            errors=entries,
-            worker=owner or "",
-            cancel=bool(cancel),
-            result=value,
-            max_attempts=row.get("max"),
-            timeout_ms=row.get("timeout"),
-            keep_ms=row.get("keep"),
-            batch=batch or "",
-        )
-    except (orjson.JSONDecodeError, KeyError, TypeError, AttributeError) as error:
-        raise StoreCorrupt(
-            f"job {job_id}: its row, errors or result are not what batchq wrote ({error!r}); purge it"
-        ) from error
+    """Build a Job. Damaged values read as defaults, so that the job can still be listed and purged."""
+    _, job_id, state, *numbers, owner, raw, batch, reason, errors, result = columns
+    rank, _, at, attempts, forgiven, crashes, lost, cancel = (n if isinstance(n, int) else 0 for n in numbers)
+    row = _typed(parse(raw), dict, {})
+    return Job(
+        id=str(job_id),
+        queue=queue,
+        job=_typed(row.get("job"), str, ""),
+        state=STATE_OF.get(state, State.DEAD),
+        attempts=attempts,
+        priority=-rank,
+        enqueued_ms=_typed(row.get("t"), int, 0),
+        args=_typed(row.get("args"), list, []),
+        kwargs=_typed(row.get("kwargs"), dict, {}),
+        since_ms=at,
+        forgiven=forgiven,
+        crashes=crashes,
+        lost=lost,
+        reason=_typed(reason, str, ""),
+        errors=tuple(read_history(errors)),
+        worker=_typed(owner, str, ""),
+        cancel=bool(cancel),
+        result=parse(result),
+        max_attempts=_typed(row.get("max"), int),
+        timeout_ms=_typed(row.get("timeout"), int),
+        keep_ms=_typed(row.get("keep"), int),
+        batch=_typed(batch, str, ""),
+    )

@@ -8,6 +8,7 @@ from typing import Any, NamedTuple
 from batchq.clock import MAX_FIRE_MS, fire_ms
 from batchq.job import ERRORS_KEPT, Claim
 from batchq.lifecycle import State
+from batchq.spool import damage
 from batchq.spool.hall import gone
 from batchq.spool.ledger import Book
 from batchq.spool.schema import COUNTS, STATE, sql
@@ -39,11 +40,11 @@ class Standing(NamedTuple):
 #: The columns of a Standing.
 COLUMNS = ",".join(Standing._fields)
 
-_HELD = sql(f"SELECT {COLUMNS} FROM job WHERE state=2 AND queue=? AND owner=?")
-_ROW = sql("SELECT row FROM job WHERE seq=?")
+_HELD = sql(f"SELECT {COLUMNS},{damage.VALID} FROM job WHERE state=2 AND queue=? AND owner=?")
+_ROW = sql("SELECT CAST(row AS BLOB) FROM job WHERE seq=?")
 _PUT = sql("UPDATE job SET state=?,place=?,at=?,forgiven=?,crashes=?,lost=?,cancel=?,noted=?,owner=NULL WHERE seq=?")
 _DELETE = sql("DELETE FROM job WHERE seq=?")
-_ERRORS = sql("SELECT errors FROM note WHERE seq=?")
+_ERRORS = sql("SELECT CAST(errors AS BLOB) FROM note WHERE seq=?")
 _NOTE = sql(
     "INSERT INTO note(seq,reason,errors,result) VALUES(?,?,?,?) "
     "ON CONFLICT(seq) DO UPDATE SET reason=excluded.reason,errors=excluded.errors,result=excluded.result"
@@ -53,12 +54,15 @@ _REMEMBER = sql(
     "INSERT INTO gone(queue,id,until) VALUES(?,?,?) ON CONFLICT(queue,id) DO UPDATE SET until=excluded.until"
 )
 _LEASE = sql("SELECT until FROM lease WHERE queue=? AND worker=?")
-_EARLIEST = sql("SELECT at FROM job WHERE state=1 AND queue=? ORDER BY at,place LIMIT 1")
+_EARLIEST = sql(f"SELECT at FROM job WHERE state=1 AND queue=? AND at<{damage.MAX_NUMBER} ORDER BY at,place LIMIT 1")
 
 
 def held(book: Book, worker: str) -> dict[str, Standing]:
-    """What a worker holds, by id, in the order of the claims."""
-    rows = [Standing._make(row) for row in book.db.execute(_HELD, (book.queue, worker))]
+    """What a worker holds, by id, in the order of the claims. Damaged jobs are buried and left out."""
+    found = book.db.execute(_HELD, (book.queue, worker)).fetchall()
+    rows = [Standing._make(row[:-1]) for row in found if row[-1]]
+    if len(rows) < len(found):
+        damage.bury(book, [row[0] for row in found if not row[-1]])
     rows.sort(key=lambda s: (s.rank, s.place))
     return {standing.id: standing for standing in rows}
 

@@ -150,7 +150,7 @@ class FifoWaiter:
 
     def stand_down(self) -> None:
         """The calling thread has found work. If it was this one's to wait, hints are for others from now on."""
-        if self._armed and self._thread == get_ident():
+        if self._armed and self._thread == get_ident() and self._pid == os.getpid():
             self._unlink()
 
     def _unlink(self) -> None:

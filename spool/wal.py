@@ -119,6 +119,7 @@ class Wal:
 
     def drop_inherited(self) -> None:
         """The same in a forked child, where another thread of the parent may have had the lock."""
+        self.lock = threading.RLock()
         self._file.close()
 
 

@@ -7,6 +7,7 @@ it may fail, and says the same in its error. (The gates of `gates.py` are anothe
 
 from __future__ import annotations
 
+import os
 import threading
 from typing import Final, NamedTuple
 
@@ -69,6 +70,7 @@ class WriteLock:
     def __init__(self, path: str) -> None:
         self.path = path
         self._fd = -1
+        self._pid = 0
         self._identity: fs.Identity = (0, 0)
         #: How long the last `lock` took.
         self.waited_s = 0.0
@@ -81,6 +83,7 @@ class WriteLock:
         """Raises OSError."""
         if self._fd < 0:
             self._fd = fs.open_lock(self.path)
+            self._pid = os.getpid()
             self._identity = fs.identity_of(self._fd)
 
     def lock(self) -> None:
@@ -145,6 +148,10 @@ class WriteLock:
     def close(self) -> None:
         fd, self._fd = self._fd, -1
         if fd >= 0:
+            # A forked child shares the lock through its copy of the descriptor. Closing alone would not release it,
+            # and the child must not release its parent's.
+            if self._pid == os.getpid():
+                fs.unlock(fd)
             fs.close(fd)
 
 
@@ -155,6 +162,16 @@ _waits: dict[_Wait, float] = {}
 _told: dict[str, float] = {}
 _watcher: threading.Thread | None = None
 _end = threading.Event()
+_pid = os.getpid()
+
+
+def _drop_inherited() -> None:
+    """In a forked child, forget the parent's watcher thread and its locks."""
+    global _pid, _guard, _watcher, _end
+    if _pid != os.getpid():
+        _guard, _watcher, _end = threading.Lock(), None, threading.Event()
+        _waits.clear()
+        _pid = os.getpid()
 
 
 class _Wait:
@@ -166,6 +183,7 @@ class _Wait:
 
     def __enter__(self) -> None:
         global _watcher
+        _drop_inherited()
         try:
             with _guard:
                 _waits[self] = monotonic()
@@ -179,7 +197,7 @@ class _Wait:
             raise
 
     def __exit__(self, *error: object) -> None:
-        since = _waits.pop(self)
+        since = _waits.pop(self, 0.0)
         if self.told:
             _told.pop(self.path, None)
             log.event("warning", "gate_free", gate=self.path, after_ms=int((monotonic() - since) * 1000))
@@ -209,6 +227,7 @@ def _watch() -> None:
 
 def before_fork() -> None:
     """No thread of ours may be running while the process forks. Called while no ledger can be used."""
+    _drop_inherited()
     watcher = _watcher
     if watcher is not None:
         _end.set()

@@ -212,9 +212,9 @@ def test_values_that_are_none_of_their_columns_need_a_person(path: Path, table: 
 
 def test_value_that_is_none_is_damage_to_whoever_works(path: Path) -> None:
     """And not the end of a worker, which has run jobs that it could not settle then, over and over."""
-    change(path, "UPDATE job SET attempts='many' WHERE id='p2'")
+    change(path, "UPDATE tally SET n_active='many'")
     store = SpoolStore(path)
-    with pytest.raises(StoreCorrupt, match="a value in it is none"):
+    with pytest.raises(StoreCorrupt, match="contains an invalid value"):
         claim_all(store, "w2")
     store.close()
 

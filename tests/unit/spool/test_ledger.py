@@ -423,9 +423,9 @@ def test_child_forked_inside_a_transaction_is_refused(
     children = []
 
     def child() -> None:
-        with pytest.raises(StoreError, match="forked from inside a call of the store"):
+        with pytest.raises(StoreError, match="inherited the open database"):
             store.enqueue(Q, [a_job("child")])
-        with pytest.raises(StoreError, match="fork outside of it, or exec"):
+        with pytest.raises(StoreError, match="do not fork inside a store call"):
             SpoolStore(path)
 
     def passed(point: str) -> None:

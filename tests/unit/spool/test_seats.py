@@ -310,7 +310,7 @@ def test_what_was_settled_before_a_rest_is_told_whatever_the_claim_meets(
         claims = _claims(store, "w", 40)
         store.enqueue(Q, [a_job()])
         with closing(sqlite3.connect(path / "queue.db")) as db, db:
-            db.execute("UPDATE job SET attempts='many' WHERE state=0")
+            db.execute("UPDATE job SET id=CAST(x'ff' AS TEXT) WHERE state=0")
         monkeypatch.setattr(store._ledger.seats, "is_crowded", lambda: True)
         monkeypatch.setattr(store._ledger.seats, "rest", lambda _: None)
         answer = store.exchange(Q, "w", list(map(Completed, claims)), 40, 0)
