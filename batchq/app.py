@@ -654,11 +654,11 @@ class App:
         # A store that another thread is opening is waited for. Its modules are half imported, and would stay so in the
         # child, which would wait for them for ever.
         self._is_held = self._store is None and self._lock.acquire(timeout=_OPENING_S)
-        if self._is_held and self._store is not None and "batchq.spool.ledger" in sys.modules:
-            from batchq.spool import ledger
+        if self._is_held and self._store is not None and "batchq.spool.disk.database" in sys.modules:
+            from batchq.spool.disk import database
 
             # Its turn in this fork was before there was anything to be held.
-            ledger.before_fork()
+            database.before_fork()
         if self._fallback is not None:
             self._fallback.before_fork()
             self._forking = self._fallback

@@ -260,7 +260,7 @@ def _leases(store: Store) -> Iterator[Finding]:
 
 def _spool(settings: Settings, kind: str, masters: list[dict[str, Any]]) -> Iterator[Finding]:
     from batchq.fallback.producer import fault_of
-    from batchq.spool import fs
+    from batchq.spool.disk import fs
 
     is_store = kind == "spool"
     path = settings.own_spool
@@ -287,7 +287,7 @@ def _spool(settings: Settings, kind: str, masters: list[dict[str, Any]]) -> Iter
 
 
 def _room(root: str) -> Finding:
-    from batchq.spool import fs
+    from batchq.spool.disk import fs
 
     free, inodes = fs.free_bytes(root), fs.free_inodes(root)
     level: Level = "ok"
@@ -301,7 +301,8 @@ def _room(root: str) -> Finding:
 
 def _inbox(root: str, is_store: bool, masters: list[dict[str, Any]]) -> Iterator[Finding]:
     """What waits, and whether anybody will send it."""
-    from batchq.spool import fs, inbox
+    from batchq.spool import inbox
+    from batchq.spool.disk import fs
 
     try:
         found = inbox.census(root)

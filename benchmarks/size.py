@@ -129,14 +129,14 @@ def pending(args: argparse.Namespace, name: str, url: str) -> None:
 
 def give_back(url: str) -> None:
     from batchq.clock import SYSTEM
-    from batchq.spool.hands import vacuum
-    from batchq.spool.ledger import Ledger
+    from batchq.spool.disk.database import FileDatabase
+    from batchq.spool.tools.maintenance import vacuum
 
-    ledger = Ledger(url.removeprefix("spool:"), clock=SYSTEM, durability="power")
+    database = FileDatabase(url.removeprefix("spool:"), clock=SYSTEM, durability="power")
     began = time.perf_counter()
-    done = vacuum(ledger)
+    done = vacuum(database)
     seconds = time.perf_counter() - began
-    ledger.close()
+    database.close()
     rig.row("spool", "vacuum", f"{done.before / 1e6:,.1f} MB to {done.after / 1e6:,.1f} MB", f"in {seconds:.2f} s")
 
 

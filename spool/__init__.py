@@ -1,7 +1,6 @@
-"""The file spool: an SQLite ledger and a drop box of plain files, in one directory. FORMAT.md describes the directory.
+"""The file spool: an SQLite database and an inbox of plain files in one directory, described in FORMAT.md.
 
-One move, one place: the verbs of `lifecycle.py` are functions in enqueue.py, claim.py, settle.py, lease.py and
-manage.py; ledger.py has the transactions, inbox.py the files that others drop, fs.py all system calls.
+`engine` has the store operations in SQL, `disk` the file handling, and `tools` the maintenance commands.
 """
 
 from batchq.spool.inbox import drop

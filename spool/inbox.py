@@ -19,12 +19,12 @@ from batchq.clock import SYSTEM, Clock
 from batchq.errors import StoreFull, StoreUnavailable
 from batchq.job import Mark, NewJob
 from batchq.lifecycle import Word
-from batchq.spool import ballast, fs, wake
-from batchq.spool.enqueue import enqueue, set_mark
-from batchq.spool.layout import Layout, prepare
-from batchq.spool.ledger import Flush, Ledger
+from batchq.spool.disk import fs, reserve, wake
+from batchq.spool.disk.database import FileDatabase, Flush
+from batchq.spool.disk.layout import Layout, prepare
+from batchq.spool.engine.enqueue import enqueue, set_mark
+from batchq.spool.engine.schema import sql
 from batchq.spool.parcel import MAX_FILE, Entry, Parcel, addressee, jobs_in, new_name, pack, read_parcel
-from batchq.spool.schema import sql
 from batchq.store import Ingested, Limits
 
 #: What one sweep takes: it must not keep its caller from renewing leases.
@@ -240,30 +240,30 @@ def census(path: str | os.PathLike[str]) -> Census:
     return Box(layout, SYSTEM, Limits()).census()
 
 
-# -- into the ledger -------------------------------------------------------------------------------------------------
+# -- into the database -------------------------------------------------------------------------------------------------
 
 
 class Sweeper:
-    """Empties the inbox into the ledger beside it."""
+    """Empties the inbox into the database beside it."""
 
-    def __init__(self, ledger: Ledger, limits: Limits) -> None:
-        self._ledger = ledger
+    def __init__(self, database: FileDatabase, limits: Limits) -> None:
+        self._database = database
         self._limits = limits
-        self._box = Box(ledger.layout, ledger.clock, limits)
+        self._box = Box(database.layout, database.clock, limits)
         #: Marks of parcels that were unlinked: the next step, which flushes work/ first, takes them away.
         self._over: list[tuple[str, str]] = []
         self._tidy_at = 0.0
 
     def sweep(self) -> Ingested:
-        """Raises StoreFull and the like of the ledger; the files stay where they are then."""
-        ledger = self._ledger
-        with ledger.lock:
+        """Raises StoreFull and the like of the database; the files stay where they are then."""
+        database = self._database
+        with database.lock:
             try:
                 self._tidy()
                 # A look without the lock: mostly there is nothing.
                 if not self._box.has_any():
                     return Ingested(0, 0, 0)
-                lock = fs.open_lock(ledger.layout.sweep)
+                lock = fs.open_lock(database.layout.sweep)
                 try:
                     return self._sweep() if fs.try_lock(lock) else Ingested(0, 0, 0)
                 finally:
@@ -272,21 +272,21 @@ class Sweeper:
                     fs.close(lock)
             except OSError as error:
                 raise StoreUnavailable(
-                    f"spool: {ledger.layout.at('inbox')}: {error}; check the disk and the owner"
+                    f"spool: {database.layout.at('inbox')}: {error}; check the disk and the owner"
                 ) from error
 
     def _tidy(self) -> None:
-        now = self._ledger.clock.monotonic()
+        now = self._database.clock.monotonic()
         if now >= self._tidy_at:
             self._tidy_at = now + TIDY_S
             self._box.tidy()
-            wake.tidy(self._ledger.layout, self._ledger.clock.now_us() / 1e6)
-            ballast.keep(self._ledger.layout)
+            wake.tidy(self._database.layout, self._database.clock.now_us() / 1e6)
+            reserve.keep(self._database.layout)
 
     def _sweep(self) -> Ingested:
         files = jobs = bad = 0
         names = self._box.take(_SWEEP_FILES)
-        self._ledger.check_room()
+        self._database.check_room()
         step: list[Parcel] = []
         for name in names:
             try:
@@ -319,16 +319,16 @@ class Sweeper:
     def _ingest(self, parcels: Sequence[Parcel]) -> int:
         """Jobs and marks of some parcels in one transaction (I3), flushed in every mode (I4), then the unlinks (I5)."""
         fresh = 0
-        with self._ledger.write(Flush.ALWAYS) as tx:
+        with self._database.write(Flush.ALWAYS) as tx:
             for queue, u in self._over:
                 tx.db.execute(_TAKEN, (queue, u))
             for parcel in parcels:
                 groups = _grouped(parcel.entries)
                 # The parcel's own mark, one a queue. It needs no end here: Box.read looks after that.
-                first = {queue for queue, _ in groups if set_mark(tx.book(queue), Mark(parcel.u, 1), 2**62)}
+                first = {queue for queue, _ in groups if set_mark(tx.queue(queue), Mark(parcel.u, 1), 2**62)}
                 for (queue, mark), jobs in groups.items():
                     if queue in first:
-                        fresh += enqueue(tx.book(queue), jobs, mark, self._limits).count(Word.OK)
+                        fresh += enqueue(tx.queue(queue), jobs, mark, self._limits).count(Word.OK)
         fs.passed("I4")
         self._over = []
         for parcel in parcels:

@@ -21,8 +21,8 @@ from batchq.errors import StoreFull
 from batchq.redis.outage import Outage
 from batchq.redis.store import RedisStore
 from batchq.redis.sync import Confirm
-from batchq.spool import fs
-from batchq.spool.layout import Layout
+from batchq.spool.disk import fs
+from batchq.spool.disk.layout import Layout
 
 #: How long a file stands there at least: in that time a server that syncs each second has done so. With `grace` nothing
 #: else is known, so it is long enough for slow disks. `waitaof` asks besides; but there are servers that say yes under

@@ -18,7 +18,8 @@ from batchq.job import Claim
 from batchq.lifecycle import State
 from batchq.master.sweeps import reap_lost
 from batchq.redis.store import Adopted, RedisStore
-from batchq.spool import SpoolStore, fs
+from batchq.spool import SpoolStore
+from batchq.spool.disk import fs
 from batchq.worker.runner import Terms
 
 #: What one round trip carries.

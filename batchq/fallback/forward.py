@@ -21,9 +21,9 @@ from batchq.job import Mark, NewJob
 from batchq.redis.outage import Outage
 from batchq.redis.store import Parcelled, RedisStore
 from batchq.redis.sync import SYNC_MS, Confirm
-from batchq.spool import fs
+from batchq.spool.disk import fs
+from batchq.spool.disk.layout import Layout, prepare
 from batchq.spool.inbox import TIDY_S, Box, waiting
-from batchq.spool.layout import Layout, prepare
 from batchq.spool.parcel import Entry, Parcel, address_of, addressee, jobs_in
 from batchq.store import Ingested, Limits
 

@@ -21,8 +21,9 @@ from batchq.fallback.emptying import empty
 from batchq.jsons import orjson
 from batchq.redis.store import RedisStore
 from batchq.registry import Registry
-from batchq.spool import SpoolStore, fs
-from batchq.spool.layout import Layout, prepare
+from batchq.spool import SpoolStore
+from batchq.spool.disk import fs
+from batchq.spool.disk.layout import Layout, prepare
 from batchq.spool.parcel import MAX_FILE, Entry, address_of, addressee, read_parcel, without_address
 
 #: An outage that is over sooner is not worth a second pool.

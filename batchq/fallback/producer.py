@@ -39,7 +39,7 @@ EPHEMERAL = frozenset(("tmpfs", "ramfs", "overlay", "aufs", "rootfs", "devtmpfs"
 
 def fault_of(path: str, *, ephemeral: bool) -> str:
     """Why jobs can't wait at this path; "" where they can. Makes nothing."""
-    from batchq.spool import fs
+    from batchq.spool.disk import fs
 
     there = fs.real_path(path)
     while not os.path.exists(there):

@@ -17,7 +17,7 @@ from pathlib import Path
 import psutil
 import pytest
 
-from batchq.spool.layout import prepare
+from batchq.spool.disk.layout import prepare
 from tests.cases.helpers import call
 from tests.faults.proxy import Proxy
 from tests.faults.wallclock import WallClock
@@ -291,7 +291,7 @@ def test_a_forwarder_that_is_killed_and_hears_no_answers_forwards_each_job_once(
 PRODUCER = """
 import os, signal, sys
 from app import app
-import batchq.spool.fs as fs
+import batchq.spool.disk.fs as fs
 
 if len(sys.argv) > 1:
     # The file is written, and not yet in its place.

@@ -68,7 +68,9 @@ def test_every_verb_has_its_contract_file() -> None:
 def test_the_table_of_moves_names_the_places() -> None:
     """Each row's script and spool file exist, and the spool file has a function of that name."""
     rows = re.findall(
-        r"^\| (\w+) \|.*\| `(lua/\w+\.lua)` \| `(spool/\w+\.py)` \|$", (ROOT / "ARCHITECTURE.md").read_text(), re.M
+        r"^\| (\w+) \|.*\| `(lua/\w+\.lua)` \| `(spool/engine/\w+\.py)` \|$",
+        (ROOT / "ARCHITECTURE.md").read_text(),
+        re.M,
     )
     assert [verb for verb, _, _ in rows] == list(VERBS)
     for verb, script, module in rows:

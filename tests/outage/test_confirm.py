@@ -23,7 +23,8 @@ from batchq.lifecycle import State
 from batchq.redis.connect import PROBE_WAIT_S
 from batchq.redis.store import RedisStore
 from batchq.redis.sync import Confirm
-from batchq.spool import drop, fs, inbox
+from batchq.spool import drop, inbox
+from batchq.spool.disk import fs
 from batchq.spool.parcel import address_of
 from batchq.store import Concern, Ingested, Limits
 from batchq.stores import attach_inbox

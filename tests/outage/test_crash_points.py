@@ -15,8 +15,8 @@ from batchq.job import Completed, NewJob
 from batchq.redis.store import RedisStore
 from batchq.redis.sync import Confirm
 from batchq.spool import SpoolStore, inbox
-from batchq.spool.check import Level, check, is_well
 from batchq.spool.parcel import address_of
+from batchq.spool.tools.check import Level, check, is_well
 from batchq.store import Limits, Store
 from tests.servers import Server
 from tests.unit.spool.helpers import end_at, wait_for

@@ -23,7 +23,7 @@ from batchq.config import Settings, load
 from batchq.job import Job, NewJob, QueueStats, new_id, pack_row
 from batchq.lifecycle import unaccounted
 from batchq.master import guardian
-from batchq.spool.check import Level, check
+from batchq.spool.tools.check import Level, check
 from batchq.store import Store
 from batchq.stores import open_store
 from tests.process.ledger import WRITER, Ledger

@@ -16,7 +16,7 @@ from pathlib import Path
 from batchq.job import Claim, NewJob, new_id, pack_row
 from batchq.lifecycle import unaccounted
 from batchq.spool import SpoolStore
-from batchq.spool.schema import COUNTS, STATE
+from batchq.spool.engine.schema import COUNTS, STATE
 
 Q = "mail"
 LEASE_MS = 15_000
@@ -48,7 +48,7 @@ def end_at(point: str, code: str, *args: str) -> None:
     """Runs code in a child that ends without a word when it passes a point of a protocol."""
     prelude = f"""
 import os
-from batchq.spool import fs
+from batchq.spool.disk import fs
 def passed(here, point={point!r}):
     if here == point:
         os._exit({ENDED_THERE})

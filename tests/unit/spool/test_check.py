@@ -15,10 +15,12 @@ from batchq.clock import SYSTEM
 from batchq.errors import ConfigError, SpoolError, StoreCorrupt, StoreError, StoreFull, StoreUnavailable
 from batchq.job import Buried, Completed, Mark, pack_error, pack_row
 from batchq.lifecycle import State
-from batchq.spool import SpoolStore, drop, dump, fs, hands
-from batchq.spool.check import Finding, Level, check, is_well
-from batchq.spool.ledger import Ledger
-from batchq.spool.salvage import _KEYS, salvage
+from batchq.spool import SpoolStore, drop
+from batchq.spool.disk import fs
+from batchq.spool.disk.database import FileDatabase
+from batchq.spool.tools import dump, maintenance
+from batchq.spool.tools.check import Finding, Level, check, is_well
+from batchq.spool.tools.salvage import _KEYS, salvage
 from batchq.store import Ingested
 from batchq.tally import NewBatch
 from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all
@@ -237,19 +239,19 @@ def test_dump_and_salvage_know_every_table(path: Path) -> None:
 
 
 def dumped(path: Path) -> list[bytes]:
-    ledger = Ledger(str(path), clock=SYSTEM, durability="power")
+    database = FileDatabase(str(path), clock=SYSTEM, durability="power")
     try:
-        return list(dump.dump(ledger))
+        return list(dump.dump(database))
     finally:
-        ledger.close()
+        database.close()
 
 
 def loaded(path: Path, lines: list[bytes]) -> int:
-    ledger = Ledger(str(path), clock=SYSTEM, durability="power")
+    database = FileDatabase(str(path), clock=SYSTEM, durability="power")
     try:
-        return dump.load(ledger, lines)
+        return dump.load(database, lines)
     finally:
-        ledger.close()
+        database.close()
 
 
 def test_loaded_dump_is_the_same_ledger(path: Path, tmp_path: Path) -> None:
@@ -447,11 +449,11 @@ def test_mended_file_is_accepted(path: Path) -> None:
     (path / "inbox" / "new" / "orders.json").write_text('{"job":5}')
     assert store.sweep_inbox() == Ingested(0, 0, 1)
     [name] = [one for one in os.listdir(path / "inbox" / "bad") if not one.endswith(".why")]
-    layout = store._ledger.layout
+    layout = store._database.layout
     with pytest.raises(SpoolError, match="still is no parcel: line 1: job: expected the handler's name"):
-        hands.accept(layout, name)
+        maintenance.accept(layout, name)
     (path / "inbox" / "bad" / name).write_text('{"job":"send","id":"mended"}')
-    assert hands.accept(layout, f"bad/{name}") == 1
+    assert maintenance.accept(layout, f"bad/{name}") == 1
     assert os.listdir(path / "inbox" / "bad") == []
     assert os.listdir(path / "inbox" / "new") == ["orders.json"]
     assert store.sweep_inbox() == Ingested(1, 1, 0)
@@ -461,7 +463,7 @@ def test_mended_file_is_accepted(path: Path) -> None:
 @pytest.mark.parametrize("name", ["../queue.db", "none", "x.why", "", "inbox/new/a", "/etc/passwd"])
 def test_what_is_no_file_moved_aside_is_not_accepted(path: Path, name: str) -> None:
     with pytest.raises(SpoolError):
-        hands.accept(SpoolStore(path)._ledger.layout, name)
+        maintenance.accept(SpoolStore(path)._database.layout, name)
 
 
 def test_vacuum_gives_room_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -471,31 +473,31 @@ def test_vacuum_gives_room_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     for claims in iter(lambda: claim_all(store, "w1"), []):
         store.complete(Q, "w1", [Completed(claim) for claim in claims])
     store.enqueue(Q, [a_job("left")])
-    ledger = Ledger(str(tmp_path / "s"), clock=SYSTEM, durability="power")
+    database = FileDatabase(str(tmp_path / "s"), clock=SYSTEM, durability="power")
     with monkeypatch.context() as patch:
         patch.setattr(fs, "free_bytes", lambda path: 0)
         with pytest.raises(StoreFull, match="vacuum needs"):
-            hands.vacuum(ledger)
-    before, after = hands.vacuum(ledger)
+            maintenance.vacuum(database)
+    before, after = maintenance.vacuum(database)
     assert before > 1_500_000
     assert after < before / 10
     assert after == (tmp_path / "s" / "queue.db").stat().st_size
-    ledger.close()
+    database.close()
     assert [claim.id for claim in claim_all(store, "w2")] == ["left"]
     store.close()
     check_books(tmp_path / "s")
 
 
 def test_sql_reads_and_writes_only_when_told(path: Path) -> None:
-    ledger = Ledger(str(path), clock=SYSTEM, durability="power")
-    answer = hands.ask(ledger, "SELECT id FROM job WHERE state=0 ORDER BY id", write=False)
+    database = FileDatabase(str(path), clock=SYSTEM, durability="power")
+    answer = maintenance.ask(database, "SELECT id FROM job WHERE state=0 ORDER BY id", write=False)
     assert (answer.columns, answer.rows) == (["id"], [("elsewhere",), ("p1",), ("p2",)])
     for statement in ("DELETE FROM job", "UPDATE tally SET paused=1", "DROP TABLE job"):
         with pytest.raises(ConfigError, match="to write say --write"):
-            hands.ask(ledger, statement, write=False)
+            maintenance.ask(database, statement, write=False)
     with pytest.raises(ConfigError, match="syntax error"):
-        hands.ask(ledger, "SELEC", write=True)
-    assert hands.ask(ledger, "UPDATE tally SET paused=0 WHERE queue='other'", write=True).changed == 1
-    ledger.close()
+        maintenance.ask(database, "SELEC", write=True)
+    assert maintenance.ask(database, "UPDATE tally SET paused=0 WHERE queue='other'", write=True).changed == 1
+    database.close()
     assert orjson.loads(dumped(path)[2])["paused"] == 0
     check_books(path)

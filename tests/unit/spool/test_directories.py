@@ -6,7 +6,8 @@ from contextlib import closing
 import pytest
 
 from batchq.errors import ConfigError
-from batchq.spool import SpoolStore, drop, fs
+from batchq.spool import SpoolStore, drop
+from batchq.spool.disk import fs
 from tests.unit.spool.helpers import Q, a_job
 
 needs_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a link to another user")

@@ -14,8 +14,8 @@ import pytest
 import batchq.spool
 from batchq.job import Buried, pack_error
 from batchq.spool import SpoolStore
+from batchq.spool.engine.schema import USER_VERSION
 from batchq.spool.parcel import ROUTE
-from batchq.spool.schema import USER_VERSION
 from tests.unit.spool.helpers import Q, a_job, claim_all
 
 TEXT = (Path(batchq.spool.__file__).parent / "FORMAT.md").read_text()

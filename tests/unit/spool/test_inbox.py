@@ -15,7 +15,8 @@ from batchq.clock import MAX_FIRE_MS, ManualClock
 from batchq.errors import ConfigError, StoreFull
 from batchq.job import Completed, Mark, NewJob, pack_row
 from batchq.lifecycle import State, Word
-from batchq.spool import SpoolStore, drop, fs, inbox
+from batchq.spool import SpoolStore, drop, inbox
+from batchq.spool.disk import fs
 from batchq.store import Ingested, Limits
 from tests.unit.spool.helpers import Q, a_job, check_books, claim_all, end_at, fork, wait
 
@@ -47,7 +48,7 @@ def put(path: Path, name: str, data: bytes | str) -> None:
     temporary.rename(path / "inbox" / "new" / name)
 
 
-def standing(store: SpoolStore, queue: str = Q, state: State = State.PENDING) -> list[str]:
+def record(store: SpoolStore, queue: str = Q, state: State = State.PENDING) -> list[str]:
     return [job.id for job in store.jobs(queue, state, limit=10_000).jobs]
 
 
@@ -120,7 +121,7 @@ def test_pretty_printed_object_is_one_job(store: SpoolStore, path: Path) -> None
     """People drop files that their editor has formatted."""
     put(path, "job.json", json.dumps({"id": "a", "queue": Q, "job": "send", "args": [1]}, indent=2))
     assert store.sweep_inbox() == Ingested(1, 1, 0)
-    assert standing(store) == ["a"]
+    assert record(store) == ["a"]
 
 
 def test_id_in_a_file_is_remembered_like_one_that_a_caller_gave(store: SpoolStore, path: Path) -> None:
@@ -145,7 +146,7 @@ def test_what_drop_writes_is_what_sweep_reads(store: SpoolStore, path: Path, clo
     assert name.endswith(".4.ndjson")
     assert inbox.census(path) == inbox.Census(1, 4, 0)
     assert store.sweep_inbox() == Ingested(1, 4, 0)
-    assert standing(store) == ["first", "plain"]
+    assert record(store) == ["first", "plain"]
     fires = {job.id: (job.since_ms, job.priority) for job in store.jobs("other", State.DELAYED).jobs}
     assert fires == {"late": (store.now_ms() + 5000, -100), "dated": (store.now_ms() + 9000, 0)}
     [first, plain] = claim_all(store, "w1")
@@ -162,7 +163,7 @@ def test_many_jobs_are_several_parcels(store: SpoolStore, path: Path) -> None:
     assert len(drop(path, [(Q, large), (Q, large._replace(id="larger"))])) == 2
     while store.sweep_inbox().files:
         pass
-    assert standing(store) == [*ids, "large", "larger"]
+    assert record(store) == [*ids, "large", "larger"]
 
 
 def test_copy_of_a_call_that_may_have_been_done_runs_once(store: SpoolStore, path: Path) -> None:
@@ -173,7 +174,7 @@ def test_copy_of_a_call_that_may_have_been_done_runs_once(store: SpoolStore, pat
     drop(path, [(Q, a_job("a"))], mark=done, maybe=True)
     drop(path, [(Q, a_job("b"))], mark=lost, maybe=True)
     assert store.sweep_inbox() == Ingested(2, 1, 0)
-    assert standing(store) == ["b"]
+    assert record(store) == ["b"]
     assert store.enqueue(Q, [a_job("b")], lost) == [Word.AGAIN]
 
 
@@ -232,7 +233,7 @@ def test_parcel_with_a_bad_line_is_moved_aside_whole(store: SpoolStore, path: Pa
     put(path, "2.json", data)
     put(path, "3.json", '{"job":"send","queue":"mail","id":"after"}')
     assert store.sweep_inbox() == Ingested(2, 2, 1)
-    assert standing(store) == ["before", "after"]
+    assert record(store) == ["before", "after"]
     assert store.queues() == [Q]
     assert list(reasons(path)) == ["2.json"]
     assert why in reasons(path)["2.json"]
@@ -296,7 +297,7 @@ def test_hostile_file_is_moved_aside_and_stops_no_other(store: SpoolStore, path:
     make(path, "2.json")
     put(path, "3.json", '{"job":"send","queue":"mail","id":"after"}')
     assert store.sweep_inbox() == Ingested(2, 2, 1)
-    assert standing(store) == ["before", "after"]
+    assert record(store) == ["before", "after"]
     assert why in reasons(path)["2.json"]
     assert leftovers(path) == []
     assert store.sweep_inbox() == Ingested(0, 0, 0)
@@ -352,7 +353,7 @@ def test_strange_names_are_only_labels(store: SpoolStore, path: Path) -> None:
     found = store.sweep_inbox()
     seen = [name for name in STRANGE_NAMES if not name.startswith(".")]
     assert found == Ingested(len(seen), len(seen), 1)
-    assert sorted(standing(store)) == sorted(f"a{n}" for n, name in enumerate(STRANGE_NAMES) if name in seen)
+    assert sorted(record(store)) == sorted(f"a{n}" for n, name in enumerate(STRANGE_NAMES) if name in seen)
     assert list(reasons(path)) == ["bad_name_"]
 
 
@@ -426,7 +427,7 @@ def test_producer_that_dies_leaves_a_whole_parcel_or_none(path: Path, point: str
     clock = ManualClock(_now_ms() + 35 * HOUR_MS)
     store = SpoolStore(path, clock=clock)
     store.sweep_inbox()
-    assert len(standing(store)) == (500 if point in ("P5", "P6") else 0)
+    assert len(record(store)) == (500 if point in ("P5", "P6") else 0)
     assert len(leftovers(path)) == (0 if point in ("P5", "P6") else 1)
     clock.advance(2 * HOUR_MS)
     store.sweep_inbox()
@@ -479,7 +480,7 @@ def test_marks_of_parcels_do_not_gather(store: SpoolStore, path: Path) -> None:
     for n in range(20):
         put(path, "a.json", json.dumps({"job": "send", "queue": f"q{n % 2}"}))
         store.sweep_inbox()
-    assert store._ledger.look("SELECT count(*) FROM mark") == [(1,)]
+    assert store._database.look("SELECT count(*) FROM mark") == [(1,)]
 
 
 def test_parcel_whose_mark_may_be_forgotten_is_moved_aside(path: Path, clock: ManualClock) -> None:
@@ -519,7 +520,7 @@ def test_many_sweepers_and_many_producers(path: Path) -> None:
     children = [fork(lambda n=n: produce(f"p{n}")) for n in range(3)] + [fork(sweep) for _ in range(3)]
     assert [wait(child, 60) for child in children] == [0] * 6
     store = SpoolStore(path)
-    assert store.stats(Q).totals["enqueued"] == len(set(standing(store))) == 600
+    assert store.stats(Q).totals["enqueued"] == len(set(record(store))) == 600
     store.close()
     assert leftovers(path) == []
     check_books(path)

@@ -13,9 +13,10 @@ import pytest
 
 from batchq.errors import ConfigError, StoreCorrupt, StoreError, StoreFull, StoreUnavailable, StoreVersion
 from batchq.lifecycle import State, Word
-from batchq.spool import SpoolStore, drop, fs, ledger, opening
-from batchq.spool.check import check
-from batchq.spool.schema import APPLICATION_ID, MIGRATIONS, USER_VERSION
+from batchq.spool import SpoolStore, drop
+from batchq.spool.disk import database, fs, opening
+from batchq.spool.engine.schema import APPLICATION_ID, MIGRATIONS, USER_VERSION
+from batchq.spool.tools.check import check
 from batchq.tally import NewBatch
 from tests.unit.spool.helpers import Q, a_job, check_books, claim_all, run
 
@@ -184,7 +185,7 @@ def _schema(path: Path) -> tuple[int, set[tuple[str, ...]]]:
 def _add_a_step(monkeypatch: pytest.MonkeyPatch, *statements: str) -> None:
     """What a later batchq would have: one more schema, and the way to it."""
     monkeypatch.setattr(opening, "USER_VERSION", USER_VERSION + 1)
-    monkeypatch.setattr(ledger, "USER_VERSION", USER_VERSION + 1)
+    monkeypatch.setattr(database, "USER_VERSION", USER_VERSION + 1)
     monkeypatch.setattr(opening, "MIGRATIONS", {**MIGRATIONS, USER_VERSION: statements})
 
 
@@ -196,12 +197,12 @@ def test_older_schema_is_brought_up_to_date(tmp_path: Path, monkeypatch: pytest.
         _add_a_step(patch, "ALTER TABLE job ADD COLUMN colour TEXT NOT NULL DEFAULT 'blue'")
         new = SpoolStore(tmp_path / "s")
         assert new.enqueue(Q, [a_job("b")]) == [Word.OK]
-        assert new._ledger.look("SELECT id, colour FROM job") == [("a", "blue"), ("b", "blue")]
+        assert new._database.look("SELECT id, colour FROM job") == [("a", "blue"), ("b", "blue")]
         new.close()
     with pytest.raises(StoreVersion, match=f"has schema {USER_VERSION + 1}, this batchq writes schema {USER_VERSION}"):
         old.enqueue(Q, [a_job("c")])
     old.close()
-    # The way back: the ledger as it was stands beside it, and is a whole one.
+    # The way back: the database as it was stands beside it, and is a whole one.
     kept = tmp_path / "s" / f"queue.db.v{USER_VERSION}"
     assert stat.S_IMODE(kept.stat().st_mode) == 0o600
     assert f"{kept.name}: the ledger before it was brought up to date" in str(check(str(tmp_path / "s")))

@@ -11,8 +11,9 @@ from batchq.clock import ManualClock
 from batchq.errors import StoreFull, StoreUnavailable
 from batchq.job import Completed, Outcome, Retried, pack_error
 from batchq.lifecycle import State, Word
-from batchq.spool import SpoolStore, ballast, drop, fs
-from batchq.spool.layout import Layout
+from batchq.spool import SpoolStore, drop
+from batchq.spool.disk import fs, reserve
+from batchq.spool.disk.layout import Layout
 from batchq.store import Ingested
 from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all, run
 from tests.unit.spool.mounts import fill, remount, small, use_up_inodes
@@ -40,7 +41,7 @@ def test_full_disk_refuses_enqueue_and_all_that_stands_is_finished(tmp_path: Pat
         store = SpoolStore(disk / "s")
         store.enqueue(Q, [a_job() for _ in range(3000)])
         store.sweep_inbox()
-        assert ballast.missing(Layout(str(disk / "s"))) == 0
+        assert reserve.missing(Layout(str(disk / "s"))) == 0
         fill(disk)
         assert fs.free_bytes(str(disk)) == 0
         with pytest.raises(StoreFull):
@@ -65,11 +66,11 @@ def test_pool_starts_on_a_full_disk(tmp_path: Path) -> None:
         store = SpoolStore(disk / "s", clock=clock)
         assert finish_all(store, "w1") == 200
         layout = Layout(str(disk / "s"))
-        assert ballast.missing(layout) > 0
+        assert reserve.missing(layout) > 0
         full.unlink()
         clock.advance(3_600_000)
         assert store.sweep_inbox() == Ingested(0, 0, 0)
-        assert ballast.missing(layout) == 0
+        assert reserve.missing(layout) == 0
         assert store.enqueue(Q, [a_job()]) == [Word.OK]
         store.close()
         check_books(disk / "s")
@@ -84,7 +85,7 @@ def test_worker_waits_for_room_where_not_even_the_ballast_helps(
     store = SpoolStore(tmp_path / "s")
     store.enqueue(Q, [a_job("a"), a_job("b")])
     claims = claim_all(store, "w1")
-    db = store._ledger._opened()
+    db = store._database._opened()
     looked = 0
 
     def full(point: str) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 import batchq.spool
 from batchq.spool import SpoolStore
-from batchq.spool.schema import STATEMENTS
+from batchq.spool.engine.schema import STATEMENTS
 
 
 def _parameters(statement: str) -> int:
@@ -20,7 +20,7 @@ def _parameters(statement: str) -> int:
 def test_no_statement_scans_or_sorts_the_jobs(tmp_path: Path) -> None:
     """SQLite answers each from an index, in the index's order."""
     store = SpoolStore(tmp_path / "s")
-    with store._ledger.read() as db:
+    with store._database.read() as db:
         plans = {
             statement: [
                 line[3] for line in db.execute(f"EXPLAIN QUERY PLAN {statement}", (1,) * _parameters(statement))
@@ -39,7 +39,7 @@ def test_each_state_has_an_index_that_its_statements_use(tmp_path: Path) -> None
     """A partial index is used only where the literal stands in the text."""
     store = SpoolStore(tmp_path / "s")
     used = set()
-    with store._ledger.read() as db:
+    with store._database.read() as db:
         for statement in STATEMENTS:
             for line in db.execute(f"EXPLAIN QUERY PLAN {statement}", (1,) * _parameters(statement)):
                 used |= set(re.findall(r"INDEX (\w+)", line[3]))
@@ -47,7 +47,7 @@ def test_each_state_has_an_index_that_its_statements_use(tmp_path: Path) -> None
     assert used >= {"job_id", "job_pending", "job_delayed", "job_active", "job_dead", "job_completed", "gone_until"}
 
 
-@pytest.mark.parametrize("module", sorted(Path(batchq.spool.__file__).parent.glob("*.py")), ids=lambda p: p.name)
+@pytest.mark.parametrize("module", sorted(Path(batchq.spool.__file__).parent.rglob("*.py")), ids=lambda p: p.name)
 def test_no_statement_bypasses_the_list(module: Path) -> None:
     """What is executed is either written down with sql(), or no query at all."""
     allowed = r'"(BEGIN|COMMIT|ROLLBACK|PRAGMA|VACUUM|REINDEX|SELECT count\(\*\) FROM sqlite_master)'

@@ -20,8 +20,8 @@ import pytest
 from batchq.job import Completed, NewJob, pack_row
 from batchq.lifecycle import Word
 from batchq.spool import SpoolStore, drop, inbox
-from batchq.spool.check import Level, check
-from batchq.spool.ledger import Durability
+from batchq.spool.disk.database import Durability
+from batchq.spool.tools.check import Level, check
 from tests.unit.spool.helpers import Q, check_books, fork, wait_for
 from tests.unit.spool.mounts import mounted
 
@@ -120,9 +120,9 @@ def test_power_cut_takes_no_more_than_the_mode_says(tmp_path: Path, durability: 
         store = SpoolStore(spool)
         while inbox.census(spool).files:
             store.sweep_inbox()
-        standing = {id for (id,) in store._ledger.look("SELECT id FROM job")}
-        lost = (promised["accepted"] | promised["dropped"]) - standing - promised["started"]
-        again = promised["completed"] & standing
+        record = {id for (id,) in store._database.look("SELECT id FROM job")}
+        lost = (promised["accepted"] | promised["dropped"]) - record - promised["started"]
+        again = promised["completed"] & record
         print(f"{durability}: { ({k: len(v) for k, v in promised.items()}) }, lost {len(lost)}, run again {len(again)}")
         # Files are flushed in every mode.
         assert not lost & promised["dropped"]

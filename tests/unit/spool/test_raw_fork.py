@@ -57,7 +57,7 @@ def test_idle_child_does_not_keep_the_write_lock(tmp_path):
 def test_children_use_a_closed_store_whose_lock_another_thread_held(tmp_path):
     code = """
     store.close()
-    thread = threading.Thread(target=store._ledger.lock.acquire)
+    thread = threading.Thread(target=store._database.lock.acquire)
     thread.start()
     thread.join()
     for n in range(3):

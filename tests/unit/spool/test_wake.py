@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from batchq.errors import StoreError, StoreUnavailable
-from batchq.spool import SpoolStore, fs, wake
+from batchq.spool import SpoolStore
+from batchq.spool.disk import fs, wake
 from tests.unit.spool.helpers import Q, a_job, claim_all, fork, wait_for
 
 
@@ -105,7 +106,7 @@ def test_waiter_that_arms_itself_while_a_hint_is_laid_down_is_roused(
     store: SpoolStore, monkeypatch: pytest.MonkeyPatch, kind: wake.Kind
 ) -> None:
     """It has looked for work before that was there, and for a hint before that was: nothing else would tell it."""
-    waiter = wake.FifoWaiter(store._ledger.layout, kind, [Q])
+    waiter = wake.FifoWaiter(store._database.layout, kind, [Q])
     link = fs.link
 
     def arm_first(source: str, target: str) -> None:
@@ -199,9 +200,9 @@ def test_tidy_removes_what_killed_waiters_left(store: SpoolStore) -> None:
     alive = store.wake_waiter([Q])
     alive.arm()
     now = (folder / "1-dead").lstat().st_ctime
-    wake.tidy(store._ledger.layout, now + 30)
+    wake.tidy(store._database.layout, now + 30)
     assert (folder / "1-dead").exists()
-    wake.tidy(store._ledger.layout, now + 3600)
+    wake.tidy(store._database.layout, now + 3600)
     assert not (folder / "1-dead").exists()
     store.enqueue(Q, [a_job()])
     assert roused([alive]) == [alive]

@@ -17,15 +17,17 @@ import pytest
 from batchq.errors import StoreFull, StoreUnavailable
 from batchq.job import Completed
 from batchq.lifecycle import Word
-from batchq.spool import SpoolStore, fs, wal, writelock
-from batchq.spool.check import Level, check
-from batchq.spool.writelock import WriteLock
+from batchq.spool import SpoolStore
+from batchq.spool.disk import fs, wal, writelock
+from batchq.spool.disk.writelock import WriteLock
+from batchq.spool.tools.check import Level, check
 from tests.unit.spool.helpers import Q, a_job, check_books, fork, wait, wait_for
 
 #: Begins a transaction and stops itself inside the gate, as a debugger or SIGSTOP would.
 STOPS_INSIDE = """
 import os, signal, sys
-from batchq.spool import SpoolStore, fs
+from batchq.spool import SpoolStore
+from batchq.spool.disk import fs
 from batchq.job import NewJob
 store = SpoolStore(sys.argv[1])
 fs.passed = lambda point: os.kill(os.getpid(), signal.SIGSTOP) if point == "T3" else None
@@ -194,7 +196,7 @@ def test_long_reader_is_named_and_the_log_stays_bounded(
 
     def enqueue_on() -> None:
         for _ in range(1000):
-            store._ledger._room_until = 0.0
+            store._database._room_until = 0.0
             store.enqueue(Q, [a_job()._replace(row=row)])
 
     with pytest.raises(StoreFull, match="somebody reads in one transaction"):
@@ -205,7 +207,7 @@ def test_long_reader_is_named_and_the_log_stays_bounded(
     store.register(Q, "w1", 15_000)
     assert len(store.claim(Q, "w1", 5, 0).claims) == 5
     reader.communicate()
-    store._ledger._room_until = 0.0
+    store._database._room_until = 0.0
     for _ in range(40):
         store.pause(Q)
         store.resume(Q)

@@ -1,0 +1,46 @@
+"""Read pending and delayed jobs with their attempt history, for migration to another store."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from batchq.lifecycle import State
+from batchq.spool.disk.database import FileDatabase
+from batchq.spool.engine.damage import HISTORY
+from batchq.spool.engine.schema import sql
+
+_NUMBERS = ("-rank", "at", "attempts", "forgiven", "crashes", "lost", "given")
+# The casts keep a value of the wrong type from reaching the other store.
+_COLUMNS = f"id,{','.join(f'CAST({name} AS INTEGER)' for name in _NUMBERS)},CAST(row AS BLOB),{HISTORY}"
+_LISTS = {
+    State.PENDING: sql(f"SELECT {_COLUMNS} FROM job WHERE state=0 AND queue=? ORDER BY rank,place LIMIT ?"),
+    State.DELAYED: sql(f"SELECT {_COLUMNS} FROM job WHERE state=1 AND queue=? ORDER BY at,place LIMIT ?"),
+}
+
+
+class ExportedJob(NamedTuple):
+    """One job, as the database has it."""
+
+    id: str
+    priority: int
+    #: Delayed: the fire-time by this host's clock.
+    at_ms: int
+    attempts: int
+    forgiven: int
+    crashes: int
+    lost: int
+    given: bool
+    #: With the times of its enqueue in front, as every store keeps it.
+    row: bytes
+    #: JSON objects, a line each, the newest first.
+    errors: bytes
+
+
+def leaving(database: FileDatabase, queue: str, state: State, limit: int) -> list[ExportedJob]:
+    """The first of a list, in its order: pending as they would be claimed, delayed by fire-time."""
+    return [
+        ExportedJob(id, priority, at, attempts, forgiven, crashes, lost, bool(given), bytes(row), bytes(errors or b""))
+        for id, priority, at, attempts, forgiven, crashes, lost, given, row, errors in database.look(
+            _LISTS[state], (queue, limit)
+        )
+    ]

@@ -1,0 +1,1 @@
+"""Maintenance tools behind the `batchq spool` commands."""
