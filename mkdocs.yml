@@ -61,6 +61,7 @@ nav:
       - Log events: reference/logs.md
       - Redis keys: reference/redis-keys.md
       - The spool format: reference/spool-format.md
+      - Processes: processes.md
       - Architecture: reference/architecture.md
   - Coming from others: coming-from.md
   - What it does not do: not-done.md

@@ -7,6 +7,8 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
+from batchq._version import __version__
+
 if TYPE_CHECKING:
     from batchq.app import App as App
     from batchq.backoff import exponential as exponential
@@ -16,6 +18,7 @@ if TYPE_CHECKING:
     from batchq.batch import BatchGone as BatchGone
     from batchq.context import CurrentJob as CurrentJob
     from batchq.context import current_job as current_job
+    from batchq.core.attempt import BatchJob as BatchJob
     from batchq.errors import AppError as AppError
     from batchq.errors import BatchqError as BatchqError
     from batchq.errors import ConfigError as ConfigError
@@ -44,9 +47,7 @@ if TYPE_CHECKING:
     from batchq.refs import JobRef as JobRef
     from batchq.refs import ResultGone as ResultGone
     from batchq.tally import BatchStats as BatchStats
-    from batchq.worker.grouped import BatchJob as BatchJob
 
-__version__ = "0.1.0"
 
 _HOMES = {
     "batchq.app": ("App",),
@@ -73,7 +74,7 @@ _HOMES = {
         "StoreVersion",
         "UnknownHandler",
     ),
-    "batchq.worker.grouped": ("BatchJob",),
+    "batchq.core.attempt": ("BatchJob",),
     "batchq.flow": ("Breaker", "Limit"),
     "batchq.job": ("Job",),
     "batchq.lifecycle": ("State", "Word"),

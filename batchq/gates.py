@@ -277,7 +277,8 @@ def room(hall: Hall, door: Door) -> tuple[int, int]:
     if not door.count:
         return CALLS, 0
     window = window_us(door.period_ms)
-    passed = hall.passed(door.name, hall.now_us - window)
+    # Exclude the start of the window, or a job would be refused at the exact time that it was told to return.
+    passed = hall.passed(door.name, hall.now_us - window + 1)
     left = door.count - len(passed)
     return left, 0 if left > 0 else -(-(passed[-left] + window) // 1000)
 

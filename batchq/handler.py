@@ -10,10 +10,10 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
-from batchq import tracing
 from batchq.arity import Arity
 from batchq.clock import MAX_FIRE_MS
 from batchq.errors import ConfigError
+from batchq.execution import tracing
 from batchq.job import NewJob, check_id, new_id
 from batchq.jsons import orjson
 from batchq.payload import pack
@@ -23,7 +23,7 @@ from batchq.tally import callback
 
 if TYPE_CHECKING:
     from batchq.app import App
-    from batchq.worker.grouped import BatchJob
+    from batchq.core.attempt import BatchJob
 
 P = ParamSpec("P")
 R = TypeVar("R")

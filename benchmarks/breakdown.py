@@ -15,10 +15,11 @@ from collections.abc import Callable, Sequence
 import rig
 import work
 
+from batchq.core.attempt import Prepared
+from batchq.execution.runner import Runner
 from batchq.job import Claim, Completed, NewJob, new_id, pack_row
 from batchq.system.scoreboard import Scoreboard
-from batchq.worker.pace import MOST, Runtimes
-from batchq.worker.runner import Prepared, Runner
+from batchq.worker.prefetch import MAX_PREFETCH, Runtimes
 
 
 def least_us(act: Callable[[], object], runs: int) -> float:
@@ -53,15 +54,17 @@ def exchanges(batches: int) -> tuple[float, Sequence[Claim]]:
     store = work.app.store
     store.register("default", "bench", 600_000)
     for _ in range(batches + 1):
-        store.enqueue("default", [NewJob(new_id(), pack_row("noop", [n, rig.PAD])) for n in range(MOST)])
-    claims = store.claim("default", "bench", MOST, 0).claims
+        store.enqueue("default", [NewJob(new_id(), pack_row("noop", [n, rig.PAD])) for n in range(MAX_PREFETCH)])
+    claims = store.claim("default", "bench", MAX_PREFETCH, 0).claims
     least, first = float("inf"), claims
     for _ in range(batches):
         began = time.process_time()
-        claims = store.exchange("default", "bench", [Completed(claim) for claim in claims], MOST, 0).claimed.claims
+        claims = store.exchange(
+            "default", "bench", [Completed(claim) for claim in claims], MAX_PREFETCH, 0
+        ).claimed.claims
         least = min(least, time.process_time() - began)
     store.complete("default", "bench", [Completed(claim) for claim in claims])
-    return 1e6 * least / MOST, first
+    return 1e6 * least / MAX_PREFETCH, first
 
 
 def one_by_one(calls: int, apart: bool) -> float:
@@ -121,10 +124,10 @@ def measure(args: argparse.Namespace, store: str, new_url: Callable[[], str]) ->
         f"each after 20 ms of other work {cold:.0f} us",
     )
     work.app.close()
-    run = rig.drained(new_url(), work.app, work.noop, args.batches * MOST, 1)
+    run = rig.drained(new_url(), work.app, work.noop, args.batches * MAX_PREFETCH, 1)
     rig.row(store, "worker: all of it, in a pool", f"{run.workers_us:.2f} us")
     if store == "redis":
-        for name, us in redis_parts(new_url(), args.batches * MOST).items():
+        for name, us in redis_parts(new_url(), args.batches * MAX_PREFETCH).items():
             rig.row(store, f"redis: {name}", f"{us:.2f} us")
 
 

@@ -2,10 +2,16 @@
 
 from __future__ import annotations
 
-from typing import Any
+from dataclasses import dataclass
+from datetime import timedelta
+from typing import Any, NamedTuple
 
+from batchq.backoff import Curve
+from batchq.errors import Dead, Retry, Snooze
+from batchq.gates import Gate
 from batchq.job import Claim
 from batchq.jsons import orjson
+from batchq.registry import HandlerSpec
 
 #: The largest integer that every store holds exactly.
 MAX_INTEGER = 2**53
@@ -45,3 +51,116 @@ def parse_row(claim: Claim) -> dict[str, Any]:
     if not 0 <= claim.forgiven < claim.token <= MAX_INTEGER:
         raise ValueError("the attempt counters are out of range")
     return row
+
+
+class Prepared(NamedTuple):
+    """A claimed job with a valid row and a known handler."""
+
+    claim: Claim
+    spec: HandlerSpec
+    args: list[Any]
+    kwargs: dict[str, Any]
+    max_attempts: int
+    timeout_ms: int
+    keep_ms: int
+    enqueued_ms: int
+    #: When the job first became due, by the store's clock.
+    ready_ms: int = 0
+    #: The limiters that it has yet to pass.
+    gates: tuple[Gate, ...] = ()
+    #: When it was admitted by a rate limiter, on the monotonic clock; 0 if it has none.
+    admitted_ns: int = 0
+
+    @property
+    def handler(self) -> str:
+        return self.spec.name
+
+    @property
+    def rates(self) -> list[Gate]:
+        """The limiters that have a rate."""
+        return [gate for gate in self.gates if gate.rate]
+
+    @property
+    def needs_admission(self) -> bool:
+        """Also true if it may have waited at a limiter that has since been removed, whose waiting jobs must wake."""
+        return bool(self.gates) or self.claim.forgiven > 0
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """The retry policy that the master applies to a reaped job."""
+
+    max_attempts: int
+    backoff: Curve
+
+
+NO_RESULT = object()
+
+
+class BatchJob:
+    """One job in the list passed to a batch handler.
+
+    A job marked with `done`, `fail`, `retry`, `dead` or `snooze` keeps that outcome. The others complete if the
+    handler returns, and fail if it raises.
+    """
+
+    __slots__ = ("_job", "_result", "args", "kwargs")
+
+    def __init__(self, job: Prepared) -> None:
+        self.args: list[Any] = job.args
+        self.kwargs: dict[str, Any] = job.kwargs
+        self._job = job
+        self._result: object = NO_RESULT
+
+    def __repr__(self) -> str:
+        return f"BatchJob(id={self.id!r}, args={self.args!r:.100}, kwargs={self.kwargs!r:.100})"
+
+    @property
+    def id(self) -> str:
+        return self._job.claim.id
+
+    @property
+    def queue(self) -> str:
+        return self._job.claim.queue
+
+    @property
+    def token(self) -> int:
+        """The fencing token, see `CurrentJob`."""
+        return self._job.claim.token
+
+    @property
+    def attempt(self) -> int:
+        """The attempt number, starting at 1."""
+        return self._job.claim.attempt
+
+    @property
+    def max_attempts(self) -> int:
+        return self._job.max_attempts
+
+    @property
+    def enqueued_ms(self) -> int:
+        return self._job.enqueued_ms
+
+    def done(self, result: object = None) -> None:
+        """Complete this job. `result` is stored if the handler keeps results."""
+        self._result = result
+
+    def fail(self, error: BaseException | str = "failed by the handler") -> None:
+        """Fail this attempt. `Dead`, `Retry` and `Snooze` have the same effect as when they are raised."""
+        self._result = error if isinstance(error, BaseException) else JobFailed(error)
+
+    def retry(self, after: float | timedelta | None = None, message: str = "") -> None:
+        """Fail this attempt and retry in `after` seconds."""
+        self.fail(Retry(message, after=after))
+
+    def dead(self, reason: str = "given up by the handler") -> None:
+        """Mark this job as dead, without further retries."""
+        self.fail(Dead(reason))
+
+    def snooze(self, after: float | timedelta, message: str = "") -> None:
+        """Run this job again in `after` seconds, without counting an attempt."""
+        self.fail(Snooze(after, message))
+
+
+class JobFailed(Exception):
+    """The error recorded by `job.fail("message")`."""

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 
 from batchq.backoff import DEFAULT
 from batchq.clock import SYSTEM, Clock
+from batchq.core.attempt import Terms
 from batchq.digest import sha256
 from batchq.errors import SpoolError, StoreFull
 from batchq.job import Claim
@@ -20,7 +21,6 @@ from batchq.master.sweeps import reap_lost
 from batchq.redis.store import Adopted, RedisStore
 from batchq.spool import SpoolStore
 from batchq.spool.disk import fs
-from batchq.worker.runner import Terms
 
 #: What one round trip carries.
 PORTION = 100

@@ -29,8 +29,9 @@ from batchq.jsons import orjson
 from batchq.master.children import Child, Unreaped, signal_one
 from batchq.master.signals import block
 from batchq.master.sweeps import Death
+from batchq.system.files import unnamed_file
 from batchq.system.parent import die_with_parent
-from batchq.system.scoreboard import MAGIC, Run, Scoreboard, unnamed_file
+from batchq.system.scoreboard import MAGIC, Run, Scoreboard
 
 #: The check of an app that takes longer to import has failed.
 CHECK_S = 120.0

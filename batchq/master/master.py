@@ -23,6 +23,7 @@ from batchq.app import App
 from batchq.clock import SYSTEM
 from batchq.config import MAX_PROCESSES, Settings
 from batchq.errors import ConfigError
+from batchq.execution.runner import Runner
 from batchq.job import random_name
 from batchq.master import autoreload, newborn, orders, stacks
 from batchq.master.children import Child, Unreaped, death_of, signal_group, signal_one
@@ -51,7 +52,6 @@ from batchq.system.pidfile import PidFile
 from batchq.system.scoreboard import Owner, Scoreboard
 from batchq.system.titles import Title
 from batchq.worker.base import ORDER_SIGNAL
-from batchq.worker.runner import Runner
 
 if TYPE_CHECKING:
     from batchq.fallback.offline import Offline, Shelf

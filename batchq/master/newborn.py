@@ -27,7 +27,7 @@ from batchq.system.pipes import pipe
 from batchq.system.scoreboard import Slot
 from batchq.system.titles import Title
 from batchq.worker.base import BROKEN, ORDER_SIGNAL
-from batchq.worker.worker import Worker
+from batchq.worker.sync import Worker
 
 if TYPE_CHECKING:
     from batchq.worker.concurrent import ConcurrentWorker

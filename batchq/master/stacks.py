@@ -22,7 +22,7 @@ from dataclasses import dataclass, field
 from batchq import log
 from batchq.clock import SYSTEM
 from batchq.master.children import Child, is_stopped, named, signal_one
-from batchq.system.scoreboard import unnamed_file
+from batchq.system.files import unnamed_file
 
 #: Asks a worker that is stuck. Not the signal of orders: this one is handled below Python.
 STACKS_SIGNAL = signal.SIGUSR2

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 
 from batchq import log
 from batchq.clock import SYSTEM
+from batchq.core.attempt import Terms
 from batchq.job import Claim, Leases, Lost, Outcome, Released, Retried, pack_error
 from batchq.lifecycle import State, Word
 from batchq.store import Store
-from batchq.worker.runner import Terms
 
 TermsOf = Callable[[Claim], Terms]
 #: When the handler of a claim was called, in ms since the epoch; 1: nobody knows; 0: it had not been.

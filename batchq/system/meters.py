@@ -13,10 +13,10 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from batchq.clock import SYSTEM, monotonic_ns
 from batchq.job import Buried, Completed, Outcome, Released, Retried, Snoozed
-from batchq.system.scoreboard import unnamed_file
+from batchq.system.files import unnamed_file
 
 if TYPE_CHECKING:
-    from batchq.worker.runner import Prepared
+    from batchq.core.attempt import Prepared
 
 #: How an attempt can end, as it is counted.
 ENDS = ("completed", "failed", "timed_out", "buried", "snoozed", "released")

@@ -12,16 +12,15 @@ behind the slots, which takes room only where there is such a worker. Behind tha
 
 from __future__ import annotations
 
-import errno
 import mmap
 import os
 import struct
-import sys
 from typing import TYPE_CHECKING, NamedTuple, Self
 
 from batchq.clock import SYSTEM, monotonic_ns
 from batchq.errors import ConfigError
 from batchq.job import Claim
+from batchq.system.files import unnamed_file
 from batchq.system.notices import Notices
 
 if TYPE_CHECKING:
@@ -241,23 +240,6 @@ def _fill(fd: int, at: int, size: int) -> None:
 
 def _notices_of(fd: int, place: int) -> Notices:
     return Notices(fd, _AT_NOTICES + place * _NOTICES, _NOTICES)
-
-
-def unnamed_file(name: str) -> int:
-    """The descriptor of a file that has no name and goes with the last one who holds it. Closed by an exec."""
-    if sys.platform == "linux" and hasattr(os, "memfd_create"):
-        try:
-            return os.memfd_create(f"batchq-{name}", os.MFD_CLOEXEC)
-        except OSError as error:
-            # Where that call is not allowed a file does as well; where nothing can be opened, no file can.
-            if error.errno in (errno.EMFILE, errno.ENFILE):
-                raise
-    import tempfile
-
-    with tempfile.TemporaryFile() as file:
-        fd = os.dup(file.fileno())
-        os.set_inheritable(fd, False)
-        return fd
 
 
 class Entry:

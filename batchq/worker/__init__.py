@@ -1,1 +1,1 @@
-"""Workers: processes that claim jobs, run their handlers and settle them; of one job at a time, and of many at once."""
+"""Worker processes: the sync loop, which runs one handler at a time, and the concurrent loop."""

@@ -1,6 +1,4 @@
-"""What workers have in common, those of one job at a time and those of many: their parts, a stop, what an order of the
-master means, and the copy that a handler makes of its worker by a fork.
-"""
+"""What both worker loops share: set-up, stopping, requests from the master, and handlers that fork."""
 
 from __future__ import annotations
 
@@ -11,7 +9,9 @@ from collections.abc import Sequence
 from batchq import log
 from batchq.app import App
 from batchq.config import Settings
+from batchq.core.attempt import Prepared
 from batchq.errors import JobCancelled, JobTimeout, StoreError, StoreVersion
+from batchq.execution.runner import Interrupted, Runner
 from batchq.execution.session import Session
 from batchq.job import Outcome, Released, Retried
 from batchq.store import Store, Waiter
@@ -19,22 +19,21 @@ from batchq.system import scoreboard
 from batchq.system.identity import new_worker_id
 from batchq.system.scoreboard import Slot
 from batchq.system.titles import Title
-from batchq.worker.pace import Order
+from batchq.worker.prefetch import QueueOrder
 from batchq.worker.recycle import Recycling
-from batchq.worker.runner import Interrupted, Prepared, Runner
 
 #: Exit codes of a worker, for its master.
 DONE, BROKEN, UNSETTLED = 0, 70, 71
 
-#: A worker of a pool that is quiet looks so often whether it still is.
-REST_S = 1.0
+#: The polling interval of a worker that is quiet or cannot receive notifications.
+POLL_S = 1.0
 
-#: The signal by which the master says that an order stands in the slot.
+#: The master sends this signal after writing a request to the worker's scoreboard slot.
 ORDER_SIGNAL = signal.SIGUSR1
 
 
 class WorkerBase:
-    """Made in the child after the fork."""
+    """Created in the child process, after the fork."""
 
     def __init__(
         self, app: App, store: Store, settings: Settings, slot: Slot, queues: Sequence[tuple[str, int]], wakeup_fd: int
@@ -42,14 +41,14 @@ class WorkerBase:
         self._app = app
         self._store = store
         self._slot = slot
-        self._names = [name for name, _ in queues]
-        self._order = Order(queues, strict=settings.strict_order)
+        self._queues = [name for name, _ in queues]
+        self._queue_order = QueueOrder(queues, strict=settings.strict_order)
         self._wakeup_fd = wakeup_fd
         self._runner = Runner(app.registry, settings)
         self._session = Session(
             store,
             self._runner,
-            self._names,
+            self._queues,
             settings.lease_ms,
             self._new_id,
             dead_hooks=app.dead_hooks,
@@ -59,18 +58,18 @@ class WorkerBase:
         self._fatal: StoreVersion | None = None
         self._recycling = Recycling(settings)
         self._title = Title(f"worker of {app.name}")
-        #: A plain flag: a signal handler sets it, and may not take a lock.
+        #: Not an Event, because a signal handler must not take a lock.
         self._stop = False
-        #: A handler forked, and this is the copy.
-        self._is_copy = False
-        os.register_at_fork(after_in_child=self._become_copy)
+        #: True in a child process that a handler forked.
+        self._is_forked = False
+        os.register_at_fork(after_in_child=self._after_fork)
 
     def stop(self) -> None:
-        """Claims nothing more; what runs may finish. Safe in a signal handler."""
+        """Stop claiming, and let running jobs finish. Safe to call from a signal handler."""
         self._stop = True
 
     def go_on(self) -> None:
-        """A signal had stopped it."""
+        """Handle SIGCONT."""
 
     @property
     def stopping(self) -> bool:
@@ -114,35 +113,33 @@ class WorkerBase:
             self._session.call_dead_hooks(request.queue, request.id)
             self._slot.did(request)
 
-    def _say(self, state: int) -> None:
+    def _set_state(self, state: int) -> None:
         self._slot.say(state, self._session.claimed)
         self._title.say(scoreboard.STATES[state])
 
-    def _as_ordered(self, order: int, ready: Prepared, outcome: Outcome) -> Outcome:
-        """Once a limit has fired, the attempt is a timeout, whatever the handler made of it."""
+    def _enforce_timeout(self, order: int, ready: Prepared, outcome: Outcome) -> Outcome:
+        """An attempt that reached its time limit has timed out, even if the handler caught the error."""
         error = error_of(order, ready.timeout_ms)
         if not isinstance(error, JobTimeout) or (isinstance(outcome, Retried) and outcome.cause == "timed_out"):
             return outcome
         return self._runner.outcome_of(ready, error)
 
-    def _become_copy(self) -> None:
-        """In a process that a handler forked: signals do again what they do in any program (multiprocessing ends its
-        children by SIGTERM), and none reaches the worker through the pipe that both hold."""
-        self._is_copy = True
+    def _after_fork(self) -> None:
+        """Restore default signal handling in a handler's child: multiprocessing relies on SIGTERM."""
+        self._is_forked = True
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGINT, signal.default_int_handler)
         for number in (signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, ORDER_SIGNAL):
             signal.signal(number, signal.SIG_DFL)
 
-    def _leave_copy(self) -> None:
-        """When a handler has come back."""
-        if self._is_copy:
-            # It came back twice. The copy is no worker: it must settle and claim nothing.
+    def _exit_if_forked(self) -> None:
+        """Exit a forked child that returned from the handler. It must not acknowledge or claim jobs."""
+        if self._is_forked:
             os._exit(DONE)
 
 
 def error_of(order: int, timeout_ms: int) -> BaseException | None:
-    """What an order means to the handler that it is for; None: there is none."""
+    """Return the exception that an interrupt request raises in a handler."""
     match order:
         case scoreboard.TIMED_OUT:
             return JobTimeout(f"ran past its time limit of {timeout_ms / 1000:g} s")

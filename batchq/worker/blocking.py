@@ -17,7 +17,8 @@ from typing import Any
 
 from batchq import log
 from batchq.clock import monotonic
-from batchq.worker.runner import Prepared, Runner
+from batchq.core.attempt import Prepared
+from batchq.execution.runner import Runner
 
 #: The loop says so often that it turns.
 BEAT_S = 0.1
@@ -86,7 +87,7 @@ def where(frame: FrameType | None) -> tuple[str, Prepared | None]:
     while frame is not None:
         code = frame.f_code
         if code is _CALLER:
-            ready = frame.f_locals.get("ready")
+            ready = frame.f_locals.get("job")
             return place, ready if isinstance(ready, Prepared) else None
         if not place and not code.co_filename.startswith(_LOOP_FILES):
             place = f"{code.co_filename}:{frame.f_lineno} in {code.co_name}"

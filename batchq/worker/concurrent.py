@@ -1,10 +1,7 @@
-"""A worker that runs many jobs at once: coroutines in one event loop, plain functions on threads.
+"""The concurrent worker: async handlers run in one event loop, and synchronous handlers in threads.
 
-    settle what has ended + claim as many as there are free places     one round trip, in a thread of its own
-    begin each at once
-
-The protocol is that of `worker`: the same claims, tokens, outcomes and orders. What differs: an order cancels a task;
-on a thread nothing can be raised, so only the end of the whole worker ends it. Calls of the store never block the loop.
+A separate thread makes the store calls, so they never block the loop. An interrupt request cancels a task. A thread
+cannot be interrupted, so the master has to kill the whole worker.
 """
 
 from __future__ import annotations
@@ -26,7 +23,10 @@ from batchq import log
 from batchq.app import App
 from batchq.clock import monotonic_ns
 from batchq.config import Settings
+from batchq.core.attempt import Prepared
 from batchq.errors import ConfigError, StoreError, StoreUnavailable
+from batchq.execution.admission import portion
+from batchq.execution.runner import Interrupted
 from batchq.execution.session import RETRY_S, Received
 from batchq.gates import LATE_MS
 from batchq.job import Outcome, Released
@@ -35,25 +35,21 @@ from batchq.store import MAX_JOBS, Store, Waiter
 from batchq.system import scoreboard
 from batchq.system.pipes import drain
 from batchq.system.scoreboard import Entry, Slot
-from batchq.worker.admission import portion, read
-from batchq.worker.base import REST_S, WorkerBase, error_of
+from batchq.worker.base import POLL_S, WorkerBase, error_of
 from batchq.worker.blocking import LoopWatch
-from batchq.worker.runner import Interrupted, Prepared
 
 T = TypeVar("T")
 
-#: While the store is away during a stop, what has ended is offered again so often.
-OFFER_S = 0.1
-#: So many jobs in a row may miss their turn at a rate.
-MOST_LATE = 3
-#: Where jobs run for longer than this, free places are filled in so many parts. What is begun a little later than its
-#: neighbours ends later too, and is settled while they run: places that all end at once wait for one another.
+#: The interval between tries to acknowledge jobs if the store is unavailable during shutdown.
+RESEND_S = 0.1
+#: How many jobs in a row are released for starting too long after a rate limiter admitted them.
+MAX_LATE = 3
+#: If jobs run longer than LONG_MS, slots are filled in PARTS steps. Staggered jobs are acknowledged while others run.
 LONG_MS, PARTS = 50.0, 8
 
 
 def check_concurrency(registry: Registry, settings: Settings) -> None:
-    """For a concurrency above 1. Raises ConfigError for a plain function that nobody has said may run beside others,
-    and for a batch handler."""
+    """Raise ConfigError for handlers that cannot run concurrently: batch handlers, and those not marked thread-safe."""
     served = [name for name, _ in settings.queues] or registry.queues()
     for spec in map(registry.get, registry.names()):
         if spec.queue in served and spec.batch:
@@ -70,7 +66,7 @@ def check_concurrency(registry: Registry, settings: Settings) -> None:
 
 
 def _two_pools(registry: Registry, served: Sequence[str], concurrency: int) -> str:
-    """How handlers of both kinds are served."""
+    """Suggest how to serve both batch handlers and concurrent ones."""
     specs = [registry.get(name) for name in registry.names()]
     batched = sorted({spec.queue for spec in specs if spec.batch and spec.queue in served})
     single = sorted({spec.queue for spec in specs if not spec.batch and spec.queue in served})
@@ -82,97 +78,96 @@ def _two_pools(registry: Registry, served: Sequence[str], concurrency: int) -> s
     if not single:
         return "start this pool with -c 1"
     others = " ".join(f"-q {queue}" for queue in single)
-    # Not only without the flag: the setting may stand in the environment, or in a file.
+    # Spell out -c 1, because the environment or a file may set the concurrency.
     return f"start two pools: `batchq start -c 1 {flags}` and `batchq start -c {concurrency} {others}`"
 
 
 class _Run:
-    """One job under way."""
+    """One running job."""
 
-    __slots__ = ("entry", "is_lost", "number", "ordered", "place", "ready", "started_ns", "task")
+    __slots__ = ("entry", "index", "is_lost", "number", "ready", "request", "started_ns", "task")
 
-    def __init__(self, ready: Prepared, entry: Entry, place: int) -> None:
+    def __init__(self, ready: Prepared, entry: Entry, index: int) -> None:
         self.ready = ready
         self.entry = entry
-        #: Its place among the entries.
-        self.place = place
+        self.index = index
         self.started_ns = monotonic_ns()
-        #: Of the run on the scoreboard; 0: the handler has not been called yet.
+        #: The run number on the scoreboard; 0 until the handler starts.
         self.number = 0
-        self.ordered = scoreboard.NOTHING
+        self.request = scoreboard.NOTHING
         #: None: on a thread.
         self.task: asyncio.Task[Outcome] | None = None
-        #: The store counts it as this worker's no more.
+        #: The store no longer attributes this job to the worker.
         self.is_lost = False
 
     def enter(self) -> None:
-        """As late as can be: what is killed behind this mark and before the handler's first line is charged for it."""
+        """Record the start on the scoreboard. From here on, a crash counts as an attempt."""
         ready, on_thread = self.ready, self.task is None
         self.number = self.entry.begin(
             ready.claim, ready.spec.name, self.started_ns, ready.timeout_ms, on_thread=on_thread
         )
 
-    def cut_off(self) -> BaseException | None:
-        """What the order for this run means to its handler."""
-        return error_of(self.ordered, self.ready.timeout_ms)
+    def cancel_reason(self) -> BaseException | None:
+        """Return the exception for this run's interrupt request, if it has one."""
+        return error_of(self.request, self.ready.timeout_ms)
 
 
 class ConcurrentWorker(WorkerBase):
-    """Made in the child after the fork. `run` answers the exit code."""
+    """Runs up to `concurrency` jobs at a time."""
 
     def __init__(
         self, app: App, store: Store, settings: Settings, slot: Slot, queues: Sequence[tuple[str, int]], wakeup_fd: int
     ) -> None:
         super().__init__(app, store, settings, slot, queues, wakeup_fd)
         self._threads_for_all = settings.threads
-        #: It makes room for a new one: as a stop, but of its own accord.
+        #: The worker is being recycled.
         self._leaving = False
         self._entries = slot.widen(settings.concurrency)
-        #: The places nobody has.
+        #: The free concurrency slots.
         self._free = list(range(settings.concurrency))
         self._runs: dict[int, _Run] = {}
-        #: What has ended and is not settled, by queue.
+        #: Unacknowledged outcomes, by queue.
         self._finished: dict[str, list[Outcome]] = {}
-        #: The last look found as many as were wanted, or something has happened since: another look is worth it.
-        self._hungry = True
+        #: A claim is likely to find jobs.
+        self._should_claim = True
         #: The only thread that calls the store.
-        self._clerk = ThreadPoolExecutor(1, "batchq-store")
+        self._store_thread = ThreadPoolExecutor(1, "batchq-store")
         self._pool = ThreadPoolExecutor(settings.concurrency, "batchq-job")
-        #: Held by a plain function that may not run beside another such.
-        self._alone = threading.Lock()
-        #: How long jobs ran lately.
+        #: Serializes synchronous handlers that are not marked thread-safe.
+        self._serial_lock = threading.Lock()
+        #: The moving average of run times.
         self._usual_ms = 0.0
-        #: So many in a row have missed their turn at a rate.
+        #: Consecutive jobs that started too long after admission.
         self._late = 0
         self._waiter: Waiter | None = None
         self._waits_on = -1
-        #: A hint would be heard: nothing has been claimed since then.
+        #: The waiter is armed.
         self._listens = False
         self._connected = slot.anew
 
     # -- life
 
     def run(self) -> int:
-        """The whole life of the worker."""
+        """Work until stopped, and return the exit code."""
         self._loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self._loop)
-        self._news = asyncio.Event()
-        life = self._loop.create_task(self._live())
+        self._wakeup = asyncio.Event()
+        life = self._loop.create_task(self._main())
         while True:
             try:
                 return self._loop.run_until_complete(life)
             except (SystemExit, KeyboardInterrupt) as error:
-                # From a task that a handler has made: asyncio lets it out of the loop. It ends nobody else.
+                # asyncio lets these escape from a task that a handler created. Other jobs must continue.
                 if life.done():
                     raise
                 log.event("error", "task_exited", worker=self._session.id, error=repr(error))
 
     def obey(self, signum: int, frame: FrameType | None) -> None:
-        """Handles the signal of orders: nothing here. The loop reads them, woken by the same signal."""
+        """Do nothing: the signal also wakes the event loop, which reads the requests."""
 
-    async def _live(self) -> int:
+    async def _main(self) -> int:
         self._loop.add_reader(self._wakeup_fd, self._on_signal)
-        await self._ask(self._session.register)
+        await self._call_store(self._session.register)
         if self._stop:
             return self._exit_code()
         watch = LoopWatch(self._loop)
@@ -180,140 +175,141 @@ class ConcurrentWorker(WorkerBase):
         watch.start()
         try:
             await self._drive()
-            return await self._settle_rest()
+            return await self._shut_down()
         finally:
             await _call_hooks(self._app.worker_stop_hooks)
 
-    async def _ask(self, call: Callable[..., T], *args: object) -> T:
-        """A call of the store, which may take its time."""
-        return await self._loop.run_in_executor(self._clerk, call, *args)
+    async def _call_store(self, call: Callable[..., T], *args: object) -> T:
+        """Make a blocking call in the store thread."""
+        return await self._loop.run_in_executor(self._store_thread, call, *args)
 
     def _on_signal(self) -> None:
         drain(self._wakeup_fd)
         for run in self._runs.values():
             number, order = run.entry.order()
-            if number and number == run.number and run.ordered == scoreboard.NOTHING:
+            if number and number == run.number and run.request == scoreboard.NOTHING:
                 run.entry.hear(number)
-                run.ordered = order
+                run.request = order
                 if run.task is not None:
                     run.task.cancel()
-        self._news.set()
+        self._wakeup.set()
 
     @property
     def _claims_no_more(self) -> bool:
         return self._stop or self._leaving
 
     async def _drive(self) -> None:
-        """Until a stop, and the end of all that runs."""
+        """Claim and run jobs until the worker is stopped and the last job has finished."""
         while not (self._claims_no_more and not self._runs):
-            self._news.clear()
-            self._say(self._state)
-            await self._look_at_board()
+            self._wakeup.clear()
+            self._set_state(self._state)
+            await self._check_scoreboard()
             try:
                 if await self._exchange():
                     continue
                 await self._release_strays()
             except StoreUnavailable:
-                # Only in a stop: the patience of a worker is endless. What ended meanwhile is offered again.
+                # Store calls retry until the worker is stopped. Unsent outcomes are tried again later.
                 if not self._stop:
                     raise
             except StoreError as error:
                 self._session.report_error(error)
-                self._hungry = True
+                self._should_claim = True
                 with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(self._news.wait(), REST_S)
+                    await asyncio.wait_for(self._wakeup.wait(), POLL_S)
                 continue
-            await self._rest()
+            await self._wait()
 
     @property
     def _state(self) -> int:
         if self._leaving:
-            # The master has another come at once: what still runs here may take its time.
+            # The master starts a replacement now, because the remaining jobs may take long.
             return scoreboard.STOPPING
         if self._runs:
             return scoreboard.BUSY
         return scoreboard.QUIET if self._slot.pool_is_quiet else scoreboard.IDLE
 
-    async def _look_at_board(self) -> None:
-        """What the master wants of this worker beside orders."""
+    async def _check_scoreboard(self) -> None:
+        """Act on the master's requests to reconnect, go quiet or run hooks."""
         if self._slot.anew != self._connected:
             self._connected = self._slot.anew
-            self._stand_down()
-            await self._ask(self._store.close)
+            self._stop_waiting()
+            await self._call_store(self._store.close)
         if self._slot.pool_is_quiet or self._claims_no_more or not self._free:
-            # Hints are for others meanwhile.
-            self._stand_down()
+            # Leave notifications to other workers.
+            self._stop_waiting()
         if self._slot.errand() is not None:
-            await self._ask(self._run_requested_hooks)
+            await self._call_store(self._run_requested_hooks)
 
-    async def _rest(self) -> None:
-        """Until something ends, a hint or a signal comes, or the store's own limit is over."""
+    async def _wait(self) -> None:
+        """Wait for a finished job, a notification, a signal or the store's idle timeout."""
         wait_s = self._store.traits.idle_wait_s
         if self._slot.pool_is_quiet:
-            wait_s = REST_S
+            wait_s = POLL_S
         elif self._finished:
-            wait_s = OFFER_S
+            wait_s = RESEND_S
         elif self._free and not self._claims_no_more and not self._listens:
             await self._listen()
         if self._store.is_unsure or self._session.suspended:
             wait_s = min(wait_s, RETRY_S)
         try:
-            await asyncio.wait_for(self._news.wait(), wait_s)
+            await asyncio.wait_for(self._wakeup.wait(), wait_s)
         except TimeoutError:
-            self._hungry, self._listens = True, False
+            self._should_claim, self._listens = True, False
 
     async def _release_strays(self) -> None:
-        """On queues that nobody asks while every place is taken."""
+        """Check the queues that get no claims while every slot is in use."""
         if self._store.is_unsure:
             asked = {run.ready.claim.queue for run in self._runs.values()} | self._finished.keys()
-            await self._ask(self._session.release_strays, [name for name in self._names if name not in asked])
+            await self._call_store(self._session.release_strays, [name for name in self._queues if name not in asked])
 
     async def _listen(self) -> None:
         if self._waiter is None:
-            self._waiter = self._store.wake_waiter(self._names)
+            self._waiter = self._store.wake_waiter(self._queues)
         waiter = self._waiter
-        # The loop must not take a hint while the other thread arms.
-        self._deafen()
+        # The loop must not read the waiter while the store thread arms it.
+        self._remove_reader()
         try:
-            await self._ask(waiter.arm)
+            await self._call_store(waiter.arm)
         except StoreUnavailable:
             # The next claim waits for the store, and says so.
-            self._hungry = True
-            self._news.set()
+            self._should_claim = True
+            self._wakeup.set()
             return
         self._waits_on = waiter.fileno()
-        self._loop.add_reader(self._waits_on, self._heard)
+        self._loop.add_reader(self._waits_on, self._on_notification)
         self._listens = True
 
-    def _heard(self) -> None:
-        # Taking the hint may close the descriptor, and another may get its number.
-        self._deafen()
-        # Where nobody can wait for hints: until the store's own limit is over.
+    def _on_notification(self) -> None:
+        # Reading the notification may close the descriptor, and its number may be reused.
+        self._remove_reader()
+        # If notifications fail, do not arm the waiter again before the idle timeout.
         self._listens = self._waiter is not None and not self._take_notification(self._waiter)
-        self._hungry = True
-        self._news.set()
+        self._should_claim = True
+        self._wakeup.set()
 
-    def _deafen(self) -> None:
+    def _remove_reader(self) -> None:
         self._listens = False
         if self._waits_on >= 0:
             self._loop.remove_reader(self._waits_on)
             self._waits_on = -1
 
-    def _stand_down(self) -> None:
-        self._deafen()
+    def _stop_waiting(self) -> None:
+        self._remove_reader()
         if self._waiter is not None:
             self._waiter.close()
             self._waiter = None
 
-    # -- settle and claim
+    # -- acknowledge and claim
 
     async def _exchange(self) -> bool:
-        """Settles what has ended, and fills the free places. False where nothing was settled or found."""
-        if self._session.suspended and await self._ask(self._session.resume):
-            self._hungry = True
-        # Before the look: a hint that comes while it is under way is for the next one.
-        looks, self._hungry = self._hungry, False
-        names = self._order.next()
+        """Acknowledge finished jobs and fill the free slots. Returns whether there was anything to do."""
+        if self._session.suspended:
+            resumed = await self._call_store(self._session.resume)
+            self._should_claim |= resumed
+        # Reset first, so that a notification during the claim causes another claim.
+        looks, self._should_claim = self._should_claim, False
+        names = self._queue_order.next()
         moved = False
         for queue in [name for name in self._finished if name != names[0]]:
             await self._exchange_on(queue, 0)
@@ -325,12 +321,12 @@ class ConcurrentWorker(WorkerBase):
                 settled, claimed = await self._exchange_on(queue, want)
                 moved = settled + claimed > 0 or moved
                 if want and claimed >= min(want, MAX_JOBS):
-                    # It has more. What came free meanwhile is for the one whose turn it is then.
-                    self._hungry = True
+                    # This queue has more jobs, but the queue order decides who gets the next free slots.
+                    self._should_claim = True
                     break
         if looks and (not self._free or self._slot.pool_is_quiet):
             # There may be more.
-            self._hungry = True
+            self._should_claim = True
         if moved and (why := self._recycling.due(self._session.claimed)) is not None and not self._claims_no_more:
             log.event("info", "recycled", worker=self._session.id, pid=os.getpid(), why=why)
             self._leaving = True
@@ -338,46 +334,48 @@ class ConcurrentWorker(WorkerBase):
 
     @property
     def _want(self) -> int:
-        """How many places are filled next."""
+        """How many slots to fill next."""
         if self._usual_ms < LONG_MS:
             return len(self._free)
         return min(len(self._free), max(PARTS, len(self._entries) // PARTS))
 
     async def _exchange_on(self, queue: str, want: int) -> tuple[int, int]:
-        """Answers how many were settled, and how many claimed; a new id counts as one settled."""
+        """Return the numbers of jobs acknowledged and claimed. Registering again counts as one acknowledgement."""
         outcomes = self._finished.pop(queue, [])
         mine = {(run.ready.claim.id, run.ready.claim.token): run for run in self._runs.values() if _is_on(run, queue)}
         held = sum(not run.is_lost for run in mine.values())
         count = len(outcomes)
         try:
-            got = await self._ask(
+            got = await self._call_store(
                 self._session.exchange, queue, outcomes, want, held, lambda claim: (claim.id, claim.token) in mine
             )
         finally:
             if outcomes:
-                # What the store did not take is still ours to settle.
                 self._finished[queue] = outcomes + self._finished.get(queue, [])
-        self._believe(got, mine)
+        self._mark_lost(got, mine)
         if want:
-            self._order.drew(queue, len(got.claims))
+            self._queue_order.record(queue, len(got.claims))
         if got.claims:
             # The spool has taken this worker off the list of those that wait.
             self._listens = False
-        ready, ended = read(self._runner, got.claims)
+        ready, ended = self._runner.prepare_all(got.claims)
         for outcome in ended:
             self._end(outcome)
         await self._begin_all(queue, ready)
         return count + got.renewed, len(got.claims)
 
     async def _begin_all(self, queue: str, ready: Sequence[Prepared]) -> None:
-        """Begins those that may run. What has a rate is asked for in portions: each begins before the next is asked
-        for."""
+        """Admit and start jobs. Rate-limited jobs are admitted in small groups, so that each starts on time."""
         some, rated = [one for one in ready if not one.rates], deque(one for one in ready if one.rates)
         full: set[str] = set()
         try:
             while some or rated:
                 some = some or portion(rated, full)
-                may = await self._ask(self._session.admit, queue, some) if any(one.has_to_ask for one in some) else some
+                may = (
+                    await self._call_store(self._session.admit, queue, some)
+                    if any(one.needs_admission for one in some)
+                    else some
+                )
                 passed = {one.claim.id for one in may}
                 full |= {gate.name for one in some if one.claim.id not in passed for gate in one.rates}
                 some = []
@@ -388,28 +386,28 @@ class ConcurrentWorker(WorkerBase):
                 self._end(Released(one.claim._replace(gated=True)))
             raise
 
-    def _believe(self, got: Received, mine: dict[tuple[str, int], _Run]) -> None:
-        """What the store counts as this worker's no more is finished all the same; its settling will be refused."""
+    def _mark_lost(self, got: Received, mine: dict[tuple[str, int], _Run]) -> None:
+        """Mark the runs that the worker no longer owns. They finish, but the store rejects their outcomes."""
         if got.renewed:
             for run in self._runs.values():
                 run.is_lost = True
         elif got.held is not None:
             for key, run in mine.items():
                 run.is_lost = key not in got.held
-            # At once: the hint that led here is taken.
-            self._news.set()
+            # Claim again now, because this worker consumed the notification.
+            self._wakeup.set()
 
-    async def _settle_rest(self) -> int:
-        """The last of a stop: it waits for no store; what is not settled runs again."""
+    async def _shut_down(self) -> int:
+        """Acknowledge the last jobs without waiting for an unavailable store, and return the exit code."""
         try:
             while self._finished:
                 for queue in list(self._finished):
                     await self._exchange_on(queue, 0)
-            await self._ask(partial(self._session.resume, force=True))
+            await self._call_store(partial(self._session.resume, force=True))
         except StoreUnavailable:
             pass
         finally:
-            self._stand_down()
+            self._stop_waiting()
         return self._exit_code([outcome for outcomes in self._finished.values() for outcome in outcomes])
 
     # -- run
@@ -428,33 +426,32 @@ class ConcurrentWorker(WorkerBase):
             future.add_done_callback(partial(self._ended, run))
 
     async def _call(self, run: _Run) -> Outcome:
-        if self._turn_is_over(run.ready):
+        if self._is_late(run.ready):
             return Released(run.ready.claim)
-        outcome = await self._runner.acall(run.ready, run.enter, run.cut_off)
-        self._leave_copy()
+        outcome = await self._runner.acall(run.ready, run.enter, run.cancel_reason)
+        self._exit_if_forked()
         return outcome
 
     def _call_plain(self, run: _Run) -> Outcome:
         if run.ready.spec.threads or self._threads_for_all:
             return self._call_here(run)
-        with self._alone:
+        with self._serial_lock:
             return self._call_here(run)
 
     def _call_here(self, run: _Run) -> Outcome:
-        if self._turn_is_over(run.ready):
+        if self._is_late(run.ready):
             return Released(run.ready.claim)
         outcome = self._runner.call(run.ready, run.enter)
-        self._leave_copy()
+        self._exit_if_forked()
         return outcome
 
-    def _turn_is_over(self, ready: Prepared) -> bool:
-        """It was admitted at a rate, and its time was counted, so long ago that it would be one too many in the next
-        window: it asks again. But no worker that is always late does so for ever."""
+    def _is_late(self, ready: Prepared) -> bool:
+        """Whether starting now could exceed the rate. A worker that is always late eventually runs the job anyway."""
         if not ready.admitted_ns:
             return False
         late_ms = (monotonic_ns() - ready.admitted_ns - self._session.round_trip_ns) // 1_000_000
         self._late = self._late + 1 if late_ms > LATE_MS else 0
-        if self._late <= MOST_LATE:
+        if self._late <= MAX_LATE:
             return self._late > 0
         self._late = 0
         told: dict[str, Any] = {"queue": ready.claim.queue, "job": ready.claim.id, "handler": ready.spec.name}
@@ -465,22 +462,22 @@ class ConcurrentWorker(WorkerBase):
         seen = run.entry.run()
         run.entry.end()
         self._usual_ms += ((monotonic_ns() - run.started_ns) / 1e6 - self._usual_ms) / 16
-        del self._runs[run.place]
-        self._free.append(run.place)
+        del self._runs[run.index]
+        self._free.append(run.index)
         if future.cancelled():
-            # The order came before the task's first step.
-            outcome = self._runner.outcome_of(run.ready, run.cut_off() or Interrupted())
+            # The task was cancelled before its first step.
+            outcome = self._runner.outcome_of(run.ready, run.cancel_reason() or Interrupted())
         else:
             outcome = future.result()
-        outcome = self._as_ordered(run.ordered, run.ready, outcome)
+        outcome = self._enforce_timeout(run.request, run.ready, outcome)
         if self._slot.meter is not None and seen is not None and run.number:
             self._slot.meter.ran(run.ready, outcome, seen.started_ns)
         self._end(outcome)
 
     def _end(self, outcome: Outcome) -> None:
         self._finished.setdefault(outcome.claim.queue, []).append(outcome)
-        self._hungry = True
-        self._news.set()
+        self._should_claim = True
+        self._wakeup.set()
 
 
 def _is_on(run: _Run, queue: str) -> bool:

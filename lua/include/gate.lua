@@ -73,7 +73,7 @@ local function room(k, door, us)
   if door.count == 0 then return CALLS, 0 end
   local window = window_ms(door) * 1000
   local low, high = '[' .. door.name .. '\0', '(' .. door.name .. '\1'
-  redis.call('ZREMRANGEBYLEX', k.passed, low, string.format('(%s\0%016.0f', door.name, us - window))
+  redis.call('ZREMRANGEBYLEX', k.passed, low, string.format('(%s\0%016.0f', door.name, us - window + 1))
   local used = redis.call('ZLEXCOUNT', k.passed, low, high)
   local left = door.count - used
   if left > 0 then return left, 0 end

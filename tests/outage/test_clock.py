@@ -9,13 +9,13 @@ import pytest
 
 from batchq import backoff
 from batchq.clock import ManualClock
+from batchq.core.attempt import Terms
 from batchq.job import Claim, Completed, Mark, NewJob, pack_row
 from batchq.lifecycle import Word, unaccounted
 from batchq.master.sweeps import LeaseWatch, reap_lost
 from batchq.redis.store import RedisStore
 from batchq.spool import SpoolStore
 from batchq.store import Store
-from batchq.worker.runner import Terms
 from tests.servers import Servers, flavours
 
 Q = "mail"

@@ -74,3 +74,26 @@ def test_broken_queue_stops_alone_and_resumes(redis_rig, flags):
     assert pool.workers() == [worker]
     assert len(errors()) == len(set(errors()))
     assert all("queue=broken" in line for line in errors())
+
+
+NEWER_FORMAT = """
+from batchq.errors import StoreVersion
+
+@app.job
+def upgrade():
+    def refuse(*args):
+        raise StoreVersion("format 99")
+
+    type(app.store).exchange = refuse
+"""
+
+
+@both_loops
+def test_worker_exits_on_a_newer_data_format(redis_rig, flags):
+    rig = redis_rig
+    rig.app(NEWER_FORMAT)
+    pool = rig.start(*flags)
+    [worker] = pool.workers()
+    rig.enqueue("upgrade")
+    rig.until(lambda: worker not in pool.workers(), "the worker has exited")
+    assert "format 99" in pool.lines("worker_failed")[0]

@@ -34,7 +34,7 @@ def test_coroutines_find_asyncio_imported_before_the_fork() -> None:
     code = f"""{MASTER}
 from batchq import App
 from batchq.config import load
-from batchq.worker.runner import Runner
+from batchq.execution.runner import Runner
 app = App("memory:")
 @app.job
 def plain(): ...

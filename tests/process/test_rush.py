@@ -8,7 +8,7 @@ import signal
 import pytest
 import redis
 
-from batchq.worker.pace import MOST, SURPRISE_MS
+from batchq.worker.prefetch import MAX_PREFETCH, OVERRUN_MS
 from tests.process.rig import Pool, Rig, is_stopped
 
 JOBS = 30_000
@@ -63,11 +63,11 @@ def work(n):
     global phase
     if phase == "quick" and n >= 4000 and n % 100 == 0:
         stats = app.store.stats("default")
-        if n - stats.totals["completed"] < 40 and stats.counts["active"] >= {MOST} and current_job().token == 1:
+        if n - stats.totals["completed"] < 40 and stats.counts["active"] >= {MAX_PREFETCH} and current_job().token == 1:
             phase = "slow"
     if phase == "slow" and current_job().token > 1:
         phase = "over"
-    if phase == "slow" and os.fstat(_ledger).st_size < 64 * {MOST}:
+    if phase == "slow" and os.fstat(_ledger).st_size < 64 * {MAX_PREFETCH}:
         note("S")
         time.sleep(0.005)
 """
@@ -100,7 +100,7 @@ def fill(rig: Rig, handler: str, jobs: int = JOBS) -> None:
 
 def rush(rig: Rig, then: str, *args: str, times: int = 1, head: str = "") -> Pool:
     """A pool of one worker, once that has come to the first such moment."""
-    rig.app(head + APP.format(most=MOST, then=then, times=times))
+    rig.app(head + APP.format(most=MAX_PREFETCH, then=then, times=times))
     fill(rig, "nothing")
     pool = rig.start(*args, ready=False)
     rig.until(rig.ledger.starts, "the next batch has come before the last has ended")
@@ -158,7 +158,7 @@ def test_killed_worker_loses_nothing(redis_rig: Rig) -> None:
     rig = redis_rig
     rush(rig, "os.kill(os.getpid(), signal.SIGKILL)", times=2)
     assert rig.until_counts(done=JOBS).totals["crashed"] == 2
-    assert JOBS < runs(rig) <= JOBS + 2 * 2 * MOST
+    assert JOBS < runs(rig) <= JOBS + 2 * 2 * MAX_PREFETCH
 
 
 def test_call_is_made_again_where_scripts_were_flushed(redis_rig: Rig) -> None:
@@ -181,7 +181,7 @@ def test_what_a_call_that_failed_in_part_has_given_back_is_not_begun(redis_rig: 
     """Of the scripts of one call each fails by itself."""
     rig = redis_rig
     key = f"{rig.prefix}:{{default}}:traces"
-    pool = rush(rig, "fail_last()", head=BREAKS.format(key=key, most=MOST))
+    pool = rush(rig, "fail_last()", head=BREAKS.format(key=key, most=MAX_PREFETCH))
     rig.until(lambda: "traces" in pool.log() and pool.lines("store_failed"), "the call has failed")
     with redis.Redis.from_url(rig.url) as client:
         client.delete(key)
@@ -193,7 +193,7 @@ def test_batch_handler_behind_a_rush_has_whole_batches(redis_rig: Rig) -> None:
     """It claims more by itself, which no call may be ahead of."""
     rig = redis_rig
     many = "@app.job(batch=250, max_attempts=1)\ndef many(jobs):\n    assert len(jobs) == 250\n"
-    rig.app(many + APP.format(most=MOST, then="pass", times=1))
+    rig.app(many + APP.format(most=MAX_PREFETCH, then="pass", times=1))
     for _ in range(4):
         fill(rig, "nothing", 5_000)
         fill(rig, "many", 1_000)
@@ -208,4 +208,4 @@ def test_batch_whose_jobs_have_all_become_slower_is_given_back(rig: Rig) -> None
     rig.app(SLOWER)
     fill(rig, "work", 10_000)
     rig.run_burst(within=60)
-    assert 0 < len(rig.ledger.starts()) < 2 * SURPRISE_MS / 5
+    assert 0 < len(rig.ledger.starts()) < 2 * OVERRUN_MS / 5

@@ -8,10 +8,11 @@ import pytest
 
 from batchq import App
 from batchq.config import Settings
+from batchq.core.attempt import Prepared
+from batchq.execution.admission import admit, portion
+from batchq.execution.runner import Runner
 from batchq.job import Claim, NewJob, Retried, new_id, pack_row, stamp_row
 from batchq.memory_store import MemoryStore
-from batchq.worker.admission import admit, portion, read
-from batchq.worker.runner import Prepared, Runner
 from tests.contract.helpers import Q, enlist, take
 
 
@@ -20,7 +21,7 @@ def ready_for(rate: str, keys: str) -> list[Prepared]:
     app = App("memory:")
     app.job(name="call", rate=rate, key=lambda key: key)(print)
     claims = [Claim(Q, f"{n}", 1, stamp_row(pack_row("call", [key]), 0, None)) for n, key in enumerate(keys)]
-    return read(Runner(app.registry, Settings()), claims).ready
+    return Runner(app.registry, Settings()).prepare_all(claims)[0]
 
 
 def names(some: list[Prepared]) -> str:
@@ -54,7 +55,7 @@ def test_whoever_runs_one_after_the_other_asks_when_its_turn_comes() -> None:
     enlist(store)
     for name in ("call", "plain", "call"):
         store.enqueue(Q, [NewJob(new_id(), pack_row(name))])
-    ready = read(Runner(app.registry, Settings()), take(store, want=3)).ready
+    ready = Runner(app.registry, Settings()).prepare_all(take(store, want=3))[0]
     first, second, third = admit(store, Q, "w1", ready, rated=False)
     assert [one.name for one in first.gates + third.gates] == ["call", "call"]
     assert second.claim.gated
@@ -73,7 +74,7 @@ def test_a_key_that_wants_to_leave_is_a_failed_attempt() -> None:
     """And not the end of each worker that reads the job, one after the other."""
     app = App("memory:")
     app.job(name="call", limit=1, key=leave)(print)
-    [ended] = read(Runner(app.registry, Settings()), [Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))]).ended
+    [ended] = Runner(app.registry, Settings()).prepare_all([Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))])[1]
     assert isinstance(ended, Retried)
     assert b"away" in ended.error
 
@@ -81,6 +82,7 @@ def test_a_key_that_wants_to_leave_is_a_failed_attempt() -> None:
 def test_a_policy_that_wants_to_leave_costs_nothing_but_itself() -> None:
     app = App("memory:")
     app.job(name="call", backoff=leave)(lambda: 1 / 0)
-    ended = Runner(app.registry, Settings()).run(Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None)))
+    runner = Runner(app.registry, Settings())
+    ended = runner.call(runner.prepare(Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))))
     assert isinstance(ended, Retried)
     assert b"ZeroDivisionError" in ended.error

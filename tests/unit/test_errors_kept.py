@@ -10,11 +10,11 @@ import orjson
 import pytest
 
 from batchq.errors import Retry
+from batchq.execution import tracebacks
+from batchq.execution.tracebacks import FRAMES, trace_of
 from batchq.fallback.emptying import _note
 from batchq.job import pack_error
 from batchq.redis.notes import apart, read_error, read_note, shorten
-from batchq.worker import traces
-from batchq.worker.traces import FRAMES, trace_of
 
 
 class Odd(Exception):
@@ -112,11 +112,11 @@ def test_ways_are_told_apart_by_every_line_and_forgotten_in_time(monkeypatch: py
             raise ValueError("here")
         raise ValueError("there")
 
-    monkeypatch.setattr(traces, "_KEPT", 1)
+    monkeypatch.setattr(tracebacks, "_CACHE_SIZE", 1)
     here, there = (trace_of(caught(lambda where=where: fails(where))) for where in (1, 0))  # type: ignore[misc]
     assert 'raise ValueError("here")' in here
     assert 'raise ValueError("there")' in there
-    assert len(traces._written) == 1
+    assert len(tracebacks._cache) == 1
 
 
 def test_error_whose_text_can_not_be_read_has_no_trace() -> None:

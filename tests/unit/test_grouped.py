@@ -12,12 +12,11 @@ import pytest
 
 from batchq import App, BatchJob, ConfigError, Dead, Retry, Snooze, State
 from batchq.config import Settings
+from batchq.execution.batched import gather
+from batchq.execution.runner import Runner
 from batchq.job import Claim, pack_row, stamp_row
 from batchq.testing import Harness, Ran
-from batchq.worker.admission import read
 from batchq.worker.concurrent import check_concurrency
-from batchq.worker.grouped import gather
-from batchq.worker.runner import Runner
 
 calls: list[list[int]] = []
 
@@ -305,7 +304,7 @@ def test_gathering() -> None:
     app, _ = app_of(lambda jobs: None, batch=4, linger=0.001)
     app.job(name="other")(print)
     runner = Runner(app.registry, Settings())
-    first, *rest = read(runner, claims(("load", 0), ("other", 0), ("load", 0), ("load", 1))).ready
+    first, *rest = runner.prepare_all(claims(("load", 0), ("other", 0), ("load", 0), ("load", 1)))[0]
     more = [
         [
             Claim("q", "x", 1, stamp_row(pack_row("load", [9]), 0, None)),
@@ -317,7 +316,7 @@ def test_gathering() -> None:
 
     def claim_more(want: int, held: int) -> bool:
         asked.append((want, held))
-        came = read(runner, more.pop()).ready if more else []
+        came = runner.prepare_all(more.pop())[0] if more else []
         tail.extend(came)
         return bool(came)
 
@@ -331,6 +330,6 @@ def test_what_crashed_runs_alone() -> None:
     """The others are not charged a second time for one that takes its worker down."""
     app, _ = app_of(lambda jobs: None)
     runner = Runner(app.registry, Settings())
-    first, *rest = read(runner, claims(("load", 1), ("load", 0))).ready
+    first, *rest = runner.prepare_all(claims(("load", 1), ("load", 0)))[0]
     group = gather(first, deque(rest), lambda want, held: pytest.fail("claims"), lambda seconds: True)
     assert group == [first]

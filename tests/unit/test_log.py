@@ -14,9 +14,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from batchq import context, log
+from batchq.core.attempt import Prepared
 from batchq.job import Claim
 from batchq.registry import HandlerSpec
-from batchq.worker.runner import Prepared
 
 
 @pytest.fixture(autouse=True)

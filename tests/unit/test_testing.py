@@ -288,3 +288,29 @@ def test_outside_a_job_there_is_no_current_job() -> None:
     """The error says where to call it."""
     with pytest.raises(BatchqError, match="no job runs here"):
         current_job()
+
+
+def test_rate_limited_jobs_run_as_the_clock_advances():
+    app, ran = App(), []
+
+    @app.job(rate="1/s")
+    def limited(n):
+        ran.append(n)
+
+    with app.testing() as jobs:
+        limited.enqueue(1)
+        limited.enqueue(2)
+        jobs.run_pending()
+        assert ran == [1]
+        jobs.run_for(2)
+    assert ran == [1, 2]
+
+
+def test_error_in_a_dead_hook_reaches_the_test():
+    app = App()
+    fails = app.job(name="fails", max_attempts=1)(lambda: 1 / 0)
+    app.on_dead(lambda job: job.kwargs["missing"])
+    with app.testing() as jobs:
+        fails.enqueue()
+        with pytest.raises(KeyError):
+            jobs.run_pending()

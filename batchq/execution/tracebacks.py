@@ -1,25 +1,30 @@
-"""The traceback of a failed attempt as text. Most failures come by a few ways: what is written of a way is kept."""
+"""Formats the traceback of a failed attempt. Most failures share a few call paths, so their text is cached."""
 
 from __future__ import annotations
 
+import os
 import traceback
 from types import CodeType, TracebackType
 
 #: The innermost frames that are shown.
 FRAMES = 20
-#: Ways that are remembered: in a worker of many handlers some hundred kilobytes.
-_KEPT = 256
-#: Of these the interpreter says more than their text: where in the source, what was meant instead, what is inside.
-_TALKATIVE = (SyntaxError, NameError, AttributeError, ImportError, BaseExceptionGroup)
+#: The number of cached call paths.
+_CACHE_SIZE = 256
+#: Python adds source positions, suggestions or nested errors to these.
+_DETAILED = (SyntaxError, NameError, AttributeError, ImportError, BaseExceptionGroup)
 
-_Way = tuple[tuple[CodeType, int], ...]
-_written: dict[_Way, str] = {}
+_PACKAGE = os.path.dirname(__file__) + os.sep
+
+_Path = tuple[tuple[CodeType, int], ...]
+_cache: dict[_Path, str] = {}
 
 
 def trace_of(error: BaseException) -> str:
-    """As `traceback.format_exception` has it, without the frame that called the handler; "" where it can't be had."""
+    """Format an exception as Python does, without the runner's own frames. Returns "" if that fails."""
     try:
         first = error.__traceback__.tb_next if error.__traceback__ else None
+        while first is not None and first.tb_frame.f_code.co_filename.startswith(_PACKAGE):
+            first = first.tb_next
         if not _is_plain(error):
             return "".join(traceback.format_exception(type(error), error, first, limit=-FRAMES))
         return f"Traceback (most recent call last):\n{_frames(first)}{_last_line(error)}"
@@ -28,19 +33,19 @@ def trace_of(error: BaseException) -> str:
 
 
 def _is_plain(error: BaseException) -> bool:
-    """It came of no other, and says nothing beside its text."""
+    """Whether the exception has no cause, context, notes or other details."""
     is_alone = error.__cause__ is None and (error.__context__ is None or error.__suppress_context__)
-    return is_alone and not isinstance(error, _TALKATIVE) and not getattr(error, "__notes__", None)
+    return is_alone and not isinstance(error, _DETAILED) and not getattr(error, "__notes__", None)
 
 
 def _frames(first: TracebackType | None) -> str:
-    way = tuple(_steps(first)[-FRAMES:])
-    text = _written.get(way)
+    path = tuple(_steps(first)[-FRAMES:])
+    text = _cache.get(path)
     if text is None:
         text = "".join(traceback.format_tb(first, limit=-FRAMES))
-        if len(_written) >= _KEPT:
-            _written.clear()
-        _written[way] = text
+        if len(_cache) >= _CACHE_SIZE:
+            _cache.clear()
+        _cache[path] = text
     return text
 
 

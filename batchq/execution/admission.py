@@ -1,0 +1,52 @@
+"""Admission of claimed jobs through rate limits, concurrency limits and circuit breakers."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Sequence
+
+from batchq.clock import monotonic_ns
+from batchq.core.attempt import Prepared
+from batchq.gates import LATE_MS, Admission
+from batchq.lifecycle import Word
+from batchq.store import Store
+
+
+def admit(store: Store, queue: str, worker: str, ready: Sequence[Prepared], *, rated: bool = True) -> list[Prepared]:
+    """Return the jobs that may run now, in order. The store delays the others. Makes at most one store call.
+
+    With `rated=False`, rate-limited jobs are returned unchecked. A rate counts from admission, so the sync worker
+    admits each of them just before it starts.
+    """
+    asked = {n: job for n, job in enumerate(ready) if job.needs_admission and (rated or not job.rates)}
+    if not asked:
+        return list(ready)
+    began_ns = monotonic_ns()
+    words = store.admit(queue, worker, [Admission(job.claim, job.gates) for job in asked.values()])
+    admitted = dict(enumerate(ready))
+    for (n, job), word in zip(asked.items(), words, strict=True):
+        if word is not Word.OK:
+            del admitted[n]
+        elif job.gates:
+            since_ns = began_ns if job.rates else 0
+            admitted[n] = job._replace(claim=job.claim._replace(gated=True), gates=(), admitted_ns=since_ns)
+    return list(admitted.values())
+
+
+def at_same_rate(ready: Prepared, names: Collection[str]) -> bool:
+    return any(gate.name in names for gate in ready.rates)
+
+
+def portion(rated: deque[Prepared], full: Collection[str]) -> list[Prepared]:
+    """Pop the jobs for one admission call: as many as can start on time, and all whose limiter is `full`."""
+    chosen: list[Prepared] = []
+    most, fresh = 1, 0
+    while rated:
+        if not at_same_rate(rated[0], full):
+            moment = min(gate.rate * LATE_MS // 2 // gate.period_ms for gate in rated[0].rates)
+            most = min(most, moment) if fresh else moment
+            if fresh >= max(1, most):
+                break
+            fresh += 1
+        chosen.append(rated.popleft())
+    return chosen

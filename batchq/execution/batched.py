@@ -1,0 +1,109 @@
+"""Batch handlers: gathering jobs for one call, reading a result for each, and bisecting a failed call."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+
+from batchq.clock import monotonic
+from batchq.core.attempt import NO_RESULT, BatchJob, Prepared
+from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze
+from batchq.job import Outcome
+
+#: How many times a worker polls for more jobs during `linger`.
+POLLS = 4
+#: These apply to the whole batch, so they are not bisected.
+_NOT_BISECTED = (JobTimeout, JobCancelled, Retry, Snooze, Dead)
+
+
+class BatchCall:
+    """The jobs and results of one call of a batch handler."""
+
+    def __init__(self, jobs: Sequence[Prepared]) -> None:
+        self.jobs = jobs
+        self.views = tuple(BatchJob(job) for job in jobs)
+        #: What the handler raised.
+        self.error: BaseException | None = None
+
+    def accept(self, results: object) -> None:
+        """Store the handler's return value: None, or one result per job. Raises TypeError or ValueError."""
+        if results is None:
+            return
+        if not isinstance(results, list | tuple):
+            raise TypeError(
+                "a batch handler returns None (all are done) or a list with an answer for each job, not "
+                f"{type(results).__name__}"
+            )
+        if len(results) != len(self.jobs):
+            raise ValueError(f"the handler was called with {len(self.jobs)} jobs and returned {len(results)} answers")
+        for view, result in zip(self.views, results, strict=True):
+            if view._result is NO_RESULT:
+                view.done(result)
+
+    def results(self) -> list[object]:
+        """Return each job's own result or exception, or else that of the whole call."""
+        return [self.error if view._result is NO_RESULT else view._result for view in self.views]
+
+    def to_bisect(self) -> list[int]:
+        """Return the indexes of the jobs that may have failed only because of another job."""
+        if (
+            not self.jobs[0].spec.bisect
+            or not isinstance(self.error, Exception)
+            or isinstance(self.error, _NOT_BISECTED)
+        ):
+            return []
+        return [n for n, view in enumerate(self.views) if view._result is NO_RESULT]
+
+
+def run_batch(jobs: Sequence[Prepared], call: Callable[[BatchCall], list[Outcome]]) -> Iterator[list[Outcome]]:
+    """Call the handler, and yield outcomes as they become final. With `bisect`, retry each half of a failed call."""
+    batch = BatchCall(jobs)
+    outcomes = call(batch)
+    again = batch.to_bisect()
+    if len(again) < 2:
+        yield outcomes
+        return
+    undecided = set(again)
+    if final := [outcome for n, outcome in enumerate(outcomes) if n not in undecided]:
+        yield final
+    half = len(again) // 2
+    for indexes in (again[:half], again[half:]):
+        yield from run_batch([jobs[n] for n in indexes], call)
+
+
+def gather(
+    first: Prepared, prefetched: deque[Prepared], claim_more: Callable[[int, int], bool], pause: Callable[[float], bool]
+) -> list[Prepared]:
+    """Collect the jobs that can run with `first`, waiting up to `linger`. Other jobs stay in `prefetched`.
+
+    `claim_more(want, held)` adds to `prefetched` and returns whether it found any. `pause(seconds)` returns whether
+    to continue. A job that has crashed a worker runs alone, so that it cannot use up other jobs' attempts.
+    """
+    spec, group = first.spec, [first]
+    if first.claim.crashes:
+        return group
+    until = monotonic() + spec.linger_ms / 1000
+    _move(group, prefetched)
+    while len(group) < spec.batch and len(prefetched) < spec.batch:
+        claimed = claim_more(spec.batch - len(group), len(group) + len(prefetched))
+        _move(group, prefetched)
+        if not claimed:
+            left = until - monotonic()
+            if left <= 0 or not pause(min(left, spec.linger_ms / 1000 / POLLS)):
+                break
+    return group
+
+
+def _move(group: list[Prepared], prefetched: deque[Prepared]) -> None:
+    """Move compatible jobs into the group until it is full."""
+    first = group[0]
+    for _ in range(len(prefetched)):
+        job = prefetched.popleft()
+        if len(group) < first.spec.batch and not job.claim.crashes and _compatible(job, first):
+            group.append(job)
+        else:
+            prefetched.append(job)
+
+
+def _compatible(job: Prepared, first: Prepared) -> bool:
+    return job.spec is first.spec and job.timeout_ms == first.timeout_ms

@@ -1,0 +1,316 @@
+"""Runs handlers and turns what they return or raise into outcomes. Makes no store calls."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Iterable, Sequence
+from contextvars import copy_context
+from importlib import import_module
+from typing import TYPE_CHECKING, Any
+
+from batchq import context, log, payload
+from batchq.backoff import DEFAULT, Called
+from batchq.clock import SYSTEM, Clock
+from batchq.config import Settings, scrub
+from batchq.core.attempt import MAX_INTEGER, Prepared, Terms, parse_row
+from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze, UnknownHandler
+from batchq.execution import tracing
+from batchq.execution.batched import BatchCall
+from batchq.execution.middleware import Invocation, Middleware, compose
+from batchq.execution.tracebacks import trace_of
+from batchq.flow import gates_of
+from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Outcome, Released, Retried, Snoozed, pack_error
+from batchq.registry import Registry
+
+if TYPE_CHECKING:
+    import asyncio
+
+#: A job with an unknown handler, as during a rolling deployment, is snoozed for 5 s, doubling up to 60 s.
+PARK_MS, PARK_MAX_MS = 5_000, 60_000
+#: It is snoozed at least this many times, however short `unknown_grace` is.
+PARKS = 5
+#: Inbox files may ask for longer retention than a store can add to its clock.
+MAX_KEEP_MS = MAX_INTEGER // 2
+
+
+class Interrupted(BaseException):
+    """A shutdown interrupted the job. Not an Exception, so that `except Exception` in a handler does not catch it."""
+
+
+class Runner:
+    """Turns claims into outcomes. `worker` is recorded in job errors, and `clock` must match the store's."""
+
+    def __init__(
+        self,
+        registry: Registry,
+        settings: Settings,
+        worker: str = "",
+        *,
+        clock: Clock = SYSTEM,
+        middleware: Sequence[Middleware] = (),
+    ) -> None:
+        self._registry = registry
+        self._settings = settings
+        self.worker = worker
+        self._clock = clock
+        self._loop: asyncio.Runner | None = None
+        #: The reason why that loop is cancelling its tasks.
+        self._cancelled_by: BaseException | None = None
+        self._middleware = middleware
+        self._chain = compose(middleware)
+        self._is_traced = False
+        if any(registry.get(name).is_async for name in registry.names()):
+            # Import asyncio before the fork, and only if needed: it is a tenth of a worker's memory.
+            import_module("asyncio")
+
+    @property
+    def is_limited(self) -> bool:
+        """Whether any job may have to pass a limiter."""
+        return self._registry.is_limited
+
+    def prepare_all(self, claims: Sequence[Claim]) -> tuple[list[Prepared], list[Outcome]]:
+        """Split claims into the jobs that can run and the outcomes of those that cannot."""
+        # An application may set up tracing late: in a start hook, or even in a handler.
+        if not self._is_traced and tracing.is_needed(claims):
+            self._is_traced = True
+            self._chain = compose([tracing.Tracing(), *self._middleware])
+        jobs, outcomes = [], []
+        for prepared in map(self.prepare, claims):
+            if isinstance(prepared, Prepared):
+                jobs.append(prepared)
+            else:
+                outcomes.append(prepared)
+        return jobs, outcomes
+
+    def prepare(self, claim: Claim) -> Prepared | Outcome:
+        """Validate the row and find its handler and limiters. Returns an outcome if the job cannot run."""
+        try:
+            row = parse_row(claim)
+        except ValueError as error:
+            return Buried(claim, "unreadable", self._error(claim, "StoreCorrupt", f"Invalid job record: {error}"))
+        ready_ms = max(row["t"], row["at"]) if row.get("at") else row["t"]
+        try:
+            spec = self._registry.get(row["job"])
+        except UnknownHandler as error:
+            return self._park(claim, row["job"], ready_ms, error)
+        settings = self._settings
+        job = Prepared(
+            claim,
+            spec,
+            row.get("args") or [],
+            row.get("kwargs") or {},
+            row.get("max") or spec.max_attempts or settings.max_attempts,
+            row.get("timeout") or spec.timeout_ms or settings.timeout_ms or 0,
+            spec.keep_ms if row.get("keep") is None else min(row["keep"], MAX_KEEP_MS),
+            row["t"],
+            ready_ms,
+        )
+        return self._with_gates(job) if self._registry.is_limited else job
+
+    def _with_gates(self, job: Prepared) -> Prepared | Outcome:
+        """Attach the job's limiters. Returns a failure if a key function raises."""
+        spec, queue = job.spec, job.claim.queue
+        try:
+            found = gates_of(spec.limits, spec.name, self.worker, job.args, job.kwargs)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - a key function's fault is a failed attempt
+            error.add_note(f"key: the function of handler {spec.name!r} that names what its limits are for")
+            return self.outcome_of(job, error)
+        limit = self._registry.queue_limits.get(queue)
+        return job._replace(gates=found if limit is None else (*found, limit.gate(f"queue {queue}")))
+
+    def _park(self, claim: Claim, handler: str, ready_ms: int, error: UnknownHandler) -> Outcome:
+        waited_ms = self._clock.now_us() // 1000 - ready_ms
+        if claim.forgiven >= PARKS and waited_ms > self._settings.unknown_grace_ms:
+            return Buried(claim, "no_handler", self._error(claim, "UnknownHandler", str(error)))
+        log.event("warning", "parked", queue=claim.queue, job=claim.id, token=claim.token, handler=handler)
+        # Fit all the snoozes into a short grace period.
+        most = min(PARK_MAX_MS, max(SNOOZE_MIN_MS, self._settings.unknown_grace_ms // PARKS))
+        return Snoozed(claim, min(most, PARK_MS << min(claim.forgiven, 10)))
+
+    def call(self, job: Prepared, enter: Callable[[], None] | None = None) -> Outcome:
+        """Run a job in this thread. `enter` is called just before user code. Any exception becomes an outcome."""
+        if job.spec.batch:
+            return self.call_batch(BatchCall([job]), enter)[0]
+        token = context.enter(job)
+        try:
+            result = self._invoke((job,), job.args, job.kwargs, enter)
+            return self._completed(job, self._wait_for(result) if job.spec.is_async else result)
+        except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
+            return self.outcome_of(job, error)
+        finally:
+            context.leave(token)
+
+    def call_batch(self, batch: BatchCall, enter: Callable[[], None] | None = None) -> list[Outcome]:
+        """Call a batch handler once in this thread, and return one outcome per job."""
+        try:
+            result = self._invoke(batch.jobs, [list(batch.views)], {}, enter)
+            batch.accept(self._wait_for(result) if batch.jobs[0].spec.is_async else result)
+        except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
+            batch.error = error
+        return list(map(self._batch_outcome, batch.jobs, batch.results()))
+
+    async def acall(
+        self, job: Prepared, enter: Callable[[], None], cancel_reason: Callable[[], BaseException | None]
+    ) -> Outcome:
+        """Run an async handler in the current task. `cancel_reason` tells why the worker cancelled it, if it did."""
+        import asyncio
+
+        # A batch handler gets here if its job was sent to a queue other than its own.
+        batch = BatchCall([job]) if job.spec.batch else None
+        token = context.enter(job)
+        try:
+            if batch is None:
+                return self._completed(job, await self._invoke((job,), job.args, job.kwargs, enter, cancel_reason))
+            batch.accept(await self._invoke((job,), [list(batch.views)], {}, enter, cancel_reason))
+        except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
+            cause = (cancel_reason() or error) if isinstance(error, asyncio.CancelledError) else error
+            if batch is None:
+                return self.outcome_of(job, cause)
+            batch.error = cause
+        finally:
+            context.leave(token)
+        return self._batch_outcome(job, batch.results()[0])
+
+    def _invoke(
+        self,
+        jobs: Sequence[Prepared],
+        args: Sequence[Any],
+        kwargs: dict[str, Any],
+        enter: Callable[[], None] | None,
+        cancel_reason: Callable[[], BaseException | None] | None = None,
+    ) -> Any:
+        """The one entry to handlers and their middleware. Returns a coroutine for an async handler."""
+        spec = jobs[0].spec
+        if enter is not None:
+            enter()
+        if self._chain is None:
+            return spec.function(*args, **kwargs)
+        return self._chain(Invocation(spec, jobs, args, kwargs, cancel_reason or self._cancel_reason))
+
+    def _cancel_reason(self) -> BaseException | None:
+        return self._cancelled_by
+
+    def _wait_for(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine in the event loop that this runner keeps between jobs."""
+        if self._loop is None:
+            import asyncio
+
+            self._loop = asyncio.Runner()
+        try:
+            # Without a new context, current_job() would always return the loop's first job.
+            return self._loop.run(coroutine, context=copy_context())
+        except (JobTimeout, JobCancelled, Interrupted) as error:
+            # The signal left the coroutine suspended. Cancel it, or it would resume during the next job.
+            loop, self._loop = self._loop, None
+            self._cancelled_by = error
+            try:
+                loop.close()
+            finally:
+                self._cancelled_by = None
+            raise
+
+    def _batch_outcome(self, job: Prepared, result: object) -> Outcome:
+        if isinstance(result, BaseException):
+            return self.outcome_of(job, result)
+        try:
+            return self._completed(job, result)
+        except Exception as error:  # noqa: BLE001 - a result that cannot be stored fails only its own job
+            return self.outcome_of(job, error)
+
+    def _completed(self, job: Prepared, result: Any) -> Completed:
+        """Raises TypeError or ValueError if the result cannot be stored."""
+        if job.keep_ms <= 0:
+            return Completed(job.claim)
+        data = payload.pack(result, "result")
+        if len(data) > self._settings.result_max_bytes:
+            raise ValueError(
+                f"result: {len(data)} bytes, more than result_max {self._settings.result_max_bytes}; "
+                "store it elsewhere and return its path"
+            )
+        return Completed(job.claim, data, job.keep_ms)
+
+    def outcome_of(self, job: Prepared, error: BaseException) -> Outcome:
+        """Return the outcome of an attempt that raised `error`."""
+        claim = job.claim
+        match error:
+            case Interrupted():
+                return Released(claim, self._error(claim, "Interrupted", "cut off by a planned stop; no attempt spent"))
+            case Snooze(after_ms=after_ms):
+                return Snoozed(claim, after_ms)
+            case Dead():
+                return Buried(claim, "buried", self._error(claim, "Dead", safe_text(error)))
+            case JobTimeout():
+                return self._retried(job, error, "timed_out")
+            case _:
+                return self._retried(job, error, "failed")
+
+    def _retried(self, job: Prepared, error: BaseException, cause: str) -> Retried:
+        claim = job.claim
+        trace = "" if isinstance(error, Retry | JobTimeout | JobCancelled) else trace_of(error)
+        delay_ms = self._delay_ms(job, error)
+        entry = self._error(claim, type(error).__name__, safe_text(error), trace, delay_ms)
+        return Retried(claim, delay_ms, job.max_attempts, entry, cause, self._settings.max_crashes)
+
+    def _delay_ms(self, job: Prepared, error: BaseException) -> int:
+        policy = job.spec.backoff or DEFAULT
+        if isinstance(error, Retry) and error.after_ms is not None:
+            return min(error.after_ms, policy.cap_ms)
+        try:
+            return policy.delay_ms(job.claim.attempt, error)
+        except (Exception, SystemExit) as fault:  # noqa: BLE001 - a policy that raises does not lose the job
+            log.event(
+                "error",
+                "backoff_failed",
+                queue=job.claim.queue,
+                job=job.claim.id,
+                handler=job.spec.name,
+                error=safe_text(fault),
+            )
+            return DEFAULT.delay_ms(job.claim.attempt, error)
+
+    def _error(self, claim: Claim, kind: str, text: str, trace: str = "", delay_ms: int | None = None) -> bytes:
+        here = context.job_here()
+        # An error may quote the store URL, including its password.
+        text, trace = scrub(text, self._settings.url), scrub(trace, self._settings.url)
+        return pack_error(
+            kind,
+            text,
+            attempt=max(0, min(claim.attempt, MAX_INTEGER)),
+            at_ms=SYSTEM.now_us() // 1000,
+            started_ms=here.started_ms if here is not None else 0,
+            delay_ms=delay_ms,
+            worker=self.worker,
+            trace=trace,
+        )
+
+    def terms(self, claim: Claim) -> Terms:
+        """Return a claim's retry policy without running user code."""
+        try:
+            row = parse_row(claim)
+        except ValueError:
+            row = {}
+        name = row.get("job", "")
+        spec = self._registry.get(name) if name in self._registry else None
+        backoff = spec.backoff if spec is not None else None
+        budget = row.get("max") or (spec and spec.max_attempts) or self._settings.max_attempts
+        return Terms(budget, DEFAULT if backoff is None or isinstance(backoff, Called) else backoff)
+
+    def call_hooks(self, hooks: Iterable[Callable[[], object]]) -> None:
+        """Call start or stop hooks. Async hooks share the handlers' event loop."""
+        for hook in hooks:
+            answer = hook()
+            if inspect.iscoroutine(answer):
+                self._wait_for(answer)
+
+    def close(self) -> None:
+        if self._loop is not None:
+            self._loop.close()
+            self._loop = None
+
+
+def safe_text(error: BaseException) -> str:
+    """Return an exception's message, or its type if the message is empty or `__str__` raises."""
+    try:
+        return str(error) or type(error).__name__
+    except BaseException:  # noqa: BLE001 - a broken __str__ must not end the worker
+        return f"{type(error).__name__} (its text can't be read: __str__ raises)"

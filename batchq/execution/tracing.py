@@ -1,0 +1,117 @@
+"""OpenTelemetry middleware: one span per handler call, in the trace that enqueued the job.
+
+The context travels in the row's `trace` field as a W3C traceparent. OpenTelemetry is used only if the application has
+imported it.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
+from functools import cache
+from typing import TYPE_CHECKING, Any
+
+from batchq import log
+from batchq._version import __version__
+from batchq.errors import JobCancelled, JobTimeout, Retry, Snooze
+from batchq.job import Claim
+from batchq.jsons import orjson
+
+if TYPE_CHECKING:
+    from opentelemetry.trace import Span
+
+    from batchq.execution.middleware import AsyncNext, Invocation, Next
+
+_API = "opentelemetry.trace"
+
+
+def carried() -> bytes:
+    """Return the `trace` field for a new row, or b"" if there is no current span."""
+    if _API not in sys.modules:
+        return b""
+    from opentelemetry import trace
+
+    context = trace.get_current_span().get_span_context()
+    if not context.is_valid:
+        return b""
+    return b',"trace":"00-%032x-%016x-%02x"' % (context.trace_id, context.span_id, context.trace_flags)
+
+
+def is_needed(claims: Iterable[Claim]) -> bool:
+    """Whether spans have a provider to go to, or a job has a context to pass on.
+
+    Libraries such as redis-py import the API without setting a provider, and a discarded span would double the cost
+    of a short job.
+    """
+    api = sys.modules.get(_API)
+    if api is None:
+        return False
+    # get_tracer_provider() reads the environment on every call until a provider is set.
+    has_provider = getattr(api, "_TRACER_PROVIDER", api) is not None or _has_provider_from_environment(api)
+    return has_provider or any(b'"trace":' in claim.row for claim in claims)
+
+
+@cache
+def _has_provider_from_environment(api: Any) -> bool:
+    return not isinstance(api.get_tracer_provider(), api.ProxyTracerProvider)
+
+
+class Tracing:
+    """Makes a consumer span current while the handler runs."""
+
+    def call(self, call_next: Next, invocation: Invocation) -> Any:
+        with _traced(invocation):
+            return call_next(invocation)
+
+    async def acall(self, call_next: AsyncNext, invocation: Invocation) -> Any:
+        with _traced(invocation):
+            return await call_next(invocation)
+
+
+@contextmanager
+def _traced(invocation: Invocation) -> Iterator[None]:
+    from opentelemetry import trace
+
+    try:
+        span = _begin(invocation)
+    except (JobTimeout, JobCancelled):
+        raise
+    except Exception as error:  # noqa: BLE001 - a tracing error must not fail the job
+        claim = invocation.jobs[0].claim
+        log.event("warning", "not_traced", queue=claim.queue, job=claim.id, error=repr(error))
+        span = trace.INVALID_SPAN
+    with trace.use_span(span, end_on_exit=True, record_exception=False, set_status_on_exception=False):
+        try:
+            yield
+        except BaseException as error:
+            cause = invocation.cancel_reason() or error
+            if isinstance(cause, Exception) and not isinstance(cause, Snooze | Retry | JobCancelled):
+                span.record_exception(cause)
+                span.set_status(trace.Status(trace.StatusCode.ERROR, type(cause).__name__))
+            raise
+
+
+def _begin(invocation: Invocation) -> Span:
+    from opentelemetry import context, trace
+    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+
+    headers = (orjson.loads(job.claim.row).get("trace") for job in invocation.jobs)
+    extract = TraceContextTextMapPropagator().extract
+    parents = [extract({"traceparent": header} if isinstance(header, str) else {}) for header in headers]
+    claim = invocation.jobs[0].claim
+    attributes: dict[str, str | int] = {
+        "messaging.system": "batchq",
+        "messaging.operation.type": "process",
+        "messaging.destination.name": claim.queue,
+    }
+    if invocation.spec.batch:
+        # A span has only one parent, so a batch starts a trace and links to those of its jobs.
+        spans = (trace.get_current_span(parent).get_span_context() for parent in parents)
+        parent, links = context.Context(), [trace.Link(span) for span in spans if span.is_valid]
+        attributes["messaging.batch.message_count"] = len(invocation.jobs)
+    else:
+        parent, links = parents[0], []
+        attributes |= {"messaging.message.id": claim.id, "batchq.token": claim.token, "batchq.attempt": claim.attempt}
+    tracer = trace.get_tracer("batchq", __version__)
+    return tracer.start_span(invocation.spec.name, parent, trace.SpanKind.CONSUMER, attributes, links)

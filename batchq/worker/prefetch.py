@@ -1,0 +1,110 @@
+"""Decides how many jobs a worker claims at a time, and from which queue."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+
+#: The target run time of one prefetch.
+TARGET_MS = 50.0
+MAX_PREFETCH = 128
+#: A handler whose recent runs stayed under this is short.
+SHORT_MS = 10.0
+#: The same limit under sustained load, when no idle worker could take the prefetched jobs.
+SUSTAINED_SHORT_MS = 25.0
+#: This many full prefetches in a row count as sustained load.
+SUSTAINED = 16
+#: If a job or a prefetch runs longer than this, the unstarted jobs are released.
+OVERRUN_MS = 100.0
+
+
+@dataclass(slots=True)
+class Prefetch:
+    """The prefetch size for one queue: enough for TARGET_MS, halved after an overrun, and 1 for long jobs."""
+
+    want: int = 1
+    _per_job_ms: float = TARGET_MS
+    #: Consecutive full prefetches.
+    _full: int = 0
+
+    @property
+    def short_ms(self) -> float:
+        """The run time below which a handler currently counts as short."""
+        return SUSTAINED_SHORT_MS if self._full >= SUSTAINED else SHORT_MS
+
+    @property
+    def can_pipeline(self) -> bool:
+        """Whether to claim the next jobs while these run: under sustained load, if both sets fit in TARGET_MS."""
+        return (
+            self._full >= SUSTAINED and self.want == MAX_PREFETCH and 2 * MAX_PREFETCH * self._per_job_ms <= TARGET_MS
+        )
+
+    def ran(self, jobs: int, took_ms: float, *, overran: bool = False) -> None:
+        """Adjust the size after running all or part of a prefetch."""
+        if jobs == 0:
+            return
+        self._per_job_ms = (self._per_job_ms + took_ms / jobs) / 2 if self.want > 1 else took_ms / jobs
+        self._full = self._full + 1 if jobs >= self.want else 0
+        target = max(1, min(MAX_PREFETCH, int(TARGET_MS / max(self._per_job_ms, 0.001))))
+        if overran or took_ms > 2 * TARGET_MS:
+            target = min(target, max(1, self.want // 2))
+        self.want = target if self._per_job_ms < self.short_ms else 1
+
+    def waited(self) -> None:
+        """Record that the worker was idle, which ends sustained load."""
+        self._full = 0
+        if self._per_job_ms >= SHORT_MS:
+            self.want = 1
+
+
+@dataclass(slots=True)
+class Runtimes:
+    """The longest recent run time of each handler, decaying by a tenth per run."""
+
+    _worst_ms: dict[str, float] = field(default_factory=dict)
+
+    def ran(self, handler: str, took_ms: float) -> None:
+        self._worst_ms[handler] = max(took_ms, self._worst_ms.get(handler, 0.0) * 0.9)
+
+    def is_short(self, handler: str, limit_ms: float = SHORT_MS) -> bool:
+        """An unknown handler counts as long."""
+        return self._worst_ms.get(handler, limit_ms) < limit_ms
+
+
+class QueueOrder:
+    """Orders queues strictly as given, or by weight using stride scheduling.
+
+    Each job advances its queue's position by 1/weight, and the queue furthest behind goes first. An empty queue
+    earns no credit.
+    """
+
+    def __init__(self, queues: Sequence[tuple[str, int]], *, strict: bool = False) -> None:
+        self._names = [name for name, _ in queues]
+        self._strict = strict or len(queues) == 1
+        self._weights = dict(queues)
+        self._positions = dict.fromkeys(self._names, 0.0)
+        #: The position of the last queue that had jobs.
+        self._front = 0.0
+        self._last = ""
+        #: Queues found empty since then.
+        self._empty: set[str] = set()
+
+    def next(self) -> list[str]:
+        """Return the queues to try, in order. The last one used wins a tie, because switching costs a store call."""
+        if self._strict:
+            return self._names
+        return sorted(self._names, key=lambda name: (self._positions[name], name != self._last))
+
+    def record(self, queue: str, jobs: int) -> None:
+        """Count the jobs claimed from a queue. A negative number counts released jobs."""
+        if jobs == 0:
+            self._empty.add(queue)
+            return
+        if jobs > 0:
+            self._front = max(self._front, self._positions[queue])
+            self._last = queue
+            for name in self._empty - {queue}:
+                # Skip an empty queue for one turn, because each check costs a store call.
+                self._positions[name] = max(self._positions[name], self._front + jobs / self._weights[name])
+            self._empty.clear()
+        self._positions[queue] += jobs / self._weights[queue]
