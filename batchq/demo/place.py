@@ -83,10 +83,10 @@ def _unused(path: Path) -> Path:
 
 def _remove_keys(url: str, prefix: str) -> None:
     """Removes every key that begins with the prefix, which is nobody else's. Says so where it can't."""
-    from batchq.redis.dial import dialer_for
+    from batchq.redis.connector import connector_for
     from batchq.redis.replies import Unreached
 
-    link = dialer_for(url, socket_timeout_s=5.0).link()
+    link = connector_for(url, socket_timeout_s=5.0).link()
     cursor = b"0"
     try:
         while True:

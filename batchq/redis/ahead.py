@@ -1,7 +1,4 @@
-"""A call that was sent and not yet answered: whoever made it goes on while the server works.
-
-Whatever goes wrong before the answer, the call is made again in the ordinary way, as one that may have been done.
-"""
+"""A pipelined call: the caller keeps working and reads the reply later."""
 
 from __future__ import annotations
 
@@ -10,15 +7,16 @@ from typing import Generic, TypeVar
 
 from batchq.redis.connect import Links
 from batchq.redis.link import Link
-from batchq.redis.replies import Unreached
-from batchq.redis.wire import Command, ErrorReply, Reply
+from batchq.redis.replies import Command, ErrorReply, Reply, Unreached
 
 T = TypeVar("T")
 
 
 class SentAhead(Generic[T]):
-    """Takes a link that was lent, and sends. `read` makes an answer of the replies; `again` makes the call in the
-    ordinary way."""
+    """Sends commands on a borrowed link.
+
+    `read` decodes the replies. After any failure, `again` repeats the call as one that may have been executed.
+    """
 
     def __init__(
         self,
@@ -54,7 +52,7 @@ class SentAhead(Generic[T]):
             pass
         finally:
             if broken:
-                # Replies that nobody has read would be taken for the next answers.
+                # Unread replies would be taken for the replies to the next call.
                 self._link.close()
             self._links.take_back(self._link, broken=broken)
         return self._again()

@@ -1,14 +1,9 @@
-"""The policy of connections to Redis: tenacity decides when one is tried again, how long, and for whom.
-
-The only waits are here, and they wrap the connection alone (connect, reconnect, send again after a lost answer): there
-is one policy. No job is ever run again by this module: that is the delayed set's business.
-"""
+"""Retries calls after connection failures. This is the only retry policy for Redis; it never retries a job."""
 
 from __future__ import annotations
 
 import contextlib
 import os
-from collections import deque
 from collections.abc import Callable
 from time import sleep
 from typing import NoReturn
@@ -17,133 +12,150 @@ import tenacity
 
 from batchq.clock import monotonic
 from batchq.errors import StoreDenied, StoreUnavailable
-from batchq.redis.dial import Dialer
+from batchq.redis.connector import Connector
 from batchq.redis.link import FOR_EVER, Link
 from batchq.redis.outage import Outage
-from batchq.redis.replies import Unreached, raise_for
-from batchq.redis.wire import ErrorReply, Reply
+from batchq.redis.pool import Pool
+from batchq.redis.replies import ErrorReply, Reply, Unreached, raise_for
 
-#: The longest that a single try of a brisk caller may be silent: a master has other things to do.
+#: The timeout of a caller that makes a single attempt, such as the master.
 BRISK_S = 2.0
-#: While the server is away, a caller that fails fast asks so often whether it is back, and waits so long for an answer.
+#: During an outage, a caller that fails fast sends PING at this interval, starting with this timeout.
 PROBE_EVERY_S = 1.0
 PROBE_WAIT_S = 0.25
-#: After a lost answer a late copy of the call may still be on its way. For so long it is looked for each second.
+#: How long after a lost reply a delayed copy of the call is assumed to be able to arrive.
 LATE_S = 60.0
-#: Between two tries: growing, jittered, never longer than two seconds however often it was tried.
 PAUSES = tenacity.wait_random_exponential(multiplier=0.02, max=2.0)
 
 
 class Links:
-    """The links of one process, handed out one a call. A child of a fork forgets those of its parent."""
+    """Runs each call on a pooled link, within a deadline, and tracks outages."""
 
-    def __init__(self, dialer: Dialer, *, patience_s: float | None) -> None:
-        self._dialer = dialer
-        # Its ends are atomic: no lock that a signal's exception or a fork could leave taken.
-        self._idle: deque[Link] = deque()
-        self._pid = os.getpid()
-        #: How long a call may try; None: for ever, as workers do; 0: once.
+    def __init__(self, connector: Connector, *, patience_s: float | None) -> None:
+        self._connector = connector
+        self._pool = Pool(connector.link)
+        self.max_block_s = connector.max_block_s
+        #: How long a call retries. None means no limit, and 0 a single attempt.
         self.patience_s = patience_s
-        #: Asked while a call waits for the server: whether to wait no longer.
+        #: Polled during retries; True ends them.
         self.give_up: Callable[[], bool] = lambda: False
-        #: While the server is away calls fail at once, but for a probe each second.
+        #: During an outage, calls fail at once except for a periodic probe.
         self.fails_fast = False
-        self.outage = Outage(dialer.where)
-        self._last = Unreached("")
+        self.outage = Outage(connector.where)
+        self._last = Unreached(f"redis at {connector.where}: no answer in time")
         self._probe_at = 0.0
-        #: Until when a late copy of a call may still arrive.
+        self._probe_s = PROBE_WAIT_S
         self._unsure_until = 0.0
 
     @property
     def where(self) -> str:
-        return self._dialer.where
+        return self._connector.where
 
     @property
     def is_unsure(self) -> bool:
-        """An answer was lost not long ago: what the server does for us may differ from what we know."""
+        """Whether a reply was lost recently, so that the server may have state this process does not know of."""
         return monotonic() < self._unsure_until
 
     def doubt(self) -> None:
-        """From now on, for a while."""
+        """Record that a reply was lost."""
         self._unsure_until = monotonic() + LATE_S
 
     @property
     def call_s(self) -> float:
-        """How long one call may last; a patient one as long as its socket may be silent."""
+        """The timeout of a call, or of one attempt if retries are unlimited."""
         if self.patience_s is None:
-            return self._dialer.socket_timeout_s
-        return self.patience_s or min(BRISK_S, self._dialer.socket_timeout_s)
+            return self._connector.socket_timeout_s
+        return self.patience_s or min(BRISK_S, self._connector.socket_timeout_s)
 
     def new(self) -> Link:
-        return self._dialer.link()
+        """Return a dedicated link outside the pool."""
+        return self._connector.link()
 
     def forget(self) -> None:
-        """Closes all idle links; after a fork, those inherited."""
-        while self._idle:
-            self._idle.pop().close()
+        """Close all idle connections."""
+        self._pool.close()
+        self._connector.close()
 
     def renew_after_fork(self) -> None:
-        self._pid = os.getpid()
         self.outage.renew_after_fork()
-        self.forget()
+        # Replaced in one assignment, so that no thread can take a link with the parent's idempotency keys.
+        inherited, self._pool = self._pool, Pool(self._connector.link)
+        inherited.close()
+        self._connector.close()
 
     def lend(self) -> Link | None:
-        """An open link for a call whose answer is waited for later; `take_back` is its end. None where there is none,
-        and while the server is away."""
-        if os.getpid() != self._pid or self.outage.since is not None or not self._idle:
-            return None
-        link = self._idle.pop()
-        if not link.is_open:
-            self._idle.append(link)
+        """Borrow an open link for a pipelined call, until `take_back`. Return None if none is ready."""
+        pool = self._pool
+        if pool.pid != os.getpid() or self.outage.since is not None or (link := pool.detach()) is None:
             return None
         self.begin_call(link)
-        return link
+        if link.follow_failover():
+            self.doubt()
+        if link.is_open:
+            return link
+        self.take_back(link, broken=False)
+        return None
 
     def begin_call(self, link: Link) -> None:
-        """From now on it has as long as a call has."""
-        if self.patience_s is not None:
-            link.until = monotonic() + self.call_s
+        """Start the link's deadline."""
+        link.until = FOR_EVER if self.patience_s is None else monotonic() + self.call_s
 
     def take_back(self, link: Link, *, broken: bool) -> None:
-        """`broken`: its call may still arrive late, and what comes after it must not share its lane."""
+        """Return a borrowed link. `broken` means that its last call may still reach the server."""
         if broken:
             link.new_lane()
-        link.until = FOR_EVER
-        self._idle.append(link)
+        self._pool.attach(link)
 
     def run(self, exchange: Callable[[Link, bool], list[Reply]], *, writes: bool = True) -> list[Reply]:
-        """Runs one exchange on a link, again after a failure of the connection while patience lasts.
+        """Call `exchange(link, again)` until it succeeds or time runs out. `again` is True on retries.
 
-        `exchange(link, again)`: again is True from the second sending on. Raises StoreUnavailable.
+        Raises StoreUnavailable or StoreDenied.
         """
-        if os.getpid() != self._pid:
+        # uWSGI forks without running Python's fork hooks, so compare the pid on every call.
+        if self._pool.pid != os.getpid():
             self.renew_after_fork()
-        try:
-            link = self._idle.pop()
-        except IndexError:
-            link = self.new()
-        self.begin_call(link)
-        failed = False
+        link = self._pool.take()
+        if link is None:
+            link = self._wait_for_link()
+        else:
+            self.begin_call(link)
         try:
             probed = self.fails_fast and self.outage.since is not None
             if probed:
                 self._probe(link)
+            if link.follow_failover():
+                self.doubt()
             was_open = link.is_open
-            # The common way, without the machinery of waits.
+            # The first attempt bypasses tenacity, which is slow to set up.
             try:
                 replies = exchange(link, False)
             except Unreached as error:
-                replies = self._insist(link, exchange, error, stale=was_open and not probed, once=probed)
+                replies = self._retry(link, exchange, error, stale=was_open and not probed, once=probed)
             if self.outage.since is not None and (writes or not self.outage.refused):
                 self.outage.end()
             return replies
         except BaseException:
-            failed = True
+            link.new_lane()
             raise
         finally:
-            self.take_back(link, broken=failed)
+            self._pool.release(link)
 
-    def _insist(
+    def _wait_for_link(self) -> Link:
+        """Wait for a busy pool. The wait counts towards the deadline only during an outage: a burst is not one."""
+        deadline = FOR_EVER if self.patience_s is None else monotonic() + self.call_s
+
+        def expired() -> bool:
+            return self.outage.since is not None and (self.fails_fast or self.give_up() or monotonic() >= deadline)
+
+        link = self._pool.wait(expired)
+        if link is None:
+            self._raise(self._last, False)
+        self.begin_call(link)
+        if self.outage.since is not None:
+            link.until = deadline
+        return link
+
+    def _retry(
         self,
         link: Link,
         exchange: Callable[[Link, bool], list[Reply]],
@@ -152,9 +164,9 @@ class Links:
         stale: bool,
         once: bool,
     ) -> list[Reply]:
-        """Sends again while patience lasts. `stale`: the connection was an old one, so that its end says little."""
+        """Retry after `error`. A `stale` connection may just have been closed while idle, and is reopened at once."""
         maybe = False
-        # What begins behind this may be out of time for that alone: the failure before it tells more.
+        # A late attempt may time out only for lack of time. The earlier error is then the more useful one.
         half = (monotonic() + link.until) / 2
 
         def note(error: Unreached) -> None:
@@ -172,7 +184,7 @@ class Links:
                 note(another)
                 if began < half or not another.timed_out:
                     error = another
-                raise error  # noqa: B904 - one of the two, as it was raised
+                raise error  # noqa: B904 - keeps its original cause
 
         note(error)
         if stale and monotonic() < link.until:
@@ -181,12 +193,12 @@ class Links:
         hopeless = error.denied and self.patience_s is not None
         if once or hopeless or self.patience_s == 0 or monotonic() >= link.until:
             self._give_up(error, maybe)
-        self_begins = self.patience_s is None
+        unlimited = self.patience_s is None
         policy = tenacity.Retrying(
             retry=tenacity.retry_if_exception_type(Unreached),
             wait=PAUSES,
             stop=lambda state: self.give_up() or monotonic() + state.upcoming_sleep >= link.until,
-            before_sleep=(lambda state: self.outage.begin(_error_of(state))) if self_begins else None,
+            before_sleep=(lambda state: self.outage.begin(_error_of(state))) if unlimited else None,
             sleep=self._sleep,
             reraise=True,
         )
@@ -196,29 +208,32 @@ class Links:
             self._give_up(error, maybe)
 
     def _probe(self, link: Link) -> None:
-        """Fails at once while the server is away; each second one call asks whether it is back. Raises
-        StoreUnavailable."""
+        """Raise StoreUnavailable unless a probe is due and the server answers it."""
         if monotonic() < self._probe_at:
             self._raise(self._last, False)
         self._probe_at = monotonic() + PROBE_EVERY_S
-        until, link.until = link.until, monotonic() + PROBE_WAIT_S
+        until, link.until = link.until, monotonic() + self._probe_s
         try:
             [pong] = link.ask([("PING",)])
             if isinstance(pong, ErrorReply) and pong.code != "NOPERM":
                 raise_for(pong, self.where)
         except Unreached as error:
+            # A slow link needs a longer probe. Starting over keeps most probes of a hung server short.
+            self._probe_s = min(2 * self._probe_s, self.call_s) if self._probe_s < self.call_s else PROBE_WAIT_S
             self._give_up(error, False)
+        self._probe_s = PROBE_WAIT_S
         link.until = until
 
     def _sleep(self, seconds: float) -> None:
-        """In slices, so that a process that is told to stop does."""
+        """Sleep in short slices, so that a stop request is noticed."""
         until = monotonic() + seconds
         while not self.give_up() and (left := until - monotonic()) > 0:
             sleep(min(left, 0.1))
 
     def _give_up(self, error: Unreached, maybe: bool) -> NoReturn:
         self._last = error
-        self.outage.begin(error)
+        if not error.denied:
+            self.outage.begin(error)
         self.outage.refused = error.refused
         self._probe_at = monotonic() + PROBE_EVERY_S
         self._raise(error, maybe)
@@ -226,9 +241,9 @@ class Links:
     def _raise(self, error: Unreached, maybe: bool) -> NoReturn:
         if error.denied:
             raise StoreDenied(str(error)) from error
-        away = StoreUnavailable(f"{error}; {error.way_out}")
-        away.maybe = maybe
-        raise away from error
+        unavailable = StoreUnavailable(f"{error}; {error.way_out}")
+        unavailable.maybe = maybe
+        raise unavailable from error
 
 
 def _error_of(state: tenacity.RetryCallState) -> BaseException:

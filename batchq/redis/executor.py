@@ -10,14 +10,13 @@ from batchq.errors import QueueFull, StoreFull, StoreUnavailable
 from batchq.job import Claims, Mark
 from batchq.redis.ahead import SentAhead
 from batchq.redis.connect import Links
-from batchq.redis.dial import dialer_for
+from batchq.redis.connector import connector_for
 from batchq.redis.link import Link
 from batchq.redis.outage import Outage
-from batchq.redis.replies import Unreached, raise_for
+from batchq.redis.replies import Command, ErrorReply, Reply, Unreached, raise_for
 from batchq.redis.scripts import COMMAND, Arg, Keys, Script, call, load, shipped
 from batchq.redis.sync import Sync
 from batchq.redis.waiting import EachWaiter, RedisStandingClaim, RedisWaiter
-from batchq.redis.wire import Command, ErrorReply, Reply
 from batchq.store import Waiter
 
 __all__ = ["Command", "Executor", "Reply"]
@@ -51,13 +50,13 @@ class Executor:
         self, url: str, keys: Keys, *, socket_timeout_s: float, patience_s: float | None, clock_offset: bool
     ) -> None:
         self._keys = keys
-        self._dialer = dialer_for(url, socket_timeout_s=socket_timeout_s)
-        self._links = Links(self._dialer, patience_s=patience_s)
+        self._connector = connector_for(url, socket_timeout_s=socket_timeout_s)
+        self._links = Links(self._connector, patience_s=patience_s)
         self._replaced = {"clock": _CLOCK_WITH_OFFSET % keys.top("clock-offset")} if clock_offset else {}
         self._scripts: dict[str, Script] = {}
         self.has_clock_offset = clock_offset
-        self.scheme = self._dialer.scheme
-        self.is_cluster = self._dialer.is_cluster
+        self.scheme = self._connector.scheme
+        self.is_cluster = self._connector.is_cluster
 
     @property
     def where(self) -> str:
@@ -76,7 +75,7 @@ class Executor:
     @property
     def destination(self) -> str:
         """Identifies the store by server, database and prefix. Contains no password."""
-        return f"{self._dialer.place}/{self._dialer.db} {self._keys.prefix}"
+        return f"{self._connector.place}/{self._connector.db} {self._keys.prefix}"
 
     def be_patient(self, give_up: Callable[[], bool]) -> None:
         # The master logs an outage once for all its workers.
@@ -191,7 +190,7 @@ class Executor:
         return RedisStandingClaim(self._links, key, build, read)
 
     def waiter(self, keys: Sequence[str], *, takes_one: bool) -> Waiter:
-        if self._dialer.is_cluster and len(keys) > 1:
+        if self._connector.is_cluster and len(keys) > 1:
             return EachWaiter(self._links, keys, takes_one=takes_one)
         return RedisWaiter(self._links, keys)
 

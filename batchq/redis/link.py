@@ -1,142 +1,157 @@
-"""A link is one socket with its lane: commands go out, whole replies come in, or it is closed. It waits for nobody."""
+"""A link runs pipelines on one redis-py connection and numbers the enqueue calls made on it. It never retries."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import os
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+import hiredis
+import redis
+
 from batchq.clock import monotonic
-from batchq.errors import ConfigError, InternalError
+from batchq.errors import InternalError
 from batchq.job import random_name
-from batchq.redis.replies import Unreached, raise_for, text_of, way_out
-from batchq.redis.wire import Broken, Command, Denied, ErrorReply, Reply, TimedOut, Wire, pack
+from batchq.redis.connection import Connection
+from batchq.redis.replies import Command, ErrorReply, Reply, raise_for_failure
 
 if TYPE_CHECKING:
-    from batchq.redis.dial import Dialer
+    from batchq.redis.connector import Connector
 
 FOR_EVER = float("inf")
 
+# redis-py calls the same function, but first converts each argument in Python. A call can have over a thousand.
+_pack: Callable[[Command], bytes] = hiredis.pack_command  # type: ignore[assignment]
+
+
+def _read(connection: Connection) -> Reply:
+    try:
+        return connection.read_response()
+    except ErrorReply as error:
+        return error.with_traceback(None)
+
 
 class Link:
-    """One connection, opened when it is first used. Not for two threads at once."""
+    """Connects on first use. Not thread-safe.
 
-    def __init__(self, dialer: Dialer) -> None:
-        self._dialer = dialer
-        self._wire: Wire | None = None
-        #: When the call under way must have ended, on the monotonic clock.
+    Any exception, including one from a signal handler, closes the connection. An unread reply would otherwise be
+    taken for the reply to the next call.
+    """
+
+    def __init__(self, connector: Connector) -> None:
+        self._connector = connector
+        self._connection: Connection | None = None
+        #: The process that owns this link's idempotency keys.
+        self.pid = os.getpid()
+        #: The deadline of the current call, on the monotonic clock.
         self.until = FOR_EVER
         self.new_lane()
 
     @property
     def where(self) -> str:
-        return self._dialer.where
+        return self._connector.where
 
     @property
     def is_open(self) -> bool:
-        return self._wire is not None
+        return self._connection is not None
 
     def parts(self) -> list[Link]:
-        """The open connections that it is made of."""
+        """Return the open single-server links behind this one."""
         return [self] if self.is_open else []
 
+    def written_to(self, key: str) -> Link:
+        """Return the single-server link that ran the last command on this key."""
+        return self
+
     def new_lane(self) -> None:
-        """Enqueue calls from now on are told apart from all before: after a call whose outcome stays unknown."""
+        """Start a new sequence of idempotency keys. Required after a call with an unknown outcome."""
         self.lane = random_name()
         self.calls = 0
 
-    def ask(self, commands: Sequence[Command]) -> list[Reply]:
-        """Sends all and reads a reply each; an error reply stands in its place as an ErrorReply.
+    def is_primary(self) -> bool:
+        """Return whether the link is open and the sentinels, if any, name its server now. Raises Unreached."""
+        return self._connection is not None and self._connector.is_primary(self._connection, self.until)
 
-        Whatever is raised between sending and the last reply (a signal's exception too) closes the connection: what
-        is left unread would be taken for the answer to the next call. Raises Unreached.
-        """
+    def follow_failover(self) -> bool:
+        """Close the connection and return True if its server was replaced. No reply may be outstanding."""
+        if self._connection is None or not self._connector.has_failed_over(self._connection, self.until):
+            return False
+        self.close()
+        return True
+
+    def ask(self, commands: Sequence[Command]) -> list[Reply]:
+        """Run a pipeline. Error replies are returned as ErrorReply instances. Raises Unreached."""
         sent = False
+        replies: list[Reply] = []
         try:
-            wire = self._ready()
-            packed = b"".join(map(pack, commands))
+            connection = self._ready()
+            packed = b"".join(map(_pack, commands))
             sent = True
-            wire.send(packed)
-            replies = [wire.read()] if commands else []
-            while len(replies) < len(commands):
-                if self.until != FOR_EVER:
-                    self._limit(wire)
-                replies.append(wire.read())
+            connection.send_packed_command((packed,), check_health=False)
+            for _ in commands:
+                if replies and self.until != FOR_EVER:
+                    self._set_timeout(connection)
+                replies.append(_read(connection))
         except BaseException as error:
-            self.close()
-            self._raise_unreached(error, sent=sent)
+            self._fail(error, sent=sent)
             raise
         return replies
 
     def send(self, *commands: Command) -> None:
-        """Sends commands whose replies are waited for elsewhere. Raises Unreached."""
+        """Send commands whose replies are read later with `receive`. Raises Unreached."""
         try:
-            self._ready().send(b"".join(map(pack, commands)))
+            self._ready().send_packed_command((b"".join(map(_pack, commands)),), check_health=False)
         except BaseException as error:
-            self.close()
-            self._raise_unreached(error, sent=True)
+            self._fail(error, sent=True)
             raise
 
     def receive(self) -> Reply:
-        """The next reply to `send`. Raises Unreached; ErrorReply for an error reply."""
+        """Read the next reply. Raises Unreached or ErrorReply."""
         try:
-            reply = self._open_wire().read()
-        except BaseException as error:
-            self.close()
-            self._raise_unreached(error, sent=True)
+            connection = self._connected()
+            if connection.pid != os.getpid():
+                raise redis.ConnectionError("the connection belongs to the parent process")
+            return connection.read_response()
+        except ErrorReply:
             raise
-        if isinstance(reply, ErrorReply):
-            raise reply
-        return reply
-
-    def _ready(self) -> Wire:
-        """Open, with the time limit of this call."""
-        wire = self._wire
-        if wire is None:
-            wire = self._wire = self._dialer.open(self._left())
-        self._limit(wire)
-        return wire
-
-    def _open_wire(self) -> Wire:
-        if self._wire is None:
-            raise InternalError("a link that is not open has no descriptor, and hears nothing")
-        return self._wire
-
-    def _left(self) -> float:
-        left = min(self._dialer.socket_timeout_s, self.until - monotonic())
-        if left <= 0:
-            raise TimedOut("no answer in time")
-        return left
-
-    def _limit(self, wire: Wire) -> None:
-        left = self._dialer.socket_timeout_s if self.until == FOR_EVER else self._left()
-        # Near enough: it is a system call.
-        if not 0.8 * left <= wire.limit_s <= 1.05 * left:
-            wire.limit(left)
-
-    def _raise_unreached(self, error: BaseException, *, sent: bool) -> None:
-        """What a failed try means. Returns where it is none of the connection's faults."""
-        text = f"redis at {self.where}: {text_of(error)}"
-        if isinstance(error, Denied):
-            raise Unreached(f"{text}; check the user and password of the url", denied=True) from error
-        if isinstance(error, ErrorReply) and error.code == "LOADING":
-            # The server said so instead of executing.
-            raise Unreached(text, way_out=way_out(error)) from error
-        if isinstance(error, ErrorReply):
-            # From the handshake.
-            if "DB index" in text:
-                raise ConfigError(
-                    f"url: expected a database that redis at {self.where} has, found {self._dialer.db}; "
-                    "write a smaller number behind the last /"
-                ) from error
-            raise_for(error, self.where)
-        if isinstance(error, Broken | OSError):
-            raise Unreached(text, sent=sent, timed_out=isinstance(error, TimedOut)) from error
+        except BaseException as error:
+            self._fail(error, sent=True)
+            raise
 
     def fileno(self) -> int:
-        return self._open_wire().fileno()
+        return self._connected().fileno()
 
     def close(self) -> None:
-        """Closes the socket. In a process that inherited it, no byte is sent."""
-        wire, self._wire = self._wire, None
-        if wire is not None:
-            wire.close()
+        """Close the connection. In a forked child, redis-py leaves it usable for the parent."""
+        connection, self._connection = self._connection, None
+        if connection is not None:
+            connection.disconnect()
+
+    def _ready(self) -> Connection:
+        connection = self._connection
+        if connection is None or connection.pid != os.getpid():
+            self.close()
+            connection = self._connection = self._connector.open(monotonic() + self._time_left())
+        self._set_timeout(connection)
+        return connection
+
+    def _connected(self) -> Connection:
+        if self._connection is None:
+            raise InternalError("the Redis connection is not open")
+        return self._connection
+
+    def _time_left(self) -> float:
+        left = min(self._connector.socket_timeout_s, self.until - monotonic())
+        if left <= 0:
+            raise redis.TimeoutError("no answer in time")
+        return left
+
+    def _set_timeout(self, connection: Connection) -> None:
+        left = self._time_left()
+        # Changing the timeout is a system call, so a close value is kept.
+        if not 0.8 * left <= connection.timeout_s <= 1.05 * left:
+            connection.set_timeout(left)
+
+    def _fail(self, error: BaseException, *, sent: bool) -> None:
+        self.close()
+        raise_for_failure(error, self.where, sent=sent, db=self._connector.db)

@@ -1,4 +1,4 @@
-"""An outage of a server as its users see it: when it began, one line in the log, and one when it ends."""
+"""Tracks whether a server is unavailable."""
 
 from __future__ import annotations
 
@@ -11,27 +11,27 @@ from batchq.redis.replies import Unreached
 
 
 class Outage:
-    """The time in which a server can't be reached: one line in the log when it begins, one when it ends."""
+    """Logs one event when an outage begins and one when it ends."""
 
-    def __init__(self, where: str, verbs: tuple[str, str] = ("store_unavailable", "store_back")) -> None:
+    def __init__(self, where: str, events: tuple[str, str] = ("store_unavailable", "store_back")) -> None:
         self._where = where
-        self._verbs = verbs
+        self._events = events
         self._lock = threading.Lock()
-        #: Nothing is logged: somebody else speaks for this process.
+        #: Log nothing, because the caller or the master reports outages.
         self.quiet = False
-        #: But for what the server says to this process alone: that it does not get in.
+        #: Even when quiet, log a rejected connection, which the master may not see.
         self.tells_refusals = False
-        #: How many there were in this process.
+        #: The number of outages in this process.
         self.count = 0
-        #: When it began, on the monotonic clock; None: there is none.
+        #: The start of the current outage on the monotonic clock, if there is one.
         self.since: float | None = None
-        #: The server answers, but refuses writes: a read says nothing about its end.
+        #: The server refuses only writes, so a successful read does not end the outage.
         self.refused = False
-        #: Jobs that went to the fallback spool meanwhile.
+        #: Jobs that went to the fallback spool during the outage.
         self.spooled = 0
 
     def begin(self, error: BaseException) -> None:
-        """Does nothing where it has begun already."""
+        """Start an outage unless one is in progress."""
         with self._lock:
             if self.since is not None:
                 return
@@ -41,17 +41,17 @@ class Outage:
             self.refused = isinstance(error, Unreached) and error.refused
         refused = isinstance(error, Unreached) and (error.denied or "max number of clients" in str(error))
         if not self.quiet or (refused and self.tells_refusals):
-            log.event("error", self._verbs[0], error=str(error), pid=os.getpid())
+            log.event("error", self._events[0], error=str(error), pid=os.getpid())
 
     def end(self) -> None:
-        """The server has answered."""
+        """End the current outage, if any."""
         with self._lock:
             if self.since is None:
                 return
             lasted_ms, spooled, self.since = int((monotonic() - self.since) * 1000), self.spooled, None
         if not self.quiet:
             log.event(
-                "warning", self._verbs[1], store=self._where, after_ms=lasted_ms, spooled=spooled, outages=self.count
+                "warning", self._events[1], store=self._where, after_ms=lasted_ms, spooled=spooled, outages=self.count
             )
 
     def renew_after_fork(self) -> None:

@@ -1,30 +1,45 @@
-"""What went wrong on the way to a Redis server, and what its error replies mean for the caller."""
+"""Translates error replies and redis-py's exceptions into batchq's errors."""
 
 from __future__ import annotations
 
-from typing import NoReturn
+from typing import Any, NoReturn
 
-from batchq.errors import InternalError, StoreCorrupt, StoreDenied, StoreError, StoreFull
-from batchq.redis.wire import ErrorReply
+import redis
+
+from batchq.errors import ConfigError, InternalError, StoreCorrupt, StoreDenied, StoreError, StoreFull
+
+Reply = Any
+Command = tuple[str | bytes | int, ...]
 
 _REPLICA = "it is a replica: name the primary in the url, or its sentinels"
-#: Replies that prove "not executed, try again", and what there is to do.
+#: Codes that mean "not executed, try again", with advice for the operator.
 _TRANSIENT = {
-    "LOADING": "it starts, and answers when it has its data",
+    "LOADING": "the server is starting and will answer once its data is loaded",
     "READONLY": _REPLICA,
     "MASTERDOWN": _REPLICA,
-    "CLUSTERDOWN": "a part of the cluster is away: see CLUSTER INFO there",
-    "TRYAGAIN": "slots are being moved, and it answers when that is done",
-    "BUSY": "somebody's script runs on and on: SCRIPT KILL there ends it",
-    "NOREPLICAS": "it waits for its replicas: see min-replicas-to-write there",
-    "MISCONF": "it can't save: see the disk and the log of that server",
+    "CLUSTERDOWN": "part of the cluster is unavailable: check CLUSTER INFO",
+    "TRYAGAIN": "a slot is being migrated: wait for that to finish",
+    "BUSY": "a script is blocking the server: end it with SCRIPT KILL",
+    "NOREPLICAS": "too few replicas are connected: check min-replicas-to-write",
+    "MISCONF": "the server cannot save: check its disk and its log",
 }
-#: Replies that refuse the user: a person must look, but nothing was executed.
 _DENIED = ("NOAUTH", "WRONGPASS")
 
 
+class ErrorReply(redis.ResponseError):
+    """An error reply with its full text. The connection remains usable."""
+
+    @property
+    def code(self) -> str:
+        return str(self).partition(" ")[0]
+
+
+class Rejected(redis.ConnectionError):
+    """The server executed nothing: it is loading its data, in protected mode or at its client limit."""
+
+
 class Unreached(Exception):
-    """One try did not come through. Inside the Redis modules and their tests only: callers see StoreUnavailable."""
+    """One attempt failed and may be retried. Callers of the store see StoreUnavailable or StoreDenied instead."""
 
     def __init__(
         self,
@@ -37,38 +52,55 @@ class Unreached(Exception):
         way_out: str = "is the server up, and the url right?",
     ) -> None:
         super().__init__(text)
-        #: What a person may do.
+        #: Advice for the operator.
         self.way_out = way_out
-        #: The server is there and does no writes now: it may answer reads all the same.
+        #: The server refuses writes but may still answer reads.
         self.refused = refused
-        #: The call may have been executed; False where it surely was not.
+        #: The call may have been executed.
         self.sent = sent
-        #: The server is there and refuses this user.
+        #: Authentication failed.
         self.denied = denied
-        #: Its time was over.
         self.timed_out = timed_out
 
 
-def way_out(error: ErrorReply) -> str:
-    """What there is to do about a server that says "try again"."""
-    return _TRANSIENT[error.code]
+def raise_for_failure(error: BaseException, where: str, *, sent: bool = False, db: int = 0) -> None:
+    """Translate a failure of the connection or its handshake. Return if the exception is of any other kind."""
+    if not isinstance(error, redis.RedisError | OSError):
+        return
+    text = f"redis at {where}: {text_of(error)}"
+    if isinstance(error, redis.AuthenticationError):
+        raise Unreached(f"{text}; check the user and password of the url", denied=True) from error
+    if isinstance(error, Rejected):
+        advice = _TRANSIENT.get(str(error).partition(" ")[0], "check the server's configuration")
+        raise Unreached(text, way_out=advice) from error
+    if isinstance(error, ErrorReply):
+        if "DB index" in text:
+            raise ConfigError(
+                f"url: expected a database that redis at {where} has, found {db}; use a smaller number"
+            ) from error
+        if "cluster support disabled" in text:
+            raise ConfigError(f"url: redis at {where} is not a cluster node; remove +cluster") from error
+        raise_for(error, where)
+    raise Unreached(text, sent=sent, timed_out=isinstance(error, redis.TimeoutError)) from error
 
 
 def text_of(error: BaseException) -> str:
-    """What an error says, on one line."""
+    """Return the error message on one line."""
     return " ".join(str(error).split()) or type(error).__name__
 
 
 def denied(where: str, what: str) -> StoreDenied:
-    """A right is missing."""
+    """Build the error for a missing ACL permission."""
     return StoreDenied(
         f"redis at {where} refuses: {what}; give the user of the url that right (docs/redis.md lists all)"
     )
 
 
 def raise_for(error: ErrorReply, where: str, met_by: str = "", key: str = "") -> NoReturn:
-    """What an error reply means for the caller. Raises Unreached for those that go by themselves. `met_by`: the
-    command of a script that met it, where the server does not say so; `key`: at which."""
+    """Raise the exception for an error reply: Unreached if the condition is temporary.
+
+    `met_by` and `key` are the command and the key on which a script failed, if known.
+    """
     code, text = error.code, str(error)
     if code in _TRANSIENT:
         raise Unreached(f"redis at {where}: {text}", refused=True, way_out=_TRANSIENT[code]) from error
@@ -77,7 +109,7 @@ def raise_for(error: ErrorReply, where: str, met_by: str = "", key: str = "") ->
             f"redis at {where} is out of memory (maxmemory): nothing was enqueued; "
             "raise maxmemory or let the workers catch up"
         ) from error
-    # Of who has not said who he is no long command is read: that is told, in these words, instead of NOAUTH.
+    # An unauthenticated client gets this protocol error instead of NOAUTH for a long command.
     if code in _DENIED or "Protocol error: unauthenticated" in text:
         raise Unreached(f"redis at {where}: {text}; check the user and password of the url", denied=True) from error
     if code == "NOPERM" or "ACL failure in script" in text or "user executing the script can't" in text:

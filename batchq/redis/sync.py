@@ -15,8 +15,7 @@ from batchq.digest import sha256
 from batchq.errors import SpoolError, StoreDenied, StoreUnavailable
 from batchq.redis.connect import Links
 from batchq.redis.link import Link
-from batchq.redis.replies import Unreached
-from batchq.redis.wire import Command, ErrorReply, Reply
+from batchq.redis.replies import Command, ErrorReply, Reply, Unreached
 
 #: When what was forwarded counts as kept: with the server's answer; once it is on the server's disk; or when the server
 #: still runs after a while in which it has synced.

@@ -1,4 +1,4 @@
-"""Waiting for hints of a Redis server: blocking pops on connections of their own, waited for in a selector."""
+"""Waits for notifications with BLPOP on dedicated connections, which callers watch in a selector."""
 
 from __future__ import annotations
 
@@ -10,50 +10,50 @@ from batchq.errors import StoreUnavailable
 from batchq.job import Claims
 from batchq.redis.connect import Links
 from batchq.redis.link import FOR_EVER
-from batchq.redis.replies import Unreached, raise_for
-from batchq.redis.wire import Command, ErrorReply, Reply
+from batchq.redis.replies import Command, ErrorReply, Reply, Unreached, raise_for
 
-#: The seconds that one blocking wait lasts at the server; a worker looks by itself after it.
+#: The timeout of one BLPOP. A worker checks its queues after it.
 WAIT_S = 5
-#: The same while an answer was lost not long ago: idle workers look each second for claims that they do not know of.
+#: The timeout after a lost reply, when a worker may hold claims that it does not know of.
 UNSURE_WAIT_S = 1
-#: A wait that has not ended so long after its time never will: the other side of the connection is gone.
+#: A connection is considered dead if BLPOP has not returned this long after its timeout.
 OVERDUE_S = 1.0
-#: Errors that a pop may meet alone. The next one meets it at once.
-_OF_POPS = ("NOPERM", "WRONGTYPE")
-#: What is left of the lease of a worker that is awake, at least: its master renews each third.
+#: Errors that may affect only BLPOP, so no other call would report them.
+_POP_ERRORS = ("NOPERM", "WRONGTYPE")
+#: A live worker has at least this fraction of its lease left, because the master renews after each third.
 FRESH = 0.5
 
 
 class RedisWaiter:
-    """A blocking pop on a connection of its own, waited for in a selector instead of in the call."""
+    """`arm` sends BLPOP, and `take` reads the reply once the descriptor is readable."""
 
     def __init__(self, links: Links, keys: Sequence[str]) -> None:
         self._links = links
         self._link = links.new()
         self._keys = keys
         self._armed = False
-        #: When it was armed, and when the server must have answered.
+        #: When BLPOP was sent, and when its reply is overdue.
         self._since = self._due = 0.0
 
     def arm(self) -> None:
         self._arm(WAIT_S)
 
-    def _arm(self, most_s: float, *behind: Command) -> None:
-        """`behind`: what the server does when the pop has ended, in the same turn of its loop."""
+    def _arm(self, timeout_s: float, *following: Command) -> None:
+        """Send BLPOP, then `following`, which the server runs as soon as BLPOP returns."""
         now = monotonic()
         if self._armed and now < self._due:
             return
-        wait_s = min(most_s, UNSURE_WAIT_S if self._links.is_unsure else WAIT_S)
+        wait_s = min(timeout_s, self._links.max_block_s, UNSURE_WAIT_S if self._links.is_unsure else WAIT_S)
         link = self._link
         if self._armed:
-            # The other side is gone without a word. The old socket is closed last: the new one has another number,
-            # so that a selector that knows the old one notices.
+            # The connection is dead. Close it after opening the new one, so that selectors see a new descriptor.
             link = self._links.new()
-            self._leave()
+            self._abandon()
         try:
             link.until = now + self._links.call_s
-            link.send(("BLPOP", *self._keys, f"{wait_s:.3f}"), *behind)
+            if link.follow_failover():
+                self._links.doubt()
+            link.send(("BLPOP", *self._keys, f"{wait_s:.3f}"), *following)
         except Unreached as error:
             self.close()
             raise StoreUnavailable(str(error)) from error
@@ -72,44 +72,44 @@ class RedisWaiter:
             return False
         self._armed = False
         try:
-            reply = self._hear()
-            self._hear_more()
+            reply = self._read_pop()
+            self._read_following()
         except (Unreached, ErrorReply):
-            # The next call of the store finds out what is wrong, and says so.
+            # The next store call reports the error.
             self._link.close()
-            self._leave()
+            self._abandon()
             return False
         if isinstance(reply, ErrorReply):
             raise_for(reply, self._links.where, key=" or ".join(self._keys))
         return reply is not None
 
-    def _hear(self) -> Reply:
-        """The answer to the pop. Raises Unreached; ErrorReply for an error that other calls meet as well."""
+    def _read_pop(self) -> Reply:
+        """Read the reply to BLPOP. Errors in `_POP_ERRORS` are returned, and others are raised."""
         try:
             return self._link.receive()
         except ErrorReply as error:
-            if error.code not in _OF_POPS:
+            if error.code not in _POP_ERRORS:
                 raise
             return error
 
     def close(self) -> None:
         if self._armed:
-            self._leave()
+            self._abandon()
         self._armed = False
         self._link.close()
 
-    def _hear_more(self) -> None:
-        """Reads the replies to what stood behind the pop."""
+    def _read_following(self) -> None:
+        """Read the replies to the commands that followed BLPOP."""
 
-    def _leave(self) -> None:
-        """Nobody will hear the answer."""
+    def _abandon(self) -> None:
+        """Called when a reply is discarded."""
 
 
 class RedisStandingClaim(RedisWaiter):
-    """A blocking pop with a claim behind it, in one write: both are answered in one read. Whoever leaves before
-    may have claimed.
+    """A blocking claim: BLPOP and a claim in one pipeline. If the reply is discarded, jobs may have been claimed.
 
-    `command(worker, want, fresh_ms)` is the claim, `read` makes claims of its answer; None: claim in the ordinary way.
+    `command(worker, want, fresh_ms)` builds the claim. `read` decodes its reply, or returns None if the worker has to
+    make a normal claim.
     """
 
     def __init__(
@@ -131,74 +131,74 @@ class RedisStandingClaim(RedisWaiter):
 
     def arm_for(self, worker: str, want: int, lease_ms: int) -> None:
         self._fresh_s = lease_ms / 1000 * FRESH
-        # Shorter than that: what is answered in time is never too late.
+        # Block for less than `_fresh_s`, so that a punctual reply is always accepted.
         self._arm(lease_ms / 3000, self._command(worker, want, int(lease_ms * FRESH)))
 
     def claims(self) -> Claims | None:
         claims, self._claims = self._claims, None
         return claims
 
-    def _hear_more(self) -> None:
+    def _read_following(self) -> None:
         claims = self._read(self._link.receive())
         if claims is not None and claims.claims and monotonic() - self._since >= self._fresh_s:
-            # This process was frozen, and the lease may be over by now: they may be another's, and done.
-            self._leave()
+            # This process was suspended. Its lease may have expired and another worker may have run the jobs.
+            self._abandon()
             claims = None
         self._claims = claims
 
-    def _leave(self) -> None:
+    def _abandon(self) -> None:
         self._links.doubt()
 
 
 class EachWaiter:
-    """A waiter a key, as one: in a cluster no blocking pop spans the slots of several queues.
+    """Combines one waiter per key, because BLPOP cannot span cluster slots.
 
-    `takes_one`: a hint rouses its taker for one queue, so that the others are to go to somebody else.
+    With `takes_one`, the first notification cancels the other waits, so that other workers receive theirs.
     """
 
     def __init__(self, links: Links, keys: Sequence[str], *, takes_one: bool) -> None:
         self._waiters = [RedisWaiter(links, [key]) for key in keys]
         self._takes_one = takes_one
-        # Its own descriptor is readable when one of those in it is.
+        # The selector's descriptor is readable when any registered one is.
         self._selector = selectors.DefaultSelector()
         self._seen: dict[int, int] = {}
 
     def arm(self) -> None:
-        for place, waiter in enumerate(self._waiters):
+        for index, waiter in enumerate(self._waiters):
             try:
                 waiter.arm()
             except StoreUnavailable:
-                self._drop(place)
+                self._drop(index)
                 raise
             fd = waiter.fileno()
-            if self._seen.get(place) != fd:
-                self._drop(place)
-                self._selector.register(fd, selectors.EVENT_READ, place)
-                self._seen[place] = fd
+            if self._seen.get(index) != fd:
+                self._drop(index)
+                self._selector.register(fd, selectors.EVENT_READ, index)
+                self._seen[index] = fd
 
     def fileno(self) -> int:
-        # Those of epoll and kqueue have one, and there is no cluster without sockets that one of the two watches.
+        # Both epoll and kqueue selectors have a descriptor.
         return int(self._selector.fileno())
 
     def take(self) -> bool:
-        heard = False
+        notified = False
         for key, _ in self._selector.select(0):
-            place = key.data
-            self._drop(place)
-            heard |= self._waiters[place].take()
-        if heard and self._takes_one:
-            for place in list(self._seen):
-                self._drop(place)
-                self._waiters[place].close()
-        return heard
+            index = key.data
+            self._drop(index)
+            notified |= self._waiters[index].take()
+        if notified and self._takes_one:
+            for index in list(self._seen):
+                self._drop(index)
+                self._waiters[index].close()
+        return notified
 
-    def _drop(self, place: int) -> None:
-        fd = self._seen.pop(place, None)
+    def _drop(self, index: int) -> None:
+        fd = self._seen.pop(index, None)
         if fd is not None:
             self._selector.unregister(fd)
 
     def close(self) -> None:
-        # Nothing is taken out of the selector: after a fork it is the parent's too.
+        # Do not unregister: after a fork the selector is shared with the parent.
         for waiter in self._waiters:
             waiter.close()
         self._selector.close()

@@ -19,7 +19,7 @@ import pytest
 from batchq.job import NewJob, pack_row
 from batchq.lifecycle import State, unaccounted
 from batchq.redis.connect import Links
-from batchq.redis.dial import Dialer
+from batchq.redis.connector import connector_for
 from batchq.redis.store import RedisStore
 from tests.servers import Server
 
@@ -142,7 +142,7 @@ def no_collections() -> Iterator[None]:
 @pytest.mark.parametrize("opened", [True, False], ids=["open", "opened by the call"])
 def test_exception_at_any_line_of_a_call_leaves_no_answer_behind(redis_server: Server, opened: bool) -> None:
     """Every line that runs from the question to the last of its three answers is struck once; the handshake too."""
-    links = Links(Dialer(redis_server.url, socket_timeout_s=5.0), patience_s=5.0)
+    links = Links(connector_for(redis_server.url, socket_timeout_s=5.0), patience_s=5.0)
 
     def ask(*words: str) -> list[bytes]:
         return links.run(lambda link, again: link.ask([("ECHO", word) for word in words]))

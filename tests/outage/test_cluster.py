@@ -12,7 +12,7 @@ import pytest
 
 from batchq import App, ConfigError
 from batchq.errors import StoreError
-from batchq.redis.dial import dialer_for
+from batchq.redis.connector import connector_for
 from batchq.redis.store import RedisStore
 from batchq.spool import inbox
 from tests.faults.drive import check, drive
@@ -196,7 +196,7 @@ def test_wrong_urls_of_clusters_are_refused() -> None:
     """A cluster has one database; a host must be there."""
     for url in ("redis+cluster://h:1/3", "redis+cluster://", "redis+cluster://h:port"):
         with pytest.raises(ConfigError, match="url: expected"):
-            dialer_for(url, socket_timeout_s=1)
+            connector_for(url, socket_timeout_s=1)
 
 
 def test_server_that_is_a_node_says_how_to_name_a_cluster(cluster: Cluster, prefix: str) -> None:

@@ -12,7 +12,7 @@ from redis.crc import key_slot
 
 from batchq.fallback.emptying import empty
 from batchq.job import NewJob, pack_row
-from batchq.redis.dial import Dialer
+from batchq.redis.connector import connector_for
 from batchq.redis.scripts import _GATED, load
 from batchq.redis.store import RedisStore
 from batchq.spool import SpoolStore
@@ -32,11 +32,11 @@ _WORD = re.compile(r'"((?:[^"\\]|\\.)*)"')
 def monitored(server: Server) -> Iterator[list[tuple[bool, list[str]]]]:
     """Every command that the server executes meanwhile, and whether a script made it."""
     seen: list[tuple[bool, list[str]]] = []
-    listener = Dialer(server.url, socket_timeout_s=10).open(10)
-    assert listener.ask("MONITOR") == b"OK"
+    listener = connector_for(server.url, socket_timeout_s=10).link()
+    assert listener.ask([("MONITOR",)]) == [b"OK"]
     yield seen
     server.client.echo("monitored-to-here")
-    while "monitored-to-here" not in (line := listener.read().decode()):
+    while "monitored-to-here" not in (line := listener.receive().decode()):
         head, words = line.split("] ", 1)
         seen.append((head.endswith(" lua"), _WORD.findall(words)))
     listener.close()

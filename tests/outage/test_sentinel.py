@@ -8,7 +8,7 @@ import pytest
 
 from batchq import ConfigError, StoreUnavailable
 from batchq.job import NewJob, new_id, pack_row
-from batchq.redis.dial import dialer_for
+from batchq.redis.connector import connector_for
 from batchq.redis.store import RedisStore
 from tests.outage.conftest import APP
 from tests.process.rig import Rig, opened
@@ -109,13 +109,13 @@ def test_sentinels_that_are_gone_are_passed_by_and_a_demoted_primary_is_not_used
 def test_wrong_urls_of_sentinels_are_refused(url: str) -> None:
     """The name of the primary is a part of them."""
     with pytest.raises(ConfigError, match="url: expected"):
-        dialer_for(url, socket_timeout_s=1)
+        connector_for(url, socket_timeout_s=1)
 
 
 def test_same_sentinels_are_one_place_in_whatever_order() -> None:
     """Spooled jobs wait for a place: it must not depend on who wrote the url."""
     places = {
-        dialer_for(f"redis+sentinel://u:secret@{hosts}/main/2", socket_timeout_s=1).place
+        connector_for(f"redis+sentinel://u:secret@{hosts}/main/2", socket_timeout_s=1).place
         for hosts in ("a:1,b:2,c:26379", "c,b:2,a:1")
     }
     assert places == {"a:1,b:2,c:26379/main"}

@@ -17,9 +17,8 @@ import pytest
 from batchq import ConfigError, StoreUnavailable
 from batchq.config import load
 from batchq.job import NewJob, new_id, pack_row
-from batchq.redis import sockets
+from batchq.redis import connection
 from batchq.redis.store import RedisStore
-from batchq.redis.target import Target
 from batchq.redis.waiting import WAIT_S
 from batchq.stores import open_store
 from tests.faults.drive import check, drive
@@ -115,13 +114,9 @@ def test_file_of_a_certificate_that_is_not_there_is_named(redis_server: Server, 
         store.close()
 
 
-def test_ciphers_that_nobody_knows_are_a_wrong_url(redis_server: Server, prefix: str) -> None:
-    """No wait makes them right."""
-    with tls_in_front_of(redis_server) as port:
-        store = RedisStore(f"rediss://127.0.0.1:{port}/0?ssl_ciphers=NONE-SUCH", prefix=prefix)
-        with pytest.raises(ConfigError, match="ssl_ciphers"):
-            store.now_ms()
-        store.close()
+def test_unknown_ciphers_are_a_config_error() -> None:
+    with pytest.raises(ConfigError, match="ssl_ciphers"):
+        RedisStore("rediss://127.0.0.1/0?ssl_ciphers=NONE-SUCH")
 
 
 def test_address_that_swallows_all_leaves_time_for_the_next(
@@ -136,13 +131,13 @@ def test_address_that_swallows_all_leaves_time_for_the_next(
             one = filling.enter_context(socket.socket())
             one.setblocking(False)
             one.connect_ex(deaf.getsockname())
-        found = [
-            (socket.AF_INET, socket.SOCK_STREAM, 0, "", at)
-            for at in (deaf.getsockname(), ("127.0.0.1", redis_server.port))
-        ]
-        monkeypatch.setattr(sockets, "addresses", lambda *_: found)
-        with sockets.connected(Target(host="two.example"), 2.0) as sock:
-            assert sock.getpeername()[1] == redis_server.port
+        ports = iter((deaf.getsockname()[1], redis_server.port))
+        look_up = socket.getaddrinfo
+        monkeypatch.setattr(connection, "resolve", lambda *_: ["127.0.0.1"] * 2)
+        monkeypatch.setattr(socket, "getaddrinfo", lambda host, _, *rest: look_up(host, next(ports), *rest))
+        store = RedisStore("redis://two.example", patience_s=0)
+        assert store.now_ms() > 0
+        store.close()
 
 
 def test_every_move_is_done_over_a_unix_socket(serve: Callable[..., Server], prefix: str, tmp_path: Path) -> None:
@@ -167,7 +162,7 @@ def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
     ask = socket.getaddrinfo
 
     def slow(host: Any, *args: Any, **options: Any) -> Any:
-        if not options.get("flags"):
+        if host == "db.example":
             answers.wait(30)
             host = "127.0.0.1"
         return ask(host, *args, **options)
