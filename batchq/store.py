@@ -179,7 +179,6 @@ class Store(ABC):
     def register(self, queue: str, worker: str, lease_ms: int) -> Word:
         """A worker's lease begins. OK, or SEALED where that id was used up."""
 
-    @abstractmethod
     def claim(self, queue: str, worker: str, want: int, held: int) -> Claims:
         """pending -> active, up to `want`, in order. `held`: how many claims the worker believes it has on this queue.
 
@@ -187,6 +186,7 @@ class Store(ABC):
         are what the store has). An id whose row is gone is dropped and counted, never invented.
         Due delayed jobs are promoted on the way.
         """
+        return self.exchange(queue, worker, (), want, held).claimed
 
     @abstractmethod
     def renew(self, queue: str, workers: Sequence[str], lease_ms: int) -> Renewal:
@@ -195,28 +195,28 @@ class Store(ABC):
         Any worker's lease end further away than the longest lease in use is cut to now + that (a clock jumped).
         """
 
-    @abstractmethod
     def complete(self, queue: str, worker: str, outcomes: Sequence[Completed], *, again: bool = False) -> list[Word]:
         """active -> completed. OK, STALE, SETTLED. A cancel mark does not hinder it."""
+        return list(self.exchange(queue, worker, outcomes, 0, 0, again=again).words)
 
-    @abstractmethod
     def retry(self, queue: str, worker: str, outcomes: Sequence[Retried], *, again: bool = False) -> list[Word]:
         """active -> delayed at now + delay. OK, DEAD (attempt >= max_attempts, or crashes >= max_crashes), CANCELLED,
         STALE, SETTLED. The reason of the dead: `max_attempts`, or the cause where it was `crashed` or `timed_out`;
         `poison` where the crashes were spent first."""
+        return list(self.exchange(queue, worker, outcomes, 0, 0, again=again).words)
 
-    @abstractmethod
     def bury(self, queue: str, worker: str, outcomes: Sequence[Buried], *, again: bool = False) -> list[Word]:
         """active -> dead. OK, CANCELLED, STALE, SETTLED."""
+        return list(self.exchange(queue, worker, outcomes, 0, 0, again=again).words)
 
-    @abstractmethod
     def snooze(self, queue: str, worker: str, outcomes: Sequence[Snoozed], *, again: bool = False) -> list[Word]:
         """active -> delayed; forgiven += 1; at least SNOOZE_MIN_MS. OK, CANCELLED, STALE, SETTLED."""
+        return list(self.exchange(queue, worker, outcomes, 0, 0, again=again).words)
 
-    @abstractmethod
     def release(self, queue: str, worker: str, outcomes: Sequence[Released], *, again: bool = False) -> list[Word]:
         """active -> pending, to the head of its priority, the batch in its order; forgiven += 1.
         OK, CANCELLED, STALE, SETTLED."""
+        return list(self.exchange(queue, worker, outcomes, 0, 0, again=again).words)
 
     @abstractmethod
     def admit(self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False) -> list[Word]:

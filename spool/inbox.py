@@ -20,8 +20,9 @@ from batchq.errors import StoreFull, StoreUnavailable
 from batchq.job import Mark, NewJob
 from batchq.lifecycle import Word
 from batchq.spool.disk import fs, reserve, wake
-from batchq.spool.disk.database import FileDatabase, Flush
+from batchq.spool.disk.database import FileDatabase
 from batchq.spool.disk.layout import Layout, prepare
+from batchq.spool.engine.database import Flush
 from batchq.spool.engine.enqueue import enqueue, set_mark
 from batchq.spool.engine.schema import sql
 from batchq.spool.parcel import MAX_FILE, Entry, Parcel, addressee, jobs_in, new_name, pack, read_parcel

@@ -1,4 +1,4 @@
--- Gates: limits and circuit breakers that jobs pass between claim and run. The rule is that of batchq/gates.py, function
+-- Gates: limits and circuit breakers that jobs pass between claim and run. Mirrors spool/engine/limiter.py, function
 -- by function. `k` holds by name: gates, visits, passed, attempts, delayed, pending, prioritized, priority, meta, and
 -- what pass.lua needs.
 --   gates    <name> -> the state of a gate

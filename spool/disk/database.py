@@ -13,7 +13,6 @@ import threading
 import weakref
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
-from enum import IntEnum
 from typing import Any, Literal, NoReturn, TypeVar
 
 from batchq import log
@@ -24,80 +23,14 @@ from batchq.spool.disk.layout import Layout, find, prepare
 from batchq.spool.disk.slots import WriterSlots
 from batchq.spool.disk.wal import Wal
 from batchq.spool.disk.writelock import WriteLock
-from batchq.spool.engine.schema import TALLY, USER_VERSION, sql
+from batchq.spool.engine.database import Flush, Notification, Row, Transaction
+from batchq.spool.engine.schema import USER_VERSION, check_sqlite, connect_in_memory
 
 Durability = Literal["power", "strict", "process"]
-Row = tuple[Any, ...]
 T = TypeVar("T")
 
 
-class Flush(IntEnum):
-    """Who waits until a transaction outlives a power cut."""
-
-    #: Settling and claiming: in `strict` only. After a power cut such a job runs again.
-    STRICT = 0
-    #: What was accepted from a caller: in `power` too.
-    ACCEPTED = 1
-    #: What was promised by a file that goes away now: always.
-    ALWAYS = 2
-
-
 _LEAST = {"strict": Flush.STRICT, "power": Flush.ACCEPTED, "process": Flush.ALWAYS}
-
-#: One queue's tally, its columns in the order of TALLY.
-TALLY_OF = sql(f"SELECT {','.join(TALLY)} FROM tally WHERE queue=?")
-_ADD_QUEUE = sql("INSERT INTO tally(queue) VALUES(?)")
-_SAVE = sql(f"UPDATE tally SET {','.join(f'{name}=?' for name in TALLY)} WHERE queue=?")
-
-
-class QueueTransaction:
-    """One queue inside one write transaction: its tally, and the hints to give once it is committed.
-
-    `n` holds the columns of the tally; moves count there, and commit writes it back once.
-    """
-
-    __slots__ = ("_was", "batched", "db", "n", "now", "now_us", "queue", "ready", "timer")
-
-    def __init__(self, db: sqlite3.Connection, queue: str, now_us: int) -> None:
-        self.db = db
-        self.queue = queue
-        self.now_us = now_us
-        #: In ms, rounded down: what is due by then is due.
-        self.now = now_us // 1000
-        row = db.execute(TALLY_OF, (queue,)).fetchone()
-        if row is None:
-            db.execute(_ADD_QUEUE, (queue,))
-            row = (0,) * len(TALLY)
-        self._was = row
-        self.n: dict[str, int] = dict(zip(TALLY, row, strict=True))
-        #: Jobs of batches that the move under way has counted: batch, out of which column, into which.
-        self.batched: list[tuple[str, str, str]] = []
-        #: Work became ready, or is left: rouse a worker.
-        self.ready = False
-        #: The earliest fire-time changed: rouse the masters.
-        self.timer = False
-
-    def save(self) -> None:
-        now = tuple(self.n.values())
-        if now != self._was:
-            self.db.execute(_SAVE, (*now, self.queue))
-
-
-class Transaction:
-    """One write transaction. Its time stands still."""
-
-    __slots__ = ("db", "now_us", "queues")
-
-    def __init__(self, db: sqlite3.Connection, now_us: int) -> None:
-        self.db = db
-        self.now_us = now_us
-        self.queues: dict[str, QueueTransaction] = {}
-
-    def queue(self, queue: str) -> QueueTransaction:
-        queue_tx = self.queues.get(queue)
-        if queue_tx is None:
-            queue_tx = self.queues[queue] = QueueTransaction(self.db, queue, self.now_us)
-        return queue_tx
 
 
 class FileDatabase:
@@ -105,7 +38,7 @@ class FileDatabase:
 
     def __init__(self, path: str, *, clock: Clock, durability: Durability, make: bool = True) -> None:
         """`make=False`: a spool that is not there reads as an empty one, and is not made."""
-        opening.check_sqlite()
+        check_sqlite()
         #: There is none to be read: an empty one in memory stands for it.
         found = prepare(path, ledger=True) if make else find(path)
         self.is_absent = found is None
@@ -160,8 +93,7 @@ class FileDatabase:
                 self._check_version(db)
                 tx = Transaction(db, self.clock.now_us())
                 yield tx
-                for queue_tx in tx.queues.values():
-                    queue_tx.save()
+                tx.save()
                 fs.passed("T3")
                 db.execute("COMMIT")
                 fs.passed("T4")
@@ -182,11 +114,7 @@ class FileDatabase:
                 self._writing = False
                 if self._gate.is_open:
                     self._gate.unlock()
-        for queue_tx in tx.queues.values():
-            if queue_tx.ready and not queue_tx.n["paused"]:
-                wake.push(self.layout, "wake", queue_tx.queue)
-            if queue_tx.timer:
-                wake.push(self.layout, "timer", queue_tx.queue)
+        tx.notify(self)
         if flush >= self._least:
             self._harden(commit)
         if self._wal.claim(commit, rows):
@@ -266,7 +194,7 @@ class FileDatabase:
                     with suppress(sqlite3.Error):
                         db.execute("COMMIT")
 
-    def look(self, statement: str, values: Sequence[Any] = ()) -> list[Row]:
+    def query(self, statement: str, values: Sequence[Any] = ()) -> list[Row]:
         """One statement that reads."""
         with self.lock:
             db = self._opened()
@@ -274,6 +202,9 @@ class FileDatabase:
                 return db.execute(statement, values).fetchall()
             except sqlite3.Error as error:
                 self._failed(db, error)
+
+    def notify(self, kind: Notification, queue: str) -> None:
+        wake.push(self.layout, kind, queue)
 
     def check_room(self) -> None:
         """Raises StoreFull when the disk is nearly full, or the log can't begin anew: before jobs are accepted. Looks
@@ -368,7 +299,7 @@ class FileDatabase:
             self._broken = False
             self._shut()
         if self._db is None and self.is_absent:
-            self._db = opening.nothing()
+            self._db = connect_in_memory()
         if self._db is None:
             try:
                 self._gate.open()

@@ -8,20 +8,12 @@ import sys
 from batchq.errors import StoreCorrupt, StoreError, StoreFull, StoreUnavailable, StoreVersion
 from batchq.spool.disk import fs, reserve
 from batchq.spool.disk.layout import Layout
-from batchq.spool.engine.schema import APPLICATION_ID, MIGRATIONS, SCHEMA, USER_VERSION
+from batchq.spool.engine.schema import APPLICATION_ID, MIGRATIONS, USER_VERSION, create
 
 #: A foreign shell is not behind the gate: how long its lock is waited for.
 BUSY_S = 30.0
-#: Upserts came with it.
-OLDEST_SQLITE = (3, 24, 0)
 #: With less than this left, whatever fails fails for want of room.
 _NO_BYTES, _NO_INODES = 1 << 20, 4
-
-
-def check_sqlite() -> None:
-    """Raises StoreVersion where this Python's SQLite can't do what is needed."""
-    if sqlite3.sqlite_version_info < OLDEST_SQLITE:
-        raise StoreVersion(f"spool: needs SQLite 3.24 or newer, this Python has {sqlite3.sqlite_version}")
 
 
 def is_full(root: str) -> bool:
@@ -102,23 +94,6 @@ def newer(layout: Layout, version: int) -> StoreVersion:
         f"spool: {layout.db}: has schema {version}, this batchq writes schema {USER_VERSION}; "
         "use the batchq that wrote it, or a new directory"
     )
-
-
-def nothing() -> sqlite3.Connection:
-    """An empty database in memory: what a spool that is not there reads like."""
-    db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-    create(db)
-    return db
-
-
-def create(db: sqlite3.Connection) -> None:
-    """Makes the tables."""
-    db.execute("BEGIN IMMEDIATE")
-    for statement in SCHEMA:
-        db.execute(statement)
-    db.execute(f"PRAGMA application_id={APPLICATION_ID}")
-    db.execute(f"PRAGMA user_version={USER_VERSION}")
-    db.execute("COMMIT")
 
 
 def _keep(db: sqlite3.Connection, layout: Layout, version: int) -> None:

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from batchq import gates
+from batchq.gates import Verdict, verdict_of
 from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Lost, Outcome, Released, Retried, Snoozed
 from batchq.lifecycle import Word
-from batchq.spool.disk.database import QueueTransaction
-from batchq.spool.engine import batches
-from batchq.spool.engine.limiter_storage import Hall, gone
+from batchq.spool.engine import batches, limiter
+from batchq.spool.engine.database import QueueTransaction
+from batchq.spool.engine.limiter_storage import LimiterStorage
 from batchq.spool.engine.rows import JobRecord, StateChanges, held, lease_of, note, remember, remove
 from batchq.spool.engine.schema import sql
 from batchq.store import Limits
@@ -34,7 +34,7 @@ class Acknowledgements:
         self.gone: list[JobRecord] = []
         self.back: list[tuple[JobRecord, int]] = []
         #: Claims that may hold places at gates, and gates to look after, once the rows are written.
-        self.left: list[tuple[Claim, gates.Verdict]] = []
+        self.left: list[tuple[Claim, Verdict]] = []
         self.tended: list[str] = []
 
     def write(self) -> None:
@@ -45,11 +45,11 @@ class Acknowledgements:
         self.changes.write()
         batches.write(self.tx)
         if self.left or self.tended:
-            hall = Hall(self.tx)
+            storage = LimiterStorage(self.tx)
             for claim, verdict in self.left:
-                gates.leave(hall, claim, verdict)
+                limiter.release(storage, claim, verdict)
             for name in self.tended:
-                gates.tend(hall, name)
+                limiter.tend(storage, name)
 
     def dead(self, record: JobRecord, noted: int) -> None:
         """To the morgue."""
@@ -94,7 +94,7 @@ def _all_went_well(tx: QueueTransaction, worker: str, outcomes: Sequence[Outcome
     if len(rows) != len(outcomes) or {id: attempts for id, attempts, more in rows if not more} != tokens:
         return False
     tx.db.execute(_ALL_GONE, (tx.queue, worker))
-    gone(tx, tokens)
+    limiter.gone(tx, tokens)
     tx.n["completed"] += len(rows)
     tx.n["n_active"] -= len(rows)
     return True
@@ -103,16 +103,16 @@ def _all_went_well(tx: QueueTransaction, worker: str, outcomes: Sequence[Outcome
 def _move(to: Acknowledgements, record: JobRecord, outcome: Outcome) -> Word:
     if not outcome.claim.gated:
         return _MOVES[type(outcome)](to, record, outcome)
-    hall = Hall(to.tx)
+    storage = LimiterStorage(to.tx)
     # One that ends because it was cancelled says nothing about the other side.
-    fire_ms = None if record.cancel else gates.judge(hall, outcome)
+    fire_ms = None if record.cancel else limiter.judge(storage, outcome)
     if fire_ms is None:
         word = _MOVES[type(outcome)](to, record, outcome)
-        to.left.append((outcome.claim, gates.verdict_of(outcome)))
+        to.left.append((outcome.claim, verdict_of(outcome)))
         return word
     # Forgiven: it waits again.
     word = park(to, record, fire_ms)
-    given = hall.pass_of(record.id)
+    given = storage.permit(record.id)
     if given is not None:
         to.tended.append(given.at)
     return Word.OK if word is Word.PARKED else word
@@ -198,7 +198,7 @@ def reap(tx: QueueTransaction, worker: str, outcomes: Sequence[Lost], limits: Li
         if record is not None and record.attempts == outcome.claim.token:
             del holds[outcome.claim.id]
             _lose(acks, record, outcome)
-            acks.left.append((outcome.claim, gates.Verdict.NONE))
+            acks.left.append((outcome.claim, Verdict.NONE))
     tx.n["n_active"] -= before - len(holds)
     acks.write()
     if not holds:

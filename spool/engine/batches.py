@@ -7,7 +7,7 @@ from typing import Any
 from batchq.errors import ConfigError
 from batchq.jsons import orjson
 from batchq.lifecycle import Word
-from batchq.spool.disk.database import FileDatabase, QueueTransaction
+from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
 from batchq.tally import BatchStats, NewBatch, Tally, over, stats_of
 
@@ -87,13 +87,13 @@ def forget(tx: QueueTransaction, keep_ms: int) -> None:
     tx.db.execute(_OLD, (tx.queue, tx.now - keep_ms, _OVER))
 
 
-def batch(database: FileDatabase, queue: str, batch_id: str) -> BatchStats | None:
-    rows = database.look(_GET, (queue, batch_id))
+def batch(database: Database, queue: str, batch_id: str) -> BatchStats | None:
+    rows = database.query(_GET, (queue, batch_id))
     return _stats(queue, rows[0]) if rows else None
 
 
-def batches(database: FileDatabase, queue: str, skip: int, limit: int) -> list[BatchStats]:
-    return [_stats(queue, row) for row in database.look(_LIST, (queue, limit, skip))]
+def batches(database: Database, queue: str, skip: int, limit: int) -> list[BatchStats]:
+    return [_stats(queue, row) for row in database.query(_LIST, (queue, limit, skip))]
 
 
 def _stats(queue: str, row: tuple[Any, ...]) -> BatchStats:

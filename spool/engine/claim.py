@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from batchq.job import Claim, Claims, Promoted
 from batchq.lifecycle import Word
-from batchq.spool.disk.database import FileDatabase, QueueTransaction
 from batchq.spool.engine import batches, damage, gates
+from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.rows import delete, earliest, held, lease_of
 from batchq.spool.engine.schema import sql
 from batchq.store import MAX_BYTES, MAX_JOBS, Limits
@@ -22,7 +22,7 @@ _OVER = 1000
 
 _COUNT = sql("SELECT count(*) FROM job WHERE state=2 AND queue=? AND owner=?")
 _PENDING = sql(
-    f"SELECT id,attempts,CAST(row AS BLOB),forgiven,crashes,lost,seq,{damage.VALID},{damage.HISTORY} "
+    f"SELECT id,attempts,CAST(row AS BLOB),forgiven,crashes,lost,{damage.SUSPECT} "
     "FROM job WHERE state=0 AND queue=? ORDER BY rank,place LIMIT ?"
 )
 # The same ones again, in one statement: half the price of one each. ROLLBACK, for a journal of the statement would be
@@ -59,9 +59,9 @@ _UNMARK = sql("DELETE FROM mark WHERE queue=? AND lane=? AND at<=?")
 _EXPIRED = sql("SELECT id,seq,noted FROM job WHERE state=4 AND queue=? AND at<=? ORDER BY at LIMIT ?")
 
 
-def nothing_there(database: FileDatabase, queue: str, worker: str, held_count: int) -> Claims | None:
+def nothing_there(database: Database, queue: str, worker: str, held_count: int) -> Claims | None:
     """A look without the gate: the answer to a claim that would find nothing, None where it may find something."""
-    rows = database.look(_PROBE, (queue, worker))
+    rows = database.query(_PROBE, (queue, worker))
     if not rows:
         return None
     pending, paused, lease, holds, fire = rows[0]
@@ -103,9 +103,9 @@ def _next_pending(tx: QueueTransaction, want: int) -> tuple[list[Taken], list[in
     damaged = []
     size = 0
     cursor = tx.db.execute(_PENDING, (tx.queue, want))
-    for id, attempts, row, forgiven, crashes, lost, seq, is_valid, history in cursor:
-        if not is_valid or (history and not damage.is_valid_history(history)):
-            damaged.append(seq)
+    for id, attempts, row, forgiven, crashes, lost, suspect in cursor:
+        if suspect is not None and damage.is_damaged(tx, suspect):
+            damaged.append(suspect)
             continue
         size += len(row)
         if size > MAX_BYTES and taken:
@@ -130,7 +130,7 @@ def _take(tx: QueueTransaction, worker: str, want: int) -> list[Taken]:
 
 def claims_of(queue: str, word: Word, taken: Sequence[Taken]) -> Claims:
     """The answer in the words of all stores: put together when the gate is open again."""
-    return Claims(word, tuple(Claim(queue, *one) for one in taken))
+    return Claims(word, tuple([Claim(queue, *one) for one in taken]))
 
 
 def promote_due(tx: QueueTransaction, limit: int) -> int:
@@ -146,13 +146,13 @@ def promote_due(tx: QueueTransaction, limit: int) -> int:
     return len(due)
 
 
-def quiet(database: FileDatabase, queue: str, limits: Limits) -> tuple[Promoted, bool] | None:
+def quiet(database: Database, queue: str, limits: Limits) -> tuple[Promoted, bool] | None:
     """A look without the gate: the answer to a promote that would do nothing, and whether work is ready all the same.
 
     None where there is something to do.
     """
     now_us = database.clock.now_us()
-    rows = database.look(_STIRS, (queue, now_us // 1000, now_us // 1000 - limits.batch_keep_ms))
+    rows = database.query(_STIRS, (queue, now_us // 1000, now_us // 1000 - limits.batch_keep_ms))
     if not rows:
         return Promoted(0, None), False
     pending, paused, fire, *work = rows[0]
@@ -181,12 +181,12 @@ def _expire(tx: QueueTransaction) -> None:
         tx.n["n_completed"] -= len(over)
 
 
-def old_marks(database: FileDatabase, queue: str, after: str, limits: Limits) -> tuple[list[str], str]:
+def old_marks(database: Database, queue: str, after: str, limits: Limits) -> tuple[list[str], str]:
     """Marks that are over, among the next ones after a lane, and where to look on. A look without the gate.
 
     Marks carry no index by time: each enqueue would pay for it. Some are looked at with each promote instead.
     """
-    rows = database.look(_MARKS, (queue, after, _OVER))
+    rows = database.query(_MARKS, (queue, after, _OVER))
     over = database.clock.now_us() // 1000 - limits.mark_ttl_ms
     return [lane for lane, at in rows if at <= over], rows[-1][0] if len(rows) == _OVER else ""
 

@@ -8,12 +8,12 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from batchq import gates
+from batchq.gates import Verdict
 from batchq.job import ERRORS_KEPT, Claim, pack_error
 from batchq.jsons import orjson
-from batchq.spool.disk.database import QueueTransaction
-from batchq.spool.engine import batches
-from batchq.spool.engine.limiter_storage import Hall
+from batchq.spool.engine import batches, limiter
+from batchq.spool.engine.database import QueueTransaction
+from batchq.spool.engine.limiter_storage import LimiterStorage
 from batchq.spool.engine.schema import COUNTS, STATE, STATE_OF, sql, whole
 
 #: Every valid number is below this. SQLite sorts text and blobs above it.
@@ -26,7 +26,10 @@ VALID: Final = (
 )
 #: SQL expression for a job's error history, or NULL.
 HISTORY: Final = "CASE WHEN noted THEN (SELECT CAST(errors AS BLOB) FROM note WHERE note.seq=job.seq) END"
+#: SQL expression for the row id of a job that needs `is_damaged`, or NULL. Claims pay for each column they fetch.
+SUSPECT: Final = f"CASE WHEN noted OR NOT {VALID} THEN seq END"
 
+_CHECK = sql(f"SELECT {VALID},{HISTORY} FROM job WHERE seq=?")
 _RECORD = sql(f"SELECT id,state,batch,{HISTORY},{','.join(_NUMBERS)} FROM job WHERE seq=?")
 _BURY = sql(f"UPDATE job SET id=?,state=3,owner=NULL,{'=?,'.join(_NUMBERS)}=? WHERE seq=?")
 _NOTE = sql("INSERT OR REPLACE INTO note(seq,reason,errors) VALUES(?,'unreadable',?)")
@@ -43,8 +46,13 @@ def parse(raw: bytes | None) -> Any:
         return None
 
 
-def is_valid_history(history: bytes) -> bool:
+def _is_valid_history(history: bytes) -> bool:
     return all(isinstance(parse(line), dict) for line in history.split(b"\n") if line)
+
+
+def is_damaged(tx: QueueTransaction, seq: int) -> bool:
+    [[has_valid_types, history]] = tx.db.execute(_CHECK, (seq,))
+    return not (has_valid_types and _is_valid_history(history or b""))
 
 
 def read_history(history: bytes | None) -> list[dict[str, Any]]:
@@ -67,7 +75,7 @@ def bury(tx: QueueTransaction, seqs: Iterable[int]) -> None:
         values |= dict.fromkeys(invalid, 0)
         if not isinstance(job_id, str):
             invalid["id"], job_id = job_id, f"damaged-{tx.now}-{seq}"
-        if history and not is_valid_history(history):
+        if history and not _is_valid_history(history):
             invalid["errors"] = history
         if state in STATE_OF:
             tx.n[COUNTS[STATE_OF[state]]] -= 1
@@ -87,10 +95,10 @@ def bury(tx: QueueTransaction, seqs: Iterable[int]) -> None:
 
 
 def _release_permits(tx: QueueTransaction, job_id: str) -> None:
-    hall = Hall(tx)
-    gates.gone(hall, job_id)
-    if permit := hall.pass_of(job_id):
-        gates.leave(hall, Claim(tx.queue, job_id, permit.token, b"", gated=True), gates.Verdict.NONE)
+    storage = LimiterStorage(tx)
+    limiter.gone(tx, [job_id])
+    if permit := storage.permit(job_id):
+        limiter.release(storage, Claim(tx.queue, job_id, permit.token, b"", gated=True), Verdict.NONE)
 
 
 def bury_never_due(tx: QueueTransaction) -> None:

@@ -8,8 +8,8 @@ from batchq.clock import MAX_FIRE_MS, fire_ms
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Mark, NewJob, stamp_row
 from batchq.lifecycle import Word
-from batchq.spool.disk.database import QueueTransaction
 from batchq.spool.engine import batches
+from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.rows import earliest
 from batchq.spool.engine.schema import sql
 from batchq.store import MAX_BYTES, MAX_JOBS, Limits

@@ -5,8 +5,8 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from batchq.lifecycle import State
-from batchq.spool.disk.database import FileDatabase
 from batchq.spool.engine.damage import HISTORY
+from batchq.spool.engine.database import Database
 from batchq.spool.engine.schema import sql
 
 _NUMBERS = ("-rank", "at", "attempts", "forgiven", "crashes", "lost", "given")
@@ -36,11 +36,11 @@ class ExportedJob(NamedTuple):
     errors: bytes
 
 
-def leaving(database: FileDatabase, queue: str, state: State, limit: int) -> list[ExportedJob]:
+def leaving(database: Database, queue: str, state: State, limit: int) -> list[ExportedJob]:
     """The first of a list, in its order: pending as they would be claimed, delayed by fire-time."""
     return [
         ExportedJob(id, priority, at, attempts, forgiven, crashes, lost, bool(given), bytes(row), bytes(errors or b""))
-        for id, priority, at, attempts, forgiven, crashes, lost, given, row, errors in database.look(
+        for id, priority, at, attempts, forgiven, crashes, lost, given, row, errors in database.query(
             _LISTS[state], (queue, limit)
         )
     ]

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from batchq.job import Leases, Renewal, Sealed
 from batchq.lifecycle import Word
-from batchq.spool.disk.database import FileDatabase, QueueTransaction
+from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.rows import held, lease_of, row_of
 from batchq.spool.engine.schema import sql
 
@@ -57,6 +57,6 @@ def seal(tx: QueueTransaction, worker: str, expected_ms: int | None) -> Sealed:
     return Sealed(Word.OK, tuple(record.claim(tx.queue, row_of(tx, record))._replace(gated=True) for record in holds))
 
 
-def leases(database: FileDatabase, queue: str) -> Leases:
-    ends: dict[str, int] = dict(database.look(_ALL, (queue,)))
+def leases(database: Database, queue: str) -> Leases:
+    ends: dict[str, int] = dict(database.query(_ALL, (queue,)))
     return Leases(database.clock.now_us() // 1000, ends)

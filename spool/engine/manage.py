@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from batchq.lifecycle import State, Word
-from batchq.spool.disk.database import QueueTransaction
 from batchq.spool.engine import batches
+from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.rows import COLUMNS, JobRecord, StateChanges, note, remove
 from batchq.spool.engine.schema import COUNTS, STATE_OF, sql
 from batchq.store import Limits

@@ -8,8 +8,8 @@ from typing import Any, NoReturn
 from batchq.errors import ConfigError
 from batchq.job import Job, Page, QueueStats
 from batchq.lifecycle import TOTALS, State
-from batchq.spool.disk.database import TALLY_OF, FileDatabase
 from batchq.spool.engine.damage import HISTORY, parse, read_history
+from batchq.spool.engine.database import TALLY_OF, Database
 from batchq.spool.engine.schema import COUNTS, STATE_OF, TALLY, sql
 
 _JOB = (
@@ -51,11 +51,11 @@ _LISTS = {
 _LEAST = -(2**62)
 
 
-def queues(database: FileDatabase) -> list[str]:
-    return [name for (name,) in database.look(_QUEUES)]
+def queues(database: Database) -> list[str]:
+    return [name for (name,) in database.query(_QUEUES)]
 
 
-def stats(database: FileDatabase, queue: str) -> QueueStats:
+def stats(database: Database, queue: str) -> QueueStats:
     """One instant: the tally is kept by every move in its own transaction."""
     with database.read() as db:
         row = db.execute(TALLY_OF, (queue,)).fetchone()
@@ -80,16 +80,16 @@ def _oldest(db: sqlite3.Connection, queue: str) -> int | None:
     return since
 
 
-def get(database: FileDatabase, queue: str, job_id: str) -> Job | None:
-    rows = database.look(_GET, (queue, job_id))
+def get(database: Database, queue: str, job_id: str) -> Job | None:
+    rows = database.query(_GET, (queue, job_id))
     return _job(queue, rows[0]) if rows else None
 
 
-def jobs(database: FileDatabase, queue: str, state: State, cursor: str, limit: int) -> Page:
+def jobs(database: Database, queue: str, state: State, cursor: str, limit: int) -> Page:
     if state not in _LISTS:
         return Page((), "")
     limit = max(1, limit)
-    rows = database.look(_LISTS[state], (queue, *_place_of(cursor, state), limit + 1))
+    rows = database.query(_LISTS[state], (queue, *_place_of(cursor, state), limit + 1))
     if len(rows) > limit and not all(isinstance(key, int) for key in rows[limit - 1][3:6]):
         # A cursor cannot point at a damaged sort key, so the page grows past it.
         return jobs(database, queue, state, cursor, 2 * limit)

@@ -8,9 +8,9 @@ from typing import Any, NamedTuple
 from batchq.clock import MAX_FIRE_MS, fire_ms
 from batchq.job import ERRORS_KEPT, Claim
 from batchq.lifecycle import State
-from batchq.spool.disk.database import QueueTransaction
 from batchq.spool.engine import damage
-from batchq.spool.engine.limiter_storage import gone
+from batchq.spool.engine.database import QueueTransaction
+from batchq.spool.engine.limiter import gone
 from batchq.spool.engine.schema import COUNTS, STATE, sql
 
 

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import sqlite3
 from typing import Final
 
+from batchq.errors import StoreVersion
 from batchq.lifecycle import TOTALS, State
 
 #: "bqsp": SQLite's file header tells whose database this is.
 APPLICATION_ID: Final = 0x62717370
 #: The number of the schema. A newer one is refused, an older one is migrated.
 USER_VERSION: Final = 3
+#: Upserts came with it.
+OLDEST_SQLITE = (3, 24, 0)
 
 #: States as they stand in the table. SQL texts carry the literal: a partial index is not used for a parameter.
 STATE: Final = {State.PENDING: 0, State.DELAYED: 1, State.ACTIVE: 2, State.DEAD: 3, State.COMPLETED: 4}
@@ -123,3 +127,26 @@ def sql(text: str) -> str:
 def whole(text: str) -> str:
     """Writes down a statement that may read all of the database: for check, dump and load, never for a move."""
     return text
+
+
+def check_sqlite() -> None:
+    """Raises StoreVersion where this Python's SQLite can't do what is needed."""
+    if sqlite3.sqlite_version_info < OLDEST_SQLITE:
+        raise StoreVersion(f"spool: needs SQLite 3.24 or newer, this Python has {sqlite3.sqlite_version}")
+
+
+def connect_in_memory() -> sqlite3.Connection:
+    """Return an empty in-memory database."""
+    db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+    create(db)
+    return db
+
+
+def create(db: sqlite3.Connection) -> None:
+    """Makes the tables."""
+    db.execute("BEGIN IMMEDIATE")
+    for statement in SCHEMA:
+        db.execute(statement)
+    db.execute(f"PRAGMA application_id={APPLICATION_ID}")
+    db.execute(f"PRAGMA user_version={USER_VERSION}")
+    db.execute("COMMIT")

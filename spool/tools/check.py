@@ -18,9 +18,10 @@ from typing import NamedTuple
 from batchq.clock import SYSTEM, Clock
 from batchq.errors import BatchqError, StoreCorrupt, StoreUnavailable
 from batchq.spool.disk import fs, reserve, wake, wal, writelock
-from batchq.spool.disk.database import FileDatabase, Flush
+from batchq.spool.disk.database import FileDatabase
 from batchq.spool.disk.layout import Layout, find, is_ours
 from batchq.spool.disk.share import open_modes
+from batchq.spool.engine.database import Flush
 from batchq.spool.engine.schema import sql, whole
 from batchq.spool.inbox import TMP_MS, Box
 from batchq.spool.tools import faults
@@ -298,7 +299,7 @@ class Checker:
         fs.flush_dir(self.layout.work)
         working = {name.partition("-")[0] for name in fs.names(self.layout.work)}
         over = [
-            (queue, lane) for queue, lane in database.look(_MARKS) if _PARCEL.fullmatch(lane) and lane not in working
+            (queue, lane) for queue, lane in database.query(_MARKS) if _PARCEL.fullmatch(lane) and lane not in working
         ]
         if over:
             self._say(Level.MENDED if self._repair else Level.NOTE, f"{len(over)} marks of parcels that were taken")

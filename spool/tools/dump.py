@@ -17,7 +17,8 @@ from typing import Any, Final
 from batchq.errors import ConfigError, StoreError
 from batchq.jsons import orjson
 from batchq.lifecycle import State
-from batchq.spool.disk.database import FileDatabase, Flush
+from batchq.spool.disk.database import FileDatabase
+from batchq.spool.engine.database import Flush
 from batchq.spool.engine.schema import STATE, STATE_OF, USER_VERSION, whole
 from batchq.spool.tools import faults
 

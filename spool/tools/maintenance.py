@@ -12,8 +12,9 @@ from batchq.errors import ConfigError, SpoolError, StoreFull
 from batchq.job import Job
 from batchq.jsons import orjson
 from batchq.spool.disk import fs
-from batchq.spool.disk.database import FileDatabase, Flush
+from batchq.spool.disk.database import FileDatabase
 from batchq.spool.disk.layout import Layout, check_links
+from batchq.spool.engine.database import Flush
 from batchq.spool.parcel import MAX_FILE, read_parcel
 
 #: Folders of the inbox that can be looked into.

@@ -15,9 +15,10 @@ from typing import Any, Final, NamedTuple
 from batchq.clock import SYSTEM
 from batchq.errors import StoreCorrupt, StoreError, StoreUnavailable
 from batchq.spool.disk import fs
-from batchq.spool.disk.database import FileDatabase, Flush, Transaction
+from batchq.spool.disk.database import FileDatabase
 from batchq.spool.disk.layout import Layout
 from batchq.spool.disk.writelock import WriteLock
+from batchq.spool.engine.database import Flush, Transaction
 from batchq.spool.engine.schema import whole
 from batchq.spool.tools import faults
 from batchq.spool.tools.check import check

@@ -1,6 +1,6 @@
 """What must hold of jobs at gates whatever the rule says: what the state machine knows of them.
 
-The rule itself stands twice (batchq/gates.py and lua/include/gate.lua), and what the two say is compared in
+The rule itself stands twice (engine/limiter.py and lua/include/gate.lua), and what the two say is compared in
 test_gate_walks. A third time would be a copy. So what a store answers is judged here, and then taken in: nobody passes
 a full gate or an open one, or in front of somebody who waits there; nobody waits without a reason; who waits spends no
 attempt; and whoever is called stands at the head of the queue, the first of the line first.

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -12,6 +11,7 @@ from batchq.clock import ManualClock
 from batchq.memory_store import MemoryStore
 from batchq.redis.store import RedisStore
 from batchq.spool import SpoolStore
+from batchq.spool.engine.store import SqlStore
 from batchq.store import Limits, Store
 from tests.contract.helpers import check_law
 from tests.process.rig import check_spool
@@ -66,20 +66,15 @@ class Ground:
 
     def lose_row(self, store: Store, queue: str, id: str) -> None:
         """Damage from outside: the id stands in its list, its row is gone."""
-        if isinstance(store, MemoryStore):
-            del store._queues[queue].jobs[id]
-        elif self.kind in FLAVOURS:
+        if self.kind in FLAVOURS:
             assert self._servers.get(self.kind).client.hdel(f"{self.opened[store]}:{{{queue}}}:rows", id) == 1
         else:
-            pytest.skip("a job of the spool is its row: there is no list that could name it without")
+            pytest.skip("a job of the SQL engine is its row: there is no list that could name it without")
 
     def at_gates(self, store: Store, queue: str) -> int:
         """How much the store keeps about gates."""
-        if isinstance(store, MemoryStore):
-            q = store._queues[queue]
-            return sum(map(len, (q.doors, q.passes, q.waiters, q.visits, *q.passed.values())))
-        if isinstance(store, SpoolStore):
-            with sqlite3.connect(self._folder / self.opened[store] / "queue.db") as db:
+        if isinstance(store, SqlStore):
+            with store._database.read() as db:
                 tables = ("gate", "guest", "waiter", "visit", "passed")
                 return sum(db.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in tables)
         keys = (f"{self.opened[store]}:{{{queue}}}:{key}" for key in ("gates", "passes", "waiters", "visits", "passed"))

@@ -1,6 +1,6 @@
 """Random walks through gates, on each store and on memory side by side: the same words, the same order, the same state.
 
-The rule stands twice, in `batchq/gates.py` (memory and the spool) and in `lua/include/gate.lua`. Whatever happens, a
+The rule stands twice, in `spool/engine/limiter.py` and in `lua/include/gate.lua`. Whatever happens, a
 gate counts what has passed it and has not ended, a rate holds in every window, nobody passes an open circuit and who
 fails there spends no attempt, and at the end nobody is left waiting.
 

@@ -29,6 +29,8 @@ NO_MOVES = {
     *("wake_waiter", "timer_waiter", "publish", "masters"),
     *("before_fork", "after_fork", "close"),
 }
+#: Store implements these once, over `exchange`.
+OVER_EXCHANGE = {"claim", "complete", "retry", "bury", "snooze", "release"}
 #: The contract files that are of no single verb.
 OTHER_FILES = {
     "exchange",
@@ -50,7 +52,7 @@ CLASSES: list[type[Store]] = [MemoryStore, SpoolStore, RedisStore]
 
 def test_verbs_are_the_moves_of_the_contract() -> None:
     """Every abstract method of Store is a verb of lifecycle.py, or declared to be none."""
-    assert Store.__abstractmethods__ == set(VERBS) | NO_MOVES
+    assert Store.__abstractmethods__ == (set(VERBS) - OVER_EXCHANGE) | NO_MOVES
     assert len(set(VERBS)) == len(VERBS)
 
 

@@ -804,10 +804,11 @@ def test_a_fork_waits_for_a_store_that_another_thread_is_opening(
 
 def test_import_is_light() -> None:
     """Neither the package nor an app imports Redis, the spool, rich or asyncio before they are used."""
-    heavy = "{'redis', 'rich', 'click', 'psutil', 'tenacity', 'asyncio', 'sqlite3'}"
+    heavy = "{'redis', 'rich', 'click', 'psutil', 'tenacity', 'asyncio'}"
     code = (
         "import sys, batchq; assert 'orjson' not in sys.modules; "
-        "app = batchq.App('memory:'); app.job(name='h')(print).enqueue(); "
+        "app = batchq.App('memory:'); job = app.job(name='h')(print); "
+        "assert 'sqlite3' not in sys.modules; job.enqueue(); "
         f"found = {heavy} & set(sys.modules); assert not found, found"
     )
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)

@@ -50,9 +50,7 @@ class Flushes:
         self._flush(fd)
 
 
-@pytest.mark.parametrize(
-    ("durability", "accepting", "settling"), [("power", 1, 0), ("strict", 1, 1), ("process", 0, 0)]
-)
+@pytest.mark.parametrize(("durability", "accepting", "acks"), [("power", 1, 0), ("strict", 1, 1), ("process", 0, 0)])
 def test_each_mode_flushes_what_it_promises(
     path: Path, monkeypatch: pytest.MonkeyPatch, durability: database.Durability, accepting: int, acks: int
 ) -> None:
@@ -550,7 +548,7 @@ def test_sweep_forgets_marks_and_ids_that_are_over(path: Path) -> None:
     clock.advance(2_000)
     for _ in range(6):
         store.promote(Q)
-    look = store._database.look
+    look = store._database.query
     assert look("SELECT lane FROM mark") == [("new",)]
     assert look("SELECT id FROM gone") == [("new",)]
     store.close()

@@ -480,7 +480,7 @@ def test_marks_of_parcels_do_not_gather(store: SpoolStore, path: Path) -> None:
     for n in range(20):
         put(path, "a.json", json.dumps({"job": "send", "queue": f"q{n % 2}"}))
         store.sweep_inbox()
-    assert store._database.look("SELECT count(*) FROM mark") == [(1,)]
+    assert store._database.query("SELECT count(*) FROM mark") == [(1,)]
 
 
 def test_parcel_whose_mark_may_be_forgotten_is_moved_aside(path: Path, clock: ManualClock) -> None:

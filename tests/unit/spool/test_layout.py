@@ -197,7 +197,7 @@ def test_older_schema_is_brought_up_to_date(tmp_path: Path, monkeypatch: pytest.
         _add_a_step(patch, "ALTER TABLE job ADD COLUMN colour TEXT NOT NULL DEFAULT 'blue'")
         new = SpoolStore(tmp_path / "s")
         assert new.enqueue(Q, [a_job("b")]) == [Word.OK]
-        assert new._database.look("SELECT id, colour FROM job") == [("a", "blue"), ("b", "blue")]
+        assert new._database.query("SELECT id, colour FROM job") == [("a", "blue"), ("b", "blue")]
         new.close()
     with pytest.raises(StoreVersion, match=f"has schema {USER_VERSION + 1}, this batchq writes schema {USER_VERSION}"):
         old.enqueue(Q, [a_job("c")])

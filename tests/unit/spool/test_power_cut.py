@@ -120,7 +120,7 @@ def test_power_cut_takes_no_more_than_the_mode_says(tmp_path: Path, durability: 
         store = SpoolStore(spool)
         while inbox.census(spool).files:
             store.sweep_inbox()
-        record = {id for (id,) in store._database.look("SELECT id FROM job")}
+        record = {id for (id,) in store._database.query("SELECT id FROM job")}
         lost = (promised["accepted"] | promised["dropped"]) - record - promised["started"]
         again = promised["completed"] & record
         print(f"{durability}: { ({k: len(v) for k, v in promised.items()}) }, lost {len(lost)}, run again {len(again)}")

@@ -1,0 +1,197 @@
+"""The Store operations over a Database. Each runs the engine function of the same name in one transaction."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from batchq.gates import Admission, GateState
+from batchq.job import (
+    Claims,
+    Exchange,
+    Job,
+    Leases,
+    Lost,
+    Mark,
+    NewJob,
+    Outcome,
+    Page,
+    Promoted,
+    QueueStats,
+    Renewal,
+    Sealed,
+    check_queue,
+)
+from batchq.jsons import orjson
+from batchq.lifecycle import State, Word
+from batchq.spool.engine import acknowledge, batches, claim, enqueue, export, gates, lease, manage, reads
+from batchq.spool.engine.database import Database, Flush, Transaction
+from batchq.spool.engine.schema import sql
+from batchq.store import PROMOTE_LIMIT, Limits, Store
+from batchq.tally import BatchStats, NewBatch
+
+T = TypeVar("T")
+
+_PUBLISH = sql(
+    "INSERT INTO master(id,until,status) VALUES(?,?,?) "
+    "ON CONFLICT(id) DO UPDATE SET until=excluded.until,status=excluded.status"
+)
+_UNPUBLISH = sql("DELETE FROM master WHERE id=? OR until<=?")
+_MASTERS = sql("SELECT status FROM master WHERE until>? ORDER BY id")
+
+
+class SqlStore(Store):
+    """Base class of the spool and the memory store. Subclasses add waiters and manage the database's lifetime."""
+
+    def __init__(self, database: Database, limits: Limits) -> None:
+        self._database = database
+        self._limits = limits
+        self._clock = database.clock
+        #: Per queue, where the scan for expired idempotency keys continues.
+        self._marks_seen: dict[str, str] = {}
+
+    def _run(self, flush: Flush, operation: Callable[[Transaction], T]) -> T:
+        """Run an operation other than enqueue. A subclass may retry it after a rollback."""
+        with self._database.write(flush) as tx:
+            return operation(tx)
+
+    def enqueue(
+        self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None, *, max_pending: int = 0
+    ) -> list[Word]:
+        check_queue(queue)
+        words: list[Word] = []
+        if not jobs:
+            return words
+        self._database.check_room()
+        for step in enqueue.steps(jobs, mark):
+            with self._database.write(Flush.ACCEPTED) as tx:
+                words += enqueue.enqueue(tx.queue(queue), step, mark, self._limits, max_pending=max_pending)
+        return words
+
+    def register(self, queue: str, worker: str, lease_ms: int) -> Word:
+        check_queue(queue)
+        return self._run(Flush.STRICT, lambda tx: lease.register(tx.queue(queue), worker, lease_ms))
+
+    def renew(self, queue: str, workers: Sequence[str], lease_ms: int) -> Renewal:
+        return self._run(Flush.STRICT, lambda tx: lease.renew(tx.queue(queue), workers, lease_ms))
+
+    def admit(self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False) -> list[Word]:
+        return self._run(Flush.STRICT, lambda tx: gates.admit(tx.queue(queue), worker, admissions, again, self._limits))
+
+    def trip(self, queue: str, gate: str, for_ms: int) -> None:
+        self._run(Flush.ACCEPTED, lambda tx: gates.trip(tx.queue(queue), gate, for_ms))
+
+    def mend(self, queue: str, gate: str) -> None:
+        self._run(Flush.ACCEPTED, lambda tx: gates.mend(tx.queue(queue), gate))
+
+    def gates(self, queue: str, *, closed: bool = True) -> list[GateState]:
+        return [one for one in gates.states(self._database, queue) if closed or one.phase != "closed"]
+
+    def exchange(
+        self, queue: str, worker: str, outcomes: Sequence[Outcome], want: int, held: int, *, again: bool = False
+    ) -> Exchange:
+        if not outcomes:
+            if want <= 0:
+                return Exchange((), Claims(Word.OK))
+            nothing = claim.nothing_there(self._database, queue, worker, held)
+            if nothing is not None:
+                return Exchange((), nothing)
+
+        def operation(tx: Transaction) -> tuple[tuple[Word, ...], Word, list[claim.Taken]]:
+            words: tuple[Word, ...] = ()
+            queue_tx = tx.queue(queue)
+            holds: int | None = None
+            if outcomes:
+                words, holds = acknowledge.acknowledge(queue_tx, worker, outcomes, again, self._limits)
+            if want > 0:
+                return words, *claim.claim(queue_tx, worker, want, held, holds=holds)
+            return words, Word.OK, []
+
+        words, word, taken = self._run(Flush.STRICT, operation)
+        return Exchange(words, claim.claims_of(queue, word, taken))
+
+    def promote(self, queue: str, limit: int = PROMOTE_LIMIT) -> Promoted:
+        self._forget_marks(queue)
+        quiet = claim.quiet(self._database, queue, self._limits)
+        if quiet is not None:
+            promoted, ready = quiet
+            if ready:
+                self._database.notify("wake", queue)
+            return promoted
+        return self._run(Flush.STRICT, lambda tx: claim.promote(tx.queue(queue), limit, self._limits))
+
+    def _forget_marks(self, queue: str) -> None:
+        over, seen = claim.old_marks(self._database, queue, self._marks_seen.get(queue, ""), self._limits)
+        self._marks_seen[queue] = seen
+        if over:
+            self._run(Flush.STRICT, lambda tx: claim.unmark(tx.queue(queue), over, self._limits))
+
+    def seal(self, queue: str, worker: str, expected_ms: int | None = None) -> Sealed:
+        return self._run(Flush.STRICT, lambda tx: lease.seal(tx.queue(queue), worker, expected_ms))
+
+    def reap(self, queue: str, worker: str, outcomes: Sequence[Lost]) -> int:
+        return self._run(Flush.STRICT, lambda tx: acknowledge.reap(tx.queue(queue), worker, outcomes, self._limits))
+
+    def cancel(self, queue: str, ids: Sequence[str]) -> list[Word]:
+        return self._run(Flush.ACCEPTED, lambda tx: manage.cancel(tx.queue(queue), ids, self._limits))
+
+    def requeue(self, queue: str, ids: Sequence[str]) -> list[Word]:
+        return self._run(Flush.ACCEPTED, lambda tx: manage.requeue(tx.queue(queue), ids))
+
+    def purge(self, queue: str, state: State, ids: Sequence[str]) -> int:
+        return self._run(Flush.ACCEPTED, lambda tx: manage.purge(tx.queue(queue), state, ids, self._limits))
+
+    def pause(self, queue: str) -> None:
+        check_queue(queue)
+        self._run(Flush.ACCEPTED, lambda tx: manage.pause(tx.queue(queue)))
+
+    def resume(self, queue: str) -> None:
+        check_queue(queue)
+        self._run(Flush.ACCEPTED, lambda tx: manage.resume(tx.queue(queue)))
+
+    def begin(self, queue: str, batch: NewBatch) -> Word:
+        check_queue(queue)
+        return self._run(Flush.ACCEPTED, lambda tx: batches.begin(tx.queue(queue), batch))
+
+    def conclude(self, queue: str, batch_id: str) -> Word:
+        return self._run(Flush.ACCEPTED, lambda tx: batches.conclude(tx.queue(queue), batch_id))
+
+    def leaving(self, queue: str, state: State, limit: int) -> list[export.ExportedJob]:
+        """The first pending or delayed jobs with all they have behind them: for moving them to another store."""
+        return export.leaving(self._database, queue, state, limit)
+
+    def queues(self) -> list[str]:
+        return reads.queues(self._database)
+
+    def stats(self, queue: str) -> QueueStats:
+        return reads.stats(self._database, queue)
+
+    def get(self, queue: str, job_id: str) -> Job | None:
+        return reads.get(self._database, queue, job_id)
+
+    def jobs(self, queue: str, state: State, *, cursor: str = "", limit: int = 100) -> Page:
+        return reads.jobs(self._database, queue, state, cursor, limit)
+
+    def batch(self, queue: str, batch_id: str) -> BatchStats | None:
+        return batches.batch(self._database, queue, batch_id)
+
+    def batches(self, queue: str, *, skip: int = 0, limit: int = 100) -> list[BatchStats]:
+        return batches.batches(self._database, queue, skip, limit)
+
+    def leases(self, queue: str) -> Leases:
+        return lease.leases(self._database, queue)
+
+    def now_ms(self) -> int:
+        return self._clock.now_us() // 1000
+
+    def publish(self, master: str, status: dict[str, Any], ttl_ms: int) -> None:
+        def operation(tx: Transaction) -> None:
+            now = tx.now_us // 1000
+            if status:
+                tx.db.execute(_PUBLISH, (master, now + ttl_ms, orjson.dumps(status)))
+            tx.db.execute(_UNPUBLISH, ("" if status else master, now))
+
+        self._run(Flush.STRICT, operation)
+
+    def masters(self) -> list[dict[str, Any]]:
+        return [orjson.loads(status) for (status,) in self._database.query(_MASTERS, (self.now_ms(),))]
