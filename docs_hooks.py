@@ -24,7 +24,7 @@ _ELSEWHERE = {
 def settings_page() -> str:
     """Every setting: how it is given, its default, what it is for."""
     from batchq.cli.start import HELP
-    from batchq.config import Settings, rules
+    from batchq.core.config import Settings, rules
 
     defaults = {key: value for key, value, _ in Settings().effective()}
     # These depend on the machine.

@@ -17,15 +17,39 @@ from datetime import datetime
 from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
-from batchq import config, context, sending
-from batchq.admin import PURGED, Listing, ask_all, check_state, find_job, purge_jobs, queues_of, read_stats, spool_stats
+from batchq import context, sending
+from batchq.admin.jobs import (
+    PURGED,
+    Listing,
+    ask_all,
+    check_state,
+    find_job,
+    purge_jobs,
+    queues_of,
+    read_stats,
+    spool_stats,
+)
 from batchq.backoff import BackoffLike
 from batchq.batch import Batch, find_batch, list_batches
 from batchq.batch import around as _batch
-from batchq.clock import SYSTEM, Clock
+from batchq.core import config
+from batchq.core.clock import SYSTEM, Clock
+from batchq.core.gates import GateState, gate_name
+from batchq.core.registry import (
+    DEFAULT_QUEUE,
+    Duration,
+    JobOptions,
+    Registry,
+    WhenFull,
+    check_count,
+    check_duration,
+    check_keep,
+    check_name,
+    make_spec,
+)
+from batchq.core.store import MAX_BYTES, MAX_JOBS, Sent, Store
 from batchq.errors import InternalError, milliseconds
 from batchq.flow import Breaker, Limit, make_limits
-from batchq.gates import GateState, gate_name
 from batchq.handler import (
     AsyncHandler,
     BatchDecorator,
@@ -40,25 +64,12 @@ from batchq.handler import (
 from batchq.job import Job, NewJob, check_queue, new_id
 from batchq.lifecycle import COUNTED, State, Word
 from batchq.refs import Enqueued, JobRef
-from batchq.registry import (
-    DEFAULT_QUEUE,
-    Duration,
-    JobOptions,
-    Registry,
-    WhenFull,
-    check_count,
-    check_duration,
-    check_keep,
-    check_name,
-    make_spec,
-)
 from batchq.selection import Selection
-from batchq.store import MAX_BYTES, MAX_JOBS, Sent, Store
 from batchq.tally import BatchStats
 
 if TYPE_CHECKING:
     from batchq.bridge import Bridge
-    from batchq.fallback.producer import Fallback
+    from batchq.stores.fallback.producer import Fallback
     from batchq.testing import Harness
 
 T = TypeVar("T")
@@ -153,7 +164,7 @@ class App:
             return store
         with self._lock:
             if self._store is None:
-                from batchq.stores import open_fallback, open_store
+                from batchq.stores.factory import open_fallback, open_store
 
                 opened = open_store(self.settings.store_url, self.settings, make=not self._only_looks)
                 if self.is_spoken_for:

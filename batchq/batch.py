@@ -17,15 +17,15 @@ from datetime import timedelta
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, NamedTuple, Self
 
-from batchq.admin import Listing, queues_of
+from batchq.admin.jobs import Listing, queues_of
+from batchq.core.registry import DEFAULT_QUEUE
+from batchq.core.store import Store
 from batchq.errors import BatchqError, ConfigError, StoreError
 from batchq.handler import Call
 from batchq.job import Mark, NewJob, check_queue
 from batchq.lifecycle import State, Word
 from batchq.refs import Look, ResultGone
-from batchq.registry import DEFAULT_QUEUE
 from batchq.selection import Selection
-from batchq.store import Store
 from batchq.tally import BatchStats, NewBatch
 
 if TYPE_CHECKING:

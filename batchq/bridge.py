@@ -16,9 +16,9 @@ from queue import Empty, SimpleQueue
 from threading import Thread
 from typing import TypeVar
 
+from batchq.core.store import MAX_BYTES, MAX_JOBS
 from batchq.errors import BatchqError, InternalError, StoreError
 from batchq.job import NewJob
-from batchq.store import MAX_BYTES, MAX_JOBS
 
 T = TypeVar("T")
 

@@ -9,7 +9,7 @@ from collections.abc import Callable
 from contextvars import ContextVar, Token
 from typing import NamedTuple, Protocol
 
-from batchq.clock import monotonic_ns, wall_ms
+from batchq.core.clock import monotonic_ns, wall_ms
 from batchq.errors import BatchqError
 from batchq.job import Claim
 

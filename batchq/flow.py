@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
+from batchq.core.gates import Gate, gate_name, in_short_windows
+from batchq.core.setting_types import MAX_COUNT, duration_ms
 from batchq.errors import ConfigError
-from batchq.gates import Gate, gate_name, in_short_windows
-from batchq.kinds import MAX_COUNT, duration_ms
 
 _RATE = re.compile(r"(\d{1,9})/(?:(\d{1,9}(?:\.\d{1,3})?)?(ms|s|m|h|d))")
 

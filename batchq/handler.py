@@ -10,15 +10,23 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
-from batchq.arity import Arity
-from batchq.clock import MAX_FIRE_MS
+from batchq.core.arity import Arity
+from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.json import orjson
+from batchq.core.payload import pack
+from batchq.core.registry import (
+    Duration,
+    HandlerSpec,
+    JobOptions,
+    WhenFull,
+    check_duration,
+    check_keep,
+    check_when_full,
+)
 from batchq.errors import ConfigError
 from batchq.execution import tracing
 from batchq.job import NewJob, check_id, new_id
-from batchq.jsons import orjson
-from batchq.payload import pack
 from batchq.refs import Enqueued, JobRef
-from batchq.registry import Duration, HandlerSpec, JobOptions, WhenFull, check_duration, check_keep, check_when_full
 from batchq.tally import callback
 
 if TYPE_CHECKING:

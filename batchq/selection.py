@@ -11,7 +11,7 @@ from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
-from batchq.digest import sha256
+from batchq.core.digest import sha256
 from batchq.job import Job
 from batchq.lifecycle import State
 
@@ -127,7 +127,7 @@ class Selection:
 
     def __str__(self) -> str:
         """As it goes on behind `jobs`: " of deliver with error 'timeout'"."""
-        from batchq.kinds import show_duration
+        from batchq.core.setting_types import show_duration
 
         said = {
             "of": self.job,

@@ -9,14 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
+from batchq.core.store import Store
 from batchq.errors import ConfigError, QueueFull, StoreFull
 from batchq.job import Mark, NewJob
 from batchq.lifecycle import Word
-from batchq.store import Store
 
 if TYPE_CHECKING:
     from batchq.batch import Batch
-    from batchq.fallback.producer import Fallback
+    from batchq.stores.fallback.producer import Fallback
 
 #: Waits between two tries, in seconds: they grow from the first to the last.
 FIRST_WAIT_S, LAST_WAIT_S = 0.01, 0.5

@@ -23,18 +23,18 @@ from itertools import chain
 from typing import NamedTuple, Protocol
 
 from batchq.batch import around
-from batchq.clock import ManualClock
-from batchq.config import Settings
 from batchq.core.attempt import Prepared
+from batchq.core.clock import ManualClock
+from batchq.core.config import Settings
+from batchq.core.registry import Duration, Registry
+from batchq.core.store import Limits, Store
 from batchq.errors import BatchqError, milliseconds
 from batchq.execution.batched import gather, run_batch
 from batchq.execution.runner import Runner
 from batchq.execution.session import Session
 from batchq.job import Claim, Job, Outcome, Released
 from batchq.lifecycle import Word
-from batchq.memory_store import MemoryStore
-from batchq.registry import Duration, Registry
-from batchq.store import Limits, Store
+from batchq.stores.memory import MemoryStore
 
 #: Longer than any test moves the clock.
 _LEASE_MS = 10**13

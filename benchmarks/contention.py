@@ -17,9 +17,9 @@ from tempfile import TemporaryDirectory
 
 import rig
 
-from batchq.config import Settings
+from batchq.core.config import Settings
 from batchq.job import Claim, Completed, NewJob, new_id, pack_row
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
 
 Q = "default"
 STEP = 1000

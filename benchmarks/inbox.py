@@ -14,14 +14,14 @@ from tempfile import TemporaryDirectory
 
 import rig
 
-from batchq.config import Settings
-from batchq.fallback.forward import Forwarder
+from batchq.core.config import Settings
+from batchq.core.store import Ingested, Limits, Store
 from batchq.job import NewJob, new_id, pack_row
-from batchq.redis.store import RedisStore
 from batchq.spool import drop
 from batchq.spool.parcel import address_of
-from batchq.store import Ingested, Limits, Store
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
+from batchq.stores.fallback.forward import Forwarder
+from batchq.stores.redis.store import RedisStore
 
 Q = "default"
 

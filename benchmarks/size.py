@@ -16,11 +16,11 @@ from typing import Any
 
 import rig
 
-from batchq.config import Settings
+from batchq.core.config import Settings
+from batchq.core.store import Store
 from batchq.job import Claim, Completed, NewJob, pack_row
 from batchq.lifecycle import State
-from batchq.store import Store
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
 
 Q = "default"
 DAY_MS = 86_400_000
@@ -128,7 +128,7 @@ def pending(args: argparse.Namespace, name: str, url: str) -> None:
 
 
 def give_back(url: str) -> None:
-    from batchq.clock import SYSTEM
+    from batchq.core.clock import SYSTEM
     from batchq.spool.disk.database import FileDatabase
     from batchq.spool.tools.maintenance import vacuum
 

@@ -15,7 +15,8 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from batchq.clock import SYSTEM, Clock
+from batchq.core.clock import SYSTEM, Clock
+from batchq.core.store import Ingested, Limits
 from batchq.errors import StoreFull, StoreUnavailable
 from batchq.job import Mark, NewJob
 from batchq.lifecycle import Word
@@ -26,7 +27,6 @@ from batchq.spool.engine.database import Flush
 from batchq.spool.engine.enqueue import enqueue, set_mark
 from batchq.spool.engine.schema import sql
 from batchq.spool.parcel import MAX_FILE, Entry, Parcel, addressee, jobs_in, new_name, pack, read_parcel
-from batchq.store import Ingested, Limits
 
 #: What one sweep takes: it must not keep its caller from renewing leases.
 _SWEEP_FILES, _SWEEP_JOBS = 500, 5000

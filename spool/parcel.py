@@ -7,12 +7,12 @@ import re
 from collections.abc import Iterable
 from typing import Any, NamedTuple, NoReturn
 
-from batchq.clock import MAX_FIRE_MS, Clock, fire_ms
-from batchq.digest import sha256
+from batchq.core.clock import MAX_FIRE_MS, Clock, fire_ms
+from batchq.core.digest import sha256
+from batchq.core.json import orjson
+from batchq.core.payload import parse
 from batchq.errors import ConfigError
 from batchq.job import Mark, NewJob, check_id, check_priority, check_queue
-from batchq.jsons import orjson
-from batchq.payload import parse
 
 #: What one file may hold.
 MAX_LINES = 1000

@@ -11,7 +11,8 @@ from contextlib import suppress
 from typing import TypeVar, get_args
 
 from batchq import log
-from batchq.clock import SYSTEM, Clock
+from batchq.core.clock import SYSTEM, Clock
+from batchq.core.store import Ingested, Limits, StoreInfo, Traits
 from batchq.errors import ConfigError, StoreError, StoreFull
 from batchq.job import (
     Claims,
@@ -25,7 +26,6 @@ from batchq.spool.disk.database import Durability, FileDatabase
 from batchq.spool.engine.database import Flush, Transaction
 from batchq.spool.engine.schema import USER_VERSION
 from batchq.spool.engine.store import SqlStore
-from batchq.store import Ingested, Limits, StoreInfo, Traits
 
 T = TypeVar("T")
 

@@ -8,11 +8,11 @@ import click
 
 from batchq.cli.output import Column, Table, fields, json_line, named, write
 from batchq.cli.params import load, quiet_events
-from batchq.kinds import show_duration
+from batchq.core.setting_types import show_duration
 
 if TYPE_CHECKING:
     from batchq.app import App
-    from batchq.config import Settings
+    from batchq.core.config import Settings
 
 
 @click.command("check")

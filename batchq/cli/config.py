@@ -24,7 +24,7 @@ def config(names: tuple[str, ...], changed: bool, as_json: bool) -> None:
     batchq config lease url
     batchq config --changed --json
     """
-    from batchq.config import rules, unknown
+    from batchq.core.config import rules, unknown
 
     for name in names:
         if name not in rules():

@@ -36,7 +36,7 @@ def takes_wait(default: str) -> Callable[[F], F]:
 
 def find(pid_file: str | None) -> PidFile | None:
     """The pid file that the flag, the environment or the file names; None where none does. Raises ConfigError."""
-    from batchq import config
+    from batchq.core import config
     from batchq.system.pidfile import PidFile
 
     named = config.load({"pid_file": pid_file}).pid_file

@@ -12,8 +12,8 @@ from batchq.cli.params import load, reach, reaches_store, takes_json
 from batchq.errors import AppError, ConfigError
 
 if TYPE_CHECKING:
+    from batchq.admin.doctor import Finding
     from batchq.app import App
-    from batchq.doctor import Finding
 
 _MARKS = {"ok": "ok", "warn": "look", "bad": "BAD"}
 
@@ -62,7 +62,7 @@ def _print(findings: list[Finding]) -> None:
 
 
 def _examine(spec: str | None, url: str | None, prefix: str | None) -> list[Finding]:
-    from batchq.doctor import examine, failed
+    from batchq.admin.doctor import examine, failed
 
     def configured() -> App | None:
         flags: dict[str, object] = {"app": spec, "url": url, "prefix": prefix}

@@ -108,7 +108,7 @@ def _json(flag: str, text: str | None, kind: type, form: str, limit: int) -> Any
     """The option's value, of that kind. Raises UsageError that names the place where it is wrong."""
     if text is None:
         return None
-    from batchq.payload import pack, parse
+    from batchq.core.payload import pack, parse
 
     raw = _stdin(flag, limit) if text == "-" else text
     try:

@@ -17,7 +17,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "imports": ("imports", "How far the imports of this host are."),
     "export": ("export", "Write jobs, with their errors, as lines that can be imported."),
     "status": ("status", "Queues, workers and store at a glance."),
-    "top": ("top", "Watch queues and workers on one live screen."),
+    "top": ("top.command", "Watch queues and workers on one live screen."),
     "jobs": ("jobs", "List jobs by state and queue."),
     "dead": ("dead", "What jobs died of: how many, by which error."),
     "batches": ("batches", "List batches of jobs and how far they are."),
@@ -44,7 +44,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "doctor": ("doctor", "Look for what is wrong here, and say what to do."),
     "check": ("check", "Try the app, the settings and the store."),
     "completion": ("completion", "The script that completes commands in a shell."),
-    "demo": ("demo", "See it all on generated work, in a minute."),
+    "demo": ("demo.command", "See it all on generated work, in a minute."),
 }
 
 EPILOG = """\b

@@ -142,7 +142,7 @@ def _app(options: Options) -> App:
     app = reach(options.url, options.prefix, fallback=False)
     if options.app is None and (options.types != "handler" or len(app.registry)):
         return app
-    from batchq.loading import load_app
+    from batchq.cli.loading import load_app
 
     spec = options.app or app.settings.app
     if spec is None:

@@ -20,7 +20,7 @@ def imports(state_dir: str | None, as_json: bool) -> None:
     \b
     batchq imports
     """
-    from batchq.clock import SYSTEM
+    from batchq.core.clock import SYSTEM
     from batchq.importing import overview
     from batchq.importing.lane import default_folder
 

@@ -47,8 +47,8 @@ def ingress(
         from batchq.ingress.web import make_web
     except ImportError as error:
         raise ConfigError(f"ingress: needs an extra ({error}); pip install 'batchq[ingress]'") from None
-    from batchq import config as settings_of
     from batchq import log
+    from batchq.core import config as settings_of
     from batchq.ingress.sources import make_source, read_sources
 
     flags = {"tokens": [token] if token else None, "rate": rate, "max_body": max_body}

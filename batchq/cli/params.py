@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import click
 
 from batchq.cli.endings import say, show_tracebacks
-from batchq.clock import MAX_FIRE_MS
+from batchq.core.clock import MAX_FIRE_MS
 
 if TYPE_CHECKING:
     from batchq.app import App
-    from batchq.config import Settings
+    from batchq.core.config import Settings
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -36,7 +36,7 @@ def whole(low: int, high: int) -> Callable[[str], int]:
 
 
 def _duration_ms(text: str, shown: str) -> int:
-    from batchq.kinds import duration_ms
+    from batchq.core.setting_types import duration_ms
 
     try:
         return duration_ms(text)
@@ -155,7 +155,7 @@ def note_unknown_queue(app: App, queue: str | None) -> None:
 
 def warn_of_password(url: object) -> None:
     """Says that a password among the arguments is no secret on this host."""
-    from batchq.config import masked
+    from batchq.core.config import masked
 
     if isinstance(url, str) and masked(url) != url:
         say("batchq: --url holds a password that every user of this host can see; put the url into BATCHQ_URL")
@@ -177,8 +177,8 @@ def load(flags: dict[str, object], command: str) -> tuple[App, Settings, str]:
 
     Raises UsageError where none is named (`command` shows how it would be written), ConfigError, AppError.
     """
-    from batchq import config
-    from batchq.loading import load_app
+    from batchq.cli.loading import load_app
+    from batchq.core import config
 
     warn_of_password(flags.get("url"))
     # Read before the app is imported, so that a wrong flag is told at once; and again below what the app's code says.
@@ -208,8 +208,8 @@ def reach(
     server is given up sooner: health checks must answer. `spec`: the command line's app, instead of the configured one.
     Raises ConfigError, AppError.
     """
-    from batchq import config
     from batchq.app import App
+    from batchq.core import config
     from batchq.errors import AppError
 
     warn_of_password(url)
@@ -218,7 +218,7 @@ def reach(
     settings = config.load(flags)
     show_tracebacks(settings.debug)
     if settings.url is None and settings.app is not None and "spool" not in settings.sources:
-        from batchq.loading import load_app
+        from batchq.cli.loading import load_app
 
         try:
             app = load_app(settings.app)

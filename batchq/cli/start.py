@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import click
 
 from batchq.cli.params import F, load
-from batchq.config import Settings, rules
-from batchq.kinds import Count, Duration, Flag, Queues, Size
+from batchq.core.config import Settings, rules
+from batchq.core.setting_types import Count, Duration, Flag, Queues, Size
 
 if TYPE_CHECKING:
     from batchq.app import App

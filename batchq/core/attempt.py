@@ -7,11 +7,11 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from batchq.backoff import Curve
+from batchq.core.gates import Gate
+from batchq.core.json import orjson
+from batchq.core.registry import HandlerSpec
 from batchq.errors import Dead, Retry, Snooze
-from batchq.gates import Gate
 from batchq.job import Claim
-from batchq.jsons import orjson
-from batchq.registry import HandlerSpec
 
 #: The largest integer that every store holds exactly.
 MAX_INTEGER = 2**53

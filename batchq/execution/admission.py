@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Sequence
 
-from batchq.clock import monotonic_ns
 from batchq.core.attempt import Prepared
-from batchq.gates import LATE_MS, Admission
+from batchq.core.clock import monotonic_ns
+from batchq.core.gates import LATE_MS, Admission
+from batchq.core.store import Store
 from batchq.lifecycle import Word
-from batchq.store import Store
 
 
 def admit(store: Store, queue: str, worker: str, ready: Sequence[Prepared], *, rated: bool = True) -> list[Prepared]:

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 
-from batchq.clock import monotonic
 from batchq.core.attempt import NO_RESULT, BatchJob, Prepared
+from batchq.core.clock import monotonic
 from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze
 from batchq.job import Outcome
 

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, NamedTuple, Protocol
 
 from batchq.core.attempt import Prepared
-from batchq.registry import HandlerSpec
+from batchq.core.registry import HandlerSpec
 
 
 class Invocation(NamedTuple):

@@ -8,11 +8,13 @@ from contextvars import copy_context
 from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
-from batchq import context, log, payload
+from batchq import context, log
 from batchq.backoff import DEFAULT, Called
-from batchq.clock import SYSTEM, Clock
-from batchq.config import Settings, scrub
+from batchq.core import payload
 from batchq.core.attempt import MAX_INTEGER, Prepared, Terms, parse_row
+from batchq.core.clock import SYSTEM, Clock
+from batchq.core.config import Settings, scrub
+from batchq.core.registry import Registry
 from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze, UnknownHandler
 from batchq.execution import tracing
 from batchq.execution.batched import BatchCall
@@ -20,7 +22,6 @@ from batchq.execution.middleware import Invocation, Middleware, compose
 from batchq.execution.tracebacks import trace_of
 from batchq.flow import gates_of
 from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Outcome, Released, Retried, Snoozed, pack_error
-from batchq.registry import Registry
 
 if TYPE_CHECKING:
     import asyncio

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from batchq import log
-from batchq.clock import monotonic, monotonic_ns
 from batchq.core.attempt import Prepared
+from batchq.core.clock import monotonic, monotonic_ns
+from batchq.core.store import MAX_JOBS, Sent, Store
 from batchq.errors import InternalError, StoreCorrupt, StoreError, StoreUnavailable, StoreVersion
 from batchq.execution.admission import admit
 from batchq.execution.runner import Runner, safe_text
 from batchq.job import Buried, Claim, Claims, Completed, Exchange, Job, Outcome, Released, Retried, Snoozed
 from batchq.lifecycle import State, Word
-from batchq.store import MAX_JOBS, Sent, Store
 from batchq.system.notices import Notice, Notices
 
 #: The interval between retries of a suspended queue, and between checks for stray claims.

@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Any
 
 from batchq import log
 from batchq._version import __version__
+from batchq.core.json import orjson
 from batchq.errors import JobCancelled, JobTimeout, Retry, Snooze
 from batchq.job import Claim
-from batchq.jsons import orjson
 
 if TYPE_CHECKING:
     from opentelemetry.trace import Span

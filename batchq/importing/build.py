@@ -8,16 +8,16 @@ from datetime import datetime
 from difflib import get_close_matches
 from typing import Any, NamedTuple
 
-from batchq.arity import Arity
-from batchq.clock import MAX_FIRE_MS
+from batchq.core.arity import Arity
+from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.json import orjson
+from batchq.core.payload import MAX_DEPTH
+from batchq.core.registry import check_name
+from batchq.core.setting_types import MAX_COUNT
 from batchq.errors import ConfigError
 from batchq.handler import fire_ms_of
 from batchq.importing.rows import shorten
 from batchq.job import NewJob, check_id, check_priority, check_queue, new_id
-from batchq.jsons import orjson
-from batchq.kinds import MAX_COUNT
-from batchq.payload import MAX_DEPTH
-from batchq.registry import check_name
 
 Placed = tuple[str, NewJob]
 #: Makes a job of a row's value. Raises ValueError, TypeError or ConfigError with the reason why there is none.

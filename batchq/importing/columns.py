@@ -8,8 +8,8 @@ from collections.abc import Callable, Sequence
 from datetime import date, datetime
 from typing import Any
 
+from batchq.core.payload import parse
 from batchq.importing.rows import Refused, shorten
-from batchq.payload import parse
 
 
 def check_names(names: Sequence[str]) -> list[str]:

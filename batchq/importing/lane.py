@@ -14,11 +14,11 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 from typing import Any
 
-from batchq.clock import SYSTEM
-from batchq.config import Settings
+from batchq.core.clock import SYSTEM
+from batchq.core.config import Settings
+from batchq.core.json import orjson
 from batchq.errors import ConfigError
 from batchq.job import random_name
-from batchq.jsons import orjson
 
 #: The state of an import that nobody has touched for so long goes.
 FORGET_S = 60 * 86_400

@@ -7,8 +7,8 @@ import os
 from collections.abc import Iterator
 from typing import Any, NamedTuple
 
+from batchq.core.json import orjson
 from batchq.importing.lane import State
-from batchq.jsons import orjson
 
 
 class Import(NamedTuple):

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from batchq.cli.endings import DONE, FAILED, complain, say
 from batchq.cli.output import clean, span
+from batchq.core.store import Store
 from batchq.importing.build import Build
 from batchq.importing.lane import Memory
 from batchq.importing.progress import Watch, sums, tell
@@ -15,7 +16,6 @@ from batchq.importing.rejects import Rejects
 from batchq.importing.rows import Bad, Row
 from batchq.importing.run import Counts, Stopped, run
 from batchq.importing.source import Source
-from batchq.store import Store
 
 #: Rejected rows that are named on stderr; all of them are in the rejects file.
 NAMED = 20

@@ -8,12 +8,12 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
+from batchq.core.store import MAX_BYTES, MAX_JOBS, Sent, Store
 from batchq.errors import ConfigError, QueueFull, StoreDenied, StoreError, StoreFull, StoreUnavailable
 from batchq.importing.build import Build, Placed
 from batchq.importing.rows import Bad, Row, Unreadable
 from batchq.job import Mark, NewJob
 from batchq.lifecycle import Word
-from batchq.store import MAX_BYTES, MAX_JOBS, Sent, Store
 
 #: Between two tries of a store that is away or full.
 PAUSE_S = 0.5

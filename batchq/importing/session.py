@@ -10,8 +10,9 @@ from typing import TYPE_CHECKING
 
 from batchq.cli.endings import DONE, FAILED, say
 from batchq.cli.output import clean, utf8
-from batchq.clock import SYSTEM
-from batchq.config import masked
+from batchq.core.clock import SYSTEM
+from batchq.core.config import masked
+from batchq.core.registry import DEFAULT_QUEUE, HandlerSpec, check_name
 from batchq.errors import ConfigError
 from batchq.importing.build import Terms, check_delay, enveloped, plain, types_of
 from batchq.importing.formats import Opened, Wanted, check_character, open_rows
@@ -25,7 +26,6 @@ from batchq.importing.run import Counts
 from batchq.importing.source import Source, open_source
 from batchq.importing.wait import ENDS, wait
 from batchq.job import check_queue
-from batchq.registry import DEFAULT_QUEUE, HandlerSpec, check_name
 
 if TYPE_CHECKING:
     from batchq.app import App

@@ -9,9 +9,9 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
+from batchq.core.store import Store
 from batchq.errors import StoreDenied, StoreUnavailable
 from batchq.importing.progress import Watch
-from batchq.store import Store
 
 #: Between two looks.
 LOOK_S = 0.2

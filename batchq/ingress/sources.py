@@ -17,11 +17,11 @@ from fnmatch import fnmatchcase
 from pathlib import Path
 from typing import Any
 
-from batchq.clock import monotonic
+from batchq.core.clock import monotonic
+from batchq.core.setting_types import MIB, size_bytes
+from batchq.core.signatures import STYLES, standard_key
 from batchq.errors import ConfigError
 from batchq.flow import parse_rate
-from batchq.kinds import MIB, size_bytes
-from batchq.signatures import STYLES, standard_key
 
 #: Which header names the delivery, by the style of the signature. Stripe has none: the event's id is in its body.
 DELIVERY_ID = {"standard": "webhook-id", "github": "x-github-delivery"}

@@ -18,13 +18,13 @@ from starlette.routing import Route
 
 from batchq import log
 from batchq.app import App
-from batchq.clock import SYSTEM
+from batchq.core.clock import SYSTEM
+from batchq.core.json import orjson
+from batchq.core.registry import check_name
+from batchq.core.signatures import STYLES, BadSignature
 from batchq.errors import BatchqError, ConfigError, QueueFull, StoreUnavailable
 from batchq.ingress.sources import Source, retry_after
 from batchq.job import ID, check_queue
-from batchq.jsons import orjson
-from batchq.registry import check_name
-from batchq.signatures import STYLES, BadSignature
 
 #: When nothing durable is left, a sender is told to come back in so many seconds.
 COME_BACK_S = 5

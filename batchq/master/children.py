@@ -12,7 +12,7 @@ from typing import Any
 
 import psutil
 
-from batchq.master.sweeps import Death
+from batchq.stores.recovery import Death
 from batchq.system import scoreboard
 from batchq.system.memory import hint
 from batchq.system.scoreboard import Run, Slot

@@ -22,9 +22,9 @@ from collections.abc import Callable, Iterator
 from typing import Any
 
 from batchq import log
-from batchq.clock import SYSTEM
+from batchq.core.clock import SYSTEM
+from batchq.core.json import orjson
 from batchq.errors import BatchqError
-from batchq.jsons import orjson
 from batchq.master.loop_server import MOST_BYTES, Client, LoopServer
 
 Answer = Callable[[dict[str, Any]], dict[str, Any]]

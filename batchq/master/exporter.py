@@ -15,9 +15,9 @@ from selectors import BaseSelector
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq import log
+from batchq.core.store import Store
 from batchq.errors import ConfigError, StoreError
 from batchq.master.loop_server import Client, LoopServer
-from batchq.store import Store
 from batchq.system.listening import listen
 from batchq.system.meters import BOUNDS_S, ENDS, Histogram, Meters
 

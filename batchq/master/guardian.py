@@ -27,8 +27,8 @@ import time
 from pathlib import Path
 
 from batchq import log
-from batchq.clock import monotonic
-from batchq.master.leavings import GONE_S, end_left
+from batchq.core.clock import monotonic
+from batchq.master.orphans import GONE_S, end_left
 from batchq.system.parent import birth_of
 from batchq.system.scoreboard import Owner, Scoreboard
 

@@ -20,15 +20,16 @@ from dataclasses import asdict, dataclass, field
 from math import inf
 from typing import Any, NamedTuple, NoReturn, Self
 
-from batchq import config, log
-from batchq.clock import SYSTEM
-from batchq.config import Settings
-from batchq.digest import sha256
+from batchq import log
+from batchq.core import config
+from batchq.core.clock import SYSTEM
+from batchq.core.config import Settings
+from batchq.core.digest import sha256
+from batchq.core.json import orjson
 from batchq.errors import ConfigError
-from batchq.jsons import orjson
 from batchq.master.children import Child, Unreaped, signal_one
 from batchq.master.signals import block
-from batchq.master.sweeps import Death
+from batchq.stores.recovery import Death
 from batchq.system.files import unnamed_file
 from batchq.system.parent import die_with_parent
 from batchq.system.scoreboard import MAGIC, Run, Scoreboard

@@ -9,11 +9,11 @@ import signal
 from collections.abc import Collection, Iterable
 
 from batchq import log
-from batchq.clock import SYSTEM, monotonic_ns
-from batchq.config import Settings
+from batchq.core.clock import SYSTEM, monotonic_ns
+from batchq.core.config import Settings
+from batchq.core.registry import Registry
 from batchq.master.children import Child, named, signal_group, signal_one
-from batchq.master.sweeps import Death
-from batchq.registry import Registry
+from batchq.stores.recovery import Death
 from batchq.system import scoreboard
 from batchq.system.scoreboard import Entry, Run
 from batchq.worker.base import ORDER_SIGNAL

@@ -11,7 +11,7 @@ import socket
 from abc import ABC, abstractmethod
 from dataclasses import dataclass
 
-from batchq.clock import SYSTEM
+from batchq.core.clock import SYSTEM
 
 #: The longest request.
 MOST_BYTES = 4096

@@ -20,29 +20,31 @@ from typing import TYPE_CHECKING, Literal
 
 from batchq import log
 from batchq.app import App
-from batchq.clock import SYSTEM
-from batchq.config import MAX_PROCESSES, Settings
+from batchq.core.clock import SYSTEM
+from batchq.core.config import MAX_PROCESSES, Settings
 from batchq.errors import ConfigError
 from batchq.execution.runner import Runner
 from batchq.job import random_name
-from batchq.master import autoreload, newborn, orders, stacks
+from batchq.master import autoreload, stacks
+from batchq.master import commands as orders
+from batchq.master import spawn as newborn
 from batchq.master.children import Child, Unreaped, death_of, signal_group, signal_one
 from batchq.master.control import ControlServer
-from batchq.master.crew import Crew
+from batchq.master.dead_hooks import Mourning
 from batchq.master.exporter import Exporter, Health
 from batchq.master.guardian import Guardian
 from batchq.master.handover import Heritage, Origin
-from batchq.master.keeper import TICK_S, Keeper
-from batchq.master.leavings import clear_away
 from batchq.master.limits import Limits
-from batchq.master.mourning import Mourning
+from batchq.master.maintenance import TICK_S, Keeper
+from batchq.master.orphans import clear_away
+from batchq.master.pool import Crew
 from batchq.master.reload import Reload
 from batchq.master.report import log_started, log_workers, waiting_in_spool, workers_of
 from batchq.master.signals import Signals, unblock
 from batchq.master.stalls import Stalls
 from batchq.master.stopping import Stop
-from batchq.master.sweeps import Death
-from batchq.stores import attach_inbox, make_offline, open_store
+from batchq.stores.factory import attach_inbox, make_offline, open_store
+from batchq.stores.recovery import Death
 from batchq.system import scoreboard, streams
 from batchq.system.identity import boot_id
 from batchq.system.meters import Meters
@@ -54,7 +56,7 @@ from batchq.system.titles import Title
 from batchq.worker.base import ORDER_SIGNAL
 
 if TYPE_CHECKING:
-    from batchq.fallback.offline import Offline, Shelf
+    from batchq.stores.fallback.offline import Offline, Shelf
 
 Burst = Literal["all", "ready"]
 

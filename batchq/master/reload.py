@@ -7,11 +7,11 @@ from __future__ import annotations
 import signal
 
 from batchq import log
-from batchq.clock import SYSTEM
-from batchq.config import Settings
+from batchq.core.clock import SYSTEM
+from batchq.core.config import Settings
 from batchq.master.children import death_of, signal_group
-from batchq.master.crew import Crew
 from batchq.master.handover import CHECK_S, Check, Origin
+from batchq.master.pool import Crew
 from batchq.system.notify import Notifier
 
 

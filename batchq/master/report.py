@@ -8,10 +8,10 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from batchq import __version__, log
-from batchq.admin import spool_stats
+from batchq.admin.jobs import spool_stats
 from batchq.app import App
-from batchq.clock import monotonic_ns
-from batchq.config import Settings, masked
+from batchq.core.clock import monotonic_ns
+from batchq.core.config import Settings, masked
 from batchq.master.children import Child, is_stopped, named
 from batchq.system import scoreboard
 from batchq.system.scoreboard import Run

@@ -20,7 +20,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from batchq import log
-from batchq.clock import SYSTEM
+from batchq.core.clock import SYSTEM
 from batchq.master.children import Child, is_stopped, named, signal_one
 from batchq.system.files import unnamed_file
 

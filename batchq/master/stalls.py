@@ -5,10 +5,10 @@ from __future__ import annotations
 import os
 
 from batchq import log
-from batchq.clock import SYSTEM
+from batchq.core.clock import SYSTEM
 from batchq.master.children import signal_one
-from batchq.master.crew import Crew
-from batchq.master.keeper import Keeper
+from batchq.master.maintenance import Keeper
+from batchq.master.pool import Crew
 from batchq.master.watchdog import Step, Watchdog
 from batchq.system import scoreboard
 from batchq.worker.base import ORDER_SIGNAL

@@ -5,11 +5,11 @@ from __future__ import annotations
 import signal
 
 from batchq import log
-from batchq.clock import SYSTEM
-from batchq.config import Settings
+from batchq.core.clock import SYSTEM
+from batchq.core.config import Settings
 from batchq.master.children import named, signal_one
-from batchq.master.crew import Crew
 from batchq.master.limits import interrupt
+from batchq.master.pool import Crew
 
 #: After an interrupt or a cancel at shutdown a handler has this long, or its grace if that is shorter.
 LAST_GRACE_S = 2.0

@@ -11,7 +11,7 @@ import os
 from collections.abc import Iterable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
-from batchq.clock import SYSTEM, monotonic_ns
+from batchq.core.clock import SYSTEM, monotonic_ns
 from batchq.job import Buried, Completed, Outcome, Released, Retried, Snoozed
 from batchq.system.files import unnamed_file
 

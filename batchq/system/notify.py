@@ -9,8 +9,8 @@ import contextlib
 import socket
 from typing import NamedTuple
 
-from batchq import config
-from batchq.clock import SYSTEM, monotonic_ns
+from batchq.core import config
+from batchq.core.clock import SYSTEM, monotonic_ns
 
 
 class Manager(NamedTuple):

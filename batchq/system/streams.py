@@ -11,7 +11,7 @@ import stat
 import sys
 from typing import NamedTuple, TextIO
 
-from batchq.clock import monotonic
+from batchq.core.clock import monotonic
 
 #: So long a line waits for the slow reader of a pipe. One that took longer is not waited for until there is room again.
 PATIENCE_S = 1.0

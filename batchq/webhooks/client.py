@@ -11,7 +11,7 @@ from functools import partial
 import httpcore
 import httpx
 
-from batchq.clock import monotonic
+from batchq.core.clock import monotonic
 from batchq.webhooks.guard import GuardedBackend
 
 #: Connections kept open for the next delivery to the same host, and how long.

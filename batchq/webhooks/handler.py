@@ -23,14 +23,14 @@ import httpx
 from batchq import __version__
 from batchq.app import App
 from batchq.backoff import BackoffLike
-from batchq.clock import SYSTEM
 from batchq.context import current_job
+from batchq.core.clock import SYSTEM
+from batchq.core.json import orjson
+from batchq.core.registry import Duration, check_duration
+from batchq.core.signatures import sign_standard, standard_key
 from batchq.errors import BatchqError, Dead, Retry
 from batchq.flow import Breaker
 from batchq.handler import AsyncHandler
-from batchq.jsons import orjson
-from batchq.registry import Duration, check_duration
-from batchq.signatures import sign_standard, standard_key
 from batchq.webhooks.client import Clients, GuardedTransport
 from batchq.webhooks.guard import Blocked, GuardedBackend, check_url, host_of, networks
 

@@ -8,13 +8,13 @@ from collections.abc import Sequence
 
 from batchq import log
 from batchq.app import App
-from batchq.config import Settings
 from batchq.core.attempt import Prepared
+from batchq.core.config import Settings
+from batchq.core.store import Store, Waiter
 from batchq.errors import JobCancelled, JobTimeout, StoreError, StoreVersion
 from batchq.execution.runner import Interrupted, Runner
 from batchq.execution.session import Session
 from batchq.job import Outcome, Released, Retried
-from batchq.store import Store, Waiter
 from batchq.system import scoreboard
 from batchq.system.identity import new_worker_id
 from batchq.system.scoreboard import Slot

@@ -16,8 +16,8 @@ from types import FrameType
 from typing import Any
 
 from batchq import log
-from batchq.clock import monotonic
 from batchq.core.attempt import Prepared
+from batchq.core.clock import monotonic
 from batchq.execution.runner import Runner
 
 #: The loop says so often that it turns.

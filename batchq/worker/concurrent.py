@@ -21,17 +21,17 @@ from typing import Any, TypeVar
 
 from batchq import log
 from batchq.app import App
-from batchq.clock import monotonic_ns
-from batchq.config import Settings
 from batchq.core.attempt import Prepared
+from batchq.core.clock import monotonic_ns
+from batchq.core.config import Settings
+from batchq.core.gates import LATE_MS
+from batchq.core.registry import Registry, place
+from batchq.core.store import MAX_JOBS, Store, Waiter
 from batchq.errors import ConfigError, StoreError, StoreUnavailable
 from batchq.execution.admission import portion
 from batchq.execution.runner import Interrupted
 from batchq.execution.session import RETRY_S, Received
-from batchq.gates import LATE_MS
 from batchq.job import Outcome, Released
-from batchq.registry import Registry, place
-from batchq.store import MAX_JOBS, Store, Waiter
 from batchq.system import scoreboard
 from batchq.system.pipes import drain
 from batchq.system.scoreboard import Entry, Slot

@@ -9,8 +9,8 @@ import random
 
 import psutil
 
-from batchq.clock import SYSTEM
-from batchq.config import Settings
+from batchq.core.clock import SYSTEM
+from batchq.core.config import Settings
 
 #: Seconds between two looks at the memory.
 LOOK_S = 0.5

@@ -17,9 +17,10 @@ from types import FrameType
 
 from batchq import context, log
 from batchq.app import App
-from batchq.clock import monotonic_ns
-from batchq.config import Settings
 from batchq.core.attempt import Prepared
+from batchq.core.clock import monotonic_ns
+from batchq.core.config import Settings
+from batchq.core.store import MAX_JOBS, StandingClaim, Store, Waiter
 from batchq.errors import JobCancelled, JobTimeout, StoreError, StoreUnavailable
 from batchq.execution.admission import at_same_rate
 from batchq.execution.batched import BatchCall, gather, run_batch
@@ -27,7 +28,6 @@ from batchq.execution.runner import Interrupted, Runner
 from batchq.execution.session import RETRY_S, Pipelined
 from batchq.job import Claim, Claims, Outcome, Released
 from batchq.lifecycle import Word
-from batchq.store import MAX_JOBS, StandingClaim, Store, Waiter
 from batchq.system import scoreboard
 from batchq.system.pipes import drain, wait_for
 from batchq.system.processors import RunDelay
@@ -36,9 +36,7 @@ from batchq.worker.base import POLL_S, WorkerBase, error_of
 from batchq.worker.prefetch import MAX_PREFETCH, OVERRUN_MS, Prefetch, Runtimes
 
 #: A handler is not interrupted inside the code in these directories, which holds locks and connections.
-_STORES = tuple(
-    os.path.join(os.path.dirname(os.path.dirname(__file__)), name, "") for name in ("redis", "spool", "stores")
-)
+_STORES = tuple(os.path.join(os.path.dirname(os.path.dirname(__file__)), name, "") for name in ("spool", "stores"))
 _RUNNER = Runner.call.__code__.co_filename
 
 #: Measuring the time spent waiting for a CPU costs a system call, so shorter runs skip it.

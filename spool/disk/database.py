@@ -16,7 +16,7 @@ from contextlib import contextmanager, suppress
 from typing import Any, Literal, NoReturn, TypeVar
 
 from batchq import log
-from batchq.clock import Clock
+from batchq.core.clock import Clock
 from batchq.errors import InternalError, StoreCorrupt, StoreError, StoreFull, StoreUnavailable
 from batchq.spool.disk import fs, opening, reserve, wake, wal, writelock
 from batchq.spool.disk.layout import Layout, find, prepare

@@ -15,8 +15,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, closing
 from typing import Final
 
-from batchq.clock import monotonic
-from batchq.config import cpus
+from batchq.core.clock import monotonic
+from batchq.core.config import cpus
 from batchq.errors import StoreError
 from batchq.spool.disk import fs, wake
 from batchq.spool.disk.layout import Layout

@@ -11,7 +11,7 @@ import threading
 from typing import Final, NamedTuple
 
 from batchq import log
-from batchq.clock import monotonic
+from batchq.core.clock import monotonic
 from batchq.errors import StoreUnavailable
 from batchq.spool.disk import fs
 

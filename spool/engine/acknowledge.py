@@ -8,7 +8,8 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any
 
-from batchq.gates import Verdict, verdict_of
+from batchq.core.gates import Verdict, verdict_of
+from batchq.core.store import Limits
 from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Lost, Outcome, Released, Retried, Snoozed
 from batchq.lifecycle import Word
 from batchq.spool.engine import batches, limiter
@@ -16,7 +17,6 @@ from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.limiter_storage import LimiterStorage
 from batchq.spool.engine.rows import JobRecord, StateChanges, held, lease_of, note, remember, remove
 from batchq.spool.engine.schema import sql
-from batchq.store import Limits
 
 _LIGHT = sql("SELECT id,attempts,given OR noted OR batch IS NOT NULL FROM job WHERE state=2 AND queue=? AND owner=?")
 _ALL_GONE = sql("DELETE FROM job WHERE state=2 AND queue=? AND owner=?")

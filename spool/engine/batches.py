@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from typing import Any
 
+from batchq.core.json import orjson
 from batchq.errors import ConfigError
-from batchq.jsons import orjson
 from batchq.lifecycle import Word
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from batchq.core.store import MAX_BYTES, MAX_JOBS, Limits
 from batchq.job import Claim, Claims, Promoted
 from batchq.lifecycle import Word
 from batchq.spool.engine import batches, damage, gates
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.rows import delete, earliest, held, lease_of
 from batchq.spool.engine.schema import sql
-from batchq.store import MAX_BYTES, MAX_JOBS, Limits
 
 #: A claim as its row stands: id, token, row, forgiven, crashes, lost.
 Taken = tuple[str, int, bytes, int, int, int]

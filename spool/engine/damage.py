@@ -8,9 +8,9 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Any, Final
 
-from batchq.gates import Verdict
+from batchq.core.gates import Verdict
+from batchq.core.json import orjson
 from batchq.job import ERRORS_KEPT, Claim, pack_error
-from batchq.jsons import orjson
 from batchq.spool.engine import batches, limiter
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.limiter_storage import LimiterStorage

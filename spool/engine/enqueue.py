@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from batchq.clock import MAX_FIRE_MS, fire_ms
+from batchq.core.clock import MAX_FIRE_MS, fire_ms
+from batchq.core.store import MAX_BYTES, MAX_JOBS, Limits
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Mark, NewJob, stamp_row
 from batchq.lifecycle import Word
@@ -12,7 +13,6 @@ from batchq.spool.engine import batches
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.rows import earliest
 from batchq.spool.engine.schema import sql
-from batchq.store import MAX_BYTES, MAX_JOBS, Limits
 from batchq.tally import full
 
 #: What one transaction carries where no mark limits it: about 15 ms of the gate.

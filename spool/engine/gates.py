@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.gates import Admission, GateState
-from batchq.jsons import orjson
+from batchq.core.gates import Admission, GateState
+from batchq.core.json import orjson
+from batchq.core.store import Limits
 from batchq.lifecycle import Word
 from batchq.spool.engine import limiter
 from batchq.spool.engine.acknowledge import Acknowledgements, park
@@ -13,7 +14,6 @@ from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.limiter_storage import LimiterState, LimiterStorage, state_of
 from batchq.spool.engine.rows import JobRecord, held
 from batchq.spool.engine.schema import sql
-from batchq.store import Limits
 
 #: How many gates one promote looks after.
 _VISITS = 500

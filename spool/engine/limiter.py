@@ -1,10 +1,10 @@
-"""The limiter and circuit breaker rules described in `batchq.gates`. `lua/include/gate.lua` mirrors them."""
+"""The limiter and circuit breaker rules described in `batchq.core.gates`. `lua/include/gate.lua` mirrors them."""
 
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from batchq.gates import (
+from batchq.core.gates import (
     BEHIND_MS,
     CALLED_MS,
     CALLS,

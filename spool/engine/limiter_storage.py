@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from typing import Any, NamedTuple
 
-from batchq.gates import (
+from batchq.core.gates import (
     CALLED_MS,
     CLOSED,
     FORGET_MS,
@@ -15,7 +15,7 @@ from batchq.gates import (
     GateState,
     window_us,
 )
-from batchq.jsons import orjson
+from batchq.core.json import orjson
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import sql
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from batchq.core.store import Limits
 from batchq.lifecycle import State, Word
 from batchq.spool.engine import batches
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.rows import COLUMNS, JobRecord, StateChanges, note, remove
 from batchq.spool.engine.schema import COUNTS, STATE_OF, sql
-from batchq.store import Limits
 
 _FIND = sql(f"SELECT state,{COLUMNS} FROM job WHERE queue=? AND id=?")
 _CANCEL = sql("UPDATE job SET cancel=1 WHERE seq=?")

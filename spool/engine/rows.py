@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any, NamedTuple
 
-from batchq.clock import MAX_FIRE_MS, fire_ms
+from batchq.core.clock import MAX_FIRE_MS, fire_ms
 from batchq.job import ERRORS_KEPT, Claim
 from batchq.lifecycle import State
 from batchq.spool.engine import damage

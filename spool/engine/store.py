@@ -5,7 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
-from batchq.gates import Admission, GateState
+from batchq.core.gates import Admission, GateState
+from batchq.core.json import orjson
+from batchq.core.store import PROMOTE_LIMIT, Limits, Store
 from batchq.job import (
     Claims,
     Exchange,
@@ -22,12 +24,10 @@ from batchq.job import (
     Sealed,
     check_queue,
 )
-from batchq.jsons import orjson
 from batchq.lifecycle import State, Word
 from batchq.spool.engine import acknowledge, batches, claim, enqueue, export, gates, lease, manage, reads
 from batchq.spool.engine.database import Database, Flush, Transaction
 from batchq.spool.engine.schema import sql
-from batchq.store import PROMOTE_LIMIT, Limits, Store
 from batchq.tally import BatchStats, NewBatch
 
 T = TypeVar("T")

@@ -15,7 +15,8 @@ from contextlib import contextmanager
 from enum import StrEnum
 from typing import NamedTuple
 
-from batchq.clock import SYSTEM, Clock
+from batchq.core.clock import SYSTEM, Clock
+from batchq.core.store import Limits
 from batchq.errors import BatchqError, StoreCorrupt, StoreUnavailable
 from batchq.spool.disk import fs, reserve, wake, wal, writelock
 from batchq.spool.disk.database import FileDatabase
@@ -25,7 +26,6 @@ from batchq.spool.engine.database import Flush
 from batchq.spool.engine.schema import sql, whole
 from batchq.spool.inbox import TMP_MS, Box
 from batchq.spool.tools import faults
-from batchq.store import Limits
 
 
 class Level(StrEnum):

@@ -14,8 +14,8 @@ import sqlite3
 from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
+from batchq.core.json import orjson
 from batchq.errors import ConfigError, StoreError
-from batchq.jsons import orjson
 from batchq.lifecycle import State
 from batchq.spool.disk.database import FileDatabase
 from batchq.spool.engine.database import Flush

@@ -9,7 +9,7 @@ import sqlite3
 from collections.abc import Iterator
 from typing import Final, NamedTuple
 
-from batchq.jsons import orjson
+from batchq.core.json import orjson
 from batchq.lifecycle import State
 from batchq.spool.engine.schema import COUNTS, STATE, whole
 

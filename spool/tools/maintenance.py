@@ -7,10 +7,10 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
-from batchq.clock import SYSTEM
+from batchq.core.clock import SYSTEM
+from batchq.core.json import orjson
 from batchq.errors import ConfigError, SpoolError, StoreFull
 from batchq.job import Job
-from batchq.jsons import orjson
 from batchq.spool.disk import fs
 from batchq.spool.disk.database import FileDatabase
 from batchq.spool.disk.layout import Layout, check_links

@@ -11,7 +11,7 @@ import pytest
 
 from batchq.job import NewJob, new_id, pack_row
 from batchq.lifecycle import State
-from batchq.redis.waiting import WAIT_S
+from batchq.stores.redis.waiting import WAIT_S
 from tests.cases.helpers import call, commands, key, server_of, stays
 from tests.faults.proxy import Proxy
 from tests.process.rig import Rig

@@ -20,7 +20,7 @@ from typing import ClassVar
 import psutil
 import pytest
 
-from batchq.config import Settings
+from batchq.core.config import Settings
 from batchq.worker.recycle import Recycling
 from tests.cases.helpers import call, gaps_s
 from tests.process.rig import Rig, is_running, let_pass, until

@@ -278,7 +278,7 @@ def test_jobs_that_end_while_the_server_hangs_past_their_lease_end_once(serve: S
 #: Pools on Redis go by a clock that the test moves, as all scripts of such a store do.
 SERVERS_CLOCK = """
 from functools import partialmethod
-from batchq.redis.store import RedisStore
+from batchq.stores.redis.store import RedisStore
 
 RedisStore.__init__ = partialmethod(RedisStore.__init__, clock_offset=True)
 """

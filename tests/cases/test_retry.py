@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from batchq.backoff import exponential, full_jitter
-from batchq.config import load
+from batchq.core.config import load
 from batchq.errors import ConfigError
 from batchq.lifecycle import State
 from tests.cases.helpers import all_jobs, app_on, call, gaps_s, key, server_of, stays
@@ -186,8 +186,8 @@ def test_jobs_that_failed_a_thousand_times_wait_their_cap(redis_rig: Rig) -> Non
 
 PATIENT = """
 import sys
-from batchq.redis.connect import Links
-from batchq.redis.store import RedisStore
+from batchq.stores.redis.connect import Links
+from batchq.stores.redis.store import RedisStore
 
 waits = []
 

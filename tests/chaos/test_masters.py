@@ -31,9 +31,9 @@ OPTIONS = ("--lease", "500ms", "--max-crashes", "1000", "--max-lost", "1000")
 #: stopped inside the spool's gate stops all writers, and whoever lets it go on must not be one of them.
 PRODUCER = """
 import select, sys
-from batchq.config import load
+from batchq.core.config import load
 from batchq.job import NewJob, new_id, pack_row
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
 
 url, prefix, accepted = sys.argv[1:]
 store = open_store(url, load({"url": url, "prefix": prefix}, environ={}))

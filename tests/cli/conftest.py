@@ -14,10 +14,10 @@ from typing import Any
 import pytest
 import redis
 
-from batchq.config import Settings
+from batchq.core.config import Settings
+from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, NewJob, pack_error, pack_row
-from batchq.store import Store
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
 from tests.servers import Servers, flavours
 
 #: A call that takes longer hangs.

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from batchq.cli.start import HELP
-from batchq.config import rules
+from batchq.core.config import rules
 
 from .conftest import BATCHQ, Run, environment
 from .terminal import Terminal

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from batchq.config import Settings
-from batchq.gates import Admission, Gate
+from batchq.core.config import Settings
+from batchq.core.gates import Admission, Gate
 from batchq.job import NewJob, pack_row
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
 from tests.cli.conftest import Run
 
 

@@ -14,7 +14,7 @@ import pytest
 from batchq import __version__
 from batchq.cli.group import COMMANDS, cli
 from batchq.cli.spool import SpoolGroup
-from batchq.config import Settings, rules
+from batchq.core.config import Settings, rules
 
 from .conftest import Run, environment
 

@@ -10,8 +10,8 @@ from pathlib import Path
 import pytest
 import redis
 
-from batchq.config import Settings
-from batchq.stores import open_store
+from batchq.core.config import Settings
+from batchq.stores.factory import open_store
 from tests.process.rig import until
 from tests.servers import Server, flavours
 

@@ -10,10 +10,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from batchq.gates import Gate
+from batchq.core.gates import Gate
+from batchq.core.store import Store
 from batchq.job import Claim
 from batchq.lifecycle import State
-from batchq.store import Store
 from tests.contract.helpers import Q, pages
 from tests.contract.model import Model, ModelJob
 

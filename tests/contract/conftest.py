@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from batchq.clock import ManualClock
-from batchq.memory_store import MemoryStore
-from batchq.redis.store import RedisStore
+from batchq.core.clock import ManualClock
+from batchq.core.store import Limits, Store
 from batchq.spool import SpoolStore
 from batchq.spool.engine.store import SqlStore
-from batchq.store import Limits, Store
+from batchq.stores.memory import MemoryStore
+from batchq.stores.redis.store import RedisStore
 from tests.contract.helpers import check_law
 from tests.process.rig import check_spool
 from tests.servers import FLAVOURS, Servers, flavours

@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import asdict
 from typing import Any
 
+from batchq.core.store import Store, Waiter
 from batchq.job import (
     Buried,
     Claim,
@@ -26,7 +27,6 @@ from batchq.job import (
     random_name,
 )
 from batchq.lifecycle import COUNTED, TOTALS, State, Word, unaccounted
-from batchq.store import Store, Waiter
 
 #: The queue of most tests.
 Q = "mail"

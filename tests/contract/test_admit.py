@@ -6,10 +6,10 @@ from collections.abc import Sequence
 
 import pytest
 
-from batchq.gates import BEHIND_MS, CALLED_MS, FALLBACK_MS, FORGET_MS, HEAD_MS, Admission, Gate, GateState
+from batchq.core.gates import BEHIND_MS, CALLED_MS, FALLBACK_MS, FORGET_MS, HEAD_MS, Admission, Gate, GateState
+from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, Lost, Outcome, Released, Retried, Snoozed
 from batchq.lifecycle import State, Word
-from batchq.store import Store
 from tests.contract.conftest import Ground
 from tests.contract.helpers import Q, an_error, enlist, expire, nonzero, put, read, settle, take
 

@@ -5,10 +5,10 @@ from __future__ import annotations
 import orjson
 import pytest
 
+from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Mark
 from batchq.lifecycle import State, Word
-from batchq.store import Store
 from batchq.tally import BatchStats, NewBatch
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (

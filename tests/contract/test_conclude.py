@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Buried, Claim, Completed, Lost, Released, pack_row
 from batchq.lifecycle import State, Word
-from batchq.store import Store
 from batchq.tally import NewBatch, callback
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (

@@ -7,11 +7,11 @@ import threading
 import orjson
 import pytest
 
-from batchq.clock import MAX_FIRE_MS
+from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.store import Limits, Store
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Completed, Mark, new_id, pack_row
 from batchq.lifecycle import State, Word
-from batchq.store import Limits, Store
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     DAY_MS,

@@ -15,12 +15,12 @@ from collections import Counter
 
 import pytest
 
-from batchq.clock import ManualClock
-from batchq.gates import Admission, Gate, GateState
+from batchq.core.clock import ManualClock
+from batchq.core.gates import Admission, Gate, GateState
+from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, Outcome, Released, Retried, Snoozed
 from batchq.lifecycle import COUNTED, State, Word
-from batchq.memory_store import MemoryStore
-from batchq.store import Store
+from batchq.stores.memory import MemoryStore
 from tests.contract.conftest import Ground
 from tests.contract.helpers import LEASE_MS, Q, a_job, an_error, check_law
 

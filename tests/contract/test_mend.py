@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from batchq.gates import Gate
-from batchq.store import Store
+from batchq.core.gates import Gate
+from batchq.core.store import Store
 from tests.contract.helpers import Q, enlist, put
 from tests.contract.test_admit import gate, ids, passing
 

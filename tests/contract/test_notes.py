@@ -8,10 +8,10 @@ from hashlib import sha1
 import orjson
 import pytest
 
+from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, NewJob, Outcome, Released, Retried, Snoozed, pack_error
 from batchq.lifecycle import State, Word, unaccounted
-from batchq.redis.notes import part
-from batchq.store import Store
+from batchq.stores.redis.notes import part
 from tests.contract.conftest import Ground
 from tests.contract.helpers import Q, enlist, lost, put, read, settle, take_all
 from tests.contract.test_traces import an_error_of, fail, stored

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from batchq.core.store import Limits, Store
 from batchq.job import Promoted
 from batchq.lifecycle import State
-from batchq.store import Limits, Store
 from tests.contract.conftest import Ground
 from tests.contract.helpers import DRIFT_MS, Q, a_job, active, enlist, listed, put, retried, stand, totals
 

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.clock import MAX_FIRE_MS
+from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.store import Store
 from batchq.job import ERRORS_KEPT, Released, Retried, Snoozed
 from batchq.lifecycle import State, Word
-from batchq.store import Store
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     Q,

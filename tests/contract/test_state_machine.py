@@ -12,11 +12,11 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
+from batchq.core.gates import Admission
+from batchq.core.store import Store
 from batchq.errors import ConfigError, QueueFull
-from batchq.gates import Admission
 from batchq.job import Buried, Claim, Completed, Lost, Mark, Outcome, Released, Retried, Snoozed, pack_error
 from batchq.lifecycle import COUNTED, State, unaccounted
-from batchq.store import Store
 from batchq.tally import NewBatch
 from tests.contract.at_gates import CIRCUIT, GATES, PLACE, RATE, AtGates
 from tests.contract.conftest import Ground

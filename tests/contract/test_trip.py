@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from batchq.gates import Gate
+from batchq.core.gates import Gate
+from batchq.core.store import Store
 from batchq.lifecycle import State
-from batchq.store import Store
 from tests.contract.conftest import Ground
 from tests.contract.helpers import Q, enlist, put, read
 from tests.contract.test_admit import gate, ids, passing

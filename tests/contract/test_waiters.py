@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import pytest
 
+from batchq.core.store import Store, Waiter
 from batchq.job import Completed
-from batchq.store import Store, Waiter
 from tests.contract.conftest import Ground
 from tests.contract.helpers import DEADLINE_S, OUTCOMES, Q, a_job, active, enlist, hinted, put, settle, take
 

@@ -12,11 +12,11 @@ from pathlib import Path
 
 import pytest
 
+from batchq.core.store import Store
 from batchq.lifecycle import VERBS
-from batchq.memory_store import MemoryStore
-from batchq.redis.store import RedisStore
 from batchq.spool import SpoolStore
-from batchq.store import Store
+from batchq.stores.memory import MemoryStore
+from batchq.stores.redis.store import RedisStore
 from tests.contract.conftest import STORES
 
 ROOT = Path(__file__).parents[2]

@@ -19,8 +19,8 @@ import pytest
 import redis
 
 import batchq
-from batchq import config
 from batchq.cli.group import cli
+from batchq.core import config
 from batchq.lifecycle import TOTALS
 from tests.cli.conftest import Run
 from tests.cli.conftest import here as here

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 from time import monotonic
 
-from batchq.gates import Admission, Gate
+from batchq.core.gates import Admission, Gate
+from batchq.core.store import Store
 from batchq.job import (
     Buried,
     Claim,
@@ -23,7 +24,6 @@ from batchq.job import (
     pack_row,
 )
 from batchq.lifecycle import State, Word, unaccounted
-from batchq.store import Store
 from batchq.tally import NewBatch
 
 Q = "mail"

@@ -18,9 +18,9 @@ import pytest
 
 from batchq.job import NewJob, pack_row
 from batchq.lifecycle import State, unaccounted
-from batchq.redis.connect import Links
-from batchq.redis.connector import connector_for
-from batchq.redis.store import RedisStore
+from batchq.stores.redis.connect import Links
+from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.store import RedisStore
 from tests.servers import Server
 
 Q = "mail"

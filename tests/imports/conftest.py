@@ -14,14 +14,14 @@ from typing import Any
 import pytest
 
 from batchq.cli import main
-from batchq.config import load
+from batchq.core.config import load
+from batchq.core.store import Store
 from batchq.importing.formats import Wanted, open_rows
 from batchq.importing.rows import Bad, Row
 from batchq.importing.source import open_source
 from batchq.job import Job
 from batchq.lifecycle import State
-from batchq.store import Store
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
 from tests.cli.conftest import Ran, environment
 from tests.process.conftest import STORES, url_of
 from tests.servers import Servers

@@ -10,11 +10,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from batchq.core.payload import parse
 from batchq.handler import pack_arguments
 from batchq.importing.build import Terms, plain
 from batchq.importing.json_rows import Shapes, read_array, read_json, read_ndjson
 from batchq.importing.rows import Bad, Row, Unreadable
-from batchq.payload import parse
 
 from .conftest import Reader, split
 

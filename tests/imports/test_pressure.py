@@ -14,8 +14,8 @@ from pathlib import Path
 import psutil
 import pytest
 
+from batchq.core.store import Store
 from batchq.job import Completed, Mark, NewJob, new_id, pack_row, random_name
-from batchq.store import Store
 from tests.process.rig import Rig, opened, until
 from tests.servers import Server, flavours
 

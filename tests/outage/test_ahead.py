@@ -8,8 +8,8 @@ import pytest
 import redis
 
 from batchq import App, StoreUnavailable
-from batchq.redis import ahead
-from batchq.redis.scripts import shipped
+from batchq.stores.redis import ahead
+from batchq.stores.redis.scripts import shipped
 from tests.faults.proxy import Proxy
 from tests.servers import Server
 

@@ -8,14 +8,14 @@ from pathlib import Path
 import pytest
 
 from batchq import backoff
-from batchq.clock import ManualClock
 from batchq.core.attempt import Terms
+from batchq.core.clock import ManualClock
+from batchq.core.store import Store
 from batchq.job import Claim, Completed, Mark, NewJob, pack_row
 from batchq.lifecycle import Word, unaccounted
-from batchq.master.sweeps import LeaseWatch, reap_lost
-from batchq.redis.store import RedisStore
 from batchq.spool import SpoolStore
-from batchq.store import Store
+from batchq.stores.recovery import LeaseWatch, reap_lost
+from batchq.stores.redis.store import RedisStore
 from tests.servers import Servers, flavours
 
 Q = "mail"

@@ -14,20 +14,20 @@ from pathlib import Path
 import pytest
 
 from batchq import App
-from batchq.clock import ManualClock
-from batchq.config import load
+from batchq.core.clock import ManualClock
+from batchq.core.config import load
+from batchq.core.store import Concern, Ingested, Limits
 from batchq.errors import SpoolError, StoreUnavailable
-from batchq.fallback.forward import Forwarder
 from batchq.job import NewJob, new_id, pack_row, random_name
 from batchq.lifecycle import State
-from batchq.redis.connect import PROBE_WAIT_S
-from batchq.redis.store import RedisStore
-from batchq.redis.sync import Confirm
 from batchq.spool import drop, inbox
 from batchq.spool.disk import fs
 from batchq.spool.parcel import address_of
-from batchq.store import Concern, Ingested, Limits
-from batchq.stores import attach_inbox
+from batchq.stores.factory import attach_inbox
+from batchq.stores.fallback.forward import Forwarder
+from batchq.stores.redis.connect import PROBE_WAIT_S
+from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.sync import Confirm
 from tests.faults.proxy import Proxy
 from tests.outage.test_cluster import queues_apart
 from tests.outage.test_forward import work_off
@@ -470,10 +470,10 @@ GRACE_S = 0.6
 
 FORWARD = """
 import sys, time
-from batchq.fallback.forward import Forwarder
-from batchq.redis.store import RedisStore
+from batchq.stores.fallback.forward import Forwarder
+from batchq.stores.redis.store import RedisStore
 from batchq.errors import StoreUnavailable
-from batchq.store import Limits
+from batchq.core.store import Limits
 store = RedisStore(sys.argv[1], prefix="c", patience_s=0.2)
 forwarder = Forwarder(store, sys.argv[2], Limits(), confirm=sys.argv[3], stands_s=float(sys.argv[4]))
 while True:

@@ -10,14 +10,14 @@ from typing import Any, get_args
 
 import pytest
 
-from batchq.fallback.forward import Forwarder
+from batchq.core.store import Limits, Store
 from batchq.job import Completed, NewJob
-from batchq.redis.store import RedisStore
-from batchq.redis.sync import Confirm
 from batchq.spool import SpoolStore, inbox
 from batchq.spool.parcel import address_of
 from batchq.spool.tools.check import Level, check, is_well
-from batchq.store import Limits, Store
+from batchq.stores.fallback.forward import Forwarder
+from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.sync import Confirm
 from tests.servers import Server
 from tests.unit.spool.helpers import end_at, wait_for
 
@@ -37,9 +37,9 @@ SpoolStore(sys.argv[3]).sweep_inbox()
 """
 FORWARD = """
 import sys
-from batchq.fallback.forward import Forwarder
-from batchq.redis.store import RedisStore
-from batchq.store import Limits
+from batchq.stores.fallback.forward import Forwarder
+from batchq.stores.redis.store import RedisStore
+from batchq.core.store import Limits
 store = RedisStore(sys.argv[1], prefix=sys.argv[2])
 forwarder = Forwarder(store, sys.argv[3], Limits(), confirm=sys.argv[5], stands_s=0.0)
 while forwarder.waiting() + forwarder.unconfirmed():

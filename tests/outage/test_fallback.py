@@ -13,14 +13,14 @@ from pathlib import Path
 import pytest
 
 from batchq import App, QueueFull, StoreFull, StoreUnavailable
-from batchq.fallback.forward import Forwarder
-from batchq.fallback.producer import Fallback
+from batchq.core.store import Limits
 from batchq.job import Completed, Mark, NewJob, new_id, pack_row
 from batchq.lifecycle import Word
-from batchq.redis.connect import PROBE_WAIT_S
-from batchq.redis.store import RedisStore
 from batchq.spool import inbox
-from batchq.store import Limits
+from batchq.stores.fallback.forward import Forwarder
+from batchq.stores.fallback.producer import Fallback
+from batchq.stores.redis.connect import PROBE_WAIT_S
+from batchq.stores.redis.store import RedisStore
 from tests.faults.proxy import Proxy
 from tests.servers import Server, free_port
 

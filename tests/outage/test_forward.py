@@ -8,14 +8,14 @@ from pathlib import Path
 
 import pytest
 
-from batchq.clock import ManualClock
-from batchq.fallback.forward import Forwarder
+from batchq.core.clock import ManualClock
+from batchq.core.store import Ingested, Limits
 from batchq.job import Completed, Mark, NewJob, new_id, pack_row, random_name
 from batchq.lifecycle import State
-from batchq.redis.store import RedisStore
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.parcel import address_of
-from batchq.store import Ingested, Limits
+from batchq.stores.fallback.forward import Forwarder
+from batchq.stores.redis.store import RedisStore
 from tests.servers import Server
 from tests.unit.spool.helpers import a_job, end_at, fork, wait
 
@@ -25,9 +25,9 @@ DAY_MS = 24 * HOUR_MS
 
 FORWARD = """
 import sys
-from batchq.fallback.forward import Forwarder
-from batchq.redis.store import RedisStore
-from batchq.store import Limits
+from batchq.stores.fallback.forward import Forwarder
+from batchq.stores.redis.store import RedisStore
+from batchq.core.store import Limits
 Forwarder(RedisStore(sys.argv[1], prefix=sys.argv[2]), sys.argv[3], Limits()).sweep()
 """
 

@@ -10,12 +10,12 @@ from pathlib import Path
 
 from redis.crc import key_slot
 
-from batchq.fallback.emptying import empty
 from batchq.job import NewJob, pack_row
-from batchq.redis.connector import connector_for
-from batchq.redis.scripts import _GATED, load
-from batchq.redis.store import RedisStore
 from batchq.spool import SpoolStore
+from batchq.stores.fallback.migration import empty
+from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.scripts import _GATED, load
+from batchq.stores.redis.store import RedisStore
 from tests.faults.drive import Q, drive
 from tests.servers import Server
 

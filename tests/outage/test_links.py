@@ -9,9 +9,9 @@ from collections.abc import Callable
 import pytest
 
 from batchq.job import NewJob, new_id, pack_row
-from batchq.redis.connect import BRISK_S
-from batchq.redis.scripts import load
-from batchq.redis.waiting import OVERDUE_S, WAIT_S
+from batchq.stores.redis.connect import BRISK_S
+from batchq.stores.redis.scripts import load
+from batchq.stores.redis.waiting import OVERDUE_S, WAIT_S
 from tests.faults.proxy import Proxy
 from tests.process.rig import Rig
 from tests.servers import Server

@@ -11,11 +11,11 @@ import psutil
 import pytest
 
 from batchq import App, ConfigError
-from batchq.fallback.offline import Shelf
 from batchq.job import Mark, NewJob, new_id, pack_row
-from batchq.redis.store import RedisStore
 from batchq.spool import drop, inbox
 from batchq.spool.parcel import address_of
+from batchq.stores.fallback.offline import Shelf
+from batchq.stores.redis.store import RedisStore
 from tests.faults.proxy import Proxy
 from tests.outage.conftest import DURABLE
 from tests.process.rig import Pool, Rig, let_pass

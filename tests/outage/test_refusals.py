@@ -13,12 +13,12 @@ from typing import Any, TypeVar
 import pytest
 import redis
 
-from batchq.config import load
-from batchq.doctor import rights_of
+from batchq.admin.doctor import rights_of
+from batchq.core.config import load
 from batchq.errors import StoreDenied, StoreError, StoreFull, StoreUnavailable, StoreVersion
 from batchq.job import Claims, Mark, NewJob, Released, new_id, pack_row
 from batchq.lifecycle import COUNTED, Word
-from batchq.redis.store import RedisStore
+from batchq.stores.redis.store import RedisStore
 from tests.faults.drive import Q, check, drive
 from tests.faults.proxy import Proxy
 from tests.outage.conftest import documented_rights

@@ -9,8 +9,8 @@ import pytest
 
 from batchq.job import Claims, Completed
 from batchq.lifecycle import State, Word
-from batchq.redis import waiting
-from batchq.redis.store import RedisStore
+from batchq.stores.redis import waiting
+from batchq.stores.redis.store import RedisStore
 from tests.contract.helpers import DEADLINE_S, LEASE_MS, Q, active, enlist, put, take
 from tests.servers import Server
 

@@ -8,8 +8,8 @@ import pytest
 
 from batchq.job import Buried, Completed, Page
 from batchq.lifecycle import State, Word
-from batchq.master.sweeps import expire
-from batchq.redis.store import RedisStore
+from batchq.stores.recovery import expire
+from batchq.stores.redis.store import RedisStore
 from tests.contract.helpers import DAY_MS, Q, a_job, active, enlist, listed, nonzero
 from tests.servers import Server
 
@@ -18,7 +18,7 @@ def test_what_is_cancelled_or_purged_is_looked_for_in_small_steps(
     redis_server: Server, store: RedisStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each id is found by a walk through all that is pending."""
-    monkeypatch.setattr("batchq.redis.store.WALK", 5000)
+    monkeypatch.setattr("batchq.stores.redis.store.WALK", 5000)
     ids = [f"a{n}" for n in range(1000)]
     store.enqueue(Q, [a_job(id) for id in ids])
 

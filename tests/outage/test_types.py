@@ -7,8 +7,8 @@ from typing import Any
 
 import pytest
 
+from batchq.core.gates import Admission, Gate
 from batchq.errors import StoreCorrupt
-from batchq.gates import Admission, Gate
 from batchq.job import (
     Buried,
     Claim,
@@ -24,8 +24,8 @@ from batchq.job import (
     pack_row,
 )
 from batchq.lifecycle import State, Word, unaccounted
-from batchq.redis.scripts import load
-from batchq.redis.store import Adopted, RedisStore
+from batchq.stores.redis.scripts import load
+from batchq.stores.redis.store import Adopted, RedisStore
 from batchq.tally import NewBatch
 from tests.contract.helpers import LEASE_MS, Q, listed
 from tests.servers import Server

@@ -15,12 +15,12 @@ from typing import Any
 import pytest
 
 from batchq import ConfigError, StoreUnavailable
-from batchq.config import load
+from batchq.core.config import load
 from batchq.job import NewJob, new_id, pack_row
-from batchq.redis import connection
-from batchq.redis.store import RedisStore
-from batchq.redis.waiting import WAIT_S
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
+from batchq.stores.redis import connection
+from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.waiting import WAIT_S
 from tests.faults.drive import check, drive
 from tests.outage.conftest import APP
 from tests.process.rig import opened

@@ -19,13 +19,13 @@ from typing import Any, TypeVar
 
 import psutil
 
-from batchq.config import Settings, load
+from batchq.core.config import Settings, load
+from batchq.core.store import Store
 from batchq.job import Job, NewJob, QueueStats, new_id, pack_row
 from batchq.lifecycle import unaccounted
 from batchq.master import guardian
 from batchq.spool.tools.check import Level, check
-from batchq.store import Store
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
 from tests.process.ledger import WRITER, Ledger
 
 T = TypeVar("T")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 
-from batchq.master.keeper import PUBLISH_S
+from batchq.master.maintenance import PUBLISH_S
 from tests.process.rig import Rig
 from tests.servers import free_port
 

@@ -7,7 +7,7 @@ import os
 import signal
 
 from batchq.lifecycle import State
-from batchq.master.mourning import MOST_TRIES
+from batchq.master.dead_hooks import MOST_TRIES
 from tests.process.rig import Rig
 
 APP = """

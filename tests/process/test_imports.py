@@ -19,7 +19,7 @@ UNWANTED = (
     "ssl",
     "tempfile",
 )
-MASTER = "import batchq.cli.start, batchq.master.master, batchq.redis.store, batchq.fallback.forward, sys"
+MASTER = "import batchq.cli.start, batchq.master.master, batchq.stores.redis.store, batchq.stores.fallback.forward, sys"
 
 
 def test_master_of_plain_functions_imports_nothing_that_its_workers_never_use() -> None:
@@ -33,7 +33,7 @@ def test_coroutines_find_asyncio_imported_before_the_fork() -> None:
     """Imported by each worker it would be in the memory of each."""
     code = f"""{MASTER}
 from batchq import App
-from batchq.config import load
+from batchq.core.config import load
 from batchq.execution.runner import Runner
 app = App("memory:")
 @app.job

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.master.leavings import clear_away, end_left
+from batchq.master.orphans import clear_away, end_left
 from batchq.system.identity import boot_id
 from batchq.system.parent import birth_of
 from batchq.system.scoreboard import Owner, Scoreboard

@@ -161,9 +161,9 @@ def test_idle_worker_that_goes_on_before_it_is_reaped_keeps_its_jobs(tmp_path: P
 #: Seals a worker that is gone, gives back the first of its claims, and is killed before the second.
 REAPER = """
 import os, signal, sys
-from batchq.config import load
+from batchq.core.config import load
 from batchq.job import Released
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
 
 url, prefix, worker = sys.argv[1:]
 store = open_store(url, load({"url": url, "prefix": prefix}, environ={}))

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from batchq.master.control import ask
-from batchq.master.newborn import SPARE_FDS
+from batchq.master.spawn import SPARE_FDS
 from tests.process.rig import Pool, Rig
 
 APP = """

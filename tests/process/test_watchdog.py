@@ -17,7 +17,7 @@ def short():
 
 #: A worker that has lost its way to the jobs, and does not notice.
 DEAF = """
-from batchq.redis.store import RedisStore
+from batchq.stores.redis.store import RedisStore
 from batchq.worker.sync import Worker
 
 RedisStore.standing_claim = lambda self, queue: None

@@ -7,12 +7,12 @@ from collections import deque
 import pytest
 
 from batchq import App
-from batchq.config import Settings
 from batchq.core.attempt import Prepared
+from batchq.core.config import Settings
 from batchq.execution.admission import admit, portion
 from batchq.execution.runner import Runner
 from batchq.job import Claim, NewJob, Retried, new_id, pack_row, stamp_row
-from batchq.memory_store import MemoryStore
+from batchq.stores.memory import MemoryStore
 from tests.contract.helpers import Q, enlist, take
 
 

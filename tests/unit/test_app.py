@@ -21,16 +21,16 @@ import pytest
 
 import batchq
 from batchq.app import App
-from batchq.clock import MAX_FIRE_MS, SYSTEM, ManualClock
-from batchq.config import Settings
+from batchq.core.clock import MAX_FIRE_MS, SYSTEM, ManualClock
+from batchq.core.config import Settings
+from batchq.core.store import MAX_BYTES, MAX_JOBS
 from batchq.errors import ConfigError, Dead, InternalError, StoreUnavailable
 from batchq.job import Completed, Mark, NewJob
 from batchq.lifecycle import State, Word, unaccounted
-from batchq.memory_store import MemoryStore
 from batchq.refs import JobDead, ResultGone
 from batchq.spool import drop
-from batchq.store import MAX_BYTES, MAX_JOBS
-from batchq.stores import open_store
+from batchq.stores.factory import open_store
+from batchq.stores.memory import MemoryStore
 
 
 class Recorder(MemoryStore):
@@ -780,7 +780,7 @@ def test_a_fork_waits_for_a_store_that_another_thread_is_opening(
         while not done.is_set():
             app.enqueue("send")
 
-    monkeypatch.setattr("batchq.stores.open_store", slowly)
+    monkeypatch.setattr("batchq.stores.factory.open_store", slowly)
     thread = threading.Thread(target=produce)
     thread.start()
     assert opens.wait(30)

@@ -13,8 +13,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from batchq import config, kinds
-from batchq.config import Settings, load, masked, scrub
+from batchq.core import config
+from batchq.core import setting_types as kinds
+from batchq.core.config import Settings, load, masked, scrub
 from batchq.errors import ConfigError
 
 

@@ -22,13 +22,13 @@ from batchq.errors import (
 )
 from batchq.job import Claim, Completed, NewJob, Retried, pack_error, pack_row
 from batchq.lifecycle import State, Word
-from batchq.redis import connect
-from batchq.redis.connect import Links
-from batchq.redis.connector import connector_for
-from batchq.redis.link import Link, Reply
-from batchq.redis.outage import Outage
-from batchq.redis.replies import ErrorReply, Unreached, raise_for
-from batchq.redis.store import RedisStore
+from batchq.stores.redis import connect
+from batchq.stores.redis.connect import Links
+from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.link import Link, Reply
+from batchq.stores.redis.outage import Outage
+from batchq.stores.redis.replies import ErrorReply, Unreached, raise_for
+from batchq.stores.redis.store import RedisStore
 from tests.faults.proxy import Proxy
 from tests.servers import Server, free_port
 

@@ -14,11 +14,11 @@ from pathlib import Path
 
 import pytest
 
-from batchq.demo import plan as planning
-from batchq.demo import progress, summary, work
-from batchq.demo.place import Place
-from batchq.demo.pool import Ended
-from batchq.demo.receiver import Receiver, Seen
+from batchq.cli.demo import plan as planning
+from batchq.cli.demo import progress, summary, work
+from batchq.cli.demo.pool import Ended
+from batchq.cli.demo.receiver import Receiver, Seen
+from batchq.cli.demo.workspace import Place
 from batchq.errors import ConfigError
 from batchq.lifecycle import COUNTED, TOTALS
 
@@ -88,7 +88,7 @@ def test_place_configures_its_folder_for_its_owner_only() -> None:
     with Place('redis://:se"cret@127.0.0.1:1/0') as place:
         path = place.folder / "pyproject.toml"
         settings = tomllib.loads(path.read_text())["tool"]["batchq"]
-        assert settings == {"app": "batchq.demo.work:app", "url": place.url, "prefix": place.prefix}
+        assert settings == {"app": "batchq.cli.demo.work:app", "url": place.url, "prefix": place.prefix}
         assert stat.S_IMODE(os.stat(path).st_mode) == 0o600
         assert "cret" not in place.shown
 

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from batchq.cli.group import COMMANDS
-from batchq.config import Settings, rules
+from batchq.core.config import Settings, rules
 from batchq.master.master import CANT_START, GAVE_UP, NO_STORE
 from batchq.master.stopping import LAST_GRACE_S
 

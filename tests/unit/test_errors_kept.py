@@ -12,9 +12,9 @@ import pytest
 from batchq.errors import Retry
 from batchq.execution import tracebacks
 from batchq.execution.tracebacks import FRAMES, trace_of
-from batchq.fallback.emptying import _note
 from batchq.job import pack_error
-from batchq.redis.notes import apart, read_error, read_note, shorten
+from batchq.stores.fallback.migration import _note
+from batchq.stores.redis.notes import apart, read_error, read_note, shorten
 
 
 class Odd(Exception):

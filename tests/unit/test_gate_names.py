@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.gates import MOST_NAME, gate_name
+from batchq.core.gates import MOST_NAME, gate_name
 
 
 def test_short_names_stand_as_they_are() -> None:

@@ -11,7 +11,7 @@ import orjson
 import pytest
 
 from batchq import App, BatchJob, ConfigError, Dead, Retry, Snooze, State
-from batchq.config import Settings
+from batchq.core.config import Settings
 from batchq.execution.batched import gather
 from batchq.execution.runner import Runner
 from batchq.job import Claim, pack_row, stamp_row

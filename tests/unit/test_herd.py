@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from batchq.backoff import as_backoff, exponential, fixed, full_jitter
+from batchq.cli.herd import curve, herd, histogram, peak, plain
 from batchq.errors import ConfigError
-from batchq.herd import curve, herd, histogram, peak, plain
 
 
 def test_the_curve_is_the_formula() -> None:

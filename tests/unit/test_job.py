@@ -15,7 +15,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from batchq.clock import MAX_FIRE_MS, ManualClock, due_ms, fire_ms
+from batchq.core.clock import MAX_FIRE_MS, ManualClock, due_ms, fire_ms
 from batchq.errors import ConfigError, Retry, Snooze, milliseconds
 from batchq.job import (
     ERROR_MAX,

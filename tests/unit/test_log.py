@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from batchq import context, log
 from batchq.core.attempt import Prepared
+from batchq.core.registry import HandlerSpec
 from batchq.job import Claim
-from batchq.registry import HandlerSpec
 
 
 @pytest.fixture(autouse=True)

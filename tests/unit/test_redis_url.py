@@ -7,8 +7,8 @@ import ssl
 import pytest
 
 from batchq.errors import ConfigError
-from batchq.redis.connector import connector_for
-from batchq.redis.url import parse
+from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.url import parse
 
 
 @pytest.mark.parametrize(

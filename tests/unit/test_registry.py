@@ -10,10 +10,10 @@ from typing import Any
 import pytest
 
 from batchq.app import App
-from batchq.arity import Arity
 from batchq.backoff import Called, Curve, exponential
+from batchq.core.arity import Arity
+from batchq.core.registry import Registry
 from batchq.errors import ConfigError, UnknownHandler
-from batchq.registry import Registry
 
 
 @pytest.fixture

@@ -9,13 +9,13 @@ from typing import Any
 
 import pytest
 
+from batchq.admin.dead import Morgue
+from batchq.admin.snapshot import Known, Looker, Queue
 from batchq.app import App
+from batchq.cli.top.draw import View, count, screen
+from batchq.cli.top.screen import act, keys_of
 from batchq.job import Buried, NewJob, QueueStats, new_id, pack_error, pack_row
 from batchq.lifecycle import TOTALS
-from batchq.top.draw import View, count, screen
-from batchq.top.look import Known, Looker, Queue
-from batchq.top.morgue import Morgue
-from batchq.top.screen import act, keys_of
 
 
 def worker(number: int, **more: Any) -> dict[str, Any]:

@@ -12,8 +12,8 @@ from email.utils import format_datetime
 import pytest
 
 from batchq import App
+from batchq.core.signatures import verify_standard
 from batchq.lifecycle import State
-from batchq.signatures import verify_standard
 from batchq.webhooks import Blocked, host_of, register
 from batchq.webhooks.guard import GuardedBackend, check_url, is_public
 from batchq.webhooks.handler import retry_after_s

@@ -22,10 +22,10 @@ from starlette.testclient import TestClient
 
 from batchq import App
 from batchq.cli.ingress import listen_at
+from batchq.core.signatures import sign_standard
 from batchq.errors import ConfigError, StoreUnavailable
 from batchq.ingress.sources import Bucket, make_source, parse_rate, read_sources
 from batchq.ingress.web import make_web
-from batchq.signatures import sign_standard
 from tests.cli.conftest import environment
 from tests.process.rig import Rig, die_with_pytest, opened, until
 from tests.servers import Server, flavours, free_port

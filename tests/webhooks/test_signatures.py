@@ -7,8 +7,8 @@ import hmac
 
 import pytest
 
+from batchq.core.signatures import STYLES, BadSignature, sign_standard, standard_key, verify_standard
 from batchq.errors import ConfigError
-from batchq.signatures import STYLES, BadSignature, sign_standard, standard_key, verify_standard
 
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 NOW = 1_614_265_330.0

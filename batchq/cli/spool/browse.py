@@ -125,7 +125,7 @@ def cat(places: tuple[str, ...], path: str | None) -> int:
     """
     import sys
 
-    from batchq.admin import find_job
+    from batchq.admin.jobs import find_job
     from batchq.errors import SpoolError
     from batchq.spool.disk.layout import Layout
     from batchq.spool.tools.maintenance import content, parcel_line

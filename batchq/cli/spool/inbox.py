@@ -15,9 +15,9 @@ from batchq.cli.params import configured, reach, reaches_store, takes_json, take
 
 if TYPE_CHECKING:
     from batchq.app import App
-    from batchq.fallback.forward import Forwarder
-    from batchq.redis.sync import Confirm
-    from batchq.store import Ingested
+    from batchq.core.store import Ingested
+    from batchq.stores.fallback.forward import Forwarder
+    from batchq.stores.redis.sync import Confirm
 
 #: How long `forward` waits for another forwarder, or for room in the server.
 STUCK_S = 5.0
@@ -102,9 +102,9 @@ def forward(
 def _forwarder(app: App, path: str | None, everything: bool, confirm: Confirm | None) -> Forwarder:
     """Raises ConfigError for a store to which nothing can be forwarded."""
     from batchq.errors import ConfigError
-    from batchq.fallback.forward import Forwarder
-    from batchq.redis.store import RedisStore
-    from batchq.stores import limits_of, spool_path
+    from batchq.stores.factory import limits_of, spool_path
+    from batchq.stores.fallback.forward import Forwarder
+    from batchq.stores.redis.store import RedisStore
 
     store = app.store
     if not isinstance(store, RedisStore):
@@ -124,12 +124,12 @@ def _forwarder(app: App, path: str | None, everything: bool, confirm: Confirm | 
 def _empty(app: App, path: str) -> int:
     """Moves what stands in the ledger; answers how many jobs."""
     from batchq.errors import SpoolError
-    from batchq.fallback.emptying import empty, left
-    from batchq.redis.store import RedisStore
     from batchq.spool import SpoolStore
     from batchq.spool.disk import fs
     from batchq.spool.disk.layout import Layout
-    from batchq.stores import limits_of
+    from batchq.stores.factory import limits_of
+    from batchq.stores.fallback.migration import empty, left
+    from batchq.stores.redis.store import RedisStore
 
     if not fs.size_of(Layout(path).db):
         raise SpoolError(f"spool: {path}: expected a ledger, found none; leave out --ledger, or give another --spool")
@@ -152,8 +152,8 @@ def _run_forward(forwarder: Forwarder, watch: bool, tell: Callable[[Ingested], N
     """Sweeps until nothing is left, or for ever. Answers the sum. Raises StoreUnavailable where it does not watch."""
     import time
 
+    from batchq.core.store import Ingested
     from batchq.errors import StoreUnavailable
-    from batchq.store import Ingested
 
     sums = Ingested()
     patience_s = STUCK_S + forwarder.confirm_s

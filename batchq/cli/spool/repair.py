@@ -20,7 +20,7 @@ if TYPE_CHECKING:
 @contextmanager
 def open_database(path: str | None, *, make: bool = False) -> Iterator[FileDatabase]:
     """The ledger of a spool that is there. Raises StoreUnavailable where there is none, unless it may be made."""
-    from batchq.clock import SYSTEM
+    from batchq.core.clock import SYSTEM
     from batchq.errors import StoreUnavailable
     from batchq.spool.disk.database import FileDatabase
 

@@ -11,7 +11,8 @@ from pathlib import Path
 import orjson
 import pytest
 
-from batchq.clock import SYSTEM
+from batchq.core.clock import SYSTEM
+from batchq.core.store import Ingested
 from batchq.errors import ConfigError, SpoolError, StoreCorrupt, StoreError, StoreFull, StoreUnavailable
 from batchq.job import Buried, Completed, Mark, pack_error, pack_row
 from batchq.lifecycle import State
@@ -21,7 +22,6 @@ from batchq.spool.disk.database import FileDatabase
 from batchq.spool.tools import dump, maintenance
 from batchq.spool.tools.check import Finding, Level, check, is_well
 from batchq.spool.tools.salvage import _KEYS, salvage
-from batchq.store import Ingested
 from batchq.tally import NewBatch
 from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all
 

@@ -6,7 +6,7 @@ from contextlib import closing
 import orjson
 import pytest
 
-from batchq.gates import Admission, Gate
+from batchq.core.gates import Admission, Gate
 from batchq.job import Buried, Completed, Released
 from batchq.lifecycle import State, Word
 from batchq.spool import SpoolStore

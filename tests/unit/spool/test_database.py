@@ -13,8 +13,8 @@ from pathlib import Path
 
 import pytest
 
+from batchq.core.gates import Admission, Gate
 from batchq.errors import ConfigError, QueueFull, StoreError, StoreFull, StoreUnavailable
-from batchq.gates import Admission, Gate
 from batchq.job import Completed, Mark, Retried
 from batchq.lifecycle import Word
 from batchq.spool import SpoolStore
@@ -532,8 +532,8 @@ def test_process_that_forgets_to_close_leaves_no_log_behind(path: Path) -> None:
 
 def test_sweep_forgets_marks_and_ids_that_are_over(path: Path) -> None:
     """They do not gather for ever; those that are not over stay."""
-    from batchq.clock import ManualClock
-    from batchq.store import Limits
+    from batchq.core.clock import ManualClock
+    from batchq.core.store import Limits
 
     clock = ManualClock()
     limits = Limits(mark_ttl_ms=10_000, remember_ms=10_000)

@@ -11,13 +11,13 @@ from pathlib import Path
 
 import pytest
 
-from batchq.clock import MAX_FIRE_MS, ManualClock
+from batchq.core.clock import MAX_FIRE_MS, ManualClock
+from batchq.core.store import Ingested, Limits
 from batchq.errors import ConfigError, StoreFull
 from batchq.job import Completed, Mark, NewJob, pack_row
 from batchq.lifecycle import State, Word
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.disk import fs
-from batchq.store import Ingested, Limits
 from tests.unit.spool.helpers import Q, a_job, check_books, claim_all, end_at, fork, wait
 
 HOUR_MS = 3_600_000
@@ -437,7 +437,7 @@ def test_producer_that_dies_leaves_a_whole_parcel_or_none(path: Path, point: str
 
 
 def _now_ms() -> int:
-    from batchq.clock import SYSTEM
+    from batchq.core.clock import SYSTEM
 
     return SYSTEM.now_us() // 1000
 

@@ -2,7 +2,7 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
-from batchq.memory_store import MemoryStore
+from batchq.stores.memory import MemoryStore
 from tests.unit.spool.helpers import Q, a_job, claim_all, fork, wait
 
 

@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from batchq.clock import ManualClock
+from batchq.core.clock import ManualClock
+from batchq.core.store import Ingested
 from batchq.errors import StoreFull, StoreUnavailable
 from batchq.job import Completed, Outcome, Retried, pack_error
 from batchq.lifecycle import State, Word
 from batchq.spool import SpoolStore, drop
 from batchq.spool.disk import fs, reserve
 from batchq.spool.disk.layout import Layout
-from batchq.store import Ingested
 from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all, run
 from tests.unit.spool.mounts import fill, remount, small, use_up_inodes
 

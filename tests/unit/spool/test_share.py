@@ -12,14 +12,14 @@ from pathlib import Path
 
 import pytest
 
-from batchq.clock import SYSTEM
+from batchq.core.clock import SYSTEM
+from batchq.core.store import Ingested, Limits
 from batchq.errors import ConfigError
 from batchq.spool import SpoolStore
 from batchq.spool.disk.layout import Layout, prepare
 from batchq.spool.disk.share import share, unshare
 from batchq.spool.inbox import Box
 from batchq.spool.tools.check import check
-from batchq.store import Ingested, Limits
 
 MEMBER, STRANGER, GROUP = 12345, 12346, 12347
 

@@ -11,7 +11,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.clock import SYSTEM
+from batchq.core.clock import SYSTEM
 from batchq.job import Claim, Completed, Lost, Mark, NewJob, Outcome, Released, Retried, pack_error, pack_row
 from batchq.lifecycle import State, Word
 from batchq.spool import SpoolStore, drop

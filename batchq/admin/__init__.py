@@ -1,0 +1,1 @@
+"""Queries and administrative actions for the API, the command line and `top`. They return data and print nothing."""

@@ -1,0 +1,154 @@
+"""The store behind `memory:` and `app.testing()`: the SQL engine on an in-memory SQLite database."""
+
+from __future__ import annotations
+
+import os
+import sqlite3
+import threading
+import weakref
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Any
+
+from batchq.core.clock import SYSTEM, Clock
+from batchq.core.store import Limits, StoreInfo, Traits
+from batchq.errors import StoreError
+from batchq.spool.engine.database import Flush, Notification, Row, Transaction
+from batchq.spool.engine.schema import check_sqlite, connect_in_memory
+from batchq.spool.engine.store import SqlStore
+
+# Guards every memory database. It is held across a fork, so that a child never copies an unfinished transaction.
+_LOCK = threading.RLock()
+
+
+def _after_fork() -> None:
+    # The lock is not held if another thread imported this module after the fork began.
+    with suppress(RuntimeError):
+        _LOCK.release()
+
+
+os.register_at_fork(before=_LOCK.acquire, after_in_parent=_after_fork, after_in_child=_after_fork)
+
+
+class MemoryDatabase:
+    """The engine's Database interface, without files."""
+
+    def __init__(self, clock: Clock) -> None:
+        check_sqlite()
+        self.clock = clock
+        #: Armed waiters, longest waiting first.
+        self.waiting: list[PipeWaiter] = []
+        #: Notifications that found no armed waiter.
+        self.undelivered: set[tuple[Notification, str]] = set()
+        with _LOCK:
+            self._db = connect_in_memory()
+        # The application's exit handlers may still use the store.
+        weakref.finalize(self, self._db.close).atexit = False
+
+    @contextmanager
+    def write(self, flush: Flush) -> Iterator[Transaction]:
+        with _LOCK:
+            if self._db.in_transaction:
+                raise StoreError("The memory store was called during its own transaction (from a signal handler?).")
+            with self._db:
+                self._db.execute("BEGIN")
+                tx = Transaction(self._db, self.clock.now_us())
+                yield tx
+                tx.save()
+            tx.notify(self)
+
+    @contextmanager
+    def read(self) -> Iterator[sqlite3.Connection]:
+        with _LOCK:
+            yield self._db
+
+    def query(self, statement: str, values: Sequence[Any] = ()) -> list[Row]:
+        with _LOCK:
+            return self._db.execute(statement, values).fetchall()
+
+    def notify(self, kind: Notification, queue: str) -> None:
+        with _LOCK:
+            for waiter in self.waiting:
+                if (kind, queue) in waiter.topics:
+                    waiter.wake()
+                    return
+            self.undelivered.add((kind, queue))
+
+    def check_room(self) -> None:
+        """The memory store has no size limit."""
+
+
+class PipeWaiter:
+    """A Waiter whose pipe becomes readable when one of its queues is notified."""
+
+    def __init__(self, database: MemoryDatabase, kind: Notification, queues: Sequence[str]) -> None:
+        self.topics = {(kind, queue) for queue in queues}
+        self._database = database
+        self._read, self._write = os.pipe()
+        self._woken = False
+
+    def arm(self) -> None:
+        with _LOCK:
+            if self._woken or self in self._database.waiting:
+                return
+            self._database.waiting.append(self)
+            if self.topics & self._database.undelivered:
+                self._database.undelivered -= self.topics
+                self.wake()
+
+    def wake(self) -> None:
+        self._database.waiting.remove(self)
+        self._woken = True
+        os.write(self._write, b".")
+
+    def fileno(self) -> int:
+        return self._read
+
+    def take(self) -> bool:
+        with _LOCK:
+            woken, self._woken = self._woken, False
+            if woken:
+                os.read(self._read, 1)
+            elif self in self._database.waiting:
+                self._database.waiting.remove(self)
+            return woken
+
+    def close(self) -> None:
+        with _LOCK:
+            if self._read < 0:
+                return
+            if self.take():
+                # Pass the unused notification on to another waiter.
+                for topic in self.topics:
+                    self._database.notify(*topic)
+            os.close(self._read)
+            os.close(self._write)
+            self._read = self._write = -1
+
+
+class MemoryStore(SqlStore):
+    """Jobs in this process's memory. Threads may share it."""
+
+    traits = Traits(kind="memory", shared=False, durable=False, idle_wait_s=5.0)
+    _database: MemoryDatabase
+
+    def __init__(self, *, limits: Limits = Limits(), clock: Clock = SYSTEM) -> None:  # noqa: B008 - a frozen value
+        super().__init__(MemoryDatabase(clock), limits)
+
+    def info(self) -> StoreInfo:
+        return StoreInfo("memory:", "memory", "1")
+
+    def wake_waiter(self, queues: Sequence[str]) -> PipeWaiter:
+        return PipeWaiter(self._database, "wake", queues)
+
+    def timer_waiter(self, queues: Sequence[str]) -> PipeWaiter:
+        return PipeWaiter(self._database, "timer", queues)
+
+    def before_fork(self) -> None:
+        """An in-memory database holds no file locks, so it can stay open."""
+
+    def after_fork(self) -> None:
+        """The child continues with its own copy of the jobs."""
+
+    def close(self) -> None:
+        """Keep the jobs, so that they can be inspected after a test harness has closed."""

@@ -1,0 +1,105 @@
+"""State and connection policy shared by the parts of the Redis store."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from batchq.core.store import Ingested, Limits, Store
+from batchq.job import NewJob
+from batchq.stores.redis.executor import Command, Executor
+from batchq.stores.redis.outage import Outage
+from batchq.stores.redis.scripts import Arg, Keys
+
+
+class Inbox(Protocol):
+    """Where jobs for this store may lie meanwhile."""
+
+    def sweep(self) -> Ingested: ...
+
+    def waiting(self) -> int: ...
+
+    def fault(self) -> str: ...
+
+
+class RedisBase(Store):
+    """Base class of the parts that make up `RedisStore`.
+
+    `patience_s` is how long a call retries while the server is unavailable; None means no limit. With `clock_offset`,
+    which is for tests, scripts add the microseconds in `<prefix>:clock-offset` to the server's time.
+    """
+
+    def __init__(
+        self,
+        url: str,
+        *,
+        prefix: str = "bq",
+        limits: Limits | None = None,
+        socket_timeout_s: float = 5.0,
+        patience_s: float | None = 1.0,
+        clock_offset: bool = False,
+    ) -> None:
+        self._keys = Keys(prefix)
+        self._limits = limits or Limits()
+        self._redis = Executor(
+            url, self._keys, socket_timeout_s=socket_timeout_s, patience_s=patience_s, clock_offset=clock_offset
+        )
+        self._announced: dict[str, float] = {}
+        #: (queue, worker) of settlings whose answer was lost for good: they may have been done.
+        self._unsure: set[tuple[str, str]] = set()
+        #: What `sweep_inbox` takes from: the spool of this host, where it is used as a fallback.
+        self.inbox: Inbox | None = None
+
+    def be_patient(self, give_up: Callable[[], bool]) -> None:
+        self._redis.be_patient(give_up)
+
+    def be_silent(self) -> None:
+        self._redis.be_silent()
+
+    def be_brisk(self) -> None:
+        self._redis.be_brisk()
+
+    def be_quick(self) -> None:
+        self._redis.be_quick()
+
+    @property
+    def is_unsure(self) -> bool:
+        return self._redis.is_unsure
+
+    @property
+    def outage(self) -> Outage:
+        return self._redis.outage
+
+    @property
+    def destination(self) -> str:
+        return self._redis.destination
+
+    def ping(self) -> None:
+        """Raises StoreUnavailable where the server is away."""
+        self._redis.run(("PING",))
+
+    def after_fork(self) -> None:
+        self._redis.after_fork()
+
+    def close(self) -> None:
+        self._redis.close()
+
+    def _pack_jobs(self, jobs: Sequence[NewJob], max_pending: int = 0, counted: str = "") -> list[Arg]:
+        """The arguments of the script behind the number of the call."""
+        argv: list[Arg] = [self._limits.mark_ttl_ms, self._limits.remember_ms, counted, max_pending]
+        for job_id, row, priority, delay_ms, fire_ms, given, batch in jobs:
+            options = b""
+            if priority or delay_ms > 0 or fire_ms is not None or given or batch:
+                when = b"+%d" % delay_ms if delay_ms > 0 else b"0"
+                if fire_ms is not None:
+                    when = b"@%d" % max(0, fire_ms)
+                options = b"%d %b %d %b" % (priority, when, given, batch.encode())
+            argv += (job_id, row[1:], options)
+        return argv
+
+    def _announcement(self, queue: str) -> Command | None:
+        """Enters the queue into the registry: before a process's first enqueue, and again each minute."""
+        if time.monotonic() - self._announced.get(queue, float("-inf")) < 60:
+            return None
+        return ("SADD", self._keys.top("queues"), queue)

@@ -1,0 +1,74 @@
+"""Checks the Redis server's version and configuration."""
+
+from __future__ import annotations
+
+from batchq.core.store import Concern, StoreInfo
+from batchq.errors import InternalError, StoreDenied, StoreVersion
+from batchq.stores.redis.base import RedisBase
+
+#: The oldest server that has all that the scripts use (writes after TIME, SMISMEMBER, LPOP with a count).
+OLDEST = (7, 0)
+
+
+class RedisDiagnostics(RedisBase):
+    def info(self) -> StoreInfo:
+        """Raises StoreVersion for a server that is too old."""
+        fields = self._fields("server")
+        if fields is None:
+            self.ping()
+            return StoreInfo(f"{self._redis.scheme}://{self._redis.where}", "redis", "unknown")
+        version = fields.get("redis_version", "0")
+        if tuple(int(part) for part in version.split(".")[:2]) < OLDEST:
+            raise StoreVersion(
+                f"redis at {self._redis.where}: expected version 7.0 or newer, found {version}; "
+                "update the server, or name another in the url"
+            )
+        name = f"valkey {fields['valkey_version']}" if "valkey_version" in fields else f"redis {version}"
+        return StoreInfo(f"{self._redis.scheme}://{self._redis.where}", "redis", name)
+
+    def warnings(self) -> list[str]:
+        out: list[str] = []
+        if self.inbox is not None and (fault := self.inbox.fault()):
+            out.append(Concern(f"{fault}; until then nothing is forwarded", grave=True))
+        memory, persistence = self._fields("memory"), self._fields("persistence")
+        if memory is None or persistence is None:
+            return [*out, "INFO is forbidden to this user: nobody looked at version, eviction and persistence (+info)"]
+        policy = memory.get("maxmemory_policy", "noeviction")
+        if policy != "noeviction":
+            text = f"maxmemory-policy is {policy}: the server throws jobs away when it is full; set it to noeviction"
+            out.append(Concern(text, grave=True))
+        most, used = (int(memory.get(name, 0)) for name in ("maxmemory", "used_memory"))
+        if most and used > most * 0.9:
+            out.append(f"{used * 100 // most}% of maxmemory are in use: enqueues are refused when it is full")
+        if persistence.get("aof_enabled", "0") == "0":
+            saves = self._saves()
+            if saves is None:
+                out.append(
+                    "appendonly is off, and CONFIG GET is forbidden to this user: nobody looked whether it saves"
+                    " at all (+config|get)"
+                )
+            elif not saves:
+                text = "the server saves nothing (appendonly no, save ''): a restart loses all jobs"
+                out.append(Concern(text, grave=True))
+            else:
+                out.append(f"the server saves only now and then (save {saves}): a crash loses what came since")
+        return out
+
+    def _fields(self, section: str) -> dict[str, str] | None:
+        """A section of INFO; None where this user may not look."""
+        try:
+            text = self._redis.run(("INFO", section))[0]
+        except StoreDenied as error:
+            if "NOPERM" not in str(error):
+                raise
+            return None
+        return dict(line.split(":", 1) for line in text.decode().splitlines() if ":" in line)
+
+    def _saves(self) -> str | None:
+        """The save points; "" for none, None where this user may not look."""
+        try:
+            flat = self._redis.run(("CONFIG", "GET", "save"))[0]
+        except (StoreDenied, InternalError):
+            # NOPERM, or a server that has renamed the command away.
+            return None
+        return flat[1].decode() if len(flat) > 1 else ""

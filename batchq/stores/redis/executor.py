@@ -1,0 +1,270 @@
+"""Runs commands and Lua scripts for the Redis store. No other part of the store handles connections."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterable, Sequence
+from typing import NoReturn, TypeVar
+
+from batchq.core.store import Waiter
+from batchq.errors import QueueFull, StoreFull, StoreUnavailable
+from batchq.job import Claims, Mark
+from batchq.stores.redis.ahead import SentAhead
+from batchq.stores.redis.connect import Links
+from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.link import Link
+from batchq.stores.redis.outage import Outage
+from batchq.stores.redis.replies import Command, ErrorReply, Reply, Unreached, raise_for
+from batchq.stores.redis.scripts import COMMAND, Arg, Keys, Script, call, load, shipped
+from batchq.stores.redis.sync import Sync
+from batchq.stores.redis.waiting import EachWaiter, RedisStandingClaim, RedisWaiter
+
+__all__ = ["Command", "Executor", "Reply"]
+
+#: How often a call reloads its scripts. They can be flushed again between the load and the call.
+RELOADS = 50
+
+_T = TypeVar("_T")
+
+#: The line number in a script error.
+_AT_LINE = re.compile(r"on @user_script:(\d+)")
+
+#: A key in the text of a script.
+_AT_KEY = re.compile(r"KEYS\[(\d+)\]")
+
+_CLOCK_WITH_OFFSET = """
+local function clock()
+  local t = redis.call('TIME')
+  return tonumber(t[1]) * 1000000 + tonumber(t[2]) + tonumber(redis.call('GET', '%s') or 0)
+end
+local LATEST_MS = 2199023255551
+local function due_ms(us) return math.floor(us / 1000) end
+local function fire_ms(us, delay) return math.ceil(us / 1000) + delay end
+"""
+
+
+class Executor:
+    """Sends pipelines, loads missing scripts and turns error replies into exceptions."""
+
+    def __init__(
+        self, url: str, keys: Keys, *, socket_timeout_s: float, patience_s: float | None, clock_offset: bool
+    ) -> None:
+        self._keys = keys
+        self._connector = connector_for(url, socket_timeout_s=socket_timeout_s)
+        self._links = Links(self._connector, patience_s=patience_s)
+        self._replaced = {"clock": _CLOCK_WITH_OFFSET % keys.top("clock-offset")} if clock_offset else {}
+        self._scripts: dict[str, Script] = {}
+        self.has_clock_offset = clock_offset
+        self.scheme = self._connector.scheme
+        self.is_cluster = self._connector.is_cluster
+
+    @property
+    def where(self) -> str:
+        """The server's address, for messages."""
+        return self._links.where
+
+    @property
+    def is_unsure(self) -> bool:
+        return self._links.is_unsure
+
+    @property
+    def outage(self) -> Outage:
+        """The current or most recent outage."""
+        return self._links.outage
+
+    @property
+    def destination(self) -> str:
+        """Identifies the store by server, database and prefix. Contains no password."""
+        return f"{self._connector.place}/{self._connector.db} {self._keys.prefix}"
+
+    def be_patient(self, give_up: Callable[[], bool]) -> None:
+        # The master logs an outage once for all its workers.
+        self._links.patience_s, self._links.give_up = None, give_up
+        self._links.outage.tells_refusals = True
+        self.be_silent()
+
+    def be_silent(self) -> None:
+        self._links.outage.quiet = True
+
+    def be_brisk(self) -> None:
+        self._links.patience_s = 0
+        self.be_silent()
+
+    def be_quick(self) -> None:
+        """Fail at once during an outage, apart from one probe per second. For producers with a fallback spool."""
+        self._links.fails_fast = True
+
+    def script_call(
+        self, name: str, queue: str, argv: Iterable[Arg], owner: str = "", each: Sequence[str] = ()
+    ) -> Command:
+        return call(self._script(name), self._keys, queue, argv, owner=owner, each=each)
+
+    def run(self, *commands: Command) -> list[Reply]:
+        """Run commands that are safe to resend and change no job."""
+        return self._links.run(lambda link, again: self._ask(link, commands), writes=False)
+
+    def run_script(
+        self, name: str, queue: str, argv: Sequence[Arg], owner: str = "", each: Sequence[str] = ()
+    ) -> Reply:
+        command = self.script_call(name, queue, argv, owner, each)
+        return self._links.run(lambda link, again: self._ask(link, [command]), writes="/" not in name)[0]
+
+    def write(self, build: Callable[[bool], Sequence[Command]]) -> list[Reply]:
+        """Run the commands from `build(again)`. `again` is true if an earlier try may have been executed."""
+        return self._links.run(lambda link, again: self._ask(link, build(again)))
+
+    def write_each(self, commands: Sequence[Command]) -> list[Reply]:
+        """Run idempotent writes. The reply to a command refused for lack of memory is a StoreFull instance."""
+        return self._links.run(lambda link, again: self._full_in_place(link, commands))
+
+    def enqueue(
+        self, build: Callable[[Mark], Command], read: Callable[[Reply], _T], mark: Mark | None, announce: Command | None
+    ) -> tuple[_T, bool]:
+        """Run an enqueue under an idempotency key: `mark`, or the connection's next one.
+
+        `announce` is sent first, and its failure does not fail the enqueue. Returns the decoded reply and whether
+        `announce` succeeded. If the jobs may have been stored, the exception carries the key.
+        """
+        used: Mark | None = None
+        tries = 0
+        announced = False
+
+        def send(link: Link, again: bool) -> Reply:
+            nonlocal used, tries, announced
+            # A resent call keeps its key, even on another connection.
+            if used is None:
+                link.calls += 1
+                used = mark or Mark(link.lane, link.calls)
+            tries += 1
+            if announce is not None:
+                announced = not isinstance(link.ask([announce])[0], ErrorReply)
+            return self._ask(link, [build(used)])[0]
+
+        try:
+            return read(self._links.run(send)), announced
+        except StoreUnavailable as error:
+            error.mark = used if error.maybe else None
+            raise
+        except QueueFull as error:
+            error.mark = used if tries > 1 else None
+            raise
+
+    def enqueue_ahead(
+        self, build: Callable[[Mark], Command], read: Callable[[Reply], _T], mark: Mark | None
+    ) -> SentAhead[_T] | None:
+        """Send an enqueue without waiting for its reply. Returns None if no connection is ready."""
+        link = self._links.lend()
+        if link is None:
+            return None
+        link.calls += 1
+        used = mark or Mark(link.lane, link.calls)
+
+        def resend() -> _T:
+            try:
+                return self.enqueue(build, read, used, None)[0]
+            except StoreUnavailable as error:
+                # The first try may have been executed, whatever happened to the second.
+                error.maybe, error.mark = True, used
+                raise
+
+        return SentAhead(self._links, link, [build(used)], lambda replies: read(replies[0]), resend)
+
+    def write_ahead(
+        self, commands: Sequence[Command], read: Callable[[list[Reply]], _T], again: Callable[[], _T]
+    ) -> SentAhead[_T] | None:
+        """Send commands without waiting; `again` is called if they fail. Returns None if no connection is ready."""
+        link = self._links.lend()
+        if link is None:
+            return None
+
+        def resend() -> _T:
+            # The first try may still reach the server.
+            self._links.doubt()
+            return again()
+
+        return SentAhead(self._links, link, commands, read, resend)
+
+    def standing_claim(
+        self, key: str, build: Callable[[str, int, int], Command], read: Callable[[Reply], Claims | None]
+    ) -> RedisStandingClaim:
+        return RedisStandingClaim(self._links, key, build, read)
+
+    def waiter(self, keys: Sequence[str], *, takes_one: bool) -> Waiter:
+        if self._connector.is_cluster and len(keys) > 1:
+            return EachWaiter(self._links, keys, takes_one=takes_one)
+        return RedisWaiter(self._links, keys)
+
+    def sync(self) -> Sync:
+        """Return an object that asks the server whether it has persisted earlier writes."""
+        return Sync(self._links, self._ask)
+
+    def after_fork(self) -> None:
+        self._links.renew_after_fork()
+
+    def close(self) -> None:
+        self._links.forget()
+
+    def _script(self, name: str) -> Script:
+        script = self._scripts.get(name)
+        if script is None:
+            script = load(name, self._replaced) if self._replaced else shipped(name)
+            self._scripts[name] = script
+        return script
+
+    def _ask(self, link: Link, commands: Sequence[Command]) -> list[Reply]:
+        """Send commands and raise for the first error reply."""
+        replies = self._ask_all(link, commands)
+        for command, reply in zip(commands, replies, strict=True):
+            if isinstance(reply, ErrorReply):
+                self._raise_for(link, reply, command)
+        return replies
+
+    def _ask_all(self, link: Link, commands: Sequence[Command]) -> list[Reply]:
+        """Send commands, reloading scripts after NOSCRIPT. Error replies are returned, not raised."""
+        replies = link.ask(commands)
+        for _ in range(RELOADS):
+            missing = [
+                i for i, reply in enumerate(replies) if isinstance(reply, ErrorReply) and reply.code == "NOSCRIPT"
+            ]
+            if not missing:
+                break
+            texts = {script.sha: script.text for script in self._scripts.values()}
+            shas = list(dict.fromkeys(str(commands[i][1]) for i in missing))
+            fresh = link.ask([*(("SCRIPT", "LOAD", texts[sha]) for sha in shas), *(commands[i] for i in missing)])
+            loaded = dict(zip(shas, fresh, strict=False))
+            for i, reply in zip(missing, fresh[len(shas) :], strict=True):
+                refused = loaded[str(commands[i][1])]
+                replies[i] = refused if isinstance(refused, ErrorReply) else reply
+        return replies
+
+    def _full_in_place(self, link: Link, commands: Sequence[Command]) -> list[Reply]:
+        """Like `_ask`, but return StoreFull as a reply instead of raising it."""
+        replies = self._ask_all(link, commands)
+        for place, reply in enumerate(replies):
+            if isinstance(reply, ErrorReply):
+                try:
+                    self._raise_for(link, reply, commands[place])
+                except StoreFull as full:
+                    replies[place] = full
+        return replies
+
+    def _raise_for(self, link: Link, reply: ErrorReply, command: Command) -> NoReturn:
+        try:
+            raise_for(reply, self._links.where, *self._met_by(str(reply), command))
+        except Unreached:
+            # The address may lead to another server by now.
+            link.close()
+            raise
+
+    def _met_by(self, text: str, command: Command) -> tuple[str, str]:
+        """Return the command and the key that caused an error, as far as the script's failing line shows them."""
+        if command[0] != "EVALSHA":
+            return "", str(command[1]) if len(command) > 1 else ""
+        script = next((one for one in self._scripts.values() if one.sha == command[1]), None)
+        named = _AT_LINE.search(text)
+        if named is None or script is None:
+            return "", ""
+        lines = script.text.decode().splitlines()
+        line = lines[int(named[1]) - 1] if 0 < int(named[1]) <= len(lines) else ""
+        call, key = COMMAND.search(line), _AT_KEY.search(line)
+        return call[1].lower() if call else "", str(command[2 + int(key[1])]) if key else ""

@@ -1,0 +1,348 @@
+"""The Redis store. Each state transition is one script in `lua/`; docs/redis-layout.md describes the keys."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from typing import Any, ClassVar
+
+from batchq.core.gates import Admission
+from batchq.core.json import orjson
+from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Traits, Waiter
+from batchq.errors import StoreError, StoreFull
+from batchq.job import (
+    Buried,
+    Claim,
+    Claims,
+    Completed,
+    Exchange,
+    Lost,
+    Mark,
+    NewJob,
+    Outcome,
+    Promoted,
+    Released,
+    Renewal,
+    Retried,
+    Sealed,
+    Snoozed,
+)
+from batchq.lifecycle import State, Word
+from batchq.stores.redis import codec
+from batchq.stores.redis.ahead import SentAhead
+from batchq.stores.redis.diagnostics import RedisDiagnostics
+from batchq.stores.redis.executor import Command, Reply
+from batchq.stores.redis.forwarding import Adopted, Parcelled, RedisForwarding
+from batchq.stores.redis.reads import RedisReads
+from batchq.stores.redis.replies import denied
+from batchq.stores.redis.scripts import QUEUE_KEYS, Arg, commands, shipped
+from batchq.stores.redis.waiting import WAIT_S, RedisStandingClaim
+from batchq.tally import NewBatch
+
+__all__ = ["Adopted", "Parcelled", "RedisStore"]
+
+#: How many entries of the list of pending jobs one step may pass by: the server does nothing else meanwhile.
+WALK = 250_000
+
+
+class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
+    """Stores jobs in Redis 7.0 or newer, or in Valkey."""
+
+    #: Claims that may hold places at gates have come into this process: until then nobody looks for them.
+    meets_gates: ClassVar[bool] = False
+
+    traits = Traits(kind="redis", shared=True, durable=True, idle_wait_s=WAIT_S + 1.0)
+
+    def enqueue(
+        self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None, *, max_pending: int = 0
+    ) -> list[Word]:
+        if not jobs:
+            return []
+        chunks = list(codec.chunked(jobs, lambda job: len(job.row)))
+        if mark is not None and len(chunks) > 1:
+            raise ValueError(f"{len(jobs)} jobs do not fit one mark: at most {MAX_JOBS}, and {MAX_BYTES} bytes of rows")
+        words: list[Word] = []
+        for chunk in chunks:
+            words += self._enqueue(queue, chunk, mark, max_pending)
+        return words
+
+    def _enqueue(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None, max_pending: int) -> list[Word]:
+        announce = self._announcement(queue)
+        words, announced = self._redis.enqueue(
+            self._enqueue_call(queue, jobs, max_pending),
+            lambda reply: codec.read_enqueued(queue, jobs, reply, max_pending),
+            mark,
+            announce,
+        )
+        if announced:
+            self._announced[queue] = time.monotonic()
+        return words
+
+    def _enqueue_call(self, queue: str, jobs: Sequence[NewJob], max_pending: int) -> Callable[[Mark], Command]:
+        argv = self._pack_jobs(jobs, max_pending)
+        return lambda mark: self._redis.script_call("enqueue", queue, [mark.call, *argv], mark.lane)
+
+    def send_ahead(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None) -> SentAhead[list[Word]] | None:
+        if self._announcement(queue):
+            return None
+        return self._redis.enqueue_ahead(
+            self._enqueue_call(queue, jobs, 0), lambda reply: codec.read_enqueued(queue, jobs, reply), mark
+        )
+
+    def register(self, queue: str, worker: str, lease_ms: int) -> Word:
+        """Raises StoreDenied where this user lacks a right that some move needs."""
+        word, *lacks = self._redis.run_script("register", queue, [worker, lease_ms, *commands()])
+        if lacks:
+            raise denied(
+                self._redis.where, f"this user has no permissions to run the '{lacks[0].decode().lower()}' command"
+            )
+        return codec.WORDS[word]
+
+    def claim(self, queue: str, worker: str, want: int, held: int) -> Claims:
+        return self._claimed(
+            queue, self._redis.run_script("claim", queue, codec.claim_args(worker, want, held), worker)
+        )
+
+    def _claimed(self, queue: str, answer: Reply) -> Claims:
+        word = Word(answer[0].decode())
+        if word is Word.OK:
+            return Claims(word, codec.read_claims(queue, answer[1:]))
+        flat = answer[1:]
+        held = tuple(Claim(queue, flat[i].decode(), int(flat[i + 1]), b"") for i in range(0, len(flat), 2))
+        return Claims(word, held)
+
+    def renew(self, queue: str, workers: Sequence[str], lease_ms: int) -> Renewal:
+        words, *marks = self._redis.run_script("renew", queue, [lease_ms, *workers], each=workers)
+        triples = [(marks[i].decode(), marks[i + 1].decode(), int(marks[i + 2])) for i in range(0, len(marks), 3)]
+        return Renewal(tuple(codec.read_words(words)), tuple(triples))
+
+    def _settle(self, queue: str, worker: str, outcomes: Sequence[Outcome], again: bool) -> list[Word]:
+        return list(self.exchange(queue, worker, outcomes, 0, 0, again=again).words)
+
+    def _run_settling(self, queue: str, worker: str, build: Callable[[int], list[Command]], again: bool) -> list[Reply]:
+        """Runs an exchange that settles. `send(link, again)`: 1 where an earlier sending may have done it, also one
+        of an earlier call whose answer never came."""
+        again = again or (queue, worker) in self._unsure
+        try:
+            replies = self._redis.write(lambda sent_again: build(int(again or sent_again)))
+        except StoreError:
+            # Of several scripts those before and behind one that failed are done.
+            self._unsure.add((queue, worker))
+            raise
+        self._unsure.discard((queue, worker))
+        return replies
+
+    def _count_fenced(self, queue: str, words: Sequence[Word]) -> None:
+        """Counts refusals once they are heard. A script could not: a late copy of a call is refused as well, and that
+        is no fault of anybody's."""
+        stale = words.count(Word.STALE)
+        if stale:
+            # At maxmemory it is refused: the worker's log line has to do.
+            with suppress(StoreError):
+                self._redis.run(("HINCRBY", self._keys.of(queue, "meta"), "fenced", stale))
+
+    def complete(self, queue: str, worker: str, outcomes: Sequence[Completed], *, again: bool = False) -> list[Word]:
+        return self._settle(queue, worker, outcomes, again)
+
+    def retry(self, queue: str, worker: str, outcomes: Sequence[Retried], *, again: bool = False) -> list[Word]:
+        return self._settle(queue, worker, outcomes, again)
+
+    def bury(self, queue: str, worker: str, outcomes: Sequence[Buried], *, again: bool = False) -> list[Word]:
+        return self._settle(queue, worker, outcomes, again)
+
+    def snooze(self, queue: str, worker: str, outcomes: Sequence[Snoozed], *, again: bool = False) -> list[Word]:
+        return self._settle(queue, worker, outcomes, again)
+
+    def release(self, queue: str, worker: str, outcomes: Sequence[Released], *, again: bool = False) -> list[Word]:
+        return self._settle(queue, worker, outcomes, again)
+
+    def exchange(
+        self, queue: str, worker: str, outcomes: Sequence[Outcome], want: int, held: int, *, again: bool = False
+    ) -> Exchange:
+        calls = codec.outcome_calls(outcomes, gates=self.meets_gates)
+
+        def build(flag: int) -> list[Command]:
+            return self._exchange_commands(queue, worker, calls, want, held, flag)
+
+        replies = self._run_settling(queue, worker, build, again) if calls or want > 0 else []
+        answer = self._exchanged(queue, calls, replies, want)
+        if answer.claimed.word is Word.HELD and calls:
+            # The scripts were flushed between the two: the claim ran before the settling did.
+            answer = answer._replace(claimed=self.claim(queue, worker, want, held))
+        return answer
+
+    def exchange_ahead(
+        self, queue: str, worker: str, outcomes: Sequence[Outcome], want: int, held: int
+    ) -> SentAhead[Exchange] | None:
+        if (queue, worker) in self._unsure:
+            return None
+        calls = codec.outcome_calls(outcomes, gates=self.meets_gates)
+        return self._redis.write_ahead(
+            self._exchange_commands(queue, worker, calls, want, held, 0),
+            lambda replies: self._exchanged(queue, calls, replies, want),
+            lambda: self.exchange(queue, worker, outcomes, want, held, again=True),
+        )
+
+    def _exchange_commands(
+        self, queue: str, worker: str, calls: Sequence[codec.OutcomeCall], want: int, held: int, flag: int
+    ) -> list[Command]:
+        commands = [self._redis.script_call(name, queue, [flag, *argv], worker) for name, _, argv in calls]
+        if want > 0:
+            commands.append(self._redis.script_call("claim", queue, codec.claim_args(worker, want, held), worker))
+        return commands
+
+    def _exchanged(
+        self, queue: str, calls: Sequence[codec.OutcomeCall], replies: Sequence[Reply], want: int
+    ) -> Exchange:
+        """The answer that the replies make."""
+        found = {
+            place: word
+            for (_, places, _), reply in zip(calls, replies, strict=False)
+            for place, word in zip(places, codec.read_words(reply), strict=True)
+        }
+        words = tuple(found[place] for place in range(len(found)))
+        self._count_fenced(queue, words)
+        return Exchange(words, self._claimed(queue, replies[-1]) if want > 0 else Claims(Word.OK))
+
+    def promote(self, queue: str, limit: int = PROMOTE_LIMIT) -> Promoted:
+        argv = [limit, self._limits.remember_ms, self._limits.batch_keep_ms]
+        _, moved, first, now = self._redis.run_script("promote", queue, argv)
+        return Promoted(int(moved), int(first) - int(now) / 1000 if first else None)
+
+    def seal(self, queue: str, worker: str, expected_ms: int | None = None) -> Sealed:
+        expected: Arg = "" if expected_ms is None else expected_ms
+        answer = self._redis.run_script("seal", queue, [worker, expected], worker)
+        # Nobody knows here who has passed a gate: whoever reaps them looks.
+        RedisStore.meets_gates = True
+        claims = tuple(claim._replace(gated=True) for claim in codec.read_claims(queue, answer[1:]))
+        return Sealed(Word(answer[0].decode()), claims)
+
+    def reap(self, queue: str, worker: str, outcomes: Sequence[Lost]) -> int:
+        left = 0
+        for chunk in list(codec.chunked(outcomes, codec.error_bytes)) or [[]]:
+            left = int(
+                self._redis.run_script(
+                    codec.script_name("reap", chunk, gates=self.meets_gates),
+                    queue,
+                    [worker, *(arg for out in chunk for arg in codec.lost_args(out))],
+                    worker,
+                )
+            )
+        return left
+
+    def admit(self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False) -> list[Word]:
+        RedisStore.meets_gates = True
+        words: list[Word] = []
+        for chunk in codec.chunked(admissions, lambda one: sum(len(gate.name) + 60 for gate in one.gates)):
+            argv = [
+                arg
+                for claim, doors in chunk
+                for arg in (claim.id, claim.token, "\n".join(map(codec.gate_terms, doors)))
+            ]
+
+            def build(flag: int, argv: Sequence[Arg] = tuple(argv)) -> list[Command]:
+                return [self._redis.script_call("admit", queue, [flag, *argv], worker)]
+
+            words += codec.read_words(self._run_settling(queue, worker, build, again)[0])
+        return words
+
+    def trip(self, queue: str, gate: str, for_ms: int) -> None:
+        self._turn("trip", queue, gate, for_ms)
+
+    def mend(self, queue: str, gate: str) -> None:
+        self._turn("mend", queue, gate)
+
+    def _walks(self, queue: str, ids: Sequence[str]) -> Iterator[list[str]]:
+        """Parts of ids that may stand in the list of pending jobs: out of it each is found by a walk."""
+        if not ids:
+            return
+        length = int(self._redis.run(("LLEN", self._keys.of(queue, "pending")))[0])
+        most = max(1, WALK // max(1, length))
+        for chunk in codec.chunked(ids, len):
+            for at in range(0, len(chunk), most):
+                yield chunk[at : at + most]
+
+    def cancel(self, queue: str, ids: Sequence[str]) -> list[Word]:
+        return [
+            word
+            for part in self._walks(queue, ids)
+            for word in codec.read_words(self._redis.run_script("cancel", queue, part))
+        ]
+
+    def requeue(self, queue: str, ids: Sequence[str]) -> list[Word]:
+        return [
+            word
+            for part in codec.chunked(ids, len)
+            for word in codec.read_words(self._redis.run_script("requeue", queue, part))
+        ]
+
+    def purge(self, queue: str, state: State, ids: Sequence[str]) -> int:
+        if state not in (State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD):
+            return 0
+        parts = self._walks(queue, ids) if state is State.PENDING else codec.chunked(ids, len)
+        return sum(int(self._redis.run_script("purge", queue, [state.value, *part])) for part in parts)
+
+    def pause(self, queue: str) -> None:
+        self._turn("pause", queue)
+
+    def resume(self, queue: str) -> None:
+        self._turn("resume", queue)
+
+    def begin(self, queue: str, batch: NewBatch) -> Word:
+        argv: list[Arg] = [batch.id, orjson.dumps(batch.name), batch.on_complete, batch.on_success]
+        self._redis.run(("SADD", self._keys.top("queues"), queue))
+        return codec.read_words(self._redis.run_script("begin", queue, argv))[0]
+
+    def conclude(self, queue: str, batch_id: str) -> Word:
+        return codec.read_words(self._redis.run_script("conclude", queue, [batch_id]))[0]
+
+    def _turn(self, name: str, queue: str, *args: Arg) -> None:
+        """What a person switches. A copy that comes late must not undo what was done since: it carries the turn of
+        then."""
+        while True:
+            turn = self._redis.run(("HGET", self._keys.of(queue, "meta"), "turn"))[0] or b"0"
+            if self._redis.run_script(name, queue, [*args, turn])[0] == b"ok":
+                return
+
+    def wake_waiter(self, queues: Sequence[str]) -> Waiter:
+        return self._redis.waiter([self._keys.of(queue, "wake") for queue in queues], takes_one=True)
+
+    def standing_claim(self, queue: str) -> RedisStandingClaim:
+        return self._redis.standing_claim(
+            self._keys.of(queue, "wake"),
+            lambda worker, want, fresh_ms: self._redis.script_call(
+                "claim", queue, [*codec.claim_args(worker, want, 0), fresh_ms], worker
+            ),
+            lambda reply: None if reply[0] == b"asleep" else self._claimed(queue, reply),
+        )
+
+    def timer_waiter(self, queues: Sequence[str]) -> Waiter:
+        return self._redis.waiter([self._keys.of(queue, "timer") for queue in queues], takes_one=False)
+
+    def forget(self, queue: str) -> None:
+        """Takes away what is left of a queue whose jobs have all ended: for one that was made for a trial."""
+        self._redis.run(
+            ("DEL", *(self._keys.of(queue, name) for name in sorted(QUEUE_KEYS))),
+            ("SREM", self._keys.top("queues"), queue),
+        )
+
+    def publish(self, master: str, status: dict[str, Any], ttl_ms: int) -> None:
+        key = self._keys.top(f"master:{master}")
+        if not status:
+            self._redis.run(("DEL", key), ("ZREM", self._keys.top("masters"), master))
+            return
+        until = self.now_ms() + ttl_ms
+        # At maxmemory nobody is told: the work goes on.
+        with suppress(StoreFull):
+            self._redis.run(
+                ("SET", key, orjson.dumps(status), "PX", ttl_ms),
+                ("ZADD", self._keys.top("masters"), until, master),
+                ("ZREMRANGEBYSCORE", self._keys.top("masters"), "-inf", until - ttl_ms),
+            )
+
+    def before_fork(self) -> None:
+        """The child closes what it inherits, the parent goes on with it. What the child will use it finds read."""
+        for name in ("register", "claim", *(name for name, _, _ in codec.OUTCOMES.values())):
+            shipped(name)
+        commands()
