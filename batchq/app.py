@@ -26,9 +26,8 @@ from batchq.admin.jobs import (
     find_job,
     purge_jobs,
     queues_of,
-    read_stats,
-    spool_stats,
 )
+from batchq.admin.stats import read_stats, spool_stats
 from batchq.backoff import BackoffLike
 from batchq.batch import Batch, find_batch, list_batches
 from batchq.batch import around as _batch

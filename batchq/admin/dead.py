@@ -1,80 +1,77 @@
-"""The dead by their errors, for a screen: read a page at a time within the budget of commands, oldest first."""
+"""Failed jobs, grouped by error."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass, field
 
+from batchq.admin.jobs import Listing, queues_of
 from batchq.core.store import MAX_JOBS, Store
 from batchq.job import Job
 from batchq.lifecycle import State, Word
-from batchq.selection import Group, group
+from batchq.selection import Group, Selection, group
 
-#: Dead jobs that are read at a time: as many as one step carries, for a page costs the same whatever is on it.
-PAGE = MAX_JOBS
+
+def failure_groups(
+    store: Store, queue: str | None, chosen: Selection, *, by: str = "error", retrying: bool = False
+) -> list[Group]:
+    """Group the selected dead jobs, largest group first. `retrying` includes failed jobs that will run again."""
+    states = (State.DEAD, State.DELAYED, State.PENDING, State.ACTIVE) if retrying else (State.DEAD,)
+    return group(Listing(store, queues_of(store, queue), states, chosen=chosen, limit=None, cursor=""), by)
 
 
 @dataclass(slots=True)
-class Pile:
-    """One group with the ids of its jobs, and the newest of them."""
+class ErrorGroup:
+    """The ids of the dead jobs that share an error, and the newest of those jobs."""
 
     group: Group
+    newest: Job
     ids: list[str] = field(default_factory=list)
-    newest: Job | None = None
 
 
 @dataclass(slots=True)
-class Morgue:
-    """The dead of some queues. Read on the looker's thread, drawn from another."""
+class DeadJobs:
+    """The dead jobs of some queues, read one page at a time so that a live view can show partial results."""
 
     queues: list[str]
-    piles: dict[str, Pile] = field(default_factory=dict)
+    groups: dict[str, ErrorGroup] = field(default_factory=dict)
     read: int = 0
     complete: bool = False
     _cursor: str = ""
     _queue: int = 0
 
     @property
-    def sorted(self) -> list[Pile]:
-        """The greatest first."""
-        return sorted(self.piles.values(), key=lambda pile: (-len(pile.ids), pile.group.id))
+    def sorted(self) -> list[ErrorGroup]:
+        """The groups, largest first."""
+        return sorted(self.groups.values(), key=lambda errors: (-len(errors.ids), errors.group.id))
 
-    def read_on(self, store: Store) -> None:
-        """Reads one page more."""
+    def read_page(self, store: Store) -> None:
         if self._queue < len(self.queues):
-            page = store.jobs(self.queues[self._queue], State.DEAD, cursor=self._cursor, limit=PAGE)
-            self._take(page.jobs)
+            page = store.jobs(self.queues[self._queue], State.DEAD, cursor=self._cursor, limit=MAX_JOBS)
+            for job in page.jobs:
+                self._add(job)
             self._cursor = page.cursor
             if not page.cursor:
                 self._queue += 1
         self.complete = self._queue >= len(self.queues)
 
-    def _take(self, jobs: tuple[Job, ...]) -> None:
-        for job in jobs:
-            [found] = group([job])
-            pile = self.piles.get(found.id)
-            if pile is None:
-                pile = self.piles[found.id] = Pile(found)
-            elif found.last_ms >= pile.group.last_ms:
-                pile.group = found
-            pile.ids.append(job.id)
-            if pile.newest is None or job.since_ms >= pile.newest.since_ms:
-                pile.newest = job
-            self.read += 1
+    def _add(self, job: Job) -> None:
+        [found] = group([job])
+        errors = self.groups.setdefault(found.id, ErrorGroup(found, job))
+        if found.last_ms >= errors.group.last_ms:
+            errors.group = found
+        if job.since_ms >= errors.newest.since_ms:
+            errors.newest = job
+        errors.ids.append(job.id)
+        self.read += 1
 
-    def requeue(self, store: Store, pile: Pile) -> str:
-        """An errand: sends the group's jobs back."""
-        moved = 0
-        for ids in _chunks(pile.ids):
-            moved += store.requeue(pile.group.queue, ids).count(Word.OK)
-        self.piles.pop(pile.group.id, None)
-        return f"requeued {moved} of {pile.group.job}"
+    def requeue(self, store: Store, errors: ErrorGroup) -> int:
+        """Requeue the jobs of a group and return how many were requeued."""
+        count = store.requeue(errors.group.queue, errors.ids).count(Word.OK)
+        self.groups.pop(errors.group.id, None)
+        return count
 
-    def purge(self, store: Store, pile: Pile) -> str:
-        """An errand: removes the group's jobs for good."""
-        gone = sum(store.purge(pile.group.queue, State.DEAD, ids) for ids in _chunks(pile.ids))
-        self.piles.pop(pile.group.id, None)
-        return f"deleted {gone} of {pile.group.job}"
-
-
-def _chunks(ids: list[str]) -> list[list[str]]:
-    return [ids[at : at + MAX_JOBS] for at in range(0, len(ids), MAX_JOBS)]
+    def purge(self, store: Store, errors: ErrorGroup) -> int:
+        """Delete the jobs of a group and return how many were deleted."""
+        count = store.purge(errors.group.queue, State.DEAD, errors.ids)
+        self.groups.pop(errors.group.id, None)
+        return count

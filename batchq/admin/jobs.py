@@ -1,6 +1,6 @@
-"""What people do with jobs from outside: list, count, cancel, requeue, purge. Over any store, page by page.
+"""List, find, cancel, requeue and purge jobs on any store.
 
-A job's id does not say its queue; where none is given, each queue is asked.
+A job id does not identify its queue, so every queue is searched unless one is given.
 """
 
 from __future__ import annotations
@@ -8,11 +8,9 @@ from __future__ import annotations
 import difflib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from typing import Any
 
-from batchq.core.config import masked
 from batchq.core.store import Store
-from batchq.errors import ConfigError, StoreUnavailable
+from batchq.errors import ConfigError
 from batchq.job import Job, check_queue
 from batchq.lifecycle import COUNTED, State, Word
 from batchq.selection import Selection
@@ -124,41 +122,3 @@ def purge_jobs(store: Store, state: State, *, chosen: Selection, queue: str | No
                 if not cursor or (page.jobs and chosen.is_past(page.jobs[-1], now_ms)):
                     break
     return gone
-
-
-def read_stats(store: Store, url: str, *, since_ms: int, spool: dict[str, Any]) -> dict[str, Any]:
-    """Everything that is counted, in the shape that programs rely on. While the store is away `up` is false.
-
-    `url` is shown without its password. `since_ms`: since when the store is open in this process.
-    """
-    here = {"url": masked(url), "kind": store.traits.kind, "version": "", "up": True, "since_ms": since_ms}
-    out: dict[str, Any] = {"store": here, "queues": {}, "workers": [], "spool": spool}
-    try:
-        here["version"] = store.info().version
-        for name in store.queues():
-            stats = store.stats(name)
-            out["queues"][name] = {
-                "paused": stats.paused,
-                "counts": stats.counts,
-                "totals": stats.totals,
-                "oldest_pending_age_ms": stats.oldest_pending_age_ms,
-            }
-            circuits = [gate._asdict() for gate in store.gates(name, closed=False)]
-            if circuits:
-                out["queues"][name]["circuits"] = circuits
-        for master in store.masters():
-            out["workers"] += master.get("workers", [])
-    except StoreUnavailable as error:
-        return out | {"store": here | {"up": False, "error": str(error)}, "queues": {}, "workers": []}
-    return out
-
-
-def spool_stats(path: str) -> dict[str, Any]:
-    """What lies in a spool's inbox; nothing where there is none. A spool that can't be looked into says why."""
-    from batchq.spool.inbox import census
-
-    try:
-        found = census(path)
-    except OSError as error:
-        return {"path": path, "files": 0, "jobs": 0, "bad": 0, "error": str(error)}
-    return {"path": path, "files": found.files, "jobs": found.jobs, "bad": found.bad}

@@ -1,4 +1,4 @@
-"""What is known of a store, asked again and again by one thread within a budget of commands a second."""
+"""A live snapshot of queues and workers, refreshed by a thread that limits its load on the store."""
 
 from __future__ import annotations
 
@@ -9,52 +9,52 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any
 
-from batchq.admin.dead import Morgue
-from batchq.app import App
-from batchq.cli.status import longest_first
+from batchq.admin.dead import DeadJobs
+from batchq.admin.stats import workers_of
 from batchq.core.clock import SYSTEM
 from batchq.core.config import masked
 from batchq.core.store import Store
 from batchq.errors import BatchqError, StoreError
 from batchq.job import QueueStats
-from batchq.lifecycle import State
+from batchq.lifecycle import COUNTED, TOTALS, State
 
-#: Commands that may be sent to the store, a second. The rest of the queues has its turn in the next look.
+#: Store commands per second. Queues that do not fit into one poll are read in the next.
 BUDGET = 16
-#: What each question costs of it: how many commands a Redis is sent for it.
+#: The number of Redis commands that each query needs.
 STATS, QUEUES, MASTERS, PAGE = 2, 1, 3, 13
-#: The registries change seldom: masters speak each five seconds. When the next job is due is asked of one queue a time.
+#: How often to read the list of queues, the masters' reports, and one queue's next due time.
 QUEUES_S, MASTERS_S, DUE_S = 5.0, 2.5, 3.0
-#: Rates are those of so many seconds.
+#: The window over which rates are averaged.
 RATE_S = 5.0
-#: Points of the sparkline that are kept.
+#: The number of throughput samples to keep.
 POINTS = 400
 
-Errand = Callable[[Store], str]
+#: Runs on the poller's thread and returns a message for the user.
+Action = Callable[[Store], str]
 
 
 @dataclass(slots=True)
-class Queue:
-    """One queue as it was last seen."""
+class QueueSnapshot:
+    """The latest statistics of one queue. Times are on the monotonic clock."""
 
     name: str
     stats: QueueStats
+    #: When the queue was last read; 0 if never.
     seen: float
-    #: When the next delayed job is due, on the monotonic clock; None: none, or not known.
+    #: When the next delayed job is due, if known.
     due_at: float | None = None
-    #: (when, totals) of the last seconds.
     history: deque[tuple[float, dict[str, int]]] = field(default_factory=deque)
 
-    def see(self, stats: QueueStats, now: float) -> None:
+    def update(self, stats: QueueStats, now: float) -> None:
         if stats.totals["enqueued"] < self.stats.totals["enqueued"]:
-            self.history.clear()  # Another store, or one that has lost its data.
+            self.history.clear()  # The store was replaced or lost its data.
         self.stats, self.seen = stats, now
         self.history.append((now, stats.totals))
         while len(self.history) > 2 and now - self.history[1][0] >= RATE_S:
             self.history.popleft()
 
     def rate(self, *totals: str) -> float | None:
-        """What these totals grew by a second; None before the second look."""
+        """Return the combined growth of these totals per second, or None before the second sample."""
         if len(self.history) < 2:
             return None
         (then, old), (now, new) = self.history[0], self.history[-1]
@@ -62,180 +62,175 @@ class Queue:
 
 
 @dataclass(slots=True)
-class Known:
-    """All that is on the screen. Written by the looker alone, and read by the drawer: each field is replaced whole."""
+class Snapshot:
+    """The latest state of a store. Only the poller writes it; other threads may read it."""
 
     url: str
     kind: str
     version: str = ""
-    #: None: up. Else since when it is away, on the monotonic clock, and why.
-    away_since: float | None = None
-    why: str = ""
-    queues: dict[str, Queue] = field(default_factory=dict)
+    #: When the store became unavailable, and the error. None while it is available.
+    down_since: float | None = None
+    error: str = ""
+    queues: dict[str, QueueSnapshot] = field(default_factory=dict)
     masters: list[dict[str, Any]] = field(default_factory=list)
-    #: When the masters were heard.
-    heard: float = 0.0
-    #: Their words come by this host's control socket.
+    masters_at: float = 0.0
+    #: Whether `masters` came from the local control socket instead of the store.
     by_socket: bool = False
-    #: Jobs that were completed a second, a point a look.
+    #: Completed jobs per second, one sample per poll.
     throughput: deque[float] = field(default_factory=lambda: deque(maxlen=POINTS))
-    #: The answer to the last errand, and when it came.
-    said: str = ""
-    said_at: float = 0.0
-    #: Grows with each look.
-    looks: int = 0
+    #: The result of the last action.
+    message: str = ""
+    message_at: float = 0.0
+    #: Increases with every poll and action.
+    revision: int = 0
 
     @property
     def workers(self) -> list[dict[str, Any]]:
-        """Those that run longest first."""
-        return longest_first(worker for master in self.masters for worker in master.get("workers", []))
+        return workers_of(self.masters)
 
 
-class Looker(threading.Thread):
-    """Looks each `every_s`, and does errands between. Ends with `stop`."""
+class Poller(threading.Thread):
+    """Refreshes a snapshot every `every_s` seconds and runs actions between polls.
 
-    def __init__(self, app: App, every_s: float, local: Callable[[], dict[str, Any] | None]) -> None:
-        super().__init__(name="batchq-top", daemon=True)
-        self.known = Known(masked(app.settings.store_url), app.store.traits.kind)
-        self._app = app
+    `local` returns the status of this host's master. It is used while the store is unavailable.
+    """
+
+    def __init__(self, store: Store, url: str, every_s: float, local: Callable[[], dict[str, Any] | None]) -> None:
+        super().__init__(name="batchq-poller", daemon=True)
+        self.snapshot = Snapshot(masked(url), store.traits.kind)
+        #: If set, each poll reads one more page of these dead jobs.
+        self.reading: DeadJobs | None = None
+        self._store = store
         self._every_s = every_s
         self._local = local
-        self._errands: queue.SimpleQueue[Errand | None] = queue.SimpleQueue()
+        self._actions: queue.SimpleQueue[Action | None] = queue.SimpleQueue()
         self._queues_at = self._masters_at = self._due_at = 0.0
-        #: Whose turn it is, and whose to be asked when its next job is due.
-        self._turn = self._due_turn = 0
-        #: The dead that are to be read on.
-        self.reading: Morgue | None = None
-        self._point: tuple[float, int] | None = None
+        self._next_queue = self._next_due = 0
+        self._last_sample: tuple[float, int] | None = None
         self._spent = 0.0
-        #: worker -> when it was heard of last, its CPU time then, and its part of a CPU before that, in percent.
+        #: Worker id -> (report time, CPU time, CPU percentage).
         self._cpu: dict[str, tuple[int, int, float | None]] = {}
 
-    def ask(self, errand: Errand) -> None:
-        """Has something done with the store; its answer is shown."""
-        self._errands.put(errand)
+    def submit(self, action: Action) -> None:
+        self._actions.put(action)
 
     def stop(self) -> None:
-        self._errands.put(None)
+        self._actions.put(None)
 
     def run(self) -> None:
         due = 0.0
         while True:
             try:
-                errand = self._errands.get(timeout=max(0.0, due - SYSTEM.monotonic()))
+                action = self._actions.get(timeout=max(0.0, due - SYSTEM.monotonic()))
             except queue.Empty:
-                self.look()
+                self.poll()
                 due = SYSTEM.monotonic() + max(self._every_s, self._spent / BUDGET)
                 continue
-            if errand is None:
+            if action is None:
                 return
-            self._do(errand)
-            # What was changed is to be seen.
+            self._do(action)
+            # Poll soon, so that the effect of the action is visible.
             due = min(due, SYSTEM.monotonic() + 0.1)
 
-    def _do(self, errand: Errand) -> None:
+    def _do(self, action: Action) -> None:
         try:
-            said = errand(self._app.store)
+            message = action(self._store)
         except BatchqError as error:
-            said = str(error)
-        if said:
-            self.known.said, self.known.said_at = said, SYSTEM.monotonic()
-        self.known.looks += 1
+            message = str(error)
+        if message:
+            self.snapshot.message, self.snapshot.message_at = message, SYSTEM.monotonic()
+        self.snapshot.revision += 1
 
-    def look(self) -> None:
-        """One look at the store; at this host's pool where that is away."""
-        known = self.known
+    def poll(self) -> None:
+        """Refresh the snapshot once."""
+        snapshot = self.snapshot
         self._spent = 0.0
         try:
-            self._ask_store(self._app.store)
-            known.away_since = None
+            self._read_store()
+            snapshot.down_since = None
         except StoreError as error:
-            if known.away_since is None:
-                known.away_since = SYSTEM.monotonic()
-            known.why = str(error)
-            known.version = ""
+            if snapshot.down_since is None:
+                snapshot.down_since = SYSTEM.monotonic()
+            snapshot.error = str(error)
+            snapshot.version = ""
             self._masters_at = self._queues_at = 0.0
-            self._point = None
-        here = self._local() if known.away_since is not None else None
-        if here is not None:
-            self._hear([here], by_socket=True)
-        known.looks += 1
+            self._last_sample = None
+            if (local := self._local()) is not None:
+                self._set_masters([local], by_socket=True)
+        snapshot.revision += 1
 
-    def _ask_store(self, store: Store) -> None:
-        known, now = self.known, SYSTEM.monotonic()
-        if not known.version:
-            known.version = store.info().version
+    def _read_store(self) -> None:
+        store, snapshot, now = self._store, self.snapshot, SYSTEM.monotonic()
+        if not snapshot.version:
+            snapshot.version = store.info().version
             self._spent += 1
         if now >= self._queues_at:
-            names = store.queues()
+            snapshot.queues = {name: snapshot.queues.get(name) or _unread(name) for name in store.queues()}
             self._spent += QUEUES
-            known.queues = {name: known.queues.get(name) or _unseen(name) for name in names}
             self._queues_at = now + QUEUES_S
         if now >= self._masters_at:
-            self._hear(store.masters(), by_socket=False)
+            self._set_masters(store.masters(), by_socket=False)
             self._spent += MASTERS
             self._masters_at = now + MASTERS_S
-        self._ask_queues(store)
-        self._ask_due(store)
+        self._read_queues()
+        self._sample_throughput()
+        self._read_due_time()
         if self.reading is not None and not self.reading.complete:
-            self.reading.read_on(store)
+            self.reading.read_page(store)
             self._spent += PAGE
 
-    def _hear(self, masters: list[dict[str, Any]], *, by_socket: bool) -> None:
-        """What masters say; how busy a CPU their workers are follows from what they said before."""
+    def _set_masters(self, masters: list[dict[str, Any]], *, by_socket: bool) -> None:
+        """Store the masters' reports, adding each worker's CPU use since the previous report."""
         before, self._cpu = self._cpu, {}
         for master in masters:
             at = master.get("at_ms", 0)
             for worker in master.get("workers", []):
-                spent, (then, old, part) = worker.get("cpu_ms", 0), before.get(worker["id"], (at, 0, None))
+                spent, (then, old, percent) = worker.get("cpu_ms", 0), before.get(worker["id"], (at, 0, None))
                 if at > then:
-                    part = max(0.0, (spent - old) * 100 / (at - then))
-                worker["cpu"] = part
-                self._cpu[worker["id"]] = (at, spent, part)
-        self.known.masters, self.known.heard, self.known.by_socket = masters, SYSTEM.monotonic(), by_socket
+                    percent = max(0.0, (spent - old) * 100 / (at - then))
+                worker["cpu"] = percent
+                self._cpu[worker["id"]] = (at, spent, percent)
+        snapshot = self.snapshot
+        snapshot.masters, snapshot.masters_at, snapshot.by_socket = masters, SYSTEM.monotonic(), by_socket
 
-    def _ask_queues(self, store: Store) -> None:
-        """As many as the budget allows, the others in the next look."""
-        names = list(self.known.queues)
-        room = max(STATS, BUDGET * self._every_s)
-        for step in range(len(names)):
-            if self._spent + STATS > room and step:
-                break
-            name = names[(self._turn + step) % len(names)]
-            found = self.known.queues[name]
-            found.see(store.stats(name), SYSTEM.monotonic())
+    def _read_queues(self) -> None:
+        """Read queues in rotation until the budget is used, and at least one."""
+        queues = list(self.snapshot.queues.values())
+        for _ in queues:
+            current = queues[self._next_queue % len(queues)]
+            self._next_queue += 1
+            current.update(self._store.stats(current.name), SYSTEM.monotonic())
             self._spent += STATS
-            if not found.stats.counts["delayed"]:
-                found.due_at = None
-        else:
-            step = len(names)
-        self._turn = (self._turn + step) % len(names) if names else 0
-        self._note_throughput()
+            if not current.stats.counts["delayed"]:
+                current.due_at = None
+            if self._spent + STATS > BUDGET * self._every_s:
+                break
 
-    def _ask_due(self, store: Store) -> None:
-        """When the next job of one queue is due; the others have their turn."""
-        waiting = [one for one in self.known.queues.values() if one.stats.counts["delayed"]]
+    def _read_due_time(self) -> None:
+        """Read the next due time of one queue, in rotation."""
+        waiting = [one for one in self.snapshot.queues.values() if one.stats.counts["delayed"]]
         now = SYSTEM.monotonic()
         if not waiting or now < self._due_at:
             return
-        self._due_turn += 1
-        chosen = waiting[self._due_turn % len(waiting)]
-        page = store.jobs(chosen.name, State.DELAYED, limit=1).jobs
-        chosen.due_at = now + (page[0].since_ms - store.now_ms()) / 1000 if page else None
+        self._next_due += 1
+        current = waiting[self._next_due % len(waiting)]
+        jobs = self._store.jobs(current.name, State.DELAYED, limit=1).jobs
+        current.due_at = now + (jobs[0].since_ms - self._store.now_ms()) / 1000 if jobs else None
         self._spent += PAGE
         self._due_at = now + DUE_S
 
-    def _note_throughput(self) -> None:
-        seen = [one for one in self.known.queues.values() if one.seen]
-        done = sum(one.stats.totals["completed"] for one in seen)
-        now = SYSTEM.monotonic()
-        if self._point is not None and len(seen) == len(self.known.queues):
-            then, before = self._point
-            self.known.throughput.append(max(0.0, (done - before) / max(0.001, now - then)))
-        self._point = (now, done) if len(seen) == len(self.known.queues) else None
+    def _sample_throughput(self) -> None:
+        queues = self.snapshot.queues.values()
+        if not all(one.seen for one in queues):
+            self._last_sample = None
+            return
+        now, done = SYSTEM.monotonic(), sum(one.stats.totals["completed"] for one in queues)
+        if self._last_sample is not None:
+            then, before = self._last_sample
+            self.snapshot.throughput.append(max(0.0, (done - before) / max(0.001, now - then)))
+        self._last_sample = (now, done)
 
 
-def _unseen(name: str) -> Queue:
-    from batchq.lifecycle import COUNTED, TOTALS
-
-    return Queue(name, QueueStats(False, {state.value: 0 for state in COUNTED}, dict.fromkeys(TOTALS, 0), 0), 0.0)
+def _unread(name: str) -> QueueSnapshot:
+    stats = QueueStats(False, {state.value: 0 for state in COUNTED}, dict.fromkeys(TOTALS, 0), 0)
+    return QueueSnapshot(name, stats, 0.0)

@@ -1,9 +1,7 @@
-"""`batchq dead`: the morgue, put together by what the jobs died of."""
+"""`batchq dead`: dead jobs, grouped by error."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from itertools import chain
 from typing import TYPE_CHECKING
 
 import click
@@ -14,8 +12,6 @@ from batchq.cli.output import Column, Table, json_line, shorten, span
 from batchq.cli.params import reach, reaches_store, takes_json, takes_limit
 
 if TYPE_CHECKING:
-    from batchq.app import App
-    from batchq.job import Job
     from batchq.selection import Group
 
 #: What is named before its count: see `Group`.
@@ -63,12 +59,12 @@ def dead(
     batchq requeue --group 3f2a91bc      send one group back
     batchq purge -s dead --group 3f2a91bc
     """
-    from batchq.selection import group
+    from batchq.admin.dead import failure_groups
 
     with reach(url, prefix, only_look=True) as app:
         chosen.note_unknown(app)
         now_ms = app.store.now_ms()
-        groups = group(_failed(app, chosen, retrying), by)
+        groups = failure_groups(app.store, chosen.queue, chosen.what, by=by, retrying=retrying)
     shown = groups[:limit] if limit else groups
     if as_json:
         for one in shown:
@@ -85,16 +81,6 @@ def dead(
         say(f"batchq: {len(groups) - len(shown)} more groups; --limit 0 shows all")
     if not groups:
         say(f"batchq: no dead job{' or retry' if retrying else ''}{chosen}")
-
-
-def _failed(app: App, chosen: Chosen, retrying: bool) -> Iterator[Job]:
-    found: Iterator[Job] = app.jobs(state="dead", queue=chosen.queue, chosen=chosen.what)
-    if not retrying:
-        return found
-    # A retry waits, is ready or runs again: what has an error failed.
-    states = ("delayed", "pending", "active")
-    lists = (app.jobs(state=state, queue=chosen.queue, chosen=chosen.what) for state in states)
-    return chain(found, (job for one in lists for job in one))
 
 
 def _row(one: Group, by: str, now_ms: int, *, retrying: bool) -> tuple[str, ...]:

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from typing import Any
 
 import click
 
+from batchq.admin.stats import workers_of
 from batchq.cli.control import local_status, takes_pid_file
 from batchq.cli.endings import NO_STORE, complain, flush, say
 from batchq.cli.output import Column, Table, fields, json_line, named, on_terminal, span, write, write_whole_frames
@@ -168,7 +169,7 @@ def workers(as_json: bool, pid_file: str | None, url: str | None, prefix: str | 
                 raise
             say(f"batchq: {error} These are the workers of this host, by its control socket")
             masters = [here]
-    found = longest_first(worker for master in masters for worker in master.get("workers", []))
+    found = workers_of(masters)
     if as_json:
         for worker in found:
             json_line(worker, indent=False)
@@ -189,11 +190,6 @@ def workers(as_json: bool, pid_file: str | None, url: str | None, prefix: str | 
     flush()
     if not found:
         say(f"batchq: {'no worker has started yet' if masters else 'no master is running on this store'}")
-
-
-def longest_first(workers: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
-    """The worker whose job runs longest, then the others, then those without a job."""
-    return sorted(workers, key=lambda one: (not one.get("job"), -(one.get("running_ms") or 0), str(one.get("id"))))
 
 
 def _worker_row(worker: dict[str, Any]) -> Sequence[str]:

@@ -1,4 +1,4 @@
-"""What a master is told, by signals and through its control socket, in its own verbs."""
+"""Translate signals and control socket requests into calls on the master."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
-"""The `on_dead` hooks of jobs that died by reaping, or whose worker died before it had called them all. The master runs
-no code of the user's: it asks one worker at a time, by the scoreboard, and the next job follows when the hooks of the
-one before have been called.
+"""Dispatch `on_dead` hooks for jobs that were reaped, or whose worker died before it called them.
 
-What waits stands in the scoreboard's file as well, noted before the death: a reload goes on with it, and so does the
-next start beside the same pid file after a kill. So hooks are called at least once.
+The master runs no user code, so it asks a worker through the scoreboard, one job at a time. Pending hooks are recorded
+in the scoreboard file before the job is marked dead. They survive a reload, and a restart with the same pid file, so
+each hook is called at least once.
 """
 
 from __future__ import annotations
@@ -22,7 +21,7 @@ from batchq.worker.base import ORDER_SIGNAL
 MOST_TRIES = 3
 
 
-class Mourning:
+class DeadHooks:
     """`wanted`: the app has such hooks. What the image before this one noted waits."""
 
     def __init__(self, board: Scoreboard, *, wanted: bool) -> None:

@@ -1,7 +1,6 @@
-"""What a master does at the store: it keeps time and leases, reaps the dead, takes in what was dropped, says how it is.
+"""The master's periodic store tasks: promote due jobs, renew leases, reap workers, read the inbox and report status.
 
-One errand at a time, on one handle, each when it is due. An outage is one line in the log when it begins and one when
-it ends; meanwhile errands wait, and the master's loop has other things to do.
+Tasks run one at a time on one store handle. During an outage they are postponed, so the master's loop keeps running.
 """
 
 from __future__ import annotations
@@ -21,9 +20,9 @@ from batchq.errors import StoreDenied, StoreError, StoreFull, StoreUnavailable
 from batchq.job import Claim
 from batchq.lifecycle import Word
 from batchq.master.children import Child, Unreaped, is_stopped, named
-from batchq.master.dead_hooks import Mourning
+from batchq.master.dead_hooks import DeadHooks
 from batchq.master.limits import give_order
-from batchq.master.pool import Crew
+from batchq.master.pool import Pool
 from batchq.stores.recovery import LeaseWatch, TermsOf, expire, reap_left, reap_lost, reap_own
 from batchq.system import scoreboard
 
@@ -52,7 +51,7 @@ class Timers:
     fire: dict[str, float] = field(default_factory=dict)
 
 
-class Keeper:
+class Maintenance:
     """`names`: the queues that are served; `old_names`: those that workers of an older generation may hold claims of.
     `tell`: what is published of the master `master`; asked each few seconds.
     """
@@ -61,8 +60,8 @@ class Keeper:
         self,
         store: Store,
         settings: Settings,
-        crew: Crew,
-        mourning: Mourning,
+        pool: Pool,
+        dead_hooks: DeadHooks,
         selector: selectors.BaseSelector,
         *,
         names: Sequence[str],
@@ -75,8 +74,8 @@ class Keeper:
     ) -> None:
         self._store = store
         self._settings = settings
-        self._crew = crew
-        self._mourning = mourning
+        self._pool = pool
+        self._dead_hooks = dead_hooks
         self._selector = selector
         self._names = list(names)
         #: All queues that a worker of this master may hold claims of.
@@ -234,7 +233,7 @@ class Keeper:
         """Seconds until something is due here."""
         now, t = SYSTEM.monotonic(), self._timers
         wait = min(TICK_S, min(t.sweep, t.renew, t.watch, t.publish, *t.fire.values()) - now)
-        for dead in self._crew.unreaped:
+        for dead in self._pool.unreaped:
             wait = min(wait, max(REAP_S, dead.try_at - now))
         if self.outage_since is not None:
             wait = min(wait, self._try_at - now)
@@ -255,7 +254,7 @@ class Keeper:
         if any(due <= now for due in t.fire.values()):
             self.attempt(self._promote)
         # Cancel marks come with the renewals: while a job is active they are asked for each second.
-        at_work = self._crew.in_state(scoreboard.BUSY, scoreboard.STOPPING)
+        at_work = self._pool.in_state(scoreboard.BUSY, scoreboard.STOPPING)
         if now >= t.renew or (now >= t.renewed + TICK_S and at_work):
             t.renewed, t.renew = now, now + s.lease_ms / 3000
             self.renew()
@@ -270,10 +269,10 @@ class Keeper:
             t.expire = now + EXPIRE_S
             self._on_each(self._expire)
 
-    def _on_each(self, errand: Callable[[str], None]) -> None:
+    def _on_each(self, task: Callable[[str], None]) -> None:
         """For every queue that is served: one where it fails keeps it from no other."""
         for queue in self._names:
-            self.attempt(partial(errand, queue))
+            self.attempt(partial(task, queue))
 
     def _promote(self) -> None:
         """Moves what is due, and learns when the next one is. A full sweep is repeated at once."""
@@ -290,7 +289,7 @@ class Keeper:
     def renew(self, lease_ms: int | None = None) -> None:
         """The leases of all workers, where the store is there, and what is to be cancelled of what they run."""
         # A stopped child is not renewed: when its lease is over it is reaped like any other.
-        children = {c.slot.worker: c for c in self._crew if c.slot.worker and not is_stopped(c.pid)}
+        children = {c.slot.worker: c for c in self._pool if c.slot.worker and not is_stopped(c.pid)}
         if not children:
             return
         for queue in self.all_names:
@@ -311,10 +310,10 @@ class Keeper:
                     give_order(child, entry, run, scoreboard.CANCEL)
 
     def _look_for_lost(self, queue: str) -> None:
-        most, mourn = self._settings.max_lost, self._mourning.add
+        most, on_dead = self._settings.max_lost, self._dead_hooks.add
         for worker, end in self._watch.look(queue, self._store.leases(queue), SYSTEM.monotonic()):
             # One that can't be reaped stands in nobody's way.
-            self.attempt(partial(reap_lost, self._store, queue, worker, end, self._terms_of, most, mourn))
+            self.attempt(partial(reap_lost, self._store, queue, worker, end, self._terms_of, most, on_dead))
 
     def _ingest(self) -> None:
         """Takes in what other programs dropped into the store's inbox; the next round goes on where there is more."""
@@ -344,19 +343,19 @@ class Keeper:
     def reap_soon(self, *, last: bool = False) -> None:
         """Moves the claims of the dead, where there are any and the store is there. `last`: of all, now or never."""
         if last:
-            for dead in self._crew.unreaped:
+            for dead in self._pool.unreaped:
                 dead.try_at = 0.0
-        if self._crew.unreaped:
+        if self._pool.unreaped:
             self.attempt(self.reap)
 
     def reap(self) -> None:
         """The same. Raises StoreUnavailable; who is not reaped by then stays among the dead. One who can't be reaped
         stands in nobody's way, and is tried again, ever later."""
-        for dead in list(self._crew.unreaped):
+        for dead in list(self._pool.unreaped):
             if dead.try_at > SYSTEM.monotonic():
                 continue
-            if self._crew.goes_on(dead.worker):
-                self._crew.unreaped.remove(dead)
+            if self._pool.goes_on(dead.worker):
+                self._pool.unreaped.remove(dead)
                 continue
             try:
                 self._reap_one(dead)
@@ -369,11 +368,11 @@ class Keeper:
                 exc = None if isinstance(error, StoreError) else error
                 log.event("error", "reap_failed", worker=dead.worker, tries=dead.failures, error=str(error), exc=exc)
             else:
-                self._crew.unreaped.remove(dead)
+                self._pool.unreaped.remove(dead)
                 self._timers.sweep = 0.0
 
     def _reap_one(self, dead: Unreaped) -> None:
-        store, terms_of, mourn = self._store, self._terms_of, self._mourning.add
+        store, terms_of, on_dead = self._store, self._terms_of, self._dead_hooks.add
         max_lost, max_crashes = self._settings.max_lost, self._settings.max_crashes
         counted: Counter[str] = Counter()
         failed: Exception | None = None
@@ -389,9 +388,9 @@ class Keeper:
         for queue in sorted({*self.all_names, *store.queues()}) if is_lost else self.all_names:
             try:
                 if is_lost or is_anyones:
-                    counted += reap_left(store, queue, dead.worker, began, terms_of, max_lost, mourn, text)
+                    counted += reap_left(store, queue, dead.worker, began, terms_of, max_lost, on_dead, text)
                 else:
-                    counted += reap_own(store, queue, dead.worker, dead.death, began, terms_of, max_crashes, mourn)
+                    counted += reap_own(store, queue, dead.worker, dead.death, began, terms_of, max_crashes, on_dead)
             except StoreUnavailable:
                 raise
             except Exception as error:  # noqa: BLE001 - its claims on other queues are moved all the same

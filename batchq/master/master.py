@@ -2,7 +2,7 @@
 
 It forks the workers, owns their leases, keeps the time (promotes what is due), notices a dead worker at once and reaps
 it, enforces time limits, and stops everything in order. gunicorn's arbiter is the model. A signal handler only records
-the signal; the loop acts. What it does at the store: `keeper`; the workers: `crew`; reloads: `reload`; the end:
+the signal; the loop acts. What it does at the store: `maintenance`; the workers: `pool`; reloads: `reload`; the end:
 `stopping`.
 """
 
@@ -30,14 +30,14 @@ from batchq.master import commands as orders
 from batchq.master import spawn as newborn
 from batchq.master.children import Child, Unreaped, death_of, signal_group, signal_one
 from batchq.master.control import ControlServer
-from batchq.master.dead_hooks import Mourning
+from batchq.master.dead_hooks import DeadHooks
 from batchq.master.exporter import Exporter, Health
 from batchq.master.guardian import Guardian
 from batchq.master.handover import Heritage, Origin
 from batchq.master.limits import Limits
-from batchq.master.maintenance import TICK_S, Keeper
+from batchq.master.maintenance import TICK_S, Maintenance
 from batchq.master.orphans import clear_away
-from batchq.master.pool import Crew
+from batchq.master.pool import Pool
 from batchq.master.reload import Reload
 from batchq.master.report import log_started, log_workers, waiting_in_spool, workers_of
 from batchq.master.signals import Signals, unblock
@@ -98,9 +98,9 @@ class Master:
         self._burst = burst
         self._pid = os.getpid()
         self._notify = Notifier(self._pid)
-        self._crew = Crew(settings.processes)
-        self._stop = Stop(settings, self._crew)
-        self._reload = Reload(origin, settings, self._crew, self._notify)
+        self._pool = Pool(settings.processes)
+        self._stop = Stop(settings, self._pool)
+        self._reload = Reload(origin, settings, self._pool, self._notify)
         self._heritage = heritage
         self._early_signals = signals
         self._autoreload = watches_files
@@ -123,7 +123,7 @@ class Master:
     @property
     def _is_all_done(self) -> bool:
         """Nothing stands on the board that the next start would look after."""
-        return not self._crew.unreaped and not self._crew.children and not self._mourning.waiting
+        return not self._pool.unreaped and not self._pool.children and not self._dead_hooks.waiting
 
     def run(self) -> int:
         mine = False
@@ -135,9 +135,9 @@ class Master:
             else:
                 self._inherit(self._heritage)
             mine = True
-            self._mourning = Mourning(self._board, wanted=bool(self._app.dead_hooks))
+            self._dead_hooks = DeadHooks(self._board, wanted=bool(self._app.dead_hooks))
             if self._heritage is None:
-                self._mourning.gather()
+                self._dead_hooks.gather()
             self._store = open_store(self._settings.store_url, self._settings)
             self._store.be_brisk()
             attach_inbox(self._store, self._settings)
@@ -163,7 +163,7 @@ class Master:
         where = self._pid_file.board
         self._board = Scoreboard.at(where)
         death = Death("lost", "its master was killed")
-        self._crew.unreaped = [
+        self._pool.unreaped = [
             Unreaped(left.worker, death, left.runs) for left in clear_away(self._board, self._me, where)
         ]
 
@@ -175,10 +175,10 @@ class Master:
         self._life_r, self._life_w = left.life
         self._id, self._started_ms = left.master, left.started_ms
         if left.processes == self._settings.processes:
-            self._crew.want = left.want
+            self._pool.want = left.want
         self._reload.took_over(left.reloads, left.failed_reloads, again=left.again)
-        self._crew.children = left.workers(self._board)
-        self._crew.unreaped = left.dead()
+        self._pool.children = left.workers(self._board)
+        self._pool.unreaped = left.dead()
         self._signals.again(left.signals)
 
     def _run(self) -> int:
@@ -189,10 +189,10 @@ class Master:
             )
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._signals.fd, selectors.EVENT_READ)
-        self._keeper = self._new_keeper(self._heritage)
+        self._maintenance = self._new_maintenance(self._heritage)
         period_s = self._settings.watchdog_ms / 1000
-        self._stalls = Stalls(self._crew, self._keeper, period_s=period_s, patience_s=self._stop.last_grace_s)
-        met = self._keeper.begin(may_be_away=self._heritage is not None)
+        self._stalls = Stalls(self._pool, self._maintenance, period_s=period_s, patience_s=self._stop.last_grace_s)
+        met = self._maintenance.begin(may_be_away=self._heritage is not None)
         if met is None:
             return NO_STORE
         if self._heritage is None:
@@ -223,12 +223,12 @@ class Master:
         log.event("info", "stopped", pid=os.getpid(), code=self._code)
         return self._code
 
-    def _new_keeper(self, left: Heritage | None) -> Keeper:
-        return Keeper(
+    def _new_maintenance(self, left: Heritage | None) -> Maintenance:
+        return Maintenance(
             self._store,
             self._settings,
-            self._crew,
-            self._mourning,
+            self._pool,
+            self._dead_hooks,
             self._selector,
             names=self._names,
             old_names=[name for name in left.queues if name not in self._names] if left else [],
@@ -243,7 +243,7 @@ class Master:
 
     def _turn(self) -> bool:
         """One round; True when the master is to end."""
-        self._keeper.listen()
+        self._maintenance.listen()
         for key, mask in self._selector.select(self._patience()):
             if key.data is not None:
                 key.data(mask)
@@ -251,27 +251,27 @@ class Master:
         for number in came:
             orders.obey(self, number)
         if signal.SIGCHLD in came:
-            self._crew.lay_off_stopped()
+            self._pool.lay_off_stopped()
         self._bury_children()
         self._guardian.keep()
-        self._limits.enforce(list(self._crew), stopping=self._stop.interrupted)
-        self._keeper.keep_time()
+        self._limits.enforce(list(self._pool), stopping=self._stop.interrupted)
+        self._maintenance.keep_time()
         self._tell_manager()
         if (lost := streams.take_loss()) is not None:
             log.event("warning", "output_lost", bytes=lost.bytes, why=lost.why)
         for server in self._servers:
             server.tidy()
-        self._dumps.look(self._crew)
+        self._dumps.look(self._pool)
         if self.is_stopping:
             return self._stop.drive(others=self._offline is not None and self._offline.pid is not None)
         self._drive_offline()
-        self._mourning.drive(list(self._crew), quiet=self._board.quiet)
+        self._dead_hooks.drive(list(self._pool), quiet=self._board.quiet)
         if self._stalls.look(quiet=self._board.quiet):
             self._give_up(GAVE_UP, "the watchdog gave up")
         self._reload.drive()
-        while self._crew.is_short and self._spawn():
+        while self._pool.is_short and self._spawn():
             pass
-        if self._crew.retire_surplus():
+        if self._pool.retire_surplus():
             self._reload.replaced()
         if self._burst is not None and self._is_drained(self._burst):
             self.stop("burst", at_once=False)
@@ -280,7 +280,7 @@ class Master:
     def _patience(self) -> float:
         """How long the loop may sleep: to the next fire-time, sweep or limit."""
         now = SYSTEM.monotonic()
-        wait = self._keeper.patience()
+        wait = self._maintenance.patience()
         if self.is_stopping or self._burst is not None or not self._is_ready:
             wait = min(wait, SHORT_TICK_S)
         if self._stalls.look_s:
@@ -289,11 +289,11 @@ class Master:
             wait = min(wait, self._notify.beat_s)
         if self._dumps.due is not None:
             wait = min(wait, self._dumps.due - now)
-        if self._reload.is_replacing or self._mourning.is_under_way:
+        if self._reload.is_replacing or self._dead_hooks.is_under_way:
             wait = min(wait, REPLACE_TICK_S)
-        if len(self._crew) < self._crew.want and not self.is_stopping:
-            wait = min(wait, self._crew.spawn_at - now)
-        if self._limits.is_pressing(self._crew):
+        if len(self._pool) < self._pool.want and not self.is_stopping:
+            wait = min(wait, self._pool.spawn_at - now)
+        if self._limits.is_pressing(self._pool):
             wait = min(wait, SHORT_TICK_S)
         elif self._limits.may_come:
             wait = min(wait, TICK_S / 4)
@@ -302,12 +302,12 @@ class Master:
     def _tell_manager(self) -> None:
         """A sign of life, the title; and that the pool is ready, once a worker is up, or only the store is missing."""
         self._notify.beat()
-        self._title.say(f"{self.state}, {len(self._crew)} workers")
-        if not self._is_ready and (self._keeper.outage_since is not None or self._crew.some_up):
+        self._title.say(f"{self.state}, {len(self._pool)} workers")
+        if not self._is_ready and (self._maintenance.outage_since is not None or self._pool.some_up):
             self._is_ready = True
             self._notify.ready()
             # Who asks at once is not to hear of no worker until the next time.
-            self._keeper.publish_in(SHORT_TICK_S)
+            self._maintenance.publish_in(SHORT_TICK_S)
 
     # -- orders: see `orders`
 
@@ -317,7 +317,7 @@ class Master:
 
     @property
     def processes(self) -> int:
-        return self._crew.want
+        return self._pool.want
 
     @property
     def state(self) -> str:
@@ -347,8 +347,8 @@ class Master:
     def resize(self, want: int) -> None:
         """So many workers from now on; at least one."""
         want = max(1, min(MAX_PROCESSES, want))
-        if want != self._crew.want:
-            self._crew.want = want
+        if want != self._pool.want:
+            self._pool.want = want
             log.event("info", "resized", processes=want)
 
     def be_quiet(self, quiet: bool) -> None:
@@ -357,9 +357,9 @@ class Master:
             return
         self._board.quiet = quiet
         # The workers will have said so by then.
-        self._keeper.publish_in(SHORT_TICK_S)
-        log.event("info", "quiet" if quiet else "going_on", workers=len(self._crew))
-        for child in self._crew:
+        self._maintenance.publish_in(SHORT_TICK_S)
+        log.event("info", "quiet" if quiet else "going_on", workers=len(self._pool))
+        for child in self._pool:
             # An order that is none: it wakes who waits.
             signal_one(child.pid, ORDER_SIGNAL)
 
@@ -369,14 +369,14 @@ class Master:
             "info",
             "scoreboard",
             pid=self._pid,
-            workers=len(self._crew),
-            want=self._crew.want,
+            workers=len(self._pool),
+            want=self._pool.want,
             quiet=self._board.quiet,
-            unreaped=len(self._crew.unreaped),
-            store="up" if self._keeper.outage_since is None else "away",
+            unreaped=len(self._pool.unreaped),
+            store="up" if self._maintenance.outage_since is None else "away",
         )
-        log_workers(self._crew)
-        self._dumps.ask(self._crew)
+        log_workers(self._pool)
+        self._dumps.ask(self._pool)
 
     # -- what others are told
 
@@ -409,7 +409,7 @@ class Master:
         return made
 
     def _health(self) -> Health:
-        away = self._keeper.outage_since is not None
+        away = self._maintenance.outage_since is not None
         unready = "the store is away" if away else "" if self._is_ready else "no worker is up yet"
         if self.state in ("stopping", "quiet"):
             unready = self.state
@@ -417,8 +417,8 @@ class Master:
 
     def _tell(self) -> dict[str, object]:
         """What is published each few seconds; the service manager hears the short form of it."""
-        busy = len(self._crew.in_state(scoreboard.BUSY, scoreboard.STOPPING))
-        self._notify.status(f"{self.state}, {len(self._crew)} workers, {busy} busy")
+        busy = len(self._pool.in_state(scoreboard.BUSY, scoreboard.STOPPING))
+        self._notify.status(f"{self.state}, {len(self._pool)} workers, {busy} busy")
         return self.status()
 
     def status(self) -> dict[str, object]:
@@ -435,16 +435,16 @@ class Master:
             "failed_reloads": self._reload.failed,
             "reload_error": self._reload.error,
             "queues": self._names,
-            "outages": self._keeper.outages,
+            "outages": self._maintenance.outages,
             "spool": self._settings.spool if self._settings.fallback else "",
-            "workers": workers_of(self._crew),
+            "workers": workers_of(self._pool),
         }
 
     # -- children
 
     def _spawn(self) -> bool:
         """One worker more. False where there can't be one now."""
-        place = self._crew.free_place()
+        place = self._pool.free_place()
         slot = self._board.slot(place)
         slot.clear()
         slot.meter = self._meters.of(place) if self._meters is not None else None
@@ -453,11 +453,11 @@ class Master:
             pid, stacks_fd, asks_fd = newborn.fork(self._app, self._settings, self._queues, slot, self._let_go)
         except OSError as error:
             # No memory, or too many processes or files: those that there are work on.
-            log.event("error", "fork_failed", error=str(error), workers=len(self._crew))
-            self._crew.count_failed_fork()
+            log.event("error", "fork_failed", error=str(error), workers=len(self._pool))
+            self._pool.count_failed_fork()
             self._look_who_can_start(f"no process can be forked: {error}")
             return False
-        self._crew.add(Child(pid, place, slot, SYSTEM.monotonic(), stacks_fd=stacks_fd, asks_fd=asks_fd))
+        self._pool.add(Child(pid, place, slot, SYSTEM.monotonic(), stacks_fd=stacks_fd, asks_fd=asks_fd))
         log.event("debug", "spawned", worker=place, pid=pid)
         return True
 
@@ -468,19 +468,19 @@ class Master:
         self._store.after_fork()
         if self._pid_file is not None:
             self._pid_file.let_go()
-        self._keeper.let_go()
+        self._maintenance.let_go()
         self._guardian.let_go()
         self._selector.close()
         for server in self._servers:
             server.let_go()
-        for child in self._crew:
+        for child in self._pool:
             child.let_go()
 
     def _bury_children(self) -> None:
         """Notices the dead, kills what they left running, and reaps their claims."""
         while (dead := reap_child(self._kill_group_of)) is not None:
-            if (child := self._crew.bury(dead)) is not None:
-                self._mourning.bury(child)
+            if (child := self._pool.bury(dead)) is not None:
+                self._dead_hooks.bury(child)
                 self._look_who_can_start(death_of(dead.code).text)
             elif self._reload.is_check(dead.pid):
                 took_s = self._reload.checked(dead.code, stopping=self.is_stopping)
@@ -493,16 +493,16 @@ class Master:
                 self._watcher = None
                 log.event("warning", "not_watching", why=f"the watcher of files has ended with {dead.code}")
             # Else a stranger: adopted as PID 1, or a handler's.
-        self._keeper.reap_soon()
+        self._maintenance.reap_soon()
 
     def _kill_group_of(self, pid: int) -> None:
         """What handlers spawned goes with their worker; the group of a stranger is none of ours."""
-        if pid in self._crew.children or self._reload.is_check(pid):
+        if pid in self._pool.children or self._reload.is_check(pid):
             signal_group(pid, signal.SIGKILL)
 
     def _look_who_can_start(self, why: str) -> None:
-        if self._crew.cant_start and not self.is_stopping:
-            log.event("error", "workers_cant_start", tries=self._crew.young_deaths, why=why)
+        if self._pool.cant_start and not self.is_stopping:
+            log.event("error", "workers_cant_start", tries=self._pool.young_deaths, why=why)
             self._give_up(CANT_START, "workers can't start")
 
     def _give_up(self, code: int, why: str) -> None:
@@ -514,11 +514,11 @@ class Master:
     def _drive_offline(self) -> None:
         if self._offline is None:
             return
-        offline, away = self._offline, self._keeper.outage_since
+        offline, away = self._offline, self._maintenance.outage_since
         if away is not None:
             offline.drive(away)
         else:
-            self._keeper.attempt(lambda: offline.drive(None))
+            self._maintenance.attempt(lambda: offline.drive(None))
 
     def _serve_offline(self, shelf: Shelf) -> int:
         """Forks the pool that serves what waits here; its workers are as many as this one's."""
@@ -542,8 +542,8 @@ class Master:
         assert self._origin is not None
         # Nobody renews, and nobody gives a sign of life, while the app is imported.
         self._notify.beat(now=True)
-        self._keeper.renew(self._settings.lease_ms + int(took_s * 4000))
-        self._keeper.hang_up()
+        self._maintenance.renew(self._settings.lease_ms + int(took_s * 4000))
+        self._maintenance.hang_up()
         if self._offline is not None:
             # It ends by itself; should the store still be away, the next image begins another.
             self._offline.stop()
@@ -558,19 +558,19 @@ class Master:
             master=self._id,
             started_ms=self._started_ms,
             processes=self._settings.processes,
-            want=self._crew.want,
+            want=self._pool.want,
             shutdown_timeout_ms=self._settings.shutdown_timeout_ms,
-            queues=self._keeper.all_names,
+            queues=self._maintenance.all_names,
             reloads=self._reload.done,
             failed_reloads=self._reload.failed,
             again=self._reload.wanted,
-            outage_since=self._keeper.outage_since,
-            outages=self._keeper.outages,
+            outage_since=self._maintenance.outage_since,
+            outages=self._maintenance.outages,
             watcher=self._watcher,
             guardian_fd=self._guardian.fd,
             signals=self._signals.came(),
         )
-        left.keep(self._crew.children, self._crew.unreaped)
+        left.keep(self._pool.children, self._pool.unreaped)
         try:
             left.replace_process(self._origin)
         except Exception as error:  # noqa: BLE001 - whatever it is, the workers need this master
@@ -584,16 +584,16 @@ class Master:
     def _is_drained(self, burst: Burst) -> bool:
         """For --burst: nothing is left on any queue that is not paused, and nobody works."""
         before = self._work_done()
-        if self._crew.unreaped or self._mourning.waiting:
+        if self._pool.unreaped or self._dead_hooks.waiting:
             return False
         if any(state not in (scoreboard.IDLE, scoreboard.QUIET) for state, _ in before):
             return False
         # Race: a job that ran between the looks at two queues may have put another into the first.
-        return self._keeper.is_drained(wait_for_delayed=burst == "all") and self._work_done() == before
+        return self._maintenance.is_drained(wait_for_delayed=burst == "all") and self._work_done() == before
 
     def _work_done(self) -> list[tuple[int, int]]:
         """What each worker does, and how many jobs it has claimed so far."""
-        return [(child.slot.state, child.slot.claimed) for child in self._crew]
+        return [(child.slot.state, child.slot.claimed) for child in self._pool]
 
     def _end(self) -> None:
         """Whatever happened: no child is left, nothing is held that could be given back."""
@@ -602,15 +602,15 @@ class Master:
         if self._offline is not None and self._offline.pid is not None:
             # Its workers die with it; what they held is found by its lease.
             signal_one(self._offline.pid, signal.SIGKILL)
-        for child in self._crew:
-            self._crew.kill(child, "stopped with its master")
-        while self._crew.children:
+        for child in self._pool:
+            self._pool.kill(child, "stopped with its master")
+        while self._pool.children:
             self._bury_children()
-            if self._crew.children:
+            if self._pool.children:
                 time.sleep(0.005)
-        self._keeper.reap_soon(last=True)
+        self._maintenance.reap_soon(last=True)
         self._say_what_is_left()
-        self._keeper.close()
+        self._maintenance.close()
         self._guardian.close()
         for server in self._servers:
             server.close()
@@ -619,14 +619,14 @@ class Master:
             os.close(fd)
 
     def _say_what_is_left(self) -> None:
-        unmourned, unreaped = len(self._mourning.waiting), len(self._crew.unreaped)
+        pending_hooks, unreaped = len(self._dead_hooks.waiting), len(self._pool.unreaped)
         next_start = "" if self._pid_file is None else ", or the next start here"
-        if unmourned:
+        if pending_hooks:
             why = (
                 "the pool has ended" if self._pid_file is None else "the pool has ended; the next start here calls them"
             )
-            log.event("warning", "hooks_not_called", hook="on_dead", jobs=unmourned, why=why)
+            log.event("warning", "hooks_not_called", hook="on_dead", jobs=pending_hooks, why=why)
         if unreaped:
-            why = "the store is away" if self._keeper.outage_since is not None else "the store does not do it"
+            why = "the store is away" if self._maintenance.outage_since is not None else "the store does not do it"
             log.event("error", "not_given_back", workers=unreaped, why=f"{why}; leases will tell{next_start}")
             self._code = self._code or FAILED

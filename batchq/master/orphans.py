@@ -1,8 +1,7 @@
-"""What a killed master left on this host: processes that may live on, and claims that nobody will settle.
+"""Find and stop the processes that a killed master left behind, using its scoreboard.
 
-The scoreboard tells. Its master is gone: the next start holds the lock of the pid file while it reads, the guardian has
-seen the end. Its workers die with it (see `parent`), and what still lives is ended here: only what surely is theirs,
-never a stranger that has got an old pid. The claims are the sweeps' part.
+A process is killed only if it provably belonged to that pool, because pids are reused. The claims that the workers held
+are handled by `batchq.stores.recovery`.
 """
 
 from __future__ import annotations

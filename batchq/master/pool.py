@@ -1,6 +1,4 @@
-"""The workers of a pool as their master counts them: how many are missing or too many, how each ended. Forks nothing,
-and asks no store.
-"""
+"""The master's table of workers: how many are missing or surplus, and how each one exited."""
 
 from __future__ import annotations
 
@@ -24,7 +22,7 @@ FORK_MOST_S = 30.0
 
 
 @dataclass(slots=True)
-class Crew:
+class Pool:
     """All of them, those of an old generation too."""
 
     #: How many there are to be.

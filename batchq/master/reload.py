@@ -11,17 +11,17 @@ from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings
 from batchq.master.children import death_of, signal_group
 from batchq.master.handover import CHECK_S, Check, Origin
-from batchq.master.pool import Crew
+from batchq.master.pool import Pool
 from batchq.system.notify import Notifier
 
 
 class Reload:
     """`origin`: how the next image is started; without it there is no reload."""
 
-    def __init__(self, origin: Origin | None, settings: Settings, crew: Crew, notify: Notifier) -> None:
+    def __init__(self, origin: Origin | None, settings: Settings, pool: Pool, notify: Notifier) -> None:
         self._origin = origin
         self._settings = settings
-        self._crew = crew
+        self._pool = pool
         self._notify = notify
         #: One is asked for: it begins when none is under way.
         self.wanted = False
@@ -64,11 +64,11 @@ class Reload:
                 self.give_up()
             return
         # New workers that can't start must not keep out the code that mends them.
-        if not self.wanted or (self.is_replacing and not self._crew.young_deaths):
+        if not self.wanted or (self.is_replacing and not self._pool.young_deaths):
             return
         assert self._origin is not None
         self.wanted = False
-        log.event("info", "reloading", pid=self._notify.pid, workers=len(self._crew))
+        log.event("info", "reloading", pid=self._notify.pid, workers=len(self._pool))
         self._notify.reloading()
         try:
             self._check = Check(self._origin, self._settings)
@@ -99,7 +99,7 @@ class Reload:
         self.error = why
         self.failed += 1
         self._notify.ready()
-        log.event("error", "reload_failed", pid=self._notify.pid, why=why, workers=len(self._crew))
+        log.event("error", "reload_failed", pid=self._notify.pid, why=why, workers=len(self._pool))
 
     def replaced(self) -> None:
         """No old worker is left that claims."""
@@ -107,5 +107,5 @@ class Reload:
             return
         took_s, self._since = SYSTEM.monotonic() - self._since, None
         self.error = None
-        finishing = sum(child.old for child in self._crew)
+        finishing = sum(child.old for child in self._pool)
         log.event("info", "reloaded", pid=self._notify.pid, took_ms=int(took_s * 1000), finishing=finishing)

@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from batchq import __version__, log
-from batchq.admin.jobs import spool_stats
+from batchq.admin.stats import spool_stats
 from batchq.app import App
 from batchq.core.clock import monotonic_ns
 from batchq.core.config import Settings, masked

@@ -1,6 +1,4 @@
-"""The fork of a worker, and the child's side of it: from the master's memory to a worker. It finalises nothing that it
-inherited.
-"""
+"""Fork a worker and set up the child process. The child never finalizes objects inherited from the master."""
 
 from __future__ import annotations
 

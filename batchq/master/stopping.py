@@ -9,7 +9,7 @@ from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings
 from batchq.master.children import named, signal_one
 from batchq.master.limits import interrupt
-from batchq.master.pool import Crew
+from batchq.master.pool import Pool
 
 #: After an interrupt or a cancel at shutdown a handler has this long, or its grace if that is shorter.
 LAST_GRACE_S = 2.0
@@ -18,8 +18,8 @@ LAST_GRACE_S = 2.0
 class Stop:
     """The one of a pool: begun once, and hastened by `at_once`."""
 
-    def __init__(self, settings: Settings, crew: Crew) -> None:
-        self._crew = crew
+    def __init__(self, settings: Settings, pool: Pool) -> None:
+        self._pool = pool
         self._timeout_s = settings.shutdown_timeout_ms / 1000
         self.last_grace_s = min(LAST_GRACE_S, settings.grace_ms / 1000)
         #: When running jobs are interrupted; None: no stop is under way.
@@ -34,16 +34,16 @@ class Stop:
 
     def begin(self, why: str) -> None:
         """Running jobs may end, nothing more is claimed."""
-        log.event("info", "stopping", why=why, workers=len(self._crew))
+        log.event("info", "stopping", why=why, workers=len(self._pool))
         self._at = SYSTEM.monotonic() + self._timeout_s
-        for child in self._crew:
+        for child in self._pool:
             signal_one(child.pid, signal.SIGTERM)
 
     def at_once(self) -> None:
         """Waits for nobody any more."""
         self._killed = True
-        for child in self._crew:
-            self._crew.kill(child, "stopped at once")
+        for child in self._pool:
+            self._pool.kill(child, "stopped at once")
 
     def drive(self, *, others: bool) -> bool:
         """One step; True when nothing is left to wait for. `others`: processes beside the workers still stop."""
@@ -57,9 +57,9 @@ class Stop:
         if others and not self._killed:
             # They have the same time to stop in, and a moment to give back what they interrupt.
             return now >= self._at + 2 * self.last_grace_s
-        return not self._crew.children and (not self._crew.unreaped or self._killed or now >= self._at)
+        return not self._pool.children and (not self._pool.unreaped or self._killed or now >= self._at)
 
     def _interrupt(self) -> None:
-        for child in self._crew:
+        for child in self._pool:
             log.event("warning", "interrupted", worker=child.slot.worker, **named(child.runs()))
             interrupt(child)

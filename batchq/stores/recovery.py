@@ -1,7 +1,7 @@
-"""What a master does for jobs that nobody holds any more: reaping its own dead workers and those of other hosts.
+"""Recover the jobs of dead workers, on this host or another.
 
-The order is what makes it safe: seal, move each claim by its token, remove the lease entry. A reaper that dies at any
-point leaves a sealed entry, which any sweep finishes. Forks nothing and waits for nothing.
+The order matters: seal the worker, move each claim using its token, then remove the lease. If the process dies midway,
+the sealed lease remains and any master's next sweep finishes the work.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ TermsOf = Callable[[Claim], Terms]
 #: When the handler of a claim was called, in ms since the epoch; 1: nobody knows; 0: it had not been.
 Began = Callable[[Claim], int]
 #: Told the queue and the id of a job that is about to die, before the store is: see `on_dead`.
-Mourn = Callable[[str, str], None]
+OnDead = Callable[[str, str], None]
 
 
-def nobody(queue: str, job_id: str) -> None:
-    """Mourns nobody."""
+def ignore_dead(queue: str, job_id: str) -> None:
+    """The callback for callers that have no `on_dead` hooks."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,7 @@ def reap_own(
     began: Began,
     terms_of: TermsOf,
     max_crashes: int,
-    mourn: Mourn,
+    on_dead: OnDead,
 ) -> Counter[str]:
     """Reaps a worker whose end this master saw. Counts what became of its claims, by verb.
 
@@ -83,7 +83,7 @@ def reap_own(
     released = [fate for fate in fates if isinstance(fate, Released)]
     for fate in retried:
         if fate.is_last:
-            mourn(queue, fate.claim.id)
+            on_dead(queue, fate.claim.id)
     # A worker's last settling may still arrive: what it settled is not current any more, and that is no fault.
     for outcome, word in zip(retried, store.retry(queue, worker, retried, again=True), strict=True):
         counted["dead" if word is Word.DEAD else "retried"] += 1
@@ -104,15 +104,21 @@ def reap_own(
     return counted
 
 
-def _mourn_lost(queue: str, lost: Sequence[Lost], mourn: Mourn) -> None:
+def _report_lost(queue: str, lost: Sequence[Lost], on_dead: OnDead) -> None:
     """Those whose last loss this is; a cancel mark may end them otherwise."""
     for one in lost:
         if one.claim.lost + 1 >= one.max_lost:
-            mourn(queue, one.claim.id)
+            on_dead(queue, one.claim.id)
 
 
 def reap_lost(
-    store: Store, queue: str, worker: str, expected_ms: int, terms_of: TermsOf, max_lost: int, mourn: Mourn = nobody
+    store: Store,
+    queue: str,
+    worker: str,
+    expected_ms: int,
+    terms_of: TermsOf,
+    max_lost: int,
+    on_dead: OnDead = ignore_dead,
 ) -> int:
     """Reaps a worker whose lease is over: nobody knows what ran. Answers how many jobs were moved.
 
@@ -126,7 +132,7 @@ def reap_lost(
     for claim in sealed.claims:
         entry = pack_error("WorkerLost", f"the lease of worker {worker} is over", attempt=claim.attempt, at_ms=now_ms)
         lost.append(Lost(claim, terms_of(claim).backoff.delay_ms(claim.lost + 1), max_lost, entry))
-    _mourn_lost(queue, lost, mourn)
+    _report_lost(queue, lost, on_dead)
     store.reap(queue, worker, lost)
     if lost:
         log.event("warning", "reaped_lost", queue=queue, worker=worker, jobs=len(lost), why="lease expired")
@@ -140,7 +146,7 @@ def reap_left(
     began: Began,
     terms_of: TermsOf,
     max_lost: int,
-    mourn: Mourn,
+    on_dead: OnDead,
     text: str,
 ) -> Counter[str]:
     """Reaps a worker that went down with its master, or with several jobs under way of which any may have taken it
@@ -170,7 +176,7 @@ def reap_left(
     held = {one.claim.id for one in lost}
     released = [Released(claim) for claim in sealed.claims if claim.id not in held]
     given_back = len(store.release(queue, worker, released, again=True))
-    _mourn_lost(queue, lost, mourn)
+    _report_lost(queue, lost, on_dead)
     store.reap(queue, worker, lost)
     return Counter(released=given_back, lost=len(lost))
 

@@ -88,7 +88,7 @@ def test_wheel_works_from_outside_the_checkout(artifacts: Path, tmp_path: Path) 
 
 def test_the_checkout_is_what_an_editable_install_imports(tmp_path: Path) -> None:
     """The links resolve: `batchq.spool` and the scripts come from the folders at the top."""
-    code = "import batchq.spool, batchq.stores.redis.scripts, pathlib; print(pathlib.Path(batchq.spool.__file__).resolve())"
+    code = "import batchq.spool, batchq.stores.redis.scripts, os; print(os.path.realpath(batchq.spool.__file__))"
     where = Path(run(sys.executable, "-c", code, cwd=tmp_path).strip())
     assert where.is_relative_to(ROOT / "spool") or "site-packages" in where.parts
     for link in ("lua", "spool"):

@@ -8,8 +8,8 @@ from typing import Any
 
 from rich.text import Text
 
-from batchq.admin.dead import Morgue, Pile
-from batchq.admin.snapshot import Known, Looker, Queue
+from batchq.admin.dead import DeadJobs, ErrorGroup
+from batchq.admin.snapshot import Poller, QueueSnapshot, Snapshot
 from batchq.cli.output import clean, shorten, span
 
 #: Below that nothing of use fits.
@@ -33,12 +33,12 @@ class View:
     top: int = 0
     #: What stands on that line: a queue, or a group of the dead. It stays selected, wherever its line goes meanwhile.
     chosen: str = ""
-    morgue: Morgue | None = None
-    #: The queue that was selected before the morgue was opened.
+    dead: DeadJobs | None = None
+    #: The queue that was selected before the list of dead jobs was opened.
     queue: str = ""
     #: A question that waits for y or n, and what a yes does.
     question: str = ""
-    answer: Callable[[Looker], None] = lambda looker: None
+    answer: Callable[[Poller], None] = lambda poller: None
     #: The terminal has block characters.
     blocks: bool = True
 
@@ -51,20 +51,20 @@ def settle(view: View, keys: Sequence[str]) -> None:
     view.chosen = keys[view.place] if keys else ""
 
 
-def screen(known: Known, view: View, columns: int, rows: int, now: float) -> list[Text]:
+def screen(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) -> list[Text]:
     """All lines of the screen."""
     if columns < LEAST_COLUMNS or rows < LEAST_ROWS:
         return _fit([Text(f"too small: {columns}x{rows}"[:columns])], columns, rows)
-    lines = _head(known, columns, now, blocks=view.blocks)
+    lines = _head(snapshot, columns, now, blocks=view.blocks)
     body = rows - len(lines) - 1
     if view.page == "main":
-        lines += _main(known, view, columns, body, now)
+        lines += _main(snapshot, view, columns, body, now)
     elif view.page == "dead":
-        lines += _dead(view, columns, body, known)
+        lines += _dead(view, columns, body, snapshot)
     else:
         lines += _error(view, body)
     lines = _fit(lines, columns, rows - 1)
-    return [*lines, _foot(known, view, columns, now)]
+    return [*lines, _foot(snapshot, view, columns, now)]
 
 
 def _fit(lines: list[Text], columns: int, rows: int) -> list[Text]:
@@ -111,20 +111,20 @@ def rate(number: float | None) -> str:
 # -- the head: store, sums, throughput
 
 
-def _head(known: Known, columns: int, now: float, *, blocks: bool) -> list[Text]:
-    if known.away_since is None:
-        state = Text(known.version or "connecting", style="green")
+def _head(snapshot: Snapshot, columns: int, now: float, *, blocks: bool) -> list[Text]:
+    if snapshot.down_since is None:
+        state = Text(snapshot.version or "connecting", style="green")
     else:
-        state = Text(f"AWAY for {span((now - known.away_since) * 1000)}", style="bold red")
-    url = cell(known.url, max(10, columns - state.cell_len - 14)).plain.rstrip()
+        state = Text(f"AWAY for {span((now - snapshot.down_since) * 1000)}", style="bold red")
+    url = cell(snapshot.url, max(10, columns - state.cell_len - 14)).plain.rstrip()
     first = Text.assemble(("batchq top", "bold"), "  ", url, "  ", state)
-    return [first, _sums(known), _spark(known, columns, blocks=blocks)]
+    return [first, _sums(snapshot), _spark(snapshot, columns, blocks=blocks)]
 
 
-def _sums(known: Known) -> Text:
-    if known.away_since is not None:
-        return Text(shorten(clean(known.why), 300), style="red")
-    queues = known.queues.values()
+def _sums(snapshot: Snapshot) -> Text:
+    if snapshot.down_since is not None:
+        return Text(shorten(clean(snapshot.error), 300), style="red")
+    queues = snapshot.queues.values()
     sums = {state: sum(one.stats.counts[state] for one in queues) for state in ("pending", "delayed", "active", "dead")}
     lag = max((one.stats.oldest_pending_age_ms for one in queues if one.stats.counts["pending"]), default=0)
     parts = [f"{state} {count(number)}" for state, number in sums.items()]
@@ -138,9 +138,9 @@ def _sums(known: Known) -> Text:
     return line
 
 
-def _spark(known: Known, columns: int, *, blocks: bool) -> Text:
+def _spark(snapshot: Snapshot, columns: int, *, blocks: bool) -> Text:
     """Completed a second; as wide as there is room, the newest at the right end."""
-    points = list(known.throughput)
+    points = list(snapshot.throughput)
     label = f" {rate(points[-1] if points else None)}/s done, most {rate(max(points, default=None))}"
     ink = "▁▂▃▄▅▆▇█" if blocks else "_.-=+*%#"
     room = max(0, columns - len(label))
@@ -153,23 +153,23 @@ def _spark(known: Known, columns: int, *, blocks: bool) -> Text:
 # -- the main page: queues above, workers below
 
 
-def _main(known: Known, view: View, columns: int, rows: int, now: float) -> list[Text]:
-    names = list(known.queues)
-    workers = known.workers
+def _main(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) -> list[Text]:
+    names = list(snapshot.queues)
+    workers = snapshot.workers
     # Half for each; what one does not need is the other's.
     want_queues, want_workers = len(names) + 1, len(workers) + 2
     room = min(want_queues, max(rows // 2, rows - want_workers))
     settle(view, names)
     first = max(0, min(view.place - (room - 2), len(names) - (room - 1))) if room > 1 else 0
-    lines = [_queue_titles(columns, "QUEUE" if known.away_since is None else "LAST SEEN")]
+    lines = [_queue_titles(columns, "QUEUE" if snapshot.down_since is None else "LAST SEEN")]
     lines += [
-        _queue(known.queues[names[at]], columns, now, selected=at == view.place, stale=known.away_since)
+        _queue(snapshot.queues[names[at]], columns, now, selected=at == view.place, stale=snapshot.down_since)
         for at in range(first, min(len(names), first + room - 1))
     ]
     if not names:
-        lines.append(Text("no queue yet: nothing was ever enqueued" if known.away_since is None else ""))
+        lines.append(Text("no queue yet: nothing was ever enqueued" if snapshot.down_since is None else ""))
     rest = rows - len(lines)
-    return [*lines, *_workers(known, workers, columns, rest, now)]
+    return [*lines, *_workers(snapshot, workers, columns, rest, now)]
 
 
 #: (title, width), the name's is what is left.
@@ -199,7 +199,7 @@ def _queue_titles(columns: int, first: str) -> Text:
     return row([cell(first, name), *(cell(title, width, right=True) for title, width in chosen)], "bold")
 
 
-def _queue(one: Queue, columns: int, now: float, *, selected: bool, stale: float | None) -> Text:
+def _queue(one: QueueSnapshot, columns: int, now: float, *, selected: bool, stale: float | None) -> Text:
     chosen, name = _queue_columns(columns)
     counts, totals = one.stats.counts, one.stats.totals
     due = None if one.due_at is None or one.due_at < now else (one.due_at - now) * 1000
@@ -239,13 +239,17 @@ def _width(shown: Iterable[tuple[str, int]]) -> int:
     return sum(width + 1 for _, width in shown)
 
 
-def _workers(known: Known, workers: Sequence[dict[str, Any]], columns: int, rows: int, now: float) -> list[Text]:
+def _workers(snapshot: Snapshot, workers: Sequence[dict[str, Any]], columns: int, rows: int, now: float) -> list[Text]:
     if rows < 2:
         return []
     hosts = len({worker.get("host") for worker in workers})
     busy = sum(worker.get("state") == "busy" for worker in workers)
-    source = ", by the control socket" if known.by_socket else ""
-    age = f", as of {span((now - known.heard) * 1000)} ago" if known.heard and now - known.heard >= 4 else ""
+    source = ", by the control socket" if snapshot.by_socket else ""
+    age = (
+        f", as of {span((now - snapshot.masters_at) * 1000)} ago"
+        if snapshot.masters_at and now - snapshot.masters_at >= 4
+        else ""
+    )
     title = f"{len(workers)} workers, {busy} busy, on {hosts} host{'' if hosts == 1 else 's'}{source}{age}"
     if not workers:
         title = f"no workers{source}{age}"
@@ -292,57 +296,57 @@ def _worker(worker: dict[str, Any], shown: Sequence[tuple[str, int]], host: int,
     return row([*cells, cell(named[0], handler, style="cyan" if busy else ""), cell(named[1], job)])
 
 
-# -- the morgue
+# -- the list of dead jobs
 
 
-def _dead(view: View, columns: int, rows: int, known: Known) -> list[Text]:
-    assert view.morgue is not None
-    piles = view.morgue.sorted
-    whole = sum(known.queues[name].stats.counts["dead"] for name in view.morgue.queues if name in known.queues)
-    part = "" if view.morgue.complete else f" ({view.morgue.read:,} read so far)"
+def _dead(view: View, columns: int, rows: int, snapshot: Snapshot) -> list[Text]:
+    assert view.dead is not None
+    groups = view.dead.sorted
+    whole = sum(snapshot.queues[name].stats.counts["dead"] for name in view.dead.queues if name in snapshot.queues)
+    part = "" if view.dead.complete else f" ({view.dead.read:,} read so far)"
     lines = [
         Text(
-            f"{whole:,} dead in {', '.join(view.morgue.queues)}{part}: {len(piles)} group{'s' * (len(piles) != 1)}",
+            f"{whole:,} dead in {', '.join(view.dead.queues)}{part}: {len(groups)} group{'s' * (len(groups) != 1)}",
             style="bold",
         )
     ]
-    settle(view, [pile.group.id for pile in piles])
+    settle(view, [errors.group.id for errors in groups])
     handler = max(10, columns // 5)
     lines.append(
         row([cell("COUNT", 7, right=True), cell("HANDLER", handler), cell("ERROR", columns - handler - 9)], "bold")
     )
     room = rows - len(lines)
-    first = max(0, min(view.place - room + 1, len(piles) - room))
-    shown = range(first, min(len(piles), first + room))
-    return lines + [_pile(piles[at], handler, columns, selected=at == view.place) for at in shown]
+    first = max(0, min(view.place - room + 1, len(groups) - room))
+    shown = range(first, min(len(groups), first + room))
+    return lines + [_group_row(groups[at], handler, columns, selected=at == view.place) for at in shown]
 
 
-def _pile(pile: Pile, handler: int, columns: int, *, selected: bool) -> Text:
-    error = shorten(pile.group.shown, 400)
+def _group_row(errors: ErrorGroup, handler: int, columns: int, *, selected: bool) -> Text:
+    error = shorten(errors.group.shown, 400)
     cells = [
-        cell(count(len(pile.ids)), 7, right=True),
-        cell(pile.group.job, handler),
+        cell(count(len(errors.ids)), 7, right=True),
+        cell(errors.group.job, handler),
         cell(error, columns - handler - 9),
     ]
     return row(cells, "reverse" if selected else "")
 
 
-def selected_pile(view: View) -> Pile | None:
+def selected_group(view: View) -> ErrorGroup | None:
     """The group that is selected, or open."""
-    piles = view.morgue.sorted if view.morgue is not None else []
+    groups = view.dead.sorted if view.dead is not None else []
     if view.chosen:
-        return next((pile for pile in piles if pile.group.id == view.chosen), None)
-    return piles[view.place] if 0 <= view.place < len(piles) else None
+        return next((errors for errors in groups if errors.group.id == view.chosen), None)
+    return groups[view.place] if 0 <= view.place < len(groups) else None
 
 
 def _error(view: View, rows: int) -> list[Text]:
-    pile = selected_pile(view)
-    if pile is None or pile.newest is None:
+    errors = selected_group(view)
+    if errors is None:
         return [Text("this group is gone")]
-    job = pile.newest
+    job = errors.newest
     entry = job.errors[0] if job.errors else {}
     text = str(entry.get("trace") or f"{entry.get('kind', 'Error')}: {entry.get('error', job.reason)}")
-    facts = [f"{len(pile.ids):,} dead of {job.job} in {job.queue}; the newest:", f"{job.id}  attempt {job.attempt}"]
+    facts = [f"{len(errors.ids):,} dead of {job.job} in {job.queue}; the newest:", f"{job.id}  attempt {job.attempt}"]
     if entry.get("worker"):
         facts.append(f"on {entry['worker']}")
     body = [clean(line) for line in text.splitlines()]
@@ -353,11 +357,11 @@ def _error(view: View, rows: int) -> list[Text]:
 # -- the foot
 
 
-def _foot(known: Known, view: View, columns: int, now: float) -> Text:
+def _foot(snapshot: Snapshot, view: View, columns: int, now: float) -> Text:
     if view.question:
         line = Text(f"{view.question} y/n", style="bold yellow")
-    elif known.said and now - known.said_at < 6:
-        line = Text(shorten(clean(known.said), columns), style="bold")
+    elif snapshot.message and now - snapshot.message_at < 6:
+        line = Text(shorten(clean(snapshot.message), columns), style="bold")
     else:
         line = Text(KEYS[view.page], style="dim")
     line.truncate(columns, overflow="crop")

@@ -14,10 +14,10 @@ from typing import Any
 from rich.console import Console, Group
 from rich.live import Live
 
-from batchq.admin.dead import Morgue
-from batchq.admin.snapshot import Looker
+from batchq.admin.dead import DeadJobs
+from batchq.admin.snapshot import Poller
 from batchq.app import App
-from batchq.cli.top.draw import View, screen, selected_pile
+from batchq.cli.top.draw import View, screen, selected_group
 from batchq.core.clock import SYSTEM
 from batchq.core.store import Store
 
@@ -31,37 +31,37 @@ _NAMES = {"k": "up", "j": "down", "\r": "enter", "\n": "enter", "\x7f": "esc"}
 
 def run(app: App, *, every_s: float, local: Callable[[], dict[str, Any] | None]) -> None:
     """Until `q`. `local`: what this host's master says, while the store is away."""
-    looker = Looker(app, every_s, local)
-    looker.start()
+    poller = Poller(app.store, app.settings.store_url, every_s, local)
+    poller.start()
     console = Console(highlight=False, markup=False, emoji=False)
     view = View(blocks=console.encoding.lower().startswith("utf"))
     try:
         with _keys() as fd, Live(console=console, screen=True, auto_refresh=False) as live:
-            _loop(looker, view, console, live, fd)
+            _loop(poller, view, console, live, fd)
     finally:
-        looker.stop()
+        poller.stop()
 
 
-def _loop(looker: Looker, view: View, console: Console, live: Live, fd: int) -> None:
+def _loop(poller: Poller, view: View, console: Console, live: Live, fd: int) -> None:
     drawn: tuple[Any, ...] = ()
     draw_at = 0.0
     while True:
         now = SYSTEM.monotonic()
         size = console.size
-        fresh = (looker.known.looks, size, view.page, view.place, view.top, view.question)
+        fresh = (poller.snapshot.revision, size, view.page, view.place, view.top, view.question)
         if fresh != drawn or now >= draw_at:
-            live.update(Group(*screen(looker.known, view, size.width, size.height, now)), refresh=True)
+            live.update(Group(*screen(poller.snapshot, view, size.width, size.height, now)), refresh=True)
             drawn, draw_at = (*fresh[:3], view.place, view.top, view.question), now + DRAW_S
         for key in _pressed(fd):
-            if key == "q" or not act(key, view, looker):
+            if key == "q" or not act(key, view, poller):
                 return
 
 
-def act(key: str, view: View, looker: Looker) -> bool:
+def act(key: str, view: View, poller: Poller) -> bool:
     """Does what a key means on this page; False: leave."""
     if view.question:
         if key == "y":
-            view.answer(looker)
+            view.answer(poller)
         view.question = ""
         return True
     match key, view.page:
@@ -70,36 +70,36 @@ def act(key: str, view: View, looker: Looker) -> bool:
         case (("up" | "down"), _):
             view.place, view.chosen = max(0, view.place + (1 if key == "down" else -1)), ""
         case "p", "main":
-            _toggle(view, looker)
+            _toggle(view, poller)
         case "d", "main":
-            _open_morgue(view, looker)
-        case "enter", "dead" if selected_pile(view) is not None:
+            _open_dead(view, poller)
+        case "enter", "dead" if selected_group(view) is not None:
             view.page, view.top = "error", 0
         case (("r" | "x"), ("dead" | "error")):
             _ask_for_group(key, view)
         case "esc", "error":
             view.page = "dead"
         case "esc", "dead":
-            view.page, view.chosen, view.morgue = "main", view.queue, None
-            looker.reading = None
+            view.page, view.chosen, view.dead = "main", view.queue, None
+            poller.reading = None
     return True
 
 
-def _toggle(view: View, looker: Looker) -> None:
+def _toggle(view: View, poller: Poller) -> None:
     """Pauses the selected queue, or lets it go on."""
-    name = _selected_queue(view, list(looker.known.queues))
+    name = _selected_queue(view, list(poller.snapshot.queues))
     if not name:
         return
 
-    def errand(store: Store) -> str:
+    def action(store: Store) -> str:
         # What it is now, not what was last drawn.
         paused = store.stats(name).paused
         (store.resume if paused else store.pause)(name)
-        if (shown := looker.known.queues.get(name)) is not None:
-            shown.see(store.stats(name), SYSTEM.monotonic())
+        if (shown := poller.snapshot.queues.get(name)) is not None:
+            shown.update(store.stats(name), SYSTEM.monotonic())
         return f"{name} {'resumed' if paused else 'paused'}"
 
-    looker.ask(errand)
+    poller.submit(action)
 
 
 def _selected_queue(view: View, names: list[str]) -> str:
@@ -109,30 +109,30 @@ def _selected_queue(view: View, names: list[str]) -> str:
     return names[min(view.place, len(names) - 1)] if names else ""
 
 
-def _open_morgue(view: View, looker: Looker) -> None:
+def _open_dead(view: View, poller: Poller) -> None:
     """The dead of the selected queue; of all where it has none."""
-    names = list(looker.known.queues)
+    names = list(poller.snapshot.queues)
     if not names:
         return
     view.queue = chosen = _selected_queue(view, names)
-    dead = looker.known.queues[chosen].stats.counts["dead"]
-    view.morgue, view.page = Morgue([chosen] if dead else names), "dead"
+    dead = poller.snapshot.queues[chosen].stats.counts["dead"]
+    view.dead, view.page = DeadJobs([chosen] if dead else names), "dead"
     view.place, view.chosen = 0, ""
-    looker.reading = view.morgue
+    poller.reading = view.dead
     # Not only with the next look.
-    looker.ask(lambda store: "")
+    poller.submit(lambda store: "")
 
 
 def _ask_for_group(key: str, view: View) -> None:
-    pile, morgue = selected_pile(view), view.morgue
-    if pile is None or morgue is None:
+    errors, dead = selected_group(view), view.dead
+    if errors is None or dead is None:
         return
     verb = "Requeue" if key == "r" else "Delete"
-    view.question = f"{verb} {len(pile.ids):,} dead jobs of {pile.group.job} in {pile.group.queue}?"
-    move = morgue.requeue if key == "r" else morgue.purge
+    view.question = f"{verb} {len(errors.ids):,} dead jobs of {errors.group.job} in {errors.group.queue}?"
+    move = dead.requeue if key == "r" else dead.purge
 
-    def answer(looker: Looker) -> None:
-        looker.ask(lambda store: move(store, pile))
+    def answer(poller: Poller) -> None:
+        poller.submit(lambda store: f"{verb.lower()}d {move(store, errors)} of {errors.group.job}")
         view.page = "dead"
 
     view.answer = answer

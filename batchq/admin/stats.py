@@ -1,0 +1,54 @@
+"""Statistics of queues, workers and the local spool."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+from typing import Any
+
+from batchq.core.config import masked
+from batchq.core.store import Store
+from batchq.errors import StoreUnavailable
+
+
+def workers_of(masters: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
+    """Return the workers in these masters' reports: longest-running job first, idle workers last."""
+    workers = (worker for master in masters for worker in master.get("workers", []))
+    return sorted(workers, key=lambda one: (not one.get("job"), -(one.get("running_ms") or 0), str(one.get("id"))))
+
+
+def read_stats(store: Store, url: str, *, since_ms: int, spool: dict[str, Any]) -> dict[str, Any]:
+    """Return the data of `batchq status --json`. `up` is false if the store is unavailable.
+
+    The password is removed from `url`. `since_ms` is when this process opened the store.
+    """
+    here = {"url": masked(url), "kind": store.traits.kind, "version": "", "up": True, "since_ms": since_ms}
+    out: dict[str, Any] = {"store": here, "queues": {}, "workers": [], "spool": spool}
+    try:
+        here["version"] = store.info().version
+        for name in store.queues():
+            stats = store.stats(name)
+            out["queues"][name] = {
+                "paused": stats.paused,
+                "counts": stats.counts,
+                "totals": stats.totals,
+                "oldest_pending_age_ms": stats.oldest_pending_age_ms,
+            }
+            circuits = [gate._asdict() for gate in store.gates(name, closed=False)]
+            if circuits:
+                out["queues"][name]["circuits"] = circuits
+        for master in store.masters():
+            out["workers"] += master.get("workers", [])
+    except StoreUnavailable as error:
+        return out | {"store": here | {"up": False, "error": str(error)}, "queues": {}, "workers": []}
+    return out
+
+
+def spool_stats(path: str) -> dict[str, Any]:
+    """Count the files and jobs in a spool's inbox. The result has an `error` if the inbox cannot be read."""
+    from batchq.spool.inbox import census
+
+    try:
+        found = census(path)
+    except OSError as error:
+        return {"path": path, "files": 0, "jobs": 0, "bad": 0, "error": str(error)}
+    return {"path": path, "files": found.files, "jobs": found.jobs, "bad": found.bad}
