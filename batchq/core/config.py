@@ -36,6 +36,7 @@ from batchq.core.setting_types import (
     Kind,
     Queues,
     Size,
+    StoreUrl,
     Text,
     Wrong,
 )
@@ -74,7 +75,7 @@ class Settings:
 
     #: The store, see `stores.KINDS`; None for the spool at `spool`.
     url: str | None = _setting(
-        None, Text(_URL, "store", "redis://127.0.0.1:6379/0, spool:PATH or memory:", optional=True)
+        None, StoreUrl(_URL, "store", "redis://127.0.0.1:6379/0, spool:PATH or memory:", optional=True)
     )
     #: Where the App is: module or module:name.
     app: str | None = _setting(None, Text(_APP, "app", "module:app", optional=True))
@@ -457,7 +458,7 @@ def default_spool(environ: Mapping[str, str] = os.environ) -> Path:
 
 
 # The last @ ends it: a password may hold others. With one slash it is a slip, and a secret all the same.
-_USERINFO = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*://|(?:redis|rediss|unix):/?)(.*)@", re.DOTALL)
+_USERINFO = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*://|(?:rediss?|valkeys?|unix|socket|sentinel):/?)(.*)@", re.DOTALL)
 _PLAIN_USER = re.compile(r"[\w.-]*")
 _QUERY = re.compile(r"([?&;](?:ssl_|sentinel_)?(?:password|passwd|secret|token)=)[^&;\s\"']*", re.IGNORECASE)
 

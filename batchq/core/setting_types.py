@@ -225,6 +225,36 @@ class Text:
         return "none" if value is None else str(value)
 
 
+class StoreUrl(Text):
+    """Converts the Redis URL schemes of valkey-py and Celery to those of redis-py."""
+
+    def read(self, value: object, text: bool) -> str | None:
+        # A URL read from a secret file often ends in a newline. Whitespace in a spool path is significant.
+        if isinstance(value, str) and not value.startswith("spool:"):
+            url = re.sub(r"^valkey", "redis", value.strip())
+            scheme, _, rest = url.partition("://")
+            if scheme == "redis+socket":
+                url = "unix://" + re.sub(r"(?<=[?&])virtual_host=", "db=", rest)
+            elif scheme == "sentinel":
+                raise Wrong("does not name the primary", f"{_sentinel_url(url)}, where NAME is Celery's master_name")
+            value = url
+        return super().read(value, text)
+
+
+def _sentinel_url(celery_url: str) -> str:
+    """Return the equivalent of Celery's Sentinel URL, with placeholders for the credentials and the primary's name."""
+    hosts = []
+    for part in celery_url.rstrip(";").split(";"):
+        match = re.fullmatch(r"sentinel://(?:([^/?#]*)@)?([\w.:\[\]-]+)(/\d+)?/?", part)
+        if match is None:
+            return "redis+sentinel://HOST:PORT,HOST:PORT/NAME/DB"
+        userinfo, host, db = match.groups("")
+        hosts.append(host)
+    if userinfo:
+        userinfo = ":PASSWORD@" if userinfo.startswith(":") else "USER:PASSWORD@"
+    return f"redis+sentinel://{userinfo}{','.join(hosts)}/NAME{db}"
+
+
 @dataclass(frozen=True, slots=True)
 class Queues:
     """`critical:5,default` in a variable, a list of `name[:weight]`, or a table of weights. Where `bare` is given the

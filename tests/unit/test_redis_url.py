@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import ssl
+from contextlib import closing
 
 import pytest
 
+from batchq import App
+from batchq.core.config import load
 from batchq.errors import ConfigError
 from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.url import parse
 
 
@@ -66,3 +70,64 @@ def test_url_of_other_clients_is_read_the_same() -> None:
     there = parse("unix:///run/redis.sock?db=2")
     assert there.options == {"path": "/run/redis.sock", "db": 2}
     assert parse("rediss://db/4?ssl_cert_reqs=none").options == {"db": 4, "ssl_cert_reqs": ssl.CERT_NONE}
+
+
+@pytest.mark.parametrize(
+    ("url", "destination"),
+    [
+        ("redis://", "localhost:6379/0"),
+        ("redis://:7/2/", "localhost:7/2"),
+        ("redis://127.0.0.1:0", "localhost:6379/0"),
+        ("rediss://u:a@b@DB/%31", "db:6379/1"),
+        ("redis://a%2Db/2?db=4", "a-b:6379/4"),
+        ("unix://:p@/run/a%20b.sock?db=3", "/run/a b.sock/3"),
+        ("redis+sentinel://b:2,A/main/2", "a:26379,b:2/main/2"),
+        ("redis+sentinel://[fe80::1%12]:1/main", "[fe80::1%12]:1/main/0"),
+        ("redis+cluster://127.0.0.1:7", "127.0.0.1:7/0"),
+        ("rediss+cluster://[::2]:2,[::1]/0", "[::1]:6379,[::2]:2/0"),
+        ("redis+cluster://b,[::1]:2", "[::1]:2,b:6379/0"),
+    ],
+)
+def test_fallback_address_is_stable(url, destination):
+    """Fallback files written by earlier releases are found by these values."""
+    assert RedisStore(url, prefix="bq").destination == f"{destination} bq"
+
+
+@pytest.mark.parametrize(
+    ("written", "read"),
+    [
+        ("valkey://u:p@db/1", "redis://u:p@db/1"),
+        ("valkeys://db", "rediss://db"),
+        ("valkey+sentinel://a,b/main", "redis+sentinel://a,b/main"),
+        ("redis+socket:///run/r.sock", "unix:///run/r.sock"),
+        ("redis+socket://:p@/run/r.sock?virtual_host=2", "unix://:p@/run/r.sock?db=2"),
+        ("redis://db/0\n", "redis://db/0"),
+        (" valkey://db/0\r\n", "redis://db/0"),
+        ("spool:/var/valkey ", "spool:/var/valkey "),
+    ],
+)
+def test_urls_of_other_clients_are_normalized(written, read):
+    assert App(written).settings.url == load(environ={"BATCHQ_URL": written}).url == read
+
+
+@pytest.mark.parametrize(
+    ("url", "replacement"),
+    [
+        ("sentinel://a:1", "redis+sentinel://a:1/NAME,"),
+        ("sentinel://:secret@a:1/2;sentinel://:secret@b:2/2", "redis+sentinel://:PASSWORD@a:1,b:2/NAME/2,"),
+        ("sentinel://me:secret@a", "redis+sentinel://USER:PASSWORD@a/NAME,"),
+        ("sentinel://:se/cret@a", "redis+sentinel://HOST:PORT,HOST:PORT/NAME/DB,"),
+    ],
+)
+def test_celery_sentinel_url_is_rejected_with_its_replacement(url, replacement):
+    with pytest.raises(ConfigError, match="master_name") as caught:
+        App(url)
+    assert replacement in str(caught.value)
+    assert "cret" not in str(caught.value)
+
+
+def test_options_of_other_clients_connect(redis_server, prefix):
+    url = f"valkey://:@127.0.0.1:{redis_server.port}/0?encoding=utf-8&lib_name=shop&decode_responses=True\n"
+    with closing(App(url, prefix=prefix, fallback=False)) as app:
+        app.enqueue("work")
+        assert app.store.stats("default").counts["pending"] == 1

@@ -5,7 +5,7 @@ from __future__ import annotations
 import ssl
 from dataclasses import dataclass, field
 from typing import Any
-from urllib.parse import parse_qsl, urlencode, urlsplit
+from urllib.parse import parse_qsl, unquote, urlencode, urlsplit
 
 import redis
 from redis.connection import URL_QUERY_ARGUMENT_PARSERS, parse_url
@@ -87,7 +87,7 @@ def _parse(url: str) -> RedisUrl:
         raise ConfigError("url: expected no database; a cluster has only database 0")
     if scheme != "unix" and "db" not in query:
         # redis-py would silently use database 0 for a path that is not a number.
-        query["db"] = str(int(path.strip("/") or 0))
+        query["db"] = str(int(unquote(path).strip("/") or 0))
 
     addresses = []
     for host in hosts.split(",") if topology else [hosts]:
@@ -96,7 +96,9 @@ def _parse(url: str) -> RedisUrl:
             raise ConfigError(f"{_FORM}; separate hosts with commas")
         if scheme != "unix":
             default_port = 26379 if topology == "sentinel" else 6379
-            addresses.append((server.get("host", "localhost"), server.get("port") or default_port))
+            # Hosts in a list are not percent-decoded, which would change their address in fallback files.
+            name = urlsplit(f"//{host}").hostname if topology else server.get("host")
+            addresses.append((name or "localhost", server.get("port") or default_port))
     options = _query_options(query, tls=scheme == "rediss")
     options |= {key: server[key] for key in ("username", "password", "path") if key in server}
     _set_credential_provider(options)
