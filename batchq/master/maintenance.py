@@ -87,6 +87,7 @@ class Maintenance:
         self.outage_since = outage_since
         #: How often the store was away.
         self.outages = outages
+        self._denied = False
         #: While the store is away: when it is tried next.
         self._try_at = 0.0
         #: There is no room to take the inbox in.
@@ -115,7 +116,7 @@ class Maintenance:
             # With a fallback jobs come in all the same: the pool stands ready for the store's return.
             has_fallback = self._settings.fallback and self._store.traits.kind == "redis"
             if not may_be_away and (not has_fallback or isinstance(error, StoreDenied)):
-                log.event("error", "store_unavailable", error=str(error))
+                self._lost(error, began)
                 return None
             self._lost(error, began)
             return "", []
@@ -172,10 +173,14 @@ class Maintenance:
         now = SYSTEM.monotonic()
         # A refusal costs nothing, a server that hangs costs a time-out: the loop has other things to do.
         self._try_at = now + min(TICK_S, max(TRY_S, now - began))
+        denied = isinstance(error, StoreDenied)
         if self.outage_since is None:
             self.outage_since = now
-            self.outages += 1
-            log.event("error", "store_unavailable", error=str(error))
+        elif denied == self._denied:
+            return
+        self._denied = denied
+        self.outages += not denied
+        log.event("error", "store_denied" if denied else "store_unavailable", error=str(error))
 
     # -- news of the earliest fire-time
 

@@ -406,8 +406,8 @@ def test_pool_with_a_wrong_password_does_not_start(serve: Serve, rig_on: RigOn) 
     server.client.config_set("requirepass", "right")
     pool = rig.start(n=1, ready=False)
     assert pool.wait() == 4
-    assert len(pool.lines("store_unavailable")) == 1
-    assert "password" in pool.lines("store_unavailable")[0]
+    assert len(pool.lines("store_denied")) == 1
+    assert "password" in pool.lines("store_denied")[0]
     rig.store.close()
     redis.Redis(port=server.port, password="right").config_set("requirepass", "")
 

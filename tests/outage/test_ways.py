@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import select
 import socket
-import ssl
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import ExitStack
 from pathlib import Path
 from typing import Any
 
@@ -23,47 +21,9 @@ from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.waiting import WAIT_S
 from tests.faults.drive import check, drive
 from tests.outage.conftest import APP
+from tests.outage.tls_proxy import CA_PEM, tls_in_front_of
 from tests.process.rig import opened
 from tests.servers import Server
-
-TLS = Path(__file__).parent / "tls"
-#: For `localhost` and 127.0.0.1, signed by ca.pem; good for a hundred years.
-SERVER_PEM, CA_PEM = TLS / "server.pem", TLS / "ca.pem"
-
-
-def _relay(raw: socket.socket, context: ssl.SSLContext, port: int) -> None:
-    """One connection, by one thread: a TLS socket is not for two."""
-    with (
-        suppress(OSError),
-        context.wrap_socket(raw, server_side=True) as client,
-        socket.create_connection(("127.0.0.1", port)) as server,
-    ):
-        while True:
-            ready = [client] if client.pending() else select.select([client, server], [], [])[0]
-            for one, other in ((client, server), (server, client)):
-                if one in ready:
-                    data = one.recv(65536)
-                    if not data:
-                        return
-                    other.sendall(data)
-
-
-@contextmanager
-def tls_in_front_of(server: Server) -> Iterator[int]:
-    """A port that speaks TLS for that server: not every build of one does."""
-    context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
-    context.load_cert_chain(SERVER_PEM)
-    with socket.create_server(("127.0.0.1", 0)) as listener:
-
-        def accept() -> None:
-            with suppress(OSError):
-                while True:
-                    raw, _ = listener.accept()
-                    threading.Thread(target=_relay, args=(raw, context, server.port), daemon=True).start()
-
-        threading.Thread(target=accept, daemon=True).start()
-        yield listener.getsockname()[1]
-        listener.shutdown(socket.SHUT_RDWR)
 
 
 @pytest.fixture(params=["127.0.0.1", "localhost"])

@@ -19,11 +19,11 @@ UNWANTED = (
     "ssl",
     "tempfile",
 )
-MASTER = "import batchq.cli.start, batchq.master.master, batchq.stores.redis.store, batchq.stores.fallback.forward, sys"
+MASTER = "import batchq.cli.start, batchq.master.master, batchq.spool.store, sys"
 
 
 def test_master_of_plain_functions_imports_nothing_that_its_workers_never_use() -> None:
-    """On Redis, with the fallback; by a fresh interpreter."""
+    """On a spool. redis-py imports several of these modules."""
     code = f"{MASTER}; print(*(name for name in {UNWANTED!r} if name in sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.split() == []

@@ -232,18 +232,16 @@ class Links:
 
     def _give_up(self, error: Unreached, maybe: bool) -> NoReturn:
         self._last = error
-        if not error.denied:
+        if not error.denied or self.outage.since is not None:
             self.outage.begin(error)
         self.outage.refused = error.refused
         self._probe_at = monotonic() + PROBE_EVERY_S
         self._raise(error, maybe)
 
     def _raise(self, error: Unreached, maybe: bool) -> NoReturn:
-        if error.denied:
-            raise StoreDenied(str(error)) from error
-        unavailable = StoreUnavailable(f"{error}; {error.way_out}")
-        unavailable.maybe = maybe
-        raise unavailable from error
+        failure = StoreDenied(str(error)) if error.denied else StoreUnavailable(f"{error}; {error.way_out}")
+        failure.maybe = maybe
+        raise failure from error
 
 
 def _error_of(state: tenacity.RetryCallState) -> BaseException:

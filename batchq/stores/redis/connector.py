@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from typing import Any
 
 import redis
@@ -12,7 +12,7 @@ from batchq.stores.redis.connection import DEFAULTS, Connection, TcpConnection, 
 from batchq.stores.redis.link import FOR_EVER, Link
 from batchq.stores.redis.url import Address, RedisUrl, format_address, parse
 
-#: How long one sentinel or cluster node may take to answer before the next is asked.
+#: The minimum time that a sentinel or cluster node gets to answer before the next is asked.
 DISCOVERY_TIMEOUT_S = 0.5
 _LOOPBACK = ("127.0.0.1", "[::1]", "localhost")
 
@@ -64,6 +64,14 @@ class Connector:
 
     def _healthy_first(self, addresses: Iterable[Address]) -> list[Address]:
         return sorted(dict.fromkeys(addresses), key=lambda address: self._failed_at.get(address, 0.0))
+
+    def _candidates(self, addresses: Iterable[Address], deadline: float) -> Iterator[tuple[Address, float]]:
+        """Yield each address to ask with its own deadline, until time runs out. They share the time equally."""
+        ordered = self._healthy_first(addresses)
+        share_s = max(DISCOVERY_TIMEOUT_S, min(self.socket_timeout_s, deadline - monotonic()) / len(ordered))
+        for address in ordered:
+            if (now := monotonic()) < deadline:
+                yield address, min(deadline, now + share_s)
 
     def _connect(self, address: Address | None, deadline: float) -> Connection:
         options = {**DEFAULTS, **self.url.options, "deadline": deadline}

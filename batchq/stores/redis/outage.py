@@ -29,19 +29,23 @@ class Outage:
         self.refused = False
         #: Jobs that went to the fallback spool during the outage.
         self.spooled = 0
+        self._denied = False
 
     def begin(self, error: BaseException) -> None:
-        """Start an outage unless one is in progress."""
+        """Start an outage unless one is in progress. Rejected credentials are logged as such and not counted."""
+        denied = isinstance(error, Unreached) and error.denied
         with self._lock:
-            if self.since is not None:
+            if self.since is None:
+                self.since = monotonic()
+                self.spooled = 0
+                self.refused = isinstance(error, Unreached) and error.refused
+            elif denied == self._denied:
                 return
-            self.since = monotonic()
-            self.count += 1
-            self.spooled = 0
-            self.refused = isinstance(error, Unreached) and error.refused
-        refused = isinstance(error, Unreached) and (error.denied or "max number of clients" in str(error))
-        if not self.quiet or (refused and self.tells_refusals):
-            log.event("error", self._events[0], error=str(error), pid=os.getpid())
+            self._denied = denied
+            self.count += not denied
+        rejected = denied or (isinstance(error, Unreached) and "max number of clients" in str(error))
+        if not self.quiet or (rejected and self.tells_refusals):
+            log.event("error", "store_denied" if denied else self._events[0], error=str(error), pid=os.getpid())
 
     def end(self) -> None:
         """End the current outage, if any."""

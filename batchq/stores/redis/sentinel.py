@@ -73,11 +73,9 @@ class SentinelConnector(Connector):
     def _discover(self, deadline: float) -> tuple[Address, Address]:
         """Return the first sentinel that names a primary, and that primary. Raises Unreached."""
         reason, denial = "no time left", ""
-        for sentinel in self._healthy_first(self.url.addresses):
-            if monotonic() >= deadline:
-                break
+        for sentinel, until in self._candidates(self.url.addresses, deadline):
             try:
-                answer = self._query(sentinel, min(deadline, monotonic() + DISCOVERY_TIMEOUT_S))
+                answer = self._query(sentinel, until)
             except (redis.RedisError, OSError) as error:
                 reason = f"{format_address(sentinel)}: {text_of(error)}"
                 if isinstance(error, redis.AuthenticationError) or getattr(error, "code", "") == "NOPERM":

@@ -8,9 +8,8 @@ from typing import Any
 from redis.cluster import ClusterNode, NodesManager
 from redis.exceptions import RedisClusterException, RedisError
 
-from batchq.core.clock import monotonic
 from batchq.stores.redis.connection import DEFAULTS
-from batchq.stores.redis.connector import DISCOVERY_TIMEOUT_S, Connector
+from batchq.stores.redis.connector import Connector
 from batchq.stores.redis.link import Link
 from batchq.stores.redis.replies import Unreached, raise_for_failure
 from batchq.stores.redis.routing import ClusterLink
@@ -67,11 +66,9 @@ class ClusterConnector(Connector):
     def _discover(self, deadline: float) -> None:
         # redis-py gets one node at a time: it has no overall deadline, and does not say which nodes failed.
         failure = Unreached(f"redis cluster at {self.where}: no answer in time", timed_out=True)
-        for address in self._healthy_first([*self._primaries, *self.url.addresses, *self._nodes]):
-            if monotonic() >= deadline:
-                break
+        for address, until in self._candidates([*self._primaries, *self.url.addresses, *self._nodes], deadline):
             try:
-                manager = self._query(address, min(deadline, monotonic() + DISCOVERY_TIMEOUT_S))
+                manager = self._query(address, until)
             except Unreached as error:
                 self.note_failure(address)
                 failure = failure if failure.denied else error

@@ -6,7 +6,7 @@ import selectors
 from collections.abc import Callable, Sequence
 
 from batchq.core.clock import monotonic
-from batchq.errors import StoreUnavailable
+from batchq.errors import StoreDenied, StoreUnavailable
 from batchq.job import Claims
 from batchq.stores.redis.connect import Links
 from batchq.stores.redis.link import FOR_EVER
@@ -56,7 +56,7 @@ class RedisWaiter:
             link.send(("BLPOP", *self._keys, f"{wait_s:.3f}"), *following)
         except Unreached as error:
             self.close()
-            raise StoreUnavailable(str(error)) from error
+            raise (StoreDenied if error.denied else StoreUnavailable)(str(error)) from error
         finally:
             link.until = FOR_EVER
         if link is not self._link:
