@@ -119,6 +119,39 @@ class _Sentinel(Server):
         return [binary(self.flavour), str(conf), "--sentinel", *more]
 
 
+class Replicated:
+    """A primary, its replicas and three sentinels. Any of the servers can be promoted, repeatedly."""
+
+    def __init__(self, flavour: str, replicas: int) -> None:
+        self.nodes = [Server(flavour, *AT_ONCE) for _ in range(1 + replicas)]
+        self.sentinels: list[_Sentinel] = []
+        try:
+            for node in self.nodes[1:]:
+                node.client.replicaof("127.0.0.1", self.nodes[0].port)
+            until(lambda: all(map(_in_sync, self.nodes[1:])), "the replicas are in sync")
+            self.sentinels += [_Sentinel(flavour, self.nodes[0]) for _ in range(3)]
+            for sentinel in self.sentinels:
+                sentinel.client.execute_command(
+                    "SENTINEL", "DEBUG", "info-period", 200, "publish-period", 300, "tilt-period", 1000
+                )
+                # A busy test machine must not cause failovers of its own.
+                sentinel.client.execute_command("SENTINEL", "SET", "main", "down-after-milliseconds", 1500)
+        except BaseException:
+            self.stop()
+            raise
+        hosts = ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in self.sentinels)
+        self.url = f"redis+sentinel://{hosts}/main/0"
+
+    def sentinels_agree_on(self, primary: Server) -> bool:
+        expected = (primary.port, "master", 2, len(self.nodes) - 1)
+        views = [sentinel.client.sentinel_masters()["main"] for sentinel in self.sentinels]
+        return all((v["port"], v["flags"], v["num-other-sentinels"], v["num-slaves"]) == expected for v in views)
+
+    def stop(self) -> None:
+        for server in (*self.sentinels, *self.nodes):
+            server.stop()
+
+
 class Watched:
     """A primary, a replica and three sentinels."""
 

@@ -54,6 +54,7 @@ HELP = {
     "max_payload": "The greatest job: name, arguments and options.",
     "max_pending": "How many jobs may be pending in a queue for an enqueue to be taken (1000, orders:500).",
     "when_full": "What a producer does about a full queue: raise, spool, or wait so long.",
+    "enqueue_confirm": "What an enqueue on Redis waits for: reply, replicas:N, aof or aof,replicas:N.",
     "enqueue_timeout": "How long an enqueue may wait for a store that does not answer.",
     "socket_timeout": "How long a connection may be silent inside a call.",
     "mark_ttl": "How long an enqueue call can be repeated safely.",

@@ -111,6 +111,15 @@ class Settings:
     when_full: str | int = _setting("raise", DurationOr(("raise", "spool")))
     #: How long enqueue may wait for a store that does not answer.
     enqueue_timeout_ms: int = _setting(SECOND, Duration(high=HOUR))
+    #: What an enqueue on Redis waits for: the reply, N replicas, the append-only file, or that file on N replicas too.
+    enqueue_confirm: str = _setting(
+        "reply",
+        Text(
+            re.compile(r"reply|aof|(aof,)?replicas:[1-9][0-9]?"),
+            "confirmation mode",
+            "reply, replicas:N, aof or aof,replicas:N, with N from 1 to 99",
+        ),
+    )
     #: How long a connection may be silent inside a call.
     socket_timeout_ms: int = _setting(5 * SECOND, Duration(low=10, high=HOUR))
     #: How long an enqueue call can be repeated safely.

@@ -37,13 +37,15 @@ def open_store(url: str, settings: Settings, *, make: bool = True) -> Store:
     if url.startswith(REDIS):
         from batchq.stores.redis.store import RedisStore
 
-        return RedisStore(
+        store = RedisStore(
             url,
             prefix=settings.prefix,
             limits=limits,
             socket_timeout_s=settings.socket_timeout_ms / 1000,
             patience_s=settings.enqueue_timeout_ms / 1000,
         )
+        store.confirm_enqueues(settings.enqueue_confirm)
+        return store
     scheme, _, rest = url.partition(":")
     if scheme == "spool" and rest:
         from batchq.spool import SpoolStore

@@ -185,7 +185,7 @@ def _run_forward(forwarder: Forwarder, watch: bool, tell: Callable[[Ingested], N
             # A master of this host is at it, most likely.
             time.sleep(0.05)
         elif left:
-            raise StoreUnavailable(
+            raise forwarder.blocked_by or StoreUnavailable(
                 f"spool: {forwarder.path}: {left} files can't be forwarded now: the server has no room for them, does "
                 "not confirm them, or another forwarder is at it; try again"
             )

@@ -16,13 +16,24 @@ from contextlib import suppress
 from batchq import log
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.store import Ingested, Limits
-from batchq.errors import ConfigError, InternalError, QueueFull, SpoolError, StoreError, StoreFull
+from batchq.errors import (
+    ConfigError,
+    InternalError,
+    QueueFull,
+    SpoolError,
+    StoreCorrupt,
+    StoreError,
+    StoreFull,
+    StoreVersion,
+)
 from batchq.job import Mark, NewJob
 from batchq.spool.disk import fs
 from batchq.spool.disk.layout import Layout, prepare
 from batchq.spool.inbox import TIDY_S, Box, waiting
 from batchq.spool.parcel import Entry, Parcel, address_of, addressee, jobs_in
+from batchq.stores.fallback.blocked import Blocked, Queues
 from batchq.stores.fallback.confirm import Unconfirmed
+from batchq.stores.redis.durability import NotConfirmed
 from batchq.stores.redis.outage import Outage
 from batchq.stores.redis.store import Parcelled, RedisStore
 from batchq.stores.redis.sync import SYNC_MS, Confirm
@@ -65,6 +76,7 @@ class Forwarder:
         self._address = address_of(store.destination)
         self._has_ledger = False
         self._full = Outage(store.destination, ("forwarding_stands", "forwarding_goes_on"))
+        self._blocked = Blocked(clock)
         self._said_foreign = False
         self._tidy_at = 0.0
         self._confirm = confirm
@@ -76,6 +88,11 @@ class Forwarder:
     @property
     def path(self) -> str:
         return self._layout.root
+
+    @property
+    def blocked_by(self) -> StoreError | None:
+        """Why the last sweep kept the files of some queue, if it did."""
+        return self._blocked.error
 
     def _is_ours(self, name: str) -> bool:
         address = addressee(name)
@@ -163,8 +180,17 @@ class Forwarder:
 
     def _sweep(self, files: int, jobs: int) -> Ingested:
         self._sent.look()
-        box = Box(self._layout, self._clock, self._limits, is_ours=self._is_ours)
-        names = box.take(files)
+        self._blocked.expire()
+        skips = self._blocked.skips
+        box = Box(self._layout, self._clock, self._limits, is_ours=lambda name: self._is_ours(name) and not skips(name))
+        while True:
+            names = box.take(files)
+            done = self._forward_files(box, names, jobs)
+            # Files of other queues may be waiting behind a whole portion of blocked ones.
+            if not names or len(names) < files or not all(map(skips, names)):
+                return done
+
+    def _forward_files(self, box: Box, names: Sequence[str], jobs: int) -> Ingested:
         fs.passed("W1")
         done = Ingested()
         trip: list[tuple[Parcel, list[Parcelled]]] = []
@@ -216,11 +242,29 @@ class Forwarder:
     def _deliver(self, box: Box, trip: Sequence[tuple[Parcel, list[Parcelled]]], done: Ingested) -> Ingested:
         """Sends some parcels in one round trip (W3), and unlinks those that are in (W5), or puts them by until that is
         confirmed (W4)."""
+        trip = [(parcel, calls) for parcel, calls in trip if not self._blocked.keep(parcel.name, _queues(calls))]
+        if not trip:
+            return done
         try:
             run = self._sent.run(call.queue for _, calls in trip for call in calls) if self._waits_for_more else ""
             answers = iter(self._store.forward([call for _, calls in trip for call in calls], self._max_pending))
         except StoreFull as error:
             self._full.begin(error)
+            return done
+        except ConfigError as error:
+            raise SpoolError(str(error)) from error
+        except NotConfirmed as error:
+            for _, calls in trip:
+                if _queues(calls) & error.queues:
+                    self._blocked.block(_queues(calls), error)
+            return self._deliver(box, trip, done)
+        except (StoreCorrupt, StoreVersion) as error:
+            # Send each queue's files separately to find the queue at fault.
+            groups = list(dict.fromkeys(_queues(calls) for _, calls in trip))
+            if len(groups) == 1:
+                self._blocked.block(groups[0], error)
+            for queues in groups:
+                done = self._deliver(box, [one for one in trip if _queues(one[1]) == queues], done)
             return done
         except InternalError as error:
             # No file stops the others, whatever is wrong with it.
@@ -244,6 +288,7 @@ class Forwarder:
                 done = done._replace(bad=done.bad + 1)
                 continue
             self._full.end()
+            self._blocked.forwarded(parcel.name, _queues(calls))
             if self._waits_for_more:
                 self._sent.put(parcel.name, run)
             else:
@@ -289,6 +334,10 @@ def _check(path: str) -> None:
         prepare(path, ledger=False)
     except (ConfigError, StoreError) as error:
         raise SpoolError(str(error)) from error
+
+
+def _queues(calls: Sequence[Parcelled]) -> Queues:
+    return frozenset(call.queue for call in calls)
 
 
 def _steps(jobs: Sequence[NewJob]) -> Iterator[list[NewJob]]:

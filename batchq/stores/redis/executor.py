@@ -12,6 +12,7 @@ from batchq.job import Claims, Mark
 from batchq.stores.redis.ahead import SentAhead
 from batchq.stores.redis.connect import Links
 from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.durability import Confirmation
 from batchq.stores.redis.link import Link
 from batchq.stores.redis.outage import Outage
 from batchq.stores.redis.replies import Command, ErrorReply, Reply, Unreached, raise_for
@@ -54,6 +55,7 @@ class Executor:
         self._links = Links(self._connector, patience_s=patience_s)
         self._replaced = {"clock": _CLOCK_WITH_OFFSET % keys.top("clock-offset")} if clock_offset else {}
         self._scripts: dict[str, Script] = {}
+        self._confirmation: Confirmation | None = None
         self.has_clock_offset = clock_offset
         self.scheme = self._connector.scheme
         self.is_cluster = self._connector.is_cluster
@@ -94,6 +96,10 @@ class Executor:
         """Fail at once during an outage, apart from one probe per second. For producers with a fallback spool."""
         self._links.fails_fast = True
 
+    def confirm_enqueues(self, mode: str) -> None:
+        timeout_s = self._connector.socket_timeout_s
+        self._confirmation = None if mode == "reply" else Confirmation(mode, self._keys, timeout_s)
+
     def script_call(
         self, name: str, queue: str, argv: Iterable[Arg], owner: str = "", each: Sequence[str] = ()
     ) -> Command:
@@ -114,8 +120,18 @@ class Executor:
         return self._links.run(lambda link, again: self._ask(link, build(again)))
 
     def write_each(self, commands: Sequence[Command]) -> list[Reply]:
-        """Run idempotent writes. The reply to a command refused for lack of memory is a StoreFull instance."""
-        return self._links.run(lambda link, again: self._full_in_place(link, commands))
+        """Run and confirm idempotent enqueues. The reply to one refused for lack of memory is a StoreFull instance."""
+
+        def send(link: Link, again: bool) -> list[Reply]:
+            if self._confirmation is None:
+                return self._full_in_place(link, commands)
+            self._confirmation.check_support(link)
+            replies = self._full_in_place(link, commands)
+            ran = [one for one, reply in zip(commands, replies, strict=True) if not isinstance(reply, StoreFull)]
+            self._confirmation.wait(link, ran)
+            return replies
+
+        return self._links.run(send)
 
     def enqueue(
         self, build: Callable[[Mark], Command], read: Callable[[Reply], _T], mark: Mark | None, announce: Command | None
@@ -136,9 +152,19 @@ class Executor:
                 link.calls += 1
                 used = mark or Mark(link.lane, link.calls)
             tries += 1
+            if again:
+                # If the queue is full, the caller reuses this key later. A higher number would make it look done.
+                link.new_lane()
+            if self._confirmation is not None:
+                self._confirmation.check_support(link)
             if announce is not None:
                 announced = not isinstance(link.ask([announce])[0], ErrorReply)
-            return self._ask(link, [build(used)])[0]
+            command = build(used)
+            [reply] = self._ask(link, [command])
+            if self._confirmation is not None and reply[0] in (b"ok", b"again"):
+                # An exception ends the link's sequence, so no later call can hide the loss of this one.
+                self._confirmation.wait(link, [command], fail_fast=self._links.fails_fast)
+            return reply
 
         try:
             return read(self._links.run(send)), announced
@@ -152,8 +178,8 @@ class Executor:
     def enqueue_ahead(
         self, build: Callable[[Mark], Command], read: Callable[[Reply], _T], mark: Mark | None
     ) -> SentAhead[_T] | None:
-        """Send an enqueue without waiting for its reply. Returns None if no connection is ready."""
-        link = self._links.lend()
+        """Send an enqueue without waiting for its reply. Returns None if the caller must use `enqueue` instead."""
+        link = self._links.lend() if self._confirmation is None else None
         if link is None:
             return None
         link.calls += 1

@@ -44,15 +44,23 @@ class Adopted(NamedTuple):
 
 
 def _trips(calls: Sequence[Parcelled], max_pending: Callable[[str], int]) -> Iterator[Sequence[Parcelled]]:
-    """Split calls into pipelines. A call that may find its queue full ends one, so no later call overtakes it."""
+    """Split calls into pipelines.
+
+    A call that may find its queue full ends one, so that no later call overtakes it. So does a call followed by
+    another of its stream: if only the second succeeded, its sequence number would make the first look done.
+    """
     first = 0
     for behind, one in enumerate(calls, 1):
-        if max_pending(one.queue) or behind == len(calls):
+        if max_pending(one.queue) or behind == len(calls) or calls[behind].mark.lane == one.mark.lane:
             yield calls[first:behind]
             first = behind
 
 
 class RedisForwarding(RedisBase):
+    def confirm_enqueues(self, mode: str) -> None:
+        """Apply the `enqueue_confirm` setting to `enqueue`, `forward` and `adopt`."""
+        self._redis.confirm_enqueues(mode)
+
     def waiting_here(self) -> int:
         return self.inbox.waiting() if self.inbox is not None else 0
 

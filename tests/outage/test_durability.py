@@ -1,0 +1,209 @@
+"""enqueue_confirm on a primary with one replica, and forwarding past a queue that cannot take jobs."""
+
+import asyncio
+import os
+import subprocess
+import sys
+from contextlib import ExitStack
+
+import pytest
+
+from batchq import App, ConfigError, StoreUnavailable
+from batchq.core.clock import ManualClock
+from batchq.core.store import Limits
+from batchq.errors import QueueFull, SpoolError, StoreCorrupt
+from batchq.job import Mark
+from batchq.lifecycle import Word
+from batchq.spool import drop
+from batchq.stores.fallback.forward import STEP_JOBS, Forwarder
+from batchq.stores.redis import durability
+from tests.outage.conftest import DURABLE
+from tests.process.rig import until
+from tests.topology import AT_ONCE
+from tests.unit.spool.helpers import a_job
+
+
+@pytest.fixture
+def app_on(spool):
+    """Open apps that wait 0.25 s for a confirmation, unless a test that expects one passes more time."""
+    with ExitStack() as stack:
+        defaults = {"spool": spool, "fallback_ephemeral": True, "enqueue_confirm": "replicas:1", "enqueue_timeout": 0.5}
+        yield lambda server, **settings: stack.enter_context(App(server.url, **defaults | settings))
+
+
+def replicate(primary, replica):
+    replica.client.replicaof("127.0.0.1", primary.port)
+    primary.client.set("probe", 1)
+    until(lambda: primary.client.wait(1, 100), "the replica acknowledges writes")
+    return replica
+
+
+def pending(server, queue="default", prefix="bq"):
+    return [job_id.decode() for job_id in server.client.lrange(f"{prefix}:{{{queue}}}:pending", 0, -1)]
+
+
+def enqueue_in_every_way(app):
+    """Enqueue 1,002 jobs and return how many were spooled."""
+
+    @app.job(name="work")
+    def work(number):
+        pass
+
+    single, awaited = work.enqueue(0), asyncio.run(work.aenqueue(0))
+    return single.spooled + awaited.spooled + work.enqueue_many((n,) for n in range(1000)).spooled
+
+
+def test_confirmed_jobs_are_on_the_replica(serve, app_on):
+    primary = serve(*AT_ONCE)
+    replica = replicate(primary, serve())
+    assert enqueue_in_every_way(app_on(primary, enqueue_timeout=30)) == 0
+    assert len(pending(replica)) == 1002
+
+
+@pytest.mark.extended
+@pytest.mark.parametrize("lost", [False, True])
+def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool, lost):
+    primary, clock = serve(*AT_ONCE), ManualClock()
+    assert enqueue_in_every_way(app_on(primary)) == 1002
+    forwarder = Forwarder(app_on(primary, enqueue_timeout=3).store, spool, Limits(), clock=clock)
+    assert forwarder.sweep().jobs == 0
+    assert forwarder.jobs_waiting() == 1002
+    assert "0 of 1 replicas" in str(forwarder.blocked_by)
+
+    if lost:
+        primary.client.flushall()
+    replica = replicate(primary, serve())
+    clock.advance(5000)
+    assert forwarder.sweep().jobs == 1002
+    assert len(pending(replica)) == len(set(pending(replica))) == 1002
+
+
+def test_deduplicated_resend_is_not_confirmed_by_a_stalled_replica(serve, app_on):
+    primary = serve(*AT_ONCE)
+    replicate(primary, serve()).client.execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
+    jobs, mark = [a_job()], Mark("stream", 1)
+    app_on(primary, enqueue_confirm="reply", enqueue_timeout=30).store.enqueue("default", jobs, mark)
+    with pytest.raises(StoreUnavailable, match="0 of 1 replicas") as caught:
+        app_on(primary, fallback=None, enqueue_timeout=2).store.enqueue("default", jobs, mark)
+    assert (caught.value.maybe, caught.value.mark) == (True, mark)
+
+
+def test_later_enqueue_does_not_hide_a_lost_one(serve, app_on):
+    primary = serve(*AT_ONCE)
+    store = app_on(primary, fallback=None, enqueue_timeout=2).store
+    with pytest.raises(StoreUnavailable) as caught:
+        store.enqueue("default", [a_job("lost")])
+    primary.client.flushall()
+    store.confirm_enqueues("reply")
+    store.enqueue("default", [a_job("later")])
+    assert store.enqueue("default", [a_job("lost")], caught.value.mark) == [Word.OK]
+
+
+def test_later_enqueue_does_not_hide_a_resend_that_found_the_queue_full(serve, app_on):
+    server = serve()
+    store = app_on(server, enqueue_confirm="reply", enqueue_timeout=30).store
+    store.enqueue("default", [a_job()])
+    server.client.execute_command("CLIENT", "KILL", "TYPE", "normal")
+    with pytest.raises(QueueFull) as caught:
+        store.enqueue("default", [a_job("refused")], max_pending=1)
+    store.enqueue("default", [a_job()])
+    assert store.enqueue("default", [a_job("refused")], Mark(*caught.value.mark)) == [Word.OK]
+
+
+def test_write_is_repeated_if_the_connection_ends_before_the_wait(serve, app_on, monkeypatch):
+    primary = serve(*AT_ONCE)
+    replica = replicate(primary, serve())
+
+    def lose_the_write(self, *args, **kwargs):
+        monkeypatch.undo()
+        primary.client.flushall()
+        primary.client.execute_command("CLIENT", "KILL", "TYPE", "normal")
+        self.wait(*args, **kwargs)
+
+    app = app_on(primary, enqueue_timeout=30)
+    monkeypatch.setattr(durability.Confirmation, "wait", lose_the_write)
+    ref = app.enqueue("work")
+    assert pending(replica) == [ref.id]
+
+
+def test_aof_is_confirmed_or_the_server_is_too_old(serve, app_on):
+    server = serve(*DURABLE)
+    app = app_on(server, enqueue_confirm="aof", enqueue_timeout=30)
+    if server.client.info()["redis_version"].startswith("7.0."):
+        with pytest.raises(ConfigError, match=r"Redis 7\.2 or newer"):
+            app.enqueue("work")
+        assert pending(server) == []
+        return
+    assert not app.enqueue("work").spooled
+    assert app_on(server, enqueue_confirm="aof,replicas:1").enqueue("work").spooled
+    with pytest.raises(ConfigError, match="appendonly yes"):
+        app_on(serve(), enqueue_confirm="aof", enqueue_timeout=30).enqueue("work")
+
+
+def test_missing_permission_is_reported_before_anything_is_stored(serve, app_on, spool):
+    server = serve()
+    server.client.execute_command("ACL", "SETUSER", "default", "-wait")
+    app = app_on(server, enqueue_timeout=30)
+    with pytest.raises(ConfigError, match=r"\+wait permission"):
+        app.enqueue("work")
+    drop(spool, [("default", a_job())])
+    forwarder = Forwarder(app.store, spool, Limits())
+    with pytest.raises(SpoolError, match=r"\+wait permission"):
+        forwarder.sweep()
+    assert (pending(server), forwarder.waiting()) == ([], 1)
+
+
+@pytest.mark.parametrize("mode", ["replicas", "replicas:0", "aof,", "yes", 1])
+def test_invalid_mode_is_rejected(mode):
+    with pytest.raises(ConfigError, match="replicas:N"):
+        App("memory:", enqueue_confirm=mode).enqueue("work")
+
+
+@pytest.mark.extended
+def test_import_fails_until_its_rows_are_confirmed(serve, tmp_path):
+    primary = serve(*AT_ONCE)
+    (tmp_path / "rows.csv").write_text("n\n" + "1\n" * 1000)
+
+    def run_import(timeout):
+        settings = {"URL": primary.url, "ENQUEUE_CONFIRM": "replicas:1", "ENQUEUE_TIMEOUT": timeout, "SPOOL": "spool"}
+        env = os.environ | {f"BATCHQ_{name}": value for name, value in settings.items()}
+        command = [sys.executable, "-m", "batchq", "import", "rows.csv", "--job", "work", "--patience", "0"]
+        return subprocess.run(command, cwd=tmp_path, env=env, capture_output=True, text=True, check=False)
+
+    failed = run_import("2s")
+    assert failed.returncode != 0
+    assert "0 of 1 replicas" in failed.stderr
+    primary.client.flushall()
+    replica = replicate(primary, serve())
+    assert run_import("30s").returncode == 0
+    assert len(pending(replica)) == 1000
+
+
+@pytest.mark.parametrize("portion", [2, 500])
+def test_damaged_queue_keeps_its_files_and_others_are_forwarded(redis_server, store, prefix, spool, portion):
+    key, clock = f"{prefix}:{{bad}}:rows", ManualClock()
+    redis_server.client.set(key, "text")
+    for job_id in "abcd":
+        drop(spool, [("bad", a_job(job_id))])
+    drop(spool, [("good", a_job("e"))])
+    forwarder = Forwarder(store, spool, Limits(), clock=clock)
+    assert forwarder.sweep(portion) == (1, 1, 0)
+    assert pending(redis_server, "good", prefix) == ["e"]
+    assert isinstance(forwarder.blocked_by, StoreCorrupt)
+    assert forwarder.waiting() == 4
+
+    redis_server.client.delete(key)
+    clock.advance(5000)
+    assert forwarder.sweep() == (4, 4, 0)
+    assert sorted(pending(redis_server, "bad", prefix)) == list("abcd")
+    assert forwarder.blocked_by is None
+
+
+def test_later_chunk_of_a_file_does_not_hide_a_failed_one(redis_server, store, prefix, spool):
+    key = f"{prefix}:{{mail}}:delayed"
+    redis_server.client.set(key, "text")
+    drop(spool, [("mail", a_job()._replace(delay_ms=3_600_000)), *(("mail", a_job()) for _ in range(STEP_JOBS))])
+    assert Forwarder(store, spool, Limits()).sweep().files == 0
+    redis_server.client.delete(key)
+    assert Forwarder(store, spool, Limits()).sweep().files == 1
+    assert len(pending(redis_server, "mail", prefix)) == STEP_JOBS
