@@ -49,6 +49,7 @@ nav:
       - Effects exactly once: exactly-once.md
       - The spool: spool.md
       - In production: deploy.md
+      - Upgrading: upgrading.md
       - Redis in production: redis.md
       - What an operator sees: operating.md
       - Metrics: metrics.md

@@ -1,0 +1,90 @@
+"""Run any version of batchq from the command line, in a directory of its own."""
+
+import contextlib
+import json
+import os
+import shutil
+import subprocess
+import sys
+import tempfile
+import time
+from pathlib import Path
+
+import psutil
+
+HERE = Path(__file__).parent
+ROOT = HERE.parents[1]
+RELEASE = "1680c62"
+
+
+def has_commit(commit):
+    command = ["git", "cat-file", "-e", f"{commit}^{{commit}}"]
+    return bool(shutil.which("git")) and subprocess.run(command, cwd=ROOT, capture_output=True).returncode == 0
+
+
+def wait_for(condition):
+    deadline = time.monotonic() + 60
+    while not condition():
+        assert time.monotonic() < deadline, "Timed out waiting for the condition."
+        time.sleep(0.02)
+
+
+class Deployment:
+    """Uses the current code until another version is installed, and the spool unless given a URL."""
+
+    def __init__(self, folder, url=None, prefix="bq"):
+        self.folder = folder.resolve()
+        self.site = self.folder / "site"
+        self.spool = self.folder / "queue"
+        self.url = url or f"spool:{self.spool}"
+        self.prefix = prefix
+        self.env = {name: value for name, value in os.environ.items() if not name.startswith("BATCHQ_")} | {
+            "PYTHONPATH": str(self.site),
+            "BATCHQ_URL": self.url,
+            "BATCHQ_PREFIX": prefix,
+            "BATCHQ_SPOOL": str(self.spool),
+        }
+        shutil.copy(HERE / "tasks.py", folder)
+
+    def install(self, package):
+        """Replace the package's files in place, as pip does."""
+        shutil.rmtree(self.site / "batchq", ignore_errors=True)
+        shutil.copytree(package, self.site / "batchq")
+
+    def install_commit(self, commit):
+        archive = subprocess.check_output(["git", "archive", commit, "batchq", "lua", "spool"], cwd=ROOT)
+        with tempfile.TemporaryDirectory() as tree:
+            subprocess.run(["tar", "-xf", "-", "-C", tree], input=archive, check=True)
+            self.install(Path(tree) / "batchq")
+        assert self.python("-c", "import batchq; print(batchq.__file__)").startswith(str(self.site))
+
+    def python(self, *args):
+        done = subprocess.run(
+            [sys.executable, *args], cwd=self.folder, env=self.env, capture_output=True, text=True, timeout=100
+        )
+        assert done.returncode == 0, done.stdout + done.stderr
+        return done.stdout
+
+    def cli(self, *args):
+        return self.python("-m", "batchq", *args)
+
+    def json(self, *args):
+        return [json.loads(line) for line in self.cli(*args, "--json").splitlines()]
+
+    @contextlib.contextmanager
+    def running(self, *args):
+        """Run a command in the background. On exit, kill it and its children without letting them clean up."""
+        with psutil.Popen([sys.executable, "-m", "batchq", *args], cwd=self.folder, env=self.env) as process:
+            try:
+                yield process
+            finally:
+                family = [process, *process.children(recursive=True)] if process.is_running() else []
+                for action in (psutil.Process.suspend, psutil.Process.kill):
+                    for member in family:
+                        with contextlib.suppress(psutil.NoSuchProcess):
+                            action(member)
+
+    def runs(self):
+        """The labels of the jobs that have run, in order."""
+        log = self.folder / "runs.log"
+        return log.read_text().splitlines() if log.exists() else []

@@ -1,0 +1,122 @@
+"""Save a deployment's Redis keys, spool database and files as JSON, and restore them without using batchq.
+
+Restoring changes only what depends on time and place:
+
+- All timestamps move by the same amount, so the data is always one hour old and never expires.
+- Redis keys get the test's prefix.
+- File names that contain a hash of the store's address get the hash of the test's store.
+"""
+
+import hashlib
+import json
+import re
+import sqlite3
+import time
+from contextlib import closing
+from urllib.parse import urlsplit
+
+from .deployment import HERE
+
+DATA = HERE / "data"
+AGE_MS = 3_600_000
+#: A number within this distance of the time of saving is a timestamp.
+WINDOW_MS = 60 * 86_400_000
+#: Units per millisecond: milliseconds, microseconds, and scores of Redis's delayed set.
+SCALES = (1, 1000, 4096)
+
+
+def store_hashes(deployment):
+    """The hashes in file names, computed as the release does. Later versions must find files under these names."""
+    url = deployment.url
+    store = str(deployment.spool) if url.startswith("spool:") else f"{url} {deployment.prefix}"
+    import_key = json.dumps(["name:rows", "record", store], separators=(",", ":"), ensure_ascii=False)
+    address = f"localhost:{urlsplit(url).port}/0 {deployment.prefix}"
+    return {
+        "<import>": hashlib.sha256(import_key.encode()).hexdigest()[:32],
+        "<address>": hashlib.sha256(address.encode()).hexdigest()[:12],
+    }
+
+
+def dump_key(client, key):
+    """The command that recreates a key. Unlike an RDB file, it works on every server version."""
+    match client.type(key):
+        case b"string":
+            return ["SET", client.get(key)]
+        case b"list":
+            return ["RPUSH", *client.lrange(key, 0, -1)]
+        case b"set":
+            return ["SADD", *sorted(client.smembers(key))]
+        case b"hash":
+            return ["HSET", *(part for pair in sorted(client.hgetall(key).items()) for part in pair)]
+        case b"zset":
+            members = client.zrange(key, 0, -1, withscores=True)
+            return ["ZADD", *(part for member, score in members for part in (f"{score:.17g}", member))]
+    raise ValueError(f"Unsupported type of key {key}.")
+
+
+def dump_database(path):
+    """SQL statements that recreate the database, with blobs as text so that their timestamps can be moved."""
+
+    def readable(blob):
+        text = bytes.fromhex(blob[1]).decode().replace("'", "''")
+        return f"CAST('{text}' AS BLOB)"
+
+    with closing(sqlite3.connect(path)) as db:
+        names = ("page_size", "auto_vacuum", "application_id", "user_version", "journal_mode")
+        pragmas = [f"PRAGMA {name}={db.execute(f'PRAGMA {name}').fetchone()[0]};" for name in names]
+        return pragmas + [re.sub(r"(?<=[(,])X'([0-9A-F]*)'", readable, line) for line in db.iterdump()]
+
+
+def save(name, deployment, client, expected):
+    folder = deployment.folder
+    data = {"saved_ms": time.time_ns() // 1_000_000, "expected": expected}
+    data["folders"] = sorted(str(path.relative_to(folder)) for path in folder.glob("queue*/**/"))
+    patterns = ("queue/FORMAT", "queue/gate", "queue/inbox/*/*", "queue.imports/*.json", "rows.csv")
+    data["files"] = {str(path.relative_to(folder)): path.read_text() for p in patterns for path in folder.glob(p)}
+    if client:
+        data["keys"] = {
+            key.decode().removeprefix(deployment.prefix): [ttl_ms, *dump_key(client, key)]
+            for key in sorted(client.keys())
+            if (ttl_ms := client.pttl(key)) == -1 or ttl_ms > AGE_MS
+        }
+    else:
+        data["sql"] = dump_database(deployment.spool / "queue.db")
+    text = json.dumps(data, indent=1, default=bytes.decode).replace(str(folder), "/app")
+    for placeholder, value in store_hashes(deployment).items():
+        text = text.replace(value, placeholder)
+    (DATA / f"{name}.json").write_text(text + "\n")
+
+
+def move_timestamps(text):
+    saved_ms = json.loads(text)["saved_ms"]
+    shift_ms = time.time_ns() // 1_000_000 - AGE_MS - saved_ms
+
+    def move(match):
+        for scale in SCALES:
+            if abs(int(match[0]) // scale - saved_ms) < WINDOW_MS:
+                return str(int(match[0]) + shift_ms * scale)
+        return match[0]
+
+    return re.sub(r"[1-9]\d{12,}", move, text)
+
+
+def restore(name, deployment, client=None):
+    """Restore a snapshot, and return what the version that wrote it reported about the data."""
+    text = move_timestamps((DATA / f"{name}.json").read_text())
+    for placeholder, value in store_hashes(deployment).items():
+        text = text.replace(placeholder, value)
+    data = json.loads(text)
+    for path in data["folders"]:
+        (deployment.folder / path).mkdir(mode=0o700)
+    for path, content in data["files"].items():
+        (deployment.folder / path).touch(mode=0o600)
+        (deployment.folder / path).write_text(content)
+    for key, (ttl_ms, command, *args) in data.get("keys", {}).items():
+        client.execute_command(command, deployment.prefix + key, *args)
+        if ttl_ms > 0:
+            client.pexpire(deployment.prefix + key, ttl_ms - AGE_MS)
+    if "sql" in data:
+        (deployment.spool / "queue.db").touch(mode=0o600)
+        with closing(sqlite3.connect(deployment.spool / "queue.db")) as db:
+            db.executescript("\n".join(data["sql"]))
+    return data["expected"]

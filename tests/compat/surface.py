@@ -1,0 +1,93 @@
+"""Print the public interface of the importable batchq, one fact per line."""
+
+import inspect
+import json
+import pkgutil
+import re
+
+import click
+from click.testing import CliRunner
+
+import batchq
+from batchq.cli.group import cli
+
+#: Paths that the released docs, examples and console script name, in addition to `batchq.__all__`.
+DOCUMENTED = {
+    "app": "App",
+    "backoff": "exponential fixed full_jitter",
+    "batch": "Batch BatchGone",
+    "cli": "main",
+    "context": "CurrentJob current_job",
+    "errors": """AppError BatchqError ConfigError Dead InternalError JobCancelled JobTimeout QueueFull Retry Snooze
+        SpoolError StoreCorrupt StoreDenied StoreError StoreFull StoreUnavailable StoreVersion UnknownHandler""",
+    "flow": "Breaker Limit",
+    "handler": "AsyncHandler BatchHandler Call Handler",
+    "ingress.web": "make_web",
+    "job": "Job",
+    "lifecycle": "State Word",
+    "log": "JobFilter",
+    "refs": "Enqueued JobDead JobRef ResultGone",
+    "selection": "Selection",
+    "tally": "BatchStats",
+    "testing": "Harness",
+    "webhooks": "register",
+    "webhooks.handler": "register",
+    "worker.grouped": "BatchJob",
+}
+#: Members that the API reference hides.
+HIDDEN = re.compile(r"_|a?send|(registry|arun|is_bounded|delay_ms|pause_s|max_payload|is_of)$")
+#: Classes that applications instantiate.
+CONSTRUCTED = {"App", "Breaker", "Dead", "Limit", "Retry", "Selection", "Snooze"}
+
+
+def parameters(path, function):
+    for position, parameter in enumerate(inspect.signature(function).parameters.values()):
+        if parameter.name == "self":
+            continue
+        fact = f"{path}({parameter.name})"
+        yield fact
+        if parameter.kind <= parameter.POSITIONAL_OR_KEYWORD:
+            yield f"{fact} at {position}"
+        if parameter.default is not parameter.empty:
+            yield f"{fact} optional"
+
+
+def members(path, value):
+    if inspect.isfunction(value) or path in CONSTRUCTED:
+        yield from parameters(path, value)
+    if inspect.isclass(value):
+        if issubclass(value, BaseException):
+            yield from (f"{path} extends {base.__name__}" for base in value.__mro__[1:-1])
+        names = {name for base in value.__mro__ if base.__module__.startswith("batchq") for name in vars(base)}
+        for name in names:
+            if not HIDDEN.match(name):
+                yield f"{path}.{name}"
+                yield from members(f"{path}.{name}", getattr(value, name))
+
+
+def python_api():
+    paths = [f"batchq:{name}" for name in batchq.__all__]
+    paths += [f"batchq.{module}:{name}" for module, names in DOCUMENTED.items() for name in names.split()]
+    for path in paths:
+        yield path
+        yield from members(path.partition(":")[2], pkgutil.resolve_name(path))
+
+
+def command_line(path, command):
+    yield path
+    for option in command.params:
+        if isinstance(option, click.Option):
+            yield from (f"{path} {flag}" for flag in option.opts + option.secondary_opts)
+    if isinstance(command, click.Group):
+        context = click.Context(command)
+        for name in command.list_commands(context):
+            yield from command_line(f"{path} {name}", command.get_command(context, name))
+
+
+def settings():
+    found = json.loads(CliRunner().invoke(cli, ["config", "--json"], catch_exceptions=False).stdout)
+    return [f"setting {name}" for name in found.get("settings", found)]
+
+
+if __name__ == "__main__":
+    print(*sorted({*python_api(), *command_line("batchq", cli), *settings()}), sep="\n")
