@@ -39,14 +39,19 @@ if TYPE_CHECKING:
     from batchq.errors import UnknownHandler as UnknownHandler
     from batchq.flow import Breaker as Breaker
     from batchq.flow import Limit as Limit
+    from batchq.handler import Call as Call
+    from batchq.handler import Handler as Handler
     from batchq.job import Job as Job
     from batchq.lifecycle import State as State
     from batchq.lifecycle import Word as Word
+    from batchq.log import JobFilter as JobFilter
     from batchq.refs import Enqueued as Enqueued
     from batchq.refs import JobDead as JobDead
     from batchq.refs import JobRef as JobRef
     from batchq.refs import ResultGone as ResultGone
+    from batchq.selection import Selection as Selection
     from batchq.tally import BatchStats as BatchStats
+    from batchq.testing import Harness as Harness
 
 
 _HOMES = {
@@ -76,10 +81,14 @@ _HOMES = {
     ),
     "batchq.core.attempt": ("BatchJob",),
     "batchq.flow": ("Breaker", "Limit"),
+    "batchq.handler": ("Call", "Handler"),
     "batchq.job": ("Job",),
     "batchq.lifecycle": ("State", "Word"),
+    "batchq.log": ("JobFilter",),
     "batchq.refs": ("Enqueued", "JobDead", "JobRef", "ResultGone"),
+    "batchq.selection": ("Selection",),
     "batchq.tally": ("BatchStats",),
+    "batchq.testing": ("Harness",),
 }
 _HOME = {name: module for module, names in _HOMES.items() for name in names}
 

@@ -1,23 +1,12 @@
-"""App: the handlers of a program and the store that their jobs are in. What users import.
-
-An App opens its store at its first use, one handle for all threads; a forked child gets connections of its own.
-It runs no job: that is the worker's part, which reads `registry` and the hooks from here.
-"""
+"""App: an application's handlers, hooks and settings, and the entry point for enqueueing and managing jobs."""
 
 from __future__ import annotations
 
-import os
-import sys
-import threading
-import time
-import weakref
 from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from datetime import datetime
-from functools import cached_property
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
-from batchq import context, sending
 from batchq.admin.jobs import (
     PURGED,
     Listing,
@@ -30,24 +19,22 @@ from batchq.admin.jobs import (
 from batchq.admin.stats import read_stats, spool_stats
 from batchq.backoff import BackoffLike
 from batchq.batch import Batch, find_batch, list_batches
-from batchq.batch import around as _batch
+from batchq.client.producer import Producer
 from batchq.core import config
-from batchq.core.clock import SYSTEM, Clock
+from batchq.core.clock import Clock
 from batchq.core.gates import GateState, gate_name
 from batchq.core.registry import (
     DEFAULT_QUEUE,
     Duration,
-    JobOptions,
     Registry,
     WhenFull,
     check_count,
     check_duration,
     check_keep,
-    check_name,
     make_spec,
 )
-from batchq.core.store import MAX_BYTES, MAX_JOBS, Sent, Store
-from batchq.errors import InternalError, milliseconds
+from batchq.core.store import Store
+from batchq.errors import milliseconds
 from batchq.flow import Breaker, Limit, make_limits
 from batchq.handler import (
     AsyncHandler,
@@ -58,20 +45,17 @@ from batchq.handler import (
     JobDecorator,
     P,
     R,
-    check_fire,
+    call_by_name,
 )
-from batchq.job import Job, NewJob, check_queue, new_id
+from batchq.job import Job, check_queue, new_id
 from batchq.lifecycle import COUNTED, State, Word
-from batchq.refs import Enqueued, JobRef
+from batchq.refs import JobRef
 from batchq.selection import Selection
 from batchq.tally import BatchStats
 
 if TYPE_CHECKING:
-    from batchq.bridge import Bridge
-    from batchq.stores.fallback.producer import Fallback
     from batchq.testing import Harness
 
-T = TypeVar("T")
 Hook = TypeVar("Hook", bound=Callable[[], object])
 DeadHook = TypeVar("DeadHook", bound=Callable[[Job], object])
 
@@ -96,25 +80,11 @@ class App:
         if "fallback" in settings:
             # None reads better where there is none.
             settings["fallback"] = settings["fallback"] if settings["fallback"] is not None else False
-        self._code = settings if url is None else {**settings, "url": url}
-        config.check_code(self._code)
-        self._flags: Mapping[str, object] = {}
-        self._settings: config.Settings | None = None
-        self._only_looks = False
-        self._store: Store | None = None
-        #: Takes the jobs that the store can't take, where there is one.
-        self._fallback: Fallback | None = None
-        self._forking: Fallback | None = None
-        #: In the worker of a pool: its master says when the store is away.
-        self.is_spoken_for = False
-        self._opened_ms = 0
-        self._lock = threading.RLock()
-        #: By the thread that forks.
-        self._is_held = False
-        self._harness: Harness | None = None
+        code = settings if url is None else {**settings, "url": url}
+        config.check_code(code)
+        self.producer = Producer(self.registry, code)
         # Handlers whose results are kept for as long as the setting says.
         self._keep_default: set[str] = set()
-        _apps.add(self)
 
     def __repr__(self) -> str:
         return f"<App {self.name} handlers={len(self.registry)}>"
@@ -124,74 +94,32 @@ class App:
     @property
     def settings(self) -> config.Settings:
         """The effective settings, read at the first use. Raises ConfigError."""
-        if self._settings is None:
-            self._settings = config.load(self._flags, code=self._code)
-        return self._settings
+        return self.producer.settings
 
     def configure(self, flags: Mapping[str, object]) -> config.Settings:
         """Puts the flags of a command line above everything else. Raises ConfigError. Closes an open store."""
-        settings = config.load(flags, code=self._code)
-        self.close()
-        self._flags, self._settings = flags, settings
-        self.__dict__.pop("max_payload", None)
-        self.__dict__.pop("is_bounded", None)
+        settings = self.producer.configure(flags)
         for name in self._keep_default:
             self.registry.replace(name, keep_ms=settings.result_keep_ms)
         return settings
 
     def only_look(self) -> None:
         """For programs that read and enqueue nothing: a spool that is not there yet is not made."""
-        self._only_looks = True
-
-    @cached_property
-    def max_payload(self) -> int:
-        """The greatest row in bytes. Read at every enqueue: an attribute from its first use on."""
-        return self.settings.max_payload_bytes
-
-    @cached_property
-    def is_bounded(self) -> bool:
-        """Whether some queue can be full. Read at every enqueue."""
-        return bool(self.settings.max_pending)
+        self.producer.creates_spool = False
 
     @property
     def store(self) -> Store:
         """The open store. Raises ConfigError, StoreError."""
-        if context.waiting_order is not None:
-            context.waiting_order()
-        store = self._store
-        if store is not None:
-            return store
-        with self._lock:
-            if self._store is None:
-                from batchq.stores.factory import open_fallback, open_store
-
-                opened = open_store(self.settings.store_url, self.settings, make=not self._only_looks)
-                if self.is_spoken_for:
-                    opened.be_silent()
-                self._fallback = open_fallback(opened, self.settings)
-                self._opened_ms = self.clock.now_us() // 1000
-                # Last: other threads look at it without the lock.
-                self._store = opened
-            return self._store
+        return self.producer.store
 
     @property
     def clock(self) -> Clock:
         """This machine's clock; inside `testing()` the harness's."""
-        return SYSTEM if self._harness is None else self._harness.clock
-
-    def pause_s(self, seconds: float) -> None:
-        """Waits; inside `testing()` the clock is moved on instead, and what is due runs."""
-        if self._harness is None:
-            time.sleep(seconds)
-        else:
-            self._harness.run_for(seconds)
+        return self.producer.clock
 
     def close(self) -> None:
         """Closes the store. The next use opens it again."""
-        with self._lock:
-            store, self._store, self._fallback = self._store, None, None
-        if store is not None:
-            store.close()
+        self.producer.close()
 
     def __enter__(self) -> Self:
         return self
@@ -378,128 +306,7 @@ class App:
 
     def call(self, name: str) -> Call[..., Any]:
         """What `enqueue` by name uses: has the same methods as a handler, for a handler whose code is elsewhere."""
-        if name in self.registry:
-            spec = self.registry.get(name)
-            return Call(self, name, spec.queue, spec.arity(), JobOptions(), keeps=spec.keep_ms > 0)
-        return Call(self, check_name(name), DEFAULT_QUEUE, None, JobOptions(), keeps=None)
-
-    def delay_ms(self, delay: Duration) -> int:
-        """A delay as stored. Raises ConfigError for what is no finite number, and for one past what can be stored."""
-        ms = milliseconds(delay, "delay")
-        if ms:
-            check_fire(self.clock.now_us() // 1000 + ms, "delay")
-        return ms
-
-    def send(
-        self,
-        queue: str,
-        jobs: Sequence[NewJob],
-        when_full: str | int | None = None,
-        sent: Sent[list[Word]] | None = None,
-    ) -> tuple[list[bool], bool]:
-        """Hands at most one step of jobs to the store: which of them are new, and whether they went to the fallback
-        spool, where nobody knows yet. `sent`: they are on their way already, by `_send_ahead`."""
-        store = self.store
-        batch, most = _batch.get(), self.settings.pending_limit(queue) if self.is_bounded else 0
-        if sent is None and (most or batch is not None):
-            words = sending.send(
-                store,
-                self._fallback,
-                batch if batch is not None and batch.is_of(self) else None,
-                queue,
-                jobs,
-                max_pending=most,
-                when_full=self.settings.when_full if when_full is None else when_full,
-                pause_s=self.pause_s,
-                monotonic=self.clock.monotonic,
-            )
-        elif self._fallback is not None:
-            words = self._fallback.enqueue(queue, jobs, sent=sent)
-        else:
-            words = store.enqueue(queue, jobs) if sent is None else sent.answer()
-        if words is None:
-            return [True] * len(jobs), True
-        created = [True] * len(words)
-        if Word.KNOWN in words:
-            created = [word is not Word.KNOWN for word in words]
-            _check_known(queue, jobs, created)
-        if self._harness is not None:
-            self._harness.sent()
-        return created, False
-
-    async def asend(self, queue: str, job: NewJob, when_full: str | int | None = None) -> tuple[bool, bool]:
-        """`send` of one job from an event loop, which does not wait for the store."""
-        if self._harness is not None:
-            [created], spooled = self.send(queue, [job], when_full)
-            return created, spooled
-        if self.is_bounded or _batch.get() is not None:
-            all_created, spooled = await self.arun(lambda: self.send(queue, [job], when_full))
-            return all_created[0], spooled
-        return await self._bridge.send(queue, job)
-
-    @cached_property
-    def _bridge(self) -> Bridge:
-        # Only producers in event loops pay for it.
-        from batchq.bridge import Bridge
-
-        return Bridge(self.send)
-
-    async def arun(self, call: Callable[[], T]) -> T:
-        """A call that may wait for the store, from an event loop, which does not."""
-        return call() if self._harness is not None else await self._bridge.run(call)
-
-    def send_many(
-        self, queue: str, jobs: Iterator[NewJob], *, ids: bool, when_full: str | int | None = None
-    ) -> Enqueued:
-        """Hands over any number of jobs, a step at a time. See `Call.enqueue_many`."""
-        sums = [0, 0, 0]
-        kept: list[str] = []
-        #: A step that is on its way while the next is made.
-        ahead: tuple[list[NewJob], Sent[list[Word]]] | None = None
-
-        def take(chunk: list[NewJob], sent: Sent[list[Word]] | None) -> None:
-            nonlocal ahead
-            ahead = None
-            created, spooled = self.send(queue, chunk, when_full, sent)
-            new = sum(created)
-            sums[0] += new
-            sums[1] += len(created) - new
-            sums[2] += new if spooled else 0
-            if ids:
-                kept.extend(job.id for job in chunk)
-
-        try:
-            try:
-                for chunk in _chunks(jobs, self.settings.pending_limit(queue) or MAX_JOBS):
-                    if ahead is not None:
-                        take(*ahead)
-                    if (sent := self._send_ahead(queue, chunk)) is not None:
-                        ahead = chunk, sent
-                    else:
-                        take(chunk, None)
-            except Exception:
-                # The iterable's: what came before is enqueued.
-                if ahead is not None:
-                    take(*ahead)
-                raise
-            if ahead is not None:
-                take(*ahead)
-        except Exception as error:
-            error.add_note(f"enqueue_many: the first {sums[0] + sums[1]} jobs are enqueued surely")
-            raise
-        finally:
-            if ahead is not None:
-                # A signal's exception: nobody will ask.
-                ahead[1].drop()
-        created_sum, known, spooled_sum = sums
-        return Enqueued(created_sum, known, spooled_sum, tuple(kept) if ids else None)
-
-    def _send_ahead(self, queue: str, jobs: Sequence[NewJob]) -> Sent[list[Word]] | None:
-        """A step that no batch, limit or order has a say in; None where it is to be sent in the ordinary way."""
-        store = self.store
-        if self.is_bounded or _batch.get() is not None or (self._fallback is not None and self._fallback.is_ordered):
-            return None
-        return store.send_ahead(queue, jobs)
+        return call_by_name(self.producer, name)
 
     # -- batches --------------------------------------------------------------------------------------------------
 
@@ -534,8 +341,8 @@ class App:
     def stats(self) -> dict[str, Any]:
         """Counts, totals, workers and the spool: what `batchq status --json` prints. While the store is away `up` is
         false."""
-        url = self.settings.store_url if self._harness is None else "memory:"
-        return read_stats(self.store, url, since_ms=self._opened_ms, spool=spool_stats(self.settings.own_spool))
+        url = self.settings.store_url if self.producer.harness is None else "memory:"
+        return read_stats(self.store, url, since_ms=self.producer.opened_ms, spool=spool_stats(self.settings.own_spool))
 
     def jobs(
         self,
@@ -647,95 +454,6 @@ class App:
         """
         from batchq.testing import Harness
 
-        with self._lock:
-            before = self._store, self._harness, self._fallback
-            harness = Harness(self, inline=inline)
-            self._store, self._harness, self._fallback = harness.store, harness, None
-        try:
+        harness = Harness(self, inline=inline)
+        with self.producer.using(harness), closing(harness):
             yield harness
-        finally:
-            harness.close()
-            with self._lock:
-                self._store, self._harness, self._fallback = before
-
-    # -- forks ----------------------------------------------------------------------------------------------------
-
-    def _before_fork(self) -> None:
-        # A store that another thread is opening is waited for. Its modules are half imported, and would stay so in the
-        # child, which would wait for them for ever.
-        self._is_held = self._store is None and self._lock.acquire(timeout=_OPENING_S)
-        if self._is_held and self._store is not None and "batchq.spool.disk.database" in sys.modules:
-            from batchq.spool.disk import database
-
-            # Its turn in this fork was before there was anything to be held.
-            database.before_fork()
-        if self._fallback is not None:
-            self._fallback.before_fork()
-            self._forking = self._fallback
-        if self._store is not None:
-            self._store.before_fork()
-
-    def _after_fork_in_parent(self) -> None:
-        forking, self._forking = self._forking, None
-        if forking is not None:
-            forking.after_fork()
-        if self._is_held:
-            self._is_held = False
-            self._lock.release()
-
-    def _after_fork(self) -> None:
-        self._after_fork_in_parent()
-        # Another thread may have held it; in the child there is no such thread.
-        self._lock = threading.RLock()
-        # Another thread may have held its lock too.
-        self.__dict__.pop("_bridge", None)
-        if self._store is not None:
-            self._store.after_fork()
-
-
-def _chunks(jobs: Iterator[NewJob], most: int) -> Iterator[list[NewJob]]:
-    """What one step carries, at most so many, again and again. Where `jobs` raises, what came before is handed out
-    first."""
-    chunk: list[NewJob] = []
-    size, most = 0, min(most, MAX_JOBS)
-    try:
-        for job in jobs:
-            if chunk and (len(chunk) >= most or size + len(job.row) > MAX_BYTES):
-                yield chunk
-                chunk, size = [], 0
-            chunk.append(job)
-            size += len(job.row)
-    except Exception:
-        if chunk:
-            yield chunk
-        raise
-    if chunk:
-        yield chunk
-
-
-def _check_known(queue: str, jobs: Sequence[NewJob], created: Sequence[bool]) -> None:
-    for job, new in zip(jobs, created, strict=True):
-        if not new and not job.given:
-            raise InternalError(
-                f"job {job.id}: a generated id is known already in queue {queue}; the job was not enqueued, "
-                "and two jobs may have met under one id"
-            )
-
-
-#: How long a fork waits for a store that is being opened.
-_OPENING_S = 5.0
-
-_apps: weakref.WeakSet[App] = weakref.WeakSet()
-
-
-def _each(step: Callable[[App], None]) -> None:
-    for app in list(_apps):
-        step(app)
-
-
-# Producers fork too: gunicorn, multiprocessing. The master calls the same on the stores that it opens itself.
-os.register_at_fork(
-    before=lambda: _each(App._before_fork),
-    after_in_parent=lambda: _each(App._after_fork_in_parent),
-    after_in_child=lambda: _each(App._after_fork),
-)

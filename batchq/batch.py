@@ -10,29 +10,23 @@ The numbers are kept by the store, in the step in which each job ends. Runs noth
 
 from __future__ import annotations
 
-import threading
-from collections.abc import Iterable, Iterator
-from contextvars import ContextVar, Token
+from collections.abc import Iterator
+from contextvars import Token
 from datetime import timedelta
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
-from batchq.admin.jobs import Listing, queues_of
+from batchq.admin.jobs import Listing, check_state, queues_of
+from batchq.client.producer import HasProducer, OpenBatch, Producer, current_batch, producer_of
 from batchq.core.registry import DEFAULT_QUEUE
 from batchq.core.store import Store
 from batchq.errors import BatchqError, ConfigError, StoreError
-from batchq.handler import Call
-from batchq.job import Mark, NewJob, check_queue
-from batchq.lifecycle import State, Word
+from batchq.handler import Call, call_by_name
+from batchq.job import check_queue
+from batchq.lifecycle import COUNTED, State, Word
 from batchq.refs import Look, ResultGone
 from batchq.selection import Selection
 from batchq.tally import BatchStats, NewBatch
-
-if TYPE_CHECKING:
-    from batchq.app import App
-
-#: The batch that this code enqueues into.
-around: ContextVar[Batch | None] = ContextVar("batchq.batch", default=None)
 
 
 class BatchGone(BatchqError):
@@ -52,7 +46,7 @@ class Batch:
 
     def __init__(
         self,
-        app: App,
+        app: HasProducer | Producer,
         id: str,
         *,
         name: str = "",
@@ -65,32 +59,27 @@ class Batch:
         self.name = name
         #: Where its jobs are; None until the first one says so.
         self.queue = None if queue is None else check_queue(queue)
-        self._app = app
+        self._producer = producer_of(app)
         self._heads = [
-            b"" if call is None else _call_of(app, call, word).callback_head(word, id, name)
+            b"" if call is None else _call_of(self._producer, call, word).callback_head(word, id, name)
             for word, call in (("on_complete", on_complete), ("on_success", on_success))
         ]
         self._stands = stands
-        #: Threads may add to one batch.
-        self._lock = threading.Lock()
-        self._tokens: list[Token[Batch | None]] = []
+        self._tokens: list[Token[OpenBatch | None]] = []
 
     def __repr__(self) -> str:
         return f"<Batch {self.id} name={self.name!r} queue={self.queue}>"
 
-    def is_of(self, app: App) -> bool:
-        return self._app is app
-
     # -- adding --------------------------------------------------------------------------------------------------
 
     def __enter__(self) -> Self:
-        self._tokens.append(around.set(self))
+        self._tokens.append(current_batch.set(OpenBatch(self._producer, self._join)))
         return self
 
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        around.reset(self._tokens.pop())
+        current_batch.reset(self._tokens.pop())
         if error is not None:
             self._note_open(error)
             return
@@ -113,33 +102,33 @@ class Batch:
         Called by the end of a `with` that raised nothing; repeating it changes nothing. Raises BatchGone.
         """
         self._begin(self.queue or DEFAULT_QUEUE)
-        if self._app.store.conclude(self._queue(), self.id) is Word.UNKNOWN:
+        if self._producer.store.conclude(self._queue(), self.id) is Word.UNKNOWN:
             raise self._gone()
 
-    def send(self, store: Store, jobs: Iterable[NewJob], queue: str, mark: Mark | None, max_pending: int) -> list[Word]:
-        """Called by the app: enqueues at most one step into the batch. Not by way of a fallback: what waits in a spool
-        is counted by nobody."""
+    def _join(self, queue: str) -> str:
+        """Prepare the batch for jobs of this queue and return its id."""
         self._begin(queue)
         if queue != self.queue:
             raise ConfigError(
                 f"batch {self.id}: its jobs are in queue {self.queue}, this one is for {queue}; a batch is of one "
                 f"queue: write .options(queue={self.queue!r}), or begin another batch"
             )
-        return store.enqueue(queue, [job._replace(batch=self.id) for job in jobs], mark, max_pending=max_pending)
+        return self.id
 
     def _begin(self, queue: str) -> None:
-        with self._lock:
-            if self.queue is None:
-                self.queue = check_queue(queue)
-            if not self._stands:
-                self._app.store.begin(self.queue, NewBatch(self.id, self.name, *self._heads))
-                self._stands = True
+        if self._stands:
+            return
+        with self._producer.lock:
+            self.queue = self.queue or check_queue(queue)
+        # Several threads may get here. Beginning a batch again changes nothing.
+        self._producer.store.begin(self.queue, NewBatch(self.id, self.name, *self._heads))
+        self._stands = True
 
     # -- looking -------------------------------------------------------------------------------------------------
 
     def progress(self) -> BatchStats:
         """Its numbers at this instant. Raises BatchGone."""
-        stats = self._app.store.batch(self._queue(), self.id)
+        stats = self._producer.store.batch(self._queue(), self.id)
         if stats is None:
             raise self._gone()
         return stats
@@ -152,7 +141,7 @@ class Batch:
         """
         if self._tokens:
             raise ConfigError(f"batch {self.id}: wait() inside its `with` would never end; call it behind")
-        look = Look(self._app, timeout)
+        look = Look(self._producer, timeout)
         while not (stats := self.progress()).finished:
             look.again(f"batch {self.id}: not finished", f"{stats.pending} of {stats.total} jobs are pending")
         return stats
@@ -160,7 +149,10 @@ class Batch:
     def jobs(self, state: State | str | None = None) -> Listing:
         """Its jobs that still have a row: those that are still to end, the dead and the kept. Reads the lists of its
         queue."""
-        return self._app.jobs(state=state, queue=self._queue(), chosen=Selection(batch=self.id))
+        states = COUNTED if state is None else (check_state(state),)
+        return Listing(
+            self._producer.store, [self._queue()], states, chosen=Selection(batch=self.id), limit=None, cursor=""
+        )
 
     def results(self, timeout: float | timedelta | None = None) -> Iterator[Result]:
         """What its completed jobs returned, one by one, in constant memory, once the batch has ended (see `wait`).
@@ -181,7 +173,7 @@ class Batch:
 
     def cancel(self) -> int:
         """Cancels what is still to end, and answers how many jobs that were; those that run are marked."""
-        store, queue, hit = self._app.store, self._queue(), 0
+        store, queue, hit = self._producer.store, self._queue(), 0
         for state in (State.PENDING, State.DELAYED, State.ACTIVE):
             ids = [job.id for job in self.jobs(state)]
             hit += sum(word in (Word.CANCELLED, Word.MARKED) for word in store.cancel(queue, ids))
@@ -219,9 +211,9 @@ def list_batches(store: Store, queue: str | None, page: int = 100) -> Iterator[B
             skip += page
 
 
-def _call_of(app: App, call: Call[..., Any] | str, word: str) -> Call[..., Any]:
+def _call_of(producer: Producer, call: Call[..., Any] | str, word: str) -> Call[..., Any]:
     if isinstance(call, str):
-        return app.call(call)
+        return call_by_name(producer, call)
     if isinstance(call, Call):
         return call
     raise ConfigError(f"{word}: expected a handler or its name, found {call!r:.100}; register it with @app.job")

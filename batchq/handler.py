@@ -10,27 +10,29 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
 from datetime import UTC, datetime, timedelta
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
+from batchq.client.producer import HasProducer, Producer, producer_of
 from batchq.core.arity import Arity
 from batchq.core.clock import MAX_FIRE_MS
 from batchq.core.json import orjson
 from batchq.core.payload import pack
 from batchq.core.registry import (
+    DEFAULT_QUEUE,
     Duration,
     HandlerSpec,
     JobOptions,
     WhenFull,
     check_duration,
     check_keep,
+    check_name,
     check_when_full,
 )
-from batchq.errors import ConfigError
+from batchq.errors import ConfigError, milliseconds
 from batchq.execution import tracing
 from batchq.job import NewJob, check_id, new_id
 from batchq.refs import Enqueued, JobRef
 from batchq.tally import callback
 
 if TYPE_CHECKING:
-    from batchq.app import App
     from batchq.core.attempt import BatchJob
 
 P = ParamSpec("P")
@@ -82,9 +84,16 @@ class Call(Generic[P, R]):
     """A handler's name with options: what can be enqueued. `handler.options(...)` makes one."""
 
     def __init__(
-        self, app: App, name: str, queue: str, arity: Arity | None, options: JobOptions, *, keeps: bool | None
+        self,
+        app: HasProducer | Producer,
+        name: str,
+        queue: str,
+        arity: Arity | None,
+        options: JobOptions,
+        *,
+        keeps: bool | None,
     ) -> None:
-        self._app = app
+        self._producer = producer_of(app)
         self.name = name
         self.queue = options.queue or queue
         self._arity = arity
@@ -110,7 +119,7 @@ class Call(Generic[P, R]):
 
     def enqueue_in(self, delay: Duration, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
         """Enqueues one call that runs after a delay in seconds (by the store's clock). Negative or 0: at once."""
-        return self._send(args, kwargs, self._app.delay_ms(delay), None)
+        return self._send(args, kwargs, self._delay_ms(delay), None)
 
     def enqueue_at(self, at: datetime, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
         """Enqueues one call that runs at an instant. Past: at once. A naive datetime is refused (ConfigError)."""
@@ -121,16 +130,23 @@ class Call(Generic[P, R]):
 
         Where the task is cancelled meanwhile the job may be enqueued all the same.
         """
-        options, app = self._options, self._app
+        options, producer = self._options, self._producer
         job = self._new_job(args, kwargs, options.job_id, options.delay_ms, options.fire_ms)
-        created, spooled = await app.asend(self.queue, job, options.when_full)
-        return JobRef(app, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
+        created, spooled = await producer.asend(self.queue, job, options.when_full)
+        return JobRef(producer, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
+
+    def _delay_ms(self, delay: Duration) -> int:
+        """Convert a delay to milliseconds. Raises ConfigError if it is not finite or ends too late to be stored."""
+        ms = milliseconds(delay, "delay")
+        if ms:
+            check_fire(self._producer.clock.now_us() // 1000 + ms, "delay")
+        return ms
 
     def _send(self, args: tuple[Any, ...], kwargs: dict[str, Any], delay_ms: int, fire_ms: int | None) -> JobRef[R]:
         job = self._new_job(args, kwargs, self._options.job_id, delay_ms, fire_ms)
-        app = self._app
-        [created], spooled = app.send(self.queue, [job], self._options.when_full)
-        return JobRef(app, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
+        producer = self._producer
+        [created], spooled = producer.send(self.queue, [job], self._options.when_full)
+        return JobRef(producer, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
 
     def _new_job(
         self, args: tuple[Any, ...], kwargs: dict[str, Any], given: str | None, delay_ms: int, fire_ms: int | None
@@ -138,9 +154,9 @@ class Call(Generic[P, R]):
         if self._arity is not None:
             self._arity.check(args, kwargs)
         row = self._head + tracing.carried() + pack_arguments(args, kwargs)
-        if len(row) > self._app.max_payload:
+        if len(row) > (limit := self._producer.settings.max_payload_bytes):
             raise ConfigError(
-                f"{self.name}: this job takes {len(row)} bytes, max_payload is {self._app.max_payload}; "
+                f"{self.name}: this job takes {len(row)} bytes, max_payload is {limit}; "
                 "store the data elsewhere and send its name, or raise max_payload"
             )
         return NewJob(given or new_id(), row, self._options.priority, delay_ms, fire_ms, given is not None)
@@ -192,9 +208,20 @@ class Call(Generic[P, R]):
             raise ConfigError(
                 "job_id: one id can't name many jobs; give enqueue_many a function, job_id=lambda item: ..."
             )
-        return self._app.send_many(
-            self.queue, self._new_jobs(items, job_id, on_invalid), ids=ids, when_full=self._options.when_full
-        )
+        total = created = spooled = 0
+        kept: list[str] = []
+        jobs = self._new_jobs(items, job_id, on_invalid)
+        try:
+            for chunk, result in self._producer.send_many(self.queue, jobs, self._options.when_full):
+                total += len(chunk)
+                created += sum(result.created)
+                spooled += len(chunk) if result.spooled else 0
+                if ids:
+                    kept.extend(job.id for job in chunk)
+        except Exception as error:
+            error.add_note(f"enqueue_many: the first {total} jobs are enqueued surely")
+            raise
+        return Enqueued(created, total - created, spooled, tuple(kept) if ids else None)
 
     async def aenqueue_many(
         self,
@@ -205,7 +232,9 @@ class Call(Generic[P, R]):
         on_invalid: Callable[[int, Exception], object] | None = None,
     ) -> Enqueued:
         """`enqueue_many` for code inside an event loop. It runs in a thread, which also reads the iterable."""
-        return await self._app.arun(lambda: self.enqueue_many(items, ids=ids, job_id=job_id, on_invalid=on_invalid))
+        return await self._producer.arun(
+            lambda: self.enqueue_many(items, ids=ids, job_id=job_id, on_invalid=on_invalid)
+        )
 
     def _new_jobs(
         self,
@@ -264,8 +293,8 @@ class Call(Generic[P, R]):
             "job_id": job_id,
             "max_attempts": max_attempts,
             "timeout_ms": None if timeout is None else check_duration(timeout, "timeout"),
-            "keep_ms": None if result is None else check_keep(result, lambda: self._app.settings.result_keep_ms),
-            "delay_ms": None if delay is None else self._app.delay_ms(delay),
+            "keep_ms": None if result is None else check_keep(result, lambda: self._producer.settings.result_keep_ms),
+            "delay_ms": None if delay is None else self._delay_ms(delay),
             "fire_ms": None if at is None else fire_ms_of(at),
             "when_full": None if when_full is None else check_when_full(when_full),
         }
@@ -275,7 +304,15 @@ class Call(Generic[P, R]):
         given = {name: value for name, value in changes.items() if value is not None}
         if delay is not None:
             before["fire_ms"] = None
-        return Call(self._app, self.name, self.queue, self._arity, JobOptions(**before | given), keeps=self._keeps)
+        return Call(self._producer, self.name, self.queue, self._arity, JobOptions(**before | given), keeps=self._keeps)
+
+
+def call_by_name(producer: Producer, name: str) -> Call[..., Any]:
+    """Return a Call for a handler that may be registered only in another process."""
+    if name in producer.registry:
+        spec = producer.registry.get(name)
+        return Call(producer, name, spec.queue, spec.arity(), JobOptions(), keeps=spec.keep_ms > 0)
+    return Call(producer, check_name(name), DEFAULT_QUEUE, None, JobOptions(), keeps=None)
 
 
 def _head(name: str, options: JobOptions) -> bytes:
@@ -288,7 +325,7 @@ def _head(name: str, options: JobOptions) -> bytes:
 class _Registered(Call[P, R]):
     """What a handler of either kind has."""
 
-    def __init__(self, app: App, spec: HandlerSpec) -> None:
+    def __init__(self, app: HasProducer | Producer, spec: HandlerSpec) -> None:
         self.spec = spec
         super().__init__(app, spec.name, spec.queue, spec.arity(), JobOptions(), keeps=spec.keep_ms > 0)
         # Not its __dict__: a function's attribute `queue` is none of ours.

@@ -4,14 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import TYPE_CHECKING, Generic, TypeVar, cast
+from typing import Generic, TypeVar, cast
 
+from batchq.client.producer import HasProducer, Producer, producer_of
 from batchq.errors import BatchqError, milliseconds
 from batchq.job import Job
 from batchq.lifecycle import State
-
-if TYPE_CHECKING:
-    from batchq.app import App
 
 R = TypeVar("R")
 
@@ -22,21 +20,21 @@ FIRST_WAIT_S, LAST_WAIT_S = 0.01, 1.0
 class Look:
     """Looks at something ever less often, until it is as it should be or the time is over."""
 
-    def __init__(self, app: App, timeout: float | timedelta | None) -> None:
-        self._app = app
+    def __init__(self, producer: Producer, timeout: float | timedelta | None) -> None:
+        self._producer = producer
         self._left = None if timeout is None else milliseconds(timeout, "timeout") / 1000
-        self._started = app.clock.monotonic()
+        self._started = producer.clock.monotonic()
         self._wait = FIRST_WAIT_S
 
     def again(self, what: str, stands: str) -> None:
         """Pauses before the next look. Where the time is over: TimeoutError, `<what> within 5 s; <stands>`."""
         if self._left is None:
-            self._app.pause_s(self._wait)
+            self._producer.sleep(self._wait)
         else:
-            passed = self._app.clock.monotonic() - self._started
+            passed = self._producer.clock.monotonic() - self._started
             if passed >= self._left:
                 raise TimeoutError(f"{what} within {self._left:g} s; {stands}")
-            self._app.pause_s(min(self._wait, self._left - passed))
+            self._producer.sleep(min(self._wait, self._left - passed))
         self._wait = min(self._wait * 1.5, LAST_WAIT_S)
 
 
@@ -60,10 +58,17 @@ class ResultGone(BatchqError):
 class JobRef(Generic[R]):
     """A job that was enqueued."""
 
-    __slots__ = ("_app", "_keeps", "created", "id", "queue", "spooled")
+    __slots__ = ("_keeps", "_producer", "created", "id", "queue", "spooled")
 
     def __init__(
-        self, app: App, id: str, queue: str, *, created: bool = True, spooled: bool = False, keeps: bool | None = None
+        self,
+        app: HasProducer | Producer,
+        id: str,
+        queue: str,
+        *,
+        created: bool = True,
+        spooled: bool = False,
+        keeps: bool | None = None,
     ) -> None:
         self.id = id
         self.queue = queue
@@ -71,7 +76,7 @@ class JobRef(Generic[R]):
         self.created = created
         #: It waits in the fallback spool, on this host's disk, until the store is back.
         self.spooled = spooled
-        self._app = app
+        self._producer = producer_of(app)
         self._keeps = keeps
 
     def __repr__(self) -> str:
@@ -79,7 +84,7 @@ class JobRef(Generic[R]):
 
     def get(self) -> Job | None:
         """The job as it stands now; None where it has left no row (completed, cancelled, purged, still spooled)."""
-        return self._app.store.get(self.queue, self.id)
+        return self._producer.store.get(self.queue, self.id)
 
     def status(self) -> State | None:
         """Where the job stands now; None where it has left no row."""
@@ -97,7 +102,7 @@ class JobRef(Generic[R]):
                 f"job {self.id}: results of this handler are not kept; "
                 "write @app.job(result=True), or .options(result=True) for one call"
             )
-        look = Look(self._app, timeout)
+        look = Look(self._producer, timeout)
         while True:
             job = self.get()
             if job is not None and job.state is State.COMPLETED:

@@ -22,7 +22,7 @@ from datetime import timedelta
 from itertools import chain
 from typing import NamedTuple, Protocol
 
-from batchq.batch import around
+from batchq.client.producer import current_batch
 from batchq.core.attempt import Prepared
 from batchq.core.clock import ManualClock
 from batchq.core.config import Settings
@@ -169,13 +169,13 @@ class Harness:
     def _call(self, jobs: Sequence[Prepared]) -> list[Outcome]:
         self._depth += 1
         # Jobs that the handler enqueues must not join a batch that the test has open.
-        token = around.set(None)
+        token = current_batch.set(None)
         try:
             if jobs[0].spec.batch:
                 return list(chain.from_iterable(run_batch(jobs, self._runner.call_batch)))
             return [self._runner.call(jobs[0])]
         finally:
-            around.reset(token)
+            current_batch.reset(token)
             self._depth -= 1
 
     def _next_in_ms(self) -> float | None:

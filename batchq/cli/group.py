@@ -13,7 +13,7 @@ from batchq.cli.endings import USAGE, say, show_tracebacks
 COMMANDS: dict[str, tuple[str, str]] = {
     "start": ("start", "Run the app's jobs: a master and its workers."),
     "enqueue": ("enqueue", "Enqueue one job by its handler's name."),
-    "import": ("import_", "Enqueue a job for each row of CSV, NDJSON or JSON files."),
+    "import": ("import_.command", "Enqueue a job for each row of CSV, NDJSON or JSON files."),
     "imports": ("imports", "How far the imports of this host are."),
     "export": ("export", "Write jobs, with their errors, as lines that can be imported."),
     "status": ("status", "Queues, workers and store at a glance."),

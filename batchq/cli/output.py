@@ -13,6 +13,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from batchq.cli.endings import OutputFailed
+from batchq.core.text import utf8
 
 #: Below so many columns a table would be cut to nothing.
 NARROW = 40
@@ -116,11 +117,6 @@ def _all_utf8(value: Any) -> Any:
     if isinstance(value, dict):
         return {_all_utf8(key): _all_utf8(one) for key, one in value.items()}
     return [_all_utf8(one) for one in value] if isinstance(value, list | tuple) else value
-
-
-def utf8(text: str) -> str:
-    """The text, with escapes for what has no form in UTF-8: the bytes of a path may be any."""
-    return text.encode("utf-8", "backslashreplace").decode()
 
 
 class Table:

@@ -12,7 +12,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import BinaryIO
 
-from batchq.cli.output import utf8
+from batchq.core.text import utf8
 from batchq.importing.compression import LOOK, kind_of, unpacked
 from batchq.importing.rows import Refused, Unreadable
 

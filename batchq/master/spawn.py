@@ -146,7 +146,7 @@ def _work(
     asked_fd: int,
 ) -> int:
     read, write = pipe()
-    app.is_spoken_for = True
+    app.producer.logs_outages = False
     store = open_store(settings.store_url, settings)
     worker = kind(app, store, settings, slot, queues, read)
     store.be_patient(lambda: worker.stopping)

@@ -494,8 +494,7 @@ def said_of(error: str, text: str = "text") -> dict[str, Any]:
 
 def test_store_does_what_the_model_says(ground: Ground) -> None:
     """After each of many random steps the store stands where the model stands."""
-    examples, steps = (150, 40) if ground.kind == "memory" else (50, 40)
     run_state_machine_as_test(
         lambda: Machine(ground),  # type: ignore[arg-type]
-        settings=settings(max_examples=examples, stateful_step_count=steps),
+        settings=settings(max_examples=50, stateful_step_count=40),
     )

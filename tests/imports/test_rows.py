@@ -11,7 +11,7 @@ from typing import Any
 
 import pytest
 
-from batchq.importing.progress import LINE_S, Lines
+from batchq.cli.import_.progress import LINE_S, Lines
 from batchq.importing.run import Counts
 from batchq.job import NewJob, pack_row
 from batchq.lifecycle import State

@@ -63,7 +63,7 @@ def store(clock: ManualClock) -> Recorder:
 @pytest.fixture
 def app(store: Recorder) -> App:
     app = App("memory:")
-    app._store = store
+    app.producer._store = store
     return app
 
 
@@ -243,7 +243,7 @@ def test_nesting_is_refused_by_depth_and_never_by_a_crash(deliver: Any, store: R
 def test_a_row_above_max_payload_is_refused_with_its_size(store: Recorder) -> None:
     """The limit counts the bytes of the row; at it a job is taken, above it not."""
     app = App("memory:", max_payload=1000)
-    app._store = store
+    app.producer._store = store
     handler = app.job(name="h")(print)
     room = 1000 - len(b'{"job":"h","args":[""]}')
     handler.enqueue("x" * room)
@@ -343,7 +343,7 @@ def test_many_take_constant_memory(app: App) -> None:
         def enqueue(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None) -> list[Word]:
             return [Word.OK] * len(jobs)
 
-    app._store = Swallow(ManualClock())
+    app.producer._store = Swallow(ManualClock())
     handler = app.job(name="h")(print)
 
     def peak(count: int) -> int:
@@ -679,7 +679,7 @@ def test_urls_name_their_stores(tmp_path: Any) -> None:
 def test_the_store_opens_once_and_again_after_close() -> None:
     """Lazily, one handle for all threads; close is not the end."""
     with App("memory:") as app:
-        assert app._store is None
+        assert app.producer._store is None
         found: list[Any] = []
         threads = [threading.Thread(target=lambda: found.append(app.store)) for _ in range(8)]
         for thread in threads:
@@ -689,17 +689,17 @@ def test_the_store_opens_once_and_again_after_close() -> None:
         assert len({id(store) for store in found}) == 1
         app.close()
         assert app.store is not found[0]
-    assert app._store is None
+    assert app.producer._store is None
 
 
 def test_configure_puts_flags_above_code() -> None:
     """A flag of the command line wins over what the app's code says."""
     app = App("memory:", lease="20s", max_payload="2KiB")
-    assert (app.settings.lease_ms, app.max_payload) == (20_000, 2048)
+    assert (app.settings.lease_ms, app.settings.max_payload_bytes) == (20_000, 2048)
     app.configure({"lease": "3s", "max_payload": None})
-    assert (app.settings.lease_ms, app.max_payload) == (3_000, 2048)
+    assert (app.settings.lease_ms, app.settings.max_payload_bytes) == (3_000, 2048)
     app.configure({"max_payload": 500})
-    assert (app.settings.lease_ms, app.max_payload) == (20_000, 500)
+    assert (app.settings.lease_ms, app.settings.max_payload_bytes) == (20_000, 500)
 
 
 def test_a_wrong_setting_fails_where_it_is_written() -> None:
@@ -740,7 +740,7 @@ def test_a_forked_child_drops_what_it_inherited() -> None:
     held, done = threading.Event(), threading.Event()
 
     def hold() -> None:
-        with app._lock:
+        with app.producer._lock:
             held.set()
             done.wait(30)
 
@@ -750,7 +750,7 @@ def test_a_forked_child_drops_what_it_inherited() -> None:
     read, write = os.pipe()
     pid = os.fork()
     if pid == 0:
-        with app._lock:
+        with app.producer._lock:
             os.write(write, ",".join(told).encode())
         os._exit(0)
     os.close(write)
@@ -789,7 +789,7 @@ def test_a_fork_waits_for_a_store_that_another_thread_is_opening(
     pid = os.fork()
     if pid == 0:
         signal.alarm(30)
-        opened = app._store is not None
+        opened = app.producer._store is not None
         app.enqueue("send")
         os._exit(0 if opened else 1)
     assert os.waitpid(pid, 0)[1] == 0

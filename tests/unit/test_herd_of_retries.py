@@ -34,6 +34,7 @@ def check_spread(times: list[int], low: int, high: int) -> None:
     assert middle == pytest.approx((low + high) / 2, rel=0.01)
 
 
+@pytest.mark.extended
 def test_retries_of_a_herd_are_spread_as_the_policy_says() -> None:
     """The first retries over 0.8 to 1.2 s, the second over twice that; the greatest crowd in any 10 ms shrinks."""
     app = App("memory:")

@@ -278,8 +278,8 @@ def test_afterwards_the_app_is_what_it_was(app: App) -> None:
 
     with pytest.raises(RuntimeError, match="mine"):
         fail()
-    assert app._store is None
-    assert app._harness is None
+    assert app.producer._store is None
+    assert app.producer.harness is None
     with app.testing() as jobs:
         assert jobs.store.queues() == []
 

@@ -207,9 +207,12 @@ class Fallback:
     def before_fork(self) -> None:
         self._lock.acquire()
 
-    def after_fork(self) -> None:
-        """In the parent and in the child."""
+    def after_fork_in_parent(self) -> None:
         self._lock.release()
+
+    def after_fork_in_child(self) -> None:
+        self._lock = threading.Lock()
+        self._refusal.renew_after_fork()
 
 
 def _with(error: StoreUnavailable | QueueFull, more: str) -> StoreUnavailable | QueueFull:

@@ -9,9 +9,9 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping
 
+from batchq.cli.import_.progress import Watch
 from batchq.core.store import Store
 from batchq.errors import StoreDenied, StoreUnavailable
-from batchq.importing.progress import Watch
 
 #: Between two looks.
 LOOK_S = 0.2

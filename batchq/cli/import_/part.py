@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 
 from batchq.cli.endings import DONE, FAILED, complain, say
+from batchq.cli.import_.progress import Watch, sums, tell
 from batchq.cli.output import clean, span
 from batchq.core.store import Store
 from batchq.importing.build import Build
 from batchq.importing.lane import Memory
-from batchq.importing.progress import Watch, sums, tell
 from batchq.importing.rejects import Rejects
 from batchq.importing.rows import Bad, Row
 from batchq.importing.run import Counts, Stopped, run

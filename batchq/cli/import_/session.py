@@ -9,22 +9,23 @@ from contextlib import closing, contextmanager
 from typing import TYPE_CHECKING
 
 from batchq.cli.endings import DONE, FAILED, say
-from batchq.cli.output import clean, utf8
+from batchq.cli.import_.part import Part, in_words
+from batchq.cli.import_.progress import Watch, sums, tell
+from batchq.cli.import_.wait import ENDS, wait
+from batchq.cli.output import clean
 from batchq.core.clock import SYSTEM
 from batchq.core.config import masked
 from batchq.core.registry import DEFAULT_QUEUE, HandlerSpec, check_name
+from batchq.core.text import utf8
 from batchq.errors import ConfigError
 from batchq.importing.build import Terms, check_delay, enveloped, plain, types_of
 from batchq.importing.formats import Opened, Wanted, check_character, open_rows
 from batchq.importing.lane import Ledger, Memory, default_folder, stream_lane
 from batchq.importing.options import Options
-from batchq.importing.part import Part, in_words
-from batchq.importing.progress import Watch, sums, tell
 from batchq.importing.rejects import Rejects
 from batchq.importing.rows import Bad, Refused, Row, Unreadable
 from batchq.importing.run import Counts
 from batchq.importing.source import Source, open_source
-from batchq.importing.wait import ENDS, wait
 from batchq.job import check_queue
 
 if TYPE_CHECKING:

@@ -93,8 +93,8 @@ def import_(files: tuple[str, ...], **given: Any) -> int:
     options = Options(**given)
     _check(files, options)
     _look_at_all(files)
-    from batchq.importing.progress import chosen
-    from batchq.importing.session import Session
+    from batchq.cli.import_.progress import chosen
+    from batchq.cli.import_.session import Session
 
     watch = chosen(as_json=options.as_json)
     with ended_by_sigterm(), _app(options) as app:

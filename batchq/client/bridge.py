@@ -24,7 +24,7 @@ T = TypeVar("T")
 
 #: (created, spooled) of a job.
 Sent = tuple[bool, bool]
-#: app.send: (queue, jobs) -> which are new, and whether they are spooled.
+#: Producer.send: (queue, jobs) -> which are new, and whether they are spooled.
 Send = Callable[[str, Sequence[NewJob]], tuple[list[bool], bool]]
 
 #: Calls that take a thread of their own, at once.

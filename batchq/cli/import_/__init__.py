@@ -1,0 +1,1 @@
+"""`batchq import`: the command, its progress display and its reports."""

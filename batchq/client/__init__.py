@@ -1,0 +1,1 @@
+"""The producer side: how jobs get from an application into a store."""

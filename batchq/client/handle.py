@@ -1,0 +1,179 @@
+"""An application's settings and store: opened on first use, shared by threads and renewed after a fork."""
+
+from __future__ import annotations
+
+import os
+import sys
+import threading
+import time
+import weakref
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import contextmanager
+from functools import cached_property
+from typing import TYPE_CHECKING, Protocol
+
+from batchq import context
+from batchq.core import config
+from batchq.core.clock import SYSTEM, Clock
+from batchq.core.store import Store
+
+if TYPE_CHECKING:
+    from batchq.stores.fallback.producer import Fallback
+
+#: How long a fork waits for another thread to finish opening the store.
+_OPENING_S = 5.0
+
+
+class Simulation(Protocol):
+    """The parts of the test harness that replace the store and the clock."""
+
+    store: Store
+
+    @property
+    def clock(self) -> Clock: ...
+    def run_for(self, seconds: float, /) -> object: ...
+    def sent(self) -> None: ...
+
+
+class StoreHandle:
+    """Owns the store and its fallback spool. `code` holds the settings that were passed to `App`."""
+
+    def __init__(self, code: Mapping[str, object]) -> None:
+        self._code = code
+        #: Whether a missing spool is created.
+        self.creates_spool = True
+        #: False in a worker, whose master logs outages for the whole pool.
+        self.logs_outages = True
+        self.opened_ms = 0
+        self.harness: Simulation | None = None
+        self._store: Store | None = None
+        self._fallback: Fallback | None = None
+        self._lock = threading.RLock()
+        self._pid = os.getpid()
+        self._locked_for_fork = False
+        self._fallback_at_fork: Fallback | None = None
+        _handles.add(self)
+
+    @cached_property
+    def settings(self) -> config.Settings:
+        return config.load({}, code=self._code)
+
+    def configure(self, flags: Mapping[str, object]) -> config.Settings:
+        """Reload the settings with these command-line flags, and close the store."""
+        settings = config.load(flags, code=self._code)
+        self.close()
+        self.settings = settings
+        return settings
+
+    @property
+    def lock(self) -> threading.RLock:
+        """A lock that belongs to this process."""
+        self._check_fork()
+        return self._lock
+
+    @property
+    def store(self) -> Store:
+        """The open store. Raises ConfigError or StoreError."""
+        if context.waiting_order is not None:
+            context.waiting_order()
+        store = self._store
+        if store is not None and self._pid == os.getpid():
+            return store
+        with self.lock:
+            if self._store is None:
+                from batchq.stores.factory import open_fallback, open_store
+
+                opened = open_store(self.settings.store_url, self.settings, make=self.creates_spool)
+                if not self.logs_outages:
+                    opened.be_silent()
+                self._fallback = open_fallback(opened, self.settings)
+                self.opened_ms = self.clock.now_us() // 1000
+                # Assigned last, because other threads read it without the lock.
+                self._store = opened
+            return self._store
+
+    def close(self) -> None:
+        """Close the store. The next use opens it again."""
+        with self.lock:
+            store, self._store, self._fallback = self._store, None, None
+        if store is not None:
+            store.close()
+
+    @property
+    def clock(self) -> Clock:
+        return SYSTEM if self.harness is None else self.harness.clock
+
+    def sleep(self, seconds: float) -> None:
+        """Wait. Under the test harness, advance its clock and run the jobs that are due instead."""
+        if self.harness is None:
+            time.sleep(seconds)
+        else:
+            self.harness.run_for(seconds)
+
+    @contextmanager
+    def using(self, harness: Simulation) -> Iterator[None]:
+        """Use the store and the clock of a test harness inside the block."""
+        with self.lock:
+            before = self._store, self.harness, self._fallback
+            self._store, self.harness, self._fallback = harness.store, harness, None
+        try:
+            yield
+        finally:
+            with self.lock:
+                self._store, self.harness, self._fallback = before
+
+    def _before_fork(self) -> None:
+        self._check_fork()
+        # Wait for a thread that is opening the store: its half-finished imports would block the child forever.
+        self._locked_for_fork = self._store is None and self._lock.acquire(timeout=_OPENING_S)
+        if self._locked_for_fork and self._store is not None and "batchq.spool.disk.database" in sys.modules:
+            from batchq.spool.disk import database
+
+            # That module's own hook ran before this database existed.
+            database.before_fork()
+        if self._fallback is not None:
+            self._fallback.before_fork()
+            self._fallback_at_fork = self._fallback
+        if self._store is not None:
+            self._store.before_fork()
+
+    def _after_fork_in_parent(self) -> None:
+        fallback, self._fallback_at_fork = self._fallback_at_fork, None
+        if fallback is not None:
+            fallback.after_fork_in_parent()
+        if self._locked_for_fork:
+            self._locked_for_fork = False
+            self._lock.release()
+
+    def _check_fork(self) -> None:
+        """Replace inherited locks and connections. uWSGI forks without running Python's hooks, so compare the pid."""
+        pid = os.getpid()
+        if self._pid == pid:
+            return
+        with _reset_locks.setdefault(pid, threading.RLock()):
+            if self._pid == pid:
+                return
+            self._lock = threading.RLock()
+            self._locked_for_fork, self._fallback_at_fork = False, None
+            if self._fallback is not None:
+                self._fallback.after_fork_in_child()
+            if self._store is not None:
+                self._store.after_fork()
+            self._pid = pid
+
+
+_handles: weakref.WeakSet[StoreHandle] = weakref.WeakSet()
+#: One lock per pid, so that a child never uses one that it inherited locked.
+_reset_locks: dict[int, threading.RLock] = {}
+
+
+def _each(step: Callable[[StoreHandle], None]) -> None:
+    for handle in list(_handles):
+        step(handle)
+
+
+os.register_at_fork(
+    before=lambda: _each(StoreHandle._before_fork),
+    after_in_parent=lambda: _each(StoreHandle._after_fork_in_parent),
+    after_in_child=lambda: _each(StoreHandle._check_fork),
+)

@@ -1,0 +1,205 @@
+"""The enqueue path: batch membership, back-pressure, the fallback spool and pipelined bulk enqueues."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from contextvars import ContextVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+
+from batchq.client.handle import StoreHandle
+from batchq.core.registry import Registry
+from batchq.core.store import MAX_BYTES, MAX_JOBS, Sent
+from batchq.errors import ConfigError, InternalError, QueueFull, StoreFull
+from batchq.job import Mark, NewJob
+from batchq.lifecycle import Word
+
+if TYPE_CHECKING:
+    from batchq.client.bridge import Bridge
+
+T = TypeVar("T")
+
+#: The pause between attempts to enqueue into a full queue grows from the first value to the last.
+FIRST_WAIT_S, LAST_WAIT_S = 0.01, 0.5
+
+
+class SendResult(NamedTuple):
+    """Spooled jobs are reported as created, because duplicates are only detected when they are forwarded."""
+
+    created: list[bool]
+    spooled: bool
+
+
+class OpenBatch(NamedTuple):
+    """A batch whose `with` block is running."""
+
+    producer: Producer
+    #: Called with a queue before jobs are sent to it. Returns the batch id.
+    join: Callable[[str], str]
+
+
+current_batch: ContextVar[OpenBatch | None] = ContextVar("batchq.batch", default=None)
+
+
+class Producer(StoreHandle):
+    """Sends the jobs of one application to its store."""
+
+    def __init__(self, registry: Registry, code: Mapping[str, object]) -> None:
+        super().__init__(code)
+        self.registry = registry
+        #: By pid, because a bridge's threads do not survive a fork.
+        self._bridges: dict[int, Bridge] = {}
+
+    def send(self, queue: str, jobs: Sequence[NewJob], when_full: str | int | None = None) -> SendResult:
+        """Enqueue one chunk of jobs. `when_full` is "raise", "spool" or the milliseconds to wait for room."""
+        if self._is_unconditional():
+            return self._result(queue, jobs, self.write(queue, jobs))
+        policy = self.settings.when_full if when_full is None else when_full
+        return self._result(queue, jobs, self._write_when_room(queue, jobs, policy))
+
+    async def asend(self, queue: str, job: NewJob, when_full: str | int | None = None) -> tuple[bool, bool]:
+        """Enqueue one job without blocking the event loop. Return whether it was created and whether it was spooled."""
+        if self.harness is None and self._is_unconditional():
+            return await self._bridge().send(queue, job)
+        [created], spooled = await self.arun(lambda: self.send(queue, [job], when_full))
+        return created, spooled
+
+    async def arun(self, call: Callable[[], T]) -> T:
+        """Run a call that may wait for the store, without blocking the event loop."""
+        return call() if self.harness is not None else await self._bridge().run(call)
+
+    def send_many(
+        self, queue: str, jobs: Iterator[NewJob], when_full: str | int | None = None
+    ) -> Iterator[tuple[list[NewJob], SendResult]]:
+        """Enqueue any number of jobs and yield each stored chunk. The next chunk is built while one is in flight."""
+        in_flight: list[tuple[list[NewJob], Sent[list[Word]]]] = []
+
+        def collect() -> Iterator[tuple[list[NewJob], SendResult]]:
+            if in_flight:
+                chunk, sent = in_flight.pop()
+                yield chunk, self._result(queue, chunk, self.write(queue, chunk, sent=sent))
+
+        try:
+            for chunk in _chunks(jobs, self.settings.pending_limit(queue) or MAX_JOBS):
+                yield from collect()
+                if (sent := self._send_ahead(queue, chunk)) is not None:
+                    in_flight.append((chunk, sent))
+                else:
+                    yield chunk, self.send(queue, chunk, when_full)
+            yield from collect()
+        except Exception:
+            # If the iterable raised, the jobs before the error are still enqueued.
+            yield from collect()
+            raise
+        finally:
+            for _, abandoned in in_flight:
+                abandoned.drop()
+
+    def write(
+        self,
+        queue: str,
+        jobs: Sequence[NewJob],
+        mark: Mark | None = None,
+        *,
+        max_pending: int = 0,
+        sent: Sent[list[Word]] | None = None,
+        may_spool: bool = True,
+    ) -> list[Word] | None:
+        """Write one chunk, or collect the reply to `sent`. Return None if the jobs went to the fallback spool."""
+        store = self.store
+        if may_spool and self._fallback is not None:
+            return self._fallback.enqueue(queue, jobs, mark, max_pending=max_pending, sent=sent)
+        return store.enqueue(queue, jobs, mark, max_pending=max_pending) if sent is None else sent.answer()
+
+    def _is_unconditional(self) -> bool:
+        """Whether neither a queue limit nor a batch applies, so that calls may be merged and pipelined."""
+        return not self.settings.max_pending and current_batch.get() is None
+
+    def _send_ahead(self, queue: str, jobs: Sequence[NewJob]) -> Sent[list[Word]] | None:
+        store = self.store
+        if not self._is_unconditional() or (self._fallback is not None and self._fallback.is_ordered):
+            return None
+        return store.send_ahead(queue, jobs)
+
+    def _write_when_room(self, queue: str, jobs: Sequence[NewJob], when_full: str | int) -> list[Word] | None:
+        batch, may_spool = current_batch.get(), True
+        if batch is not None and batch.producer is self:
+            batch_id = batch.join(queue)
+            # A batch cannot count jobs that wait in a spool.
+            jobs, may_spool = [job._replace(batch=batch_id) for job in jobs], False
+        limit, wait_s = self.settings.pending_limit(queue), FIRST_WAIT_S
+        deadline = self.clock.monotonic() + (when_full / 1000 if isinstance(when_full, int) else 0)
+        mark: Mark | None = None
+        while True:
+            try:
+                return self.write(queue, jobs, mark, max_pending=limit, may_spool=may_spool)
+            except StoreFull:
+                raise
+            except QueueFull as full:
+                if when_full == "spool" and may_spool:
+                    if self._fallback is None:
+                        raise ConfigError(
+                            f"when_full: spool needs the fallback spool of a store on Redis (fallback = true); {full}"
+                        ) from full
+                    self._fallback.spool(queue, jobs, full)
+                    return None
+                if full.mark is not None:
+                    # A delayed copy of this call may still arrive, so the next attempt reuses its idempotency key.
+                    mark = Mark(*full.mark)
+                left = deadline - self.clock.monotonic()
+                if left <= 0:
+                    raise
+            self.sleep(min(wait_s, left))
+            wait_s = min(wait_s * 1.5, LAST_WAIT_S)
+
+    def _result(self, queue: str, jobs: Sequence[NewJob], words: list[Word] | None) -> SendResult:
+        created = [True] * len(jobs)
+        if words is not None and Word.KNOWN in words:
+            created = [word is not Word.KNOWN for word in words]
+            for job, new in zip(jobs, created, strict=True):
+                if not new and not job.given:
+                    raise InternalError(
+                        f"job {job.id}: a generated id is known already in queue {queue}; the job was not enqueued"
+                    )
+        if self.harness is not None:
+            self.harness.sent()
+        return SendResult(created, words is None)
+
+    def _bridge(self) -> Bridge:
+        pid = os.getpid()
+        if pid not in self._bridges:
+            # Imported here so that synchronous producers do not load asyncio.
+            from batchq.client.bridge import Bridge
+
+            self._bridges[pid] = Bridge(self.send)
+        return self._bridges[pid]
+
+
+class HasProducer(Protocol):
+    """An App, as seen from the layers below it."""
+
+    producer: Producer
+
+
+def producer_of(app: HasProducer | Producer) -> Producer:
+    """The public constructors of Call, JobRef and Batch accept an App as well as its producer."""
+    return app if isinstance(app, Producer) else app.producer
+
+
+def _chunks(jobs: Iterator[NewJob], most: int) -> Iterator[list[NewJob]]:
+    """Split jobs into chunks that one store call can carry. If `jobs` raises, yield the partial chunk first."""
+    chunk: list[NewJob] = []
+    size, most = 0, min(most, MAX_JOBS)
+    try:
+        for job in jobs:
+            if chunk and (len(chunk) >= most or size + len(job.row) > MAX_BYTES):
+                yield chunk
+                chunk, size = [], 0
+            chunk.append(job)
+            size += len(job.row)
+    except Exception:
+        if chunk:
+            yield chunk
+        raise
+    if chunk:
+        yield chunk
