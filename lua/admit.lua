@@ -59,7 +59,7 @@ end
 
 -- nil where it passes; else the fire-time of its wait.
 local function admit(id, token, text)
-  local known, place = pass_of(k, id), nil
+  local known, place = checked_pass(k, id, us), nil
   if known and known.flag == 'a' then
     if known.token == token then return nil end
     -- The claim before was given back by somebody who did not know of its places.

@@ -13,6 +13,7 @@
 local batches, batch_ends = unpack(KEYS)
 
 if redis.call('HEXISTS', batches, ARGV[1]) == 1 then return {'known'} end
+--! check batch_ends
 local at = whole(due_ms(clock()))
 -- Nothing is pending in it: should nobody ever add a job, it is forgotten like one that has ended.
 local numbers = '0 0 0 0 0 0 0 ' .. at .. ' ' .. at

@@ -32,7 +32,7 @@ local pending, prioritized, delayed, dead, completed, meta = KEYS[6], KEYS[7], K
 
 local function waiting(id)
   if redis.call('ZREM', delayed, id) == 1 then return true end
-  if redis.call('HEXISTS', priority, id) == 1 then return redis.call('ZREM', prioritized, id) == 1 end
+  if redis.call('ZREM', prioritized, id) == 1 then return true end
   return redis.call('LREM', pending, 1, id) == 1
 end
 
@@ -54,12 +54,12 @@ for n, id in ipairs(ARGV) do
     if found[1].cancel == 0 then
       found[1].cancel = 1
       put_notes(stored, {id}, found)
-      redis.call('HINCRBY', meta, 'marks', 1)
+      add(meta, 'marks', 1)
     end
   end
 end
 if #gone > 0 then
-  redis.call('HINCRBY', meta, 'cancelled', #gone)
+  add(meta, 'cancelled', #gone)
   drop_passes({passes = KEYS[16], waiters = KEYS[17]}, gone)
   if any_batched(meta) then
     local k = {

@@ -1,4 +1,4 @@
--- claim: pending -> active. HINCRBY mints the token.
+-- claim: pending -> active. Each claim increments the job's fencing token.
 --
 -- KEYS  1 pending      LIST    ids, first come first served
 --       2 prioritized  ZSET    ids with a priority: scores < 0 before pending, > 0 after it
@@ -23,15 +23,13 @@
 --       4 fresh        of a claim that stands: the least that is left of the lease of a worker that is awake, ms
 --
 -- Returns unknown | sealed | asleep | paused | held, id, token, ... | ok, id, token, row, note, ...
+-- If a job's `attempts` or `priority` value was damaged, the value is reset and the note is {that key's name}.
 --! include clock
 --! include whole
 --! include hint
 --! include ready
 --! include promote
 --! include wide
---! include batch
---! include ends
---! include pass
 local pending, prioritized, delayed, rows, attempts, notes, priority, active, leases, meta, wake = unpack(KEYS, 1, 11)
 local worker, want, held = ARGV[1], tonumber(ARGV[2]), tonumber(ARGV[3])
 
@@ -53,18 +51,23 @@ if redis.call('SCARD', active) ~= held then
   local answer = {'held'}
   for _, id in ipairs(redis.call('SMEMBERS', active)) do
     answer[#answer + 1] = id
-    answer[#answer + 1] = redis.call('HGET', attempts, id) or '0'
+    answer[#answer + 1] = natural(redis.call('HGET', attempts, id)) or 0
   end
   return answer
 end
 if redis.call('HEXISTS', meta, 'paused') == 1 then return {'paused'} end
---! check rows attempts notes pending
+--! check rows attempts pending
+local has_extras = redis.call('EXISTS', notes, priority) > 0
+if has_extras then
+  --! check notes priority
+end
+local hints = redis.call('LLEN', wake)
 
 -- apply
 promote(delayed, pending, prioritized, priority, meta, clock(), 100)
-local ids = {}
+local ids, has_prioritized = {}, redis.call('ZCARD', prioritized) > 0
 local function take(low, high)
-  if #ids >= want or redis.call('EXISTS', prioritized) == 0 then return end
+  if #ids >= want or not has_prioritized then return end
   local got = redis.call('ZRANGEBYSCORE', prioritized, low, high, 'LIMIT', 0, want - #ids)
   if #got == 0 then return end
   redis.call('ZREM', prioritized, unpack(got))
@@ -81,7 +84,7 @@ if #ids < want then
     end
   end
 end
-take('(0', '+inf')
+take('0', '+inf')
 if #ids == 0 then return {'ok'} end
 
 -- An answer carries so many bytes, or one larger job: the server does nothing else meanwhile. How large they are is
@@ -105,8 +108,8 @@ if most < #ids then
   end
   ready_first(pending, prioritized, priority, meta, back)
 end
-local note = false
-if redis.call('EXISTS', notes) == 1 then note = redis.call('HMGET', notes, unpack(ids)) end
+local note = has_extras and redis.call('HMGET', notes, unpack(ids))
+local level = has_extras and redis.call('HMGET', priority, unpack(ids))
 local answer, mine, gone = {'ok'}, {}, {}
 if #ids > MANY then
   redis.call('HSET', attempts, WIDE, '')
@@ -116,10 +119,15 @@ for i, id in ipairs(ids) do
   if row[i] then
     mine[#mine + 1] = id
     local at = #answer
+    local token, restarted = advance(attempts, id)
     answer[at + 1] = id
-    answer[at + 2] = redis.call('HINCRBY', attempts, id, '1')
+    answer[at + 2] = token
     answer[at + 3] = row[i]
-    answer[at + 4] = note and note[i] or ''
+    answer[at + 4] = restarted and {'attempts'} or note and note[i] or ''
+    if level and level[i] and not is_priority(level[i]) then
+      redis.call('HDEL', priority, id)
+      answer[at + 4] = {'priority'}
+    end
   else
     -- A claim never invents a job: HINCRBY would make an empty one.
     gone[#gone + 1] = id
@@ -131,12 +139,16 @@ if #ids > MANY then
   redis.call('SREM', active, WIDE)
 end
 if #gone > 0 then
+  -- Included here, so that an ordinary claim does not pay for defining these functions.
+  --! include batch
+  --! include ends
+  --! include pass
   redis.call('HDEL', attempts, unpack(gone))
   redis.call('HDEL', notes, unpack(gone))
   redis.call('HDEL', priority, unpack(gone))
   remember_end(KEYS[15], gone, clock())
   drop_passes({passes = KEYS[16], waiters = KEYS[17]}, gone)
-  redis.call('HINCRBY', meta, 'dropped', #gone)
+  add(meta, 'dropped', #gone)
   if any_batched(meta) then
     local k = {
       rows = rows, pending = pending, meta = meta, wake = wake, batched = KEYS[12], batches = KEYS[13], batch_ends = KEYS[14],
@@ -145,5 +157,5 @@ if #gone > 0 then
   end
 end
 -- Wake-ups chain: one hint wakes one worker, and what it leaves wakes the next.
-if anything_ready(pending, prioritized) then hint(wake, 8) end
+if anything_ready(pending, prioritized) then hint(wake, 8, hints) end
 return answer

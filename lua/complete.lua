@@ -27,23 +27,22 @@
 --! include batch
 local active, attempts, rows, notes, priority, given, completed, results, meta = unpack(KEYS, 1, 9)
 
-local marks, batched = unpack(redis.call('HMGET', meta, 'marks', 'batched'))
 local keeps = false
 for at = 4, #ARGV, 3 do keeps = keeps or ARGV[at] ~= '' end
 --! check rows notes priority given
 if keeps then
   --! check completed results
 end
-local words, current, taken = fence(active, attempts, meta, ARGV[1], 2, 3)
+local words, current, taken, marks, batched = fence(active, attempts, meta, ARGV[1], 2, 3)
 if #taken == 0 then return words end
 
-if tonumber(marks or 0) > 0 then
+if nonzero(marks) then
   for i, text in ipairs(redis.call('HMGET', notes, unpack(taken))) do
     local note = read_note(text)
     if note.cancel == 1 then
       note.cancel = 0
       redis.call('HSET', notes, taken[i], write_note(note))
-      redis.call('HINCRBY', meta, 'marks', -1)
+      add(meta, 'marks', -1)
     end
   end
 end
@@ -62,8 +61,8 @@ for _, n in ipairs(current) do
 end
 if us == 0 then us = clock() end
 if #gone > 0 then forget(rows, attempts, notes, priority, given, gone, us) end
-redis.call('HINCRBY', meta, 'completed', #taken)
-if tonumber(batched or 0) > 0 then
+add(meta, 'completed', #taken)
+if nonzero(batched) then
   local k = {
     rows = rows, meta = meta, pending = KEYS[10], wake = KEYS[11], batched = KEYS[12], batches = KEYS[13], batch_ends = KEYS[14],
   }

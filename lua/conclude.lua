@@ -8,7 +8,7 @@
 --       6 wake         LIST    hints
 -- ARGV  1 batch
 --
--- Returns ok | unknown
+-- Returns ok | unknown | damaged
 --! include clock
 --! include whole
 --! include hint
@@ -18,6 +18,7 @@ local k = {batches = KEYS[1], batch_ends = KEYS[2], rows = KEYS[3], pending = KE
 local text = redis.call('HGET', k.batches, ARGV[1])
 if not text then return {'unknown'} end
 local b = read_batch(text)
+if not b then return {'damaged'} end
 --! check all
 redis.call('HDEL', k.meta, '') -- a first write that is allowed at maxmemory
 b.closed = 1

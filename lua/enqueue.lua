@@ -22,6 +22,7 @@
 --           when: 0 now, +<delay ms>, @<fire ms>
 --
 -- Returns again | late, place of a job whose fire-time is past the latest | full, how many are pending |
+--   damaged, a batch whose record cannot be read |
 --   over, a batch that has ended or is not known | ok, places of the jobs whose id is known (1 is the first)
 --! include clock
 --! include whole
@@ -33,8 +34,8 @@ local rows, pending, prioritized, delayed, priority, given, mark, meta, wake, ti
 local batched, batches, batch_ends = KEYS[11], KEYS[12], KEYS[13]
 
 -- check
-local done = redis.call('GET', mark)
-if done and tonumber(done) >= tonumber(ARGV[1]) then return {'again'} end
+local done = natural(redis.call('GET', mark))
+if done and done >= tonumber(ARGV[1]) then return {'again'} end
 local us, remember = clock(), tonumber(ARGV[3])
 local now = due_ms(us)
 local ids = {}
@@ -97,7 +98,8 @@ end
 local joined = {}
 for batch in pairs(joins or {}) do
   local text = redis.call('HGET', batches, batch)
-  local b = text and read_batch(text)
+  local b = read_batch(text)
+  if text and not b then return {'damaged', batch} end
   if not b or (b.closed == 1 and b.ended ~= UNENDED) then return {'over', batch} end
   joined[batch] = b
 end
@@ -113,7 +115,7 @@ if joins then
 end
 if fresh > 0 then
   -- The first write: it fails by itself where its key is of another type.
-  redis.call('HINCRBY', meta, 'enqueued', fresh)
+  add(meta, 'enqueued', fresh)
   -- Before the mark: where a right is missing the call is not taken for done when it is made again.
   redis.call('HSET', rows, unpack(fields))
 end
@@ -131,7 +133,7 @@ for batch, b in pairs(joined) do
     pairs_of[#pairs_of + 1] = batch
   end
   redis.call('HSET', batched, unpack(pairs_of))
-  redis.call('HINCRBY', meta, 'batched', #joins[batch])
+  add(meta, 'batched', #joins[batch])
   b.total = b.total + #joins[batch]
   save_batch(k, batch, b, us)
 end
@@ -144,5 +146,5 @@ if #later > 0 then
   for _, job in ipairs(later) do delay(delayed, job[1], job[2]) end
   if earliest(delayed) ~= before then hint(timer, 1) end
 end
-if ARGV[4] ~= '' then redis.call('HINCRBY', meta, ARGV[4], fresh) end
+if ARGV[4] ~= '' then add(meta, ARGV[4], fresh) end
 return answer

@@ -30,6 +30,7 @@ local k = {
   prioritized = KEYS[7], priority = KEYS[8], meta = KEYS[9], timer = KEYS[10], wake = KEYS[11],
   passes = KEYS[12], visits = KEYS[13],
 }
+--! check all
 if not take_turn(k.meta, ARGV[2]) then return {'late'} end
 switch(k, ARGV[1], 'closed', 0, clock())
 return {'ok'}

@@ -36,6 +36,10 @@
 local delayed, pending, prioritized, priority, given, meta, wake, batches, batch_ends = unpack(KEYS, 1, 9)
 
 local us = clock()
+-- Jobs that a limiter releases leave `delayed` before the other keys are written.
+if redis.call('EXISTS', KEYS[14]) == 1 then
+  --! check all
+end
 -- Some at a time: it may be the first sweep for days.
 local till = whole(due_ms(us) - tonumber(ARGV[2]))
 local more = redis.call('ZRANGEBYSCORE', given, '-inf', till, 'WITHSCORES', 'LIMIT', 10000, 1)
@@ -55,4 +59,4 @@ local moved = promote(delayed, pending, prioritized, priority, meta, us, tonumbe
 -- Also mends a hint that was lost with the worker that took it.
 if anything_ready(pending, prioritized) then hint(wake, 1) end
 local first = earliest(delayed)
-return {'ok', moved, first and whole(math.floor(tonumber(first) / 4096)) or '', whole(us)}
+return {'ok', moved, first and whole(math.max(0, math.min(LATEST_MS, math.floor(tonumber(first) / 4096)))) or '', whole(us)}

@@ -33,17 +33,16 @@ local pending, prioritized, meta = KEYS[7], KEYS[8], KEYS[12]
 local sets = {delayed = KEYS[9], dead = KEYS[10], completed = KEYS[11]}
 local state = ARGV[1]
 
---! check rows attempts notes priority given results pending prioritized delayed dead completed passes waiters
+--! check all
 redis.call('HDEL', meta, '') -- a first write that is allowed at maxmemory
 local gone = {}
 for n = 2, #ARGV do
   local id, removed = ARGV[n], 0
   if state ~= 'pending' then
     removed = redis.call('ZREM', sets[state], id)
-  elseif redis.call('HEXISTS', priority, id) == 1 then
-    removed = redis.call('ZREM', prioritized, id)
   else
-    removed = redis.call('LREM', pending, 1, id)
+    removed = redis.call('ZREM', prioritized, id)
+    if removed == 0 then removed = redis.call('LREM', pending, 1, id) end
   end
   if removed == 1 then gone[#gone + 1] = id end
 end
@@ -52,7 +51,7 @@ redis.call('HDEL', results, unpack(gone))
 local us, unfinished = clock(), state == 'pending' or state == 'delayed'
 forget(rows, attempts, notes, priority, given, gone, us)
 drop_passes({passes = KEYS[17], waiters = KEYS[18]}, gone)
-if unfinished then redis.call('HINCRBY', meta, 'purged', #gone) end
+if unfinished then add(meta, 'purged', #gone) end
 if any_batched(meta) then
   local k = {
     rows = rows, pending = pending, meta = meta, wake = KEYS[13], batched = KEYS[14], batches = KEYS[15], batch_ends = KEYS[16],

@@ -64,7 +64,7 @@ if #ARGV > 1 then
   end
   all_dead(k, died, us)
   all_delayed(k, later)
-  if #places > 0 then redis.call('HINCRBY', k.meta, 'lost', #places) end
+  if #places > 0 then add(k.meta, 'lost', #places) end
   if earliest(k.delayed) ~= before then hint(timer, 1) end
 end
 local left = redis.call('SCARD', k.active)

@@ -31,5 +31,5 @@ end
 
 redis.call('HDEL', meta, '') -- a first write that is allowed at maxmemory
 redis.call('ZADD', leases, whole(fire_ms(clock(), lease)), ARGV[1])
-if lease > tonumber(redis.call('HGET', meta, 'lease') or 0) then redis.call('HSET', meta, 'lease', lease) end
+if lease > (natural(redis.call('HGET', meta, 'lease')) or 0) then redis.call('HSET', meta, 'lease', lease) end
 return {'ok'}

@@ -47,6 +47,6 @@ for i, n in ipairs(places) do
 end
 put_notes(k, ids, notes)
 ready_first(k.pending, prioritized, k.priority, k.meta, ids)
-redis.call('HINCRBY', k.meta, 'released', #places)
+add(k.meta, 'released', #places)
 hint(k.wake, 8)
 return words

@@ -33,19 +33,19 @@ for i = 2, #ARGV do
 end
 
 -- A lease that ends further away than the longest one lasts was written before the clock went back.
-local most = whole(fire_ms(now, math.max(lease, tonumber(redis.call('HGET', meta, 'lease') or 0))))
+local most = whole(fire_ms(now, math.max(lease, (natural(redis.call('HGET', meta, 'lease')) or 0))))
 for _, worker in ipairs(redis.call('ZRANGEBYSCORE', leases, '(' .. most, '+inf', 'LIMIT', 0, 256)) do
   redis.call('ZADD', leases, 'XX', most, worker)
 end
 
-if tonumber(redis.call('HGET', meta, 'marks') or 0) > 0 then
+if nonzero(redis.call('HGET', meta, 'marks')) then
   for i = 2, #ARGV do
-    for _, id in ipairs(redis.call('SMEMBERS', KEYS[i + 3])) do
+    for _, id in ipairs(redis.call('SMEMBERS', KEYS[#KEYS - #ARGV + i])) do
       local note = redis.call('HGET', notes, id)
       if note and read_note(note).cancel == 1 then
         answer[#answer + 1] = ARGV[i]
         answer[#answer + 1] = id
-        answer[#answer + 1] = redis.call('HGET', attempts, id)
+        answer[#answer + 1] = natural(redis.call('HGET', attempts, id)) or 0
       end
     end
   end

@@ -50,7 +50,9 @@ for n, id in ipairs(ARGV) do
     ended[#ended + 1] = id
     local found = notes_of(stored, {id})
     local note = found[1]
-    note.forgiven = tonumber(redis.call('HGET', attempts, id) or 0)
+    local token = redis.call('HGET', attempts, id)
+    if token and not natural(token) then redis.call('HDEL', attempts, id) end
+    note.forgiven = natural(token) or 0
     note.crashes, note.lost, note.cancel, note.since, note.reason = 0, 0, 0, now, '-'
     redis.call('HDEL', results, id)
     put_notes(stored, {id}, found)
@@ -66,7 +68,7 @@ if any_batched(meta) then
 end
 if #back > 0 then
   ready(pending, prioritized, priority, meta, back)
-  redis.call('HINCRBY', meta, 'requeued', #back)
+  add(meta, 'requeued', #back)
   hint(wake, 8)
 end
 return words

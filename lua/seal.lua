@@ -19,13 +19,13 @@ if tonumber(stands) ~= 0 and ARGV[2] ~= '' and tonumber(stands) ~= tonumber(ARGV
 redis.call('HDEL', meta, '') -- a first write that is allowed at maxmemory
 if tonumber(stands) ~= 0 then
   redis.call('ZADD', leases, 'XX', 0, ARGV[1])
-  redis.call('HINCRBY', meta, 'reaped', redis.call('SCARD', active))
+  add(meta, 'reaped', redis.call('SCARD', active))
 end
 local answer = {'ok'}
 for _, id in ipairs(redis.call('SMEMBERS', active)) do
   local at = #answer
   answer[at + 1] = id
-  answer[at + 2] = redis.call('HGET', attempts, id) or '0'
+  answer[at + 2] = natural(redis.call('HGET', attempts, id)) or 0
   answer[at + 3] = redis.call('HGET', rows, id) or ''
   answer[at + 4] = redis.call('HGET', notes, id) or ''
 end

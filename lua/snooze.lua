@@ -46,6 +46,6 @@ for i, n in ipairs(places) do
   to_delayed(k, later, ARGV[at], note, math.max(100, tonumber(ARGV[at + 2])), us)
 end
 all_delayed(k, later)
-redis.call('HINCRBY', k.meta, 'snoozed', #places)
+add(k.meta, 'snoozed', #places)
 if earliest(k.delayed) ~= before then hint(timer, 1) end
 return words

@@ -31,6 +31,7 @@ local k = {
   prioritized = KEYS[7], priority = KEYS[8], meta = KEYS[9], timer = KEYS[10], wake = KEYS[11],
   passes = KEYS[12], visits = KEYS[13],
 }
+--! check all
 if not take_turn(k.meta, ARGV[3]) then return {'late'} end
 local us = clock()
 switch(k, ARGV[1], 'open', due_ms(us) + tonumber(ARGV[2]), us)

@@ -64,6 +64,6 @@ else
   delay(delayed, id, math.min(fire_ms(us, tonumber(ARGV[6])), LATEST_MS))
   if earliest(delayed) ~= before then hint(timer, 1) end
 end
-redis.call('HINCRBY', meta, 'enqueued', 1)
-redis.call('HINCRBY', meta, 'forwarded', 1)
+add(meta, 'enqueued', 1)
+add(meta, 'forwarded', 1)
 return {'ok'}

@@ -7,9 +7,11 @@
 -- `ended` while jobs of the batch are still to end: the last of all ends.
 local UNENDED = 9007199254740991
 
+-- Returns nil if the record is missing or damaged.
 local function read_batch(text)
   local total, completed, dead, cancelled, closed, complete, success, began, ended, name, on_complete, on_success =
-    string.match(text, '^(%d+) (%d+) (%d+) (%d+) (%d) (%d) (%d) (%d+) (%d+)\n([^\n]*)\n([^\n]*)\n([^\n]*)$')
+    string.match(text or '', '^(%d+) (%d+) (%d+) (%d+) (%d) (%d) (%d) (%d+) (%d+)\n([^\n]*)\n([^\n]*)\n([^\n]*)$')
+  if not total then return nil end
   return {
     total = tonumber(total), completed = tonumber(completed), dead = tonumber(dead), cancelled = tonumber(cancelled),
     closed = tonumber(closed), complete = tonumber(complete), success = tonumber(success),
@@ -31,7 +33,7 @@ local function call_back(k, id, head, b, us)
   if redis.call('HEXISTS', k.rows, id) == 1 then return end
   redis.call('HSET', k.rows, id, row)
   redis.call('RPUSH', k.pending, id)
-  redis.call('HINCRBY', k.meta, 'enqueued', 1)
+  add(k.meta, 'enqueued', 1)
   hint(k.wake, 8)
 end
 
@@ -76,14 +78,13 @@ local function in_batches(k, ids, from, to, gone, us)
   if #members == 0 then return end
   if gone then
     redis.call('HDEL', k.batched, unpack(members))
-    redis.call('HINCRBY', k.meta, 'batched', -#members)
+    add(k.meta, 'batched', -#members)
   end
   if not from and not to then return end
   for _, id in ipairs(order) do
-    local text = redis.call('HGET', k.batches, id)
-    -- A batch is forgotten some days after its end, the dead are kept for longer.
-    if text then
-      local b = read_batch(text)
+    local b = read_batch(redis.call('HGET', k.batches, id))
+    -- Dead jobs can outlive their batch. Jobs of a damaged batch finish without being counted.
+    if b then
       if from then b[from] = b[from] - counts[id] end
       if to then b[to] = b[to] + counts[id] end
       save_batch(k, id, b, us)
@@ -92,5 +93,5 @@ local function in_batches(k, ids, from, to, gone, us)
 end
 
 local function any_batched(meta)
-  return tonumber(redis.call('HGET', meta, 'batched') or 0) > 0
+  return nonzero(redis.call('HGET', meta, 'batched'))
 end

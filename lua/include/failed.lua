@@ -17,8 +17,8 @@ local function uncancelled(k, words, current, taken, us)
   if #gone > 0 then
     if any_batched(k.meta) then in_batches(k, gone, false, 'cancelled', true, us) end
     forget(k.rows, k.attempts, k.notes, k.priority, k.given, gone, us)
-    redis.call('HINCRBY', k.meta, 'cancelled', #gone)
-    redis.call('HINCRBY', k.meta, 'marks', -#gone)
+    add(k.meta, 'cancelled', #gone)
+    add(k.meta, 'marks', -#gone)
   end
   return places, notes
 end
@@ -31,7 +31,7 @@ local function to_dead(k, id, note, reason, us)
   end
   redis.call('ZADD', k.dead, whole(due_ms(us)), id)
   put_notes(k, {id}, {note})
-  redis.call('HINCRBY', k.meta, 'dead', 1)
+  add(k.meta, 'dead', 1)
 end
 
 -- Those that went to the morgue in one call.

@@ -13,17 +13,28 @@ local FIELDS = {
 
 local TERMS = {'limit', 'count', 'period_ms', 'threshold', 'reset_ms'}
 
+local PHASES = {closed = true, open = true, probing = true}
+local RECORD = '^(%l+)' .. string.rep(' (%d+)', #FIELDS) .. '$'
+
+-- Gate name -> number of jobs that hold a permit. Reads every permit, so it is used only after damage.
+local function count_permits(k)
+  local counts, flat = {}, redis.call('HGETALL', k.passes)
+  for i = 2, #flat, 2 do
+    for name in string.gmatch(string.match(flat[i], '^a %d+ %d+\n(.*)$') or '', '[^\n]+') do
+      counts[name] = (counts[name] or 0) + 1
+    end
+  end
+  return counts
+end
+
+-- A damaged record is rebuilt from the permits. The next job to arrive brings the limits.
 local function door_of(k, name)
-  local text, door = redis.call('HGET', k.gates, name), {name = name, phase = 'closed'}
-  if not text then
-    for _, field in ipairs(FIELDS) do door[field] = 0 end
-    return door
-  end
-  local n = 0
-  for word in string.gmatch(text, '%S+') do
-    if n == 0 then door.phase = word else door[FIELDS[n]] = tonumber(word) end
-    n = n + 1
-  end
+  local text = redis.call('HGET', k.gates, name)
+  local words = {string.match(text or '', RECORD)}
+  local valid = PHASES[words[1]]
+  local door = {name = name, phase = valid and words[1] or 'closed'}
+  for n, field in ipairs(FIELDS) do door[field] = valid and tonumber(words[n + 1]) or 0 end
+  if text and not valid then door.busy = count_permits(k)[name] or 0 end
   return door
 end
 
@@ -33,7 +44,7 @@ local function first_waiter(k, name)
     local member = redis.call('ZRANGEBYLEX', k.waiters, '[' .. name .. '\0', '(' .. name .. '\1', 'LIMIT', 0, 1)[1]
     if not member then return nil end
     local place, token, id = string.match(string.sub(member, #name + 2), '^(%d+)%z(%d+)%z(.*)$')
-    if redis.call('HGET', k.attempts, id) == token then return {place = tonumber(place), id = id, member = member} end
+    if id and redis.call('HGET', k.attempts, id) == token then return {place = tonumber(place), id = id, member = member} end
     redis.call('ZREM', k.waiters, member)
   end
 end
@@ -78,7 +89,11 @@ local function room(k, door, us)
   local left = door.count - used
   if left > 0 then return left, 0 end
   local member = redis.call('ZRANGEBYLEX', k.passed, low, high, 'LIMIT', 0 - left, 1)[1] -- not -left: Redis reads no -0
-  local at = tonumber(string.sub(member, #door.name + 2, #door.name + 17))
+  local at = tonumber(string.match(member, '^%d+', #door.name + 2) or '')
+  if not at then
+    redis.call('ZREM', k.passed, member)
+    return room(k, door, us)
+  end
   return left, math.ceil((at + window) / 1000)
 end
 
@@ -97,7 +112,7 @@ end
 -- Waits there; returns its fire-time.
 local function wait_at(k, door, id, token, place, again_ms, us)
   local first = first_waiter(k, door.name)
-  if not place then place = redis.call('HINCRBY', k.meta, 'turns', 1) end
+  if not place then place = advance(k.meta, 'turns') end
   redis.call('ZADD', k.waiters, 0, waiter(door.name, place, token, id))
   give_pass(k, id, 'w', token, place, {door.name})
   put_door(k, door, us)
@@ -140,7 +155,7 @@ local function tend(k, name, us)
     end
     if #came > 0 then
       ready_first(k.pending, k.prioritized, k.priority, k.meta, came)
-      redis.call('HINCRBY', k.meta, 'promoted', #came)
+      add(k.meta, 'promoted', #came)
       hint(k.wake, 8)
     end
   end
@@ -156,6 +171,24 @@ local function tend(k, name, us)
     if first and door.called == 0 then visit(k, name, wait_ms + BEHIND_MS) end
   end
   return #called
+end
+
+-- Like pass_of, but removes a damaged record and frees the permits that it may have held.
+local function checked_pass(k, id, us)
+  local known = pass_of(k, id)
+  if known ~= false then return known end
+  redis.call('HDEL', k.passes, id)
+  local counts, flat = count_permits(k), redis.call('HGETALL', k.gates)
+  for i = 1, #flat, 2 do
+    local door, busy = door_of(k, flat[i]), counts[flat[i]] or 0
+    if door.busy ~= busy then
+      door.busy = busy
+      if door.phase == 'probing' and busy == 0 then door.phase, door.ends_ms = 'open', due_ms(us) end
+      put_door(k, door, us)
+      tend(k, door.name, us)
+    end
+  end
+  return nil
 end
 
 local function open_door(door, us)

@@ -7,7 +7,7 @@ local function gated(k, argv, first, step, move, verdict_of)
   redis.call('HDEL', k.meta, '') -- a first write that is allowed at maxmemory
   for i = first, #argv, step do
     local n, id, token = (i - first) / step + 1, argv[i], argv[i + 1]
-    local known, shut = pass_of(k, id), nil
+    local known, shut = checked_pass(k, id, us), nil
     local mine = redis.call('SISMEMBER', k.active, id) == 1 and redis.call('HGET', k.attempts, id) == token
     local bad = mine and known and known.flag == 'a' and known.token == token and verdict_of(argv, i) == 'bad'
     -- One that ends because it was cancelled says nothing about the other side.
@@ -67,7 +67,8 @@ local function gated(k, argv, first, step, move, verdict_of)
         local word = answer[(i - first) / step + 1]
         moved = word ~= 'stale' and word ~= 'settled'
       end
-      if moved and known and known.flag == 'a' and known.token == rest[i + 1] then
+      -- A claim has token 0 if its stored token is damaged.
+      if moved and known and known.flag == 'a' and (known.token == rest[i + 1] or rest[i + 1] == '0') then
         redis.call('HDEL', k.passes, rest[i])
         leave_doors(k, known.names, verdict_of(rest, i), us)
       elseif moved and known and redis.call('HEXISTS', k.rows, rest[i]) == 0 then

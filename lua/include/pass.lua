@@ -1,10 +1,12 @@
 -- What is noted of jobs at gates. `k` holds by name: passes, waiters.
 --   passes   id -> <flag> <token> <place> <gates, a line each>; flag: a has passed, w waits, c is called
 --   waiters  <gate>\0<place>\0<token>\0<id>, all of one score: in order of gate and place
+-- Returns nil if the job has no record, and false if its record is damaged.
 local function pass_of(k, id)
   local text = redis.call('HGET', k.passes, id)
   if not text then return nil end
-  local flag, token, place, rest = string.match(text, '^(%a) (%d+) (%d+)\n(.*)$')
+  local flag, token, place, rest = string.match(text, '^([awc]) (%d+) (%d+)\n([^\n].*)$')
+  if not flag then return false end
   local names = {}
   for name in string.gmatch(rest, '[^\n]+') do names[#names + 1] = name end
   return {flag = flag, token = token, place = tonumber(place), names = names}
@@ -26,6 +28,8 @@ local function drop_passes(k, ids)
     local known = pass_of(k, id)
     if known and known.flag ~= 'a' then
       if known.flag == 'w' then redis.call('ZREM', k.waiters, waiter(known.names[1], known.place, known.token, id)) end
+      redis.call('HDEL', k.passes, id)
+    elseif known == false then
       redis.call('HDEL', k.passes, id)
     end
   end

@@ -4,7 +4,7 @@ local function promote(delayed, pending, prioritized, priority, meta, us, limit)
   local top, moved = (due_ms(us) + 1) * 4096 - 1, 0
   while moved < limit do
     -- In slices: an unpack of more than 1000 is not safe.
-    local ids = redis.call('ZRANGEBYSCORE', delayed, 0, whole(top), 'LIMIT', 0, math.min(500, limit - moved))
+    local ids = redis.call('ZRANGEBYSCORE', delayed, '-inf', whole(top), 'LIMIT', 0, math.min(500, limit - moved))
     if #ids == 0 then break end
     if moved == 0 then
       -- Redis keeps the writes of a script that fails half-way: what is taken out must have a place to go to.
@@ -17,6 +17,6 @@ local function promote(delayed, pending, prioritized, priority, meta, us, limit)
     ready(pending, prioritized, priority, meta, ids)
     moved = moved + #ids
   end
-  if moved > 0 then redis.call('HINCRBY', meta, 'promoted', moved) end
+  if moved > 0 then add(meta, 'promoted', moved) end
   return moved
 end

@@ -2,14 +2,19 @@
 -- score = -priority * 2^40 + place; places count up from 2^39 at the tail and down from there at the head.
 local BAND, MIDDLE = 1099511627776, 549755813888
 
+local function is_priority(text)
+  return text and string.find(text, '^%-?%d+$') and math.abs(tonumber(text)) <= 100
+end
+
+-- A job with a damaged priority goes to `pending`, and its claim reports the damage.
 -- Splits off those with a priority and places them; returns the others. `priority` is sparse and mostly empty; false
 -- where none of these has one.
 local function place(prioritized, priority, meta, ids, counter, sign)
   if not priority or redis.call('EXISTS', priority) == 0 then return ids end
   local plain, level = {}, redis.call('HMGET', priority, unpack(ids))
   for i, id in ipairs(ids) do
-    if level[i] then
-      local at = MIDDLE + sign * redis.call('HINCRBY', meta, counter, 1)
+    if is_priority(level[i]) then
+      local at = MIDDLE + sign * advance(meta, counter)
       redis.call('ZADD', prioritized, string.format('%d', at - BAND * tonumber(level[i])), id)
     else
       plain[#plain + 1] = id

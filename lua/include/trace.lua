@@ -39,6 +39,10 @@ local function drop_traces(traces, traced, completed, meta, us)
   if redis.call('EXISTS', traced) == 0 then return end
   local alive = 0
   for i, n in ipairs(redis.call('HMGET', meta, 'enqueued', 'requeued', 'completed', 'dead', 'cancelled', 'purged', 'dropped')) do
+    if n and not natural(n) then
+      alive = math.huge -- unknown, because a counter is damaged
+      break
+    end
     alive = alive + (i <= 2 and 1 or -1) * tonumber(n or 0)
   end
   if alive <= 0 and redis.call('ZCARD', completed) == 0 then

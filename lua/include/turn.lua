@@ -3,6 +3,6 @@
 local function take_turn(meta, turn)
   if (redis.call('HGET', meta, 'turn') or '0') ~= turn then return false end
   redis.call('HDEL', meta, '') -- a first write that is allowed at maxmemory
-  redis.call('HINCRBY', meta, 'turn', 1)
+  advance(meta, 'turn')
   return true
 end

@@ -18,16 +18,14 @@
 --! include clock
 --! include whole
 --! include ready
+--! include workers
 local pending, prioritized, delayed, dead, completed, leases, rows, notes, meta = unpack(KEYS, 1, 9)
 
-if redis.call('ZCARD', leases) ~= #ARGV then return {'changed'} end
-local active = 0
-for i, worker in ipairs(ARGV) do
-  if not redis.call('ZSCORE', leases, worker) then return {'changed'} end
-  active = active + redis.call('SCARD', KEYS[9 + i])
-end
+local sets, active = active_keys(leases, 1), 0
+if not sets then return {'changed'} end
+for _, key in ipairs(sets) do active = active + redis.call('SCARD', key) end
 local heads, low = {redis.call('LINDEX', pending, 0) or nil}, '-inf'
-while true do
+for _ = -100, 100 do -- one round per priority; an infinite score would otherwise never be passed
   local first = redis.call('ZRANGEBYSCORE', prioritized, low, '+inf', 'WITHSCORES', 'LIMIT', 0, 1)
   if not first[1] then break end
   heads[#heads + 1] = first[1]

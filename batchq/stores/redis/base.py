@@ -14,7 +14,7 @@ from batchq.stores.redis.scripts import Arg, Keys
 
 
 class Inbox(Protocol):
-    """Where jobs for this store may lie meanwhile."""
+    """A spool that holds jobs until they can be forwarded to this store."""
 
     def sweep(self) -> Ingested: ...
 
@@ -46,9 +46,9 @@ class RedisBase(Store):
             url, self._keys, socket_timeout_s=socket_timeout_s, patience_s=patience_s, clock_offset=clock_offset
         )
         self._announced: dict[str, float] = {}
-        #: (queue, worker) of settlings whose answer was lost for good: they may have been done.
+        #: (queue, worker) pairs whose last acknowledgement failed but may have been executed.
         self._unsure: set[tuple[str, str]] = set()
-        #: What `sweep_inbox` takes from: the spool of this host, where it is used as a fallback.
+        #: This host's fallback spool, if there is one.
         self.inbox: Inbox | None = None
 
     def be_patient(self, give_up: Callable[[], bool]) -> None:
@@ -76,7 +76,7 @@ class RedisBase(Store):
         return self._redis.destination
 
     def ping(self) -> None:
-        """Raises StoreUnavailable where the server is away."""
+        """Raise StoreUnavailable if the server cannot be reached."""
         self._redis.run(("PING",))
 
     def after_fork(self) -> None:
@@ -86,7 +86,7 @@ class RedisBase(Store):
         self._redis.close()
 
     def _pack_jobs(self, jobs: Sequence[NewJob], max_pending: int = 0, counted: str = "") -> list[Arg]:
-        """The arguments of the script behind the number of the call."""
+        """Return the arguments of the enqueue script that follow the sequence number."""
         argv: list[Arg] = [self._limits.mark_ttl_ms, self._limits.remember_ms, counted, max_pending]
         for job_id, row, priority, delay_ms, fire_ms, given, batch in jobs:
             options = b""
@@ -99,7 +99,7 @@ class RedisBase(Store):
         return argv
 
     def _announcement(self, queue: str) -> Command | None:
-        """Enters the queue into the registry: before a process's first enqueue, and again each minute."""
+        """Return the command that registers the queue, if it is due: on the first enqueue, then once a minute."""
         if time.monotonic() - self._announced.get(queue, float("-inf")) < 60:
             return None
         return ("SADD", self._keys.top("queues"), queue)

@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any, NamedTuple, TypeVar
 
 from batchq.core.gates import OPEN, Gate, GateState
+from batchq.core.json import orjson
 from batchq.core.store import MAX_BYTES, MAX_JOBS
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Buried, Claim, Completed, Lost, NewJob, Outcome, Released, Retried, Snoozed
@@ -13,14 +15,19 @@ from batchq.lifecycle import Word
 from batchq.stores.redis.executor import Reply
 from batchq.stores.redis.notes import apart, part, read_note, shorten
 from batchq.stores.redis.scripts import Arg
-from batchq.tally import full, over
+from batchq.tally import BatchStats, full, over, unpack
 
 _T = TypeVar("_T")
 
-#: Bytes that an id and the numbers beside it take at most in a call.
+#: The start of the year 9999. Later stored times are damaged and could not be displayed.
+_MAX_MS = 253_370_764_800_000
+_GATE = re.compile(rb"(?:closed|open|probing)(?: \d{1,19}){10}")
+_BATCH = re.compile(rb'(?:\d+ ){4}(?:\d ){3}\d+ \d+\n".*\n.*\n.*')
+
+#: Upper bound on the bytes that an id and its numeric arguments add to a call.
 ROOM = 300
 
-#: Words as the scripts answer them.
+#: Result codes, by their spelling in script replies.
 WORDS = {word.value.encode(): word for word in Word}
 
 
@@ -68,7 +75,7 @@ def _no_bytes(out: Snoozed) -> int:
     return ROOM
 
 
-#: Which script settles which outcome, the arguments of one, and how many bytes these take at most.
+#: For each outcome: its script, a function that encodes it, and a function that bounds its size.
 OUTCOMES: dict[type, tuple[str, Callable[[Any], list[Arg]], Callable[[Any], int]]] = {
     Completed: ("complete", _complete, _result_bytes),
     Retried: ("retry", _retry, error_bytes),
@@ -79,7 +86,7 @@ OUTCOMES: dict[type, tuple[str, Callable[[Any], list[Arg]], Callable[[Any], int]
 
 
 def chunked(items: Sequence[_T], weigh: Callable[[_T], int]) -> Iterator[list[_T]]:
-    """Splits what one step can't carry: at most MAX_JOBS and MAX_BYTES, or one larger job."""
+    """Split items into chunks of at most MAX_JOBS and MAX_BYTES. A larger item gets its own chunk."""
     chunk: list[_T] = []
     size = 0
     for item in items:
@@ -94,10 +101,10 @@ def chunked(items: Sequence[_T], weigh: Callable[[_T], int]) -> Iterator[list[_T
 
 
 class OutcomeCall(NamedTuple):
-    """A script that settles outcomes of one kind."""
+    """A script call that records outcomes of one kind."""
 
     name: str
-    #: Where they stand among all.
+    #: Their indexes in the caller's list.
     places: list[int]
     argv: list[Arg]
 
@@ -110,7 +117,7 @@ def outcome_calls(outcomes: Sequence[Outcome], *, gates: bool) -> list[OutcomeCa
     for kind, places in by_kind.items():
         name, pack, weigh = OUTCOMES[kind]
         chunks = list(chunked(places, lambda place, weigh=weigh: weigh(outcomes[place])))  # type: ignore[misc]
-        # Each release goes to the head: the last chunk first, or the batch would not keep its order.
+        # A release pushes to the head of the queue, so send the last chunk first to keep the order.
         for chunk in reversed(chunks) if name == "release" else chunks:
             some = [outcomes[place] for place in chunk]
             calls.append(
@@ -124,8 +131,10 @@ def claim_args(worker: str, want: int, held: int) -> list[Arg]:
 
 
 def read_enqueued(queue: str, jobs: Sequence[NewJob], answer: Reply, max_pending: int = 0) -> list[Word]:
-    """The answer of the script: a word a job. Raises ConfigError for a fire-time that is too late and for a batch that
-    takes no jobs, QueueFull."""
+    """Return a result code per job.
+
+    Raises QueueFull, or ConfigError if a job is scheduled too late or its batch accepts no jobs.
+    """
     if answer[0] == b"again":
         return [Word.AGAIN] * len(jobs)
     if answer[0] == b"late":
@@ -135,6 +144,8 @@ def read_enqueued(queue: str, jobs: Sequence[NewJob], answer: Reply, max_pending
         )
     if answer[0] == b"full":
         raise QueueFull(full(queue, answer[1], max_pending))
+    if answer[0] == b"damaged":
+        raise ConfigError(f"The record of batch {text(answer[1])} on queue {queue} is damaged. Start a new batch.")
     if answer[0] == b"over":
         raise ConfigError(over(answer[1].decode(), queue))
     words = [Word.OK] * len(jobs)
@@ -144,7 +155,7 @@ def read_enqueued(queue: str, jobs: Sequence[NewJob], answer: Reply, max_pending
 
 
 def script_name(name: str, outcomes: Sequence[Any], *, gates: bool) -> str:
-    """The script of a move: one that looks after gates, where a claim may hold places at some, or has waited there."""
+    """Choose the gated variant of a script if a job may hold a permit or have waited for one."""
     meets = gates and any(out.claim.gated or out.claim.forgiven for out in outcomes)
     return f"gated/{name}" if meets else name
 
@@ -152,6 +163,58 @@ def script_name(name: str, outcomes: Sequence[Any], *, gates: bool) -> str:
 def gate_terms(gate: Gate) -> str:
     name, limit, count, period_ms, threshold, reset_ms = gate
     return f"{name}\t{limit} {count} {period_ms} {threshold} {reset_ms}"
+
+
+def text(stored: bytes) -> str:
+    return stored.decode(errors="replace")
+
+
+def integer(stored: bytes | None) -> int:
+    """Decode a stored integer. A missing or damaged one is 0."""
+    try:
+        return int(stored) if stored and len(stored) <= 18 else 0
+    except ValueError:
+        return 0
+
+
+def score_ms(score: bytes | float, per_ms: int = 1) -> int:
+    """Decode a sorted-set score as a time, clamped to the range that can be displayed."""
+    return int(max(0, min(float(score), _MAX_MS * per_ms))) // per_ms
+
+
+def json_or_none(stored: bytes | None) -> Any:
+    try:
+        return orjson.loads(stored) if stored else None
+    except ValueError:
+        return None
+
+
+def read_row(stored: bytes) -> dict[str, Any]:
+    """Return the valid fields of a serialized job, for display. `job` and `t` are always present."""
+    row: dict[str, Any] = {"job": "?", "t": 0}
+    found = json_or_none(stored)
+    if isinstance(found, dict):
+        for name, kind in (("job", str), ("args", list), ("kwargs", dict)):
+            if isinstance(found.get(name), kind):
+                row[name] = found[name]
+        for name in ("t", "at", "max", "timeout", "keep"):
+            value = found.get(name)
+            if type(value) is int and value >= 0 and (value <= _MAX_MS or name not in ("t", "at")):
+                row[name] = value
+    return row
+
+
+def read_batch(batch_id: str, queue: str, record: bytes | None) -> BatchStats | None:
+    """Decode a batch record. Returns None if it is missing or damaged."""
+    try:
+        return unpack(batch_id, queue, record) if record and _BATCH.fullmatch(record) else None
+    except ValueError:
+        return None
+
+
+def gate_fields(record: bytes) -> list[str]:
+    """Split a gate record. A damaged one reads as a closed gate, as it does in the scripts."""
+    return record.decode().split() if _GATE.fullmatch(record) else ["closed", *["0"] * 10]
 
 
 def read_gate(name: str, words: list[str], waiting: int) -> GateState:
@@ -165,18 +228,28 @@ def read_words(reply: Reply) -> list[Word]:
 
 
 def ready_ms(row: dict[str, Any], since: int) -> int:
-    """Since when a job is ready: it came, was due, or, by its note, was retried, put off or requeued."""
-    return max(int(row["t"]), int(row.get("at", 0)), since)
+    """Return when the job became ready: the latest of its enqueue, scheduled and retry times."""
+    return max(int(row["t"]), int(row.get("at", 0)), min(since, _MAX_MS))
 
 
 def read_claims(queue: str, flat: Sequence[Any]) -> tuple[Claim, ...]:
-    """id, token, row, note, ... as claims."""
+    """Decode a flat reply with an id, token, row and note per job."""
     out = []
     for job_id, token, row, note in zip(flat[::4], flat[1::4], flat[2::4], flat[3::4], strict=True):
-        if note or row[:1] != b"{":
-            row, note = apart(row, note)
-            forgiven, crashes, lost = read_note(note)[:3]
-            out.append(Claim(queue, job_id.decode(), int(token), row, forgiven, crashes, lost))
-        else:
+        if not note and row[:1] == b"{":
             out.append(Claim(queue, job_id.decode(), int(token), row))
+        else:
+            out.append(_claim_with_note(queue, job_id.decode(), int(token), row, note))
     return tuple(out)
+
+
+def _claim_with_note(queue: str, job_id: str, token: int, row: bytes, stored: bytes | list[bytes]) -> Claim:
+    if isinstance(stored, list):
+        row, field = apart(row, None)[0], stored[0].decode()
+    else:
+        row, stored = apart(row, stored)
+        note = read_note(stored)
+        if not note.damaged and note.forgiven < token:
+            return Claim(queue, job_id, token, row, note.forgiven, note.crashes, note.lost)
+        field = "notes" if note.damaged else "attempts"
+    return Claim(queue, job_id, token, row, damage=f'The job\'s stored "{field}" value was invalid.')

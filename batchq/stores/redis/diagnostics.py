@@ -6,7 +6,7 @@ from batchq.core.store import Concern, StoreInfo
 from batchq.errors import InternalError, StoreDenied, StoreVersion
 from batchq.stores.redis.base import RedisBase
 
-#: The oldest server that has all that the scripts use (writes after TIME, SMISMEMBER, LPOP with a count).
+#: The oldest supported server version.
 OLDEST = (7, 0)
 
 
@@ -55,17 +55,17 @@ class RedisDiagnostics(RedisBase):
         return out
 
     def _fields(self, section: str) -> dict[str, str] | None:
-        """A section of INFO; None where this user may not look."""
+        """Return a section of INFO, or None if the command is forbidden or was removed with rename-command."""
         try:
             text = self._redis.run(("INFO", section))[0]
         except StoreDenied as error:
-            if "NOPERM" not in str(error):
+            if "NOPERM" not in str(error) and "unknown command" not in str(error):
                 raise
             return None
         return dict(line.split(":", 1) for line in text.decode().splitlines() if ":" in line)
 
     def _saves(self) -> str | None:
-        """The save points; "" for none, None where this user may not look."""
+        """Return the `save` setting, or None if CONFIG is not available."""
         try:
             flat = self._redis.run(("CONFIG", "GET", "save"))[0]
         except (StoreDenied, InternalError):

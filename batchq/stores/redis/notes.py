@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from typing import Any, NamedTuple
 
 from batchq.core.json import orjson
@@ -28,15 +29,21 @@ _WORTH = 40
 _IN_TRACE = 0
 #: The kind of an error whose traceback is gone.
 _UNKNOWN = "Error"
+#: The first line of a note.
+_COUNTERS = re.compile(rb"\d{1,15}(?: \d{1,15} \d{1,15} [01] \d{1,15} \S+)?")
 #: A row with its note before it.
 _NEAR = re.compile(rb"(\d+(?: \d+ \d+ \d \d+ \S+)?(?:\n[^\n]+)*)\n\n(\{.*)", re.DOTALL)
 #: How a row begins, with the time of its enqueue.
-_CAME = re.compile(rb'\{"t":(\d+),')
+_CAME = re.compile(rb'\{"t":(\d{1,15}),')
 #: What stands for an end that is shared.
 _REF = re.compile(rb'\["([0-9a-f]+)"\]\]$')
 _NONE_SHARED: dict[bytes, bytes | None] = {}
 #: What every entry says.
 _ALWAYS = {"kind", "error", "attempt", "at_ms"}
+_TYPES: dict[str, type] = {
+    **dict.fromkeys(("kind", "error", "worker", "trace"), str),
+    **dict.fromkeys(("attempt", "at_ms", "started_ms", "delay_ms"), int),
+}
 
 
 class Note(NamedTuple):
@@ -50,12 +57,16 @@ class Note(NamedTuple):
     reason: str = ""
     #: A line each, newest first.
     errors: tuple[bytes, ...] = ()
+    #: The stored counters could not be read.
+    damaged: bool = False
 
 
 def read_note(note: bytes) -> Note:
     if not note:
         return Note()
     head, *errors = note.split(b"\n")
+    if not _COUNTERS.fullmatch(head):
+        return Note(damaged=True)
     if b" " not in head:
         return Note(since=int(head), errors=tuple(errors))
     forgiven, crashes, lost, cancel, since, reason = head.split(b" ")
@@ -65,7 +76,7 @@ def read_note(note: bytes) -> Note:
         int(lost),
         int(cancel),
         int(since),
-        "" if reason == b"-" else reason.decode(),
+        "" if reason == b"-" else reason.decode(errors="replace"),
         tuple(errors),
     )
 
@@ -73,7 +84,7 @@ def read_note(note: bytes) -> Note:
 def apart(row: bytes, note: bytes | None) -> tuple[bytes, bytes]:
     """The row and the note of a job, from what stands under its id in `rows` and in `notes`."""
     if near := _NEAR.fullmatch(row):
-        note, row = near.groups()
+        note, row = note or near[1], near[2]
     return row, note or b""
 
 
@@ -137,8 +148,18 @@ def refs_in(lines: Iterable[bytes]) -> set[bytes]:
 
 
 def read_error(line: bytes, came_ms: int, shared: Mapping[bytes, bytes | None] = _NONE_SHARED) -> dict[str, Any]:
-    """The entry again, of a job that came at that time. `shared`: the ends that it may refer to; one that nobody has
-    any more is left off. What came from a spool stands there as it was."""
+    """Decode an error entry of a job enqueued at `came_ms`. A damaged entry becomes a placeholder.
+
+    `shared` holds the tracebacks and worker names that the entry may refer to. Missing ones are left out.
+    """
+    with suppress(ValueError, TypeError, AttributeError):
+        error = _expand(line, came_ms, shared)
+        if all(isinstance(error[name], kind) for name, kind in _TYPES.items() if name in error):
+            return error
+    return {"kind": "StoreCorrupt", "error": "This error entry is damaged.", "attempt": 0, "at_ms": came_ms}
+
+
+def _expand(line: bytes, came_ms: int, shared: Mapping[bytes, bytes | None]) -> dict[str, Any]:
     for _ in range(2):
         if end := _REF.search(line):
             line = line[: end.start()] + (shared.get(end[1]) or b"null]")

@@ -6,40 +6,59 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from batchq.core.gates import GateState
-from batchq.core.json import orjson
-from batchq.errors import ConfigError
+from batchq.errors import ConfigError, StoreCorrupt
 from batchq.job import Job, Leases, Page, QueueStats
 from batchq.lifecycle import TOTALS, State
 from batchq.stores.redis import codec
 from batchq.stores.redis.base import RedisBase
-from batchq.stores.redis.executor import Command
+from batchq.stores.redis.executor import Command, Reply
 from batchq.stores.redis.notes import apart, read_error, read_note, refs_in
-from batchq.tally import BatchStats, unpack
-
-#: Stands for the row of a job that has none any more.
-_LOST_ROW: dict[str, Any] = {"t": 0, "job": "?"}
+from batchq.stores.redis.scripts import Arg
+from batchq.stores.redis.version import check_version
+from batchq.tally import BatchStats
 
 
 class RedisReads(RedisBase):
     def queues(self) -> list[str]:
-        return sorted(name.decode() for name in self._redis.run(("SMEMBERS", self._keys.top("queues")))[0])
+        return sorted(codec.text(name) for name in self._redis.run(("SMEMBERS", self._keys.top("queues")))[0])
 
-    def _workers(self, queue: str) -> list[str]:
-        return [worker.decode() for worker in self._redis.run(("ZRANGE", self._keys.of(queue, "leases"), 0, -1))[0]]
+    def _query(self, queue: str, *commands: Command) -> list[Reply]:
+        """Run read commands on a queue, and check its format version in the same round trip."""
+        key = self._keys.of(queue, "version")
+        try:
+            *replies, stored = self._redis.run(*commands, ("GET", key))
+        except StoreCorrupt:
+            # A newer format may use other key types.
+            check_version(key, self._redis.run(("GET", key))[0])
+            raise
+        check_version(key, stored)
+        return replies
 
-    def stats(self, queue: str) -> QueueStats:
+    def _run_with_workers(self, script: str, queue: str, argv: Sequence[Arg] = ()) -> Reply:
+        """Run a script that needs the `active` key of every worker. Repeat it if the workers changed meanwhile."""
         while True:
             workers = self._workers(queue)
-            answer = self._redis.run_script("read/stats", queue, workers, each=workers)
+            answer = self._redis.run_script(script, queue, [*argv, *workers], each=workers)
             if answer[0] == b"ok":
-                break
+                return answer
+
+    def _damaged_batch(self, queue: str, batch_id: str) -> StoreCorrupt:
+        key = self._keys.of(queue, "batches")
+        return StoreCorrupt(f"The record of batch {batch_id} in the Redis key {key} is damaged.")
+
+    def _workers(self, queue: str) -> list[str]:
+        return [worker.decode() for worker in self._query(queue, ("ZRANGE", self._keys.of(queue, "leases"), 0, -1))[0]]
+
+    def stats(self, queue: str) -> QueueStats:
+        answer = self._run_with_workers("read/stats", queue)
         names = ("pending", "delayed", "active", "completed", "dead")
         counts = {name: int(n) for name, n in zip(names, answer[1:6], strict=True)}
         now, end = int(answer[6]), 8 + 2 * int(answer[7])
         heads = [apart(*answer[i : i + 2]) for i in range(8, end, 2) if answer[i]]
-        age = max((now - codec.ready_ms(orjson.loads(row), read_note(note).since) for row, note in heads), default=0)
-        meta = {answer[i].decode(): answer[i + 1] for i in range(end, len(answer), 2)}
-        totals = {name: int(meta.get(name, 0)) for name in TOTALS}
+        ready = (codec.ready_ms(codec.read_row(row), read_note(note).since) for row, note in heads)
+        age = now - min(filter(None, ready), default=now)
+        meta = {codec.text(answer[i]): answer[i + 1] for i in range(end, len(answer), 2)}
+        totals = {name: max(0, codec.integer(meta.get(name))) for name in TOTALS}
         return QueueStats("paused" in meta, counts, totals, max(0, age))
 
     def get(self, queue: str, job_id: str) -> Job | None:
@@ -47,7 +66,7 @@ class RedisReads(RedisBase):
         return jobs[0] if jobs else None
 
     def _read(self, queue: str, ids: Sequence[str], state: State | None = None) -> list[Job]:
-        """The jobs of these ids that stand there, in order. Where the state is not known, it is found out."""
+        """Read jobs in the order of `ids`. Skip unknown ones and, if `state` is given, those in another state."""
         if not ids:
             return []
         workers = self._workers(queue)
@@ -57,30 +76,28 @@ class RedisReads(RedisBase):
         ]
         commands += [("ZMSCORE", self._keys.of(queue, name), *ids) for name in ("delayed", "dead", "completed")]
         commands += [("SMISMEMBER", self._keys.of(queue, "active", worker), *ids) for worker in workers]
-        rows, attempts, notes, priority, results, batched, delayed, dead, completed, *active = self._redis.run(
-            *commands
+        rows, attempts, notes, priority, results, batched, delayed, dead, completed, *active = self._query(
+            queue, *commands
         )
         stored = [apart(row or b"", note) for row, note in zip(rows, notes, strict=True)]
         told = [read_note(note) for _, note in stored]
         shared = self._shared(queue, (line for note in told for line in note.errors))
         jobs = []
         for i, job_id in enumerate(ids):
-            if rows[i] is not None:
-                row = orjson.loads(stored[i][0])
-            elif state is not None and any(scores[i] is not None for scores in (delayed, dead, completed)):
-                # Its row was deleted from outside. What nobody sees nobody could remove, and sweeps would stop at it.
-                row = _LOST_ROW
-            else:
+            # List a job whose row was deleted, or neither a user nor a sweep could remove it.
+            listed = state is not None and any(scores[i] is not None for scores in (delayed, dead, completed))
+            if rows[i] is None and not listed:
                 continue
-            forgiven, crashes, lost, cancel, since, reason, errors = told[i]
+            row = codec.read_row(stored[i][0])
+            forgiven, crashes, lost, cancel, since, reason, errors, _ = told[i]
             worker = next((w for w, held in zip(workers, active, strict=True) if held[i]), "")
             found, since_ms = State.PENDING, codec.ready_ms(row, since)
             if delayed[i] is not None:
-                found, since_ms = State.DELAYED, int(float(delayed[i])) // 4096
+                found, since_ms = State.DELAYED, codec.score_ms(delayed[i], 4096)
             elif dead[i] is not None:
-                found, since_ms = State.DEAD, int(float(dead[i]))
+                found, since_ms = State.DEAD, codec.score_ms(dead[i])
             elif completed[i] is not None:
-                found, since_ms = State.COMPLETED, int(float(completed[i]))
+                found, since_ms = State.COMPLETED, codec.score_ms(completed[i])
             elif worker:
                 found = State.ACTIVE
             if state is not None and found is not state:
@@ -91,8 +108,8 @@ class RedisReads(RedisBase):
                     queue=queue,
                     job=row["job"],
                     state=found,
-                    attempts=int(attempts[i] or 0),
-                    priority=int(priority[i] or 0),
+                    attempts=codec.integer(attempts[i]),
+                    priority=codec.integer(priority[i]),
                     enqueued_ms=row["t"] or since_ms,
                     args=row.get("args", []),
                     kwargs=row.get("kwargs", {}),
@@ -100,24 +117,24 @@ class RedisReads(RedisBase):
                     forgiven=forgiven,
                     crashes=crashes,
                     lost=lost,
-                    reason=reason if row is not _LOST_ROW else "row lost",
+                    reason=reason if rows[i] is not None else "row lost",
                     errors=tuple(read_error(line, row["t"] or since_ms, shared) for line in errors),
                     worker=worker,
                     cancel=bool(cancel),
-                    result=orjson.loads(results[i]) if results[i] else None,
+                    result=codec.json_or_none(results[i]),
                     max_attempts=row.get("max"),
                     timeout_ms=row.get("timeout"),
                     keep_ms=row.get("keep"),
-                    batch=(batched[i] or b"").decode(),
+                    batch=codec.text(batched[i] or b""),
                 )
             )
         return jobs
 
     def _shared(self, queue: str, lines: Iterable[bytes]) -> dict[bytes, bytes | None]:
-        """What these errors refer to, and what that refers to."""
+        """Fetch the shared tracebacks and worker names that these errors refer to, directly or indirectly."""
         found: dict[bytes, bytes | None] = {}
         while wanted := sorted(refs_in(lines) - found.keys()):
-            ends = self._redis.run(("HMGET", self._keys.of(queue, "traces"), *wanted))[0]
+            ends = self._query(queue, ("HMGET", self._keys.of(queue, "traces"), *wanted))[0]
             found.update(zip(wanted, ends, strict=True))
             lines = filter(None, ends)
         return found
@@ -135,7 +152,7 @@ class RedisReads(RedisBase):
         return Page(tuple(self._read(queue, ids, state)), cursor)
 
     def _page_pending(self, queue: str, cursor: str, limit: int) -> tuple[list[str], str]:
-        """In claim order: priorities above 0, the list, those below 0. The cursor is the place: `<part>:<offset>`."""
+        """Page in claim order: positive priorities, the list, negative priorities. The cursor is `<part>:<offset>`."""
         part, offset = _place(cursor, 0, 2)
         ids: list[str] = []
         while part < 3 and len(ids) < limit:
@@ -143,9 +160,9 @@ class RedisReads(RedisBase):
             if part == 1:
                 command: Command = ("LRANGE", self._keys.of(queue, "pending"), offset, offset + want - 1)
             else:
-                low, high = ("-inf", "(0") if part == 0 else ("(0", "+inf")
+                low, high = ("-inf", "(0") if part == 0 else ("0", "+inf")
                 command = ("ZRANGEBYSCORE", self._keys.of(queue, "prioritized"), low, high, "LIMIT", offset, want)
-            got = [item.decode() for item in self._redis.run(command)[0]]
+            got = [codec.text(item) for item in self._query(queue, command)[0]]
             ids += got
             offset += len(got)
             if len(got) < want:
@@ -158,11 +175,11 @@ class RedisReads(RedisBase):
             raise _no_cursor(cursor)
         workers = self._workers(queue)
         sets = (
-            self._redis.run(*(("SMEMBERS", self._keys.of(queue, "active", worker)) for worker in workers))
+            self._query(queue, *(("SMEMBERS", self._keys.of(queue, "active", worker)) for worker in workers))
             if workers
             else []
         )
-        all_claims = [f"{w}\n{item.decode()}" for w, held in zip(workers, sets, strict=True) for item in held]
+        all_claims = [f"{w}\n{codec.text(item)}" for w, held in zip(workers, sets, strict=True) for item in held]
         page = sorted(claim for claim in all_claims if claim > cursor)[:limit]
         more = len(page) == limit
         return [claim.partition("\n")[2] for claim in page], page[-1] if more else ""
@@ -174,41 +191,45 @@ class RedisReads(RedisBase):
             score, colon, last = cursor.partition(":")
             if not colon or not score.isdigit():
                 raise _no_cursor(cursor)
-            # Members of one score stand in the order of their ids: behind those below, and those up to the last seen.
-            rank, below = self._redis.run(("ZRANK", key, last), ("ZCOUNT", key, "-inf", f"({score}"))
+            # Continue after the last id or, if it was removed, at the first member with its score.
+            rank, below = self._query(queue, ("ZRANK", key, last), ("ZCOUNT", key, "-inf", f"({score}"))
             start = int(rank) + 1 if rank is not None else int(below)
-        flat = self._redis.run(("ZRANGE", key, start, start + limit - 1, "WITHSCORES"))[0]
-        ids = [item.decode() for item in flat[::2]]
+        flat = self._query(queue, ("ZRANGE", key, start, start + limit - 1, "WITHSCORES"))[0]
+        ids = [codec.text(item) for item in flat[::2]]
         more = len(ids) == limit
-        return ids, f"{int(float(flat[-1]))}:{ids[-1]}" if more else ""
+        return ids, f"{int(max(0, min(float(flat[-1]), 2**53)))}:{ids[-1]}" if more else ""
 
     def gates(self, queue: str, *, closed: bool = True) -> list[GateState]:
-        flat = self._redis.run(("HGETALL", self._keys.of(queue, "gates")))[0]
-        pairs = ((flat[i], flat[i + 1]) for i in range(0, len(flat), 2))
-        told = {name: text.decode().split() for name, text in pairs if closed or not text.startswith(b"closed ")}
+        flat = self._query(queue, ("HGETALL", self._keys.of(queue, "gates")))[0]
+        pairs = ((flat[i], codec.gate_fields(flat[i + 1])) for i in range(0, len(flat), 2))
+        told = {name: fields for name, fields in pairs if closed or fields[0] != "closed"}
         if not told:
             return []
         key = self._keys.of(queue, "waiters")
-        counts = self._redis.run(*(("ZLEXCOUNT", key, b"[%b\0" % name, b"(%b\1" % name) for name in told))
+        counts = self._query(queue, *(("ZLEXCOUNT", key, b"[%b\0" % name, b"(%b\1" % name) for name in told))
         return [
-            codec.read_gate(name.decode(), words, int(waiting))
+            codec.read_gate(codec.text(name), words, int(waiting))
             for (name, words), waiting in sorted(zip(told.items(), counts, strict=True))
         ]
 
     def batch(self, queue: str, batch_id: str) -> BatchStats | None:
-        packed = self._redis.run(("HGET", self._keys.of(queue, "batches"), batch_id))[0]
-        return None if packed is None else unpack(batch_id, queue, packed)
+        packed = self._query(queue, ("HGET", self._keys.of(queue, "batches"), batch_id))[0]
+        found = codec.read_batch(batch_id, queue, packed)
+        if found is None and packed is not None:
+            raise self._damaged_batch(queue, batch_id)
+        return found
 
     def batches(self, queue: str, *, skip: int = 0, limit: int = 100) -> list[BatchStats]:
-        ids = self._redis.run(("ZRANGE", self._keys.of(queue, "batch_ends"), skip, skip + limit - 1, "REV"))[0]
-        packed = self._redis.run(("HMGET", self._keys.of(queue, "batches"), *ids))[0] if ids else []
-        return [unpack(id.decode(), queue, one) for id, one in zip(ids, packed, strict=True) if one is not None]
+        ids = self._query(queue, ("ZRANGE", self._keys.of(queue, "batch_ends"), skip, skip + limit - 1, "REV"))[0]
+        packed = self._query(queue, ("HMGET", self._keys.of(queue, "batches"), *ids))[0] if ids else []
+        found = (codec.read_batch(codec.text(id), queue, one) for id, one in zip(ids, packed, strict=True))
+        return [batch for batch in found if batch is not None]
 
     def leases(self, queue: str) -> Leases:
-        flat, now = self._redis.run(
-            ("ZRANGE", self._keys.of(queue, "leases"), 0, -1, "WITHSCORES"), *self._time_commands()
+        flat, now = self._query(
+            queue, ("ZRANGE", self._keys.of(queue, "leases"), 0, -1, "WITHSCORES"), *self._time_commands()
         )[0:2]
-        ends = {flat[i].decode(): int(float(flat[i + 1])) for i in range(0, len(flat), 2)}
+        ends = {flat[i].decode(): codec.score_ms(flat[i + 1]) for i in range(0, len(flat), 2)}
         return Leases(self.now_ms() if self._redis.has_clock_offset else int(now[0]) * 1000 + int(now[1]) // 1000, ends)
 
     def _time_commands(self) -> list[Command]:
@@ -223,9 +244,9 @@ class RedisReads(RedisBase):
         names = self._redis.run(("ZRANGEBYSCORE", self._keys.top("masters"), f"({self.now_ms()}", "+inf"))[0]
         if not names:
             return []
-        # Not by one MGET: in a cluster these keys are in many slots.
-        values = self._redis.run(*(("GET", self._keys.top(f"master:{name.decode()}")) for name in names))
-        return [orjson.loads(value) for value in values if value]
+        # MGET would fail in a cluster, where these keys are in different slots.
+        values = self._redis.run(*(("GET", self._keys.top(f"master:{codec.text(name)}")) for name in names))
+        return [status for status in map(codec.json_or_none, values) if isinstance(status, dict)]
 
 
 def _place(cursor: str, start: int, last: int) -> tuple[int, int]:
@@ -238,4 +259,4 @@ def _place(cursor: str, start: int, last: int) -> tuple[int, int]:
 
 
 def _no_cursor(cursor: str) -> ConfigError:
-    return ConfigError(f"cursor: {cursor!r:.60} is none of this store's; use the one that the page before gave")
+    return ConfigError(f"cursor: {cursor!r:.60} is not valid for this store. Use the previous page's cursor.")

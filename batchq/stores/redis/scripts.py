@@ -15,13 +15,14 @@ from pkgutil import get_data
 from batchq.core.digest import sha1
 from batchq.errors import InternalError
 from batchq.lifecycle import VERBS
+from batchq.stores.redis import version
 
 Arg = str | bytes | int
 
 #: Calls (a script on a queue) whose keys are remembered.
 _CALLS_KEPT = 1024
 
-_INCLUDE = re.compile(r"^--! include (\w+)\n", re.MULTILINE)
+_INCLUDE = re.compile(r"^ *--! include (\w+)\n", re.MULTILINE)
 _KEY = re.compile(r"^--\s+(?:KEYS\s+)?(\d+)\s+(\w+)\s+(LIST|SET|ZSET|HASH|STRING)\b", re.MULTILINE)
 _REST = re.compile(r"^--\s+(?:KEYS\s+)?(\d+)\.\.\s+(\w+)\s+(?:LIST|SET|ZSET|HASH|STRING)\b", re.MULTILINE)
 
@@ -30,22 +31,19 @@ COMMAND = re.compile(r"redis\.call\('(\w+)'")
 #: Where a script looks at keys before it writes. Redis keeps the writes of one that fails half-way: a key of another
 #: type, somebody's slip, has to fail before the first. Looks cost time, so that what runs for each job has few.
 _CHECK = re.compile(r"^ *--! check ([\w ]+)\n", re.MULTILINE)
-#: A command that fails where a key is of another type.
-_LOOK = {
-    "LIST": "redis.call('LLEN', KEYS[%d])\n",
-    "SET": "redis.call('SCARD', KEYS[%d])\n",
-    "ZSET": "redis.call('ZCARD', KEYS[%d])\n",
-    "HASH": "redis.call('HSTRLEN', KEYS[%d], '')\n",
-    "STRING": "redis.call('GET', KEYS[%d])\n",
-}
+#: For each type, a cheap command that fails on any other type, and its arguments after the key.
+_PROBES = {"LIST": ("LLEN",), "SET": ("SCARD",), "ZSET": ("ZCARD",), "HASH": ("HSTRLEN", ""), "STRING": ("GET",)}
 
-#: The keys of a queue that a script may name; `active` and `mark` are one a worker, one a lane.
-QUEUE_KEYS = frozenset(
-    {"pending", "prioritized", "delayed", "rows", "attempts", "notes", "priority", "active", "leases", "dead"}
-    | {"completed", "results", "mark", "given", "wake", "timer", "meta"}
-    | {"batched", "batches", "batch_ends", "gates", "passes", "waiters", "passed", "visits"}
-    | {"traces", "traced"}
-)
+#: The keys of a queue and their types. There is one `active` key per worker and one `mark` key per enqueue stream.
+QUEUE_KEYS = {
+    **dict.fromkeys(("pending", "wake", "timer"), "LIST"),
+    **dict.fromkeys(("prioritized", "delayed", "leases", "dead", "completed", "given"), "ZSET"),
+    **dict.fromkeys(("batch_ends", "waiters", "passed", "visits", "traced"), "ZSET"),
+    **dict.fromkeys(("rows", "attempts", "notes", "priority", "results", "meta"), "HASH"),
+    **dict.fromkeys(("batched", "batches", "gates", "passes", "traces"), "HASH"),
+    **dict.fromkeys(("mark", "version"), "STRING"),
+    "active": "SET",
+}
 
 
 @dataclass(frozen=True, slots=True)
@@ -163,9 +161,28 @@ def load(name: str, replaced: Mapping[str, str] | None = None) -> Script:
     if plain != name:
         keys |= {key: kind for key, kind in _keys_of("admit")[0].items() if key not in keys}
         text = _gate(plain, text, keys, replaced)
-    looks = {key: _LOOK[kind] % n for n, (key, kind) in enumerate(keys.items(), 1)}
-    data = _CHECK.sub(lambda match: _look(looks, match[1]), text).encode()
-    return Script(plain.rpartition("/")[2], data, sha1(data).hexdigest(), tuple(keys), each)
+    looks = {key: _lua_probe(kind, n) for n, (key, kind) in enumerate(keys.items(), 1)}
+    prelude = f"local FORMAT_VERSION, VERSION_KEY = {version.FORMAT_VERSION}, KEYS[{len(keys) + 1}]\n"
+    prelude += _read("include/version") + _read("include/numbers")
+    data = (prelude + _CHECK.sub(lambda match: _look(looks, match[1]), text)).encode()
+    return Script(plain.rpartition("/")[2], data, sha1(data).hexdigest(), (*keys, "version"), each)
+
+
+def _lua_probe(kind: str, number: int) -> str:
+    command, *args = map(repr, _PROBES[kind])
+    return f"redis.call({', '.join((command, f'KEYS[{number}]', *args))})\n"
+
+
+def type_probe(name: str, key: Arg) -> tuple[Arg, ...]:
+    """Return a command that fails with WRONGTYPE if `key` has the wrong type for the queue key called `name`."""
+    command, *args = _PROBES[QUEUE_KEYS[name]]
+    return (command, key, *args)
+
+
+def type_probes(command: Sequence[object]) -> list[tuple[Arg, ...]]:
+    """Return a type probe for each key of an EVALSHA. Redis does not name the key in a WRONGTYPE error."""
+    keys = map(str, command[3 : 3 + int(str(command[2]))])
+    return [type_probe(key.rpartition("}:")[2].partition(":")[0], key) for key in keys]
 
 
 def _look(looks: Mapping[str, str], names: str) -> str:
@@ -193,7 +210,7 @@ def shipped(name: str) -> Script:
 @cache
 def commands() -> tuple[str, ...]:
     """Every command that a move makes."""
-    return tuple(sorted({command for verb in VERBS for command in COMMAND.findall(expand(verb))}))
+    return tuple(sorted({command for verb in VERBS for command in COMMAND.findall(load(verb).text.decode())}))
 
 
 def call(

@@ -10,7 +10,7 @@ from typing import Any, ClassVar
 from batchq.core.gates import Admission
 from batchq.core.json import orjson
 from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Traits, Waiter
-from batchq.errors import StoreError, StoreFull
+from batchq.errors import InternalError, StoreError, StoreFull
 from batchq.job import (
     Buried,
     Claim,
@@ -34,7 +34,7 @@ from batchq.stores.redis.ahead import SentAhead
 from batchq.stores.redis.diagnostics import RedisDiagnostics
 from batchq.stores.redis.executor import Command, Reply
 from batchq.stores.redis.forwarding import Adopted, Parcelled, RedisForwarding
-from batchq.stores.redis.reads import RedisReads
+from batchq.stores.redis.repair import RedisRepair
 from batchq.stores.redis.replies import denied
 from batchq.stores.redis.scripts import QUEUE_KEYS, Arg, commands, shipped
 from batchq.stores.redis.waiting import WAIT_S, RedisStandingClaim
@@ -42,14 +42,14 @@ from batchq.tally import NewBatch
 
 __all__ = ["Adopted", "Parcelled", "RedisStore"]
 
-#: How many entries of the list of pending jobs one step may pass by: the server does nothing else meanwhile.
+#: How many pending entries one script call may scan. The server is blocked meanwhile.
 WALK = 250_000
 
 
-class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
+class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
     """Stores jobs in Redis 7.0 or newer, or in Valkey."""
 
-    #: Claims that may hold places at gates have come into this process: until then nobody looks for them.
+    #: True once this process has seen a claim that may hold a permit. Until then the plain scripts are enough.
     meets_gates: ClassVar[bool] = False
 
     traits = Traits(kind="redis", shared=True, durable=True, idle_wait_s=WAIT_S + 1.0)
@@ -91,7 +91,7 @@ class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
         )
 
     def register(self, queue: str, worker: str, lease_ms: int) -> Word:
-        """Raises StoreDenied where this user lacks a right that some move needs."""
+        """Start a lease. Raises StoreDenied if the user may not run a command that the scripts need."""
         word, *lacks = self._redis.run_script("register", queue, [worker, lease_ms, *commands()])
         if lacks:
             raise denied(
@@ -121,25 +121,23 @@ class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
         return list(self.exchange(queue, worker, outcomes, 0, 0, again=again).words)
 
     def _run_settling(self, queue: str, worker: str, build: Callable[[int], list[Command]], again: bool) -> list[Reply]:
-        """Runs an exchange that settles. `send(link, again)`: 1 where an earlier sending may have done it, also one
-        of an earlier call whose answer never came."""
+        """Run `build(again)`. `again` is 1 if an earlier try or call may already have recorded the outcomes."""
         again = again or (queue, worker) in self._unsure
         try:
             replies = self._redis.write(lambda sent_again: build(int(again or sent_again)))
         except StoreError:
-            # Of several scripts those before and behind one that failed are done.
+            # If one script of a pipeline fails, the others still run.
             self._unsure.add((queue, worker))
             raise
         self._unsure.discard((queue, worker))
         return replies
 
     def _count_fenced(self, queue: str, words: Sequence[Word]) -> None:
-        """Counts refusals once they are heard. A script could not: a late copy of a call is refused as well, and that
-        is no fault of anybody's."""
+        """Count stale outcomes. A script cannot, because it also rejects harmless duplicates of a resent call."""
         stale = words.count(Word.STALE)
         if stale:
-            # At maxmemory it is refused: the worker's log line has to do.
-            with suppress(StoreError):
+            # This fails at maxmemory or if the counter is damaged. The worker logs the event anyway.
+            with suppress(StoreError, InternalError):
                 self._redis.run(("HINCRBY", self._keys.of(queue, "meta"), "fenced", stale))
 
     def complete(self, queue: str, worker: str, outcomes: Sequence[Completed], *, again: bool = False) -> list[Word]:
@@ -168,7 +166,7 @@ class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
         replies = self._run_settling(queue, worker, build, again) if calls or want > 0 else []
         answer = self._exchanged(queue, calls, replies, want)
         if answer.claimed.word is Word.HELD and calls:
-            # The scripts were flushed between the two: the claim ran before the settling did.
+            # The script cache was flushed, so the claim ran before the outcomes were recorded.
             answer = answer._replace(claimed=self.claim(queue, worker, want, held))
         return answer
 
@@ -195,7 +193,7 @@ class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
     def _exchanged(
         self, queue: str, calls: Sequence[codec.OutcomeCall], replies: Sequence[Reply], want: int
     ) -> Exchange:
-        """The answer that the replies make."""
+        """Decode the replies of an exchange."""
         found = {
             place: word
             for (_, places, _), reply in zip(calls, replies, strict=False)
@@ -213,7 +211,7 @@ class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
     def seal(self, queue: str, worker: str, expected_ms: int | None = None) -> Sealed:
         expected: Arg = "" if expected_ms is None else expected_ms
         answer = self._redis.run_script("seal", queue, [worker, expected], worker)
-        # Nobody knows here who has passed a gate: whoever reaps them looks.
+        # Any of these jobs may hold a permit, so they must go through the gated scripts.
         RedisStore.meets_gates = True
         claims = tuple(claim._replace(gated=True) for claim in codec.read_claims(queue, answer[1:]))
         return Sealed(Word(answer[0].decode()), claims)
@@ -254,10 +252,10 @@ class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
         self._turn("mend", queue, gate)
 
     def _walks(self, queue: str, ids: Sequence[str]) -> Iterator[list[str]]:
-        """Parts of ids that may stand in the list of pending jobs: out of it each is found by a walk."""
+        """Split ids into chunks that are cheap to remove from the pending list, which is scanned once per id."""
         if not ids:
             return
-        length = int(self._redis.run(("LLEN", self._keys.of(queue, "pending")))[0])
+        length = int(self._query(queue, ("LLEN", self._keys.of(queue, "pending")))[0])
         most = max(1, WALK // max(1, length))
         for chunk in codec.chunked(ids, len):
             for at in range(0, len(chunk), most):
@@ -295,14 +293,16 @@ class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
         return codec.read_words(self._redis.run_script("begin", queue, argv))[0]
 
     def conclude(self, queue: str, batch_id: str) -> Word:
-        return codec.read_words(self._redis.run_script("conclude", queue, [batch_id]))[0]
+        answer = self._redis.run_script("conclude", queue, [batch_id])
+        if answer[0] == b"damaged":
+            raise self._damaged_batch(queue, batch_id)
+        return codec.read_words(answer)[0]
 
     def _turn(self, name: str, queue: str, *args: Arg) -> None:
-        """What a person switches. A copy that comes late must not undo what was done since: it carries the turn of
-        then."""
+        """Run an operator's command under a sequence number, so a late duplicate cannot undo a newer command."""
         while True:
-            turn = self._redis.run(("HGET", self._keys.of(queue, "meta"), "turn"))[0] or b"0"
-            if self._redis.run_script(name, queue, [*args, turn])[0] == b"ok":
+            turn = self._query(queue, ("HGET", self._keys.of(queue, "meta"), "turn"))[0]
+            if self._redis.run_script(name, queue, [*args, b"0" if turn is None else turn])[0] == b"ok":
                 return
 
     def wake_waiter(self, queues: Sequence[str]) -> Waiter:
@@ -321,7 +321,7 @@ class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
         return self._redis.waiter([self._keys.of(queue, "timer") for queue in queues], takes_one=False)
 
     def forget(self, queue: str) -> None:
-        """Takes away what is left of a queue whose jobs have all ended: for one that was made for a trial."""
+        """Delete the keys of a temporary queue whose jobs have all finished."""
         self._redis.run(
             ("DEL", *(self._keys.of(queue, name) for name in sorted(QUEUE_KEYS))),
             ("SREM", self._keys.top("queues"), queue),
@@ -333,7 +333,7 @@ class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
             self._redis.run(("DEL", key), ("ZREM", self._keys.top("masters"), master))
             return
         until = self.now_ms() + ttl_ms
-        # At maxmemory nobody is told: the work goes on.
+        # At maxmemory the status is not published, and the work continues.
         with suppress(StoreFull):
             self._redis.run(
                 ("SET", key, orjson.dumps(status), "PX", ttl_ms),
@@ -342,7 +342,7 @@ class RedisStore(RedisReads, RedisForwarding, RedisDiagnostics):
             )
 
     def before_fork(self) -> None:
-        """The child closes what it inherits, the parent goes on with it. What the child will use it finds read."""
+        """Load the workers' scripts once, so that every child inherits them."""
         for name in ("register", "claim", *(name for name, _, _ in codec.OUTCOMES.values())):
             shipped(name)
         commands()
