@@ -194,6 +194,8 @@ class Claim(NamedTuple):
     lost: int = 0
     #: It may hold places at gates (see `gates`), which it leaves when it is settled.
     gated: bool = False
+    #: What the store found damaged in the job's record. Such a job goes to dead without running.
+    damage: str = ""
 
     @property
     def attempt(self) -> int:

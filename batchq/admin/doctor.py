@@ -1,5 +1,6 @@
-"""What is wrong here, and what to do about it: settings, app, store, leases, spool. Reads; the trial of the store's
-moves alone writes, under a prefix of its own, and removes what it wrote.
+"""The checks of `batchq doctor`: settings, app, store, queues, leases and spool.
+
+Unless a repair is requested, only the permission check writes. It uses a temporary prefix and cleans up afterwards.
 """
 
 from __future__ import annotations
@@ -17,7 +18,16 @@ from batchq.core.config import Settings, masked
 from batchq.core.gates import Admission, Gate
 from batchq.core.setting_types import show_duration
 from batchq.core.store import Concern, Store
-from batchq.errors import AppError, BatchqError, SpoolError, StoreDenied, StoreError, StoreFull
+from batchq.errors import (
+    AppError,
+    BatchqError,
+    SpoolError,
+    StoreCorrupt,
+    StoreDenied,
+    StoreError,
+    StoreFull,
+    StoreVersion,
+)
 from batchq.job import Buried, Completed, NewJob, Released, Retried, Snoozed, new_id, pack_error, pack_row, random_name
 from batchq.lifecycle import COUNTED, State
 from batchq.selection import host_of
@@ -50,7 +60,7 @@ class Finding(NamedTuple):
     advice: str = ""
 
 
-def examine(app: App, load: Callable[[], App | None]) -> Iterator[Finding]:
+def examine(app: App, load: Callable[[], App | None], *, repair: bool = False) -> Iterator[Finding]:
     """All checks, each finding as it is made. `app` is on the store that is meant, its settings were read.
 
     `load` imports the configured app, and answers None where none is configured.
@@ -64,8 +74,18 @@ def examine(app: App, load: Callable[[], App | None]) -> Iterator[Finding]:
     try:
         yield from _store(store, settings)
         masters = store.masters()
-        yield from _queues(store, masters)
-        yield from _leases(store)
+        readable = []
+        for name in store.queues():
+            try:
+                store.check_queue(name)
+                store.stats(name)
+                if store.traits.kind == "redis":
+                    yield from _records(store, name, repair=repair)
+                readable.append(name)
+            except (StoreCorrupt, StoreVersion) as error:
+                yield Finding("bad", "data", f"{name}: {error}", "fix this, then run batchq doctor --repair")
+        yield from _queues(store, readable, masters)
+        yield from _leases(store, readable)
     except StoreError as error:
         yield Finding("bad", "store", str(error), "start it, or mend url, network or rights; batchq config url")
         masters = []
@@ -217,7 +237,33 @@ def _try_moves(store: Store) -> None:
     store.publish(worker, {}, 0)
 
 
-def _queues(store: Store, masters: list[dict[str, Any]]) -> Iterator[Finding]:
+def _records(store: Store, queue: str, *, repair: bool) -> Iterator[Finding]:
+    """Report the damaged records of a Redis queue. With `repair`, fix those that can be fixed."""
+    from batchq.stores.redis.store import RedisStore
+
+    assert isinstance(store, RedisStore)
+    # Jobs come first, because counters are rebuilt from the number of jobs in each state.
+    checks = (("jobs in no state", store.orphans), ("damaged counters", store.damaged_counters))
+    try:
+        for what, check in checks:
+            found = check(queue, repair=repair)
+            if found and repair:
+                yield Finding("ok", "data", f"{queue}: repaired {what}: {_summary(found)}")
+            elif found:
+                yield Finding("bad", "data", f"{queue}: {what}: {_summary(found)}", "batchq doctor --repair")
+        if batches := store.damaged_batches(queue):
+            text = f"{queue}: damaged batch records: {_summary(batches)}"
+            yield Finding("bad", "data", text, "their jobs still run, but their callbacks will not")
+    except StoreDenied as error:
+        text = f"{queue}: not checked for damaged records: {error}"
+        yield Finding("bad" if repair else "warn", "data", text, "this check needs +hscan +hlen")
+
+
+def _summary(names: list[str]) -> str:
+    return f"{len(names)} ({', '.join(names[:5])}{', ...' if len(names) > 5 else ''})"
+
+
+def _queues(store: Store, names: list[str], masters: list[dict[str, Any]]) -> Iterator[Finding]:
     served = {name for master in masters for name in master.get("queues", [])}
     workers = [worker for master in masters for worker in master.get("workers", [])]
     yield Finding("ok", "masters", f"{len(masters)} alive, {len(workers)} workers")
@@ -226,7 +272,7 @@ def _queues(store: Store, masters: list[dict[str, Any]]) -> Iterator[Finding]:
         level: Level = "bad" if len(stopped) == len(workers) else "warn"
         text = f"{len(stopped)} of {len(workers)} workers are stopped by a signal: {pids}"
         yield Finding(level, "workers", text, "kill -CONT, or kill -KILL: then their master replaces them")
-    for name in store.queues():
+    for name in names:
         stats = store.stats(name)
         counts = stats.counts
         if stats.paused:
@@ -237,9 +283,9 @@ def _queues(store: Store, masters: list[dict[str, Any]]) -> Iterator[Finding]:
             yield Finding("bad" if counts["pending"] else "warn", "queues", text, f"batchq start -q {name} module:app")
 
 
-def _leases(store: Store) -> Iterator[Finding]:
+def _leases(store: Store, names: list[str]) -> Iterator[Finding]:
     none_left = True
-    for name in store.queues():
+    for name in names:
         leases = store.leases(name)
         gone = [worker for worker, end in leases.ends.items() if end <= leases.now_ms]
         if not gone:

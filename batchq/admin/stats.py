@@ -7,7 +7,7 @@ from typing import Any
 
 from batchq.core.config import masked
 from batchq.core.store import Store
-from batchq.errors import StoreUnavailable
+from batchq.errors import StoreCorrupt, StoreUnavailable, StoreVersion
 
 
 def workers_of(masters: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
@@ -19,27 +19,36 @@ def workers_of(masters: Iterable[dict[str, Any]]) -> list[dict[str, Any]]:
 def read_stats(store: Store, url: str, *, since_ms: int, spool: dict[str, Any]) -> dict[str, Any]:
     """Return the data of `batchq status --json`. `up` is false if the store is unavailable.
 
-    The password is removed from `url`. `since_ms` is when this process opened the store.
+    The password is removed from `url`. `since_ms` is when this process opened the store. If queues are damaged or
+    have a newer format, `broken_queues` maps their names to the errors, and `queues` omits them.
     """
     here = {"url": masked(url), "kind": store.traits.kind, "version": "", "up": True, "since_ms": since_ms}
     out: dict[str, Any] = {"store": here, "queues": {}, "workers": [], "spool": spool}
     try:
         here["version"] = store.info().version
         for name in store.queues():
-            stats = store.stats(name)
-            out["queues"][name] = {
-                "paused": stats.paused,
-                "counts": stats.counts,
-                "totals": stats.totals,
-                "oldest_pending_age_ms": stats.oldest_pending_age_ms,
-            }
-            circuits = [gate._asdict() for gate in store.gates(name, closed=False)]
-            if circuits:
-                out["queues"][name]["circuits"] = circuits
+            try:
+                out["queues"][name] = _queue_stats(store, name)
+            except (StoreCorrupt, StoreVersion) as error:
+                out.setdefault("broken_queues", {})[name] = str(error)
         for master in store.masters():
             out["workers"] += master.get("workers", [])
     except StoreUnavailable as error:
         return out | {"store": here | {"up": False, "error": str(error)}, "queues": {}, "workers": []}
+    return out
+
+
+def _queue_stats(store: Store, name: str) -> dict[str, Any]:
+    store.check_queue(name)
+    stats = store.stats(name)
+    out: dict[str, Any] = {
+        "paused": stats.paused,
+        "counts": stats.counts,
+        "totals": stats.totals,
+        "oldest_pending_age_ms": stats.oldest_pending_age_ms,
+    }
+    if circuits := [gate._asdict() for gate in store.gates(name, closed=False)]:
+        out["circuits"] = circuits
     return out
 
 

@@ -20,9 +20,12 @@ _MARKS = {"ok": "ok", "warn": "look", "bad": "BAD"}
 
 @click.command("doctor")
 @click.argument("app", metavar="[APP]", required=False)
+@click.option(
+    "--repair", is_flag=True, help="On Redis, restore jobs that are in no state and rebuild damaged counters."
+)
 @takes_json
 @reaches_store
-def doctor(app: str | None, as_json: bool, url: str | None, prefix: str | None) -> int:
+def doctor(app: str | None, repair: bool, as_json: bool, url: str | None, prefix: str | None) -> int:
     """Look at settings, app, store, clocks, rights, queues, leases and spool, and say what is wrong and what to do.
 
     It makes every move of the store once, under a prefix of its own. Exit code 1 if anything is bad; with --json one
@@ -32,7 +35,7 @@ def doctor(app: str | None, as_json: bool, url: str | None, prefix: str | None) 
     batchq doctor tasks:app
     batchq doctor --url redis://127.0.0.1:6379/0
     """
-    findings = _examine(app, url, prefix)
+    findings = _examine(app, url, prefix, repair=repair)
     if as_json:
         for one in findings:
             json_line(one._asdict(), indent=False)
@@ -61,7 +64,7 @@ def _print(findings: list[Finding]) -> None:
     Table(mark, about, found).page(lines)
 
 
-def _examine(spec: str | None, url: str | None, prefix: str | None) -> list[Finding]:
+def _examine(spec: str | None, url: str | None, prefix: str | None, *, repair: bool) -> list[Finding]:
     from batchq.admin.doctor import examine, failed
 
     def configured() -> App | None:
@@ -73,6 +76,6 @@ def _examine(spec: str | None, url: str | None, prefix: str | None) -> list[Find
 
     try:
         with reach(url, prefix, only_look=True, brief=True, spec=spec) as app:
-            return list(examine(app, configured))
+            return list(examine(app, configured, repair=repair))
     except (AppError, ConfigError) as error:
         return [failed(error)]

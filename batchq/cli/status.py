@@ -11,7 +11,7 @@ import click
 
 from batchq.admin.stats import workers_of
 from batchq.cli.control import local_status, takes_pid_file
-from batchq.cli.endings import NO_STORE, complain, flush, say
+from batchq.cli.endings import FAILED, NO_STORE, complain, flush, say
 from batchq.cli.output import Column, Table, fields, json_line, named, on_terminal, span, write, write_whole_frames
 from batchq.cli.params import reach, reaches_store, span_ms, takes_json
 from batchq.errors import StoreUnavailable
@@ -38,7 +38,7 @@ def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url:
     long the oldest pending job has been ready. With --json one object, with --watch one a line.
 
     Exit code 4 if the store can't be reached; then the workers shown are those of this host, where a pid file is
-    named.
+    named. Exit code 1 if a queue is broken; the other queues are still shown.
 
     \b
     batchq status --watch
@@ -99,7 +99,11 @@ def _show(
     if not store["up"]:
         complain(str(store.get("error") or f"{store['url']}: can't be reached"))
         return NO_STORE
-    return 0
+    broken = stats.get("broken_queues", {})
+    for name, error in broken.items():
+        flush()
+        complain(f"queue {name}: {error}")
+    return FAILED if broken else 0
 
 
 def _print(stats: dict[str, Any], rates: dict[str, dict[str, float]] | None, rows: int | None) -> None:
@@ -110,7 +114,8 @@ def _print(stats: dict[str, Any], rates: dict[str, dict[str, float]] | None, row
     facts.append(("workers", _workers_line(stats["workers"])))
     fields(facts)
     if not stats["queues"]:
-        write("\nNo queue yet: nothing was ever enqueued.\n")
+        if "broken_queues" not in stats:
+            write("\nNo queue yet: nothing was ever enqueued.\n")
         return
     write("\n")
     titles = ["PENDING", "DELAYED", "ACTIVE", "DEAD", "KEPT", "DONE", "LAG"]

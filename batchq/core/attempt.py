@@ -34,6 +34,8 @@ def parse_row(claim: Claim) -> dict[str, Any]:
 
     Raises ValueError. The message names the field but not its value, which may be private.
     """
+    if claim.damage:
+        raise ValueError(claim.damage)
     row = orjson.loads(claim.row)
     if type(row) is not dict:
         raise ValueError(f"expected a JSON object, found {type(row).__name__}")

@@ -350,6 +350,9 @@ class Store(ABC):
     @abstractmethod
     def info(self) -> StoreInfo: ...
 
+    def check_queue(self, queue: str) -> None:  # noqa: B027
+        """Raise StoreCorrupt or StoreVersion if the queue as a whole is unusable. Does not check individual jobs."""
+
     def warnings(self) -> list[str]:
         """What is set in a way that may lose jobs, a sentence each, and what could not be looked at."""
         return []

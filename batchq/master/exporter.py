@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq import log
 from batchq.core.store import Store
-from batchq.errors import ConfigError, StoreError
+from batchq.errors import ConfigError, StoreCorrupt, StoreError, StoreVersion
 from batchq.master.loop_server import Client, LoopServer
 from batchq.system.listening import listen
 from batchq.system.meters import BOUNDS_S, ENDS, Histogram, Meters
@@ -126,7 +126,11 @@ class Exporter(LoopServer):
         paused = GaugeMetricFamily("batchq_queue_paused", "1: no worker claims from it.", labels=("queue",))
         try:
             for name in self._store.queues():
-                stats = self._store.stats(name)
+                try:
+                    stats = self._store.stats(name)
+                except (StoreCorrupt, StoreVersion) as error:
+                    log.event("debug", "metrics_without_store", queue=name, error=str(error))
+                    continue
                 for state, count in stats.counts.items():
                     jobs.add_metric((name, state), count)
                 for event, count in stats.totals.items():

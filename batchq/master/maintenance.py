@@ -16,7 +16,15 @@ from batchq import log
 from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings
 from batchq.core.store import PROMOTE_LIMIT, Store, Waiter
-from batchq.errors import StoreDenied, StoreError, StoreFull, StoreUnavailable
+from batchq.errors import (
+    InternalError,
+    StoreCorrupt,
+    StoreDenied,
+    StoreError,
+    StoreFull,
+    StoreUnavailable,
+    StoreVersion,
+)
 from batchq.job import Claim
 from batchq.lifecycle import Word
 from batchq.master.children import Child, Unreaped, is_stopped, named
@@ -100,6 +108,10 @@ class Maintenance:
         self._told: dict[str, float] = {}
         #: Not before: the store lets nobody wait for news.
         self._listen_at = 0.0
+        #: True once a served queue has a newer format. The master then stops the pool.
+        self.is_incompatible = False
+        #: The queues that the last `is_drained` call skipped because they are broken.
+        self.broken: list[str] = []
 
     # -- the store comes and goes
 
@@ -110,7 +122,7 @@ class Maintenance:
         try:
             server, warnings = self._store.info().version, self._store.warnings()
             for queue in self._names:
-                self._store.promote(queue)
+                self._open_queue(queue, has_workers=may_be_away)
             self.reap()
         except StoreUnavailable as error:
             # With a fallback jobs come in all the same: the pool stands ready for the store's return.
@@ -122,8 +134,19 @@ class Maintenance:
             return "", []
         return server, warnings
 
-    def attempt(self, act: Callable[[], object]) -> None:
-        """Runs one errand where the store is there."""
+    def _open_queue(self, queue: str, *, has_workers: bool) -> None:
+        """Make the first write to a queue. A broken Redis queue is logged, and does not prevent the start."""
+        try:
+            self._store.promote(queue)
+        except (StoreCorrupt, StoreVersion, InternalError) as error:
+            # The queues of a spool share one database, so damage there affects all of them.
+            is_fatal = isinstance(error, StoreVersion) or self._store.traits.kind != "redis"
+            if is_fatal and not has_workers:
+                raise
+            self._tell_failure(error, queue)
+
+    def attempt(self, act: Callable[[], object], queue: str | None = None) -> None:
+        """Run a task unless the store is unavailable, and log its failure. `queue` is the queue it works on."""
         if self._is_away():
             return
         began = SYSTEM.monotonic()
@@ -131,18 +154,23 @@ class Maintenance:
             act()
         except StoreUnavailable as error:
             self._lost(error, began)
-        except StoreError as error:
-            self._tell_failure(error)
+        except (StoreError, InternalError) as error:
+            self._tell_failure(error, queue)
         except Exception as error:  # noqa: BLE001 - one errand that fails must not end the pool, nor the other errands
             log.event("error", "errand_failed", error=repr(error), exc=error)
 
-    def _tell_failure(self, error: StoreError) -> None:
-        """Until somebody has mended it each sweep fails again."""
+    def _tell_failure(self, error: Exception, queue: str | None = None) -> None:
+        """Log a failure at most once a minute, because it recurs until someone repairs the data."""
+        if isinstance(error, StoreVersion) and queue in self._names:
+            if not self.is_incompatible:
+                log.event("error", "store_incompatible", queue=queue, error=str(error))
+            self.is_incompatible = True
+            return
         now, text = SYSTEM.monotonic(), str(error)
         self._told = {said: at for said, at in self._told.items() if now - at < SILENT_S}
         if text not in self._told:
             self._told[text] = now
-            log.event("error", "store_failed", error=text)
+            log.event("error", "store_failed", queue=queue, error=text)
 
     def _is_away(self) -> bool:
         """Tries a store that was away, now and then; all errands are done at once when it is back."""
@@ -152,8 +180,7 @@ class Maintenance:
         if began < self._try_at:
             return True
         try:
-            # A write: a server that has become a replica, or can't save, answers reads all the same.
-            self._store.promote(self._names[0], 1)
+            self._probe()
         except StoreUnavailable as error:
             self._lost(error, began)
             return True
@@ -167,6 +194,18 @@ class Maintenance:
         self.outage_since = None
         self._timers = Timers(fire=dict.fromkeys(self._names, 0.0))
         return False
+
+    def _probe(self) -> None:
+        """Try a write on the first working queue. A read would also succeed on a replica."""
+        for queue in self._names:
+            try:
+                self._store.promote(queue, 1)
+            except StoreUnavailable:
+                raise
+            except (StoreError, InternalError) as error:
+                self._tell_failure(error, queue)
+            else:
+                return
 
     def _lost(self, error: StoreUnavailable, began: float) -> None:
         self._deafen()
@@ -256,8 +295,10 @@ class Maintenance:
             t.fire = dict.fromkeys(self._names, 0.0)
             self.attempt(self._ingest)
             self.reap_soon()
-        if any(due <= now for due in t.fire.values()):
-            self.attempt(self._promote)
+        for queue in [queue for queue, due in t.fire.items() if due <= now]:
+            # If the call fails or is skipped, the next sweep repeats it.
+            t.fire[queue] = now + TICK_S
+            self.attempt(partial(self._promote, queue), queue)
         # Cancel marks come with the renewals: while a job is active they are asked for each second.
         at_work = self._pool.in_state(scoreboard.BUSY, scoreboard.STOPPING)
         if now >= t.renew or (now >= t.renewed + TICK_S and at_work):
@@ -277,19 +318,15 @@ class Maintenance:
     def _on_each(self, task: Callable[[str], None]) -> None:
         """For every queue that is served: one where it fails keeps it from no other."""
         for queue in self._names:
-            self.attempt(partial(task, queue))
+            self.attempt(partial(task, queue), queue)
 
-    def _promote(self) -> None:
-        """Moves what is due, and learns when the next one is. A full sweep is repeated at once."""
-        fire = self._timers.fire
-        for queue in [queue for queue, due in fire.items() if due <= SYSTEM.monotonic()]:
-            # Should the store be away: the next sweep asks again.
-            fire[queue] = SYSTEM.monotonic() + TICK_S
-            promoted = self._store.promote(queue)
-            if promoted.moved >= PROMOTE_LIMIT:
-                fire[queue] = 0.0
-            elif promoted.next_in_ms is not None:
-                fire[queue] = SYSTEM.monotonic() + max(0.0, promoted.next_in_ms) / 1000
+    def _promote(self, queue: str) -> None:
+        """Promote due jobs and schedule the next call: immediately if more are due."""
+        promoted = self._store.promote(queue)
+        if promoted.moved >= PROMOTE_LIMIT:
+            self._timers.fire[queue] = 0.0
+        elif promoted.next_in_ms is not None:
+            self._timers.fire[queue] = SYSTEM.monotonic() + max(0.0, promoted.next_in_ms) / 1000
 
     def renew(self, lease_ms: int | None = None) -> None:
         """The leases of all workers, where the store is there, and what is to be cancelled of what they run."""
@@ -298,7 +335,7 @@ class Maintenance:
         if not children:
             return
         for queue in self.all_names:
-            self.attempt(partial(self._renew_on, queue, children, lease_ms or self._settings.lease_ms))
+            self.attempt(partial(self._renew_on, queue, children, lease_ms or self._settings.lease_ms), queue)
 
     def _renew_on(self, queue: str, children: Mapping[str, Child], lease_ms: int) -> None:
         renewal = self._store.renew(queue, list(children), lease_ms)
@@ -318,7 +355,7 @@ class Maintenance:
         most, on_dead = self._settings.max_lost, self._dead_hooks.add
         for worker, end in self._watch.look(queue, self._store.leases(queue), SYSTEM.monotonic()):
             # One that can't be reaped stands in nobody's way.
-            self.attempt(partial(reap_lost, self._store, queue, worker, end, self._terms_of, most, on_dead))
+            self.attempt(partial(reap_lost, self._store, queue, worker, end, self._terms_of, most, on_dead), queue)
 
     def _ingest(self) -> None:
         """Takes in what other programs dropped into the store's inbox; the next round goes on where there is more."""
@@ -398,6 +435,11 @@ class Maintenance:
                     counted += reap_own(store, queue, dead.worker, dead.death, began, terms_of, max_crashes, on_dead)
             except StoreUnavailable:
                 raise
+            except (StoreCorrupt, StoreVersion) as error:
+                self._tell_failure(error, queue)
+                # On other queues, the pool that serves them reaps the worker when its lease expires.
+                if queue in self.all_names:
+                    failed = failed or error
             except Exception as error:  # noqa: BLE001 - its claims on other queues are moved all the same
                 failed = failed or error
         if counted["lost"]:
@@ -413,15 +455,19 @@ class Maintenance:
         """Queues from which jobs could be claimed now."""
         ready: list[str] = []
 
-        def ask() -> None:
-            looks = ((queue, self._store.stats(queue)) for queue in self._names)
-            ready.extend(queue for queue, stats in looks if stats.counts["pending"] and not stats.paused)
+        def ask(queue: str) -> None:
+            stats = self._store.stats(queue)
+            if stats.counts["pending"] and not stats.paused:
+                # Replacing workers would not help a broken queue.
+                self._store.check_queue(queue)
+                ready.append(queue)
 
-        self.attempt(ask)
+        self._on_each(ask)
         return ready
 
     def is_drained(self, *, wait_for_delayed: bool) -> bool:
-        """Nothing is left on any queue that is not paused. False where the store can't be asked."""
+        """Return whether only paused or broken queues have jobs left. False if the store is unavailable."""
+        self.broken = []
         drained = False
 
         def look() -> None:
@@ -432,7 +478,13 @@ class Maintenance:
         return drained
 
     def _left_on(self, queue: str, wait_for_delayed: bool) -> int:
-        stats = self._store.stats(queue)
+        try:
+            self._store.check_queue(queue)
+            stats = self._store.stats(queue)
+        except StoreCorrupt as error:
+            self._tell_failure(error, queue)
+            self.broken.append(queue)
+            return 0
         waiting = stats.counts["pending"] + (stats.counts["delayed"] if wait_for_delayed else 0)
         return stats.counts["active"] + (0 if stats.paused else waiting)
 

@@ -256,6 +256,8 @@ class Master:
         self._guardian.keep()
         self._limits.enforce(list(self._pool), stopping=self._stop.interrupted)
         self._maintenance.keep_time()
+        if self._maintenance.is_incompatible:
+            self._give_up(FAILED, "a queue has a newer format version")
         self._tell_manager()
         if (lost := streams.take_loss()) is not None:
             log.event("warning", "output_lost", bytes=lost.bytes, why=lost.why)
@@ -274,6 +276,8 @@ class Master:
         if self._pool.retire_surplus():
             self._reload.replaced()
         if self._burst is not None and self._is_drained(self._burst):
+            if self._maintenance.broken:
+                self._code = FAILED
             self.stop("burst", at_once=False)
         return False
 
@@ -584,7 +588,8 @@ class Master:
     def _is_drained(self, burst: Burst) -> bool:
         """For --burst: nothing is left on any queue that is not paused, and nobody works."""
         before = self._work_done()
-        if self._pool.unreaped or self._dead_hooks.waiting:
+        # A worker may be impossible to reap on a broken queue. Any jobs it holds on other queues count as active.
+        if any(not dead.failures for dead in self._pool.unreaped) or self._dead_hooks.waiting:
             return False
         if any(state not in (scoreboard.IDLE, scoreboard.QUIET) for state, _ in before):
             return False

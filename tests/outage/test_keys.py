@@ -53,6 +53,8 @@ def test_every_key_that_a_script_touches_is_declared_and_in_its_queues_slot(
         drive(store)
         list(empty(spool, store))
         store.stats(Q)
+        redis_server.client.hset(f"{prefix}:{{{Q}}}:rows", "orphan", b'{"t":1,"job":"send"}')
+        assert store.orphans(Q, repair=True) == ["orphan"]
     spool.close()
     # Each way out of active is shipped twice: as it is, and for jobs that hold places at gates.
     shas = {load(f"{kind}{name}").sha: name for kind, names in (("", NAMES), ("gated/", _GATED)) for name in names}

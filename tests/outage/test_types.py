@@ -35,9 +35,6 @@ TRACE = f'Traceback (most recent call last):\n  File "/srv/app.py", line 1, in f
 ERROR = pack_error("OSError", "no", attempt=1, at_ms=1_767_225_600_000, trace=TRACE)
 DAY_MS = 86_400_000
 
-#: Keys that are named to whoever has to mend them.
-NAMED = ("delayed", "dead", "notes", "priority", "traces", "traced")
-
 #: What is done with a store that a case has made ready; True: a second time.
 Act = Callable[[bool], Any]
 Case = Callable[[RedisStore], Act]
@@ -190,7 +187,7 @@ def test_no_move_is_half_done(redis_server: Server, prefix: str, name: str) -> N
         client.delete(mine)
         if had:
             client.rename(f"{mine}-kept", mine)
-        assert not told or mine in told or key not in NAMED
+        assert not told or mine in told
         act(True)
         stats = store.stats(Q)
         stand = [id for state in State if state is not State.CANCELLED for id in listed(store, state)]

@@ -252,4 +252,4 @@ def _claim_with_note(queue: str, job_id: str, token: int, row: bytes, stored: by
         if not note.damaged and note.forgiven < token:
             return Claim(queue, job_id, token, row, note.forgiven, note.crashes, note.lost)
         field = "notes" if note.damaged else "attempts"
-    return Claim(queue, job_id, token, row, damage=f'The job\'s stored "{field}" value was invalid.')
+    return Claim(queue, job_id, token, row, damage=f'the stored "{field}" value was invalid')

@@ -32,7 +32,10 @@ class RedisDiagnostics(RedisBase):
             out.append(Concern(f"{fault}; until then nothing is forwarded", grave=True))
         memory, persistence = self._fields("memory"), self._fields("persistence")
         if memory is None or persistence is None:
-            return [*out, "INFO is forbidden to this user: nobody looked at version, eviction and persistence (+info)"]
+            return [
+                *out,
+                "INFO is forbidden or disabled, so version, eviction and persistence were not checked (+info)",
+            ]
         policy = memory.get("maxmemory_policy", "noeviction")
         if policy != "noeviction":
             text = f"maxmemory-policy is {policy}: the server throws jobs away when it is full; set it to noeviction"

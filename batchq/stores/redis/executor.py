@@ -16,8 +16,9 @@ from batchq.stores.redis.durability import Confirmation
 from batchq.stores.redis.link import Link
 from batchq.stores.redis.outage import Outage
 from batchq.stores.redis.replies import Command, ErrorReply, Reply, Unreached, raise_for
-from batchq.stores.redis.scripts import COMMAND, Arg, Keys, Script, call, load, shipped
+from batchq.stores.redis.scripts import COMMAND, Arg, Keys, Script, call, load, shipped, type_probes
 from batchq.stores.redis.sync import Sync
+from batchq.stores.redis.version import check_refusal
 from batchq.stores.redis.waiting import EachWaiter, RedisStandingClaim, RedisWaiter
 
 __all__ = ["Command", "Executor", "Reply"]
@@ -29,9 +30,6 @@ _T = TypeVar("_T")
 
 #: The line number in a script error.
 _AT_LINE = re.compile(r"on @user_script:(\d+)")
-
-#: A key in the text of a script.
-_AT_KEY = re.compile(r"KEYS\[(\d+)\]")
 
 _CLOCK_WITH_OFFSET = """
 local function clock()
@@ -275,22 +273,35 @@ class Executor:
         return replies
 
     def _raise_for(self, link: Link, reply: ErrorReply, command: Command) -> NoReturn:
+        text = str(reply)
+        check_refusal(text)
         try:
-            raise_for(reply, self._links.where, *self._met_by(str(reply), command))
+            key = self._wrong_type_key(link, command) if "WRONGTYPE" in text else ""
+            raise_for(reply, self._links.where, self._met_by(text, command), key)
         except Unreached:
             # The address may lead to another server by now.
             link.close()
             raise
 
-    def _met_by(self, text: str, command: Command) -> tuple[str, str]:
-        """Return the command and the key that caused an error, as far as the script's failing line shows them."""
+    def _wrong_type_key(self, link: Link, command: Command) -> str:
+        """Return the key that caused a WRONGTYPE error, or "" if it has been fixed since."""
         if command[0] != "EVALSHA":
-            return "", str(command[1]) if len(command) > 1 else ""
+            return str(command[1])
+        probes = type_probes(command)
+        for probe, reply in zip(probes, link.ask(probes), strict=True):
+            if isinstance(reply, ErrorReply) and reply.code == "WRONGTYPE":
+                return str(probe[1])
+        return ""
+
+    def _met_by(self, text: str, command: Command) -> str:
+        """Return the command on the line where a script failed, if known."""
+        if command[0] != "EVALSHA":
+            return ""
         script = next((one for one in self._scripts.values() if one.sha == command[1]), None)
         named = _AT_LINE.search(text)
         if named is None or script is None:
-            return "", ""
+            return ""
         lines = script.text.decode().splitlines()
         line = lines[int(named[1]) - 1] if 0 < int(named[1]) <= len(lines) else ""
-        call, key = COMMAND.search(line), _AT_KEY.search(line)
-        return call[1].lower() if call else "", str(command[2 + int(key[1])]) if key else ""
+        call = COMMAND.search(line)
+        return call[1].lower() if call else ""

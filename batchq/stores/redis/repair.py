@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from batchq.errors import StoreCorrupt
 from batchq.lifecycle import TOTALS
 from batchq.stores.redis import codec
 from batchq.stores.redis.reads import RedisReads
@@ -17,17 +16,8 @@ _COUNTERS = " ".join((*TOTALS, "marks", "batched"))
 
 
 class RedisRepair(RedisReads):
-    def wrong_type_keys(self, queue: str) -> list[str]:
-        """Return the queue's keys that have the wrong Redis type."""
-        self._query(queue)
-        wrong = []
-        for name in QUEUE_KEYS:
-            key = self._keys.of(queue, name)
-            try:
-                self._redis.run(type_probe(name, key))
-            except StoreCorrupt:
-                wrong.append(key)
-        return wrong
+    def check_queue(self, queue: str) -> None:
+        self._query(queue, *(type_probe(name, self._keys.of(queue, name)) for name in QUEUE_KEYS))
 
     def damaged_counters(self, queue: str, *, repair: bool = False) -> list[str]:
         """Return the names of counters that are not valid numbers. With `repair`, also rebuild them."""

@@ -12,21 +12,16 @@ from batchq.core.json import orjson
 from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Traits, Waiter
 from batchq.errors import InternalError, StoreError, StoreFull
 from batchq.job import (
-    Buried,
     Claim,
     Claims,
-    Completed,
     Exchange,
     Lost,
     Mark,
     NewJob,
     Outcome,
     Promoted,
-    Released,
     Renewal,
-    Retried,
     Sealed,
-    Snoozed,
 )
 from batchq.lifecycle import State, Word
 from batchq.stores.redis import codec
@@ -117,9 +112,6 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
         triples = [(marks[i].decode(), marks[i + 1].decode(), int(marks[i + 2])) for i in range(0, len(marks), 3)]
         return Renewal(tuple(codec.read_words(words)), tuple(triples))
 
-    def _settle(self, queue: str, worker: str, outcomes: Sequence[Outcome], again: bool) -> list[Word]:
-        return list(self.exchange(queue, worker, outcomes, 0, 0, again=again).words)
-
     def _run_settling(self, queue: str, worker: str, build: Callable[[int], list[Command]], again: bool) -> list[Reply]:
         """Run `build(again)`. `again` is 1 if an earlier try or call may already have recorded the outcomes."""
         again = again or (queue, worker) in self._unsure
@@ -139,21 +131,6 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
             # This fails at maxmemory or if the counter is damaged. The worker logs the event anyway.
             with suppress(StoreError, InternalError):
                 self._redis.run(("HINCRBY", self._keys.of(queue, "meta"), "fenced", stale))
-
-    def complete(self, queue: str, worker: str, outcomes: Sequence[Completed], *, again: bool = False) -> list[Word]:
-        return self._settle(queue, worker, outcomes, again)
-
-    def retry(self, queue: str, worker: str, outcomes: Sequence[Retried], *, again: bool = False) -> list[Word]:
-        return self._settle(queue, worker, outcomes, again)
-
-    def bury(self, queue: str, worker: str, outcomes: Sequence[Buried], *, again: bool = False) -> list[Word]:
-        return self._settle(queue, worker, outcomes, again)
-
-    def snooze(self, queue: str, worker: str, outcomes: Sequence[Snoozed], *, again: bool = False) -> list[Word]:
-        return self._settle(queue, worker, outcomes, again)
-
-    def release(self, queue: str, worker: str, outcomes: Sequence[Released], *, again: bool = False) -> list[Word]:
-        return self._settle(queue, worker, outcomes, again)
 
     def exchange(
         self, queue: str, worker: str, outcomes: Sequence[Outcome], want: int, held: int, *, again: bool = False
