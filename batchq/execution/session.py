@@ -86,7 +86,7 @@ class Session:
         self.round_trip_ns = 0
         self.suspended: dict[str, Suspension] = {}
         self._stray_check_at = 0.0
-        self._error_seen_at: dict[tuple[str | None, str], float] = {}
+        self._error_seen_at: dict[str, float] = {}
 
     def register(self) -> None:
         """Register under a new id: at start-up, after being sealed, and after the store has lost its data."""
@@ -250,7 +250,7 @@ class Session:
         if isinstance(error, StoreVersion) and self.on_incompatible is not None:
             self.on_incompatible(error)
             return
-        now, key = monotonic(), (queue, str(error))
+        now, key = monotonic(), str(error)
         recent = {seen: at for seen, at in self._error_seen_at.items() if now - at < LOG_AGAIN_S}
         self._error_seen_at = recent | {key: now}
         if key not in recent:

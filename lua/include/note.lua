@@ -15,15 +15,16 @@ end
 local function read_note(text)
   text = text or '0'
   local plain, behind = string.match(text, '^(%d+)%f[\n%z]()')
-  if plain then
+  if plain and #plain <= 15 then
     return {
       forgiven = 0, crashes = 0, lost = 0, cancel = 0, since = tonumber(plain), reason = '-',
       errors = string.sub(text, behind),
     }
   end
   local forgiven, crashes, lost, cancel, since, reason, rest =
-    string.match(text, '^(%d+) (%d+) (%d+) (%d) (%d+) (%S+)()')
-  if not forgiven then return read_note() end -- somebody's slip
+    string.match(text, '^(%d+) (%d+) (%d+) ([01]) (%d+) (%S+)%f[\n%z]()')
+  -- A damaged note reads as an empty one. The limits match notes.py.
+  if not forgiven or math.max(#forgiven, #crashes, #lost, #since) > 15 then return read_note() end
   return {
     forgiven = tonumber(forgiven), crashes = tonumber(crashes), lost = tonumber(lost), cancel = tonumber(cancel),
     since = tonumber(since), reason = reason, errors = string.sub(text, rest),

@@ -12,6 +12,7 @@ from batchq.job import NewJob, pack_row
 from batchq.master.maintenance import Maintenance
 from batchq.master.pool import Pool
 from batchq.stores.redis.store import RedisStore
+from tests.servers import Server
 
 
 @pytest.mark.parametrize("name", ["delayed", "attempts", "leases", "meta", "version"])
@@ -70,7 +71,9 @@ def test_a_newer_version_stops_the_pool_and_prevents_a_start(redis_server, rig_o
 
 
 @pytest.mark.extended
-def test_a_pool_runs_on_a_server_without_info(serve, rig_on):
+def test_a_pool_runs_on_a_server_without_info(serve, rig_on, monkeypatch):
+    # The usual readiness check needs INFO.
+    monkeypatch.setattr(Server, "answers", lambda server: "Ready to accept connections" in server.log())
     rig = rig_on(serve("--rename-command", "INFO", ""))
     rig.enqueue("work")
     assert "INFO" in "".join(rig.run_burst().lines("store_warning"))

@@ -109,6 +109,16 @@ def test_every_script_refuses_a_newer_version_before_writing(store, client, key)
     assert len(claim(store)) == 1
 
 
+def test_a_script_can_raise_the_version_but_not_lower_it(client, key, prefix, monkeypatch):
+    monkeypatch.setattr(scripts.version, "FORMAT_VERSION", 3)
+    upgrade = scripts.expand("include/upgrade") + "do return require_version(tonumber(ARGV[1])) end\n"
+    script = scripts.load("register", {"whole": upgrade})
+    client.script_load(script.text)
+    for wanted, stored in ((1, None), (3, b"3"), (2, b"3")):
+        client.execute_command(*scripts.call(script, scripts.Keys(prefix), Q, [wanted]))
+        assert client.get(key("version")) == stored
+
+
 def test_a_producer_does_not_spool_for_a_newer_version(redis_server, client, prefix, key, spool):
     client.set(key("version"), 2)
     with closing(App(url=redis_server.url, prefix=prefix, spool=str(spool), fallback_ephemeral=True)) as app:

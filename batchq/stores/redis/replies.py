@@ -126,6 +126,6 @@ def raise_for(error: ErrorReply, where: str, met_by: str = "", key: str = "") ->
     if code == "WRONGTYPE" or "WRONGTYPE" in text:
         what = f"the key {key}" if key else "a key of this prefix"
         raise StoreCorrupt(
-            f"redis at {where}: {text}; {what} was written by something else: rename or delete it"
+            f"redis at {where}: WRONGTYPE; {what} was written by something else: rename or delete it"
         ) from error
     raise InternalError(f"redis at {where}: {text}") from error
