@@ -73,18 +73,10 @@ def _help(command: click.Command, path: str) -> str:
     return f"```text\n{command.get_help(ctx)}\n```\n"
 
 
-def redis_page() -> str:
-    """The section of ARCHITECTURE.md."""
-    text = (ROOT / "ARCHITECTURE.md").read_text("utf-8")
-    section = text.partition("\n## Redis\n")[2].partition("\n## ")[0]
-    return f"# Redis keys\n{section}"
-
-
 #: Pages that are made: where, and by what.
 MADE = {
     "reference/settings.md": settings_page,
     "reference/cli.md": cli_page,
-    "reference/redis-keys.md": redis_page,
     "reference/spool-format.md": lambda: (ROOT / "spool" / "FORMAT.md").read_text("utf-8"),
     "reference/architecture.md": lambda: (ROOT / "ARCHITECTURE.md").read_text("utf-8"),
 }

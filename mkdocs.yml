@@ -60,7 +60,7 @@ nav:
       - Settings: reference/settings.md
       - status --json: reference/status.md
       - Log events: reference/logs.md
-      - Redis keys: reference/redis-keys.md
+      - Redis data layout: redis-layout.md
       - The spool format: reference/spool-format.md
       - Processes: processes.md
       - Architecture: reference/architecture.md

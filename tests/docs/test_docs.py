@@ -250,7 +250,6 @@ def test_the_made_pages() -> None:
     shown = docs_hooks.cli_page()
     assert "## batchq spool forward" in shown
     assert "--herd N" in shown
-    assert "bq:{q}:pending" in docs_hooks.redis_page()
 
 
 def logged_events() -> dict[str, set[str]]:
