@@ -58,7 +58,7 @@ class _Ids:
     """Time-ordered ids of 22 characters: ms of the clock, a counter within it, 64 random bits of the process.
 
     ULID's parts, in base 62 instead of 32: each place where Redis keeps an id is a quarter smaller by its allocator's
-    classes. The random part is drawn anew after every fork.
+    classes. Each process has its own generator.
     """
 
     #: In the order of ASCII: ids sort as they were made.
@@ -69,10 +69,7 @@ class _Ids:
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
-        self.redraw()
-
-    def redraw(self) -> None:
-        """Draws the random part anew."""
+        self.pid = os.getpid()
         tail = self._written(int.from_bytes(os.urandom(8), "big"), self._parts[2])
         #: The last digit of the counter with the random part; the first is last.
         self._ends = [digit + tail for digit in reversed(self._digits)]
@@ -114,8 +111,15 @@ class _Ids:
 
 
 _ids = _Ids()
-os.register_at_fork(after_in_child=_ids.redraw)
-new_id = _ids.new
+
+
+def new_id() -> str:
+    """Return a new job id."""
+    global _ids
+    # uWSGI forks without running Python's fork hooks, so compare the pid on every call.
+    if _ids.pid != os.getpid():
+        _ids = _Ids()
+    return _ids.new()
 
 
 def random_name(characters: int = 13) -> str:

@@ -42,11 +42,11 @@ class Recorder(MemoryStore):
         self.away_after: int | None = None
         self.word: Word | None = None
 
-    def enqueue(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None) -> list[Word]:
+    def enqueue(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None, **options: int) -> list[Word]:
         if self.away_after is not None and len(self.calls) >= self.away_after:
             raise StoreUnavailable("the store is away")
         self.calls.append((queue, list(jobs)))
-        words = super().enqueue(queue, jobs, mark)
+        words = super().enqueue(queue, jobs, mark, **options)
         return words if self.word is None else [self.word] * len(jobs)
 
 
@@ -340,7 +340,7 @@ def test_many_take_constant_memory(app: App) -> None:
     """A hundred times the items do not take more memory: nothing but the step at hand is kept."""
 
     class Swallow(Recorder):
-        def enqueue(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None) -> list[Word]:
+        def enqueue(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None, **options: int) -> list[Word]:
             return [Word.OK] * len(jobs)
 
     app.producer._store = Swallow(ManualClock())
