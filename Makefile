@@ -18,9 +18,10 @@ setup: ## a virtual environment with all that tests and checks need
 
 check: lint types test ## lint, types, tests
 
-lint: ## ruff: rules and format
+lint: ## ruff and the import layers
 	.venv/bin/ruff check .
 	.venv/bin/ruff format --check .
+	.venv/bin/lint-imports
 
 types: ## mypy --strict, as on Linux and as on macOS
 	.venv/bin/mypy
