@@ -1,7 +1,8 @@
 """The states of a job, the moves between them and the words that answer a move. The whole domain on one page.
 
 Every move has one verb. The verb is the row below, the method of `Store`, the file in `lua/`, the method of
-`SpoolStore`, the file in `tests/contract/` and the row in ARCHITECTURE.md; a test compares the sets.
+`SpoolStore`, the file in `tests/contract/` and the row in docs/reference/operations.md;
+a test compares the sets.
 This module moves nothing: the stores do.
 """
 

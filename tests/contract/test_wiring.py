@@ -71,27 +71,13 @@ def test_the_table_of_moves_names_the_places() -> None:
     """Each row's script and spool file exist, and the spool file has a function of that name."""
     rows = re.findall(
         r"^\| (\w+) \|.*\| `(lua/\w+\.lua)` \| `(spool/engine/\w+\.py)` \|$",
-        (ROOT / "ARCHITECTURE.md").read_text(),
+        (ROOT / "docs/reference/operations.md").read_text(),
         re.M,
     )
     assert [verb for verb, _, _ in rows] == list(VERBS)
     for verb, script, module in rows:
         assert script == f"lua/{verb}.lua"
         assert f"\ndef {verb}(" in (ROOT / module).read_text(), f"{verb} is not in {module}"
-
-
-def test_every_verb_has_its_row_in_the_table_of_moves() -> None:
-    """ARCHITECTURE.md: the table that has a row `enqueue` has a row for each verb, in the order of lifecycle.py."""
-    tables: list[list[str]] = [[]]
-    for line in (ROOT / "ARCHITECTURE.md").read_text().splitlines():
-        row = re.match(r"\|\s*`?([a-z_]+)`?\s*\|", line)
-        if row:
-            tables[-1].append(row[1])
-        elif not line.startswith("|"):
-            tables.append([])
-    [moves] = [table for table in tables if "enqueue" in table]
-    assert [name for name in moves if name in VERBS] == list(VERBS)
-    assert set(moves) - set(VERBS) <= {"move", "verb"}
 
 
 @pytest.mark.parametrize("store", CLASSES)

@@ -237,7 +237,7 @@ def test_a_wrong_option_would_be_found() -> None:
 
 
 def test_the_made_pages() -> None:
-    """Settings, commands and keys are those of the code."""
+    """Settings and commands are those of the code."""
     pytest.importorskip("mkdocs")
     sys.path.insert(0, str(ROOT))
     try:
@@ -255,7 +255,7 @@ def test_the_made_pages() -> None:
 def logged_events() -> dict[str, set[str]]:
     """Event -> its levels, as the code has them."""
     found: dict[str, set[str]] = defaultdict(set)
-    for path in [*(ROOT / "batchq").rglob("*.py"), *(ROOT / "spool").glob("*.py")]:
+    for path in [*(ROOT / "batchq").rglob("*.py"), *(ROOT / "spool").rglob("*.py")]:
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
             match node:
                 case ast.Call(func=ast.Attribute(ast.Name("log"), "event"), args=[ast.Constant(str(level)), named, *_]):
@@ -297,16 +297,10 @@ def test_the_reference_has_every_name_of_the_package() -> None:
         assert {module, f"{module}.{name}"} & set(shown), name
 
 
-def test_the_table_of_modules_names_each() -> None:
-    """ARCHITECTURE.md: whoever reads the table has heard of every module in the folders that it opens."""
-    architecture = (ROOT / "ARCHITECTURE.md").read_text("utf-8")
-    table = set(re.findall(r"`(\w+\.py)`", architecture.partition("\n## Modules\n")[2].partition("\nOnly ")[0]))
-    folders = ("batchq", *(f"batchq/{name}" for name in ("master", "worker", "system", "redis", "fallback")))
-    there = {path.name for folder in folders for path in (ROOT / folder).glob("[!_]*.py")}
-    assert table == there
-    moves = architecture.partition("\n## Moves\n")[2].partition("\n**The law")[0]
-    spool = set(re.findall(r"(\w+\.py)`", moves + architecture.partition("\n## The spool\n")[2].partition("\n## ")[0]))
-    assert {path.name for path in (ROOT / "spool").glob("[!_]*.py")} <= spool
+def test_architecture_names_every_package_and_only_existing_paths() -> None:
+    named = set(re.findall(r"`([\w./]+)`", (ROOT / "ARCHITECTURE.md").read_text("utf-8")))
+    assert {path.parent.name for path in (ROOT / "batchq").glob("*/__init__.py")} <= named
+    assert [name for name in named if "/" in name and not (ROOT / name).exists()] == []
 
 
 def _keys(value: Any) -> Any:
