@@ -1,6 +1,6 @@
 """A web application that makes jobs: Starlette, and FastAPI alike. The loop never waits for the store.
 
-    pip install 'batchq[ingress]'
+    pip install starlette uvicorn
     batchq start -n 1 --concurrency 50 producer_starlette:app      # terminal 1
     uvicorn producer_starlette:web --port 8000                     # terminal 2
     curl -d '{"to": "ada@example.org"}' http://127.0.0.1:8000/mail

@@ -222,7 +222,7 @@ def _draw(path: str, name: str, steps: Sequence[Step], times: dict[str, list[int
         from matplotlib.figure import Figure
         from matplotlib.ticker import MaxNLocator
     except ImportError:
-        raise ConfigError("--png, --svg: matplotlib draws them; pip install 'batchq[plot]'") from None
+        raise ConfigError("--png, --svg: matplotlib draws them; pip install matplotlib") from None
     figure = Figure(figsize=(8, 3 * (1 + len(times))), layout="constrained")
     first, *others = figure.subplots(1 + len(times), squeeze=False)[:, 0]
     attempts = [step.attempt for step in steps]

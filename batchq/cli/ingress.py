@@ -46,7 +46,7 @@ def ingress(
 
         from batchq.ingress.web import make_web
     except ImportError as error:
-        raise ConfigError(f"ingress: needs an extra ({error}); pip install 'batchq[ingress]'") from None
+        raise ConfigError(f"ingress: needs an extra ({error}); pip install starlette uvicorn") from None
     from batchq import log
     from batchq.core import config as settings_of
     from batchq.ingress.sources import make_source, read_sources

@@ -194,7 +194,7 @@ def _zstd() -> Callable[[], Decoder]:
         library = import_module("zstandard")
     except ImportError:
         raise Refused(
-            "is compressed with zstd, which this Python can't read; pip install 'batchq[zstd]', "
+            "is compressed with zstd, which this Python can't read; pip install zstandard, "
             "or pipe it: zstd -dc FILE | batchq import - ..."
         ) from None
     return lambda: _Zstd(lambda: library.ZstdDecompressor(max_window_size=1 << 27).decompressobj())

@@ -22,7 +22,7 @@ def check_installed() -> None:
         import watchfiles  # noqa: F401
     except ImportError:
         raise ConfigError(
-            "autoreload: it needs watchfiles; pip install 'batchq[dev-reload]', or leave --autoreload out"
+            "autoreload: it needs watchfiles; pip install watchfiles, or leave --autoreload out"
         ) from None
 
 

@@ -56,7 +56,7 @@ class Exporter(LoopServer):
         try:
             import prometheus_client  # noqa: F401
         except ImportError:
-            raise ConfigError("metrics_port: prometheus_client writes them; pip install 'batchq[metrics]'") from None
+            raise ConfigError("metrics_port: prometheus_client writes them; pip install prometheus_client") from None
         listening = listen(*address, f"metrics_port: {address[0]}:{address[1]}", backlog=16)
         #: Where it listens: the port that was found where 0 was asked for.
         self.port: int = listening.getsockname()[1]

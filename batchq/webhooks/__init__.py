@@ -1,4 +1,4 @@
-"""Delivering webhooks: a ready handler that signs, posts, and knows which answers mean what. Needs `batchq[webhooks]`.
+"""Delivering webhooks: a ready handler that signs, posts, and knows which answers mean what. Needs httpx.
 
 deliver = batchq.webhooks.register(app, secrets=["whsec_..."])
 deliver.enqueue("https://example.org/hook", {"event": "paid"})

@@ -155,9 +155,9 @@ class Reader:
                 self.env = dict(one.split("=", 1) for one in after if "=" in one)
 
     def _check_extra(self, line: str) -> None:
-        """What is to be installed is an extra of this package; it is not installed here."""
-        [extra] = re.findall(r"'batchq\[([\w-]+)\]'", line)
-        assert re.search(rf"^{extra} = \[", (ROOT / "pyproject.toml").read_text(), re.MULTILINE), line
+        """Check that the project declares each package, instead of installing it."""
+        for package in line.split()[2:]:
+            assert f'"{package}>=' in (ROOT / "pyproject.toml").read_text(), line
 
     def _serve(self, line: str, up: str, codes: tuple[int, ...]) -> None:
         log = self.folder / f".log-{time.monotonic_ns()}"

@@ -69,5 +69,5 @@ def test_autoreload_without_watchfiles_says_what_to_install(redis_rig: Rig) -> N
         check=False,
     )
     assert done.returncode == 2
-    assert "dev-reload" in done.stderr
+    assert "pip install watchfiles" in done.stderr
     assert done.stderr.count("\n") == 1
