@@ -51,6 +51,7 @@ nav:
       - In production: deploy.md
       - Upgrading: upgrading.md
       - Redis in production: redis.md
+      - Durability: durability.md
       - What an operator sees: operating.md
       - Metrics: metrics.md
       - Where the time goes: performance.md

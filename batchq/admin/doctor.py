@@ -10,12 +10,12 @@ import os
 import platform
 import statistics
 from collections.abc import Callable, Iterator
-from typing import Any, Literal, NamedTuple
+from typing import Any, Literal, NamedTuple, Protocol
 
-from batchq.app import App
 from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings, masked
 from batchq.core.gates import Admission, Gate
+from batchq.core.registry import Registry
 from batchq.core.setting_types import show_duration
 from batchq.core.store import Concern, Store
 from batchq.errors import (
@@ -60,7 +60,18 @@ class Finding(NamedTuple):
     advice: str = ""
 
 
-def examine(app: App, load: Callable[[], App | None], *, repair: bool = False) -> Iterator[Finding]:
+class Application(Protocol):
+    """The parts of an App that the checks use."""
+
+    registry: Registry
+
+    @property
+    def settings(self) -> Settings: ...
+    @property
+    def store(self) -> Store: ...
+
+
+def examine(app: Application, load: Callable[[], Application | None], *, repair: bool = False) -> Iterator[Finding]:
     """All checks, each finding as it is made. `app` is on the store that is meant, its settings were read.
 
     `load` imports the configured app, and answers None where none is configured.
@@ -92,7 +103,7 @@ def examine(app: App, load: Callable[[], App | None], *, repair: bool = False) -
     yield from _spool(settings, store.traits.kind, masters)
 
 
-def _app(load: Callable[[], App | None], settings: Settings) -> Iterator[Finding]:
+def _app(load: Callable[[], Application | None], settings: Settings) -> Iterator[Finding]:
     try:
         app = load()
     except AppError as error:
