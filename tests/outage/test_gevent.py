@@ -27,7 +27,8 @@ import redis
 while app.enqueue("work").spooled:
     pass
 redis.from_url(sys.argv[1]).client_pause(600_000)
-print(app.enqueue("work").spooled)
+calls = [spawn(app.enqueue, "work") for _ in range(100)]
+print(all(call.get().spooled for call in calls))
 """
     assert run(code, serve(), spool, "300ms") == ["True"]
 

@@ -16,7 +16,9 @@ from weakref import WeakSet
 from batchq.stores.redis.link import Link
 
 MAX_LINKS = 64
+#: Waiters poll in case a link was lost. The more there are, the less often each polls, to leave CPU for the calls.
 _RECHECK_S = 0.1
+_RECHECKS_PER_S = 200
 
 
 class Pool:
@@ -32,8 +34,10 @@ class Pool:
         try:
             return self._idle.pop()
         except IndexError:
-            link = self._create()
-        # Checked after creating it, which lets other threads run.
+            if len(self._links) >= MAX_LINKS:
+                return None
+        link = self._create()
+        # Checked again, because creating a link lets other threads run.
         if len(self._links) >= MAX_LINKS:
             return None
         self._links.add(link)
@@ -46,7 +50,7 @@ class Pool:
         try:
             while (link := self.take()) is None and not give_up():
                 with suppress(queue.Empty):
-                    return waiter.get(timeout=_RECHECK_S)
+                    return waiter.get(timeout=max(_RECHECK_S, len(self._waiters) / _RECHECKS_PER_S))
             return link
         finally:
             with suppress(ValueError):
