@@ -16,6 +16,8 @@ from weakref import WeakSet
 from batchq.stores.redis.link import Link
 
 MAX_LINKS = 64
+#: The limit starts low and grows while callers wait. Many simultaneous TLS handshakes would all miss their deadlines.
+INITIAL_LIMIT = 8
 #: Waiters poll in case a link was lost. The more there are, the less often each polls, to leave CPU for the calls.
 _RECHECK_S = 0.1
 _RECHECKS_PER_S = 200
@@ -25,6 +27,7 @@ class Pool:
     def __init__(self, create: Callable[[], Link]) -> None:
         self.pid = os.getpid()
         self._create = create
+        self._limit = INITIAL_LIMIT
         self._links: WeakSet[Link] = WeakSet()
         self._idle: deque[Link] = deque()
         self._waiters: deque[queue.SimpleQueue[Link]] = deque()
@@ -34,11 +37,11 @@ class Pool:
         try:
             return self._idle.pop()
         except IndexError:
-            if len(self._links) >= MAX_LINKS:
+            if len(self._links) >= self._limit:
                 return None
         link = self._create()
         # Checked again, because creating a link lets other threads run.
-        if len(self._links) >= MAX_LINKS:
+        if len(self._links) >= self._limit:
             return None
         self._links.add(link)
         return link
@@ -64,6 +67,7 @@ class Pool:
             link.close()
             return
         if self._waiters:
+            self._limit = min(self._limit + 1, MAX_LINKS)
             with suppress(IndexError):
                 self._waiters.popleft().put(link)
                 return
