@@ -127,3 +127,10 @@ def test_pool_reports_a_changed_password_and_recovers(server, rig_on):
     set_password(server, "first")
     rig.until_started(rig.enqueue("work"))
     assert not pool.lines("worker_died")
+
+
+def test_wrong_password_is_reported_when_the_fallback_is_unusable(server, tmp_path):
+    (tmp_path / "file").touch()
+    app = App(url_of(server, "app:wrong"), spool=tmp_path / "file", enqueue_timeout=30)
+    with closing(app), pytest.raises(StoreDenied, match="fallback"):
+        app.enqueue("work")

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 from batchq import log
 from batchq.core.clock import monotonic
 from batchq.core.store import Limits, Sent
-from batchq.errors import BatchqError, QueueFull, StoreFull, StoreUnavailable
+from batchq.errors import BatchqError, QueueFull, StoreDenied, StoreFull, StoreUnavailable
 from batchq.job import Mark, NewJob
 from batchq.lifecycle import Word
 from batchq.stores.redis.outage import Outage
@@ -217,7 +217,7 @@ class Fallback:
 
 def _with(error: StoreUnavailable | QueueFull, more: str) -> StoreUnavailable | QueueFull:
     """The same error, that says more: also whether the call may have been done."""
-    kind = next(one for one in (StoreUnavailable, StoreFull, QueueFull) if isinstance(error, one))
+    kind = next(one for one in (StoreDenied, StoreUnavailable, StoreFull, QueueFull) if isinstance(error, one))
     told = kind(f"{error}; {more}")
     told.__dict__.update(error.__dict__)
     return told
