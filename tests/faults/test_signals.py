@@ -18,8 +18,7 @@ import pytest
 
 from batchq.job import NewJob, pack_row
 from batchq.lifecycle import State, unaccounted
-from batchq.stores.redis.connect import Links
-from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.connect import Links, connector_for
 from batchq.stores.redis.store import RedisStore
 from tests.servers import Server
 

@@ -13,7 +13,7 @@ import pytest
 from batchq import App, ConfigError
 from batchq.errors import StoreError
 from batchq.spool import inbox
-from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.connect import connector_for
 from batchq.stores.redis.store import RedisStore
 from tests.faults.drive import check, drive
 from tests.outage.conftest import APP, documented_rights

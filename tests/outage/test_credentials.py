@@ -6,8 +6,7 @@ import pytest
 from redis.credentials import UsernamePasswordCredentialProvider
 
 from batchq import App, ConfigError, StoreDenied, StoreUnavailable, log
-from batchq.stores.redis.connect import Links
-from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.connect import Links, connector_for
 from batchq.stores.redis.replies import Unreached
 from batchq.stores.redis.store import RedisStore
 from tests.topology import Watched

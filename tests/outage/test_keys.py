@@ -13,7 +13,7 @@ from redis.crc import key_slot
 from batchq.job import NewJob, pack_row
 from batchq.spool import SpoolStore
 from batchq.stores.fallback.migration import empty
-from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.connect import connector_for
 from batchq.stores.redis.scripts import _GATED, load
 from batchq.stores.redis.store import RedisStore
 from tests.faults.drive import Q, drive

@@ -8,7 +8,7 @@ import pytest
 
 from batchq import ConfigError, StoreUnavailable
 from batchq.job import NewJob, new_id, pack_row
-from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.connect import connector_for
 from batchq.stores.redis.store import RedisStore
 from tests.outage.conftest import APP
 from tests.process.rig import Rig, opened

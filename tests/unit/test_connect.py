@@ -23,8 +23,7 @@ from batchq.errors import (
 from batchq.job import Claim, Completed, NewJob, Retried, pack_error, pack_row
 from batchq.lifecycle import State, Word
 from batchq.stores.redis import connect
-from batchq.stores.redis.connect import Links
-from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.connect import Links, connector_for
 from batchq.stores.redis.link import Link, Reply
 from batchq.stores.redis.outage import Outage
 from batchq.stores.redis.replies import ErrorReply, Unreached, raise_for

@@ -1,6 +1,6 @@
 """The size of the connection pool."""
 
-from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.connect import connector_for
 from batchq.stores.redis.pool import INITIAL_LIMIT, MAX_LINKS, Pool
 
 

@@ -10,7 +10,7 @@ import pytest
 from batchq import App
 from batchq.core.config import load
 from batchq.errors import ConfigError
-from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.connect import connector_for
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.url import parse
 

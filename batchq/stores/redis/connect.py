@@ -17,6 +17,9 @@ from batchq.stores.redis.link import FOR_EVER, Link
 from batchq.stores.redis.outage import Outage
 from batchq.stores.redis.pool import Pool
 from batchq.stores.redis.replies import ErrorReply, Reply, Unreached, raise_for
+from batchq.stores.redis.sentinel import SentinelConnector
+from batchq.stores.redis.topology import ClusterConnector
+from batchq.stores.redis.url import parse
 
 #: The timeout of a caller that makes a single attempt, such as the master.
 BRISK_S = 2.0
@@ -26,6 +29,13 @@ PROBE_WAIT_S = 0.25
 #: How long after a lost reply a delayed copy of the call is assumed to be able to arrive.
 LATE_S = 60.0
 PAUSES = tenacity.wait_random_exponential(multiplier=0.02, max=2.0)
+
+
+def connector_for(url: str, *, socket_timeout_s: float) -> Connector:
+    """Return the connector for a URL, without connecting. Raises ConfigError."""
+    parsed = parse(url)
+    kind = {"": Connector, "sentinel": SentinelConnector, "cluster": ClusterConnector}[parsed.topology]
+    return kind(parsed, socket_timeout_s=socket_timeout_s)
 
 
 class Links:

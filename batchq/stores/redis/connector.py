@@ -10,7 +10,7 @@ import redis
 from batchq.core.clock import monotonic
 from batchq.stores.redis.connection import DEFAULTS, Connection, TcpConnection, TlsConnection, UnixConnection
 from batchq.stores.redis.link import FOR_EVER, Link
-from batchq.stores.redis.url import Address, RedisUrl, format_address, parse
+from batchq.stores.redis.url import Address, RedisUrl, format_address
 
 #: The minimum time that a sentinel or cluster node gets to answer before the next is asked.
 DISCOVERY_TIMEOUT_S = 0.5
@@ -89,13 +89,3 @@ class Connector:
             connection_class=self._class, host=address[0], port=address[1], deadline=deadline, **DEFAULTS, **options
         )
         return redis.Redis(connection_pool=pool, single_connection_client=True)
-
-
-def connector_for(url: str, *, socket_timeout_s: float) -> Connector:
-    """Return the connector for a URL, without connecting. Raises ConfigError."""
-    from batchq.stores.redis.sentinel import SentinelConnector
-    from batchq.stores.redis.topology import ClusterConnector
-
-    parsed = parse(url)
-    kind = {"": Connector, "sentinel": SentinelConnector, "cluster": ClusterConnector}[parsed.topology]
-    return kind(parsed, socket_timeout_s=socket_timeout_s)

@@ -10,8 +10,7 @@ from batchq.core.store import Waiter
 from batchq.errors import QueueFull, StoreFull, StoreUnavailable
 from batchq.job import Claims, Mark
 from batchq.stores.redis.ahead import SentAhead
-from batchq.stores.redis.connect import Links
-from batchq.stores.redis.connector import connector_for
+from batchq.stores.redis.connect import Links, connector_for
 from batchq.stores.redis.durability import Confirmation
 from batchq.stores.redis.link import Link
 from batchq.stores.redis.outage import Outage

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import hiredis
 import redis
@@ -14,9 +14,6 @@ from batchq.errors import InternalError
 from batchq.job import random_name
 from batchq.stores.redis.connection import Connection
 from batchq.stores.redis.replies import Command, ErrorReply, Reply, raise_for_failure
-
-if TYPE_CHECKING:
-    from batchq.stores.redis.connector import Connector
 
 FOR_EVER = float("inf")
 
@@ -31,6 +28,18 @@ def _read(connection: Connection) -> Reply:
         return error.with_traceback(None)
 
 
+class ConnectionSource(Protocol):
+    """The part of a `Connector` that a link uses."""
+
+    where: str
+    db: int
+    socket_timeout_s: float
+
+    def open(self, deadline: float) -> Connection: ...
+    def is_primary(self, connection: Connection, deadline: float) -> bool: ...
+    def has_failed_over(self, connection: Connection, deadline: float) -> bool: ...
+
+
 class Link:
     """Connects on first use. Not thread-safe.
 
@@ -38,7 +47,7 @@ class Link:
     taken for the reply to the next call.
     """
 
-    def __init__(self, connector: Connector) -> None:
+    def __init__(self, connector: ConnectionSource) -> None:
         self._connector = connector
         self._connection: Connection | None = None
         #: The process that owns this link's idempotency keys.

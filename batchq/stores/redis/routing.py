@@ -6,22 +6,30 @@ redis-py's cluster pipeline cannot send now and read later, which pipelined clai
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING, NamedTuple, TypeVar
+from typing import NamedTuple, Protocol, TypeVar
 
 from redis.crc import key_slot
 from redis.exceptions import AskError
 
-from batchq.stores.redis.link import Link
+from batchq.stores.redis.link import ConnectionSource, Link
 from batchq.stores.redis.replies import Command, ErrorReply, Reply, Unreached
 from batchq.stores.redis.url import Address
-
-if TYPE_CHECKING:
-    from batchq.stores.redis.topology import ClusterConnector
 
 MAX_REDIRECTS = 5
 _KEYLESS = frozenset(("PING", "TIME", "INFO", "CONFIG", "SCRIPT", "CLUSTER", "WAIT", "WAITAOF"))
 
 _T = TypeVar("_T")
+
+
+class SlotMap(ConnectionSource, Protocol):
+    """The part of a `ClusterConnector` that routing uses."""
+
+    is_stale: bool
+
+    def node(self, address: Address) -> ConnectionSource: ...
+    def owner(self, slot: int | None, deadline: float) -> Address: ...
+    def moved(self, slot: int, address: Address) -> None: ...
+    def note_failure(self, address: Address) -> None: ...
 
 
 class _Route(NamedTuple):
@@ -35,7 +43,7 @@ class _Route(NamedTuple):
 class ClusterLink(Link):
     """Holds one link per node, each opened on first use."""
 
-    def __init__(self, cluster: ClusterConnector) -> None:
+    def __init__(self, cluster: SlotMap) -> None:
         super().__init__(cluster)
         self._cluster = cluster
         self._links: dict[Address, Link] = {}
@@ -143,7 +151,7 @@ class ClusterLink(Link):
     def _on_node(self, node: Address, action: Callable[[Link], _T]) -> _T:
         link = self._links.get(node)
         if link is None or not link.is_open:
-            link = self._links[node] = self._cluster.node(node).link()
+            link = self._links[node] = Link(self._cluster.node(node))
         link.until = self.until
         try:
             return action(link)
