@@ -21,6 +21,7 @@ from tests.outage.conftest import DURABLE
 from tests.process.rig import until
 from tests.topology import AT_ONCE
 from tests.unit.spool.helpers import a_job
+from tests.webhooks.test_ingress import web
 
 
 @pytest.fixture
@@ -76,6 +77,14 @@ def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool
     clock.advance(5000)
     assert forwarder.sweep().jobs == 1002
     assert len(pending(replica)) == len(set(pending(replica))) == 1002
+
+
+def test_ingress_spools_or_refuses_an_unconfirmed_event(serve, app_on, spool):
+    server = serve()
+    app = app_on(server)
+    assert web(app).post("/q/mail/send", content=b"{}").status_code == 202
+    assert Forwarder(app.store, spool, Limits()).jobs_waiting() == 1
+    assert web(app_on(server, fallback=None)).post("/q/mail/send", content=b"{}").status_code == 503
 
 
 def test_deduplicated_resend_is_not_confirmed_by_a_stalled_replica(serve, app_on):

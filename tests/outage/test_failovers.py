@@ -36,7 +36,7 @@ def primary_of(nodes):
 
 
 class OnSentinel:
-    confirm = "replicas:2"
+    """Has two replicas, so the one that is not promoted could confirm writes to the old primary."""
 
     def __init__(self, flavour):
         self.servers = Replicated(flavour, replicas=2)
@@ -54,8 +54,6 @@ class OnSentinel:
 
 
 class OnCluster:
-    confirm = "replicas:1"
-
     def __init__(self, flavour):
         self.servers = Cluster(flavour, replicas=1)
         self.nodes = self.servers.nodes[self.servers.nodes.index(self.servers.owner(PENDING)) :: 3]
@@ -106,13 +104,26 @@ def fail_over(topology, refs, *, kill):
         eventually(promoted, "a replica is promoted")
 
 
+@pytest.mark.extended
+def test_replica_that_is_down_is_not_waited_for(flavour, request):
+    topology = OnSentinel(flavour)
+    request.addfinalizer(topology.servers.stop)
+    settled_primary(topology)
+    topology.nodes[-1].kill()
+    sentinel = topology.servers.sentinels[0].client
+    until(lambda: any(one["is_sdown"] for one in sentinel.sentinel_slaves("main")), "the replica is seen as down")
+    with App(topology.servers.url, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=30) as app:
+        app.enqueue("work")
+    assert topology.nodes[1].client.llen(PENDING) == 1
+
+
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "failovers", [pytest.param(2, marks=pytest.mark.extended), pytest.param(20, marks=pytest.mark.slow)]
 )
 def test_no_accepted_job_is_lost(topology, failovers, spool):
     refs, stop = [], threading.Event()
-    with App(topology.servers.url, spool=spool, fallback_ephemeral=True, enqueue_confirm=topology.confirm) as app:
+    with App(topology.servers.url, spool=spool, fallback_ephemeral=True, enqueue_confirm="replicas:1") as app:
 
         def produce():
             while not stop.wait(0.03):
@@ -129,7 +140,7 @@ def test_no_accepted_job_is_lost(topology, failovers, spool):
                 for producer in producers:
                     producer.result()
 
-    with App(topology.servers.url, fallback=None, enqueue_confirm=topology.confirm, enqueue_timeout=30) as app:
+    with App(topology.servers.url, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=30) as app:
         forwarder = Forwarder(app.store, spool, Limits())
         until(lambda: not forwarder.sweep().files and not forwarder.waiting(), "the spool is empty", 120)
 

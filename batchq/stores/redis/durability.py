@@ -7,9 +7,11 @@ from collections.abc import Sequence
 from batchq.core.clock import monotonic
 from batchq.errors import ConfigError, StoreUnavailable
 from batchq.job import random_name
+from batchq.stores.redis.connector import DISCOVERY_TIMEOUT_S, Connector
 from batchq.stores.redis.link import Link
 from batchq.stores.redis.replies import Command, ErrorReply, Unreached
 from batchq.stores.redis.scripts import Keys
+from batchq.stores.redis.sentinel import POLL_BACKOFF_S, POLL_INTERVAL_S, SentinelConnector
 
 #: After a failed confirmation, a producer with a fallback spool does not wait again for this long.
 PAUSE_S = 2.0
@@ -26,11 +28,13 @@ class NotConfirmed(StoreUnavailable):
 class Confirmation:
     """Sends WAIT or WAITAOF after an enqueue. `mode` is a value of `enqueue_confirm` other than `reply`."""
 
-    def __init__(self, mode: str, keys: Keys, socket_timeout_s: float) -> None:
+    def __init__(self, mode: str, keys: Keys, connector: Connector) -> None:
         self._aof = mode.startswith("aof")
         self._replicas = int(mode.partition(":")[2] or 0)
         self._keys = keys
-        self._socket_timeout_s = socket_timeout_s
+        self._connector = connector
+        self._live_replicas = 0
+        self._count_at = 0.0
         self._lane = random_name()
         self._is_supported = False
         #: By queue: when the pause after a failure ends, and the error message.
@@ -74,11 +78,12 @@ class Confirmation:
         if not node.is_open:
             # A new connection could lead to a server that never saw the write.
             raise Unreached(f"redis at {node.where}: the connection closed before the enqueue was confirmed")
+        required = self._required_replicas(node.until)
         # The other half is for the reply, and for a resend after a failover. A timeout of 0 would mean no limit.
-        timeout_ms = max(1, int(min(node.until - monotonic(), self._socket_timeout_s) * 1000 / 2))
+        timeout_ms = max(1, int(min(node.until - monotonic(), self._connector.socket_timeout_s) * 1000 / 2))
         # WAIT covers the log up to this connection's last write, and a deduplicated enqueue writes nothing.
         write = ("SET", self._keys.of(queue, "mark", self._lane), 0, "PX", _KEY_TTL_MS)
-        replies = node.ask([write, self._command(self._replicas, timeout_ms)])
+        replies = node.ask([write, self._command(required, timeout_ms)])
         for reply in replies:
             if isinstance(reply, ErrorReply):
                 text = f"redis at {node.where} did not confirm the enqueue: {reply}"
@@ -87,12 +92,12 @@ class Confirmation:
                     raise Unreached(text)
                 return self._misconfiguration(reply, node.where) or text
         synced, replicas = replies[1] if self._aof else (True, replies[1])
-        if synced and replicas >= self._replicas:
+        if synced and replicas >= required:
             return ""
         if node.follow_failover():
             raise Unreached(f"redis at {node.where}: the primary changed before the enqueue was confirmed")
         reason = (
-            f"{replicas} of {self._replicas} replicas acknowledged it. Check the replicas"
+            f"{replicas} of {required} replicas acknowledged it. Check the replicas"
             if synced
             else "the append-only file was not synced. Set appendfsync always"
         )
@@ -100,6 +105,19 @@ class Confirmation:
             f"Redis at {node.where} did not confirm the enqueue within {timeout_ms} ms: {reason}, "
             "or raise enqueue_timeout"
         )
+
+    def _required_replicas(self, deadline: float) -> int:
+        """Under Sentinel, require every live replica.
+
+        In a planned failover, the replicas that were not promoted keep acknowledging the old primary's writes.
+        """
+        now = monotonic()
+        if self._replicas and isinstance(self._connector, SentinelConnector) and now >= self._count_at:
+            live = self._connector.live_replicas(now + min(DISCOVERY_TIMEOUT_S, (deadline - now) / 2))
+            if live is not None:
+                self._live_replicas = live
+            self._count_at = monotonic() + (POLL_BACKOFF_S if live is None else POLL_INTERVAL_S)
+        return max(self._replicas, self._live_replicas)
 
     def _command(self, replicas: int, timeout_ms: int) -> Command:
         return ("WAITAOF", 1, replicas, timeout_ms) if self._aof else ("WAIT", replicas, timeout_ms)

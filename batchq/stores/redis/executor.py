@@ -94,8 +94,7 @@ class Executor:
         self._links.fails_fast = True
 
     def confirm_enqueues(self, mode: str) -> None:
-        timeout_s = self._connector.socket_timeout_s
-        self._confirmation = None if mode == "reply" else Confirmation(mode, self._keys, timeout_s)
+        self._confirmation = None if mode == "reply" else Confirmation(mode, self._keys, self._connector)
 
     def script_call(
         self, name: str, queue: str, argv: Iterable[Arg], owner: str = "", each: Sequence[str] = ()

@@ -23,6 +23,10 @@ POLL_INTERVAL_S = 0.25
 #: The interval while no sentinel answers. Their timeouts would otherwise slow down calls to a healthy primary.
 POLL_BACKOFF_S = 5.0
 
+# Sentinel.discover_master reads SENTINEL MASTERS, which names the old primary until the failover has reconfigured all
+# replicas. This command names the new one as soon as it is promoted. Its wrapper raises TypeError in redis-py 6.4.
+_PRIMARY = "SENTINEL GET-MASTER-ADDR-BY-NAME"
+
 
 class SentinelConnector(Connector):
     scheme = "redis+sentinel"
@@ -65,6 +69,15 @@ class SentinelConnector(Connector):
                     self._poll_at = monotonic() + POLL_BACKOFF_S
         return self._primary != _address(connection)
 
+    def live_replicas(self, deadline: float) -> int | None:
+        """Return how many replicas the sentinels consider up, or None if no sentinel answers."""
+        for sentinel, until in self._candidates(self.url.addresses, deadline):
+            try:
+                return sum(not replica["is_sdown"] for replica in self._query(sentinel, until, "SENTINEL SLAVES"))
+            except (redis.RedisError, OSError):
+                self.note_failure(sentinel)
+        return None
+
     def close(self) -> None:
         with suppress(KeyError):
             while True:
@@ -75,7 +88,7 @@ class SentinelConnector(Connector):
         reason, denial = "no time left", ""
         for sentinel, until in self._candidates(self.url.addresses, deadline):
             try:
-                answer = self._query(sentinel, until)
+                answer = self._query(sentinel, until, _PRIMARY)
             except (redis.RedisError, OSError) as error:
                 reason = f"{format_address(sentinel)}: {text_of(error)}"
                 if isinstance(error, redis.AuthenticationError) or getattr(error, "code", "") == "NOPERM":
@@ -95,20 +108,17 @@ class SentinelConnector(Connector):
             f"redis at {self.where}: no sentinel names a primary ({reason})", timed_out=monotonic() >= deadline
         )
 
-    def _query(self, sentinel: Address, deadline: float) -> Any:
+    def _query(self, sentinel: Address, deadline: float, command: str) -> Any:
         key = os.getpid(), sentinel
         idle = self._clients.pop(key, None)
         client = idle or self._client(sentinel, self.url.sentinel_options, deadline)
         client.connection.deadline = deadline
         try:
-            # Sentinel.discover_master reads SENTINEL MASTERS, which names the old primary until the failover has
-            # reconfigured all replicas. This command names the new one as soon as it is promoted.
-            # Its wrapper method raises TypeError in redis-py 6.4.
-            answer = client.execute_command("SENTINEL GET-MASTER-ADDR-BY-NAME", self.url.service)
+            answer = client.execute_command(command, self.url.service)
         except BaseException as error:
             client.connection.disconnect()
             if idle and isinstance(error, redis.ConnectionError):
-                return self._query(sentinel, deadline)
+                return self._query(sentinel, deadline, command)
             raise
         if self._clients.setdefault(key, client) is not client:
             client.connection.disconnect()
