@@ -61,6 +61,7 @@ nav:
       - Settings: reference/settings.md
       - status --json: reference/status.md
       - Log events: reference/logs.md
+      - Store operations: reference/operations.md
       - Redis data layout: redis-layout.md
       - The spool format: reference/spool-format.md
       - Processes: processes.md
