@@ -11,7 +11,7 @@ import pytest
 from batchq import App, ConfigError, StoreUnavailable
 from batchq.core.clock import ManualClock
 from batchq.core.store import Limits
-from batchq.errors import QueueFull, SpoolError, StoreCorrupt
+from batchq.errors import QueueFull, SpoolError, StoreCorrupt, StoreVersion
 from batchq.job import Mark
 from batchq.lifecycle import Word
 from batchq.spool import drop
@@ -189,16 +189,19 @@ def test_import_fails_until_its_rows_are_confirmed(serve, tmp_path):
 
 
 @pytest.mark.parametrize("portion", [2, 500])
-def test_damaged_queue_keeps_its_files_and_others_are_forwarded(redis_server, store, prefix, spool, portion):
-    key, clock = f"{prefix}:{{bad}}:rows", ManualClock()
-    redis_server.client.set(key, "text")
+@pytest.mark.parametrize(("name", "error"), [("rows", StoreCorrupt), ("version", StoreVersion)])
+def test_damaged_queue_keeps_its_files_and_others_are_forwarded(
+    redis_server, store, prefix, spool, portion, name, error
+):
+    key, clock = f"{prefix}:{{bad}}:{name}", ManualClock()
+    redis_server.client.set(key, 99)
     for job_id in "abcd":
         drop(spool, [("bad", a_job(job_id))])
     drop(spool, [("good", a_job("e"))])
     forwarder = Forwarder(store, spool, Limits(), clock=clock)
     assert forwarder.sweep(portion) == (1, 1, 0)
     assert pending(redis_server, "good", prefix) == ["e"]
-    assert isinstance(forwarder.blocked_by, StoreCorrupt)
+    assert isinstance(forwarder.blocked_by, error)
     assert forwarder.waiting() == 4
 
     redis_server.client.delete(key)
