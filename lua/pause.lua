@@ -4,6 +4,7 @@
 -- ARGV  1 turn         as it was when the caller looked: a late copy of an older call changes nothing
 --
 -- Returns ok | late
+--! include whole
 --! include turn
 local meta = KEYS[1]
 if not take_turn(meta, ARGV[1]) then return {'late'} end

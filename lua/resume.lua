@@ -7,6 +7,7 @@
 -- ARGV  1 turn         as it was when the caller looked: a late copy of an older call changes nothing
 --
 -- Returns ok | late
+--! include whole
 --! include turn
 --! include hint
 --! include ready

@@ -10,6 +10,7 @@
 --       2 expected     the lease end that was looked at, or '' for any
 --
 -- Returns unknown | renewed | ok, id, token, row, note, ...
+--! include whole
 local leases, active, attempts, rows, notes, meta = unpack(KEYS)
 
 local stands = redis.call('ZSCORE', leases, ARGV[1])

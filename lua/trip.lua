@@ -18,9 +18,9 @@
 --       3 turn         as it was when the caller looked: a late copy of an older call changes nothing
 --
 -- Returns ok | late
---! include turn
 --! include clock
 --! include whole
+--! include turn
 --! include hint
 --! include ready
 --! include delay

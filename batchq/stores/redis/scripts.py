@@ -10,7 +10,7 @@ import re
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import cache
-from pkgutil import get_data
+from importlib.resources import files
 
 from batchq.core.digest import sha1
 from batchq.errors import InternalError
@@ -86,11 +86,23 @@ class Keys:
         return f"{self.prefix}:{name}"
 
 
+@cache
+def _sources() -> dict[str, str]:
+    """Read all Lua files at once, so that an upgrade in place cannot give a running process another version's."""
+    sources = {}
+    folders = [("", files("batchq") / "lua")]
+    while folders:
+        path, folder = folders.pop()
+        for entry in folder.iterdir():
+            if entry.is_dir():
+                folders.append((f"{path}{entry.name}/", entry))
+            elif entry.name.endswith(".lua"):
+                sources[path + entry.name] = entry.read_text(encoding="utf-8")
+    return sources
+
+
 def _read(name: str) -> str:
-    # importlib.resources would do the same, and import a megabyte of archives and temporary files for it.
-    data = get_data("batchq", f"lua/{name}.lua")
-    assert data is not None, "loaders of packages read their files"
-    return data.decode()
+    return _sources()[f"{name}.lua"]
 
 
 def expand(name: str, replaced: Mapping[str, str] | None = None) -> str:
@@ -163,7 +175,7 @@ def load(name: str, replaced: Mapping[str, str] | None = None) -> Script:
         text = _gate(plain, text, keys, replaced)
     looks = {key: _lua_probe(kind, n) for n, (key, kind) in enumerate(keys.items(), 1)}
     prelude = f"local FORMAT_VERSION, VERSION_KEY = {version.FORMAT_VERSION}, KEYS[{len(keys) + 1}]\n"
-    prelude += _read("include/version") + _read("include/numbers")
+    prelude += _read("include/version")
     data = (prelude + _CHECK.sub(lambda match: _look(looks, match[1]), text)).encode()
     return Script(plain.rpartition("/")[2], data, sha1(data).hexdigest(), (*keys, "version"), each)
 
