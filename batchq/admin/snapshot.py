@@ -5,7 +5,8 @@ from __future__ import annotations
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -14,7 +15,7 @@ from batchq.admin.stats import workers_of
 from batchq.core.clock import SYSTEM
 from batchq.core.config import masked
 from batchq.core.store import Store
-from batchq.errors import BatchqError, StoreError
+from batchq.errors import BatchqError, StoreCorrupt, StoreError, StoreVersion
 from batchq.job import QueueStats
 from batchq.lifecycle import COUNTED, TOTALS, State
 
@@ -78,7 +79,7 @@ class Snapshot:
     by_socket: bool = False
     #: Completed jobs per second, one sample per poll.
     throughput: deque[float] = field(default_factory=lambda: deque(maxlen=POINTS))
-    #: The result of the last action.
+    #: The result of the last action, or the error of a broken queue.
     message: str = ""
     message_at: float = 0.0
     #: Increases with every poll and action.
@@ -174,10 +175,19 @@ class Poller(threading.Thread):
             self._masters_at = now + MASTERS_S
         self._read_queues()
         self._sample_throughput()
-        self._read_due_time()
+        with self._reporting_damage():
+            self._read_due_time()
         if self.reading is not None and not self.reading.complete:
             self.reading.read_page(store)
             self._spent += PAGE
+
+    @contextmanager
+    def _reporting_damage(self) -> Iterator[None]:
+        """Report an error that affects one queue as a message, so that the other queues are still read."""
+        try:
+            yield
+        except (StoreCorrupt, StoreVersion) as error:
+            self.snapshot.message, self.snapshot.message_at = str(error), SYSTEM.monotonic()
 
     def _set_masters(self, masters: list[dict[str, Any]], *, by_socket: bool) -> None:
         """Store the masters' reports, adding each worker's CPU use since the previous report."""
@@ -199,7 +209,8 @@ class Poller(threading.Thread):
         for _ in queues:
             current = queues[self._next_queue % len(queues)]
             self._next_queue += 1
-            current.update(self._store.stats(current.name), SYSTEM.monotonic())
+            with self._reporting_damage():
+                current.update(self._store.stats(current.name), SYSTEM.monotonic())
             self._spent += STATS
             if not current.stats.counts["delayed"]:
                 current.due_at = None

@@ -201,3 +201,16 @@ def test_dead_jobs_are_listed_requeued_and_deleted(app: App) -> None:
     act("p", view, poller)
     run_actions()
     assert store.stats("q").paused
+
+
+def test_a_broken_queue_is_not_shown_as_an_outage(redis_server, prefix):
+    with App(redis_server.url, prefix=prefix, fallback=None, enqueue_timeout=60) as app:
+        for queue in ("broken", "good"):
+            app.enqueue("work", queue=queue, delay=3600)
+        key = f"{prefix}:{{broken}}:pending"
+        redis_server.client.set(key, "x")
+        poller = Poller(app.store, redis_server.url, 1.0, lambda: None)
+        poller.poll()
+    assert poller.snapshot.down_since is None
+    assert key in poller.snapshot.message
+    assert poller.snapshot.queues["good"].stats.counts["delayed"] == 1
