@@ -90,6 +90,10 @@ def test_only_seed_node_may_use_the_whole_timeout(serve, producer):
 def test_all_clients_follow_a_planned_failover(watched, producer, prefix, tmp_path):
     """The old primary cannot be demoted here, so only the sentinels can tell clients to leave it."""
     watched.primary.client.execute_command("ACL", "SETUSER", "default", "-slaveof", "-replicaof", "-failover")
+    for sentinel in watched.sentinels:
+        # With the fixture's short period, the other sentinels can undo the promotion before they hear of it.
+        sentinel.client.execute_command("SENTINEL", "DEBUG", "publish-period", 2000)
+        sentinel.client.execute_command("SENTINEL", "SET", "main", "down-after-milliseconds", 30_000)
 
     def fail_over():
         with suppress(redis.ResponseError):
