@@ -180,7 +180,7 @@ def test_jobs_that_failed_a_thousand_times_wait_their_cap(redis_rig: Rig) -> Non
     rig.until_counts(delayed=len(jobs), retried=len(jobs))
     now = rig.store.now_ms()
     for job, failed in jobs.items():
-        assert rig.job(job).attempts == failed + 1
+        assert rig.job(job).attempt == failed + 1
         assert now + 20_000 * 0.8 - 10_000 < rig.job(job).since_ms <= now + 20_000 * 1.2
 
 
