@@ -181,6 +181,7 @@ def rights_of(settings: Settings) -> Finding:
     """Makes every move and every look once, under a prefix that nobody uses, and takes its traces away."""
     from dataclasses import replace
 
+    from batchq.stores.redis.durability import NotConfirmed
     from batchq.stores.redis.store import RedisStore
 
     trial = replace(settings, prefix=f"{settings.prefix}:doctor-{random_name(8)}", mark_ttl_ms=60_000, remember_ms=0)
@@ -189,6 +190,8 @@ def rights_of(settings: Settings) -> Finding:
     try:
         _try_moves(store)
         return Finding("ok", "rights", "every move is allowed to this user")
+    except NotConfirmed as error:
+        return Finding("bad", "store", str(error), "enqueue_confirm keeps jobs in the spool until this is fixed")
     except StoreError as error:
         return Finding("bad", "rights", str(error), "the least rights for an ACL are in Redis in production")
     finally:

@@ -85,10 +85,10 @@ def enqueue(
         except (TypeError, ValueError) as error:
             # What only the whole call shows: --args and --kwargs together nested too deep.
             raise click.UsageError(str(error)) from error
+        if ref.spooled:
+            say(f"batchq: job {ref.id} waits in this host's spool: {app.producer.spool_reason}")
     if not ref.created:
         say(f"batchq: job {ref.id} is known in queue {ref.queue}: nothing was enqueued")
-    if ref.spooled:
-        say(f"batchq: the store can't be reached: job {ref.id} waits in this host's spool")
     _print(ref.id, {"id": ref.id, "created": ref.created, "queue": ref.queue, "spooled": ref.spooled}, as_json)
 
 

@@ -50,6 +50,11 @@ class Producer(StoreHandle):
         #: By pid, because a bridge's threads do not survive a fork.
         self._bridges: dict[int, Bridge] = {}
 
+    @property
+    def spool_reason(self) -> str:
+        """Why jobs last went to the fallback spool."""
+        return "" if self._fallback is None else self._fallback.reason
+
     def send(self, queue: str, jobs: Sequence[NewJob], when_full: str | int | None = None) -> SendResult:
         """Enqueue one chunk of jobs. `when_full` is "raise", "spool" or the milliseconds to wait for room."""
         if self._is_unconditional():

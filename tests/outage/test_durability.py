@@ -9,6 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from batchq import App, ConfigError, StoreUnavailable
+from batchq.admin.doctor import rights_of
 from batchq.core.clock import ManualClock
 from batchq.core.store import Limits
 from batchq.errors import QueueFull, SpoolError, StoreCorrupt, StoreVersion
@@ -77,6 +78,32 @@ def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool
     clock.advance(5000)
     assert forwarder.sweep().jobs == 1002
     assert len(pending(replica)) == len(set(pending(replica))) == 1002
+
+
+def test_aof_is_confirmed_on_the_primary_and_a_replica(serve, app_on):
+    primary = serve(*AT_ONCE, *DURABLE)
+    if primary.client.info()["redis_version"].startswith("7.0"):
+        pytest.skip("WAITAOF needs Redis 7.2")
+    replica = replicate(primary, serve(*DURABLE))
+    app = app_on(primary, enqueue_confirm="aof,replicas:1", enqueue_timeout=60, socket_timeout=60)
+    refs = [app.enqueue("work") for _ in range(20)]
+    assert not any(ref.spooled for ref in refs)
+    assert pending(replica) == [ref.id for ref in refs]
+
+
+def test_doctor_blames_the_replicas_and_not_the_permissions(serve, app_on):
+    finding = rights_of(app_on(serve(), enqueue_timeout=2).settings)
+    assert "0 of 1 replicas" in str(finding)
+    assert "ACL" not in str(finding)
+
+
+def test_enqueue_command_says_why_it_spooled(serve, spool):
+    url = serve().url.replace("//", "//user:wrong@")
+    env = os.environ | {"BATCHQ_URL": url, "BATCHQ_SPOOL": str(spool), "BATCHQ_FALLBACK_EPHEMERAL": "true"}
+    command = [sys.executable, "-m", "batchq", "enqueue", "work"]
+    done = subprocess.run(command, env=env | {"BATCHQ_ENQUEUE_TIMEOUT": "60s"}, capture_output=True, text=True)
+    assert done.returncode == 0
+    assert "password" in done.stderr.partition("waits in this host's spool")[2]
 
 
 def test_ingress_spools_or_refuses_an_unconfirmed_event(serve, app_on, spool):

@@ -88,6 +88,8 @@ class Fallback:
         #: Something may wait that was spooled by this process, or by one before it.
         self._may_wait = not self._fault
         self._look_at = 0.0
+        #: Why jobs were last spooled. Without an error, it was to keep their order.
+        self.reason = "earlier jobs are still waiting there"
         self._forwarder: Forwarder | None = None
 
     def enqueue(
@@ -134,6 +136,7 @@ class Fallback:
         self, queue: str, jobs: Sequence[NewJob], error: StoreUnavailable | QueueFull, mark: Mark | None = None
     ) -> None:
         """`mark`: of an earlier sending, which may be executed though the last one was not."""
+        self.reason = str(error)
         if self._fault:
             raise _with(error, f"and there is no fallback: {self._fault}") from error
         try:

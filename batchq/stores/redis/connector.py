@@ -47,10 +47,6 @@ class Connector:
         """Return an authenticated connection. Raises redis-py's errors and Unreached."""
         return self._connect(self.url.addresses[0] if self.url.addresses else None, deadline)
 
-    def is_primary(self, connection: Connection, deadline: float) -> bool:
-        """Ask whether the connected server is still the primary."""
-        return True
-
     def has_failed_over(self, connection: Connection, deadline: float) -> bool:
         """Return whether another server is known to be the primary. Cheap enough to precede every call."""
         return False

@@ -44,10 +44,10 @@ class Confirmation:
         """Raise ConfigError if the server rejects the command. Called before a write, so that nothing is stored."""
         if self._is_supported:
             return
-        [reply] = link.ask([self._command(0, 1)])
-        if not isinstance(reply, ErrorReply):
+        errors = [reply for reply in link.ask(self._commands(0, 1)) if isinstance(reply, ErrorReply)]
+        if not errors:
             self._is_supported = True
-        elif problem := self._misconfiguration(reply, link.where):
+        elif problem := self._misconfiguration(errors[0], link.where):
             raise ConfigError(problem)
 
     def wait(self, link: Link, commands: Sequence[Command], *, fail_fast: bool = False) -> None:
@@ -83,7 +83,7 @@ class Confirmation:
         timeout_ms = max(1, int(min(node.until - monotonic(), self._connector.socket_timeout_s) * 1000 / 2))
         # WAIT covers the log up to this connection's last write, and a deduplicated enqueue writes nothing.
         write = ("SET", self._keys.of(queue, "mark", self._lane), 0, "PX", _KEY_TTL_MS)
-        replies = node.ask([write, self._command(required, timeout_ms)])
+        replies = node.ask([write, *self._commands(required, timeout_ms)])
         for reply in replies:
             if isinstance(reply, ErrorReply):
                 text = f"redis at {node.where} did not confirm the enqueue: {reply}"
@@ -91,7 +91,7 @@ class Confirmation:
                     node.close()
                     raise Unreached(text)
                 return self._misconfiguration(reply, node.where) or text
-        synced, replicas = replies[1] if self._aof else (True, replies[1])
+        synced, replicas = replies[-1] if self._aof else (True, replies[-1])
         if synced and replicas >= required:
             return ""
         if node.follow_failover():
@@ -119,11 +119,18 @@ class Confirmation:
             self._count_at = monotonic() + (POLL_BACKOFF_S if live is None else POLL_INTERVAL_S)
         return max(self._replicas, self._live_replicas)
 
-    def _command(self, replicas: int, timeout_ms: int) -> Command:
-        return ("WAITAOF", 1, replicas, timeout_ms) if self._aof else ("WAIT", replicas, timeout_ms)
+    def _commands(self, replicas: int, timeout_ms: int) -> list[Command]:
+        if not self._aof:
+            return [("WAIT", replicas, timeout_ms)]
+        if not self._replicas:
+            return [("WAITAOF", 1, 0, timeout_ms)]
+        # A replica that reads a write and the request to acknowledge it together answers before it syncs, and
+        # answers again only a second later. WAIT makes the second request arrive after the sync.
+        half_ms = max(1, timeout_ms // 2)
+        return [("WAIT", replicas, half_ms), ("WAITAOF", 1, replicas, half_ms)]
 
     def _misconfiguration(self, reply: ErrorReply, where: str) -> str:
-        name = "WAITAOF" if self._aof else "WAIT"
+        name = "WAITAOF" if self._aof and "'wait'" not in str(reply).lower() else "WAIT"
         if reply.code == "NOPERM":
             advice = f"Give the Redis user the +{name.lower()} permission."
         elif "unknown command" in str(reply):

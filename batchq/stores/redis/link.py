@@ -36,7 +36,6 @@ class ConnectionSource(Protocol):
     socket_timeout_s: float
 
     def open(self, deadline: float) -> Connection: ...
-    def is_primary(self, connection: Connection, deadline: float) -> bool: ...
     def has_failed_over(self, connection: Connection, deadline: float) -> bool: ...
 
 
@@ -76,10 +75,6 @@ class Link:
         """Start a new sequence of idempotency keys. Required after a call with an unknown outcome."""
         self.lane = random_name()
         self.calls = 0
-
-    def is_primary(self) -> bool:
-        """Return whether the link is open and the sentinels, if any, name its server now. Raises Unreached."""
-        return self._connection is not None and self._connector.is_primary(self._connection, self.until)
 
     def follow_failover(self) -> bool:
         """Close the connection and return True if its server was replaced. No reply may be outstanding."""

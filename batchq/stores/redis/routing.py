@@ -63,9 +63,6 @@ class ClusterLink(Link):
         link.until = self.until
         return link
 
-    def is_primary(self) -> bool:
-        return self.is_open
-
     def ask(self, commands: Sequence[Command]) -> list[Reply]:
         replies: dict[int, Reply] = {}
         routes = self._routes(commands)

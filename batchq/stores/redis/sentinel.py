@@ -53,9 +53,6 @@ class SentinelConnector(Connector):
             raise
         return connection
 
-    def is_primary(self, connection: Connection, deadline: float) -> bool:
-        return self._discover(deadline)[1] == _address(connection)
-
     def has_failed_over(self, connection: Connection, deadline: float) -> bool:
         now = monotonic()
         if now >= self._poll_at:
