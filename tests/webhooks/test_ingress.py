@@ -108,7 +108,7 @@ def test_nothing_durable_left(app: App, monkeypatch: pytest.MonkeyPatch) -> None
     async def away(*args: object, **kwargs: object) -> None:
         raise StoreUnavailable("redis at secret-host: gone")
 
-    monkeypatch.setattr(App, "asend", away)
+    monkeypatch.setattr(app.producer, "asend", away)
     answer = web(app).post("/q/mail/send", content=b"x")
     assert (answer.status_code, answer.headers["Retry-After"]) == (503, "5")
     assert "secret-host" not in answer.text

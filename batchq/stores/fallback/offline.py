@@ -3,7 +3,7 @@
 Parcels that surely never reached the server are moved, whole, into a spool of their own beside the inbox: one rename
 each, so that a forwarder or this pool has one, never both. A pool of its own serves that spool until the server is
 back, with all that a pool does about deaths, limits and retries. What it has not ended then is emptied into the server
-(`emptying`): what ran there is never forwarded, what is forwarded does not run there again. Emptying pauses the queues
+(`migration`): what ran there is never forwarded, what is forwarded does not run there again. This pauses the queues
 there; one that was cut off leaves them so, and nothing of them runs before it has come to its end.
 """
 
