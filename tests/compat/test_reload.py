@@ -22,6 +22,8 @@ app.job(name="version", result=True)(lambda: VERSION)
 """
 
 
+# The released workers cannot start on Redis 8.6.2 or later.
+@pytest.mark.parametrize("server", ["spool", "valkey"], indirect=True)
 def test_reload_after_upgrade_in_place_runs_every_job_once(deployment, app):
     folder = deployment.folder
     deployment.install_commit(RELEASE)
