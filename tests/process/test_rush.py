@@ -49,7 +49,7 @@ def freeze():
 
 
 def before_the_answer(frame, event, arg):
-    if frame.f_code.co_name == "hear_ahead":
+    if frame.f_code.co_qualname == "Session.read_pipelined":
         sys.setprofile(None)
         freeze()
 """
