@@ -25,9 +25,7 @@ from batchq.core.config import MAX_PROCESSES, Settings
 from batchq.errors import ConfigError
 from batchq.execution.runner import Runner
 from batchq.job import random_name
-from batchq.master import autoreload, stacks
-from batchq.master import commands as orders
-from batchq.master import spawn as newborn
+from batchq.master import autoreload, commands, spawn, stacks
 from batchq.master.children import Child, Unreaped, death_of, signal_group, signal_one
 from batchq.master.control import ControlServer
 from batchq.master.dead_hooks import DeadHooks
@@ -249,7 +247,7 @@ class Master:
                 key.data(mask)
         came = self._signals.came()
         for number in came:
-            orders.obey(self, number)
+            commands.obey(self, number)
         if signal.SIGCHLD in came:
             self._pool.lay_off_stopped()
         self._bury_children()
@@ -389,7 +387,7 @@ class Master:
             return None
         inherited = self._heritage.control_fd if self._heritage is not None else None
         try:
-            return ControlServer(self._pid_file.socket, self._selector, partial(orders.answer, self), inherited)
+            return ControlServer(self._pid_file.socket, self._selector, partial(commands.answer, self), inherited)
         except OSError as error:
             log.event("warning", "no_control", path=self._pid_file.socket, error=error.strerror or str(error))
             return None
@@ -454,7 +452,7 @@ class Master:
         slot.meter = self._meters.of(place) if self._meters is not None else None
         self._store.before_fork()
         try:
-            pid, stacks_fd, asks_fd = newborn.fork(self._app, self._settings, self._queues, slot, self._let_go)
+            pid, stacks_fd, asks_fd = spawn.fork(self._app, self._settings, self._queues, slot, self._let_go)
         except OSError as error:
             # No memory, or too many processes or files: those that there are work on.
             log.event("error", "fork_failed", error=str(error), workers=len(self._pool))
@@ -537,7 +535,7 @@ class Master:
         )
 
         self._store.before_fork()
-        return newborn.fork_pool(self._let_go, lambda: Master(self._app, settings).run())
+        return spawn.fork_pool(self._let_go, lambda: Master(self._app, settings).run())
 
     # -- the next image
 

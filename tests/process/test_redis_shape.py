@@ -140,7 +140,8 @@ def test_jobs_without_a_batch_touch_nothing_of_batches(redis_rig: Rig) -> None:
     batched = [command for command in touched(redis_rig, client, live, "b") if ":batch" in command]
     # Two jobs: joined in one call, one completed, one dead.
     assert len([command for command in batched if "HSET" in command and ":batches" in command]) == 3
-    assert len(batched) <= 16, batched
+    # complete, retry and purge each check the types of the three batch keys before they write.
+    assert len(batched) <= 16 + 3 * 3, batched
 
 
 def live(rig: Rig, batch: str) -> None:

@@ -203,7 +203,8 @@ def test_few_descriptors_mean_few_workers(rig: Rig) -> None:
     rig.app(APP)
     options = ("--pid-file", str(rig.folder / "pool.pid"))
     pool = rig.start(*options, n=6, ready=False).wait_ready(6, within=30)
-    enough_for_some = fewest_descriptors(pool.pid) - 3 + SPARE_FDS
+    # A worker takes two descriptors. The four of a spool are closed at each fork, and may not be open again yet.
+    enough_for_some = fewest_descriptors(pool.pid) - 7 + SPARE_FDS
     assert pool.stop() == 0
     pool = rig.start(*options, n=6, ready=False, before=limited(enough_for_some))
     rig.until(lambda: pool.lines("fork_failed"), "some can't be forked", within=30)
