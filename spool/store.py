@@ -12,7 +12,7 @@ from typing import TypeVar, get_args
 
 from batchq import log
 from batchq.core.clock import SYSTEM, Clock
-from batchq.core.store import Ingested, Limits, StoreInfo, Traits
+from batchq.core.store import Ingested, Limits, OutagePolicy, StoreInfo, Traits
 from batchq.errors import ConfigError, StoreError, StoreFull
 from batchq.job import (
     Claims,
@@ -137,11 +137,8 @@ class SpoolStore(SqlStore):
         self._waiters.add(waiter)
         return waiter
 
-    def be_patient(self, give_up: Callable[[], bool]) -> None:
-        self._give_up = give_up
-
-    def be_brisk(self) -> None:
-        self._give_up = None
+    def set_outage_policy(self, policy: OutagePolicy) -> None:
+        self._give_up = policy.retry_until
 
     def before_fork(self) -> None:
         self._database.close()

@@ -31,7 +31,7 @@ from batchq.errors import (
 from batchq.job import Buried, Completed, NewJob, Released, Retried, Snoozed, new_id, pack_error, pack_row, random_name
 from batchq.lifecycle import COUNTED, State
 from batchq.selection import host_of
-from batchq.stores.factory import open_store
+from batchq.stores.factory import is_redis, open_store
 from batchq.system.pipes import wait_for
 from batchq.tally import NewBatch
 
@@ -167,9 +167,8 @@ def _store(store: Store, settings: Settings) -> Iterator[Finding]:
 
 def _confirms(store: Store, settings: Settings) -> Finding:
     """Whether what is forwarded will ever leave the spool."""
-    from batchq.stores.redis.store import RedisStore
 
-    assert isinstance(store, RedisStore)
+    assert is_redis(store)
     try:
         store.check_confirm(settings.forward_confirm, syncs=True)
     except (SpoolError, StoreFull) as error:
@@ -182,11 +181,10 @@ def rights_of(settings: Settings) -> Finding:
     from dataclasses import replace
 
     from batchq.stores.redis.durability import NotConfirmed
-    from batchq.stores.redis.store import RedisStore
 
     trial = replace(settings, prefix=f"{settings.prefix}:doctor-{random_name(8)}", mark_ttl_ms=60_000, remember_ms=0)
     store = open_store(settings.store_url, trial)
-    assert isinstance(store, RedisStore)
+    assert is_redis(store)
     try:
         _try_moves(store)
         return Finding("ok", "rights", "every move is allowed to this user")
@@ -253,9 +251,8 @@ def _try_moves(store: Store) -> None:
 
 def _records(store: Store, queue: str, *, repair: bool) -> Iterator[Finding]:
     """Report the damaged records of a Redis queue. With `repair`, fix those that can be fixed."""
-    from batchq.stores.redis.store import RedisStore
 
-    assert isinstance(store, RedisStore)
+    assert is_redis(store)
     # Jobs come first, because counters are rebuilt from the number of jobs in each state.
     checks = (("jobs in no state", store.orphans), ("damaged counters", store.damaged_counters))
     try:

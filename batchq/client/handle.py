@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Protocol
 from batchq import context
 from batchq.core import config
 from batchq.core.clock import SYSTEM, Clock
-from batchq.core.store import Store
+from batchq.core.store import OutagePolicy, Store
 
 if TYPE_CHECKING:
     from batchq.stores.fallback.producer import Fallback
@@ -84,8 +84,7 @@ class StoreHandle:
                 from batchq.stores.factory import open_fallback, open_store
 
                 opened = open_store(self.settings.store_url, self.settings, make=self.creates_spool)
-                if not self.logs_outages:
-                    opened.be_silent()
+                opened.set_outage_policy(OutagePolicy(log=self.logs_outages))
                 self._fallback = open_fallback(opened, self.settings)
                 self.opened_ms = self.clock.now_us() // 1000
                 # Assigned last, because other threads read it without the lock.

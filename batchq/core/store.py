@@ -47,6 +47,19 @@ PROMOTE_LIMIT = 1000
 
 
 @dataclass(frozen=True, slots=True)
+class OutagePolicy:
+    """What calls do while the store is unavailable. By default they retry for `enqueue_timeout` and log the outage."""
+
+    #: If false, fail on the first error. The master's loop must not block.
+    retry: bool = True
+    #: Retry without a time limit until this returns true. Workers retry until they are stopped.
+    retry_until: Callable[[], bool] | None = None
+    #: During a known outage, fail at once apart from one probe per second. For producers with a fallback spool.
+    fail_fast: bool = False
+    log: bool = True
+
+
+@dataclass(frozen=True, slots=True)
 class Limits:
     """What a store is told when it is made."""
 
@@ -394,14 +407,8 @@ class Store(ABC):
         """An answer was lost not long ago: a late copy of that call may still arrive."""
         return False
 
-    def be_patient(self, give_up: Callable[[], bool]) -> None:  # noqa: B027 - most stores are never away
-        """Calls wait for a store that is away until `give_up()` says so: for workers."""
-
-    def be_silent(self) -> None:  # noqa: B027 - the same
-        """Says nothing of outages: somebody else does."""
-
-    def be_brisk(self) -> None:  # noqa: B027 - the same
-        """Calls fail at once where the store is away: for the master, whose loop must go on."""
+    def set_outage_policy(self, policy: OutagePolicy) -> None:  # noqa: B027 - the memory store is always available
+        """Choose what calls do while the store is unavailable."""
 
     @abstractmethod
     def before_fork(self) -> None:

@@ -22,6 +22,7 @@ from batchq import log
 from batchq.app import App
 from batchq.core.clock import SYSTEM
 from batchq.core.config import MAX_PROCESSES, Settings
+from batchq.core.store import OutagePolicy
 from batchq.errors import ConfigError
 from batchq.execution.runner import Runner
 from batchq.job import random_name
@@ -137,7 +138,7 @@ class Master:
             if self._heritage is None:
                 self._dead_hooks.gather()
             self._store = open_store(self._settings.store_url, self._settings)
-            self._store.be_brisk()
+            self._store.set_outage_policy(OutagePolicy(retry=False, log=False))
             attach_inbox(self._store, self._settings)
             self._offline = make_offline(
                 self._store, self._settings, self._app.registry, self._names, self._serve_offline

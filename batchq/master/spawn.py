@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, NoReturn
 from batchq import backoff, log
 from batchq.app import App
 from batchq.core.config import Settings
+from batchq.core.store import OutagePolicy
 from batchq.errors import BatchqError
 from batchq.master import stacks
 from batchq.master.signals import blocked, unblock
@@ -149,7 +150,7 @@ def _work(
     app.producer.logs_outages = False
     store = open_store(settings.store_url, settings)
     worker = kind(app, store, settings, slot, queues, read)
-    store.be_patient(lambda: worker.stopping)
+    store.set_outage_policy(OutagePolicy(retry_until=lambda: worker.stopping, log=False))
     signal.signal(signal.SIGTERM, lambda *_: worker.stop())
     signal.signal(ORDER_SIGNAL, worker.obey)
     signal.signal(signal.SIGCONT, lambda *_: worker.go_on())

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeGuard
 
 from batchq.core.config import Settings, default_spool, masked
 from batchq.core.store import Limits, Store
@@ -13,6 +13,7 @@ if TYPE_CHECKING:
     from batchq.core.registry import Registry
     from batchq.stores.fallback.offline import Offline, Shelf
     from batchq.stores.fallback.producer import Fallback
+    from batchq.stores.redis.store import RedisStore
 
 #: What a url may look like, for messages.
 KINDS = (
@@ -58,6 +59,11 @@ def open_store(url: str, settings: Settings, *, make: bool = True) -> Store:
     raise ConfigError(f'url: "{masked(url):.200}" names no store; write {KINDS}')
 
 
+def is_redis(store: Store) -> TypeGuard[RedisStore]:
+    """Return whether this is the Redis store, without importing redis-py."""
+    return store.traits.kind == "redis"
+
+
 def limits_of(settings: Settings) -> Limits:
     """What stores are told of the settings."""
     return Limits(mark_ttl_ms=settings.mark_ttl_ms, remember_ms=settings.remember_ms)
@@ -70,12 +76,10 @@ def spool_path(settings: Settings) -> str:
 
 def open_fallback(store: Store, settings: Settings) -> Fallback | None:
     """Where an app's jobs go while that store is away; None where it never is, or none is wanted."""
-    if not settings.fallback or store.traits.kind != "redis":
+    if not settings.fallback or not is_redis(store):
         return None
     from batchq.stores.fallback.producer import Fallback
-    from batchq.stores.redis.store import RedisStore
 
-    assert isinstance(store, RedisStore)
     return Fallback(
         store,
         spool_path(settings),
@@ -89,11 +93,9 @@ def open_fallback(store: Store, settings: Settings) -> Fallback | None:
 
 def attach_inbox(store: Store, settings: Settings) -> None:
     """For a master: its sweeps forward what waits in this host's spool for that store."""
-    if settings.fallback and store.traits.kind == "redis":
+    if settings.fallback and is_redis(store):
         from batchq.stores.fallback.forward import Forwarder, Inbox
-        from batchq.stores.redis.store import RedisStore
 
-        assert isinstance(store, RedisStore)
         store.inbox = Inbox(
             Forwarder(
                 store,
@@ -110,12 +112,10 @@ def make_offline(
 ) -> Offline | None:
     """For a master: what runs `offline=True` handlers while that store is away. None where there is no such handler,
     or no fallback."""
-    if not settings.fallback or store.traits.kind != "redis":
+    if not settings.fallback or not is_redis(store):
         return None
     if not any(registry.get(name).offline for name in registry.names()):
         return None
     from batchq.stores.fallback.offline import Offline, Shelf
-    from batchq.stores.redis.store import RedisStore
 
-    assert isinstance(store, RedisStore)
     return Offline(Shelf(spool_path(settings), store, registry, queues), store, serve)

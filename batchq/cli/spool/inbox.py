@@ -12,6 +12,7 @@ import click
 from batchq.cli.endings import DONE, FAILED, flush, say
 from batchq.cli.output import Column, Table, fields, json_line, write
 from batchq.cli.params import configured, reach, reaches_store, takes_json, takes_spool
+from batchq.stores.factory import is_redis
 
 if TYPE_CHECKING:
     from batchq.app import App
@@ -104,10 +105,9 @@ def _forwarder(app: App, path: str | None, everything: bool, confirm: Confirm | 
     from batchq.errors import ConfigError
     from batchq.stores.factory import limits_of, spool_path
     from batchq.stores.fallback.forward import Forwarder
-    from batchq.stores.redis.store import RedisStore
 
     store = app.store
-    if not isinstance(store, RedisStore):
+    if not is_redis(store):
         raise ConfigError(
             f"url: expected the Redis that the jobs wait for, found {store.info().url:.200}; "
             "write --url redis://HOST:PORT/DB, or set BATCHQ_URL"
@@ -129,11 +129,10 @@ def _empty(app: App, path: str) -> int:
     from batchq.spool.disk.layout import Layout
     from batchq.stores.factory import limits_of
     from batchq.stores.fallback.migration import empty, left
-    from batchq.stores.redis.store import RedisStore
 
     if not fs.size_of(Layout(path).db):
         raise SpoolError(f"spool: {path}: expected a ledger, found none; leave out --ledger, or give another --spool")
-    assert isinstance(app.store, RedisStore)
+    assert is_redis(app.store)
     ledger = SpoolStore(path, limits=limits_of(app.settings))
     try:
         moved = sum(empty(ledger, app.store))

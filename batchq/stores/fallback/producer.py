@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 
 from batchq import log
 from batchq.core.clock import monotonic
-from batchq.core.store import Limits, Sent
+from batchq.core.store import Limits, OutagePolicy, Sent
 from batchq.errors import BatchqError, QueueFull, StoreDenied, StoreFull, StoreUnavailable
 from batchq.job import Mark, NewJob
 from batchq.lifecycle import Word
@@ -81,7 +81,7 @@ class Fallback:
         if self._fault:
             log.event("warning", "fallback_off", why=self._fault)
         else:
-            store.be_quick()
+            store.set_outage_policy(OutagePolicy(fail_fast=True, log=not store.outage.quiet))
         #: While the server is there and refuses: too little memory, a right that is missing.
         self._refusal = Outage(store.destination, ("store_refuses", "store_takes"))
         self._lock = threading.Lock()

@@ -3,10 +3,10 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from typing import Protocol
 
-from batchq.core.store import Ingested, Limits, Store
+from batchq.core.store import Ingested, Limits, OutagePolicy, Store
 from batchq.job import NewJob
 from batchq.stores.redis.executor import Command, Executor
 from batchq.stores.redis.outage import Outage
@@ -51,17 +51,8 @@ class RedisBase(Store):
         #: This host's fallback spool, if there is one.
         self.inbox: Inbox | None = None
 
-    def be_patient(self, give_up: Callable[[], bool]) -> None:
-        self._redis.be_patient(give_up)
-
-    def be_silent(self) -> None:
-        self._redis.be_silent()
-
-    def be_brisk(self) -> None:
-        self._redis.be_brisk()
-
-    def be_quick(self) -> None:
-        self._redis.be_quick()
+    def set_outage_policy(self, policy: OutagePolicy) -> None:
+        self._redis.set_outage_policy(policy)
 
     @property
     def is_unsure(self) -> bool:

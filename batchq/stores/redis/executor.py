@@ -6,7 +6,7 @@ import re
 from collections.abc import Callable, Iterable, Sequence
 from typing import NoReturn, TypeVar
 
-from batchq.core.store import Waiter
+from batchq.core.store import OutagePolicy, Waiter
 from batchq.errors import QueueFull, StoreFull, StoreUnavailable
 from batchq.job import Claims, Mark
 from batchq.stores.redis.ahead import SentAhead
@@ -50,6 +50,7 @@ class Executor:
         self._keys = keys
         self._connector = connector_for(url, socket_timeout_s=socket_timeout_s)
         self._links = Links(self._connector, patience_s=patience_s)
+        self._patience_s = patience_s
         self._replaced = {"clock": _CLOCK_WITH_OFFSET % keys.top("clock-offset")} if clock_offset else {}
         self._scripts: dict[str, Script] = {}
         self._confirmation: Confirmation | None = None
@@ -76,22 +77,14 @@ class Executor:
         """Identifies the store by server, database and prefix. Contains no password."""
         return f"{self._connector.place}/{self._connector.db} {self._keys.prefix}"
 
-    def be_patient(self, give_up: Callable[[], bool]) -> None:
-        # The master logs an outage once for all its workers.
-        self._links.patience_s, self._links.give_up = None, give_up
-        self._links.outage.tells_refusals = True
-        self.be_silent()
-
-    def be_silent(self) -> None:
-        self._links.outage.quiet = True
-
-    def be_brisk(self) -> None:
-        self._links.patience_s = 0
-        self.be_silent()
-
-    def be_quick(self) -> None:
-        """Fail at once during an outage, apart from one probe per second. For producers with a fallback spool."""
-        self._links.fails_fast = True
+    def set_outage_policy(self, policy: OutagePolicy) -> None:
+        links = self._links
+        links.patience_s = None if policy.retry_until else self._patience_s if policy.retry else 0
+        links.give_up = policy.retry_until or (lambda: False)
+        links.fails_fast = policy.fail_fast
+        links.outage.quiet = not policy.log
+        # A call that retries without a limit never raises, so it must log a refusal.
+        links.outage.tells_refusals = policy.retry_until is not None
 
     def confirm_enqueues(self, mode: str) -> None:
         self._confirmation = None if mode == "reply" else Confirmation(mode, self._keys, self._connector)

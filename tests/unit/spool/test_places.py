@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from batchq.core.clock import ManualClock
-from batchq.core.store import Ingested
+from batchq.core.store import Ingested, OutagePolicy
 from batchq.errors import StoreFull, StoreUnavailable
 from batchq.job import Completed, Outcome, Retried, pack_error
 from batchq.lifecycle import State, Word
@@ -105,7 +105,7 @@ def test_worker_waits_for_room_where_not_even_the_ballast_helps(
     monkeypatch.setattr(fs, "passed", full)
     with pytest.raises(StoreFull):
         store.complete(Q, "w1", [Completed(claims[0])])
-    store.be_patient(give_up)
+    store.set_outage_policy(OutagePolicy(retry_until=give_up))
     assert store.complete(Q, "w1", [Completed(claims[0])]) == [Word.OK]
     assert looked == 3
     assert not db.in_transaction
