@@ -6,15 +6,13 @@ Everything that does not change from call to call is made once: the row's head, 
 from __future__ import annotations
 
 import functools
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping
-from datetime import UTC, datetime, timedelta
+from collections.abc import Callable, Coroutine, Iterable, Iterator
+from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from batchq.client.producer import HasProducer, Producer, producer_of
 from batchq.core.arity import Arity
-from batchq.core.clock import MAX_FIRE_MS
-from batchq.core.json import orjson
-from batchq.core.payload import pack
+from batchq.core.envelope import JobBuilder, When, check_fire, fire_ms_of
 from batchq.core.registry import (
     DEFAULT_QUEUE,
     Duration,
@@ -28,7 +26,7 @@ from batchq.core.registry import (
 )
 from batchq.errors import ConfigError, milliseconds
 from batchq.execution import tracing
-from batchq.job import NewJob, check_id, new_id
+from batchq.job import NewJob, check_id
 from batchq.refs import Enqueued, JobRef
 from batchq.tally import callback
 
@@ -40,44 +38,6 @@ R = TypeVar("R")
 
 #: One call of a bulk: positional arguments, or keywords.
 Item = tuple[Any, ...] | dict[str, Any]
-
-_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
-_MS = timedelta(milliseconds=1)
-
-
-def fire_ms_of(at: object) -> int:
-    """The fire-time of an aware datetime, rounded up to a millisecond. Raises ConfigError."""
-    if not isinstance(at, datetime):
-        raise ConfigError(f"at: expected an aware datetime, found {type(at).__name__}; for a delay use enqueue_in")
-    if at.utcoffset() is None:
-        raise ConfigError(
-            f"at: {at.isoformat()} has no time zone, so it names no instant; "
-            "write datetime.now(UTC) + ..., or datetime(..., tzinfo=...)"
-        )
-    return check_fire(-((_EPOCH - at) // _MS), "at")
-
-
-def check_fire(fire_ms: int, name: str) -> int:
-    """The fire-time, if it can be stored. Raises ConfigError."""
-    if fire_ms > MAX_FIRE_MS:
-        raise ConfigError(
-            f"{name}: the job would run after 7 September 2039, the last time that can be stored; come nearer"
-        )
-    return fire_ms
-
-
-def pack_arguments(args: tuple[Any, ...], kwargs: Mapping[str, Any]) -> bytes:
-    """The rest of a row behind its head: arguments and closing brace. Raises TypeError and ValueError (see payload)."""
-    if not args and not kwargs:
-        return b"}"
-    body: dict[str, Any] = {"args": [*args]} if args else {}
-    if kwargs:
-        body["kwargs"] = kwargs
-    try:
-        return b"," + pack(body, "arguments")[1:]
-    except (TypeError, ValueError) as error:
-        # arguments.args[0].when: the caller wrote args[0].when.
-        raise type(error)(str(error).removeprefix("arguments.")) from None
 
 
 class Call(Generic[P, R]):
@@ -100,7 +60,7 @@ class Call(Generic[P, R]):
         self._options = options
         # None: nobody knows here whether the handler keeps its results.
         self._keeps = keeps if options.keep_ms is None else options.keep_ms > 0
-        self._head = _head(name, options)
+        self._builder = JobBuilder(name, options, arity)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} queue={self.queue}>"
@@ -114,16 +74,15 @@ class Call(Generic[P, R]):
         would change (the message has the path), ConfigError for a row above `max_payload`, StoreFull and
         StoreUnavailable where the store can't take it.
         """
-        options = self._options
-        return self._send(args, kwargs, options.delay_ms, options.fire_ms)
+        return self._send(args, kwargs)
 
     def enqueue_in(self, delay: Duration, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
         """Enqueues one call that runs after a delay in seconds (by the store's clock). Negative or 0: at once."""
-        return self._send(args, kwargs, self._delay_ms(delay), None)
+        return self._send(args, kwargs, (self._delay_ms(delay), None))
 
     def enqueue_at(self, at: datetime, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
         """Enqueues one call that runs at an instant. Past: at once. A naive datetime is refused (ConfigError)."""
-        return self._send(args, kwargs, 0, fire_ms_of(at))
+        return self._send(args, kwargs, (0, fire_ms_of(at)))
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
         """`enqueue` for code inside an event loop, which never waits for the store. Calls of many tasks go in one step.
@@ -131,7 +90,7 @@ class Call(Generic[P, R]):
         Where the task is cancelled meanwhile the job may be enqueued all the same.
         """
         options, producer = self._options, self._producer
-        job = self._new_job(args, kwargs, options.job_id, options.delay_ms, options.fire_ms)
+        job = self._new_job(args, kwargs, options.job_id)
         created, spooled = await producer.asend(self.queue, job, options.when_full)
         return JobRef(producer, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
 
@@ -142,24 +101,15 @@ class Call(Generic[P, R]):
             check_fire(self._producer.clock.now_us() // 1000 + ms, "delay")
         return ms
 
-    def _send(self, args: tuple[Any, ...], kwargs: dict[str, Any], delay_ms: int, fire_ms: int | None) -> JobRef[R]:
-        job = self._new_job(args, kwargs, self._options.job_id, delay_ms, fire_ms)
+    def _send(self, args: tuple[Any, ...], kwargs: dict[str, Any], when: When = None) -> JobRef[R]:
+        job = self._new_job(args, kwargs, self._options.job_id, when)
         producer = self._producer
         [created], spooled = producer.send(self.queue, [job], self._options.when_full)
         return JobRef(producer, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
 
-    def _new_job(
-        self, args: tuple[Any, ...], kwargs: dict[str, Any], given: str | None, delay_ms: int, fire_ms: int | None
-    ) -> NewJob:
-        if self._arity is not None:
-            self._arity.check(args, kwargs)
-        row = self._head + tracing.carried() + pack_arguments(args, kwargs)
-        if len(row) > (limit := self._producer.settings.max_payload_bytes):
-            raise ConfigError(
-                f"{self.name}: this job takes {len(row)} bytes, max_payload is {limit}; "
-                "store the data elsewhere and send its name, or raise max_payload"
-            )
-        return NewJob(given or new_id(), row, self._options.priority, delay_ms, fire_ms, given is not None)
+    def _new_job(self, args: tuple[Any, ...], kwargs: dict[str, Any], job_id: str | None, when: When = None) -> NewJob:
+        limit = self._producer.settings.max_payload_bytes
+        return self._builder.build(args, kwargs, job_id, limit, tracing.carried(), when)
 
     def callback_head(self, word: str, batch_id: str, name: str) -> bytes:
         """The beginning of the row of a batch's callback, which is called with one argument. Raises ConfigError where
@@ -181,7 +131,7 @@ class Call(Generic[P, R]):
                 raise TypeError(
                     f"{word}: it is called with one argument, an object with the batch's numbers: {error}"
                 ) from None
-        return callback(self._head + b"}", batch_id, name)
+        return callback(self._builder.head + b"}", batch_id, name)
 
     # -- many ----------------------------------------------------------------------------------------------------
 
@@ -242,7 +192,6 @@ class Call(Generic[P, R]):
         job_id: Callable[[Any], str] | None,
         on_invalid: Callable[[int, Exception], object] | None,
     ) -> Iterator[NewJob]:
-        delay_ms, fire_ms = self._options.delay_ms, self._options.fire_ms
         for index, item in enumerate(items):
             try:
                 if isinstance(item, tuple):
@@ -255,7 +204,7 @@ class Call(Generic[P, R]):
                         "for one argument write (value,)"
                     )
                 given = None if job_id is None else check_id(job_id(item))
-                job = self._new_job(args, kwargs, given, delay_ms, fire_ms)
+                job = self._new_job(args, kwargs, given)
             except (TypeError, ValueError, ConfigError) as error:
                 if on_invalid is None:
                     error.add_note(f"enqueue_many: item {index} (from 0) of handler {self.name}")
@@ -313,13 +262,6 @@ def call_by_name(producer: Producer, name: str) -> Call[..., Any]:
         spec = producer.registry.get(name)
         return Call(producer, name, spec.queue, spec.arity(), JobOptions(), keeps=spec.keep_ms > 0)
     return Call(producer, check_name(name), DEFAULT_QUEUE, None, JobOptions(), keeps=None)
-
-
-def _head(name: str, options: JobOptions) -> bytes:
-    """The row's beginning, without the arguments and the closing brace."""
-    differs = {"max": options.max_attempts, "timeout": options.timeout_ms, "keep": options.keep_ms}
-    row = {"job": name} | {key: value for key, value in differs.items() if value is not None}
-    return orjson.dumps(row)[:-1]
 
 
 class _Registered(Call[P, R]):

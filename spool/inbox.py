@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from batchq import log
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.store import Ingested, Limits
 from batchq.errors import StoreFull, StoreUnavailable
@@ -171,6 +172,8 @@ class Box:
             else:
                 fault = self._fault_of(parcel)
                 if not fault:
+                    if warning := parcel.warning():
+                        log.event("warning", "inbox_keys_ignored", file=name, error=warning)
                     return parcel
         self.set_aside(name, fault)
         return None

@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import codecs
 import os
 import re
-from collections.abc import Iterable
-from typing import Any, NamedTuple, NoReturn
+import sys
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 from batchq.core.clock import MAX_FIRE_MS, Clock, fire_ms
 from batchq.core.digest import sha256
+from batchq.core.envelope import KEYS, Key, describe_unknown, integer, parse_envelope
 from batchq.core.json import orjson
 from batchq.core.payload import parse
+from batchq.core.registry import JobOptions
 from batchq.errors import ConfigError
-from batchq.job import Mark, NewJob, check_id, check_priority, check_queue
+from batchq.job import Mark, NewJob, check_queue
 
 #: What one file may hold.
 MAX_LINES = 1000
@@ -23,8 +27,20 @@ _COUNT = re.compile(r"\.(\d{1,4})\.ndjson$")
 #: Whose it is: a parcel that waits for a server names it by a hash; one without belongs to whoever serves the spool.
 _TO = re.compile(r"\.to-([0-9a-f]{12})\.")
 
-#: The keys of a line that say where a job goes; all others stand in its row. `t` is the store's to give.
-ROUTE = frozenset(("v", "id", "queue", "priority", "at", "delay_ms", "since", "given", "mark", "maybe", "t"))
+#: The keys that format 1 has had from its first release, some with wider ranges than an import accepts.
+FORMAT_KEYS = {key: KEYS[key] for key in ("args", "kwargs", "id", "queue", "priority", "at", "delay_ms", "given")} | {
+    "v": Key("1", lambda value: value == 1),
+    "job": Key("the handler's name, a string", lambda value: type(value) is str and value),
+    "max": integer(1, 2**53),
+    "timeout": integer(1, 2**53),
+    "keep": integer(0, 2**53),
+    "since": integer(0, MAX_FIRE_MS),
+    "mark": Key("[lane, call]", lambda value: _mark(value)),
+    "maybe": KEYS["given"],
+    "t": Key("any value, which the store replaces", lambda _: True),
+}
+_KEYS = KEYS | FORMAT_KEYS
+_DEFAULTS = JobOptions()
 
 
 class Entry(NamedTuple):
@@ -40,6 +56,10 @@ class Entry(NamedTuple):
     relative: bool = False
     #: When the call was made, as far as the line tells; else when the file was taken.
     since_ms: int = 0
+    #: Keys that had no effect on the job.
+    unknown: Sequence[str] = ()
+    #: Why the keys outside FORMAT_KEYS were ignored, if one of them was invalid.
+    fault: str = ""
 
 
 class Parcel(NamedTuple):
@@ -49,6 +69,12 @@ class Parcel(NamedTuple):
     u: str
     size: int
     entries: list[Entry]
+
+    def warning(self) -> str:
+        """Describe the keys that had no effect, or return an empty string."""
+        faults = [entry.fault for entry in self.entries if entry.fault]
+        unknown = sorted({key for entry in self.entries for key in entry.unknown} - KEYS.keys())
+        return " | ".join([*faults[:1], *map(describe_unknown, unknown[:10])])
 
 
 # -- names -----------------------------------------------------------------------------------------------------------
@@ -136,6 +162,7 @@ def read_parcel(data: bytes, u: str, taken_ms: int) -> list[Entry]:
 
     Raises ValueError that names the line and what is wrong with it.
     """
+    data = data.removeprefix(codecs.BOM_UTF8)
     lines = [(number, line) for number, line in enumerate(data.split(b"\n"), 1) if line.strip()]
     if not lines:
         raise ValueError("expected at least one job, found an empty file")
@@ -161,65 +188,33 @@ def _is_one_object(data: bytes) -> bool:
 
 
 def _read_line(line: bytes, default_id: str, taken_ms: int) -> Entry:
-    fields = parse(line)
-    if not isinstance(fields, dict):
-        raise ValueError(f"expected an object, found {type(fields).__name__}")
-    if fields.get("v", 1) != 1:
-        raise ValueError(f"v: expected 1, found {fields['v']!r:.40}; a newer batchq wrote it")
-    if not isinstance(fields.get("job"), str) or not fields["job"]:
-        _want(fields, "job", "the handler's name, a string")
-    row = {"job": fields["job"]} | {key: value for key, value in fields.items() if key not in ROUTE}
-    _check(row, "args", list, "a list")
-    _check(row, "kwargs", dict, "an object")
-    for name, least in (("max", 1), ("timeout", 1), ("keep", 0)):
-        _whole(row, name, least, 2**53)
-    since = _whole(fields, "since", 0, MAX_FIRE_MS)
-    begun = taken_ms if since is None else since
-    at, delay = _whole(fields, "at", 0, MAX_FIRE_MS), _whole(fields, "delay_ms", 0, MAX_FIRE_MS - begun)
-    if delay is not None:
-        if at is not None:
-            raise ValueError("at, delay_ms: expected one of the two, found both")
-        at = begun + delay
-    named = "id" in fields
-    for name in ("given", "maybe"):
-        _check(fields, name, bool, "true or false")
-    return Entry(
-        queue=check_queue(fields.get("queue", "default")),
-        job=NewJob(
-            id=check_id(fields["id"]) if named else default_id,
-            row=orjson.dumps(row),
-            priority=check_priority(fields.get("priority", 0)),
-            fire_ms=at,
-            given=named and fields.get("given", True),
-        ),
-        mark=_mark(fields.get("mark")),
-        maybe=fields.get("maybe", False),
-        relative=delay is not None,
-        since_ms=begun,
+    # Concatenated files can have a byte order mark on any line.
+    fields = parse(line.removeprefix(codecs.BOM_UTF8))
+    try:
+        return _entry(fields, _KEYS, default_id, taken_ms)
+    except (ValueError, ConfigError) as error:
+        # Format 1 allows any value under a key outside FORMAT_KEYS, so such a line must still be accepted.
+        return _entry(fields, FORMAT_KEYS, default_id, taken_ms)._replace(fault=str(error))
+
+
+def _entry(fields: Any, keys: dict[str, Key], default_id: str, taken_ms: int) -> Entry:
+    since = fields["since"] if type(fields) is dict and type(fields.get("since")) is int else taken_ms
+    unknown: list[str] = []
+    queue, job = parse_envelope(
+        fields, _DEFAULTS, now_ms=since, max_payload=sys.maxsize, keys=keys, on_unknown=unknown.append
     )
+    relative = job.delay_ms > 0
+    job = job._replace(
+        id=job.id if job.given else default_id,
+        given=job.given and fields.get("given") is not False,
+        delay_ms=0,
+        fire_ms=since + job.delay_ms if relative else job.fire_ms,
+    )
+    return Entry(queue, job, _mark(fields.get("mark")), bool(fields.get("maybe")), relative, since, unknown)
 
 
 def _mark(value: Any) -> Mark | None:
     match value:
-        case None:
-            return None
         case [str(lane), int(call)] if _LANE.fullmatch(lane) and type(call) is int and 0 <= call < 2**53:
             return Mark(lane, call)
-    raise ValueError(f"mark: expected [lane, call], found {value!r:.60}")
-
-
-def _check(fields: dict[str, Any], name: str, kind: type, wanted: str) -> None:
-    if name in fields and not isinstance(fields[name], kind):
-        _want(fields, name, wanted)
-
-
-def _whole(fields: dict[str, Any], name: str, least: int, most: int) -> int | None:
-    value = fields.get(name)
-    if name in fields and (type(value) is not int or not least <= value <= most):
-        _want(fields, name, f"a whole number from {least} to {most}")
-    return value
-
-
-def _want(fields: dict[str, Any], name: str, wanted: str) -> NoReturn:
-    found = repr(fields[name])[:60] if name in fields else "none"
-    raise ValueError(f"{name}: expected {wanted}, found {found}")
+    return None

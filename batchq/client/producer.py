@@ -8,8 +8,9 @@ from contextvars import ContextVar
 from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from batchq.client.handle import StoreHandle
+from batchq.core.chunks import chunked, row_size
 from batchq.core.registry import Registry
-from batchq.core.store import MAX_BYTES, MAX_JOBS, Sent
+from batchq.core.store import MAX_JOBS, Sent
 from batchq.errors import ConfigError, InternalError, QueueFull, StoreFull
 from batchq.job import Mark, NewJob
 from batchq.lifecycle import Word
@@ -85,7 +86,7 @@ class Producer(StoreHandle):
                 yield chunk, self._result(queue, chunk, self.write(queue, chunk, sent=sent))
 
         try:
-            for chunk in _chunks(jobs, self.settings.pending_limit(queue) or MAX_JOBS):
+            for chunk in chunked(jobs, row_size, min(self.settings.pending_limit(queue) or MAX_JOBS, MAX_JOBS)):
                 yield from collect()
                 if (sent := self._send_ahead(queue, chunk)) is not None:
                     in_flight.append((chunk, sent))
@@ -115,6 +116,10 @@ class Producer(StoreHandle):
         if may_spool and self._fallback is not None:
             return self._fallback.enqueue(queue, jobs, mark, max_pending=max_pending, sent=sent)
         return store.enqueue(queue, jobs, mark, max_pending=max_pending) if sent is None else sent.answer()
+
+    def write_ahead(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None) -> Sent[list[Word]] | None:
+        """Send one chunk and leave its reply for `write`. Return None, and send nothing, if the store cannot."""
+        return self.store.send_ahead(queue, jobs, mark)
 
     def _is_unconditional(self) -> bool:
         """Whether neither a queue limit nor a batch applies, so that calls may be merged and pipelined."""
@@ -189,22 +194,3 @@ class HasProducer(Protocol):
 def producer_of(app: HasProducer | Producer) -> Producer:
     """The public constructors of Call, JobRef and Batch accept an App as well as its producer."""
     return app if isinstance(app, Producer) else app.producer
-
-
-def _chunks(jobs: Iterator[NewJob], most: int) -> Iterator[list[NewJob]]:
-    """Split jobs into chunks that one store call can carry. If `jobs` raises, yield the partial chunk first."""
-    chunk: list[NewJob] = []
-    size, most = 0, min(most, MAX_JOBS)
-    try:
-        for job in jobs:
-            if chunk and (len(chunk) >= most or size + len(job.row) > MAX_BYTES):
-                yield chunk
-                chunk, size = [], 0
-            chunk.append(job)
-            size += len(job.row)
-    except Exception:
-        if chunk:
-            yield chunk
-        raise
-    if chunk:
-        yield chunk

@@ -6,7 +6,7 @@ The question is answered from sets made once; only a call that does not fit is b
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NoReturn
 
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
@@ -38,7 +38,7 @@ class Arity:
                 frozenset(one.name for one in positional[:given] if one.kind is not inspect.Parameter.POSITIONAL_ONLY)
             )
 
-    def check(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> None:
+    def check(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raises TypeError in Python's own words."""
         given = len(args)
         if given > self._last:
@@ -54,7 +54,7 @@ class Arity:
         if not fits or not self._missing[given] <= names:
             self._refuse(args, kwargs)
 
-    def _refuse(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
+    def _refuse(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> NoReturn:
         try:
             self._signature.bind(*args, **kwargs)
         except TypeError as error:

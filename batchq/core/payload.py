@@ -10,6 +10,7 @@ import enum
 import json
 import math
 import re
+from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
 from batchq.core.json import orjson
@@ -35,6 +36,35 @@ def pack(value: Any, name: str = "args") -> bytes:
     except (TypeError, ValueError, RecursionError):
         pass
     raise _fault_of(value, name)
+
+
+def pack_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    """Return the end of a row: the arguments and the closing brace. Raises like `pack`."""
+    if not args and not kwargs:
+        return b"}"
+    body: dict[str, Any] = {"args": [*args]} if args else {}
+    if kwargs:
+        body["kwargs"] = kwargs
+    try:
+        return b"," + pack(body, "arguments")[1:]
+    except (TypeError, ValueError) as error:
+        raise type(error)(str(error).removeprefix("arguments.")) from None
+
+
+def pack_parsed_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+    """A faster `pack_arguments` for values that were read from JSON, so that only their depth can be invalid."""
+    body: dict[str, Any] = {"args": args} if args else {}
+    if kwargs:
+        body["kwargs"] = kwargs
+    try:
+        return b"," + orjson.dumps(body)[1:] if body else b"}"
+    except TypeError:
+        raise _fault_of(body, "arguments") from None
+
+
+def pack_fields(fields: dict[str, Any]) -> bytes:
+    """Serialize fields for the middle of a row. Raises like `pack`."""
+    return b"," + pack(fields, "job")[1:-1] if fields else b""
 
 
 def _fault_of(value: Any, name: str) -> Exception:

@@ -8,7 +8,9 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import NamedTuple, Protocol
 
-from batchq.core.store import MAX_BYTES, MAX_JOBS, Sent, Store
+from batchq.client.producer import Producer
+from batchq.core.chunks import chunked
+from batchq.core.store import Sent
 from batchq.errors import ConfigError, QueueFull, StoreDenied, StoreError, StoreFull, StoreUnavailable
 from batchq.importing.build import Build, Placed
 from batchq.importing.rows import Bad, Row, Unreadable
@@ -77,7 +79,7 @@ class Observer(Protocol):
 def run(
     rows: Iterator[Row | Bad],
     build: Build,
-    store: Store | None,
+    producer: Producer | None,
     lane: str,
     counts: Counts,
     observer: Observer,
@@ -86,16 +88,14 @@ def run(
     patience_s: float,
     max_pending: Callable[[str], int],
 ) -> Unreadable | None:
-    """Imports all rows; answers why the input ended too soon, where it did. Without a store nothing is enqueued, and
-    what would be is counted.
+    """Imports all rows; answers why the input ended too soon, where it did. Without a producer nothing is enqueued,
+    and what would be is counted.
 
     Raises Stopped for a rejected row where `strict`: its chunk is not sent. Raises the store's errors once they have
     lasted for `patience_s`; a full queue is waited for as long as it takes. `counts` is right whatever ends it; a chunk
     whose answer was lost is not in it.
     """
-    sender = Sender(store, lane, counts, observer, patience_s, max_pending)
-    chunk: list[Placed] = []
-    size = 0
+    sender = Sender(producer, lane, counts, observer, patience_s, max_pending)
     broken: Unreadable | None = None
 
     def reject(bad: Bad) -> None:
@@ -106,31 +106,25 @@ def run(
             sender.finish()
             raise Stopped
 
-    try:
+    def jobs() -> Iterator[Placed]:
         for row in rows:
             if isinstance(row, Bad):
                 reject(row)
                 continue
             try:
-                placed = build(row.value)
+                yield build(row.value)
             except (ValueError, TypeError, ConfigError) as error:
                 reject(Bad(row.line, str(error), row.raw))
-                continue
-            length = len(placed[1].row)
-            if chunk and (len(chunk) == MAX_JOBS or size + length > MAX_BYTES):
-                sender.send(chunk)
-                chunk, size = [], 0
-            chunk.append(placed)
-            size += length
+
+    try:
+        for chunk in chunked(jobs(), lambda placed: len(placed[1].row), flush_on=Unreadable):
+            sender.send(chunk)
     except Unreadable as error:
-        # What was whole before it goes on.
         broken = error
     except BaseException:
         # Mostly an interrupt: the answer is on its way, but no store is waited for.
         sender.hear()
         raise
-    if chunk:
-        sender.send(chunk)
     sender.finish()
     return broken
 
@@ -149,14 +143,14 @@ class Sender:
 
     def __init__(
         self,
-        store: Store | None,
+        producer: Producer | None,
         lane: str,
         counts: Counts,
         observer: Observer,
         patience_s: float,
         max_pending: Callable[[str], int],
     ) -> None:
-        self._store = store
+        self._producer = producer
         self._lane = lane
         self._counts = counts
         self._observer = observer
@@ -178,8 +172,8 @@ class Sender:
         if len(parts) == 1:
             [(queue, jobs)] = parts.items()
             # A full queue is waited for, before the next chunk is made.
-            if self._store is not None and not self._max_pending(queue):
-                sent = self._store.send_ahead(queue, jobs, mark)
+            if self._producer is not None and not self._max_pending(queue):
+                sent = self._producer.write_ahead(queue, jobs, mark)
                 if sent is not None:
                     self._ahead = _Ahead(queue, jobs, mark, sent)
                     return
@@ -220,15 +214,16 @@ class Sender:
 
     def _enqueue(self, queue: str, jobs: list[NewJob], mark: Mark, sent: Sent[list[Word]] | None = None) -> list[Word]:
         """`sent`: it is on its way already."""
-        if self._store is None:
+        if self._producer is None:
             return [Word.OK] * len(jobs)
         give_up, most = 0.0, self._max_pending(queue)
         while True:
             try:
-                if sent is not None:
-                    ahead, sent = sent, None
-                    return ahead.answer()
-                return self._store.enqueue(queue, jobs, mark, max_pending=most)
+                ahead, sent = sent, None
+                # The input file is already a durable copy, so an import waits for the store instead of spooling.
+                words = self._producer.write(queue, jobs, mark, max_pending=most, sent=ahead, may_spool=False)
+                assert words is not None
+                return words
             except StoreDenied:
                 raise
             except (StoreUnavailable, StoreFull) as error:

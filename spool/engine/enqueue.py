@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
-from batchq.core.store import MAX_BYTES, MAX_JOBS, Limits
+from batchq.core.store import Limits
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Mark, NewJob, stamp_row
 from batchq.lifecycle import Word
@@ -14,10 +14,6 @@ from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.rows import earliest
 from batchq.spool.engine.schema import sql
 from batchq.tally import full
-
-#: What one transaction carries where no mark limits it: about 15 ms of the gate.
-_STEP_JOBS = 1000
-_STEP_BYTES = 8 << 20
 
 # A call that was done before changes nothing: the row count tells.
 _MARK = sql(
@@ -30,26 +26,6 @@ _INSERT = sql(
     "WHERE NOT EXISTS(SELECT 1 FROM gone WHERE queue=?1 AND id=?2 AND until>?9) ON CONFLICT DO NOTHING"
 )
 _FRESH = sql("SELECT id,state FROM job WHERE seq>?")
-
-
-def steps(jobs: Sequence[NewJob], mark: Mark | None) -> Iterator[Sequence[NewJob]]:
-    """Splits a call into transactions. One mark is one transaction: raises ValueError for what does not fit."""
-    if mark is not None:
-        size = sum(len(job.row) for job in jobs)
-        if len(jobs) > MAX_JOBS or (len(jobs) > 1 and size > MAX_BYTES):
-            raise ValueError(
-                f"enqueue: one mark covers at most {MAX_JOBS} jobs or {MAX_BYTES} bytes, found {len(jobs)} jobs of "
-                f"{size} bytes; split them and give each part a mark"
-            )
-        yield jobs
-        return
-    begin = size = 0
-    for end, job in enumerate(jobs):
-        if end > begin and (end - begin >= _STEP_JOBS or size + len(job.row) > _STEP_BYTES):
-            yield jobs[begin:end]
-            begin, size = end, 0
-        size += len(job.row)
-    yield jobs[begin:]
 
 
 def enqueue(

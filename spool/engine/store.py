@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, TypeVar
 
+from batchq.core.chunks import chunked, row_size
 from batchq.core.gates import Admission, GateState
 from batchq.core.json import orjson
-from batchq.core.store import PROMOTE_LIMIT, Limits, Store
+from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Limits, Store
 from batchq.job import (
     Claims,
     Exchange,
@@ -31,6 +32,9 @@ from batchq.spool.engine.schema import sql
 from batchq.tally import BatchStats, NewBatch
 
 T = TypeVar("T")
+
+#: The size of one enqueue transaction, which holds the write lock for about 15 ms.
+_CHUNK_JOBS, _CHUNK_BYTES = 1000, 8 << 20
 
 _PUBLISH = sql(
     "INSERT INTO master(id,until,status) VALUES(?,?,?) "
@@ -63,9 +67,11 @@ class SqlStore(Store):
         if not jobs:
             return words
         self._database.check_room()
-        for step in enqueue.steps(jobs, mark):
+        if mark is not None and len(next(chunked(jobs, row_size))) < len(jobs):
+            raise ValueError(f"{len(jobs)} jobs do not fit one mark: at most {MAX_JOBS}, and {MAX_BYTES} bytes of rows")
+        for chunk in chunked(jobs, row_size, _CHUNK_JOBS, _CHUNK_BYTES):
             with self._database.write(Flush.ACCEPTED) as tx:
-                words += enqueue.enqueue(tx.queue(queue), step, mark, self._limits, max_pending=max_pending)
+                words += enqueue.enqueue(tx.queue(queue), chunk, mark, self._limits, max_pending=max_pending)
         return words
 
     def register(self, queue: str, worker: str, lease_ms: int) -> Word:

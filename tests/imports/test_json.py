@@ -10,8 +10,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from batchq.core.payload import parse
-from batchq.handler import pack_arguments
+from batchq.core.payload import pack_arguments, parse
 from batchq.importing.build import Terms, plain
 from batchq.importing.json_rows import Shapes, read_array, read_json, read_ndjson
 from batchq.importing.rows import Bad, Row, Unreadable

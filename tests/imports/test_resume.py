@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from batchq import App
 from batchq.importing.build import Placed
 from batchq.importing.rows import Bad, Row
 from batchq.importing.run import Counts, Stopped, run
@@ -174,11 +175,11 @@ def test_chunk_that_is_on_its_way_is_in_the_sums(place: Place, end: BaseExceptio
         return "default", NewJob(new_id(), pack_row("load", value))
 
     counts = Counts()
-    with pytest.raises(type(end)):
+    with App(url=place.url, prefix=place.prefix, fallback=False) as app, pytest.raises(type(end)):
         run(
             rows(),
             build,
-            place.store,
+            app.producer,
             "a-lane",
             counts,
             Unheard(),

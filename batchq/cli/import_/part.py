@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from batchq.cli.endings import DONE, FAILED, complain, say
 from batchq.cli.import_.progress import Watch, sums, tell
 from batchq.cli.output import clean, span
-from batchq.core.store import Store
+from batchq.client.producer import Producer
 from batchq.importing.build import Build
 from batchq.importing.lane import Memory
 from batchq.importing.rejects import Rejects
@@ -27,7 +27,7 @@ class Part:
 
     source: Source
     #: None: a dry run.
-    store: Store | None
+    producer: Producer | None
     lane: str
     #: None: it can't go on after an interruption.
     memory: Memory | None
@@ -67,7 +67,7 @@ class Part:
             broken = run(
                 rows,
                 build,
-                self.store,
+                self.producer,
                 self.lane,
                 self.counts,
                 self,
@@ -105,12 +105,12 @@ class Part:
             self.rejects.add(self.source, bad)
 
     def sending(self, queues: list[str]) -> None:
-        if self.store is None:
+        if self.producer is None:
             return
         known = {} if self.memory is None else self.memory.state.baseline
         for queue in queues:
             if queue not in self.baseline:
-                self.baseline[queue] = known.get(queue) or self.store.stats(queue).totals
+                self.baseline[queue] = known.get(queue) or self.producer.store.stats(queue).totals
             known.setdefault(queue, self.baseline[queue])
         if self.memory is not None:
             self.memory.sending()
@@ -143,10 +143,10 @@ class Part:
         if self.as_json:
             event = {"event": "summary", "file": self.source.shown, **sums(self.counts), "end": end}
             event |= {"chunks": self.counts.chunks, "rejects": rejects, "bytes": self.source.read}
-            event |= {"seconds": round(spent_s, 3), "dry_run": self.store is None}
+            event |= {"seconds": round(spent_s, 3), "dry_run": self.producer is None}
             tell(event)
         else:
-            tell(f"{clean(self.source.shown)}: {in_words(self.counts, dry_run=self.store is None)}")
+            tell(f"{clean(self.source.shown)}: {in_words(self.counts, dry_run=self.producer is None)}")
         if rejects is not None:
             say(f"batchq: the rejected rows are in {clean(rejects)}")
         if end in ("interrupted", "failed"):
@@ -155,7 +155,7 @@ class Part:
             say(f"batchq: {clean(self.source.shown)}: was imported before; --restart imports it once more")
 
     def _how_to_go_on(self) -> str:
-        if self.store is None:
+        if self.producer is None:
             return "nothing was changed"
         if self.memory is None:
             return "it was a stream, which can't be read again: import what is left of it by hand"

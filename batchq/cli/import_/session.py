@@ -15,10 +15,11 @@ from batchq.cli.import_.wait import ENDS, wait
 from batchq.cli.output import clean
 from batchq.core.clock import SYSTEM
 from batchq.core.config import masked
+from batchq.core.envelope import check_fire
 from batchq.core.registry import DEFAULT_QUEUE, HandlerSpec, check_name
 from batchq.core.text import utf8
 from batchq.errors import ConfigError
-from batchq.importing.build import Terms, check_delay, enveloped, plain, types_of
+from batchq.importing.build import Terms, enveloped, plain, types_of
 from batchq.importing.formats import Opened, Wanted, check_character, open_rows
 from batchq.importing.lane import Ledger, Memory, default_folder, stream_lane
 from batchq.importing.options import Options
@@ -89,9 +90,12 @@ class Session:
                 # What a delay counts from when it is asked whether it can be stored: the same in every run.
                 terms = self._terms(opened, memory.state.began_ms)
             rejects = self._rejects(source)
+            if not options.dry_run:
+                # Fail on an unusable store before the previous rejects file is removed.
+                _ = app.store
             part = Part(
                 source=source,
-                store=None if options.dry_run else app.store,
+                producer=None if options.dry_run else app.producer,
                 lane=stream_lane() if memory is None else memory.state.lane,
                 memory=memory,
                 rejects=rejects,
@@ -185,10 +189,7 @@ class Session:
                 id_column = str(opened.names.index(id_column) + 1)
             elif not id_column.isdecimal() or int(id_column) < 1:
                 raise ConfigError(f"--id: rows without names count from 1; {id_column!r:.60} is no such number")
-        try:
-            check_delay(options.delay_ms, began_ms)
-        except ValueError as error:
-            raise ConfigError(f"--in: {error}") from error
+        check_fire(began_ms + options.delay_ms, "--in")
         return Terms(
             job=None if options.job is None else check_name(options.job),
             queue=check_queue(queue),

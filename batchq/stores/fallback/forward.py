@@ -10,10 +10,11 @@ with one.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 
 from batchq import log
+from batchq.core.chunks import chunked, row_size
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.store import Ingested, Limits
 from batchq.errors import (
@@ -224,7 +225,7 @@ class Forwarder:
         calls: list[Parcelled] = []
         number = 0
         for (queue, mark), jobs in groups.items():
-            for n, step in enumerate(_steps(jobs)):
+            for n, step in enumerate(chunked(jobs, row_size, STEP_JOBS, STEP_BYTES)):
                 if mark is not None and n:
                     box.set_aside(parcel.name, f"mark: expected on lines of one call, found on {len(jobs)} jobs")
                     return None
@@ -338,18 +339,6 @@ def _check(path: str) -> None:
 
 def _queues(calls: Sequence[Parcelled]) -> Queues:
     return frozenset(call.queue for call in calls)
-
-
-def _steps(jobs: Sequence[NewJob]) -> Iterator[list[NewJob]]:
-    step: list[NewJob] = []
-    size = 0
-    for job in jobs:
-        if step and (len(step) >= STEP_JOBS or size + len(job.row) > STEP_BYTES):
-            yield step
-            step, size = [], 0
-        step.append(job)
-        size += len(job.row)
-    yield step
 
 
 def _is_full(trip: Sequence[tuple[Parcel, list[Parcelled]]]) -> bool:

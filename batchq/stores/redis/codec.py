@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
-from typing import Any, NamedTuple, TypeVar
+from collections.abc import Callable, Sequence
+from typing import Any, NamedTuple
 
+from batchq.core.chunks import chunked
 from batchq.core.gates import OPEN, Gate, GateState
 from batchq.core.json import orjson
-from batchq.core.store import MAX_BYTES, MAX_JOBS
+from batchq.core.store import MAX_JOBS
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Buried, Claim, Completed, Lost, NewJob, Outcome, Released, Retried, Snoozed
 from batchq.lifecycle import Word
@@ -16,8 +17,6 @@ from batchq.stores.redis.executor import Reply
 from batchq.stores.redis.notes import apart, part, read_note, shorten
 from batchq.stores.redis.scripts import Arg
 from batchq.tally import BatchStats, full, over, unpack
-
-_T = TypeVar("_T")
 
 #: The start of the year 9999. Later stored times are damaged and could not be displayed.
 _MAX_MS = 253_370_764_800_000
@@ -83,21 +82,6 @@ OUTCOMES: dict[type, tuple[str, Callable[[Any], list[Arg]], Callable[[Any], int]
     Snoozed: ("snooze", _snooze, _no_bytes),
     Released: ("release", _release, error_bytes),
 }
-
-
-def chunked(items: Sequence[_T], weigh: Callable[[_T], int]) -> Iterator[list[_T]]:
-    """Split items into chunks of at most MAX_JOBS and MAX_BYTES. A larger item gets its own chunk."""
-    chunk: list[_T] = []
-    size = 0
-    for item in items:
-        weight = weigh(item)
-        if chunk and (len(chunk) >= MAX_JOBS or size + weight > MAX_BYTES):
-            yield chunk
-            chunk, size = [], 0
-        chunk.append(item)
-        size += weight
-    if chunk:
-        yield chunk
 
 
 class OutcomeCall(NamedTuple):

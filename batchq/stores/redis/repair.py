@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+from batchq.core.chunks import chunked
 from batchq.lifecycle import TOTALS
 from batchq.stores.redis import codec
 from batchq.stores.redis.reads import RedisReads
@@ -44,7 +45,7 @@ class RedisRepair(RedisReads):
             candidates.difference_update(self._query(queue, ("LRANGE", key, -end - _PAGE, -end - 1))[0])
         return [
             codec.text(job_id)
-            for ids in codec.chunked(sorted(candidates), len)
+            for ids in chunked(sorted(candidates), len)
             for job_id in self._run_with_workers("repair/orphans", queue, [int(repair), len(ids), *ids])[1:]
         ]
 

@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import Any, ClassVar
 
+from batchq.core.chunks import chunked, row_size
 from batchq.core.gates import Admission
 from batchq.core.json import orjson
 from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Traits, Waiter
@@ -54,7 +55,7 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
     ) -> list[Word]:
         if not jobs:
             return []
-        chunks = list(codec.chunked(jobs, lambda job: len(job.row)))
+        chunks = list(chunked(jobs, row_size))
         if mark is not None and len(chunks) > 1:
             raise ValueError(f"{len(jobs)} jobs do not fit one mark: at most {MAX_JOBS}, and {MAX_BYTES} bytes of rows")
         words: list[Word] = []
@@ -195,7 +196,7 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
 
     def reap(self, queue: str, worker: str, outcomes: Sequence[Lost]) -> int:
         left = 0
-        for chunk in list(codec.chunked(outcomes, codec.error_bytes)) or [[]]:
+        for chunk in list(chunked(outcomes, codec.error_bytes)) or [[]]:
             left = int(
                 self._redis.run_script(
                     codec.script_name("reap", chunk, gates=self.meets_gates),
@@ -209,7 +210,7 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
     def admit(self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False) -> list[Word]:
         RedisStore.meets_gates = True
         words: list[Word] = []
-        for chunk in codec.chunked(admissions, lambda one: sum(len(gate.name) + 60 for gate in one.gates)):
+        for chunk in chunked(admissions, lambda one: sum(len(gate.name) + 60 for gate in one.gates)):
             argv = [
                 arg
                 for claim, doors in chunk
@@ -234,7 +235,7 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
             return
         length = int(self._query(queue, ("LLEN", self._keys.of(queue, "pending")))[0])
         most = max(1, WALK // max(1, length))
-        for chunk in codec.chunked(ids, len):
+        for chunk in chunked(ids, len):
             for at in range(0, len(chunk), most):
                 yield chunk[at : at + most]
 
@@ -248,14 +249,14 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
     def requeue(self, queue: str, ids: Sequence[str]) -> list[Word]:
         return [
             word
-            for part in codec.chunked(ids, len)
+            for part in chunked(ids, len)
             for word in codec.read_words(self._redis.run_script("requeue", queue, part))
         ]
 
     def purge(self, queue: str, state: State, ids: Sequence[str]) -> int:
         if state not in (State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD):
             return 0
-        parts = self._walks(queue, ids) if state is State.PENDING else codec.chunked(ids, len)
+        parts = self._walks(queue, ids) if state is State.PENDING else chunked(ids, len)
         return sum(int(self._redis.run_script("purge", queue, [state.value, *part])) for part in parts)
 
     def pause(self, queue: str) -> None:

@@ -15,7 +15,7 @@ import batchq.spool
 from batchq.job import Buried, pack_error
 from batchq.spool import SpoolStore
 from batchq.spool.engine.schema import USER_VERSION
-from batchq.spool.parcel import ROUTE
+from batchq.spool.parcel import FORMAT_KEYS
 from tests.unit.spool.helpers import Q, a_job, claim_all
 
 TEXT = (Path(batchq.spool.__file__).parent / "FORMAT.md").read_text()
@@ -49,7 +49,7 @@ def test_every_file_and_every_key_of_a_line_is_explained(path: Path) -> None:
             # <kind>:<queue>: and the like.
             continue
         assert re.search(rf"\b{re.escape(file.name)}\b", TEXT), file
-    for key in ROUTE - {"t"}:
+    for key in FORMAT_KEYS:
         assert f"`{key}`" in TEXT, key
 
 

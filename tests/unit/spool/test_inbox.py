@@ -117,6 +117,34 @@ def test_dropped_by_hand(store: SpoolStore, path: Path, clock: ManualClock) -> N
     }
 
 
+@pytest.mark.parametrize("indent", [None, 2])
+def test_import_keys_and_a_byte_order_mark_are_accepted(store, path, indent):
+    line = {"job": "send", "queue": Q, "delay": 1.5, "max_attempts": 2, "id": None}
+    put(path, "job.json", json.dumps(line, indent=indent).encode("utf-8-sig"))
+    assert store.sweep_inbox() == Ingested(1, 1, 0)
+    [job] = store.jobs(Q, State.DELAYED).jobs
+    assert (job.since_ms, job.max_attempts) == (store.now_ms() + 1500, 2)
+
+
+@pytest.mark.parametrize(
+    ("extra", "warning"),
+    [
+        ({"priorty": 5}, "unknown key 'priorty'; did you mean priority?"),
+        ({"delay": "soon"}, "delay: expected seconds from 0, found 'soon'"),
+        ({"max": 2, "max_attempts": 3}, "max, max_attempts: use only one of these keys"),
+        ({"job": "any name", "timeout": 2**53, "trace": "00-1-2-01", "state": "dead"}, None),
+    ],
+)
+def test_lines_valid_in_the_first_release_are_kept_and_ignored_keys_reported(store, path, monkeypatch, extra, warning):
+    events = []
+    monkeypatch.setattr(inbox.log, "event", lambda _level, name, **keys: events.append((name, keys["error"])))
+    put(path, "job.json", json.dumps({"job": "send", "queue": Q} | extra))
+    assert store.sweep_inbox() == Ingested(1, 1, 0)
+    [claim] = claim_all(store, "w1")
+    assert json.loads(claim.row) == {"t": store.now_ms(), "job": "send"} | extra
+    assert events == ([("inbox_keys_ignored", warning)] if warning else [])
+
+
 def test_pretty_printed_object_is_one_job(store: SpoolStore, path: Path) -> None:
     """People drop files that their editor has formatted."""
     put(path, "job.json", json.dumps({"id": "a", "queue": Q, "job": "send", "args": [1]}, indent=2))
@@ -189,23 +217,23 @@ def test_same_file_dropped_twice_is_two_parcels(store: SpoolStore, path: Path) -
 BAD_LINES = {
     "no JSON": (b"{job", "line 1: JSON"),
     "no object": (b"[1]", "line 1: expected an object, found list"),
-    "no job": (b'{"args":[]}', "line 1: job: expected the handler's name, a string, found none"),
+    "no job": (b'{"args":[]}', "line 1: job: expected the handler's name, found none"),
     "empty job": (b'{"job":""}', "job: expected the handler's name"),
     "job no string": (b'{"job":5}', "job: expected the handler's name, a string, found 5"),
     "version": (b'{"job":"x","v":2}', "v: expected 1, found 2"),
     "args": (b'{"job":"x","args":{}}', "args: expected a list, found {}"),
     "kwargs": (b'{"job":"x","kwargs":[]}', "kwargs: expected an object"),
     "queue": (b'{"job":"x","queue":"../etc"}', "queue: '../etc' is no queue name"),
-    "queue no string": (b'{"job":"x","queue":null}', "queue: None is no queue name"),
+    "queue no string": (b'{"job":"x","queue":5}', "queue: expected a string"),
     "id": (b'{"job":"x","id":"a b"}', "job_id: 'a b' is no id"),
-    "id null": (b'{"job":"x","id":null}', "job_id: None is no id"),
+    "id number": (b'{"job":"x","id":5}', "id: expected a string"),
     "priority": (b'{"job":"x","priority":101}', "priority: expected a whole number from -100 to 100"),
     "priority bool": (b'{"job":"x","priority":true}', "priority: expected a whole number"),
     "at float": (b'{"job":"x","at":1.5}', "at: expected a whole number"),
     "at late": (b'{"job":"x","at":%d}' % (MAX_FIRE_MS + 1), "at: expected a whole number from 0 to 2199023255551"),
-    "delay late": (b'{"job":"x","delay_ms":%d}' % MAX_FIRE_MS, "delay_ms: expected a whole number"),
+    "delay late": (b'{"job":"x","delay_ms":%d}' % MAX_FIRE_MS, "after 7 September 2039"),
     "delay negative": (b'{"job":"x","delay_ms":-1}', "delay_ms: expected a whole number"),
-    "both": (b'{"job":"x","delay_ms":1,"at":1}', "at, delay_ms: expected one of the two, found both"),
+    "both": (b'{"job":"x","delay_ms":1,"at":1}', "at, delay_ms: use only one of these keys"),
     "max": (b'{"job":"x","max":0}', "max: expected a whole number from 1"),
     "max huge": (b'{"job":"x","max":99999999999999999999}', "line 1:"),
     "mark": (b'{"job":"x","mark":["a"]}', "mark: expected [lane, call]"),

@@ -1,0 +1,46 @@
+"""Splits work into chunks that one store call can carry."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
+
+from batchq.core.store import MAX_BYTES, MAX_JOBS
+from batchq.job import NewJob
+
+T = TypeVar("T")
+
+
+def row_size(job: NewJob) -> int:
+    return len(job.row)
+
+
+def chunked(
+    items: Iterable[T],
+    size_of: Callable[[T], int],
+    max_items: int = MAX_JOBS,
+    max_bytes: int = MAX_BYTES,
+    *,
+    flush_on: type[Exception] = Exception,
+) -> Iterator[list[T]]:
+    """Yield non-empty chunks. An item larger than `max_bytes` gets its own chunk.
+
+    If `items` raises `flush_on`, the partial chunk is yielded before the error propagates. Imports and forwarding
+    derive idempotency keys from chunk numbers, so the boundaries must not change between releases.
+    """
+    chunk: list[T] = []
+    total = 0
+    try:
+        for item in items:
+            size = size_of(item)
+            if chunk and (len(chunk) >= max_items or total + size > max_bytes):
+                yield chunk
+                chunk, total = [], 0
+            chunk.append(item)
+            total += size
+    except flush_on:
+        if chunk:
+            yield chunk
+        raise
+    if chunk:
+        yield chunk

@@ -1,0 +1,193 @@
+"""Builds new jobs, from a call or from an envelope: the JSON object that describes a job in an import or inbox file."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping, Sequence
+from datetime import UTC, datetime, timedelta
+from typing import Any, NamedTuple
+
+from batchq.core.arity import Arity
+from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.payload import pack_arguments, pack_fields, pack_parsed_arguments
+from batchq.core.registry import DEFAULT_QUEUE, NAME, JobOptions
+from batchq.core.setting_types import MAX_COUNT
+from batchq.errors import ConfigError
+from batchq.job import NewJob, new_id, pack_row
+
+#: A (delay_ms, fire_ms) pair that overrides the options for one job.
+When = tuple[int, int | None] | None
+
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_MS = timedelta(milliseconds=1)
+
+
+def fire_ms_of(at: object) -> int:
+    """Convert an aware datetime to a due time, rounded up to a millisecond. Raises ConfigError."""
+    if not isinstance(at, datetime):
+        raise ConfigError(f"at: expected an aware datetime, found {type(at).__name__}. For a delay, use enqueue_in.")
+    if at.utcoffset() is None:
+        raise ConfigError(f"at: {at.isoformat()} has no time zone. Use datetime.now(UTC) or pass tzinfo.")
+    return check_fire(-((_EPOCH - at) // _MS), "at")
+
+
+def check_fire(fire_ms: int, name: str) -> int:
+    """Return the due time. Raises ConfigError if it is too late to be stored."""
+    if fire_ms > MAX_FIRE_MS:
+        raise ConfigError(f"{name}: cannot schedule a job after 7 September 2039. Choose an earlier time.")
+    return fire_ms
+
+
+class JobBuilder:
+    """Builds the jobs of one handler with one set of options. `pack` serializes the arguments as row fields."""
+
+    def __init__(
+        self,
+        name: str,
+        options: JobOptions,
+        arity: Arity | None = None,
+        pack: Callable[[Sequence[Any], Mapping[str, Any]], bytes] = pack_arguments,
+    ) -> None:
+        self._name, self._options, self._arity, self._pack = name, options, arity, pack
+        #: The start of every row, without the closing brace.
+        self.head = pack_row(
+            name, max_attempts=options.max_attempts, timeout_ms=options.timeout_ms, keep_ms=options.keep_ms
+        )[:-1]
+
+    def build(
+        self,
+        args: Sequence[Any],
+        kwargs: Mapping[str, Any],
+        job_id: str | None,
+        max_payload: int,
+        fields: bytes = b"",
+        when: When = None,
+    ) -> NewJob:
+        """`fields` are extra row fields from `pack_fields`.
+
+        Raises TypeError or ValueError for invalid arguments, and ConfigError if the job is too large.
+        """
+        if self._arity is not None:
+            self._arity.check(args, kwargs)
+        row = self.head + fields + self._pack(args, kwargs)
+        if len(row) > max_payload:
+            raise ConfigError(
+                f"{self._name}: this job takes {len(row)} bytes, but max_payload is {max_payload}. "
+                "Store the data elsewhere and pass a reference, or raise max_payload."
+            )
+        options = self._options
+        delay_ms, fire_ms = when or (options.delay_ms, options.fire_ms)
+        return NewJob(job_id or new_id(), row, options.priority, delay_ms, fire_ms, job_id is not None)
+
+
+class Key(NamedTuple):
+    """The valid values of an envelope key."""
+
+    expected: str
+    accepts: Callable[[Any], object]
+
+
+def integer(least: int, most: int) -> Key:
+    return Key(f"a whole number from {least} to {most}", lambda value: type(value) is int and least <= value <= most)
+
+
+_STRING = Key("a string", lambda value: type(value) is str)
+_TIME = integer(0, MAX_FIRE_MS)
+_TEN_YEARS_MS = 3660 * 86_400_000
+
+#: Keys that are copied to the row unchanged.
+_ROW_KEYS = {"trace": _STRING}
+KEYS: dict[str, Key] = {
+    "v": Key("1", lambda value: type(value) is int and value == 1),
+    "job": Key("the handler's name", lambda value: type(value) is str and NAME.fullmatch(value)),
+    "args": Key("a list", lambda value: type(value) is list),
+    "kwargs": Key("an object", lambda value: type(value) is dict),
+    "id": _STRING,
+    "queue": _STRING,
+    "priority": integer(-100, 100),
+    "delay": Key("seconds from 0", lambda value: type(value) in (int, float) and 0 <= value <= MAX_FIRE_MS // 1000),
+    "delay_ms": _TIME,
+    "at": Key(f"{_TIME.expected} or an ISO 8601 time", lambda value: type(value) is str or _TIME.accepts(value)),
+    "fire_ms": _TIME,
+    "max": integer(1, MAX_COUNT),
+    "max_attempts": integer(1, MAX_COUNT),
+    "timeout": integer(1, _TEN_YEARS_MS),
+    "keep": integer(0, _TEN_YEARS_MS),
+    "given": Key("true or false", lambda value: type(value) is bool),
+    **_ROW_KEYS,
+}
+#: Keys with a job's history, as `batchq export` and `batchq jobs --json` write them. They do not affect a new job.
+_HISTORY = frozenset(
+    (
+        *("state", "attempts", "attempt", "enqueued_ms", "forgiven", "crashes", "lost", "error", "errors", "reason"),
+        *("died_ms", "worker", "cancel", "result", "expires_ms", "since", "t", "batch"),
+    )
+)
+_EXCLUSIVE = (frozenset(("delay", "delay_ms", "at", "fire_ms")), frozenset(("max", "max_attempts")))
+
+
+def parse_envelope(
+    envelope: object,
+    defaults: JobOptions,
+    *,
+    now_ms: int,
+    max_payload: int,
+    handler: str | None = None,
+    keys: Mapping[str, Key] = KEYS,
+    on_unknown: Callable[[str], object] | None = None,
+) -> tuple[str, NewJob]:
+    """Return the queue and the job of a parsed envelope. Null counts as absent. Raises ValueError or ConfigError.
+
+    An unknown key is an error. With `on_unknown`, it is reported to that function and kept in the row instead.
+    """
+    if type(envelope) is not dict:
+        raise ValueError(f"expected an object, found {type(envelope).__name__}")
+    line: dict[str, Any] = {}
+    fields: dict[str, Any] = {}
+    for key, value in envelope.items():
+        if (rule := keys.get(key)) is None:
+            if value is not None and key not in _HISTORY:
+                if on_unknown is None:
+                    raise ValueError(describe_unknown(key))
+                on_unknown(key)
+            if on_unknown is not None:
+                fields[key] = value
+        elif value is not None:
+            if not rule.accepts(value):
+                raise ValueError(f"{key}: expected {rule.expected}, found {value!r:.60}")
+            (fields if key in _ROW_KEYS else line)[key] = value
+    for group in _EXCLUSIVE:
+        if len(found := group.intersection(line)) > 1:
+            raise ValueError(f"{', '.join(sorted(found))}: use only one of these keys")
+    if (name := line.get("job", handler)) is None:
+        raise ValueError("job: expected the handler's name, found none")
+    at = line.get("at", line.get("fire_ms"))
+    if type(at) is str:
+        try:
+            at = fire_ms_of(datetime.fromisoformat(at))
+        except ValueError:
+            raise ValueError(f"at: expected an ISO 8601 time with a time zone, found {at!r:.60}") from None
+    delay_ms = math.ceil(line["delay"] * 1000) if "delay" in line else line.get("delay_ms", defaults.delay_ms)
+    attempts = line.get("max", line.get("max_attempts", defaults.max_attempts))
+    options = JobOptions(
+        queue=line.get("queue", defaults.queue),
+        priority=line.get("priority", defaults.priority),
+        job_id=line.get("id"),
+        max_attempts=attempts and min(attempts, MAX_COUNT),
+        timeout_ms=line.get("timeout"),
+        keep_ms=line.get("keep"),
+        delay_ms=delay_ms if at is None else 0,
+        fire_ms=at,
+    )
+    if options.delay_ms:
+        check_fire(now_ms + delay_ms, "delay")
+    builder = JobBuilder(name, options, None, pack_parsed_arguments)
+    job = builder.build(line.get("args", ()), line.get("kwargs", {}), options.job_id, max_payload, pack_fields(fields))
+    return options.queue or DEFAULT_QUEUE, job
+
+
+def describe_unknown(key: str) -> str:
+    from difflib import get_close_matches
+
+    near = get_close_matches(key[:60], KEYS, n=1)
+    return f"unknown key {key!r:.60}; " + (f"did you mean {near[0]}?" if near else "put arguments in args or kwargs")
