@@ -8,7 +8,7 @@ import sys
 from batchq.errors import StoreCorrupt, StoreError, StoreFull, StoreUnavailable, StoreVersion
 from batchq.spool.disk import fs, reserve
 from batchq.spool.disk.layout import Layout
-from batchq.spool.engine.schema import APPLICATION_ID, MIGRATIONS, USER_VERSION, create
+from batchq.spool.engine.schema import APPLICATION_ID, MIGRATIONS, USER_VERSION, add_missing_tables, create
 
 #: A foreign shell is not behind the gate: how long its lock is waited for.
 BUSY_S = 30.0
@@ -63,6 +63,7 @@ def _connect(layout: Layout) -> sqlite3.Connection:
         elif version < USER_VERSION:
             _keep(db, layout, version)
             _migrate(db, version)
+        add_missing_tables(db)
     except BaseException as error:
         if db is not None:
             db.close()

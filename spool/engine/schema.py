@@ -114,6 +114,17 @@ MIGRATIONS: Final[dict[int, tuple[str, ...]]] = {
     2: _GATES,
 }
 
+#: Tables that 0.1.0 does not know, each with the statements that create it and its indexes. They are added on open and
+#: leave USER_VERSION unchanged, because raising it stops running 0.1.0 workers from recording their outcomes.
+#: Dump and salvage need each table to have a primary key, and its BLOB columns to hold UTF-8.
+ADDED_TABLES: Final[dict[str, tuple[str, ...]]] = {
+    "unique_key": (
+        """CREATE TABLE unique_key(
+ queue TEXT NOT NULL, key TEXT NOT NULL, id TEXT NOT NULL,
+ PRIMARY KEY(queue, key)) WITHOUT ROWID""",
+    ),
+}
+
 #: Every statement that the engine sends, in the order of import. A test asks SQLite for the plan of each.
 STATEMENTS: Final[list[str]] = []
 
@@ -139,7 +150,21 @@ def connect_in_memory() -> sqlite3.Connection:
     """Return an empty in-memory database."""
     db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
     create(db)
+    add_missing_tables(db)
     return db
+
+
+def add_missing_tables(db: sqlite3.Connection) -> None:
+    """Create the missing ADDED_TABLES in one transaction. The caller holds the write lock."""
+    existing = {name for (name,) in db.execute(whole("SELECT name FROM sqlite_master"))}
+    missing = [
+        statement for name, statements in ADDED_TABLES.items() if name not in existing for statement in statements
+    ]
+    if missing:
+        with db:
+            db.execute("BEGIN IMMEDIATE")
+            for statement in missing:
+                db.execute(statement)
 
 
 def create(db: sqlite3.Connection) -> None:

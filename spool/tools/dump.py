@@ -19,12 +19,16 @@ from batchq.errors import ConfigError, StoreError
 from batchq.lifecycle import State
 from batchq.spool.disk.database import FileDatabase
 from batchq.spool.engine.database import Flush
-from batchq.spool.engine.schema import STATE, STATE_OF, USER_VERSION, whole
+from batchq.spool.engine.schema import ADDED_TABLES, STATE, STATE_OF, USER_VERSION, whole
 from batchq.spool.tools import faults
 
 VERSION: Final = 1
 #: What is carried over. What the masters said of themselves is not: they say it again.
-TABLES: Final = ("tally", "batch", "lease", "mark", "gone", "gate", "guest", "waiter", "passed", "visit", "turn", "job")
+TABLES: Final = (
+    *("tally", "batch", "lease", "mark", "gone", "gate", "guest", "waiter", "passed", "visit", "turn"),
+    *ADDED_TABLES,
+    "job",
+)
 _NOTE: Final = ("reason", "errors", "result")
 
 _ALL = {name: whole(f"SELECT * FROM {name}") for name in TABLES if name != "job"}
@@ -94,7 +98,7 @@ def load(database: FileDatabase, lines: Iterable[bytes]) -> int:
                 f"spool: {database.layout.root}: expected an empty spool to load into, found one that was used; "
                 "give a new directory"
             )
-        columns = {table: frozenset(columns_of(tx.db, table)) for table in TABLES}
+        columns = {table: {row[1]: row[2] for row in tx.db.execute(f"PRAGMA table_info({table})")} for table in TABLES}
         begun = False
         for number, line in enumerate(lines, 1):
             if not line.strip():
@@ -121,7 +125,7 @@ def _check_head(fields: dict[str, Any]) -> None:
         raise ValueError(f"expected schema {USER_VERSION} or older, found {fields.get('schema')!r:.40}")
 
 
-def _insert(db: sqlite3.Connection, fields: dict[str, Any], columns: dict[str, frozenset[str]]) -> int:
+def _insert(db: sqlite3.Connection, fields: dict[str, Any], columns: dict[str, dict[str, str]]) -> int:
     table = fields.pop("table")
     if table not in columns:
         raise ValueError(f"table: expected one of {', '.join(TABLES)}, found {table!r:.60}")
@@ -130,9 +134,10 @@ def _insert(db: sqlite3.Connection, fields: dict[str, Any], columns: dict[str, f
         fields["row"] = _row_of(fields["row"])
         fields["state"] = STATE[State(fields["state"])] if isinstance(fields["state"], str) else fields["state"]
         fields["noted"] = 0 if note is None else 1
-    elif table == "batch":
-        fields |= {name: fields[name].encode() for name in ("on_complete", "on_success")}
-    unknown = sorted(set(fields) - columns[table])
+    for name, value in fields.items():
+        if columns[table].get(name) == "BLOB" and value is not None and not isinstance(value, bytes):
+            fields[name] = value.encode()
+    unknown = sorted(fields.keys() - columns[table].keys())
     if unknown:
         raise ValueError(f"{table}: knows no {unknown[0]!r:.60}; it has {', '.join(sorted(columns[table]))}")
     names = list(fields)

@@ -42,19 +42,6 @@ _KNOWN = (
 )
 _RANGE = whole("SELECT {1} FROM {0} NOT INDEXED WHERE seq BETWEEN ? AND ? ORDER BY seq LIMIT ?")
 _ORDERED = whole("SELECT {1} FROM {0} ORDER BY {2}")
-_KEYS = {
-    "tally": "queue",
-    "batch": "queue,id",
-    "lease": "queue,worker",
-    "mark": "queue,lane",
-    "gone": "queue,id",
-    "gate": "queue,name",
-    "guest": "queue,id",
-    "waiter": "queue,gate,place",
-    "passed": "queue,gate,at,id,token",
-    "visit": "queue,gate",
-    "turn": "queue",
-}
 
 
 class Salvaged(NamedTuple):
@@ -195,8 +182,9 @@ def _end(db: sqlite3.Connection, table: str, which: str, hidden: int) -> int | N
 
 def _by_key(db: sqlite3.Connection, table: str, names: list[str], torn: list[str]) -> Iterator[tuple[Any, ...]]:
     """The rows of a table without row ids: from its beginning to the damage, and from its end."""
+    primary_key = sorted((row[5], row[1]) for row in db.execute(f"PRAGMA table_info({table})") if row[5])
     for order in ("", " DESC"):
-        keys = ",".join(f"{key}{order}" for key in _KEYS[table].split(","))
+        keys = ",".join(f"{key}{order}" for _, key in primary_key)
         try:
             yield from db.execute(_ORDERED.format(table, ",".join(names), keys))
         except sqlite3.DatabaseError:

@@ -26,6 +26,11 @@ _INCLUDE = re.compile(r"^ *--! include (\w+)\n", re.MULTILINE)
 _KEY = re.compile(r"^--\s+(?:KEYS\s+)?(\d+)\s+(\w+)\s+(LIST|SET|ZSET|HASH|STRING)\b", re.MULTILINE)
 _REST = re.compile(r"^--\s+(?:KEYS\s+)?(\d+)\.\.\s+(\w+)\s+(?:LIST|SET|ZSET|HASH|STRING)\b", re.MULTILINE)
 
+#: Lines that start with `--+` are comments to the loader of 0.1.0, which rejects keys that it does not know.
+_ADDED_DIRECTIVE = re.compile(r"^( *)--\+ (?=include |check |key )", re.MULTILINE)
+_ADDED_CODE = re.compile(r"^( *)--\+ ", re.MULTILINE)
+_ADDED_KEY = re.compile(r"^ *--! key (\w+)", re.MULTILINE)
+
 #: A command in the text of a script.
 COMMAND = re.compile(r"redis\.call\('(\w+)'")
 #: Where a script looks at keys before it writes. Redis keeps the writes of one that fails half-way: a key of another
@@ -102,7 +107,7 @@ def _sources() -> dict[str, str]:
 
 
 def _read(name: str) -> str:
-    return _sources()[f"{name}.lua"]
+    return _ADDED_CODE.sub(r"\1", _ADDED_DIRECTIVE.sub(r"\1--! ", _sources()[f"{name}.lua"]))
 
 
 def expand(name: str, replaced: Mapping[str, str] | None = None) -> str:
@@ -173,8 +178,11 @@ def load(name: str, replaced: Mapping[str, str] | None = None) -> Script:
     if plain != name:
         keys |= {key: kind for key, kind in _keys_of("admit")[0].items() if key not in keys}
         text = _gate(plain, text, keys, replaced)
+    added = {key: QUEUE_KEYS[key] for key in _ADDED_KEY.findall(text)}
+    keys |= added
     looks = {key: _lua_probe(kind, n) for n, (key, kind) in enumerate(keys.items(), 1)}
     prelude = f"local FORMAT_VERSION, VERSION_KEY = {version.FORMAT_VERSION}, KEYS[{len(keys) + 1}]\n"
+    prelude += "".join(f"local {key.upper()}_KEY = KEYS[{n}]\n" for n, key in enumerate(keys, 1) if key in added)
     prelude += _read("include/version")
     data = (prelude + _CHECK.sub(lambda match: _look(looks, match[1]), text)).encode()
     return Script(plain.rpartition("/")[2], data, sha1(data).hexdigest(), (*keys, "version"), each)

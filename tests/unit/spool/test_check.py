@@ -21,7 +21,7 @@ from batchq.spool.disk import fs
 from batchq.spool.disk.database import FileDatabase
 from batchq.spool.tools import dump, maintenance
 from batchq.spool.tools.check import Finding, Level, check, is_well
-from batchq.spool.tools.salvage import _KEYS, salvage
+from batchq.spool.tools.salvage import salvage
 from batchq.tally import NewBatch
 from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all
 
@@ -232,7 +232,6 @@ def test_dump_and_salvage_know_every_table(path: Path) -> None:
     tables = {name for (name,) in db.execute("SELECT name FROM sqlite_master WHERE type='table'")}
     db.close()
     assert set(dump.TABLES) | {"note", "master"} == tables
-    assert set(_KEYS) | {"job", "note", "master"} == tables
 
 
 # -- dump and load ---------------------------------------------------------------------------------------------------
