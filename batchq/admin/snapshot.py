@@ -124,8 +124,7 @@ class Poller(threading.Thread):
             try:
                 action = self._actions.get(timeout=max(0.0, due - SYSTEM.monotonic()))
             except queue.Empty:
-                self.poll()
-                due = SYSTEM.monotonic() + max(self._every_s, self._spent / BUDGET)
+                due = self.poll() + SYSTEM.monotonic()
                 continue
             if action is None:
                 return
@@ -142,8 +141,8 @@ class Poller(threading.Thread):
             self.snapshot.message, self.snapshot.message_at = message, SYSTEM.monotonic()
         self.snapshot.revision += 1
 
-    def poll(self) -> None:
-        """Refresh the snapshot once."""
+    def poll(self) -> float:
+        """Refresh the snapshot once, and return the seconds to wait before the next poll."""
         snapshot = self.snapshot
         self._spent = 0.0
         try:
@@ -159,6 +158,7 @@ class Poller(threading.Thread):
             if (local := self._local()) is not None:
                 self._set_masters([local], by_socket=True)
         snapshot.revision += 1
+        return max(self._every_s, self._spent / BUDGET)
 
     def _read_store(self) -> None:
         store, snapshot, now = self._store, self.snapshot, SYSTEM.monotonic()

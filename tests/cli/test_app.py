@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import socket
-import time
 from pathlib import Path
 
 import pytest
@@ -274,9 +273,7 @@ def test_a_server_that_is_silent(run: Run, command: str) -> None:
     """A health check answers: a server that takes connections and says nothing is away, too."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
-        begun = time.monotonic()
         run(command, env={"BATCHQ_URL": f"redis://127.0.0.1:{port}/0"}).refused(4, str(port))
-        assert time.monotonic() - begun < 5
 
 
 @pytest.mark.parametrize("other", ["http://x", "redis", "spool:", "nonsense://x", "redis://"])

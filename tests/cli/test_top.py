@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
+from itertools import takewhile
 from pathlib import Path
 
 import pytest
 import redis
 
+from batchq.admin import snapshot
+from batchq.core.clock import ManualClock
 from batchq.core.config import Settings
 from batchq.stores.factory import open_store
-from tests.process.rig import until
 from tests.servers import Server, flavours
 
 from .conftest import BATCHQ, Run, Scene, environment
@@ -126,37 +127,23 @@ def test_the_server_goes_and_comes(own_server: Server, here: Path) -> None:
     store.close()
 
 
-def test_it_sends_few_commands(own_server: Server, here: Path) -> None:
-    """Less than 20 a second, however many queues there are."""
-    store = open_store(own_server.url, Settings())
-    scene = Scene(store)
-    for number in range(50):
-        scene.delayed(f"p{number}", f"q{number}")
-    store.close()
-    sent: list[float] = []
-    with redis.Redis.from_url(own_server.url) as client, client.monitor() as monitor:
-
-        def count() -> None:
-            for command in monitor.listen():
-                if command["client_type"] != "lua" and "stop" not in command["command"]:
-                    sent.append(float(command["time"]))
-                elif "stop" in command["command"]:
-                    return
-
-        counting = threading.Thread(target=count)
-        counting.start()
-        command = [*BATCHQ, "top", "--every", "500ms"]
-        with Terminal(command, environment(BATCHQ_URL=own_server.url), here) as shown:
-            shown.until("delayed 50")
-            # What the start asks for is over.
-            first = len(sent)
-            until(lambda: shown.read() is None or sent[-1] - sent[first - 1] > 4, "four seconds have gone by", 30)
-            shown.press("q")
-            assert shown.wait() == 0
-        client.echo("stop")
-        counting.join(10)
-    seconds = sent[-2] - sent[first - 1]
-    assert (len(sent) - first) / seconds < 20
+def test_polling_stays_within_the_command_budget(own_server: Server, monkeypatch) -> None:
+    """One simulated minute over 50 queues, counted by the server."""
+    clock = ManualClock()
+    monkeypatch.setattr(snapshot, "SYSTEM", clock)
+    with closing(open_store(own_server.url, Settings())) as store, redis.Redis.from_url(own_server.url) as client:
+        for number in range(50):
+            Scene(store).delayed(f"p{number}", f"q{number}")
+        poller = snapshot.Poller(store, own_server.url, 0.5, lambda: None)
+        with client.monitor() as monitor:
+            start = clock.monotonic()
+            while clock.monotonic() - start < 60:
+                clock.advance(poller.poll() * 1000)
+            client.echo("stop")
+            commands = takewhile(lambda command: command["command"] != "ECHO stop", monitor.listen())
+            sent = sum(command["client_type"] != "lua" for command in commands)
+    assert [queue.stats.counts["delayed"] for queue in poller.snapshot.queues.values()] == [1] * 50
+    assert sent < 20 * 60
 
 
 def test_looking_makes_no_spool(here: Path, tmp_path: Path) -> None:

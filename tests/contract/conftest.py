@@ -54,10 +54,12 @@ class Ground:
             return MemoryStore(limits=limits, clock=self._clock)
         if self.kind == "spool":
             return SpoolStore(self._folder / name, limits=limits, clock=self._clock)
-        return RedisStore(self._servers.get(self.kind).url, prefix=name, limits=limits, clock_offset=True)
+        server = self._servers.get(self.kind)
+        server.client.set(f"{name}:clock-frozen", self._clock.now_us(), nx=True)
+        return RedisStore(server.url, prefix=name, limits=limits, clock_offset=True, patience_s=60)
 
     def advance(self, ms: float) -> None:
-        """Moves the clock of every store of this test. Redis' clock also runs by itself: stay away from the borders."""
+        """Move the clock of every store in this test. No clock moves otherwise."""
         self._clock.advance(ms)
         if self.kind in FLAVOURS:
             # The server's clock can't be moved: the scripts of such a store add this key to it, in microseconds.

@@ -31,8 +31,8 @@ from batchq.lifecycle import COUNTED, TOTALS, State, Word, unaccounted
 #: The queue of most tests.
 Q = "mail"
 LEASE_MS = 15_000
-#: Redis' clock runs on while a test does: two readings of one instant differ by less than this.
-DRIFT_MS = 2_000
+#: Stores round times to whole milliseconds, some up and some down.
+DRIFT_MS = 2
 #: How long a test waits for what must come.
 DEADLINE_S = 10.0
 DAY_MS = 86_400_000

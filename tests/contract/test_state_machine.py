@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from typing import Any
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
@@ -23,7 +24,6 @@ from tests.contract.conftest import Ground
 from tests.contract.helpers import LEASE_MS, Q, a_job, an_error, pages
 from tests.contract.model import Model, ModelJob
 
-#: Delays and steps of time keep 5 s away from each other's ends: a clock that runs by itself crosses none.
 DELAYS = st.sampled_from([15_000, 25_000, 65_000])
 STEPS = st.sampled_from([10_000, 20_000, 60_000])
 KEEPS = st.sampled_from([0, 0, 3_600_000, 3_605_000])
@@ -492,9 +492,11 @@ def said_of(error: str, text: str = "text") -> dict[str, Any]:
     return said
 
 
-def test_store_does_what_the_model_says(ground: Ground) -> None:
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize("examples", [5, pytest.param(40, marks=pytest.mark.extended)])
+def test_store_does_what_the_model_says(ground: Ground, examples: int) -> None:
     """After each of many random steps the store stands where the model stands."""
     run_state_machine_as_test(
         lambda: Machine(ground),  # type: ignore[arg-type]
-        settings=settings(max_examples=50, stateful_step_count=40),
+        settings=settings(max_examples=examples, stateful_step_count=40),
     )

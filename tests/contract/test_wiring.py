@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import inspect
-import os
 import re
-import subprocess
-import sys
-from collections import defaultdict
+from importlib import import_module
 from pathlib import Path
 
 import pytest
@@ -17,7 +14,6 @@ from batchq.lifecycle import VERBS
 from batchq.spool import SpoolStore
 from batchq.stores.memory import MemoryStore
 from batchq.stores.redis.store import RedisStore
-from tests.contract.conftest import STORES
 
 ROOT = Path(__file__).parents[2]
 HERE = Path(__file__).parent
@@ -91,26 +87,9 @@ def test_every_store_has_every_method_with_the_contract_s_arguments(store: type[
         ], f"{store.__name__}.{name}"
 
 
-def test_every_contract_test_is_collected_for_every_store() -> None:
-    """A behaviour is tested on all stores or on none."""
-    answer = subprocess.run(
-        [sys.executable, "-m", "pytest", "--collect-only", "-q", "-o", "addopts=", "-p", "no:cacheprovider", str(HERE)],
-        cwd=ROOT,
-        env=os.environ | {"PYTEST_ADDOPTS": ""},
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert answer.returncode == 0, answer.stdout + answer.stderr
-    found: dict[str, list[str]] = defaultdict(list)
-    for line in answer.stdout.splitlines():
-        if "::" not in line or any(name in line for name in ONCE):
-            continue
-        test, _, parameters = line.partition("[")
-        words = parameters.rstrip("]").split("-")
-        stores = [word for word in words if word in STORES]
-        rest = "-".join(word for word in words if word not in STORES)
-        found[f"{test}[{rest}]"] += stores or ["none"]
-    assert len(found) > 200
-    assert {test: stores for test, stores in found.items() if sorted(stores) != sorted(STORES)} == {}
+def test_every_contract_test_runs_on_every_store():
+    """These three fixtures are parametrized by store."""
+    modules = [import_module(f"{__package__}.{path.stem}") for path in HERE.glob("test_*.py") if path.name not in ONCE]
+    tests = [test for module in modules for name, test in vars(module).items() if name.startswith("test_")]
+    assert len(tests) > 200
+    assert [test for test in tests if not {"ground", "store", "clock"} & set(inspect.signature(test).parameters)] == []

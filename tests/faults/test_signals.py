@@ -11,6 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
+from itertools import count
 from types import FrameType
 from typing import Any
 
@@ -76,10 +77,12 @@ def test_exception_of_a_signal_never_gives_one_call_the_answer_of_another(
     dice = random.Random(20260101)
     sure, struck = [], 0
     store.enqueue(Q, [NewJob("first", pack_row("send"))])
-    for n in range(600):
+    for n in count():
+        if struck > 50 and len(sure) > 50:
+            break
         job = f"job-{n}"
         try:
-            striker.order(dice.uniform(0.0, 0.0008))
+            striker.order(dice.uniform(0.0, 0.0008) * dice.choice([0.1, 1, 10]))
             store.enqueue(Q, [NewJob(job, pack_row("send", [n]))])
             sure.append(job)
             found = store.get(Q, job)
@@ -93,8 +96,6 @@ def test_exception_of_a_signal_never_gives_one_call_the_answer_of_another(
         first = store.get(Q, "first")
         assert first is not None
         assert first.id == "first"
-    assert struck > 50, "the strikes hit nothing"
-    assert len(sure) > 50, "the strikes hit everything"
     stats = store.stats(Q)
     assert unaccounted(stats.counts, stats.totals) == 0
     names: list[str] = []

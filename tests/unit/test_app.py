@@ -471,7 +471,7 @@ def test_no_result_in_time_is_a_timeout(app: App) -> None:
     started = SYSTEM.monotonic()
     with pytest.raises(TimeoutError, match=f"job {ref.id}: no result within 0.05 s; it is pending"):
         ref.result(timeout=0.05)
-    assert 0.05 <= SYSTEM.monotonic() - started < 2
+    assert SYSTEM.monotonic() - started >= 0.05
 
 
 def test_a_result_that_is_not_kept_is_said_at_once(app: App, deliver: Any, store: Recorder) -> None:

@@ -11,6 +11,7 @@ import pytest
 import tenacity
 
 import batchq
+from batchq.core.clock import ManualClock
 from batchq.errors import (
     ConfigError,
     InternalError,
@@ -92,8 +93,8 @@ def test_no_job_retry_passes_through_the_policy(
 def test_calls_wait_for_a_server_that_is_away_until_they_are_told_not_to(nowhere: str) -> None:
     """Workers: for ever, in growing steps, and no longer than they are wanted."""
     links = links_to(nowhere, None)
-    began, tries = time.monotonic(), 0
-    links.give_up = lambda: time.monotonic() - began > 0.5
+    tries = 0
+    links.give_up = lambda: tries == 5
 
     def exchange(link: Link, again: bool) -> list[Reply]:
         nonlocal tries
@@ -103,64 +104,67 @@ def test_calls_wait_for_a_server_that_is_away_until_they_are_told_not_to(nowhere
 
     with pytest.raises(StoreUnavailable, match=r"^redis at [\d.:]+: Connection refused; is the server up"):
         links.run(exchange)
-    assert 0.5 < time.monotonic() - began < 1.5
-    assert 3 < tries < 60
+    assert tries == 5
 
 
-@pytest.mark.parametrize("patience_s", [0.2, 0.5])
-def test_patience_bounds_a_call_to_a_server_that_refuses(nowhere: str, patience_s: float) -> None:
-    """Producers."""
-    links = links_to(nowhere, patience_s)
-    began = time.monotonic()
-    with pytest.raises(StoreUnavailable) as away:
-        links.run(ping)
-    assert time.monotonic() - began < patience_s + 1
-    assert away.value.maybe is False
+@pytest.fixture
+def clock(monkeypatch):
+    """Replace the retry policy's clock with one that only its sleeps advance. Sockets never reach their deadline."""
+    clock = ManualClock()
+    clock.advance((time.monotonic() + 3600) * 1000)
+    monkeypatch.setattr(connect, "monotonic", clock.monotonic)
+    monkeypatch.setattr(connect, "sleep", lambda seconds: clock.advance(seconds * 1000 + 0.001))
+    return clock
+
+
+@pytest.mark.parametrize("patience_s", [5, 20])
+def test_retries_end_at_the_deadline(nowhere, clock, patience_s):
+    began = clock.monotonic()
+    with pytest.raises(StoreUnavailable) as failure:
+        links_to(nowhere, patience_s).run(ping)
+    assert 0 < clock.monotonic() - began < patience_s + 0.01
+    assert failure.value.maybe is False
 
 
 @pytest.mark.parametrize("opened", [False, True])
 def test_patience_bounds_a_call_to_a_server_that_is_silent(redis_server: Server, opened: bool) -> None:
     """Less than the socket's own time-out; what was sent may have been done."""
     with Proxy(redis_server.port) as proxy:
-        links = links_to(proxy.url, 0.3)
+        links = links_to(proxy.url, None, socket_timeout_s=3600)
         if opened:
             links.run(ping)
+        links.patience_s = 0.3
         proxy.silent = True
         began = time.monotonic()
         with pytest.raises(StoreUnavailable) as away:
             links.run(ping)
-        assert 0.25 < time.monotonic() - began < 2
+        assert time.monotonic() - began > 0.25
         # The handshake of a new connection says nothing about the call.
         assert away.value.maybe is opened
         links.forget()
 
 
-def test_last_try_that_had_little_time_hides_no_reason(redis_server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The server refused, and then is silent at the end of the call's time: what it said is told."""
+def test_late_timeout_does_not_hide_the_earlier_error(nowhere, clock, monkeypatch):
     monkeypatch.setattr(connect, "PAUSES", tenacity.wait_fixed(0.05))
-    with Proxy(redis_server.port) as proxy:
-        proxy.refusing = True
-        links = links_to(proxy.url, 2.0)
-        began = time.monotonic()
+    began = clock.monotonic()
 
-        def exchange(link: Link, again: bool) -> list[Reply]:
-            if time.monotonic() > began + 1.1:
-                proxy.refusing, proxy.silent = False, True
-            return ping(link, again)
+    def exchange(link, again):
+        if clock.monotonic() > began + 1.1:
+            raise Unreached("Timeout", sent=True, timed_out=True)
+        return ping(link, again)
 
-        with pytest.raises(StoreUnavailable, match=r"Connection (reset|closed|refused)"):
-            links.run(exchange)
-        assert proxy.silent
-        links.forget()
+    with pytest.raises(StoreUnavailable, match="Connection refused") as failure:
+        links_to(nowhere, 2.0).run(exchange)
+    assert failure.value.maybe
 
 
-def test_brisk_call_is_tried_once_but_for_a_connection_that_was_old(redis_server: Server, nowhere: str) -> None:
+def test_brisk_call_is_tried_once_but_for_a_connection_that_was_old(redis_server: Server, nowhere: str, clock) -> None:
     """A master: no waits; that the server has closed an idle connection is no outage."""
     links = links_to(nowhere, 0)
-    began = time.monotonic()
+    began = clock.monotonic()
     with pytest.raises(StoreUnavailable):
         links.run(ping)
-    assert time.monotonic() - began < 1
+    assert clock.monotonic() == began
     with Proxy(redis_server.port) as proxy:
         links = links_to(proxy.url, 0)
         links.run(ping)
@@ -173,7 +177,7 @@ def test_brisk_call_is_tried_once_but_for_a_connection_that_was_old(redis_server
 def test_call_whose_outcome_is_unknown_ends_its_lane(redis_server: Server) -> None:
     """What comes after it must not be taken for it, nor it for what comes after."""
     with Proxy(redis_server.port) as proxy:
-        links = links_to(proxy.url, 0.2)
+        links = links_to(proxy.url, None)
         lanes: list[str] = []
 
         def exchange(link: Link, again: bool) -> list[Reply]:
@@ -183,10 +187,10 @@ def test_call_whose_outcome_is_unknown_ends_its_lane(redis_server: Server) -> No
         links.run(exchange)
         links.run(exchange)
         assert lanes[0] == lanes[1], "a lane is kept while all goes well: each costs a key"
-        proxy.silent = True
+        proxy.silent, links.patience_s = True, 0.2
         with pytest.raises(StoreUnavailable):
             links.run(exchange)
-        proxy.silent = False
+        proxy.silent, links.patience_s = False, None
         links.run(exchange)
         assert set(lanes[:-1]) == {lanes[0]}
         assert lanes[-1] != lanes[0]
@@ -195,7 +199,7 @@ def test_call_whose_outcome_is_unknown_ends_its_lane(redis_server: Server) -> No
 
 def test_process_may_open_any_number_of_links_in_its_life(redis_server: Server) -> None:
     """One after the other: none of them is counted, or kept."""
-    links = links_to(redis_server.url, 1.0)
+    links = links_to(redis_server.url, None)
     for _ in range(300):
         links.run(ping)
         links.forget()
@@ -204,35 +208,21 @@ def test_process_may_open_any_number_of_links_in_its_life(redis_server: Server) 
 # -- the circuit -----------------------------------------------------------------------------------------------------
 
 
-def test_calls_that_fail_fast_take_no_time_while_the_server_is_away(redis_server: Server) -> None:
-    """The first failure takes the patience; then one call a second asks."""
+def test_fail_fast_contacts_the_server_once_per_probe_interval(redis_server, clock):
     with Proxy(redis_server.port) as proxy:
         links = links_to(proxy.url, 0.4)
-        links.fails_fast = True
-        links.run(ping)
-        proxy.silent = True
-        took: list[float] = []
-        until = time.monotonic() + 2.5
-        while time.monotonic() < until:
-            began = time.monotonic()
+        links.fails_fast = proxy.refusing = True
+        with pytest.raises(StoreUnavailable):
+            links.run(ping)
+        proxy.refusing = False
+        failed_at = clock.monotonic()
+        for _ in range(10):
             with pytest.raises(StoreUnavailable):
                 links.run(ping)
-            took.append(time.monotonic() - began)
-            time.sleep(0.002)
-        assert 0.35 < took[0] < 2
-        slow = [t for t in took[1:] if t > 0.05]
-        # Without the circuit each of them would take the patience: none would be quick.
-        assert len(slow) >= 1
-        assert len(slow) < len(took) / 4
-        proxy.silent = False
-        deadline = time.monotonic() + 3
-        while links.outage.since is not None:
-            assert time.monotonic() < deadline, "nobody noticed that it is back"
-            try:
-                links.run(ping)
-            except StoreUnavailable:
-                time.sleep(0.01)
-        assert links.outage.count == 1
+        assert clock.monotonic() == failed_at
+        clock.advance(connect.PROBE_EVERY_S * 1000 + 1)
+        assert links.run(ping) == [b"PONG"]
+        assert (links.outage.since, links.outage.count) == (None, 1)
         links.forget()
 
 

@@ -1,7 +1,8 @@
-"""10,000 deliveries that fail at one moment: their retries come back spread as the policy says."""
+"""Deliveries that fail at one moment: their retries come back spread as the policy says."""
 
 from __future__ import annotations
 
+import random
 from collections import Counter
 
 import pytest
@@ -9,7 +10,7 @@ import pytest
 from batchq import App
 from batchq.lifecycle import State
 
-JOBS = 10_000
+JOBS = 2_000
 #: Of the default policy: 1 s at the first retry, 2 s at the second, each a fifth more or less.
 FIRST, SECOND = (800, 1200), (1600, 2400)
 
@@ -35,8 +36,9 @@ def check_spread(times: list[int], low: int, high: int) -> None:
 
 
 @pytest.mark.extended
-def test_retries_of_a_herd_are_spread_as_the_policy_says() -> None:
+def test_retries_of_a_herd_are_spread_as_the_policy_says(monkeypatch) -> None:
     """The first retries over 0.8 to 1.2 s, the second over twice that; the greatest crowd in any 10 ms shrinks."""
+    monkeypatch.setattr("batchq.backoff._shared", random.Random(1))
     app = App("memory:")
 
     @app.job

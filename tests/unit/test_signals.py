@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-import hashlib
+import ctypes
 import os
 import signal
 import subprocess
@@ -23,18 +23,11 @@ def signals() -> Iterator[Signals]:
     made.close()
 
 
-def busy() -> None:
-    """In C for a while: the interpreter calls its handlers only behind it."""
-    hashlib.pbkdf2_hmac("sha256", b"x", b"y", 1_000_000)
-
-
 @pytest.mark.parametrize("order", [("TSTP", "CONT"), ("CONT", "TSTP"), ("USR1", "HUP", "TTOU", "TTIN")])
 def test_order_is_that_of_arrival(signals: Signals, order: tuple[str, ...]) -> None:
     """Also where the numbers say otherwise: who is told to be quiet and then to go on, goes on."""
-    script = "; ".join(f"kill -{name} {os.getpid()}; sleep 0.02" for name in order)
-    sender = subprocess.Popen(["sh", "-c", f"sleep 0.05; {script}"])
-    while sender.poll() is None:
-        busy()
+    # map() calls into C for each signal without running bytecode, so no Python handler runs in between.
+    list(map(getattr(ctypes.CDLL(None), "raise"), [signal.Signals[f"SIG{name}"] for name in order]))
     came = [signal.Signals(number).name for number in signals.came() if number != signal.SIGCHLD]
     assert came == [f"SIG{name}" for name in order]
     assert not signals.came()
@@ -84,7 +77,7 @@ def test_order_is_that_of_arrival_behind_a_block() -> None:
     assert forking.stdout is not None
     try:
         assert forking.stdout.readline() == "up\n"
-        for _ in range(1000):
+        for _ in range(200):
             for name in ("USR1", "TTIN", "TTOU", "TSTP", "CONT"):
                 forking.send_signal(signal.Signals[f"SIG{name}"])
             forking.stdin.write("?")

@@ -27,7 +27,8 @@ class RedisBase(Store):
     """Base class of the parts that make up `RedisStore`.
 
     `patience_s` is how long a call retries while the server is unavailable; None means no limit. With `clock_offset`,
-    which is for tests, scripts add the microseconds in `<prefix>:clock-offset` to the server's time.
+    which is for tests, scripts add the microseconds in `<prefix>:clock-offset` to the server's time, or to
+    `<prefix>:clock-frozen` if that key exists.
     """
 
     def __init__(

@@ -33,7 +33,8 @@ _AT_LINE = re.compile(r"on @user_script:(\d+)")
 _CLOCK_WITH_OFFSET = """
 local function clock()
   local t = redis.call('TIME')
-  return tonumber(t[1]) * 1000000 + tonumber(t[2]) + tonumber(redis.call('GET', '%s') or 0)
+  local base = tonumber(redis.call('GET', '{0}-frozen')) or tonumber(t[1]) * 1000000 + tonumber(t[2])
+  return base + tonumber(redis.call('GET', '{0}-offset') or 0)
 end
 local LATEST_MS = 2199023255551
 local function due_ms(us) return math.floor(us / 1000) end
@@ -51,7 +52,7 @@ class Executor:
         self._connector = connector_for(url, socket_timeout_s=socket_timeout_s)
         self._links = Links(self._connector, patience_s=patience_s)
         self._patience_s = patience_s
-        self._replaced = {"clock": _CLOCK_WITH_OFFSET % keys.top("clock-offset")} if clock_offset else {}
+        self._replaced = {"clock": _CLOCK_WITH_OFFSET.format(keys.top("clock"))} if clock_offset else {}
         self._scripts: dict[str, Script] = {}
         self._confirmation: Confirmation | None = None
         self.has_clock_offset = clock_offset

@@ -226,18 +226,16 @@ class RedisReads(RedisBase):
         return [batch for batch in found if batch is not None]
 
     def leases(self, queue: str) -> Leases:
-        flat, now = self._query(
-            queue, ("ZRANGE", self._keys.of(queue, "leases"), 0, -1, "WITHSCORES"), *self._time_commands()
-        )[0:2]
+        flat, now = self._query(queue, ("ZRANGE", self._keys.of(queue, "leases"), 0, -1, "WITHSCORES"), ("TIME",))
         ends = {flat[i].decode(): codec.score_ms(flat[i + 1]) for i in range(0, len(flat), 2)}
         return Leases(self.now_ms() if self._redis.has_clock_offset else int(now[0]) * 1000 + int(now[1]) // 1000, ends)
 
-    def _time_commands(self) -> list[Command]:
-        return [("TIME",), ("GET", self._keys.top("clock-offset"))] if self._redis.has_clock_offset else [("TIME",)]
-
     def now_ms(self) -> int:
-        now, *offset = self._redis.run(*self._time_commands())
-        us = int(now[0]) * 1_000_000 + int(now[1]) + (int(offset[0] or 0) if offset else 0)
+        [now] = self._redis.run(("TIME",))
+        us = int(now[0]) * 1_000_000 + int(now[1])
+        if self._redis.has_clock_offset:
+            [(frozen, offset)] = self._redis.run(("MGET", *map(self._keys.top, ("clock-frozen", "clock-offset"))))
+            us = int(frozen or us) + int(offset or 0)
         return us // 1000
 
     def masters(self) -> list[dict[str, Any]]:

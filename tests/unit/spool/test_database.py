@@ -7,7 +7,6 @@ import logging
 import os
 import sqlite3
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -247,10 +246,9 @@ def test_full_ledger_does_not_wait_for_readers(store: SpoolStore, path: Path) ->
     db = store._database._opened()
     [[pages]] = db.execute("PRAGMA page_count")
     db.execute(f"PRAGMA max_page_count={pages + 2}")
-    began = time.monotonic()
+    db.execute("PRAGMA busy_timeout=3600000")
     with pytest.raises(StoreFull, match="the disk is full"):
         store.enqueue(Q, [a_job()._replace(row=b'{"job":"x","args":["' + b"y" * 90_000 + b'"]}')])
-    assert time.monotonic() - began < opening.BUSY_S / 2
     assert db.execute("PRAGMA busy_timeout").fetchall() == [(30_000,)]
     reader.close()
     assert len(claim_all(store, "w1")) == 2
