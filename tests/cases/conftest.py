@@ -3,6 +3,6 @@
 from __future__ import annotations
 
 from tests.outage.conftest import flavour, rig_on, serve
-from tests.process.conftest import redis_rig, rig
+from tests.process.conftest import pytest_itemcollected, redis_rig, rig
 
-__all__ = ["flavour", "redis_rig", "rig", "rig_on", "serve"]
+__all__ = ["flavour", "pytest_itemcollected", "redis_rig", "rig", "rig_on", "serve"]

@@ -14,6 +14,7 @@ from batchq.lifecycle import State
 from batchq.stores.redis.waiting import WAIT_S
 from tests.cases.helpers import call, commands, key, server_of, stays
 from tests.faults.proxy import Proxy
+from tests.process.conftest import on_spool
 from tests.process.rig import Rig
 from tests.servers import Server
 
@@ -74,10 +75,9 @@ def test_lost_answers_and_restarts_lose_no_job(redis_rig: Rig, size: int) -> Non
             redis_rig.until(
                 lambda seen=seen: redis_rig.stats().totals["completed"] >= min(size, seen + size // 4),  # type: ignore[misc]
                 "some are done",
-                within=30,
             )
             redis_rig.until(lambda pool=pool: pool.lines("started"), "it has begun")  # type: ignore[misc]
-            assert pool.stop(within=40) in (0, 1)
+            assert pool.stop() in (0, 1)
         # The last one is not restarted: what it was given and never heard of, it must find itself.
         ids += redis_rig.enqueue_many("work", [(0.002,)] * 40)
         lost: list[int] = []
@@ -90,7 +90,7 @@ def test_lost_answers_and_restarts_lose_no_job(redis_rig: Rig, size: int) -> Non
 
         proxy.cut = cut
         redis_rig.start("--lease", "2s", n=2, ready=False, BATCHQ_URL=proxy.url)
-        stats = redis_rig.until_counts(done=len(ids), pending=0, delayed=0, active=0, within=60)
+        stats = redis_rig.until_counts(done=len(ids), pending=0, delayed=0, active=0)
     assert len(lost) == 3
     assert stats.totals["dead"] == 0
     assert {entry.job for entry in redis_rig.ledger.ends()} == set(ids)
@@ -150,16 +150,17 @@ def test_nothing_begins_between_pause_and_resume(rig: Rig) -> None:
     assert {entry.job for entry in rig.ledger.ends()} == {*ids, *running}
 
 
+@on_spool
 def test_parents_that_wait_for_children_stop_nobody_for_good(rig: Rig) -> None:
     """All workers are parents whose children wait behind them: they fail by their own time limits, and all drains."""
     rig.app(APP)
     parents = rig.enqueue_many("parent", [()] * 6)
     pool = rig.start("-q", "default", "-q", "children", n=2)
     rig.until(lambda: sum(rig.stats().totals[name] for name in ("completed", "dead")) == len(parents), "all ended")
-    rig.until_counts("children", pending=0, active=0, within=15)
+    rig.until_counts("children", pending=0, active=0)
     assert rig.stats("children").totals["enqueued"] == len(parents)
     probe = rig.enqueue("work")
-    rig.until_started(probe, within=5)
+    rig.until_started(probe)
     assert pool.stop() == 0
 
 
@@ -181,7 +182,7 @@ def test_a_pool_keeps_few_connections_and_waits_for_room(serve: Serve, rig_on: R
         most = max(most, len(client.client_list()))
         return all(rig.store.stats(queue).totals["completed"] >= 120 for queue in queues)
 
-    rig.until(drained, "all are done", within=30)
+    rig.until(drained, "all are done")
     # Ours: two a process, the fork of a newcomer beside the one that leaves; the test's own two.
     assert most <= (4 + 1 + 1) * 2 + 4 + 2
     strangers = []
@@ -195,7 +196,7 @@ def test_a_pool_keeps_few_connections_and_waits_for_room(serve: Serve, rig_on: R
     assert "max number of clients" in call(rig, "status").ended(4).err
     for stranger in strangers:
         stranger.close()
-    rig.until_started(rig.enqueue("work", queue="q3"), within=5)
+    rig.until_started(rig.enqueue("work", queue="q3"))
     assert pool.process.poll() is None
     assert pool.stop() == 0
 

@@ -26,6 +26,7 @@ from batchq.lifecycle import State
 from tests.cases.helpers import all_jobs, app_on, call, commands, cpu_s, key, server_of, stays
 from tests.faults.proxy import Proxy
 from tests.faults.wallclock import WallClock
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 from tests.servers import Server
 
@@ -58,7 +59,7 @@ def ends(how):
     if how == "crash":
         os._exit(1)
     if how in ("timeout", "cancelled while it runs", "everything killed") and not os.path.exists("second"):
-        time.sleep(60)
+        time.sleep(3600)
     note("E")
 """
 
@@ -249,6 +250,7 @@ def send(rig: Rig, entrance: str, texts: list[str]) -> list[str | None]:
     return sent
 
 
+@on_redis
 @pytest.mark.parametrize("entrance", ["api", "command line", "import"])
 def test_values_reach_the_handler_as_they_were_or_are_refused(rig: Rig, entrance: str) -> None:
     """Integers around 64 bits keep every digit, floats every bit, what JSON has not is refused; nothing is changed."""
@@ -329,6 +331,7 @@ TYPES: dict[str, object] = {
 }
 
 
+@on_redis
 @pytest.mark.parametrize("where", ["argument", "inside", "keyword"])
 def test_types_that_json_has_not_are_refused_and_leave_no_trace(rig: Rig, where: str) -> None:
     """By one call and in bulk alike, with the path; the members of an int enum are what they equal."""
@@ -420,6 +423,7 @@ IDS = [
 TYPED_IDS = ("", "a b", "-leading", "../x", "a\u202eb", "a/../b", "a@b.c/d+e=f", "1e5")
 
 
+@on_redis
 def test_ids_are_refused_or_good_for_every_command(rig: Rig) -> None:
     """No pattern, path or escape in an id means anything: what is taken is shown, cancelled and touched alone."""
     rig.enqueue_many("work", [()] * 3)
@@ -515,6 +519,7 @@ def test_one_rule_for_names_of_queues_at_every_entrance(rig: Rig, up: bool) -> N
     assert len(rig.ledger.ends()) == sum((3 if up else 2) if name in TYPED else 1 for name in good)
 
 
+@on_redis
 def test_what_is_too_large_is_refused_early_and_hurts_nobody(rig: Rig) -> None:
     """64 MB by API, command line and as a result, beside small jobs that go on; the master does not grow."""
     rig.app(APP)
@@ -640,16 +645,16 @@ def test_events_that_several_producers_send_run_once_through_an_outage(
         ]
 
     producers = send_all()
-    rig.until(lambda: rig.ledger.starts(), "the first ones run", within=20)
+    rig.until(lambda: rig.ledger.starts(), "the first ones run")
     server.kill()
     said = [producer.communicate(timeout=60)[0] for producer in producers]
     assert all(producer.returncode == 0 for producer in producers), said
     server.start()
-    rig.until(lambda: len({entry.job for entry in rig.ledger.ends()}) == 60, "all have run", within=20)
+    rig.until(lambda: len({entry.job for entry in rig.ledger.ends()}) == 60, "all have run")
     # A call that was sent again after its time was up hears of itself: it can't say whether its job was known.
     assert "0" in {late.communicate(timeout=60)[0].split()[0] for late in send_all()}
-    rig.until_counts(active=0, pending=0, within=20)
-    rig.until(lambda: not list((rig.folder / "fallback" / "inbox" / "new").glob("*")), "all is forwarded", within=20)
+    rig.until_counts(active=0, pending=0)
+    rig.until(lambda: not list((rig.folder / "fallback" / "inbox" / "new").glob("*")), "all is forwarded")
     rig.until_counts(active=0, pending=0, delayed=0)
     assert len(rig.ledger.starts()) == 60
 
@@ -665,6 +670,7 @@ app.call("work").enqueue_many(
 """
 
 
+@on_spool
 def test_ids_derived_from_a_payload_are_the_same_in_every_process(rig: Rig) -> None:
     """Other hash seeds, another order of keys, another creation time inside: what the caller derives is what counts."""
     rig.app(APP)
@@ -678,6 +684,7 @@ def test_ids_derived_from_a_payload_are_the_same_in_every_process(rig: Rig) -> N
     assert rig.stats().counts["pending"] == rig.stats().totals["enqueued"] == len(events)
 
 
+@pytest.mark.smoke
 def test_a_bulk_says_of_each_item_what_became_of_it(rig: Rig) -> None:
     """Bad ones by their number, known ones by their id, the others in order; where a generator raised, how many."""
     bad: dict[int, object] = {3: (math.nan,), 500: 7, 998: ({1, 2},)}
@@ -707,6 +714,7 @@ def test_a_bulk_says_of_each_item_what_became_of_it(rig: Rig) -> None:
         assert rig.stats().counts["pending"] == 997 + 2 + 700
 
 
+@pytest.mark.smoke
 def test_a_bulk_whose_connection_ends_in_the_middle_is_in_once(redis_rig: Rig) -> None:
     """Answers are lost again and again: a step is sent again under its mark, and each item has one job."""
     rig = redis_rig

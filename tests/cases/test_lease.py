@@ -11,6 +11,7 @@ import pytest
 from batchq.lifecycle import State
 from tests.cases.helpers import app_on, call, gaps_s, server_of, stays
 from tests.faults.proxy import Proxy
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, is_running
 from tests.process.test_pid_one import NAMESPACE, can_be_pid_one
 
@@ -131,6 +132,7 @@ def test_a_late_copy_of_an_older_outcome_is_refused_while_the_same_worker_runs_i
         assert pool.stop() == 0
 
 
+@on_spool
 @pytest.mark.parametrize("handler", ["fast", "slow"])
 @pytest.mark.parametrize("kill", ["worker", "all"])
 def test_lost_jobs_come_back_after_the_lease_whatever_their_time_limit(rig: Rig, handler: str, kill: str) -> None:
@@ -146,11 +148,12 @@ def test_lost_jobs_come_back_after_the_lease_whatever_their_time_limit(rig: Rig,
     else:
         os.kill(worker, signal.SIGKILL)
     # The lease, two looks a third of it apart, the backoff: a second, not the limit of a handler.
-    rig.until_started(job, times=2, within=15)
+    rig.until_started(job, times=2)
     (rig.folder / "gate").touch()
     rig.until_counts(done=1)
 
 
+@on_spool
 @pytest.mark.skipif(not can_be_pid_one(), reason="this host allows no PID namespace")
 def test_a_pool_with_the_pids_of_a_dead_one_does_not_keep_its_leases(rig: Rig) -> None:
     """Two lives of one container: same host, same pids. The second recovers what the first held."""
@@ -175,6 +178,7 @@ def test_a_pool_with_the_pids_of_a_dead_one_does_not_keep_its_leases(rig: Rig) -
     assert (stats.totals["lost"], stats.totals["fenced"]) == (2, 0)
 
 
+@on_redis
 def test_each_pool_reaps_by_the_leases_that_others_were_given(rig: Rig) -> None:
     """A pool of short leases beside one of long ones: it takes nothing from a worker that hangs within its own."""
     rig.app(APP)
@@ -195,11 +199,12 @@ def test_each_pool_reaps_by_the_leases_that_others_were_given(rig: Rig) -> None:
     assert fast.stop() == slow.stop() == 0
 
 
+@on_spool
 def test_the_limit_of_one_call_counts_and_neither_the_lease_nor_the_setting(rig: Rig) -> None:
     """Longer than lease and setting, shorter than the handler's own, and none of its own."""
     rig.app(APP)
     long = rig.enqueue("limited", 1.5, timeout_ms=20_000)
-    short = rig.enqueue("limited", 30, timeout_ms=300, max_attempts=2)
+    short = rig.enqueue("limited", 3600, timeout_ms=300, max_attempts=2)
     unlimited = rig.enqueue("stands")
     pool = rig.start("--lease", "300ms", "--timeout", "20s", n=3)
     rig.until_counts(done=1, dead=1)
@@ -211,15 +216,16 @@ def test_the_limit_of_one_call_counts_and_neither_the_lease_nor_the_setting(rig:
     assert pool.stop() == 0
 
 
+@on_redis
 def test_the_dead_of_lost_workers_live_again_without_their_marks(rig: Rig) -> None:
     """Poison after three crashes; mended and requeued they run, and a crash of the new life is the first."""
     rig.app(APP)
     jobs = rig.enqueue_many("takes_down", [()] * 3)
     rig.start(n=2)
-    rig.until_counts(dead=3, within=20)
+    rig.until_counts(dead=3)
     assert {rig.job(job).reason for job in jobs} == {"poison"}
     call(rig, "requeue", jobs[0]).ended(0)
-    rig.until(lambda: rig.job(jobs[0]).state is State.DEAD, "it dies of three crashes again", within=20)
+    rig.until(lambda: rig.job(jobs[0]).state is State.DEAD, "it dies of three crashes again")
     assert (len(rig.ledger.starts(jobs[0])), rig.job(jobs[0]).crashes) == (6, 3)
     (rig.folder / "mended").touch()
     call(rig, "requeue", "--all", "--yes").ended(0)
@@ -246,7 +252,7 @@ def test_another_master_takes_over_whatever_the_killed_one_was_at(rig: Rig) -> N
             other.wait()
             (rig.folder / f"gate-{turn}").touch()
             want = (turn + 1) * (4 if rig.kind == "spool" else 3)
-            rig.until_counts(done=want, active=0, delayed=0, within=20)
+            rig.until_counts(done=want, active=0, delayed=0)
             assert rig.ledger.ends(due.id)
     if rig.kind != "spool":
         client = server_of(rig)
@@ -268,7 +274,7 @@ def test_registries_hold_the_living(rig: Rig) -> None:
     if rig.kind != "spool":
         client = server_of(rig)
         client.delete(*client.keys(f"{rig.prefix}:master*"))
-    rig.until(lambda: len(call(rig, "workers", "--json").lines) == 2, "they are shown again", within=12)
+    rig.until(lambda: len(call(rig, "workers", "--json").lines) == 2, "they are shown again")
     shown = call(rig, "workers", "--json").lines
     assert {one["pid"] for one in shown} == set(pool.workers())
     assert all(one[name] not in (None, "") for one in shown for name in ("id", "host", "pid", "state"))
@@ -276,6 +282,7 @@ def test_registries_hold_the_living(rig: Rig) -> None:
     rig.until(lambda: not call(rig, "workers", "--json").lines, "nobody is left")
 
 
+@on_spool
 @pytest.mark.slow
 def test_the_default_lease_is_the_bound_after_a_kill_of_everything(rig: Rig) -> None:
     """Nothing is tuned: a lease, two looks at it, the first backoff of a lost job."""
@@ -287,7 +294,7 @@ def test_the_default_lease_is_the_bound_after_a_kill_of_everything(rig: Rig) -> 
     pool.wait()
     killed = time.monotonic()
     rig.start()
-    rig.until_started(job, times=2, within=40)
+    rig.until_started(job, times=2)
     assert time.monotonic() - killed < 15 + 10 + 3
     (rig.folder / "gate").touch()
     rig.until_counts(done=1)

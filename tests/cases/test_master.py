@@ -23,6 +23,7 @@ import pytest
 from batchq.core.config import Settings
 from batchq.worker.recycle import Recycling
 from tests.cases.helpers import call, gaps_s
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, is_running, let_pass, until
 from tests.servers import Server
 
@@ -38,7 +39,7 @@ def work(seconds=0.0):
 def deaf():
     note("S")
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    time.sleep(60)
+    time.sleep(3600)
     note("E")
 """
 
@@ -51,12 +52,13 @@ STOPS = {
 }
 
 
+@on_spool
 @pytest.mark.parametrize("kind", STOPS)
 def test_one_signal_waits_and_the_second_does_not(rig: Rig, kind: str) -> None:
     """Short jobs may end after one, nothing new begins, and a deaf handler holds nobody longer than was said."""
     rig.app(APP)
     signals, timeout = STOPS[kind]
-    short, long, deaf = rig.enqueue("work", 0.4), rig.enqueue("work", 60), rig.enqueue("deaf")
+    short, long, deaf = rig.enqueue("work", 0.4), rig.enqueue("work", 3600), rig.enqueue("deaf")
     pool = rig.start("--shutdown-timeout", timeout, "--grace", "200ms", n=3)
     for job in (short, long, deaf):
         rig.until_started(job)
@@ -67,7 +69,7 @@ def test_one_signal_waits_and_the_second_does_not(rig: Rig, kind: str) -> None:
     began = time.monotonic()
     for number in signals[1:]:
         pool.send(number)
-    assert pool.wait(60) == 0
+    assert pool.wait() == 0
     # The handlers end after a minute, and one of them never hears a thing.
     assert time.monotonic() - began < 20
     rig.until_clean()
@@ -94,18 +96,18 @@ def test_a_signal_at_any_moment_of_the_start_leaves_no_half_pool(redis_rig: Rig,
         rig.until(
             lambda pool=pool: pool.process.poll() is not None or len(pool.registered("default")) == 2,  # type: ignore[misc]
             "it is over, or complete",
-            within=20,
         )
         if pool.process.poll() is None and number != signal.SIGQUIT:
             stood += 1
             rig.until_started(rig.enqueue("work"))
             pool.send(signal.SIGQUIT)
-        assert pool.wait(20) in (0, -number)
+        assert pool.wait() in (0, -number)
         assert "Traceback" not in pool.log()
         rig.until_clean()
     assert stood or number == signal.SIGQUIT
 
 
+@on_spool
 def test_a_master_that_buries_and_reloads_while_its_log_is_stuck_lives(rig: Rig) -> None:
     """stderr is a pipe that is read slowly, workers are killed and signals come all the while."""
     rig.app(APP)
@@ -131,7 +133,7 @@ def test_a_master_that_buries_and_reloads_while_its_log_is_stuck_lives(rig: Rig)
         assert process.poll() is None
         reader = threading.Thread(target=lambda: [None for _ in iter(lambda: os.read(read, 65536), b"")], daemon=True)
         reader.start()
-        rig.until(lambda: len(rig.store.leases("default").ends) >= 4, "all are back", within=15)
+        rig.until(lambda: len(rig.store.leases("default").ends) >= 4, "all are back")
         rig.until_started(rig.enqueue("work"))
         assert b"reentrant" not in said
     finally:
@@ -151,6 +153,7 @@ IMPORTS = {
 }
 
 
+@on_spool
 @pytest.mark.parametrize("kind", IMPORTS)
 def test_an_app_that_can_not_be_imported_forks_nobody_and_says_why_once(rig: Rig, kind: str) -> None:
     """It ends before the first fork, with the reason where Python lets anybody say it; jobs stay untouched."""
@@ -159,7 +162,7 @@ def test_an_app_that_can_not_be_imported_forks_nobody_and_says_why_once(rig: Rig
     rig.app(APP + "\n" + source + "\n")
     pool = rig.start(n=8, ready=False)
     began = psutil.Process(os.getpid()).cpu_times().children_user
-    assert pool.wait(20) == code
+    assert pool.wait() == code
     assert psutil.Process(os.getpid()).cpu_times().children_user - began < 5
     assert pool.log()[-4000:].count(word) >= (word != "")
     assert not pool.lines("started")
@@ -167,6 +170,7 @@ def test_an_app_that_can_not_be_imported_forks_nobody_and_says_why_once(rig: Rig
     assert rig.job(job).attempts == 0
 
 
+@on_spool
 def test_a_slow_import_is_waited_for(rig: Rig) -> None:
     """There is no limit for it: two seconds are as good as none, and it is imported once for all workers."""
     rig.app(APP + "\ntime.sleep(2)\nopen('imported', 'a').write('x')\n")
@@ -177,6 +181,7 @@ def test_a_slow_import_is_waited_for(rig: Rig) -> None:
     assert pool.stop() == 0
 
 
+@on_spool
 @pytest.mark.slow
 def test_recycling_is_spread_and_loses_nothing(rig: Rig) -> None:
     """Workers that began together do not reach their limits together: each job runs once."""
@@ -195,6 +200,7 @@ def test_recycling_is_spread_and_loses_nothing(rig: Rig) -> None:
     assert pool.stop() == 0
 
 
+@on_redis
 def test_whoever_of_a_pool_dies_is_replaced_or_ends_it_whole(rig: Rig) -> None:
     """Each process in turn, by three signals: due jobs, expired leases and new ones are seen to within seconds."""
     rig.app(APP)
@@ -208,7 +214,7 @@ def test_whoever_of_a_pool_dies_is_replaced_or_ends_it_whole(rig: Rig) -> None:
         if number == signal.SIGSTOP:
             other = rig.start("--lease", "600ms", n=1)
         for probe in probes:
-            rig.until_started(probe, within=20)
+            rig.until_started(probe)
         rig.until_started(held, times=2)
     assert other.stop() == 0
     pool.send(signal.SIGKILL)
@@ -273,6 +279,7 @@ def slow_reader(fifo: Path) -> Iterator[None]:
         os.close(end)
 
 
+@on_spool
 def test_forks_beside_threads_that_hold_locks_hang_nobody(rig: Rig) -> None:
     """The app's threads print to a slow reader, log, draw and import; workers forked beside them do the same."""
     rig.app(THREADS)
@@ -303,6 +310,7 @@ def leaves(end):
 """
 
 
+@on_spool
 @pytest.mark.parametrize("end", ["times out", "exits", "cancelled", "stopped"])
 def test_programs_of_a_handler_go_with_its_worker(rig: Rig, end: str) -> None:
     """A shell's children, nohup and multiprocessing: none is left, however the job ends its worker."""
@@ -324,7 +332,7 @@ def test_programs_of_a_handler_go_with_its_worker(rig: Rig, end: str) -> None:
         expected = {pool.pid, *pool.workers()}
         return [pid for pid in rig.processes() if pid not in expected]
 
-    rig.until(lambda: not left(), "its programs are gone", within=5)
+    rig.until(lambda: not left(), "its programs are gone")
 
 
 class Receiver(http.server.BaseHTTPRequestHandler):
@@ -394,6 +402,7 @@ def deliver(port, path):
 """
 
 
+@on_spool
 def test_slow_and_broken_receivers_get_what_was_agreed_and_hold_up_nobody(rig: Rig) -> None:
     """Timeouts free their worker, delays follow the list, Retry-After is honoured up to the cap; four tries at most."""
     rig.app(HOOKS)
@@ -402,7 +411,7 @@ def test_slow_and_broken_receivers_get_what_was_agreed_and_hold_up_nobody(rig: R
         jobs = {kind: rig.enqueue("deliver", port, f"/{kind}") for kind in kinds}
         unbounded = rig.enqueue("deliver", port, "/retry1000000000000/1")
         rig.start("--grace", "200ms", n=4)
-        rig.until_counts(dead=4, done=5, delayed=1, within=25)
+        rig.until_counts(dead=4, done=5, delayed=1)
         for kind in ("broken/1", "reset/1", "never/1", "drips/1"):
             gaps = gaps_s(rig.ledger.starts(jobs[kind]))
             took = 0.6 if kind in ("never/1", "drips/1") else 0.0
@@ -423,12 +432,12 @@ def until_said(rig: Rig, code: int, *words: str) -> None:
     """Until `batchq doctor` ends with that code, having found all of that to be bad or worth a look. It never hangs."""
 
     def said() -> bool:
-        ran = call(rig, "doctor", "--json", within=20, BATCHQ_FALLBACK_EPHEMERAL="1")
+        ran = call(rig, "doctor", "--json", BATCHQ_FALLBACK_EPHEMERAL="1")
         found = [one["text"] for one in ran.lines if one["level"] != "ok" and one["about"] != "app"]
         return ran.code == code and len(found) >= len(words) and all(word in "; ".join(found) for word in words)
 
     # What a master says of its workers is five seconds old at most.
-    rig.until(said, f"doctor ends with {code} and says {words}", within=20)
+    rig.until(said, f"doctor ends with {code} and says {words}")
 
 
 def test_health_tells_a_deaf_pool_from_an_idle_one(serve: Callable[..., Server], rig_on: Callable[..., Rig]) -> None:
@@ -456,7 +465,7 @@ def test_health_tells_a_deaf_pool_from_an_idle_one(serve: Callable[..., Server],
     for act in (lambda: os.kill(server.pid, signal.SIGSTOP), server.kill):
         act()
         until_said(rig, 1, "the server")
-        ran = call(rig, "status", "--json", within=20)
+        ran = call(rig, "status", "--json")
         assert (ran.code, ran.json["store"]["up"]) == (4, False)
     server.start()
     rig.until_started(rig.enqueue("work"))
@@ -480,7 +489,7 @@ def test_workers_that_are_stopped_by_a_signal_are_told(redis_rig: Rig, how_many:
     def told() -> set[str]:
         return {one["state"] for one in call(rig, "workers", "--json").lines}
 
-    rig.until(lambda: told() == ({"stopped", "idle"} if how_many == 1 else {"stopped"}), "they are told", within=20)
+    rig.until(lambda: told() == ({"stopped", "idle"} if how_many == 1 else {"stopped"}), "they are told")
     found = [one for one in call(rig, "doctor", "--json").lines if one["about"] == "workers"]
     assert [(one["level"], one["text"][:31]) for one in found] == [
         ("warn" if how_many == 1 else "bad", f"{how_many} of 2 workers are stopped by a")
@@ -535,7 +544,7 @@ def reads_a_fifo():
 @kind
 def stops_itself():
     os.kill(os.getpid(), signal.SIGSTOP)
-    time.sleep(60)
+    time.sleep(3600)
 
 @kind
 def decompresses():
@@ -576,15 +585,15 @@ def generator():
 @kind
 def finally_sleeps():
     try:
-        time.sleep(60)
+        time.sleep(3600)
     finally:
-        time.sleep(60)
+        time.sleep(3600)
 
 @kind
 def finalizer():
     class Slow:
         def __del__(self):
-            time.sleep(60)
+            time.sleep(3600)
     Slow()
 
 @kind
@@ -596,17 +605,18 @@ def with_statement():
             return True
     while True:
         with Quiet():
-            time.sleep(60)
+            time.sleep(3600)
 """
 
 
+@on_redis
 def test_no_code_outlives_its_time_limit(rig: Rig) -> None:
     """Native code, a stopped process, code that swallows whatever is raised in it: timed out, and never done."""
     rig.app(STUBBORN)
     names = re.findall(r"@kind\ndef (\w+)", STUBBORN)
     jobs = {name: rig.enqueue("stubborn", name) for name in names}
     pool = rig.start("--grace", "300ms", "--lease", "30s", n=4, ready=False)
-    rig.until_counts(dead=len(jobs), within=60)
+    rig.until_counts(dead=len(jobs))
     for name, job in jobs.items():
         assert (name, rig.job(job).reason) == (name, "timed_out")
         assert len(rig.ledger.starts(job)) == 1

@@ -67,7 +67,7 @@ def test_commands_on_jobs_that_move_meanwhile_apply_or_are_refused(rig: Rig, sec
             words.update(f"requeue {word.value}" for word in app.requeue(rng.sample(ids, 5)))
             words["purged"] += rig.store.purge("default", State.PENDING, rng.sample(ids, 2))
             rig.stats()
-    stats = rig.until_counts(pending=0, active=0, delayed=0, within=60)
+    stats = rig.until_counts(pending=0, active=0, delayed=0)
     ended = [entry.job for entry in rig.ledger.ends()]
     assert len(ended) == len(set(ended)), "a job was done twice"
     totals = stats.totals
@@ -139,8 +139,8 @@ def test_a_password_is_shown_nowhere(serve: Callable[..., Server], rig_on: Calla
     rig.enqueue("tells")
     rig.enqueue("work")
     pool = rig.start(*flags, "--log-level", "debug", "--debug", n=1, **env)
-    rig.until_counts(done=1, within=20)
-    rig.until_counts(dead=1, within=20)
+    rig.until_counts(done=1)
+    rig.until_counts(dead=1)
     for args in (
         ["status"],
         ["status", "--json"],

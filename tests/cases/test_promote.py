@@ -13,6 +13,7 @@ import pytest
 from batchq.job import NewJob, new_id, pack_row
 from batchq.lifecycle import State
 from tests.cases.helpers import all_jobs, call, key, server_of, stays
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, let_pass
 
 APP = """
@@ -51,10 +52,11 @@ def test_five_thousand_of_one_millisecond_run_in_their_order(rig: Rig) -> None:
     assert rig.stats().counts["delayed"] == 5000
     assert len({job.since_ms for job in all_jobs(rig, State.DELAYED)}) == 1
     rig.start(n=1)
-    rig.until_counts(done=5000, within=30)
+    rig.until_counts(done=5000)
     assert order(rig) == list(range(5000))
 
 
+@pytest.mark.smoke
 def test_no_script_turns_a_score_into_text() -> None:
     """Lua prints 14 digits of a number: a score has 16."""
     scripts = sorted(Path("lua").rglob("*.lua"))
@@ -66,6 +68,7 @@ def test_no_script_turns_a_score_into_text() -> None:
             assert risky is None, f"{path}: {line.strip()}"
 
 
+@on_redis
 @pytest.mark.parametrize("kind", ["due later", "due at the start", "overdue"])
 def test_jobs_that_were_delayed_before_the_master_came_are_on_time(rig: Rig, kind: str) -> None:
     """Nothing else happens in the store: the master's first look alone tells when to wake up."""
@@ -78,17 +81,18 @@ def test_jobs_that_were_delayed_before_the_master_came_are_on_time(rig: Rig, kin
     offset_ms = rig.store.now_ms() - time.monotonic_ns() / 1e6
     pool = rig.start(n=1)
     began_ms = time.monotonic_ns() / 1e6 + offset_ms
-    rig.until_started(job, within=6)
+    rig.until_started(job)
     started_ms = rig.ledger.starts(job)[0].at_ns / 1e6 + offset_ms
     assert fire_ms - 2 <= started_ms <= max(fire_ms, began_ms) + 2500
     assert pool.stop() == 0
 
 
+@on_spool
 def test_delays_beyond_the_lease_are_in_nobodys_hands(rig: Rig) -> None:
     """Schedules and retries that wait several leases, over a restart of the master: one start for each attempt."""
     rig.app(APP)
     delayed = [rig.enqueue("work", delay_ms=random.randint(1200, 2200)) for _ in range(60)]
-    far = [rig.enqueue("work", delay_ms=60_000) for _ in range(10)]
+    far = [rig.enqueue("work", delay_ms=3_600_000) for _ in range(10)]
     pool = rig.start("--lease", "300ms", n=4)
     retried = rig.enqueue_many("fails_once", [()] * 5)
     rig.until_counts(retried=5)
@@ -100,6 +104,7 @@ def test_delays_beyond_the_lease_are_in_nobodys_hands(rig: Rig) -> None:
     assert {entry.attempt for entry in rig.ledger.starts() if entry.job in delayed} == {1}
 
 
+@pytest.mark.smoke
 def test_priority_comes_before_time_when_they_become_due(rig: Rig) -> None:
     """Delayed ones of one instant, ready ones, and retries: highest priority first, then who was ready first."""
     rig.app(APP)
@@ -243,7 +248,7 @@ def test_promotion_goes_on_after_calls_that_failed(
     end = FAULTS[fault](rig)
     stays(lambda: pool.process.poll() is None, "the master lives", 0.9)
     end()
-    rig.until(lambda: {entry.job for entry in rig.ledger.ends()} >= set(ids), "all have run", within=20)
+    rig.until(lambda: {entry.job for entry in rig.ledger.ends()} >= set(ids), "all have run")
     if not fault.startswith("meta"):  # Where the totals are kept.
         rig.until_counts(done=len(ids), pending=0, delayed=0, active=0)
     assert pool.process.poll() is None
@@ -264,7 +269,7 @@ def test_idle_pool_notices_due_jobs_whatever_happened_to_its_connections(redis_r
                 if int(line["id"]) != client.client_id() and line.get("name") != "pytest":
                     client.client_kill_filter(_id=line["id"])
         offset_ms = redis_rig.store.now_ms() - time.monotonic_ns() / 1e6
-        redis_rig.until_started(job, within=10)
+        redis_rig.until_started(job)
         late_ms = redis_rig.ledger.starts(job)[0].at_ns / 1e6 + offset_ms - fire_ms
         assert -2 <= late_ms <= 2500
     assert call(redis_rig, "status", "--json").ended(0).json["queues"]["default"]["totals"]["completed"] == 8
@@ -280,7 +285,7 @@ def test_a_great_backlog_blocks_nobody(serve: Callable[..., object], rig_on: Cal
     for _ in range(size // 480):
         jobs = [NewJob(new_id(), pack_row("work", (0,)), fire_ms=at_ms) for _ in range(480)]
         rig.store.enqueue("default", jobs)
-    rig.until(lambda: rig.store.now_ms() > at_ms, "all are due", within=30)
+    rig.until(lambda: rig.store.now_ms() > at_ms, "all are due")
     client = server_of(rig)
     client.slowlog_reset()
     pool = rig.start(n=4)
@@ -288,9 +293,9 @@ def test_a_great_backlog_blocks_nobody(serve: Callable[..., object], rig_on: Cal
     while rig.stats().counts["delayed"] + rig.stats().counts["pending"] > 0:
         probe = rig.enqueue("work", 1, priority=50)
         asked = time.monotonic_ns()
-        rig.until_started(probe, within=10)
+        rig.until_started(probe)
         late.append((rig.ledger.starts(probe)[0].at_ns - asked) / 1e9)
-    rig.until_counts(done=size + len(late), active=0, within=60)
+    rig.until_counts(done=size + len(late), active=0)
     assert sorted(late)[int(len(late) * 0.95)] < 2
     assert client.slowlog_len() == 0, client.slowlog_get(3)
     assert pool.stop() == 0
@@ -315,7 +320,7 @@ def test_promotion_that_is_killed_loses_and_doubles_nothing(rig: Rig, kills: int
         other.process.kill()
         other.wait()
         rig.stats()
-    stats = rig.until_counts(done=len(ids), active=0, delayed=0, within=60)
+    stats = rig.until_counts(done=len(ids), active=0, delayed=0)
     assert stats.totals["dead"] == 0
     assert {entry.job for entry in rig.ledger.ends()} == set(ids)
     assert stats.totals["lost"] <= kills * 128

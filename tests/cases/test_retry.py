@@ -18,6 +18,7 @@ from batchq.core.config import load
 from batchq.errors import ConfigError
 from batchq.lifecycle import State
 from tests.cases.helpers import all_jobs, app_on, call, gaps_s, key, server_of, stays
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 from tests.servers import Server
 
@@ -31,7 +32,7 @@ def failing(kind):
     if kind == "raises":
         raise ValueError("no")
     if kind == "times out":
-        time.sleep(30)
+        time.sleep(3600)
     if kind == "exits":
         os._exit(1)
     if kind == "killed":
@@ -93,13 +94,14 @@ def work():
 KINDS = ("raises", "times out", "exits", "killed", "base", "unstorable", "leaves")
 
 
+@on_redis
 def test_every_way_to_fail_spends_one_attempt(rig: Rig) -> None:
     """Seven jobs, each with another mix of failures: started three times each, and dead with the last reason."""
     rig.app(APP)
     mixes = [[KINDS[(first + step) % len(KINDS)] for step in range(3)] for first in range(len(KINDS))]
     jobs = {rig.enqueue("mixed", kinds): kinds for kinds in mixes}
     pool = rig.start("--grace", "500ms", n=3, ready=False)
-    rig.until_counts(dead=len(jobs), within=60)
+    rig.until_counts(dead=len(jobs))
     for job, kinds in jobs.items():
         assert [entry.attempt for entry in rig.ledger.starts(job)] == [1, 2, 3], kinds
         dead = rig.job(job)
@@ -108,6 +110,7 @@ def test_every_way_to_fail_spends_one_attempt(rig: Rig) -> None:
     assert pool.stop() == 0
 
 
+@on_spool
 def test_planned_stops_spend_no_attempt(rig: Rig) -> None:
     """Two stops in the middle of a job, and a worker that is told to go: the attempt stays the first."""
     rig.app(APP)
@@ -128,12 +131,13 @@ def test_planned_stops_spend_no_attempt(rig: Rig) -> None:
     assert (stats.totals["completed"], stats.totals["retried"], stats.totals["crashed"]) == (1, 0, 0)
 
 
+@on_spool
 def test_first_retry_is_never_before_its_interval(rig: Rig) -> None:
     """Half a second with a fifth of jitter: no gap below 0.4 s, and not all the same."""
     rig.app(APP)
     ids = rig.enqueue_many("spread", [()] * 150)
     rig.start(n=2)
-    rig.until_counts(done=len(ids), within=20)
+    rig.until_counts(done=len(ids))
     waited = [gaps_s(rig.ledger.starts(job))[0] for job in ids]
     assert min(waited) >= 0.4
     assert statistics.stdev(waited) > 0.02
@@ -145,12 +149,13 @@ def test_first_retry_is_never_before_its_interval(rig: Rig) -> None:
         assert abs(statistics.mean(drawn) - (low + high) / 2) < 0.01 * high
 
 
+@on_spool
 def test_capped_delays_are_spread(rig: Rig) -> None:
     """A herd that fails at the cap comes back over the whole width of the jitter."""
     rig.app(APP)
     ids = rig.enqueue_many("capped", [()] * 400)
     rig.start(n=2)
-    rig.until_counts(delayed=len(ids), within=20)
+    rig.until_counts(delayed=len(ids))
     due = [job.since_ms for job in all_jobs(rig, State.DELAYED)]
     assert statistics.stdev(due) >= 0.1 * 20_000
     assert max(Counter(at // 500 for at in due).values()) <= 0.1 * len(due)
@@ -220,6 +225,7 @@ def test_no_number_of_tries_breaks_the_reconnecting(serve: Callable[..., Server]
     assert process.returncode == 0
 
 
+@on_spool
 @pytest.mark.parametrize("after", [0.0, -1.0, 0.2])
 def test_a_handler_that_asks_for_time_spends_no_budget_and_does_not_spin(rig: Rig, after: float) -> None:
     """Ten wishes in a row, more than it has attempts, at least 0.1 s apart; then it is done as the first attempt."""
@@ -232,6 +238,7 @@ def test_a_handler_that_asks_for_time_spends_no_budget_and_does_not_spin(rig: Ri
     assert min(gaps_s(starts)) >= max(0.1, after)
 
 
+@on_redis
 @pytest.mark.parametrize("after", ["nan", "inf", "-inf", "1e300", "315360000"])
 def test_a_wish_that_is_no_time_is_a_failure_or_the_end_of_time(rig: Rig, after: str) -> None:
     """What is no finite number fails that attempt; ten years and more are cut to the last time that can be stored."""
@@ -275,6 +282,7 @@ ZEROS: dict[str, object] = {
 }
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("source", ["flag", "code", "environment"])
 @pytest.mark.parametrize("setting", ZEROS)
 def test_a_zero_is_a_zero_or_refused(setting: str, source: str) -> None:
@@ -311,6 +319,7 @@ def test_zeros_are_shown_as_zeros(redis_rig: Rig, source: str) -> None:
     assert all(shown[setting]["source"] != "default" for setting in kept)
 
 
+@on_spool
 def test_zeros_of_one_call_are_kept(rig: Rig) -> None:
     """delay, priority and backoff of zero hold for their job; a budget, a limit or a retention of zero is refused."""
     rig.app(APP.replace("max_attempts=3, backoff=fixed(0.05)", "max_attempts=5, backoff=fixed(0)"))

@@ -8,6 +8,10 @@ from functools import cache
 from pathlib import Path
 from typing import NamedTuple
 
+import pytest
+
+pytestmark = pytest.mark.smoke
+
 TESTS = Path(__file__).parent.parent
 
 #: The numbers of the cases: those between that are not here were dropped when they were collected.

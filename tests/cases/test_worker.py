@@ -16,6 +16,7 @@ import pytest
 from batchq.job import Job
 from batchq.lifecycle import State
 from tests.cases.helpers import all_jobs, app_on, call, gaps_s, server_of
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, is_running
 
 HEAD = """
@@ -109,7 +110,7 @@ def run_bad(rig: Rig, app: str, names: list[str], good: int = 60) -> dict[str, J
     jobs = {name: rig.enqueue("bad", name) for name in names}
     fine = rig.enqueue_many("work", [(n,) for n in range(good)])
     pool = rig.start("--max-crashes", "5", n=2, ready=False)
-    rig.until_counts(dead=len(names), within=60)
+    rig.until_counts(dead=len(names))
     probe = rig.enqueue("work")
     rig.until_started(probe)
     rig.until_counts(done=len(fine) + 1, active=0, pending=0)
@@ -123,6 +124,7 @@ def run_bad(rig: Rig, app: str, names: list[str], good: int = 60) -> dict[str, J
     return dead
 
 
+@on_spool
 def test_every_crash_is_a_failed_attempt_that_names_its_death(rig: Rig) -> None:
     """Signals, exits (also with 0), memory, the native stack: two attempts, then dead; good jobs run beside them."""
     for name, dead in run_bad(rig, CRASHES, list(CRASH_WORDS)).items():
@@ -185,6 +187,7 @@ def exits_in_a_thread():
 """
 
 
+@on_spool
 def test_exceptions_beyond_exception_are_failed_attempts(rig: Rig) -> None:
     """Requests to exit, interrupts and what derives from BaseException end the attempt and not the worker."""
     names = re.findall(r"@kind\ndef (\w+)", BASES)
@@ -283,6 +286,7 @@ def notes_that_are_none():
 """
 
 
+@on_spool
 def test_exceptions_that_can_hardly_be_told_are_recorded_all_the_same(rig: Rig) -> None:
     """Whatever stands in it or breaks when it is looked at: type and some text are kept, bounded."""
     names = re.findall(r"@kind\ndef (\w+)", ODD)
@@ -318,7 +322,7 @@ def test_no_text_of_an_error_keeps_it_from_being_stored_or_breaks_a_line(rig: Ri
     """NUL, megabytes, surrogates, escapes, line ends: two attempts, dead, one printable line a job."""
     rig.app(HEAD + TEXTS)
     jobs = [rig.enqueue("says", n) for n in range(9)]
-    rig.run_burst(n=2, within=40)
+    rig.run_burst(n=2)
     for job in jobs:
         assert [entry.attempt for entry in rig.ledger.starts(job)] == [1, 2]
         dead = rig.job(job)
@@ -377,6 +381,7 @@ def not_kept(name):
 """
 
 
+@on_spool
 def test_a_result_that_can_not_be_stored_is_a_failed_attempt_that_says_so(rig: Rig) -> None:
     """Never active for ever, never changed on the way; where the result is not kept, nobody looks at it."""
     rig.app(HEAD + RESULTS)
@@ -386,7 +391,7 @@ def test_a_result_that_can_not_be_stored_is_a_failed_attempt_that_says_so(rig: R
     ignored = [rig.enqueue("not_kept", name) for name in names]
     none = rig.enqueue("nothing")
     pool = rig.start(n=2)
-    stats = rig.until_counts(dead=len(jobs), done=len(ignored) + 1, active=0, within=30)
+    stats = rig.until_counts(dead=len(jobs), done=len(ignored) + 1, active=0)
     assert stats.counts["completed"] == 1
     assert rig.job(none).result is None
     for name, job in jobs.items():
@@ -486,7 +491,7 @@ def misbehaves(name):
 @app.job(timeout=0.4, max_attempts=1)
 def too_long():
     note("S")
-    time.sleep(60)
+    time.sleep(3600)
 """
 
 
@@ -538,7 +543,7 @@ def test_a_client_that_the_app_opened_before_the_fork_mixes_no_answers(redis_rig
     rig.app(HEAD + CLIENT)
     ids = rig.enqueue_many("counts", [(n,) for n in range(1200)])
     pool = rig.start("--max-jobs", "60", n=4, ready=False)
-    rig.until_counts(done=len(ids), dead=0, retried=0, within=40)
+    rig.until_counts(done=len(ids), dead=0, retried=0)
     client = server_of(rig)
     assert int(client.get("mine")) == len(ids)
     assert not pool.lines("worker_died")
@@ -607,6 +612,7 @@ def filled(pipe: int) -> None:
     os.set_blocking(pipe, True)
 
 
+@on_spool
 @pytest.mark.parametrize("kind", ["reader leaves", "nobody reads", "all closed", "full disk"])
 def test_output_that_goes_nowhere_stops_no_job(rig: Rig, kind: str) -> None:
     """stdout and stderr are a pipe that has ended or is full, closed descriptors, a full device: the jobs are done."""
@@ -627,7 +633,7 @@ def test_output_that_goes_nowhere_stops_no_job(rig: Rig, kind: str) -> None:
             os.read(read, 10)
             os.close(read)
         rig.until_counts(done=len(ids), active=0)
-        assert pool.wait(30) == 0
+        assert pool.wait() == 0
     finally:
         pool.kill()
         pool.wait()
@@ -635,6 +641,7 @@ def test_output_that_goes_nowhere_stops_no_job(rig: Rig, kind: str) -> None:
     assert len(rig.ledger.starts()) == len(ids)
 
 
+@on_redis
 def test_ends_are_told_apart(rig: Rig) -> None:
     """Timed out, cancelled by a person, its worker killed, and a stop that cut it off: four reasons, four counters."""
     rig.app(
@@ -643,7 +650,7 @@ def test_ends_are_told_apart(rig: Rig) -> None:
 @app.job(max_attempts=1)
 def long(limit):
     note("S")
-    time.sleep(60)
+    time.sleep(3600)
 """
     )
     cancelled, killed, cut = (rig.enqueue("long", n) for n in range(3))

@@ -7,9 +7,9 @@ import random
 
 import pytest
 
-from tests.process.conftest import redis_rig, rig
+from tests.process.conftest import pytest_itemcollected, redis_rig, rig
 
-__all__ = ["redis_rig", "rig"]
+__all__ = ["pytest_itemcollected", "redis_rig", "rig"]
 
 
 @pytest.fixture

@@ -96,7 +96,7 @@ def check(rig: Rig, mixed: Batch, good: Batch, jobs: int, requeued: int) -> None
     numbers = mixed.wait(90)
     assert (numbers.total, numbers.completed, numbers.dead, numbers.cancelled) == (jobs, jobs - dead, dead, 0)
     assert good.wait(90).completed == jobs // 10
-    stats = rig.until_counts(pending=0, active=0, delayed=0, within=30)
+    stats = rig.until_counts(pending=0, active=0, delayed=0)
     # The jobs of both batches and of none, and three callbacks.
     assert stats.totals["enqueued"] == jobs + 2 * (jobs // 10) + 3
     assert stats.totals["dead"] == dead + requeued

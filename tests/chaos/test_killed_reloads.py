@@ -9,6 +9,7 @@ import signal
 import pytest
 
 from tests.chaos.judge import runs_of
+from tests.process.conftest import on_redis
 from tests.process.rig import Rig, let_pass
 
 APP = """
@@ -20,6 +21,7 @@ def work():
 """
 
 
+@on_redis
 @pytest.mark.parametrize(
     "rounds", [4, pytest.param(80, marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=["short", "full"]
 )

@@ -14,6 +14,7 @@ import pytest
 from batchq.job import Job
 from batchq.lifecycle import State
 from tests.chaos.judge import Charge, Kill, extra_starts, kill_one, runs_of, unseen_starts
+from tests.process.conftest import on_redis
 from tests.process.rig import Rig
 
 
@@ -77,6 +78,7 @@ def kill_while_it_works(rig: Rig, rng: random.Random, size: Size, every_s: float
         time.sleep(0.02)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("size", SIZES)
 def test_no_job_is_lost_or_repeated_without_a_kill(rig: Rig, rng: random.Random, size: Size) -> None:
     """A tenth of the jobs fails once, a hundredth always: exactly these are dead, all others have an end."""
@@ -117,6 +119,7 @@ def test_no_job_is_lost_or_repeated_without_a_kill(rig: Rig, rng: random.Random,
     )
 
 
+@on_redis
 @pytest.mark.parametrize("size", SIZES)
 def test_no_job_is_dead_that_never_began(rig: Rig, rng: random.Random, size: Size) -> None:
     """One attempt a job and full batches: a kill costs at most the one job that ran, never those behind it."""

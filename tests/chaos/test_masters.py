@@ -100,11 +100,11 @@ def test_two_masters_under_fire_lose_and_double_nothing(rig: Rig, rng: random.Ra
     for pool in pools:
         if is_running(pool.pid):
             pool.send(signal.SIGTERM)
-    codes = [pool.wait(40) for pool in pools]
+    codes = [pool.wait() for pool in pools]
     rig.until_clean()
     last = rig.start(*OPTIONS, n=4)
     stats = rig.until_counts(within=60, done=len(ids), pending=0, delayed=0, active=0)
-    rig.until(lambda: len(rig.store.leases("default").ends) == 4, "only the leases of the living are left", within=10)
+    rig.until(lambda: len(rig.store.leases("default").ends) == 4, "only the leases of the living are left")
     assert last.stop() == 0
     rig.until_clean()
 

@@ -10,6 +10,7 @@ import pytest
 
 from batchq.stores.redis.store import RedisStore
 from tests.contract.helpers import check_law
+from tests.process.conftest import pytest_itemcollected  # noqa: F401
 from tests.process.rig import Rig, opened
 from tests.servers import Server, flavours
 

@@ -13,6 +13,8 @@ from batchq.stores.redis.scripts import shipped
 from tests.faults.proxy import Proxy
 from tests.servers import Server
 
+pytestmark = pytest.mark.smoke
+
 Q = "default"
 ENQUEUE = shipped("enqueue").sha.encode()
 STEP = 480

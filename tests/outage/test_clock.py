@@ -18,6 +18,8 @@ from batchq.stores.recovery import LeaseWatch, reap_lost
 from batchq.stores.redis.store import RedisStore
 from tests.servers import Servers, flavours
 
+pytestmark = pytest.mark.smoke
+
 Q = "mail"
 LEASE_MS = 15_000
 HOUR_MS = 3_600_000

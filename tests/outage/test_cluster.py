@@ -80,6 +80,7 @@ def producing(rig: Rig, url: str) -> Iterator[list[str]]:
         producer.join(30)
 
 
+@pytest.mark.smoke
 def test_every_move_is_done_on_a_cluster(cluster: Cluster, prefix: str) -> None:
     """All that a queue has is in one slot; the registries are elsewhere."""
     store = RedisStore(cluster.url, prefix=prefix, patience_s=None)
@@ -145,7 +146,7 @@ def test_slot_that_moves_under_load_loses_and_doubles_nothing(cluster: Cluster, 
                 seen = len(ids) + 30
                 rig.until(lambda seen=seen: len(ids) >= seen, "jobs are enqueued")
                 cluster.move(key, to, lambda: until_refused(cluster))
-        rig.until(lambda: len(rig.ledger.ends()) >= len(ids), "all have run", within=20)
+        rig.until(lambda: len(rig.ledger.ends()) >= len(ids), "all have run")
         rig.until_counts(done=len(ids), pending=0, active=0)
         assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(ids)
         assert rig.stats().totals["fenced"] == 0
@@ -165,11 +166,11 @@ def test_node_that_fails_under_load_is_followed_to_its_replica(flavour: str, tmp
                 rig.until(lambda: len(rig.ledger.ends()) >= 50, "jobs ran")
                 cluster.owner(f"{prefix}:{{default}}:rows").kill()
                 rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
-                rig.until(lambda: pool.lines("store_back"), "it is over", within=20)
+                rig.until(lambda: pool.lines("store_back"), "it is over")
             rig.until(lambda: inbox_is_empty(rig), "the spool is empty")
             last = rig.enqueue("work")
             rig.until(lambda: rig.ledger.ends(last), "new jobs run")
-            rig.until_counts(pending=0, active=0, delayed=0, within=30)
+            rig.until_counts(pending=0, active=0, delayed=0)
             starts = [entry.job for entry in rig.ledger.starts()]
             lost = set(ids) - set(starts)
             again = len(starts) - len(set(starts))

@@ -92,6 +92,7 @@ def written(server: Server) -> int:
     return log.stat().st_size
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("confirm", ["waitaof", "grace", "reply"])
 def test_what_a_server_lost_between_its_reply_and_its_disk_is_sent_again(
     valkey: Callable[..., Server], spool: Path, confirm: Confirm

@@ -38,6 +38,7 @@ def server(serve):
     return server
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("source", ["file", "password", "provider"])
 def test_password_is_read_for_each_connection(server, source, tmp_path, monkeypatch):
     file = tmp_path / "password"

@@ -19,6 +19,8 @@ from batchq.tally import NewBatch
 from tests.contract.helpers import Q, listed
 from tests.outage.conftest import documented_rights
 
+pytestmark = pytest.mark.smoke
+
 DAY_MS = 86_400_000
 ERROR = pack_error("ValueError", "no", attempt=1, at_ms=1_767_225_600_000)
 

@@ -55,6 +55,7 @@ def enqueue_in_every_way(app):
     return single.spooled + awaited.spooled + work.enqueue_many((n,) for n in range(1000)).spooled
 
 
+@pytest.mark.smoke
 def test_confirmed_jobs_are_on_the_replica(serve, app_on):
     primary = serve(*AT_ONCE)
     replica = replicate(primary, serve())

@@ -56,6 +56,7 @@ def error(attempt: int) -> bytes:
     return pack_error("ValueError", f"no {attempt}", attempt=attempt, at_ms=1)
 
 
+@pytest.mark.smoke
 def test_jobs_carry_what_they_have_behind_them(store: RedisStore, path: Path) -> None:
     """Attempts, forgiven claims, crashes, errors, priority, given ids, delays and the time of the first enqueue."""
     clock = ManualClock(store.now_ms() - 2 * HOUR_MS)

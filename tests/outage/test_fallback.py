@@ -111,6 +111,7 @@ def test_silent_server_holds_up_one_call_and_then_a_quarter_of_a_second_each_sec
         proxy.silent = False
 
 
+@pytest.mark.smoke
 def test_bulk_goes_on_in_the_spool(app_on: Callable[..., App], spool: Path) -> None:
     """enqueue_many with a server that is away from the beginning: one wait, and all items are kept."""
     app = app_on(f"redis://127.0.0.1:{free_port()}/0")
@@ -126,6 +127,7 @@ def test_bulk_goes_on_in_the_spool(app_on: Callable[..., App], spool: Path) -> N
     assert [line["id"] for line in lines(spool)] == list(sums.ids)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("off", [None, False])
 def test_without_a_fallback_the_caller_is_told(app_on: Callable[..., App], spool: Path, off: object) -> None:
     """StoreUnavailable, within the patience; nothing is written."""
@@ -227,6 +229,7 @@ def test_full_server_spools_and_takes_them_when_it_has_room(
 # -- back again ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.smoke
 def test_producer_forwards_by_its_next_call_that_goes_well(
     redis_server: Server, app_on: Callable[..., App], direct: RedisStore, spool: Path
 ) -> None:
@@ -286,6 +289,7 @@ def test_outage_is_told_with_what_was_spooled(
     assert int(told[1].split("spooled=")[1].split(" ")[0]) >= 30
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("done", [True, False], ids=["was done", "was not done"])
 @pytest.mark.parametrize("finished", [True, False], ids=["and is gone", "and stands"])
 def test_call_that_may_have_been_done_runs_once(

@@ -61,6 +61,7 @@ def put_three(spool: Path, store: RedisStore) -> list[str]:
     return ["a", "b", "c", *(job.id for _, job in many)]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("point", ["I1", "W1", "W2", "W3", "W5"])
 @pytest.mark.parametrize("meanwhile", ["stands", "is gone"])
 def test_forwarder_killed_at_any_point_forwards_each_job_once(
@@ -130,6 +131,7 @@ def test_forwarder_killed_by_signal_again_and_again_loses_and_doubles_nothing(
     assert sorted(done) == sorted(ids)
 
 
+@pytest.mark.smoke
 def test_every_option_of_a_job_survives_the_way(store: RedisStore, spool: Path) -> None:
     """Priority, delays, dates, given ids; what is known already is not doubled."""
     row = pack_row("send", ["ä"], {"k": None}, max_attempts=9, timeout_ms=77, keep_ms=5)

@@ -53,7 +53,7 @@ def test_host_that_is_cut_off_loses_its_jobs_to_others_and_goes_on_when_it_is_ba
         cut_off(proxy, how)
         began = time.monotonic()
         for job in held:
-            rig.until_started(job, times=2, within=15)
+            rig.until_started(job, times=2)
         taken_after = time.monotonic() - began
         second = [rig.ledger.starts(job)[1].pid for job in held]
         assert set(second) <= set(near.workers()), "somebody else took them"
@@ -62,21 +62,21 @@ def test_host_that_is_cut_off_loses_its_jobs_to_others_and_goes_on_when_it_is_ba
         assert (totals["lost"], totals["fenced"], totals["crashed"]) == (2, 0, 0)
         # It ends its run while nobody hears it.
         for job in held:
-            rig.until(lambda job=job: rig.ledger.ends(job), "the first run has ended", within=15)
+            rig.until(lambda job=job: rig.ledger.ends(job), "the first run has ended")
         heal(proxy)
-        rig.until_counts(done=2, active=0, pending=0, delayed=0, within=15)
-        rig.until(lambda: far.lines("store_back"), "the outage is over", within=15)
-        rig.until(lambda: len(far.lines("sealed")) == 2, "its workers have heard that they were given up", within=15)
+        rig.until_counts(done=2, active=0, pending=0, delayed=0)
+        rig.until(lambda: far.lines("store_back"), "the outage is over")
+        rig.until(lambda: len(far.lines("sealed")) == 2, "its workers have heard that they were given up")
         # Refused as stale, or where the answer to a first sending was lost, as settled before: nothing changes.
         assert len(far.lines("fenced")) == rig.stats().totals["fenced"] <= 2
         assert rig.stats().totals["completed"] == 2
         assert [len(rig.ledger.starts(job)) for job in held] == [2, 2]
         # Both hosts work on: the first one under new ids.
         before = claims_of(rig, far)
-        rig.until(lambda: len(far.registered("default")) == 2, "its workers are registered again", within=15)
+        rig.until(lambda: len(far.registered("default")) == 2, "its workers are registered again")
         near.stop()
         more = rig.enqueue_many("work", [()] * 20)
-        rig.until_counts(done=22, active=0, within=15)
+        rig.until_counts(done=22, active=0)
         assert {entry.job for entry in rig.ledger.ends()} >= set(more)
         assert claims_of(rig, far) == before + 20
         assert not far.lines("worker_died")

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from importlib.resources import files
 from pathlib import Path
 
+import pytest
 from redis.crc import key_slot
 
 from batchq.job import NewJob, pack_row
@@ -18,6 +19,8 @@ from batchq.stores.redis.scripts import _GATED, load
 from batchq.stores.redis.store import RedisStore
 from tests.faults.drive import Q, drive
 from tests.servers import Server
+
+pytestmark = pytest.mark.smoke
 
 LUA = Path(str(files("batchq") / "lua"))
 NAMES = sorted(

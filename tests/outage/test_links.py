@@ -101,7 +101,7 @@ def test_job_claimed_by_a_late_copy_for_a_busy_worker_is_found_within_two_second
         rig.until_counts(pending=1, active=0)
         # Two seconds, and what a busy machine adds; the lease is fifteen.
         assert time.monotonic() - began < 4
-        rig.until(lambda: rig.ledger.ends(job), "it runs in its turn", within=20)
+        rig.until(lambda: rig.ledger.ends(job), "it runs in its turn")
         assert pool.lines("unknown_claims")
         assert rig.stats().totals["fenced"] == rig.stats("busy").totals["fenced"] == 0
         pool.stop()
@@ -125,9 +125,9 @@ def test_waits_on_dead_connections_end_within_a_bound(serve: Serve, rig_on: RigO
         proxy.forget_all()
         began = time.monotonic()
         rig.enqueue("work")
-        rig.until_counts(done=2, within=15)
+        rig.until_counts(done=2)
         assert time.monotonic() - began < WAIT_S + OVERDUE_S + BRISK_S
-        rig.until(lambda: not before & waits(), "the server has ended the old waits, which nobody hears", within=15)
+        rig.until(lambda: not before & waits(), "the server has ended the old waits, which nobody hears")
         # All waits stand on new connections: what comes now is heard at once, and on time.
         began = time.monotonic()
         rig.enqueue("work")
@@ -150,7 +150,7 @@ def test_silent_server_is_noticed_by_an_idle_pool(serve: Serve, rig_on: RigOn) -
         proxy.silent = True
         rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen", within=5 + 2 * BRISK_S)
         proxy.silent = False
-        rig.until(lambda: pool.lines("store_back"), "the end is seen", within=12)
+        rig.until(lambda: pool.lines("store_back"), "the end is seen")
         rig.store.enqueue("default", [NewJob(new_id(), pack_row("work"))])
         rig.until_counts(done=1)
         assert len(pool.lines("store_unavailable")) == 1

@@ -70,11 +70,11 @@ def test_jobs_of_such_handlers_run_meanwhile_and_never_again(away: tuple[Server,
     to = address_of(f"localhost:{server.port}/0 {rig.prefix}")
     drop(rig.folder / "fallback", [("default", maybe)], mark=Mark("lane", 1), maybe=True, to=to)
     others.append(maybe.id)
-    rig.until(lambda: len(rig.ledger.ends()) == 21, "they have run", within=20)
+    rig.until(lambda: len(rig.ledger.ends()) == 21, "they have run")
     assert {entry.job for entry in rig.ledger.ends()} >= set(mine)
     assert inbox.census(rig.folder / "fallback").files == 5
     server.start()
-    rig.until_counts(done=6, pending=0, active=0, delayed=0, within=20)
+    rig.until_counts(done=6, pending=0, active=0, delayed=0)
     starts = sorted(entry.job for entry in rig.ledger.starts())
     assert len(starts) == len(set(starts)) == 26
     assert set(starts) >= {*mine, *others}
@@ -89,14 +89,14 @@ def test_what_has_not_ended_there_goes_to_the_server_with_what_is_behind_it(
     """An attempt that failed is one of the budget; a job that was not begun is as new; one that runs may end."""
     server, rig, _, app = away
     failed = app.enqueue("stumbles").id
-    rig.until_started(failed, within=20)
+    rig.until_started(failed)
     # Both places are taken until the server is back, and that is noticed.
     long = [app.enqueue("spare", args=[4.0]).id for _ in range(2)]
     for job in long:
         rig.until_started(job)
     waiting = [app.enqueue("spare", args=[0.01]).id for _ in range(10)]
     server.start()
-    rig.until_counts(done=11, pending=0, active=0, delayed=1, within=20)
+    rig.until_counts(done=11, pending=0, active=0, delayed=1)
     job = rig.job(failed)
     assert (job.attempts, job.attempt, job.errors[0]["error"]) == (1, 1, "no")
     starts = [entry.job for entry in rig.ledger.starts()]
@@ -108,15 +108,15 @@ def test_second_pool_that_is_killed_loses_nothing(away: tuple[Server, Rig, Pool,
     """kill -9 of its master: only what ran runs again, there or at the server."""
     server, rig, pool, app = away
     jobs = [app.enqueue("spare", args=[0.3]).id for _ in range(12)]
-    rig.until(lambda: len(rig.ledger.starts()) >= 5, "some run", within=20)
+    rig.until(lambda: len(rig.ledger.starts()) >= 5, "some run")
     [line] = pool.lines("offline")
     os.kill(int(line.split("pid=")[1].split()[0]), signal.SIGKILL)
     running = len(rig.ledger.starts()) - len(rig.ledger.ends())
     server.start()
-    rig.until(lambda: {e.job for e in rig.ledger.ends()} >= set(jobs), "all have run", within=40)
+    rig.until(lambda: {e.job for e in rig.ledger.ends()} >= set(jobs), "all have run")
     starts = [entry.job for entry in rig.ledger.starts()]
     assert len(starts) - len(set(starts)) <= running + 2
-    rig.until_counts(pending=0, active=0, delayed=0, within=20)
+    rig.until_counts(pending=0, active=0, delayed=0)
 
 
 def test_what_the_server_may_have_taken_does_not_run_here_again(serve: Serve, rig_on: RigOn) -> None:

@@ -62,6 +62,7 @@ def test_full_server_refuses_new_jobs_and_the_pool_works_the_others_off(serve: S
     rig.until_counts(done=56)
 
 
+@pytest.mark.smoke
 def test_every_move_but_enqueue_is_done_by_a_full_server(serve: Serve, prefix: str) -> None:
     """Whatever stands in the scripts: memory is raised for the enqueues alone, and for the beginning of a batch."""
     server = serve("--maxmemory-policy", "noeviction")
@@ -241,6 +242,7 @@ def test_wrong_password_is_told_at_once_and_not_shown(serve: Serve, prefix: str)
         store.close()
 
 
+@pytest.mark.smoke
 def test_documented_rights_are_enough_and_each_of_them_is_needed(serve: Serve, prefix: str) -> None:
     """The ACL example of docs/redis.md: every move, every read and every wait is done with it."""
     server = serve()

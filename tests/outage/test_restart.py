@@ -6,6 +6,7 @@ import os
 import signal
 import threading
 from collections.abc import Callable
+from contextlib import closing
 
 import pytest
 import redis
@@ -41,13 +42,14 @@ def test_server_killed_under_load_comes_back_and_each_job_runs_once(serve: Serve
         rig.until(lambda done=done: len(rig.ledger.ends()) >= done, f"{done} jobs ran")
         server.kill()
         server.start()
-    rig.until_counts(done=300, pending=0, active=0, within=20)
+    rig.until_counts(done=300, pending=0, active=0)
     assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(ids)
     stats = rig.stats()
     assert (stats.totals["fenced"], stats.totals["dead"], stats.totals["lost"]) == (0, 0, 0)
     assert not rig.pools[0].lines("worker_died")
 
 
+@pytest.mark.smoke
 def test_job_that_ends_while_the_server_is_away_is_settled_when_it_is_back(serve: Serve, rig_on: RigOn) -> None:
     """The worker keeps the outcome; the outage costs one line at its beginning and one at its end."""
     server = serve(*DURABLE)
@@ -74,7 +76,7 @@ def test_server_that_comes_back_empty_gets_the_pool_anew(serve: Serve, rig_on: R
     server.kill()
     server.start()
     ids = rig.enqueue_many("work", [()] * 20)
-    rig.until_counts(done=20, active=0, within=12)
+    rig.until_counts(done=20, active=0)
     assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
     rig.until(lambda: len(pool.registered("default")) == 2, "both are registered again")
     assert not pool.lines("worker_died")
@@ -89,7 +91,7 @@ def test_flush_under_a_busy_pool_leaves_nobody_stuck(serve: Serve, rig_on: RigOn
         rig.until_started(job)
     server.client.flushall()
     ids = rig.enqueue_many("work", [()] * 20)
-    rig.until_counts(done=20, active=0, within=12)
+    rig.until_counts(done=20, active=0)
     assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
     assert not pool.lines("worker_died")
 
@@ -117,8 +119,9 @@ def test_master_that_becomes_a_replica_is_an_outage_until_it_is_none(serve: Serv
     rig.until_started(job)
     server.client.replicaof("127.0.0.1", 1)
     rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
-    with pytest.raises(StoreUnavailable, match="READONLY"):
-        rig.store.enqueue("default", [NewJob(new_id(), pack_row("work"))])
+    producer = RedisStore(server.url, prefix=rig.prefix, patience_s=0)
+    with closing(producer), pytest.raises(StoreUnavailable, match="READONLY"):
+        producer.enqueue("default", [NewJob(new_id(), pack_row("work"))])
     rig.until(lambda: rig.ledger.ends(job), "the job has ended")
     server.client.replicaof("NO", "ONE")
     rig.until_counts(done=1, active=0)
@@ -182,7 +185,7 @@ def test_server_that_hangs_is_noticed_and_its_late_work_doubles_nothing(serve: S
     rig.until(lambda: len(rig.ledger.ends()) >= 20, "20 jobs ran")
     os.kill(server.pid, signal.SIGSTOP)
     try:
-        rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen", within=12)
+        rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
         producer = RedisStore(server.url, prefix=rig.prefix, patience_s=0.3)
         with pytest.raises(StoreUnavailable) as away:
             producer.enqueue("default", [NewJob(new_id(), pack_row("work"))])
@@ -190,7 +193,7 @@ def test_server_that_hangs_is_noticed_and_its_late_work_doubles_nothing(serve: S
         producer.close()
     finally:
         os.kill(server.pid, signal.SIGCONT)
-    rig.until_counts(done=100, active=0, pending=0, within=15)
+    rig.until_counts(done=100, active=0, pending=0)
     assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(ids)
     assert rig.stats().totals["fenced"] == 0
     one_line_each(rig)

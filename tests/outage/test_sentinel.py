@@ -44,7 +44,7 @@ def test_primary_that_fails_under_load_is_followed(watched: Watched, rig: Rig) -
     watched.primary.kill()
     watched.until_promoted()
     rig.until(lambda: pool.lines("store_back"), "the pool is at the new primary")
-    rig.until_counts(pending=0, active=0, delayed=0, within=40)
+    rig.until_counts(pending=0, active=0, delayed=0)
     starts = [entry.job for entry in rig.ledger.starts()]
     lost, again = len(set(ids) - set(starts)), len(starts) - len(set(starts))
     # What was acknowledged in the last instants and not yet copied may be gone or run again.
@@ -66,14 +66,14 @@ def test_failover_to_a_replica_that_is_behind_loses_what_redis_lost_and_no_more(
     rig.until(lambda: len(rig.ledger.ends()) >= 20, "20 jobs ran")
     watched.cut_replica()
     gone = jobs_for(rig, 100, 0.0)
-    rig.until(lambda: set(gone) <= {entry.job for entry in rig.ledger.ends()}, "all have run once", within=20)
+    rig.until(lambda: set(gone) <= {entry.job for entry in rig.ledger.ends()}, "all have run once")
     behind = len(rig.ledger.ends())
     more = jobs_for(rig, 100, 0.2)
     rig.until(lambda: {entry.job for entry in rig.ledger.starts()} & set(more), "one of them runs")
     watched.primary.kill()
     watched.until_promoted()
     rig.until(lambda: pool.lines("store_back"), "the pool is at the new primary")
-    rig.until_counts(pending=0, active=0, delayed=0, within=40)
+    rig.until_counts(pending=0, active=0, delayed=0)
     starts = [entry.job for entry in rig.ledger.starts()]
     lost, again = set(kept + gone + more) - set(starts), len(starts) - len(set(starts))
     print(f"behind {behind}: lost {len(lost)}, run again {again}")

@@ -14,6 +14,8 @@ from batchq.stores.redis.store import RedisStore
 from tests.contract.helpers import DEADLINE_S, LEASE_MS, Q, active, enlist, put, take
 from tests.servers import Server
 
+pytestmark = pytest.mark.smoke
+
 
 @pytest.fixture
 def store(redis_server: Server, prefix: str) -> Iterator[RedisStore]:

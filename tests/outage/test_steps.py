@@ -13,6 +13,8 @@ from batchq.stores.redis.store import RedisStore
 from tests.contract.helpers import DAY_MS, Q, a_job, active, enlist, listed, nonzero
 from tests.servers import Server
 
+pytestmark = pytest.mark.smoke
+
 
 def test_what_is_cancelled_or_purged_is_looked_for_in_small_steps(
     redis_server: Server, store: RedisStore, monkeypatch: pytest.MonkeyPatch

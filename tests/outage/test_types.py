@@ -30,6 +30,8 @@ from batchq.tally import NewBatch
 from tests.contract.helpers import LEASE_MS, Q, listed
 from tests.servers import Server
 
+pytestmark = pytest.mark.smoke
+
 GATE = Gate("all", limit=9, rate=99, period_ms=3_600_000, threshold=9, reset_ms=3_600_000)
 TRACE = f'Traceback (most recent call last):\n  File "/srv/app.py", line 1, in f\n    {"x" * 99}\nOSError: no\n'
 ERROR = pack_error("OSError", "no", attempt=1, at_ms=1_767_225_600_000, trace=TRACE)

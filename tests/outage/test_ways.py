@@ -32,6 +32,7 @@ def tls_url(request: pytest.FixtureRequest, redis_server: Server) -> Iterator[st
         yield f"rediss://{request.param}:{port}/0?ssl_ca_certs={CA_PEM}"
 
 
+@pytest.mark.smoke
 def test_every_move_is_done_under_tls(tls_url: str, prefix: str) -> None:
     """The server shows a certificate of a CA that the url names."""
     store = open_store(tls_url, load({"prefix": prefix}, environ={}))
@@ -100,6 +101,7 @@ def test_address_that_swallows_all_leaves_time_for_the_next(
         store.close()
 
 
+@pytest.mark.smoke
 def test_every_move_is_done_over_a_unix_socket(serve: Callable[..., Server], prefix: str, tmp_path: Path) -> None:
     """unix:///path; its place is the path."""
     path = tmp_path / "s"

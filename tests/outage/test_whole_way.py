@@ -79,7 +79,7 @@ def test_each_job_of_a_producer_runs_once_while_the_server_comes_and_goes(
         rig.until(lambda n=n: len(accepted) >= n + 60, "jobs are spooled")
         server.start()
     producer.join(30)
-    rig.until(lambda: len(rig.ledger.ends()) >= 400, "all have run", within=20)
+    rig.until(lambda: len(rig.ledger.ends()) >= 400, "all have run")
     rig.until_counts(done=400, active=0, pending=0)
     assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(accepted)
     stats = rig.stats()
@@ -87,7 +87,7 @@ def test_each_job_of_a_producer_runs_once_while_the_server_comes_and_goes(
     assert (stats.totals["enqueued"], stats.totals["fenced"]) == (400, 0)
     assert slowest < 2.0
     # A file is removed after its jobs are in, so they may have run before.
-    rig.until(lambda: inbox.census(rig.folder / "fallback") == inbox.Census(0, 0, 0), "the spool is empty", within=20)
+    rig.until(lambda: inbox.census(rig.folder / "fallback") == inbox.Census(0, 0, 0), "the spool is empty")
     assert pool.lines("ingested")
 
 
@@ -111,6 +111,7 @@ def test_outage_is_one_line_a_pool_when_it_begins_and_one_when_it_ends(serve: Se
     rig.until(lambda: [one["outages"] for one in rig.store.masters()] == [1], "the counter is published")
 
 
+@pytest.mark.smoke
 def test_pool_that_starts_before_its_server_stands_ready(serve: Serve, rig_on: RigOn) -> None:
     """With a fallback jobs come in all the same: they run when the server is there."""
     server = serve()
@@ -146,7 +147,7 @@ def test_master_does_not_let_fresh_work_wait_for_what_is_forwarded(serve: Serve,
     rig.until_started(job)
     assert time.monotonic() - began < 5
     assert inbox.census(folder).files > 0
-    rig.until(lambda: inbox.census(folder).files == 0, "all are forwarded", within=20)
+    rig.until(lambda: inbox.census(folder).files == 0, "all are forwarded")
     assert rig.store.stats("other").totals["forwarded"] == 3000
 
 

@@ -1,4 +1,4 @@
-"""Each test of this folder runs on the spool and on every Redis flavour, in a folder and under a prefix of its own."""
+"""Fixtures that give each test its own folder and key prefix, on the spool and on every Redis flavour."""
 
 from __future__ import annotations
 
@@ -11,6 +11,16 @@ from tests.process.rig import Rig, opened
 from tests.servers import Servers, flavours
 
 STORES = (*flavours(), "spool")
+
+#: These limit `rig` to one store, for behaviour that does not depend on it. Pools start faster on the spool.
+on_spool = pytest.mark.parametrize("rig", ["spool"], indirect=True)
+on_redis = pytest.mark.parametrize("rig", flavours()[:1], indirect=True)
+
+
+def pytest_itemcollected(item: pytest.Item) -> None:
+    """Tests in this folder, and in those that import this hook, are `extended` unless they are marked `smoke`."""
+    if not item.get_closest_marker("smoke"):
+        item.add_marker(pytest.mark.extended)
 
 
 def url_of(kind: str, folder: Path, servers: Servers) -> str:

@@ -1,7 +1,11 @@
-"""The rig of a process test: an app on disk, pools started from it, the store seen from outside, and a clean end.
+"""Runs real pools for a test: writes the app, starts masters, reads the store and checks that no process is left.
 
-Nothing here sleeps and hopes: `until` looks again and again until a condition holds, and fails with the pools' logs
-when its time is over. `close` proves that no process is left: each is found by a variable of its environment.
+Tests must pass on a machine of any speed:
+
+- Wait for a condition with `until`. Its deadline only ends a test that hangs.
+- To keep a job running, call `hold()` in its handler and `rig.release()` in the test.
+- To show that something is not waited for, make it take an hour. See `snippets` for intervals without a setting.
+- A master never reaps its own running workers. A short lease is therefore safe unless a second master is running.
 """
 
 from __future__ import annotations
@@ -14,6 +18,7 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -32,8 +37,14 @@ T = TypeVar("T")
 
 #: Found in the environment of every process of a rig.
 MARK = "BATCHQ__RIG"
-#: Between two looks at a condition.
-LOOK_S = 0.005
+#: A wait that takes longer than this is considered to hang.
+DEADLINE_S = 60.0
+
+_HOLD = """
+def hold(name="release"):
+    while not os.path.exists(os.path.join(os.path.dirname(os.environ["LEDGER"]), name)):
+        time.sleep(0.01)
+"""
 
 
 def die_with_pytest() -> None:
@@ -42,22 +53,23 @@ def die_with_pytest() -> None:
         ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
 
 
-def until(condition: Callable[[], T], what: str, within: float = 30.0) -> T:
+def until(condition: Callable[[], T], what: str, within: float = DEADLINE_S) -> T:
     """The first true answer of the condition. Raises AssertionError after `within` seconds."""
     deadline = time.monotonic() + within
     while True:
+        cpu_before = time.thread_time()
         answer = condition()
         if answer:
             return answer
         if time.monotonic() > deadline:
             raise AssertionError(f"not within {within:g} s: {what}; the last answer was {answer!r}")
-        time.sleep(LOOK_S)
+        # Poll expensive conditions less often, to leave the CPU to the processes under test.
+        time.sleep(min(0.1, 0.005 + 20 * (time.thread_time() - cpu_before)))
 
 
 def let_pass(seconds: float) -> None:
-    """For tests that do something at an instant nobody chose: there is no condition to wait for."""
-    due = time.monotonic() + seconds
-    until(lambda: time.monotonic() >= due, "that moment has come", within=seconds + 1)
+    """Sleep to pick an arbitrary moment, or to give a fault time to show. A longer sleep must also pass."""
+    time.sleep(seconds)
 
 
 def is_stopped(pid: int) -> bool:
@@ -123,9 +135,9 @@ class Pool:
         ends = self._rig.store.leases(queue).ends
         # host.boot.pid.random
         known = {int(worker.rsplit(".", 2)[1]) for worker, end in ends.items() if end > 0}
-        return [pid for pid in self.workers() if pid in known]
+        return [pid for pid in self.workers() if pid in known] if known else []
 
-    def wait_ready(self, workers: int, queue: str = "default", within: float = 30.0) -> Pool:
+    def wait_ready(self, workers: int, queue: str = "default", within: float = DEADLINE_S) -> Pool:
         """Until so many workers are registered."""
 
         def ready() -> bool:
@@ -154,14 +166,14 @@ class Pool:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGCONT)
 
-    def wait(self, within: float = 30.0) -> int:
+    def wait(self, within: float = DEADLINE_S) -> int:
         """The exit code. Raises AssertionError where the master does not end in time."""
         try:
             return self.process.wait(within)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"the master has not ended within {within:g} s\n{self._rig.logs()}") from None
 
-    def stop(self, number: int = signal.SIGTERM, within: float = 30.0) -> int:
+    def stop(self, number: int = signal.SIGTERM, within: float = DEADLINE_S) -> int:
         """Signals it and answers the exit code."""
         self.send(number)
         return self.wait(within)
@@ -179,14 +191,20 @@ class Rig:
         self.ledger = Ledger(folder / "ledger")
         self.pools: list[Pool] = []
         self.settings: Settings = load({"url": url, "prefix": prefix, "spool": str(folder / "fallback")}, environ={})
-        self.store: Store = open_store(url, self.settings)
+        self.store: Store = open_store(url, replace(self.settings, enqueue_timeout_ms=30_000))
 
     # -- app and pools
 
     def app(self, source: str) -> None:
-        """Writes the app's module. It begins with `app`, what `batchq` exports, and `note(kind)` for the ledger."""
-        head = "import signal, subprocess, sys, threading\nfrom batchq import *\n" + WRITER + "\napp = App()\n\n\n"
+        """Writes the app's module. The source can use `app`, the exports of `batchq`, `note` and `hold`."""
+        head = (
+            "import signal, subprocess, sys, threading\nfrom batchq import *\n" + WRITER + _HOLD + "\napp = App()\n\n\n"
+        )
         (self.folder / "app.py").write_text(head + source)
+
+    def release(self, name: str = "release") -> None:
+        """Let every current and future `hold(name)` in the app return."""
+        (self.folder / name).touch()
 
     def env(self, **more: str) -> dict[str, str]:
         """The environment of a pool: this process's, without settings of batchq, and with those of the rig."""
@@ -215,7 +233,7 @@ class Rig:
         self.pools.append(pool)
         return pool.wait_ready(n, queue) if ready else pool
 
-    def run_burst(self, *args: str, n: int = 1, within: float = 20.0, **env: str) -> Pool:
+    def run_burst(self, *args: str, n: int = 1, within: float = DEADLINE_S, **env: str) -> Pool:
         """Runs a pool until nothing is left, and demands that it ends well."""
         pool = self.start("--burst", *args, n=n, ready=False, **env)
         code = pool.wait(within)
@@ -266,19 +284,19 @@ class Rig:
         assert job is not None, f"job {job_id} has left no row"
         return job
 
-    def until(self, condition: Callable[[], T], what: str, within: float = 30.0) -> T:
+    def until(self, condition: Callable[[], T], what: str, within: float = DEADLINE_S) -> T:
         """`until`, with the pools' logs in the error."""
         try:
             return until(condition, what, within)
         except AssertionError as error:
             raise AssertionError(f"{error}\n{self.looks()}\n{self.logs()}") from None
 
-    def until_started(self, job_id: str, times: int = 1, within: float = 30.0) -> int:
+    def until_started(self, job_id: str, times: int = 1, within: float = DEADLINE_S) -> int:
         """Until the job's handler has begun so often. Answers the pid of the worker that began it last."""
         self.until(lambda: len(self.ledger.starts(job_id)) >= times, f"job {job_id} has begun {times} times", within)
         return self.ledger.starts(job_id)[times - 1].pid
 
-    def until_counts(self, queue: str = "default", within: float = 30.0, **counts: int) -> QueueStats:
+    def until_counts(self, queue: str = "default", within: float = DEADLINE_S, **counts: int) -> QueueStats:
         """Until the queue's counts and totals have these values: `done=3` is the total of the completed."""
 
         def reached() -> QueueStats | None:
@@ -326,7 +344,7 @@ class Rig:
 
         return self.until(alone, "there is one guardian")
 
-    def until_clean(self, within: float = 12.0) -> None:
+    def until_clean(self, within: float = DEADLINE_S) -> None:
         """Until no process of this rig runs."""
         self.until(lambda: not self.processes() and not self.guardians(), "no process is left", within)
 

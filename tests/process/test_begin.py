@@ -4,20 +4,24 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from batchq.master.maintenance import PUBLISH_S
+from tests.process.conftest import on_spool
 from tests.process.rig import Rig
 from tests.servers import free_port
 
 NOOP = "@app.job\ndef noop(): note('S')\n"
 
 
+@on_spool
 def test_workers_that_cannot_start_end_the_pool(rig: Rig) -> None:
     """A start hook that raises each time: exit 3, with the hook's own error, in bounded time."""
     rig.app(NOOP + "\n@app.on_worker_start\ndef connect():\n    raise RuntimeError('no database at db:5432')\n")
     job = rig.enqueue("noop")
     began = time.monotonic()
     pool = rig.start(n=2, ready=False)
-    assert pool.wait(15) == 3
+    assert pool.wait() == 3
     assert time.monotonic() - began < 10
     rig.until_clean()
     [line] = pool.lines("workers_cant_start")
@@ -27,6 +31,7 @@ def test_workers_that_cannot_start_end_the_pool(rig: Rig) -> None:
     assert rig.job(job).attempt == 0
 
 
+@on_spool
 def test_a_pool_says_who_works_as_soon_as_somebody_does(rig: Rig) -> None:
     """Not only when it says so the next time: `batchq workers` would find nobody until then."""
     rig.app(NOOP)
@@ -47,13 +52,15 @@ def be_first():
 """
     )
     pool = redis_rig.start(n=2, ready=False)
-    redis_rig.until(lambda: len(pool.lines("worker_failed")) >= 5, "the other failed often", within=20)
+    redis_rig.until(lambda: len(pool.lines("worker_failed")) >= 5, "the other failed often")
     assert pool.process.poll() is None
     job = redis_rig.enqueue("noop")
     redis_rig.until_started(job)
     assert pool.stop() == 0
 
 
+@pytest.mark.smoke
+@on_spool
 def test_hooks_run_in_each_worker_that_ends_by_itself(rig: Rig) -> None:
     """on_worker_start before the first job, on_worker_stop after the last, on_dead for each dead job."""
     rig.app(
@@ -85,6 +92,8 @@ def fails():
     assert len({entry.pid for entry in rig.ledger.entries()}) == 1
 
 
+@pytest.mark.smoke
+@on_spool
 def test_app_that_does_not_import_is_one_clear_error(rig: Rig) -> None:
     """Exit 3 before any fork, and the user's own line."""
     rig.app("import no_such_module_anywhere\n")

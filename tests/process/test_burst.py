@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import time
 
+import pytest
+
 from batchq.lifecycle import State
+from tests.process.conftest import on_spool
 from tests.process.rig import Rig
 
 APP = """
@@ -39,6 +42,7 @@ def hand_back(times):
 """
 
 
+@pytest.mark.smoke
 def test_burst_runs_all_that_is_there_and_what_it_brings(rig: Rig) -> None:
     """Retries, delayed jobs and jobs that jobs enqueue are done before the pool ends."""
     rig.app(APP)
@@ -56,17 +60,19 @@ def test_burst_runs_all_that_is_there_and_what_it_brings(rig: Rig) -> None:
     assert pool.lines("stopping") == ["stopping why=burst workers=2"]
 
 
+@on_spool
 def test_burst_ready_does_not_wait_for_delayed_jobs(rig: Rig) -> None:
     """`--burst=ready` ends when nothing is ready; what is delayed stays."""
     rig.app(APP)
     rig.enqueue_many("short", [()] * 20)
-    late = rig.enqueue("short", delay_ms=60_000)
+    late = rig.enqueue("short", delay_ms=3_600_000)
     pool = rig.start("--burst=ready", ready=False)
     assert pool.wait() == 0
     assert rig.job(late).state is State.DELAYED
     assert rig.stats().totals["completed"] == 20
 
 
+@on_spool
 def test_burst_does_not_wait_for_a_paused_queue(rig: Rig) -> None:
     """Nobody could work a paused queue off: the pool ends with the rest done."""
     rig.app(APP)
@@ -81,6 +87,7 @@ def test_burst_does_not_wait_for_a_paused_queue(rig: Rig) -> None:
     assert rig.stats().totals["completed"] == len(waiting) + 1
 
 
+@on_spool
 def test_burst_waits_for_a_job_that_another_pool_runs(rig: Rig) -> None:
     """Active jobs count as left, whoever runs them: they may come back."""
     gate = rig.folder / "gate"
@@ -108,7 +115,8 @@ def gated():
     assert rig.stats().totals["completed"] == 1
 
 
+@on_spool
 def test_empty_burst_ends_at_once(rig: Rig) -> None:
     """Nothing to do is done."""
     rig.app(APP)
-    rig.run_burst(n=2, within=10)
+    rig.run_burst(n=2)

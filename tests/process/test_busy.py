@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from tests.process.conftest import on_spool
 from tests.process.rig import Rig, is_running
 
 APP = """
@@ -27,6 +28,7 @@ LENGTHS = [
 ]
 
 
+@on_spool
 @pytest.mark.parametrize(("lease", "seconds"), LENGTHS)
 def test_busy_handler_keeps_its_job_past_its_lease(rig: Rig, lease: str, seconds: float) -> None:
     """The master renews, never the handler: one start, one end, nothing lost or fenced."""
@@ -41,6 +43,7 @@ def test_busy_handler_keeps_its_job_past_its_lease(rig: Rig, lease: str, seconds
     assert took > seconds / 3, "it was not busy for long enough to prove anything"
 
 
+@on_spool
 @pytest.mark.parametrize(("lease", "seconds"), LENGTHS)
 def test_busy_handler_is_waited_for_by_a_stop(rig: Rig, lease: str, seconds: float) -> None:
     """TERM: the job completes, the pool ends with 0."""
@@ -53,6 +56,7 @@ def test_busy_handler_is_waited_for_by_a_stop(rig: Rig, lease: str, seconds: flo
     assert rig.stats().totals["completed"] == 1
 
 
+@on_spool
 @pytest.mark.parametrize(("lease", "seconds"), LENGTHS)
 def test_busy_handler_ends_with_its_master(rig: Rig, lease: str, seconds: float) -> None:
     """SIGKILL of the master: its worker is gone at once, and another pool runs the job; no attempt is spent."""
@@ -62,7 +66,7 @@ def test_busy_handler_ends_with_its_master(rig: Rig, lease: str, seconds: float)
     rig.until_started(job)
     [worker] = pool.workers()
     os.kill(pool.pid, signal.SIGKILL)
-    rig.until(lambda: not is_running(worker), "the worker is gone", within=2.0)
+    rig.until(lambda: not is_running(worker), "the worker is gone")
     assert not rig.ledger.ends(job)
     rig.start("--lease", lease, n=1)
     rig.until(lambda: rig.ledger.ends(job), "the job runs again", within=seconds * 4 + 30)

@@ -9,8 +9,10 @@ import sys
 import time
 
 import psutil
+import pytest
 
 from batchq.lifecycle import State
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, is_running, is_stopped
 
 APP = """
@@ -87,6 +89,7 @@ def most_at_once(rig: Rig) -> int:
     return most
 
 
+@pytest.mark.smoke
 def test_one_worker_runs_as_many_at_once_as_it_has_places(rig: Rig) -> None:
     """Never more than the places, in the loop and on threads alike; each job once."""
     rig.app(APP)
@@ -99,6 +102,7 @@ def test_one_worker_runs_as_many_at_once_as_it_has_places(rig: Rig) -> None:
     assert most_at_once(rig) == 30
 
 
+@on_spool
 def test_short_jobs_pass_long_ones(rig: Rig) -> None:
     """A free place is filled at once, whatever the others do."""
     rig.app(APP)
@@ -115,6 +119,8 @@ def test_short_jobs_pass_long_ones(rig: Rig) -> None:
     assert {rig.job(job).attempt for job in long} == {0}
 
 
+@pytest.mark.smoke
+@on_spool
 def test_time_limit_cancels_a_coroutine_and_spares_the_others(rig: Rig) -> None:
     """The attempt timed out; what ran beside it ended well, in the same process."""
     rig.app(APP)
@@ -129,6 +135,7 @@ def test_time_limit_cancels_a_coroutine_and_spares_the_others(rig: Rig) -> None:
     assert pool.lines("timed_out")
 
 
+@on_spool
 def test_who_does_not_listen_takes_the_worker_down_and_is_charged_alone(rig: Rig) -> None:
     """A coroutine that swallows its cancellation, and a thread: killed after the grace. The others lose no attempt."""
     rig.app(APP)
@@ -145,6 +152,7 @@ def test_who_does_not_listen_takes_the_worker_down_and_is_charged_alone(rig: Rig
         rig.store.cancel("default", [other])
 
 
+@on_redis
 def test_nobody_is_charged_for_a_death_with_several_under_way(rig: Rig) -> None:
     """They are lost, delayed, and spend no attempt; a job that dies alone is charged."""
     rig.app(APP)
@@ -163,6 +171,7 @@ def test_nobody_is_charged_for_a_death_with_several_under_way(rig: Rig) -> None:
     pool.stop(signal.SIGQUIT)
 
 
+@on_spool
 def test_blocking_call_is_named_in_the_log(rig: Rig) -> None:
     """Its handler, its job, and the line where it stands."""
     rig.app(APP)
@@ -174,6 +183,7 @@ def test_blocking_call_is_named_in_the_log(rig: Rig) -> None:
     assert "app.py:" in line
 
 
+@on_spool
 def test_exit_in_a_coroutine_is_a_failed_attempt(rig: Rig) -> None:
     """In the handler, and in a task that it has made; the worker goes on."""
     rig.app(APP)
@@ -186,6 +196,7 @@ def test_exit_in_a_coroutine_is_a_failed_attempt(rig: Rig) -> None:
     assert rig.stats().totals["completed"] == 6
 
 
+@on_spool
 def test_cancel_ends_a_coroutine(rig: Rig) -> None:
     """Its task is cancelled, the job leaves no row; on a thread it ends when it ends."""
     rig.app(APP)
@@ -198,6 +209,7 @@ def test_cancel_ends_a_coroutine(rig: Rig) -> None:
     rig.until_counts(cancelled=1, done=1, active=0)
 
 
+@on_spool
 def test_order_for_a_worker_that_is_gone_meets_no_job_of_the_next(rig: Rig) -> None:
     """Which has its place on the board, and numbers its runs as that one did."""
     rig.app(APP)
@@ -237,6 +249,7 @@ def test_worker_that_was_sealed_goes_on_under_a_new_id(rig: Rig) -> None:
     assert len(rig.ledger.ends(old)) == 2
 
 
+@on_redis
 def test_idle_worker_that_was_stopped_goes_on_as_it_was(rig: Rig) -> None:
     """No claim of it can stand at the store: what it may just have asked for is its own when it goes on."""
     rig.app(APP)
@@ -260,11 +273,12 @@ def _released(claim: object) -> object:
     return Released(claim)  # type: ignore[arg-type]
 
 
+@on_spool
 def test_killed_master_leaves_what_had_started_on_the_board(rig: Rig) -> None:
     """The next start reaps at once: what ran is lost, and nothing else."""
     rig.app(APP)
     jobs = rig.enqueue_many("sleeps", [(600,)] * 4)
-    args = ("-c", "3", "--pid-file", str(rig.folder / "pid"), "--lease", "60s")
+    args = ("-c", "3", "--pid-file", str(rig.folder / "pid"), "--lease", "1h")
     pool = rig.start(*args)
     rig.until_counts(active=3)
     workers = pool.workers()
@@ -277,6 +291,7 @@ def test_killed_master_leaves_what_had_started_on_the_board(rig: Rig) -> None:
     again.stop(signal.SIGQUIT)
 
 
+@on_spool
 def test_reload_lets_running_jobs_end(rig: Rig) -> None:
     """The old worker finishes what it runs beside the new one; no attempt is spent on it."""
     rig.app(APP)
@@ -285,8 +300,8 @@ def test_reload_lets_running_jobs_end(rig: Rig) -> None:
     for job in jobs:
         rig.until_started(job)
     pool.send(signal.SIGHUP)
-    rig.until_counts(done=3, within=20)
-    rig.until(lambda: pool.lines("reloaded"), "the reload is over", within=20)
+    rig.until_counts(done=3)
+    rig.until(lambda: pool.lines("reloaded"), "the reload is over")
     assert len({entry.pid for entry in rig.ledger.ends()}) == 1
     assert {entry.attempt for entry in rig.ledger.ends()} == {1}
     after = rig.enqueue("sleeps")
@@ -314,6 +329,7 @@ def test_outage_stops_no_coroutine(redis_rig: Rig) -> None:
     rig.until_counts(done=1)
 
 
+@on_spool
 def test_plain_function_beside_others_must_say_so(rig: Rig) -> None:
     """The start is refused with what can be done; --threads is one of it."""
     rig.app("@app.job\ndef plain():\n    note('S')\n")
@@ -327,6 +343,7 @@ def test_plain_function_beside_others_must_say_so(rig: Rig) -> None:
     assert rig.stats().totals["completed"] == 1
 
 
+@on_spool
 def test_one_worker_of_200_places_comes_near_the_ideal(rig: Rig) -> None:
     """Jobs of 100 ms: 200 places could run 2,000 a second, on a busy machine less. Filled each second only, it
     were 200."""
@@ -335,7 +352,7 @@ def test_one_worker_of_200_places_comes_near_the_ideal(rig: Rig) -> None:
     rig.start("-c", "200")
     rig.until(lambda: rig.stats().totals["completed"] > 200, "it has begun")
     before, began = rig.stats().totals["completed"], time.monotonic()
-    rig.until_counts(done=3000, within=30)
+    rig.until_counts(done=3000)
     rate = (3000 - before) / (time.monotonic() - began)
     assert rate > 400, f"{rate:.0f} jobs/s"
 
@@ -363,6 +380,7 @@ async def runs():
 """
 
 
+@on_spool
 def test_coroutine_hooks_run_in_the_loop_of_the_handlers(rig: Rig) -> None:
     """In workers of one job and of many; each job sees itself as the current one."""
     rig.app(HOOKS)

@@ -54,6 +54,7 @@ def batchq(rig: Rig, *args: str) -> subprocess.CompletedProcess[str]:
     )
 
 
+@pytest.mark.smoke
 def test_socket_answers_and_obeys(redis_rig: Rig) -> None:
     """Status, size, quiet, reload and stop, for this user only; it goes with the master."""
     pool, pid_file = start(redis_rig)
@@ -153,7 +154,7 @@ def test_commands_steer_the_master(redis_rig: Rig) -> None:
     done = batchq(redis_rig, "reload")
     assert (done.returncode, done.stdout) == (0, ""), done.stderr
     assert f"reloaded, pid {pool.pid}" in done.stderr
-    job = redis_rig.enqueue("run", 30)
+    job = redis_rig.enqueue("run", 3600)
     redis_rig.until_started(job)
     done = batchq(redis_rig, "stop", "--wait", "300ms")
     assert done.returncode == 1
@@ -218,7 +219,7 @@ def test_commands_work_while_the_store_is_away(away: tuple[Rig, Server]) -> None
     obeyed. A reload keeps the old workers until new ones can work."""
     rig, server = away
     pool, _ = start(rig)
-    job = rig.enqueue("run", 30)
+    job = rig.enqueue("run", 3600)
     rig.until_started(job)
     server.kill()
     done = batchq(rig, "workers", "--json")

@@ -6,9 +6,11 @@ import os
 import signal
 import time
 
+import pytest
 import redis
 
 from batchq.lifecycle import State
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 
 APP = """
@@ -31,7 +33,7 @@ def once(seconds):
 def once_claimed():
     note("S")
     if current_job().token == 1:
-        time.sleep(60)
+        time.sleep(3600)
     note("E")
 
 
@@ -49,6 +51,7 @@ def linger(ms):
 """
 
 
+@pytest.mark.smoke
 def test_killed_worker_costs_the_running_job_an_attempt_and_no_other(rig: Rig) -> None:
     """SIGKILL in a long job: within half a second it is delayed, and runs again as attempt 2; the others as 1."""
     rig.app(APP)
@@ -66,7 +69,7 @@ def test_killed_worker_costs_the_running_job_an_attempt_and_no_other(rig: Rig) -
     os.kill(worker, signal.SIGKILL)
     killed = time.monotonic()
 
-    rig.until(lambda: rig.job(job).state is State.DELAYED, "the job is delayed", within=3)
+    rig.until(lambda: rig.job(job).state is State.DELAYED, "the job is delayed")
     # Long before the lease is over.
     assert time.monotonic() - killed < 3
     delayed = rig.job(job)
@@ -92,6 +95,7 @@ def test_killed_worker_costs_the_running_job_an_attempt_and_no_other(rig: Rig) -
     assert pool.stop() == 0
 
 
+@on_spool
 def test_worker_killed_while_idle_is_replaced(rig: Rig) -> None:
     """Nothing is charged for it, and the next job is run by another."""
     rig.app(APP)
@@ -104,6 +108,7 @@ def test_worker_killed_while_idle_is_replaced(rig: Rig) -> None:
     assert stats.totals["crashed"] == stats.totals["lost"] == 0
 
 
+@on_redis
 def test_finished_but_unsettled_jobs_of_a_killed_worker_spend_no_attempt(rig: Rig) -> None:
     """Killed in a batch: what had ended runs again as the same attempt; only the one that ran is charged."""
     rig.app(APP)
@@ -125,6 +130,8 @@ def test_finished_but_unsettled_jobs_of_a_killed_worker_spend_no_attempt(rig: Ri
     assert pool.stop() == 0
 
 
+@pytest.mark.smoke
+@on_spool
 def test_crashes_lead_to_the_morgue_as_poison(rig: Rig) -> None:
     """A job that kills its worker each time is dead after max_crashes, and the error names the death."""
     rig.app(
@@ -159,7 +166,7 @@ def test_claims_that_cannot_be_moved_keep_back_nobody_elses(redis_rig: Rig) -> N
         # The second of the lost host.
         rig.until_started(lost[1])
         # The first may count as lost meanwhile, for it is not reaped within its lease: that is no attempt.
-        first, second = rig.enqueue("once_claimed"), rig.enqueue("once", 60)
+        first, second = rig.enqueue("once_claimed"), rig.enqueue("once", 3600)
         pids = [rig.until_started(job) for job in (first, second)]
         [name] = [worker for worker in rig.store.leases("default").ends if f".{pids[0]}." in worker]
         broken.append(_break(client, f"{rig.prefix}:{{default}}:active:{name}"))

@@ -65,7 +65,7 @@ def test_worker_goes_on_with_whole_batches(redis_rig: Rig, crowd: int) -> None:
     rig.app("@app.job\ndef nothing():\n    pass\n")
     for _ in range(jobs // 400):
         rig.enqueue_many("nothing", [()] * 400)
-    rig.run_burst(within=60)
+    rig.run_burst()
     totals = rig.stats().totals
     assert totals["completed"] == jobs
     # By the clock alone it is thousands. Each stall of the whole machine gives back two batches either way.

@@ -39,7 +39,7 @@ def test_damaged_rows_die_and_the_others_run(rig, flags):
     # The largest values that an inbox file may contain are valid.
     row = b'{"job":"plain","max":%d,"timeout":%d,"keep":%d}' % ((2**53,) * 3)
     rig.store.enqueue("default", [NewJob("largest", row)])
-    pool = rig.run_burst(*flags, within=60)
+    pool = rig.run_burst(*flags)
     count = len(handlers) * len(DAMAGE)
     rig.until_counts(done=count + 1, dead=count)
     assert sum("why=unreadable" in line for line in pool.lines("died")) == count

@@ -13,6 +13,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.process.conftest import on_spool
 from tests.process.rig import Rig, is_running, until
 
 APP = """
@@ -27,7 +28,7 @@ def run(seconds):
 @app.job(timeout=0.2, max_attempts=1)
 def late():
     note("S")
-    time.sleep(60)
+    time.sleep(3600)
 
 
 @app.job
@@ -82,7 +83,7 @@ def test_macos_worker_that_dies_is_seen_and_its_job_charged(rig: Rig, macos: dic
     """The job is tried again by another worker; a time limit is kept; a stop is in order."""
     rig.app(APP)
     pool = rig.start(n=2, **macos)
-    job, late = rig.enqueue("run", 60), rig.enqueue("late")
+    job, late = rig.enqueue("run", 3600), rig.enqueue("late")
     os.kill(rig.until_started(job), signal.SIGKILL)
     stats = rig.until_counts(done=1, dead=1)
     assert (stats.totals["crashed"], stats.totals["timed_out"]) == (1, 1)
@@ -91,10 +92,11 @@ def test_macos_worker_that_dies_is_seen_and_its_job_charged(rig: Rig, macos: dic
     assert pool.stop() == 0
 
 
+@on_spool
 def test_macos_pool_of_a_killed_master_ends_and_the_next_start_reaps(rig: Rig, macos: dict[str, str]) -> None:
     """Its workers see the end of a pipe, its guardian takes what a handler started, the board tells the next start."""
     rig.app(APP)
-    options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "60s")
+    options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "1h")
     pool = rig.start(*options, **macos)
     rig.guardian()
     job = rig.enqueue("spawns")
@@ -111,6 +113,7 @@ def test_macos_pool_of_a_killed_master_ends_and_the_next_start_reaps(rig: Rig, m
     assert again.stop() == 0
 
 
+@on_spool
 def test_macos_pool_is_reloaded(rig: Rig, macos: dict[str, str]) -> None:
     """The board, which has no name, is handed to the next image; what runs goes on."""
     rig.app(APP)
@@ -125,19 +128,20 @@ def test_macos_pool_is_reloaded(rig: Rig, macos: dict[str, str]) -> None:
     assert pool.stop() == 0
 
 
+@on_spool
 @pytest.mark.skipif(not can_hide_proc(), reason="this host lets nobody hide /proc")
 def test_without_proc_jobs_run_and_the_next_start_takes_over(rig: Rig) -> None:
     """Nobody can tell a worker that is left from a stranger: none is killed, and the claims are reaped."""
     rig.app(APP)
     pid_file = rig.folder / ("p" * 100)
-    options = ("--pid-file", str(pid_file), "--lease", "60s")
+    options = ("--pid-file", str(pid_file), "--lease", "1h")
     pool = rig.start(*options, before=(*NAMESPACE, *HIDDEN))
-    crashed = rig.enqueue("run", 60)
+    crashed = rig.enqueue("run", 3600)
     os.kill(rig.until_started(crashed), signal.SIGKILL)
     rig.until_counts(done=1, crashed=1)
     [no_control] = pool.lines("no_control")
     assert "too long for a socket here" in no_control
-    job = rig.enqueue("run", 60)
+    job = rig.enqueue("run", 3600)
     rig.until_started(job)
     pool.send(signal.SIGKILL)
     pool.wait()

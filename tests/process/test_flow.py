@@ -8,6 +8,7 @@ from collections.abc import Iterator
 import pytest
 
 from batchq.lifecycle import State
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 from tests.webhooks.receiver import Receiver
 
@@ -99,6 +100,7 @@ def most_at_once(rig: Rig, jobs: set[str]) -> int:
     return max(itertools.accumulate(step for _, step in sorted(steps)))
 
 
+@pytest.mark.smoke
 def test_never_more_at_once_than_the_limit_over_two_masters(rig: Rig) -> None:
     """Of each key by itself, of a handler, of a queue with two of them; the places are used; the jobs of a key begin in
     their order."""
@@ -114,8 +116,8 @@ def test_never_more_at_once_than_the_limit_over_two_masters(rig: Rig) -> None:
     pools = [rig.start("-c", "8", "--threads") for _ in range(2)]
     rig.store.resume("default")
     rig.store.resume("narrow")
-    rig.until_counts(done=92, within=30)
-    rig.until_counts("narrow", done=20, within=30)
+    rig.until_counts(done=92)
+    rig.until_counts("narrow", done=20)
     for host, jobs in hosts.items():
         assert most_at_once(rig, set(jobs)) == 3, host
         began = [entry.job for entry in rig.ledger.starts() if entry.job in set(jobs)]
@@ -129,13 +131,14 @@ def test_never_more_at_once_than_the_limit_over_two_masters(rig: Rig) -> None:
     assert [pool.stop() for pool in pools] == [0, 0]
 
 
+@on_redis
 def test_never_more_than_the_rate_in_any_second_over_two_masters(rig: Rig, receiver: Receiver) -> None:
     """Counted by the server that is called. What a call takes to come there, on a busy machine, is no fault of the
     rate: the second is shorter by what that was more than the twentieth that there is room for."""
     rig.app(APP)
     rig.enqueue_many("rated", [(receiver.url,)] * 60)
     pools = [rig.start("-c", "20", "--threads") for _ in range(2)]
-    rig.until_counts(done=60, within=60)
+    rig.until_counts(done=60)
     came = {got.path[1:]: got.at for got in receiver.got}
     began = {entry.job: entry.at_ns / 1e9 for entry in rig.ledger.starts()}
     assert len(came) == len(began) == len(receiver.got) == 60
@@ -149,6 +152,7 @@ def test_never_more_than_the_rate_in_any_second_over_two_masters(rig: Rig, recei
     assert at[-1] - at[0] < 20, "places were left unused"
 
 
+@on_spool
 def test_who_comes_late_to_its_turn_at_a_rate_asks_again(rig: Rig) -> None:
     """Something has blocked the loop between the admission and the handler: run now, these would be too many in the
     next window. But one in four goes all the same: no worker may be late for ever."""
@@ -163,6 +167,7 @@ def test_who_comes_late_to_its_turn_at_a_rate_asks_again(rig: Rig) -> None:
     assert {entry.attempt for entry in rig.ledger.starts()} == {1}
 
 
+@on_spool
 def test_limits_hold_in_workers_of_one_job_too(rig: Rig) -> None:
     """Four workers, a limit of two; and one that is counted in each worker."""
     rig.app(APP)
@@ -194,11 +199,12 @@ def test_dead_host_burns_nothing_and_delays_nobody(rig: Rig) -> None:
     [host] = [gate for gate in rig.store.gates("default") if gate.name == "posts:dead"]
     assert host.phase in ("open", "probing")
     (rig.folder / "mended").touch()
-    rig.until_counts(done=80, dead=0, within=20)
+    rig.until_counts(done=80, dead=0)
     assert rig.store.gates("default") == []
     assert pool.stop() == 0
 
 
+@on_spool
 def test_key_that_can_not_be_told_is_a_failed_attempt(rig: Rig) -> None:
     """With the function's own error; the job never ran."""
     rig.app(APP)
@@ -208,6 +214,7 @@ def test_key_that_can_not_be_told_is_a_failed_attempt(rig: Rig) -> None:
     assert rig.ledger.starts() == []
 
 
+@on_spool
 def test_places_of_a_killed_worker_come_free(rig: Rig) -> None:
     """Its jobs are reaped, and the others go on with all places."""
     rig.app(APP)

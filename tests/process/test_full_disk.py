@@ -26,11 +26,11 @@ def test_pool_on_a_full_disk_finishes_what_stands(tmp_path: Path) -> None:
         drop(disk / "s", [("default", NewJob("dropped", pack_row("work", [1])))])
         full = fill(disk)
         pool = rig.start(n=2)
-        rig.until_counts(done=300, pending=0, delayed=0, active=0, within=40)
+        rig.until_counts(done=300, pending=0, delayed=0, active=0)
         rig.until(lambda: pool.lines("inbox_stands"), "it says that the inbox waits")
         assert "expected at least 16 MiB free" in pool.log()
         full.unlink()
-        rig.until_counts(done=301, within=20)
+        rig.until_counts(done=301)
         rig.until(lambda: pool.lines("inbox_goes_on"), "the inbox goes on")
         assert len(pool.lines("inbox_stands")) == len(pool.lines("inbox_goes_on")) == 1
         assert not pool.lines("worker_died")

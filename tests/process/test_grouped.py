@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+
 from batchq.lifecycle import State
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 
 APP = """
@@ -63,6 +66,7 @@ def calls(rig: Rig) -> list[list[str]]:
     return [line.split()[1].split(",") for line in path.read_text().splitlines()] if path.exists() else []
 
 
+@pytest.mark.smoke
 def test_batches_are_full_and_every_job_is_done_once(rig: Rig) -> None:
     """More than one claim can carry goes into one call; what other handlers have in the queue is run between."""
     rig.app(APP)
@@ -81,6 +85,7 @@ def test_batches_are_full_and_every_job_is_done_once(rig: Rig) -> None:
     assert stats.totals["fenced"] == 0
 
 
+@on_spool
 def test_what_comes_while_it_lingers_is_in_the_batch(rig: Rig) -> None:
     """A call waits for more jobs, and no longer than it says."""
     rig.app(APP.replace("batch=300, linger=0.1", "batch=3, linger=20"))
@@ -88,16 +93,17 @@ def test_what_comes_while_it_lingers_is_in_the_batch(rig: Rig) -> None:
     rig.enqueue("load", 0)
     rig.until_counts(active=1)
     rig.enqueue_many("load", [(1,), (2,)])
-    rig.until_counts(done=3, within=15)
+    rig.until_counts(done=3)
     assert calls(rig) == [["0", "1", "2"]]
 
 
+@on_redis
 def test_one_that_kills_its_worker_is_found(rig: Rig) -> None:
     """The first death is charged to all that ran; then each runs alone: only the poison dies of it, as poison."""
     rig.app(APP)
     ids = rig.enqueue_many("poison", [(n,) for n in range(20)])
     rig.start(n=1)
-    stats = rig.until_counts(done=19, dead=1, within=30)
+    stats = rig.until_counts(done=19, dead=1)
     job = rig.job(ids[7])
     assert (job.state, job.reason, job.attempts, job.crashes) == (State.DEAD, "poison", 3, 3)
     assert stats.totals["crashed"] == 20 + 2
@@ -106,18 +112,20 @@ def test_one_that_kills_its_worker_is_found(rig: Rig) -> None:
     assert {len(call) for call in rest} == {1}
 
 
+@on_spool
 def test_a_time_limit_is_that_of_the_call(rig: Rig) -> None:
     """All that ran have timed out; a batch without the slow one is done in time."""
     rig.app(APP)
     ids = rig.enqueue_many("late", [(n,) for n in range(3)])
     pool = rig.start(n=1)
-    rig.until_counts(dead=3, within=20)
+    rig.until_counts(dead=3)
     assert {rig.job(id).reason for id in ids} == {"timed_out"}
     assert {rig.job(id).errors[0]["kind"] for id in ids} == {"JobTimeout"}
     assert rig.stats().totals["crashed"] == 0
     assert len(pool.workers()) == 1
 
 
+@on_spool
 def test_a_planned_stop_spends_no_attempt(rig: Rig) -> None:
     """A call that is cut off gives all of its jobs back, in their order."""
     rig.app(APP)
@@ -131,6 +139,7 @@ def test_a_planned_stop_spends_no_attempt(rig: Rig) -> None:
     assert rig.stats().totals["retried"] == 0
 
 
+@on_spool
 def test_a_cancelled_one_does_not_stop_the_others(rig: Rig) -> None:
     """It can't be taken out of a call that runs: it ends with its outcome, which was success."""
     rig.app(APP)
@@ -145,6 +154,7 @@ def test_a_cancelled_one_does_not_stop_the_others(rig: Rig) -> None:
     assert len(calls(rig)) == 1
 
 
+@on_spool
 def test_a_master_that_is_killed_loses_no_batch(rig: Rig) -> None:
     """Its workers go with it: the next start reads from the scoreboard that all of the batch ran. It is lost and comes
     back; no attempt is spent."""
@@ -156,17 +166,18 @@ def test_a_master_that_is_killed_loses_no_batch(rig: Rig) -> None:
     pool.process.wait()
     (rig.folder / "gate").touch()
     rig.start("--pid-file", "master.pid", n=1)
-    stats = rig.until_counts(done=4, within=20)
+    stats = rig.until_counts(done=4)
     assert stats.totals["lost"] == 4
     assert stats.totals["crashed"] == 0
 
 
+@on_spool
 def test_what_is_done_is_settled_before_the_next_part(rig: Rig) -> None:
     """A batch that is tried by halves: one that kills its worker in a later part costs those nothing that are done."""
     rig.app(APP)
     ids = rig.enqueue_many("by_halves", [(n,) for n in range(8)])
     rig.start(n=1)
-    stats = rig.until_counts(done=6, dead=2, within=30)
+    stats = rig.until_counts(done=6, dead=2)
     assert {rig.job(ids[n]).reason for n in (2, 7)} == {"max_attempts", "poison"}
     by_number = [sum(str(n) in call for call in calls(rig)) for n in range(8)]
     # All, the first half, and its first quarter.

@@ -6,9 +6,11 @@ import os
 from itertools import pairwise
 
 import psutil
+import pytest
 
 from batchq import App
 from batchq.lifecycle import State
+from tests.process.conftest import on_spool
 from tests.process.rig import Rig, is_running
 
 BAD = """
@@ -105,6 +107,8 @@ ENDS = {
 }
 
 
+@pytest.mark.smoke
+@on_spool
 def test_bad_ends_are_failed_attempts_or_charged_crashes(rig: Rig) -> None:
     """Whatever a handler raises or does to its process, its attempt says so, and the pool works on."""
     rig.app(BAD)
@@ -179,6 +183,7 @@ def short():
 """
 
 
+@on_spool
 def test_what_a_handler_left_running_goes_with_its_worker(rig: Rig) -> None:
     """A forked child and a started program outlive their job, but not the worker: killed, or stopped in order."""
     rig.app(SPAWNS)
@@ -195,10 +200,11 @@ def test_what_a_handler_left_running_goes_with_its_worker(rig: Rig) -> None:
     program = int((rig.folder / "program.pid").read_text())
     assert is_running(program)
     assert pool.stop() == 0
-    rig.until(lambda: not is_running(program), "the program is gone", within=5)
+    rig.until(lambda: not is_running(program), "the program is gone")
     assert {rig.ledger.starts(one)[0].attempt for one in (job, program_job)} == {1}
 
 
+@on_spool
 def test_handlers_use_programs_and_forks_as_any_program_does(rig: Rig) -> None:
     """subprocess and multiprocessing work inside a handler; the pool's signal settings are not inherited."""
     rig.app(SPAWNS)
@@ -211,6 +217,7 @@ def test_handlers_use_programs_and_forks_as_any_program_does(rig: Rig) -> None:
     assert pool.stop() == 0
 
 
+@on_spool
 def test_handler_that_comes_back_in_two_processes_is_settled_by_one(rig: Rig) -> None:
     """A handler that forks and returns twice: the copy is no worker. It settles nothing and claims nothing."""
     rig.app(SPAWNS)
@@ -266,6 +273,7 @@ def gives_up():
 """
 
 
+@pytest.mark.smoke
 def test_results_and_steering_end_to_end(rig: Rig) -> None:
     """Results come back; Retry(after=), Snooze and Dead do what they say; tokens count claims, attempts count tries."""
     rig.app(STEER)

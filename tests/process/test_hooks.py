@@ -6,8 +6,11 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+
 from batchq.lifecycle import State
 from batchq.master.dead_hooks import MOST_TRIES
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 
 APP = """
@@ -46,7 +49,7 @@ def poison():
 @app.job(max_attempts=1)
 def slow():
     note("S")
-    time.sleep(60)
+    time.sleep(3600)
 
 
 @app.job(max_attempts=1, timeout=0.3)
@@ -54,7 +57,7 @@ def deaf():
     note("S")
     while True:
         try:
-            time.sleep(60)
+            time.sleep(3600)
         except BaseException:
             pass
 
@@ -68,6 +71,8 @@ def busy():
 """
 
 
+@pytest.mark.smoke
+@on_spool
 def test_hook_is_called_for_jobs_that_took_their_worker_down(rig: Rig) -> None:
     """Crashes and hard time limits: once a job, in a worker, before a burst ends."""
     rig.app(APP)
@@ -111,6 +116,7 @@ def test_hook_of_a_job_that_was_lost_too_often(redis_rig: Rig) -> None:
     assert again.stop() == 0
 
 
+@on_redis
 def test_hooks_survive_a_killed_master(rig: Rig) -> None:
     """The next start has them called: of a job whose worker was in the hook, of one that was asked for, of one that
     waited behind that. Nothing is called for a job that had been told."""

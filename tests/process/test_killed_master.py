@@ -16,6 +16,7 @@ from batchq.master.orphans import clear_away, end_left
 from batchq.system.identity import boot_id
 from batchq.system.parent import birth_of
 from batchq.system.scoreboard import Owner, Scoreboard
+from tests.process.conftest import on_spool
 from tests.process.rig import Rig, is_running, is_stopped, opened
 from tests.servers import Server, flavours
 
@@ -47,16 +48,17 @@ def spawns():
 """
 
 
+@pytest.mark.smoke
 def test_next_start_reaps_at_once_what_a_killed_master_left(rig: Rig) -> None:
     """Long before the lease is over: what had started is lost, what stood behind it released; no attempt is spent."""
     rig.app(APP)
     pid_file = rig.folder / "pool.pid"
-    options = ("--pid-file", str(pid_file), "--lease", "60s")
+    options = ("--pid-file", str(pid_file), "--lease", "1h")
     warm = rig.enqueue_many("short", [()] * 40)
     pool = rig.start(*options, n=1)
     rig.until_counts(done=40)
     rig.store.pause("default")
-    job = rig.enqueue("run", 60)
+    job = rig.enqueue("run", 3600)
     behind = rig.enqueue_many("short", [()] * 3)
     rig.store.resume("default")
     rig.until_started(job)
@@ -83,11 +85,12 @@ def test_next_start_reaps_at_once_what_a_killed_master_left(rig: Rig) -> None:
     assert not rig.store.leases("default").ends
 
 
+@on_spool
 def test_programs_of_a_killed_pool_are_ended_by_the_next_start(rig: Rig) -> None:
     """Where the guardian hangs, which keeps no lock: the next start ends them before the job runs again. When the
     guardian goes on it finds another's board, and does nothing."""
     rig.app(APP)
-    options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "60s")
+    options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "1h")
     job = rig.enqueue("spawns")
     pool = rig.start(*options)
     rig.until_started(job)
@@ -117,8 +120,8 @@ def test_next_start_gives_back_what_a_stop_without_its_store_could_not(tmp_path:
     try:
         with opened(tmp_path, server.flavour, server.url, prefix) as rig:
             rig.app(APP)
-            options = ("--pid-file", str(tmp_path / "pool.pid"), "--lease", "60s")
-            job = rig.enqueue("run", 60)
+            options = ("--pid-file", str(tmp_path / "pool.pid"), "--lease", "1h")
+            job = rig.enqueue("run", 3600)
             pool = rig.start(*options)
             rig.until_started(job)
             server.kill()
@@ -162,12 +165,13 @@ def test_what_is_no_board_is_wiped(redis_rig: Rig) -> None:
 @pytest.fixture
 def sleeper() -> Iterator[subprocess.Popen[bytes]]:
     """A process in a group of its own."""
-    process = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(60)"], process_group=0)
+    process = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(3600)"], process_group=0)
     yield process
     process.kill()
     process.wait()
 
 
+@pytest.mark.smoke
 def test_only_what_surely_is_a_worker_is_ended(sleeper: subprocess.Popen[bytes]) -> None:
     """A pid that another process has by now, or that means something on another boot, is left alone."""
     me = Owner(os.getpid(), birth_of(os.getpid()), os.getsid(0), boot_id())
@@ -190,6 +194,7 @@ def test_only_what_surely_is_a_worker_is_ended(sleeper: subprocess.Popen[bytes])
     assert sleeper.wait(5) == -signal.SIGKILL
 
 
+@pytest.mark.smoke
 def test_board_is_found_again_as_it_was_left(tmp_path: os.PathLike[str]) -> None:
     """Owner, quiet and slots stand in the file; a new owner has an empty one."""
     path = os.path.join(tmp_path, "b")

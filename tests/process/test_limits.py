@@ -4,7 +4,10 @@ from __future__ import annotations
 
 import time
 
+import pytest
+
 from batchq.lifecycle import State, Word
+from tests.process.conftest import on_spool
 from tests.process.rig import Rig
 
 APP = """
@@ -12,7 +15,7 @@ APP = """
 def polite():
     note("S")
     try:
-        time.sleep(30)
+        time.sleep(3600)
     except JobTimeout:
         note("T")
         raise
@@ -23,7 +26,7 @@ def polite():
 def swallows():
     note("S")
     try:
-        time.sleep(30)
+        time.sleep(3600)
     except Exception:
         note("T")
     return "done"
@@ -33,7 +36,7 @@ def swallows():
 def deaf():
     note("S")
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    time.sleep(30)
+    time.sleep(3600)
     note("E")
 
 
@@ -42,7 +45,7 @@ def catches_all():
     note("S")
     while True:
         try:
-            time.sleep(30)
+            time.sleep(3600)
         except BaseException:
             note("T")
 
@@ -52,7 +55,7 @@ async def waits():
     import asyncio
     note("S")
     try:
-        await asyncio.sleep(30)
+        await asyncio.sleep(3600)
     finally:
         note("T")
 
@@ -89,7 +92,7 @@ def near(seconds):
 def patient():
     note("S")
     try:
-        time.sleep(30)
+        time.sleep(3600)
     except JobCancelled:
         note("C")
         raise
@@ -101,7 +104,7 @@ def hears_nothing():
     note("S")
     while True:
         try:
-            time.sleep(30)
+            time.sleep(3600)
         except BaseException:
             note("C")
 
@@ -110,7 +113,7 @@ def hears_nothing():
 def slow_at_first():
     note("S")
     if current_job().attempt == 1:
-        time.sleep(30)
+        time.sleep(3600)
     note("E")
 
 
@@ -136,6 +139,8 @@ def leaf():
 """
 
 
+@pytest.mark.smoke
+@on_spool
 def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
     """Soft where it is heard, SIGKILL after the grace where it is not; each attempt is a timeout, none is a crash."""
     rig.app(APP)
@@ -161,6 +166,7 @@ def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
     assert len(pool.lines("worker_died")) == 0
 
 
+@on_spool
 def test_attempt_after_a_timeout_is_delayed_by_the_backoff(rig: Rig) -> None:
     """A limit of one call, on a handler without one: attempt 1 times out, attempt 2 completes."""
     rig.app(APP)
@@ -173,6 +179,7 @@ def test_attempt_after_a_timeout_is_delayed_by_the_backoff(rig: Rig) -> None:
     assert rig.stats().totals["timed_out"] == 1
 
 
+@on_spool
 def test_coroutine_that_was_cut_off_does_not_go_on_beside_the_next_job(rig: Rig) -> None:
     """What its time limit ended stays ended, though the worker and its event loop live on."""
     rig.app(APP)
@@ -184,6 +191,7 @@ def test_coroutine_that_was_cut_off_does_not_go_on_beside_the_next_job(rig: Rig)
     assert {entry.pid for entry in rig.ledger.starts(cut)} == {entry.pid for entry in rig.ledger.starts(after)}
 
 
+@on_spool
 def test_late_alarm_never_hits_the_next_job(rig: Rig) -> None:
     """Jobs far below their limit, between others that end just when their alarm comes: only those are timed out."""
     rig.app(APP)
@@ -206,6 +214,7 @@ def test_late_alarm_never_hits_the_next_job(rig: Rig) -> None:
     assert timed_out > 0, "no alarm came: this run proved nothing"
 
 
+@pytest.mark.smoke
 def test_cancel_ends_waiting_and_running_jobs_and_none_is_retried(rig: Rig) -> None:
     """Pending and delayed ones are gone at once; running ones meet JobCancelled, or SIGKILL after the grace."""
     rig.app(APP)
@@ -213,11 +222,11 @@ def test_cancel_ends_waiting_and_running_jobs_and_none_is_retried(rig: Rig) -> N
     pool = rig.start("--grace", "300ms", n=2)
     rig.until_started(running)
     rig.until_started(deaf)
-    pending, delayed = rig.enqueue("patient"), rig.enqueue("patient", delay_ms=60_000)
+    pending, delayed = rig.enqueue("patient"), rig.enqueue("patient", delay_ms=3_600_000)
     words = rig.store.cancel("default", [pending, delayed, running, deaf])
     assert words == [Word.CANCELLED, Word.CANCELLED, Word.MARKED, Word.MARKED]
     began = time.monotonic()
-    stats = rig.until_counts(cancelled=4, active=0, within=8)
+    stats = rig.until_counts(cancelled=4, active=0)
     assert time.monotonic() - began < 8
     assert not any(stats.counts.values())
     assert (stats.totals["retried"], stats.totals["crashed"], stats.totals["dead"]) == (0, 0, 0)
@@ -235,7 +244,7 @@ def test_limit_inside_a_call_of_the_store_leaves_the_store_whole(rig: Rig) -> No
     rig.app(APP)
     jobs = rig.enqueue_many("floods", [()] * 12)
     pool = rig.start("-q", "default", "--grace", "3s", n=2)
-    stats = rig.until_counts(dead=12, within=20)
+    stats = rig.until_counts(dead=12)
     assert (stats.totals["timed_out"], stats.totals["crashed"]) == (12, 0)
     counted = sum(int((rig.folder / f"count-{job}").read_text()) for job in jobs)
     leaves = rig.stats("leaves").totals["enqueued"]

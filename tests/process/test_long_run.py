@@ -48,10 +48,10 @@ def test_two_hundred_thousand_jobs_leave_memory_flat(rig: Rig) -> None:
     for done in range(0, total, chunk):
         rig.enqueue_many("small", [(number, "x" * 100) for number in range(chunk - 4)])
         rig.enqueue_many("fails", [(number,) for number in range(4)])
-        rig.until(lambda: rig.stats().counts["pending"] < 5_000, "the pool keeps up", within=60)
+        rig.until(lambda: rig.stats().counts["pending"] < 5_000, "the pool keeps up")
         if done == total // 10:
             first, descriptors = memory(pool), psutil.Process(pool.pid).num_fds()
-    rig.until(lambda: not any(rig.stats().counts[s] for s in ("pending", "active")), "all are done", within=60)
+    rig.until(lambda: not any(rig.stats().counts[s] for s in ("pending", "active")), "all are done")
     took = time.monotonic() - began
     last = memory(pool)
     print(f"{rig.kind}: {total} jobs in {took:.0f} s; {first >> 20} MiB after a tenth, {last >> 20} MiB at the end")

@@ -8,7 +8,10 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from batchq.system.scoreboard import IDLE, Scoreboard
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, opened
 from tests.servers import Server, flavours
 
@@ -35,6 +38,7 @@ def brief():
 """
 
 
+@pytest.mark.smoke
 def test_late_outcome_of_a_frozen_pool_is_refused(rig: Rig) -> None:
     """Its job was run by another under a newer token; it is fenced, and its workers go on under new ids."""
     rig.app(APP)
@@ -70,6 +74,7 @@ def test_late_outcome_of_a_frozen_pool_is_refused(rig: Rig) -> None:
     assert rig.stats().totals["fenced"] == stats.totals["fenced"]
 
 
+@on_redis
 def test_frozen_pool_that_was_idle_begins_nothing_that_others_have_done(rig: Rig) -> None:
     """A claim that stood at the store may have been made for it meanwhile: it learns first that it is not its own."""
     rig.app(APP)
@@ -89,6 +94,7 @@ def test_frozen_pool_that_was_idle_begins_nothing_that_others_have_done(rig: Rig
     assert [pool.stop(), other.stop()] == [0, 0]
 
 
+@on_spool
 def test_frozen_worker_of_a_living_master_loses_its_job(rig: Rig) -> None:
     """A worker that is stopped is not renewed; its own master reaps it after the lease, and it comes back fenced."""
     rig.app(APP)
@@ -106,6 +112,7 @@ def test_frozen_worker_of_a_living_master_loses_its_job(rig: Rig) -> None:
     assert pool.stop() == 0
 
 
+@on_redis
 def test_frozen_worker_begins_nothing_of_its_batch_that_others_have_done(rig: Rig) -> None:
     """What stands behind the job that it runs is no more its own when it goes on."""
     rig.app(APP)
@@ -130,7 +137,7 @@ def test_idle_worker_that_goes_on_before_it_is_reaped_keeps_its_jobs(tmp_path: P
     try:
         with opened(tmp_path, server.flavour, server.url, prefix) as rig:
             rig.app(APP)
-            pool = rig.start("--lease", "60s", "--pid-file", str(rig.folder / "pool.pid"), n=2)
+            pool = rig.start("--lease", "1h", "--pid-file", str(rig.folder / "pool.pid"), n=2)
             board = Scoreboard.at(str(rig.folder / "pool.pid.board"))
             rig.until(lambda: [board.slot(place).state for place in (0, 1)] == [IDLE, IDLE], "both are idle")
             rig.store.pause("default")

@@ -130,7 +130,7 @@ def happen(stage: Stage, phase: str, event: str) -> int | None:
         pool.send(LIVES[event])
         # Signals are acted on in their order: with this answer the one before has been.
         pool.send(signal.SIGUSR1)
-        rig.until(lambda: len(pool.lines("scoreboard")) > seen, "it has acted", within=20)
+        rig.until(lambda: len(pool.lines("scoreboard")) > seen, "it has acted")
         let_go_on(stage)
     if phase == "stopping":
         return pool.wait()
@@ -159,14 +159,14 @@ def look_at_effect(stage: Stage, phase: str, event: str) -> None:
         return ask(stage.socket, {"do": "status"}, 20)
 
     if event == "TSTP":
-        rig.until(lambda: status()["state"] == "quiet", "it is quiet", within=20)
+        rig.until(lambda: status()["state"] == "quiet", "it is quiet")
         pool.send(signal.SIGCONT)
-    rig.until(lambda: status()["state"] == "running", "it is as ever", within=20)
+    rig.until(lambda: status()["state"] == "running", "it is as ever")
     reloads = (event == "HUP") + (phase in ("reloading", "replacing"))
     # Two that come together are one.
     assert min(1, reloads) <= int(str(status()["reloads"])) <= reloads
     want = max(1, stage.processes + {"TTIN": 1, "TTOU": -1}.get(event, 0))
-    rig.until(lambda: len(pool.registered("default")) == len(pool.workers()) == want, f"{want} workers", within=20)
+    rig.until(lambda: len(pool.registered("default")) == len(pool.workers()) == want, f"{want} workers")
 
 
 def finish(stage: Stage) -> None:
@@ -175,7 +175,7 @@ def finish(stage: Stage) -> None:
     stage.others += rig.enqueue_many("gated", [()] * 3)
     if stage.pool.process.poll() is not None:
         stage.start()
-    rig.until_counts(done=len(stage.jobs), pending=0, delayed=0, active=0, within=20)
+    rig.until_counts(done=len(stage.jobs), pending=0, delayed=0, active=0)
     if stage.held is not None:
         # A late copy of what a dead worker had to say.
         stage.held.release()

@@ -17,6 +17,7 @@ from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
 from batchq.system.meters import BOUNDS_S
+from tests.process.conftest import on_spool
 
 from .rig import Pool, Rig
 
@@ -110,6 +111,7 @@ def of(samples: Samples, name: str, **labels: str) -> float:
     return samples[name, tuple(sorted(labels.items()))]
 
 
+@pytest.mark.smoke
 def test_the_numbers_agree_with_the_store(ports: Rig) -> None:
     """Counts and totals as `status` has them; attempts by outcome and histograms as the handlers ended."""
     rig = ports
@@ -142,6 +144,7 @@ def test_the_numbers_agree_with_the_store(ports: Rig) -> None:
     assert sum(of(samples, "batchq_workers", state=state) for state in ("booting", "idle", "busy")) == 2
 
 
+@on_spool
 def test_counts_outlive_their_worker(ports: Rig) -> None:
     """A worker that is replaced takes nothing with it."""
     rig = ports
@@ -154,6 +157,7 @@ def test_counts_outlive_their_worker(ports: Rig) -> None:
     assert of(scrape(url), "batchq_attempts_total", queue="mail", handler="send", outcome="completed") == 30
 
 
+@on_spool
 def test_health(ports: Rig) -> None:
     """Alive while the loop answers, ready while jobs are taken; other paths and methods are refused."""
     rig = ports
@@ -174,6 +178,7 @@ def test_health(ports: Rig) -> None:
     assert pool.wait() == 0
 
 
+@on_spool
 def test_a_port_that_is_taken(ports: Rig) -> None:
     """The start ends with what to do."""
     rig = ports

@@ -10,6 +10,7 @@ import subprocess
 import psutil
 import pytest
 
+from tests.process.conftest import on_spool
 from tests.process.rig import Rig, is_running
 
 NAMESPACE = ("unshare", "--user", "--map-root-user", "--pid", "--fork", "--kill-child", "--mount-proc")
@@ -43,6 +44,7 @@ def can_be_pid_one() -> bool:
     return subprocess.run([*NAMESPACE, "true"], capture_output=True).returncode == 0
 
 
+@on_spool
 @pytest.mark.skipif(not can_be_pid_one(), reason="this host allows no PID namespace")
 def test_master_as_pid_one_reaps_strangers_and_stops_in_order(rig: Rig) -> None:
     """Orphans that it adopted leave no zombies; TERM stops it as anywhere else."""

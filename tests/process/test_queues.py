@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from batchq.lifecycle import State
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 
 APP = """
@@ -29,6 +30,7 @@ WAYS: dict[str, tuple[int, int, tuple[str, ...], tuple[str, str]]] = {
 }
 
 
+@on_spool
 @pytest.mark.parametrize("way", WAYS)
 def test_queues_share_by_weight_under_saturation(rig: Rig, way: str) -> None:
     """Two queues at 3 : 1, both full: each gets its share of the starts, within a tenth. In batches those of the one
@@ -45,7 +47,7 @@ def test_queues_share_by_weight_under_saturation(rig: Rig, way: str) -> None:
     # The first batches are left out: the pool does not know yet how long the jobs take; and high is empty after
     # four thirds of its jobs.
     enough = jobs * 23 // 20
-    rig.until(lambda: len(rig.ledger.starts()) >= enough, "enough has run", within=60)
+    rig.until(lambda: len(rig.ledger.starts()) >= enough, "enough has run")
     assert pool.stop() == 0
     order = [queue_of[entry.job] for entry in rig.ledger.starts()][jobs // 4 : enough]
     shares = {queue: order.count(queue) / len(order) for queue in weights}
@@ -54,6 +56,8 @@ def test_queues_share_by_weight_under_saturation(rig: Rig, way: str) -> None:
         assert abs(shares[queue] / (weight / 4) - 1) < 0.1, f"{queue}: {shares}"
 
 
+@pytest.mark.smoke
+@on_redis
 def test_strict_order_serves_the_first_queue_first(rig: Rig) -> None:
     """With --strict-order nothing of the second queue begins while the first has something."""
     rig.app(APP)
@@ -67,6 +71,7 @@ def test_strict_order_serves_the_first_queue_first(rig: Rig) -> None:
     assert set(order[200:]) == low
 
 
+@on_redis
 def test_unknown_handler_is_parked_and_runs_when_the_code_comes(rig: Rig) -> None:
     """A rolling deploy: a pool without the handler snoozes the job, no attempt; a newer one runs it as attempt 1."""
     rig.app("@app.job\ndef other(): pass\n")
@@ -82,6 +87,7 @@ def test_unknown_handler_is_parked_and_runs_when_the_code_comes(rig: Rig) -> Non
     assert rig.stats().totals["snoozed"] >= 1
 
 
+@on_spool
 def test_unknown_handler_is_dead_after_its_grace(rig: Rig) -> None:
     """Parked again and again, no attempt spent, then dead with reason no_handler."""
     rig.app("@app.job\ndef other(): pass\n")

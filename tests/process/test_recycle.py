@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections import Counter
 
+import pytest
+
 from batchq.lifecycle import State
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 
 APP = """
@@ -37,11 +40,13 @@ async def waits(for_it=""):
 def grows():
     note("S")
     kept.append(bytearray(b"x" * (600 << 20)))
-    time.sleep(30)
+    time.sleep(3600)
     note("E")
 """
 
 
+@pytest.mark.smoke
+@on_redis
 def test_worker_is_replaced_after_so_many_jobs(rig: Rig) -> None:
     """Each job runs once; no worker runs much more than its share, and no attempt is spent."""
     rig.app(APP)
@@ -58,6 +63,7 @@ def test_worker_is_replaced_after_so_many_jobs(rig: Rig) -> None:
     assert (totals["completed"], totals["retried"], totals["crashed"]) == (400, 0, 0)
 
 
+@on_spool
 def test_one_with_places_is_replaced_before_its_longest_job_ends(rig: Rig) -> None:
     """Its successor begins what waits meanwhile, and an order reaches who is about to go."""
     rig.app(APP)
@@ -80,23 +86,25 @@ def test_one_with_places_is_replaced_before_its_longest_job_ends(rig: Rig) -> No
     assert pool.stop() == 0
 
 
+@on_spool
 def test_worker_is_replaced_above_its_memory(rig: Rig) -> None:
     """A leak is cut off between two jobs: nothing fails for it."""
     rig.app(APP)
     ids = rig.enqueue_many("leaks", [()] * 40)
-    pool = rig.run_burst("--max-rss", "200MiB", n=1, within=40)
+    pool = rig.run_burst("--max-rss", "200MiB", n=1)
     assert Counter(entry.job for entry in rig.ledger.ends()) == Counter(ids)
     assert len({entry.pid for entry in rig.ledger.ends()}) > 1
     assert any("max_rss" in line for line in pool.lines("recycled"))
     assert rig.stats().totals["crashed"] == 0
 
 
+@on_spool
 def test_worker_above_the_hard_limit_is_a_crash_of_what_ran(rig: Rig) -> None:
     """Killed, charged, and the error names the limit; the others go on."""
     rig.app(APP)
     rig.start("--max-rss-hard", "400MiB", n=2)
     greedy = rig.enqueue("grows")
-    rig.until(lambda: rig.job(greedy).state is State.DEAD, "the greedy one is dead", within=30)
+    rig.until(lambda: rig.job(greedy).state is State.DEAD, "the greedy one is dead")
     job = rig.job(greedy)
     assert (job.reason, job.crashes, job.attempt) == ("crashed", 2, 2)
     assert "max_rss_hard" in job.errors[0]["error"]

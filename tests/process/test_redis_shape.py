@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Any
 
+import pytest
 import redis
 
 from batchq.job import Completed, NewJob, Retried, new_id, pack_error, pack_row
@@ -40,6 +41,7 @@ def key(rig: Rig, name: str) -> str:
     return f"{rig.prefix}:{{default}}:{name}"
 
 
+@pytest.mark.smoke
 def test_attempts_are_minted_by_the_server(redis_rig: Rig) -> None:
     """The hash field appears with the first claim and counts claims; it is the token that the handler sees."""
     rig = redis_rig
@@ -94,6 +96,7 @@ def members_of(client: Any, name: str) -> set[str]:
             return set(client.lrange(name, 0, -1))
 
 
+@pytest.mark.smoke
 def test_promote_moves_at_most_a_thousand_in_order(redis_rig: Rig) -> None:
     """3000 jobs due at once: three sweeps of a thousand, in the order in which they became due."""
     rig = redis_rig

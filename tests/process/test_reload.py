@@ -15,6 +15,7 @@ from batchq.lifecycle import State
 from batchq.system import scoreboard
 from batchq.system.parent import birth_of
 from batchq.system.scoreboard import Scoreboard
+from tests.process.conftest import on_spool
 from tests.process.rig import Pool, Rig, let_pass, opened
 from tests.servers import Server, flavours
 
@@ -48,7 +49,7 @@ def work():
 @app.job(timeout=2, max_attempts=1)
 def slow():
     note("S")
-    time.sleep(60)
+    time.sleep(3600)
 """
 
 
@@ -63,9 +64,10 @@ def reload(rig: Rig, pool: Pool, times: int = 1) -> None:
     """One more, until all workers are of the new generation."""
     before = len(pool.lines("reloaded"))
     pool.send(signal.SIGHUP)
-    rig.until(lambda: len(pool.lines("reloaded")) >= before + times, "it has reloaded", within=60)
+    rig.until(lambda: len(pool.lines("reloaded")) >= before + times, "it has reloaded")
 
 
+@pytest.mark.smoke
 def test_reload_runs_new_code_and_leaves_running_jobs_alone(rig: Rig) -> None:
     """Same pid, new handlers; the job that ran ends well in its old worker, renewed all the while."""
     write(rig, "1")
@@ -96,6 +98,7 @@ def test_reload_runs_new_code_and_leaves_running_jobs_alone(rig: Rig) -> None:
     assert not list(rig.folder.glob("pool.pid*"))
 
 
+@on_spool
 def test_app_that_does_not_import_changes_nothing(rig: Rig) -> None:
     """The user's own line is in the log; the old code works on, and a later reload of mended code goes well."""
     write(rig, "1")
@@ -129,6 +132,7 @@ def test_other_store_is_no_reload(redis_rig: Rig) -> None:
     assert pool.stop() == 0
 
 
+@on_spool
 def test_second_reload_during_a_reload_is_remembered(rig: Rig) -> None:
     """What was written last is what runs at the end."""
     write(rig, "1")
@@ -147,11 +151,12 @@ def test_second_reload_during_a_reload_is_remembered(rig: Rig) -> None:
         rig.until(lambda: rig.ledger.entries(job=job), "it ran")
         return rig.ledger.entries(job=job)[0].kind == "S4"
 
-    rig.until(runs_last, "the last version runs", within=20)
+    rig.until(runs_last, "the last version runs")
     assert pool.stop() == 0
     assert {entry.attempt for entry in rig.ledger.entries()} == {1}
 
 
+@on_spool
 def test_state_is_kept(rig: Rig) -> None:
     """The size that TTIN made, being quiet, and the time limit of a job that runs."""
     write(rig, "1")
@@ -253,6 +258,7 @@ def test_descriptors_do_not_pile_up(redis_rig: Rig) -> None:
     assert pool.stop() == 0
 
 
+@on_spool
 def test_workers_that_cannot_start_leave_the_old_ones_at_work(rig: Rig) -> None:
     """The new code's start hook fails: the old generation serves on, and a reload of mended code replaces it."""
     write(rig, "1")
@@ -290,16 +296,16 @@ def test_reload_while_the_store_is_away_forgets_no_death(own: tuple[Rig, Server]
     rig, server = own
     write(rig, "1")
     job = rig.enqueue("gated", max_attempts=2)
-    pool = rig.start("--lease", "60s", n=2)
+    pool = rig.start("--lease", "1h", n=2)
     worker = rig.until_started(job)
     server.kill()
     os.kill(worker, signal.SIGKILL)
     rig.until(lambda: pool.lines("worker_died"), "it is seen")
     pool.send(signal.SIGHUP)
-    rig.until(lambda: pool.lines("took_over"), "the next image is there", within=20)
+    rig.until(lambda: pool.lines("took_over"), "the next image is there")
     server.start()
     (rig.folder / "gate").touch()
-    stats = rig.until_counts(done=1, within=30)
+    stats = rig.until_counts(done=1)
     assert (stats.totals["crashed"], stats.totals["lost"]) == (1, 0)
     assert [entry.attempt for entry in rig.ledger.starts(job)] == [1, 2]
     assert pool.stop() == 0
@@ -330,6 +336,7 @@ def test_interpreter_that_is_gone_changes_nothing(redis_rig: Rig) -> None:
     assert pool.stop() == 0
 
 
+@on_spool
 def test_exec_that_fails_after_a_good_check_changes_nothing(rig: Rig) -> None:
     """The interpreter goes between the two: the old image works on, hears signals, and reloads when it is back."""
     write(rig, "1")
@@ -348,12 +355,12 @@ def test_exec_that_fails_after_a_good_check_changes_nothing(rig: Rig) -> None:
         except OSError:
             return None  # Nobody reads yet.
 
-    let_on = rig.until(writer, "the check imports the app", within=20)
+    let_on = rig.until(writer, "the check imports the app")
     assert let_on is not None
     python.unlink()
     fifo.unlink()
     os.close(let_on)
-    rig.until(lambda: pool.lines("reload_failed"), "the exec fails", within=20)
+    rig.until(lambda: pool.lines("reload_failed"), "the exec fails")
     assert "the next image can't be started" in pool.lines("reload_failed")[0]
     assert pool.workers() == workers
     old = rig.enqueue("version")

@@ -9,6 +9,7 @@ import pytest
 import redis
 
 from batchq.worker.prefetch import MAX_PREFETCH, OVERRUN_MS
+from tests.process.conftest import on_spool
 from tests.process.rig import Pool, Rig, is_stopped
 
 JOBS = 30_000
@@ -153,6 +154,7 @@ def test_worker_that_was_frozen_begins_nothing_that_others_have_done(redis_rig: 
     assert runs(rig) == before
 
 
+@pytest.mark.smoke
 def test_killed_worker_loses_nothing(redis_rig: Rig) -> None:
     """At most what had ended and was not settled yet runs again, and only the job that ran is charged."""
     rig = redis_rig
@@ -197,15 +199,16 @@ def test_batch_handler_behind_a_rush_has_whole_batches(redis_rig: Rig) -> None:
     for _ in range(4):
         fill(rig, "nothing", 5_000)
         fill(rig, "many", 1_000)
-    pool = rig.run_burst(within=60)
+    pool = rig.run_burst()
     assert rig.ledger.starts()
     assert (runs(rig), rig.stats().totals["completed"]) == (20_000, 24_000)
     assert not pool.lines("unknown_claims")
 
 
+@on_spool
 def test_batch_whose_jobs_have_all_become_slower_is_given_back(rig: Rig) -> None:
     """None of them is long, and together they would keep others waiting for most of a second."""
     rig.app(SLOWER)
     fill(rig, "work", 10_000)
-    rig.run_burst(within=60)
+    rig.run_burst()
     assert 0 < len(rig.ledger.starts()) < 2 * OVERRUN_MS / 5

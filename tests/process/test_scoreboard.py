@@ -76,6 +76,7 @@ def test_board_on_a_full_disk_is_refused(tmp_path: Path) -> None:
             Scoreboard.at(str(disk / "b"))
 
 
+@pytest.mark.smoke
 def test_record_that_was_cut_off_counts_as_a_start() -> None:
     """Only the front number is written: the run is torn and, to be on the safe side, under way."""
     board = Scoreboard(1)
@@ -92,6 +93,7 @@ def test_record_that_was_cut_off_counts_as_a_start() -> None:
     assert (run.number, run.under_way, run.torn) == (2, True, True)
 
 
+@pytest.mark.smoke
 def test_notices_are_told_in_order_and_outlive_their_master(tmp_path: os.PathLike[str]) -> None:
     """The master's stand where a new owner finds them, in whatever part of the ring; a worker's go with its place. One
     that finds no room says so."""

@@ -12,6 +12,7 @@ import pytest
 
 from batchq.lifecycle import State
 from batchq.master.control import ask
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, let_pass
 
 APP = """
@@ -60,6 +61,7 @@ def stuck_in_a_lock():
 """
 
 
+@pytest.mark.smoke
 def test_quiet_pool_finishes_what_runs_and_claims_nothing(rig: Rig) -> None:
     """TSTP: the running job ends well, those behind it are given back, new ones wait. CONT: on it goes."""
     rig.app(APP)
@@ -96,6 +98,7 @@ def said(rig: Rig) -> set[str]:
     return {worker["state"] for worker in ask(str(rig.folder / "pool.pid.sock"), {"do": "workers"})["workers"]}
 
 
+@on_spool
 def test_quiet_pool_stops_in_order(rig: Rig) -> None:
     """TERM while it is quiet and a job runs."""
     rig.app(APP)
@@ -142,7 +145,7 @@ def test_stacks_of_workers_go_to_the_log(redis_rig: Rig, handler: str) -> None:
 def test_worker_answers_without_a_signal_while_it_can(redis_rig: Rig) -> None:
     """Stacks that are read from a signal handler move meanwhile: it ended workers by SIGSEGV, one in thousands."""
     redis_rig.app(APP)
-    job = redis_rig.enqueue("listening", 20)
+    job = redis_rig.enqueue("listening", 3600)
     pool = redis_rig.start(n=1)
     redis_rig.until_started(job)
     for asked in range(1, 4):
@@ -185,6 +188,7 @@ ANY = (
 )
 
 
+@on_redis
 @pytest.mark.parametrize(
     "number", [40, pytest.param(2000, marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=["short", "full"]
 )
@@ -215,7 +219,7 @@ def test_signals_in_any_order_and_number_disturb_no_job(rig: Rig, number: int) -
     assert not pool.lines("worker_died")
     assert {entry.attempt for entry in entries} == {1}
     rig.until(lambda: pool.process.poll() is None and pool.workers(), "there are workers")
-    assert pool.stop(within=20) == 0
+    assert pool.stop() == 0
     rig.until_clean()
     assert not rig.store.leases("default").ends
     assert not list(rig.folder.glob("pool.pid*"))

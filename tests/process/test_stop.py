@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 
 from batchq.lifecycle import State
+from tests.process.conftest import on_spool
 from tests.process.rig import Rig, is_running, opened
 from tests.servers import Server, flavours
 
@@ -28,7 +29,7 @@ def stubborn():
     until = time.monotonic() + 60
     while time.monotonic() < until:
         try:
-            time.sleep(60)
+            time.sleep(3600)
         except BaseException:
             note("X")
 
@@ -44,6 +45,7 @@ def attempts_spent(rig: Rig, job: str) -> int:
     return rig.job(job).attempt
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT], ids=lambda n: n.name)
 def test_graceful_stop_finishes_what_runs_and_gives_back_the_rest(rig: Rig, number: signal.Signals) -> None:
     """The running job ends well, those behind it are pending and untouched, the pool ends with 0."""
@@ -69,10 +71,12 @@ def test_graceful_stop_finishes_what_runs_and_gives_back_the_rest(rig: Rig, numb
     assert {entry.attempt for entry in ran} == {1}
 
 
+@pytest.mark.smoke
+@on_spool
 def test_job_longer_than_the_shutdown_timeout_is_interrupted_and_released(rig: Rig) -> None:
     """Interrupted after the timeout, killed where it does not listen; released either way, and the pool ends with 0."""
     rig.app(APP)
-    listens, deaf = rig.enqueue("run", 60), rig.enqueue("stubborn")
+    listens, deaf = rig.enqueue("run", 3600), rig.enqueue("stubborn")
     pool = rig.start("--shutdown-timeout", "400ms", "--grace", "300ms", n=2)
     rig.until_started(listens)
     rig.until_started(deaf)
@@ -90,6 +94,7 @@ def test_job_longer_than_the_shutdown_timeout_is_interrupted_and_released(rig: R
     assert not rig.ledger.ends()
 
 
+@on_spool
 @pytest.mark.parametrize(
     "numbers",
     [(signal.SIGTERM, signal.SIGTERM), (signal.SIGINT, signal.SIGINT), (signal.SIGQUIT,)],
@@ -123,6 +128,7 @@ def test_signals_at_the_very_end_change_nothing(redis_rig: Rig) -> None:
     assert pool.lines("stopped")
 
 
+@on_spool
 def test_pool_grows_and_shrinks_by_signal(rig: Rig) -> None:
     """TTIN starts a worker more; TTOU lets one go when its job is done, and never the last."""
     rig.app(APP)
@@ -224,10 +230,10 @@ def test_no_worker_outlives_a_killed_master(rig: Rig) -> None:
     assert len(workers) == 3
     os.kill(pool.pid, signal.SIGKILL)
     pool.wait()
-    rig.until(lambda: not any(map(is_running, workers)), "the workers are gone", within=1.5)
+    rig.until(lambda: not any(map(is_running, workers)), "the workers are gone")
     assert rig.stats().counts["active"] == 1
     rig.start("--lease", "3s")
-    rig.until(lambda: rig.stats().totals["lost"] == 1, "the job is found lost", within=15)
+    rig.until(lambda: rig.stats().totals["lost"] == 1, "the job is found lost")
     rig.until_started(job, times=2)
     stats = rig.until_counts(done=1)
     assert [(entry.attempt, entry.token) for entry in rig.ledger.starts(job)] == [(1, 1), (1, 2)]
@@ -246,12 +252,12 @@ def test_pool_goes_on_after_the_server_lost_everything(own_empty: Rig, empty_ser
     server.kill()
     server.start()
     jobs = rig.enqueue_many("short", [()] * 20)
-    rig.until(lambda: all(rig.ledger.ends(one) for one in jobs), "the new jobs have run", within=12)
+    rig.until(lambda: all(rig.ledger.ends(one) for one in jobs), "the new jobs have run")
     rig.until(lambda: rig.ledger.ends(job), "the handler has ended")
     rig.until(lambda: len(pool.lines("sealed")) == 2, "both workers took new ids")
     stats = rig.until_counts(done=20, active=0, pending=0)
     assert stats.totals["enqueued"] == 20
-    rig.until(lambda: pool.lines("store_back"), "the master has noticed", within=12)
+    rig.until(lambda: pool.lines("store_back"), "the master has noticed")
     assert pool.workers() == workers
     assert pool.stop() == 0
 
@@ -266,7 +272,7 @@ def test_server_that_hangs_does_not_hold_the_stop(own: Rig, server: Server) -> N
     try:
         own.until(lambda: own.ledger.ends(job), "the handler has ended")
         began = time.monotonic()
-        assert pool.stop(within=15) == 1
+        assert pool.stop() == 1
         # The stop's own time and grace, and a time-out of the call under way.
         assert time.monotonic() - began < 5
     finally:
@@ -275,6 +281,7 @@ def test_server_that_hangs_does_not_hold_the_stop(own: Rig, server: Server) -> N
     assert pool.lines("not_given_back")
 
 
+@on_spool
 def test_graceful_stop_of_a_worker_alone_is_a_replacement(rig: Rig) -> None:
     """TERM to one worker, as a service manager sends to all of a group: it ends its job and leaves; a new one comes."""
     rig.app(APP)
@@ -291,6 +298,7 @@ def test_graceful_stop_of_a_worker_alone_is_a_replacement(rig: Rig) -> None:
     assert pool.stop() == 0
 
 
+@on_spool
 def test_everything_signalled_at_once_stops_in_order(rig: Rig) -> None:
     """TERM to the master and to all its workers: the running jobs end well, nobody is called back."""
     rig.app(APP)

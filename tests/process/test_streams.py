@@ -15,6 +15,7 @@ import pytest
 
 from batchq.master.control import ask
 from batchq.master.spawn import SPARE_FDS
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Pool, Rig
 
 APP = """
@@ -59,12 +60,12 @@ def go_through_life(rig: Rig, pool: Pool) -> None:
     """Jobs that print, one that takes its worker down, a reload, jobs again; then it stops, and says so by its code."""
     ids = rig.enqueue_many("prints", [(number,) for number in range(20)])
     crash = rig.enqueue("crashes")
-    rig.until_counts(done=21, within=30)
+    rig.until_counts(done=21)
     before = status(rig)["reloads"]
     pool.send(signal.SIGHUP)
-    rig.until(lambda: (told := status(rig))["reloads"] > before and told["state"] == "running", "reloaded", within=30)
+    rig.until(lambda: (told := status(rig))["reloads"] > before and told["state"] == "running", "reloaded")
     ids += rig.enqueue_many("prints", [(number,) for number in range(20)])
-    rig.until_counts(done=41, within=30)
+    rig.until_counts(done=41)
     assert all([entry.attempt for entry in rig.ledger.starts(job)] == [1] for job in ids)
     assert [entry.attempt for entry in rig.ledger.starts(crash)] == [1, 2]
     assert pool.stop() == 0
@@ -80,7 +81,7 @@ def start(rig: Rig, how: str) -> Pool:
     rig.app(APP)
     pid_file = str(rig.folder / "pool.pid")
     pool = rig.start("--pid-file", pid_file, n=2, ready=False, before=redirected(how))
-    return pool.wait_ready(2, within=30)
+    return pool.wait_ready(2)
 
 
 @pytest.mark.parametrize("how", ["<&-", "<&- >&- 2>&-"], ids=["no-stdin", "none"])
@@ -90,12 +91,13 @@ def test_closed_streams_are_nobodys_file(redis_rig: Rig, how: str) -> None:
     redis_rig.enqueue("reads_and_opens")
     redis_rig.until_counts(done=1)
     pool.send(signal.SIGHUP)
-    redis_rig.until(lambda: status(redis_rig)["reloads"] == 1, "it has reloaded", within=20)
+    redis_rig.until(lambda: status(redis_rig)["reloads"] == 1, "it has reloaded")
     redis_rig.enqueue("reads_and_opens")
-    redis_rig.until_counts(done=2, within=20)
+    redis_rig.until_counts(done=2)
     assert pool.stop() == 0
 
 
+@on_spool
 def test_reader_of_the_log_that_is_gone_disturbs_nothing(rig: Rig) -> None:
     """stdout and stderr are a pipe without a reader: jobs that print, deaths, a reload and the stop go well."""
     pipe = rig.folder / "log.pipe"
@@ -107,6 +109,7 @@ def test_reader_of_the_log_that_is_gone_disturbs_nothing(rig: Rig) -> None:
     go_through_life(rig, pool)
 
 
+@on_spool
 def test_full_disk_behind_the_log_disturbs_nothing(rig: Rig) -> None:
     """Nothing can be written from the first line on."""
     go_through_life(rig, start(rig, ">/dev/full 2>&1"))
@@ -198,26 +201,27 @@ def fewest_descriptors(pid: int) -> int:
     return min(looks)
 
 
+@on_redis
 def test_few_descriptors_mean_few_workers(rig: Rig) -> None:
     """Those for which there is room do all the work, also over a reload; the missing ones are named."""
     rig.app(APP)
     options = ("--pid-file", str(rig.folder / "pool.pid"))
-    pool = rig.start(*options, n=6, ready=False).wait_ready(6, within=30)
+    pool = rig.start(*options, n=6, ready=False).wait_ready(6)
     # A worker takes two descriptors. The four of a spool are closed at each fork, and may not be open again yet.
     enough_for_some = fewest_descriptors(pool.pid) - 7 + SPARE_FDS
     assert pool.stop() == 0
     pool = rig.start(*options, n=6, ready=False, before=limited(enough_for_some))
-    rig.until(lambda: pool.lines("fork_failed"), "some can't be forked", within=30)
+    rig.until(lambda: pool.lines("fork_failed"), "some can't be forked")
     assert "Too many open files" in pool.lines("fork_failed")[0]
     assert "ulimit -n" in pool.lines("fork_failed")[0]
     rig.until(lambda: 2 <= len(pool.registered("default")) <= 4, "some can")
     old = pool.workers()
     ids = rig.enqueue_many("prints", [(number,) for number in range(50)])
-    rig.until_counts(done=50, within=30)
+    rig.until_counts(done=50)
     pool.send(signal.SIGHUP)
-    rig.until(lambda: not set(old) & set(pool.workers()), "all have been replaced", within=40)
+    rig.until(lambda: not set(old) & set(pool.workers()), "all have been replaced")
     ids += rig.enqueue_many("prints", [(number,) for number in range(50)])
-    rig.until_counts(done=100, within=30)
+    rig.until_counts(done=100)
     assert all([entry.attempt for entry in rig.ledger.starts(job)] == [1] for job in ids)
     assert not pool.lines("store_unavailable")
     assert pool.stop() == 0
@@ -228,6 +232,6 @@ def test_too_few_descriptors_for_any_worker_end_the_pool(redis_rig: Rig, files: 
     """The reason and an exit code instead of a pool that does nothing."""
     redis_rig.app(APP)
     pool = redis_rig.start("--pid-file", str(redis_rig.folder / "pool.pid"), ready=False, before=limited(files))
-    assert pool.wait(30) in (1, 3, 4)
+    assert pool.wait() in (1, 3, 4)
     assert "Too many open files" in pool.log()
     assert "Traceback" not in pool.log()

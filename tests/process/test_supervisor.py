@@ -38,9 +38,7 @@ class Manager:
                 return self.heard
 
     def until(self, text: str, times: int = 1) -> None:
-        self._rig.until(
-            lambda: sum(one.startswith(text) for one in self.listen()) >= times, f"{times} times {text}", within=20
-        )
+        self._rig.until(lambda: sum(one.startswith(text) for one in self.listen()) >= times, f"{times} times {text}")
 
     def close(self) -> None:
         self._socket.close()

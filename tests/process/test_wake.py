@@ -19,6 +19,7 @@ import pytest
 
 from batchq.lifecycle import State
 from batchq.system.scoreboard import IDLE, Scoreboard
+from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 
 APP = """
@@ -28,6 +29,7 @@ def tick():
 """
 
 
+@pytest.mark.smoke
 def test_idle_workers_pick_up_each_job_at_once(rig: Rig) -> None:
     """300 single jobs at random gaps on an idle pool of four: no hint is lost."""
     rig.app(APP)
@@ -56,6 +58,7 @@ def test_idle_workers_pick_up_each_job_at_once(rig: Rig) -> None:
     assert last < 2500
 
 
+@pytest.mark.smoke
 def test_delayed_jobs_are_never_early_and_hardly_late(rig: Rig) -> None:
     """By the store's clock, which is this host's: each starts at or after its fire-time."""
     rig.app(APP)
@@ -164,7 +167,7 @@ def test_paused_queue_wakes_its_pool_when_it_is_resumed(rig: Rig, workers: int) 
 def test_idle_worker_that_is_stopped_keeps_no_job_from_the_others(rig: Rig) -> None:
     """It may have asked for the next job already; when it goes on, it is there again."""
     rig.app(APP)
-    pool = rig.start("--lease", "60s", "--pid-file", str(rig.folder / "pool.pid"), n=2)
+    pool = rig.start("--lease", "1h", "--pid-file", str(rig.folder / "pool.pid"), n=2)
     board = Scoreboard.at(str(rig.folder / "pool.pid.board"))
     rig.until(lambda: [board.slot(place).state for place in (0, 1)] == [IDLE, IDLE], "both are idle")
     stopped, other = pool.workers()
@@ -187,6 +190,7 @@ def test_idle_worker_that_is_stopped_keeps_no_job_from_the_others(rig: Rig) -> N
     assert pool.stop() == 0
 
 
+@on_spool
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a thread blocks")
 def test_none_but_the_main_thread_of_a_worker_hears_that_it_goes_on(rig: Rig) -> None:
     """The main thread would begin what had come meanwhile before another one's handler has run."""
@@ -207,10 +211,11 @@ def test_none_but_the_main_thread_of_a_worker_hears_that_it_goes_on(rig: Rig) ->
     rig.until(is_done, "all others block it")
 
 
+@on_redis
 def test_idle_worker_that_goes_on_begins_nothing_that_others_have_done(rig: Rig) -> None:
     """Its master was late to see that it was stopped, and a job had come to it by then."""
     rig.app(APP)
-    pool = rig.start("--lease", "60s", "--pid-file", str(rig.folder / "pool.pid"), n=2)
+    pool = rig.start("--lease", "1h", "--pid-file", str(rig.folder / "pool.pid"), n=2)
     board = Scoreboard.at(str(rig.folder / "pool.pid.board"))
     rig.until(lambda: [board.slot(place).state for place in (0, 1)] == [IDLE, IDLE], "both are idle")
     frozen = pool.freeze()

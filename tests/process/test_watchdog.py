@@ -5,7 +5,10 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
+
 from batchq.system.scoreboard import IDLE, Scoreboard
+from tests.process.conftest import on_redis
 from tests.process.rig import Rig
 
 APP = """
@@ -36,6 +39,7 @@ def steps(rig: Rig) -> list[str]:
     return [line.split("step=")[1].split(" ")[0] for line in rig.pools[0].lines("stalled")]
 
 
+@pytest.mark.smoke
 def test_worker_that_lost_its_connection_gets_a_new_one(redis_rig: Rig) -> None:
     """It is told, connects anew, and works on; nobody is replaced."""
     redis_rig.app(APP + DEAF + MENDED_BY_A_NEW_CONNECTION)
@@ -48,6 +52,7 @@ def test_worker_that_lost_its_connection_gets_a_new_one(redis_rig: Rig) -> None:
     assert pool.stop() == 0
 
 
+@on_redis
 def test_idle_worker_that_hangs_is_replaced(rig: Rig) -> None:
     """Stopped, so that neither order nor TERM reaches it: it is killed, and the next one does the work."""
     rig.app(APP)

@@ -120,6 +120,7 @@ def stored_ids():
         return sorted(job.id for job in app.jobs(queue="default"))
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("state", ["up", "down"])
 def test_fork_without_hooks_renews_ids_locks_and_threads(server, state):
     with redis_is(state, server):

@@ -1,0 +1,55 @@
+"""Source code for test apps that makes a pool's behaviour independent of the machine's speed."""
+
+HOUR_MS = 3_600_000
+
+
+def override(module: str, **constants: object) -> str:
+    """Return source code that sets constants of a module. It fails if one of them no longer exists."""
+    return f"""
+import {module} as _module
+assert vars(_module).keys() >= {set(constants)!r}
+vars(_module).update({constants!r})
+"""
+
+
+#: A handler that runs until the test calls `rig.release(name)`.
+HELD = """
+@app.job(backoff=fixed(0.05))
+def held(name="release"):
+    note("S")
+    hold(name)
+    note("E")
+"""
+
+#: Every handler counts as short after its first run, so workers claim as many jobs as they can.
+ALWAYS_SHORT = override("batchq.worker.prefetch", TARGET_MS=HOUR_MS, SHORT_MS=HOUR_MS, SUSTAINED_SHORT_MS=HOUR_MS)
+
+#: In addition, workers keep their prefetched jobs however long one of them runs.
+FULL_PREFETCH = ALWAYS_SHORT + override("batchq.worker.sync", OVERRUN_MS=HOUR_MS)
+
+#: The master publishes its status ten times a second.
+FAST_STATUS = """
+from batchq.master.maintenance import Maintenance
+_keep_time = Maintenance.keep_time
+
+def _publish_soon(self):
+    _keep_time(self)
+    if self._timers.publish > time.monotonic() + 0.1:
+        self.publish_in(0.1)
+
+Maintenance.keep_time = _publish_soon
+"""
+
+#: With NO_POLLING_FLAGS, an idle pool checks its store once an hour. A job starts only if its notification arrives.
+NO_POLLING = (
+    override("batchq.master.maintenance", TICK_S=3600)
+    + override("batchq.stores.redis.waiting", WAIT_S=3600)
+    + """
+import dataclasses
+from batchq.spool import SpoolStore
+from batchq.stores.redis.store import RedisStore
+for _store in (SpoolStore, RedisStore):
+    _store.traits = dataclasses.replace(_store.traits, idle_wait_s=3600)
+"""
+)
+NO_POLLING_FLAGS = ("--sweep", "1h", "--lease", "3h", "--watchdog", "0")
