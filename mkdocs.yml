@@ -53,6 +53,7 @@ nav:
       - Redis in production: redis.md
       - Durability: durability.md
       - What an operator sees: operating.md
+      - Logging and Sentry: logging.md
       - Metrics: metrics.md
       - Where the time goes: performance.md
   - Reference:

@@ -1,10 +1,8 @@
-"""Log lines are events: one line, the verb first, then key=value, the same keys everywhere. Never payloads.
+"""Log events: a name followed by key=value pairs, sent to the standard logger `batchq`. Never log payloads.
 
-    reaped queue=mail job=01h... token=3 attempt=2 late_ms=4120 why=worker_killed signal=9
+    reaped queue=mail job=01h... token=3 attempt=2 why="killed by signal 9"
 
-They go through logging, under the logger `batchq`: a program that has its own logging gets them there as text, the
-command line calls `setup`. As JSON an event is one object a line. What handlers log by themselves is an event too,
-`message`, with the logger's name and the keys of the job that runs: `JobFilter` puts them onto every record.
+The command line adds a console handler with `setup`. Events also propagate to the application's handlers.
 """
 
 from __future__ import annotations
@@ -15,10 +13,11 @@ import os
 import sys
 import time
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Container, Iterator, Sequence
 from typing import IO, Any, Literal
 
 from batchq import context
+from batchq.errors import JobCancelled, JobTimeout
 
 logger = logging.getLogger("batchq")
 
@@ -26,31 +25,57 @@ Level = Literal["debug", "info", "warning", "error"]
 
 _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warning": logging.WARNING, "error": logging.ERROR}
 
-#: Characters of one value; what is longer is cut.
+#: Longer values are truncated to this many characters.
 VALUE_MAX = 2000
+#: Only the last characters of a longer traceback are written.
+TRACE_MAX = 16_000
 
-
-#: Rows under an event's first line on a terminal: a name, and parts, between which a row may be folded.
+#: Rows shown under an event on a terminal. Each has a name, and parts between which the line may wrap.
 Block = Sequence[tuple[str, Sequence[str]]]
 
 
 def event(
-    level: Level, verb: str, /, *, exc: BaseException | None = None, block: Block | None = None, **keys: object
+    level: Level,
+    verb: str,
+    /,
+    *,
+    exc: BaseException | None = None,
+    exc_text: str = "",
+    block: Block | None = None,
+    **keys: object,
 ) -> None:
-    """Logs one event. Keys whose value is None are left out. `exc` adds its traceback. `block` is what a person on a
-    terminal reads in place of the keys; files, pipes and JSON have the keys, on one line.
+    """Log one event, omitting keys whose value is None.
 
-    info: what goes well. warning: what was repaired. error: what a person must see.
+    `exc` adds a traceback, and `exc_text` replaces the text of that traceback. On a terminal, `block` is shown instead
+    of the keys. Use info for normal operation, warning for a problem that was handled, and error if someone must act.
     """
-    number = _LEVELS[level]
-    if logger.isEnabledFor(number):
-        keys = {key: value for key, value in keys.items() if value is not None}
-        info = None if exc is None else (type(exc), exc, exc.__traceback__)
-        logger.log(number, "%s", Event(verb, keys, block), exc_info=info)
+    if not is_enabled(level):
+        return
+    keys = {key: value for key, value in keys.items() if value is not None}
+    info = None if exc is None else (type(exc), exc, exc.__traceback__)
+    path, line, function, _ = logger.findCaller(stacklevel=2)
+    try:
+        # Error trackers group records by their format string, so it must contain the event's name.
+        args = (_Keys(verb, keys, block),)
+        record = logger.makeRecord(logger.name, _LEVELS[level], path, line, f"{verb}%s", args, info, function)
+        record.batchq = {key: _plain(value) for key, value in keys.items()} | {"event": verb}
+        record.exc_text = _safe_trace(exc_text) or None
+        logger.handle(record)
+    except (JobTimeout, JobCancelled):
+        raise
+    except Exception:  # noqa: BLE001 - an application's log handler or filter must not stop the pool
+        logging.Handler().handleError(logging.makeLogRecord({"msg": verb}))
+
+
+def is_enabled(level: Level) -> bool:
+    """Whether events of this level are logged."""
+    # By default, dictConfig and fileConfig disable every logger that already exists.
+    logger.disabled = False
+    return logger.isEnabledFor(_LEVELS[level])
 
 
 class Event:
-    """An event whose text is made when a handler writes it."""
+    """An event that is formatted only when a handler writes it."""
 
     __slots__ = ("block", "keys", "verb")
 
@@ -63,8 +88,17 @@ class Event:
         return " ".join([self.verb, *(f"{key}={show(value)}" for key, value in self.keys.items())])
 
 
+class _Keys(Event):
+    """The argument of a record whose format string already contains the event's name."""
+
+    __slots__ = ()
+
+    def __str__(self) -> str:
+        return super().__str__().removeprefix(self.verb)
+
+
 def show(value: object) -> str:
-    """A value as it stands behind `key=`: quoted when it is empty or holds spaces, quotes, = or control characters."""
+    """Format a value for `key=value`. It is quoted if empty or if it has spaces, quotes, = or control characters."""
     if isinstance(value, bool):
         return "true" if value else "false"
     if isinstance(value, float):
@@ -77,6 +111,15 @@ def show(value: object) -> str:
 
 def _printable(text: str) -> str:
     return text if text.isprintable() else show(text)
+
+
+def _safe_trace(text: str) -> str:
+    """Escape control characters, and indent lines that could be mistaken for an event's timestamp."""
+    lines = (
+        line if line.isprintable() else "".join(one if one.isprintable() else _escaped(one) for one in line)
+        for line in text.rstrip()[-TRACE_MAX:].split("\n")
+    )
+    return "\n".join(f"  {line}" if line[:1].isdigit() else line for line in lines)
 
 
 def _cut(text: str) -> str:
@@ -109,18 +152,18 @@ def _plain(value: object) -> Any:
 
 
 class JobFilter(logging.Filter):
-    """Puts `queue`, `job` (the id), `token`, `attempt` and `handler` of the job that runs here onto each record: "-"
-    and 0 outside of jobs. Lets every record pass.
+    """Adds the current job's `queue`, `job` (its id), `token`, `attempt` and `handler` to every record.
 
-    For logging that an app sets up by itself: `"%(asctime)s %(job)s %(message)s"`. `batchq start` adds it to the
-    handlers of the root logger; others need `handler.addFilter(batchq.log.JobFilter())`.
+    Use them in a format such as `"%(asctime)s %(job)s %(message)s"`. Outside a job they are "-" and 0. `batchq start`
+    adds this filter to the root logger's handlers. For others, call `handler.addFilter(batchq.log.JobFilter())`.
     """
 
     def filter(self, record: logging.LogRecord) -> bool:
-        for key, value in {**_NO_JOB, **job_keys()}.items():
-            # What was given as `extra` is the program's own.
+        known = job_keys() | getattr(record, "batchq", {})
+        for key, default in _NO_JOB.items():
+            # Keep values that the application passed as `extra`.
             if not hasattr(record, key):
-                setattr(record, key, value)
+                setattr(record, key, known.get(key, default))
         return True
 
 
@@ -128,7 +171,7 @@ _NO_JOB: dict[str, object] = {"queue": "-", "job": "-", "token": 0, "attempt": 0
 
 
 def job_keys() -> dict[str, object]:
-    """The keys by which events name the job that runs here; none outside of jobs."""
+    """Return the event keys of the current job, or an empty dict outside a job."""
     job = context.job_here()
     if job is None:
         return {}
@@ -145,22 +188,22 @@ class _Format(logging.Formatter):
     def event_of(self, record: logging.LogRecord) -> Event | None:
         args = record.args
         if isinstance(args, tuple) and len(args) == 1 and isinstance(args[0], Event):
-            return args[0]
-        if record.name == logger.name or record.name.startswith(f"{logger.name}."):
+            return Event(args[0].verb, args[0].keys, args[0].block)
+        if _is_ours(record):
             return None
         return Event("message", {"logger": record.name, **job_keys(), "text": record.getMessage()})
 
     def trace_of(self, record: logging.LogRecord) -> str:
         if not record.exc_info or record.exc_info[1] is None:
             return ""
-        return "".join(traceback.format_exception(record.exc_info[1])).rstrip()
+        return _safe_trace(record.exc_text or "".join(traceback.format_exception(record.exc_info[1])))
 
 
 class TextFormat(_Format):
     """`2026-01-01T00:00:00.000Z info reaped queue=mail ...`, then the traceback's lines, if there is one."""
 
     def __init__(self, terminal: int | None = None) -> None:
-        """`terminal`: the descriptor, where a person reads; events that have a block are shown by it then."""
+        """If `terminal` is a file descriptor, blocks are shown and wrapped to its width."""
         super().__init__()
         self._terminal = terminal
 
@@ -176,7 +219,7 @@ class TextFormat(_Format):
 
 
 def width_of(terminal: int) -> int:
-    """Its columns; 80 where it does not tell."""
+    """Return the terminal's width, or 80 if it is unknown."""
     try:
         return os.get_terminal_size(terminal).columns or 80
     except OSError:
@@ -184,7 +227,7 @@ def width_of(terminal: int) -> int:
 
 
 def fold(block: Block, columns: int) -> Iterator[str]:
-    """The lines of a block: names in one column, parts beside them, and below where there is no more room."""
+    """Lay out a block in two columns, wrapping between parts."""
     wide = max((len(name) for name, _ in block), default=0)
     for name, parts in block:
         line = f"  {name:<{wide}}"
@@ -197,7 +240,7 @@ def fold(block: Block, columns: int) -> Iterator[str]:
 
 
 class JsonFormat(_Format):
-    """One object a line: time, level, event, then the event's keys, and `trace` where there is one."""
+    """One object per line: time, level, event, the event's keys, and `trace` if there is a traceback."""
 
     def format(self, record: logging.LogRecord) -> str:
         found = self.event_of(record)
@@ -209,41 +252,85 @@ class JsonFormat(_Format):
             out |= {"event": "message", "text": _plain(record.getMessage())}
         trace = self.trace_of(record)
         if trace:
-            out["trace"] = _plain(trace)
+            out["trace"] = trace
         # All but ASCII as escapes: line separators and terminal controls beyond ASCII are plain text to JSON.
         return json.dumps(out).replace("\x7f", "\\u007f")
 
 
-def setup(format: str = "text", level: str = "info", stream: IO[str] | None = None) -> logging.Handler:
-    """Writes the events to a stream (stderr). For programs of ours: it replaces what an earlier call put there."""
-    handler = logging.StreamHandler(stream or sys.stderr)
-    handler.setFormatter(JsonFormat() if format == "json" else TextFormat(_terminal(handler.stream)))
-    handler.set_name("batchq")
+def setup(
+    format: str = "text", level: str = "info", stream: IO[str] | None = None, *, explicit: Container[str] = ()
+) -> logging.Handler:
+    """Write events to `stream` (default: stderr), replacing the handler of an earlier call.
+
+    `explicit` names the settings that the user chose. The default format and level give way to the application's
+    logging configuration. Either way, the console shows each event once.
+    """
     for other in list(logger.handlers):
-        if other.get_name() == "batchq":
+        if isinstance(other, _Handler):
             logger.removeHandler(other)
-    logger.addHandler(handler)
-    logger.setLevel(_LEVELS[level])
-    logger.propagate = False
+    handler = _Handler(format, stream or sys.stderr)
+    if stream is None and format == "text" and "log_format" not in explicit:
+        handler.addFilter(_is_not_on_console)
+    elif stream is None:
+        for other in _console_handlers(logger):
+            other.addFilter(_is_not_ours)
+    # First, so that the event is written even if another handler raises.
+    logger.handlers.insert(0, handler)
+    if stream is not None or not logger.level or level != "info" or "log_level" in explicit:
+        logger.setLevel(_LEVELS[level])
     return handler
 
 
+def setup_all(format: str = "text", level: str = "info", *, explicit: Container[str] = ()) -> None:
+    """Set up logging for a pool. If the root logger has no handlers, write the application's records as events too."""
+    setup(format, level, explicit=explicit)
+    root = logging.getLogger()
+    if not root.handlers:
+        handler = _Handler(format, sys.stderr)
+        handler.addFilter(_is_not_ours)
+        handler.addFilter(_is_not_on_console)
+        root.addHandler(handler)
+        root.setLevel(_LEVELS[level])
+    for one in (*logger.handlers, *root.handlers):
+        if not isinstance(one, _Handler) and not any(isinstance(kept, JobFilter) for kept in one.filters):
+            one.addFilter(JobFilter())
+
+
+class _Handler(logging.StreamHandler[IO[str]]):
+    """A handler that batchq added, as opposed to one of the application's."""
+
+    def __init__(self, format: str, stream: IO[str]) -> None:
+        super().__init__(stream)
+        self.setFormatter(JsonFormat() if format == "json" else TextFormat(_terminal(stream)))
+        self.set_name("batchq")
+
+
 def _terminal(stream: IO[str]) -> int | None:
-    """The descriptor of a stream that a person reads."""
     try:
         return stream.fileno() if stream.isatty() else None
     except (OSError, ValueError):
         return None
 
 
-def setup_all(format: str = "text", level: str = "info") -> None:
-    """The same for a pool, and what its app logs by itself: written alike where the app has set up no logging; else its
-    own handlers learn which job runs."""
-    handler = setup(format, level)
-    root = logging.getLogger()
-    if not root.handlers:
-        root.addHandler(handler)
-        root.setLevel(_LEVELS[level])
-    for one in root.handlers:
-        if one is not handler and not any(isinstance(kept, JobFilter) for kept in one.filters):
-            one.addFilter(JobFilter())
+def _is_ours(record: logging.LogRecord) -> bool:
+    return record.name.partition(".")[0] == logger.name
+
+
+def _is_not_ours(record: logging.LogRecord) -> bool:
+    return not _is_ours(record)
+
+
+def _is_not_on_console(record: logging.LogRecord) -> bool:
+    # Checked per record, because a worker start hook may configure logging later.
+    handlers = _console_handlers(logging.getLogger(record.name))
+    return not any(record.levelno >= one.level and one.filter(record) for one in handlers)
+
+
+def _console_handlers(source: logging.Logger | None) -> Iterator[logging.Handler]:
+    """Yield the application's handlers that write this logger's records to stdout or stderr."""
+    console = (sys.stdout, sys.stderr, sys.__stdout__, sys.__stderr__)
+    while source is not None:
+        for handler in source.handlers:
+            if not isinstance(handler, _Handler) and getattr(handler, "stream", False) in console:
+                yield handler
+        source = source.parent if source.propagate else None

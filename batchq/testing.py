@@ -82,7 +82,8 @@ class Harness:
         # A handler that waits for another job's result runs it inside its own run, as a second worker.
         self._depth = 0
         self._started = False
-        self._runner = Runner(app.registry, settings, clock=self.clock)
+        # Handlers share the test's database connection, which may be inside a transaction.
+        self._runner = Runner(app.registry, settings, clock=self.clock, closes_connections=False)
 
     def run_pending(self, limit: int = 10_000) -> list[Ran]:
         """Run pending jobs, including those that they enqueue, until none is left.

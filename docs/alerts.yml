@@ -10,22 +10,22 @@ groups:
           summary: "The oldest pending job of {{ $labels.queue }} waits for {{ $value | humanizeDuration }}"
           description: "More workers, or a handler that hangs: batchq top"
       - alert: BatchqJobsDie
-        expr: sum by (queue) (increase(batchq_queue_events_total{event="dead"}[15m])) > 0
+        expr: max by (queue) (increase(batchq_queue_events_total{event="dead"}[15m])) > 0
         labels: {severity: warning}
         annotations:
           summary: "Jobs of {{ $labels.queue }} died"
           description: "Which, and of what: batchq dead --since 15m"
       - alert: BatchqManyRetries
         expr: >
-          sum by (queue) (rate(batchq_queue_events_total{event="retried"}[10m]))
-          > 0.5 * sum by (queue) (rate(batchq_queue_events_total{event="completed"}[10m]))
+          max by (queue) (rate(batchq_queue_events_total{event="retried"}[10m]))
+          > 0.5 * max by (queue) (rate(batchq_queue_events_total{event="completed"}[10m]))
         for: 10m
         labels: {severity: warning}
         annotations:
           summary: "More than a third of the attempts of {{ $labels.queue }} fail"
           description: "With what: batchq dead --retrying"
       - alert: BatchqWorkersCrash
-        expr: sum by (queue) (increase(batchq_queue_events_total{event="crashed"}[15m])) > 3
+        expr: max by (queue) (increase(batchq_queue_events_total{event="crashed"}[15m])) > 3
         labels: {severity: critical}
         annotations:
           summary: "Handlers of {{ $labels.queue }} take their workers down"

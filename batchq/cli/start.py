@@ -182,7 +182,7 @@ def _prepare(app: str | None, queues: tuple[str, ...], flags: dict[str, Any]) ->
     wanted = asked_to_check()
     flags |= {"app": app, "queues": [part for given in queues for part in given.split(",")] or None}
     loaded, settings, _ = load(flags, "batchq start module:app")
-    log.setup_all(settings.log_format, settings.log_level)
+    log.setup_all(settings.log_format, settings.log_level, explicit=settings.sources)
     if settings.concurrency > 1:
         # With asyncio behind it, which workers of one job at a time have no use for.
         from batchq.worker.concurrent import check_concurrency

@@ -14,10 +14,11 @@ from batchq.core import payload
 from batchq.core.attempt import MAX_INTEGER, Prepared, Terms, parse_row
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.config import Settings, scrub
+from batchq.core.failures import FailureLog
 from batchq.core.registry import Registry
 from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze, UnknownHandler
-from batchq.execution import tracing
 from batchq.execution.batched import BatchCall
+from batchq.execution.integrations import Integrations
 from batchq.execution.middleware import Invocation, Middleware, compose
 from batchq.execution.tracebacks import trace_of
 from batchq.flow import gates_of
@@ -49,17 +50,19 @@ class Runner:
         *,
         clock: Clock = SYSTEM,
         middleware: Sequence[Middleware] = (),
+        closes_connections: bool = True,
     ) -> None:
         self._registry = registry
         self._settings = settings
         self.worker = worker
+        self.failures = FailureLog(lambda error: scrub(trace_of(error), settings.url))
         self._clock = clock
         self._loop: asyncio.Runner | None = None
         #: The reason why that loop is cancelling its tasks.
         self._cancelled_by: BaseException | None = None
         self._middleware = middleware
         self._chain = compose(middleware)
-        self._is_traced = False
+        self._integrations = Integrations(closes_connections=closes_connections)
         if any(registry.get(name).is_async for name in registry.names()):
             # Import asyncio before the fork, and only if needed: it is a tenth of a worker's memory.
             import_module("asyncio")
@@ -71,10 +74,8 @@ class Runner:
 
     def prepare_all(self, claims: Sequence[Claim]) -> tuple[list[Prepared], list[Outcome]]:
         """Split claims into the jobs that can run and the outcomes of those that cannot."""
-        # An application may set up tracing late: in a start hook, or even in a handler.
-        if not self._is_traced and tracing.is_needed(claims):
-            self._is_traced = True
-            self._chain = compose([tracing.Tracing(), *self._middleware])
+        if self._integrations.detect(claims):
+            self._chain = compose([*self._integrations.middleware, *self._middleware])
         jobs, outcomes = [], []
         for prepared in map(self.prepare, claims):
             if isinstance(prepared, Prepared):
@@ -123,7 +124,8 @@ class Runner:
         waited_ms = self._clock.now_us() // 1000 - ready_ms
         if claim.forgiven >= PARKS and waited_ms > self._settings.unknown_grace_ms:
             return Buried(claim, "no_handler", self._error(claim, "UnknownHandler", str(error)))
-        log.event("warning", "parked", queue=claim.queue, job=claim.id, token=claim.token, handler=handler)
+        why = "Unknown handler. Make the app's module import the module that defines it, or deploy the new code."
+        log.event("warning", "parked", queue=claim.queue, job=claim.id, token=claim.token, handler=handler, why=why)
         # Fit all the snoozes into a short grace period.
         most = min(PARK_MAX_MS, max(SNOOZE_MIN_MS, self._settings.unknown_grace_ms // PARKS))
         return Snoozed(claim, min(most, PARK_MS << min(claim.forgiven, 10)))
@@ -239,6 +241,7 @@ class Runner:
             case Snooze(after_ms=after_ms):
                 return Snoozed(claim, after_ms)
             case Dead():
+                self.failures.remember(claim, error)
                 return Buried(claim, "buried", self._error(claim, "Dead", safe_text(error)))
             case JobTimeout():
                 return self._retried(job, error, "timed_out")
@@ -250,6 +253,8 @@ class Runner:
         trace = "" if isinstance(error, Retry | JobTimeout | JobCancelled) else trace_of(error)
         delay_ms = self._delay_ms(job, error)
         entry = self._error(claim, type(error).__name__, safe_text(error), trace, delay_ms)
+        if claim.attempt >= job.max_attempts:
+            self.failures.remember(claim, error)
         return Retried(claim, delay_ms, job.max_attempts, entry, cause, self._settings.max_crashes)
 
     def _delay_ms(self, job: Prepared, error: BaseException) -> int:

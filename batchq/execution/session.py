@@ -7,6 +7,7 @@ are kept until `resume` can record them. StoreUnavailable affects every queue, s
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import nullcontext
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
@@ -15,6 +16,7 @@ from batchq.core.attempt import Prepared
 from batchq.core.clock import monotonic, monotonic_ns
 from batchq.core.store import MAX_JOBS, Sent, Store
 from batchq.errors import InternalError, StoreCorrupt, StoreError, StoreUnavailable, StoreVersion
+from batchq.execution import django_db
 from batchq.execution.admission import admit
 from batchq.execution.runner import Runner, safe_text
 from batchq.job import Buried, Claim, Claims, Completed, Exchange, Job, Outcome, Released, Retried, Snoozed
@@ -85,6 +87,7 @@ class Session:
         #: The duration of the fastest admission call so far.
         self.round_trip_ns = 0
         self.suspended: dict[str, Suspension] = {}
+        self.failures = self.runner.failures
         self._stray_check_at = 0.0
         self._error_seen_at: dict[str, float] = {}
 
@@ -139,6 +142,7 @@ class Session:
 
     def receive(self, queue: str, reply: Claims, is_known: Callable[[Claim], bool] = lambda claim: False) -> Received:
         """Act on the reply to a claim. `is_known` tells whether the worker is aware of holding a job."""
+        self.failures.flush()
         match reply.word:
             case Word.OK:
                 self.claimed += len(reply.claims)
@@ -269,22 +273,19 @@ class Session:
                 "token": claim.token,
                 "attempt": claim.attempt,
             }
-            died = word is Word.DEAD or (word is Word.OK and isinstance(outcome, Buried))
+            # SETTLED means that an earlier call, which appeared to fail, recorded the outcome.
+            died = word is Word.DEAD or (word in (Word.OK, Word.SETTLED) and _is_fatal(outcome))
             if word is Word.STALE:
                 log.event("warning", "fenced", **keys)
             elif word is Word.CANCELLED:
                 log.event("info", "cancelled", **keys)
-            elif died:
-                log.event(
-                    "warning", "died", **keys, why=outcome.reason if isinstance(outcome, Buried) else "budget spent"
-                )
-            elif isinstance(outcome, Retried):
-                log.event("info", "retried", **keys, delay_ms=outcome.delay_ms, cause=outcome.cause)
-            # SETTLED means that an earlier call, which appeared to fail, recorded the outcome.
-            if died or (word is Word.SETTLED and _is_fatal(outcome)):
+            elif isinstance(outcome, Retried | Buried):
+                self.failures.report(outcome, died=died)
+            if died:
                 self.call_dead_hooks(claim.queue, claim.id)
             if journal is not None and _is_fatal(outcome):
                 journal.tell()
+        self.failures.forget(outcomes)
 
     def _need_hooks(self, outcomes: Sequence[Outcome]) -> bool:
         return bool(self.dead_hooks) and any(map(_is_fatal, outcomes))
@@ -304,14 +305,15 @@ class Session:
             return
         for hook in self.dead_hooks:
             try:
-                hook(job)
+                with django_db.fresh_connections() if not self.strict and django_db.is_loaded() else nullcontext():
+                    hook(job)
             except BaseException as error:  # noqa: BLE001 - not even SystemExit in a hook may stop the worker
                 self._hook_failed(queue, job_id, error)
 
     def _hook_failed(self, queue: str, job_id: str, error: BaseException) -> None:
         if self.strict:
             raise error
-        log.event("error", "hook_failed", hook="on_dead", queue=queue, job=job_id, error=safe_text(error))
+        log.event("error", "hook_failed", hook="on_dead", queue=queue, job=job_id, error=safe_text(error), exc=error)
 
 
 def _is_fatal(outcome: Outcome) -> bool:

@@ -57,9 +57,13 @@ def _steps(at: TracebackType | None) -> list[tuple[CodeType, int]]:
     return steps
 
 
-def _last_line(error: BaseException) -> str:
-    kind, text = type(error), str(error)
-    name = (
+def class_name(kind: type) -> str:
+    """Return an exception class's name as a traceback shows it."""
+    return (
         kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
     )
+
+
+def _last_line(error: BaseException) -> str:
+    name, text = class_name(type(error)), str(error)
     return f"{name}: {text}\n" if text else f"{name}\n"

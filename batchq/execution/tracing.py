@@ -1,7 +1,7 @@
 """OpenTelemetry middleware: one span per handler call, in the trace that enqueued the job.
 
-The context travels in the row's `trace` field as a W3C traceparent. OpenTelemetry is used only if the application has
-imported it.
+The context travels in the row's `trace` field as a W3C traceparent. Any other headers of the configured propagator,
+such as tracestate and baggage, travel in `otel`. OpenTelemetry is used only if the application has imported it.
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ from batchq import log
 from batchq._version import __version__
 from batchq.core.json import orjson
 from batchq.errors import JobCancelled, JobTimeout, Retry, Snooze
+from batchq.execution.tracebacks import class_name
 from batchq.job import Claim
 
 if TYPE_CHECKING:
+    from opentelemetry.context import Context
     from opentelemetry.trace import Span
 
     from batchq.execution.middleware import AsyncNext, Invocation, Next
@@ -27,15 +29,16 @@ _API = "opentelemetry.trace"
 
 
 def carried() -> bytes:
-    """Return the `trace` field for a new row, or b"" if there is no current span."""
-    if _API not in sys.modules:
+    """Return the `trace` and `otel` fields for a new row, or b"" if there is no current context."""
+    if _API not in sys.modules or not sys.modules["opentelemetry.context"].get_current():
         return b""
-    from opentelemetry import trace
+    from opentelemetry import propagate
 
-    context = trace.get_current_span().get_span_context()
-    if not context.is_valid:
-        return b""
-    return b',"trace":"00-%032x-%016x-%02x"' % (context.trace_id, context.span_id, context.trace_flags)
+    headers: dict[str, str] = {}
+    propagate.inject(headers)
+    parent = headers.pop("traceparent", None)
+    fields = b',"trace":' + orjson.dumps(parent) if parent else b""
+    return fields + b',"otel":' + orjson.dumps(headers) if headers else fields
 
 
 def is_needed(claims: Iterable[Claim]) -> bool:
@@ -49,7 +52,7 @@ def is_needed(claims: Iterable[Claim]) -> bool:
         return False
     # get_tracer_provider() reads the environment on every call until a provider is set.
     has_provider = getattr(api, "_TRACER_PROVIDER", api) is not None or _has_provider_from_environment(api)
-    return has_provider or any(b'"trace":' in claim.row for claim in claims)
+    return has_provider or any(b'"trace":' in claim.row or b'"otel":' in claim.row for claim in claims)
 
 
 @cache
@@ -71,37 +74,45 @@ class Tracing:
 
 @contextmanager
 def _traced(invocation: Invocation) -> Iterator[None]:
-    from opentelemetry import trace
+    from opentelemetry import context, trace
 
     try:
-        span = _begin(invocation)
+        span, parent = _begin(invocation)
     except (JobTimeout, JobCancelled):
         raise
     except Exception as error:  # noqa: BLE001 - a tracing error must not fail the job
         claim = invocation.jobs[0].claim
         log.event("warning", "not_traced", queue=claim.queue, job=claim.id, error=repr(error))
-        span = trace.INVALID_SPAN
-    with trace.use_span(span, end_on_exit=True, record_exception=False, set_status_on_exception=False):
-        try:
-            yield
-        except BaseException as error:
-            cause = invocation.cancel_reason() or error
-            if isinstance(cause, Exception) and not isinstance(cause, Snooze | Retry | JobCancelled):
-                span.record_exception(cause)
-                span.set_status(trace.Status(trace.StatusCode.ERROR, type(cause).__name__))
-            raise
+        span, parent = trace.INVALID_SPAN, context.Context()
+    token = context.attach(trace.set_span_in_context(span, parent))
+    try:
+        yield
+    except BaseException as error:
+        cause = invocation.cancel_reason() or error
+        if isinstance(cause, Exception) and not isinstance(cause, Snooze | Retry | JobCancelled):
+            span.record_exception(cause)
+            span.set_attribute("error.type", class_name(type(cause)))
+            span.set_status(trace.Status(trace.StatusCode.ERROR, type(cause).__name__))
+        raise
+    finally:
+        context.detach(token)
+        span.end()
 
 
-def _begin(invocation: Invocation) -> Span:
-    from opentelemetry import context, trace
-    from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
+def _headers(claim: Claim) -> dict[str, str]:
+    row = orjson.loads(claim.row)
+    headers = (row["otel"] if isinstance(row.get("otel"), dict) else {}) | {"traceparent": row.get("trace")}
+    return {name: value for name, value in headers.items() if isinstance(value, str)}
 
-    headers = (orjson.loads(job.claim.row).get("trace") for job in invocation.jobs)
-    extract = TraceContextTextMapPropagator().extract
-    parents = [extract({"traceparent": header} if isinstance(header, str) else {}) for header in headers]
+
+def _begin(invocation: Invocation) -> tuple[Span, Context]:
+    from opentelemetry import context, propagate, trace
+
+    parents = [propagate.extract(_headers(job.claim), context.Context()) for job in invocation.jobs]
     claim = invocation.jobs[0].claim
     attributes: dict[str, str | int] = {
         "messaging.system": "batchq",
+        "messaging.operation.name": "process",
         "messaging.operation.type": "process",
         "messaging.destination.name": claim.queue,
     }
@@ -114,4 +125,4 @@ def _begin(invocation: Invocation) -> Span:
         parent, links = parents[0], []
         attributes |= {"messaging.message.id": claim.id, "batchq.token": claim.token, "batchq.attempt": claim.attempt}
     tracer = trace.get_tracer("batchq", __version__)
-    return tracer.start_span(invocation.spec.name, parent, trace.SpanKind.CONSUMER, attributes, links)
+    return tracer.start_span(invocation.spec.name, parent, trace.SpanKind.CONSUMER, attributes, links), parent

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from batchq import log
 from batchq.core.attempt import Terms
 from batchq.core.clock import SYSTEM
+from batchq.core.failures import handler_of, log_death
 from batchq.core.store import Store
 from batchq.job import Claim, Leases, Lost, Outcome, Released, Retried, pack_error
 from batchq.lifecycle import State, Word
@@ -98,17 +99,23 @@ def reap_own(
             outcome=word.value,
             why=death.text,
             delay_ms=outcome.delay_ms,
+            handler=handler_of(claim),
         )
+        if word is Word.DEAD:
+            log_death(claim, outcome.error, death.cause)
     counted["released"] += len(store.release(queue, worker, released, again=True))
     store.reap(queue, worker, [])
     return counted
 
 
-def _report_lost(queue: str, lost: Sequence[Lost], on_dead: OnDead) -> None:
-    """Those whose last loss this is; a cancel mark may end them otherwise."""
-    for one in lost:
-        if one.claim.lost + 1 >= one.max_lost:
-            on_dead(queue, one.claim.id)
+def _reap(store: Store, queue: str, worker: str, lost: Sequence[Lost], on_dead: OnDead) -> None:
+    """Move lost jobs, and report those that have now been lost too often."""
+    last = [one for one in lost if one.claim.lost + 1 >= one.max_lost]
+    for one in last:
+        on_dead(queue, one.claim.id)
+    if store.reap(queue, worker, lost) >= 0:
+        for one in last:
+            log_death(one.claim, one.error, "poison")
 
 
 def reap_lost(
@@ -132,8 +139,7 @@ def reap_lost(
     for claim in sealed.claims:
         entry = pack_error("WorkerLost", f"the lease of worker {worker} is over", attempt=claim.attempt, at_ms=now_ms)
         lost.append(Lost(claim, terms_of(claim).backoff.delay_ms(claim.lost + 1), max_lost, entry))
-    _report_lost(queue, lost, on_dead)
-    store.reap(queue, worker, lost)
+    _reap(store, queue, worker, lost, on_dead)
     if lost:
         log.event("warning", "reaped_lost", queue=queue, worker=worker, jobs=len(lost), why="lease expired")
     return len(lost)
@@ -176,8 +182,7 @@ def reap_left(
     held = {one.claim.id for one in lost}
     released = [Released(claim) for claim in sealed.claims if claim.id not in held]
     given_back = len(store.release(queue, worker, released, again=True))
-    _report_lost(queue, lost, on_dead)
-    store.reap(queue, worker, lost)
+    _reap(store, queue, worker, lost, on_dead)
     return Counter(released=given_back, lost=len(lost))
 
 

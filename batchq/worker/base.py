@@ -88,6 +88,7 @@ class WorkerBase:
 
     def _exit_code(self, unsent: Sequence[Outcome] = ()) -> int:
         """Log the outcomes that were never recorded; those jobs will run again. Raises the fatal error, if any."""
+        self._session.failures.flush(force=True)
         left = [*unsent, *(outcome for one in self._session.suspended.values() for outcome in one.outcomes)]
         if left:
             queues = ",".join(sorted({outcome.claim.queue for outcome in left}))

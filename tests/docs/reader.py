@@ -149,7 +149,7 @@ class Reader:
             self.told[line] = done.stdout
             codes = (0, 1) if MAY_TELL.search(line) else (0,)
             assert done.returncode in codes, (where, line, done.stdout, done.stderr)
-            assert "Traceback" not in done.stderr, (where, line, done.stderr)
+            assert done.stderr.count("Traceback") <= done.stderr.count(" error died "), (where, line, done.stderr)
             if line.startswith("export "):
                 after = (self.folder / ".env-after").read_bytes().decode().split("\0")
                 self.env = dict(one.split("=", 1) for one in after if "=" in one)

@@ -57,7 +57,7 @@ class Shell:
             check=False,
         )
         assert done.returncode == code, done
-        assert "Traceback" not in done.stderr, done
+        assert done.stderr.count("Traceback") <= done.stderr.count(" error died "), done
         return done.stdout
 
     def start(self, command: str) -> subprocess.Popen[bytes]:

@@ -7,7 +7,8 @@ import sys
 
 import orjson
 import pytest
-from opentelemetry import trace
+from opentelemetry import baggage, context, propagate, trace
+from opentelemetry.baggage.propagation import W3CBaggagePropagator
 from opentelemetry.sdk.trace import TracerProvider
 from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
@@ -130,3 +131,36 @@ def test_batch_handler_span_links_to_each_enqueue(spans):
     assert [link.context.span_id for link in span.links] == [request.context.span_id for request in requests]
     assert span.attributes["messaging.batch.message_count"] == 2
     assert span.status.status_code.name == "ERROR"
+
+
+def test_trace_state_and_baggage_reach_only_their_own_job(spans):
+    app, seen = App(), []
+
+    @app.job(max_attempts=1)
+    def fail():
+        seen.append((baggage.get_all(), trace.get_current_span().get_span_context().trace_state.to_header()))
+        raise subprocess.SubprocessError
+
+    headers = {"traceparent": f"00-{'1' * 32}-{'2' * 16}-01", "tracestate": "vendor=a", "baggage": "tenant=7"}
+    with app.testing() as jobs:
+        token = context.attach(propagate.extract(headers))
+        fail.enqueue()
+        context.detach(token)
+        fail.enqueue()
+        jobs.run_pending()
+    assert seen == [({"tenant": "7"}, "vendor=a"), ({}, "")]
+    attributes = spans.get_finished_spans()[0].attributes
+    assert attributes["messaging.operation.name"] == "process"
+    assert attributes["error.type"] == "subprocess.SubprocessError"
+
+
+def test_the_configured_propagator_decides_what_is_stored(spans, monkeypatch):
+    monkeypatch.setattr(propagate, "_HTTP_TEXT_FORMAT", W3CBaggagePropagator())
+    app = App()
+    handler = app.job(name="noop")(lambda: None)
+    with app.testing() as jobs, trace.get_tracer("test").start_as_current_span("request"):
+        token = context.attach(baggage.set_baggage("tenant", "7"))
+        handler.enqueue()
+        context.detach(token)
+        row = orjson.loads(jobs.run_pending()[0].claim.row)
+    assert (row.get("trace"), row["otel"]) == (None, {"baggage": "tenant=7"})

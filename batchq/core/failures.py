@@ -1,0 +1,108 @@
+"""Logs failed attempts and dead jobs, with a limit on repeats."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from typing import Any
+
+from batchq import log
+from batchq.core import sentry
+from batchq.core.clock import monotonic
+from batchq.core.json import orjson
+from batchq.job import Buried, Claim, Outcome, Retried
+
+#: A worker logs this many similar failures per window, and counts the rest.
+BURST = 20
+WINDOW_S = 60.0
+
+
+class FailureLog:
+    """Failures are similar if they have the same event, queue, handler and exception class."""
+
+    def __init__(self, format_trace: Callable[[BaseException], str]) -> None:
+        self._format_trace = format_trace
+        self._exceptions: dict[tuple[str, str, int], BaseException] = {}
+        self._counts: Counter[tuple[bool, str, str | None, str]] = Counter()
+        self._window_ends = 0.0
+
+    def remember(self, claim: Claim, exception: BaseException) -> None:
+        """Keep the exception of a job's last attempt until the store has recorded the outcome."""
+        self._exceptions[claim[:3]] = exception
+
+    def forget(self, outcomes: Sequence[Outcome]) -> None:
+        if self._exceptions:
+            for outcome in outcomes:
+                self._exceptions.pop(outcome.claim[:3], None)
+
+    def report(self, outcome: Retried | Buried, *, died: bool) -> None:
+        if not died and not log.is_enabled("info"):
+            return
+        self.flush()
+        keys = failure_keys(outcome.claim, outcome.error)
+        if not log.is_enabled("debug"):
+            if not self._counts:
+                self._window_ends = monotonic() + WINDOW_S
+            similar = (died, keys["queue"], keys["handler"], keys["exception"])
+            self._counts[similar] += 1
+            if self._counts[similar] > BURST:
+                return
+        if died:
+            why = outcome.reason if isinstance(outcome, Buried) else "budget spent"
+            exception = self._exceptions.get(outcome.claim[:3])
+            trace = "" if exception is None else self._format_trace(exception)
+            log_death(outcome.claim, outcome.error, why, exception, trace)
+        elif isinstance(outcome, Retried):
+            log.event(
+                "info",
+                "retried",
+                **failure_keys(outcome.claim, outcome.error, delay_ms=outcome.delay_ms, cause=outcome.cause),
+            )
+
+    def flush(self, *, force: bool = False) -> None:
+        """Log how many failures were omitted, if the window has ended or `force` is set."""
+        if not self._counts or not (force or monotonic() >= self._window_ends):
+            return
+        counts, self._counts = self._counts, Counter()
+        for (died, queue, handler, exception), count in counts.items():
+            if count > BURST:
+                outcome = "died" if died else "retried"
+                log.event(
+                    "warning",
+                    "failures_omitted",
+                    queue=queue,
+                    handler=handler,
+                    exception=exception,
+                    outcome=outcome,
+                    count=count - BURST,
+                )
+
+
+def log_death(claim: Claim, error: bytes, why: str, exception: BaseException | None = None, trace: str = "") -> None:
+    """Log a job's death and report it to Sentry, if the application uses it."""
+    keys = failure_keys(claim, error, why=why)
+    with sentry.reporting(exception, keys):
+        log.event("error", "died", exc=exception, exc_text=trace, **keys)
+
+
+def failure_keys(claim: Claim, error: bytes, **details: object) -> dict[str, Any]:
+    entry = orjson.loads(error)
+    return {
+        "queue": claim.queue,
+        "job": claim.id,
+        "token": claim.token,
+        "attempt": claim.attempt,
+        **details,
+        "handler": handler_of(claim),
+        "exception": entry.get("kind"),
+        "error": entry.get("error"),
+    }
+
+
+def handler_of(claim: Claim) -> str | None:
+    """Return the handler's name, or None if the job's record is damaged."""
+    with suppress(ValueError, TypeError, KeyError):
+        if isinstance(name := orjson.loads(claim.row)["job"], str):
+            return name
+    return None

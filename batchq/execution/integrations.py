@@ -1,0 +1,49 @@
+"""The built-in middleware. Each is used only once the application has set up the library that it supports."""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from batchq.core import sentry
+from batchq.execution import django_db, tracing
+from batchq.execution.middleware import AsyncNext, Invocation, Middleware, Next
+from batchq.job import Claim
+
+
+class Integrations:
+    """An application may set up a library late: in a start hook, or even in a handler."""
+
+    def __init__(self, *, closes_connections: bool) -> None:
+        self._closes_connections = closes_connections
+        self._tracing: Middleware | None = None
+        self._sentry: Middleware | None = None
+        self._django: Middleware | None = None
+
+    @property
+    def middleware(self) -> list[Middleware]:
+        return [one for one in (self._sentry, self._tracing, self._django) if one is not None]
+
+    def detect(self, claims: Sequence[Claim]) -> bool:
+        """Look for newly loaded libraries. Returns whether `middleware` has changed."""
+        changed = False
+        if self._tracing is None and tracing.is_needed(claims):
+            self._tracing, changed = tracing.Tracing(), True
+        if self._sentry is None and "sentry_sdk" in sys.modules and sentry.is_active():
+            self._sentry, changed = SentryScope(), True
+        if self._django is None and "django.db" in sys.modules and self._closes_connections and django_db.is_loaded():
+            self._django, changed = django_db.DjangoConnections(), True
+        return changed
+
+
+class SentryScope:
+    """Gives each handler call its own Sentry scope."""
+
+    def call(self, call_next: Next, invocation: Invocation) -> Any:
+        with sentry.job_scope(invocation.jobs[0].claim.queue, invocation.spec.name):
+            return call_next(invocation)
+
+    async def acall(self, call_next: AsyncNext, invocation: Invocation) -> Any:
+        with sentry.job_scope(invocation.jobs[0].claim.queue, invocation.spec.name):
+            return await call_next(invocation)
