@@ -6,8 +6,10 @@ Everything that does not change from call to call is made once: the row's head, 
 from __future__ import annotations
 
 import functools
+import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator
 from datetime import datetime
+from importlib import import_module
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
 
 from batchq.client.producer import HasProducer, Producer, producer_of
@@ -27,7 +29,7 @@ from batchq.core.registry import (
 from batchq.errors import ConfigError, milliseconds
 from batchq.execution import tracing
 from batchq.job import NewJob, check_id
-from batchq.refs import Enqueued, JobRef
+from batchq.refs import DeferredJob, Enqueued, JobRef
 from batchq.tally import callback
 
 if TYPE_CHECKING:
@@ -93,6 +95,26 @@ class Call(Generic[P, R]):
         job = self._new_job(args, kwargs, options.job_id)
         created, spooled = await producer.asend(self.queue, job, options.when_full)
         return JobRef(producer, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
+
+    def enqueue_on_commit(self, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
+        """Enqueue one call when the transaction on Django's default database commits, or now if there is none.
+
+        The arguments are checked and serialized now. The job is discarded on a rollback. For SQLAlchemy, use
+        `batchq.sqlalchemy.enqueue_on_commit`.
+        """
+        if "django.conf" not in sys.modules:
+            raise ConfigError(
+                "enqueue_on_commit() needs Django. With SQLAlchemy, use "
+                "batchq.sqlalchemy.enqueue_on_commit(session, handler, ...)."
+            )
+        job = self._defer(args, kwargs)
+        import_module("django.db.transaction").on_commit(job.send)
+        return job.ref
+
+    def _defer(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> DeferredJob[R]:
+        job = self._new_job(args, kwargs, self._options.job_id)
+        ref: JobRef[R] = JobRef(self._producer, job.id, self.queue, created=False, keeps=self._keeps)
+        return DeferredJob(self._producer, job, ref, self._options.when_full)
 
     def _delay_ms(self, delay: Duration) -> int:
         """Convert a delay to milliseconds. Raises ConfigError if it is not finite or ends too late to be stored."""

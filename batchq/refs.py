@@ -8,7 +8,7 @@ from typing import Generic, TypeVar, cast
 
 from batchq.client.producer import HasProducer, Producer, producer_of
 from batchq.errors import BatchqError, milliseconds
-from batchq.job import Job
+from batchq.job import Job, NewJob
 from batchq.lifecycle import State
 
 R = TypeVar("R")
@@ -119,6 +119,19 @@ class JobRef(Generic[R]):
             )
         if job is not None and job.state is State.DEAD:
             raise JobDead(job)
+
+
+@dataclass(frozen=True, slots=True)
+class DeferredJob(Generic[R]):
+    """A serialized job that waits for a database commit. `ref.created` is False until it is sent."""
+
+    producer: Producer
+    job: NewJob
+    ref: JobRef[R]
+    when_full: str | int | None
+
+    def send(self) -> None:
+        [self.ref.created], self.ref.spooled = self.producer.send(self.ref.queue, [self.job], self.when_full)
 
 
 @dataclass(frozen=True, slots=True)

@@ -231,6 +231,8 @@ class Registry:
     queue_limits: dict[str, Limit] = field(default_factory=dict)
     #: Any job may have gates to pass.
     is_limited: bool = False
+    #: Queues that a pool serves by default although no handler names them.
+    extra_queues: set[str] = field(default_factory=set)
 
     def register(self, spec: HandlerSpec) -> None:
         """Raises ConfigError where the name is taken: at import, before a job could meet the wrong code."""
@@ -274,4 +276,4 @@ class Registry:
 
     def queues(self) -> tuple[str, ...]:
         """The queues that a pool serves when nobody says otherwise: those of the handlers, and `default`; sorted."""
-        return tuple(sorted({DEFAULT_QUEUE, *(spec.queue for spec in self._specs.values())}))
+        return tuple(sorted({DEFAULT_QUEUE, *self.extra_queues, *(spec.queue for spec in self._specs.values())}))
