@@ -39,6 +39,8 @@ nav:
   - Home: index.md
   - Tutorial: tutorial.md
   - Guides:
+      - Arguments and results: arguments.md
+      - Middleware: middleware.md
       - Bulk import: import.md
       - Webhooks: webhooks.md
       - CPU-heavy work: cpu.md

@@ -18,6 +18,7 @@ if TYPE_CHECKING:
     from batchq.batch import BatchGone as BatchGone
     from batchq.context import CurrentJob as CurrentJob
     from batchq.context import current_job as current_job
+    from batchq.context import current_metadata as current_metadata
     from batchq.core.attempt import BatchJob as BatchJob
     from batchq.errors import AppError as AppError
     from batchq.errors import BatchqError as BatchqError
@@ -37,6 +38,9 @@ if TYPE_CHECKING:
     from batchq.errors import StoreUnavailable as StoreUnavailable
     from batchq.errors import StoreVersion as StoreVersion
     from batchq.errors import UnknownHandler as UnknownHandler
+    from batchq.execution.middleware import Invocation as Invocation
+    from batchq.execution.middleware import Middleware as Middleware
+    from batchq.execution.middleware import OutgoingJob as OutgoingJob
     from batchq.flow import Breaker as Breaker
     from batchq.flow import Limit as Limit
     from batchq.handler import Call as Call
@@ -58,7 +62,7 @@ _HOMES = {
     "batchq.app": ("App",),
     "batchq.backoff": ("exponential", "fixed", "full_jitter"),
     "batchq.batch": ("Batch", "BatchGone"),
-    "batchq.context": ("CurrentJob", "current_job"),
+    "batchq.context": ("CurrentJob", "current_job", "current_metadata"),
     "batchq.errors": (
         "AppError",
         "BatchqError",
@@ -80,6 +84,7 @@ _HOMES = {
         "UnknownHandler",
     ),
     "batchq.core.attempt": ("BatchJob",),
+    "batchq.execution.middleware": ("Invocation", "Middleware", "OutgoingJob"),
     "batchq.flow": ("Breaker", "Limit"),
     "batchq.handler": ("Call", "Handler"),
     "batchq.job": ("Job",),

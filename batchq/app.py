@@ -26,6 +26,7 @@ from batchq.core.gates import GateState, gate_name
 from batchq.core.registry import (
     DEFAULT_QUEUE,
     Duration,
+    ExceptionClasses,
     Registry,
     WhenFull,
     check_count,
@@ -35,6 +36,7 @@ from batchq.core.registry import (
 )
 from batchq.core.store import Store
 from batchq.errors import milliseconds
+from batchq.execution.middleware import Middleware, check_middleware
 from batchq.flow import Breaker, Limit, make_limits
 from batchq.handler import (
     AsyncHandler,
@@ -149,6 +151,10 @@ class App:
         batch_claim: bool = True,
         threads: bool = False,
         offline: bool = False,
+        retry_on: ExceptionClasses | None = None,
+        dead_on: ExceptionClasses = (),
+        validate: bool = False,
+        signature: Callable[..., Any] | None = None,
         rate: str | None = None,
         limit: int | None = None,
         key: Callable[..., Any] | None = None,
@@ -172,6 +178,10 @@ class App:
         timeout: Duration | None = None,
         result: bool | Duration = False,
         offline: bool = False,
+        retry_on: ExceptionClasses | None = None,
+        dead_on: ExceptionClasses = (),
+        validate: bool = False,
+        signature: Callable[..., Any] | None = None,
     ) -> BatchDecorator: ...
 
     def job(
@@ -191,6 +201,10 @@ class App:
         linger: Duration | None = None,
         bisect: bool = False,
         offline: bool = False,
+        retry_on: ExceptionClasses | None = None,
+        dead_on: ExceptionClasses = (),
+        validate: bool = False,
+        signature: Callable[..., Any] | None = None,
         rate: str | None = None,
         limit: int | None = None,
         key: Callable[..., Any] | None = None,
@@ -205,6 +219,10 @@ class App:
         `result_keep`, seconds keep it that long. `batch_claim=False`: a worker claims its jobs one at a time.
         `threads`: a plain function that workers with a `concurrency` may run on threads, beside others. `offline`: may
         run from this host's fallback spool while the server is away.
+
+        `retry_on`: retry only these exception classes. `dead_on`: never retry these. `validate=True`: convert and
+        check all annotated arguments before the call. `signature`: a function whose parameters and annotations
+        describe one job, for batch handlers and for decorators that supply arguments.
 
         `batch=500`: the function is called with a list of up to so many jobs (`BatchJob`, see docs/batches.md); where
         there are fewer it waits `linger` seconds for more; with `bisect` a call that raises is made again with each
@@ -230,6 +248,10 @@ class App:
                 linger=linger,
                 bisect=bisect,
                 offline=offline,
+                retry_on=retry_on,
+                dead_on=dead_on,
+                validate=validate,
+                signature=signature,
                 limits=lambda: make_limits(limits, rate, limit, key, breaker, concurrency),
             )
             self.registry.register(spec)
@@ -246,6 +268,11 @@ class App:
     ) -> None:
         """Limits all jobs of a queue together, over all workers and hosts: see `job`. Raises ConfigError."""
         self.registry.limit_queue(queue, Limit(rate, limit, None, breaker))
+
+    def add_middleware(self, middleware: Middleware) -> None:
+        """Add hooks around enqueueing and running jobs. The first one added is outermost. Raises ConfigError."""
+        check_middleware(middleware)
+        self.registry.middleware += (middleware,)
 
     def on_worker_start(self, hook: Hook) -> Hook:
         """Calls the function in each worker, after the fork and before its first job: open database pools there.

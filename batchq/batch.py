@@ -164,7 +164,7 @@ class Batch:
         found = 0
         for job in self.jobs(State.COMPLETED):
             found += 1
-            yield Result(job.id, job.result)
+            yield Result(job.id, self._producer.registry.result_of(job))
         if found < stats.completed:
             raise ResultGone(
                 f"batch {self.id}: {stats.completed - found} of {stats.completed} results are not there: past their "

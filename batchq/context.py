@@ -7,9 +7,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar, Token
-from typing import NamedTuple, Protocol
+from typing import Any, NamedTuple, Protocol
 
 from batchq.core.clock import monotonic_ns, wall_ms
+from batchq.core.json import orjson
 from batchq.errors import BatchqError
 from batchq.job import Claim
 
@@ -81,6 +82,17 @@ def job_here() -> CurrentJob | None:
         ready.enqueued_ms,
         wall_ms(began_ns),
     )
+
+
+def current_metadata() -> dict[str, Any]:
+    """Return a copy of the metadata that middleware attached to the running job. It is empty outside a job."""
+    running = _current.get(None)
+    return {} if running is None else metadata_of(running[0].claim)
+
+
+def metadata_of(claim: Claim) -> dict[str, Any]:
+    metadata = orjson.loads(claim.row).get("metadata") if b'"metadata"' in claim.row else None
+    return metadata if type(metadata) is dict else {}
 
 
 def enter(ready: Ready) -> Token[tuple[Ready, int]]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 import functools
 import sys
 from collections.abc import Callable, Coroutine, Iterable, Iterator
+from contextlib import AbstractContextManager
 from datetime import datetime
 from importlib import import_module
 from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, cast, overload
@@ -15,6 +16,7 @@ from typing import TYPE_CHECKING, Any, Generic, ParamSpec, Protocol, TypeVar, ca
 from batchq.client.producer import HasProducer, Producer, producer_of
 from batchq.core.arity import Arity
 from batchq.core.envelope import JobBuilder, When, check_fire, fire_ms_of
+from batchq.core.payload import pack_arguments
 from batchq.core.registry import (
     DEFAULT_QUEUE,
     Duration,
@@ -28,6 +30,7 @@ from batchq.core.registry import (
 )
 from batchq.errors import ConfigError, milliseconds
 from batchq.execution import tracing
+from batchq.execution.middleware import OutgoingJob, around_enqueue, enqueue_fields
 from batchq.job import NewJob, check_id
 from batchq.refs import DeferredJob, Enqueued, JobRef
 from batchq.tally import callback
@@ -62,7 +65,9 @@ class Call(Generic[P, R]):
         self._options = options
         # None: nobody knows here whether the handler keeps its results.
         self._keeps = keeps if options.keep_ms is None else options.keep_ms > 0
-        self._builder = JobBuilder(name, options, arity)
+        registry = self._producer.registry
+        pack = registry.get(name).types.pack if name in registry else pack_arguments
+        self._builder = JobBuilder(name, options, arity, pack)
 
     def __repr__(self) -> str:
         return f"<{type(self).__name__} {self.name} queue={self.queue}>"
@@ -92,8 +97,9 @@ class Call(Generic[P, R]):
         Where the task is cancelled meanwhile the job may be enqueued all the same.
         """
         options, producer = self._options, self._producer
-        job = self._new_job(args, kwargs, options.job_id)
-        created, spooled = await producer.asend(self.queue, job, options.when_full)
+        with self._enqueueing():
+            job = self._new_job(args, kwargs, options.job_id)
+            created, spooled = await producer.asend(self.queue, job, options.when_full)
         return JobRef(producer, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
 
     def enqueue_on_commit(self, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
@@ -114,7 +120,7 @@ class Call(Generic[P, R]):
     def _defer(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> DeferredJob[R]:
         job = self._new_job(args, kwargs, self._options.job_id)
         ref: JobRef[R] = JobRef(self._producer, job.id, self.queue, created=False, keeps=self._keeps)
-        return DeferredJob(self._producer, job, ref, self._options.when_full)
+        return DeferredJob(self._producer, job, ref, self._options.when_full, self._enqueueing)
 
     def _delay_ms(self, delay: Duration) -> int:
         """Convert a delay to milliseconds. Raises ConfigError if it is not finite or ends too late to be stored."""
@@ -124,14 +130,25 @@ class Call(Generic[P, R]):
         return ms
 
     def _send(self, args: tuple[Any, ...], kwargs: dict[str, Any], when: When = None) -> JobRef[R]:
-        job = self._new_job(args, kwargs, self._options.job_id, when)
-        producer = self._producer
-        [created], spooled = producer.send(self.queue, [job], self._options.when_full)
+        with self._enqueueing():
+            job = self._new_job(args, kwargs, self._options.job_id, when)
+            producer = self._producer
+            [created], spooled = producer.send(self.queue, [job], self._options.when_full)
         return JobRef(producer, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
 
     def _new_job(self, args: tuple[Any, ...], kwargs: dict[str, Any], job_id: str | None, when: When = None) -> NewJob:
         limit = self._producer.settings.max_payload_bytes
-        return self._builder.build(args, kwargs, job_id, limit, tracing.carried(), when)
+        return self._builder.build(args, kwargs, job_id, limit, self._fields(args, kwargs), when)
+
+    def _fields(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
+        """Return the row fields that middleware adds to a job."""
+        middleware = self._producer.registry.middleware
+        if tracing.has_context():
+            middleware = (*middleware, tracing.Tracing())
+        return enqueue_fields(middleware, OutgoingJob(self.name, self.queue, args, kwargs)) if middleware else b""
+
+    def _enqueueing(self) -> AbstractContextManager[None, None]:
+        return around_enqueue(self._producer.registry.middleware, self.name, self.queue)
 
     def callback_head(self, word: str, batch_id: str, name: str) -> bytes:
         """The beginning of the row of a batch's callback, which is called with one argument. Raises ConfigError where
@@ -153,7 +170,7 @@ class Call(Generic[P, R]):
                 raise TypeError(
                     f"{word}: it is called with one argument, an object with the batch's numbers: {error}"
                 ) from None
-        return callback(self._builder.head + b"}", batch_id, name)
+        return callback(self._builder.head + self._fields((), {}) + b"}", batch_id, name)
 
     # -- many ----------------------------------------------------------------------------------------------------
 
@@ -184,12 +201,13 @@ class Call(Generic[P, R]):
         kept: list[str] = []
         jobs = self._new_jobs(items, job_id, on_invalid)
         try:
-            for chunk, result in self._producer.send_many(self.queue, jobs, self._options.when_full):
-                total += len(chunk)
-                created += sum(result.created)
-                spooled += len(chunk) if result.spooled else 0
-                if ids:
-                    kept.extend(job.id for job in chunk)
+            with self._enqueueing():
+                for chunk, result in self._producer.send_many(self.queue, jobs, self._options.when_full):
+                    total += len(chunk)
+                    created += sum(result.created)
+                    spooled += len(chunk) if result.spooled else 0
+                    if ids:
+                        kept.extend(job.id for job in chunk)
         except Exception as error:
             error.add_note(f"enqueue_many: the first {total} jobs are enqueued surely")
             raise

@@ -384,6 +384,12 @@ class Job:
     keep_ms: int | None = None
     #: The batch that it is in; "" for none.
     batch: str = ""
+    #: What middleware attached when the job was enqueued.
+    metadata: dict[str, Any] = field(default_factory=dict)
+    #: The positions and keywords of the arguments that were converted to JSON from their annotated types.
+    typed: tuple[int | str, ...] = ()
+    #: Whether the result was converted to JSON from its annotated type.
+    typed_result: bool = False
 
     @property
     def attempt(self) -> int:
@@ -403,6 +409,10 @@ class Job:
             "args": list(self.args),
             "kwargs": self.kwargs,
         }
+        if self.metadata:
+            out["metadata"] = self.metadata
+        if self.typed:
+            out["typed"] = list(self.typed)
         if self.batch:
             out["batch"] = self.batch
         if self.state is State.DELAYED:

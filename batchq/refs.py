@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+from contextlib import AbstractContextManager
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Generic, TypeVar, cast
@@ -92,7 +94,7 @@ class JobRef(Generic[R]):
         return None if job is None else job.state
 
     def result(self, timeout: float | timedelta | None = None) -> R:
-        """What the handler returned, as JSON gives it back. Waits, looking ever less often, up to once a second.
+        """Wait for the job and return the handler's result. The polling interval grows to one second.
 
         Raises JobDead with the error's text, TimeoutError after `timeout` seconds (None: waits as long as it takes),
         ResultGone where the handler's results are not kept or the job has left no row.
@@ -106,7 +108,7 @@ class JobRef(Generic[R]):
         while True:
             job = self.get()
             if job is not None and job.state is State.COMPLETED:
-                return cast("R", job.result)
+                return cast("R", self._producer.registry.result_of(job))
             self._check_alive(job)
             stands = "spooled" if job is None else job.state.value
             look.again(f"job {self.id}: no result", f"it is {stands}")
@@ -129,9 +131,12 @@ class DeferredJob(Generic[R]):
     job: NewJob
     ref: JobRef[R]
     when_full: str | int | None
+    #: Enters the `around_enqueue` hooks.
+    around: Callable[[], AbstractContextManager[None]]
 
     def send(self) -> None:
-        [self.ref.created], self.ref.spooled = self.producer.send(self.ref.queue, [self.job], self.when_full)
+        with self.around():
+            [self.ref.created], self.ref.spooled = self.producer.send(self.ref.queue, [self.job], self.when_full)
 
 
 @dataclass(frozen=True, slots=True)

@@ -1,23 +1,44 @@
-"""Do these arguments fit that function? Asked at every enqueue, so that a wrong call fails where it is written.
-
-The question is answered from sets made once; only a call that does not fit is bound, for Python's own words.
-"""
+"""Checks at every enqueue that the arguments fit the handler, so that a wrong call fails where it is written."""
 
 from __future__ import annotations
 
 import inspect
+import sys
 from collections.abc import Callable, Mapping, Sequence
+from functools import partial
 from typing import Any, NoReturn
 
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
 
 
+def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
+    options: dict[str, Any] = {"follow_wrapped": follow_wrapped}
+    if sys.version_info >= (3, 14):
+        from annotationlib import Format
+
+        # An annotation may name a class that is not defined yet.
+        options["annotation_format"] = Format.FORWARDREF
+    return inspect.signature(function, **options)
+
+
+def innermost(function: Callable[..., Any]) -> Callable[..., Any]:
+    """Return the function behind decorators, partials and callable objects."""
+    function = inspect.unwrap(function)
+    if isinstance(function, partial):
+        return innermost(function.func)
+    return function if inspect.isroutine(function) else inspect.unwrap(type(function).__call__)
+
+
 class Arity:
-    """What a function can be called with. Types are the type checker's business."""
+    """The numbers and names of the arguments that a function accepts, as precomputed sets."""
 
     def __init__(self, function: Callable[..., Any], name: str) -> None:
         self._name = name
-        self._signature = inspect.signature(function)
+        try:
+            # A decorator may add or remove arguments, so only its own signature is reliable.
+            self._signature = signature_of(function, follow_wrapped=False)
+        except ValueError:
+            self._signature = signature_of(function)
         parameters = list(self._signature.parameters.values())
         positional = [one for one in parameters if one.kind in _POSITIONAL]
         keyword = [one for one in parameters if one.kind is inspect.Parameter.KEYWORD_ONLY]
@@ -39,7 +60,7 @@ class Arity:
             )
 
     def check(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
-        """Raises TypeError in Python's own words."""
+        """Raise TypeError if the arguments do not fit."""
         given = len(args)
         if given > self._last:
             if not self._open:

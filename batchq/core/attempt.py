@@ -7,6 +7,7 @@ from datetime import timedelta
 from typing import Any, NamedTuple
 
 from batchq.backoff import Curve
+from batchq.context import metadata_of
 from batchq.core.gates import Gate
 from batchq.core.json import orjson
 from batchq.core.registry import HandlerSpec
@@ -142,6 +143,11 @@ class BatchJob:
     @property
     def enqueued_ms(self) -> int:
         return self._job.enqueued_ms
+
+    @property
+    def metadata(self) -> dict[str, Any]:
+        """A copy of the metadata that middleware attached to this job."""
+        return metadata_of(self._job.claim)
 
     def done(self, result: object = None) -> None:
         """Complete this job. `result` is stored if the handler keeps results."""

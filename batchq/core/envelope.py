@@ -92,16 +92,18 @@ def integer(least: int, most: int) -> Key:
 
 
 _STRING = Key("a string", lambda value: type(value) is str)
+_LIST = Key("a list", lambda value: type(value) is list)
+_OBJECT = Key("an object", lambda value: type(value) is dict)
 _TIME = integer(0, MAX_FIRE_MS)
 _TEN_YEARS_MS = 3660 * 86_400_000
 
 #: Keys that are copied to the row unchanged.
-_ROW_KEYS = {"trace": _STRING}
+_ROW_KEYS = {"metadata": _OBJECT, "typed": _LIST, "trace": _STRING, "otel": _OBJECT}
 KEYS: dict[str, Key] = {
     "v": Key("1", lambda value: type(value) is int and value == 1),
     "job": Key("the handler's name", lambda value: type(value) is str and NAME.fullmatch(value)),
-    "args": Key("a list", lambda value: type(value) is list),
-    "kwargs": Key("an object", lambda value: type(value) is dict),
+    "args": _LIST,
+    "kwargs": _OBJECT,
     "id": _STRING,
     "queue": _STRING,
     "priority": integer(-100, 100),

@@ -1,7 +1,6 @@
-"""Arguments and results as JSON, strictly: what the handler gets is what was sent, or it is refused with the path.
+"""Strict JSON for arguments and results: a value arrives unchanged, or it is refused with its path.
 
-`pack` proves it in C: orjson's dumps and loads, and `==`. Only a refused value is walked, to name the place.
-Members of an int- or str-Enum equal their value and arrive as that. No pickle, anywhere.
+The check is a round trip through orjson. Members of int and str enums equal their value, and arrive as that value.
 """
 
 from __future__ import annotations
@@ -21,21 +20,27 @@ MAX_DEPTH = 250
 _OPTIONS = orjson.OPT_PASSTHROUGH_SUBCLASS | orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
 
 
-def pack(value: Any, name: str = "args") -> bytes:
-    """JSON bytes of a value that JSON keeps as it is.
+#: Starts a stored result that was converted from its annotated type. JSON parsers skip it.
+TYPED_RESULT = b" "
 
-    Raises TypeError for a type that JSON has not (datetime, Decimal, bytes, a tuple inside, a key that is no str) and
-    ValueError for a value that it can't hold (NaN, an int beyond 64 bits, a lone surrogate, too deep a nesting);
-    the message names the path, e.g. `args[0].when`.
-    """
+
+def try_pack(value: Any) -> bytes | None:
+    """Serialize a value, or return None if JSON would change it."""
     try:
         data = orjson.dumps(value, option=_OPTIONS)
-        # Deeper than orjson reads back, or a value that came back changed (a tuple, NaN): _fault_of finds it.
-        if orjson.loads(data) == value:
-            return data
+        return data if orjson.loads(data) == value else None
     except (TypeError, ValueError, RecursionError):
-        pass
-    raise _fault_of(value, name)
+        return None
+
+
+def pack(value: Any, name: str = "args") -> bytes:
+    """Serialize a plain JSON value. An error message starts with the path, such as `args[0].when`.
+
+    Raises TypeError for other types, and ValueError for NaN, integers beyond 64 bits, surrogates and deep nesting.
+    """
+    if (data := try_pack(value)) is None:
+        raise _fault_of(value, name)
+    return data
 
 
 def pack_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
@@ -62,6 +67,10 @@ def pack_parsed_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> byt
         raise _fault_of(body, "arguments") from None
 
 
+def is_typed_result(stored: object) -> bool:
+    return isinstance(stored, bytes) and stored.startswith(TYPED_RESULT)
+
+
 def pack_fields(fields: dict[str, Any]) -> bytes:
     """Serialize fields for the middle of a row. Raises like `pack`."""
     return b"," + pack(fields, "job")[1:-1] if fields else b""
@@ -84,9 +93,11 @@ def _fault(item: Any) -> tuple[type[Exception], str] | None:
     """Why this single value (not what it contains) can't be sent."""
     kind = type(item)
     if isinstance(item, enum.Enum):
-        return None if isinstance(item, int | str) else (TypeError, f"{kind.__name__} is no JSON type; send its value")
+        return (
+            None if isinstance(item, int | str) else (TypeError, f"{kind.__name__} is not a JSON type; send its value")
+        )
     if kind is float:
-        return None if math.isfinite(item) else (ValueError, f"{item} has no form in JSON; send None or a string")
+        return None if math.isfinite(item) else (ValueError, f"{item} is not valid in JSON; send None or a string")
     if kind is int:
         if -(2**63) <= item < 2**64:
             return None
@@ -95,19 +106,19 @@ def _fault(item: Any) -> tuple[type[Exception], str] | None:
         try:
             item.encode()
         except UnicodeEncodeError:
-            return ValueError, "a string with a lone surrogate is no UTF-8; decode it with errors='replace' first"
+            return ValueError, "a string with a lone surrogate is not UTF-8; decode it with errors='replace'"
         return None
     if kind is dict:
         for key in item:
             if type(key) is not str:
                 return TypeError, f"the key {key!r:.60} is a {type(key).__name__}; JSON keys are strings: send str(key)"
             if _fault(key):
-                return ValueError, "a key with a lone surrogate is no UTF-8"
+                return ValueError, "a key with a lone surrogate is not UTF-8"
         return None
     if item is None or kind in (bool, list):
         return None
     if kind is tuple:
-        return TypeError, "a tuple would arrive as a list; send a list"
+        return TypeError, "a tuple would arrive as a list; send a list, or annotate the type in the handler"
     hints = {
         "datetime": "send isoformat()",
         "date": "send isoformat()",
@@ -118,7 +129,8 @@ def _fault(item: Any) -> tuple[type[Exception], str] | None:
         "frozenset": "send sorted(value)",
         "UUID": "send str(value)",
     }
-    return TypeError, f"{kind.__name__} is no JSON type; {hints.get(kind.__name__, 'send plain JSON values')}"
+    hint = hints.get(kind.__name__, "send plain JSON values")
+    return TypeError, f"{kind.__name__} is not a JSON type; {hint}, or annotate the type in the handler"
 
 
 def _walk(value: Any, name: str) -> Any:

@@ -4,21 +4,23 @@ from __future__ import annotations
 
 import inspect
 import re
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field, replace
 from datetime import timedelta
 from typing import Any, Literal
 
 from batchq.backoff import BackoffLike, Called, Curve, as_backoff
+from batchq.core.arguments import ArgumentTypes
 from batchq.core.arity import Arity
 from batchq.core.setting_types import MAX_COUNT
 from batchq.errors import ConfigError, UnknownHandler, milliseconds
 from batchq.flow import Limit
-from batchq.job import check_id, check_priority, check_queue
+from batchq.job import Job, check_id, check_priority, check_queue
 
 Duration = float | timedelta
 #: What a producer does about a full queue: raise, spool, or wait so long.
 WhenFull = Literal["raise", "spool"] | Duration
+ExceptionClasses = type[BaseException] | Sequence[type[BaseException]]
 
 DEFAULT_QUEUE = "default"
 
@@ -96,10 +98,22 @@ class HandlerSpec:
     offline: bool = False
     #: What its jobs have to pass before they run.
     limits: tuple[Limit, ...] = ()
+    #: If set, only these exceptions are retried.
+    retry_on: tuple[type[BaseException], ...] | None = None
+    dead_on: tuple[type[BaseException], ...] = ()
+    validate: bool = False
+    #: A function whose parameters describe one job, if those of the handler do not.
+    signature: Callable[..., Any] | None = None
+    types: ArgumentTypes = field(default_factory=ArgumentTypes, compare=False)
 
     def arity(self) -> Arity | None:
-        """What its jobs can be called with; None: anything, for the function takes jobs."""
-        return None if self.batch else Arity(self.function, self.name)
+        """Return the arguments that its jobs may have, or None for any."""
+        return None if self.batch and not self.signature else Arity(self.signature or self.function, self.name)
+
+    @property
+    def wraps_async(self) -> bool:
+        """Whether the handler is async, or a decorator around an async function."""
+        return self.is_async or _is_async(inspect.unwrap(self.function, stop=_is_async))
 
 
 @dataclass(frozen=True, slots=True)
@@ -144,6 +158,10 @@ def make_spec(
     bisect: bool = False,
     offline: bool = False,
     limits: Callable[[], tuple[Limit, ...]] = tuple,
+    retry_on: ExceptionClasses | None = None,
+    dead_on: ExceptionClasses = (),
+    validate: bool = False,
+    signature: Callable[..., Any] | None = None,
 ) -> HandlerSpec:
     """Checks what `@app.job` was given. Raises ConfigError that names the handler and the argument."""
     if not callable(function):
@@ -156,13 +174,18 @@ def make_spec(
     try:
         check_name(name)
         _check_kind(function)
-        for word, value in (("batch_claim", batch_claim), ("threads", threads), ("offline", offline)):
+        flags = {"batch_claim": batch_claim, "threads": threads, "offline": offline, "validate": validate}
+        for word, value in flags.items():
             if not isinstance(value, bool):
                 raise ConfigError(f"{word}: expected True or False, found {value!r:.100}")
         if threads and _is_async(function):
             raise ConfigError("threads: a coroutine function runs in the event loop; leave it out")
         if offline and keep_ms:
             raise ConfigError("offline: a result is kept by the server alone; leave out offline=True or result")
+        if signature is not None and not inspect.isfunction(signature):
+            raise ConfigError(f"signature: expected a function, found {signature!r:.100}")
+        if validate and batch and signature is None:
+            raise ConfigError("validate: a batch handler needs signature= to describe the arguments of one job")
         return HandlerSpec(
             name,
             function,
@@ -177,6 +200,11 @@ def make_spec(
             *_check_batch(function, batch, linger, bisect),
             offline=offline,
             limits=limits(),
+            retry_on=None if retry_on is None else _check_exceptions(retry_on, "retry_on"),
+            dead_on=_check_exceptions(dead_on, "dead_on"),
+            validate=validate,
+            signature=signature,
+            types=ArgumentTypes(signature or (None if batch else function)),
         )
     except ConfigError as error:
         raise ConfigError(f"handler {name!r:.100} ({place(function)}): {error}") from None
@@ -205,6 +233,13 @@ def _check_batch(function: Callable[..., Any], batch: object, linger: object, bi
     return count, linger_ms, bisect
 
 
+def _check_exceptions(value: Any, name: str) -> tuple[type[BaseException], ...]:
+    classes = tuple(value) if isinstance(value, list | tuple) else (value,)
+    if all(isinstance(one, type) and issubclass(one, BaseException) for one in classes):
+        return classes
+    raise ConfigError(f"{name}: expected an exception class or a tuple of them, found {value!r:.100}")
+
+
 def _is_async(function: Callable[..., Any]) -> bool:
     return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(getattr(function, "__call__", None))  # noqa: B004
 
@@ -231,6 +266,8 @@ class Registry:
     queue_limits: dict[str, Limit] = field(default_factory=dict)
     #: Any job may have gates to pass.
     is_limited: bool = False
+    #: Instances of `batchq.Middleware`, outermost first.
+    middleware: tuple[Any, ...] = ()
     #: Queues that a pool serves by default although no handler names them.
     extra_queues: set[str] = field(default_factory=set)
 
@@ -263,6 +300,11 @@ class Registry:
                 f"handler {name!r:.100}: this app has none of that name, only {', '.join(self.names()) or 'no one'}; "
                 "deploy the code that has it, or enqueue under another name"
             ) from None
+
+    def result_of(self, job: Job) -> Any:
+        """Return a completed job's result, as its annotated type if the handler is registered here."""
+        spec = self._specs.get(job.job) if job.typed_result else None
+        return job.result if spec is None else spec.types.convert_result(job.result)
 
     def __contains__(self, name: object) -> bool:
         return name in self._specs

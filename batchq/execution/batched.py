@@ -31,11 +31,10 @@ class BatchCall:
             return
         if not isinstance(results, list | tuple):
             raise TypeError(
-                "a batch handler returns None (all are done) or a list with an answer for each job, not "
-                f"{type(results).__name__}"
+                f"a batch handler must return None or a list with one result per job, not {type(results).__name__}"
             )
         if len(results) != len(self.jobs):
-            raise ValueError(f"the handler was called with {len(self.jobs)} jobs and returned {len(results)} answers")
+            raise ValueError(f"the handler was called with {len(self.jobs)} jobs and returned {len(results)} results")
         for view, result in zip(self.views, results, strict=True):
             if view._result is NO_RESULT:
                 view.done(result)

@@ -5,12 +5,10 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from batchq.errors import Dead, Retry, Snooze
-
-if TYPE_CHECKING:
-    from batchq.execution.middleware import AsyncNext, Invocation, Next
+from batchq.execution.middleware import AsyncNext, Invocation, Middleware, Next
 
 
 def is_loaded() -> bool:
@@ -48,7 +46,7 @@ def _close(*, only_stale: bool) -> None:
                 connection.close()
 
 
-class DjangoConnections:
+class DjangoConnections(Middleware):
     """The middleware that workers add when Django is loaded."""
 
     def call(self, call_next: Next, invocation: Invocation) -> Any:

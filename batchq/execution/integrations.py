@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Sequence
-from typing import Any
+from contextlib import AbstractContextManager
 
 from batchq.core import sentry
 from batchq.execution import django_db, tracing
-from batchq.execution.middleware import AsyncNext, Invocation, Middleware, Next
+from batchq.execution.middleware import Invocation, Middleware
 from batchq.job import Claim
 
 
@@ -37,13 +37,8 @@ class Integrations:
         return changed
 
 
-class SentryScope:
+class SentryScope(Middleware):
     """Gives each handler call its own Sentry scope."""
 
-    def call(self, call_next: Next, invocation: Invocation) -> Any:
-        with sentry.job_scope(invocation.jobs[0].claim.queue, invocation.spec.name):
-            return call_next(invocation)
-
-    async def acall(self, call_next: AsyncNext, invocation: Invocation) -> Any:
-        with sentry.job_scope(invocation.jobs[0].claim.queue, invocation.spec.name):
-            return await call_next(invocation)
+    def around_run(self, invocation: Invocation) -> AbstractContextManager[object]:
+        return sentry.job_scope(invocation.queue, invocation.name)

@@ -1,17 +1,39 @@
-"""The middleware chain around every call of a handler."""
+"""Middleware: hooks around enqueueing jobs and around every call of a handler."""
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import inspect
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, ExitStack, contextmanager, nullcontext
+from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, NamedTuple, Protocol
+from typing import Any, NamedTuple
 
+from batchq.context import metadata_of
 from batchq.core.attempt import Prepared
+from batchq.core.payload import pack_fields
 from batchq.core.registry import HandlerSpec
+from batchq.errors import ConfigError
+
+_NOTHING = nullcontext()
+
+
+@dataclass(frozen=True, slots=True)
+class OutgoingJob:
+    """A job that is about to be enqueued. Middleware may add plain JSON values to `metadata`."""
+
+    #: The handler's name.
+    name: str
+    queue: str
+    args: Sequence[Any]
+    kwargs: Mapping[str, Any]
+    metadata: dict[str, Any] = field(default_factory=dict)
+    #: Fields of the stored job. Reserved for batchq's own middleware.
+    fields: dict[str, Any] = field(default_factory=dict)
 
 
 class Invocation(NamedTuple):
-    """One call of a handler. Middleware may pass on a copy with other arguments."""
+    """One call of a handler. To change the arguments, pass on `invocation._replace(kwargs=...)`."""
 
     spec: HandlerSpec
     #: One job, unless this is a batch handler.
@@ -21,34 +43,91 @@ class Invocation(NamedTuple):
     #: After an asyncio.CancelledError, returns the worker's reason (such as JobTimeout), if it had one.
     cancel_reason: Callable[[], BaseException | None]
 
+    @property
+    def name(self) -> str:
+        """The handler's name."""
+        return self.spec.name
+
+    @property
+    def queue(self) -> str:
+        return self.jobs[0].claim.queue
+
+    @property
+    def metadata(self) -> dict[str, Any]:
+        """The job's metadata. For a batch handler, only the entries that are equal in all of its jobs."""
+        first, *others = (metadata_of(job.claim) for job in self.jobs)
+        return dict(item for item in first.items() if all(item in other.items() for other in others))
+
 
 Next = Callable[[Invocation], Any]
 AsyncNext = Callable[[Invocation], Awaitable[Any]]
 
 
-class Middleware(Protocol):
-    """Runs in the handler's thread or task, under its time limit. What it returns or raises decides the outcome."""
+class Middleware:
+    """Override the hooks that you need, and pass an instance to `App.add_middleware`."""
+
+    def before_enqueue(self, job: OutgoingJob, /) -> None:
+        """Called for each job before it is serialized. Raise an exception to reject the job."""
+
+    def around_enqueue(self, name: str, queue: str, /) -> AbstractContextManager[object]:
+        """Return a context manager that wraps one enqueue call, with one job or many."""
+        return _NOTHING
+
+    def around_run(self, invocation: Invocation, /) -> AbstractContextManager[object]:
+        """Return a context manager that wraps a handler of any kind, in its thread or task and under its time limit."""
+        return _NOTHING
 
     def call(self, call_next: Next, invocation: Invocation, /) -> Any:
-        """Wrap a synchronous handler."""
+        """Wrap a synchronous handler. What this returns or raises decides the job's outcome."""
+        with self.around_run(invocation):
+            return call_next(invocation)
 
     async def acall(self, call_next: AsyncNext, invocation: Invocation, /) -> Any:
-        """Wrap an async handler."""
+        """Wrap an async handler. What this returns or raises decides the job's outcome."""
+        with self.around_run(invocation):
+            return await call_next(invocation)
 
 
-def compose(middleware: Sequence[Middleware]) -> Next | None:
-    """Build the chain, with the first middleware outermost. Returns None if there is no middleware.
+def check_middleware(middleware: object) -> None:
+    """Raise ConfigError for hooks that would be called without running their body."""
+    if not isinstance(middleware, Middleware):
+        raise ConfigError(f"Expected an instance of a batchq.Middleware subclass, found {middleware!r:.100}.")
+    for name in ("before_enqueue", "around_enqueue", "around_run", "call"):
+        hook, label = getattr(middleware, name), f"{type(middleware).__name__}.{name}"
+        if inspect.iscoroutinefunction(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
+            raise ConfigError(f"{label} must not be async. Only acall can await.")
+        if inspect.isgeneratorfunction(hook):
+            raise ConfigError(f"{label} is a generator. Only the around_ hooks can yield, with @contextmanager.")
 
-    For an async handler, the chain returns a coroutine.
-    """
-    if not middleware:
-        return None
-    call: Next = _call_handler
-    acall: AsyncNext = _call_handler
+
+def enqueue_fields(middleware: Sequence[Middleware], job: OutgoingJob) -> bytes:
+    """Call the `before_enqueue` hooks, and return the row fields that they added."""
+    for layer in middleware:
+        layer.before_enqueue(job)
+    return pack_fields(job.fields | {"metadata": job.metadata} if job.metadata else job.fields)
+
+
+def around_enqueue(middleware: Sequence[Middleware], name: str, queue: str) -> AbstractContextManager[None, None]:
+    return _around_enqueue(middleware, name, queue) if middleware else _NOTHING  # type: ignore[return-value]
+
+
+@contextmanager
+def _around_enqueue(middleware: Sequence[Middleware], name: str, queue: str) -> Iterator[None]:
+    with ExitStack() as stack:
+        try:
+            for layer in middleware:
+                stack.enter_context(layer.around_enqueue(name, queue))
+            yield
+            return
+        except BaseException as error:
+            failure = error
+            raise
+    # A hook suppressed the error, but the caller must learn that the job was not stored.
+    raise failure
+
+
+def compose(middleware: Sequence[Middleware], call: Next, acall: AsyncNext) -> tuple[Next, AsyncNext]:
+    """Build the synchronous and the async chain, with the first middleware outermost."""
     for layer in reversed(middleware):
         call, acall = partial(layer.call, call), partial(layer.acall, acall)
-    return lambda invocation: acall(invocation) if invocation.spec.is_async else call(invocation)
-
-
-def _call_handler(invocation: Invocation) -> Any:
-    return invocation.spec.function(*invocation.args, **invocation.kwargs)
+    return call, acall

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
 from importlib import import_module
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from batchq import context, log
 from batchq.backoff import DEFAULT, Called
-from batchq.core import payload
+from batchq.core.arity import Arity
 from batchq.core.attempt import MAX_INTEGER, Prepared, Terms, parse_row
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.config import Settings, scrub
@@ -18,14 +18,13 @@ from batchq.core.failures import FailureLog
 from batchq.core.registry import Registry
 from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze, UnknownHandler
 from batchq.execution.batched import BatchCall
+from batchq.execution.caller import Caller
+from batchq.execution.caller import Interrupted as Interrupted
+from batchq.execution.classify import is_retryable, is_signature_mismatch
 from batchq.execution.integrations import Integrations
-from batchq.execution.middleware import Invocation, Middleware, compose
 from batchq.execution.tracebacks import trace_of
 from batchq.flow import gates_of
 from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Outcome, Released, Retried, Snoozed, pack_error
-
-if TYPE_CHECKING:
-    import asyncio
 
 #: A job with an unknown handler, as during a rolling deployment, is snoozed for 5 s, doubling up to 60 s.
 PARK_MS, PARK_MAX_MS = 5_000, 60_000
@@ -33,10 +32,6 @@ PARK_MS, PARK_MAX_MS = 5_000, 60_000
 PARKS = 5
 #: Inbox files may ask for longer retention than a store can add to its clock.
 MAX_KEEP_MS = MAX_INTEGER // 2
-
-
-class Interrupted(BaseException):
-    """A shutdown interrupted the job. Not an Exception, so that `except Exception` in a handler does not catch it."""
 
 
 class Runner:
@@ -49,7 +44,6 @@ class Runner:
         worker: str = "",
         *,
         clock: Clock = SYSTEM,
-        middleware: Sequence[Middleware] = (),
         closes_connections: bool = True,
     ) -> None:
         self._registry = registry
@@ -57,13 +51,12 @@ class Runner:
         self.worker = worker
         self.failures = FailureLog(lambda error: scrub(trace_of(error), settings.url))
         self._clock = clock
-        self._loop: asyncio.Runner | None = None
-        #: The reason why that loop is cancelling its tasks.
-        self._cancelled_by: BaseException | None = None
-        self._middleware = middleware
-        self._chain = compose(middleware)
+        self.caller = Caller()
+        self._middleware = registry.middleware
+        self.caller.set_middleware(self._middleware)
+        self._arities: dict[str, Arity | None] = {}
         self._integrations = Integrations(closes_connections=closes_connections)
-        if any(registry.get(name).is_async for name in registry.names()):
+        if any(registry.get(name).wraps_async for name in registry.names()):
             # Import asyncio before the fork, and only if needed: it is a tenth of a worker's memory.
             import_module("asyncio")
 
@@ -74,8 +67,9 @@ class Runner:
 
     def prepare_all(self, claims: Sequence[Claim]) -> tuple[list[Prepared], list[Outcome]]:
         """Split claims into the jobs that can run and the outcomes of those that cannot."""
-        if self._integrations.detect(claims):
-            self._chain = compose([*self._integrations.middleware, *self._middleware])
+        if self._integrations.detect(claims) or self._middleware is not self._registry.middleware:
+            self._middleware = self._registry.middleware
+            self.caller.set_middleware([*self._integrations.middleware, *self._middleware])
         jobs, outcomes = [], []
         for prepared in map(self.prepare, claims):
             if isinstance(prepared, Prepared):
@@ -107,7 +101,29 @@ class Runner:
             row["t"],
             ready_ms,
         )
+        if ("typed" in row or spec.validate or spec.signature) and (refused := self._convert(job, row.get("typed"))):
+            return refused
         return self._with_gates(job) if self._registry.is_limited else job
+
+    def _convert(self, job: Prepared, typed: object) -> Outcome | None:
+        """Check the arguments and convert them to their annotated types. Returns an outcome if that fails."""
+        spec = job.spec
+        try:
+            if spec.name not in self._arities:
+                self._arities[spec.name] = spec.arity()
+            if (arity := self._arities[spec.name]) is not None:
+                arity.check(job.args, job.kwargs)
+            spec.types.convert(job.args, job.kwargs, typed if type(typed) is list else (), validate=spec.validate)
+        except (TypeError, ValueError) as error:
+            return self._refuse_arguments(job, error)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - any other error in a validator is a failed attempt
+            return self.outcome_of(job, error)
+        return None
+
+    def _refuse_arguments(self, job: Prepared, error: Exception) -> Outcome:
+        if job.spec.validate:
+            return self._buried(job.claim, "bad_arguments", error)
+        return self._park(job.claim, job.spec.name, job.ready_ms, error)
 
     def _with_gates(self, job: Prepared) -> Prepared | Outcome:
         """Attach the job's limiters. Returns a failure if a key function raises."""
@@ -120,11 +136,16 @@ class Runner:
         limit = self._registry.queue_limits.get(queue)
         return job._replace(gates=found if limit is None else (*found, limit.gate(f"queue {queue}")))
 
-    def _park(self, claim: Claim, handler: str, ready_ms: int, error: UnknownHandler) -> Outcome:
+    def _park(self, claim: Claim, handler: str, ready_ms: int, error: Exception) -> Outcome:
+        """Snooze a job that may need newer code than this worker has."""
+        is_unknown = isinstance(error, UnknownHandler)
         waited_ms = self._clock.now_us() // 1000 - ready_ms
         if claim.forgiven >= PARKS and waited_ms > self._settings.unknown_grace_ms:
-            return Buried(claim, "no_handler", self._error(claim, "UnknownHandler", str(error)))
+            entry = self._error(claim, type(error).__name__, safe_text(error))
+            return Buried(claim, "no_handler" if is_unknown else "bad_arguments", entry)
         why = "Unknown handler. Make the app's module import the module that defines it, or deploy the new code."
+        if not is_unknown:
+            why = f"The arguments do not fit this version of the handler: {safe_text(error)}"
         log.event("warning", "parked", queue=claim.queue, job=claim.id, token=claim.token, handler=handler, why=why)
         # Fit all the snoozes into a short grace period.
         most = min(PARK_MAX_MS, max(SNOOZE_MIN_MS, self._settings.unknown_grace_ms // PARKS))
@@ -134,20 +155,24 @@ class Runner:
         """Run a job in this thread. `enter` is called just before user code. Any exception becomes an outcome."""
         if job.spec.batch:
             return self.call_batch(BatchCall([job]), enter)[0]
-        token = context.enter(job)
+        # Context variables that one job sets must not reach the next.
+        return copy_context().run(self._call, job, enter)
+
+    def _call(self, job: Prepared, enter: Callable[[], None] | None) -> Outcome:
+        context.enter(job)
         try:
-            result = self._invoke((job,), job.args, job.kwargs, enter)
-            return self._completed(job, self._wait_for(result) if job.spec.is_async else result)
+            if enter is not None:
+                enter()
+            return self._completed(job, self.caller.call((job,), job.args, job.kwargs))
         except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
             return self.outcome_of(job, error)
-        finally:
-            context.leave(token)
 
     def call_batch(self, batch: BatchCall, enter: Callable[[], None] | None = None) -> list[Outcome]:
         """Call a batch handler once in this thread, and return one outcome per job."""
         try:
-            result = self._invoke(batch.jobs, [list(batch.views)], {}, enter)
-            batch.accept(self._wait_for(result) if batch.jobs[0].spec.is_async else result)
+            if enter is not None:
+                enter()
+            batch.accept(copy_context().run(self.caller.call, batch.jobs, [list(batch.views)], {}))
         except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
             batch.error = error
         return list(map(self._batch_outcome, batch.jobs, batch.results()))
@@ -162,9 +187,10 @@ class Runner:
         batch = BatchCall([job]) if job.spec.batch else None
         token = context.enter(job)
         try:
+            enter()
             if batch is None:
-                return self._completed(job, await self._invoke((job,), job.args, job.kwargs, enter, cancel_reason))
-            batch.accept(await self._invoke((job,), [list(batch.views)], {}, enter, cancel_reason))
+                return self._completed(job, await self.caller.acall((job,), job.args, job.kwargs, cancel_reason))
+            batch.accept(await self.caller.acall((job,), [list(batch.views)], {}, cancel_reason))
         except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
             cause = (cancel_reason() or error) if isinstance(error, asyncio.CancelledError) else error
             if batch is None:
@@ -174,44 +200,6 @@ class Runner:
             context.leave(token)
         return self._batch_outcome(job, batch.results()[0])
 
-    def _invoke(
-        self,
-        jobs: Sequence[Prepared],
-        args: Sequence[Any],
-        kwargs: dict[str, Any],
-        enter: Callable[[], None] | None,
-        cancel_reason: Callable[[], BaseException | None] | None = None,
-    ) -> Any:
-        """The one entry to handlers and their middleware. Returns a coroutine for an async handler."""
-        spec = jobs[0].spec
-        if enter is not None:
-            enter()
-        if self._chain is None:
-            return spec.function(*args, **kwargs)
-        return self._chain(Invocation(spec, jobs, args, kwargs, cancel_reason or self._cancel_reason))
-
-    def _cancel_reason(self) -> BaseException | None:
-        return self._cancelled_by
-
-    def _wait_for(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
-        """Run a coroutine in the event loop that this runner keeps between jobs."""
-        if self._loop is None:
-            import asyncio
-
-            self._loop = asyncio.Runner()
-        try:
-            # Without a new context, current_job() would always return the loop's first job.
-            return self._loop.run(coroutine, context=copy_context())
-        except (JobTimeout, JobCancelled, Interrupted) as error:
-            # The signal left the coroutine suspended. Cancel it, or it would resume during the next job.
-            loop, self._loop = self._loop, None
-            self._cancelled_by = error
-            try:
-                loop.close()
-            finally:
-                self._cancelled_by = None
-            raise
-
     def _batch_outcome(self, job: Prepared, result: object) -> Outcome:
         if isinstance(result, BaseException):
             return self.outcome_of(job, result)
@@ -220,17 +208,26 @@ class Runner:
         except Exception as error:  # noqa: BLE001 - a result that cannot be stored fails only its own job
             return self.outcome_of(job, error)
 
-    def _completed(self, job: Prepared, result: Any) -> Completed:
-        """Raises TypeError or ValueError if the result cannot be stored."""
+    def _completed(self, job: Prepared, result: Any) -> Outcome:
         if job.keep_ms <= 0:
             return Completed(job.claim)
-        data = payload.pack(result, "result")
-        if len(data) > self._settings.result_max_bytes:
-            raise ValueError(
-                f"result: {len(data)} bytes, more than result_max {self._settings.result_max_bytes}; "
-                "store it elsewhere and return its path"
-            )
+        try:
+            data = job.spec.types.pack_result(result)
+            if len(data) > self._settings.result_max_bytes:
+                raise ValueError(
+                    f"result: {len(data)} bytes, more than result_max {self._settings.result_max_bytes}; "
+                    "store it elsewhere and return its path"
+                )
+        except (JobTimeout, JobCancelled):
+            raise
+        except Exception as error:  # noqa: BLE001 - the handler has done its work, so it must not be retried
+            return self._buried(job.claim, "bad_result", error)
         return Completed(job.claim, data, job.keep_ms)
+
+    def _buried(self, claim: Claim, reason: str, error: BaseException, trace: str = "") -> Buried:
+        entry = self._error(claim, type(error).__name__, safe_text(error), trace)
+        self.failures.remember(claim, error)
+        return Buried(claim, reason, entry)
 
     def outcome_of(self, job: Prepared, error: BaseException) -> Outcome:
         """Return the outcome of an attempt that raised `error`."""
@@ -243,6 +240,10 @@ class Runner:
             case Dead():
                 self.failures.remember(claim, error)
                 return Buried(claim, "buried", self._error(claim, "Dead", safe_text(error)))
+            case TypeError() if is_signature_mismatch(job, error, safe_text(error)):
+                return self._refuse_arguments(job, error)
+            case _ if not is_retryable(job.spec, error):
+                return self._buried(claim, "not_retryable", error, trace_of(error))
             case JobTimeout():
                 return self._retried(job, error, "timed_out")
             case _:
@@ -306,12 +307,10 @@ class Runner:
         for hook in hooks:
             answer = hook()
             if inspect.iscoroutine(answer):
-                self._wait_for(answer)
+                self.caller.wait_for(answer)
 
     def close(self) -> None:
-        if self._loop is not None:
-            self._loop.close()
-            self._loop = None
+        self.caller.close()
 
 
 def safe_text(error: BaseException) -> str:

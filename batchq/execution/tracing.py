@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any
 
@@ -16,6 +16,7 @@ from batchq import log
 from batchq._version import __version__
 from batchq.core.json import orjson
 from batchq.errors import JobCancelled, JobTimeout, Retry, Snooze
+from batchq.execution.middleware import Invocation, Middleware, OutgoingJob
 from batchq.execution.tracebacks import class_name
 from batchq.job import Claim
 
@@ -23,22 +24,12 @@ if TYPE_CHECKING:
     from opentelemetry.context import Context
     from opentelemetry.trace import Span
 
-    from batchq.execution.middleware import AsyncNext, Invocation, Next
-
 _API = "opentelemetry.trace"
 
 
-def carried() -> bytes:
-    """Return the `trace` and `otel` fields for a new row, or b"" if there is no current context."""
-    if _API not in sys.modules or not sys.modules["opentelemetry.context"].get_current():
-        return b""
-    from opentelemetry import propagate
-
-    headers: dict[str, str] = {}
-    propagate.inject(headers)
-    parent = headers.pop("traceparent", None)
-    fields = b',"trace":' + orjson.dumps(parent) if parent else b""
-    return fields + b',"otel":' + orjson.dumps(headers) if headers else fields
+def has_context() -> bool:
+    """Whether there is a current context for a new job to carry."""
+    return _API in sys.modules and bool(sys.modules["opentelemetry.context"].get_current())
 
 
 def is_needed(claims: Iterable[Claim]) -> bool:
@@ -60,16 +51,21 @@ def _has_provider_from_environment(api: Any) -> bool:
     return not isinstance(api.get_tracer_provider(), api.ProxyTracerProvider)
 
 
-class Tracing:
-    """Makes a consumer span current while the handler runs."""
+class Tracing(Middleware):
+    """Stores the current context in new jobs, and makes a consumer span current while the handler runs."""
 
-    def call(self, call_next: Next, invocation: Invocation) -> Any:
-        with _traced(invocation):
-            return call_next(invocation)
+    def before_enqueue(self, job: OutgoingJob) -> None:
+        from opentelemetry import propagate
 
-    async def acall(self, call_next: AsyncNext, invocation: Invocation) -> Any:
-        with _traced(invocation):
-            return await call_next(invocation)
+        headers: dict[str, str] = {}
+        propagate.inject(headers)
+        if parent := headers.pop("traceparent", None):
+            job.fields["trace"] = parent
+        if headers:
+            job.fields["otel"] = headers
+
+    def around_run(self, invocation: Invocation) -> AbstractContextManager[None]:
+        return _traced(invocation)
 
 
 @contextmanager

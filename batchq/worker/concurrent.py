@@ -57,7 +57,7 @@ def check_concurrency(registry: Registry, settings: Settings) -> None:
                 f"concurrency: {settings.concurrency} jobs at once, and handler {spec.name!r} ({place(spec.function)}) "
                 f"takes many jobs a call, one call at a time; {_two_pools(registry, served, settings.concurrency)}"
             )
-        if spec.queue in served and not settings.threads and not spec.is_async and not spec.threads:
+        if spec.queue in served and not settings.threads and not spec.wraps_async and not spec.threads:
             raise ConfigError(
                 f"concurrency: {settings.concurrency} jobs at once, and handler {spec.name!r} ({place(spec.function)}) "
                 "is a plain function, which may not bear that; mark it @app.job(threads=True), start with --threads, "
@@ -149,7 +149,7 @@ class ConcurrentWorker(WorkerBase):
 
     def run(self) -> int:
         """Work until stopped, and return the exit code."""
-        self._loop = asyncio.new_event_loop()
+        self._loop = self._runner.caller.shared_loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self._loop)
         self._wakeup = asyncio.Event()
         life = self._loop.create_task(self._main())
@@ -418,7 +418,9 @@ class ConcurrentWorker(WorkerBase):
             return
         number = self._free.pop()
         run = self._runs[number] = _Run(ready, self._entries[number], number)
-        if ready.spec.is_async:
+        spec = ready.spec
+        # A plain decorator around an async function may block, so it gets a thread if threads are allowed.
+        if spec.is_async or (not spec.threads and not self._threads_for_all and spec.wraps_async):
             run.task = self._loop.create_task(self._call(run), name=f"{ready.spec.name} {ready.claim.id}")
             run.task.add_done_callback(partial(self._ended, run))
         else:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from typing import Any, NoReturn
 
+from batchq.core.payload import is_typed_result
 from batchq.errors import ConfigError
 from batchq.job import Job, Page, QueueStats
 from batchq.lifecycle import TOTALS, State
@@ -156,6 +157,9 @@ def _job(queue: str, columns: tuple[Any, ...]) -> Job:
         worker=_typed(owner, str, ""),
         cancel=bool(cancel),
         result=parse(result),
+        typed_result=is_typed_result(result),
+        typed=tuple(_typed(row.get("typed"), list, ())),
+        metadata=_typed(row.get("metadata"), dict, {}),
         max_attempts=_typed(row.get("max"), int),
         timeout_ms=_typed(row.get("timeout"), int),
         keep_ms=_typed(row.get("keep"), int),

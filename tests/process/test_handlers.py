@@ -62,10 +62,6 @@ def unpackable():
     return {1, 2}
 
 
-@app.job(max_attempts=1)
-def takes_two(one, two):
-    pass
-
 
 @app.job(max_attempts=1)
 def leaves():
@@ -99,8 +95,7 @@ ENDS = {
     "recurses": ("max_attempts", "RecursionError", "maximum recursion depth"),
     "prints": ("max_attempts", "ValueError", "closed file"),
     "surrogate": ("max_attempts", "ValueError", "udcff"),
-    "unpackable": ("max_attempts", "TypeError", "result"),
-    "takes_two": ("max_attempts", "TypeError", "missing 1 required positional argument: 'two'"),
+    "unpackable": ("bad_result", "TypeError", "result"),
     "leaves": ("crashed", "WorkerCrashed", "exit code 3"),
     "leaves_well": ("crashed", "WorkerCrashed", "exit code 0"),
     "crashes": ("crashed", "WorkerCrashed", "SIGSEGV"),
@@ -112,7 +107,7 @@ ENDS = {
 def test_bad_ends_are_failed_attempts_or_charged_crashes(rig: Rig) -> None:
     """Whatever a handler raises or does to its process, its attempt says so, and the pool works on."""
     rig.app(BAD)
-    jobs = {name: rig.enqueue(name, *([1] if name == "takes_two" else [])) for name in ENDS}
+    jobs = {name: rig.enqueue(name) for name in ENDS}
     good = rig.enqueue_many("short", [()] * 40)
     rig.run_burst(n=2)
     for name, (reason, kind, text) in ENDS.items():

@@ -203,7 +203,7 @@ def test_arguments_that_do_not_fit_are_refused_where_they_are_written(
     [
         (math.nan, ValueError, "kwargs.body.x[1]: nan"),
         (2**64, ValueError, "kwargs.body.x[1]: an integer beyond 64 bits"),
-        ((1, 2), TypeError, "kwargs.body.x[1]: a tuple"),
+        ((1, 2), TypeError, "kwargs.body.x[1]: tuple"),
         (Decimal("1.10"), TypeError, "kwargs.body.x[1]: Decimal"),
         (datetime(2026, 1, 1, tzinfo=UTC), TypeError, "kwargs.body.x[1]: datetime"),
         ({1: "a"}, TypeError, "kwargs.body.x[1]: the key 1"),

@@ -5,7 +5,7 @@ import asyncio
 import orjson
 import pytest
 
-from batchq import App
+from batchq import App, Middleware
 from batchq.errors import StoreCorrupt, StoreUnavailable
 from batchq.execution.runner import Runner
 from batchq.execution.session import Session
@@ -71,7 +71,7 @@ def test_invalid_record_is_buried(app):
     assert [outcome.reason for outcome in outcomes] == ["unreadable"] * len(changes)
 
 
-class Recorder:
+class Recorder(Middleware):
     def __init__(self, name, events):
         self.name, self.events = name, events
 
@@ -94,7 +94,9 @@ class Recorder:
 @pytest.mark.parametrize("handler", ["plain", "coroutine", "batch", "async_batch"])
 def test_middleware_wraps_every_kind_of_handler(app, handler, concurrent):
     events = []
-    runner = Runner(app.registry, app.settings, middleware=[Recorder("a", events), Recorder("b", events)])
+    app.add_middleware(Recorder("a", events))
+    app.add_middleware(Recorder("b", events))
+    runner = Runner(app.registry, app.settings)
     is_async = app.registry.get(handler).is_async
 
     def run(n):

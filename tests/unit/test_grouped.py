@@ -154,7 +154,7 @@ def test_a_list_answers_for_each(run: Any) -> None:
 
 @pytest.mark.parametrize(
     ("answer", "says"),
-    [([1], "was called with 2 jobs and returned 1 answers"), ("yes", "not str"), ({}, "not dict"), (True, "not bool")],
+    [([1], "was called with 2 jobs and returned 1 results"), ("yes", "not str"), ({}, "not dict"), (True, "not bool")],
 )
 def test_answers_that_fit_no_job_fail_all(run: Any, answer: Any, says: str) -> None:
     """Nobody guesses which answer is whose."""
@@ -165,7 +165,7 @@ def test_answers_that_fit_no_job_fail_all(run: Any, answer: Any, says: str) -> N
 
 def test_a_result_that_can_not_be_kept_is_one_job_s_fault(run: Any) -> None:
     _, ran, _ = run(lambda jobs: [1, object(), "x" * 70_000], range(3), result=True)
-    assert kinds(ran) == {0: "Completed", 1: "Retried", 2: "Retried"}
+    assert kinds(ran) == {0: "Completed", 1: "Buried", 2: "Buried"}
 
 
 @pytest.mark.parametrize(

@@ -178,7 +178,7 @@ def read_row(stored: bytes) -> dict[str, Any]:
     row: dict[str, Any] = {"job": "?", "t": 0}
     found = json_or_none(stored)
     if isinstance(found, dict):
-        for name, kind in (("job", str), ("args", list), ("kwargs", dict)):
+        for name, kind in (("job", str), ("args", list), ("kwargs", dict), ("metadata", dict), ("typed", list)):
             if isinstance(found.get(name), kind):
                 row[name] = found[name]
         for name in ("t", "at", "max", "timeout", "keep"):

@@ -6,6 +6,7 @@ from collections.abc import Iterable, Sequence
 from typing import Any
 
 from batchq.core.gates import GateState
+from batchq.core.payload import is_typed_result
 from batchq.errors import ConfigError, StoreCorrupt
 from batchq.job import Job, Leases, Page, QueueStats
 from batchq.lifecycle import TOTALS, State
@@ -125,6 +126,9 @@ class RedisReads(RedisBase):
                     max_attempts=row.get("max"),
                     timeout_ms=row.get("timeout"),
                     keep_ms=row.get("keep"),
+                    metadata=row.get("metadata", {}),
+                    typed=tuple(row.get("typed", ())),
+                    typed_result=is_typed_result(results[i]),
                     batch=codec.text(batched[i] or b""),
                 )
             )

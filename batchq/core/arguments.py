@@ -1,0 +1,105 @@
+"""Converts a handler's arguments and result according to its annotations.
+
+Plain JSON is passed through unless the handler has `validate=True`. A row's `typed` field lists the positions and
+keywords of the arguments that were converted, so the payload never names a type.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Mapping, Sequence
+from types import SimpleNamespace
+from typing import TYPE_CHECKING, Any, get_type_hints
+
+from batchq.core.arity import innermost, signature_of
+from batchq.core.payload import TYPED_RESULT, pack, pack_arguments, pack_fields, try_pack
+
+if TYPE_CHECKING:
+    from batchq.core.conversion import Converter
+
+
+class ArgumentTypes:
+    """The annotations of one function. Each is resolved on first use, so it may name a class that is defined later."""
+
+    def __init__(self, function: Callable[..., Any] | None = None) -> None:
+        self._function = function
+        signature = inspect.Signature() if function is None else signature_of(function)
+        self._annotations = {"return": signature.return_annotation}
+        #: Parameter names by position and keyword. `int` and `str` stand for *args and **kwargs.
+        self._names: dict[object, str] = {}
+        for position, (name, one) in enumerate(signature.parameters.items()):
+            self._annotations[name] = one.annotation
+            if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD):
+                self._names[position] = name
+            if one.kind in (one.POSITIONAL_OR_KEYWORD, one.KEYWORD_ONLY):
+                self._names[name] = name
+            if one.kind in (one.VAR_POSITIONAL, one.VAR_KEYWORD):
+                self._names[int if one.kind is one.VAR_POSITIONAL else str] = name
+        self._converters: dict[str, Converter | None] = {"": None}
+
+    def pack(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
+        """Return the end of a row, like `pack_arguments`. Raises TypeError or ValueError with the value's path."""
+        body: dict[str, Any] = {"args": [*args]} if args else {}
+        if kwargs:
+            body["kwargs"] = kwargs
+        if not body:
+            return b"}"
+        if (data := try_pack(body)) is not None:
+            return b"," + data[1:]
+        args, kwargs, typed = [*args], {**kwargs}, []
+        for values, key, path in _slots(args, kwargs):
+            if try_pack(values[key]) is None and (converter := self._converter(self._name_of(key))) is not None:
+                values[key] = converter.encode(values[key], path)
+                typed.append(key)
+        return pack_fields({"typed": typed}) + pack_arguments(args, kwargs)
+
+    def convert(self, args: list[Any], kwargs: dict[str, Any], typed: Sequence[object], *, validate: bool) -> None:
+        """Convert the `typed` arguments in place, or all annotated ones. Raises TypeError or ValueError."""
+        for values, key, path in _slots(args, kwargs):
+            if not (is_typed := key in typed) and not validate:
+                continue
+            if (converter := self._converter(self._name_of(key))) is not None:
+                values[key] = converter.decode(values[key], path, strict=not validate)
+            elif is_typed:
+                raise TypeError(f"{path}: the value was sent as an annotated type, but the handler has no annotation")
+
+    def pack_result(self, result: Any) -> bytes:
+        """Raises TypeError or ValueError."""
+        if (data := try_pack(result)) is not None:
+            return data
+        if (converter := self._converter("return")) is None:
+            return pack(result, "result")
+        return TYPED_RESULT + pack(converter.encode(result, "result"), "result")
+
+    def convert_result(self, plain: Any) -> Any:
+        converter = self._converter("return")
+        return plain if converter is None else converter.decode(plain, "result")
+
+    def _name_of(self, key: int | str) -> str:
+        return self._names.get(key) or self._names.get(type(key), "")
+
+    def _converter(self, name: str) -> Converter | None:
+        if name not in self._converters:
+            self._converters[name] = self._resolve(name)
+        return self._converters[name]
+
+    def _resolve(self, name: str) -> Converter | None:
+        if self._function is None or self._annotations[name] is inspect.Signature.empty:
+            return None
+        from batchq.core.conversion import Converter
+
+        # Resolve this annotation alone: another may name a type that is imported only for type checkers.
+        holder = SimpleNamespace(__annotations__={name: self._annotations[name]})
+        namespace = getattr(innermost(self._function), "__globals__", {})
+        try:
+            annotation = get_type_hints(holder, namespace, include_extras=True)[name]
+        except (NameError, AttributeError, SyntaxError) as error:
+            raise TypeError(
+                f"Cannot resolve the annotation of {name!r}: {error}. Import the type at module level."
+            ) from None
+        return None if annotation in (Any, object) else Converter(annotation)
+
+
+def _slots(args: list[Any], kwargs: dict[str, Any]) -> list[tuple[Any, Any, str]]:
+    """Return the container, the key and the path of each argument."""
+    return [*((args, n, f"args[{n}]") for n in range(len(args))), *((kwargs, key, f"kwargs.{key}") for key in kwargs)]

@@ -1,0 +1,163 @@
+"""Converts one annotated type to and from JSON values. Imported on first use, because it loads msgspec."""
+
+from __future__ import annotations
+
+import dataclasses
+import sys
+from collections.abc import Collection, Iterable, Sequence
+from datetime import datetime
+from functools import cache
+from pathlib import PurePath
+from typing import Any, get_args, get_origin
+
+import msgspec
+
+from batchq.core.json import orjson
+from batchq.core.payload import MAX_DEPTH, pack
+
+
+class Converter:
+    """Uses pydantic for annotations that mention one of its types, and msgspec for all others.
+
+    `path` names the value in error messages.
+    """
+
+    def __init__(self, annotation: Any) -> None:
+        self._annotation = annotation
+        self._adapter: Any = None
+        if "pydantic" in sys.modules and _mentions_pydantic(annotation):
+            self._adapter = sys.modules["pydantic"].TypeAdapter(annotation)
+
+    def encode(self, value: Any, path: str) -> Any:
+        """Return a JSON value that decodes to `value`. Raises TypeError or ValueError if there is none."""
+        if type(value) is tuple and get_origin(self._annotation) in (Sequence, Collection, Iterable):
+            value = list(value)
+        try:
+            plain = self.dump(value)
+        except RecursionError:
+            raise ValueError(f"{path}: cyclic, or nested deeper than {MAX_DEPTH} levels") from None
+        except (TypeError, ValueError) as error:
+            raise TypeError(f"{path}: {error}") from None
+        pack(plain, path)
+        try:
+            decoded = self.decode(plain, path)
+        except ValueError as error:
+            raise TypeError(f"{error}. The value does not match its annotation.") from None
+        if (changed := _first_change(value, decoded, path)) is not None:
+            raise changed
+        return plain
+
+    def dump(self, value: Any) -> Any:
+        if self._adapter is not None:
+            return self._adapter.dump_python(value, mode="json", round_trip=True, by_alias=False, warnings=False)
+        return _without_tuples(msgspec.to_builtins(value, enc_hook=_encode_hook, str_keys=True))
+
+    def decode(self, plain: Any, path: str, *, strict: bool = True) -> Any:
+        """Raises ValueError if the value does not match, and TypeError if the annotation is not supported."""
+        try:
+            if self._adapter is not None:
+                return self._adapter.validate_json(orjson.dumps(plain), by_name=True)
+            return msgspec.convert(plain, self._annotation, strict=strict, dec_hook=_decode_hook, str_keys=True)
+        except msgspec.ValidationError as error:
+            message, _, inner = str(error).partition(" - at `$")
+            # An error from a nested pydantic model starts with the rest of the path.
+            rest = message[1:] if message.startswith("$") else f": {message}"
+            raise ValueError(f"{path}{inner.removesuffix('`')}{rest}") from None
+        except ValueError as error:
+            if not hasattr(error, "errors"):
+                raise
+            # Pydantic's own message quotes the input, which may be private.
+            first = error.errors()[0]
+            inner = "".join(f"[{part}]" if isinstance(part, int) else f".{part}" for part in first["loc"])
+            raise ValueError(f"{path}{inner}: {first['msg']}") from None
+        except (TypeError, NameError) as error:
+            raise TypeError(f"{path}: unsupported annotation: {error}") from None
+
+
+def _mentions_pydantic(annotation: Any, depth: int = 0) -> bool:
+    if hasattr(annotation, "__pydantic_validator__") or hasattr(annotation, "__get_pydantic_core_schema__"):
+        return True
+    if type(annotation).__module__.startswith(("pydantic", "annotated_types")):
+        return True
+    # An alias made with the `type` statement keeps its target in __value__, and may be recursive.
+    inner = (annotation.__value__,) if hasattr(annotation, "__value__") else get_args(annotation)
+    return depth < 8 and any(_mentions_pydantic(one, depth + 1) for one in inner)
+
+
+_converter_of = cache(Converter)
+
+
+def _encode_hook(value: Any) -> Any:
+    kind: Any = type(value)
+    if _mentions_pydantic(kind):
+        return _converter_of(kind).dump(value)
+    if isinstance(value, str):
+        # str() would return Django's SafeString unchanged.
+        return str.__str__(value)
+    if isinstance(value, PurePath):
+        return str(value)
+    for base in (int, float):
+        if isinstance(value, base):
+            return base(value)
+    raise TypeError(f"{kind.__name__} cannot be converted to JSON")
+
+
+def _decode_hook(kind: Any, plain: Any) -> Any:
+    if _mentions_pydantic(kind):
+        return _converter_of(kind).decode(plain, "$")
+    if isinstance(kind, type) and type(plain) in (str, int, float) and issubclass(kind, (PurePath, type(plain))):
+        return kind(plain)
+    # msgspec checks that the result is an instance of `kind`.
+    return plain
+
+
+def _without_tuples(value: Any) -> Any:
+    if isinstance(value, list | tuple):
+        return [_without_tuples(item) for item in value]
+    if isinstance(value, dict):
+        return {key: _without_tuples(item) for key, item in value.items()}
+    return value
+
+
+def _first_change(sent: Any, decoded: Any, path: str) -> Exception | None:
+    """Return an error for the first part of `sent` that would arrive changed."""
+    try:
+        if (sent == decoded) is True:
+            return None
+    except ArithmeticError:
+        return ValueError(f"{path}: NaN cannot be sent")
+    if isinstance(sent, datetime) and isinstance(decoded, datetime) and sent.isoformat() == decoded.isoformat():
+        # During a daylight saving change, a datetime is unequal to the same instant in any other time zone.
+        return None
+    if isinstance(sent, float) and type(decoded) is float and float(sent) == decoded:
+        # NumPy's comparison returns its own boolean type.
+        return None
+    if isinstance(sent, dict) and isinstance(decoded, dict) and (lost := [key for key in sent if key not in decoded]):
+        return TypeError(f"{path}: the key {lost[0]!r:.60} would be changed or dropped. Annotate the exact type.")
+    before, after = _parts(sent), _parts(decoded)
+    if not isinstance(sent, type(decoded)) or before.keys() != after.keys():
+        return TypeError(
+            f"{path}: {type(sent).__name__} would arrive changed, as {type(decoded).__name__}. Annotate its exact type."
+        )
+    if not before:
+        return ValueError(f"{path}: this {type(sent).__name__} would change when converted to JSON and back")
+    return next(filter(None, (_first_change(before[key], after[key], path + key) for key in before)), None)
+
+
+def _parts(value: Any) -> dict[str, Any]:
+    """Return the contents of a container, by their path suffix."""
+    if isinstance(value, set | frozenset):
+        value = sorted(value, key=str)
+    if isinstance(value, list | tuple):
+        return {f"[{index}]": item for index, item in enumerate(value)}
+    if isinstance(value, dict):
+        return {f".{key}" if isinstance(key, str) else f"[{key}]": item for key, item in value.items()}
+    if dataclasses.is_dataclass(value):
+        fields = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
+    elif isinstance(value, msgspec.Struct):
+        fields = msgspec.structs.asdict(value)
+    elif hasattr(value, "__pydantic_private__"):
+        fields = dict(value) | (value.__pydantic_private__ or {})
+    else:
+        return {}
+    return {type(value).__qualname__: None} | _parts(fields)

@@ -1,0 +1,126 @@
+"""Calls a handler through the middleware chain, and waits for it if it returns an awaitable."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Sequence
+from contextvars import copy_context
+from typing import TYPE_CHECKING, Any
+
+from batchq.core.arity import innermost
+from batchq.core.attempt import Prepared
+from batchq.core.registry import HandlerSpec
+from batchq.errors import Dead, JobCancelled, JobTimeout
+from batchq.execution.middleware import AsyncNext, Invocation, Middleware, Next, compose
+
+if TYPE_CHECKING:
+    import asyncio
+
+#: Common results that need no inspection.
+_FINAL = frozenset((type(None), bool, int, float, str, list, dict))
+
+
+class Interrupted(BaseException):
+    """A shutdown interrupted the job. Not an Exception, so that `except Exception` in a handler does not catch it."""
+
+
+class Caller:
+    """The only entry to handlers and their middleware."""
+
+    def __init__(self) -> None:
+        #: The event loop of a concurrent worker, which also runs the awaitables that threaded handlers return.
+        self.shared_loop: asyncio.AbstractEventLoop | None = None
+        self._loop: asyncio.Runner | None = None
+        #: The reason why that loop is cancelling its tasks.
+        self._cancelled_by: BaseException | None = None
+        self._chains: tuple[Next, AsyncNext] | None = None
+
+    def set_middleware(self, middleware: Sequence[Middleware]) -> None:
+        self._chains = compose(middleware, self._call_handler, _acall_handler) if middleware else None
+
+    def call(self, jobs: Sequence[Prepared], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Run a handler of any kind to its end, in this thread."""
+        spec = jobs[0].spec
+        if spec.is_async:
+            return self.wait_for(self.acall(jobs, args, kwargs, self._cancel_reason))
+        if self._chains is not None:
+            return self._chains[0](Invocation(spec, jobs, args, kwargs, self._cancel_reason))
+        result = spec.function(*args, **kwargs)
+        return result if type(result) in _FINAL else self._finish(spec, result)
+
+    async def acall(
+        self,
+        jobs: Sequence[Prepared],
+        args: Sequence[Any],
+        kwargs: dict[str, Any],
+        cancel_reason: Callable[[], BaseException | None],
+    ) -> Any:
+        """Run an async handler in the current task."""
+        spec = jobs[0].spec
+        if self._chains is not None:
+            return await self._chains[1](Invocation(spec, jobs, args, kwargs, cancel_reason))
+        return await _resolve(spec, spec.function(*args, **kwargs))
+
+    def _call_handler(self, invocation: Invocation) -> Any:
+        return self._finish(invocation.spec, invocation.spec.function(*invocation.args, **invocation.kwargs))
+
+    def _finish(self, spec: HandlerSpec, result: Any) -> Any:
+        return self.wait_for(_resolve(spec, result)) if inspect.isawaitable(result) else _check_ran(spec, result)
+
+    def _cancel_reason(self) -> BaseException | None:
+        return self._cancelled_by
+
+    def wait_for(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine in the event loop that the worker keeps between jobs."""
+        import asyncio
+
+        if asyncio._get_running_loop() is not None:
+            # The test harness was called from async code, and event loops cannot be nested.
+            from concurrent.futures import ThreadPoolExecutor
+
+            with ThreadPoolExecutor(1) as thread:
+                return thread.submit(copy_context().run, asyncio.run, coroutine).result()
+        if self.shared_loop is not None:
+            return asyncio.run_coroutine_threadsafe(coroutine, self.shared_loop).result()
+        if self._loop is None:
+            self._loop = asyncio.Runner()
+        try:
+            # Without a new context, current_job() would always return the loop's first job.
+            return self._loop.run(coroutine, context=copy_context())
+        except (JobTimeout, JobCancelled, Interrupted) as error:
+            # The signal left the coroutine suspended. Cancel it, or it would resume during the next job.
+            self._cancelled_by = error
+            try:
+                self.close()
+            finally:
+                self._cancelled_by = None
+            raise
+
+    def close(self) -> None:
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            loop.close()
+
+
+def _acall_handler(invocation: Invocation) -> Coroutine[Any, Any, Any]:
+    return _resolve(invocation.spec, invocation.spec.function(*invocation.args, **invocation.kwargs))
+
+
+async def _resolve(spec: HandlerSpec, result: Any) -> Any:
+    # A plain decorator may return a cached value, and an async one may return the handler's coroutine.
+    if spec.is_async or inspect.isawaitable(result):
+        result = await result
+    if type(result) in _FINAL:
+        return result
+    while inspect.iscoroutine(result):
+        result = await result
+    return _check_ran(spec, result)
+
+
+def _check_ran(spec: HandlerSpec, result: Any) -> Any:
+    """A decorator can hide a generator function from the check at registration."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        function = innermost(spec.function)
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise Dead(f"Handler {spec.name!r} is a generator, so its body did not run. Use return instead of yield.")
+    return result

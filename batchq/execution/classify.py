@@ -1,0 +1,40 @@
+"""Decides what an exception from a handler call means for the job."""
+
+from __future__ import annotations
+
+from traceback import walk_tb
+
+from batchq.core.arity import innermost
+from batchq.core.attempt import JobFailed, Prepared
+from batchq.core.registry import HandlerSpec
+from batchq.errors import JobCancelled, JobTimeout, Retry
+
+
+def is_retryable(spec: HandlerSpec, error: BaseException) -> bool:
+    """Apply `retry_on` and `dead_on`. An exception group is retried only if each of its members would be."""
+    if isinstance(error, Retry | JobCancelled):
+        return True
+    if isinstance(error, spec.dead_on):
+        return False
+    if isinstance(error, BaseExceptionGroup):
+        if spec.retry_on and isinstance(error, spec.retry_on):
+            return error.subgroup(spec.dead_on) is None
+        return all(is_retryable(spec, inner) for inner in error.exceptions)
+    return spec.retry_on is None or isinstance(error, (JobTimeout, JobFailed, *spec.retry_on))
+
+
+def is_signature_mismatch(job: Prepared, error: TypeError, message: str) -> bool:
+    """Whether the handler never started because it does not take the job's arguments."""
+    if job.spec.batch:
+        return False
+    function = innermost(job.spec.function)
+    code = getattr(function, "__code__", None)
+    if any(frame.f_code is code for frame, _ in walk_tb(error.__traceback__)):
+        return False
+    try:
+        if (arity := job.spec.arity()) is not None:
+            arity.check(job.args, job.kwargs)
+    except TypeError:
+        return True
+    # Behind a decorator that takes any arguments, only Python's message shows which call failed.
+    return code is not None and message.startswith(f"{function.__qualname__}() ")
