@@ -8,9 +8,14 @@ from __future__ import annotations
 
 from datetime import timedelta
 
+from batchq.core.text import abridge
+
 
 class BatchqError(Exception):
     """The root of all errors of this package."""
+
+    def __str__(self) -> str:
+        return abridge(super().__str__())
 
 
 class ConfigError(BatchqError):

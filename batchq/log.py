@@ -17,6 +17,7 @@ from collections.abc import Container, Iterator, Sequence
 from typing import IO, Any, Literal
 
 from batchq import context
+from batchq.core.text import escape_controls
 from batchq.errors import JobCancelled, JobTimeout
 
 logger = logging.getLogger("batchq")
@@ -215,7 +216,7 @@ class TextFormat(_Format):
             text = "\n".join([found.verb, *fold(found.block, width_of(self._terminal))])
         line = f"{self.time_of(record)} {record.levelname.lower()} {text}"
         trace = self.trace_of(record)
-        return f"{line}\n{trace}" if trace else line
+        return f"{line}\n{escape_controls(trace)}" if trace else line
 
 
 def width_of(terminal: int) -> int:

@@ -112,7 +112,10 @@ def _show(stats: BatchStats, now_ms: int, *, as_json: bool, watch: bool) -> None
         line = (
             f"{ended} of {total}: {completed} completed, {dead} dead, {cancelled} cancelled; {_standing(stats, now_ms)}"
         )
-        write(f"\r\x1b[K{line}" + ("\n" if stats.finished else "") if on_terminal() else f"{line}\n")
+        if on_terminal():
+            write(line + ("\n" if stats.finished else ""), control="\r\x1b[K")
+        else:
+            write(f"{line}\n")
     flush()
 
 

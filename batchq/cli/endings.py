@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterator
 
 import click
 
+from batchq.core.text import abridge, escape_controls
 from batchq.errors import AppError, BatchqError, ConfigError, StoreUnavailable
 
 DONE, FAILED, USAGE, NO_APP, NO_STORE, INTERRUPTED = 0, 1, 2, 3, 4, 130
@@ -51,7 +52,7 @@ def _end(error: BaseException) -> int:
     if _debug or _debug_variable():
         import traceback
 
-        traceback.print_exception(error)
+        say("".join(traceback.format_exception(error)).rstrip())
     match error:
         case click.exceptions.Exit(exit_code=code) | SystemExit(code=int(code)):
             return _flushed(code)
@@ -123,13 +124,13 @@ def code_of(error: BatchqError) -> int:
 def say(message: str) -> None:
     """One message to stderr. A stderr that is closed or full silences it: there is nowhere left to say so."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
-        sys.stderr.write(message + "\n")
+        sys.stderr.write(escape_controls(message) + "\n")
         sys.stderr.flush()
 
 
 def complain(message: str) -> None:
     """The line of an error."""
-    say(f"batchq: error: {message}")
+    say(f"batchq: error: {abridge(escape_controls(message))}")
 
 
 def flush() -> None:

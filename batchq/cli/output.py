@@ -6,6 +6,7 @@ JSON is UTF-8 whatever the locale says.
 
 from __future__ import annotations
 
+import re
 import shutil
 import sys
 from collections.abc import Iterable, Sequence
@@ -13,7 +14,7 @@ from datetime import datetime
 from typing import Any, NamedTuple
 
 from batchq.cli.endings import OutputFailed
-from batchq.core.text import utf8
+from batchq.core.text import escape_controls, utf8
 
 #: Below so many columns a table would be cut to nothing.
 NARROW = 40
@@ -79,12 +80,15 @@ def write_whole_frames() -> None:
         reconfigure(line_buffering=False)
 
 
-def write(text: str) -> None:
-    """Text as it is, to stdout. Raises OutputFailed, and BrokenPipeError where the reader has gone."""
+def write(text: str, *, control: str = "") -> None:
+    """Write text to stdout with its control characters escaped, after the terminal sequence `control`.
+
+    Raises OutputFailed, or BrokenPipeError if the reader has closed the pipe.
+    """
     if sys.stdout is None:
         raise OutputFailed("stdout is closed: the answer has nowhere to go")
     try:
-        sys.stdout.write(text)
+        sys.stdout.write(control + escape_controls(text))
     except BrokenPipeError:
         raise
     except OSError as error:
@@ -102,6 +106,9 @@ def json_line(value: Any, *, indent: bool = True) -> None:
         line = orjson.dumps(value, option=option)
     except TypeError:
         line = orjson.dumps(_all_utf8(value), option=option)
+    if not line.isascii():
+        # JSON allows raw C1 controls, but some terminals act on them.
+        line = re.sub(rb"\xc2[\x80-\x9f]", lambda found: b"\\u%04x" % found[0][1], line)
     try:
         sys.stdout.flush()
         sys.stdout.buffer.write(line)

@@ -59,7 +59,7 @@ def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url:
             now, found = time.monotonic(), look()
             if on_terminal() and not as_json:
                 # Home, and clear to the end: no flicker, and the scroll-back stays.
-                write("\x1b[H\x1b[2J")
+                write("", control="\x1b[H\x1b[2J")
             # A frame that is longer than the screen would scroll.
             rows = shutil.get_terminal_size().lines - 1 if on_terminal() else None
             _show(found, _rates(before, now, found), as_json=as_json, rows=rows)

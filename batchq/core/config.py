@@ -292,12 +292,19 @@ def read_value(key: str, value: object, source: str, *, text: bool = False, base
     except Wrong as wrong:
         shown = masked(f'"{value}"' if isinstance(value, str) else repr(value))
         raise ConfigError(f"{key}: {shown:.200} {wrong.what} (from {source}); write {wrong.write}") from None
-    if base is not None and isinstance(kind, Text):
+    if isinstance(kind, Text):
         if kind.path and out is not None:
-            out = str(base / out)
+            out = _resolve_path(str(out), base)
         elif key == "url" and str(out).startswith("spool:"):
-            out = f"spool:{base / str(out)[6:]}"
+            out = f"spool:{_resolve_path(str(out)[6:], base)}"
     return out
+
+
+def _resolve_path(path: str, base: Path | None) -> str:
+    # 0.1.0 created a folder named "~". Keep using what it stored there, or the jobs of that spool would be stranded.
+    if path.startswith("~") and not os.path.exists(os.path.join(base or "", path)):
+        path = os.path.expanduser(path)
+    return path if base is None else str(base / path)
 
 
 def unknown(key: str, source: str, known: Sequence[str]) -> ConfigError:
@@ -405,7 +412,7 @@ def _file(cwd: str | Path | None) -> _Source:
         return nothing
     where = f"[tool.batchq] of {path}"
     try:
-        table = tomllib.loads(path.read_text("utf-8")).get("tool", {}).get("batchq")
+        table = tomllib.loads(path.read_text("utf-8-sig")).get("tool", {}).get("batchq")
     except (OSError, ValueError, AttributeError) as error:
         raise ConfigError(f"{path}: can't be read as TOML ({error}); mend it, or move it out of the way") from error
     if table is None:

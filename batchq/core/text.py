@@ -2,6 +2,29 @@
 
 from __future__ import annotations
 
+#: The maximum length of an error message, in characters.
+MAX_MESSAGE = 4000
+
+_CONTROLS = {
+    code: chr(code).encode("unicode_escape").decode()
+    # C0 and C1 controls, and the characters that override the direction of text.
+    for code in (*range(0x20), *range(0x7F, 0xA0), *range(0x202A, 0x202F), *range(0x2066, 0x206A))
+    if chr(code) not in "\n\t"
+}
+
+
+def escape_controls(text: str) -> str:
+    """Escape the characters that a terminal would act on, except newlines and tabs."""
+    return text.translate(_CONTROLS)
+
+
+def abridge(text: str, limit: int = MAX_MESSAGE) -> str:
+    """Shorten a message in the middle, because it starts with the problem and ends with the advice."""
+    if len(text) <= limit:
+        return text
+    keep = (limit - 50) // 2
+    return f"{text[:keep]} [... {len(text) - 2 * keep} characters omitted ...] {text[-keep:]}"
+
 
 def utf8(text: str) -> str:
     """Escape characters that UTF-8 cannot encode, such as the surrogates in an undecodable path."""

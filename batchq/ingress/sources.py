@@ -118,7 +118,7 @@ _KEYS: dict[str, tuple[Callable[[Any], Any], str]] = {
 def read_sources(path: str, environ: Mapping[str, str]) -> list[Source]:
     """The sources of a file. Raises ConfigError that names file, source and key."""
     try:
-        told = tomllib.loads(Path(path).read_text())
+        told = tomllib.loads(Path(path).expanduser().read_text("utf-8-sig"))
     except OSError as error:
         raise ConfigError(f"sources: {path} can't be read ({error.strerror}); name another file") from None
     except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:

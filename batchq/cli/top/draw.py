@@ -71,6 +71,7 @@ def _fit(lines: list[Text], columns: int, rows: int) -> list[Text]:
     """Exactly so many lines, each cut to the width."""
     lines = lines[:rows] + [Text("") for _ in range(rows - len(lines))]
     for line in lines:
+        line.plain = clean(line.plain)
         line.truncate(columns, overflow="crop")
         line.no_wrap = True
     return lines
@@ -359,7 +360,7 @@ def _error(view: View, rows: int) -> list[Text]:
 
 def _foot(snapshot: Snapshot, view: View, columns: int, now: float) -> Text:
     if view.question:
-        line = Text(f"{view.question} y/n", style="bold yellow")
+        line = Text(f"{clean(view.question)} y/n", style="bold yellow")
     elif snapshot.message and now - snapshot.message_at < 6:
         line = Text(shorten(clean(snapshot.message), columns), style="bold")
     else:

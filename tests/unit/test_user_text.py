@@ -1,0 +1,72 @@
+"""User text is escaped and bounded in output, and settings are read as editors save them."""
+
+import json
+import logging
+
+import pytest
+
+from batchq import App
+from batchq.admin.dead import DeadJobs
+from batchq.admin.snapshot import Snapshot
+from batchq.cli import main, output
+from batchq.cli.top.draw import View, screen
+from batchq.core.config import load
+from batchq.core.text import MAX_MESSAGE
+from batchq.errors import ConfigError
+from batchq.job import Buried, NewJob
+from batchq.log import TextFormat
+
+ESCAPES = "\x1b[2J\x9b31m"
+ESCAPED = r"\x1b[2J\x9b31m"
+
+
+@pytest.mark.parametrize("page", ["dead", "error"])
+def test_top_escapes_a_handler_name(page):
+    with App(url="memory:") as app:
+        app.store.enqueue("q", [NewJob("a", json.dumps({"job": ESCAPES}).encode())])
+        app.store.register("q", "w", 600_000)
+        [claim] = app.store.claim("q", "w", 1, 0).claims
+        app.store.bury("q", "w", [Buried(claim, "failed", b"{}")])
+        dead = DeadJobs(["q"])
+        dead.read_page(app.store)
+    view = View(page=page, dead=dead, question=f"Delete {ESCAPES}?")
+    text = "".join(line.plain for line in screen(Snapshot("memory:", "memory", ESCAPES), view, 120, 24, 0))
+    assert text.isprintable()
+    assert text.count(ESCAPED) == 3
+
+
+def test_stdout_is_escaped(capsys):
+    output.write(f"{ESCAPES}\n")
+    output.json_line(ESCAPES)
+    text, as_json = capsys.readouterr().out.splitlines()
+    assert text == ESCAPED
+    assert as_json.isprintable()
+    assert json.loads(as_json) == ESCAPES
+
+
+def test_logged_traceback_is_escaped():
+    record = logging.LogRecord("app", logging.ERROR, "", 0, "failed", (), (ValueError, ValueError(ESCAPES), None))
+    assert TextFormat().format(record).endswith(f"\nValueError: {ESCAPED}")
+
+
+def test_errors_are_escaped_and_bounded(capsys):
+    assert main(["status", ESCAPES * 10_000]) == 2
+    error = capsys.readouterr().err.rstrip()
+    assert error.isprintable()
+    assert len(error) < MAX_MESSAGE + 20
+    assert error.endswith("--help)")
+    assert len(str(ConfigError("x" * 100_000))) <= MAX_MESSAGE
+
+
+def test_toml_with_byte_order_mark_and_home_paths(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", "/home/ann")
+    (tmp_path / "pyproject.toml").write_text('[tool.batchq]\r\npid_file = "~/batchq.pid"\r\n', "utf-8-sig")
+    settings = load({"spool": "~/a"}, environ={"BATCHQ_URL": "spool:~/a"}, cwd=tmp_path)
+    assert settings.pid_file == "/home/ann/batchq.pid"
+    assert (settings.spool, settings.url) == ("/home/ann/a", "spool:/home/ann/a")
+
+
+def test_existing_spool_in_a_folder_named_tilde_stays_in_use(tmp_path):
+    (tmp_path / "~/jobs").mkdir(parents=True)
+    (tmp_path / "pyproject.toml").write_text('[tool.batchq]\nspool = "~/jobs"\n')
+    assert load(environ={}, cwd=tmp_path).spool == str(tmp_path / "~/jobs")
