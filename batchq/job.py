@@ -331,6 +331,21 @@ class Promoted(NamedTuple):
     moved: int
     next_in_ms: float | None
 
+    @property
+    def overdue(self) -> tuple[str, ...]:
+        """Up to 480 jobs whose deadline has passed, for `Store.expire`."""
+        # Not a field, because callers unpack this tuple.
+        return getattr(self, "_overdue", ())
+
+    def with_overdue(self, ids: tuple[str, ...]) -> Promoted:
+        promoted = _PromotedWithOverdue(*self)
+        promoted._overdue = ids
+        return promoted
+
+
+class _PromotedWithOverdue(Promoted):
+    _overdue: tuple[str, ...]
+
 
 class Leases(NamedTuple):
     """The workers of a queue with the ends of their leases (store's ms; 0: sealed), and the store's now."""
@@ -368,7 +383,7 @@ class Job:
     forgiven: int = 0
     crashes: int = 0
     lost: int = 0
-    #: Why it is dead: max_attempts, crashed, timed_out, poison, no_handler, or a handler's own `buried`.
+    #: Why it is dead: max_attempts, crashed, timed_out, poison, no_handler, expired, or a handler's own `buried`.
     reason: str = ""
     #: The last errors, newest first: kind, error, attempt, at_ms, and where there is one worker and trace.
     errors: tuple[dict[str, Any], ...] = ()
@@ -390,6 +405,11 @@ class Job:
     typed: tuple[int | str, ...] = ()
     #: Whether the result was converted to JSON from its annotated type.
     typed_result: bool = False
+    #: Its unique key, or "". A key that is derived from the arguments, long or not plain text is shown as a digest.
+    unique: str = ""
+    unique_until: str = "end"
+    #: The job does not start at or after this time.
+    deadline_ms: int | None = None
 
     @property
     def attempt(self) -> int:
@@ -415,6 +435,10 @@ class Job:
             out["typed"] = list(self.typed)
         if self.batch:
             out["batch"] = self.batch
+        if self.unique:
+            out |= {"unique": self.unique, "unique_until": self.unique_until}
+        if self.deadline_ms is not None:
+            out["deadline_ms"] = self.deadline_ms
         if self.state is State.DELAYED:
             out["fire_ms"] = self.since_ms
         for name in ("forgiven", "crashes", "lost"):

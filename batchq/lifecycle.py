@@ -27,7 +27,7 @@ class Word(StrEnum):
     """What a store answers for one job or one call. A refusal is a word, not an exception: it is expected."""
 
     OK = "ok"
-    #: enqueue: the id stands in the queue already, or is still remembered. Nothing was changed.
+    #: enqueue: the id stands in the queue already, or is still remembered, or the job's unique key is taken.
     KNOWN = "known"
     #: enqueue: this call (lane, n) was done before. Nothing was written.
     AGAIN = "again"
@@ -45,6 +45,8 @@ class Word(StrEnum):
     FINISHED = "finished"
     #: requeue: the job is not in a state that can be requeued.
     REFUSED = "refused"
+    #: requeue: another job holds this job's unique key.
+    DUPLICATE = "duplicate"
     #: no such job, or no such worker on that queue.
     UNKNOWN = "unknown"
     #: the worker was declared gone. It must take a new id.
@@ -92,6 +94,7 @@ MOVES: tuple[Move, ...] = (
     Move("snooze", (_A,), (_D, _G), "not now: delayed, and the attempt is forgiven"),
     Move("release", (_A,), (_P, _G), "given back to the head of its priority; the attempt is forgiven"),
     Move("promote", (_D,), (_P,), "due jobs, in score order, to their priority's place"),
+    Move("expire", (_P, _D), (_X,), "a waiting job whose deadline has passed is dead"),
     Move("seal", (), (), "a worker is declared gone for good; answers what it held"),
     Move("reap", (_A,), (_D, _X, _G), "what a lost worker held is delayed, no attempt spent; its lease entry goes"),
     Move("cancel", (_P, _D, _A), (_G, _A), "ends a waiting job; marks an active one"),

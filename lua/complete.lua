@@ -61,6 +61,7 @@ for _, n in ipairs(current) do
 end
 if us == 0 then us = clock() end
 if #gone > 0 then forget(rows, attempts, notes, priority, given, gone, us) end
+--+ unindex(kept_ids)
 add(meta, 'completed', #taken)
 if nonzero(batched) then
   local k = {

@@ -23,7 +23,8 @@
 --       2 remember     ms that a given id is known after the job's end
 --       3 batch_keep   ms that a batch is known after its end
 --
--- Returns ok, how many moved, the next fire-time in ms or '', the server's now in us
+-- Returns ok, how many moved, the next fire-time in ms or '', the server's now in us, ids for expire
+--+ key deadlines
 --! include clock
 --! include whole
 --! include hint
@@ -59,4 +60,6 @@ local moved = promote(delayed, pending, prioritized, priority, meta, us, tonumbe
 -- Also mends a hint that was lost with the worker that took it.
 if anything_ready(pending, prioritized) then hint(wake, 1) end
 local first = earliest(delayed)
-return {'ok', moved, first and whole(math.max(0, math.min(LATEST_MS, math.floor(tonumber(first) / 4096)))) or '', whole(us)}
+local overdue
+--+ overdue = redis.call('ZRANGEBYSCORE', DEADLINES_KEY, '-inf', whole(due_ms(us)), 'LIMIT', 0, 480)
+return {'ok', moved, first and whole(math.max(0, math.min(LATEST_MS, math.floor(tonumber(first) / 4096)))) or '', whole(us), overdue}

@@ -17,7 +17,7 @@
 --      15 given        ZSET    ids given by callers -> their end
 -- ARGV  1.. id
 --
--- Returns a word a job: ok | refused | unknown
+-- Returns a word a job: ok | refused | unknown | {id of the job that holds its unique key}
 --! include clock
 --! include whole
 --! include hint
@@ -25,6 +25,7 @@
 --! include ready
 --! include ends
 --! include batch
+--+ include policy
 local rows, attempts, notes, priority, pending, prioritized = unpack(KEYS, 1, 6)
 local dead, completed, results, meta, wake = unpack(KEYS, 7, 11)
 
@@ -34,8 +35,12 @@ local now = due_ms(us)
 local words, back, died, done, lost = {}, {}, {}, {}, {}
 local stored = {rows = rows, notes = notes}
 for n, id in ipairs(ARGV) do
-  local was_dead = redis.call('ZREM', dead, id) == 1
-  if not was_dead and redis.call('ZREM', completed, id) == 0 then
+  local holder
+  --+ holder = revive(id, now)
+  local was_dead = not holder and redis.call('ZREM', dead, id) == 1
+  if holder then
+    words[n] = {holder}
+  elseif not was_dead and redis.call('ZREM', completed, id) == 0 then
     words[n] = redis.call('HEXISTS', rows, id) == 1 and 'refused' or 'unknown'
   elseif redis.call('HEXISTS', rows, id) == 0 then
     -- A dead one whose row is gone (eviction, a hand at work): there is nothing to run.

@@ -94,7 +94,7 @@ class Verdict(Enum):
 
 
 def verdict_of(outcome: object) -> Verdict:
-    if isinstance(outcome, Completed | Buried):
+    if isinstance(outcome, Completed) or (isinstance(outcome, Buried) and outcome.reason != "expired"):
         return Verdict.GOOD
     if isinstance(outcome, Retried) and outcome.cause in ("failed", "timed_out"):
         return Verdict.BAD

@@ -181,6 +181,8 @@ class Store(ABC):
         More than MAX_JOBS jobs, or MAX_BYTES of rows, do not fit one mark: ValueError where a mark is given.
         With `max_pending` QueueFull is raised, nothing changed and the mark not set, where more would be pending then;
         a step that alone is larger is taken by an empty queue. ConfigError for a batch that takes no more jobs.
+
+        A job whose unique key is taken is KNOWN, and `policy.holders_of` finds the holder's id in the result.
         """
 
     def send_ahead(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None) -> Sent[list[Word]] | None:
@@ -275,6 +277,13 @@ class Store(ABC):
         Also forgets given ids whose time is over."""
 
     @abstractmethod
+    def expire(self, queue: str, ids: Sequence[str]) -> list[Word]:
+        """pending, delayed -> dead with the reason `expired`, if the deadline has passed. OK or REFUSED for each job.
+
+        Active jobs are refused, and on Redis some that are deep in a long backlog. `promote` reports them again later.
+        """
+
+    @abstractmethod
     def seal(self, queue: str, worker: str, expected_ms: int | None = None) -> Sealed:
         """The worker is gone for good: renew, claim and register answer SEALED from now on. Answers its claims.
 
@@ -299,7 +308,7 @@ class Store(ABC):
     @abstractmethod
     def requeue(self, queue: str, ids: Sequence[str]) -> list[Word]:
         """dead, or completed and kept -> pending, at the tail. forgiven = attempts, crashes = lost = 0. OK, REFUSED
-        (another state), UNKNOWN."""
+        (another state), UNKNOWN, DUPLICATE (see `policy.holders_of`). Lifts the job's deadline."""
 
     @abstractmethod
     def purge(self, queue: str, state: State, ids: Sequence[str]) -> int:

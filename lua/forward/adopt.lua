@@ -30,6 +30,7 @@
 --! include note
 --! include ready
 --! include delay
+--+ include policy
 local rows, attempts, notes, pending, prioritized, delayed, priority, given = unpack(KEYS, 1, 8)
 local mark, meta, wake, timer = unpack(KEYS, 9, 12)
 local id = ARGV[3]
@@ -64,6 +65,7 @@ else
   delay(delayed, id, math.min(fire_ms(us, tonumber(ARGV[6])), LATEST_MS))
   if earliest(delayed) ~= before then hint(timer, 1) end
 end
+--+ index_adopted(id, due_ms(us))
 add(meta, 'enqueued', 1)
 add(meta, 'forwarded', 1)
 return {'ok'}

@@ -36,6 +36,7 @@ end
 
 -- Those that went to the morgue in one call.
 local function all_dead(k, ids, us)
+  --+ unindex(ids)
   if #ids > 0 and any_batched(k.meta) then in_batches(k, ids, false, 'dead', false, us) end
 end
 

@@ -12,7 +12,7 @@ from batchq.core.gates import Verdict, verdict_of
 from batchq.core.store import Limits
 from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Lost, Outcome, Released, Retried, Snoozed
 from batchq.lifecycle import Word
-from batchq.spool.engine import batches, limiter
+from batchq.spool.engine import batches, limiter, policy
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.limiter_storage import LimiterStorage
 from batchq.spool.engine.rows import JobRecord, StateChanges, held, lease_of, note, remember, remove
@@ -95,6 +95,7 @@ def _all_went_well(tx: QueueTransaction, worker: str, outcomes: Sequence[Outcome
         return False
     tx.db.execute(_ALL_GONE, (tx.queue, worker))
     limiter.gone(tx, tokens)
+    policy.unindex(tx, tokens)
     tx.n["completed"] += len(rows)
     tx.n["n_active"] -= len(rows)
     return True

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from batchq.core.store import MAX_BYTES, MAX_JOBS, Limits
 from batchq.job import Claim, Claims, Promoted
 from batchq.lifecycle import Word
-from batchq.spool.engine import batches, damage, gates
+from batchq.spool.engine import batches, damage, gates, policy
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.rows import delete, earliest, held, lease_of
 from batchq.spool.engine.schema import sql
@@ -44,6 +44,7 @@ _STIRS = sql(
     "SELECT n_pending,paused,"
     "(SELECT at FROM job WHERE state=1 AND queue=?1 ORDER BY at,place LIMIT 1),"
     f"EXISTS(SELECT 1 FROM job WHERE state=1 AND queue=?1 AND at>={damage.MAX_NUMBER}),"
+    "EXISTS(SELECT 1 FROM deadline WHERE queue=?1 AND at<=?2),"
     "EXISTS(SELECT 1 FROM gone WHERE queue=?1 AND until<=?2),"
     "EXISTS(SELECT 1 FROM job WHERE state=4 AND queue=?1 AND at<=?2),"
     "EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND ended<=?3),"
@@ -170,7 +171,7 @@ def promote(tx: QueueTransaction, limit: int, limits: Limits) -> Promoted:
     batches.forget(tx, limits.batch_keep_ms)
     tx.ready |= tx.n["n_pending"] > 0
     fire = earliest(tx)
-    return Promoted(moved, None if fire is None else fire - tx.now_us / 1000)
+    return Promoted(moved, None if fire is None else fire - tx.now_us / 1000).with_overdue(policy.overdue(tx))
 
 
 def _expire(tx: QueueTransaction) -> None:

@@ -5,11 +5,12 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
+from batchq.core.policy import PREFIX
 from batchq.core.store import Limits
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Mark, NewJob, stamp_row
 from batchq.lifecycle import Word
-from batchq.spool.engine import batches
+from batchq.spool.engine import batches, policy
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.rows import earliest
 from batchq.spool.engine.schema import sql
@@ -33,9 +34,15 @@ def enqueue(
 ) -> list[Word]:
     """Raises ConfigError for a fire-time beyond the last one and for a batch that takes no jobs, and QueueFull. The
     transaction is to be given up then."""
-    fires = [_fire_of(job, tx.now_us) for job in jobs]
     if mark is not None and not set_mark(tx, mark, limits.mark_ttl_ms):
         return [Word.AGAIN] * len(jobs)
+    if any(job.row.startswith(PREFIX) for job in jobs):
+        return policy.enqueue(tx, jobs, lambda kept: _insert(tx, kept, max_pending))
+    return _insert(tx, jobs, max_pending)
+
+
+def _insert(tx: QueueTransaction, jobs: Sequence[NewJob], max_pending: int) -> list[Word]:
+    fires = [_fire_of(job, tx.now_us) for job in jobs]
     queue, now, place = tx.queue, tx.now, tx.n["tail"]
     first_fire = 0
     before = None

@@ -1,14 +1,15 @@
-"""Administrative operations: cancel, requeue, purge, pause and resume."""
+"""Administrative operations: cancel, expire, requeue, purge, pause and resume."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
+from batchq.core.policy import RECHECK_MS, PolicyRow, Results, expired_error
 from batchq.core.store import Limits
 from batchq.lifecycle import State, Word
-from batchq.spool.engine import batches
+from batchq.spool.engine import batches, limiter, policy
 from batchq.spool.engine.database import QueueTransaction
-from batchq.spool.engine.rows import COLUMNS, JobRecord, StateChanges, note, remove
+from batchq.spool.engine.rows import COLUMNS, JobRecord, StateChanges, note, remove, row_of
 from batchq.spool.engine.schema import COUNTS, STATE_OF, sql
 
 _FIND = sql(f"SELECT state,{COLUMNS} FROM job WHERE queue=? AND id=?")
@@ -46,9 +47,37 @@ def _cancel(tx: QueueTransaction, job_id: str, limits: Limits) -> Word:
             return Word.FINISHED
 
 
+def expire(tx: QueueTransaction, ids: Sequence[str]) -> list[Word]:
+    changes, error = StateChanges(tx), expired_error(tx.now)
+    died: set[str] = set()
+    words = [Word.REFUSED] * len(ids)
+    for position, job_id in enumerate(ids):
+        found = _find(tx, job_id)
+        if found is None or found[0] in (State.DEAD, State.COMPLETED) or job_id in died:
+            policy.set_deadline(tx, job_id, None)
+            continue
+        state, record = found
+        row = PolicyRow.parse(row_of(tx, record))
+        if row is None or not row.is_overdue(tx.now):
+            policy.set_deadline(tx, job_id, None if row is None else row.deadline_ms)
+        elif state is State.ACTIVE:
+            policy.set_deadline(tx, job_id, tx.now + RECHECK_MS)
+        else:
+            tx.n[COUNTS[state]] -= 1
+            changes.dead(record, note(tx, record, error=error, reason="expired"))
+            batches.count(tx, record.batch, "", "dead")
+            died.add(job_id)
+            words[position] = Word.OK
+    changes.write()
+    limiter.gone(tx, died)
+    batches.write(tx)
+    return words
+
+
 def requeue(tx: QueueTransaction, ids: Sequence[str]) -> list[Word]:
     changes = StateChanges(tx)
-    words: list[Word] = []
+    words = Results()
+    taken: dict[str, str] = {}
     seen: set[int] = set()
     for job_id in ids:
         found = _find(tx, job_id)
@@ -58,6 +87,10 @@ def requeue(tx: QueueTransaction, ids: Sequence[str]) -> list[Word]:
         state, record = found
         if state not in (State.DEAD, State.COMPLETED) or record.seq in seen:
             words.append(Word.REFUSED)
+            continue
+        if holder := policy.revive(tx, job_id, record.seq, row_of(tx, record), taken, claimed=bool(record.attempts)):
+            words.append(Word.DUPLICATE)
+            words.holders[job_id] = holder
             continue
         seen.add(record.seq)
         # The token keeps counting; what was spent is forgiven, what went wrong can still be read.

@@ -6,6 +6,7 @@ import sqlite3
 from typing import Any, NoReturn
 
 from batchq.core.payload import is_typed_result
+from batchq.core.policy import job_fields
 from batchq.errors import ConfigError
 from batchq.job import Job, Page, QueueStats
 from batchq.lifecycle import TOTALS, State
@@ -141,7 +142,7 @@ def _job(queue: str, columns: tuple[Any, ...]) -> Job:
     return Job(
         id=str(job_id),
         queue=queue,
-        job=_typed(row.get("job"), str, ""),
+        **job_fields(_typed(row.get("job"), str, ""), row),
         state=STATE_OF.get(state, State.DEAD),
         attempts=attempts,
         priority=-rank,

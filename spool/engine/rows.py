@@ -8,7 +8,7 @@ from typing import Any, NamedTuple
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
 from batchq.job import ERRORS_KEPT, Claim
 from batchq.lifecycle import State
-from batchq.spool.engine import damage
+from batchq.spool.engine import damage, policy
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.limiter import gone
 from batchq.spool.engine.schema import COUNTS, STATE, sql
@@ -109,6 +109,7 @@ def delete(tx: QueueTransaction, rows: Iterable[tuple[str, int, int]]) -> None:
     if notes := [(seq,) for _, seq, noted in rows if noted]:
         tx.db.executemany(_UNNOTE, notes)
     gone(tx, (id for id, _, _ in rows))
+    policy.unindex(tx, (id for id, _, _ in rows))
 
 
 def remove(tx: QueueTransaction, records: Sequence[JobRecord], remember_ms: int) -> None:
@@ -125,6 +126,7 @@ class StateChanges:
         self._tx = tx
         self._rows: list[tuple[Any, ...]] = []
         self._first_fire: int | None = None
+        self._ended: list[str] = []
 
     def _add(self, state: State, place: int, at: int, s: JobRecord, cancel: int, noted: int) -> None:
         self._tx.n[COUNTS[state]] += 1
@@ -153,9 +155,11 @@ class StateChanges:
 
     def dead(self, record: JobRecord, noted: int) -> None:
         self._tx.n["dead"] += 1
+        self._ended.append(record.id)
         self._add(State.DEAD, record.place, self._tx.now, record, 0, noted)
 
     def completed(self, record: JobRecord, keep_ms: int, noted: int) -> None:
+        self._ended.append(record.id)
         self._add(State.COMPLETED, record.place, self._tx.now + keep_ms, record, 0, noted)
 
     def write(self) -> None:
@@ -164,3 +168,5 @@ class StateChanges:
             self._tx.timer |= before is None or self._first_fire < before
         if self._rows:
             self._tx.db.executemany(_PUT, self._rows)
+        if self._ended:
+            policy.unindex(self._tx, self._ended)

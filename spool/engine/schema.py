@@ -122,6 +122,13 @@ ADDED_TABLES: Final[dict[str, tuple[str, ...]]] = {
         """CREATE TABLE unique_key(
  queue TEXT NOT NULL, key TEXT NOT NULL, id TEXT NOT NULL,
  PRIMARY KEY(queue, key)) WITHOUT ROWID""",
+        "CREATE INDEX unique_key_id ON unique_key(queue, id)",
+    ),
+    "deadline": (
+        """CREATE TABLE deadline(
+ queue TEXT NOT NULL, id TEXT NOT NULL, at INTEGER NOT NULL,
+ PRIMARY KEY(queue, id)) WITHOUT ROWID""",
+        "CREATE INDEX deadline_at ON deadline(queue, at, id)",
     ),
 }
 

@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from batchq.core.chunks import chunked, row_size
 from batchq.core.gates import Admission, GateState
 from batchq.core.json import orjson
+from batchq.core.policy import join_results
 from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Limits, Store
 from batchq.job import (
     Claims,
@@ -63,16 +64,16 @@ class SqlStore(Store):
         self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None, *, max_pending: int = 0
     ) -> list[Word]:
         check_queue(queue)
-        words: list[Word] = []
         if not jobs:
-            return words
+            return []
+        parts = []
         self._database.check_room()
         if mark is not None and len(next(chunked(jobs, row_size))) < len(jobs):
             raise ValueError(f"{len(jobs)} jobs do not fit one mark: at most {MAX_JOBS}, and {MAX_BYTES} bytes of rows")
         for chunk in chunked(jobs, row_size, _CHUNK_JOBS, _CHUNK_BYTES):
             with self._database.write(Flush.ACCEPTED) as tx:
-                words += enqueue.enqueue(tx.queue(queue), chunk, mark, self._limits, max_pending=max_pending)
-        return words
+                parts.append(enqueue.enqueue(tx.queue(queue), chunk, mark, self._limits, max_pending=max_pending))
+        return join_results(parts)
 
     def register(self, queue: str, worker: str, lease_ms: int) -> Word:
         check_queue(queue)
@@ -131,6 +132,9 @@ class SqlStore(Store):
         self._marks_seen[queue] = seen
         if over:
             self._run(Flush.STRICT, lambda tx: claim.unmark(tx.queue(queue), over, self._limits))
+
+    def expire(self, queue: str, ids: Sequence[str]) -> list[Word]:
+        return self._run(Flush.STRICT, lambda tx: manage.expire(tx.queue(queue), ids))
 
     def seal(self, queue: str, worker: str, expected_ms: int | None = None) -> Sealed:
         return self._run(Flush.STRICT, lambda tx: lease.seal(tx.queue(queue), worker, expected_ms))

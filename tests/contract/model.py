@@ -44,6 +44,10 @@ class ModelJob:
     called: str = ""
     #: Delayed: when it is due, by the store's clock.
     fire_ms: int = 0
+    key: str = ""
+    until_start: bool = False
+    enqueued: int = 0
+    deadline: int | None = None
 
 
 @dataclass
@@ -76,6 +80,7 @@ class Model:
         self.sealed: set[str] = set()
         self.paused = False
         self.ended_given: set[str] = set()
+        self.took_key: dict[str, ModelJob] = {}
         self.marks: dict[str, int] = {}
         self.batches: dict[str, ModelBatch] = {}
         self.totals = dict.fromkeys(TOTALS, 0)
@@ -131,6 +136,42 @@ class Model:
             else:
                 self.ready(self.jobs[id])
         return words
+
+    def key_holder(self, key: str) -> ModelJob | None:
+        job = self.took_key.get(key)
+        if not key or job is None or self.jobs.get(job.id) is not job or job.state in ("dead", "completed"):
+            return None
+        return None if (job.until_start if job.token else self.is_overdue(job)) else job
+
+    def is_overdue(self, job: ModelJob) -> bool:
+        return job.deadline is not None and job.deadline <= self.now
+
+    def offer(self, id: str, key: str, until_start: bool, debounce: int, max_wait: int, ttl: int, batch: str) -> str:
+        """Enqueue one job with a policy, and return the id that its caller gets."""
+        if id in self.jobs or id in self.ended_given:
+            return id
+        job = self.key_holder(key)
+        if job is None:
+            self.enqueue([(id, 0, id[0] == "g", debounce, batch)], None, 0)
+            job = self.took_key[key] = self.jobs[id]
+            job.key, job.enqueued = key, self.now
+        elif job.token or not debounce:
+            return job.id
+        elif job.state == "delayed":
+            self.delayed.remove(job.id)
+            self.delay(job, min(debounce, job.enqueued + max_wait - self.now))
+        job.until_start, job.deadline = until_start or debounce > 0, self.now + ttl if ttl else None
+        return job.id
+
+    def expire(self, id: str) -> str:
+        job = self.jobs.get(id)
+        if job is None or job.state not in ("pending", "delayed") or not self.is_overdue(job):
+            return "refused"
+        getattr(self, job.state).remove(id)
+        job.turn, job.waits, job.called, job.unsure = 0, "", "", False
+        self._note(job, "expired")
+        self._die(job, "expired")
+        return "ok"
 
     def register(self, worker: str) -> str:
         if worker in self.sealed:
@@ -304,6 +345,9 @@ class Model:
             return "unknown"
         if job.state not in ("dead", "completed"):
             return "refused"
+        if self.key_holder(job.key):
+            return "duplicate"
+        self.took_key[job.key], job.deadline = job, None
         if job.batch:
             batch = self.batches[job.batch]
             setattr(batch, job.state, getattr(batch, job.state) - 1)

@@ -23,6 +23,7 @@ from tests.contract.at_gates import CIRCUIT, GATES, PLACE, RATE, AtGates
 from tests.contract.conftest import Ground
 from tests.contract.helpers import LEASE_MS, Q, a_job, an_error, pages
 from tests.contract.model import Model, ModelJob
+from tests.contract.policies import offer, with_policy
 
 DELAYS = st.sampled_from([15_000, 25_000, 65_000])
 STEPS = st.sampled_from([10_000, 20_000, 60_000])
@@ -135,6 +136,28 @@ class Machine(RuleBasedStateMachine):
         except ConfigError:
             words = ["over"]
         assert words == self.model.enqueue([(id, p, id[0] == "g", delay, b) for id, p, delay, b in items], mark, most)
+
+    @rule(
+        ids=MANY_IDS,
+        key=st.sampled_from(["", "k1", "k1", "k2"]),
+        until_start=st.booleans(),
+        debounce=st.sampled_from([0, 0, 25_000]),
+        ttl=st.sampled_from([0, 5_000, 35_000]),
+    )
+    def enqueue_with_policy(self, ids: list[str], key: str, until_start: bool, debounce: int, ttl: int) -> None:
+        batch = "" if self.model.batches["b1"].closed else "b1"
+        for id in ids:
+            job = a_job(id, ROWS[int(id[1:]) % len(ROWS)], given=id[0] == "g", batch=batch)
+            job = with_policy(
+                job, unique=key, until_start=until_start, debounce_ms=debounce, max_wait_ms=35_000, ttl_ms=ttl
+            )
+            assert offer(self.store, job) == self.model.offer(id, key, until_start, debounce, 35_000, ttl, batch)
+
+    @rule(more=MANY_IDS)
+    def expire(self, more: list[str]) -> None:
+        ids = [job.id for job in self.model.jobs.values() if job.deadline is not None] + more
+        assert self.store.expire(Q, ids) == [self.model.expire(id) for id in ids]
+        self.at_gates.learn()
 
     @rule(verb=st.sampled_from(["begin", "conclude"]), id=st.sampled_from(BATCHES))
     def batch(self, verb: str, id: str) -> None:
@@ -483,6 +506,8 @@ def said(errors: tuple[dict[str, Any], ...]) -> list[dict[str, Any]]:
 
 def said_of(error: str, text: str = "text") -> dict[str, Any]:
     """What there is to say of that error: some by one worker, some in one way, some of which nothing is known."""
+    if error == "expired":
+        return {"kind": "Expired", text: "The deadline passed before the job could start.", "attempt": 0}
     number = int(error[1:])
     said: dict[str, Any] = {"kind": ["OSError", "KeyError"][number % 2], text: error, "attempt": number % 5}
     if number % 3:

@@ -38,6 +38,7 @@ OTHER_FILES = {
     "state_machine",
     "gate_walks",
     "traces",
+    "unique",
     "notes",
 }
 #: Runs once, not once a store.

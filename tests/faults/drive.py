@@ -25,6 +25,7 @@ from batchq.job import (
 )
 from batchq.lifecycle import State, Word, unaccounted
 from batchq.tally import NewBatch
+from tests.contract.policies import offer, with_policy
 
 Q = "mail"
 LEASE_MS = 60_000
@@ -154,15 +155,20 @@ def drive(store: Store) -> None:
     ids = {f"i{n}" for n in range(6)}
     store.enqueue(Q, [_job(id) for id in sorted(ids)])
     _work_ahead(worker, ids)
+    for job_id in ("unique", "duplicate"):
+        assert offer(store, with_policy(_job(job_id), unique="k", debounce_ms=HOUR_MS)) == "unique"
+    offer(store, with_policy(_job("overdue", delay_ms=HOUR_MS), deadline_ms=1))
+    store.expire(Q, ["overdue"])
 
 
-#: How it ends: a, b, d, g, h and the i's are done, b's result is purged, `later` is cancelled; c, e, f wait an hour.
-COUNTS = {"pending": 0, "delayed": 3, "active": 0, "completed": 0, "dead": 0}
+#: How it ends: a, b, d, g, h and the i's are done, b's result is purged, `later` is cancelled; c, e, f and `unique`
+#: wait an hour, and `overdue` has expired.
+COUNTS = {"pending": 0, "delayed": 4, "active": 0, "completed": 0, "dead": 1}
 TOTALS = {
-    "enqueued": 15,
+    "enqueued": 17,
     "requeued": 1,
     "completed": 11,
-    "dead": 1,
+    "dead": 2,
     "cancelled": 1,
     "purged": 0,
     "dropped": 0,

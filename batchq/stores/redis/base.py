@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from batchq.core.clock import SYSTEM
+from batchq.core.policy import PREFIX
 from batchq.core.store import Ingested, Limits, OutagePolicy, Store
-from batchq.job import NewJob
+from batchq.job import Mark, NewJob
 from batchq.stores.redis.executor import Command, Executor
 from batchq.stores.redis.outage import Outage
 from batchq.stores.redis.scripts import Arg, Keys
@@ -76,6 +78,17 @@ class RedisBase(Store):
 
     def close(self) -> None:
         self._redis.close()
+
+    def _enqueue_call(
+        self, queue: str, jobs: Sequence[NewJob], max_pending: int, counted: str = ""
+    ) -> Callable[[Mark], Command]:
+        """Return a function that builds the script call for an idempotency key."""
+        argv, call = self._pack_jobs(jobs, max_pending, counted), self._redis.script_call
+        if not any(job.row.startswith(PREFIX) for job in jobs):
+            return lambda mark: call("enqueue", queue, [mark.call, *argv], mark.lane)
+        return lambda mark: call(
+            "policy/enqueue", queue, [mark.call, *argv, SYSTEM.now_us() // 1000], mark.lane, [f"{mark.lane}#duplicates"]
+        )
 
     def _pack_jobs(self, jobs: Sequence[NewJob], max_pending: int = 0, counted: str = "") -> list[Arg]:
         """Return the arguments of the enqueue script that follow the sequence number."""

@@ -9,6 +9,7 @@ from typing import Any, NamedTuple
 from batchq.core.chunks import chunked
 from batchq.core.gates import OPEN, Gate, GateState
 from batchq.core.json import orjson
+from batchq.core.policy import Results
 from batchq.core.store import MAX_JOBS
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Buried, Claim, Completed, Lost, NewJob, Outcome, Released, Retried, Snoozed
@@ -119,6 +120,13 @@ def read_enqueued(queue: str, jobs: Sequence[NewJob], answer: Reply, max_pending
 
     Raises QueueFull, or ConfigError if a job is scheduled too late or its batch accepts no jobs.
     """
+    if isinstance(duplicates := answer[-1], list):
+        holders = {
+            jobs[place - 1].id: text(holder)
+            for place, holder in zip(duplicates[::2], duplicates[1::2], strict=True)
+            if place <= len(jobs)
+        }
+        return Results(read_enqueued(queue, jobs, answer[:-1] + duplicates[::2]), holders)
     if answer[0] == b"again":
         return [Word.AGAIN] * len(jobs)
     if answer[0] == b"late":
@@ -136,6 +144,13 @@ def read_enqueued(queue: str, jobs: Sequence[NewJob], answer: Reply, max_pending
     for place in answer[1:]:
         words[place - 1] = Word.KNOWN
     return words
+
+
+def read_requeued(ids: Sequence[str], reply: Reply) -> list[Word]:
+    return Results(
+        [Word.DUPLICATE if isinstance(word, list) else WORDS[word] for word in reply],
+        {job_id: text(word[0]) for job_id, word in zip(ids, reply, strict=True) if isinstance(word, list)},
+    )
 
 
 def script_name(name: str, outcomes: Sequence[Any], *, gates: bool) -> str:
@@ -178,7 +193,14 @@ def read_row(stored: bytes) -> dict[str, Any]:
     row: dict[str, Any] = {"job": "?", "t": 0}
     found = json_or_none(stored)
     if isinstance(found, dict):
-        for name, kind in (("job", str), ("args", list), ("kwargs", dict), ("metadata", dict), ("typed", list)):
+        for name, kind in (
+            ("job", str),
+            ("args", list),
+            ("kwargs", dict),
+            ("policy", dict),
+            ("metadata", dict),
+            ("typed", list),
+        ):
             if isinstance(found.get(name), kind):
                 row[name] = found[name]
         for name in ("t", "at", "max", "timeout", "keep"):

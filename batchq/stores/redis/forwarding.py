@@ -88,12 +88,7 @@ class RedisForwarding(RedisBase):
     ) -> list[list[Word] | QueueFull | ConfigError]:
         """Forward calls in one round trip."""
         packed = [
-            (
-                queue,
-                self._redis.script_call(
-                    "enqueue", queue, [mark.call, *self._pack_jobs(jobs, max_pending(queue), "forwarded")], mark.lane
-                ),
-            )
+            (queue, self._enqueue_call(queue, jobs, max_pending(queue), "forwarded")(mark))
             for queue, jobs, mark in calls
         ]
         announced = {queue: command for queue, _ in packed if (command := self._announcement(queue)) is not None}

@@ -7,6 +7,7 @@ from typing import Any
 
 from batchq.core.gates import GateState
 from batchq.core.payload import is_typed_result
+from batchq.core.policy import job_fields
 from batchq.errors import ConfigError, StoreCorrupt
 from batchq.job import Job, Leases, Page, QueueStats
 from batchq.lifecycle import TOTALS, State
@@ -107,7 +108,7 @@ class RedisReads(RedisBase):
                 Job(
                     id=job_id,
                     queue=queue,
-                    job=row["job"],
+                    **job_fields(row["job"], row),
                     state=found,
                     attempts=codec.integer(attempts[i]),
                     priority=codec.integer(priority[i]),

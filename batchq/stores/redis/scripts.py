@@ -23,6 +23,8 @@ Arg = str | bytes | int
 _CALLS_KEPT = 1024
 
 _INCLUDE = re.compile(r"^ *--! include (\w+)\n", re.MULTILINE)
+#: Embeds a whole script, usually as the body of a function. The outer script declares the same keys first.
+_SCRIPT = re.compile(r"^ *--! script (\w+)\n", re.MULTILINE)
 _KEY = re.compile(r"^--\s+(?:KEYS\s+)?(\d+)\s+(\w+)\s+(LIST|SET|ZSET|HASH|STRING)\b", re.MULTILINE)
 _REST = re.compile(r"^--\s+(?:KEYS\s+)?(\d+)\.\.\s+(\w+)\s+(?:LIST|SET|ZSET|HASH|STRING)\b", re.MULTILINE)
 
@@ -48,6 +50,8 @@ QUEUE_KEYS = {
     **dict.fromkeys(("batched", "batches", "gates", "passes", "traces"), "HASH"),
     **dict.fromkeys(("mark", "version"), "STRING"),
     "active": "SET",
+    "unique": "HASH",
+    "deadlines": "ZSET",
 }
 
 
@@ -116,14 +120,14 @@ def expand(name: str, replaced: Mapping[str, str] | None = None) -> str:
     def include(match: re.Match[str]) -> str:
         return (replaced or {}).get(match[1]) or _read(f"include/{match[1]}")
 
-    return _INCLUDE.sub(include, _read(name))
+    return _INCLUDE.sub(include, _SCRIPT.sub(lambda match: _read(match[1]), _read(name)))
 
 
 #: The moves out of active as the holders of places at gates make them: how many arguments a job has, behind the first;
 #: and what the end says about the other side.
 _GATED = {
     "complete": (3, "'good'"),
-    "bury": (4, "'good'"),
+    "bury": (4, "argv[i + 2] == 'expired' and 'none' or 'good'"),
     "retry": (7, "(argv[i + 4] == 'failed' or argv[i + 4] == 'timed_out') and 'bad' or 'none'"),
     "snooze": (3, "'none'"),
     "release": (3, "'none'"),

@@ -8,8 +8,10 @@ from contextlib import suppress
 from typing import Any, ClassVar
 
 from batchq.core.chunks import chunked, row_size
+from batchq.core.clock import SYSTEM
 from batchq.core.gates import Admission
 from batchq.core.json import orjson
+from batchq.core.policy import RECHECK_MS, expired_error, join_results
 from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Traits, Waiter
 from batchq.errors import InternalError, StoreError, StoreFull
 from batchq.job import (
@@ -58,10 +60,7 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
         chunks = list(chunked(jobs, row_size))
         if mark is not None and len(chunks) > 1:
             raise ValueError(f"{len(jobs)} jobs do not fit one mark: at most {MAX_JOBS}, and {MAX_BYTES} bytes of rows")
-        words: list[Word] = []
-        for chunk in chunks:
-            words += self._enqueue(queue, chunk, mark, max_pending)
-        return words
+        return join_results([self._enqueue(queue, chunk, mark, max_pending) for chunk in chunks])
 
     def _enqueue(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None, max_pending: int) -> list[Word]:
         announce = self._announcement(queue)
@@ -74,10 +73,6 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
         if announced:
             self._announced[queue] = time.monotonic()
         return words
-
-    def _enqueue_call(self, queue: str, jobs: Sequence[NewJob], max_pending: int) -> Callable[[Mark], Command]:
-        argv = self._pack_jobs(jobs, max_pending)
-        return lambda mark: self._redis.script_call("enqueue", queue, [mark.call, *argv], mark.lane)
 
     def send_ahead(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None) -> SentAhead[list[Word]] | None:
         if self._announcement(queue):
@@ -183,8 +178,17 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
 
     def promote(self, queue: str, limit: int = PROMOTE_LIMIT) -> Promoted:
         argv = [limit, self._limits.remember_ms, self._limits.batch_keep_ms]
-        _, moved, first, now = self._redis.run_script("promote", queue, argv)
-        return Promoted(int(moved), int(first) - int(now) / 1000 if first else None)
+        _, moved, first, now, overdue = self._redis.run_script("promote", queue, argv)
+        promoted = Promoted(int(moved), int(first) - int(now) / 1000 if first else None)
+        return promoted.with_overdue(tuple(map(codec.text, overdue)))
+
+    def expire(self, queue: str, ids: Sequence[str]) -> list[Word]:
+        argv = (expired_error(SYSTEM.now_us() // 1000), RECHECK_MS, WALK)
+        return [
+            word
+            for part in chunked(ids, len)
+            for word in codec.read_words(self._redis.run_script("expire", queue, [*argv, *part]))
+        ]
 
     def seal(self, queue: str, worker: str, expected_ms: int | None = None) -> Sealed:
         expected: Arg = "" if expected_ms is None else expected_ms
@@ -247,11 +251,9 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
         ]
 
     def requeue(self, queue: str, ids: Sequence[str]) -> list[Word]:
-        return [
-            word
-            for part in chunked(ids, len)
-            for word in codec.read_words(self._redis.run_script("requeue", queue, part))
-        ]
+        return join_results(
+            [codec.read_requeued(part, self._redis.run_script("requeue", queue, part)) for part in chunked(ids, len)]
+        )
 
     def purge(self, queue: str, state: State, ids: Sequence[str]) -> int:
         if state not in (State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD):

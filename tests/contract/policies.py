@@ -1,0 +1,23 @@
+"""Helpers for jobs with a unique key or a deadline."""
+
+from batchq.core.policy import Policy, holders_of
+from batchq.spool.engine.store import SqlStore
+from tests.contract.helpers import Q
+
+
+def with_policy(job, **options):
+    policy = Policy(**options)
+    row = job.row.replace(b'"send"', b'"send!expires"', 1) if policy.expires else job.row
+    return job._replace(row=policy.row_head("send", (), {}) + row[1:], delay_ms=policy.debounce_ms or job.delay_ms)
+
+
+def offer(store, job):
+    """Enqueue a job and return the id that its caller would get."""
+    return holders_of(store.enqueue(Q, [job])).get(job.id, job.id)
+
+
+def index_size(ground, store):
+    if isinstance(store, SqlStore):
+        return len(store._database.query("SELECT id FROM unique_key UNION ALL SELECT id FROM deadline"))
+    client, prefix = ground._servers.get(ground.kind).client, f"{ground.opened[store]}:{{{Q}}}"
+    return client.hlen(f"{prefix}:unique") + client.zcard(f"{prefix}:deadlines")
