@@ -44,6 +44,7 @@ nav:
       - Bulk import: import.md
       - Webhooks: webhooks.md
       - CPU-heavy work: cpu.md
+      - Forking: forking.md
       - Many jobs at once: concurrency.md
       - Batches and full queues: batches.md
       - Retries and backoff: retries.md

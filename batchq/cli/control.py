@@ -148,7 +148,7 @@ def reload(wait_ms: int, pid_file: str | None) -> None:
 def ping(pid_file: str | None) -> None:
     """Ask the master of this host for a sign of life; it answers also while its store is away. For health checks.
 
-    Exit code 1 if none answers.
+    Exits with 1 if no master answers, or if a worker is still booting after boot_timeout.
 
     \b
     batchq ping --pid-file /run/batchq/master.pid

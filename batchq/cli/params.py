@@ -178,6 +178,14 @@ def load(flags: dict[str, object], command: str) -> tuple[App, Settings, str]:
     Raises UsageError where none is named (`command` shows how it would be written), ConfigError, AppError.
     """
     from batchq.cli.loading import load_app
+
+    _, spec = read_settings(flags, command)
+    app = load_app(spec)
+    return app, app.configure(flags), spec
+
+
+def read_settings(flags: dict[str, object], command: str) -> tuple[Settings, str]:
+    """Return the settings that are known without importing the app, and the app's import path."""
     from batchq.core import config
 
     warn_of_password(flags.get("url"))
@@ -188,8 +196,7 @@ def load(flags: dict[str, object], command: str) -> tuple[App, Settings, str]:
         raise click.UsageError(
             f"no app given; write `{command}`, or set BATCHQ_APP, or app in [tool.batchq]", click.get_current_context()
         )
-    app = load_app(settings.app)
-    return app, app.configure(flags), settings.app
+    return settings, settings.app
 
 
 def reach(

@@ -7,16 +7,19 @@ from typing import TYPE_CHECKING, Any, Literal
 
 import click
 
-from batchq.cli.params import F, load
+from batchq.cli.params import F, read_settings
 from batchq.core.config import Settings, rules
 from batchq.core.setting_types import Count, Duration, Flag, Queues, Size
 
 if TYPE_CHECKING:
     from batchq.app import App
+    from batchq.master.application import Application
 
 #: The line of help of each setting, in the order of the help. A test compares them with the settings there are.
 HELP = {
-    "processes": "Workers: 1 to 256.  [default: one a CPU]",
+    "processes": "Number of workers, from 1 to 256.  [default: one per available CPU]",
+    "preload": "Import the app once, before forking. --no-preload imports it in each worker.  [default: yes]",
+    "boot_timeout": "Report a worker, and fail ping, if it takes longer than this to boot. 0 disables the check.",
     "concurrency": "Jobs that each worker runs at once: async handlers, and threads.",
     "threads": "Plain functions may run on threads, with --concurrency.",
     "queues": "A queue to serve, with its weight; again for more.  [default: those of the handlers, and default]",
@@ -174,20 +177,22 @@ def start(
     ).run()
 
 
-def _prepare(app: str | None, queues: tuple[str, ...], flags: dict[str, Any]) -> tuple[App, Settings, bool]:
+def _prepare(app: str | None, queues: tuple[str, ...], flags: dict[str, Any]) -> tuple[Application, Settings, bool]:
     """The app and the settings; True where this process is to check just that, for a reload."""
-    from batchq import log
+    from batchq.cli.loading import load_app
+    from batchq.master.application import prepare
     from batchq.master.handover import asked_to_check, check_identity
 
     wanted = asked_to_check()
     flags |= {"app": app, "queues": [part for given in queues for part in given.split(",")] or None}
-    loaded, settings, _ = load(flags, "batchq start module:app")
-    log.setup_all(settings.log_format, settings.log_level, explicit=settings.sources)
-    if settings.concurrency > 1:
-        # With asyncio behind it, which workers of one job at a time have no use for.
-        from batchq.worker.concurrent import check_concurrency
+    initial, spec = read_settings(flags, "batchq start module:app")
 
-        check_concurrency(loaded.registry, settings)
+    def import_app() -> App:
+        imported = load_app(spec)
+        imported.configure(flags)
+        return imported
+
+    loaded, settings = prepare(import_app, initial)
     if wanted is not None:
         check_identity(wanted, settings)
     return loaded, settings, wanted is not None

@@ -20,6 +20,7 @@ from types import MappingProxyType
 from typing import Any, Literal, NamedTuple
 from urllib.parse import unquote
 
+from batchq.core.cpus import cpus
 from batchq.core.setting_types import (
     DAY,
     HOUR,
@@ -44,11 +45,6 @@ from batchq.errors import ConfigError
 
 #: The most workers of one master, and the most jobs of one worker at once.
 MAX_PROCESSES, MAX_CONCURRENCY = 256, 1024
-
-
-def cpus() -> int:
-    """How many processors this process may use."""
-    return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def _processes() -> int:
@@ -134,6 +130,10 @@ class Settings:
     sweep_ms: int = _setting(SECOND, Duration(low=10, high=HOUR))
     #: Workers of one master; by default one a CPU.
     processes: int = _setting(_processes, Count(high=MAX_PROCESSES), flag="-n")
+    #: Import the app in the master, before forking. If false, each worker imports it.
+    preload: bool = _setting(True, Flag())
+    #: A worker that takes longer to boot is reported and fails `ping`. 0 disables the check.
+    boot_timeout_ms: int = _setting(MINUTE, Duration(low=0))
     #: Jobs that one worker runs at once: coroutines in its event loop, plain functions on threads.
     concurrency: int = _setting(1, Count(high=MAX_CONCURRENCY), flag="-c")
     #: Plain functions run on threads, without a word of their own (`@app.job(threads=True)`).

@@ -5,13 +5,12 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
-from importlib import import_module
 from typing import Any
 
 from batchq import context, log
-from batchq.backoff import DEFAULT, Called
+from batchq.backoff import DEFAULT
 from batchq.core.arity import Arity
-from batchq.core.attempt import MAX_INTEGER, Prepared, Terms, parse_row
+from batchq.core.attempt import MAX_INTEGER, Prepared, parse_row
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.config import Settings, scrub
 from batchq.core.failures import FailureLog
@@ -56,9 +55,6 @@ class Runner:
         self.caller.set_middleware(self._middleware)
         self._arities: dict[str, Arity | None] = {}
         self._integrations = Integrations(closes_connections=closes_connections)
-        if any(registry.get(name).wraps_async for name in registry.names()):
-            # Import asyncio before the fork, and only if needed: it is a tenth of a worker's memory.
-            import_module("asyncio")
 
     @property
     def is_limited(self) -> bool:
@@ -289,18 +285,6 @@ class Runner:
             worker=self.worker,
             trace=trace,
         )
-
-    def terms(self, claim: Claim) -> Terms:
-        """Return a claim's retry policy without running user code."""
-        try:
-            row = parse_row(claim)
-        except ValueError:
-            row = {}
-        name = row.get("job", "")
-        spec = self._registry.get(name) if name in self._registry else None
-        backoff = spec.backoff if spec is not None else None
-        budget = row.get("max") or (spec and spec.max_attempts) or self._settings.max_attempts
-        return Terms(budget, DEFAULT if backoff is None or isinstance(backoff, Called) else backoff)
 
     def call_hooks(self, hooks: Iterable[Callable[[], object]]) -> None:
         """Call start or stop hooks. Async hooks share the handlers' event loop."""

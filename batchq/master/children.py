@@ -16,6 +16,7 @@ from batchq.stores.recovery import Death
 from batchq.system import scoreboard
 from batchq.system.memory import hint
 from batchq.system.scoreboard import Run, Slot
+from batchq.worker.base import DESCRIPTORS_CLOSED
 
 
 @dataclass(slots=True)
@@ -45,6 +46,8 @@ class Child:
     stacks_fd: int = -1
     #: The pipe by which it is asked; -1: an older image forked it, and asked by a signal.
     asks_fd: int = -1
+    #: It is still booting after `boot_timeout`.
+    boot_overdue: bool = False
 
     def let_go(self) -> None:
         """What this process has open of it."""
@@ -75,6 +78,10 @@ class Child:
         """Whom its end concerns: the run that it was ended for, or all that were under way."""
         return tuple(run for run in self.runs() if self.culprit in (0, run.number))
 
+    def last_runs(self) -> tuple[Run, ...]:
+        """The latest run of each concurrency slot, even if its handler has returned."""
+        return tuple(run for entry in self.slot.entries() or [self.slot] if (run := entry.run()) is not None)
+
 
 @dataclass(slots=True)
 class Unreaped:
@@ -93,6 +100,8 @@ class Unreaped:
 def death_of(code: int, peak_bytes: int = 0, by_kernel: bool | None = None) -> Death:
     """Names the death of a worker for people. `by_kernel`: a SIGKILL for want of memory; None: nobody knows."""
     peak = f"; peak memory {peak_bytes >> 20} MiB" if peak_bytes else ""
+    if code == DESCRIPTORS_CLOSED:
+        return Death("crashed", f"the worker ended with exit code {code}: a job closed its file descriptors{peak}")
     if code >= 0:
         return Death("crashed", f"the worker ended with exit code {code}{peak}")
     name = signal.Signals(-code).name if -code in signal.valid_signals() else str(-code)

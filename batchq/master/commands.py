@@ -20,6 +20,8 @@ class Commanded(Protocol):
 
     def stop(self, why: str, *, at_once: bool) -> None: ...
 
+    def ping(self) -> None: ...
+
     def reload(self) -> None: ...
 
     def resize(self, want: int) -> None: ...
@@ -56,7 +58,7 @@ def answer(master: Commanded, request: dict[str, object]) -> dict[str, object]:
     """What a request asks for, and the answer. Raises BatchqError for one that is refused."""
     match request:
         case {"do": "ping"}:
-            pass
+            master.ping()
         case {"do": "status"}:
             return master.status()
         case {"do": "workers"}:

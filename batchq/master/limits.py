@@ -11,8 +11,8 @@ from collections.abc import Collection, Iterable
 from batchq import log
 from batchq.core.clock import SYSTEM, monotonic_ns
 from batchq.core.config import Settings
-from batchq.core.registry import Registry
 from batchq.master.children import Child, named, signal_group, signal_one
+from batchq.master.description import AppDescription
 from batchq.stores.recovery import Death
 from batchq.system import scoreboard
 from batchq.system.scoreboard import Entry, Run
@@ -36,12 +36,10 @@ def interrupt(child: Child) -> None:
 class Limits:
     """Those of one pool."""
 
-    def __init__(self, settings: Settings, registry: Registry) -> None:
+    def __init__(self, settings: Settings, app: AppDescription) -> None:
         self._settings = settings
         #: Some runs may have a time limit.
-        self._times_out = settings.timeout_ms is not None or any(
-            spec.timeout_ms for spec in map(registry.get, registry.names())
-        )
+        self._times_out = settings.timeout_ms is not None or any(one.timeout_ms for one in app.handlers.values())
 
     def is_pressing(self, children: Iterable[Child]) -> bool:
         """A run with a limit, or an order, is under way: the loop is to look often."""

@@ -423,13 +423,16 @@ class Maintenance:
             return next((run.started_ms for run in dead.runs if run.is_of(claim)), 0)
 
         is_lost = dead.death.cause == "lost"
-        is_anyones = dead.death.cause == "crashed" and len(dead.runs) > 1
-        text = f"worker {dead.worker} ended with its master, which was killed"
-        if is_anyones:
-            text = f"{dead.death.text}; {len(dead.runs)} jobs were under way, nobody knows whose fault it was"
         for queue in sorted({*self.all_names, *store.queues()}) if is_lost else self.all_names:
             try:
-                if is_lost or is_anyones:
+                text = f"worker {dead.worker} ended with its master, which was killed"
+                suspects = len(dead.runs) if dead.death.cause == "crashed" else 0
+                if suspects > 1 and not dead.runs[0].under_way:
+                    # All handlers had returned, so only the unacknowledged jobs count.
+                    suspects = sum(bool(began(claim)) for claim in store.seal(queue, dead.worker).claims)
+                if suspects > 1:
+                    text = f"{dead.death.text}; {suspects} jobs were under way, nobody knows whose fault it was"
+                if is_lost or suspects > 1:
                     counted += reap_left(store, queue, dead.worker, began, terms_of, max_lost, on_dead, text)
                 else:
                     counted += reap_own(store, queue, dead.worker, dead.death, began, terms_of, max_crashes, on_dead)

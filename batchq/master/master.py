@@ -19,14 +19,14 @@ from functools import partial
 from typing import TYPE_CHECKING, Literal
 
 from batchq import log
-from batchq.app import App
 from batchq.core.clock import SYSTEM
 from batchq.core.config import MAX_PROCESSES, Settings
 from batchq.core.store import OutagePolicy
 from batchq.errors import ConfigError
-from batchq.execution.runner import Runner
 from batchq.job import random_name
 from batchq.master import autoreload, commands, spawn, stacks
+from batchq.master.application import Application
+from batchq.master.booting import BootWatch
 from batchq.master.children import Child, Unreaped, death_of, signal_group, signal_one
 from batchq.master.control import ControlServer
 from batchq.master.dead_hooks import DeadHooks
@@ -38,7 +38,7 @@ from batchq.master.maintenance import TICK_S, Maintenance
 from batchq.master.orphans import clear_away
 from batchq.master.pool import Pool
 from batchq.master.reload import Reload
-from batchq.master.report import log_started, log_workers, waiting_in_spool, workers_of
+from batchq.master.report import log_started, log_unfinished, log_workers, waiting_in_spool, workers_of
 from batchq.master.signals import Signals, unblock
 from batchq.master.stalls import Stalls
 from batchq.master.stopping import Stop
@@ -79,7 +79,7 @@ class Master:
 
     def __init__(
         self,
-        app: App,
+        application: Application,
         settings: Settings,
         origin: Origin | None = None,
         *,
@@ -88,11 +88,12 @@ class Master:
         signals: Signals | None = None,
         watches_files: bool = False,
     ) -> None:
-        self._app = app
+        self._application = application
+        self._app = application.description
         self._settings = settings
         self._origin = origin
         #: (name, weight); where none is named all that the handlers name, and `default`.
-        self._queues = list(settings.queues) or [(name, 1) for name in app.registry.queues()]
+        self._queues = list(settings.queues) or [(name, 1) for name in self._app.queues]
         self._names = [name for name, _ in self._queues]
         self._burst = burst
         self._pid = os.getpid()
@@ -110,7 +111,8 @@ class Master:
         #: Where workers count for the metrics; None: nobody asked for them.
         self._meters: Meters | None = None
         self._dumps = stacks.Dumps()
-        self._limits = Limits(settings, app.registry)
+        self._limits = Limits(settings, self._app)
+        self._booting = BootWatch(self._pool, self._dumps, settings.boot_timeout_ms)
         self._is_ready = heritage is not None
         self._id = f"{platform.node()}.{boot_id()}.{self._pid}.{random_name(8)}"
         self._started_ms = SYSTEM.now_us() // 1000
@@ -134,14 +136,14 @@ class Master:
             else:
                 self._inherit(self._heritage)
             mine = True
-            self._dead_hooks = DeadHooks(self._board, wanted=bool(self._app.dead_hooks))
+            self._dead_hooks = DeadHooks(self._board, wanted=self._app.has_dead_hooks)
             if self._heritage is None:
                 self._dead_hooks.gather()
             self._store = open_store(self._settings.store_url, self._settings)
             self._store.set_outage_policy(OutagePolicy(retry=False, log=False))
             attach_inbox(self._store, self._settings)
             self._offline = make_offline(
-                self._store, self._settings, self._app.registry, self._names, self._serve_offline
+                self._store, self._settings, self._app.offline_handlers, self._names, self._serve_offline
             )
             try:
                 return self._run()
@@ -199,8 +201,6 @@ class Master:
             self._life_r, self._life_w = os.pipe()
         guarding = self._heritage.guardian_fd if self._heritage is not None else None
         self._guardian = Guardian(self._board.fd, self._me, self._selector, guarding)
-        # What the app's module used while it was loaded stays on this side of the forks.
-        self._app.close()
         self._control = self._open_control()
         self._servers = [one for one in (self._control, self._open_exporter()) if one is not None]
         verb = "started" if self._heritage is None else "took_over"
@@ -231,7 +231,7 @@ class Master:
             self._selector,
             names=self._names,
             old_names=[name for name in left.queues if name not in self._names] if left else [],
-            terms_of=Runner(self._app.registry, self._settings).terms,
+            terms_of=partial(self._app.terms, default_attempts=self._settings.max_attempts),
             master=self._id,
             tell=self._tell,
             outage_since=left.outage_since if left else None,
@@ -269,6 +269,7 @@ class Master:
         self._dead_hooks.drive(list(self._pool), quiet=self._board.quiet)
         if self._stalls.look(quiet=self._board.quiet):
             self._give_up(GAVE_UP, "the watchdog gave up")
+        self._booting.look(store_works=self._maintenance.outage_since is None and not self._maintenance.broken)
         self._reload.drive()
         while self._pool.is_short and self._spawn():
             pass
@@ -342,6 +343,9 @@ class Master:
         if at_once:
             self._stop.at_once()
 
+    def ping(self) -> None:
+        self._booting.check()
+
     def reload(self) -> None:
         """Asks for a reload: it begins when none is under way."""
         if not self.is_stopping:
@@ -398,7 +402,7 @@ class Master:
         s = self._settings
         if s.metrics_port is None:
             return None
-        self._meters = Meters(self._names, self._app.registry.names(), scoreboard.MOST)
+        self._meters = Meters(self._names, tuple(self._app.handlers), scoreboard.MOST)
         try:
             address = (s.metrics_host, s.metrics_port)
             spooled = partial(waiting_in_spool, s)
@@ -453,7 +457,7 @@ class Master:
         slot.meter = self._meters.of(place) if self._meters is not None else None
         self._store.before_fork()
         try:
-            pid, stacks_fd, asks_fd = spawn.fork(self._app, self._settings, self._queues, slot, self._let_go)
+            pid, stacks_fd, asks_fd = spawn.fork(self._application, self._settings, self._queues, slot, self._let_go)
         except OSError as error:
             # No memory, or too many processes or files: those that there are work on.
             log.event("error", "fork_failed", error=str(error), workers=len(self._pool))
@@ -536,7 +540,7 @@ class Master:
         )
 
         self._store.before_fork()
-        return spawn.fork_pool(self._let_go, lambda: Master(self._app, settings).run())
+        return spawn.fork_pool(self._let_go, lambda: Master(self._application, settings).run())
 
     # -- the next image
 
@@ -613,7 +617,10 @@ class Master:
             if self._pool.children:
                 time.sleep(0.005)
         self._maintenance.reap_soon(last=True)
-        self._say_what_is_left()
+        store_is_down = self._maintenance.outage_since is not None
+        log_unfinished(self._settings, len(self._dead_hooks.waiting), len(self._pool.unreaped), outage=store_is_down)
+        if self._pool.unreaped:
+            self._code = self._code or FAILED
         self._maintenance.close()
         self._guardian.close()
         for server in self._servers:
@@ -621,16 +628,3 @@ class Master:
         self._selector.close()
         for fd in (self._life_r, self._life_w):
             os.close(fd)
-
-    def _say_what_is_left(self) -> None:
-        pending_hooks, unreaped = len(self._dead_hooks.waiting), len(self._pool.unreaped)
-        next_start = "" if self._pid_file is None else ", or the next start here"
-        if pending_hooks:
-            why = (
-                "the pool has ended" if self._pid_file is None else "the pool has ended; the next start here calls them"
-            )
-            log.event("warning", "hooks_not_called", hook="on_dead", jobs=pending_hooks, why=why)
-        if unreaped:
-            why = "the store is away" if self._maintenance.outage_since is not None else "the store does not do it"
-            log.event("error", "not_given_back", workers=unreaped, why=f"{why}; leases will tell{next_start}")
-            self._code = self._code or FAILED

@@ -19,6 +19,8 @@ from batchq.worker.base import UNSETTLED
 MOST_YOUNG = 5
 #: The longest wait after a fork that failed.
 FORK_MOST_S = 30.0
+#: Workers that boot and then die without claiming a job are forked at most this often.
+IDLE_RESPAWN_S = 1.0
 
 
 @dataclass(slots=True)
@@ -144,16 +146,24 @@ class Pool:
                 "error", "worker_died", worker=child.slot.worker, pid=ended.pid, why=death.text, **named(child.runs())
             )
         if child.slot.worker:
-            self.unreaped.append(Unreaped(child.slot.worker, death, child.charged()))
+            runs = child.charged()
+            if not runs and death.cause == "crashed" and ended.code != UNSETTLED:
+                # A job can also kill its worker after returning. Reaping skips the runs that were acknowledged.
+                runs = child.last_runs()
+            self.unreaped.append(Unreaped(child.slot.worker, death, runs))
         return child
 
     def _count_young(self, child: Child, code: int) -> None:
         """Until it is clear that workers can't start each is tried a little later than the one before."""
-        if child.is_up or code == 0 or child.ended_by:
+        planned = child.retiring or (child.ended_by is not None and child.ended_by.cause == "stopped")
+        if child.is_up or planned:
             self.young_deaths = 0
             if self._fork_failed:
                 # There is room for another.
                 self.spawn_at = 0.0
+            killed_from_outside = code == -signal.SIGKILL and child.ended_by is None
+            if not (planned or killed_from_outside or child.slot.claimed):
+                self.spawn_at = max(self.spawn_at, child.born + IDLE_RESPAWN_S)
             return
         self.young_deaths += 1
         self.spawn_at = SYSTEM.monotonic() + min(5.0, 0.1 * 2.0 ** min(self.young_deaths, 20))

@@ -64,7 +64,8 @@ class Reload:
                 self.give_up()
             return
         # New workers that can't start must not keep out the code that mends them.
-        if not self.wanted or (self.is_replacing and not self._pool.young_deaths):
+        stuck = self._pool.young_deaths or any(child.boot_overdue and not child.old for child in self._pool)
+        if not self.wanted or (self.is_replacing and not stuck):
             return
         assert self._origin is not None
         self.wanted = False

@@ -9,20 +9,25 @@ from typing import Any
 
 from batchq import __version__, log
 from batchq.admin.stats import spool_stats
-from batchq.app import App
 from batchq.core.clock import monotonic_ns
 from batchq.core.config import Settings, masked
 from batchq.master.children import Child, is_stopped, named
+from batchq.master.description import AppDescription
 from batchq.system import scoreboard
 from batchq.system.scoreboard import Run
 from batchq.worker.recycle import cpu_ms, rss_bytes
 
 
 def log_started(
-    verb: str, app: App, settings: Settings, *, queues: Sequence[tuple[str, int]], processes: int, server: str
+    verb: str,
+    app: AppDescription,
+    settings: Settings,
+    *,
+    queues: Sequence[tuple[str, int]],
+    processes: int,
+    server: str,
 ) -> None:
     """What it serves, with what; and which handlers may run for ever. On a terminal a block, else one line."""
-    registry = app.registry
     limits = settings.limits()
     fallback = limits.pop("fallback")
     served = [name if weight == 1 else f"{name}:{weight}" for name, weight in queues]
@@ -39,12 +44,12 @@ def log_started(
         processes=processes,
         concurrency=many,
         queues=",".join(served),
-        handlers=len(registry),
+        handlers=len(app.handlers),
         **limits,
         fallback=fallback,
         block=[
             ("version", [f"batchq {__version__}", f"pid {os.getpid()}"]),
-            ("app", [where, f"{len(registry)} handler{'' if len(registry) == 1 else 's'}"]),
+            ("app", [where, f"{len(app.handlers)} handler{'' if len(app.handlers) == 1 else 's'}"]),
             ("store", [store, *([f"({server})"] if server else [])]),
             ("queues", served),
             ("workers", [str(processes), *([f"each with {many} jobs at once"] if many else [])]),
@@ -52,9 +57,20 @@ def log_started(
             ("fallback", ["none: the store is a spool itself" if settings.stores_in_spool else fallback]),
         ],
     )
-    unlimited = [name for name in registry.names() if not registry.get(name).timeout_ms]
+    unlimited = [name for name, handler in app.handlers.items() if not handler.timeout_ms]
     if unlimited and settings.timeout_ms is None:
         log.event("info", "no_time_limit", handlers=",".join(unlimited))
+
+
+def log_unfinished(settings: Settings, pending_hooks: int, unreaped: int, *, outage: bool) -> None:
+    """Log the `on_dead` calls and the dead workers' jobs that the master leaves behind when it exits."""
+    if pending_hooks:
+        why = "the pool has ended; the next start here calls them" if settings.pid_file else "the pool has ended"
+        log.event("warning", "hooks_not_called", hook="on_dead", jobs=pending_hooks, why=why)
+    if unreaped:
+        why = "the store is away" if outage else "the store does not do it"
+        next_start = ", or the next start here" if settings.pid_file else ""
+        log.event("error", "not_given_back", workers=unreaped, why=f"{why}; leases will tell{next_start}")
 
 
 def waiting_in_spool(settings: Settings) -> tuple[int, int, int] | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, TypeGuard
 
 from batchq.core.config import Settings, default_spool, masked
@@ -10,7 +10,6 @@ from batchq.core.store import Limits, Store
 from batchq.errors import ConfigError
 
 if TYPE_CHECKING:
-    from batchq.core.registry import Registry
     from batchq.stores.fallback.offline import Offline, Shelf
     from batchq.stores.fallback.producer import Fallback
     from batchq.stores.redis.store import RedisStore
@@ -108,14 +107,14 @@ def attach_inbox(store: Store, settings: Settings) -> None:
 
 
 def make_offline(
-    store: Store, settings: Settings, registry: Registry, queues: Sequence[str], serve: Callable[[Shelf], int]
+    store: Store, settings: Settings, handlers: Collection[str], queues: Sequence[str], serve: Callable[[Shelf], int]
 ) -> Offline | None:
     """For a master: what runs `offline=True` handlers while that store is away. None where there is no such handler,
     or no fallback."""
     if not settings.fallback or not is_redis(store):
         return None
-    if not any(registry.get(name).offline for name in registry.names()):
+    if not handlers:
         return None
     from batchq.stores.fallback.offline import Offline, Shelf
 
-    return Offline(Shelf(spool_path(settings), store, registry, queues), store, serve)
+    return Offline(Shelf(spool_path(settings), store, handlers, queues), store, serve)

@@ -27,6 +27,9 @@ class Loss(NamedTuple):
 class _Lenient(io.FileIO):
     """A descriptor to which writing never fails."""
 
+    #: Whether `close` was called on either stream.
+    close_called = False
+
     def __init__(self, fd: int) -> None:
         super().__init__(fd, "w", closefd=False)
         #: The same pipe, opened anew: others who write to it may wait.
@@ -37,6 +40,10 @@ class _Lenient(io.FileIO):
         self._regained = False
         #: What was written last is no whole line.
         self._torn = False
+
+    def close(self) -> None:
+        """Stay open, because the log and other running jobs still write here."""
+        _Lenient.close_called = True
 
     def write(self, data: object) -> int:
         """All of it, or what there is room for."""
@@ -131,3 +138,16 @@ def _writer(fd: int, before: TextIO | None) -> TextIO:
 def take_loss() -> Loss | None:
     """What the log has lost, once there is a log again."""
     return _lenient[2].take_loss() if 2 in _lenient else None
+
+
+def are_closed() -> bool:
+    """Whether `sys.stdout` or `sys.stderr` has been closed. Makes no system call."""
+    return _Lenient.close_called or getattr(sys.stdout, "closed", False) or getattr(sys.stderr, "closed", False)
+
+
+def lost_descriptors() -> bool:
+    """Whether descriptor 1 or 2 has been closed. A file that has reused its number is not inheritable."""
+    try:
+        return not (os.get_inheritable(1) and os.get_inheritable(2))
+    except OSError:
+        return True

@@ -23,7 +23,7 @@ from batchq.worker.prefetch import QueueOrder
 from batchq.worker.recycle import Recycling
 
 #: Exit codes of a worker, for its master.
-DONE, BROKEN, UNSETTLED = 0, 70, 71
+DONE, BROKEN, UNSETTLED, DESCRIPTORS_CLOSED = 0, 70, 71, 89
 
 #: The polling interval of a worker that is quiet or cannot receive notifications.
 POLL_S = 1.0
@@ -60,6 +60,8 @@ class WorkerBase:
         self._title = Title(f"worker of {app.name}")
         #: Not an Event, because a signal handler must not take a lock.
         self._stop = False
+        #: The worker is being recycled.
+        self._leaving = False
         #: True in a child process that a handler forked.
         self._is_forked = False
         os.register_at_fork(after_in_child=self._after_fork)
@@ -85,6 +87,12 @@ class WorkerBase:
         """Stop gracefully, then exit with this error."""
         self._fatal = error
         self.stop()
+
+    def _recycle(self, why: str) -> None:
+        """Start no more jobs, and exit when the running ones have finished."""
+        if not self._leaving and not self._stop:
+            self._leaving = True
+            log.event("info", "recycled", worker=self._session.id, pid=os.getpid(), why=why)
 
     def _exit_code(self, unsent: Sequence[Outcome] = ()) -> int:
         """Log the outcomes that were never recorded; those jobs will run again. Raises the fatal error, if any."""
@@ -133,10 +141,16 @@ class WorkerBase:
         for number in (signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, ORDER_SIGNAL):
             signal.signal(number, signal.SIG_DFL)
 
-    def _exit_if_forked(self) -> None:
-        """Exit a forked child that returned from the handler. It must not acknowledge or claim jobs."""
+    def _exit_if_unusable(self) -> None:
+        """After a handler returns, exit at once if this process must not use the store."""
         if self._is_forked:
             os._exit(DONE)
+        try:
+            os.get_inheritable(self._wakeup_fd)
+        except OSError:
+            # The store's descriptors may now refer to other files. The job is still on the scoreboard, so the crash
+            # counts against it and not against a later one.
+            os._exit(DESCRIPTORS_CLOSED)
 
 
 def error_of(order: int, timeout_ms: int) -> BaseException | None:

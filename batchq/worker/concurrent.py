@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import inspect
-import os
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -120,8 +119,6 @@ class ConcurrentWorker(WorkerBase):
     ) -> None:
         super().__init__(app, store, settings, slot, queues, wakeup_fd)
         self._threads_for_all = settings.threads
-        #: The worker is being recycled.
-        self._leaving = False
         self._entries = slot.widen(settings.concurrency)
         #: The free concurrency slots.
         self._free = list(range(settings.concurrency))
@@ -174,6 +171,7 @@ class ConcurrentWorker(WorkerBase):
         await _call_hooks(self._app.worker_start_hooks)
         watch.start()
         try:
+            self._recycling.booted()
             await self._drive()
             return await self._shut_down()
         finally:
@@ -327,9 +325,8 @@ class ConcurrentWorker(WorkerBase):
         if looks and (not self._free or self._slot.pool_is_quiet):
             # There may be more.
             self._should_claim = True
-        if moved and (why := self._recycling.due(self._session.claimed)) is not None and not self._claims_no_more:
-            log.event("info", "recycled", worker=self._session.id, pid=os.getpid(), why=why)
-            self._leaving = True
+        if moved and (why := self._recycling.due(self._session.claimed)) is not None:
+            self._recycle(why)
         return moved
 
     @property
@@ -431,7 +428,7 @@ class ConcurrentWorker(WorkerBase):
         if self._is_late(run.ready):
             return Released(run.ready.claim)
         outcome = await self._runner.acall(run.ready, run.enter, run.cancel_reason)
-        self._exit_if_forked()
+        self._exit_if_unusable()
         return outcome
 
     def _call_plain(self, run: _Run) -> Outcome:
@@ -444,7 +441,7 @@ class ConcurrentWorker(WorkerBase):
         if self._is_late(run.ready):
             return Released(run.ready.claim)
         outcome = self._runner.call(run.ready, run.enter)
-        self._exit_if_forked()
+        self._exit_if_unusable()
         return outcome
 
     def _is_late(self, ready: Prepared) -> bool:
@@ -463,6 +460,8 @@ class ConcurrentWorker(WorkerBase):
     def _ended(self, run: _Run, future: asyncio.Future[Outcome]) -> None:
         seen = run.entry.run()
         run.entry.end()
+        if why := self._recycling.after_job(run.request):
+            self._recycle(why)
         self._usual_ms += ((monotonic_ns() - run.started_ns) / 1e6 - self._usual_ms) / 16
         del self._runs[run.index]
         self._free.append(run.index)

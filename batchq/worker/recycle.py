@@ -1,21 +1,25 @@
-"""When a worker makes room for a new one: after so many jobs, or above so much memory. With jitter, so that a pool does
-not do it all at once.
-"""
+"""Decide when a worker must be replaced: it reached a limit, or a job left it unfit for the next one."""
 
 from __future__ import annotations
 
 import os
 import random
+import threading
 
 import psutil
 
 from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings
+from batchq.errors import ConfigError
+from batchq.system import scoreboard, streams
+from batchq.system.threads import app_threads, working_threads
 
 #: Seconds between two looks at the memory.
 LOOK_S = 0.5
-#: Limits are drawn from this part below what was set up to it.
+#: Each worker lowers its limits by up to this fraction, so that workers are not all replaced at once.
 JITTER = 0.25
+
+_STREAM_CLOSED = "a job closed standard output or standard error"
 
 
 def rss_bytes(pid: int) -> int:
@@ -35,16 +39,51 @@ def cpu_ms(pid: int) -> int:
         return 0
 
 
+def check_memory_limits(settings: Settings, base_bytes: int) -> None:
+    """Raise ConfigError if a worker of this size exceeds a limit before its first job."""
+    for name, limit in (("max_rss", settings.max_rss_bytes), ("max_rss_hard", settings.max_rss_hard_bytes)):
+        if limit is not None and limit <= base_bytes:
+            raise ConfigError(
+                f"{name} is {limit >> 20} MiB, but a worker uses at least {base_bytes >> 20} MiB before its first job. "
+                "Raise the limit."
+            )
+
+
 class Recycling:
-    """Made in the worker, after its random state was drawn."""
+    """Created in the worker, after it has reseeded `random`."""
 
     def __init__(self, settings: Settings) -> None:
+        self._settings = settings
         self._jobs = _jittered(settings.max_jobs)
         self._rss = _jittered(settings.max_rss_bytes)
         self._look_at = 0.0
+        self._background: list[threading.Thread] = []
+        self._had_streams = False
+
+    def booted(self) -> None:
+        """Record the state after the start hooks, which a replacement would also have. Raises ConfigError."""
+        self._background = app_threads()
+        self._had_streams = not (streams.are_closed() or streams.lost_descriptors())
+        soft_limit = self._settings.max_rss_bytes
+        if soft_limit or self._settings.max_rss_hard_bytes:
+            base = rss_bytes(os.getpid())
+            check_memory_limits(self._settings, base)
+            if soft_limit and self._rss:
+                # Jitter must leave room above the base size.
+                self._rss = max(self._rss, (base + soft_limit) // 2)
+
+    def after_job(self, request: int) -> str | None:
+        """Return why no other job may start here, or None. `request` is the job's interrupt request."""
+        if streams.are_closed() and self._had_streams:
+            return _STREAM_CLOSED
+        if request == scoreboard.TIMED_OUT and (names := working_threads(self._background)):
+            return f"threads are still running after a timeout: {', '.join(names)}"
+        return None
 
     def due(self, claimed: int) -> str | None:
-        """Why this worker should end between two batches, or None."""
+        """Return why the worker should exit instead of claiming again, or None."""
+        if self._had_streams and streams.lost_descriptors():
+            return _STREAM_CLOSED
         if self._jobs is not None and claimed >= self._jobs:
             return f"max_jobs: {claimed} claimed"
         if self._rss is None or SYSTEM.monotonic() < self._look_at:

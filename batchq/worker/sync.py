@@ -91,6 +91,7 @@ class Worker(WorkerBase):
             threading.Thread(target=self._watch, name="batchq-helper", daemon=True).start()
             self._runner.call_hooks(self._app.worker_start_hooks)
             try:
+                self._recycling.booted()
                 self._loop()
             except StoreUnavailable:
                 if not self._stop:
@@ -107,12 +108,12 @@ class Worker(WorkerBase):
     @property
     def _is_quiet(self) -> bool:
         """Whether the worker must not start another job."""
-        return self._stop or self._slot.pool_is_quiet
+        return self._stop or self._leaving or self._slot.pool_is_quiet
 
     def _loop(self) -> None:
         connected = self._slot.anew
         try:
-            while not self._stop:
+            while not (self._stop or self._leaving):
                 if self._slot.anew != connected:
                     connected = self._slot.anew
                     self._stop_waiting()
@@ -128,8 +129,7 @@ class Worker(WorkerBase):
                     self._pause()
                     continue
                 if busy and (why := self._recycling.due(self._session.claimed)) is not None:
-                    log.event("info", "recycled", worker=self._session.id, pid=os.getpid(), why=why)
-                    break
+                    self._recycle(why)
             self._flush()
             with self._lock:
                 self._session.resume(force=True)
@@ -457,8 +457,10 @@ class Worker(WorkerBase):
         except (JobTimeout, JobCancelled, Interrupted) as late:
             # The interrupt arrived just after the handler returned.
             outcomes = [self._runner.outcome_of(one, late) for one in group]
-        self._exit_if_forked()
+        self._exit_if_unusable()
         self._slot.end()
+        if why := self._recycling.after_job(self._request):
+            self._recycle(why)
         if self._request != scoreboard.NOTHING:
             ends = zip(group, outcomes, strict=True)
             outcomes = [self._enforce_timeout(self._request, one, outcome) for one, outcome in ends]

@@ -16,7 +16,7 @@ from contextlib import AbstractContextManager, closing
 from typing import Final
 
 from batchq.core.clock import monotonic
-from batchq.core.config import cpus
+from batchq.core.cpus import cpus
 from batchq.errors import StoreError
 from batchq.spool.disk import fs, wake
 from batchq.spool.disk.layout import Layout

@@ -12,6 +12,7 @@ import pytest
 
 from batchq import App, ConfigError
 from batchq.job import Mark, NewJob, new_id, pack_row
+from batchq.master.description import describe
 from batchq.spool import drop, inbox
 from batchq.spool.parcel import address_of
 from batchq.stores.fallback.offline import Shelf
@@ -178,7 +179,7 @@ def test_only_whole_parcels_of_this_server_and_pool_are_taken(
     app.job(name="spare", offline=True)(lambda: None)
     app.job(name="online")(lambda: None)
     path, to = tmp_path / "spool", address_of(store.destination)
-    shelf = Shelf(str(path), store, app.registry, ["default"])
+    shelf = Shelf(str(path), store, describe(app).offline_handlers, ["default"])
 
     def a_job(name: str = "spare", **row: object) -> NewJob:
         return NewJob(new_id(), pack_row(name, **row))  # type: ignore[arg-type]

@@ -47,12 +47,6 @@ def recurses():
 
 
 @app.job(max_attempts=1)
-def prints():
-    sys.stdout.close()
-    print("into nothing")
-
-
-@app.job(max_attempts=1)
 def surrogate():
     raise ValueError("\\udcff" * 10 + "x" * 100_000)
 
@@ -93,7 +87,6 @@ ENDS = {
     "interrupts": ("max_attempts", "KeyboardInterrupt", "KeyboardInterrupt"),
     "unspeakable": ("max_attempts", "Unspeakable", "__str__ raises"),
     "recurses": ("max_attempts", "RecursionError", "maximum recursion depth"),
-    "prints": ("max_attempts", "ValueError", "closed file"),
     "surrogate": ("max_attempts", "ValueError", "udcff"),
     "unpackable": ("bad_result", "TypeError", "result"),
     "leaves": ("crashed", "WorkerCrashed", "exit code 3"),

@@ -34,15 +34,15 @@ def test_coroutines_find_asyncio_imported_before_the_fork() -> None:
     code = f"""{MASTER}
 from batchq import App
 from batchq.core.config import load
-from batchq.execution.runner import Runner
+from batchq.master.application import prepare
 app = App("memory:")
 @app.job
 def plain(): ...
-Runner(app.registry, load({{}}, environ={{}}))
+prepare(lambda: app, load({{}}, environ={{}}))
 before = "asyncio" in sys.modules
 @app.job
 async def waits(): ...
-Runner(app.registry, load({{}}, environ={{}}))
+prepare(lambda: app, load({{}}, environ={{}}))
 print(before, "asyncio" in sys.modules)
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)

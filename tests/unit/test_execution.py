@@ -10,6 +10,7 @@ from batchq.errors import StoreCorrupt, StoreUnavailable
 from batchq.execution.runner import Runner
 from batchq.execution.session import Session
 from batchq.job import Buried, Claim, Completed
+from batchq.master.description import describe
 
 
 @pytest.fixture
@@ -61,7 +62,7 @@ def test_invalid_field_is_named_without_its_value(app, field):
         assert outcome.reason == "unreadable"
         assert f'field "{field}"' in orjson.loads(outcome.error)["error"]
         assert b"secret" not in outcome.error
-        assert runner.terms(claim).max_attempts == app.settings.max_attempts
+        assert describe(app).terms(claim, 7).max_attempts == 7
 
 
 def test_invalid_record_is_buried(app):

@@ -17,7 +17,6 @@ from contextlib import suppress
 from batchq import log
 from batchq.core.clock import SYSTEM, monotonic
 from batchq.core.json import orjson
-from batchq.core.registry import Registry
 from batchq.errors import SpoolError
 from batchq.spool import SpoolStore
 from batchq.spool.disk import fs
@@ -37,11 +36,12 @@ EMPTY_S, AGAIN_S = 0.2, 2.0
 class Shelf:
     """The spool beside the inbox, for jobs of one server."""
 
-    def __init__(self, spool: str, store: RedisStore, registry: Registry, queues: Iterable[str]) -> None:
+    def __init__(self, spool: str, store: RedisStore, handlers: Iterable[str], queues: Iterable[str]) -> None:
         self._inbox = Layout(fs.real_path(spool))
         self._address = address_of(store.destination)
         self.path = os.path.join(self._inbox.root, f"offline-{self._address}")
-        self._registry = registry
+        #: The names of the handlers that may run offline.
+        self._handlers = frozenset(handlers)
         self._queues = frozenset(queues)
         #: Files that are not for here.
         self._passed: set[str] = set()
@@ -99,8 +99,7 @@ class Shelf:
         return (
             not (entry.job.given or entry.maybe or entry.mark or entry.job.batch or row.get("keep"))
             and entry.queue in self._queues
-            and name in self._registry
-            and self._registry.get(name).offline
+            and name in self._handlers
         )
 
     def lock(self) -> int | None:
