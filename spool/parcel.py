@@ -204,12 +204,9 @@ def _entry(fields: Any, keys: dict[str, Key], default_id: str, taken_ms: int) ->
         fields, _DEFAULTS, now_ms=since, max_payload=sys.maxsize, keys=keys, on_unknown=unknown.append
     )
     relative = job.delay_ms > 0
-    job = job._replace(
-        id=job.id if job.given else default_id,
-        given=job.given and fields.get("given") is not False,
-        delay_ms=0,
-        fire_ms=since + job.delay_ms if relative else job.fire_ms,
-    )
+    fire = since + job.delay_ms if relative else job.fire_ms
+    given = job.given and fields.get("given") is not False
+    job = NewJob(job.id if job.given else default_id, job.row, job.priority, 0, fire, given)
     return Entry(queue, job, _mark(fields.get("mark")), bool(fields.get("maybe")), relative, since, unknown)
 
 

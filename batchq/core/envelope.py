@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from batchq.core.arity import Arity
@@ -13,7 +14,7 @@ from batchq.core.payload import pack_arguments, pack_fields, pack_parsed_argumen
 from batchq.core.registry import DEFAULT_QUEUE, NAME, JobOptions
 from batchq.core.setting_types import MAX_COUNT
 from batchq.errors import ConfigError
-from batchq.job import NewJob, new_id, pack_row
+from batchq.job import NewJob, check_id, new_id, pack_row
 
 #: A (delay_ms, fire_ms) pair that overrides the options for one job.
 When = tuple[int, int | None] | None
@@ -77,7 +78,9 @@ class JobBuilder:
             )
         options = self._options
         delay_ms, fire_ms = when or (options.delay_ms, options.fire_ms)
-        return NewJob(job_id or new_id(), row, options.priority, delay_ms, fire_ms, job_id is not None)
+        values = (job_id or new_id(), row, options.priority, delay_ms, fire_ms, job_id is not None, "")
+        # Bypassing the named tuple's constructor saves a Python call per job.
+        return tuple.__new__(NewJob, values)
 
 
 class Key(NamedTuple):
@@ -171,21 +174,24 @@ def parse_envelope(
             raise ValueError(f"at: expected an ISO 8601 time with a time zone, found {at!r:.60}") from None
     delay_ms = math.ceil(line["delay"] * 1000) if "delay" in line else line.get("delay_ms", defaults.delay_ms)
     attempts = line.get("max", line.get("max_attempts", defaults.max_attempts))
-    options = JobOptions(
-        queue=line.get("queue", defaults.queue),
-        priority=line.get("priority", defaults.priority),
-        job_id=line.get("id"),
-        max_attempts=attempts and min(attempts, MAX_COUNT),
-        timeout_ms=line.get("timeout"),
-        keep_ms=line.get("keep"),
-        delay_ms=delay_ms if at is None else 0,
-        fire_ms=at,
-    )
-    if options.delay_ms:
+    if at is not None:
+        delay_ms = 0
+    elif delay_ms:
         check_fire(now_ms + delay_ms, "delay")
-    builder = JobBuilder(name, options, None, pack_parsed_arguments)
-    job = builder.build(line.get("args", ()), line.get("kwargs", {}), options.job_id, max_payload, pack_fields(fields))
-    return options.queue or DEFAULT_QUEUE, job
+    queue, priority = line.get("queue", defaults.queue or DEFAULT_QUEUE), line.get("priority", defaults.priority)
+    build = _builder(name, queue, priority, attempts, line.get("timeout"), line.get("keep")).build
+    job_id = check_id(line["id"]) if "id" in line else None
+    args, kwargs = line.get("args", ()), line.get("kwargs", {})
+    return queue, build(args, kwargs, job_id, max_payload, pack_fields(fields), (delay_ms, at))
+
+
+@lru_cache(maxsize=64)
+def _builder(
+    name: str, queue: str, priority: int, attempts: int | None, timeout_ms: int | None, keep_ms: int | None
+) -> JobBuilder:
+    """The lines of a file mostly share their handler and options."""
+    options = JobOptions(queue, priority, None, attempts and min(attempts, MAX_COUNT), timeout_ms, keep_ms)
+    return JobBuilder(name, options, None, pack_parsed_arguments)
 
 
 def describe_unknown(key: str) -> str:

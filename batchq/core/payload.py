@@ -9,6 +9,7 @@ import enum
 import json
 import math
 import re
+from codecs import BOM_UTF8
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
@@ -165,14 +166,19 @@ def _constant(text: str) -> NoReturn:
     raise ValueError(f"{text} is no JSON")
 
 
-def parse(text: str | bytes, name: str = "JSON") -> Any:
-    """Reads JSON written by others, exactly: big integers stay integers, a key that stands twice is refused.
+_DECODER = json.JSONDecoder(object_pairs_hook=_pairs, parse_constant=_constant)
 
-    Raises ValueError that names the place (`name`, with line and column where the text is broken).
+
+def parse(text: str | bytes, name: str = "JSON") -> Any:
+    """Parse JSON from an outside source. Duplicate keys and numbers that cannot be stored exactly are refused.
+
+    Raises ValueError with `name` and, for a syntax error, the line and column.
     """
     raw = text.encode("utf-8", "surrogatepass") if isinstance(text, str) else text
+    if raw.startswith(BOM_UTF8):
+        raise ValueError(f"{name}: unexpected UTF-8 BOM (byte order mark)")
     try:
-        value = json.loads(raw.decode("utf-8"), object_pairs_hook=_pairs, parse_constant=_constant)
+        value = _DECODER.decode(raw.decode("utf-8"))
     except RecursionError:
         raise ValueError(f"{name}: nested deeper than {MAX_DEPTH} levels") from None
     except UnicodeDecodeError as error:
