@@ -90,7 +90,7 @@ class Reader:
                 compile(text, block.title, "exec")
             self._begin_pools()
         elif block.kind == "python":
-            exec(compile("\n" * block.line + text, f"line {block.line}", "exec"), self.namespace)
+            exec(compile("\n" * block.line + text, f"line {block.line}", "exec", dont_inherit=True), self.namespace)
             for name in [name for name in self.namespace if name.startswith("test_")]:
                 self.namespace.pop(name)()
         elif block.kind == "sh":
