@@ -25,8 +25,8 @@ from batchq.errors import (
     StoreUnavailable,
     StoreVersion,
 )
-from batchq.job import Claim
 from batchq.lifecycle import Word
+from batchq.master import blame
 from batchq.master.children import Child, Unreaped, is_stopped, named
 from batchq.master.dead_hooks import DeadHooks
 from batchq.master.limits import give_order
@@ -418,21 +418,11 @@ class Maintenance:
         max_lost, max_crashes = self._settings.max_lost, self._settings.max_crashes
         counted: Counter[str] = Counter()
         failed: Exception | None = None
-
-        def began(claim: Claim) -> int:
-            return next((run.started_ms for run in dead.runs if run.is_of(claim)), 0)
-
         is_lost = dead.death.cause == "lost"
         for queue in sorted({*self.all_names, *store.queues()}) if is_lost else self.all_names:
             try:
-                text = f"worker {dead.worker} ended with its master, which was killed"
-                suspects = len(dead.runs) if dead.death.cause == "crashed" else 0
-                if suspects > 1 and not dead.runs[0].under_way:
-                    # All handlers had returned, so only the unacknowledged jobs count.
-                    suspects = sum(bool(began(claim)) for claim in store.seal(queue, dead.worker).claims)
-                if suspects > 1:
-                    text = f"{dead.death.text}; {suspects} jobs were under way, nobody knows whose fault it was"
-                if is_lost or suspects > 1:
+                began, text = blame.assign(dead, partial(store.seal, queue, dead.worker), max_lost)
+                if text:
                     counted += reap_left(store, queue, dead.worker, began, terms_of, max_lost, on_dead, text)
                 else:
                     counted += reap_own(store, queue, dead.worker, dead.death, began, terms_of, max_crashes, on_dead)

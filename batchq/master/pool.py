@@ -147,7 +147,9 @@ class Pool:
             )
         if child.slot.worker:
             runs = child.charged()
-            if not runs and death.cause == "crashed" and ended.code != UNSETTLED:
+            if not runs and ended.code == UNSETTLED:
+                death = Death("stopped", death.text)
+            elif not runs and death.cause == "crashed":
                 # A job can also kill its worker after returning. Reaping skips the runs that were acknowledged.
                 runs = child.last_runs()
             self.unreaped.append(Unreaped(child.slot.worker, death, runs))

@@ -5,7 +5,7 @@ import signal
 import pytest
 
 from batchq.cli import main
-from tests.process.conftest import on_spool
+from tests.process.conftest import on_redis, on_spool
 
 both_workers = pytest.mark.parametrize("flags", [(), ("-c", "2", "--threads")], ids=["sync", "concurrent"])
 
@@ -31,8 +31,8 @@ def run(code):
 
 @app.job(timeout=0.2, max_attempts=1)
 async def overrun(code):
-    note("S")
     exec(code)
+    note("S")
     await asyncio.sleep(600)
 
 
@@ -61,6 +61,14 @@ def test_death_after_the_handler_returns_counts_as_a_crash(rig, flags):
         assert (totals["crashed"], totals["lost"]) == (2 * n, 0)
 
 
+def test_job_that_kills_workers_before_its_handler_starts_dies(rig):
+    rig.app("@app.job(limit=1, key=lambda: os._exit(9), backoff=[0])\ndef work(): pass")
+    job = rig.enqueue("work")
+    rig.run_burst("--max-lost", "2")
+    assert (rig.job(job).reason, rig.job(job).lost) == ("poison", 2)
+    assert "the handler had not started" in rig.job(job).errors[0]["error"]
+
+
 @on_spool
 @pytest.mark.smoke
 def test_prefetched_jobs_are_not_blamed_for_closed_descriptors(rig):
@@ -71,7 +79,7 @@ def test_prefetched_jobs_are_not_blamed_for_closed_descriptors(rig):
     assert "closed its file descriptors" in rig.job(jobs[20]).errors[0]["error"]
 
 
-@on_spool
+@on_redis
 @both_workers
 def test_worker_is_replaced_after_closed_streams_or_leftover_threads(rig, flags):
     rig.app(APP)
@@ -85,7 +93,10 @@ def test_worker_is_replaced_after_closed_streams_or_leftover_threads(rig, flags)
         ("run", "os.close(1)", True),
     ]:
         before = len(pool.lines("recycled"))
+        # A suspended master cannot time the job out before its code has run.
+        pool.send(signal.SIGSTOP)
         first = rig.until_started(rig.enqueue(handler, code))
+        pool.send(signal.SIGCONT)
         rig.until_counts(active=0)
         second = rig.until_started(rig.enqueue("run", "print('ok')"))
         assert (first != second, len(pool.lines("recycled")) - before) == (replaced, replaced), code
