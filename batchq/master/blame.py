@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from batchq.job import Claim, Claims
+from batchq.job import Claim, Sealed
 from batchq.master.children import Unreaped
 from batchq.stores.recovery import Began
 
@@ -17,7 +17,7 @@ class Blame(NamedTuple):
     lost: str = ""
 
 
-def assign(dead: Unreaped, seal: Callable[[], Claims], max_lost: int) -> Blame:
+def assign(dead: Unreaped, seal: Callable[[], Sealed], max_lost: int) -> Blame:
     """`seal` returns the worker's unacknowledged claims on one queue."""
 
     def began(claim: Claim) -> int:
