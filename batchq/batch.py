@@ -1,12 +1,4 @@
-"""A batch as producers meet it: jobs of one queue that are counted together, and jobs that are called when they ended.
-
-    with app.batch("nightly", on_success=publish) as batch:
-        for row in rows:
-            load.enqueue(row)
-    batch.wait()
-
-The numbers are kept by the store, in the step in which each job ends. Runs nothing and counts nothing itself.
-"""
+"""Batches: groups of jobs in one queue that the store counts together. See docs/batches.md."""
 
 from __future__ import annotations
 
@@ -30,7 +22,7 @@ from batchq.tally import BatchStats, NewBatch
 
 
 class BatchGone(BatchqError):
-    """There is no such batch: it ended longer ago than batches are kept, or never began in this store."""
+    """The batch is not in this store. Its retention time may have passed."""
 
 
 class Result(NamedTuple):
@@ -42,7 +34,7 @@ class Result(NamedTuple):
 
 
 class Batch:
-    """See the module. Made by `app.batch`; one that stands already by `app.get_batch`."""
+    """A group of jobs, from `app.batch()` or `app.get_batch()`. Jobs enqueued in its `with` block join it."""
 
     def __init__(
         self,
@@ -92,14 +84,14 @@ class Batch:
     def _note_open(self, error: BaseException) -> None:
         if self._stands:
             error.add_note(
-                f"batch {self.id}: left open: what is in it runs, and nothing is called back until it is concluded "
+                f"batch {self.id}: left open: its jobs run, but its callbacks wait until it is closed "
                 f"(app.get_batch({self.id!r}).conclude())"
             )
 
     def conclude(self) -> None:
-        """Nothing more comes from here: callbacks are due with the end of its last job, now where all have ended.
+        """Close the batch, so that its callbacks are enqueued once all its jobs have ended.
 
-        Called by the end of a `with` that raised nothing; repeating it changes nothing. Raises BatchGone.
+        A `with` block that ends without an error calls this. It is safe to repeat. Raises BatchGone.
         """
         self._begin(self.queue or DEFAULT_QUEUE)
         if self._producer.store.conclude(self._queue(), self.id) is Word.UNKNOWN:
@@ -110,7 +102,7 @@ class Batch:
         self._begin(queue)
         if queue != self.queue:
             raise ConfigError(
-                f"batch {self.id}: its jobs are in queue {self.queue}, this one is for {queue}; a batch is of one "
+                f"batch {self.id}: its jobs are in queue {self.queue}, this one is for {queue}; a batch has one "
                 f"queue: write .options(queue={self.queue!r}), or begin another batch"
             )
         return self.id
@@ -127,38 +119,36 @@ class Batch:
     # -- looking -------------------------------------------------------------------------------------------------
 
     def progress(self) -> BatchStats:
-        """Its numbers at this instant. Raises BatchGone."""
+        """Return the current counts. Raises BatchGone."""
         stats = self._producer.store.batch(self._queue(), self.id)
         if stats is None:
             raise self._gone()
         return stats
 
     def wait(self, timeout: float | timedelta | None = None) -> BatchStats:
-        """Waits until it is concluded and its last job has ended, looking ever less often, up to once a second.
+        """Wait until the batch is closed and all its jobs have ended, and return the counts.
 
-        The dead and the cancelled have ended too: look at the numbers that it answers. Raises TimeoutError after
-        `timeout` seconds (None: waits as long as it takes), BatchGone, and ConfigError inside its own `with`.
+        Dead and cancelled jobs count as ended. Raises TimeoutError after `timeout` seconds, BatchGone, or ConfigError
+        inside its own `with` block.
         """
         if self._tokens:
-            raise ConfigError(f"batch {self.id}: wait() inside its `with` would never end; call it behind")
+            raise ConfigError(f"batch {self.id}: wait() inside its `with` would never end. Call it after the block.")
         look = Look(self._producer, timeout)
         while not (stats := self.progress()).finished:
             look.again(f"batch {self.id}: not finished", f"{stats.pending} of {stats.total} jobs are pending")
         return stats
 
     def jobs(self, state: State | str | None = None) -> Listing:
-        """Its jobs that still have a row: those that are still to end, the dead and the kept. Reads the lists of its
-        queue."""
+        """Iterate over its unfinished, dead and retained jobs. This scans its queue."""
         states = COUNTED if state is None else (check_state(state),)
         return Listing(
             self._producer.store, [self._queue()], states, chosen=Selection(batch=self.id), limit=None, cursor=""
         )
 
     def results(self, timeout: float | timedelta | None = None) -> Iterator[Result]:
-        """What its completed jobs returned, one by one, in constant memory, once the batch has ended (see `wait`).
+        """Wait for the batch, then yield the results of its completed jobs, in the order in which they expire.
 
-        In the order in which they expire, which is that of their ends where all are kept equally long. The dead have
-        none: see `jobs("dead")`. Raises ResultGone at the end where some were not kept, or are past their time.
+        Raises ResultGone at the end if some results were not retained.
         """
         stats = self.wait(timeout)
         found = 0
@@ -167,12 +157,12 @@ class Batch:
             yield Result(job.id, self._producer.registry.result_of(job))
         if found < stats.completed:
             raise ResultGone(
-                f"batch {self.id}: {stats.completed - found} of {stats.completed} results are not there: past their "
-                "time, purged, or never kept; write @app.job(result=True), or .options(result=3600)"
+                f"batch {self.id}: {stats.completed - found} of {stats.completed} results are not there. They expired, "
+                "were purged or were never kept. Use @app.job(result=True), or .options(result=3600)"
             )
 
     def cancel(self) -> int:
-        """Cancels what is still to end, and answers how many jobs that were; those that run are marked."""
+        """Cancel its unfinished jobs, including running ones, and return their number."""
         store, queue, hit = self._producer.store, self._queue(), 0
         for state in (State.PENDING, State.DELAYED, State.ACTIVE):
             ids = [job.id for job in self.jobs(state)]
@@ -181,20 +171,17 @@ class Batch:
 
     def _queue(self) -> str:
         if self.queue is None:
-            raise BatchGone(
-                f"batch {self.id}: nothing was enqueued into it, and it was not concluded: it has not begun"
-            )
+            raise BatchGone(f"batch {self.id}: it has not begun. Enqueue a job in its `with` block first.")
         return self.queue
 
     def _gone(self) -> BatchGone:
         return BatchGone(
-            f"batch {self.id}: not in queue {self.queue}; it ended longer ago than batches are kept (7 days), or began "
-            "in another store"
+            f"batch {self.id}: not in queue {self.queue}. It ended more than 7 days ago, or is in another store."
         )
 
 
 def find_batch(store: Store, batch_id: str, queue: str | None) -> BatchStats | None:
-    """The batch of that id, or None. Without a queue all are asked."""
+    """Return the batch, or None. Without a queue, search all queues."""
     for name in queues_of(store, queue):
         stats = store.batch(name, batch_id)
         if stats is not None:
@@ -203,7 +190,7 @@ def find_batch(store: Store, batch_id: str, queue: str | None) -> BatchStats | N
 
 
 def list_batches(store: Store, queue: str | None, page: int = 100) -> Iterator[BatchStats]:
-    """All batches, queue by queue: those under way first, then by their end, the latest first."""
+    """Yield each queue's unfinished batches, then its finished ones, newest first."""
     for name in queues_of(store, queue):
         skip = 0
         while found := store.batches(name, skip=skip, limit=page):

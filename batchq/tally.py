@@ -1,8 +1,6 @@
-"""What stores know of a batch: a group of jobs of one queue that are counted together. Values only, no I/O.
+"""The counters of a batch, as the stores keep them.
 
-A job is in at most one batch, from its enqueue on and as long as its row stands. Each of its ends is counted in the
-step in which it happens; a requeue takes the count back. In the step in which nothing of a concluded batch is pending
-any more its callbacks are enqueued, each once for ever.
+The operation that ends or requeues a job also updates its batch, and enqueues the callbacks that become due.
 """
 
 from __future__ import annotations
@@ -73,40 +71,43 @@ class Tally:
         return b'{"t":%d,' % now + head + b',"total":%d,"completed":%d,"dead":%d,"cancelled":%d}]}' % numbers
 
 
-def callback(row: bytes, batch_id: str, name: str) -> bytes:
-    """The beginning of a callback's row, from the row of a job without arguments: its one argument is an object with
-    id, name and the counts, which the store adds."""
+def callback(row: bytes, batch_id: str, name: str, queue: str | None = None) -> bytes:
+    """Return the start of a callback's row, given a row without arguments. The store appends the counts.
+
+    With `queue`, it starts with the field `to`, and the store sends the callback through the outbox.
+    """
     about = orjson.dumps({"id": batch_id, "name": name})
-    return row[1:-1] + b',"args":[' + about[:-1]
+    to = b'"to":"%b",' % queue.encode() if queue else b""
+    return to + row[1:-1] + b',"args":[' + about[:-1]
 
 
 @dataclass(frozen=True, slots=True)
 class BatchStats:
-    """A batch at one instant."""
+    """A snapshot of a batch."""
 
     id: str
     queue: str
     name: str
-    #: Jobs that were added to it. Ids that were known already are none of them.
+    #: The number of jobs that joined it. Duplicates do not count.
     total: int
     completed: int
     dead: int
-    #: Cancelled, and purged before they had ended.
+    #: Includes unfinished jobs that were purged.
     cancelled: int
-    #: Its producer has said that no more will come.
+    #: Whether `conclude` was called.
     closed: bool
     began_ms: int
-    #: Since when nothing is pending in it; None: something is.
+    #: When its last job ended, or None while jobs remain.
     ended_ms: int | None
 
     @property
     def pending(self) -> int:
-        """Jobs that are still to end: waiting, delayed or running."""
+        """The number of pending, delayed and running jobs."""
         return self.total - self.completed - self.dead - self.cancelled
 
     @property
     def finished(self) -> bool:
-        """Closed, and nothing is pending. A requeue of one of its dead opens it once more."""
+        """Whether it is closed and all its jobs have ended. Requeueing one of them makes this false again."""
         return self.closed and self.pending == 0
 
     def as_dict(self) -> dict[str, Any]:

@@ -15,7 +15,7 @@
 --      13 batches      HASH    id -> counts, name and callbacks of a batch
 --      14 batch_ends   ZSET    batch -> its end, ms; 2^53-1: not yet
 -- ARGV  1 again        1 when this call is sent a second time
---       2.. id, token, kept: '' or '<retention ms> <result>'
+--       2.. id, token, kept: '' or '<retention ms> <result>'; with retention 0, the result is only for a workflow
 --
 -- Returns a word a job: ok | stale | settled
 --! include clock
@@ -49,7 +49,7 @@ end
 local gone, kept_ids, us = {}, {}, 0
 for _, n in ipairs(current) do
   local id, kept = ARGV[n * 3 - 1], ARGV[n * 3 + 1]
-  if kept == '' then
+  if kept == '' or string.sub(kept, 1, 2) == '0 ' then
     gone[#gone + 1] = id
   else
     if us == 0 then us = clock() end
@@ -67,6 +67,10 @@ if nonzero(batched) then
   local k = {
     rows = rows, meta = meta, pending = KEYS[10], wake = KEYS[11], batched = KEYS[12], batches = KEYS[13], batch_ends = KEYS[14],
   }
+  if keeps then
+    k.returned = {}
+    for _, n in ipairs(current) do k.returned[ARGV[n * 3 - 1]] = string.match(ARGV[n * 3 + 1], '^%d+ (.*)$') end
+  end
   in_batches(k, gone, false, 'completed', true, us)
   in_batches(k, kept_ids, false, 'completed', false, us)
 end

@@ -100,8 +100,9 @@ for batch in pairs(joins or {}) do
   local text = redis.call('HGET', batches, batch)
   local b = read_batch(text)
   if text and not b then return {'damaged', batch} end
-  if not b or (b.closed == 1 and b.ended ~= UNENDED) then return {'over', batch} end
-  joined[batch] = b
+  local is_open = b and (b.closed == 0 or b.ended == UNENDED)
+  if not is_open and string.sub(batch, 1, 9) ~= 'workflow:' then return {'over', batch} end
+  joined[batch] = b or false
 end
 
 -- apply
@@ -134,8 +135,10 @@ for batch, b in pairs(joined) do
   end
   redis.call('HSET', batched, unpack(pairs_of))
   add(meta, 'batched', #joins[batch])
-  b.total = b.total + #joins[batch]
-  save_batch(k, batch, b, us)
+  if b then
+    b.total = b.total + #joins[batch]
+    save_batch(k, batch, b, us)
+  end
 end
 if #plain > 0 then
   ready(pending, prioritized, #named > 0 and priority, meta, plain)

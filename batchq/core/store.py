@@ -13,6 +13,7 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 from batchq.core.gates import Admission, GateState
+from batchq.core.workflows import WorkflowStore
 from batchq.job import (
     Buried,
     Claims,
@@ -332,6 +333,10 @@ class Store(ABC):
         """Nothing more comes into the batch but by its own jobs. When nothing is pending in it (at once, where that is
         so already) `on_complete` is enqueued, and `on_success` where all are completed: in the same step, each once,
         as `<id>.complete` and `<id>.success` at the tail. OK, UNKNOWN. Repeating it changes nothing."""
+
+    @abstractmethod
+    def workflows(self) -> WorkflowStore:
+        """Return the outboxes and workflow records."""
 
     # -- reads ---------------------------------------------------------------------------------------------------
 

@@ -2,7 +2,23 @@
 --   <total> <completed> <dead> <cancelled> <closed 0|1> <told complete 0|1> <told success 0|1> <began ms> <ended ms>
 -- and, a line each, its name (JSON) and the beginnings of two rows: the callbacks, '' for none. `batched` says of each
 -- of their jobs which batch it is in, as long as its row stands; meta's `batched` how many those are.
--- `k` holds by name: batches, batched, batch_ends, rows, pending, meta, wake.
+-- `k` holds by name: batches, batched, batch_ends, rows, pending, meta, wake, and optionally returned (id -> result).
+--
+-- A workflow's steps are in the batch `workflow:<queue>:<id>`, which has no record. Their changes go to the outbox, as do
+-- callbacks for another queue. See batchq/core/workflows.py.
+--+ key outbox
+--+ key timer
+
+-- Appends entries to the outbox and wakes a master. A 0.1.0 process passes no outbox and skips this.
+local function to_outbox(k, entries)
+  local scored = {}
+  for i, entry in ipairs(entries) do
+    local seq = whole((advance(k.meta, 'outbox')))
+    scored[2 * i - 1], scored[2 * i] = seq, seq .. ' ' .. entry
+  end
+  --+ redis.call('ZADD', OUTBOX_KEY, unpack(scored))
+  --+ hint(TIMER_KEY, 1)
+end
 
 -- `ended` while jobs of the batch are still to end: the last of all ends.
 local UNENDED = 9007199254740991
@@ -30,6 +46,10 @@ local function call_back(k, id, head, b, us)
   if head == '' then return end
   local row = string.format('{"t":%d,%s,"total":%d,"completed":%d,"dead":%d,"cancelled":%d}]}', due_ms(us), head,
     b.total, b.completed, b.dead, b.cancelled)
+  --+ local queue, rest = string.match(row, '^{"t":%d+,"to":"([^"]+)",(.*)$')
+  --+ if queue and not string.find(k.rows, '{' .. queue .. '}:rows', 1, true) then
+  --+   return to_outbox(k, {'callback ' .. queue .. ' ' .. id .. ' {' .. rest})
+  --+ end
   if redis.call('HEXISTS', k.rows, id) == 1 then return end
   redis.call('HSET', k.rows, id, row)
   redis.call('RPUSH', k.pending, id)
@@ -67,9 +87,13 @@ end
 -- another (completed, dead, cancelled; false: pending again). `gone`: their rows go, nothing will tell of them again.
 local function in_batches(k, ids, from, to, gone, us)
   if #ids == 0 then return end
-  local counts, order, members = {}, {}, {}
+  local counts, order, members, entries = {}, {}, {}, {}
   for i, batch in ipairs(redis.call('HMGET', k.batched, unpack(ids))) do
-    if batch then
+    if batch and string.sub(batch, 1, 9) == 'workflow:' then
+      local result = k.returned and k.returned[ids[i]] or ''
+      entries[#entries + 1] = (to or 'requeued') .. ' ' .. batch .. ' ' .. ids[i] .. ' ' .. result
+      members[#members + 1] = ids[i]
+    elseif batch then
       if not counts[batch] then order[#order + 1] = batch end
       counts[batch] = (counts[batch] or 0) + 1
       members[#members + 1] = ids[i]
@@ -81,6 +105,7 @@ local function in_batches(k, ids, from, to, gone, us)
     add(k.meta, 'batched', -#members)
   end
   if not from and not to then return end
+  if #entries > 0 then to_outbox(k, entries) end
   for _, id in ipairs(order) do
     local b = read_batch(redis.call('HGET', k.batches, id))
     -- Dead jobs can outlive their batch. Jobs of a damaged batch finish without being counted.

@@ -27,6 +27,7 @@ local function fence(active, attempts, meta, again, first, step)
     --! check all
   elseif nonzero(counters[2]) then
     --! check batched batches batch_ends pending wake
+    --+ check outbox timer
   end
   if #taken > 0 then
     redis.call('SREM', active, unpack(taken))

@@ -53,7 +53,7 @@ class Acknowledgements:
 
     def dead(self, record: JobRecord, noted: int) -> None:
         """To the morgue."""
-        batches.count(self.tx, record.batch, "", "dead")
+        batches.count(self.tx, record.batch, record.id, "", "dead")
         self.changes.dead(record, noted)
 
 
@@ -130,7 +130,7 @@ def park(to: Acknowledgements, record: JobRecord, fire_ms: int) -> Word:
 
 def complete(to: Acknowledgements, record: JobRecord, outcome: Completed) -> Word:
     to.n["completed"] += 1
-    batches.count(to.tx, record.batch, "", "completed")
+    batches.count(to.tx, record.batch, record.id, "", "completed", outcome.result)
     if outcome.keep_ms <= 0:
         to.gone.append(record)
         return Word.OK
@@ -223,7 +223,7 @@ def _lose(to: Acknowledgements, record: JobRecord, outcome: Lost) -> None:
 
 def _end_cancelled(to: Acknowledgements, record: JobRecord) -> Word:
     to.n["cancelled"] += 1
-    batches.count(to.tx, record.batch, "", "cancelled")
+    batches.count(to.tx, record.batch, record.id, "", "cancelled")
     to.gone.append(record)
     return Word.CANCELLED
 

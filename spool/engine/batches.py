@@ -5,8 +5,10 @@ from __future__ import annotations
 from typing import Any
 
 from batchq.core.json import orjson
+from batchq.core.workflows import STEP_BATCH
 from batchq.errors import ConfigError
 from batchq.lifecycle import Word
+from batchq.spool.engine import workflows
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
 from batchq.tally import BatchStats, NewBatch, Tally, over, stats_of
@@ -50,17 +52,24 @@ def conclude(tx: QueueTransaction, batch_id: str) -> Word:
     return Word.OK
 
 
-def check(tx: QueueTransaction, batch_ids: set[str]) -> None:
-    """Raises ConfigError for a batch that takes no jobs."""
-    for batch_id in batch_ids:
+def join(tx: QueueTransaction, batch_ids: list[str]) -> None:
+    """Count new jobs, given the batch of each. Raises ConfigError for a batch that accepts no jobs."""
+    batch_ids = [batch_id for batch_id in batch_ids if not batch_id.startswith(STEP_BATCH)]
+    for batch_id in set(batch_ids):
         tally = _tally(tx, batch_id)
         if tally is None or tally.is_over:
             raise ConfigError(over(batch_id, tx.queue))
+    tx.batched += [(batch_id, "", "total") for batch_id in batch_ids]
+    write(tx)
 
 
-def count(tx: QueueTransaction, batch_id: str | None, before: str, after: str) -> None:
-    """Notes that a job went out of one column of its batch and into another; `write` puts it down."""
-    if batch_id is not None:
+def count(
+    tx: QueueTransaction, batch_id: str | None, job_id: str, before: str, after: str, result: bytes = b""
+) -> None:
+    """Move a job between two counters of its batch, which `write` stores. A workflow step goes to the outbox."""
+    if isinstance(batch_id, str) and batch_id.startswith(STEP_BATCH):
+        workflows.append(tx, after or "requeued", batch_id, job_id, result)
+    elif batch_id is not None:
         tx.batched.append((batch_id, before, after))
 
 
@@ -123,6 +132,12 @@ def _call_back(tx: QueueTransaction, id: str, head: bytes, tally: Tally) -> None
     """One callback, as a job like any other at the tail."""
     if not head:
         return
+    if head.startswith(b'"to":'):
+        row = orjson.loads(tally.row(head, tx.now))
+        del row["t"]
+        if (queue := row.pop("to")) != tx.queue:
+            workflows.append(tx, "callback", queue, id, orjson.dumps(row))
+            return
     tx.n["tail"] += 1
     values = (tx.queue, id, tx.n["tail"], tx.now, tally.row(head, tx.now))
     if tx.db.execute(_CALL_BACK, values).rowcount:

@@ -89,7 +89,7 @@ def bury(tx: QueueTransaction, seqs: Iterable[int]) -> None:
         tx.db.execute(_NOTE, (seq, b"\n".join(errors[:ERRORS_KEPT])))
         tx.n["n_dead"] += 1
         tx.n["dead"] += 1
-        batches.count(tx, batch, "", "dead")
+        batches.count(tx, batch, job_id, "", "dead")
         _release_permits(tx, job_id)
     batches.write(tx)
 

@@ -75,10 +75,7 @@ def _insert(tx: QueueTransaction, jobs: Sequence[NewJob], max_pending: int) -> l
         raise QueueFull(full(queue, stand, max_pending))
     joining = [job.batch for job, word in zip(jobs, words, strict=True) if job.batch and word is Word.OK]
     if joining:
-        batches.check(tx, set(joining))
-        for batch in joining:
-            batches.count(tx, batch, "", "total")
-        batches.write(tx)
+        batches.join(tx, joining)
     tx.n["enqueued"] += fresh
     tx.n["n_delayed"] += delayed
     tx.n["n_pending"] += fresh - delayed

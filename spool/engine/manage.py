@@ -41,7 +41,7 @@ def _cancel(tx: QueueTransaction, job_id: str, limits: Limits) -> Word:
             remove(tx, [record], limits.remember_ms)
             tx.n[COUNTS[state]] -= 1
             tx.n["cancelled"] += 1
-            batches.count(tx, record.batch, "", "cancelled")
+            batches.count(tx, record.batch, record.id, "", "cancelled")
             return Word.CANCELLED
         case _:
             return Word.FINISHED
@@ -65,7 +65,7 @@ def expire(tx: QueueTransaction, ids: Sequence[str]) -> list[Word]:
         else:
             tx.n[COUNTS[state]] -= 1
             changes.dead(record, note(tx, record, error=error, reason="expired"))
-            batches.count(tx, record.batch, "", "dead")
+            batches.count(tx, record.batch, record.id, "", "dead")
             died.add(job_id)
             words[position] = Word.OK
     changes.write()
@@ -97,7 +97,7 @@ def requeue(tx: QueueTransaction, ids: Sequence[str]) -> list[Word]:
         changes.pending(record._replace(forgiven=record.attempts, crashes=0, lost=0), note(tx, record))
         tx.n[COUNTS[state]] -= 1
         tx.n["requeued"] += 1
-        batches.count(tx, record.batch, state.value, "")
+        batches.count(tx, record.batch, record.id, state.value, "")
         words.append(Word.OK)
     changes.write()
     batches.write(tx)
@@ -117,7 +117,7 @@ def purge(tx: QueueTransaction, state: State, ids: Sequence[str], limits: Limits
     if state in (State.PENDING, State.DELAYED):
         tx.n["purged"] += len(found)
         for record in found.values():
-            batches.count(tx, record.batch, "", "cancelled")
+            batches.count(tx, record.batch, record.id, "", "cancelled")
         batches.write(tx)
     return len(found)
 

@@ -130,6 +130,23 @@ ADDED_TABLES: Final[dict[str, tuple[str, ...]]] = {
  PRIMARY KEY(queue, id)) WITHOUT ROWID""",
         "CREATE INDEX deadline_at ON deadline(queue, at, id)",
     ),
+    "outbox": (
+        """CREATE TABLE outbox(
+ queue TEXT NOT NULL, seq INTEGER NOT NULL, entry BLOB NOT NULL,
+ PRIMARY KEY(queue, seq)) WITHOUT ROWID""",
+    ),
+    "workflow": (
+        """CREATE TABLE workflow(
+ queue TEXT NOT NULL, id TEXT NOT NULL, due INTEGER NOT NULL,
+ PRIMARY KEY(queue, id)) WITHOUT ROWID""",
+        "CREATE INDEX workflow_due ON workflow(queue, due, id)",
+    ),
+    # This table has row ids because its values can be large: a search would otherwise read those that it passes.
+    "workflow_field": (
+        """CREATE TABLE workflow_field(
+ queue TEXT NOT NULL, id TEXT NOT NULL, name TEXT NOT NULL, value BLOB NOT NULL,
+ PRIMARY KEY(queue, id, name))""",
+    ),
 }
 
 #: Every statement that the engine sends, in the order of import. A test asks SQLite for the plan of each.

@@ -10,6 +10,7 @@ from batchq.core.gates import Admission, GateState
 from batchq.core.json import orjson
 from batchq.core.policy import join_results
 from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Limits, Store
+from batchq.core.workflows import WorkflowStore
 from batchq.job import (
     Claims,
     Exchange,
@@ -30,6 +31,7 @@ from batchq.lifecycle import State, Word
 from batchq.spool.engine import acknowledge, batches, claim, enqueue, export, gates, lease, manage, reads
 from batchq.spool.engine.database import Database, Flush, Transaction
 from batchq.spool.engine.schema import sql
+from batchq.spool.engine.workflows import SqlWorkflows
 from batchq.tally import BatchStats, NewBatch
 
 T = TypeVar("T")
@@ -165,6 +167,9 @@ class SqlStore(Store):
 
     def conclude(self, queue: str, batch_id: str) -> Word:
         return self._run(Flush.ACCEPTED, lambda tx: batches.conclude(tx.queue(queue), batch_id))
+
+    def workflows(self) -> WorkflowStore:
+        return SqlWorkflows(self._database, self._run, self.now_ms)
 
     def leaving(self, queue: str, state: State, limit: int) -> list[export.ExportedJob]:
         """The first pending or delayed jobs with all they have behind them: for moving them to another store."""

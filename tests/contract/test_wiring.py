@@ -22,7 +22,7 @@ HERE = Path(__file__).parent
 NO_MOVES = {
     "exchange",
     *("queues", "stats", "get", "jobs", "batch", "batches", "gates", "leases", "now_ms", "info"),
-    *("wake_waiter", "timer_waiter", "publish", "masters"),
+    *("wake_waiter", "timer_waiter", "publish", "masters", "workflows"),
     *("before_fork", "after_fork", "close"),
 }
 #: Store implements these once, over `exchange`.

@@ -11,6 +11,7 @@ from pathlib import Path
 import pytest
 from redis.crc import key_slot
 
+from batchq.core.workflows import Change
 from batchq.job import NewJob, pack_row
 from batchq.spool import SpoolStore
 from batchq.stores.fallback.migration import empty
@@ -56,6 +57,10 @@ def test_every_key_that_a_script_touches_is_declared_and_in_its_queues_slot(
         drive(store)
         list(empty(spool, store))
         store.stats(Q)
+        store.enqueue(Q, [NewJob("flow.0", pack_row("send"), batch="workflow:other:flow")])
+        store.cancel(Q, ["flow.0"])
+        assert store.workflows().commit(Q, "flow", Change(b"", b"1", {"h": b"{}"}, notify=True))
+        assert store.workflows().poll(Q) == ([(1, b"1 cancelled workflow:other:flow flow.0 ")], ["flow"])
         redis_server.client.hset(f"{prefix}:{{{Q}}}:rows", "orphan", b'{"t":1,"job":"send"}')
         assert store.orphans(Q, repair=True) == ["orphan"]
     spool.close()

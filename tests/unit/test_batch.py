@@ -217,7 +217,7 @@ def test_what_has_not_begun_or_is_forgotten_says_so(jobs: Harness) -> None:
     with app.batch() as batch:
         pass
     jobs.advance(8 * 86_400)
-    with pytest.raises(BatchGone, match="longer ago than batches are kept"):
+    with pytest.raises(BatchGone, match="more than 7 days ago"):
         batch.progress()
     with pytest.raises(BatchGone):
         batch.conclude()

@@ -32,7 +32,8 @@ WORDS = {word.value.encode(): word for word in Word}
 
 
 def _complete(out: Completed) -> list[Arg]:
-    return [out.claim.id, out.claim.token, b"%d %b" % (out.keep_ms, out.result) if out.keep_ms > 0 else b""]
+    kept = b"%d %b" % (max(0, out.keep_ms), out.result) if out.keep_ms > 0 or out.result else b""
+    return [out.claim.id, out.claim.token, kept]
 
 
 def _retry(out: Retried) -> list[Arg]:

@@ -49,6 +49,8 @@ QUEUE_KEYS = {
     **dict.fromkeys(("rows", "attempts", "notes", "priority", "results", "meta"), "HASH"),
     **dict.fromkeys(("batched", "batches", "gates", "passes", "traces"), "HASH"),
     **dict.fromkeys(("mark", "version"), "STRING"),
+    **dict.fromkeys(("outbox", "workflows", "workflow_due"), "ZSET"),
+    "workflow": "HASH",
     "active": "SET",
     "unique": "HASH",
     "deadlines": "ZSET",
@@ -81,13 +83,13 @@ class Keys:
         if found is None:
             if len(self._of_calls) >= _CALLS_KEPT:
                 self._of_calls.clear()
-            owned = [place for place, key in enumerate(script.keys) if key in ("active", "mark")]
+            owned = [place for place, key in enumerate(script.keys) if key in ("active", "mark", "workflow")]
             found = [self.of(queue, key) for key in script.keys], owned[0] if owned else -1
             self._of_calls[script.sha, queue] = found
         return found
 
     def of(self, queue: str, name: str, owner: str = "") -> str:
-        """The key of that name; `owner` is the worker of `active`, the lane of `mark`."""
+        """The key of that name; `owner` is the worker of `active`, the lane of `mark`, the id of `workflow`."""
         return f"{self.prefix}:{{{queue}}}:{name}:{owner}" if owner else f"{self.prefix}:{{{queue}}}:{name}"
 
     def top(self, name: str) -> str:

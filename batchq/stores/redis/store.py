@@ -13,6 +13,7 @@ from batchq.core.gates import Admission
 from batchq.core.json import orjson
 from batchq.core.policy import RECHECK_MS, expired_error, join_results
 from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Traits, Waiter
+from batchq.core.workflows import WorkflowStore
 from batchq.errors import InternalError, StoreError, StoreFull
 from batchq.job import (
     Claim,
@@ -36,6 +37,7 @@ from batchq.stores.redis.repair import RedisRepair
 from batchq.stores.redis.replies import denied
 from batchq.stores.redis.scripts import QUEUE_KEYS, Arg, commands, shipped
 from batchq.stores.redis.waiting import WAIT_S, RedisStandingClaim
+from batchq.stores.redis.workflows import RedisWorkflows
 from batchq.tally import NewBatch
 
 __all__ = ["Adopted", "Parcelled", "RedisStore"]
@@ -277,6 +279,9 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
         if answer[0] == b"damaged":
             raise self._damaged_batch(queue, batch_id)
         return codec.read_words(answer)[0]
+
+    def workflows(self) -> WorkflowStore:
+        return RedisWorkflows(self._redis, self._keys, self._query, self.now_ms)
 
     def _turn(self, name: str, queue: str, *args: Arg) -> None:
         """Run an operator's command under a sequence number, so a late duplicate cannot undo a newer command."""

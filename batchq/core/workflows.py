@@ -1,0 +1,85 @@
+"""What workflows need from a store: an outbox per queue, and records that are updated by compare-and-set.
+
+The stores know nothing about graphs. `batchq.coordinator` implements those once, for every store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import Final, NamedTuple, Protocol
+
+#: The batch of a step's job is this prefix and `<queue>:<workflow id>`. Such a batch has no record or counters.
+STEP_BATCH: Final = "workflow:"
+#: Appended to a step's handler name, so that 0.1.0 workers, which would lose its result, do not run it.
+STEP_SUFFIX: Final = "!step"
+#: Starts the result of a step that added more steps.
+FAN_OUT: Final = b"+"
+#: The field that holds a record's version.
+VERSION: Final = "v"
+#: The most outbox entries, and the most due workflows, that one poll returns.
+POLL_LIMIT: Final = 480
+
+
+def workflow_of(batch: str) -> tuple[str, str] | None:
+    """Return the queue and id of the workflow that `Job.batch` names, or None if the job is not a step."""
+    queue, _, workflow_id = batch.removeprefix(STEP_BATCH).partition(":")
+    return (queue, workflow_id) if batch.startswith(STEP_BATCH) else None
+
+
+class Entry(NamedTuple):
+    """An outbox entry. It is written atomically with the change that it reports."""
+
+    #: Increases within a queue.
+    seq: int
+    #: `<seq> <kind> <target> <job id> <data>`. For a step, the kind is completed, dead, cancelled or requeued, the
+    #: target is its batch, and the data is its result. For a `callback`, they are its queue and its row.
+    text: bytes
+
+
+class Poll(NamedTuple):
+    entries: list[Entry]
+    #: The ids of the workflows that are due, earliest first.
+    due: list[str]
+
+
+class Change(NamedTuple):
+    """An update of a workflow's record."""
+
+    #: The version that the record must have. Empty if it must not exist.
+    expected: bytes
+    #: The new version. Empty to delete the record.
+    version: bytes
+    #: An empty value deletes its field.
+    fields: Mapping[str, bytes]
+    #: When a master should next look at the workflow.
+    due_in_ms: int = 0
+    #: Wake the queue's masters.
+    notify: bool = False
+    #: Part of a submission, which is refused by a full store and confirmed like an enqueue.
+    is_new: bool = False
+    #: Requested by a user, so the spool syncs it to disk.
+    sync: bool = False
+
+
+class WorkflowStore(Protocol):
+    """Every call is atomic and safe to repeat."""
+
+    def poll(self, queue: str, after: int = 0, skip: int = 0) -> Poll:
+        """Return the outbox entries numbered above `after`, and the due workflows except the first `skip`."""
+
+    def remove(self, queue: str, entries: Sequence[Entry]) -> None:
+        """Remove entries from the outbox."""
+
+    def read(self, queue: str, workflow_id: str, names: Sequence[str]) -> list[bytes]:
+        """Return fields of a record. Missing ones are empty."""
+
+    def commit(self, queue: str, workflow_id: str, change: Change) -> bool:
+        """Apply a change. Return False, and change nothing, if the record has another version."""
+
+    def is_due(self, queue: str, workflow_id: str) -> bool: ...
+
+    def ids(self, queue: str, before: str, limit: int) -> list[str]:
+        """Return the ids that sort below `before`, newest first."""
+
+    def are_dead(self, queue: str, job_ids: Sequence[str]) -> list[bool | None]:
+        """Return whether each job is dead, or None if it does not exist."""

@@ -1,0 +1,61 @@
+"""The outbox and workflow records on Redis. See `core.workflows.WorkflowStore`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import chain
+
+from batchq.core.workflows import POLL_LIMIT, Change, Entry, Poll
+from batchq.errors import StoreFull
+from batchq.stores.redis import codec
+from batchq.stores.redis.executor import Executor, Reply
+from batchq.stores.redis.scripts import Arg, Keys
+
+
+@dataclass(frozen=True)
+class RedisWorkflows:
+    redis: Executor
+    keys: Keys
+    #: Runs read commands on a queue and checks its format version.
+    query: Callable[..., list[Reply]]
+    now_ms: Callable[[], int]
+
+    def poll(self, queue: str, after: int = 0, skip: int = 0) -> Poll:
+        flat, due = self.redis.run_script("workflow/poll", queue, [after, skip, POLL_LIMIT])
+        return Poll(list(map(Entry, map(codec.score_ms, flat[1::2]), flat[::2])), list(map(codec.text, due)))
+
+    def remove(self, queue: str, entries: Sequence[Entry]) -> None:
+        self.redis.run(("ZREM", self.keys.of(queue, "outbox"), *(entry.text for entry in entries)))
+
+    def read(self, queue: str, workflow_id: str, names: Sequence[str]) -> list[bytes]:
+        [values] = self.query(queue, ("HMGET", self.keys.of(queue, "workflow", workflow_id), *names))
+        return [value or b"" for value in values]
+
+    def commit(self, queue: str, workflow_id: str, change: Change) -> bool:
+        argv: list[Arg] = [workflow_id, change.expected, change.version, change.due_in_ms]
+        argv += (int(change.notify), int(change.is_new))
+        argv += chain.from_iterable(change.fields.items())
+        command = self.redis.script_call("workflow/commit", queue, argv, workflow_id)
+        if change.version and not change.expected:
+            self.redis.run(("SADD", self.keys.top("queues"), queue))
+        [reply] = self.redis.write_each([command]) if change.is_new else self.redis.write(lambda again: [command])
+        if isinstance(reply, StoreFull):
+            raise reply
+        return bool(reply[0] == b"ok")
+
+    def is_due(self, queue: str, workflow_id: str) -> bool:
+        [score] = self.query(queue, ("ZSCORE", self.keys.of(queue, "workflow_due"), workflow_id))
+        return score is not None and codec.score_ms(score) <= self.now_ms()
+
+    def ids(self, queue: str, before: str, limit: int) -> list[str]:
+        key = self.keys.of(queue, "workflows")
+        [found] = self.query(queue, ("ZRANGE", key, f"({before}", "-", "BYLEX", "REV", "LIMIT", 0, limit))
+        return list(map(codec.text, found))
+
+    def are_dead(self, queue: str, job_ids: Sequence[str]) -> list[bool | None]:
+        rows = self.keys.of(queue, "rows")
+        dead, *exist = self.query(
+            queue, ("ZMSCORE", self.keys.of(queue, "dead"), *job_ids), *(("HEXISTS", rows, one) for one in job_ids)
+        )
+        return [score is not None if exists else None for score, exists in zip(dead, exist, strict=True)]

@@ -1,0 +1,89 @@
+"""The outbox and workflow records in SQL. See `core.workflows.WorkflowStore`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from batchq.core.workflows import POLL_LIMIT, VERSION, Change, Entry, Poll
+from batchq.spool.engine.database import Database, Flush, QueueTransaction, Transaction
+from batchq.spool.engine.schema import sql
+
+_LAST = sql("SELECT max(seq) FROM outbox WHERE queue=?")
+_APPEND = sql("INSERT INTO outbox(queue,seq,entry) VALUES(?,?,?)")
+_ENTRIES = sql("SELECT seq,CAST(entry AS BLOB) FROM outbox WHERE queue=? AND seq>? ORDER BY seq LIMIT ?")
+_REMOVE = sql("DELETE FROM outbox WHERE queue=? AND seq=?")
+_DUE = sql("SELECT id FROM workflow WHERE queue=? AND due<=? ORDER BY due,id LIMIT ? OFFSET ?")
+_IS_DUE = sql("SELECT 1 FROM workflow WHERE queue=? AND id=? AND due<=?")
+_IDS = sql("SELECT id FROM workflow WHERE queue=? AND id<? ORDER BY id DESC LIMIT ?")
+_SCHEDULE = sql("INSERT OR REPLACE INTO workflow(queue,id,due) VALUES(?,?,?)")
+_DELETE = sql("DELETE FROM workflow WHERE queue=? AND id=?")
+_GET = sql("SELECT CAST(value AS BLOB) FROM workflow_field WHERE queue=? AND id=? AND name=?")
+_SET = sql("INSERT OR REPLACE INTO workflow_field(queue,id,name,value) VALUES(?,?,?,?)")
+_UNSET = sql("DELETE FROM workflow_field WHERE queue=? AND id=? AND name=?")
+_UNSET_ALL = sql("DELETE FROM workflow_field WHERE queue=? AND id=?")
+_IS_DEAD = sql("SELECT state=3 FROM job WHERE queue=? AND id=?")
+
+
+def append(tx: QueueTransaction, kind: str, target: str, job_id: str, data: bytes) -> None:
+    """Write an outbox entry and wake the masters."""
+    # A salvaged spool may have a lower counter than its entries.
+    [[last]] = tx.db.execute(_LAST, (tx.queue,))
+    seq = tx.n["tail"] = max(tx.n["tail"], last or 0) + 1
+    tx.db.execute(_APPEND, (tx.queue, seq, f"{seq} {kind} {target} {job_id} ".encode() + data))
+    tx.timer = True
+
+
+def commit(tx: QueueTransaction, workflow_id: str, change: Change) -> bool:
+    key = tx.queue, workflow_id
+    [stored] = tx.db.execute(_GET, (*key, VERSION)).fetchone() or [b""]
+    if stored != change.expected:
+        return bool(stored == change.version)
+    if not change.version:
+        tx.db.execute(_UNSET_ALL, key)
+        tx.db.execute(_DELETE, key)
+        return True
+    fields = {**change.fields, VERSION: change.version}
+    tx.db.executemany(_SET, [(*key, name, value) for name, value in fields.items() if value])
+    tx.db.executemany(_UNSET, [(*key, name) for name, value in fields.items() if not value])
+    tx.db.execute(_SCHEDULE, (*key, tx.now + change.due_in_ms))
+    tx.timer |= change.notify
+    return True
+
+
+@dataclass(frozen=True)
+class SqlWorkflows:
+    database: Database
+    run: Callable[[Flush, Callable[[Transaction], Any]], Any]
+    now_ms: Callable[[], int]
+
+    def poll(self, queue: str, after: int = 0, skip: int = 0) -> Poll:
+        with self.database.read() as db:
+            entries = list(map(Entry._make, db.execute(_ENTRIES, (queue, after, POLL_LIMIT))))
+            return Poll(entries, [one for (one,) in db.execute(_DUE, (queue, self.now_ms(), POLL_LIMIT, skip))])
+
+    def remove(self, queue: str, entries: Sequence[Entry]) -> None:
+        self.run(Flush.STRICT, lambda tx: tx.db.executemany(_REMOVE, [(queue, one.seq) for one in entries]).rowcount)
+
+    def read(self, queue: str, workflow_id: str, names: Sequence[str]) -> list[bytes]:
+        with self.database.read() as db:
+            rows = [db.execute(_GET, (queue, workflow_id, name)).fetchone() for name in names]
+        return [row[0] if row else b"" for row in rows]
+
+    def commit(self, queue: str, workflow_id: str, change: Change) -> bool:
+        if change.is_new:
+            self.database.check_room()
+        flush = Flush.ACCEPTED if change.sync else Flush.STRICT
+        return bool(self.run(flush, lambda tx: commit(tx.queue(queue), workflow_id, change)))
+
+    def is_due(self, queue: str, workflow_id: str) -> bool:
+        return bool(self.database.query(_IS_DUE, (queue, workflow_id, self.now_ms())))
+
+    def ids(self, queue: str, before: str, limit: int) -> list[str]:
+        return [one for (one,) in self.database.query(_IDS, (queue, before, limit))]
+
+    def are_dead(self, queue: str, job_ids: Sequence[str]) -> list[bool | None]:
+        with self.database.read() as db:
+            rows = [db.execute(_IS_DEAD, (queue, one)).fetchone() for one in job_ids]
+        return [bool(row[0]) if row else None for row in rows]
