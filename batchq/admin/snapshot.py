@@ -22,7 +22,7 @@ from batchq.lifecycle import COUNTED, TOTALS, State
 #: Store commands per second. Queues that do not fit into one poll are read in the next.
 BUDGET = 16
 #: The number of Redis commands that each query needs.
-STATS, QUEUES, MASTERS, PAGE = 2, 1, 3, 13
+STATS, QUEUES, MASTERS, PAGE = 3, 1, 3, 16
 #: How often to read the list of queues, the masters' reports, and one queue's next due time.
 QUEUES_S, MASTERS_S, DUE_S = 5.0, 2.5, 3.0
 #: The window over which rates are averaged.
