@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import os
 import signal
 import socket
+import sys
 
 import click
 
@@ -14,12 +16,13 @@ from batchq.system.listening import listen
 
 
 @click.command("ingress")
-@click.option("--host", default="127.0.0.1", metavar="HOST", help="Where to listen.  [default: 127.0.0.1]")
+@click.option("--host", default="127.0.0.1", metavar="HOST", help="Address to listen on.  [default: 127.0.0.1]")
 @click.option("--port", type=whole(0, 65535), default="8080", metavar="PORT", help="[default: 8080; 0: any]")
-@click.option("--sources", metavar="FILE", help="TOML: who may send what, secrets, limits (docs/webhooks.md).")
-@click.option("--token", "token", metavar="TOKEN", help="A bearer token that senders must have; env:NAME for secrecy.")
-@click.option("--rate", metavar="RATE", help="Events taken, such as 100/s; more are answered 429.")
-@click.option("--max-body", metavar="SIZE", help="The greatest body.  [default: 512KiB]")
+@click.option("--sources", metavar="FILE", help="TOML file with the senders, their secrets and their limits.")
+@click.option("--token", "token", metavar="TOKEN", help="Require this bearer token. env:NAME reads a variable.")
+@click.option("--rate", metavar="RATE", help="Maximum event rate, such as 100/s. Further events get 429.")
+@click.option("--max-body", metavar="SIZE", help="Maximum body size.  [default: 512KiB]")
+@click.option("--metrics", is_flag=True, help="Serve the counts of refused requests at /metrics.")
 @reaches_store
 def ingress(
     host: str,
@@ -28,14 +31,15 @@ def ingress(
     token: str | None,
     rate: str | None,
     max_body: str | None,
+    metrics: bool,
     url: str | None,
     prefix: str | None,
 ) -> int:
-    """Receive events: POST /q/QUEUE/JOB is answered 202 with the job's id once the job is durable.
+    """Receive webhooks over HTTP and store them as jobs.
 
-    It is in the store, or in this host's spool while Redis is away; where neither takes it the answer is 503 with
-    Retry-After. The job gets the raw body and chosen headers. An Idempotency-Key header, or the provider's delivery
-    id, makes an event that is sent again the same job. TERM and INT end it in order.
+    POST /q/QUEUE/JOB returns 202 once the job is in the store or the fallback spool, and 503 if neither accepts it. The
+    handler receives the raw body and selected headers. Repeated events are recognized by the provider's event id or an
+    Idempotency-Key header.
 
     \b
     batchq ingress --port 8080 --token env:INGRESS_TOKEN
@@ -54,16 +58,25 @@ def ingress(
     flags = {"tokens": [token] if token else None, "rate": rate, "max_body": max_body}
     given = {key: value for key, value in flags.items() if value is not None}
     if sources is not None and given:
-        raise click.UsageError("--sources says it all: --token, --rate and --max-body are keys of a source there")
+        raise click.UsageError("With --sources, set tokens, rate and max_body in the file instead of as flags.")
     environ = settings_of.environment()
+    # A source may name a verifier in the working directory.
+    sys.path.append(os.getcwd())
     known = read_sources(sources, environ) if sources else [make_source(given, environ, "the flags")]
     app = reach(url, prefix)
     log.setup(app.settings.log_format, app.settings.log_level)
     for source in known:
         if source.is_open:
-            log.event("warning", "open_source", source=source.name, path=source.path, why="anybody may send to it")
+            log.event(
+                "warning", "open_source", source=source.name, path=source.path, why="No token or signature is required."
+            )
     config = uvicorn.Config(
-        make_web(app, known), host=host, port=port, log_level="warning", access_log=False, timeout_graceful_shutdown=20
+        make_web(app, known, metrics=metrics),
+        host=host,
+        port=port,
+        log_level="warning",
+        access_log=False,
+        timeout_graceful_shutdown=20,
     )
     server = uvicorn.Server(config)
     listening = listen_at(host, port)

@@ -1,15 +1,10 @@
-"""Who may send what: the sources of an ingress, read from a TOML file or made of flags. Opens no socket.
-
-[[source]]
-path = "webhooks/github_event"      # queue/job; * stands for any
-signature = "github"                # standard, github, stripe, or none
-secrets = ["env:GITHUB_SECRET"]     # env:NAME is read from the environment
-"""
+"""Sources describe who may send to the ingress. They are read from a TOML file or built from flags."""
 
 from __future__ import annotations
 
 import hmac
 import math
+import pkgutil
 import tomllib
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
@@ -19,19 +14,20 @@ from typing import Any
 
 from batchq.core.clock import monotonic
 from batchq.core.setting_types import MIB, size_bytes
-from batchq.core.signatures import STYLES, standard_key
+from batchq.core.signatures import standard_key
 from batchq.errors import ConfigError
 from batchq.flow import parse_rate
+from batchq.ingress.signatures import PROVIDERS
 
-#: Which header names the delivery, by the style of the signature. Stripe has none: the event's id is in its body.
-DELIVERY_ID = {"standard": "webhook-id", "github": "x-github-delivery"}
-
-#: What is kept of the headers where a source names none.
+#: The headers that a handler receives by default, in addition to the provider's event headers.
 KEPT = ("content-type", "user-agent")
+
+#: Takes the headers, the body and the secrets. Returns the event's id or True to accept the request. May be async.
+Verifier = Callable[[Mapping[str, str], bytes, tuple[str, ...]], object]
 
 
 class Bucket:
-    """How often something may be done in this process: so many at once, refilled evenly. Threads share it not."""
+    """A token bucket for one process. Not thread-safe."""
 
     def __init__(self, count: int, period_ms: int) -> None:
         self._most = float(count)
@@ -40,7 +36,7 @@ class Bucket:
         self._at = monotonic()
 
     def take(self) -> float:
-        """0 where it may be done now, else in how many seconds."""
+        """Take a token and return 0, or return the seconds until one is available."""
         now = monotonic()
         self._left = min(self._most, self._left + (now - self._at) * self._per_s)
         self._at = now
@@ -57,19 +53,36 @@ class Source:
     #: queue/job, with * for any.
     path: str = "*/*"
     name: str = "default"
-    #: standard, github, stripe; "": none is asked for.
+    #: A key of PROVIDERS, or empty.
     signature: str = ""
     secrets: tuple[str, ...] = ()
     #: Bearer tokens; () where none is asked for.
     tokens: tuple[str, ...] = ()
     #: Lower-case names of the headers that the job gets; a trailing * stands for any.
     headers: tuple[str, ...] = KEPT
-    #: The header that names the delivery, beside Idempotency-Key.
+    #: A header with the event's id. It overrides the provider's id.
     id_header: str = ""
     max_body: int = MIB // 2
     #: (how many, in how many ms); None: any.
     rate: tuple[int, int] | None = None
     bucket: Bucket | None = field(default=None, compare=False)
+    verifier: Verifier | None = None
+
+    def __post_init__(self) -> None:
+        if self.signature and self.signature not in PROVIDERS:
+            raise ConfigError(f"Unknown signature {self.signature!r:.60}. Use one of {', '.join(PROVIDERS)}.")
+        if self.signature and self.verifier:
+            raise ConfigError("A source cannot have both a signature and a verifier. Remove one.")
+        if not self.verifier and bool(self.signature) != bool(self.secrets):
+            raise ConfigError("A signature needs secrets, and secrets need a signature. Set both or neither.")
+        for key, values in (("secrets", self.secrets), ("tokens", self.tokens)):
+            if isinstance(values, str) or not all(value.strip() for value in values):
+                raise ConfigError(f"Invalid {key}. Use a list of non-empty strings.")
+        if self.signature in ("standard", "svix"):
+            for secret in self.secrets:
+                standard_key(secret)
+        if self.signature and self.headers is KEPT:
+            object.__setattr__(self, "headers", KEPT + PROVIDERS[self.signature].headers)
 
     def fits(self, queue: str, job: str) -> bool:
         return fnmatchcase(f"{queue}/{job}", self.path)
@@ -86,7 +99,7 @@ class Source:
     @property
     def is_open(self) -> bool:
         """Anybody may send."""
-        return not self.signature and not self.tokens
+        return not (self.signature or self.verifier or self.tokens)
 
 
 def _strings(value: object) -> tuple[str, ...]:
@@ -101,11 +114,22 @@ def _string(value: object) -> str:
     raise ValueError("no string")
 
 
-#: Key of a source -> how it is read, and what to write.
+def _verifier(value: object) -> object:
+    try:
+        function = pkgutil.resolve_name(value) if isinstance(value, str) else value
+    except (ImportError, AttributeError) as error:
+        raise ConfigError(f"Cannot import the verifier {value!r:.100}: {error}.") from None
+    if not callable(function):
+        raise TypeError("not callable")
+    return function
+
+
+#: The parser and an example value for each key of a source.
 _KEYS: dict[str, tuple[Callable[[Any], Any], str]] = {
     "path": (_string, '"webhooks/event", or "webhooks/*"'),
     "name": (_string, '"github"'),
-    "signature": (_string, "one of standard, github, stripe"),
+    "signature": (_string, '"github"'),
+    "verifier": (_verifier, '"myapp.hooks:verify"'),
     "secrets": (_strings, '["env:SECRET"]'),
     "tokens": (_strings, '["env:TOKEN"]'),
     "headers": (lambda value: tuple(one.lower() for one in _strings(value)), '["content-type", "x-github-*"]'),
@@ -116,53 +140,49 @@ _KEYS: dict[str, tuple[Callable[[Any], Any], str]] = {
 
 
 def read_sources(path: str, environ: Mapping[str, str]) -> list[Source]:
-    """The sources of a file. Raises ConfigError that names file, source and key."""
+    """Read the sources in a TOML file. Raises ConfigError, naming the file, the source and the key."""
     try:
-        told = tomllib.loads(Path(path).expanduser().read_text("utf-8-sig"))
+        document = tomllib.loads(Path(path).expanduser().read_text("utf-8-sig"))
     except OSError as error:
-        raise ConfigError(f"sources: {path} can't be read ({error.strerror}); name another file") from None
-    except (tomllib.TOMLDecodeError, UnicodeDecodeError) as error:
-        raise ConfigError(f"sources: {path} is no TOML: {error}") from None
-    tables = told.pop("source", None)
-    if told or not isinstance(tables, list) or not tables:
-        raise ConfigError(f"sources: {path}: expected [[source]] tables and nothing else; write one a sender")
+        raise ConfigError(f"Cannot read the sources file {path}: {error.strerror}.") from None
+    except (ValueError, RecursionError) as error:
+        raise ConfigError(f"{path} is not valid UTF-8 TOML: {error!s:.200}") from None
+    tables = document.pop("source", None)
+    if document or not tables or not isinstance(tables, list) or not all(isinstance(one, dict) for one in tables):
+        raise ConfigError(f"{path} must contain one [[source]] table per sender, and nothing else.")
     return [make_source(table, environ, f"{path}, source {n}") for n, table in enumerate(tables, 1)]
 
 
 def make_source(told: Mapping[str, object], environ: Mapping[str, str], where: str) -> Source:
-    """A source of its keys. Raises ConfigError."""
-    values: dict[str, Any] = {}
-    for key, value in told.items():
-        if key not in _KEYS:
-            raise ConfigError(f"{key:.60}: no such key ({where}); known are {', '.join(_KEYS)}")
-        read, write = _KEYS[key]
-        try:
-            values[key] = read(value)
-        except (ValueError, TypeError):
-            shown = "what it is" if key in ("secrets", "tokens") else repr(value)
-            raise ConfigError(f"{key}: {shown:.100} can't be read ({where}); write {write}") from None
-    for key in ("secrets", "tokens"):
-        values[key] = tuple(_reveal(one, environ, key, where) for one in values.get(key, ()))
-    style = values.get("signature", "")
-    if style and style not in STYLES:
-        raise ConfigError(f"signature: {style!r:.60} is no style ({where}); write one of {', '.join(STYLES)}")
-    if bool(style) != bool(values["secrets"]):
-        raise ConfigError(f"secrets: a signature needs secrets, and secrets a signature ({where}); give both or none")
-    if style == "standard":
-        for secret in values["secrets"]:
-            standard_key(secret)
-    values.setdefault("id_header", DELIVERY_ID.get(style, ""))
-    rate = values.get("rate")
-    return Source(**values, bucket=Bucket(*rate) if rate else None)
+    """Build a source from the keys of a [[source]] table. `where` prefixes the message of a ConfigError."""
+    try:
+        values = {key: _parse(key, value) for key, value in told.items()}
+        for key in ("secrets", "tokens"):
+            values[key] = tuple(_from_environment(one, environ) for one in values.get(key, ()))
+        rate = values.get("rate")
+        return Source(**values, bucket=Bucket(*rate) if rate else None)
+    except ConfigError as error:
+        raise ConfigError(f"{where}: {error}") from None
 
 
-def _reveal(text: str, environ: Mapping[str, str], key: str, where: str) -> str:
-    """What stands in a file as env:NAME stands in the environment."""
+def _parse(key: str, value: object) -> Any:
+    if key not in _KEYS:
+        raise ConfigError(f"Unknown key {key!r:.60}. Use one of {', '.join(_KEYS)}.")
+    parse, example = _KEYS[key]
+    try:
+        return parse(value)
+    except ConfigError:
+        raise
+    except (ValueError, TypeError):
+        shown = "" if key in ("secrets", "tokens") else f" {value!r:.100}"
+        raise ConfigError(f"Invalid value{shown} for {key}. Use a value such as {example}.") from None
+
+
+def _from_environment(text: str, environ: Mapping[str, str]) -> str:
     if not text.startswith("env:"):
         return text
-    value = environ.get(text[4:], "")
-    if not value:
-        raise ConfigError(f"{key}: {text} is not set in the environment ({where}); set {text[4:]}")
+    if not (value := environ.get(text[4:])):
+        raise ConfigError(f"The environment variable {text[4:]} is empty or not set.")
     return value
 
 

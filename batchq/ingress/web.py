@@ -1,13 +1,12 @@
-"""The web application of an ingress: POST /q/{queue}/{job} makes a job of an event, and says 202 when it is durable.
-
-The job gets the raw body and the chosen headers: `body` (text, or base64 where it is no UTF-8, then with `base64=True`)
-and `headers`. It has an id that is made of the sender's key, so that an event that is sent again is the same job.
-"""
+"""The ASGI application of the ingress. POST /q/{queue}/{job} stores an event as a job and then responds with 202."""
 
 from __future__ import annotations
 
+import asyncio
 import base64
+import contextlib
 import hashlib
+import inspect
 from collections.abc import Mapping, Sequence
 from typing import Any
 
@@ -21,49 +20,40 @@ from batchq.app import App
 from batchq.core.clock import SYSTEM
 from batchq.core.json import orjson
 from batchq.core.registry import check_name
-from batchq.core.signatures import STYLES, BadSignature
-from batchq.errors import BatchqError, ConfigError, QueueFull, StoreUnavailable
+from batchq.errors import BatchqError, ConfigError
+from batchq.ingress.refusals import Refusals, Refused
+from batchq.ingress.signatures import PROVIDERS, BadSignature, json_field
 from batchq.ingress.sources import Source, retry_after
 from batchq.job import ID, check_queue
 
-#: When nothing durable is left, a sender is told to come back in so many seconds.
-COME_BACK_S = 5
+#: Sent with 503, when neither the store nor the fallback spool accepts the job.
+_TRY_LATER = {"Retry-After": "5"}
 
 
-class Refused(Exception):
-    """The request ends here."""
-
-    def __init__(self, status: int, why: str, headers: Mapping[str, str] | None = None) -> None:
-        super().__init__(why)
-        self.status, self.headers = status, headers
-
-
-def _answer(status: int, headers: Mapping[str, str] | None = None, **told: Any) -> Response:
-    return Response(orjson.dumps(told), status, headers, media_type="application/json")
+def _respond(status: int, headers: Mapping[str, str] | None = None, **fields: Any) -> Response:
+    return Response(orjson.dumps(fields), status, headers, media_type="application/json")
 
 
 class Ingress:
-    """`sources` in the order in which they are asked: the first that fits a path decides."""
+    """Handles requests. The first source whose path matches is used."""
 
     def __init__(self, app: App, sources: Sequence[Source]) -> None:
         self._app = app
         self._sources = list(sources)
+        self.refusals = Refusals()
 
     async def receive(self, request: Request) -> Response:
-        """POST /q/{queue}/{job}."""
-        try:
-            return await self._receive(request)
-        except Refused as refused:
-            return _answer(refused.status, refused.headers, error=str(refused))
-        except ClientDisconnect:
-            # Nothing was acknowledged; nobody reads this.
-            return _answer(400, error="the request was cut off")
-
-    async def _receive(self, request: Request) -> Response:
         queue, job = request.path_params["queue"], request.path_params["job"]
         source = next((one for one in self._sources if one.fits(queue, job)), None)
-        if source is None:
-            raise Refused(404, f"no source may send to {queue}/{job}"[:300])
+        try:
+            if source is None:
+                raise Refused(404, f"No source may send to {queue:.100}/{job:.200}.")
+            return await self._receive(request, source, queue, job)
+        except Refused as refused:
+            self.refusals.record(refused, source.name if source else "", queue, job)
+            return _respond(refused.status, refused.headers, error=str(refused))
+
+    async def _receive(self, request: Request, source: Source, queue: str, job: str) -> Response:
         try:
             check_queue(queue)
             check_name(job)
@@ -71,86 +61,107 @@ class Ingress:
             raise Refused(404, str(error)) from None
         headers = {name.lower(): value for name, value in request.headers.items()}
         if source.tokens and not source.knows(headers.get("authorization", "")):
-            raise Refused(401, "authorization: expected a bearer token of this source", {"WWW-Authenticate": "Bearer"})
+            raise Refused(401, "The bearer token is missing or wrong.", {"WWW-Authenticate": "Bearer"})
         body = await _read(request, source.max_body)
-        if source.signature:
-            try:
-                STYLES[source.signature](headers, body, source.secrets, SYSTEM.now_us() / 1e6)
-            except BadSignature as error:
-                raise Refused(401, str(error)) from None
-        # Last: what strangers send must not use up what the source may.
-        wait_s = source.bucket.take() if source.bucket is not None else 0.0
-        if wait_s:
-            raise Refused(429, "too many events from this source", {"Retry-After": retry_after(wait_s)})
-        return await self._enqueue(source, queue, job, headers, body)
-
-    async def _enqueue(self, source: Source, queue: str, job: str, headers: Mapping[str, str], body: bytes) -> Response:
+        provider_id = await _verify(source, headers, body)
+        if source.signature == "slack" and json_field(body, "type") == "url_verification":
+            return _respond(200, challenge=json_field(body, "challenge"))
+        # Checked last, so that unauthenticated requests cannot use up the source's rate.
+        if source.bucket is not None and (wait_s := source.bucket.take()):
+            raise Refused(429, "Too many events from this source.", {"Retry-After": retry_after(wait_s)})
         kwargs: dict[str, Any] = {"headers": {name: value for name, value in headers.items() if source.keeps(name)}}
         try:
             kwargs["body"] = body.decode()
         except UnicodeDecodeError:
             kwargs |= {"body": base64.b64encode(body).decode(), "base64": True}
-        call = self._app.call(job).options(queue=queue, job_id=event_id(source, job, headers, body))
+        response = await self._enqueue(queue, job, _job_id(source, job, headers, provider_id), kwargs)
+        if source.signature == "slack" and json_field(body, "type") is None:
+            # Slack requires 200 for commands and interactions, and would show a body to the user.
+            return Response()
+        return response
+
+    async def _enqueue(self, queue: str, job: str, job_id: str | None, kwargs: dict[str, Any]) -> Response:
         try:
-            ref = await call.aenqueue(**kwargs)
-        except (StoreUnavailable, QueueFull) as error:
-            log.event("warning", "refused", queue=queue, handler=job, source=source.name, error=str(error))
-            raise Refused(503, "nothing durable can take it now", {"Retry-After": str(COME_BACK_S)}) from None
+            ref = await self._app.call(job).options(queue=queue, job_id=job_id).aenqueue(**kwargs)
         except ConfigError as error:
             raise Refused(413, str(error)) from None
         except (TypeError, ValueError) as error:
-            # The handler is known here, and takes no event.
+            # The handler is registered in this process and does not accept these arguments.
             raise Refused(422, str(error)) from None
         except BatchqError as error:
-            log.event("error", "refused", queue=queue, handler=job, source=source.name, error=str(error))
-            raise Refused(503, "it could not be stored", {"Retry-After": str(COME_BACK_S)}) from None
-        return _answer(202, id=ref.id, created=ref.created, spooled=ref.spooled)
+            raise Refused(503, "The event could not be stored. Try again later.", _TRY_LATER) from error
+        fields: dict[str, Any] = {"id": ref.id, "created": ref.created, "spooled": ref.spooled}
+        if not ref.created:
+            # The event is stored, so a failed look-up must not fail the request.
+            with contextlib.suppress(BatchqError):
+                if (existing := await asyncio.to_thread(ref.get)) is not None:
+                    fields["state"] = existing.state.value
+        return _respond(202, **fields)
 
 
-async def _read(request: Request, most: int) -> bytes:
-    """The body, as far as it is allowed to be long: what is longer is not read to its end."""
-    told = request.headers.get("content-length", "0")
-    if told.isdigit() and int(told) > most:
-        raise Refused(413, f"body: at most {most} bytes, found {told}")
-    parts, size = [], 0
-    async for part in request.stream():
-        size += len(part)
-        if size > most:
-            raise Refused(413, f"body: at most {most} bytes, found more")
-        parts.append(part)
-    return b"".join(parts)
+async def _read(request: Request, max_bytes: int) -> bytes:
+    """Read the body, stopping as soon as it exceeds the limit."""
+    length = request.headers.get("content-length", "0")
+    if length.isdecimal() and int(length) > max_bytes:
+        raise Refused(413, f"The body has {length} bytes, and max_body is {max_bytes}.")
+    body = bytearray()
+    try:
+        async for part in request.stream():
+            body += part
+            if len(body) > max_bytes:
+                raise Refused(413, f"The body is larger than max_body, which is {max_bytes} bytes.")
+    except ClientDisconnect:
+        raise Refused(400, "The sender disconnected before the end of the body.") from None
+    return bytes(body)
 
 
-def event_id(source: Source, job: str, headers: Mapping[str, str], body: bytes) -> str | None:
-    """The id of an event's job; None where the sender gives no key: each request is an event of its own."""
-    key = headers.get("idempotency-key") or (headers.get(source.id_header) if source.id_header else None)
-    if not key and source.signature == "stripe":
-        key = _stripe_id(body)
+async def _verify(source: Source, headers: Mapping[str, str], body: bytes) -> str | None:
+    """Check the signature, and return the provider's id for the event if there is one."""
+    if source.signature:
+        try:
+            return PROVIDERS[source.signature].verify(headers, body, source.secrets, SYSTEM.now_us() / 1e6)
+        except BadSignature as error:
+            raise Refused(401, str(error)) from None
+    if source.verifier is None:
+        return None
+    try:
+        verdict = await asyncio.to_thread(source.verifier, headers, body, source.secrets)
+        if inspect.isawaitable(verdict):
+            verdict = await verdict
+    except Exception as error:
+        raise Refused(401, "The request could not be verified.") from error
+    if verdict is True:
+        return None
+    if verdict and isinstance(verdict, str | int):
+        return str(verdict)
+    raise Refused(401, "The verifier did not accept the request.")
+
+
+def _job_id(source: Source, job: str, headers: Mapping[str, str], provider_id: str | None) -> str | None:
+    """Return the id that makes a repeated event the same job, or None if the event has no key."""
+    event_id, idempotency_key = headers.get(source.id_header) or provider_id, headers.get("idempotency-key")
+    # No signature covers Idempotency-Key.
+    key = (event_id or idempotency_key) if source.signature or source.verifier else (idempotency_key or event_id)
     if not key:
         return None
     named = f"{job}:{source.name}:{key}"
     return named if ID.fullmatch(named) else f"e-{hashlib.sha256(named.encode()).hexdigest()}"
 
 
-def _stripe_id(body: bytes) -> str | None:
-    try:
-        event = orjson.loads(body)
-    except orjson.JSONDecodeError:
-        return None
-    found = event.get("id") if isinstance(event, dict) else None
-    return found if isinstance(found, str) else None
-
-
-def make_web(app: App, sources: Sequence[Source]) -> Starlette:
-    """An ASGI application: for `batchq ingress`, or to be mounted in one of yours."""
+def make_web(app: App, sources: Sequence[Source], *, metrics: bool = False) -> Starlette:
+    """Return the ingress as an ASGI application. With `metrics`, GET /metrics reports the refused requests."""
     ingress = Ingress(app, sources)
+    for source in sources:
+        # Escaping a JSON body inside the job can double its size.
+        if 2 * source.max_body > app.settings.max_payload_bytes:
+            why = "Large bodies will get 413. Set max_payload (at most 16MiB) to twice max_body."
+            log.event("warning", "max_body_too_large", source=source.name, why=why)
 
     async def health(request: Request) -> Response:
         return Response(b"ok\n", media_type="text/plain")
 
-    return Starlette(
-        routes=[
-            Route("/q/{queue}/{job:path}", ingress.receive, methods=["POST"]),
-            Route("/health", health, methods=["GET"]),
-        ]
-    )
+    async def refusals(request: Request) -> Response:
+        return Response(ingress.refusals.metrics(), media_type="text/plain; version=0.0.4")
+
+    routes = [Route("/q/{queue}/{job:path}", ingress.receive, methods=["POST"]), Route("/health", health)]
+    return Starlette(routes=[*routes, Route("/metrics", refusals)] if metrics else routes)

@@ -1,155 +1,97 @@
-"""An HTTP client for deliveries: one for an event loop, connections reused, addresses checked, nothing followed."""
+"""The HTTP client for deliveries: one aiohttp session per event loop, behind the address guard."""
 
 from __future__ import annotations
 
 import asyncio
+import os
 import ssl
-import weakref
-from collections.abc import AsyncIterable, AsyncIterator, Awaitable, Callable
-from functools import partial
+from collections.abc import AsyncIterator, Mapping
+from typing import NamedTuple
 
-import httpcore
-import httpx
+import aiohttp
+import certifi
+from yarl import URL
 
-from batchq.core.clock import monotonic
-from batchq.webhooks.guard import GuardedBackend
+from batchq.errors import ConfigError
+from batchq.webhooks.guard import Guard
 
-#: Connections kept open for the next delivery to the same host, and how long.
-KEPT, KEPT_S = 200, 30.0
-
-#: Scheme, name and port.
-Host = tuple[bytes, bytes, int]
-
-
-def _host(origin: httpcore.Origin) -> Host:
-    return origin.scheme, origin.host, origin.port
+CONNECT_TIMEOUT_S = 5.0
+KEEPALIVE_S = 30.0
+#: A response up to this size is read to its end, so that its connection can be reused.
+MAX_READ_BYTES = 1 << 16
+EXCERPT_LENGTH = 500
 
 
-class Connections:
-    """Those that nobody uses, by host, and the age of each.
-
-    httpcore's own pool looks at every connection for every request, and at every other one for each of these: with a
-    hundred calls at once that is 9 ms of CPU a call. Here a call looks at the one that it takes.
-    """
-
-    def __init__(self, backend: GuardedBackend, context: ssl.SSLContext) -> None:
-        self._backend = backend
-        self._context = context
-        self._by_host: dict[Host, list[httpcore.AsyncHTTPConnection]] = {}
-        #: In the order in which they were left, with the time of that.
-        self._left: dict[httpcore.AsyncHTTPConnection, tuple[Host, float]] = {}
-
-    async def take(self, origin: httpcore.Origin) -> httpcore.AsyncHTTPConnection:
-        """The one that was used last, else a new one, which connects with its first request."""
-        kept = self._by_host.get(_host(origin), [])
-        while kept:
-            connection = kept[-1]
-            self._forget(connection)
-            # The other side may have closed it.
-            if connection.is_idle() and not connection.has_expired():
-                return connection
-            await connection.aclose()
-        return httpcore.AsyncHTTPConnection(
-            origin, ssl_context=self._context, keepalive_expiry=KEPT_S, network_backend=self._backend
-        )
-
-    async def leave(self, origin: httpcore.Origin, connection: httpcore.AsyncHTTPConnection) -> None:
-        """Its answer was read to the end, or it is closed."""
-        host, now = _host(origin), monotonic()
-        if connection.is_idle():
-            self._by_host.setdefault(host, []).append(connection)
-            self._left[connection] = host, now
-        else:
-            await connection.aclose()
-        while self._left:
-            oldest, (_, since) = next(iter(self._left.items()))
-            if len(self._left) <= KEPT and now - since <= KEPT_S:
-                break
-            self._forget(oldest)
-            await oldest.aclose()
-
-    def _forget(self, connection: httpcore.AsyncHTTPConnection) -> None:
-        host, _ = self._left.pop(connection)
-        kept = self._by_host[host]
-        kept.remove(connection)
-        if not kept:
-            del self._by_host[host]
-
-    async def aclose(self) -> None:
-        while self._left:
-            connection = next(iter(self._left))
-            self._forget(connection)
-            await connection.aclose()
+class Response(NamedTuple):
+    status: int
+    reason: str
+    headers: Mapping[str, str]
+    excerpt: str
 
 
-class _Body(httpx.AsyncByteStream):
-    """An answer's body. Whoever closes it leaves its connection for the next."""
+class Client:
+    """Sends POST requests. Keeps no cookies, follows no redirects and does not decompress responses."""
 
-    def __init__(self, stream: AsyncIterable[bytes], leave: Callable[[], Awaitable[None]]) -> None:
-        self._stream = stream
-        self._leave = leave
+    def __init__(self, guard: Guard, proxy: str | None = None) -> None:
+        self._guard = guard
+        self._proxy = None if proxy is None else _parse_proxy(proxy)
+        self._sessions: dict[asyncio.AbstractEventLoop, tuple[aiohttp.ClientSession, object]] = {}
 
-    async def __aiter__(self) -> AsyncIterator[bytes]:
-        async for part in self._stream:
-            yield part
-
-    async def aclose(self) -> None:
-        try:
-            await self._stream.aclose()  # type: ignore[attr-defined]
-        finally:
-            await self._leave()
-
-
-class GuardedTransport(httpx.AsyncBaseTransport):
-    """httpx's requests over connections of httpcore that the guard makes."""
-
-    def __init__(self, backend: GuardedBackend, context: ssl.SSLContext) -> None:
-        self._connections = Connections(backend, context)
-
-    async def handle_async_request(self, request: httpx.Request) -> httpx.Response:
-        url = request.url
-        assert isinstance(request.stream, httpx.AsyncByteStream)
-        target = httpcore.URL(scheme=url.raw_scheme, host=url.raw_host, port=url.port, target=url.raw_path)
-        sent = httpcore.Request(
-            method=request.method,
-            url=target,
-            headers=request.headers.raw,
-            content=request.stream,
-            extensions=request.extensions,
-        )
-        connection = await self._connections.take(target.origin)
-        leave = partial(self._connections.leave, target.origin, connection)
-        try:
-            answer = await connection.handle_async_request(sent)
-        except BaseException:
-            # It has closed itself, or was never made.
-            await leave()
-            raise
-        assert isinstance(answer.stream, AsyncIterable)
-        return httpx.Response(
-            answer.status, headers=answer.headers, stream=_Body(answer.stream, leave), extensions=answer.extensions
-        )
-
-    async def aclose(self) -> None:
-        await self._connections.aclose()
-
-
-class Clients:
-    """A transport for each event loop that asks: a worker has one, and so all its deliveries share connections.
-
-    No httpx.AsyncClient around it: that would keep the cookies of one receiver's answers, merge urls and follow what
-    nobody wants followed, for a quarter of the CPU of a call.
-    """
-
-    def __init__(self, backend: GuardedBackend) -> None:
-        self._backend = backend
-        self._by_loop: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, GuardedTransport] = (
-            weakref.WeakKeyDictionary()
-        )
-
-    def get(self) -> GuardedTransport:
+    async def post(self, url: URL, content: bytes, headers: Mapping[str, str]) -> Response:
+        """Raises Blocked, aiohttp.ClientError or OSError."""
         loop = asyncio.get_running_loop()
-        transport = self._by_loop.get(loop)
-        if transport is None:
-            self._by_loop[loop] = transport = GuardedTransport(self._backend, httpx.create_ssl_context())
-        return transport
+        session = self._sessions[loop][0] if loop in self._sessions else await self._open(loop)
+        if self._proxy is not None and not self._guard.allows_all:
+            await self._guard.resolve(url.raw_host or "", url.port or 0)
+        async with session.post(url, data=content, headers=headers, allow_redirects=False) as response:
+            read = b""
+            while len(read) <= MAX_READ_BYTES and (part := await response.content.readany()):
+                read += part
+        excerpt = read[: 4 * EXCERPT_LENGTH].decode(errors="replace")[:EXCERPT_LENGTH]
+        return Response(response.status, response.reason or "", response.headers, excerpt)
+
+    async def _open(self, loop: asyncio.AbstractEventLoop) -> aiohttp.ClientSession:
+        # With a proxy, every connection goes to the proxy, which usually has a private address.
+        guard = self._guard if self._proxy is None else Guard(private=True)
+        session = aiohttp.ClientSession(
+            connector=aiohttp.TCPConnector(
+                limit=0,
+                keepalive_timeout=KEEPALIVE_S,
+                ssl=_tls_context(),
+                resolver=guard,
+                socket_factory=guard.open_socket,
+            ),
+            proxy=self._proxy,
+            timeout=aiohttp.ClientTimeout(sock_connect=CONNECT_TIMEOUT_S),
+            cookie_jar=aiohttp.DummyCookieJar(),
+            auto_decompress=False,
+            max_field_size=MAX_READ_BYTES,
+        )
+
+        # An event loop has no shutdown hook, but it closes unfinished async generators.
+        async def close_with_loop() -> AsyncIterator[None]:
+            try:
+                yield
+            finally:
+                self._sessions.pop(loop, None)
+                await session.close()
+
+        closer = close_with_loop()
+        self._sessions[loop] = session, closer
+        await anext(closer)
+        return session
+
+
+def _tls_context() -> ssl.SSLContext:
+    file, folder = os.environ.get("SSL_CERT_FILE"), os.environ.get("SSL_CERT_DIR")
+    return ssl.create_default_context(cafile=file or (None if folder else certifi.where()), capath=folder or None)
+
+
+def _parse_proxy(proxy: str) -> URL:
+    try:
+        url = URL(proxy)
+    except (ValueError, TypeError):
+        url = URL()
+    if url.scheme not in ("http", "https") or not url.host:
+        raise ConfigError("Invalid proxy. Use a URL such as http://proxy.internal:3128.")
+    return url

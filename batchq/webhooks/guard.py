@@ -1,28 +1,22 @@
-"""Which addresses a delivery may go to: none inside one's own network, unless that is allowed. Asked after the look-up.
+"""Keeps deliveries to user-supplied URLs away from private addresses.
 
-The connection is made to the very address that was checked, so a name that changes its address in between gains
-nothing. Urls come from customers; this keeps them from reaching what only this host can reach.
+The address is checked when its socket is created, so changing a DNS record after the check has no effect.
 """
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
-import importlib
 import ipaddress
 import socket
 from collections.abc import Iterable, Sequence
-from typing import Any
-from urllib.parse import urlsplit
+from functools import lru_cache
+from urllib.parse import quote, urlsplit
 
-import httpcore
+from aiohttp import AddrInfoType, ThreadedResolver
+from aiohttp.abc import AbstractResolver, ResolveResult
+from yarl import URL
 
 from batchq.errors import BatchqError, ConfigError
-
-# anyio does it with the first connection, in each worker's loop, which stands still meanwhile: a tenth of a second or
-# more where several begin.
-with contextlib.suppress(ImportError):
-    importlib.import_module("anyio._backends._asyncio")
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Network = ipaddress.IPv4Network | ipaddress.IPv6Network
@@ -34,7 +28,7 @@ _WORLD = ipaddress.ip_network("2000::/3")
 
 
 class Blocked(BatchqError):
-    """A url that a delivery may not go to: its scheme, its form, or an address that is private."""
+    """The URL is invalid or resolves to a private address."""
 
 
 def networks(names: Iterable[str]) -> tuple[Network, ...]:
@@ -42,28 +36,33 @@ def networks(names: Iterable[str]) -> tuple[Network, ...]:
     try:
         return tuple(ipaddress.ip_network(name) for name in names)
     except ValueError as error:
-        raise ConfigError(f"allow: {error}; write networks such as 10.1.0.0/16 or ::1/128") from None
+        raise ConfigError(f"Invalid value for allow: {error}. Use networks such as 10.1.0.0/16.") from None
 
 
-def check_url(url: str) -> str:
-    """The host of a url that may be posted to. Raises Blocked for another scheme, for a url without a host, and for
-    one with a user or password in it."""
+@lru_cache(maxsize=1024)
+def check_url(url: str) -> URL:
+    """Parse a delivery URL. Raises Blocked unless it is http(s) with a host and without credentials."""
     try:
+        if any(character < " " for character in url):
+            raise ValueError("it contains a control character")
         parts = urlsplit(url)
-        host, port = parts.hostname, parts.port
+        if parts.username is not None or parts.password is not None:
+            raise Blocked("The url contains a user or password. Send an Authorization header instead.")
+        if parts.scheme not in ("http", "https") or not parts.hostname or " " in parts.hostname or parts.port == 0:
+            raise ValueError(f"{url!r:.100}")
+        origin = URL(url).origin()
+        (origin.raw_host or "").encode("idna")  # Raises for an empty or overlong label.
+        # yarl would normalize percent escapes, which invalidates pre-signed URLs.
+        target = quote(f"{parts.path}?{parts.query}" if parts.query else parts.path, safe="%/?:@!$&'()*+,;=[]")
+        return URL(f"{origin}{target}", encoded=True)
     except ValueError as error:
-        raise Blocked(f"url: {error}; write https://HOST/PATH") from None
-    if parts.scheme not in ("http", "https") or not host or port == 0:
-        raise Blocked(f"url: expected http:// or https:// and a host, found {url!r:.100}")
-    if parts.username is not None or parts.password is not None:
-        raise Blocked("url: it holds a user or password; send an Authorization header instead")
-    return host
+        raise Blocked(f"Invalid url: {error}. Use https://HOST/PATH.") from None
 
 
 def host_of(url: str, *args: object, **kwargs: object) -> str:
-    """The host and port that a url leads to, in lower case: as a key of limits. One that can't be read has none."""
+    """Return the lower-case `host:port` of a URL, for use as a limit key. An invalid URL gives an empty string."""
     try:
-        parts = urlsplit(url)
+        parts = urlsplit(str(url))
         port = parts.port or (443 if parts.scheme == "https" else 80)
     except ValueError:
         return ""
@@ -84,50 +83,36 @@ def is_public(address: Address) -> bool:
     return address.is_global and not address.is_multicast and all(one is None or is_public(one) for one in inner)
 
 
-class GuardedBackend(httpcore.AsyncNetworkBackend):
-    """Looks a host up, refuses the addresses that are not allowed, and connects to one of those that were checked."""
+class Guard(AbstractResolver):
+    """An aiohttp resolver and socket factory that raise Blocked for addresses that are not allowed."""
 
     def __init__(self, *, private: bool, allow: Sequence[Network] = ()) -> None:
-        self._inner = httpcore.AnyIOBackend()
-        self._private = private
+        self.allows_all = private
         self._allow = tuple(allow)
 
-    async def connect_tcp(
-        self,
-        host: str,
-        port: int,
-        timeout: float | None = None,
-        local_address: str | None = None,
-        socket_options: Iterable[Any] | None = None,
-    ) -> httpcore.AsyncNetworkStream:
-        try:
-            async with asyncio.timeout(timeout):
-                found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-        except TimeoutError:
-            raise httpcore.ConnectTimeout(f"{host}: its name could not be looked up within {timeout:g} s") from None
-        except (OSError, UnicodeError) as error:
-            raise httpcore.ConnectError(f"{host}: its name could not be looked up ({error})") from None
-        addresses = list(dict.fromkeys(str(info[4][0]).partition("%")[0] for info in found))
-        # All of them: one that is private among public ones is no accident.
-        for text in addresses:
-            self._check(host, ipaddress.ip_address(text))
-        fault: Exception | None = None
-        for text in addresses:
-            try:
-                return await self._inner.connect_tcp(text, port, timeout, local_address, socket_options)
-            except (httpcore.ConnectError, httpcore.ConnectTimeout) as error:
-                fault = error
-        raise fault or httpcore.ConnectError(f"{host}: has no address")
+    async def resolve(
+        self, host: str, port: int = 0, family: socket.AddressFamily = socket.AF_UNSPEC
+    ) -> list[ResolveResult]:
+        """Resolve a name. One private address among public ones blocks all of them."""
+        results = await ThreadedResolver().resolve(host, port, family)
+        for result in results:
+            self._check(result["host"])
+        return results
 
-    def _check(self, host: str, address: Address) -> None:
-        if self._private or is_public(address) or any(address in network for network in self._allow):
+    def open_socket(self, info: AddrInfoType) -> socket.socket:
+        """Check the address of each connection. aiohttp does not call the resolver for a literal address."""
+        family, kind, protocol, _, address = info
+        self._check(address[0])
+        return socket.socket(family, kind, protocol)
+
+    async def close(self) -> None:
+        """There is nothing to release."""
+
+    def _check(self, text: str) -> None:
+        if self.allows_all:
             return
-        raise Blocked(f"url: {host} leads to {address}, which is not public; allow its network if that is meant")
-
-    async def connect_unix_socket(
-        self, path: str, timeout: float | None = None, socket_options: Iterable[Any] | None = None
-    ) -> httpcore.AsyncNetworkStream:
-        raise Blocked("url: a socket of this host is nowhere to deliver to")
-
-    async def sleep(self, seconds: float) -> None:
-        await asyncio.sleep(seconds)
+        with contextlib.suppress(ValueError):
+            address = ipaddress.ip_address(text.partition("%")[0])
+            if is_public(address) or any(address in network for network in self._allow):
+                return
+        raise Blocked(f"The url resolves to {text}, which is not public. To deliver there, add its network to allow=.")

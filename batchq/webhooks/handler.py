@@ -1,64 +1,51 @@
-"""The handler `deliver`: one POST, signed as Standard Webhooks has it; what each answer means for the job.
-
-    2xx                      delivered
-    408, 425, 429, 5xx       a failed attempt, retried by the backoff, or after the time that Retry-After names
-    any other 4xx, any 3xx   dead: no retry can mend it
-    no answer                a failed attempt
-    a private address        dead
-
-The job's id is the message's id and the idempotency key: every attempt of a job carries the same.
-"""
+"""The `deliver` handler: sends one signed POST and turns the response into the outcome of the job."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+import re
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from datetime import UTC, datetime
 from email.utils import parsedate_to_datetime
 from typing import Any, TypedDict
 
-import httpcore
-import httpx
+import aiohttp
 
 from batchq import __version__
 from batchq.app import App
-from batchq.backoff import BackoffLike
+from batchq.backoff import BackoffLike, as_backoff, exponential
 from batchq.context import current_job
 from batchq.core.clock import SYSTEM
 from batchq.core.json import orjson
 from batchq.core.registry import Duration, check_duration
 from batchq.core.signatures import sign_standard, standard_key
-from batchq.errors import BatchqError, Dead, Retry
+from batchq.errors import BatchqError, ConfigError, Dead, Retry
 from batchq.flow import Breaker
 from batchq.handler import AsyncHandler
-from batchq.webhooks.client import Clients, GuardedTransport
-from batchq.webhooks.guard import Blocked, GuardedBackend, check_url, host_of, networks
+from batchq.webhooks.client import Client
+from batchq.webhooks.guard import Blocked, Guard, check_url, host_of, networks
 
-#: Answers among the 4xx that a later try may mend.
-AGAIN = frozenset((408, 425, 429))
-#: Of an answer so much is read, and so much of it is kept.
-READ_MOST, KEEP_MOST = 1 << 16, 500
-#: Deliveries to one host at once, over all workers.
+#: With 18 attempts, retries continue for 28 to 43 hours.
+BACKOFF = exponential(5, cap=6 * 3600)
+DEAD_STATUSES = frozenset(range(300, 500)) - {408, 425, 429}
+#: Concurrent deliveries to one host, across all workers.
 PER_HOST = 20
-#: A connection has to stand within this.
-CONNECT_S = 5.0
 
-#: Headers that are the delivery's own.
-_OWN = frozenset(("host", "content-length", "transfer-encoding", "connection", "webhook-id", "webhook-timestamp"))
-
-
-_NO_ANSWER = (httpx.TransportError, httpcore.TimeoutException, httpcore.NetworkError, httpcore.ProtocolError)
+#: Headers that a caller cannot set.
+_RESERVED = frozenset(("host", "content-length", "transfer-encoding", "connection", "webhook-id", "webhook-timestamp"))
+_HEADER_NAME = re.compile(r"[-!#$%&'*+.^_`|~0-9A-Za-z]+")
+_CONTROL = re.compile(r"[\x00-\x08\x0a-\x1f\x7f]")
 
 
 class DeliveryFailed(BatchqError):
-    """The other side did not take it, or did not answer. The attempt failed; a retry follows."""
+    """The receiver returned an error or did not respond. The job is retried."""
 
 
 class Delivered(TypedDict):
-    """What the handler answers: kept with the job where results are."""
+    """The result of a delivery."""
 
     status: int
-    #: The beginning of the answer.
+    #: The first 500 characters of the response body.
     excerpt: str
 
 
@@ -71,7 +58,7 @@ def register(
     secrets: Sequence[str] | Callable[[str], Sequence[str]] = (),
     name: str = "deliver",
     queue: str = "webhooks",
-    max_attempts: int = 8,
+    max_attempts: int = 18,
     backoff: BackoffLike | None = None,
     timeout: Duration = 15,
     result: bool | Duration = False,
@@ -81,48 +68,72 @@ def register(
     limit: int | None = PER_HOST,
     rate: str | None = None,
     breaker: Breaker | None = Breaker(),  # noqa: B008 - a frozen value
+    dead_statuses: Iterable[int] = DEAD_STATUSES,
+    proxy: str | None = None,
     **options: Any,
 ) -> Deliver:
-    """Registers the handler, and answers it: `deliver.enqueue(url, body, headers=...)`.
+    """Register and return a delivery handler. Call it as `deliver.enqueue(url, body, headers=...)`.
 
-    `secrets`: of Standard Webhooks (whsec_...), or a function from the url to them; the first is the current one, all
-    of them sign. `timeout` is for the whole delivery; the handler's own time limit is 5 s above it. `private` lets
-    deliveries reach any address, `allow` those of some networks. `headers` go with each. `limit`, `rate` and `breaker`
-    are for each host: a slow one takes no more than its places, a dead one burns nobody's attempts. Further options
-    are those of `app.job`. `body` is sent as JSON, or as it is where it is a str. Raises ConfigError.
+    `secrets` are Standard Webhooks secrets, or a function from the URL to them; each adds a signature. `timeout` covers
+    the whole request, and the job's time limit is 5 s longer. `private` allows every address, and `allow` the given
+    networks. `headers` are sent with every request. `limit`, `rate` and `breaker` apply per host. A status in
+    `dead_statuses` ends the job without a retry. `proxy` is the URL of an HTTP proxy. Other options are passed to
+    `app.job`. Raises ConfigError for an invalid option.
     """
     timeout_s = check_duration(timeout, "timeout") / 1000
     if not callable(secrets):
-        for secret in secrets:
+        for secret in _as_list(secrets):
             standard_key(secret)
-    clients = Clients(GuardedBackend(private=private, allow=networks(allow)))
-    common = dict(headers or {})
+    final = frozenset(dead_statuses) if isinstance(dead_statuses, Iterable) else None
+    if final is None or not final <= set(range(300, 600)):
+        raise ConfigError("Invalid dead_statuses. Use a list of HTTP statuses from 300 to 599, such as [410].")
+    policy = BACKOFF if backoff is None else as_backoff(backoff)
+    client = Client(Guard(private=private, allow=networks(allow)), proxy)
+    common = {"user-agent": f"batchq/{__version__}", **_check_headers(headers)}
 
     async def deliver(url: str, body: Any, *, headers: Mapping[str, str] | None = None) -> Delivered:
-        """Posts the body to the url."""
+        """POST the body to the URL. A string is sent as text, and any other value as JSON."""
+        job = current_job()
+        content = body.encode() if isinstance(body, str) else orjson.dumps(body)
         try:
-            check_url(url)
-            content, kind = (body.encode(), "text/plain") if isinstance(body, str) else (orjson.dumps(body), "json")
-            mine = _headers(content, kind, secrets(url) if callable(secrets) else secrets)
-            given = {key.lower(): value for key, value in {**common, **(headers or {})}.items()}
-            sent = {**{key: value for key, value in given.items() if key not in _OWN}, **mine}
-            sent["content-type"] = given.get("content-type", mine["content-type"])
+            target = check_url(str(url))
+            sent = {
+                "content-type": "text/plain; charset=utf-8" if isinstance(body, str) else "application/json",
+                **common,
+                **_check_headers(headers),
+                "accept-encoding": "identity",
+                "idempotency-key": job.id,
+                **_sign(job.id, content, _as_list(secrets(url) if callable(secrets) else secrets)),
+            }
             async with asyncio.timeout(timeout_s):
-                return await _post(clients.get(), url, content, sent, timeout_s)
-        except Blocked as error:
+                response = await client.post(target, content, sent)
+        except (Blocked, ConfigError, aiohttp.InvalidURL) as error:
+            # No retry can help, and Dead does not count against the host's circuit breaker.
             raise Dead(str(error)) from None
-        except TimeoutError:
-            raise DeliveryFailed(f"no answer within {timeout_s:g} s") from None
-        except _NO_ANSWER as error:
-            raise DeliveryFailed(f"{type(error).__name__}: {error}" if str(error) else type(error).__name__) from None
-        except httpx.InvalidURL as error:
-            raise Dead(f"url: {error}") from None
+        except aiohttp.ClientResponseError as error:
+            # Its full text may contain the proxy's password.
+            raise DeliveryFailed(f"{type(error).__name__}: {error.status} {error.message}") from None
+        except (aiohttp.ClientError, OSError) as error:
+            text = f"no answer within {timeout_s:g} s" if type(error) is TimeoutError else str(error)
+            raise DeliveryFailed(f"{type(error).__name__}: {text}") from None
+
+        if 200 <= response.status < 300:
+            return Delivered(status=response.status, excerpt=response.excerpt)
+        text = f"{response.status} {response.reason}: {response.excerpt}".removesuffix(": ")
+        if 300 <= response.status < 400:
+            text = f"redirects are not followed: {text} (Location: {response.headers.get('location', '')[:200]})"
+        if response.status in final:
+            raise Dead(text)
+        failure = DeliveryFailed(text)
+        if after_s := retry_after_s(response.headers.get("retry-after"), datetime.now(UTC)):
+            raise Retry(text, after=max(after_s, policy.delay_ms(job.attempt, failure) / 1000))
+        raise failure
 
     registered: Deliver = app.job(
         name=name,
         queue=queue,
         max_attempts=max_attempts,
-        backoff=backoff,
+        backoff=policy,
         timeout=timeout_s + 5,
         result=result,
         limit=limit,
@@ -134,58 +145,34 @@ def register(
     return registered
 
 
-def _headers(content: bytes, kind: str, secrets: Sequence[str]) -> dict[str, str]:
-    job = current_job()
-    now_s = SYSTEM.now_us() // 1_000_000
-    signed = sign_standard(job.id, now_s, content, secrets) if secrets else {"webhook-id": job.id}
-    content_type = "application/json" if kind == "json" else f"{kind}; charset=utf-8"
-    return {
-        "content-type": content_type,
-        "accept-encoding": "identity",
-        "user-agent": f"batchq/{__version__}",
-        "idempotency-key": job.id,
-        **signed,
-    }
+def _as_list(secrets: Sequence[str]) -> Sequence[str]:
+    return [secrets] if isinstance(secrets, str) else secrets
 
 
-async def _post(
-    transport: GuardedTransport, url: str, content: bytes, headers: Mapping[str, str], timeout_s: float
-) -> Delivered:
-    timeout = httpx.Timeout(timeout_s, connect=min(CONNECT_S, timeout_s))
-    request = httpx.Request("POST", url, content=content, headers=headers, extensions={"timeout": timeout.as_dict()})
-    answer = await transport.handle_async_request(request)
-    try:
-        excerpt = await _excerpt(answer)
-        status = answer.status_code
-        if 200 <= status < 300:
-            return Delivered(status=status, excerpt=excerpt)
-        text = f"{status} {answer.reason_phrase}: {excerpt}" if excerpt else f"{status} {answer.reason_phrase}"
-        if 300 <= status < 400:
-            raise Dead(f"redirects are not followed: {text} (to {answer.headers.get('location', 'nowhere')[:200]})")
-        if 400 <= status < 500 and status not in AGAIN:
-            raise Dead(text)
-        after = retry_after_s(answer.headers.get("retry-after"), datetime.now(UTC))
-        if after is not None:
-            raise Retry(text, after=after)
-        raise DeliveryFailed(text)
-    finally:
-        await answer.aclose()
+def _check_headers(headers: Mapping[str, str] | None) -> dict[str, str]:
+    """Return the headers with lower-case names and without the reserved ones. Raises ConfigError."""
+    if not headers:
+        return {}
+    if not isinstance(headers, Mapping):
+        raise ConfigError("Invalid headers. Use a dictionary of strings.")
+    for name, value in headers.items():
+        if not isinstance(name, str) or not _HEADER_NAME.fullmatch(name):
+            raise ConfigError(f"Invalid header name {name!r:.100}. Use letters, digits and hyphens.")
+        if not isinstance(value, str) or _CONTROL.search(value):
+            raise ConfigError(f"Invalid value for the header {name:.100}. Use a string without control characters.")
+    return {name.lower(): value.strip() for name, value in headers.items() if name.lower() not in _RESERVED}
 
 
-async def _excerpt(answer: httpx.Response) -> str:
-    """The beginning of the answer. A short one is read to its end, so that its connection can be used again.
-
-    As it came: what is packed although that was not asked for may be broken, or unpack to far more than is wanted."""
-    read = b""
-    async for part in answer.aiter_raw():
-        read += part
-        if len(read) > READ_MOST:
-            break
-    return read[: 4 * KEEP_MOST].decode(errors="replace")[:KEEP_MOST]
+def _sign(job_id: str, content: bytes, secrets: Sequence[str]) -> dict[str, str]:
+    # A full stop separates the signed fields. Job ids contain no percent sign, so this encoding is unambiguous.
+    message_id = job_id.replace(".", "%2E")
+    if not secrets:
+        return {"webhook-id": message_id}
+    return sign_standard(message_id, SYSTEM.now_us() // 1_000_000, content, secrets)
 
 
 def retry_after_s(text: str | None, now: datetime) -> float | None:
-    """What a Retry-After header says, in seconds from now: a number, or a date. None where it says nothing."""
+    """Return the seconds that a Retry-After header asks for, or None if it is missing or invalid."""
     if not text:
         return None
     text = text.strip()

@@ -29,6 +29,7 @@ class Receiver:
         self.got: list[Got] = []
         self._lock = threading.Lock()
         self._under_way: dict[str, int] = {}
+        self._closed = threading.Event()
         receiver = self
 
         class Handler(BaseHTTPRequestHandler):
@@ -56,8 +57,9 @@ class Receiver:
         with self._lock:
             self.got.append(Got(path, headers, body, time.monotonic(), now, request.client_address[1]))
         kind, _, value = path[1:].partition("/")
-        if kind == "slow":
-            time.sleep(float(value))
+        if kind == "slow" and self._closed.wait(float(value)):
+            request.close_connection = True
+            return
         with self._lock:
             self._under_way[path] -= 1
         request.send_response(int(value) if kind == "status" else 200)
@@ -65,10 +67,13 @@ class Receiver:
             name, _, text = line.partition("=")
             request.send_header(name, text)
         answer = json.dumps({"said": "x" * 2000 if kind == "long" else path}).encode()
+        if value == "204":
+            answer = b""
         request.send_header("content-length", str(len(answer)))
         request.end_headers()
         request.wfile.write(answer)
 
     def close(self) -> None:
+        self._closed.set()
         self._server.shutdown()
         self._server.server_close()

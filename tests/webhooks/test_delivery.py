@@ -5,18 +5,21 @@ from __future__ import annotations
 import asyncio
 import ipaddress
 import json
+import re
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 
 import pytest
 
-from batchq import App
-from batchq.core.signatures import verify_standard
+from batchq import App, Breaker
+from batchq.ingress.signatures import verify_standard
 from batchq.lifecycle import State
 from batchq.webhooks import Blocked, host_of, register
-from batchq.webhooks.guard import GuardedBackend, check_url, is_public
+from batchq.webhooks.guard import Guard, check_url, is_public
 from batchq.webhooks.handler import retry_after_s
+from tests.apps.conftest import require
+from tests.servers import free_port
 from tests.webhooks.receiver import Receiver
 
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
@@ -119,19 +122,11 @@ def test_packed_answer_is_not_unpacked(receiver: Receiver) -> None:
         assert ref.result(timeout=1)["status"] == 200
 
 
-def test_no_answer_in_time_is_a_failed_attempt(receiver: Receiver) -> None:
-    """The limit is for the whole delivery; a refused connection fails too."""
-    app = App("memory:")
-    deliver = register(app, private=True, timeout=0.2)
-    with app.testing() as jobs:
-        slow = deliver.enqueue(f"{receiver.url}/slow/1.5", {})
-        nobody = deliver.enqueue("http://127.0.0.1:1/", {})
-        jobs.run_pending()
-        for ref, text in ((slow, "no answer within 0.2 s"), (nobody, "Connect")):
-            job = app.get(ref.id)
-            assert job is not None
-            assert job.state is State.DELAYED
-            assert text in job.errors[0]["error"]
+def test_timeout_and_refused_connection_are_retried(receiver):
+    slow, refused = attempt(f"{receiver.url}/slow/3600", timeout=0.2), attempt(f"http://127.0.0.1:{free_port()}/")
+    assert slow.state is refused.state is State.DELAYED
+    assert "no answer within 0.2 s" in slow.errors[0]["error"]
+    assert "Connect" in refused.errors[0]["error"]
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "[::1]", "[::ffff:127.0.0.1]", "0.0.0.0", "2130706433"])
@@ -147,40 +142,20 @@ def test_private_address_is_refused_after_the_look_up(receiver: Receiver, host: 
         job = app.get(ref.id)
         assert job is not None
         assert (job.state, job.reason) == (State.DEAD, "buried")
-        assert "not public" in job.errors[0]["error"]
+        assert re.search("not public|not a canonical", job.errors[0]["error"])
         assert receiver.got == []
         open_one.enqueue(f"{receiver.url}/hook", {})
         jobs.run_pending()
         assert len(receiver.got) == 1
 
 
-class Inner:
-    """Notes where connections go to."""
-
-    def __init__(self) -> None:
-        self.to: list[str] = []
-
-    async def connect_tcp(self, host: str, *args: object) -> None:
-        self.to.append(host)
-
-
-def test_name_that_has_one_private_address_is_refused() -> None:
-    """All addresses of a name are looked at before any is connected to, and then that very one."""
-    backend, inner = GuardedBackend(private=False), Inner()
-    backend._inner = inner  # type: ignore[assignment]
-
-    async def look(addresses: list[str]) -> None:
-        async def found(*args: object, **kwargs: object) -> list[tuple[object, ...]]:
-            return [(2, 1, 6, "", (address, 9)) for address in addresses]
-
-        asyncio.get_running_loop().getaddrinfo = found  # type: ignore[method-assign]
-        await backend.connect_tcp("example.org", 9, timeout=0.05)
-
+def test_name_that_has_one_private_address_is_refused(monkeypatch):
+    addresses = ["93.184.216.34"]
+    monkeypatch.setattr("socket.getaddrinfo", lambda *_: [(2, 1, 6, "", (address, 9)) for address in addresses])
+    assert [found["host"] for found in asyncio.run(Guard(private=False).resolve("example.org"))] == addresses
+    addresses.append("10.0.0.8")
     with pytest.raises(Blocked, match=r"10\.0\.0\.8"):
-        asyncio.run(look(["93.184.216.34", "10.0.0.8"]))
-    assert inner.to == []
-    asyncio.run(look(["93.184.216.34"]))
-    assert inner.to == ["93.184.216.34"]
+        asyncio.run(Guard(private=False).resolve("example.org"))
 
 
 def test_addresses() -> None:
@@ -218,3 +193,73 @@ def test_url_that_can_not_be_read_is_dead_at_once() -> None:
 def test_key_of_a_url() -> None:
     """Host and port, however it is written."""
     assert host_of("https://Example.org/a?b") == host_of("https://example.org:443/", {"body": 1}) == "example.org:443"
+
+
+def attempt(url, headers=None, **options):
+    """Run one attempt. Return the job, or None if it completed."""
+    app = App("memory:")
+    deliver = register(app, **({"private": True} | options))
+    with app.testing() as jobs:
+        ref = deliver.options(job_id="a.ok").enqueue(url, {}, headers=headers)
+        jobs.run_pending()
+        return ref.get()
+
+
+@pytest.mark.parametrize("after", [0, 1])
+def test_short_retry_after_does_not_shorten_the_backoff(receiver, after):
+    job = attempt(f"{receiver.url}/status/503?Retry-After={after}", backoff=[60])
+    assert job.since_ms - job.enqueued_ms == 60_000
+
+
+def test_default_retries_last_more_than_a_day():
+    app = App("memory:")
+    register(app)
+    spec = app.registry.get("deliver")
+    assert sum(spec.backoff.range_ms(number)[0] for number in range(1, spec.max_attempts)) > 28 * 3_600_000
+
+
+def test_dead_statuses_can_be_chosen(receiver):
+    states = [attempt(f"{receiver.url}/status/{status}", dead_statuses=[410]).state for status in (404, 410)]
+    assert states == [State.DELAYED, State.DEAD]
+
+
+def test_reference_library_verifies_a_delivery(receiver):
+    require("standardwebhooks")
+    from standardwebhooks import Webhook
+
+    assert attempt(receiver.url, {"User-Agent": "shop/1"}, secrets=[SECRET]) is None
+    [got] = receiver.got
+    assert Webhook(SECRET).verify(got.body, got.headers) == {}
+    assert (got.headers["webhook-id"], got.headers["user-agent"]) == ("a%2Eok", "shop/1")
+
+
+def test_percent_escapes_are_sent_unchanged():
+    assert (
+        str(check_url("https://example.org/a%7e/é b?sp=%2Frun%3a#x"))
+        == "https://example.org/a%7e/%C3%A9%20b?sp=%2Frun%3a"
+    )
+
+
+def test_unsendable_deliveries_are_dead_and_leave_the_breaker_closed(receiver):
+    app = App("memory:")
+    deliver = register(app, private=True, breaker=Breaker(failures=1))
+    with app.testing() as jobs:
+        bad = [{"x": "a\r\nb: c"}, {"a b": "c"}, {"x": 1}, {"": "a"}, {"x": None}, ["x"]]
+        refs = [deliver.enqueue(receiver.url, {}, headers=headers) for headers in bad]
+        refs += [deliver.enqueue(url, {}) for url in (f"{receiver.url}/a\nb", "http://a..b/", "http://a b/", 5)]
+        deliver.enqueue(f"{receiver.url}/good", {})
+        jobs.run_pending()
+        assert {(ref.get().state, ref.get().attempt) for ref in refs} == {(State.DEAD, 1)}
+    assert [got.path for got in receiver.got] == ["/good"]
+
+
+def test_proxy_is_used_and_the_target_is_still_checked(receiver):
+    options = {"private": False, "proxy": receiver.url.replace("//", "//user:secret@")}
+    assert attempt("http://127.0.0.2/hook", **options).state is State.DEAD
+    assert attempt("http://127.0.0.2/hook", allow=["127.0.0.2/32"], **options) is None
+    [got] = receiver.got
+    assert (got.path, got.headers["proxy-authorization"]) == ("http://127.0.0.2/hook", "Basic dXNlcjpzZWNyZXQ=")
+    # The receiver does not implement CONNECT.
+    [error] = attempt("https://127.0.0.2/hook", allow=["127.0.0.2/32"], **options).errors
+    assert "501" in error["error"]
+    assert "secret" not in error["error"]

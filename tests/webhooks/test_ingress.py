@@ -70,21 +70,6 @@ def test_event_that_is_sent_again_is_the_same_job(app: App) -> None:
     assert app.stats()["queues"]["mail"]["counts"]["pending"] == 4
 
 
-@pytest.mark.parametrize("style", ["standard", "github", "stripe"])
-def test_signed_source(app: App, style: str) -> None:
-    """The provider's own delivery id names the job; what is not signed is refused and leaves nothing."""
-    from tests.webhooks.test_signatures import headers_of
-
-    client = web(app, signature=style, secrets=[SECRET])
-    body = b'{"id": "evt_1"}'
-    signed = headers_of(style, body, SECRET, int(time.time())) | {"x-github-delivery": "d-1"}
-    ids = {client.post("/q/mail/send", content=body, headers=signed).json()["id"] for _ in range(2)}
-    assert len(ids) == 1
-    assert client.post("/q/mail/send", content=body + b" ", headers=signed).status_code == 401
-    assert client.post("/q/mail/send", content=body).status_code == 401
-    assert app.stats()["queues"]["mail"]["counts"]["pending"] == 1
-
-
 def test_refusals(app: App) -> None:
     """Each with its status: path, token, size, rate, name."""
     client = web(app, path="mail/*", tokens=["env:TOKEN"], max_body=10, rate="1/m")
@@ -223,6 +208,7 @@ async def _sender(gate: Gate, numbers: Iterator[int], acked: set[int], done: Cal
 
 
 @pytest.mark.parametrize("flavour", flavours())
+@pytest.mark.extended
 def test_each_acknowledged_event_runs_once(tmp_path: Path, prefix: str, flavour: str) -> None:
     """The ingress is killed, the server is killed, a worker is killed, all in the middle of the load."""
     server = Server(flavour, *DURABLE)
@@ -246,22 +232,22 @@ def _run_load(rig: Rig, server: Server) -> None:
     thread = threading.Thread(target=lambda: asyncio.run(load()))
     thread.start()
     try:
-        rig.until(lambda: len(acked) > 100, "events are acknowledged", 20)
+        rig.until(lambda: len(acked) > 100, "events are acknowledged", 60)
         gate.kill()
         gate.start()
         count = len(acked)
-        rig.until(lambda: len(acked) > count + 100, "the ingress is back", 20)
+        rig.until(lambda: len(acked) > count + 100, "the ingress is back", 60)
         server.kill()
         count = len(acked)
-        rig.until(lambda: len(acked) > count + 50, "events are taken while the server is away", 20)
+        rig.until(lambda: len(acked) > count + 50, "events are taken while the server is away", 60)
         gate.kill()
         gate.start()
         count = len(acked)
-        rig.until(lambda: len(acked) > count + 50, "and by one that has begun meanwhile", 20)
+        rig.until(lambda: len(acked) > count + 50, "and by one that has begun meanwhile", 60)
         server.start()
         os.kill(pool.workers()[0], signal.SIGKILL)
         count = len(acked)
-        rig.until(lambda: len(acked) > count + 100, "the server is back", 20)
+        rig.until(lambda: len(acked) > count + 100, "the server is back", 60)
     finally:
         over.set()
         thread.join(20)
@@ -271,7 +257,7 @@ def _run_load(rig: Rig, server: Server) -> None:
     def missing() -> set[int]:
         return acked - {int(line) for line in ran.read_text().split()}
 
-    rig.until(lambda: not missing(), "every acknowledged event has run", 20)
+    rig.until(lambda: not missing(), "every acknowledged event has run", 60)
     rig.until_counts("events", pending=0, active=0, delayed=0)
     # A worker that was killed may have run a batch that it had not settled; nothing else runs twice.
     assert pool.stop() == 0

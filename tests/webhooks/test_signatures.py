@@ -7,8 +7,9 @@ import hmac
 
 import pytest
 
-from batchq.core.signatures import STYLES, BadSignature, sign_standard, standard_key, verify_standard
+from batchq.core.signatures import sign_standard, standard_key
 from batchq.errors import ConfigError
+from batchq.ingress.signatures import PROVIDERS, BadSignature, verify_standard
 
 SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
 NOW = 1_614_265_330.0
@@ -33,15 +34,15 @@ def test_published_example_of_github() -> None:
     """GitHub's documentation: Hello, World! under It's a Secret to Everybody."""
     signature = "757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17"
     headers = {"x-hub-signature-256": f"sha256={signature}"}
-    STYLES["github"](headers, b"Hello, World!", ["It's a Secret to Everybody"], NOW)
+    PROVIDERS["github"].verify(headers, b"Hello, World!", ["It's a Secret to Everybody"], NOW)
 
 
-@pytest.mark.parametrize("style", list(STYLES))
+@pytest.mark.parametrize("style", ["standard", "github", "stripe"])
 def test_right_ones_pass_and_wrong_ones_do_not(style: str) -> None:
     """Any of several secrets; no other body, secret, or missing header."""
     other = "whsec_" + "A" * 32
     headers = headers_of(style, b"body", SECRET)
-    check = STYLES[style]
+    check = PROVIDERS[style].verify
     check(headers, b"body", [other, SECRET], NOW)
     none: dict[str, str] = {}
     for bad_body, bad_secret, bad in ((b"Body", SECRET, headers), (b"body", other, headers), (b"body", SECRET, none)):
@@ -59,7 +60,7 @@ def test_right_ones_pass_and_wrong_ones_do_not(style: str) -> None:
 def test_old_event_is_refused(style: str, off: int) -> None:
     """Five minutes each way."""
     with pytest.raises(BadSignature, match="timestamp"):
-        STYLES[style](headers_of(style, b"b", SECRET, int(NOW) + off), b"b", [SECRET], NOW)
+        PROVIDERS[style].verify(headers_of(style, b"b", SECRET, int(NOW) + off), b"b", [SECRET], NOW)
 
 
 def test_every_secret_signs() -> None:
