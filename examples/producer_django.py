@@ -5,8 +5,8 @@
     uvicorn producer_django:web --port 8000                        # terminal 2
     curl -d '{"to": "ada@example.org"}' http://127.0.0.1:8000/mail
 
-Enqueued inside a transaction, a job may run before the commit and not see its rows, or run though it is rolled back:
-`transaction.on_commit` is the place.
+A job enqueued inside a transaction can run before the commit, or despite a rollback, so use `enqueue_on_commit`.
+For a project with apps and manage.py, see django_project.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def order(request: HttpRequest) -> JsonResponse:
     """A plain view with a transaction."""
     to = json.loads(request.body)["to"]
     with transaction.atomic():
-        transaction.on_commit(lambda: send_mail.enqueue(to))
+        send_mail.enqueue_on_commit(to)
     return JsonResponse({}, status=202)
 
 

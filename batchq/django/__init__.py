@@ -1,0 +1,63 @@
+"""Django integration. `from batchq.django import app` gives the App that the `BATCHQ` setting configures."""
+
+from __future__ import annotations
+
+import os
+import threading
+from collections.abc import Mapping
+from importlib import import_module
+from types import ModuleType
+from typing import Any
+
+from django.apps import apps as installed_apps
+from django.conf import settings
+from django.core.exceptions import ImproperlyConfigured
+from django.utils.module_loading import module_has_submodule
+
+from batchq.app import App
+from batchq.errors import ConfigError
+
+__all__ = ["app", "autodiscover"]
+
+#: Created on first use, because Django's settings may not be configured when this package is imported.
+app: App
+_lock = threading.RLock()
+
+
+def __getattr__(name: str) -> App:
+    global app
+    if name != "app":
+        raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+    options = _options()
+    options.pop("imports", None)
+    with _lock:
+        if "app" not in globals():
+            try:
+                app = App(**options)
+            except ConfigError as error:
+                raise ImproperlyConfigured(f"Invalid BATCHQ setting: {error}") from None
+    return app
+
+
+def autodiscover() -> list[ModuleType]:
+    """Import and return each installed app's `tasks` module, the modules in `BATCHQ["IMPORTS"]` and the URLconf."""
+    imports = _options().get("imports", ())
+    if not isinstance(imports, list | tuple) or not all(isinstance(name, str) for name in imports):
+        raise ImproperlyConfigured('BATCHQ["IMPORTS"] must be a list of module names.')
+    names = [
+        f"{one.name}.tasks" for one in installed_apps.get_app_configs() if module_has_submodule(one.module, "tasks")
+    ]
+    # The URLconf imports the views, and so the tasks that they enqueue, wherever those are defined.
+    if isinstance(urls := getattr(settings, "ROOT_URLCONF", None), str):
+        names.append(urls)
+    return [import_module(name) for name in (*names, *imports)]
+
+
+def _options() -> dict[str, Any]:
+    options = getattr(settings, "BATCHQ", {})
+    if not isinstance(options, Mapping):
+        raise ImproperlyConfigured('The BATCHQ setting must be a dict, such as {"URL": "redis://localhost"}.')
+    return {
+        str(key).lower(): os.fspath(value) if isinstance(value, os.PathLike) else value
+        for key, value in options.items()
+    }

@@ -1,0 +1,136 @@
+"""A backend for Django's tasks framework. Each task is a handler of `batchq.django.app`, named by its module path.
+
+A worker runs only the tasks that it has imported. It never imports a module because a job names it.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
+from types import ModuleType
+from typing import Any
+
+from django.core.exceptions import ImproperlyConfigured
+from django.utils import timezone
+
+from batchq.backoff import BackoffLike
+from batchq.core.registry import Duration
+from batchq.django import app, autodiscover
+from batchq.django.execution import as_enqueued, handler_for
+from batchq.django.results import task_result
+from batchq.django.tasks_api import (
+    BaseTaskBackend,
+    InvalidTask,
+    Task,
+    exceptions,
+    normalize_json,
+    signals,
+    task_backends,
+)
+from batchq.errors import ConfigError
+from batchq.handler import Call
+from batchq.job import ID, Job, check_queue
+from batchq.lifecycle import State
+
+#: The options of `@app.job` that OPTIONS and `@task` accept, with their defaults.
+#: Django does not retry tasks, so existing tasks may not be safe to retry.
+_DEFAULTS: dict[str, Any] = {"max_attempts": 1, "backoff": None, "timeout": None, "result": True}
+
+#: Django creates a backend object per thread, so the registered tasks are kept here.
+_tasks: dict[str, Any] = {}
+_lock = threading.RLock()
+
+
+@dataclass(frozen=True, kw_only=True)
+class BatchqTask(Task):
+    """A task that can override the backend's OPTIONS."""
+
+    max_attempts: int | None = None
+    backoff: BackoffLike | None = None
+    timeout: Duration | None = None
+    result: bool | Duration | None = None
+
+
+class BatchqBackend(BaseTaskBackend):
+    """Use it with `TASKS = {"default": {"BACKEND": "batchq.django.backend.BatchqBackend"}}`."""
+
+    task_class = BatchqTask
+    supports_defer = supports_async_task = supports_get_result = supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        self._defaults = _DEFAULTS | {key.lower(): value for key, value in self.options.items()}
+        if unknown := self._defaults.keys() - _DEFAULTS.keys():
+            raise ImproperlyConfigured(
+                f"Unknown option {min(unknown).upper()} in TASKS[{alias!r}]. Use {', '.join(_DEFAULTS).upper()}. "
+                "Other settings, such as URL, belong in BATCHQ."
+            )
+
+    def validate_task(self, task: Any) -> None:
+        """Django calls this whenever a task is defined, so it also registers the handler."""
+        super().validate_task(task)
+        try:
+            check_queue(task.queue_name)
+            self._register(task)
+        except ConfigError as error:
+            raise InvalidTask(str(error)) from None
+
+    def _register(self, task: Any) -> None:
+        name = task.module_path
+        with _lock:
+            if name not in _tasks:
+                own = {key: value for key in _DEFAULTS if (value := getattr(task, key, None)) is not None}
+                app.job(name=name, queue=task.queue_name, **self._defaults | own)(handler_for(task))
+                _tasks[name] = task
+            elif _tasks[name].func is not task.func:
+                # The module was reloaded.
+                app.registry.replace(name, function=handler_for(task))
+                _tasks[name] = task
+
+    def enqueue(self, task: Any, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+        ref = self._call(task).enqueue(*normalize_json(args), **normalize_json(kwargs))
+        result = _enqueued(task, ref.id, args, kwargs)
+        signals.task_enqueued.send(type(self), task_result=result)
+        return result
+
+    def _call(self, task: Any) -> Call[..., Any]:
+        self.validate_task(task)
+        at = task.run_after
+        if at is not None and timezone.is_naive(at):
+            at = timezone.make_aware(at, timezone.get_default_timezone())
+        return app.call(task.module_path).options(queue=task.queue_name, priority=int(task.priority), at=at)
+
+    def get_result(self, result_id: str) -> Any:
+        job = app.get(result_id) if isinstance(result_id, str) and ID.fullmatch(result_id) else None
+        if job is not None and job.job not in _tasks:
+            register_tasks(autodiscover())
+        if job is None or job.job not in _tasks:
+            raise exceptions.TaskResultDoesNotExist(result_id)
+        return task_result(as_enqueued(_tasks[job.job], job, self.alias), job)
+
+
+def register_tasks(modules: Iterable[ModuleType]) -> None:
+    """Prepare for `task.using(...)`: serve all QUEUES, and register these modules' tasks of other backends too."""
+    # isinstance() would evaluate Django's lazy objects.
+    found = [value for module in modules for value in vars(module).values() if issubclass(type(value), Task)]
+    for backend in task_backends.all():
+        if isinstance(backend, BatchqBackend):
+            app.registry.extra_queues.update(map(check_queue, backend.queues))
+            for task in found:
+                if task.module_path not in _tasks:
+                    task.using(backend=backend.alias, queue_name=min(backend.queues, default=None))
+
+
+def _enqueued(task: Any, job_id: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> Any:
+    now_ms = app.clock.now_us() // 1000
+    job = Job(job_id, task.queue_name, task.module_path, State.PENDING, 0, task.priority, now_ms, args, dict(kwargs))
+    return task_result(task, job)
+
+
+@app.on_dead
+def _send_task_failed(job: Job) -> None:
+    """A hook also sees the tasks that crashed or were killed."""
+    if (task := _tasks.get(job.job)) is not None:
+        result = task_result(as_enqueued(task, job), job)
+        signals.task_finished.send_robust(type(task.get_backend()), task_result=result)

@@ -1,0 +1,64 @@
+"""`manage.py batchq`: the batchq command line, with the project's settings and handlers."""
+
+from __future__ import annotations
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from typing import Any
+
+from django.core.management.base import BaseCommand, CommandError
+
+from batchq import django as integration
+from batchq.cli import main
+from batchq.core.config import rules
+from batchq.errors import ConfigError
+
+
+class Command(BaseCommand):
+    help = "Run a batchq command, such as start or status, with this project's settings."
+    requires_system_checks = ()
+
+    def add_arguments(self, parser: argparse.ArgumentParser) -> None:
+        parser.add_argument("args", nargs=argparse.REMAINDER, help="A batchq command and its options.")
+
+    def run_from_argv(self, argv: list[str]) -> None:
+        # Django has already applied these two options. All others, including --help, are batchq's.
+        parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
+        parser.add_argument("--settings")
+        parser.add_argument("--pythonpath")
+        sys.exit(_run(parser.parse_known_args(argv[2:])[1]))
+
+    def handle(self, *args: str, **options: Any) -> None:
+        """Used by `call_command`."""
+        if code := _run(args):
+            raise CommandError(f"batchq exited with code {code}.", returncode=code)
+
+
+def _run(args: Sequence[str]) -> int:
+    variables = _variables(args)
+    before = {name: os.environ[name] for name in variables if name in os.environ}
+    os.environ.update(variables)
+    try:
+        return main(args)
+    finally:
+        for name in variables:
+            os.environ.pop(name, None)
+        os.environ.update(before)
+
+
+def _variables(args: Sequence[str]) -> dict[str, str]:
+    variables = {"BATCHQ_APP": "batchq.django.worker:app"}
+    # A pool reads the settings from the app, and must read them again on a reload.
+    if next((arg for arg in args if not arg.startswith("-")), None) == "start":
+        return variables
+    try:
+        settings = integration.app.settings
+    except ConfigError:
+        return variables  # The command reports the error.
+    # Other commands skip the app if the environment names a store, but Django's settings take precedence.
+    for key, rule in rules().items():
+        if key in settings.sources and (value := getattr(settings, rule.name)) is not None:
+            variables[f"BATCHQ_{key.upper()}"] = value if isinstance(value, str) else rule.kind.show(value)
+    return variables

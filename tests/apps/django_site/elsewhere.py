@@ -1,0 +1,6 @@
+from .tasks import api
+
+
+@api.task
+def outside():
+    return "found"

@@ -1,0 +1,13 @@
+import os
+from pathlib import Path
+
+SECRET_KEY = "test"
+INSTALLED_APPS = ["batchq.django", "django_site"]
+DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": "site.db", "TEST": {"NAME": "test.db"}}}
+BATCHQ = {
+    "URL": os.environ["SITE_URL"],
+    "PREFIX": os.environ["SITE_PREFIX"],
+    "PID_FILE": Path("pool.pid"),
+    "IMPORTS": ["django_site.elsewhere"],
+}
+TASKS = {"default": {"BACKEND": "batchq.django.backend.BatchqBackend", "QUEUES": ["default", "reports"]}}

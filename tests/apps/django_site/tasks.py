@@ -1,0 +1,61 @@
+import asyncio
+import json
+import os
+from importlib import import_module
+
+import django
+from django.dispatch import receiver
+from notes import note
+
+from batchq.django import app
+
+api = import_module("django.tasks" if django.VERSION >= (6,) else "django_tasks")
+signals = import_module(f"{api.__name__}.signals")
+
+
+@app.job
+def native(value):
+    pass
+
+
+@api.task
+def echo(value):
+    return value
+
+
+@api.task
+async def add(a, b):
+    await asyncio.sleep(0)
+    return a + b
+
+
+@api.task
+def parse(text):
+    return json.loads(text)
+
+
+@api.task(takes_context=True, max_attempts=3, backoff=[1])
+def flaky(context):
+    if context.attempt == 1:
+        raise KeyError("first")
+    return context.attempt, context.task_result.id, context.task_result.task.priority
+
+
+@api.task(max_attempts=3)
+def unstorable():
+    return object()
+
+
+@api.task(timeout=0.05)
+async def hang():
+    await asyncio.Event().wait()
+
+
+@api.task
+def crash():
+    os._exit(9)
+
+
+@receiver(signals.task_finished)
+def finished(task_result, **kwargs):
+    note(task_result.task.name, task_result.status, [error.exception_class_path for error in task_result.errors])
