@@ -95,9 +95,9 @@ def on_files(files: Files, config: Any) -> Files:
     for path, make in MADE.items():
         files.append(File.generated(config, path, content=make()))
     for folder in ("deploy", "examples"):
-        for path in sorted((ROOT / folder).iterdir()):
-            if path.is_file():
-                files.append(File.generated(config, f"{folder}/{path.name}", content=path.read_bytes()))
+        for path in sorted((ROOT / folder).rglob("*")):
+            if path.is_file() and (path.parent.name == folder or path.suffix == ".py"):
+                files.append(File.generated(config, str(path.relative_to(ROOT)), content=path.read_bytes()))
     return files
 
 

@@ -39,6 +39,8 @@ nav:
   - Home: index.md
   - Tutorial: tutorial.md
   - Guides:
+      - Django: django.md
+      - FastAPI and SQLAlchemy: fastapi.md
       - Arguments and results: arguments.md
       - Middleware: middleware.md
       - Bulk import: import.md

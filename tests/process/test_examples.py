@@ -121,7 +121,7 @@ def commands(example: str) -> list[tuple[str, str]]:
 def test_every_example_shows_its_commands() -> None:
     """A docstring is the example's manual: each has commands, and says where the jobs stand."""
     names = sorted(path.name for path in EXAMPLES.glob("*.py"))
-    producers = ["producer_django.py", "producer_flask.py", "producer_starlette.py"]
+    producers = ["fastapi_sqlalchemy.py", "producer_django.py", "producer_flask.py", "producer_starlette.py"]
     assert names == ["bulk_import.py", "cpu_heavy.py", *producers, "webhooks.py"]
     for name in names:
         shown = commands(name)
