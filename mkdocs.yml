@@ -49,6 +49,7 @@ nav:
       - Forking: forking.md
       - Many jobs at once: concurrency.md
       - Batches and full queues: batches.md
+      - Workflows: workflows.md
       - Retries and backoff: retries.md
       - Limits and circuit breakers: limits.md
       - Effects exactly once: exactly-once.md

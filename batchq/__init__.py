@@ -56,6 +56,13 @@ if TYPE_CHECKING:
     from batchq.selection import Selection as Selection
     from batchq.tally import BatchStats as BatchStats
     from batchq.testing import Harness as Harness
+    from batchq.workflow import Step as Step
+    from batchq.workflow import StepBuilder as StepBuilder
+    from batchq.workflow import StepInfo as StepInfo
+    from batchq.workflow import Workflow as Workflow
+    from batchq.workflow import WorkflowFailed as WorkflowFailed
+    from batchq.workflow import WorkflowGone as WorkflowGone
+    from batchq.workflow import WorkflowStats as WorkflowStats
 
 
 _HOMES = {
@@ -94,6 +101,15 @@ _HOMES = {
     "batchq.selection": ("Selection",),
     "batchq.tally": ("BatchStats",),
     "batchq.testing": ("Harness",),
+    "batchq.workflow": (
+        "Step",
+        "StepBuilder",
+        "StepInfo",
+        "Workflow",
+        "WorkflowFailed",
+        "WorkflowGone",
+        "WorkflowStats",
+    ),
 }
 _HOME = {name: module for module, names in _HOMES.items() for name in names}
 

@@ -57,6 +57,7 @@ from batchq.tally import BatchStats
 
 if TYPE_CHECKING:
     from batchq.testing import Harness
+    from batchq.workflow import StepBuilder, Workflow, WorkflowStats
 
 Hook = TypeVar("Hook", bound=Callable[[], object])
 DeadHook = TypeVar("DeadHook", bound=Callable[[Job], object])
@@ -345,12 +346,11 @@ class App:
         on_complete: Call[..., Any] | str | None = None,
         on_success: Call[..., Any] | str | None = None,
     ) -> Batch:
-        """A group of jobs that are counted together: everything that is enqueued inside its `with`, by this thread or
-        task. A batch is of one queue: `queue`, else that of its first job. `name` is for people.
+        """Return a new batch. Jobs that this thread or task enqueues in its `with` block join it.
 
-        `on_complete` and `on_success` (a handler, with options where it needs some, or a handler's name) are enqueued
-        there once: when the last job has ended in whatever way, and when all are completed. They are called with
-        one argument, an object with id, name, total, completed, dead and cancelled. Raises ConfigError, TypeError.
+        All must be in one queue: `queue`, or that of the first job. `on_complete` is enqueued when all have ended, and
+        `on_success` when all have completed. Each receives a dict with id, name, total, completed, dead and cancelled,
+        and runs in the batch's queue unless it has `.options(queue=...)`. Raises ConfigError or TypeError.
         """
         return Batch(self, new_id(), name=name, queue=queue, on_complete=on_complete, on_success=on_success)
 
@@ -362,6 +362,32 @@ class App:
     def batches(self, queue: str | None = None) -> Iterator[BatchStats]:
         """The numbers of all batches, queue by queue: those under way first, then the latest that ended."""
         return list_batches(self.store, queue)
+
+    # -- workflows, imported on first use -------------------------------------------------------------------------
+
+    def workflow(self, name: str = "", *, keep: Duration | None = None) -> Workflow:
+        """Return a new workflow, for use in a `with` block. It is deleted `keep` seconds (7 days) after it ends."""
+        from batchq.workflow import Workflow
+
+        return Workflow(self.producer, name, keep)
+
+    def current_workflow(self) -> StepBuilder:
+        """Let the running step add steps, which start when it completes. Raises ConfigError outside a step."""
+        from batchq.steps import builder_of_running_step
+
+        return builder_of_running_step(self.producer)
+
+    def get_workflow(self, workflow_id: str, queue: str | None = None) -> Workflow | None:
+        """Return a submitted workflow, or None. Without a queue, search all queues."""
+        from batchq.workflow import Workflow
+
+        return Workflow._find(self.producer, workflow_id, queue)
+
+    def workflows(self, queue: str | None = None) -> Iterator[WorkflowStats]:
+        """Iterate over all workflows, or those whose first step is in `queue`, newest first."""
+        from batchq.admin.workflows import list_workflows
+
+        return list_workflows(self.store, queue)
 
     # -- looking and mending --------------------------------------------------------------------------------------
 

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Protocol
 
 from batchq.core.clock import monotonic_ns, wall_ms
 from batchq.core.json import orjson
+from batchq.core.workflows import StepAttempt
 from batchq.errors import BatchqError
 from batchq.job import Claim
 
@@ -44,6 +45,8 @@ class Ready(Protocol):
     def max_attempts(self) -> int: ...
     @property
     def enqueued_ms(self) -> int: ...
+    @property
+    def step(self) -> StepAttempt | None: ...
 
 
 #: Set by a worker while an order for the job here (JobTimeout, say) waits for the end of a store's call: raises it.
@@ -88,6 +91,11 @@ def current_metadata() -> dict[str, Any]:
     """Return a copy of the metadata that middleware attached to the running job. It is empty outside a job."""
     running = _current.get(None)
     return {} if running is None else metadata_of(running[0].claim)
+
+
+def running_step() -> StepAttempt | None:
+    running = _current.get(None)
+    return None if running is None else running[0].step
 
 
 def metadata_of(claim: Claim) -> dict[str, Any]:

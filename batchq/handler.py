@@ -28,6 +28,7 @@ from batchq.core.registry import (
     check_name,
     check_when_full,
 )
+from batchq.core.workflows import STEP_SUFFIX
 from batchq.errors import ConfigError, milliseconds
 from batchq.execution import tracing
 from batchq.execution.middleware import OutgoingJob, around_enqueue, enqueue_fields
@@ -140,6 +141,14 @@ class Call(Generic[P, R]):
         limit = self._producer.settings.max_payload_bytes
         return self._builder.build(args, kwargs, job_id, limit, self._fields(args, kwargs), when)
 
+    def _step_job(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NewJob:
+        """Build the job of a workflow step."""
+        if self._options.job_id is not None:
+            raise ConfigError("job_id: a step gets its id from its workflow. Remove the option.")
+        job = self._new_job(args, kwargs, None)
+        name = b'"job":"' + self.name.encode()
+        return job._replace(row=job.row.replace(name, name + STEP_SUFFIX.encode(), 1))
+
     def _fields(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> bytes:
         """Return the row fields that middleware adds to a job."""
         middleware = self._producer.registry.middleware
@@ -155,13 +164,13 @@ class Call(Generic[P, R]):
         its options say what a callback can't have, and TypeError where it does not take the argument."""
         changed = [
             option
-            for option in ("queue", "priority", "job_id", "delay_ms", "fire_ms")
+            for option in ("priority", "job_id", "delay_ms", "fire_ms")
             if getattr(self._options, option) != getattr(JobOptions(), option)
         ]
         if changed:
             raise ConfigError(
-                f"{word}: {self.name} has options for {', '.join(changed)}; a callback runs in the batch's queue, at "
-                "once, under an id of its own"
+                f"{word}: {self.name} has options for {', '.join(changed)}; a callback accepts only queue, "
+                "max_attempts, timeout and result"
             )
         if self._arity is not None:
             try:
@@ -170,7 +179,7 @@ class Call(Generic[P, R]):
                 raise TypeError(
                     f"{word}: it is called with one argument, an object with the batch's numbers: {error}"
                 ) from None
-        return callback(self._builder.head + self._fields((), {}) + b"}", batch_id, name)
+        return callback(self._builder.head + self._fields((), {}) + b"}", batch_id, name, self._options.queue)
 
     # -- many ----------------------------------------------------------------------------------------------------
 

@@ -17,6 +17,7 @@ R = TypeVar("R")
 
 #: Waits between two looks at a result, in seconds: they grow from the first to the last.
 FIRST_WAIT_S, LAST_WAIT_S = 0.01, 1.0
+_STILL_RUNS = "it is still in progress"
 
 
 class Look:
@@ -30,14 +31,34 @@ class Look:
 
     def again(self, what: str, stands: str) -> None:
         """Pauses before the next look. Where the time is over: TimeoutError, `<what> within 5 s; <stands>`."""
-        if self._left is None:
-            self._producer.sleep(self._wait)
-        else:
+        self._producer.sleep(self._next_pause(what, stands))
+
+    def until(self, poll: Callable[[], list[R]], name: str) -> R:
+        """Poll until the list has an item, and return that."""
+        while not (found := poll()):
+            self.again(f"{name} did not finish", _STILL_RUNS)
+        return found[0]
+
+    async def auntil(self, poll: Callable[[], list[R]], name: str) -> R:
+        import asyncio
+
+        if self._producer.harness is not None:
+            # The harness runs async handlers in its own event loop, which needs another thread.
+            return await asyncio.to_thread(self.until, poll, name)
+        while True:
+            if found := await self._producer.arun(poll):
+                return found[0]
+            await asyncio.sleep(self._next_pause(f"{name} did not finish", _STILL_RUNS))
+
+    def _next_pause(self, what: str, stands: str) -> float:
+        pause = self._wait
+        if self._left is not None:
             passed = self._producer.clock.monotonic() - self._started
             if passed >= self._left:
                 raise TimeoutError(f"{what} within {self._left:g} s; {stands}")
-            self._producer.sleep(min(self._wait, self._left - passed))
+            pause = min(pause, self._left - passed)
         self._wait = min(self._wait * 1.5, LAST_WAIT_S)
+        return pause
 
 
 class JobDead(BatchqError):

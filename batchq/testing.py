@@ -23,6 +23,7 @@ from itertools import chain
 from typing import NamedTuple, Protocol
 
 from batchq.client.producer import current_batch
+from batchq.coordinator.forwarder import forward
 from batchq.core.attempt import Prepared
 from batchq.core.clock import ManualClock
 from batchq.core.config import Settings
@@ -91,7 +92,7 @@ class Harness:
         Raises BatchqError after `limit` attempts, in case jobs enqueue each other endlessly.
         """
         ran: list[Ran] = []
-        while some := self._run_next():
+        while some := self._run_next() or (self._run_next() if self._forward() else []):
             ran += some
             if len(ran) >= limit:
                 raise BatchqError(
@@ -107,6 +108,7 @@ class Harness:
         for queue in self.store.queues():
             while self.store.promote(queue).moved:
                 pass
+        self._forward()
         return []
 
     def run_for(self, delay: Duration) -> list[Ran]:
@@ -133,6 +135,10 @@ class Harness:
             self._runner.call_hooks(self.app.worker_stop_hooks)
         self._runner.close()
         self.store.close()
+
+    def _forward(self) -> bool:
+        """Advance workflows and forward callbacks, as a master does. Return whether there was anything to do."""
+        return sum(1 for queue in self.store.queues() for _ in forward(self.store, queue)) > 0
 
     def _run_next(self) -> list[Ran]:
         """Make one handler call, which is several attempts for a batch handler."""

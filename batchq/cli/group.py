@@ -22,6 +22,8 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "dead": ("dead", "What jobs died of: how many, by which error."),
     "batches": ("batches", "List batches of jobs and how far they are."),
     "batch": ("batches", "One batch; --watch until it is finished."),
+    "workflows": ("workflows", "List workflows."),
+    "workflow": ("workflows", "Show, watch, resume or cancel a workflow."),
     "show": ("jobs", "One job with its attempts and errors."),
     "requeue": ("moves", "Send dead jobs back to their queue."),
     "cancel": ("moves", "End jobs that wait or run."),

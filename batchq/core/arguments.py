@@ -75,6 +75,9 @@ class ArgumentTypes:
         converter = self._converter("return")
         return plain if converter is None else converter.decode(plain, "result")
 
+    def is_annotated(self, key: int | str) -> bool:
+        return self._converter(self._name_of(key)) is not None
+
     def _name_of(self, key: int | str) -> str:
         return self._names.get(key) or self._names.get(type(key), "")
 

@@ -11,6 +11,7 @@ from batchq.context import metadata_of
 from batchq.core.gates import Gate
 from batchq.core.json import orjson
 from batchq.core.registry import HandlerSpec
+from batchq.core.workflows import StepAttempt
 from batchq.errors import Dead, Retry, Snooze
 from batchq.job import Claim
 
@@ -73,6 +74,7 @@ class Prepared(NamedTuple):
     gates: tuple[Gate, ...] = ()
     #: When it was admitted by a rate limiter, on the monotonic clock; 0 if it has none.
     admitted_ns: int = 0
+    step: StepAttempt | None = None
 
     @property
     def handler(self) -> str:

@@ -5,7 +5,7 @@ The stores know nothing about graphs. `batchq.coordinator` implements those once
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Final, NamedTuple, Protocol
 
 #: The batch of a step's job is this prefix and `<queue>:<workflow id>`. Such a batch has no record or counters.
@@ -24,6 +24,16 @@ def workflow_of(batch: str) -> tuple[str, str] | None:
     """Return the queue and id of the workflow that `Job.batch` names, or None if the job is not a step."""
     queue, _, workflow_id = batch.removeprefix(STEP_BATCH).partition(":")
     return (queue, workflow_id) if batch.startswith(STEP_BATCH) else None
+
+
+class AddedSteps(Protocol):
+    def pack_result(self, result: object, pack: Callable[[object], bytes]) -> bytes: ...
+
+
+class StepAttempt:
+    """Marks a job as a workflow step, and holds the steps that this attempt has added."""
+
+    added: AddedSteps | None = None
 
 
 class Entry(NamedTuple):

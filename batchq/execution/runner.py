@@ -5,6 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable, Sequence
 from contextvars import copy_context
+from functools import partial
 from typing import Any
 
 from batchq import context, log
@@ -14,7 +15,9 @@ from batchq.core.attempt import MAX_INTEGER, Prepared, parse_row
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.config import Settings, scrub
 from batchq.core.failures import FailureLog
+from batchq.core.policy import handler_name
 from batchq.core.registry import Registry
+from batchq.core.workflows import FAN_OUT, STEP_SUFFIX, StepAttempt
 from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze, UnknownHandler
 from batchq.execution.batched import BatchCall
 from batchq.execution.caller import Caller
@@ -82,9 +85,9 @@ class Runner:
             return Buried(claim, "unreadable", self._error(claim, "StoreCorrupt", f"Invalid job record: {error}"))
         ready_ms = max(row["t"], row["at"]) if row.get("at") else row["t"]
         try:
-            spec = self._registry.get(row["job"])
+            spec = self._registry.get(handler_name(row["job"]))
         except UnknownHandler as error:
-            return self._park(claim, row["job"], ready_ms, error)
+            return self._park(claim, handler_name(row["job"]), ready_ms, error)
         settings = self._settings
         job = Prepared(
             claim,
@@ -97,6 +100,8 @@ class Runner:
             row["t"],
             ready_ms,
         )
+        if STEP_SUFFIX in row["job"]:
+            job = job._replace(step=StepAttempt())
         if ("typed" in row or spec.validate or spec.signature) and (refused := self._convert(job, row.get("typed"))):
             return refused
         return self._with_gates(job) if self._registry.is_limited else job
@@ -109,6 +114,9 @@ class Runner:
                 self._arities[spec.name] = spec.arity()
             if (arity := self._arities[spec.name]) is not None:
                 arity.check(job.args, job.kwargs)
+            if job.step is not None and type(typed) is list:
+                # Without an annotation, a step receives another step's result as plain JSON.
+                typed = list(filter(spec.types.is_annotated, typed))
             spec.types.convert(job.args, job.kwargs, typed if type(typed) is list else (), validate=spec.validate)
         except (TypeError, ValueError) as error:
             return self._refuse_arguments(job, error)
@@ -205,20 +213,27 @@ class Runner:
             return self.outcome_of(job, error)
 
     def _completed(self, job: Prepared, result: Any) -> Outcome:
-        if job.keep_ms <= 0:
+        if job.keep_ms <= 0 and job.step is None:
             return Completed(job.claim)
         try:
-            data = job.spec.types.pack_result(result)
-            if len(data) > self._settings.result_max_bytes:
-                raise ValueError(
-                    f"result: {len(data)} bytes, more than result_max {self._settings.result_max_bytes}; "
-                    "store it elsewhere and return its path"
-                )
+            if job.step is not None and job.step.added is not None:
+                data = job.step.added.pack_result(result, partial(self._pack_result, job))
+            else:
+                data = self._pack_result(job, result)
         except (JobTimeout, JobCancelled):
             raise
         except Exception as error:  # noqa: BLE001 - the handler has done its work, so it must not be retried
             return self._buried(job.claim, "bad_result", error)
-        return Completed(job.claim, data, job.keep_ms)
+        return Completed(job.claim, data, 0 if data.startswith(FAN_OUT) else job.keep_ms)
+
+    def _pack_result(self, job: Prepared, result: object) -> bytes:
+        data = job.spec.types.pack_result(result)
+        if len(data) > self._settings.result_max_bytes:
+            raise ValueError(
+                f"result: {len(data)} bytes, more than result_max {self._settings.result_max_bytes}; "
+                "store it elsewhere and return its path"
+            )
+        return data
 
     def _buried(self, claim: Claim, reason: str, error: BaseException, trace: str = "") -> Buried:
         entry = self._error(claim, type(error).__name__, safe_text(error), trace)

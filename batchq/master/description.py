@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from batchq.app import App
 from batchq.backoff import DEFAULT, Curve
 from batchq.core.attempt import Terms, parse_row
+from batchq.core.policy import handler_name
 from batchq.core.registry import HandlerSpec
 from batchq.job import Claim
 
@@ -45,7 +46,7 @@ class AppDescription:
             row = parse_row(claim)
         except ValueError:
             row = {}
-        handler = self.handlers.get(row.get("job", "")) or HandlerDescription()
+        handler = self.handlers.get(handler_name(row.get("job", ""))) or HandlerDescription()
         return Terms(row.get("max") or handler.max_attempts or default_attempts, handler.backoff)
 
 

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from batchq import log
+from batchq.coordinator.forwarder import Forwarder
 from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings
 from batchq.core.store import PROMOTE_LIMIT, Store, Waiter
@@ -57,6 +58,8 @@ class Timers:
     publish: float = 0.0
     expire: float = 0.0
     fire: dict[str, float] = field(default_factory=dict)
+    #: The queues whose outbox and workflows need attention now.
+    forward: set[str] = field(default_factory=set)
 
 
 class Maintenance:
@@ -102,6 +105,7 @@ class Maintenance:
         self._inbox_stands = False
         self._watch = LeaseWatch(settings.lease_ms)
         self._timers = Timers()
+        self._forwarder = Forwarder(store)
         self._waiter: Waiter | None = None
         self._waiter_fd: int | None = None
         #: Failures, and when they were told.
@@ -258,6 +262,7 @@ class Maintenance:
             self._tell_failure(error)
             return
         if news:
+            self._timers.forward.update(self._names)
             self._timers.fire = dict.fromkeys(self._names, 0.0)
 
     def hang_up(self) -> None:
@@ -276,6 +281,8 @@ class Maintenance:
     def patience(self) -> float:
         """Seconds until something is due here."""
         now, t = SYSTEM.monotonic(), self._timers
+        if t.forward:
+            return 0.0
         wait = min(TICK_S, min(t.sweep, t.renew, t.watch, t.publish, *t.fire.values()) - now)
         for dead in self._pool.unreaped:
             wait = min(wait, max(REAP_S, dead.try_at - now))
@@ -293,8 +300,12 @@ class Maintenance:
         if now >= t.sweep:
             t.sweep = now + min(TICK_S, s.sweep_ms / 1000)
             t.fire = dict.fromkeys(self._names, 0.0)
+            t.forward.update(self._names)
             self.attempt(self._ingest)
             self.reap_soon()
+        for queue in sorted(t.forward):
+            t.forward.discard(queue)
+            self.attempt(partial(self._forward, queue), queue)
         for queue in [queue for queue, due in t.fire.items() if due <= now]:
             # If the call fails or is skipped, the next sweep repeats it.
             t.fire[queue] = now + TICK_S
@@ -319,6 +330,12 @@ class Maintenance:
         """For every queue that is served: one where it fails keeps it from no other."""
         for queue in self._names:
             self.attempt(partial(task, queue), queue)
+
+    def _forward(self, queue: str) -> bool:
+        """Advance the queue's workflows for a short time. Return whether there is more to do."""
+        if more := self._forwarder.run(queue):
+            self._timers.forward.add(queue)
+        return more
 
     def _promote(self, queue: str) -> None:
         """Promote due jobs and schedule the next call: immediately if more are due."""
@@ -465,10 +482,23 @@ class Maintenance:
 
         def look() -> None:
             nonlocal drained
+            # Outboxes first: an entry is removed only after the jobs that follow from it are enqueued.
+            if any(map(self._is_forwarding, self._names)):
+                return
             drained = not any(self._left_on(queue, wait_for_delayed) for queue in self._names)
 
         self.attempt(look)
         return drained
+
+    def _is_forwarding(self, queue: str) -> bool:
+        try:
+            return self._forward(queue)
+        except StoreUnavailable:
+            raise
+        except StoreError as error:
+            self._tell_failure(error, queue)
+            self.broken.append(queue)
+            return False
 
     def _left_on(self, queue: str, wait_for_delayed: bool) -> int:
         try:

@@ -62,6 +62,7 @@ TAKEN = {
         pools={"others:app": "tasks.py"},
     ),
     "batches.md": Page(given="rows = [{'n': 1}, {'n': 2}]\nmore = [{'n': 3}]", pools={"tasks:app": "tasks.py"}),
+    "workflows.md": Page(pools={"tasks:app": "tasks.py"}),
     "import.md": Page(
         files={
             "app.py": APP,

@@ -1,9 +1,8 @@
-"""`batchq demo`: the main job on generated work, on a store that is thrown away afterwards.
+"""`batchq demo`: runs generated jobs on a temporary store.
 
-Jobs of six kinds, each on its own queue, are enqueued, and a real `batchq start` with eight workers drains them: rows
-of a CSV into SQLite, webhooks to a local server that refuses many, CPU work, jobs that fail for good, jobs that kill
-their own worker, delayed jobs. The summary compares what the store counts with what others counted: the SQLite table,
-the server, and a log in which each attempt signs. Nothing in it is known beforehand.
+A real `batchq start` with eight workers drains one queue for each kind of work: a CSV import, webhooks to an unreliable
+local server, CPU work, failing jobs, jobs that kill their worker, delayed jobs and a workflow. The summary compares the
+store's counts with independent ones: an SQLite table, the server, and a log of attempts.
 """
 
 from __future__ import annotations

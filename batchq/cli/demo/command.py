@@ -15,10 +15,10 @@ from batchq.cli.params import takes_json, warn_of_password, whole
 @click.option("--keep", is_flag=True, help="Leave store and files, and say how to look at them.")
 @takes_json
 def demo(url: str | None, seed: int | None, keep: bool, as_json: bool) -> int:
-    """See it all on generated work: an import, webhooks to a local server, failing and crashing jobs.
+    """Run generated jobs: an import, local webhooks, a workflow, failures and crashes.
 
-    Runs on a throw-away spool, or in a Redis under a prefix of its own, with eight real workers. Shows live progress,
-    then a summary whose numbers add up: 0 if they do, 1 and what does not if they don't.
+    Starts eight workers on a temporary spool, or on Redis under a separate prefix. Shows progress, then checks the
+    totals and exits with 1 if they do not add up.
 
     \b
     batchq demo

@@ -19,6 +19,9 @@ CRASHES = (1, 1, 1, 2, 2, 1_000_000)
 #: Delayed jobs are due within this, in seconds from their enqueue.
 DELAYS_S = (0.5, 5.0)
 
+#: The workflow sums the CSV in this many parts.
+REPORT_PARTS = 8
+
 _NAMES = ("Ada", "Edsger", "Grace", "Barbara", "Donald", "Frances", "Leslie", "Radia", "Tony", "Margaret")
 
 
@@ -51,6 +54,7 @@ class Plan:
             Kind("failing", "always fail", FAILING + HOPELESS),
             Kind("crashing", "kill the worker", len(self.crashes)),
             Kind("delayed", "come due later", len(self.delays_s)),
+            Kind("workflow", "fan out and join", REPORT_PARTS + 2),
         )
 
     @property
@@ -97,6 +101,8 @@ def enqueue(plan: Plan, folder: Path, webhook_url: str) -> None:
     for n in range(HOPELESS):
         work.fail.enqueue(f"closed-{n}", hopeless=True)
     work.crash.enqueue_many((times,) for times in plan.crashes)
+    with work.app.workflow("report") as flow:
+        flow.add(work.join_report, flow.add(work.split_report, CSV, REPORT_PARTS))
     now = datetime.now(UTC).timestamp()
     for delay_s in plan.delays_s:
         due_ms = round((now + delay_s) * 1000)

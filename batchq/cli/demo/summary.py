@@ -122,7 +122,7 @@ def collect(app: App, plan: Plan, folder: Path, seen: Seen, ended: Ended, enqueu
     return Summary(
         plan.seed,
         lines,
-        (*own_checks(plan, lines, dead), *outside_checks(plan, lines, folder, seen)),
+        (*own_checks(plan, lines, dead), *outside_checks(plan, lines, folder, seen), workflow_check(app, plan)),
         seen.accepted.total() - len(seen.accepted),
         dict(sorted(Counter(job.reason for job in dead).items())),
         tuple(sorted(job.result for job in reminded if isinstance(job.result, int))),
@@ -173,6 +173,13 @@ def outside_checks(plan: Plan, lines: tuple[Line, ...], folder: Path, seen: Seen
             of["crashing"].totals["crashed"],
         ),
     ]
+
+
+def workflow_check(app: App, plan: Plan) -> Check:
+    """Compare the result of the workflow's join with the generated data."""
+    flows = [app.get_workflow(one.id) for one in app.workflows() if one.state == "completed"]
+    cents = sum(flow.step(1).result() for flow in flows if flow is not None)
+    return Check("workflow", "cents in its result", cents, "in the CSV", sum(row[2] for row in plan.rows))
 
 
 def _table(folder: Path) -> tuple[int, int]:

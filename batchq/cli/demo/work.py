@@ -5,6 +5,7 @@ Every attempt signs in a log before it does anything else, so that attempts can 
 
 from __future__ import annotations
 
+import csv
 import json
 import os
 import signal
@@ -13,7 +14,7 @@ import time
 import urllib.error
 import urllib.request
 
-from batchq import App, Dead, Retry, current_job, exponential
+from batchq import App, Dead, Retry, Step, current_job, exponential
 
 app = App(name="demo")
 
@@ -113,3 +114,23 @@ def remind(due_ms: int) -> int:
     late_ms = time.time_ns() // 1_000_000 - due_ms
     sign()
     return late_ms
+
+
+@app.job(queue="workflow", timeout=60)
+def split_report(path: str, parts: int) -> list[Step[int]]:
+    """Fan out into one step for each part of the CSV."""
+    sign()
+    return [app.current_workflow().add(sum_part, path, part, parts) for part in range(parts)]
+
+
+@app.job(queue="workflow", timeout=60)
+def sum_part(path: str, part: int, parts: int) -> int:
+    sign()
+    with open(path, newline="", encoding="utf-8") as file:
+        return sum(int(row["cents"]) for row in csv.DictReader(file) if int(row["number"]) % parts == part)
+
+
+@app.job(queue="workflow", timeout=60)
+def join_report(sums: list[int]) -> int:
+    sign()
+    return sum(sums)

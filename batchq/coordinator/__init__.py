@@ -1,0 +1,1 @@
+"""Advances workflows and forwards batch callbacks, on any store. docs/workflows.md describes the protocol."""

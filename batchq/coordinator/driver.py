@@ -1,0 +1,134 @@
+"""Commits a graph's changes, then makes its calls to the queues. Any number of processes may do so at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+
+from batchq.coordinator.graph import Graph, Operation
+from batchq.coordinator.outbox import Event
+from batchq.coordinator.record import Conflict, Header, NewStep, Record
+from batchq.core.store import Store
+from batchq.errors import StoreError
+from batchq.job import Mark, NewJob
+
+#: A submission that has made no progress for this long is deleted.
+ABANDONED_MS = 600_000
+#: A running workflow in which nothing changes is audited after this time, which then doubles up to the maximum.
+AUDIT_MS, MAX_AUDIT_MS = 300_000, 6 * 3_600_000
+
+
+def submit(store: Store, queue: str, workflow_id: str, name: str, keep_ms: int, steps: Sequence[NewStep]) -> None:
+    """Store a workflow in chunks. Nothing runs before the last commit, and masters can do everything after it."""
+    record = Record(store, queue, workflow_id)
+    graph = Graph(record, Header(name, keep_ms, store.now_ms()))
+    try:
+        for _ in graph.add(steps):
+            graph.store_tasks()
+            record.put("h", graph.header)
+            record.commit(ABANDONED_MS, is_new=True)
+        graph.header.state = "running"
+        graph.work()
+        _commit(graph, is_new=True, sync=True)
+    except Conflict:
+        # A resent last commit conflicts if a master has already advanced the workflow.
+        header = Record(store, queue, workflow_id).header()
+        if header is None or header.state == "submitting":
+            raise StoreError(f"Workflow {workflow_id} was lost during its submission. Submit it again.") from None
+        return
+    with suppress(Conflict, StoreError):
+        if graph.operations:
+            _perform(graph)
+            _commit(graph, notify=graph.has_tasks)
+
+
+def advance(
+    store: Store,
+    queue: str,
+    workflow_id: str,
+    *,
+    events: Sequence[Event] = (),
+    request: Callable[[Graph], object] | None = None,
+    is_due: bool = False,
+) -> Iterator[None]:
+    """Apply events or a user's request, and continue until the workflow has to wait. Yields between commits."""
+    while True:
+        record = Record(store, queue, workflow_id)
+        try:
+            record.load("sn", (event.step for event in events), "h", "o")
+            if (header := record.header()) is None:
+                record.delete()
+                return
+            graph = Graph(record, header)
+            if record.raw("o"):
+                graph.operations = record.get("o", lambda stored: list(map(Operation._make, stored)))
+            is_idle = header.state == "submitting" or not (graph.operations or graph.has_tasks)
+            # Ask again, because the workflow may have been due for work that another process has since done.
+            if is_due and is_idle and record.storage.is_due(queue, workflow_id):
+                if header.state != "running":
+                    record.delete()
+                    return
+                header.audits += 1
+                graph.schedule("audit", range(header.total))
+            if header.state == "submitting":
+                return
+            graph.apply(events)
+            if request is not None:
+                request(graph)
+            while graph.operations or graph.has_tasks or record.changed:
+                # Commit a request before any work, or a busy master would always commit first.
+                if not graph.operations and request is None:
+                    graph.work()
+                # A commit without changes would only make the other processes start again.
+                if record.changed or request or not graph.operations:
+                    _commit(graph, sync=request is not None)
+                events, request = (), None
+                _perform(graph)
+                yield
+        except Conflict:
+            yield
+        except (TypeError, ValueError, LookupError) as error:
+            raise record.damaged("one of its values") from error
+        else:
+            return
+
+
+def run(store: Store, queue: str, workflow_id: str, request: Callable[[Graph], object]) -> None:
+    """Carry out a request completely. It is called again if another process commits first."""
+    for _ in advance(store, queue, workflow_id, request=request):
+        pass
+
+
+def _commit(graph: Graph, *, notify: bool = False, is_new: bool = False, sync: bool = False) -> None:
+    record, header = graph.record, graph.header
+    graph.store_tasks()
+    is_busy = bool(graph.operations) or graph.has_tasks
+    if is_busy or header.counts["enqueued"]:
+        due_in_ms = 0 if is_busy else min(AUDIT_MS << min(header.audits, 10), MAX_AUDIT_MS)
+        if header.state != "cancelled":
+            header.state, header.ended_ms = "running", None
+    else:
+        due_in_ms = header.keep_ms
+        header.ended_ms = header.ended_ms or record.store.now_ms()
+        if header.state != "cancelled":
+            header.state = "failed" if header.counts["failed"] else "completed"
+    record.put("h", header)
+    record.put("o", graph.operations or b"")
+    record.commit(due_in_ms, notify=notify, is_new=is_new, sync=sync)
+
+
+def _perform(graph: Graph) -> None:
+    """Make the committed calls, in order: a queue ignores a call once it has seen that number or a higher one."""
+    record = graph.record
+    for queue, call, jobs in graph.operations:
+        if call:
+            new_jobs = [
+                NewJob(job_id, row.encode(), priority, delay_ms, fire_ms, batch=graph.batch)
+                for job_id, row, priority, delay_ms, fire_ms in jobs
+            ]
+            record.store.enqueue(queue, new_jobs, Mark(f"workflow-{record.id}", call))
+        else:
+            record.store.cancel(queue, jobs)
+    if graph.operations:
+        graph.operations = []
+        record.put("o", b"")

@@ -1,0 +1,42 @@
+"""Decodes outbox entries."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import NamedTuple
+
+from batchq.core.workflows import POLL_LIMIT, Entry, WorkflowStore
+from batchq.errors import StoreCorrupt
+
+
+class Event(NamedTuple):
+    """The parts of an `Entry`."""
+
+    seq: int
+    kind: str
+    target: str
+    job_id: str
+    data: bytes
+
+    @property
+    def step(self) -> int:
+        return int(self.job_id.rpartition(".")[2])
+
+
+def decode(entry: Entry) -> Event:
+    try:
+        _, kind, target, job_id, data = entry.text.split(b" ", 4)
+        return Event(entry.seq, kind.decode(), target.decode(), job_id.decode(), data)
+    except ValueError:
+        raise StoreCorrupt(f"Outbox entry {entry.seq} is damaged. Delete it from the queue's outbox.") from None
+
+
+def events_for(storage: WorkflowStore, queue: str, target: str) -> Iterator[Event]:
+    """Yield one workflow's events from a queue's outbox, without removing them."""
+    after, wanted = 0, [target.encode()]
+    while True:
+        entries = storage.poll(queue, after).entries
+        yield from (decode(entry) for entry in entries if entry.text.split(b" ", 3)[2:3] == wanted)
+        if len(entries) < POLL_LIMIT:
+            return
+        after = entries[-1].seq

@@ -1,0 +1,129 @@
+"""Workflows: acyclic graphs of jobs. See docs/workflows.md."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from typing import Any, Self
+
+from batchq.admin.workflows import StepInfo, WorkflowStats, cancel_workflow, find_workflow, list_steps, resume_workflow
+from batchq.client.producer import Producer
+from batchq.client.workflow import Submitted, WorkflowFailed, WorkflowGone
+from batchq.coordinator import driver
+from batchq.coordinator.record import STEP_STATES
+from batchq.core.registry import DEFAULT_QUEUE, Duration, check_duration
+from batchq.errors import ConfigError, StoreUnavailable
+from batchq.job import new_id
+from batchq.refs import Look
+from batchq.steps import Step, StepBuilder
+
+__all__ = ["Step", "StepBuilder", "StepInfo", "Workflow", "WorkflowFailed", "WorkflowGone", "WorkflowStats"]
+
+KEEP_MS = 7 * 86_400_000
+MAX_KEEP_MS = 3660 * 86_400_000
+MAX_NAME = 200
+
+
+class Workflow(StepBuilder):
+    """A graph of steps, from `app.workflow()` or `app.get_workflow()`.
+
+    It is submitted when its `with` or `async with` block ends. If the block raises, nothing is enqueued.
+    """
+
+    def __init__(self, producer: Producer, name: str = "", keep: Duration | None = None) -> None:
+        super().__init__(producer)
+        if not isinstance(name, str) or len(name) > MAX_NAME or not name.isprintable():
+            raise ConfigError(f"Invalid workflow name {name!r:.60}. Use up to {MAX_NAME} printable characters.")
+        self.id, self.name = new_id(), name
+        self._keep_ms = KEEP_MS if keep is None else min(check_duration(keep, "keep"), MAX_KEEP_MS)
+        self._queue: str | None = None
+
+    @classmethod
+    def _find(cls, producer: Producer, workflow_id: str, queue: str | None) -> Self | None:
+        if (stats := find_workflow(producer.store, workflow_id, queue)) is None:
+            return None
+        flow = cls(producer)
+        flow.id, flow.name, flow._queue, flow._steps = stats.id, stats.name, stats.queue, None
+        return flow
+
+    def __repr__(self) -> str:
+        return f"<Workflow {self.id} name={self.name!r}>"
+
+    def __enter__(self) -> Self:
+        self._open_steps()
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, *exc: object) -> None:
+        if kind is None:
+            self._submit()
+        self._steps = None
+
+    async def __aenter__(self) -> Self:
+        return self.__enter__()
+
+    async def __aexit__(self, kind: type[BaseException] | None, *exc: object) -> None:
+        await self._producer.arun(lambda: self.__exit__(kind))
+
+    def _submit(self) -> None:
+        steps = self._close()
+        self._queue = steps[0].queue if steps else DEFAULT_QUEUE
+        try:
+            driver.submit(self._producer.store, self._queue, self.id, self.name, self._keep_ms, steps)
+        except StoreUnavailable as error:
+            if error.maybe:
+                error.add_note(f"Workflow {self.id} may have been submitted. Check with app.get_workflow().")
+            raise
+        if self._producer.harness is not None:
+            self._producer.harness.sent()
+
+    def _submitted(self) -> Submitted:
+        if self._queue is None:
+            raise ConfigError("The workflow has not been submitted. That happens at the end of its `with` block.")
+        return Submitted(self._producer, self._queue, self.id)
+
+    def progress(self) -> WorkflowStats:
+        """Return its state and the number of steps in each state. Raises WorkflowGone."""
+        return self._submitted().stats()
+
+    def steps(self, state: str | None = None) -> Iterator[StepInfo]:
+        """Iterate over all steps, or over those in one state."""
+        if state is not None and state not in STEP_STATES:
+            raise ConfigError(f"Invalid step state {state!r:.60}. Use one of: {', '.join(STEP_STATES)}.")
+        return list_steps(self._producer.store, self.progress(), state=state)
+
+    def step(self, index: int) -> Step[Any]:
+        """Return a step by its index, for example to read its result in another process. Raises IndexError."""
+        stats = self.progress()
+        for info in list_steps(self._producer.store, stats, start=index) if index >= 0 else ():
+            return Step(self, index, info.job, info.queue)
+        raise IndexError(f"Workflow {self.id} has {stats.total} steps, and no step {index}.")
+
+    def wait(self, timeout: Duration | None = None) -> WorkflowStats:
+        """Wait until it completes. Raises WorkflowFailed if it fails or is cancelled, or TimeoutError."""
+        return Look(self._producer, timeout).until(self._submitted().poll_end, f"Workflow {self.id}")
+
+    def cancel(self) -> bool:
+        """Cancel all unfinished steps, permanently. Return False if it was already completed or cancelled."""
+        return cancel_workflow(self._producer.store, self.progress())
+
+    def resume(self) -> int:
+        """Restart the failed steps and return their number. Completed steps do not run again."""
+        restarted = resume_workflow(self._producer.store, self.progress())
+        if self._producer.harness is not None:
+            self._producer.harness.sent()
+        return restarted
+
+    async def aprogress(self) -> WorkflowStats:
+        """The async form of `progress`."""
+        return await self._producer.arun(self.progress)
+
+    async def await_finished(self, timeout: Duration | None = None) -> WorkflowStats:
+        """The async form of `wait`."""
+        return await Look(self._producer, timeout).auntil(self._submitted().poll_end, f"Workflow {self.id}")
+
+    async def acancel(self) -> bool:
+        """The async form of `cancel`."""
+        return await self._producer.arun(self.cancel)
+
+    async def aresume(self) -> int:
+        """The async form of `resume`."""
+        return await self._producer.arun(self.resume)

@@ -1,0 +1,26 @@
+"""Workflows while processes of the release are still running."""
+
+import shutil
+
+import pytest
+
+from .deployment import RELEASE, has_commit, wait_for
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not has_commit(RELEASE), reason=f"needs git and a history that contains commit {RELEASE}")
+@pytest.mark.parametrize("server", ["spool", "valkey"], indirect=True)
+def test_released_workers_leave_steps_to_current_ones(deployment, app):
+    deployment.install_commit(RELEASE)
+    with app.workflow() as flow:
+        first = flow.add("record", "first")
+        flow.add("record", "second").after(first)
+    with deployment.running("start", "tasks:app", "-n", "1") as master:
+        wait_for(lambda: app.get(first.id).forgiven)
+        master.terminate()
+        master.wait(60)
+    assert deployment.runs() == []
+
+    shutil.rmtree(deployment.site)
+    deployment.cli("start", "tasks:app", "-n", "1", "--burst")
+    assert (flow.wait(0).state, deployment.runs()) == ("completed", ["first", "second"])
