@@ -86,8 +86,13 @@ assert client.post("/orders", {"email": "ada"}).status_code == 400
 
 
 @pytest.mark.extended
-def test_the_example_project(tmp_path):
+def test_the_example_project_without_preloading(tmp_path):
     shutil.copytree(HERE.parents[1] / "examples" / "django_project", tmp_path, dirs_exist_ok=True)
     program = Program(tmp_path, {})
     program.run("manage.py", "shell", "-c", ORDER)
-    assert program.run("manage.py", "batchq", "start", "-n", "1", "--burst").stdout == "receipt to ada@example.org\n"
+    with (tmp_path / "shop" / "models.py").open("a") as models:
+        models.write("import os\nimported_by = os.getpid()\n")
+    with (tmp_path / "shop" / "tasks.py").open("a") as tasks:
+        tasks.write("from .models import imported_by, os\nassert imported_by == os.getpid()\n")
+    done = program.run("manage.py", "batchq", "start", "-n", "1", "--burst", "--no-preload")
+    assert done.stdout == "receipt to ada@example.org\n"

@@ -12,7 +12,7 @@ from django.core.management.base import BaseCommand, CommandError
 
 from batchq import django as integration
 from batchq.cli import main
-from batchq.core.config import rules
+from batchq.core.config import load, rules
 from batchq.errors import ConfigError
 
 
@@ -28,12 +28,29 @@ class Command(BaseCommand):
         parser = argparse.ArgumentParser(add_help=False, allow_abbrev=False)
         parser.add_argument("--settings")
         parser.add_argument("--pythonpath")
-        sys.exit(_run(parser.parse_known_args(argv[2:])[1]))
+        args = parser.parse_known_args(argv[2:])[1]
+        if _is_start(args) and not _preloads(args):
+            # This process has already imported the project, so the master needs a new interpreter.
+            path = os.pathsep.join(map(os.path.abspath, sys.path))
+            environment = os.environ | _variables(args) | {"PYTHONPATH": path}
+            os.execve(sys.executable, [sys.executable, "-m", "batchq", *args], environment)
+        sys.exit(_run(args))
 
     def handle(self, *args: str, **options: Any) -> None:
         """Used by `call_command`."""
         if code := _run(args):
             raise CommandError(f"batchq exited with code {code}.", returncode=code)
+
+
+def _is_start(args: Sequence[str]) -> bool:
+    return next((arg for arg in args if not arg.startswith("-")), None) == "start"
+
+
+def _preloads(args: Sequence[str]) -> bool:
+    try:
+        return "--no-preload" not in args and load().preload
+    except ConfigError:
+        return True  # The command reports the error.
 
 
 def _run(args: Sequence[str]) -> int:
@@ -51,7 +68,7 @@ def _run(args: Sequence[str]) -> int:
 def _variables(args: Sequence[str]) -> dict[str, str]:
     variables = {"BATCHQ_APP": "batchq.django.worker:app"}
     # A pool reads the settings from the app, and must read them again on a reload.
-    if next((arg for arg in args if not arg.startswith("-")), None) == "start":
+    if _is_start(args):
         return variables
     try:
         settings = integration.app.settings
