@@ -64,7 +64,7 @@ def ingress(
     sys.path.append(os.getcwd())
     known = read_sources(sources, environ) if sources else [make_source(given, environ, "the flags")]
     app = reach(url, prefix)
-    log.setup(app.settings.log_format, app.settings.log_level)
+    log.setup(app.settings.log_format, app.settings.log_level, explicit=app.settings.sources)
     for source in known:
         if source.is_open:
             log.event(
