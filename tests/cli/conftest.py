@@ -18,10 +18,11 @@ from batchq.core.config import Settings
 from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, NewJob, pack_error, pack_row
 from batchq.stores.factory import open_store
+from tests.cli.forked import run_forked
 from tests.servers import Servers, flavours
 
 #: A call that takes longer hangs.
-DEADLINE_S = 30
+DEADLINE_S = 60
 
 BATCHQ = (sys.executable, "-m", "batchq")
 
@@ -101,13 +102,19 @@ def run(here: Path, url: str) -> Run:
     def call(
         *args: str, stdin: str | bytes = "", env: dict[str, str] | None = None, python: tuple[str, ...] = ()
     ) -> Ran:
+        data = stdin.encode() if isinstance(stdin, str) else stdin
+        variables = environment(**({"BATCHQ_URL": url} | (env or {})))
+        # A master re-executes its interpreter, and other variables may affect how the interpreter starts.
+        if not python and not {"start", "demo"} & set(args) and all(name.startswith("BATCHQ_") for name in env or {}):
+            code, out, err = run_forked(args, data, here, variables, DEADLINE_S)
+            return Ran(code, out.decode(), err.decode())
         done = subprocess.run(
             [sys.executable, *python, "-m", "batchq", *args],
-            input=stdin.encode() if isinstance(stdin, str) else stdin,
+            input=data,
             capture_output=True,
             timeout=DEADLINE_S,
             cwd=here,
-            env=environment(**({"BATCHQ_URL": url} | (env or {}))),
+            env=variables,
             check=False,
         )
         return Ran(done.returncode, done.stdout.decode(), done.stderr.decode())

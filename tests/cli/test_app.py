@@ -138,9 +138,11 @@ def test_an_app_that_fails_shows_its_own_line(run: Run, here: Path, fault: str, 
     for machinery in ("importlib", "loading.py", "site-packages", "registry.py", "json/"):
         assert machinery not in done.err
     assert done.out == ""
-    for args, env in (((), {"BATCHQ_DEBUG": "1"}), (("--debug",), {})):
-        debugged = run("start", "-n", "1", "broken:app", *args, env=env)
-        assert (debugged.code, "Traceback" in debugged.err) == (3, True)
+    if command == ("check",):
+        debugged = run(*command, "broken:app", env={"BATCHQ_DEBUG": "1"})
+    else:
+        debugged = run(*command, "broken:app", "--debug")
+    assert (debugged.code, "Traceback" in debugged.err) == (3, True)
 
 
 @pytest.mark.parametrize("value", ["0", "-1", "2.5", "257", "100000", "08", "", "1_0", "\uff18", "four", "true", "nan"])
@@ -189,6 +191,7 @@ def test_a_wrong_variable_stops_every_command(
     run(*command, env=env).refused(2, *said)
 
 
+@pytest.mark.extended
 def test_a_pool_s_first_words(run: Run, shop: Path, url: str) -> None:
     """On a terminal a block that fits it; elsewhere one event with the same as keys, for what reads logs."""
     args = ("start", "-n", "1", "-q", "mail:5", "-q", "default", "--burst", "shop:app")

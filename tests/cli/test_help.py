@@ -162,6 +162,7 @@ def test_a_reader_that_left_is_no_failure(url: str, args: tuple[str, ...]) -> No
     assert (done.returncode, done.stderr) == (0, "")
 
 
+@pytest.mark.extended
 def test_an_error_of_something_else_is_not_stdout_s(url: str, tmp_path: Path) -> None:
     """Where no more files can be opened, wherever that is met: nobody is to look at the output for it."""
     (tmp_path / "shop.py").write_text("from batchq import App\n\napp = App()\n")

@@ -160,6 +160,7 @@ def test_jobs_says_that_there_are_more(run: Run, scene: Scene) -> None:
     assert len(run("jobs", "--limit", "105").ended(0).out.splitlines()) == 106
 
 
+@pytest.mark.extended
 def test_the_first_line_of_many(here: Path, url: str, scene: Scene) -> None:
     """A reader that takes one line of many ends it, without a word."""
     for number in range(3000):

@@ -111,6 +111,7 @@ def own_server() -> Iterator[Server]:
     server.stop()
 
 
+@pytest.mark.extended
 def test_the_server_goes_and_comes(own_server: Server, here: Path) -> None:
     """While it is away that is said at once, keys work, and it goes on by itself."""
     store = open_store(own_server.url, Settings())

@@ -45,6 +45,7 @@ def test_who_gives_room(needs: tuple[int, ...], room: int, widths: list[int]) ->
 
 
 @pytest.mark.parametrize("columns", [80, 160])
+@pytest.mark.extended
 def test_no_row_of_a_table_wraps(scene: Scene, url: str, here: Path, columns: int) -> None:
     """Long names, errors of wide characters: no line is wider than the terminal, and a job is one; ids are whole."""
     for number in range(4):

@@ -94,6 +94,7 @@ def server(servers: Servers) -> Iterator[str]:
         client.flushdb()
 
 
+@pytest.mark.extended
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", LIVE, ids=name_of)
 def test_a_page_does_what_it_says(page: Path, tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -121,7 +121,7 @@ def test_many_queues_take_turns(app: App) -> None:
         app.store.enqueue(f"q{number}", [NewJob(new_id(), pack_row("j"))])
     poller = Poller(app.store, app.settings.store_url, 1.0, lambda: None)
     seen = []
-    for _ in range(8):
+    for _ in range(40):
         poller.poll()
         assert poller._spent <= 16 + 13
         seen.append(sum(bool(one.seen) for one in poller.snapshot.queues.values()))
