@@ -52,6 +52,7 @@ nav:
       - Workflows: workflows.md
       - Retries and backoff: retries.md
       - Limits and circuit breakers: limits.md
+      - Unique jobs, debounce and expiry: unique.md
       - Effects exactly once: exactly-once.md
       - The spool: spool.md
       - In production: deploy.md

@@ -23,6 +23,8 @@ from batchq.client.producer import Producer
 from batchq.core import config
 from batchq.core.clock import Clock
 from batchq.core.gates import GateState, gate_name
+from batchq.core.policy import Results, Unique, UniqueUntil
+from batchq.core.policy_options import Expires, make_policy
 from batchq.core.registry import (
     DEFAULT_QUEUE,
     Duration,
@@ -152,6 +154,11 @@ class App:
         batch_claim: bool = True,
         threads: bool = False,
         offline: bool = False,
+        unique: Unique | None = None,
+        unique_until: UniqueUntil | None = None,
+        debounce: Duration | None = None,
+        max_wait: Duration | None = None,
+        expires: Expires | None = None,
         retry_on: ExceptionClasses | None = None,
         dead_on: ExceptionClasses = (),
         validate: bool = False,
@@ -179,6 +186,11 @@ class App:
         timeout: Duration | None = None,
         result: bool | Duration = False,
         offline: bool = False,
+        unique: Unique | None = None,
+        unique_until: UniqueUntil | None = None,
+        debounce: Duration | None = None,
+        max_wait: Duration | None = None,
+        expires: Expires | None = None,
         retry_on: ExceptionClasses | None = None,
         dead_on: ExceptionClasses = (),
         validate: bool = False,
@@ -202,6 +214,11 @@ class App:
         linger: Duration | None = None,
         bisect: bool = False,
         offline: bool = False,
+        unique: Unique | None = None,
+        unique_until: UniqueUntil | None = None,
+        debounce: Duration | None = None,
+        max_wait: Duration | None = None,
+        expires: Expires | None = None,
         retry_on: ExceptionClasses | None = None,
         dead_on: ExceptionClasses = (),
         validate: bool = False,
@@ -220,6 +237,8 @@ class App:
         `result_keep`, seconds keep it that long. `batch_claim=False`: a worker claims its jobs one at a time.
         `threads`: a plain function that workers with a `concurrency` may run on threads, beside others. `offline`: may
         run from this host's fallback spool while the server is away.
+
+        `unique`, `unique_until`, `debounce`, `max_wait` and `expires` set defaults for `handler.options`.
 
         `retry_on`: retry only these exception classes. `dead_on`: never retry these. `validate=True`: convert and
         check all annotated arguments before the call. `signature`: a function whose parameters and annotations
@@ -249,6 +268,7 @@ class App:
                 linger=linger,
                 bisect=bisect,
                 offline=offline,
+                policy=lambda: make_policy(None, unique, unique_until, debounce, max_wait, expires),
                 retry_on=retry_on,
                 dead_on=dead_on,
                 validate=validate,
@@ -309,6 +329,11 @@ class App:
         delay: Duration | None = None,
         at: datetime | None = None,
         when_full: WhenFull | None = None,
+        unique: Unique | None = None,
+        unique_until: UniqueUntil | None = None,
+        debounce: Duration | None = None,
+        max_wait: Duration | None = None,
+        expires: Expires | None = None,
     ) -> JobRef[Any]:
         """Enqueues a call by the handler's name: for producers that do not have its code.
 
@@ -325,6 +350,11 @@ class App:
             delay=delay,
             at=at,
             when_full=when_full,
+            unique=unique,
+            unique_until=unique_until,
+            debounce=debounce,
+            max_wait=max_wait,
+            expires=expires,
         )
         if isinstance(args, str | bytes | Mapping) or not isinstance(args, Sequence):
             raise TypeError(f"args: expected a list of arguments, found {type(args).__name__}; write args=[value]")
@@ -440,11 +470,12 @@ class App:
     @overload
     def requeue(self, job_id: str, /, *, queue: str | None = None) -> Word: ...  # type: ignore[overload-overlap]
     @overload
-    def requeue(self, job_id: Iterable[str], /, *, queue: str | None = None) -> list[Word]: ...
+    def requeue(self, job_id: Iterable[str], /, *, queue: str | None = None) -> Results: ...
     def requeue(self, job_id: str | Iterable[str], /, *, queue: str | None = None) -> Word | list[Word]:
         """Sends a dead job (or a kept completed one) round again, its budgets afresh: OK.
 
-        REFUSED in another state, UNKNOWN where there is none. Many ids answer a list, in their order.
+        Returns REFUSED in another state, UNKNOWN for a missing job, and DUPLICATE if another job holds its unique key.
+        For several ids it returns a list, whose `holders` maps each duplicate's id to that of the holder.
         """
         return self._ask(job_id, queue, self.store.requeue)
 

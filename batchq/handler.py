@@ -17,6 +17,8 @@ from batchq.client.producer import HasProducer, Producer, producer_of
 from batchq.core.arity import Arity
 from batchq.core.envelope import JobBuilder, When, check_fire, fire_ms_of
 from batchq.core.payload import pack_arguments
+from batchq.core.policy import Unique, UniqueUntil
+from batchq.core.policy_options import Expires, make_policy
 from batchq.core.registry import (
     DEFAULT_QUEUE,
     Duration,
@@ -100,8 +102,8 @@ class Call(Generic[P, R]):
         options, producer = self._options, self._producer
         with self._enqueueing():
             job = self._new_job(args, kwargs, options.job_id)
-            created, spooled = await producer.asend(self.queue, job, options.when_full)
-        return JobRef(producer, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
+            job_id, created, spooled = await producer.asend(self.queue, job, options.when_full)
+        return JobRef(producer, job_id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
 
     def enqueue_on_commit(self, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
         """Enqueue one call when the transaction on Django's default database commits, or now if there is none.
@@ -134,8 +136,8 @@ class Call(Generic[P, R]):
         with self._enqueueing():
             job = self._new_job(args, kwargs, self._options.job_id, when)
             producer = self._producer
-            [created], spooled = producer.send(self.queue, [job], self._options.when_full)
-        return JobRef(producer, job.id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
+            [job_id], [created], spooled = producer.send(self.queue, [job], self._options.when_full)
+        return JobRef(producer, job_id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
 
     def _new_job(self, args: tuple[Any, ...], kwargs: dict[str, Any], job_id: str | None, when: When = None) -> NewJob:
         limit = self._producer.settings.max_payload_bytes
@@ -145,6 +147,8 @@ class Call(Generic[P, R]):
         """Build the job of a workflow step."""
         if self._options.job_id is not None:
             raise ConfigError("job_id: a step gets its id from its workflow. Remove the option.")
+        if self._options.policy is not None and self._options.policy.unique:
+            raise ConfigError(f"unique: a step cannot be unique or debounced. Pass {self.name}.options(unique=False).")
         job = self._new_job(args, kwargs, None)
         name = b'"job":"' + self.name.encode()
         return job._replace(row=job.row.replace(name, name + STEP_SUFFIX.encode(), 1))
@@ -167,6 +171,10 @@ class Call(Generic[P, R]):
             for option in ("priority", "job_id", "delay_ms", "fire_ms")
             if getattr(self._options, option) != getattr(JobOptions(), option)
         ]
+        if self._options.policy is not None:
+            raise ConfigError(
+                f"{word}: a callback cannot be unique or expire. Pass {self.name}.options(unique=False, expires=False)."
+            )
         if changed:
             raise ConfigError(
                 f"{word}: {self.name} has options for {', '.join(changed)}; a callback accepts only queue, "
@@ -216,7 +224,7 @@ class Call(Generic[P, R]):
                     created += sum(result.created)
                     spooled += len(chunk) if result.spooled else 0
                     if ids:
-                        kept.extend(job.id for job in chunk)
+                        kept += result.ids
         except Exception as error:
             error.add_note(f"enqueue_many: the first {total} jobs are enqueued surely")
             raise
@@ -276,12 +284,22 @@ class Call(Generic[P, R]):
         delay: Duration | None = None,
         at: datetime | None = None,
         when_full: WhenFull | None = None,
+        unique: Unique | None = None,
+        unique_until: UniqueUntil | None = None,
+        debounce: Duration | None = None,
+        max_wait: Duration | None = None,
+        expires: Expires | None = None,
     ) -> Call[P, R]:
         """A copy with other terms, for one call or many: `deliver.options(priority=5, job_id="order-7").enqueue(...)`.
 
         `priority` from -100 to 100, higher first. `job_id`: enqueued twice, it is one job, also for a day after its
         end. `timeout`, `delay` and `result` (how long it is kept) are seconds or timedeltas. `when_full`, where the
         setting `max_pending` bounds the queue: "raise" QueueFull, "spool", or how long to wait. Raises ConfigError.
+
+        `unique` is a key, a function of the arguments that returns one, or True to use the arguments. While a job holds
+        the key, enqueueing returns that job. `unique_until` is "end" or "start". `debounce` waits for a pause of that
+        length, up to `max_wait`, and runs the last call. `expires` is a duration from now or an aware datetime, after
+        which the job does not start. False turns off the handler's `unique`, `debounce` or `expires`.
         """
         if delay is not None and at is not None:
             raise ConfigError("options: delay and at exclude each other; give one")
@@ -302,6 +320,7 @@ class Call(Generic[P, R]):
         given = {name: value for name, value in changes.items() if value is not None}
         if delay is not None:
             before["fire_ms"] = None
+        given["policy"] = make_policy(self._options.policy, unique, unique_until, debounce, max_wait, expires)
         return Call(self._producer, self.name, self.queue, self._arity, JobOptions(**before | given), keeps=self._keeps)
 
 
@@ -309,7 +328,7 @@ def call_by_name(producer: Producer, name: str) -> Call[..., Any]:
     """Return a Call for a handler that may be registered only in another process."""
     if name in producer.registry:
         spec = producer.registry.get(name)
-        return Call(producer, name, spec.queue, spec.arity(), JobOptions(), keeps=spec.keep_ms > 0)
+        return Call(producer, name, spec.queue, spec.arity(), JobOptions(policy=spec.policy), keeps=spec.keep_ms > 0)
     return Call(producer, check_name(name), DEFAULT_QUEUE, None, JobOptions(), keeps=None)
 
 
@@ -318,7 +337,9 @@ class _Registered(Call[P, R]):
 
     def __init__(self, app: HasProducer | Producer, spec: HandlerSpec) -> None:
         self.spec = spec
-        super().__init__(app, spec.name, spec.queue, spec.arity(), JobOptions(), keeps=spec.keep_ms > 0)
+        super().__init__(
+            app, spec.name, spec.queue, spec.arity(), JobOptions(policy=spec.policy), keeps=spec.keep_ms > 0
+        )
         # Not its __dict__: a function's attribute `queue` is none of ours.
         functools.update_wrapper(cast("Callable[..., Any]", self), spec.function, updated=())
 

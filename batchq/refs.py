@@ -95,7 +95,7 @@ class JobRef(Generic[R]):
     ) -> None:
         self.id = id
         self.queue = queue
-        #: False: a job of that id stood there already, or is still remembered; nothing was changed.
+        #: False if the id was already known, or if another job holds the unique key. `id` is then that job's.
         self.created = created
         #: It waits in the fallback spool, on this host's disk, until the store is back.
         self.spooled = spooled
@@ -157,7 +157,8 @@ class DeferredJob(Generic[R]):
 
     def send(self) -> None:
         with self.around():
-            [self.ref.created], self.ref.spooled = self.producer.send(self.ref.queue, [self.job], self.when_full)
+            result = self.producer.send(self.ref.queue, [self.job], self.when_full)
+            [self.ref.id], [self.ref.created], self.ref.spooled = result
 
 
 @dataclass(frozen=True, slots=True)

@@ -35,6 +35,7 @@ from batchq.execution.runner import Runner
 from batchq.execution.session import Session
 from batchq.job import Claim, Job, Outcome, Released
 from batchq.lifecycle import Word
+from batchq.stores.expiry import expire_overdue
 from batchq.stores.memory import MemoryStore
 
 #: Longer than any test moves the clock.
@@ -108,6 +109,7 @@ class Harness:
         for queue in self.store.queues():
             while self.store.promote(queue).moved:
                 pass
+        self._expire()
         self._forward()
         return []
 
@@ -122,7 +124,7 @@ class Harness:
             left_ms -= step
             ran += self.run_pending()
         self.clock.advance(max(0.0, left_ms))
-        return ran
+        return ran + self.run_pending() if self._expire() else ran
 
     def sent(self) -> None:
         """Called by the app after each enqueue."""
@@ -139,6 +141,15 @@ class Harness:
     def _forward(self) -> bool:
         """Advance workflows and forward callbacks, as a master does. Return whether there was anything to do."""
         return sum(1 for queue in self.store.queues() for _ in forward(self.store, queue)) > 0
+
+    def _expire(self) -> int:
+        """End overdue jobs as a master would, and return how many there were."""
+        session = Session(self.store, self._runner, (), _LEASE_MS, str, self.app.dead_hooks, strict=True)
+        expired = 0
+        for queue in self.store.queues():
+            while overdue := self.store.promote(queue).overdue:
+                expired += expire_overdue(self.store, queue, overdue, session.call_dead_hooks)
+        return expired
 
     def _run_next(self) -> list[Ran]:
         """Make one handler call, which is several attempts for a batch handler."""

@@ -9,6 +9,7 @@ import difflib
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 
+from batchq.core.policy import Results, holders_of
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Job, check_queue
@@ -92,12 +93,15 @@ def ask_all(
 ) -> list[Word]:
     """Makes a move of ids whose queues are not known: the first queue that knows an id answers for it."""
     words = dict.fromkeys(ids, Word.UNKNOWN)
+    holders: dict[str, str] = {}
     for name in queues_of(store, queue):
         left = [job_id for job_id, word in words.items() if word is Word.UNKNOWN]
         if not left:
             break
-        words.update(zip(left, move(name, left), strict=True))
-    return [words[job_id] for job_id in ids]
+        results = move(name, left)
+        words.update(zip(left, results, strict=True))
+        holders.update(holders_of(results))
+    return Results([words[job_id] for job_id in ids], holders)
 
 
 def purge_jobs(store: Store, state: State, *, chosen: Selection, queue: str | None) -> int:

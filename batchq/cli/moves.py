@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple
 
 import click
@@ -13,6 +13,7 @@ from batchq.cli.endings import Failed, flush, say
 from batchq.cli.filters import Chosen, takes_filter
 from batchq.cli.output import clean, json_line, write
 from batchq.cli.params import confirm, reach, reaches_store, takes_json, takes_yes
+from batchq.core.policy import holders_of
 from batchq.lifecycle import Word
 
 #: Jobs that are moved in one step.
@@ -26,6 +27,7 @@ _DONE = {
 }
 _REFUSED = {
     Word.REFUSED: "not requeued: it is neither dead nor kept after its completion",
+    Word.DUPLICATE: "not requeued: job {holder} holds its unique key",
     Word.FINISHED: "not cancelled: it has ended already",
     Word.UNKNOWN: "no such job",
 }
@@ -131,7 +133,7 @@ def _run(
     with reach(url, prefix) as app:
         chosen.note_unknown(app)
         if ids:
-            _answer(ids, _known(ids, lambda known: moving.move(app, known, chosen.queue)), as_json)
+            _answer(ids, *_known(ids, lambda known: moving.move(app, known, chosen.queue)), as_json)
         else:
             _move_all(app, moving, [state] if state else moving.states, chosen, yes=yes, as_json=as_json)
 
@@ -146,6 +148,8 @@ def _move_all(app: App, moving: Moving, states: Sequence[str], chosen: Chosen, *
         for at in range(0, len(ids), CHUNK):
             words.update(moving.move(app, ids[at : at + CHUNK], name))
     done = {said: words[word] for word, said in moving.counted.items()}
+    if words[Word.DUPLICATE]:
+        done["duplicates"] = words[Word.DUPLICATE]
     gone = count - sum(done.values())
     if as_json:
         json_line(done | {"gone": gone})
@@ -154,26 +158,28 @@ def _move_all(app: App, moving: Moving, states: Sequence[str], chosen: Chosen, *
     write(f"{', '.join(said)}{f', {gone} had gone meanwhile' if gone else ''}\n")
 
 
-def _known(ids: Sequence[str], move: Callable[[list[str]], list[Word]]) -> dict[str, Word]:
-    """The answers by id. What no id can look like is not sent to the store."""
+def _known(ids: Sequence[str], move: Callable[[list[str]], list[Word]]) -> tuple[dict[str, Word], Mapping[str, str]]:
+    """Return each id's result code, and the holders of duplicates. Invalid ids are not sent to the store."""
     words = dict.fromkeys(ids, Word.UNKNOWN)
     sendable = [job_id for job_id in words if job_id and job_id.isprintable()]
-    if sendable:
-        words.update(zip(sendable, move(sendable), strict=True))
-    return words
+    results = move(sendable) if sendable else []
+    words.update(zip(sendable, results, strict=True))
+    return words, holders_of(results)
 
 
-def _answer(ids: Sequence[str], words: dict[str, Word], as_json: bool) -> None:
+def _answer(ids: Sequence[str], words: dict[str, Word], holders: Mapping[str, str], as_json: bool) -> None:
     """Says what became of each. Raises Failed where one was not moved."""
     for job_id in dict.fromkeys(ids):
         word = words[job_id]
         if as_json:
-            json_line({"id": clean(job_id), "word": word, "done": word in _DONE}, indent=False)
+            holder = {"holder": holders[job_id]} if job_id in holders else {}
+            json_line({"id": clean(job_id), "word": word, "done": word in _DONE, **holder}, indent=False)
         elif word in _DONE:
             write(f"{job_id}  {_DONE[word]}\n")
     flush()
     refused = [job_id for job_id in dict.fromkeys(ids) if words[job_id] not in _DONE]
     for job_id in refused:
-        say(f"batchq: error: job {clean(job_id):.200}: {_REFUSED.get(words[job_id], words[job_id])}")
+        why = _REFUSED.get(words[job_id], words[job_id]).format(holder=holders.get(job_id))
+        say(f"batchq: error: job {clean(job_id):.200}: {why}")
     if refused:
         raise Failed

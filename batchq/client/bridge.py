@@ -22,10 +22,10 @@ from batchq.job import NewJob
 
 T = TypeVar("T")
 
-#: (created, spooled) of a job.
-Sent = tuple[bool, bool]
-#: Producer.send: (queue, jobs) -> which are new, and whether they are spooled.
-Send = Callable[[str, Sequence[NewJob]], tuple[list[bool], bool]]
+#: (id, created, spooled) of a job.
+Sent = tuple[str, bool, bool]
+#: Producer.send: (queue, jobs) -> their ids, which are new, and whether they are spooled.
+Send = Callable[[str, Sequence[NewJob]], tuple[list[str], list[bool], bool]]
 
 #: Calls that take a thread of their own, at once.
 THREADS = 8
@@ -71,7 +71,7 @@ class Bridge:
 
     def _hand_over(self, queue: str, some: list[tuple[NewJob, Future[Sent]]]) -> None:
         try:
-            created, spooled = self._send(queue, [job for job, _ in some])
+            ids, created, spooled = self._send(queue, [job for job, _ in some])
         except (StoreError, InternalError) as error:
             # Nobody knows more of one than of the other.
             for _, done in some:
@@ -87,5 +87,5 @@ class Bridge:
             for _, done in some:
                 done.set_exception(error if isinstance(error, Exception) else InternalError(repr(error)))
         else:
-            for (_, done), new in zip(some, created, strict=True):
-                done.set_result((new, spooled))
+            for (_, done), job_id, new in zip(some, ids, created, strict=True):
+                done.set_result((job_id, new, spooled))

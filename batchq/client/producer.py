@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
 
 from batchq.client.handle import StoreHandle
 from batchq.core.chunks import chunked, row_size
+from batchq.core.policy import holders_of
 from batchq.core.registry import Registry
 from batchq.core.store import MAX_JOBS, Sent
 from batchq.errors import ConfigError, InternalError, QueueFull, StoreFull
@@ -27,6 +28,8 @@ FIRST_WAIT_S, LAST_WAIT_S = 0.01, 0.5
 class SendResult(NamedTuple):
     """Spooled jobs are reported as created, because duplicates are only detected when they are forwarded."""
 
+    #: For a duplicate, the id of the job that holds its unique key.
+    ids: list[str]
     created: list[bool]
     spooled: bool
 
@@ -63,12 +66,12 @@ class Producer(StoreHandle):
         policy = self.settings.when_full if when_full is None else when_full
         return self._result(queue, jobs, self._write_when_room(queue, jobs, policy))
 
-    async def asend(self, queue: str, job: NewJob, when_full: str | int | None = None) -> tuple[bool, bool]:
-        """Enqueue one job without blocking the event loop. Return whether it was created and whether it was spooled."""
+    async def asend(self, queue: str, job: NewJob, when_full: str | int | None = None) -> tuple[str, bool, bool]:
+        """Enqueue one job without blocking the event loop. Return its id, `created` and `spooled`."""
         if self.harness is None and self._is_unconditional():
             return await self._bridge().send(queue, job)
-        [created], spooled = await self.arun(lambda: self.send(queue, [job], when_full))
-        return created, spooled
+        [job_id], [created], spooled = await self.arun(lambda: self.send(queue, [job], when_full))
+        return job_id, created, spooled
 
     async def arun(self, call: Callable[[], T]) -> T:
         """Run a call that may wait for the store, without blocking the event loop."""
@@ -163,17 +166,19 @@ class Producer(StoreHandle):
             wait_s = min(wait_s * 1.5, LAST_WAIT_S)
 
     def _result(self, queue: str, jobs: Sequence[NewJob], words: list[Word] | None) -> SendResult:
-        created = [True] * len(jobs)
-        if words is not None and Word.KNOWN in words:
-            created = [word is not Word.KNOWN for word in words]
-            for job, new in zip(jobs, created, strict=True):
-                if not new and not job.given:
+        ids, created, holders = [job.id for job in jobs], [True] * len(jobs), holders_of(words)
+        if words is not None and (holders or Word.KNOWN in words):
+            for n, (job, word) in enumerate(zip(jobs, words, strict=True)):
+                created[n] = word is not Word.KNOWN
+                if word is not Word.OK and job.id in holders:
+                    ids[n], created[n] = holders[job.id], False
+                elif word is Word.KNOWN and not job.given:
                     raise InternalError(
                         f"job {job.id}: a generated id is known already in queue {queue}; the job was not enqueued"
                     )
         if self.harness is not None:
             self.harness.sent()
-        return SendResult(created, words is None)
+        return SendResult(ids, created, words is None)
 
     def _bridge(self) -> Bridge:
         pid = os.getpid()

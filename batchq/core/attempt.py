@@ -74,6 +74,8 @@ class Prepared(NamedTuple):
     gates: tuple[Gate, ...] = ()
     #: When it was admitted by a rate limiter, on the monotonic clock; 0 if it has none.
     admitted_ns: int = 0
+    #: The job must not start at or after this time, by the store's clock.
+    deadline_ms: int | None = None
     step: StepAttempt | None = None
 
     @property

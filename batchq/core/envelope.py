@@ -11,6 +11,8 @@ from typing import Any, NamedTuple
 from batchq.core.arity import Arity
 from batchq.core.clock import MAX_FIRE_MS
 from batchq.core.payload import pack_arguments, pack_fields, pack_parsed_arguments
+from batchq.core.policy import EXPIRES, Policy
+from batchq.core.policy_options import make_policy
 from batchq.core.registry import DEFAULT_QUEUE, NAME, JobOptions
 from batchq.core.setting_types import MAX_COUNT
 from batchq.errors import ConfigError
@@ -50,7 +52,9 @@ class JobBuilder:
         pack: Callable[[Sequence[Any], Mapping[str, Any]], bytes] = pack_arguments,
     ) -> None:
         self._name, self._options, self._arity, self._pack = name, options, arity, pack
-        #: The start of every row, without the closing brace.
+        if options.policy is not None and options.policy.expires:
+            name += EXPIRES
+        #: The start of every row, without the policy and the closing brace.
         self.head = pack_row(
             name, max_attempts=options.max_attempts, timeout_ms=options.timeout_ms, keep_ms=options.keep_ms
         )[:-1]
@@ -70,14 +74,18 @@ class JobBuilder:
         """
         if self._arity is not None:
             self._arity.check(args, kwargs)
-        row = self.head + fields + self._pack(args, kwargs)
+        options, packed = self._options, self._pack(args, kwargs)
+        delay_ms, fire_ms = when or (options.delay_ms, options.fire_ms)
+        if (policy := options.policy) is None:
+            row = self.head + fields + packed
+        else:
+            row = policy.row_head(self._name, args, kwargs, packed) + self.head[1:] + fields + packed
+            delay_ms = policy.delay_ms(delay_ms, fire_ms)
         if len(row) > max_payload:
             raise ConfigError(
                 f"{self._name}: this job takes {len(row)} bytes, but max_payload is {max_payload}. "
                 "Store the data elsewhere and pass a reference, or raise max_payload."
             )
-        options = self._options
-        delay_ms, fire_ms = when or (options.delay_ms, options.fire_ms)
         values = (job_id or new_id(), row, options.priority, delay_ms, fire_ms, job_id is not None, "")
         # Bypassing the named tuple's constructor saves a Python call per job.
         return tuple.__new__(NewJob, values)
@@ -98,6 +106,7 @@ _STRING = Key("a string", lambda value: type(value) is str)
 _LIST = Key("a list", lambda value: type(value) is list)
 _OBJECT = Key("an object", lambda value: type(value) is dict)
 _TIME = integer(0, MAX_FIRE_MS)
+_SECONDS = Key("seconds", lambda value: type(value) in (int, float))
 _TEN_YEARS_MS = 3660 * 86_400_000
 
 #: Keys that are copied to the row unchanged.
@@ -119,6 +128,12 @@ KEYS: dict[str, Key] = {
     "timeout": integer(1, _TEN_YEARS_MS),
     "keep": integer(0, _TEN_YEARS_MS),
     "given": Key("true or false", lambda value: type(value) is bool),
+    "unique": Key("a string, true or false", lambda value: type(value) in (str, bool)),
+    "unique_until": _STRING,
+    "debounce": _SECONDS,
+    "max_wait": _SECONDS,
+    "expires": _SECONDS,
+    "deadline_ms": _TIME,
     **_ROW_KEYS,
 }
 #: Keys with a job's history, as `batchq export` and `batchq jobs --json` write them. They do not affect a new job.
@@ -128,7 +143,11 @@ _HISTORY = frozenset(
         *("died_ms", "worker", "cancel", "result", "expires_ms", "since", "t", "batch"),
     )
 )
-_EXCLUSIVE = (frozenset(("delay", "delay_ms", "at", "fire_ms")), frozenset(("max", "max_attempts")))
+_EXCLUSIVE = (
+    frozenset(("delay", "delay_ms", "at", "fire_ms")),
+    frozenset(("max", "max_attempts")),
+    frozenset(("expires", "deadline_ms")),
+)
 
 
 def parse_envelope(
@@ -179,7 +198,8 @@ def parse_envelope(
     elif delay_ms:
         check_fire(now_ms + delay_ms, "delay")
     queue, priority = line.get("queue", defaults.queue or DEFAULT_QUEUE), line.get("priority", defaults.priority)
-    build = _builder(name, queue, priority, attempts, line.get("timeout"), line.get("keep")).build
+    policy = _policy(line, defaults.policy)
+    build = _builder(name, queue, priority, attempts, line.get("timeout"), line.get("keep"), policy).build
     job_id = check_id(line["id"]) if "id" in line else None
     args, kwargs = line.get("args", ()), line.get("kwargs", {})
     return queue, build(args, kwargs, job_id, max_payload, pack_fields(fields), (delay_ms, at))
@@ -187,11 +207,25 @@ def parse_envelope(
 
 @lru_cache(maxsize=64)
 def _builder(
-    name: str, queue: str, priority: int, attempts: int | None, timeout_ms: int | None, keep_ms: int | None
+    name: str,
+    queue: str,
+    priority: int,
+    attempts: int | None,
+    timeout_ms: int | None,
+    keep_ms: int | None,
+    policy: Policy | None,
 ) -> JobBuilder:
     """The lines of a file mostly share their handler and options."""
-    options = JobOptions(queue, priority, None, attempts and min(attempts, MAX_COUNT), timeout_ms, keep_ms)
+    options = JobOptions(
+        queue, priority, None, attempts and min(attempts, MAX_COUNT), timeout_ms, keep_ms, policy=policy
+    )
     return JobBuilder(name, options, None, pack_parsed_arguments)
+
+
+def _policy(line: Mapping[str, Any], default: Policy | None) -> Policy | None:
+    get = line.get
+    expires = _EPOCH + line["deadline_ms"] * _MS if "deadline_ms" in line else get("expires")
+    return make_policy(default, get("unique"), get("unique_until"), get("debounce"), get("max_wait"), expires)
 
 
 def describe_unknown(key: str) -> str:

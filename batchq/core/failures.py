@@ -11,6 +11,7 @@ from batchq import log
 from batchq.core import sentry
 from batchq.core.clock import monotonic
 from batchq.core.json import orjson
+from batchq.core.policy import handler_name
 from batchq.job import Buried, Claim, Outcome, Retried
 
 #: A worker logs this many similar failures per window, and counts the rest.
@@ -104,5 +105,5 @@ def handler_of(claim: Claim) -> str | None:
     """Return the handler's name, or None if the job's record is damaged."""
     with suppress(ValueError, TypeError, KeyError):
         if isinstance(name := orjson.loads(claim.row)["job"], str):
-            return name
+            return handler_name(name)
     return None

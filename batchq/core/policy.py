@@ -54,11 +54,11 @@ class Policy:
     def expires(self) -> bool:
         return bool(self.ttl_ms) or self.deadline_ms is not None
 
-    def row_head(self, handler: str, args: Sequence[Any], kwargs: Mapping[str, Any]) -> bytes:
-        """Return the start of one job's row, up to its `job` field."""
+    def row_head(self, handler: str, args: Sequence[Any], kwargs: Mapping[str, Any], packed: bytes) -> bytes:
+        """Return the start of one job's row, up to its `job` field. `packed` is the row from the arguments onwards."""
         fields: dict[str, Any] = {}
         if self.unique:
-            fields["key"] = f"{handler} {self._key(args, kwargs)}"
+            fields["key"] = f"{handler} {self._key(args, kwargs, packed)}"
         if self.until_start or self.debounce_ms:
             fields["start"] = True
         if self.debounce_ms:
@@ -69,9 +69,10 @@ class Policy:
             fields["deadline"] = self.deadline_ms
         return b'{"policy":%b,' % orjson.dumps(fields)
 
-    def _key(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> str:
+    def _key(self, args: Sequence[Any], kwargs: Mapping[str, Any], packed: bytes) -> str:
         if self.unique is True:
-            return _digest(orjson.dumps([args, dict(kwargs)], option=orjson.OPT_SORT_KEYS))
+            row = orjson.loads(b"{" + packed.removeprefix(b","))
+            return _digest(orjson.dumps([row.get("args"), row.get("kwargs")], option=orjson.OPT_SORT_KEYS))
         key = self.unique(*args, **kwargs) if callable(self.unique) else self.unique
         if isinstance(key, bool) or not isinstance(key, str | int) or key == "":
             raise TypeError(f"unique: the key function must return a non-empty string or an integer, not {key!r:.60}")
@@ -142,8 +143,9 @@ def _valid_fields(policy: object) -> dict[str, Any]:
     }
 
 
-def is_valid(policy: object) -> bool:
-    return _valid_fields(policy) == policy
+def is_spooled(policy: object) -> bool:
+    """Whether this is a policy as `mark_spooled` writes it."""
+    return (fields := _valid_fields(policy)) == policy and "since" in fields
 
 
 def mark_spooled(row: bytes, now_ms: int) -> bytes:

@@ -12,6 +12,7 @@ from typing import Any, Literal
 from batchq.backoff import BackoffLike, Called, Curve, as_backoff
 from batchq.core.arguments import ArgumentTypes
 from batchq.core.arity import Arity
+from batchq.core.policy import Policy
 from batchq.core.setting_types import MAX_COUNT
 from batchq.errors import ConfigError, UnknownHandler, milliseconds
 from batchq.flow import Limit
@@ -105,6 +106,8 @@ class HandlerSpec:
     #: A function whose parameters describe one job, if those of the handler do not.
     signature: Callable[..., Any] | None = None
     types: ArgumentTypes = field(default_factory=ArgumentTypes, compare=False)
+    #: The default unique key, debounce and deadline of its jobs.
+    policy: Policy | None = None
 
     def arity(self) -> Arity | None:
         """Return the arguments that its jobs may have, or None for any."""
@@ -131,6 +134,7 @@ class JobOptions:
     fire_ms: int | None = None
     #: raise, spool, or milliseconds to wait for room.
     when_full: str | int | None = None
+    policy: Policy | None = None
 
     def __post_init__(self) -> None:
         if self.queue is not None:
@@ -162,6 +166,7 @@ def make_spec(
     dead_on: ExceptionClasses = (),
     validate: bool = False,
     signature: Callable[..., Any] | None = None,
+    policy: Callable[[], Policy | None] = lambda: None,
 ) -> HandlerSpec:
     """Checks what `@app.job` was given. Raises ConfigError that names the handler and the argument."""
     if not callable(function):
@@ -186,6 +191,8 @@ def make_spec(
             raise ConfigError(f"signature: expected a function, found {signature!r:.100}")
         if validate and batch and signature is None:
             raise ConfigError("validate: a batch handler needs signature= to describe the arguments of one job")
+        if (job_policy := policy()) and offline:
+            raise ConfigError("offline: unique, debounce and expires need the server. Remove them or offline=True.")
         return HandlerSpec(
             name,
             function,
@@ -200,6 +207,7 @@ def make_spec(
             *_check_batch(function, batch, linger, bisect),
             offline=offline,
             limits=limits(),
+            policy=job_policy,
             retry_on=None if retry_on is None else _check_exceptions(retry_on, "retry_on"),
             dead_on=_check_exceptions(dead_on, "dead_on"),
             validate=validate,

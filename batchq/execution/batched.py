@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterator, Sequence
 
 from batchq.core.attempt import NO_RESULT, BatchJob, Prepared
 from batchq.core.clock import monotonic
+from batchq.core.policy import Expired
 from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze
 from batchq.job import Outcome
 
@@ -22,8 +23,20 @@ class BatchCall:
     def __init__(self, jobs: Sequence[Prepared]) -> None:
         self.jobs = jobs
         self.views = tuple(BatchJob(job) for job in jobs)
+        #: The jobs that are passed to the handler.
+        self.started = self.views
         #: What the handler raised.
         self.error: BaseException | None = None
+
+    def start(self, has_expired: Callable[[Prepared], bool]) -> list[Prepared]:
+        """Leave out the expired jobs and return the others. Raises Expired if there are none."""
+        for view in self.views:
+            if has_expired(view._job):
+                view.fail(Expired())
+        self.started = tuple(view for view in self.views if view._result is NO_RESULT)
+        if not self.started:
+            raise Expired
+        return [view._job for view in self.started]
 
     def accept(self, results: object) -> None:
         """Store the handler's return value: None, or one result per job. Raises TypeError or ValueError."""
@@ -33,9 +46,11 @@ class BatchCall:
             raise TypeError(
                 f"a batch handler must return None or a list with one result per job, not {type(results).__name__}"
             )
-        if len(results) != len(self.jobs):
-            raise ValueError(f"the handler was called with {len(self.jobs)} jobs and returned {len(results)} results")
-        for view, result in zip(self.views, results, strict=True):
+        if len(results) != len(self.started):
+            raise ValueError(
+                f"the handler was called with {len(self.started)} jobs and returned {len(results)} results"
+            )
+        for view, result in zip(self.started, results, strict=True):
             if view._result is NO_RESULT:
                 view.done(result)
 

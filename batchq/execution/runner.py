@@ -15,7 +15,7 @@ from batchq.core.attempt import MAX_INTEGER, Prepared, parse_row
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.config import Settings, scrub
 from batchq.core.failures import FailureLog
-from batchq.core.policy import handler_name
+from batchq.core.policy import EXPIRES, Expired, deadline_of, expired_error, handler_name
 from batchq.core.registry import Registry
 from batchq.core.workflows import FAN_OUT, STEP_SUFFIX, StepAttempt
 from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze, UnknownHandler
@@ -23,6 +23,7 @@ from batchq.execution.batched import BatchCall
 from batchq.execution.caller import Caller
 from batchq.execution.caller import Interrupted as Interrupted
 from batchq.execution.classify import is_retryable, is_signature_mismatch
+from batchq.execution.deadlines import Deadlines
 from batchq.execution.integrations import Integrations
 from batchq.execution.tracebacks import trace_of
 from batchq.flow import gates_of
@@ -53,6 +54,7 @@ class Runner:
         self.worker = worker
         self.failures = FailureLog(lambda error: scrub(trace_of(error), settings.url))
         self._clock = clock
+        self.deadlines = Deadlines(clock)
         self.caller = Caller()
         self._middleware = registry.middleware
         self.caller.set_middleware(self._middleware)
@@ -102,6 +104,12 @@ class Runner:
         )
         if STEP_SUFFIX in row["job"]:
             job = job._replace(step=StepAttempt())
+        if EXPIRES in row["job"]:
+            # A damaged deadline counts as passed.
+            job = job._replace(deadline_ms=deadline_of(row) or 0)
+            # A job that may have waited at a limiter must be admitted first, so that its turn passes to the next job.
+            if not claim.forgiven and self.deadlines.has_passed(job):
+                return self.outcome_of(job, Expired())
         if ("typed" in row or spec.validate or spec.signature) and (refused := self._convert(job, row.get("typed"))):
             return refused
         return self._with_gates(job) if self._registry.is_limited else job
@@ -167,6 +175,8 @@ class Runner:
         try:
             if enter is not None:
                 enter()
+            if job.deadline_ms is not None and self.deadlines.has_passed(job):
+                raise Expired
             return self._completed(job, self.caller.call((job,), job.args, job.kwargs))
         except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
             return self.outcome_of(job, error)
@@ -176,7 +186,8 @@ class Runner:
         try:
             if enter is not None:
                 enter()
-            batch.accept(copy_context().run(self.caller.call, batch.jobs, [list(batch.views)], {}))
+            jobs = batch.start(self.deadlines.has_passed)
+            batch.accept(copy_context().run(self.caller.call, jobs, [list(batch.started)], {}))
         except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
             batch.error = error
         return list(map(self._batch_outcome, batch.jobs, batch.results()))
@@ -192,6 +203,8 @@ class Runner:
         token = context.enter(job)
         try:
             enter()
+            if self.deadlines.has_passed(job):
+                raise Expired
             if batch is None:
                 return self._completed(job, await self.caller.acall((job,), job.args, job.kwargs, cancel_reason))
             batch.accept(await self.caller.acall((job,), [list(batch.views)], {}, cancel_reason))
@@ -248,6 +261,8 @@ class Runner:
                 return Released(claim, self._error(claim, "Interrupted", "cut off by a planned stop; no attempt spent"))
             case Snooze(after_ms=after_ms):
                 return Snoozed(claim, after_ms)
+            case Expired():
+                return Buried(claim, "expired", expired_error(self.deadlines.now_ms()))
             case Dead():
                 self.failures.remember(claim, error)
                 return Buried(claim, "buried", self._error(claim, "Dead", safe_text(error)))

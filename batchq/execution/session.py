@@ -146,6 +146,7 @@ class Session:
         match reply.word:
             case Word.OK:
                 self.claimed += len(reply.claims)
+                self.runner.deadlines.sync(self.store, reply.claims)
                 return Received(reply.claims)
             case Word.HELD:
                 self._release_unknown(queue, [claim for claim in reply.claims if not is_known(claim)])

@@ -16,7 +16,7 @@ from batchq import log
 from batchq.coordinator.forwarder import Forwarder
 from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings
-from batchq.core.store import PROMOTE_LIMIT, Store, Waiter
+from batchq.core.store import MAX_JOBS, PROMOTE_LIMIT, Store, Waiter
 from batchq.errors import (
     InternalError,
     StoreCorrupt,
@@ -32,6 +32,7 @@ from batchq.master.children import Child, Unreaped, is_stopped, named
 from batchq.master.dead_hooks import DeadHooks
 from batchq.master.limits import give_order
 from batchq.master.pool import Pool
+from batchq.stores.expiry import expire_overdue
 from batchq.stores.recovery import LeaseWatch, TermsOf, expire, reap_left, reap_lost, reap_own
 from batchq.system import scoreboard
 
@@ -344,6 +345,11 @@ class Maintenance:
             self._timers.fire[queue] = 0.0
         elif promoted.next_in_ms is not None:
             self._timers.fire[queue] = SYSTEM.monotonic() + max(0.0, promoted.next_in_ms) / 1000
+        # Pending `on_dead` calls are kept in memory, so expiry waits for them. Workers still enforce the deadlines.
+        if promoted.overdue and len(self._dead_hooks.waiting) < MAX_JOBS:
+            expired = expire_overdue(self._store, queue, promoted.overdue, self._dead_hooks.add)
+            if expired > MAX_JOBS // 2:
+                self._timers.fire[queue] = 0.0
 
     def renew(self, lease_ms: int | None = None) -> None:
         """The leases of all workers, where the store is there, and what is to be cancelled of what they run."""

@@ -61,7 +61,9 @@ def parcel_line(job: Job) -> bytes:
     line |= {name: value for name in ("args", "kwargs", "priority") if (value := getattr(job, name))}
     if job.state == "delayed":
         line["at"] = job.since_ms
-    own = {"max": job.max_attempts, "timeout": job.timeout_ms, "keep": job.keep_ms}
+    if job.unique:
+        line |= {"unique": job.unique, "unique_until": job.unique_until}
+    own = {"deadline_ms": job.deadline_ms, "max": job.max_attempts, "timeout": job.timeout_ms, "keep": job.keep_ms}
     line |= {name: value for name, value in own.items() if value is not None}
     return orjson.dumps(line)
 

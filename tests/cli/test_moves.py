@@ -5,6 +5,8 @@ from __future__ import annotations
 import pytest
 
 from batchq.lifecycle import State, Word
+from tests.contract.helpers import a_job
+from tests.contract.policies import with_policy
 
 from .conftest import Run, Scene
 
@@ -17,6 +19,16 @@ def url(any_url: str) -> str:
 
 def states(scene: Scene, queue: str = "default") -> dict[str, int]:
     return {state: count for state, count in scene.store.stats(queue).counts.items() if count}
+
+
+def test_requeue_names_the_holder_of_a_unique_key(run, scene):
+    scene.dead("plain")
+    scene.store.enqueue("default", [with_policy(a_job("old"), unique="k", deadline_ms=1)])
+    scene.store.expire("default", ["old"])
+    scene.store.enqueue("default", [with_policy(a_job("new"), unique="k")])
+    assert run("jobs", "--state", "dead", "--error", "Expired", "--json").ended(0).json["id"] == "old"
+    assert "job new holds its unique key" in run("requeue", "old").ended(1).err
+    assert run("requeue", "--all").ended(0).out == "requeued 1, duplicates 1\n"
 
 
 def test_requeue_by_id(run: Run, scene: Scene) -> None:

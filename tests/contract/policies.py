@@ -8,7 +8,9 @@ from tests.contract.helpers import Q
 def with_policy(job, **options):
     policy = Policy(**options)
     row = job.row.replace(b'"send"', b'"send!expires"', 1) if policy.expires else job.row
-    return job._replace(row=policy.row_head("send", (), {}) + row[1:], delay_ms=policy.debounce_ms or job.delay_ms)
+    return job._replace(
+        row=policy.row_head("send", (), {}, b"}") + row[1:], delay_ms=policy.debounce_ms or job.delay_ms
+    )
 
 
 def offer(store, job):

@@ -98,6 +98,7 @@ class Shelf:
         name = row["job"]
         return (
             not (entry.job.given or entry.maybe or entry.mark or entry.job.batch or row.get("keep"))
+            and "policy" not in row
             and entry.queue in self._queues
             and name in self._handlers
         )

@@ -1,0 +1,55 @@
+"""Unique keys and deadlines with lost replies, the fallback spool and a migration to Redis."""
+
+import pytest
+
+from batchq import App, State
+from batchq.core.clock import SYSTEM, ManualClock
+from batchq.core.store import Limits
+from batchq.spool import SpoolStore
+from batchq.spool.inbox import drop
+from batchq.stores.fallback.forward import Forwarder
+from batchq.stores.fallback.migration import empty
+from tests.contract.helpers import Q, a_job, listed, read
+from tests.contract.policies import offer, with_policy
+from tests.faults.proxy import Proxy
+
+pytestmark = pytest.mark.smoke
+HOUR_MS = 3_600_000
+
+
+def test_lost_reply_keeps_the_id_and_created(redis_server, prefix):
+    with Proxy(redis_server.port) as proxy, App(proxy.url, prefix=prefix, fallback=False, enqueue_timeout=30) as app:
+        app.enqueue("send", unique="loads the script")
+        refs = []
+        for _ in range(2):
+            proxy.cut_before = proxy.replies + 1
+            refs.append(app.enqueue("send", unique="k"))
+            assert proxy.replies > proxy.cut_before
+        assert [(ref.id, ref.created) for ref in refs] == [(refs[0].id, True), (refs[0].id, False)]
+
+
+def test_forwarding_drops_duplicates_and_counts_the_time_in_the_spool(store, spool):
+    offer(store, with_policy(a_job("holder"), unique="k"))
+    jobs = [
+        with_policy(a_job("duplicate"), unique="k"),
+        with_policy(a_job("late"), ttl_ms=HOUR_MS // 2),
+        with_policy(a_job("timely"), ttl_ms=2 * HOUR_MS),
+        *(with_policy(a_job(f"call{n}", n), unique="doc", debounce_ms=HOUR_MS // 2) for n in range(3)),
+    ]
+    an_hour_ago = ManualClock(SYSTEM.now_us() // 1000 - HOUR_MS)
+    for job in jobs:
+        drop(str(spool), [(Q, job)], clock=an_hour_ago)
+    assert Forwarder(store, str(spool), Limits()).sweep().files == 6
+    store.expire(Q, store.promote(Q).overdue)
+    assert listed(store, State.DEAD) == ["late"]
+    assert listed(store, State.PENDING) == ["holder", "timely", "call0"]
+    assert read(store, "call0").args == [2]
+
+
+def test_migrated_jobs_keep_their_keys_and_deadlines(store, spool):
+    source = SpoolStore(spool)
+    source.enqueue(Q, [with_policy(a_job("a"), unique="k"), with_policy(a_job("late"), deadline_ms=1)])
+    assert sum(empty(source, store)) == 2
+    source.close()
+    assert offer(store, with_policy(a_job("b"), unique="k")) == "a"
+    assert store.promote(Q).overdue == ("late",)
