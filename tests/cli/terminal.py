@@ -16,7 +16,8 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
-DEADLINE_S = 30.0
+#: Only detects a hang.
+DEADLINE_S = 100.0
 
 _ESCAPES = re.compile(rb"\x1b\[[0-9;?]*[ -/]*[@-~]|\x1b[@-Z\\^_]|\x1b\][^\x07]*\x07|\x1b[()][0-9A-Za-z]")
 
