@@ -51,6 +51,8 @@ nav:
       - Batches and full queues: batches.md
       - Workflows: workflows.md
       - Retries and backoff: retries.md
+      - Schedules: schedules.md
+      - Checkpoints and progress: checkpoints.md
       - Limits and circuit breakers: limits.md
       - Unique jobs, debounce and expiry: unique.md
       - Effects exactly once: exactly-once.md

@@ -20,6 +20,7 @@ if TYPE_CHECKING:
     from batchq.context import current_job as current_job
     from batchq.context import current_metadata as current_metadata
     from batchq.core.attempt import BatchJob as BatchJob
+    from batchq.core.checkpoint import Progress as Progress
     from batchq.errors import AppError as AppError
     from batchq.errors import BatchqError as BatchqError
     from batchq.errors import ConfigError as ConfigError
@@ -91,6 +92,7 @@ _HOMES = {
         "UnknownHandler",
     ),
     "batchq.core.attempt": ("BatchJob",),
+    "batchq.core.checkpoint": ("Progress",),
     "batchq.execution.middleware": ("Invocation", "Middleware", "OutgoingJob"),
     "batchq.flow": ("Breaker", "Limit"),
     "batchq.handler": ("Call", "Handler"),

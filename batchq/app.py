@@ -54,10 +54,13 @@ from batchq.handler import (
 from batchq.job import Job, check_queue, new_id
 from batchq.lifecycle import COUNTED, State, Word
 from batchq.refs import JobRef
+from batchq.schedules import declare
 from batchq.selection import Selection
 from batchq.tally import BatchStats
 
 if TYPE_CHECKING:
+    from zoneinfo import ZoneInfo
+
     from batchq.testing import Harness
     from batchq.workflow import StepBuilder, Workflow, WorkflowStats
 
@@ -283,6 +286,38 @@ class App:
             return AsyncHandler(self, spec) if spec.is_async else Handler(self, spec)
 
         return register if function is None else register(function)
+
+    def schedule(
+        self,
+        handler: Call[..., Any],
+        *,
+        cron: str | None = None,
+        every: Duration | None = None,
+        timezone: str | ZoneInfo | None = None,
+        args: Sequence[Any] = (),
+        kwargs: Mapping[str, Any] | None = None,
+        name: str | None = None,
+        overlap: bool = True,
+        max_lateness: Duration | None = None,
+    ) -> None:
+        """Enqueue a job on a `cron` expression in `timezone` (UTC by default), or `every` so many seconds.
+
+        Each tick is enqueued once, however many masters run. `name` defaults to the handler's. With `overlap=False`,
+        ticks are skipped while the previous run is unfinished. After downtime only the newest tick runs, unless it is
+        more than `max_lateness` seconds old. Raises ConfigError.
+        """
+        declare(
+            self.registry.schedules,
+            handler,
+            name=name,
+            cron=cron,
+            every=every,
+            timezone=timezone,
+            args=args,
+            kwargs=kwargs,
+            overlap=overlap,
+            max_lateness=max_lateness,
+        )
 
     def limit_queue(
         self, queue: str, *, rate: str | None = None, limit: int | None = None, breaker: Breaker | None = None
@@ -531,13 +566,14 @@ class App:
     # -- tests ----------------------------------------------------------------------------------------------------
 
     @contextmanager
-    def testing(self, *, inline: bool = False) -> Iterator[Harness]:
+    def testing(self, *, inline: bool = False, schedules: bool = True) -> Iterator[Harness]:
         """Puts the app on a store in memory with a clock that stands: see `batchq.testing.Harness`.
 
         With `inline`, a job that is enqueued to run at once has run when its enqueue returns.
+        With `schedules=False`, advancing the clock enqueues no scheduled runs.
         """
         from batchq.testing import Harness
 
-        harness = Harness(self, inline=inline)
+        harness = Harness(self, inline=inline, schedules=schedules)
         with self.producer.using(harness), closing(harness):
             yield harness

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from contextvars import ContextVar, Token
+from datetime import UTC, datetime
 from typing import Any, NamedTuple, Protocol
 
 from batchq.core.clock import monotonic_ns, wall_ms
@@ -16,9 +17,7 @@ from batchq.errors import BatchqError
 from batchq.job import Claim
 
 
-class CurrentJob(NamedTuple):
-    """The job under way, as its handler sees it."""
-
+class _JobFields(NamedTuple):
     id: str
     queue: str
     #: The handler's name.
@@ -32,6 +31,76 @@ class CurrentJob(NamedTuple):
     enqueued_ms: int
     #: When this attempt began, by this machine's clock.
     started_ms: int = 0
+
+
+class CurrentJob(_JobFields):
+    """The running job, as its handler sees it."""
+
+    _ready: Ready | None = None
+    _tracker_of: TrackerOf | None = None
+
+    def __getstate__(self) -> None:
+        """A copy has only the fields, because a worker's store cannot be sent to another process."""
+
+    @property
+    def schedule(self) -> str | None:
+        """The name of the schedule that enqueued this job, if one did."""
+        name = self._field("schedule")
+        return name if type(name) is str else None
+
+    @property
+    def scheduled_at(self) -> datetime | None:
+        """The schedule's tick that this job is for, in UTC."""
+        tick_ms = self._field("tick")
+        return datetime.fromtimestamp(tick_ms / 1000, UTC) if type(tick_ms) is int else None
+
+    @property
+    def cursor(self) -> Any:
+        """The last checkpoint of this or an earlier attempt, or None."""
+        return self._tracker().cursor()
+
+    def checkpoint(self, cursor: object) -> None:
+        """Save a JSON value of up to 16 KiB for later attempts. Raises TypeError or ValueError for any other value.
+
+        If the worker is stopping or has lost the job, the handler ends here and the attempt is not counted.
+        """
+        self._tracker().prepare(cursor)()
+
+    def progress(self, done: float, total: float | None = None, message: str = "") -> None:
+        """Report progress without blocking. The latest value is stored at most twice a second."""
+        self._tracker().report(done, total, message)
+
+    async def acursor(self) -> Any:
+        """Like `cursor`, without blocking the event loop."""
+        import asyncio
+
+        return await asyncio.to_thread(self._tracker().cursor)
+
+    async def acheckpoint(self, cursor: object) -> None:
+        """Like `checkpoint`, without blocking the event loop."""
+        import asyncio
+
+        await asyncio.to_thread(self._tracker().prepare(cursor))
+
+    async def aprogress(self, done: float, total: float | None = None, message: str = "") -> None:
+        """The awaitable form of `progress`."""
+        self.progress(done, total, message)
+
+    def _field(self, name: str) -> object:
+        return None if self._ready is None else orjson.loads(self._ready.claim.row).get(name)
+
+    def _tracker(self) -> Tracker:
+        if self._ready is None or self._tracker_of is None:
+            raise BatchqError("Checkpoints and progress need the object that current_job() returned, not a copy.")
+        return self._tracker_of(self._ready)
+
+
+class Tracker(Protocol):
+    """The cursor and progress of one attempt. See `execution.checkpoints`."""
+
+    def cursor(self) -> Any: ...
+    def prepare(self, cursor: object) -> Callable[[], None]: ...
+    def report(self, done: float, total: float | None, message: str) -> None: ...
 
 
 class Ready(Protocol):
@@ -49,12 +118,15 @@ class Ready(Protocol):
     def step(self) -> StepAttempt | None: ...
 
 
+TrackerOf = Callable[[Ready], Tracker]
+_Running = tuple[Ready, int, TrackerOf | None]
+
 #: Set by a worker while an order for the job here (JobTimeout, say) waits for the end of a store's call: raises it.
 #: An app looks here before its next call.
 waiting_order: Callable[[], None] | None = None
 
 #: The job, and when its attempt began on the monotonic clock. Few handlers ask, so that nothing is made of it before.
-_current: ContextVar[tuple[Ready, int]] = ContextVar("batchq.current_job")
+_current: ContextVar[_Running] = ContextVar("batchq.current_job")
 
 
 def current_job() -> CurrentJob:
@@ -73,9 +145,9 @@ def job_here() -> CurrentJob | None:
     running = _current.get(None)
     if running is None:
         return None
-    ready, began_ns = running
+    ready, began_ns, tracker_of = running
     claim = ready.claim
-    return CurrentJob(
+    job = CurrentJob(
         claim.id,
         claim.queue,
         ready.handler,
@@ -85,6 +157,8 @@ def job_here() -> CurrentJob | None:
         ready.enqueued_ms,
         wall_ms(began_ns),
     )
+    job._ready, job._tracker_of = ready, tracker_of
+    return job
 
 
 def current_metadata() -> dict[str, Any]:
@@ -103,11 +177,11 @@ def metadata_of(claim: Claim) -> dict[str, Any]:
     return metadata if type(metadata) is dict else {}
 
 
-def enter(ready: Ready) -> Token[tuple[Ready, int]]:
+def enter(ready: Ready, tracker_of: TrackerOf | None = None) -> Token[_Running]:
     """Called by the runner before a handler; give the answer to `leave`."""
-    return _current.set((ready, monotonic_ns()))
+    return _current.set((ready, monotonic_ns(), tracker_of))
 
 
-def leave(token: Token[tuple[Ready, int]]) -> None:
+def leave(token: Token[_Running]) -> None:
     """Called by the runner after a handler."""
     _current.reset(token)

@@ -14,6 +14,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
+from batchq.core.checkpoint import Progress
 from batchq.core.json import orjson
 from batchq.errors import ConfigError
 from batchq.lifecycle import State, Word
@@ -410,6 +411,9 @@ class Job:
     unique_until: str = "end"
     #: The job does not start at or after this time.
     deadline_ms: int | None = None
+    #: The last checkpoint, and the last progress that the handler reported.
+    cursor: Any = None
+    progress: Progress | None = None
 
     @property
     def attempt(self) -> int:
@@ -433,6 +437,10 @@ class Job:
             out["metadata"] = self.metadata
         if self.typed:
             out["typed"] = list(self.typed)
+        if self.cursor is not None:
+            out["cursor"] = self.cursor
+        if self.progress is not None:
+            out["progress"] = self.progress._asdict()
         if self.batch:
             out["batch"] = self.batch
         if self.unique:

@@ -104,6 +104,8 @@ MOVES: tuple[Move, ...] = (
     Move("resume", (), (), "claims go on"),
     Move("begin", (), (), "a batch begins: jobs that are enqueued into it are counted together"),
     Move("conclude", (), (), "no more jobs come into a batch: its callbacks are due with its last job's end"),
+    Move("schedule", (), (_P,), "updates a schedule's record and enqueues its run, unless the record has changed"),
+    Move("checkpoint", (), (), "saves an active job's cursor and progress under its fencing token"),
 )
 
 VERBS: tuple[str, ...] = tuple(move.verb for move in MOVES)

@@ -9,6 +9,7 @@ from datetime import timedelta
 from typing import Generic, TypeVar, cast
 
 from batchq.client.producer import HasProducer, Producer, producer_of
+from batchq.core.checkpoint import Progress
 from batchq.errors import BatchqError, milliseconds
 from batchq.job import Job, NewJob
 from batchq.lifecycle import State
@@ -113,6 +114,15 @@ class JobRef(Generic[R]):
         """Where the job stands now; None where it has left no row."""
         job = self.get()
         return None if job is None else job.state
+
+    def progress(self) -> Progress | None:
+        """Return the last progress that the handler reported, or None if there is none or the job is gone."""
+        job = self.get()
+        return None if job is None else job.progress
+
+    async def aprogress(self) -> Progress | None:
+        """Like `progress`, without blocking the event loop."""
+        return await self._producer.arun(self.progress)
 
     def result(self, timeout: float | timedelta | None = None) -> R:
         """Wait for the job and return the handler's result. The polling interval grows to one second.

@@ -37,6 +37,7 @@ from batchq.job import Claim, Job, Outcome, Released
 from batchq.lifecycle import Word
 from batchq.stores.expiry import expire_overdue
 from batchq.stores.memory import MemoryStore
+from batchq.stores.scheduler import schedulers
 
 #: Longer than any test moves the clock.
 _LEASE_MS = 10**13
@@ -73,7 +74,7 @@ class Ran(NamedTuple):
 class Harness:
     """Returned by `app.testing()`. Runs jobs on request, or as they are enqueued with `inline`."""
 
-    def __init__(self, app: Application, *, inline: bool = False) -> None:
+    def __init__(self, app: Application, *, inline: bool = False, schedules: bool = True) -> None:
         settings = app.settings
         self.app = app
         self.clock = ManualClock()
@@ -86,6 +87,10 @@ class Harness:
         self._started = False
         # Handlers share the test's database connection, which may be inside a transaction.
         self._runner = Runner(app.registry, settings, clock=self.clock, closes_connections=False)
+        #: If true, every checkpoint ends its attempt, as it does while a pool stops.
+        self.yield_at_checkpoints = False
+        self._schedulers = schedulers(self.store, app.registry.schedules.values() if schedules else (), _LEASE_MS)
+        self._enqueue_ticks()
 
     def run_pending(self, limit: int = 10_000) -> list[Ran]:
         """Run pending jobs, including those that they enqueue, until none is left.
@@ -93,6 +98,7 @@ class Harness:
         Raises BatchqError after `limit` attempts, in case jobs enqueue each other endlessly.
         """
         ran: list[Ran] = []
+        self._enqueue_ticks()
         while some := self._run_next() or (self._run_next() if self._forward() else []):
             ran += some
             if len(ran) >= limit:
@@ -106,6 +112,7 @@ class Harness:
         if self._inline:
             return self.run_for(delay)
         self.clock.advance(_ms(delay))
+        self._enqueue_ticks()
         for queue in self.store.queues():
             while self.store.promote(queue).moved:
                 pass
@@ -114,7 +121,7 @@ class Harness:
         return []
 
     def run_for(self, delay: Duration) -> list[Ran]:
-        """Advance the clock, running each retried, delayed or snoozed job at the time when it is due."""
+        """Advance the clock, running each retried, delayed, snoozed or scheduled job when it is due."""
         left_ms = float(_ms(delay))
         ran = self.run_pending()
         while (next_ms := self._next_in_ms()) is not None and next_ms <= left_ms:
@@ -154,7 +161,16 @@ class Harness:
     def _run_next(self) -> list[Ran]:
         """Make one handler call, which is several attempts for a batch handler."""
         worker, queues = f"testing-{self._depth}", self.store.queues()
-        session = Session(self.store, self._runner, queues, _LEASE_MS, lambda: worker, self.app.dead_hooks, strict=True)
+        session = Session(
+            self.store,
+            self._runner,
+            queues,
+            _LEASE_MS,
+            lambda: worker,
+            self.app.dead_hooks,
+            strict=True,
+            is_stopping=lambda: self.yield_at_checkpoints,
+        )
         session.register()
         for queue in queues:
             if ran := self._run_from(session, queue):
@@ -196,8 +212,15 @@ class Harness:
             current_batch.reset(token)
             self._depth -= 1
 
+    def _enqueue_ticks(self) -> list[int]:
+        """Enqueue the scheduled runs that are due, and return the milliseconds until each queue's next one."""
+        while not all(waits := [scheduler.run() for scheduler in self._schedulers]):
+            pass
+        return waits
+
     def _next_in_ms(self) -> float | None:
         nexts = [self.store.promote(queue).next_in_ms for queue in self.store.queues()]
+        nexts += self._enqueue_ticks()
         return min((one for one in nexts if one is not None), default=None)
 
 

@@ -71,6 +71,7 @@ if any_batched(meta) then
   in_batches(k, done, 'completed', false, false, us)
   in_batches(k, lost, false, false, true, us)
 end
+--+ if #done > 0 then redis.call('HDEL', CHECKPOINTS_KEY, unpack(done)) end
 if #back > 0 then
   ready(pending, prioritized, priority, meta, back)
   add(meta, 'requeued', #back)

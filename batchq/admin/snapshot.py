@@ -12,6 +12,7 @@ from typing import Any
 
 from batchq.admin.dead import DeadJobs
 from batchq.admin.stats import workers_of
+from batchq.core.checkpoint import parse_checkpoint
 from batchq.core.clock import SYSTEM
 from batchq.core.config import masked
 from batchq.core.store import Store
@@ -170,7 +171,7 @@ class Poller(threading.Thread):
             self._spent += QUEUES
             self._queues_at = now + QUEUES_S
         if now >= self._masters_at:
-            self._set_masters(store.masters(), by_socket=False)
+            self._set_masters(self._with_progress(store.masters()), by_socket=False)
             self._spent += MASTERS
             self._masters_at = now + MASTERS_S
         self._read_queues()
@@ -188,6 +189,21 @@ class Poller(threading.Thread):
             yield
         except (StoreCorrupt, StoreVersion) as error:
             self.snapshot.message, self.snapshot.message_at = str(error), SYSTEM.monotonic()
+
+    def _with_progress(self, masters: list[dict[str, Any]]) -> list[dict[str, Any]]:
+        """Add the progress, as text, to each worker whose job has run for at least a second."""
+        busy: dict[str, list[dict[str, Any]]] = {}
+        for master in masters:
+            for worker in master.get("workers", []):
+                if worker.get("job") and worker.get("queue") and worker.get("running_ms", 0) >= 1000:
+                    busy.setdefault(worker["queue"], []).append(worker)
+        for name, workers in busy.items():
+            self._spent += STATS
+            with self._reporting_damage():
+                records = self._store.checkpoints(name, [worker["job"] for worker in workers])
+                for worker, record in zip(workers, records, strict=True):
+                    worker["progress"] = str(parse_checkpoint(record).progress or "")
+        return masters
 
     def _set_masters(self, masters: list[dict[str, Any]], *, by_socket: bool) -> None:
         """Store the masters' reports, adding each worker's CPU use since the previous report."""

@@ -30,6 +30,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "purge": ("purge", "Remove the jobs of one state."),
     "pause": ("queues", "Let no worker claim from a queue."),
     "resume": ("queues", "Let workers claim from a queue again."),
+    "schedules": ("schedules", "List, pause, resume or run schedules."),
     "gates": ("gates", "Limits and circuit breakers, and who waits there."),
     "trip": ("gates", "Open a circuit by hand: its jobs wait."),
     "mend": ("gates", "Close a circuit by hand."),

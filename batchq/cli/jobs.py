@@ -129,7 +129,7 @@ def show(job_id: str, queue: str | None, as_json: bool, url: str | None, prefix:
     if as_json:
         json_line(job.as_dict())
         return
-    fields(_facts(job.as_dict()))
+    fields(_facts(job.as_dict() | ({"progress": str(job.progress)} if job.progress else {})))
     if job.errors:
         write("\n")
         _print_history(job)

@@ -13,6 +13,7 @@ from batchq.backoff import BackoffLike, Called, Curve, as_backoff
 from batchq.core.arguments import ArgumentTypes
 from batchq.core.arity import Arity
 from batchq.core.policy import Policy
+from batchq.core.schedule import Schedule
 from batchq.core.setting_types import MAX_COUNT
 from batchq.errors import ConfigError, UnknownHandler, milliseconds
 from batchq.flow import Limit
@@ -274,6 +275,7 @@ class Registry:
     queue_limits: dict[str, Limit] = field(default_factory=dict)
     #: Any job may have gates to pass.
     is_limited: bool = False
+    schedules: dict[str, Schedule] = field(default_factory=dict)
     #: Instances of `batchq.Middleware`, outermost first.
     middleware: tuple[Any, ...] = ()
     #: Queues that a pool serves by default although no handler names them.
@@ -325,5 +327,7 @@ class Registry:
         return tuple(sorted(self._specs))
 
     def queues(self) -> tuple[str, ...]:
-        """The queues that a pool serves when nobody says otherwise: those of the handlers, and `default`; sorted."""
-        return tuple(sorted({DEFAULT_QUEUE, *self.extra_queues, *(spec.queue for spec in self._specs.values())}))
+        """The sorted queues that a pool serves by default: `default`, and those of the handlers and their schedules."""
+        scheduled = (one.queue for one in self.schedules.values() if one.handler in self)
+        handled = (spec.queue for spec in self._specs.values())
+        return tuple(sorted({DEFAULT_QUEUE, *self.extra_queues, *handled, *scheduled}))

@@ -13,9 +13,11 @@ from dataclasses import dataclass
 from typing import Any, NamedTuple, Protocol, Self, TypeVar
 
 from batchq.core.gates import Admission, GateState
+from batchq.core.schedule import Change, Changed
 from batchq.core.workflows import WorkflowStore
 from batchq.job import (
     Buried,
+    Claim,
     Claims,
     Completed,
     Exchange,
@@ -338,6 +340,20 @@ class Store(ABC):
     def workflows(self) -> WorkflowStore:
         """Return the outboxes and workflow records."""
 
+    @abstractmethod
+    def schedule(self, queue: str, changes: Sequence[Change]) -> list[Changed]:
+        """Replace schedule records, each atomically with the enqueue of its job. Names and job ids must be distinct.
+
+        Returns OK, STALE (the record is not the expected one) or REFUSED (the job `after` is unfinished) for each.
+        """
+
+    @abstractmethod
+    def checkpoint(self, queue: str, worker: str, claim: Claim, sequence: int, data: bytes) -> Word:
+        """Save an active job's cursor and progress, unless the claim has already saved this `sequence` or a later one.
+
+        Returns OK or STALE. A stale claim is counted as fenced when its outcome arrives.
+        """
+
     # -- reads ---------------------------------------------------------------------------------------------------
 
     @abstractmethod
@@ -365,6 +381,18 @@ class Store(ABC):
     @abstractmethod
     def batches(self, queue: str, *, skip: int = 0, limit: int = 100) -> list[BatchStats]:
         """Those that have not ended, then by their end, the latest first. While some end, one may be missed."""
+
+    @abstractmethod
+    def schedules(self, queue: str) -> dict[str, bytes]:
+        """Return the queue's schedule records by name."""
+
+    @abstractmethod
+    def scheduled_queues(self) -> list[str]:
+        """Return the sorted names of the queues that may have schedules."""
+
+    @abstractmethod
+    def checkpoints(self, queue: str, ids: Sequence[str]) -> list[bytes]:
+        """Return each job's record for `parse_checkpoint`, or empty bytes."""
 
     @abstractmethod
     def leases(self, queue: str) -> Leases:

@@ -22,6 +22,7 @@ from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze, Unknown
 from batchq.execution.batched import BatchCall
 from batchq.execution.caller import Caller
 from batchq.execution.caller import Interrupted as Interrupted
+from batchq.execution.checkpoints import Yielded
 from batchq.execution.classify import is_retryable, is_signature_mismatch
 from batchq.execution.deadlines import Deadlines
 from batchq.execution.integrations import Integrations
@@ -52,6 +53,8 @@ class Runner:
         self._registry = registry
         self._settings = settings
         self.worker = worker
+        #: Set by the session, which saves checkpoints.
+        self.tracker_of: context.TrackerOf | None = None
         self.failures = FailureLog(lambda error: scrub(trace_of(error), settings.url))
         self._clock = clock
         self.deadlines = Deadlines(clock)
@@ -171,7 +174,7 @@ class Runner:
         return copy_context().run(self._call, job, enter)
 
     def _call(self, job: Prepared, enter: Callable[[], None] | None) -> Outcome:
-        context.enter(job)
+        context.enter(job, self.tracker_of)
         try:
             if enter is not None:
                 enter()
@@ -200,7 +203,7 @@ class Runner:
 
         # A batch handler gets here if its job was sent to a queue other than its own.
         batch = BatchCall([job]) if job.spec.batch else None
-        token = context.enter(job)
+        token = context.enter(job, self.tracker_of)
         try:
             enter()
             if self.deadlines.has_passed(job):
@@ -257,6 +260,10 @@ class Runner:
         """Return the outcome of an attempt that raised `error`."""
         claim = job.claim
         match error:
+            case Yielded():
+                return Released(claim)
+            case BaseExceptionGroup() if error.split(Yielded)[1] is None:
+                return Released(claim)
             case Interrupted():
                 return Released(claim, self._error(claim, "Interrupted", "cut off by a planned stop; no attempt spent"))
             case Snooze(after_ms=after_ms):

@@ -18,6 +18,7 @@ from batchq.core.store import MAX_JOBS, Sent, Store
 from batchq.errors import InternalError, StoreCorrupt, StoreError, StoreUnavailable, StoreVersion
 from batchq.execution import django_db
 from batchq.execution.admission import admit
+from batchq.execution.checkpoints import Checkpoints
 from batchq.execution.runner import Runner, safe_text
 from batchq.job import Buried, Claim, Claims, Completed, Exchange, Job, Outcome, Released, Retried, Snoozed
 from batchq.lifecycle import State, Word
@@ -80,10 +81,13 @@ class Session:
     on_incompatible: Callable[[StoreVersion], None] | None = None
     #: Raise errors from the store and from hooks instead of logging them.
     strict: bool = False
+    #: If this returns true, handlers end at their next checkpoint.
+    is_stopping: Callable[[], bool] = field(default=lambda: False)
 
     def __post_init__(self) -> None:
         self.id = ""
         self.claimed = 0
+        self._checkpoints = Checkpoints(self.store, lambda: self.id, self.is_stopping)
         #: The duration of the fastest admission call so far.
         self.round_trip_ns = 0
         self.suspended: dict[str, Suspension] = {}
@@ -94,6 +98,7 @@ class Session:
     def register(self) -> None:
         """Register under a new id: at start-up, after being sealed, and after the store has lost its data."""
         self.id = self.runner.worker = self.new_id()
+        self.runner.tracker_of = self._checkpoints.tracker
         for queue in self.queues:
             try:
                 self.store.register(queue, self.id, self.lease_ms)
@@ -122,6 +127,7 @@ class Session:
 
     def _exchange(self, queue: str, unsent: list[Outcome], want: int, held: int) -> Exchange:
         outcomes = unsent.copy()
+        self._checkpoints.finish(outcomes)
         journal = self.journal if self._need_hooks(outcomes) else None
         reply = None
         if queue not in self.suspended:
@@ -188,6 +194,7 @@ class Session:
         """Start an exchange without waiting for its reply. Returns None if that is not possible now."""
         if queue in self.suspended or self._need_hooks(outcomes):
             return None
+        self._checkpoints.finish(outcomes)
         sent = self.store.exchange_ahead(queue, self.id, outcomes, want, len(held))
         return None if sent is None else Pipelined(queue, outcomes, held, monotonic_ns(), sent)
 

@@ -14,6 +14,7 @@ from batchq.backoff import DEFAULT, Curve
 from batchq.core.attempt import Terms, parse_row
 from batchq.core.policy import handler_name
 from batchq.core.registry import HandlerSpec
+from batchq.core.schedule import Schedule
 from batchq.job import Claim
 
 
@@ -35,6 +36,7 @@ class AppDescription:
     #: The queues to serve if the settings name none.
     queues: tuple[str, ...]
     has_dead_hooks: bool
+    schedules: tuple[Schedule, ...] = ()
 
     @property
     def offline_handlers(self) -> set[str]:
@@ -56,6 +58,7 @@ def describe(app: App) -> AppDescription:
         handlers={name: _describe_handler(app.registry.get(name)) for name in app.registry.names()},
         queues=app.registry.queues(),
         has_dead_hooks=bool(app.dead_hooks),
+        schedules=tuple(app.registry.schedules.values()),
     )
 
 

@@ -39,6 +39,7 @@ from batchq.master.orphans import clear_away
 from batchq.master.pool import Pool
 from batchq.master.reload import Reload
 from batchq.master.report import log_started, log_unfinished, log_workers, waiting_in_spool, workers_of
+from batchq.master.schedules import ScheduleTimers
 from batchq.master.signals import Signals, unblock
 from batchq.master.stalls import Stalls
 from batchq.master.stopping import Stop
@@ -87,6 +88,7 @@ class Master:
         heritage: Heritage | None = None,
         signals: Signals | None = None,
         watches_files: bool = False,
+        runs_schedules: bool = True,
     ) -> None:
         self._application = application
         self._app = application.description
@@ -96,6 +98,7 @@ class Master:
         self._queues = list(settings.queues) or [(name, 1) for name in self._app.queues]
         self._names = [name for name, _ in self._queues]
         self._burst = burst
+        self._schedules = self._app.schedules if runs_schedules and burst is None else ()
         self._pid = os.getpid()
         self._notify = Notifier(self._pid)
         self._pool = Pool(settings.processes)
@@ -191,6 +194,7 @@ class Master:
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._signals.fd, selectors.EVENT_READ)
         self._maintenance = self._new_maintenance(self._heritage)
+        self._schedule_timers = ScheduleTimers(self._store, self._maintenance, self._schedules)
         period_s = self._settings.watchdog_ms / 1000
         self._stalls = Stalls(self._pool, self._maintenance, period_s=period_s, patience_s=self._stop.last_grace_s)
         met = self._maintenance.begin(may_be_away=self._heritage is not None)
@@ -265,6 +269,7 @@ class Master:
         self._dumps.look(self._pool)
         if self.is_stopping:
             return self._stop.drive(others=self._offline is not None and self._offline.pid is not None)
+        self._schedule_timers.run_due()
         self._drive_offline()
         self._dead_hooks.drive(list(self._pool), quiet=self._board.quiet)
         if self._stalls.look(quiet=self._board.quiet):
@@ -285,6 +290,8 @@ class Master:
         """How long the loop may sleep: to the next fire-time, sweep or limit."""
         now = SYSTEM.monotonic()
         wait = self._maintenance.patience()
+        if not self.is_stopping:
+            wait = min(wait, self._schedule_timers.wait_s())
         if self.is_stopping or self._burst is not None or not self._is_ready:
             wait = min(wait, SHORT_TICK_S)
         if self._stalls.look_s:
@@ -540,7 +547,7 @@ class Master:
         )
 
         self._store.before_fork()
-        return spawn.fork_pool(self._let_go, lambda: Master(self._application, settings).run())
+        return spawn.fork_pool(self._let_go, lambda: Master(self._application, settings, runs_schedules=False).run())
 
     # -- the next image
 

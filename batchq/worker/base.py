@@ -54,6 +54,7 @@ class WorkerBase:
             dead_hooks=app.dead_hooks,
             journal=slot.notices,
             on_incompatible=self._fail,
+            is_stopping=lambda: self._stop,
         )
         self._fatal: StoreVersion | None = None
         self._recycling = Recycling(settings)

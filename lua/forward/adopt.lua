@@ -22,6 +22,7 @@
 --       7 given        0|1
 --       8 attempts
 --       9 note         '' for none
+--      10 checkpoint   '' for none
 --
 -- Returns again | known | ok
 --! include clock
@@ -53,6 +54,8 @@ end
 local both = near(ARGV[9], ARGV[4])
 redis.call('HSET', rows, id, both or ARGV[4])
 redis.call('SET', mark, '1', 'PX', ARGV[1])
+--+ key checkpoints
+--+ if ARGV[10] ~= '' then redis.call('HSET', CHECKPOINTS_KEY, id, ARGV[10]) end
 if ARGV[8] ~= '0' then redis.call('HSET', attempts, id, ARGV[8]) end
 if ARGV[9] ~= '' and not both then redis.call('HSET', notes, id, ARGV[9]) end
 if ARGV[5] ~= '0' then redis.call('HSET', priority, id, ARGV[5]) end

@@ -32,6 +32,9 @@ local function forget(rows, attempts, notes, priority, given, ids, us)
   redis.call('HDEL', attempts, unpack(ids))
   redis.call('HDEL', notes, unpack(ids))
   redis.call('HDEL', priority, unpack(ids))
+  --+ key checkpoints
+  -- pcall, because a key of the wrong type must not fail the script after its first write.
+  --+ if redis.call('EXISTS', CHECKPOINTS_KEY) == 1 then redis.pcall('HDEL', CHECKPOINTS_KEY, unpack(ids)) end
   --+ unindex(ids)
   remember_end(given, ids, us)
 end

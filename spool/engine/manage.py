@@ -8,6 +8,7 @@ from batchq.core.policy import RECHECK_MS, PolicyRow, Results, expired_error
 from batchq.core.store import Limits
 from batchq.lifecycle import State, Word
 from batchq.spool.engine import batches, limiter, policy
+from batchq.spool.engine.checkpoints import delete_checkpoints
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.rows import COLUMNS, JobRecord, StateChanges, note, remove, row_of
 from batchq.spool.engine.schema import COUNTS, STATE_OF, sql
@@ -97,6 +98,8 @@ def requeue(tx: QueueTransaction, ids: Sequence[str]) -> list[Word]:
         changes.pending(record._replace(forgiven=record.attempts, crashes=0, lost=0), note(tx, record))
         tx.n[COUNTS[state]] -= 1
         tx.n["requeued"] += 1
+        if state is State.COMPLETED:
+            delete_checkpoints(tx, [job_id])
         batches.count(tx, record.batch, record.id, state.value, "")
         words.append(Word.OK)
     changes.write()

@@ -5,11 +5,13 @@ from __future__ import annotations
 import sqlite3
 from typing import Any, NoReturn
 
+from batchq.core.checkpoint import parse_checkpoint
 from batchq.core.payload import is_typed_result
 from batchq.core.policy import job_fields
 from batchq.errors import ConfigError
 from batchq.job import Job, Page, QueueStats
 from batchq.lifecycle import TOTALS, State
+from batchq.spool.engine.checkpoints import CHECKPOINT
 from batchq.spool.engine.damage import HISTORY, parse, read_history
 from batchq.spool.engine.database import TALLY_OF, Database
 from batchq.spool.engine.schema import COUNTS, STATE_OF, TALLY, sql
@@ -17,7 +19,7 @@ from batchq.spool.engine.schema import COUNTS, STATE_OF, TALLY, sql
 _JOB = (
     "seq,id,state,rank,place,at,attempts,forgiven,crashes,lost,cancel,owner,CAST(row AS BLOB),batch,"
     "CASE WHEN noted THEN (SELECT reason FROM note WHERE note.seq=job.seq) END,"
-    f"{HISTORY},"
+    f"{HISTORY},{CHECKPOINT},"
     "CASE WHEN noted THEN (SELECT CAST(result AS BLOB) FROM note WHERE note.seq=job.seq) END"
 )
 _QUEUES = sql(
@@ -136,7 +138,7 @@ def _typed(value: object, kind: type, default: object = None) -> Any:
 
 def _job(queue: str, columns: tuple[Any, ...]) -> Job:
     """Build a Job. Damaged values read as defaults, so that the job can still be listed and purged."""
-    _, job_id, state, *numbers, owner, raw, batch, reason, errors, result = columns
+    _, job_id, state, *numbers, owner, raw, batch, reason, errors, saved, result = columns
     rank, _, at, attempts, forgiven, crashes, lost, cancel = (n if isinstance(n, int) else 0 for n in numbers)
     row = _typed(parse(raw), dict, {})
     return Job(
@@ -165,4 +167,5 @@ def _job(queue: str, columns: tuple[Any, ...]) -> Job:
         timeout_ms=_typed(row.get("timeout"), int),
         keep_ms=_typed(row.get("keep"), int),
         batch=_typed(batch, str, ""),
+        **parse_checkpoint(saved, row.get("t"))._asdict(),
     )

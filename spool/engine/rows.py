@@ -9,6 +9,7 @@ from batchq.core.clock import MAX_FIRE_MS, fire_ms
 from batchq.job import ERRORS_KEPT, Claim
 from batchq.lifecycle import State
 from batchq.spool.engine import damage, policy
+from batchq.spool.engine.checkpoints import delete_checkpoints
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.limiter import gone
 from batchq.spool.engine.schema import COUNTS, STATE, sql
@@ -109,6 +110,7 @@ def delete(tx: QueueTransaction, rows: Iterable[tuple[str, int, int]]) -> None:
     if notes := [(seq,) for _, seq, noted in rows if noted]:
         tx.db.executemany(_UNNOTE, notes)
     gone(tx, (id for id, _, _ in rows))
+    delete_checkpoints(tx, (id for id, _, _ in rows))
     policy.unindex(tx, (id for id, _, _ in rows))
 
 

@@ -118,6 +118,16 @@ MIGRATIONS: Final[dict[int, tuple[str, ...]]] = {
 #: leave USER_VERSION unchanged, because raising it stops running 0.1.0 workers from recording their outcomes.
 #: Dump and salvage need each table to have a primary key, and its BLOB columns to hold UTF-8.
 ADDED_TABLES: Final[dict[str, tuple[str, ...]]] = {
+    "schedule": (
+        """CREATE TABLE schedule(
+ queue TEXT NOT NULL, name TEXT NOT NULL, record BLOB NOT NULL,
+ PRIMARY KEY(queue, name)) WITHOUT ROWID""",
+    ),
+    "checkpoint": (
+        """CREATE TABLE checkpoint(
+ queue TEXT NOT NULL, id TEXT NOT NULL, record BLOB NOT NULL,
+ PRIMARY KEY(queue, id)) WITHOUT ROWID""",
+    ),
     "unique_key": (
         """CREATE TABLE unique_key(
  queue TEXT NOT NULL, key TEXT NOT NULL, id TEXT NOT NULL,

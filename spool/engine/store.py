@@ -9,9 +9,11 @@ from batchq.core.chunks import chunked, row_size
 from batchq.core.gates import Admission, GateState
 from batchq.core.json import orjson
 from batchq.core.policy import join_results
+from batchq.core.schedule import Change, Changed
 from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Limits, Store
 from batchq.core.workflows import WorkflowStore
 from batchq.job import (
+    Claim,
     Claims,
     Exchange,
     Job,
@@ -28,7 +30,19 @@ from batchq.job import (
     check_queue,
 )
 from batchq.lifecycle import State, Word
-from batchq.spool.engine import acknowledge, batches, claim, enqueue, export, gates, lease, manage, reads
+from batchq.spool.engine import (
+    acknowledge,
+    batches,
+    checkpoints,
+    claim,
+    enqueue,
+    export,
+    gates,
+    lease,
+    manage,
+    reads,
+    schedules,
+)
 from batchq.spool.engine.database import Database, Flush, Transaction
 from batchq.spool.engine.schema import sql
 from batchq.spool.engine.workflows import SqlWorkflows
@@ -170,6 +184,26 @@ class SqlStore(Store):
 
     def workflows(self) -> WorkflowStore:
         return SqlWorkflows(self._database, self._run, self.now_ms)
+
+    def schedule(self, queue: str, changes: Sequence[Change]) -> list[Changed]:
+        check_queue(queue)
+        if any(change.job for change in changes):
+            self._database.check_room()
+        return self._run(Flush.ACCEPTED, lambda tx: schedules.schedule(tx.queue(queue), changes, self._limits))
+
+    def schedules(self, queue: str) -> dict[str, bytes]:
+        return schedules.schedules(self._database, queue)
+
+    def scheduled_queues(self) -> list[str]:
+        return schedules.scheduled_queues(self._database)
+
+    def checkpoint(self, queue: str, worker: str, claim: Claim, sequence: int, data: bytes) -> Word:
+        return self._run(
+            Flush.STRICT, lambda tx: checkpoints.checkpoint(tx.queue(queue), worker, claim, sequence, data)
+        )
+
+    def checkpoints(self, queue: str, ids: Sequence[str]) -> list[bytes]:
+        return checkpoints.checkpoints(self._database, queue, ids)
 
     def leaving(self, queue: str, state: State, limit: int) -> list[export.ExportedJob]:
         """The first pending or delayed jobs with all they have behind them: for moving them to another store."""

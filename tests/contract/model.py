@@ -44,6 +44,9 @@ class ModelJob:
     called: str = ""
     #: Delayed: when it is due, by the store's clock.
     fire_ms: int = 0
+    cursor: int | None = None
+    #: The token and sequence number of the last checkpoint.
+    saved: tuple[int, int] = (0, 0)
     key: str = ""
     until_start: bool = False
     enqueued: int = 0
@@ -82,6 +85,7 @@ class Model:
         self.ended_given: set[str] = set()
         self.took_key: dict[str, ModelJob] = {}
         self.marks: dict[str, int] = {}
+        self.schedule_record = b""
         self.batches: dict[str, ModelBatch] = {}
         self.totals = dict.fromkeys(TOTALS, 0)
 
@@ -171,6 +175,23 @@ class Model:
         job.turn, job.waits, job.called, job.unsure = 0, "", "", False
         self._note(job, "expired")
         self._die(job, "expired")
+        return "ok"
+
+    def schedule(self, expected, record, id, priority, after):
+        if expected != self.schedule_record:
+            return "stale"
+        if after in self.jobs and self.jobs[after].state not in ("dead", "completed"):
+            return "refused"
+        self.schedule_record = record
+        if id:
+            self.enqueue([(id, priority, False, 0, "")], None, 0)
+        return "ok"
+
+    def checkpoint(self, worker, id, token, sequence, cursor):
+        if (job := self.current(worker, id, token)) is None:
+            return "stale"
+        if (token, sequence) > job.saved:
+            job.saved, job.cursor = (token, sequence), cursor
         return "ok"
 
     def register(self, worker: str) -> str:
@@ -352,6 +373,8 @@ class Model:
             batch = self.batches[job.batch]
             setattr(batch, job.state, getattr(batch, job.state) - 1)
         job.forgiven, job.crashes, job.lost, job.reason = job.token, 0, 0, ""
+        if job.state == "completed":
+            job.cursor = None
         self.totals["requeued"] += 1
         self.ready(job)
         return "ok"

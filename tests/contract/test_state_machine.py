@@ -13,7 +13,9 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule, run_state_machine_as_test
 
+from batchq.core.checkpoint import pack_checkpoint
 from batchq.core.gates import Admission
+from batchq.core.schedule import Change
 from batchq.core.store import Store
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Buried, Claim, Completed, Lost, Mark, Outcome, Released, Retried, Snoozed, pack_error
@@ -167,6 +169,16 @@ class Machine(RuleBasedStateMachine):
             return
         heads = (b'"job":"send","args":[{"id":"b"',) * 2 if id == "b1" else (b"", b"")
         assert self.store.begin(Q, NewBatch(id, f"name {id}", *heads)) == self.model.begin(id, id == "b1")
+
+    @rule(
+        late=st.booleans(), record=st.sampled_from([b"", b"1", b"2"]), runs=st.booleans(), priority=PRIORITY, after=IDS
+    )
+    def schedule(self, late, record, runs, priority, after):
+        expected = b"1" if late else self.model.schedule_record
+        id = f"t{self.model.totals['enqueued']}" if runs else ""
+        change = Change("s", expected, record, a_job(id, priority=priority) if runs else None, after)
+        word = self.model.schedule(expected, record, id, priority, after)
+        assert self.store.schedule(Q, [change]) == [(word, self.model.schedule_record)]
 
     # -- workers -----------------------------------------------------------------------------------------------------
 
@@ -336,6 +348,15 @@ class Machine(RuleBasedStateMachine):
         expected = self.model.claim(worker, want, held) if want else ("ok", [])
         self.check_claims(worker, answer.claimed.word, answer.claimed.claims, expected)
 
+    @rule(picks=PICKS, pick=st.integers(0, 100), whose=WHOSE, sequence=st.integers(1, 3))
+    def checkpoint(self, picks, pick, whose, sequence):
+        worker, claims = self.claims_of(pick, picks, whose)
+        for claim in claims:
+            job = self.store.get(Q, claim.id)
+            data = pack_checkpoint(job.enqueued_ms if job else 0, b"%d" % pick, None)
+            expected = self.model.checkpoint(worker, claim.id, claim.token, sequence, pick)
+            assert self.store.checkpoint(Q, worker, claim, sequence, data) == expected
+
     # -- masters -----------------------------------------------------------------------------------------------------
 
     @rule(step=STEPS, limit=st.sampled_from([2, 1000]))
@@ -484,6 +505,7 @@ class Machine(RuleBasedStateMachine):
             assert ends == sorted(ends)
         for state, jobs in lists.items():
             assert sorted(map(facts, jobs)) == sorted(map(facts, model.in_state(state.value)))
+            assert [job.cursor for job in jobs] == [model.jobs[job.id].cursor for job in jobs]
 
 
 def facts(job: Any) -> tuple[Any, ...]:

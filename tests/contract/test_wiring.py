@@ -22,6 +22,7 @@ HERE = Path(__file__).parent
 NO_MOVES = {
     "exchange",
     *("queues", "stats", "get", "jobs", "batch", "batches", "gates", "leases", "now_ms", "info"),
+    *("schedules", "scheduled_queues", "checkpoints"),
     *("wake_waiter", "timer_waiter", "publish", "masters", "workflows"),
     *("before_fork", "after_fork", "close"),
 }

@@ -9,6 +9,7 @@ from __future__ import annotations
 from time import monotonic
 
 from batchq.core.gates import Admission, Gate
+from batchq.core.schedule import Change
 from batchq.core.store import Store
 from batchq.job import (
     Buried,
@@ -137,11 +138,14 @@ def drive(store: Store) -> None:
     lost = MiniWorker(store, "w2")
     lost.register()
     deadline = monotonic() + PATIENCE_S
-    while not lost.turn(1):
+    while not (held := lost.turn(1)):
         # A late claim may have given it to the first one, which hears of it when it asks for more.
         worker.finished = [Released(claim) for claim in worker.turn(1)]
         worker.turn(0)
         assert monotonic() < deadline, "f never came"
+    for n in (1, 2):
+        assert store.checkpoint(Q, "w2", held[0], n, b'{"cursor":%d}' % n) is Word.OK
+    store.schedule("ticks", [Change("hourly", b"", b"1", _job("tick"))])
     sealed = store.seal(Q, "w2")
     store.reap(Q, "w2", [Lost(claim, HOUR_MS, 10, ERROR) for claim in sealed.claims])
     assert store.begin(Q, NewBatch("letters")) in (Word.OK, Word.KNOWN)
@@ -187,3 +191,5 @@ def check(store: Store, what: str) -> None:
     assert stats.counts == COUNTS, (what, stats)
     assert {name: stats.totals[name] for name in TOTALS} == TOTALS, (what, stats)
     assert store.gates(Q) == [], what
+    assert store.checkpoints(Q, ["f"])[0].endswith(b'{"cursor":2}'), what
+    assert (store.schedules("ticks"), store.stats("ticks").totals["enqueued"]) == ({"hourly": b"1"}, 1), what

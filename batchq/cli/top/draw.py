@@ -294,6 +294,9 @@ def _worker(worker: dict[str, Any], shown: Sequence[tuple[str, int]], host: int,
         *(cell(values[name], width, right=True) for name, width in shown),
     ]
     named = [str(worker.get(name) or "-") for name in ("handler", "job")]
+    if progress := worker.get("progress"):
+        amount, _, details = progress.partition(" ")
+        named[1] = f"{amount} {named[1]} {details}"
     return row([*cells, cell(named[0], handler, style="cyan" if busy else ""), cell(named[1], job)])
 
 

@@ -46,6 +46,7 @@ def empty(spool: SpoolStore, store: RedisStore, *, clock: Clock = SYSTEM) -> Ite
         _reap(spool, queue)
         for state in (State.PENDING, State.DELAYED):
             while portion := spool.leaving(queue, state, PORTION):
+                saved = spool.checkpoints(queue, [one.id for one in portion])
                 jobs = [
                     Adopted(
                         id=one.id,
@@ -56,8 +57,9 @@ def empty(spool: SpoolStore, store: RedisStore, *, clock: Clock = SYSTEM) -> Ite
                         attempts=one.attempts,
                         note=_note(one.forgiven, one.crashes, one.lost, one.errors),
                         lane=_lane(queue, one.id, one.row, one.attempts),
+                        checkpoint=checkpoint,
                     )
-                    for one in portion
+                    for one, checkpoint in zip(portion, saved, strict=True)
                 ]
                 answers = store.adopt(queue, jobs)
                 fs.passed("A1")

@@ -41,6 +41,7 @@ class Adopted(NamedTuple):
     note: bytes
     #: The idempotency key of this job in this state.
     lane: str
+    checkpoint: bytes = b""
 
 
 def _trips(calls: Sequence[Parcelled], max_pending: Callable[[str], int]) -> Iterator[Sequence[Parcelled]]:
@@ -117,7 +118,7 @@ class RedisForwarding(RedisBase):
         for job in jobs:
             delay: Arg = "" if job.delay_ms is None else job.delay_ms
             argv = [*limits, job.id, job.row, job.priority, delay, int(job.given), job.attempts, job.note]
-            commands.append(self._redis.script_call("forward/adopt", queue, argv, job.lane))
+            commands.append(self._redis.script_call("forward/adopt", queue, [*argv, job.checkpoint], job.lane))
 
         return [
             reply if isinstance(reply, StoreFull) else Word(reply[0].decode())

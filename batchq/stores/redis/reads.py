@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 from typing import Any
 
+from batchq.core.checkpoint import parse_checkpoint
 from batchq.core.gates import GateState
 from batchq.core.payload import is_typed_result
 from batchq.core.policy import job_fields
@@ -74,11 +75,11 @@ class RedisReads(RedisBase):
         workers = self._workers(queue)
         commands: list[Command] = [
             ("HMGET", self._keys.of(queue, name), *ids)
-            for name in ("rows", "attempts", "notes", "priority", "results", "batched")
+            for name in ("rows", "attempts", "notes", "priority", "results", "batched", "checkpoints")
         ]
         commands += [("ZMSCORE", self._keys.of(queue, name), *ids) for name in ("delayed", "dead", "completed")]
         commands += [("SMISMEMBER", self._keys.of(queue, "active", worker), *ids) for worker in workers]
-        rows, attempts, notes, priority, results, batched, delayed, dead, completed, *active = self._query(
+        rows, attempts, notes, priority, results, batched, saved, delayed, dead, completed, *active = self._query(
             queue, *commands
         )
         stored = [apart(row or b"", note) for row, note in zip(rows, notes, strict=True)]
@@ -131,9 +132,14 @@ class RedisReads(RedisBase):
                     typed=tuple(row.get("typed", ())),
                     typed_result=is_typed_result(results[i]),
                     batch=codec.text(batched[i] or b""),
+                    **parse_checkpoint(saved[i], row["t"])._asdict(),
                 )
             )
         return jobs
+
+    def checkpoints(self, queue: str, ids: Sequence[str]) -> list[bytes]:
+        records = self._query(queue, ("HMGET", self._keys.of(queue, "checkpoints"), *ids))[0] if ids else []
+        return [record or b"" for record in records]
 
     def _shared(self, queue: str, lines: Iterable[bytes]) -> dict[bytes, bytes | None]:
         """Fetch the shared tracebacks and worker names that these errors refer to, directly or indirectly."""

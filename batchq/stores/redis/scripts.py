@@ -51,6 +51,7 @@ QUEUE_KEYS = {
     **dict.fromkeys(("mark", "version"), "STRING"),
     **dict.fromkeys(("outbox", "workflows", "workflow_due"), "ZSET"),
     "workflow": "HASH",
+    **dict.fromkeys(("schedules", "checkpoints"), "HASH"),
     "active": "SET",
     "unique": "HASH",
     "deadlines": "ZSET",

@@ -35,6 +35,7 @@ from batchq.stores.redis.executor import Command, Reply
 from batchq.stores.redis.forwarding import Adopted, Parcelled, RedisForwarding
 from batchq.stores.redis.repair import RedisRepair
 from batchq.stores.redis.replies import denied
+from batchq.stores.redis.schedules import RedisSchedules
 from batchq.stores.redis.scripts import QUEUE_KEYS, Arg, commands, shipped
 from batchq.stores.redis.waiting import WAIT_S, RedisStandingClaim
 from batchq.stores.redis.workflows import RedisWorkflows
@@ -46,7 +47,7 @@ __all__ = ["Adopted", "Parcelled", "RedisStore"]
 WALK = 250_000
 
 
-class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
+class RedisStore(RedisRepair, RedisSchedules, RedisForwarding, RedisDiagnostics):
     """Stores jobs in Redis 7.0 or newer, or in Valkey."""
 
     #: True once this process has seen a claim that may hold a permit. Until then the plain scripts are enough.
@@ -228,6 +229,10 @@ class RedisStore(RedisRepair, RedisForwarding, RedisDiagnostics):
 
             words += codec.read_words(self._run_settling(queue, worker, build, again)[0])
         return words
+
+    def checkpoint(self, queue: str, worker: str, claim: Claim, sequence: int, data: bytes) -> Word:
+        reply = self._redis.run_script("checkpoint", queue, [claim.id, claim.token, worker, sequence, data], worker)
+        return codec.read_words(reply)[0]
 
     def trip(self, queue: str, gate: str, for_ms: int) -> None:
         self._turn("trip", queue, gate, for_ms)

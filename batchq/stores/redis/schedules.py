@@ -1,0 +1,49 @@
+"""Schedule records on Redis."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from contextlib import suppress
+
+from batchq.core.chunks import chunked
+from batchq.core.schedule import Change, Changed
+from batchq.errors import StoreFull
+from batchq.lifecycle import Word
+from batchq.stores.redis import codec
+from batchq.stores.redis.executor import Command
+from batchq.stores.redis.reads import RedisReads
+from batchq.stores.redis.scripts import Arg
+
+
+class RedisSchedules(RedisReads):
+    def schedule(self, queue: str, changes: Sequence[Change]) -> list[Changed]:
+        # These sets are in other Cluster slots, so the script cannot write them.
+        register: list[Command] = [("SADD", self._keys.top("scheduled"), queue)]
+        if any(change.job for change in changes):
+            register.append(("SADD", self._keys.top("queues"), queue))
+        with suppress(StoreFull):
+            self._redis.run(*register)
+        results = []
+        for chunk in chunked(changes, _size):
+            flat = self._redis.run_script("schedule", queue, [arg for change in chunk for arg in _arguments(change)])
+            for change, word, stored in zip(chunk, codec.read_words(flat[::2]), flat[1::2], strict=True):
+                if word is not Word.STALE:
+                    stored = change.record if word is Word.OK else change.expected
+                results.append(Changed(word, stored))
+        return results
+
+    def schedules(self, queue: str) -> dict[str, bytes]:
+        [flat] = self._query(queue, ("HGETALL", self._keys.of(queue, "schedules")))
+        return dict(zip(map(codec.text, flat[::2]), flat[1::2], strict=True))
+
+    def scheduled_queues(self) -> list[str]:
+        return sorted(map(codec.text, self._redis.run(("SMEMBERS", self._keys.top("scheduled")))[0]))
+
+
+def _size(change: Change) -> int:
+    return len(change.expected) + len(change.record) + (len(change.job.row) if change.job else 0)
+
+
+def _arguments(change: Change) -> tuple[Arg, ...]:
+    name, expected, record, job, after = change
+    return name, expected, record, after, *((job.id, job.row[1:], job.priority) if job else ("", "", 0))

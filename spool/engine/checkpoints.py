@@ -1,0 +1,40 @@
+"""The cursors and progress of jobs."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+from batchq.job import Claim
+from batchq.lifecycle import Word
+from batchq.spool.engine.database import Database, QueueTransaction
+from batchq.spool.engine.schema import sql
+
+#: A job's record, as a column of a query on the `job` table.
+CHECKPOINT = "(SELECT CAST(record AS BLOB) FROM checkpoint WHERE checkpoint.queue=job.queue AND checkpoint.id=job.id)"
+
+_OF_CLAIM = sql(f"SELECT {CHECKPOINT} FROM job WHERE queue=? AND id=? AND state=2 AND owner=? AND attempts=?")
+_GET = sql("SELECT CAST(record AS BLOB) FROM checkpoint WHERE queue=? AND id=?")
+_PUT = sql("INSERT OR REPLACE INTO checkpoint(queue,id,record) VALUES(?,?,?)")
+_ANY = sql("SELECT 1 FROM checkpoint WHERE queue=? LIMIT 1")
+_DELETE = sql("DELETE FROM checkpoint WHERE queue=? AND id=?")
+
+
+def checkpoint(tx: QueueTransaction, worker: str, claim: Claim, sequence: int, data: bytes) -> Word:
+    row = tx.db.execute(_OF_CLAIM, (tx.queue, claim.id, worker, claim.token)).fetchone()
+    if row is None:
+        return Word.STALE
+    writer = f"{claim.token} {worker}".encode()
+    saved, _, saved_by = (row[0] or b"").partition(b"\n")[0].partition(b" ")
+    if saved_by != writer or not saved.isdigit() or int(saved) < sequence:
+        tx.db.execute(_PUT, (tx.queue, claim.id, b"%d %b\n%b" % (sequence, writer, data)))
+    return Word.OK
+
+
+def checkpoints(database: Database, queue: str, ids: Sequence[str]) -> list[bytes]:
+    with database.read() as db:
+        return [(db.execute(_GET, (queue, job_id)).fetchone() or [b""])[0] for job_id in ids]
+
+
+def delete_checkpoints(tx: QueueTransaction, ids: Iterable[str]) -> None:
+    if tx.db.execute(_ANY, (tx.queue,)).fetchone():
+        tx.db.executemany(_DELETE, [(tx.queue, job_id) for job_id in ids])

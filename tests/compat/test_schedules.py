@@ -1,0 +1,33 @@
+"""Released workers beside schedules and checkpoints."""
+
+import pytest
+
+from batchq.admin.schedules import list_schedules, run_schedule
+from batchq.core.checkpoint import pack_checkpoint
+from batchq.job import Released
+from batchq.stores.scheduler import schedulers
+from tests.contract.helpers import enlist, take
+
+from .deployment import RELEASE, has_commit
+
+
+@pytest.mark.extended
+@pytest.mark.skipif(not has_commit(RELEASE), reason=f"needs git and a history that contains commit {RELEASE}")
+@pytest.mark.parametrize("server", ["spool", "valkey"], indirect=True)
+def test_a_released_worker_completes_a_scheduled_job_that_has_a_checkpoint(deployment, app):
+    store, queue = app.store, "default"
+    app.schedule(app.call("record"), cron="@yearly", args=["tick"], overlap=False)
+    schedulers(store, app.registry.schedules.values())[0].run()
+    job_id = run_schedule(store, "record")
+    [claim] = take(store, enlist(store, queue=queue), queue=queue)
+    store.checkpoint(queue, "w1", claim, 1, pack_checkpoint(app.get(job_id).enqueued_ms, b"500", None))
+    store.release(queue, "w1", [Released(claim)])
+    assert app.get(job_id).cursor == 500
+
+    deployment.install_commit(RELEASE)
+    deployment.cli("start", "tasks:app", "-n", "1", "--burst")
+    assert deployment.runs() == ["tick"]
+
+    run_schedule(store, "record")
+    assert list_schedules(store)[0].runs == 2
+    assert app.enqueue("record", ["same id"], job_id=job_id).get().cursor is None

@@ -1,0 +1,61 @@
+"""Checkpoints are fenced, ordered, and deleted with their job."""
+
+from batchq import Progress, State, Word
+from batchq.core.checkpoint import pack_checkpoint
+from batchq.job import Completed
+from tests.contract.helpers import OUTCOMES, Q, active, enlist, lost, read, settle, take
+
+
+def save(store, claim, cursor, sequence=1, worker="w1"):
+    data = pack_checkpoint(read(store, claim.id).enqueued_ms, b"%d" % cursor, Progress(cursor, 1000))
+    return store.checkpoint(Q, worker, claim, sequence, data)
+
+
+def test_a_stale_worker_cannot_move_the_cursor(store, clock):
+    first = active(store, "a", enlist(store))
+    assert save(store, first, 500, sequence=7) is Word.OK
+    store.reap(Q, "w1", [lost(claim, 1000) for claim in store.seal(Q, "w1").claims])
+    assert save(store, first, 501, sequence=8) is Word.STALE
+    clock.advance(2000)
+    [second] = take(store, enlist(store, "w2"))
+    assert read(store, "a").cursor == 500
+    assert save(store, second, 900, worker="w2") is Word.OK
+    for claim, worker in [(first, "w1"), (first, "w2"), (second, "w1")]:
+        assert save(store, claim, 501, 9, worker) is Word.STALE
+    assert (read(store, "a").cursor, read(store, "a").progress) == (900, Progress(900, 1000))
+
+
+def test_a_delayed_duplicate_does_not_undo_a_later_save(store):
+    claim = active(store, "a", enlist(store))
+    assert [save(store, claim, n, sequence=n) for n in (9, 10, 9)] == [Word.OK] * 3
+    assert read(store, "a").cursor == 10
+
+
+def test_a_checkpoint_is_deleted_with_its_job(store):
+    enlist(store)
+    claims = {verb: active(store, verb) for verb in OUTCOMES}
+    for verb, claim in claims.items():
+        save(store, claim, 500)
+        settle(store, OUTCOMES[verb](claim))
+    assert [bool(one) for one in store.checkpoints(Q, list(claims))] == [verb != "complete" for verb in claims]
+    store.cancel(Q, ["retry", "release"])
+    store.purge(Q, State.DELAYED, ["snooze"])
+    store.purge(Q, State.DEAD, ["bury"])
+    assert store.checkpoints(Q, list(claims)) == [b""] * 5
+
+
+def test_requeue_resumes_a_dead_job_and_restarts_a_completed_one(store):
+    dead, done = active(store, "dead", enlist(store)), active(store, "done")
+    for outcome in (OUTCOMES["bury"](dead), Completed(done, b"1", 60_000)):
+        save(store, outcome.claim, 500)
+        settle(store, outcome)
+    store.requeue(Q, ["dead", "done"])
+    assert (read(store, "dead").cursor, read(store, "done").cursor) == (500, None)
+
+
+def test_a_damaged_record_or_that_of_an_earlier_job_is_ignored(store):
+    claim = active(store, "a", enlist(store))
+    earlier = pack_checkpoint(store.now_ms() - 1, b"5", Progress(5))
+    for n, data in enumerate([earlier, b"{", b"[]", b'{"t":%d,"progress":["x"]}' % store.now_ms()], 1):
+        store.checkpoint(Q, "w1", claim, n, data)
+        assert (read(store, "a").cursor, read(store, "a").progress) == (None, None)

@@ -1,0 +1,189 @@
+"""The schedule operation, and the scheduler and admin actions that are built on it."""
+
+import logging
+
+import pytest
+
+from batchq import App, State, StoreUnavailable, Word
+from batchq.admin.schedules import ScheduleError, list_schedules, pause_schedule, resume_schedule, run_schedule
+from batchq.core.schedule import DELETE_MS, INACTIVE_MS, REFRESH_MS, Change
+from batchq.stores.scheduler import Scheduler, delete_abandoned
+from tests.contract.helpers import DAY_MS, OUTCOMES, Q, a_job, enlist, listed, pages, settle, stand, take
+
+
+def master(store, names=("s",), queue=Q, **options):
+    """Start a scheduler. Returns a function that lets it do everything that is due."""
+    app = App("memory:")
+    for name in names:
+        app.schedule(app.call("send").options(queue=queue), name=name, **options)
+    scheduler = Scheduler(store, queue, app.registry.schedules.values())
+
+    def run():
+        assert any(scheduler.run() for _ in range(50))
+
+    run()
+    return run
+
+
+def tick(clock, *masters, ms=1000):
+    clock.advance(ms)
+    for run in masters:
+        run()
+
+
+def counts(store):
+    [one] = list_schedules(store)
+    assert one.runs == store.stats(Q).totals["enqueued"]
+    return one.runs, one.missed, one.overlapped
+
+
+def test_a_change_applies_once_with_its_job(store):
+    changes = [Change("s", b"", b"1", a_job("a")), Change("t", b"", b"2", a_job("b", priority=5))]
+    assert store.schedule(Q, changes) == [(Word.OK, b"1"), (Word.OK, b"2")]
+    assert store.schedule(Q, changes) == [(Word.STALE, b"1"), (Word.STALE, b"2")]
+    assert listed(store, State.PENDING) == ["b", "a"]
+    assert store.schedule(Q, [Change("s", b"1", b"")]) == [(Word.OK, b"")]
+    assert store.schedules(Q) == {"t": b"2"}
+    assert store.scheduled_queues() == store.queues() == [Q]
+
+
+def test_a_change_waits_for_an_unfinished_job(store):
+    enlist(store)
+    for state in (State.DEAD, State.COMPLETED, State.ACTIVE, State.DELAYED, State.PENDING):
+        stand(store, state, state.value)
+        store.schedule(Q, [Change(state.value, b"", b"1", after=state.value)])
+    assert set(store.schedules(Q)) == {"dead", "completed"}
+
+
+def test_masters_that_restart_in_turn_enqueue_each_tick_once(store, clock):
+    masters = [master(store, every=1) for _ in range(3)]
+    for n in range(1, 31):
+        tick(clock, *masters)
+        assert counts(store) == (n, 0, 0)
+        masters = [*masters[1:], master(store, every=1)]
+
+
+@pytest.mark.parametrize("timing", [{"every": 60}, {"cron": "* * * * *"}])
+def test_only_the_newest_tick_runs_after_downtime(store, clock, timing, caplog, monkeypatch):
+    monkeypatch.setattr(logging.getLogger("batchq"), "propagate", True)
+    master(store, **timing)
+    assert counts(store) == (0, 0, 0)
+    clock.advance(5 * 60_000 + 7000)
+    master(store, **timing)
+    assert counts(store) == (1, 4, 0)
+    [one] = list_schedules(store)
+    assert (one.last_ms, one.next_ms) == (store.now_ms() - 7000, store.now_ms() + 53_000)
+    assert "ticks_missed queue=mail schedule=s ticks=4" in caplog.text
+    clock.advance(2 * 60_000)
+    master(store, **timing, max_lateness=5)
+    assert counts(store) == (1, 6, 0)
+
+
+def test_a_deployment_changes_one_schedule_and_removes_another(store, clock):
+    old = master(store, ["s", "removed"], cron="@hourly", args=["old"])
+    tick(clock, old, ms=40 * 60_000)
+    new = master(store, cron="0,30 * * * *", args=["new"])
+    assert listed(store, State.PENDING) == []
+    tick(clock, old, new, ms=20 * 60_000)
+    tick(clock, new, ms=REFRESH_MS)
+    run_schedule(store, "s")
+    tick(clock, new, ms=30 * 60_000)
+    assert [job.args for job in pages(store, State.PENDING)] == [["old"], ["old"], ["new"], ["new"]]
+    delete_abandoned(store, Q)
+    assert [(one.name, one.state) for one in list_schedules(store)] == [("removed", "inactive"), ("s", "active")]
+    tick(clock, new, ms=DELETE_MS)
+    delete_abandoned(store, Q)
+    assert list(store.schedules(Q)) == ["s"]
+
+
+def test_without_overlap_ticks_are_skipped_until_the_run_ends(store, clock):
+    enlist(store)
+    masters = [master(store, every=1, overlap=False) for _ in range(2)]
+    tick(clock, *masters)
+    [claim] = take(store)
+    for _ in range(3):
+        tick(clock, *masters)
+    assert counts(store) == (1, 0, 3)
+    with pytest.raises(ScheduleError, match=f"job {claim.id} is unfinished"):
+        run_schedule(store, "s")
+    settle(store, OUTCOMES["complete"](claim))
+    tick(clock, *masters)
+    settle(store, OUTCOMES["bury"](*take(store)))
+    tick(clock, *masters)
+    assert store.purge(Q, State.PENDING, listed(store, State.PENDING)) == 1
+    tick(clock, *masters)
+    assert counts(store) == (4, 0, 3)
+
+
+def test_a_pause_survives_restarts_and_is_not_caught_up(store, clock):
+    run = master(store, every=1)
+    pause_schedule(store, "s")
+    tick(clock, run)
+    run = master(store, every=1)
+    tick(clock, run, ms=5000)
+    assert [(one.state, one.next_ms) for one in list_schedules(store)] == [("paused", None)]
+    assert [run_schedule(store, "s")] == listed(store, State.PENDING)
+    clock.advance(5000)
+    resume_schedule(store, "s")
+    run()
+    assert counts(store) == (1, 0, 0)
+    tick(clock, run)
+    assert counts(store) == (2, 0, 0)
+
+
+def test_actions_need_an_unambiguous_name(store, clock):
+    master(store, cron="@daily")
+    moved = master(store, queue="other", cron="@daily")
+    with pytest.raises(ScheduleError, match="No schedule is named 'x'"):
+        pause_schedule(store, "x")
+    with pytest.raises(ScheduleError, match="mail, other"):
+        pause_schedule(store, "s")
+    tick(clock, moved, ms=INACTIVE_MS + 1)
+    pause_schedule(store, "s")
+    assert [one.paused for one in list_schedules(store)] == [False, True]
+
+
+def test_a_lost_or_damaged_record_is_restored(store, clock):
+    run = master(store, every=1)
+    good = store.schedules(Q)["s"]
+    for n, damage in enumerate([b"", b"{", b"[]", b"1", b"{}", good.replace(b'"runs":0', b'"runs":""')], 1):
+        store.schedule(Q, [Change("s", store.schedules(Q)["s"], damage)])
+        assert list_schedules(store) == []
+        tick(clock, run)
+        assert counts(store) == (n, 0, 0)
+
+
+def test_a_clock_that_is_set_back(store, clock):
+    run = master(store, every=1)
+    for step_ms, runs in [(1000, 1), (-5000, 1), (5000, 1), (1000, 2), (-DAY_MS, 2), (1000, 3)]:
+        tick(clock, run, ms=step_ms)
+        assert counts(store) == (runs, 0, 0)
+
+
+def test_more_schedules_than_fit_one_call(store, clock):
+    tick(clock, master(store, [f"s{n}" for n in range(260)], every=1))
+    assert [one.runs for one in list_schedules(store)] == [1] * 260
+
+
+def test_lost_replies_do_not_duplicate_runs(store, clock, monkeypatch):
+    run, send = master(store, every=1), store.schedule
+
+    def fail(queue, changes):
+        monkeypatch.undo()
+        send(queue, changes)
+        raise StoreUnavailable("no reply")
+
+    def resend_after_a_tick(queue, changes):
+        monkeypatch.undo()
+        send(queue, changes)
+        tick(clock, run)
+        return send(queue, changes)
+
+    monkeypatch.setattr(store, "schedule", fail)
+    with pytest.raises(StoreUnavailable):
+        tick(clock, run)
+    run()
+    assert counts(store) == (1, 0, 0)
+    monkeypatch.setattr(store, "schedule", resend_after_a_tick)
+    run_schedule(store, "s")
+    assert counts(store) == (3, 0, 0)

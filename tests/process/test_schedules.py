@@ -1,0 +1,77 @@
+"""Schedules in real pools."""
+
+import signal
+
+from batchq import State
+from batchq.admin.schedules import list_schedules, pause_schedule
+from tests.contract.helpers import pages
+from tests.faults.proxy import Proxy
+from tests.process.conftest import on_redis, on_spool
+
+APP = """
+@app.job(result=True)
+def beat(version):
+    return [round(current_job().scheduled_at.timestamp() * 1000), version]
+
+app.schedule(beat, every=0.1, args=["old"])
+"""
+
+
+def results(rig):
+    return sorted({job.id: job.result for job in pages(rig.store, State.COMPLETED, queue="default")}.values())
+
+
+def wait_for_runs(rig):
+    before = rig.stats().totals["completed"]
+    rig.until(lambda: rig.stats().totals["completed"] >= before + 3, "three more runs")
+
+
+def test_each_tick_runs_once_while_masters_are_killed(rig):
+    rig.app(APP)
+    # The masters that are killed serve another queue, so that no job has to wait for a lease to expire.
+    others = [rig.start("-q", "other", queue="other") for _ in range(2)]
+    rig.until(lambda: rig.stats().counts["pending"], "a run")
+    rig.start()
+    for pool in others:
+        wait_for_runs(rig)
+        pool.stop(signal.SIGKILL)
+    wait_for_runs(rig)
+    pause_schedule(rig.store, "beat")
+    [info] = list_schedules(rig.store)
+    rig.until_counts(done=info.runs, enqueued=info.runs)
+    ticks = [tick for tick, _ in results(rig)]
+    assert len(set(ticks)) == len(ticks) == info.runs
+    assert set(ticks) <= set(range(info.last_ms, 0, -100)[: info.runs + info.missed])
+
+
+@on_redis
+def test_ticks_are_missed_during_an_outage(rig, servers):
+    rig.app(APP)
+    with Proxy(servers.get(rig.kind).port) as proxy:
+        pool = rig.start("--socket-timeout", "1s", BATCHQ_URL=proxy.url)
+        wait_for_runs(rig)
+        outages, [before] = len(pool.lines("store_unavailable")), list_schedules(rig.store)
+        proxy.silent = True
+        rig.until(lambda: len(pool.lines("store_unavailable")) > outages, "the outage")
+        proxy.silent = False
+        rig.until(lambda: list_schedules(rig.store)[0].missed >= before.missed + 4, "missed ticks")
+        wait_for_runs(rig)
+        pool.stop()
+    assert pool.lines("ticks_missed")
+    ticks = [tick for tick, _ in results(rig)]
+    assert len(set(ticks)) == len(ticks)
+
+
+@on_spool
+def test_burst_offers_no_ticks_and_a_reload_replaces_the_definition(rig):
+    rig.app(APP)
+    rig.run_burst()
+    assert list_schedules(rig.store) == []
+    pool = rig.start()
+    wait_for_runs(rig)
+    rig.app(APP.replace("old", "new"))
+    pool.send(signal.SIGHUP)
+    rig.until(lambda: results(rig)[-1][1] == "new", "the new definition")
+    wait_for_runs(rig)
+    versions = [version for _, version in results(rig)]
+    assert versions == sorted(versions, reverse=True)
