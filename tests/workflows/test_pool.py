@@ -39,6 +39,7 @@ def test_join_of_ten_thousand(rig):
     assert (rig.stats().totals["enqueued"], rig.stats().totals["retried"]) == (10_002, 10)
 
 
+@pytest.mark.extended
 @on_spool
 def test_commands_show_resume_and_cancel(rig):
     def run(command, *args):

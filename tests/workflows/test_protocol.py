@@ -11,6 +11,7 @@ from batchq.coordinator.forwarder import forward
 from batchq.coordinator.record import Record
 from batchq.core.workflows import Change
 from batchq.job import Completed
+from tests.servers import flavours
 from tests.workflows.conftest import enqueued, states
 
 
@@ -41,6 +42,8 @@ def before_write(monkeypatch, store, number, action):
     return reached
 
 
+@pytest.mark.extended
+@pytest.mark.parametrize("ground", ["memory", flavours()[0]], indirect=True)
 @pytest.mark.parametrize("fault", ["killed", "overtaken"])
 def test_fault_before_every_write(app, jobs, monkeypatch, fault):
     for number in count(1):
