@@ -59,3 +59,5 @@ def main(pool: str, workers: int, cases: list[str]) -> None:
 
 if __name__ == "__main__":
     main(sys.argv[1], int(sys.argv[2]), sys.argv[3:])
+    # The finalizers of unread results would try to reconnect while the interpreter shuts down.
+    os._exit(0)

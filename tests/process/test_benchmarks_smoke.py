@@ -20,7 +20,7 @@ from tests.servers import flavours
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 NAMES = (
-    *("breakdown", "bulk", "contention", "cost", "crowd", "drain", "enqueue", "fairness", "unique"),
+    *("breakdown", "bulk", "contention", "cost", "crowd", "drain", "enqueue", "fairness", "workflows", "unique"),
     *("growth", "heavy", "idle", "inbox", "latency", "ingress", "promote", "retry", "size", "webhooks"),
 )
 DEADLINE_S = 100
