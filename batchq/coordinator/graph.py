@@ -206,7 +206,8 @@ class Graph:
     def _start(self, ready: list[int]) -> None:
         """Build a few megabytes of jobs, and leave the other steps for a later commit."""
         record = self.record
-        record.load("n", ready)
+        # The nodes give the sizes of the jobs. For a few steps, save the round trip.
+        record.load("nj" if len(ready) <= 8 else "n", ready)
         nodes = {index: record.node(index) for index in ready}
         first = next(chunked(ready, lambda index: nodes[index].row_size), [])
         record.load("j", first)

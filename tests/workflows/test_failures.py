@@ -34,6 +34,21 @@ def test_failure_names_the_step_and_resume_continues(app, jobs, how):
     assert (last.result(), cleanup.result(), flow.wait().state) == ([["good", "bad"]], ["good", None], "completed")
 
 
+def test_expired_step_fails_its_workflow_and_expired_job_ends_its_batch(app, jobs):
+    urgent = app.call("echo").options(expires=5)
+    app.pause("first")
+    with app.workflow() as flow:
+        last = flow.add("collect", flow.add(urgent, flow.add("collect")))
+    with app.batch() as batch:
+        urgent.enqueue(1)
+    with pytest.raises(WorkflowFailed, match=r"step echo .*expired"):
+        flow.wait(20)
+    assert (batch.wait(0).dead, app.ran) == (1, [])
+    app.resume("first")
+    assert flow.resume() == 1
+    assert last.result(5) == [[]]
+
+
 def test_requeueing_an_added_step_continues_the_workflow(app, jobs):
     app.broken.append(2)
     with app.workflow() as flow:

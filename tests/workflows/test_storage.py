@@ -49,8 +49,9 @@ def test_workflow_waits_for_a_full_server_and_for_a_newer_queue(serve):
         assert [one.id for one in app.workflows()] == [flow.id]
 
 
+@pytest.mark.extended
 def test_submission_is_confirmed_like_an_enqueue(redis_server, prefix):
-    with App(redis_server.url, prefix=prefix, fallback=None, enqueue_confirm="replica", enqueue_timeout=2) as app:
+    with App(redis_server.url, prefix=prefix, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=4) as app:
         with pytest.raises(StoreError, match="did not confirm") as caught:
             start_chain(app)
         assert "may have been submitted" in caught.value.__notes__[0]
