@@ -164,6 +164,11 @@ def deadline_of(row: Mapping[str, Any]) -> int | None:
     return fields.get("deadline")
 
 
+def without_deadline(row: bytes) -> bytes:
+    # Not through PolicyRow: a 0.1.0 forwarder moves the policy behind the handler's name.
+    return re.sub(rb'"job":"[^"]*', lambda name: name[0].removesuffix(EXPIRES.encode()), row, count=1)
+
+
 def handler_name(stored: str) -> str:
     """Remove the suffixes that keep 0.1.0 workers from running a job."""
     return stored.removesuffix(EXPIRES).removesuffix("!step")

@@ -24,11 +24,14 @@ local function read_policy(row, from)
   return p
 end
 
-local function stored_policy(id)
-  local row = redis.call('HGET', ROWS_KEY, id)
-  if not row then return nil end
+local function stored_row(id)
+  local row = redis.call('HGET', ROWS_KEY, id) or ''
   local note_end = string.find(row, '^%d') and string.find(row, '\n\n{', 1, true)
-  if note_end then row = string.sub(row, note_end + 2) end
+  return note_end and string.sub(row, note_end + 2) or row
+end
+
+local function stored_policy(id, row)
+  row = row or stored_row(id)
   local enqueued, from = string.match(row, '^{"t":(%d+),()')
   local p = enqueued and read_policy(row, string.match(row, '^"at":%d+,()', from) or from)
   if p then p.enqueued = tonumber(enqueued) end
@@ -77,14 +80,17 @@ end
 
 -- Before a requeue: gives an ended job its key back and lifts its deadline, or returns the id of the key's holder.
 local function revive(id, now)
-  local p = has_ended(id) and stored_policy(id)
-  if not p then return nil end
+  if not has_ended(id) then return nil end
+  local row = stored_row(id)
+  local p = stored_policy(id, row) or {}
   local holder = p.key and holder_of(p.key, now)
   if holder then return holder.id end
   redis.call('ZREM', DEADLINES_KEY, id) -- a first write that is allowed at maxmemory
   if p.key then take_key(id, p.key) end
-  if p.expires then
-    replace_row(id, string.sub(p.row, 1, p.rest - 1) .. string.gsub(string.sub(p.row, p.rest), '!expires"', '"', 1))
+  -- Not by `p`: a 0.1.0 forwarder moves the policy behind the handler's name.
+  local name, after = string.match(row, '"job":"([^"]*)()')
+  if name and string.sub(name, -8) == '!expires' then
+    replace_row(id, string.sub(row, 1, after - 9) .. string.sub(row, after))
   end
 end
 

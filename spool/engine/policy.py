@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Sequence
 from typing import NamedTuple
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
-from batchq.core.policy import EXPIRES, PolicyRow, Results
+from batchq.core.policy import PolicyRow, Results, without_deadline
 from batchq.core.store import MAX_JOBS
 from batchq.job import NewJob, stamp_row
 from batchq.lifecycle import Word
@@ -133,17 +133,14 @@ def revive(
 
     `taken` collects the keys of this call's earlier jobs, whose new state has not been written yet.
     """
-    if (row := PolicyRow.parse(stored)) is None:
-        return None
-    if key := row.key:
+    if (row := PolicyRow.parse(stored)) is not None and (key := row.key):
         if holder := taken.get(key) or _holder_id(tx, key):
             return holder
         if not (claimed and "start" in row.fields):
             taken[key] = job_id
             tx.db.execute(_TAKE_KEY, (tx.queue, key, job_id))
-    if row.expires:
-        head = stored.removesuffix(row.rest)
-        tx.db.execute(_REPLACE, (head + row.rest.replace(f'{EXPIRES}"'.encode(), b'"', 1), seq))
+    if (lifted := without_deadline(stored)) != stored:
+        tx.db.execute(_REPLACE, (lifted, seq))
     return None
 
 

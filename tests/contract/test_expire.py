@@ -105,3 +105,12 @@ def test_jobs_deep_in_a_backlog_expire_over_several_sweeps(store, clock, monkeyp
     assert len(first) == (1 if store.traits.kind == "redis" else 2)
     clock.advance(1000)
     assert first + sweep(store) == ["a", "b"]
+
+
+def test_requeue_lifts_the_deadline_of_a_job_that_the_first_release_forwarded(store):
+    enlist(store)
+    put(store, a_job("a", row=b'{"job":"send!expires","policy":{"ttl":5,"since":1}}'))
+    assert read(store, "a").deadline_ms == 6
+    settle(store, Buried(*take(store), "expired", b""))
+    store.requeue(Q, ["a"])
+    assert read(store, "a").deadline_ms is None
