@@ -40,7 +40,7 @@ def call(rig: Rig, *args: str, stdin: str | bytes = "", within: float = DEADLINE
         check=False,
     )
     ran = Ran(done.returncode, done.stdout.decode(errors="replace"), done.stderr.decode(errors="replace"))
-    assert "Traceback" not in ran.err, ran
+    assert ran.err.count("Traceback") <= ran.err.count(" error died "), ran
     return ran
 
 

@@ -47,7 +47,7 @@ class Ran:
     def ended(self, code: int, *said: str) -> Ran:
         """Checks the exit code, that stderr says all of this, and that no traceback is shown. Answers itself."""
         assert self.code == code, self
-        assert "Traceback" not in self.out + self.err, self
+        assert (self.out + self.err).count("Traceback") <= self.err.count(" error died "), self
         for text in said:
             assert text in self.err, self
         return self

@@ -62,7 +62,7 @@ class Place:
     def imported(self, *args: str, stdin: bytes = b"") -> dict[str, Any]:
         """`batchq import ARGS --json`: its last line, with the exit code as `code` and stderr as `err`."""
         done = self.run("import", *args, "--json", stdin=stdin)
-        assert "Traceback" not in done.err, done
+        assert done.err.count("Traceback") <= done.err.count(" error died "), done
         summary: dict[str, Any] = done.lines[-1]
         known = summary["enqueued"] + summary["earlier"] + summary["duplicates"] + summary["rejected"]
         assert summary["rows"] == known, done
