@@ -77,3 +77,32 @@ def test_a_checkpoint_waits_for_redis(rig, servers):
         pool.stop()
     job = rig.job(job_id)
     assert (job.result, job.cursor, job.attempt) == (600, 600, 1)
+
+
+FROZEN = """
+@app.job(result=True, backoff=fixed(0.05))
+def frozen():
+    job = current_job()
+    note("S")
+    if job.token == 1:
+        hold()
+    job.progress(value := 501 if job.token == 1 else 900)
+    job.checkpoint(value)
+    note("E")
+"""
+
+
+@on_redis
+def test_a_frozen_worker_cannot_move_its_successors_cursor(rig):
+    rig.app(FROZEN)
+    first = rig.start("--lease", "2s")
+    rig.until_started(job_id := rig.enqueue("frozen"))
+    pids = first.freeze()
+    second = rig.start("--lease", "2s")
+    rig.until_counts(done=1)
+    second.stop()
+    rig.release()
+    first.thaw(pids)
+    rig.until_counts(fenced=1)
+    assert (rig.job(job_id).cursor, rig.job(job_id).progress.done) == (900, 900)
+    assert [end.token for end in rig.ledger.ends()] == [2]

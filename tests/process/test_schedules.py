@@ -63,11 +63,11 @@ def test_ticks_are_missed_during_an_outage(rig, servers):
 
 
 @on_spool
-def test_burst_offers_no_ticks_and_a_reload_replaces_the_definition(rig):
+def test_burst_offers_no_ticks_and_a_reload_without_preload_replaces_the_definition(rig):
     rig.app(APP)
     rig.run_burst()
     assert list_schedules(rig.store) == []
-    pool = rig.start()
+    pool = rig.start("--no-preload")
     wait_for_runs(rig)
     rig.app(APP.replace("old", "new"))
     pool.send(signal.SIGHUP)
