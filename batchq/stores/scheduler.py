@@ -40,6 +40,7 @@ class _Entry:
         self._since_ms: int | None = None
         self._is_declared = False
         self._is_blocked = False
+        self._prepared: _Proposal | None = None
 
     def _next_tick(self) -> int:
         return self.schedule.timing.next_after(max(self._record.through_ms, self._since_ms or 0))
@@ -48,7 +49,22 @@ class _Entry:
         """When `propose` next has something to do."""
         return min(self._next_tick(), self._record.seen_ms + self._refresh_ms) if self._is_declared else 0
 
+    def prepare(self) -> int:
+        """Build the next tick's proposal in advance, because many schedules may share that tick. Returns `due_ms`."""
+        due_ms = self.due_ms()
+        if due_ms and due_ms == self._next_tick():
+            self._prepared = self._build(due_ms)
+        return due_ms
+
     def propose(self, now_ms: int) -> _Proposal | None:
+        prepared, self._prepared = self._prepared, None
+        # Within this time, no later tick can be due and this one is not too late.
+        valid_ms = min(self.schedule.timing.every_ms or 1000, self.schedule.max_lateness_ms or 1000)
+        if prepared is not None and 0 <= now_ms - prepared.tick_ms < valid_ms:
+            return prepared
+        return self._build(now_ms)
+
+    def _build(self, now_ms: int) -> _Proposal | None:
         if self._since_ms is None:
             self._since_ms = now_ms
         if max(self._record.through_ms, self._record.seen_ms, self._since_ms) > now_ms + CLOCK_RESET_MS:
@@ -105,19 +121,19 @@ class Scheduler:
         self._store = store
         self.queue = queue
         self._entries = [_Entry(schedule, refresh_ms) for schedule in schedules]
-        #: A heap of (due time, index into the entries).
-        self._due: list[tuple[int, int]] = []
+        #: A heap of (due time, whether it was just handled, index into the entries).
+        self._due: list[tuple[int, bool, int]] = []
         self._now_ms = 0
 
     def run(self) -> int:
         """Handle schedules that are due. Return the milliseconds from the start of this call until the next one."""
         now_ms = self._store.now_ms()
         if not self._due or now_ms < self._now_ms:
-            self._due = [(0, index) for index in range(len(self._entries))]
+            self._due = [(0, False, index) for index in range(len(self._entries))]
         self._now_ms = now_ms
         due: list[int] = []
         while self._due and self._due[0][0] <= now_ms and len(due) < PER_CALL:
-            due.append(heapq.heappop(self._due)[1])
+            due.append(heapq.heappop(self._due)[2])
         proposals: dict[int, _Proposal] = {}
         try:
             proposals = {index: one for index in due if (one := self._entries[index].propose(now_ms))}
@@ -127,8 +143,9 @@ class Scheduler:
                     self._entries[index].receive(proposal, reply)
         finally:
             for index in due:
-                # Computing a next tick is slow, so leave it until the other due schedules have had their turn.
-                heapq.heappush(self._due, (now_ms if index in proposals else self._entries[index].due_ms(), index))
+                # Prepare the next tick only after the other due schedules have had their turn.
+                handled = index in proposals
+                heapq.heappush(self._due, (now_ms if handled else self._entries[index].prepare(), handled, index))
         return max(0, self._due[0][0] - now_ms)
 
 

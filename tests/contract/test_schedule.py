@@ -187,3 +187,10 @@ def test_lost_replies_do_not_duplicate_runs(store, clock, monkeypatch):
     monkeypatch.setattr(store, "schedule", resend_after_a_tick)
     run_schedule(store, "s")
     assert counts(store) == (3, 0, 0)
+
+
+def test_a_running_master_that_wakes_late_skips_ticks(store, clock):
+    run = master(store, every=1, max_lateness=0.2)
+    for step_ms, expected in [(1200, (1, 0, 0)), (1001, (1, 1, 0)), (2799, (2, 3, 0))]:
+        tick(clock, run, ms=step_ms)
+        assert counts(store) == expected

@@ -86,7 +86,7 @@ def test_every_move_is_done_on_a_cluster(cluster: Cluster, prefix: str) -> None:
     store = RedisStore(cluster.url, prefix=prefix, patience_s=None)
     drive(store)
     check(store, "a cluster")
-    assert store.queues() == ["mail"]
+    assert store.queues() == ["mail", "ticks"]
     store.publish("m1", {"id": "m1"}, 60_000)
     store.publish("m2", {"id": "m2"}, 60_000)
     assert {one["id"] for one in store.masters()} == {"m1", "m2"}

@@ -73,6 +73,12 @@ def test_every_move_but_enqueue_is_done_by_a_full_server(serve: Serve, prefix: s
         def begin(self, *args: Any) -> Word:
             return roomy(super().begin, *args)
 
+        def schedule(self, queue, changes):
+            with pytest.raises(StoreFull):
+                super().schedule(queue, changes)
+            assert self.schedules(queue) == {}
+            return roomy(super().schedule, queue, changes)
+
         def enqueue(self, *args: Any, **kwargs: Any) -> list[Word]:
             return roomy(super().enqueue, *args, **kwargs)
 

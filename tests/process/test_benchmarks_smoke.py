@@ -20,7 +20,19 @@ from tests.servers import flavours
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 NAMES = (
-    *("breakdown", "bulk", "contention", "cost", "crowd", "drain", "enqueue", "fairness", "workflows", "unique"),
+    *(
+        "breakdown",
+        "bulk",
+        "contention",
+        "cost",
+        "crowd",
+        "drain",
+        "enqueue",
+        "fairness",
+        "schedules",
+        "workflows",
+        "unique",
+    ),
     *("growth", "heavy", "idle", "inbox", "latency", "ingress", "promote", "retry", "size", "webhooks"),
 )
 DEADLINE_S = 100
