@@ -35,6 +35,8 @@ RECHECK_MS = 1000
 
 _PLAIN_KEY = re.compile(r"[A-Za-z0-9._:@/+=# -]{1,100}")
 _HEAD = re.compile(rb'\{(?:"t":(\d+),(?:"at":\d+,)?)?"policy":(\{[^}]*\}),"job":"([^"]*)"')
+#: The most common new job, which needs no JSON parser.
+_KEY_ONLY = re.compile(rb'\{"policy":\{"key":"([\w.:@/+=# -]+)"\}')
 _TIMES = ("debounce", "max_wait", "ttl", "deadline", "since", "called")
 _MAX_MS = 10**14
 
@@ -71,8 +73,13 @@ class Policy:
 
     def _key(self, args: Sequence[Any], kwargs: Mapping[str, Any], packed: bytes) -> str:
         if self.unique is True:
-            row = orjson.loads(b"{" + packed.removeprefix(b","))
-            return _digest(orjson.dumps([row.get("args"), row.get("kwargs")], option=orjson.OPT_SORT_KEYS))
+            arguments = b"{" + packed.removeprefix(b",")
+            # Positional arguments without objects are already in canonical form.
+            if b"{" in packed or b'"typed"' in packed:
+                row = orjson.loads(arguments)
+                row.pop("typed", None)
+                arguments = orjson.dumps(row, option=orjson.OPT_SORT_KEYS)
+            return _digest(arguments)
         key = self.unique(*args, **kwargs) if callable(self.unique) else self.unique
         if isinstance(key, bool) or not isinstance(key, str | int) or key == "":
             raise TypeError(f"unique: the key function must return a non-empty string or an integer, not {key!r:.60}")
@@ -107,6 +114,8 @@ class PolicyRow:
     @classmethod
     def parse(cls, row: bytes) -> PolicyRow | None:
         """Return None if the row has no readable policy."""
+        if match := _KEY_ONLY.match(row):
+            return cls({"key": match[1].decode()}, row[match.end() :], 0, False)
         if (match := _HEAD.match(row)) is None:
             return None
         try:

@@ -9,8 +9,12 @@
 --+ key dead
 --+ key completed
 
+local NO_TIMES = {}
+
 -- Parses a row from its policy onwards. Returns nil if there is no readable policy at that position.
 local function read_policy(row, from)
+  local key = string.match(row, '^"policy":{"key":"([^"\\]*)"},', from)
+  if key then return {row = row, key = key, ms = NO_TIMES} end
   local text, rest, name = string.match(row, '^"policy":({[^}]*})(),"job":"([^"]*)"', from)
   if not text then return nil end
   local valid, fields = pcall(cjson.decode, text)

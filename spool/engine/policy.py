@@ -7,6 +7,7 @@ is checked against its job before it is used.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
+from itertools import zip_longest
 from typing import NamedTuple
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
@@ -17,10 +18,14 @@ from batchq.lifecycle import Word
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import sql
 
+#: Ids and keys are looked up this many at a time.
+_GROUP = 8
+_LIST = ",".join(f"?{n + 3}" for n in range(_GROUP))
 _KNOWN = sql(
-    "SELECT EXISTS(SELECT 1 FROM job WHERE queue=?1 AND id=?2) "
-    "OR EXISTS(SELECT 1 FROM gone WHERE queue=?1 AND id=?2 AND until>?3)"
+    f"SELECT id FROM job WHERE queue=?1 AND id IN ({_LIST}) "
+    f"UNION ALL SELECT id FROM gone WHERE queue=?1 AND id IN ({_LIST}) AND +until>?2"
 )
+_INDEXED = sql(f"SELECT key FROM unique_key WHERE queue=?1 AND key IN ({_LIST})")
 _HOLDER = sql(
     "SELECT id,seq,attempts<>0,state=1,CAST(at AS INTEGER),CAST(row AS BLOB) FROM job "
     "WHERE queue=?1 AND id=(SELECT id FROM unique_key WHERE queue=?1 AND key=?2) AND state<3"
@@ -57,15 +62,16 @@ def enqueue(tx: QueueTransaction, jobs: Sequence[NewJob], insert: Callable[[list
     results = Results([Word.KNOWN] * len(jobs))
     kept: dict[int, NewJob] = {}
     debounced: list[PolicyRow] = []
-    seen: set[str] = set()
+    rows = [PolicyRow.parse(job.row) for job in jobs]
+    seen = _existing(tx, _KNOWN, [job.id for job in jobs])
+    indexed = _existing(tx, _INDEXED, [key for row in rows if row is not None and (key := row.key)])
     taken: dict[str, str] = {}
-    for position, job in enumerate(jobs):
-        row = PolicyRow.parse(job.row)
-        if row is not None and job.id not in seen and not _is_known(tx, job.id):
+    for position, (job, row) in enumerate(zip(jobs, rows, strict=True)):
+        if row is not None and job.id not in seen:
             if "ttl" in row.fields or "debounce" in row.fields:
                 job = job._replace(row=_stamp(tx, row))
             if key := row.key:
-                if holder := taken.get(key) or _holder_id(tx, key):
+                if holder := taken.get(key) or (key in indexed and _holder_id(tx, key)):
                     results.holders[job.id] = holder
                     if "debounce" in row.fields:
                         debounced.append(row)
@@ -84,8 +90,9 @@ def enqueue(tx: QueueTransaction, jobs: Sequence[NewJob], insert: Callable[[list
     return results
 
 
-def _is_known(tx: QueueTransaction, job_id: str) -> bool:
-    return bool(tx.db.execute(_KNOWN, (tx.queue, job_id, tx.now)).fetchone()[0])
+def _existing(tx: QueueTransaction, statement: str, values: Sequence[str]) -> set[str]:
+    groups = zip_longest(*[iter(values)] * _GROUP)
+    return {value for group in groups for (value,) in tx.db.execute(statement, (tx.queue, tx.now, *group))}
 
 
 def _holder_id(tx: QueueTransaction, key: str) -> str | None:
