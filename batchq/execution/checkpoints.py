@@ -14,7 +14,7 @@ from batchq.core import payload
 from batchq.core.checkpoint import MAX_CURSOR_BYTES, MAX_MESSAGE_CHARS, Progress, pack_checkpoint, parse_checkpoint
 from batchq.core.json import orjson
 from batchq.core.store import Store
-from batchq.errors import InternalError, StoreError, StoreUnavailable
+from batchq.errors import ConfigError, InternalError, StoreError, StoreUnavailable
 from batchq.job import Completed, Outcome
 from batchq.lifecycle import Word
 
@@ -76,6 +76,11 @@ class Tracker:
 
     def prepare(self, cursor: object) -> Callable[[], None]:
         """Serialize a cursor now, and return the blocking function that saves it."""
+        if self.job.step is not None and self.job.step.added is not None:
+            raise ConfigError(
+                "Cannot save a checkpoint after current_workflow(), because a retry would lose the steps added so far. "
+                "Add the steps after the last checkpoint."
+            )
         data = _pack_cursor(cursor)
 
         def save() -> None:

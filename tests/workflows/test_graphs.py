@@ -76,6 +76,21 @@ def test_a_retried_step_adds_its_steps_once(app, jobs):
     assert [(step.after, step.added_by) for step in flow.steps()] == [([], None), ([0], None), ([], 0), ([2], 0)]
 
 
+def test_checkpoint_cannot_skip_added_steps(app):
+    @app.job(max_attempts=1)
+    def crawl():
+        current_job().checkpoint(1)
+        app.current_workflow().add("echo", 1)
+        current_job().checkpoint(2)
+
+    with app.testing():
+        with app.workflow() as flow:
+            step = flow.add(crawl)
+        with pytest.raises(WorkflowFailed, match="Cannot save a checkpoint"):
+            flow.wait(5)
+        assert app.get(step.id).cursor == 1
+
+
 def test_returned_steps_become_their_results(app, jobs):
     with app.workflow() as flow:
         joined = flow.add("collect", flow.add("spread", [1, [2, [], [3]], 4]))
