@@ -10,12 +10,12 @@ from batchq.cli.params import reach, takes_json
 
 
 @click.command("imports")
-@click.option("--state-dir", metavar="DIR", help="Where it is remembered.  [default: SPOOL.imports]")
+@click.option("--state-dir", metavar="DIR", help="Where import state is stored.  [default: SPOOL.imports]")
 @takes_json
 def imports(state_dir: str | None, as_json: bool) -> None:
-    """Show how far the imports of this host are: those that run, then those that have ended or were stopped.
+    """Show the progress of this host's imports, running ones first.
 
-    What was stopped goes on when the same command is called again. With --json one object a line.
+    To resume a stopped import, run its command again. --json prints one object per line.
 
     \b
     batchq imports
@@ -39,7 +39,7 @@ def imports(state_dir: str | None, as_json: bool) -> None:
             Column("ROWS", right=True),
             Column("REJECTED", right=True),
             Column("TOOK", right=True, spare=1),
-            Column("LAST SIGN", whole=True),
+            Column("UPDATED", whole=True),
         )
         table.page(
             (
@@ -55,4 +55,4 @@ def imports(state_dir: str | None, as_json: bool) -> None:
         )
     flush()
     if not found:
-        say(f"batchq: no import is known in {folder}")
+        say(f"batchq: no imports found in {folder}")

@@ -1,9 +1,9 @@
-"""Bulk import: a file's rows become jobs, each exactly once, in constant memory. What `batchq import` does.
+"""Bulk import: each row of a file becomes one job, in bounded memory.
 
 ```
-source (blocks) → compression → lines → csv_rows | json_rows → Row | Bad → build → NewJob → run (chunks) → Store.enqueue
+source → formats → csv_rows | json_rows | xlsx_rows | parquet_rows → Row | Bad → build → run (chunks) → Producer
 ```
 
-An import is a *lane*, a chunk its call number: `store.enqueue(queue, jobs, Mark(lane, n))` is the checkpoint, in one
-step with the rows. So the borders of chunks depend on nothing but the file and the options. No cell's type is guessed.
+Each chunk is enqueued under an idempotency key, which is the only checkpoint. Chunk boundaries must therefore depend
+only on the file and the options. A change to which rows are accepted needs a new `lane.READER` version.
 """

@@ -1,136 +1,141 @@
-"""The columns of a CSV: names that can be told apart, or none of its rows is read; and what its cells become."""
+"""The names and types of a table's columns."""
 
 from __future__ import annotations
 
-import re
 import unicodedata
-from collections.abc import Callable, Sequence
-from datetime import date, datetime
+from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
-from batchq.core.payload import parse
-from batchq.importing.rows import Refused, shorten
+from batchq.importing.options import Wanted
+from batchq.importing.rows import Refused, listed, shorten
+from batchq.importing.values import STANDARD, Cell, Dates, Regional, converter
 
 
-def check_names(names: Sequence[str]) -> list[str]:
-    """The names of the columns, without blanks around them. Raises Refused for blank ones, and for those that differ
-    by nothing, by blanks or by case."""
-    clean = [name.strip() for name in names]
-    faults = [f"column {place} has no name" for place, name in enumerate(clean, 1) if not name]
+def check_names(names: Sequence[str], ignored: Container[int] = ()) -> list[str]:
+    """Return the stripped names, except at the `ignored` positions. Raises Refused for missing or duplicate ones."""
+    clean = {place: name.strip() for place, name in enumerate(names) if place not in ignored}
+    faults = [f"column {place + 1} has no name" for place, name in clean.items() if not name]
     places: dict[str, list[int]] = {}
-    for place, name in enumerate(clean):
+    for place, name in clean.items():
         if name:
-            places.setdefault(_folded(name), []).append(place)
+            places.setdefault(" ".join(unicodedata.normalize("NFKC", name).casefold().split()), []).append(place)
     for same in places.values():
         if len(same) > 1:
-            shown = ", ".join(f"{shorten(names[place])!r} (column {place + 1})" for place in same)
+            shown = listed(f"{shorten(names[place])!r} (column {place + 1})" for place in same)
             exact = len({names[place] for place in same}) == 1
-            faults.append(f"{shown} are the same name" if exact else f"{shown} differ by blanks, case or form only")
+            faults.append(f"{shown} have the same name" if exact else f"{shown} differ only in spacing, case or form")
     if faults:
         raise Refused(
-            f"the header can't be used: {'; '.join(faults)}; mend it, or give --columns A,B,... with --header"
+            f"Invalid header: {shorten('; '.join(faults), 500)}. Name the columns with --header --columns A,B,..., "
+            "or use --skip-lines if the header is further down."
         )
-    return clean
-
-
-def _folded(name: str) -> str:
-    return " ".join(unicodedata.normalize("NFKC", name).casefold().split())
-
-
-# -- cells -----------------------------------------------------------------------------------------------------------
-
-Cell = Callable[[str], Any]
-
-_INT = re.compile(r"[+-]?\d{1,20}", re.ASCII)
-_FLOAT = re.compile(r"[+-]?(?:\d+\.?\d*|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
-_BOOLS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
-
-
-def _int(text: str) -> int:
-    if not _INT.fullmatch(text.strip()):
-        raise ValueError("expected a whole number")
-    number = int(text)
-    if not -(2**63) <= number < 2**64:
-        raise ValueError("expected a whole number of at most 64 bits")
-    return number
-
-
-def _float(text: str) -> float:
-    number = float(text) if _FLOAT.fullmatch(text.strip()) else float("inf")
-    if number in (float("inf"), float("-inf")):
-        raise ValueError("expected a finite number with a decimal point")
-    return number
-
-
-def _bool(text: str) -> bool:
-    try:
-        return _BOOLS[text.strip().lower()]
-    except KeyError:
-        raise ValueError("expected true or false, yes or no, 1 or 0") from None
-
-
-def _json(text: str) -> Any:
-    try:
-        return parse(text)
-    except TypeError as error:
-        raise ValueError(str(error)) from None
-
-
-def _date(text: str) -> str:
-    """Looked at, and handed on as it is: JSON has no dates."""
-    try:
-        date.fromisoformat(text)
-    except ValueError:
-        try:
-            datetime.fromisoformat(text)
-        except ValueError:
-            raise ValueError("expected a date or time in ISO 8601") from None
-    return text
-
-
-TYPES: dict[str, Cell] = {"str": str, "int": _int, "float": _float, "bool": _bool, "json": _json, "date": _date}
+    return list(clean.values())
 
 
 def read_types(text: str) -> dict[str, str]:
-    """`col:int,other:float?` as a table. Raises Refused."""
+    """Parse `col:int,other:float?`. Raises Refused."""
     out: dict[str, str] = {}
+    pending = ""
     for part in text.split(","):
-        # The last colon: a column's name may hold others.
-        name, colon, kind = part.strip().rpartition(":")
-        if not colon or kind.removesuffix("?") not in TYPES:
-            raise Refused(
-                f"--types: {shorten(part.strip())!r} is no column with its type; write COLUMN:TYPE,... with "
-                f"{', '.join(TYPES)}, and a ? behind it where an empty cell is null"
-            )
-        if name in out:
-            raise Refused(f"--types: column {shorten(name)!r} stands there twice")
-        out[name] = kind
+        # A column name can contain commas and colons.
+        name, colon, kind = (pending + part).strip().rpartition(":")
+        if not colon or kind.removesuffix("?") not in STANDARD:
+            pending += part + ","
+        elif name in out:
+            raise Refused(f"--types: column {shorten(name)!r} is listed twice.")
+        else:
+            out[name], pending = kind, ""
+    if pending:
+        raise Refused(
+            f"--types: invalid entry {shorten(pending[:-1])!r}. Use COLUMN:TYPE with {', '.join(STANDARD)}. Add ? to "
+            "a type to read empty cells as null."
+        )
     return out
 
 
-def cells_of(types: dict[str, str], names: Sequence[str]) -> list[tuple[int, str, Cell, bool]]:
-    """(place, name, reader, empty is null) of the columns that are no plain strings. Raises Refused for a column that
-    is not there."""
-    out = []
-    for name, kind in types.items():
-        if name not in names:
-            raise Refused(
-                f"--types: there is no column {shorten(name)!r}, only {shorten(', '.join(names), 200)}; "
-                "columns without names are 1, 2, ..."
+class Converters:
+    """Converts the typed columns. Raises Refused if one is missing, or ambiguous in the sample."""
+
+    def __init__(
+        self, types: dict[str, str], names: list[str], sample: Sequence[list[str]], wanted: Wanted, delimiter: str
+    ) -> None:
+        self._columns: list[tuple[int, str, Cell, bool]] = []
+        #: The style of each column that is not in the standard spelling.
+        self.facts: dict[str, str | None] = {}
+        regional: dict[str, Regional] = {}
+        cells: dict[str, list[str]] = {}
+        kinds = {name: kind.removesuffix("?") for name, kind in types.items()}
+        for name, kind in kinds.items():
+            if name not in names:
+                raise Refused(f"--types: there is no column {shorten(name)!r}. The columns are {listed(names)}.")
+            if types[name] == "str":
+                continue
+            read, column = (
+                (STANDARD[kind], None) if wanted.legacy else converter(kind, wanted.decimal, wanted.date_order)
             )
-        if kind != "str":
-            out.append((names.index(name), name, TYPES[kind.removesuffix("?")], kind.endswith("?")))
-    return out
+            place = names.index(name)
+            self._columns.append((place, name, read, types[name].endswith("?")))
+            cells[name] = [row[place] for row in sample if row[place]]
+            if column is not None:
+                regional[name] = column
+        # Programs that separate cells with commas write decimal points.
+        _decide(
+            regional, cells, {name: "point" for name, kind in kinds.items() if kind == "float" and delimiter == ","}
+        )
+        for name in cells:
+            style = regional[name].style if name in regional else None
+            if style not in (None, "point") or not _all_valid(STANDARD[kinds[name]], set(cells[name])):
+                self.facts[name] = style
+        self.notes = [f"{name} read with {one.flag} {one.style}" for name, one in regional.items() if one.style]
+
+    def convert(self, cells: list[Any]) -> None:
+        """Convert one row in place. Raises a ValueError that names the column."""
+        for place, name, read, empty_is_null in self._columns:
+            text = cells[place]
+            if not text and empty_is_null:
+                cells[place] = None
+                continue
+            try:
+                cells[place] = read(text)
+            except ValueError as error:
+                raise ValueError(f"column {shorten(name)}: {error}, found {shorten(text)!r}") from None
 
 
-def convert(cells: list[Any], typed: Sequence[tuple[int, str, Cell, bool]]) -> None:
-    """Turns the typed cells of one row into their values, in place. Raises ValueError that names the column."""
-    for place, name, read, empty_is_null in typed:
-        text = cells[place]
-        if not text and empty_is_null:
-            cells[place] = None
+def _all_valid(read: Cell, cells: Iterable[str]) -> bool:
+    try:
+        for cell in cells:
+            read(cell)
+    except ValueError:
+        return False
+    return True
+
+
+def _decide(columns: dict[str, Regional], cells: dict[str, list[str]], defaults: dict[str, str]) -> None:
+    """Set each column's style from its own cells, else from the other columns if they agree, else from `defaults`."""
+    examples: dict[str, str | None] = {}
+    for name, column in columns.items():
+        if column.style is None:
+            votes, examples[name] = column.votes(cells[name])
+            if votes:
+                [(column.style, count)] = votes.most_common(1)
+                if count < 0.9 * votes.total():
+                    raise _ambiguous(name, column, "its values use both forms")
+    decided = {column.style for column in columns.values()}
+    for name, example in examples.items():
+        column = columns[name]
+        if column.style is not None:
             continue
-        try:
-            cells[place] = read(text)
-        except ValueError as error:
-            raise ValueError(f"column {shorten(name)}: {error}, found {shorten(text)!r}") from None
+        others = [style for style in column.styles if style in decided]
+        if len(others) == 1:
+            [column.style] = others
+        elif not any("," in cell for cell in cells[name]):
+            column.style = defaults.get(name)
+        if example is not None and (column.style is None or column.parse(example, column.style) is None):
+            raise _ambiguous(name, column, f"{shorten(example)!r} can be read in more than one way")
+
+
+def _ambiguous(name: str, column: Regional, reason: str) -> Refused:
+    what, choices = (
+        ("date order", "dmy, mdy or ymd") if isinstance(column, Dates) else ("decimal mark", "point or comma")
+    )
+    return Refused(f"Cannot detect the {what} of column {shorten(name)!r}: {reason}. Specify {column.flag} {choices}.")

@@ -24,13 +24,13 @@ _MAGIC = {
 }
 #: First bytes of what is no text, and what it is.
 _FOREIGN = {
-    b"PK\x03\x04": "a zip archive (or xlsx)",
-    b"PAR1": "a Parquet file",
+    b"PK\x03\x04": "a compressed zip or xlsx file",
+    b"PAR1\x15": "a compressed Parquet file",
     b"SQLite format 3\x00": "an SQLite database",
     b"7z\xbc\xaf\x27\x1c": "a 7z archive",
     b"\x04\x22\x4d\x18": "an lz4 file",
     b"%PDF-": "a PDF",
-    b"\xd0\xcf\x11\xe0": "an old Office file (xls)",
+    b"\xd0\xcf\x11\xe0": "an xls file or an encrypted workbook",
 }
 #: Bytes that are enough to tell.
 LOOK = 16
@@ -52,7 +52,9 @@ def kind_of(head: bytes) -> str:
     """gzip, bzip2, xz, zstd, or "" for plain. Raises Refused for what is no text at all."""
     for magic, name in _FOREIGN.items():
         if head.startswith(magic):
-            raise Refused(f"is {name}; export it as CSV or NDJSON")
+            raise Refused(f"Cannot import {name}. Unpack it, or export it as CSV or NDJSON.")
+    if head[257:265] in (b"ustar\x0000", b"ustar  \0"):
+        raise Refused("Cannot import a tar archive. Unpack it first.")
     for magic, name in _MAGIC.items():
         if head.startswith(magic):
             # A CSV may begin with the letters BZh: the next byte is a digit, then a block's or the end's mark.
@@ -83,7 +85,7 @@ def unpacked(blocks: Iterator[bytes], kind: str) -> Iterator[bytes]:
                 out = decoder.decompress(data, PIECE)
             except errors as error:
                 if members > 1 and fresh:
-                    raise Unreadable(f"something that is no {kind} stands behind the end of the {kind} data") from error
+                    raise Unreadable(f"unexpected bytes follow the {kind} data") from error
                 raise Unreadable(f"the {kind} data is damaged ({_words(error)})") from error
             data = b""
             if out:
@@ -193,10 +195,7 @@ def _zstd() -> Callable[[], Decoder]:
     try:
         library = import_module("zstandard")
     except ImportError:
-        raise Refused(
-            "is compressed with zstd, which this Python can't read; pip install zstandard, "
-            "or pipe it: zstd -dc FILE | batchq import - ..."
-        ) from None
+        raise Refused("Reading zstd requires another package: pip install zstandard") from None
     return lambda: _Zstd(lambda: library.ZstdDecompressor(max_window_size=1 << 27).decompressobj())
 
 

@@ -1,73 +1,63 @@
-"""Rows of CSV and TSV: fields may hold delimiters, quotes and any kind of line end; line numbers are physical ones.
+"""Reads CSV and TSV. Cells can hold delimiters, quotes and line ends; line numbers are physical.
 
-A row that can't be read is passed by, and with it as little as can be: see `_mend`. No row is ever made from text that
-may stand inside quotes.
+A damaged record costs as few rows as possible, but no row is made from text that may be inside quotes.
 """
 
 from __future__ import annotations
 
 import csv
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from dataclasses import dataclass
+from array import array
+from collections.abc import Iterator, Sequence
 from itertools import islice
-from typing import Any
 
-from batchq.importing.columns import Cell, cells_of, check_names, convert
+from batchq.importing.dialect import DELIMITERS, Dialect, check_quotes, detect_dialect
 from batchq.importing.json_rows import too_long
 from batchq.importing.lines import Long, split_lines
-from batchq.importing.rows import RAW_MAX, Bad, Refused, Row, shorten
+from batchq.importing.options import Wanted
+from batchq.importing.rows import RAW_MAX, Bad, Opened, Refused, Row
+from batchq.importing.source import Source
+from batchq.importing.table import EMPTY, Table
 
-#: The types of columns, from their names: see columns.read_types.
-Types = Callable[[Sequence[str]], dict[str, str]]
-
-DELIMITERS = (",", "\t", ";", "|")
-
-
-@dataclass(frozen=True, slots=True)
-class Dialect:
-    """How the cells of a line are told apart."""
-
-    delimiter: str = ","
-    #: "": no quotes, every character is a cell's own.
-    quote: str = '"'
-
-    def reader(self, lines: Iterable[str]) -> Iterator[list[str]]:
-        # Strict: what is ambiguous is an error, and not a guess of the library's.
-        if not self.quote:
-            return csv.reader(lines, delimiter=self.delimiter, quoting=csv.QUOTE_NONE, strict=True)
-        return csv.reader(lines, delimiter=self.delimiter, quotechar=self.quote, doublequote=True, strict=True)
+#: The most lines of the sample that are parsed.
+_SAMPLE_LINES = 5000
 
 
-def sniff(head: str, quote: str) -> str:
-    """The delimiter: the one by which most of the first rows have the header's number of cells, and more than one. A
-    comma where there is none."""
-    lines = head.splitlines(True)
-    # The last line may be cut off.
-    lines = lines[:200] if len(lines) > 200 else lines[:-1] or lines
-    best, best_score = ",", (0.0, 0)
-    for delimiter in DELIMITERS:
-        widths = _widths(lines, Dialect(delimiter, quote))
-        if widths and widths[0] > 1:
-            score = (sum(width == widths[0] for width in widths) / len(widths), widths[0])
-            if score > best_score:
-                best, best_score = delimiter, score
-    return best
+def open_csv(source: Source, wanted: Wanted, default_delimiter: str) -> Opened:
+    """Decide the dialect and the columns. Raises Refused."""
+    # The limit is global. Longer records are caught before the csv module sees them.
+    csv.field_size_limit(max(csv.field_size_limit(), 2 * wanted.limit))
+    sample: list[list[str]] = []
+    if wanted.legacy:
+        dialect = Dialect(wanted.delimiter or default_delimiter, '"' if wanted.quote is None else wanted.quote)
+    else:
+        lines = _sample_lines(source, wanted.skip_lines or 0)
+        dialect = detect_dialect(lines, wanted, default_delimiter)
+        records = list(dialect.records(lines))
+        if wanted.quote is None:
+            check_quotes(lines, records, dialect)
+        sample = [record.cells for record in records[wanted.has_header :]]
+    rows = CsvRows(source.blocks(), dialect, wanted, sample, source.encoding, source.written_in)
+    table = rows.table
+    facts = table.facts | {"delimiter": dialect.delimiter, "quote": dialect.quote}
+    delimiter = DELIMITERS.get(dialect.delimiter, repr(dialect.delimiter))
+    notes = [f"delimiter {delimiter}", f"quote {dialect.quote or 'none'}"]
+    if dialect.skip_spaces:
+        facts["skip_spaces"] = True
+        notes.append("ignoring spaces after delimiters")
+    if dialect.skip_lines:
+        facts["skip_lines"] = dialect.skip_lines
+        notes.append(f"starting at line {dialect.skip_lines + 1}")
+    return Opened(iter(rows), notes + table.notes, facts, table.names, table.positional)
 
 
-def _widths(lines: Sequence[str], dialect: Dialect) -> list[int]:
-    widths: list[int] = []
-    rows = dialect.reader(lines)
-    while True:
-        try:
-            cells = next(rows)
-        except StopIteration:
-            return widths
-        except csv.Error:
-            # Counted as a row that does not fit.
-            widths.append(0)
-            continue
-        if cells:
-            widths.append(len(cells))
+def _sample_lines(source: Source, skip: int) -> list[str]:
+    lines = source.head.splitlines(True)
+    if source.peek(len(source.head) + 1) != source.head:
+        # The last line is incomplete.
+        lines = lines[:-1] or lines
+        if skip >= len(lines):
+            raise Refused(f"--skip-lines: the table must start in the first {len(source.head) >> 10} KiB of the file.")
+    return [line.decode(source.encoding, "replace") for line in lines[: skip + _SAMPLE_LINES]]
 
 
 class _TooMuch(Exception):
@@ -105,13 +95,13 @@ class _Feed:
         if self._size > self._limit:
             raise _TooMuch
         if b"\0" in line:
-            self.fault = self.fault or f"a NUL byte in line {self.number}: damaged, or no text"
+            self.fault = self.fault or f"a NUL byte in line {self.number}"
         try:
             return line.decode(self._encoding)
         except UnicodeDecodeError as error:
             # Of a transcoded line the byte would be another one in the file.
             byte = f"byte {error.start} of " if self._encoding == self._written_in else ""
-            self.fault = self.fault or f"no valid {self._written_in} at {byte}line {self.number}; see --encoding"
+            self.fault = self.fault or f"invalid {self._written_in} at {byte}line {self.number}"
             return line.decode(self._encoding, "replace")
 
     def begin(self) -> None:
@@ -133,40 +123,26 @@ class _Feed:
 
 
 class CsvRows:
-    """The rows of one input. Reads the header at once: raises Refused where it can't be used."""
+    """The rows of one input. Reads the header immediately, and raises Refused if it is invalid."""
 
     def __init__(
         self,
         blocks: Iterator[bytes],
-        *,
         dialect: Dialect,
-        encoding: str,
-        written_in: str,
-        limit: int,
-        header: bool,
-        names: Sequence[str] | None,
-        types: Types,
-        positional: bool,
+        wanted: Wanted,
+        sample: Sequence[list[str]] = (),
+        encoding: str = "utf-8",
+        written_in: str = "utf-8",
     ) -> None:
-        # Once a process: what is too much is known before the module would complain.
-        csv.field_size_limit(max(csv.field_size_limit(), 2 * limit))
         self._dialect = dialect
-        self._limit = limit
+        self._limit = wanted.limit
+        self._warn = wanted.warn
         self._quote = dialect.quote.encode(encoding)
-        self._feed = _Feed(split_lines(blocks, limit, self._quote), encoding, written_in, limit)
+        lines = islice(split_lines(blocks, self._limit, self._quote), dialect.skip_lines, None)
+        self._feed = _Feed(lines, encoding, written_in, self._limit)
+        self._feed.number = dialect.skip_lines
         self._reader = dialect.reader(self._feed)
-        self._header: list[str] = self._read_header() if header else []
-        if names is not None and self._header and len(names) != len(self._header):
-            raise Refused(f"--columns: {len(names)} names for {len(self._header)} columns")
-        named = names if names is not None else self._header
-        #: The columns' names; empty where there are none, or nothing at all.
-        self.names = check_names(named) if named else []
-        self._positional = positional or not self.names
-        self._types = types
-        self._width = len(self.names)
-        self._typed: list[tuple[int, str, Cell, bool]] = []
-        if self.names:
-            self._typed = cells_of(types(self.names), self.names)
+        self.table = Table(self._read_header() if wanted.has_header else [], sample, wanted, dialect.delimiter)
 
     def _read_header(self) -> list[str]:
         while True:
@@ -177,17 +153,30 @@ class CsvRows:
                 return []
             except _TooMuch:
                 raise Refused(
-                    f"the header is longer than {self._limit} bytes; give --delimiter, or --no-header"
+                    f"The header is longer than {self._limit} bytes. Check --delimiter, or use --no-header."
                 ) from None
             except csv.Error as error:
-                raise Refused(f"the header can't be read: {_words(error)}") from error
+                raise Refused(f"Invalid header: {_words(error)}. Check --quote and --skip-lines.") from error
             if self._feed.fault:
-                raise Refused(f"the header can't be read: {self._feed.fault}")
+                raise Refused(f"Invalid header: {self._feed.fault}. Check --encoding.")
             if any(cell.strip() for cell in cells) or len(cells) > 1:
                 return cells
 
     def __iter__(self) -> Iterator[Row | Bad]:
-        feed, reader = self._feed, self._reader
+        # Spreadsheets leave empty rows at the end, so these are reported only if another row follows.
+        empty = array("Q")
+        for row in self._rows():
+            if type(row) is Bad and row.reason == EMPTY:
+                empty.append(row.line)
+                continue
+            if empty:
+                raw = (self._dialect.delimiter.encode() * (self.table.width - 1),)
+                yield from (Bad(line, EMPTY, raw) for line in empty)
+                del empty[:]
+            yield row
+
+    def _rows(self) -> Iterator[Row | Bad]:
+        feed, reader, make_row = self._feed, self._reader, self.table.row
         while True:
             feed.begin()
             begin = feed.number + 1
@@ -199,46 +188,24 @@ class CsvRows:
                 yield from self._too_much(begin)
                 continue
             except csv.Error as error:
-                yield from self._mend(begin, _words(error))
+                yield from self._recover(begin, _words(error))
                 continue
-            row = self._row(begin, cells, feed.held, feed.fault)
+            if feed.number > begin + 1:
+                self._check_joined(begin)
+            row = Bad(begin, feed.fault, feed.held, feed.number) if feed.fault else make_row(begin, cells, feed.held)
             if row is not None:
                 yield row
 
-    def _row(self, line: int, cells: list[Any], raw: list[bytes], fault: str = "") -> Row | Bad | None:
-        """One row from its cells; None for a blank line."""
-        width = len(cells)
-        last = line + len(raw) - 1
-        if fault:
-            return Bad(line, fault, raw, last)
-        if width != self._width or width <= 1:
-            if not cells or (width == 1 != self._width and not cells[0].strip()):
-                return None
-            if not self._width:
-                self._first(width)
-            if width != self._width:
-                names = f" ({shorten(', '.join(self.names))})" if self.names else ""
-                return Bad(line, f"expected {self._width} cells{names}, found {width}", raw, last)
-        if cells == self._header or cells == self.names:
-            return Bad(line, "the header once more", raw, last)
-        if width > 1 and not any(cells):
-            return Bad(line, f"expected {self._width} cells, found empty ones only", raw, last)
-        if self._typed:
-            try:
-                convert(cells, self._typed)
-            except ValueError as error:
-                return Bad(line, str(error), raw, last)
-        return Row(line, cells if self._positional else dict(zip(self.names, cells, strict=True)), raw)
-
-    def _first(self, width: int) -> None:
-        """Without header and names the first row says how many cells there are."""
-        self._width = width
-        places = [str(place) for place in range(1, width + 1)]
-        self._typed = cells_of(self._types(places), places)
+    def _check_joined(self, begin: int) -> None:
+        if self._dialect.look_like_rows([line.decode("latin-1") for line in self._feed.held[:100]], self.table.width):
+            self._warn(
+                f"quotes join lines {begin} to {self._feed.number} into one row, but they look like separate rows. "
+                "If they are, import them from a separate file with --quote none."
+            )
 
     # -- what is broken
 
-    def _mend(self, begin: int, why: str) -> Iterator[Row | Bad]:
+    def _recover(self, begin: int, why: str) -> Iterator[Row | Bad]:
         """A record over some lines that the reader refuses. Most often a quote in its first line has swallowed the
         lines behind it: where each of these is a whole row by itself, with the right number of cells, more than one,
         only the first line is passed by. Else all of them are: they may be one field's text."""
@@ -249,14 +216,16 @@ class CsvRows:
         yield Bad(begin, why, lines[:1])
         for place, line in enumerate(islice(lines, 1, None), begin + 1):
             # Again: of a million short lines there is no room for all their cells.
-            row = self._row(place, self._alone(line) or [], [line])
+            row = self.table.row(place, self._alone(line) or [], [line])
             if row is not None:
                 yield row
 
     def _are_rows(self, lines: Sequence[bytes]) -> bool:
         """Whether there are lines behind the first, each a whole row by itself."""
         return (
-            len(lines) > 1 and self._width > 1 and all(self._alone(line) is not None for line in islice(lines, 1, None))
+            len(lines) > 1
+            and self.table.width > 1
+            and all(self._alone(line) is not None for line in islice(lines, 1, None))
         )
 
     def _alone(self, line: bytes) -> list[str] | None:
@@ -265,14 +234,14 @@ class CsvRows:
             [cells] = self._dialect.reader([line.decode(self._feed._encoding)])
         except (csv.Error, UnicodeDecodeError, ValueError):
             return None
-        return cells if not cells or (len(cells) == self._width and b"\0" not in line) else None
+        return cells if not cells or (len(cells) == self.table.width and b"\0" not in line) else None
 
     def _too_much(self, begin: int) -> Iterator[Bad | Row]:
         """A record above the limit: passed by to its end, without keeping it."""
         feed = self._feed
         held, long = feed.held, feed.long
         if long is None and self._are_rows(held):
-            yield from self._mend(begin, "a quote is opened and not closed")
+            yield from self._recover(begin, "a quote is opened and not closed")
             return
         size = sum(map(len, held)) + (long.size if long else 0)
         quotes = sum(line.count(self._quote) for line in held) + (long.quotes if long else 0) if self._quote else 0

@@ -1,169 +1,162 @@
-"""Which reader an input needs. The file's name decides, else its first character; compression never matters here."""
+"""Chooses the reader for an input from its content, its name and the options."""
 
 from __future__ import annotations
 
 import re
-from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from contextlib import suppress
+from dataclasses import replace
+from itertools import pairwise
 
 from batchq.core.json import orjson
-from batchq.importing.columns import read_types
-from batchq.importing.csv_rows import CsvRows, Dialect, sniff
+from batchq.importing.csv_rows import open_csv
+from batchq.importing.encoding import check_encoding
+from batchq.importing.json_objects import WHOLE, Objects, find_key, outline
 from batchq.importing.json_rows import Shapes, read_array, read_ndjson
-from batchq.importing.rows import TEXT_FACTOR, Bad, Refused, Row
-from batchq.importing.source import Source, check_encoding
-
-FORMATS = ("csv", "tsv", "ndjson", "json")
+from batchq.importing.options import Wanted
+from batchq.importing.rows import Opened, Refused, listed
+from batchq.importing.source import Source
 
 _BY_NAME = {"csv": "csv", "tsv": "tsv", "tab": "tsv", "ndjson": "ndjson", "jsonl": "ndjson", "json": "json"}
 _PACKED = re.compile(r"\.(gz|gzip|bz2|xz|zst|zstd)$", re.IGNORECASE)
 _SUFFIX = re.compile(r"\.([A-Za-z0-9]+)$")
+_MARKUP = re.compile(rb"\s*(<(!doctype|!--|\?xml|(html|head|body|meta|style|table|div)\b)|MIME-Version:)", re.I)
 
-#: The types of named columns by the handler's annotations.
-HandlerTypes = Callable[[Sequence[str], bool], dict[str, str]]
-
-
-@dataclass(frozen=True, slots=True)
-class Wanted:
-    """How inputs are to be read, where somebody said so. None: as the input itself suggests."""
-
-    format: str | None = None
-    encoding: str | None = None
-    delimiter: str | None = None
-    quote: str | None = None
-    header: bool | None = None
-    columns: tuple[str, ...] | None = None
-    #: `col:int,...`; "handler" is answered by `handler_types`.
-    types: str | None = None
-    #: True: rows are positional arguments; False: keyword arguments.
-    positional: bool | None = None
-    envelope: bool = False
-    #: The greatest row of a job: what is much longer is no row.
-    max_payload: int = 1 << 20
+_TABLE_OPTIONS = ("header", "columns", "types", "skip_lines", "decimal", "date_order")
+_CSV_OPTIONS = ("delimiter", "quote", *_TABLE_OPTIONS)
+_OPTIONS = {
+    "csv": _CSV_OPTIONS,
+    "tsv": _CSV_OPTIONS,
+    "xlsx": ("sheet", *_TABLE_OPTIONS),
+    "json": ("json_key",),
+    "ndjson": ("json_key",),
+    "parquet": (),
+}
 
 
-@dataclass(frozen=True, slots=True)
-class Opened:
-    """The rows of an input, and how they are read: all that where chunks end depends on."""
-
-    rows: Iterator[Row | Bad]
-    #: For people: `csv, delimiter ';', utf-8, gzip`.
-    shown: str
-    #: For the lane.
-    facts: dict[str, object]
-    #: Names of the columns of a CSV that has them.
-    names: list[str] = field(default_factory=list)
-    positional: bool = False
-
-
-def open_rows(source: Source, wanted: Wanted, handler_types: HandlerTypes | None) -> Opened:
-    """Reads the head of an open source. Raises Refused where it can't be read as it is asked."""
+def open_rows(source: Source, wanted: Wanted) -> Opened:
+    """Decide how to read a source. Raises Refused if it is ambiguous or does not match the options."""
     source.begin(None if wanted.encoding is None else check_encoding(wanted.encoding))
-    format_ = wanted.format or _format_of(source, wanted)
-    facts: dict[str, object] = {"format": format_, "encoding": source.written_in, "max_payload": wanted.max_payload}
-    limit = TEXT_FACTOR * wanted.max_payload
-    shown = [format_]
-    if source.written_in != "utf-8":
-        shown.append(source.written_in)
-    if source.compression:
-        shown.append(source.compression)
-    if format_ in ("csv", "tsv"):
-        return _open_csv(source, wanted, handler_types, format_, limit, facts, shown)
-    _refuse_csv_options(wanted, format_)
-    kind = dict if wanted.envelope or wanted.positional is False else list if wanted.positional else None
-    facts["shape"] = None if kind is None else kind.__name__
-    shapes = Shapes(kind, source.encoding, source.written_in)
-    read = read_ndjson if format_ == "ndjson" else read_array
-    return Opened(read(source.blocks(), shapes, limit), ", ".join(shown), facts)
+    format_ = source.binary_format or wanted.format or _format_of(source, wanted)
+    if wanted.format not in (None, format_) or (format_ in ("xlsx", "parquet") and not source.binary_format):
+        raise Refused(f"The file is {source.binary_format or 'text'}, not {wanted.format}. Remove --format.")
+    for name in (*_CSV_OPTIONS, "sheet", "json_key"):
+        if getattr(wanted, name) is not None and name not in _OPTIONS[format_]:
+            raise Refused(f"--{name.replace('_', '-')} does not apply to {format_}. Remove it, or specify --format.")
+    if format_ in ("json", "ndjson"):
+        format_, opened = _open_json(source, wanted, format_)
+    elif wanted.envelope:
+        raise Refused(f"--envelope requires JSON or NDJSON, but the file is {format_}.")
+    elif format_ == "xlsx":
+        from batchq.importing.xlsx_rows import open_xlsx
+
+        opened = open_xlsx(source, wanted)
+    elif format_ == "parquet":
+        from batchq.importing.parquet_rows import open_parquet
+
+        opened = open_parquet(source, wanted)
+    else:
+        opened = open_csv(source, wanted, "\t" if format_ == "tsv" else ",")
+    notes = [format_]
+    if not source.binary_format:
+        notes += [source.written_in, f"{source.member} in zip" if source.member else source.compression]
+    notes += [*opened.notes, f"columns {listed(opened.names)}" if opened.names else ""]
+    facts = opened.facts | {"format": format_, "encoding": source.written_in, "max_payload": wanted.max_payload}
+    return replace(opened, notes=[note for note in notes if note], facts=facts)
 
 
-def _open_csv(
-    source: Source,
-    wanted: Wanted,
-    handler_types: HandlerTypes | None,
-    format_: str,
-    limit: int,
-    facts: dict[str, object],
-    shown: list[str],
-) -> Opened:
-    if wanted.envelope:
-        raise Refused("--envelope: a CSV has columns; write envelopes as NDJSON")
-    quote = '"' if wanted.quote is None else wanted.quote
-    delimiter = wanted.delimiter
-    if delimiter is None:
-        delimiter = "\t" if format_ == "tsv" else sniff(source.head.decode(source.encoding, "replace"), quote)
-    if delimiter == quote:
-        raise Refused("--delimiter and --quote are the same character")
-    header = wanted.header if wanted.header is not None else wanted.columns is None
-    positional = bool(wanted.positional)
-    table = {} if wanted.types in (None, "handler") else read_types(wanted.types or "")
-
-    def types(names: Sequence[str]) -> dict[str, str]:
-        return table if handler_types is None else handler_types(names, positional)
-
-    rows = CsvRows(
-        source.blocks(),
-        dialect=Dialect(delimiter, quote),
-        encoding=source.encoding,
-        written_in=source.written_in,
-        limit=limit,
-        header=header,
-        names=wanted.columns,
-        types=types,
-        positional=positional,
-    )
-    if wanted.positional is False and not rows.names and not header:
-        raise Refused("--kwargs: the columns have no names; give --columns A,B,... or --header")
-    facts |= {"delimiter": delimiter, "quote": quote, "header": header, "columns": rows.names}
-    facts |= {"positional": positional, "types": types(rows.names) if rows.names else wanted.types}
-    shown.insert(1, f"delimiter {_NAMED.get(delimiter, delimiter)}")
-    if rows.names:
-        shown.append(f"columns {', '.join(rows.names)}")
-    return Opened(iter(rows), ", ".join(shown), facts, rows.names, positional or not rows.names)
-
-
-_CSV_ONLY = ("delimiter", "quote", "header", "columns", "types")
-
-_NAMED = {",": "comma", "\t": "tab", ";": "semicolon", "|": "bar", " ": "space"}
-
-
-def _refuse_csv_options(wanted: Wanted, format_: str) -> None:
-    for name in _CSV_ONLY:
-        if getattr(wanted, name) is not None:
-            raise Refused(f"--{name}: of use with CSV only, and this is {format_}; say --format csv if it is one")
+def _named_format(source: Source) -> str | None:
+    suffix = _SUFFIX.search(_PACKED.sub("", source.member or source.path))
+    return _BY_NAME.get(suffix[1].lower()) if suffix else None
 
 
 def _format_of(source: Source, wanted: Wanted) -> str:
-    suffix = _SUFFIX.search(_PACKED.sub("", source.path))
-    named = _BY_NAME.get(suffix[1].lower()) if suffix else None
-    first = source.head.decode(source.encoding, "replace").lstrip()[:1]
-    if named in ("csv", "tsv", "ndjson"):
+    named, text = _named_format(source), source.head.lstrip()
+    if _MARKUP.match(text):
+        raise Refused("The file is HTML or XML. Save it as CSV or xlsx, or specify --format if it is not markup.")
+    if named in ("csv", "tsv"):
+        if re.match(rb'(\[\s*)?\{\s*"[^"]*"\s*:', text):
+            raise Refused(f"The file is named .{named} but contains JSON. Specify --format json or --format {named}.")
         return named
-    if named is None and (any(getattr(wanted, name) is not None for name in _CSV_ONLY)):
+    if named == "ndjson":
+        first, *more = text.rstrip().splitlines() or [b""]
+        if first.strip() in (b"[", b"{", b"[{") and re.match(rb'[\s\[]*\{\s*"', text):
+            return "json"
+        if re.match(rb"\[\s*\{", first) and not (wanted.positional or (more and _is_json(first))):
+            raise Refused(
+                "The file is named like NDJSON but contains one array of objects. Use --format json for a job per "
+                "object, or --format ndjson for a job per line."
+            )
+        return named
+    if named is None and any(getattr(wanted, name) is not None for name in _CSV_OPTIONS):
         return "csv"
-    if first == "[":
+    if text.startswith(b"[") and len(lines := text.rstrip().splitlines()) > 1 and all(map(_is_json, lines[:2])):
+        raise Refused("The file has an array on each line. Use --format ndjson to make each array a job's arguments.")
+    if text.startswith((b"[", b"{")):
         return "json"
-    if first == "{":
-        # Also under the name .json: NDJSON is often called that.
-        line, *more = source.head.strip().splitlines()
-        try:
-            orjson.loads(line)
-        except ValueError:
-            if more and (named == "json" or line.strip() == b"{"):
-                raise Refused(
-                    "expected one array, or an object a line; found an object over several lines; write its rows as "
-                    "NDJSON: jq -c '.rows[]' FILE"
-                ) from None
-        return "ndjson"
-    if named == "json" and first:
-        raise Refused(f"expected [ or {{ at the beginning of JSON, found {first!r}; say --format if it is another")
-    return named or ("csv" if first else "ndjson")
+    if named == "json" and text:
+        found = text[:20].decode(source.encoding, "replace")
+        raise Refused(f"JSON must start with [ or {{, found {found!r}. Specify --format if the file is not JSON.")
+    return named or ("csv" if text else "ndjson")
 
 
-def check_character(text: str, flag: str) -> str:
-    """One character for the CSV dialect; `tab` for one that shells make hard. Raises Refused."""
-    named = {"tab": "\t", "\\t": "\t", "comma": ",", "semicolon": ";", "bar": "|", "pipe": "|", "space": " "}
-    character = named.get(text, text)
-    if len(character) != 1 or character in "\r\n\0" or not character.isascii():
-        raise Refused(f"{flag}: expected one ASCII character (or tab), found {text!r:.40}")
-    return character
+def _is_json(text: bytes) -> bool:
+    try:
+        orjson.loads(text.decode("latin-1"))
+    except ValueError:
+        return False
+    return True
+
+
+def _open_json(source: Source, wanted: Wanted, format_: str) -> tuple[str, Opened]:
+    kind = dict if wanted.envelope or wanted.positional is False else list if wanted.positional else None
+    facts: dict[str, object] = {"shape": None if kind is None else kind.__name__}
+    shapes = Shapes(kind, source.encoding, source.written_in)
+    if not source.head.lstrip().startswith(b"{"):
+        if wanted.json_key not in (None, WHOLE):
+            raise Refused("--json-key: the file does not start with an object. Remove the option.")
+    elif format_ == "json" or wanted.json_key is not None:
+        key, is_default = _json_key(source, wanted)
+        if key != WHOLE or not _is_line_delimited(source.head):
+            rows = read_array(source.blocks(), shapes, wanted.limit, Objects(wanted.limit, key, wanted.warn))
+            note = "a row per object" if key == WHOLE else f"rows in {key}"
+            section = "" if is_default or key == WHOLE else key
+            return "json", Opened(rows, [note], facts | {"json_key": key}, section=section)
+        format_ = "ndjson"
+    if format_ == "ndjson":
+        return format_, Opened(read_ndjson(source.blocks(), shapes, wanted.limit), [], facts)
+    return format_, Opened(read_array(source.blocks(), shapes, wanted.limit), [], facts)
+
+
+def _json_key(source: Source, wanted: Wanted) -> tuple[str, bool]:
+    """Return the path of the rows, and whether it is the one that is chosen without --json-key."""
+    first = outline(source.head)
+    if first.started == 1:
+        # Read far enough to see whether a second object follows. A larger first object could not be a job.
+        first = outline(source.peek(wanted.max_payload + len(source.head)))
+    key = wanted.json_key
+    if key is None:
+        is_envelope = wanted.envelope and {"job", "args", "kwargs"} & set(first.keys)
+        return WHOLE if is_envelope or _has_object_lines(source.head) else find_key(first), True
+    if key != WHOLE and first.ended and key not in first.arrays:
+        raise Refused(
+            f"--json-key: there is no array {key!r:.60}. Arrays in the file: {listed(first.arrays) or 'none'}."
+        )
+    with suppress(Refused):
+        return key, key == find_key(first)
+    return key, False
+
+
+def _has_object_lines(head: bytes) -> bool:
+    """Whether two consecutive lines are whole objects, which shows NDJSON even if its first line is damaged."""
+    lines = [line for line in head.splitlines()[:20] if line.strip()]
+    whole = [line.startswith(b"{") and _is_json(line) for line in lines]
+    return (True, True) in pairwise(whole) or (whole == [False, True] and not lines[0].rstrip().endswith(b","))
+
+
+def _is_line_delimited(head: bytes) -> bool:
+    first, *more = head.strip().splitlines()
+    if _has_object_lines(head):
+        return True
+    if _is_json(first):
+        return not any(line.rstrip() == b"{" for line in more)
+    return not more and outline(first).started == 1

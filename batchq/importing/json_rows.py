@@ -12,9 +12,9 @@ from typing import Any, NamedTuple
 
 from batchq.core.json import orjson
 from batchq.core.payload import MAX_DEPTH, parse
+from batchq.importing.encoding import DAMAGED
 from batchq.importing.lines import Long, split_lines
 from batchq.importing.rows import RAW_MAX, Bad, Row, Unreadable
-from batchq.importing.source import DAMAGED
 
 # Text that orjson may read otherwise than it was meant (a long run of digits, an exponent, an escaped surrogate), and
 # blanks before a colon, which the count of keys below does not expect.
@@ -62,10 +62,10 @@ class Shapes:
         try:
             value = read_json(text if self._encoding == "utf-8" else text.decode(self._encoding).encode())
         except UnicodeDecodeError as error:
-            return Bad(line, f"no valid {self._encoding} at byte {error.start}", (text,), last)
+            return Bad(line, f"invalid {self._encoding} at byte {error.start}", (text,), last)
         except (ValueError, TypeError) as error:
             if self._written_in != self._encoding and DAMAGED in text:
-                return Bad(line, f"no valid {self._written_in}; see --encoding", (text,), last)
+                return Bad(line, f"invalid {self._written_in}", (text,), last)
             return Bad(line, _placed(str(error), line), (text,), last)
         kind = type(value)
         if kind is self._kind:
@@ -116,12 +116,14 @@ def too_long(size: int, limit: int) -> str:
 
 # -- one array -------------------------------------------------------------------------------------------------------
 
-_TOKEN = re.compile(rb'\\[\s\S]|["\[\]{},]')
+TOKEN = re.compile(rb'\\[\s\S]|["\[\]{},]')
 
 
-def read_array(blocks: Iterator[bytes], shapes: Shapes, limit: int) -> Iterator[Row | Bad]:
-    """A row an element of the one array. Raises Unreadable where its brackets break, and where it does not end."""
-    for element in _Splitter(limit).split(blocks):
+def read_array(
+    blocks: Iterator[bytes], shapes: Shapes, limit: int, splitter: Splitter | None = None
+) -> Iterator[Row | Bad]:
+    """Yield a row for each element. Raises Unreadable if the brackets do not match."""
+    for element in (splitter or Splitter(limit)).split(blocks):
         if element.size > limit:
             reason = too_long(element.size, limit)
             yield Bad(element.line, reason, (element.text,), element.last, element.size)
@@ -129,7 +131,16 @@ def read_array(blocks: Iterator[bytes], shapes: Shapes, limit: int) -> Iterator[
             yield shapes.read(element.line, element.text, element.last)
 
 
-class _Element(NamedTuple):
+def whole_escapes(blocks: Iterator[bytes]) -> Iterator[bytes]:
+    """Move the block boundaries so that none splits a backslash escape."""
+    held = b""
+    for fresh in blocks:
+        block = held + fresh
+        held = b"\\" if (len(block) - len(block.rstrip(b"\\"))) % 2 else b""
+        yield block.removesuffix(held)
+
+
+class Element(NamedTuple):
     """The text of one element, or its beginning where it is longer than the limit."""
 
     line: int
@@ -138,7 +149,7 @@ class _Element(NamedTuple):
     size: int
 
 
-class _Splitter:
+class Splitter:
     """Cuts the text of one array at the commas between its elements. What stands inside them is not its business."""
 
     def __init__(self, limit: int) -> None:
@@ -152,16 +163,11 @@ class _Splitter:
         self._size = 0
         self._is_first = True
 
-    def split(self, blocks: Iterator[bytes]) -> Iterator[_Element]:
+    def split(self, blocks: Iterator[bytes]) -> Iterator[Element]:
         quoted = ended = False
-        held = b""
-        for fresh in blocks:
-            block = held + fresh
-            # An escape is two bytes: half of one waits for the next block.
-            held = b"\\" if (len(block) - len(block.rstrip(b"\\"))) % 2 else b""
-            block = block.removesuffix(held)
+        for block in whole_escapes(blocks):
             begin = 0
-            for match in _TOKEN.finditer(block):
+            for match in TOKEN.finditer(block):
                 token = match[0]
                 if quoted:
                     quoted = token != b'"'
@@ -190,10 +196,7 @@ class _Splitter:
                             yield last
             self._keep(block[begin:])
             if ended and b"".join(self._parts).strip():
-                raise Unreadable(
-                    f"line {self._line}: the array ends here and more follows; if each line is a list of its own, say "
-                    "--format ndjson"
-                )
+                raise Unreadable(f"line {self._line}: more text follows the end of the array")
         if self._depth or b"".join(self._parts).strip():
             raise Unreadable(f"line {self._line}: the input ends before the array does")
 
@@ -218,11 +221,11 @@ class _Splitter:
         elif len(self._parts) != 1 or len(self._parts[0]) < RAW_MAX:
             self._parts = [b"".join([*self._parts, text])[:RAW_MAX]]
 
-    def _cut(self, end: bytes) -> _Element:
+    def _cut(self, end: bytes) -> Element:
         """The element that ends with this text."""
         self._is_first = self._is_first and self._depth == 0
         self._keep(end)
         text, size = b"".join(self._parts).rstrip(), self._size
         last = self._line - end[len(end.rstrip()) :].count(b"\n") if size else self._line
         self._parts, self._size = [], 0
-        return _Element(self._begin, max(self._begin, last), text, size if size > self._limit else len(text))
+        return Element(self._begin, max(self._begin, last), text, size if size > self._limit else len(text))

@@ -26,6 +26,8 @@ FORGET_S = 60 * 86_400
 WRITE_S = 0.5
 #: The last note may be this much younger than the last mark.
 SLACK_MS = 3_600_000
+#: The version of the rules for accepting rows, stored as the option "reader". 0.1.0 stored none.
+READER = 2
 
 
 @dataclass(slots=True)
@@ -57,7 +59,8 @@ class State:
     @property
     def lane(self) -> str:
         """Names this import for ever: the same file, store and options give the same lane."""
-        return "import-" + _hash([self.source, self.content, self.options, self.nonce])
+        options = {name: value for name, value in self.options.items() if name != "reader"}
+        return "import-" + _hash([self.source, self.content, options, self.nonce])
 
 
 def stream_lane() -> str:
@@ -81,6 +84,13 @@ class Ledger:
         self._folder = folder
         self._source = source
         self._path = os.path.join(folder, _hash([source, job, store]) + ".json")
+
+    def legacy_options(self, content: dict[str, object]) -> dict[str, object] | None:
+        """Return the recorded options if 0.1.0 has enqueued rows of this content."""
+        state = self._read() if os.path.exists(self._path) else None
+        if state is not None and state.sent and state.content == content and "reader" not in state.options:
+            return state.options
+        return None
 
     def begin(
         self,
@@ -116,14 +126,13 @@ class Ledger:
             lock = os.open(self._path + ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
         except OSError as error:
             raise ConfigError(
-                f"--state-dir: {self._folder}: {error.strerror}; what is known of an import is kept there, so that it "
-                "can go on; name a folder that this user can write to"
+                f"--state-dir: cannot store import state in {self._folder}: {error.strerror}. Use a writable folder."
             ) from error
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             os.close(lock)
-            raise ConfigError(f"{shown}: another process is importing it at this moment; wait until it ends") from None
+            raise ConfigError(f"{shown}: another process is importing this file. Wait for it to finish.") from None
         # Its age says when it was last in use.
         os.utime(lock)
         self._tidy()
@@ -138,8 +147,8 @@ class Ledger:
             return None
         except (OSError, ValueError, TypeError) as error:
             raise ConfigError(
-                f"--state-dir: {self._path} is not what batchq wrote ({error}); if no import of this file is under "
-                "way, remove it"
+                f"--state-dir: the state file {self._path} is damaged ({error}). Restore it from a backup. Without it, "
+                "rows that were already imported may be enqueued again."
             ) from error
 
     def _tidy(self) -> None:
@@ -152,44 +161,26 @@ class Ledger:
 
 
 def _goes_on(before: State, now: State, mark_ttl_ms: int, shown: str) -> bool:
-    """Whether this is the same import once more; False for a new one. Raises ConfigError where nobody can tell."""
-    same_content, same_options = before.content == now.content, before.options == now.options
-    if same_content and same_options:
-        age_ms = now.updated_ms - before.updated_ms
-        if not before.finished and age_ms > mark_ttl_ms - min(SLACK_MS, mark_ttl_ms // 2):
-            raise ConfigError(
-                f"{shown}: its import was interrupted longer ago than chunks are remembered (mark_ttl): nobody knows "
-                "which of the last rows are in; look, and say --restart to import all of it anew"
-            )
-        if before.finished and age_ms > mark_ttl_ms - min(SLACK_MS, mark_ttl_ms // 2):
-            raise ConfigError(
-                f"{shown}: it was imported before, to its end, and its chunks are remembered no more (mark_ttl); say "
-                "--restart to import all of it once more"
-            )
-        return True
-    changed = "the file has changed" if not same_content else _difference(before.options, now.options)
-    if not before.finished:
-        raise ConfigError(
-            f"{shown}: an import of it was interrupted, and {changed} since: the rows that are in can't be told from "
-            "those that are not. Finish it with the file and the command as they were, or say --restart to import all "
-            "of it anew, with what is in already"
-        )
-    if same_content:
-        raise ConfigError(
-            f"{shown}: it was imported before, and {changed} since; say --restart to import all of it once more"
-        )
-    if before.rejected:
-        raise ConfigError(
-            f"{shown}: its last import rejected {before.rejected} rows, and the file has changed since; if these were "
-            "mended in it, import them alone, from a file of their own; if this is new data, say --restart"
-        )
-    # Tomorrow's file under today's name.
-    return False
-
-
-def _difference(before: dict[str, object], now: dict[str, object]) -> str:
-    names = sorted(name for name in before.keys() | now.keys() if before.get(name) != now.get(name))
-    return f"what is asked for ({', '.join(names)}) has changed"
+    """Return True to resume the earlier import and False to start a new one. Raises ConfigError if neither is safe."""
+    same_content = before.content == now.content
+    names = sorted(name for name in before.options | now.options if before.options.get(name) != now.options.get(name))
+    changed = f"the options have changed ({', '.join(names)})" if same_content else "the file has changed"
+    separately = "Import any missing rows from a separate file."
+    if same_content and not names:
+        if now.updated_ms - before.updated_ms <= mark_ttl_ms - min(SLACK_MS, mark_ttl_ms // 2):
+            return True
+        ended = "finished" if before.finished else "was interrupted"
+        problem = f"An import of this file {ended} too long ago to be resumed (see mark_ttl). {separately}"
+    elif not before.finished:
+        problem = f"An import was interrupted, and {changed} since. Finish it with the original file and options."
+    elif same_content:
+        problem = f"This file was imported before, and {changed} since. {separately}"
+    elif before.rejected:
+        problem = f"The last import rejected {before.rejected} rows, and {changed} since. {separately}"
+    else:
+        # New data under the name of a completed import, such as a daily export.
+        return False
+    raise ConfigError(f"{shown}: {problem} --restart would enqueue every row, including those already imported.")
 
 
 class Memory:
@@ -234,7 +225,7 @@ class Memory:
                     os.fsync(file.fileno())
             os.rename(self._path + ".new", self._path)
         except OSError as error:
-            raise ConfigError(f"--state-dir: {self._path}: {error.strerror}; make room there") from error
+            raise ConfigError(f"--state-dir: {self._path}: {error.strerror}. Free some space and run again.") from error
 
     def close(self) -> None:
         os.close(self._lock)

@@ -2,7 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
+
+from batchq.importing.rows import TEXT_FACTOR
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,6 +22,11 @@ class Options:
     header: bool | None
     columns: str | None
     types: str | None
+    skip_lines: int | None
+    decimal: str | None
+    date_order: str | None
+    sheet: str | None
+    json_key: str | None
     positional: bool | None
     envelope: bool
     new_ids: bool
@@ -39,3 +48,55 @@ class Options:
     as_json: bool
     url: str | None
     prefix: str | None
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """How to read an input. An option that is None is detected."""
+
+    format: str | None = None
+    encoding: str | None = None
+    delimiter: str | None = None
+    quote: str | None = None
+    header: bool | None = None
+    columns: tuple[str, ...] | None = None
+    types: str | None = None
+    skip_lines: int | None = None
+    decimal: str | None = None
+    date_order: str | None = None
+    sheet: str | None = None
+    json_key: str | None = None
+    positional: bool | None = None
+    envelope: bool = False
+    max_payload: int = 1 << 20
+    #: For `--types handler`: returns the types, given the column names and whether they are positional.
+    handler_types: Callable[[Sequence[str], bool], dict[str, str]] | None = None
+    #: Reports something suspicious that does not reject a row.
+    warn: Callable[[str], None] = lambda message: None
+    #: Accept exactly the rows that 0.1.0 accepted.
+    legacy: bool = False
+
+    @property
+    def limit(self) -> int:
+        """The size of the longest record that is parsed."""
+        return TEXT_FACTOR * self.max_payload
+
+    @property
+    def has_header(self) -> bool:
+        return self.columns is None if self.header is None else self.header
+
+    @property
+    def finds_header(self) -> bool:
+        return self.has_header and self.skip_lines is None
+
+    def resuming_legacy(self, recorded: dict[str, Any]) -> Wanted:
+        """Return the options that continue an import by 0.1.0, with its recorded decisions in place of detection."""
+        if (self.skip_lines, self.decimal, self.date_order, self.json_key) != (None,) * 4:
+            return self
+        return replace(
+            self,
+            legacy=True,
+            format=self.format or recorded["format"],
+            encoding=self.encoding or recorded["encoding"],
+            delimiter=self.delimiter or recorded.get("delimiter"),
+        )

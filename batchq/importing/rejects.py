@@ -42,10 +42,7 @@ class Rejects:
             except OSError as error:
                 raise ConfigError(f"--rejects: {self.path}: {error.strerror}; name another path") from error
         if begun not in (b"", _BEGIN):
-            raise ConfigError(
-                f"--rejects: {self.path} is there and holds something else than rejected rows; move it, or name "
-                "another path"
-            )
+            raise ConfigError(f"--rejects: {self.path} exists and is not a rejects file; move it, or name another path")
         os.unlink(self.path)
 
     def add(self, source: Source, bad: Bad) -> None:
@@ -61,7 +58,9 @@ class Rejects:
             while record:
                 record = record[os.write(self._fd, record) :]
         except OSError as error:
-            raise ConfigError(f"--rejects: {self.path}: {error.strerror}; make room, or name another path") from error
+            raise ConfigError(
+                f"--rejects: {self.path}: {error.strerror}; free some space, or name another path"
+            ) from error
 
     def close(self) -> None:
         """Until the next row."""

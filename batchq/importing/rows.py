@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import codecs
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
 from typing import Any, NamedTuple
 
 from batchq.core.json import orjson
+from batchq.core.text import abridge
 
 #: What is kept of the text of a rejected row.
 RAW_MAX = 64 << 10
+REASON_MAX = 500
 #: A record's text may be so many times longer than what it holds: escapes, doubled quotes, blanks.
 TEXT_FACTOR = 4
 
@@ -51,7 +54,7 @@ class Bad(NamedTuple):
         entry: dict[str, Any] = {"file": file, "line": self.line}
         if self.last > self.line:
             entry["last_line"] = self.last
-        entry["reason"] = self.reason
+        entry["reason"] = abridge(self.reason, REASON_MAX)
         kept = text[:RAW_MAX]
         try:
             # The cut may be in the middle of a character.
@@ -62,6 +65,27 @@ class Bad(NamedTuple):
         if size > len(kept):
             entry["raw_bytes"] = size
         return orjson.dumps(entry, option=orjson.OPT_APPEND_NEWLINE)
+
+
+@dataclass(frozen=True, slots=True)
+class Opened:
+    """The rows of an input, and how they are read."""
+
+    rows: Iterator[Row | Bad]
+    #: What was decided, for the user.
+    notes: list[str]
+    #: The decisions that identify the import. Newer ones are left out at their defaults, so that a plain file keeps
+    #: the idempotency keys that it had in 0.1.0.
+    facts: dict[str, object]
+    names: list[str] = field(default_factory=list)
+    positional: bool = False
+    #: The sheet or array, if the file has several. Each is a separate import.
+    section: str = ""
+
+
+def listed(names: Iterable[str], most: int = 300) -> str:
+    """Join names for a message of bounded length."""
+    return shorten(", ".join(names), most)
 
 
 def shorten(text: str, most: int = 60) -> str:

@@ -1,4 +1,4 @@
-"""Where rows come from: a file, a pipe, stdin. Opened once, never counted before."""
+"""An input file or stream, decompressed and decoded."""
 
 from __future__ import annotations
 
@@ -8,27 +8,24 @@ import os
 import stat
 import sys
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
-from typing import BinaryIO
+from itertools import chain
+from typing import TYPE_CHECKING, BinaryIO, Never
 
 from batchq.core.text import utf8
 from batchq.importing.compression import LOOK, kind_of, unpacked
+from batchq.importing.encoding import detect_encoding, splits_by_bytes, transcoded, without_partial_character
 from batchq.importing.rows import Refused, Unreadable
 
-#: What one read asks for.
-BLOCK = 256 << 10
-#: What is looked at to find format and dialect.
-HEAD = 64 << 10
+if TYPE_CHECKING:
+    from zipfile import ZipFile
 
-_MARKS = (
-    (codecs.BOM_UTF8, "utf-8"),
-    # Before UTF-16: its mark begins with that one's.
-    (codecs.BOM_UTF32_LE, "utf-32"),
-    (codecs.BOM_UTF32_BE, "utf-32"),
-    (codecs.BOM_UTF16_LE, "utf-16"),
-    (codecs.BOM_UTF16_BE, "utf-16"),
-)
+#: The size of one read.
+BLOCK = 256 << 10
+#: The bytes that detection looks at. A stream gets fewer, because nothing is enqueued until they have arrived.
+SAMPLE = 256 << 10
+STREAM_SAMPLE = 64 << 10
 
 
 @dataclass(slots=True)
@@ -49,11 +46,20 @@ class Source:
     written_in: str = "utf-8"
     #: What `head` and `blocks` are in: the same, or UTF-8 where bytes can't be told apart in that.
     encoding: str = "utf-8"
-    #: The first bytes of the text.
+    #: xlsx, parquet, or "" for text.
+    binary_format: str = ""
+    archive: ZipFile | None = None
+    #: The name of the table in a zip archive.
+    member: str = ""
+    #: The start of the text. Its length does not depend on the size of reads, so detection is repeatable.
     head: bytes = b""
+    #: Closed with the source.
+    resources: ExitStack = field(default_factory=ExitStack)
+    _buffer: bytes = b""
     _rest: Iterator[bytes] = field(default_factory=lambda: iter(()))
-    #: Why the input ends in its very head.
+    #: The error that ended the input while the buffer was filled.
     _broken: Unreadable | None = None
+    _digest: str = ""
 
     @property
     def is_stream(self) -> bool:
@@ -71,70 +77,98 @@ class Source:
         return "strict" if self.encoding == self.written_in else "replace"
 
     def begin(self, encoding: str | None) -> None:
-        """Reads the head, which tells compression and encoding. Raises Refused."""
-        raw = self._blocks()
-        first = b""
-        for block in raw:
-            first += block
-            if len(first) >= LOOK:
-                break
-        self.compression = kind_of(first)
-        plain = _chain(first, raw)
-        if self.compression:
-            plain = unpacked(plain, self.compression)
-        begun = b""
+        """Detect the container, the compression and the encoding, and read `head`. Raises Refused."""
+        size = STREAM_SAMPLE if self.is_stream else SAMPLE
+        self._rest = self._raw()
+        magic = self.peek(LOOK)
+        if magic.startswith((b"PK\x03\x04", b"PK\x05\x06", b"PAR1\x15")):
+            self._open_container(magic)
+            if self.binary_format:
+                return
+        else:
+            self.compression = kind_of(magic)
+        self._rest, self._buffer = self._unpacked(self.blocks()), b""
+        start = self.peek(size)
+        if inner := kind_of(start):
+            raise Refused(f"The file is compressed twice ({self.compression or 'zip'} around {inner}). Unpack it once.")
+        if encoding is None and self.is_stream:
+            encoding = detect_encoding(start, [start if len(start) < size else without_partial_character(start)])
+        elif encoding is None:
+            # The first accent may be in the last row, so this reads past the sample.
+            read = self.read
+            encoding = detect_encoding(start, self._unpacked(self._raw()))
+            self.read = read
+        self.written_in = self.encoding = encoding
+        if not splits_by_bytes(encoding):
+            self._rest, self._buffer = transcoded(self.blocks(), encoding), b""
+            self.encoding = "utf-8"
+        if self.encoding == "utf-8" and self.peek(3) == codecs.BOM_UTF8:
+            self._buffer = self._buffer[3:]
+        self.head = self.peek(size)
+
+    def _open_container(self, magic: bytes) -> None:
+        from batchq.importing.archive import only_table, open_archive
+
+        if self.size is None:
+            raise Refused("Cannot read zip, xlsx or Parquet from a stream. Save it to a file and import that.")
+        if magic.startswith(b"PAR1"):
+            self.binary_format = "parquet"
+            return
+        self.archive = self.resources.enter_context(open_archive(self.file, self.size))
+        if "[Content_Types].xml" in self.archive.namelist():
+            self.binary_format = "xlsx"
+        else:
+            self.member = only_table(self.archive).filename
+
+    def peek(self, size: int) -> bytes:
+        """Return the first `size` bytes of the text without consuming them."""
         try:
-            for block in plain:
-                begun += block
-                if len(begun) >= HEAD:
-                    break
+            while len(self._buffer) < size and (block := next(self._rest, None)) is not None:
+                self._buffer += block
         except Unreadable as error:
             self._broken = error
-        if self.compression:
-            # A second time: what is inside may be an archive.
-            inner = kind_of(begun)
-            if inner:
-                raise Refused(f"is {self.compression} around {inner}; unpack it once before")
-        self.written_in, text = _encoding_of(begun, encoding)
-        self.encoding = self.written_in
-        self._rest = plain
-        if not splits_by_bytes(self.encoding):
-            self._rest = _transcoded(_chain(text, plain), self.encoding)
-            text = next(self._rest, b"")
-            while len(text) < HEAD and (more := next(self._rest, b"")):
-                text += more
-            self.encoding = "utf-8"
-            text = text.removeprefix(codecs.BOM_UTF8)
-        self.head = text
+        return self._buffer[:size]
 
     def blocks(self) -> Iterator[bytes]:
-        """The text, from its beginning, without its byte order mark. Raises Unreadable where it can't go on."""
-        if self.head:
-            yield self.head
-        if self._broken is not None:
-            raise self._broken
-        yield from self._rest
+        """Return the text from its start, without a byte order mark. The iterator can raise Unreadable."""
+        return filter(None, chain([self._buffer], self._rest if self._broken is None else failing(self._broken)))
 
-    def _blocks(self) -> Iterator[bytes]:
+    def advance(self, done: int, total: int) -> None:
+        """Record the progress of a reader that does not read the file in order."""
+        self.read = (self.size or 0) * min(done, total) // max(total, 1)
+
+    def _raw(self) -> Iterator[bytes]:
+        place = 0
         while True:
             try:
-                block = self.file.read(BLOCK)
+                block = self.file.read(BLOCK) if self.is_stream else os.pread(self.file.fileno(), BLOCK, place)
             except OSError as error:
-                raise Unreadable(f"can't be read further ({error.strerror})") from error
+                raise Unreadable(f"reading failed ({error.strerror})") from error
             if not block:
                 return
-            self.read += len(block)
+            self.read = place = place + len(block)
+            yield block
+
+    def _unpacked(self, raw: Iterator[bytes]) -> Iterator[bytes]:
+        if self.archive is None:
+            yield from unpacked(raw, self.compression) if self.compression else raw
+            return
+        from batchq.importing.archive import member_blocks
+
+        for count, block in enumerate(member_blocks(self.archive, self.member, BLOCK), 1):
+            self.advance(count * BLOCK, self.archive.getinfo(self.member).file_size)
             yield block
 
     def fingerprint(self) -> dict[str, object]:
-        """What stands for a regular file's content: its size, and a digest of all of it, for a row may have changed
-        anywhere. That takes about a hundredth of the time that the rows will take."""
-        digest = hashlib.sha256()
-        place = 0
-        while block := os.pread(self.file.fileno(), BLOCK, place):
-            digest.update(block)
-            place += len(block)
-        return {"size": self.size, "sha256": digest.hexdigest()}
+        """Identify the content of a regular file. All of it is hashed, because any row may have changed."""
+        if not self._digest:
+            digest = hashlib.sha256()
+            place = 0
+            while block := os.pread(self.file.fileno(), BLOCK, place):
+                digest.update(block)
+                place += len(block)
+            self._digest = digest.hexdigest()
+        return {"size": self.size, "sha256": self._digest}
 
     def change(self) -> str:
         """How a regular file has changed since it was opened; "" where it has not."""
@@ -146,8 +180,8 @@ class Source:
         return "it was written to" if now.st_mtime_ns != self._changed_ns else ""
 
     def close(self) -> None:
-        with suppress(OSError):
-            self.file.close()
+        with suppress(OSError), self.file:
+            self.resources.close()
 
 
 def open_source(path: str) -> Source:
@@ -178,11 +212,11 @@ def look_at(path: str) -> None:
     try:
         mode = os.stat(path).st_mode
     except (OSError, ValueError) as error:
-        raise Refused(_os_words(error) if isinstance(error, OSError) else "is no path") from error
+        raise Refused(_os_words(error) if isinstance(error, OSError) else "is not a valid path") from error
     if stat.S_ISDIR(mode):
         raise Refused("is a directory; name the files in it")
     if stat.S_ISSOCK(mode):
-        raise Refused("is a socket; pipe what it says into batchq import -")
+        raise Refused("is a socket; pipe its output into batchq import -")
     if not os.access(path, os.R_OK):
         raise Refused("can't be read by this user (Permission denied)")
 
@@ -191,62 +225,7 @@ def _os_words(error: OSError) -> str:
     return f"can't be opened ({error.strerror})"
 
 
-def check_encoding(name: str) -> str:
-    """The codec's own name. Raises Refused for one that is not known, or no text."""
-    try:
-        known = codecs.lookup(name)
-        "a".encode(name, "ignore")
-    except (LookupError, ValueError, TypeError):
-        raise Refused(f"{name!r:.40} is no encoding; write utf-8, utf-16, cp1252, latin-1 or another name") from None
-    return "utf-8" if known.name == "utf-8-sig" else known.name
-
-
-def splits_by_bytes(encoding: str) -> bool:
-    """Line ends and ASCII are single bytes of their own in it, and those bytes are never part of another character: in
-    Shift JIS and its like a backslash or a bracket may be."""
-    probe = 'a\n\r,"[{'
-    if probe.encode(encoding) != probe.encode("ascii"):
-        return False
-    return min("é表丂許가갂".encode(encoding, "ignore"), default=0x80) >= 0x80
-
-
-def _encoding_of(begun: bytes, asked: str | None) -> tuple[str, bytes]:
-    """The encoding and the text without its mark. A mark decides where nobody says otherwise."""
-    for mark, name in _MARKS:
-        if begun.startswith(mark) and (asked is None or asked == name):
-            # The codecs of UTF-16 and UTF-32 read their mark themselves.
-            return name, begun[len(mark) :] if name == "utf-8" else begun
-    if asked is None and b"\0" in begun[:64] and begun[:64].count(0) * 3 > len(begun[:64]):
-        raise Refused("looks like UTF-16 without a byte order mark, or is no text; give --encoding")
-    return asked or "utf-8", begun
-
-
-#: What stands in a transcoded text for a character that is none: a byte that is no UTF-8, so that its row is rejected.
-DAMAGED = b"\xff"
-
-
-def _damaged(error: UnicodeError) -> tuple[str | bytes, int]:
-    """To a decoder a lone surrogate, to the encoder behind it DAMAGED."""
-    assert isinstance(error, UnicodeDecodeError | UnicodeEncodeError)
-    return ("\udcff" if isinstance(error, UnicodeDecodeError) else DAMAGED), error.end
-
-
-codecs.register_error("batchq.damaged", _damaged)
-
-
-def _transcoded(blocks: Iterator[bytes], encoding: str) -> Iterator[bytes]:
-    """The same text in UTF-8, but for characters that are none, see DAMAGED."""
-    try:
-        decoder = codecs.getincrementaldecoder(encoding)("batchq.damaged")
-        for block in blocks:
-            yield decoder.decode(block).encode("utf-8", "batchq.damaged")
-        yield decoder.decode(b"", final=True).encode("utf-8", "batchq.damaged")
-    except UnicodeError as error:
-        reason = getattr(error, "reason", str(error))
-        raise Unreadable(f"is no valid {encoding} from here on ({reason}); give its --encoding") from error
-
-
-def _chain(first: bytes, rest: Iterator[bytes]) -> Iterator[bytes]:
-    if first:
-        yield first
-    yield from rest
+def failing(error: Unreadable) -> Iterator[Never]:
+    """Return an iterator that raises `error`."""
+    yield from ()
+    raise error

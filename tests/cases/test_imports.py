@@ -47,7 +47,7 @@ def test_an_archive_is_read_whole_or_said_to_be_damaged(spool: Place, kind: str)
     assert [job.kwargs["n"] for job in found] == [n % 2000 for n in range(len(found))]
     if code:
         assert done["end"] == "unreadable"
-        assert any(word in done["err"] for word in ("cut off", "damaged", "stands behind the end")), done["err"]
+        assert any(word in done["err"] for word in ("cut off", "damaged", "unexpected bytes")), done["err"]
 
 
 def test_nothing_in_it_is_no_failure_and_nothing_usable_is_one(spool: Place) -> None:

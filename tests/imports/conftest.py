@@ -1,22 +1,27 @@
-"""Imports as people start them: each call is a process, on the spool and on every Redis flavour."""
+"""Fixtures for imports. Commands run in this process unless they need stdin, signals or an app."""
 
 from __future__ import annotations
 
+import io
 import os
 import shutil
 import subprocess
 import sys
 from collections.abc import Callable, Iterator
+from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
+from unittest.mock import patch
 
 import pytest
 
 from batchq.cli import main
+from batchq.cli.import_.part import Part
 from batchq.core.config import load
 from batchq.core.store import Store
-from batchq.importing.formats import Wanted, open_rows
+from batchq.importing.formats import open_rows
+from batchq.importing.options import Wanted
 from batchq.importing.rows import Bad, Row
 from batchq.importing.source import open_source
 from batchq.job import Job
@@ -48,6 +53,12 @@ class Place:
 
     def run(self, *args: str, stdin: bytes = b"", **env: str) -> Ran:
         """Calls `batchq ARGS...` in the folder."""
+        if {"-", "/dev/stdin", "--app", "start"}.isdisjoint(args):
+            out, err = (io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True) for _ in range(2))
+            environ = patch.dict(os.environ, self.env(**env), clear=True)
+            with environ, chdir(self.folder), redirect_stdout(out), redirect_stderr(err):
+                code = main(args)
+            return Ran(code, out.buffer.getvalue().decode(), err.buffer.getvalue().decode())
         done = subprocess.run(
             self.command(*args),
             input=stdin,
@@ -109,20 +120,24 @@ def _place(kind: str, folder: Path, prefix: str, servers: Servers) -> Iterator[P
     store.close()
 
 
-@pytest.fixture
-def inside(spool: Place, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]) -> Callable[..., Ran]:
-    """Calls `batchq ARGS...` on the spool in this process, which is quicker: for what ends before it begins."""
-    for name in [name for name in os.environ if name.startswith("BATCHQ_")]:
-        monkeypatch.delenv(name)
-    monkeypatch.chdir(spool.folder)
-    monkeypatch.setenv("BATCHQ_URL", spool.url)
+@contextmanager
+def on(event: str, action: Callable[[], object], *, once: bool = True) -> Iterator[None]:
+    """Run `action` inside an import, after it reports `event`: moved (a chunk is enqueued), full or waiting."""
+    original, calls = getattr(Part, event), []
 
-    def call(*args: str) -> Ran:
-        capfd.readouterr()
-        code = main(args)
-        return Ran(code, *capfd.readouterr())
+    def hook(*args: Any) -> None:
+        original(*args)
+        if not (once and calls):
+            calls.append(args)
+            action()
 
-    return call
+    with patch.object(Part, event, hook):
+        yield
+    assert calls, f"the import never reported {event}"
+
+
+def interrupt() -> None:
+    raise KeyboardInterrupt
 
 
 @dataclass(frozen=True, slots=True)
@@ -135,7 +150,7 @@ class Reader:
         (self.folder / name).write_bytes(data)
         source = open_source(str(self.folder / name))
         try:
-            return list(open_rows(source, Wanted(**wanted), None).rows)
+            return list(open_rows(source, Wanted(**wanted)).rows)
         finally:
             source.close()
 

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import json
 import stat
-from collections.abc import Callable
 
 import pytest
 
 from batchq.lifecycle import State
-from tests.cli.conftest import Ran
 
 from .conftest import Place
 
@@ -60,11 +58,11 @@ def check(place: Place, name: str) -> None:
         assert stat.S_IMODE(rejects.stat().st_mode) == 0o600
 
 
-def test_a_header_that_can_not_be_used_is_refused_before_the_first_row(place: Place) -> None:
+def test_a_header_that_can_not_be_used_is_refused_before_the_first_row(spool: Place) -> None:
     """Same, blank and nearly same names, a reserved one twice: exit 2, all of them named, nothing in the store."""
-    done = place.run("import", place.take("dup_header.csv"), "--job", "echo")
+    done = spool.run("import", spool.take("dup_header.csv"), "--job", "echo")
     done.refused(2, "column 7 has no name", "'queue' (column 2)", "'n' (column 3)", "' note' (column 6)")
-    assert place.store.queues() == []
+    assert spool.store.queues() == []
 
 
 def test_big_integers_arrive_as_they_are(place: Place) -> None:
@@ -75,7 +73,7 @@ def test_big_integers_arrive_as_they_are(place: Place) -> None:
     assert all(type(value) is int for value in values)
 
 
-def test_cells_are_exact_from_files_and_pipes(place: Place) -> None:
+def test_cells_are_exact_from_files_and_pipes(spool: Place) -> None:
     """Line ends inside quotes, blanks, doubled quotes and a mark in the middle come through byte by byte."""
     notes = [
         "two\nlines with LF",
@@ -85,16 +83,16 @@ def test_cells_are_exact_from_files_and_pipes(place: Place) -> None:
         "",
         "last row has no newline",
     ]
-    name = place.take("multiline_crlf.csv")
-    data = (place.folder / name).read_bytes()
-    place.imported(name, "--job", "echo")
-    place.imported("-", "--job", "echo", "--format", "csv", "-q", "piped", stdin=data)
+    name = spool.take("multiline_crlf.csv")
+    data = (spool.folder / name).read_bytes()
+    spool.imported(name, "--job", "echo")
+    spool.imported("-", "--job", "echo", "--format", "csv", "-q", "piped", stdin=data)
     for queue in ("default", "piped"):
-        jobs = place.jobs(queue)
+        jobs = spool.jobs(queue)
         assert [job.kwargs["note"] for job in jobs] == notes
         assert [job.kwargs["n"] for job in jobs] == ["1", "2", "3", "4", "5", "6"]
-    place.imported(place.take("bom.csv"), "--job", "echo", "-q", "bom")
-    assert [job.kwargs for job in place.jobs("bom")][1] == {
+    spool.imported(spool.take("bom.csv"), "--job", "echo", "-q", "bom")
+    assert [job.kwargs for job in spool.jobs("bom")][1] == {
         "handler": "echo",
         "queue": "trial",
         "n": "2",
@@ -115,9 +113,9 @@ def test_cells_are_exact_from_files_and_pipes(place: Place) -> None:
         ("blank", b" \n\t\n"),
     ],
 )
-def test_nothing_in_it_is_no_failure(inside: Callable[..., Ran], spool: Place, name: str, data: bytes) -> None:
+def test_nothing_in_it_is_no_failure(spool: Place, name: str, data: bytes) -> None:
     """Exit 0 and a visible `0 jobs`, from a file and from a pipe."""
-    done = inside("import", spool.write(name, data), "--job", "echo", "--dry-run").ended(0)
+    done = spool.run("import", spool.write(name, data), "--job", "echo", "--dry-run").ended(0)
     assert "0 jobs would be enqueued" in done.out
     if name == "mark.csv":
         assert spool.run("import", "-", "--job", "echo", stdin=data).ended(0).out.startswith("stdin: 0 jobs enqueued")

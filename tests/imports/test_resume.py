@@ -3,13 +3,9 @@
 from __future__ import annotations
 
 import json
-import os
-import random
 import signal
 import subprocess
 import sys
-import time
-from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -20,132 +16,88 @@ from batchq.importing.build import Placed
 from batchq.importing.rows import Bad, Row
 from batchq.importing.run import Counts, Stopped, run
 from batchq.job import NewJob, new_id, pack_row
-from tests.process.conftest import STORES, url_of
-from tests.process.rig import Rig, opened, until
-from tests.servers import Servers
+from batchq.lifecycle import State
+from tests.compat.deployment import RELEASE, Deployment, has_commit
+from tests.servers import Server, flavours
 
-from .conftest import Place
+from .conftest import Place, on
 
-APP = """
-_rows = os.open("rows", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+#: Runs the command line and kills it at the Nth of the points before and after each write of a chunk or of the state.
+KILLED = """
+import itertools, os, sys
+from batchq.cli import main
+from batchq.importing import lane
+from batchq.importing.run import Sender
 
+lane.WRITE_S = float("inf")
+points = itertools.count()
 
-@app.job(queue="rows")
-def load(n: str, text: str):
-    os.write(_rows, f"{n}\\n".encode())
+def point():
+    if next(points) == int(sys.argv[1]):
+        os.kill(os.getpid(), 9)
+
+def between_points(function):
+    return lambda *args, **kwargs: (point(), function(*args, **kwargs), point())[1]
+
+Sender.send, os.rename = between_points(Sender.send), between_points(os.rename)
+main(sys.argv[2:])
 """
 
 
-def start(rig: Rig, *args: str) -> subprocess.Popen[bytes]:
-    return subprocess.Popen(
-        [sys.executable, "-m", "batchq", "import", *args],
-        cwd=rig.folder,
-        env=rig.env(),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-    )
+def numbered(place, count):
+    return place.write("rows.csv", "n\n" + "".join(f"{n}\n" for n in range(count))), "--job", "echo"
 
 
-def write_rows(path: Path, rows: range) -> None:
-    with open(path, "w", newline="") as file:
-        file.write("n,text\n")
-        file.writelines(f'{n},"some, text"\n' for n in rows)
+def numbers(place):
+    return [int(job.kwargs["n"]) for job in place.jobs()]
 
 
-def enqueued(rig: Rig) -> int:
-    return rig.store.stats("rows").totals["enqueued"]
+@pytest.mark.extended
+@pytest.mark.parametrize("points", [(1, 2, 3, 6), pytest.param(range(40), marks=pytest.mark.slow)])
+def test_killed_import_enqueues_each_row_once(place, points):
+    """The jobs are removed after each kill, so only the idempotency keys can prevent duplicates."""
+    count = 240 * (points[-1] + 4)
+    args, seen = numbered(place, count), []
+    for point in points:
+        command = [sys.executable, "-c", KILLED, str(point), "import", *args]
+        assert subprocess.run(command, cwd=place.folder, env=place.env()).returncode == -signal.SIGKILL
+        seen += numbers(place)
+        if ids := [job.id for job in place.jobs()]:
+            assert place.store.purge("default", State.PENDING, ids) == len(ids)
+    done = place.imported(*args)
+    assert 0 < done["earlier"] < done["rows"] == count
+    assert seen + numbers(place) == list(range(count))
 
 
-def kill_and_go_on(rig: Rig, count: int, kills: int, seed: int) -> None:
-    """Imports files of so many rows while a pool works them off, until so many imports were killed at a random moment.
-    Demands that each row ran once."""
-    rng = random.Random(seed)
-    rig.app(APP)
-    rig.start("-q", "rows", n=2, queue="rows")
-    hit = files = 0
-    while hit < kills:
-        # An import that is quicker than its kill is over: there is another file then.
-        assert files < 3 * kills, f"only {hit} were hit"
-        name = f"rows{files}.csv"
-        write_rows(rig.folder / name, range(files * count, (files + 1) * count))
-        hit += import_with_kills(rig, name, count, kills - hit, rng)
-        files += 1
-    rows = files * count
-    rig.until(lambda: rig.store.stats("rows").totals["completed"] >= rows, "every row ran", 120)
-    ran = Counter((rig.folder / "rows").read_text().split())
-    assert len(ran) == rows
-    assert set(ran.values()) == {1}
-    assert enqueued(rig) == rows
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+def test_signal_reports_true_counts_and_how_to_resume(place, number):
+    args = numbered(place, 1000)
+    with on("moved", lambda: signal.raise_signal(number)):
+        first = place.imported(*args)
+    assert (first["code"], first["end"], first["enqueued"]) == (130, "interrupted", 480)
+    assert "run the same command to resume" in first["err"]
+    assert place.imported(*args)["earlier"] == 480
+    assert numbers(place) == list(range(1000))
 
 
-def import_with_kills(rig: Rig, name: str, count: int, kills: int, rng: random.Random) -> int:
-    """Imports one file, with so many kills where it is not in before. Answers how many hit."""
-    command = (name, "--job", "load", "-q", "rows", "--json")
-    hit, end = 0, enqueued(rig) + count
-    while hit < kills and (left := end - enqueued(rig)):
-        # Half of them while python starts, reads what is in already and sends the first chunk; half at a later chunk,
-        # so that there is something left for the last.
-        step = 2 * left // (kills - hit)
-        target = end - left + rng.randrange(1, max(2, step)) if rng.random() < 0.5 else 0
-        moment = time.monotonic() + rng.uniform(0.1, 0.5)
-        process = start(rig, *command)
-        while process.poll() is None:
-            if enqueued(rig) >= target if target else time.monotonic() >= moment:
-                process.kill()
-        process.communicate(timeout=30)
-        hit += process.returncode == -signal.SIGKILL
-    process = start(rig, *command)
-    out, err = process.communicate(timeout=120)
-    assert process.returncode == 0, err
-    summary = json.loads(out.splitlines()[-1])
-    assert summary["rows"] == count == summary["enqueued"] + summary["earlier"]
-    assert enqueued(rig) == end
-    return hit
-
-
-@pytest.mark.parametrize("kind", STORES)
-def test_kill_9_at_any_moment(kind: str, tmp_path: Path, prefix: str, servers: Servers) -> None:
-    """Eight kills of one import while its first rows are worked off already: every row runs, none twice."""
-    with opened(tmp_path, kind, url_of(kind, tmp_path, servers), prefix) as rig:
-        kill_and_go_on(rig, 20_000, kills=8, seed=7)
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("kind", STORES)
-def test_kill_9_again_and_again(kind: str, tmp_path: Path, prefix: str, servers: Servers) -> None:
-    """The long run: fifty kills, 200,000 rows."""
-    with opened(tmp_path, kind, url_of(kind, tmp_path, servers), prefix) as rig:
-        kill_and_go_on(rig, 200_000, kills=50, seed=11)
-
-
-def test_ctrl_c_says_how_to_go_on(place: Place) -> None:
-    """Exit 130 with true sums; the same command then does the rest."""
-    for number in (signal.SIGINT, signal.SIGTERM)[: 2 if place.url.startswith("spool:") else 1]:
-        queue = f"q{number}"
-        name = place.write(f"{queue}.csv", "n\n" + "".join(f"{n}\n" for n in range(20_000)))
-        args = ("import", name, "--job", "echo", "-q", queue, "--json")
-        process = subprocess.Popen(
-            place.command(*args),
-            cwd=place.folder,
-            env=place.env(),
-            stdout=subprocess.PIPE,
-            stderr=subprocess.PIPE,
-        )
-        until(lambda: place.store.stats(queue).totals["enqueued"], "the first chunk is in")  # noqa: B023
-        process.send_signal(number)
-        out, err = process.communicate(timeout=30)
-        assert process.returncode == 130, err
-        assert b"the same command goes on where it ended" in err
-        assert b"Traceback" not in err
-        first = json.loads(out.splitlines()[-1])
-        assert first["end"] == "interrupted"
-        # One chunk may be in whose answer was not heard.
-        assert 0 <= place.store.stats(queue).totals["enqueued"] - first["enqueued"] <= 480
-        rest = place.imported(*args[1:-1])
-        assert rest["earlier"] + rest["enqueued"] == 20_000
-        assert rest["earlier"] - first["enqueued"] in (0, 480)
-        assert [int(job.kwargs["n"]) for job in place.jobs(queue)] == list(range(20_000))
+@pytest.mark.extended
+@pytest.mark.skipif(not has_commit(RELEASE), reason=f"needs git and a history that contains commit {RELEASE}")
+def test_import_interrupted_in_the_release_resumes_with_its_rules(spool):
+    """Today's rules accept other rows of the first chunk, which would shift every chunk boundary."""
+    deployment = Deployment(spool.folder)
+    deployment.install_commit(RELEASE)
+    rows = b"".join(b"%d,x\n" % n for n in range(1000))
+    spool.write("messy.csv", b"n,s\n3.0,x\n4,Zo\xeb\n,\n" + rows)
+    spool.write("clean.csv", b"n,s\n" + rows)
+    for name in ("messy", "clean"):
+        args = (f"{name}.csv", "--job", "echo", "--types", "n:int", "-q", name)
+        command = [sys.executable, "-c", KILLED, "3", "import", *args]
+        subprocess.run(command, cwd=spool.folder, env=spool.env(PYTHONPATH=str(deployment.site)))
+        # A clean file keeps its idempotency keys, so it resumes even without the state file.
+        state = ("--state-dir", "new") if name == "clean" else ()
+        assert [spool.imported(*args, *state)["earlier"] for _ in range(2)] == [480, 1000]
+        assert [job.kwargs["n"] for job in spool.jobs(name)] == list(range(1000))
+    assert spool.imported("messy.csv", "--job", "echo", "--types", "n:int", "--restart")["enqueued"] == 1002
 
 
 class Unheard:
@@ -213,11 +165,11 @@ def test_a_changed_file_is_refused(place: Place) -> None:
 
 def test_a_change_anywhere_in_a_file_is_seen(spool: Place) -> None:
     """Also in the middle of a large one, whose size and both ends are what they were."""
-    header, rows = "n\n", [f"{n:015d}\n" for n in range(20_000)]
+    header, rows = "n\n", [f"{n:<300}\n" for n in range(2000)]
     path = spool.folder / "large.csv"
 
     def write(changed: str) -> None:
-        path.write_text(header + "".join(rows[:10_000]) + changed + "".join(rows[10_000:]))
+        path.write_text(header + "".join(rows[:1000]) + changed + "".join(rows[1000:]))
 
     write("x" * 15 + "\n")
     args = ("large.csv", "--job", "echo", "--types", "n:int", "--strict")
@@ -226,7 +178,7 @@ def test_a_change_anywhere_in_a_file_is_seen(spool: Place) -> None:
     spool.run("import", *args).refused(2, "interrupted", "the file has changed", "--restart")
     assert spool.imported(*args, "--restart")["end"] == "done"
     write("8" * 15 + "\n")
-    assert spool.imported(*args)["enqueued"] == 20_001
+    assert spool.imported(*args)["enqueued"] == 2001
 
 
 def test_changed_options_are_refused(spool: Place) -> None:
@@ -243,8 +195,6 @@ def test_a_second_run_adds_nothing_and_says_so(place: Place) -> None:
     name = place.write("rows.csv", "n\n" + "1\n" * 700)
     assert place.imported(name, "--job", "echo")["enqueued"] == 700
     ids = [job.id for job in place.jobs()]
-    from batchq.lifecycle import State
-
     assert place.store.purge("default", State.PENDING, ids) == 700
     done = place.imported(name, "--job", "echo")
     assert (done["enqueued"], done["earlier"], done["code"]) == (0, 700, 0)
@@ -272,18 +222,11 @@ def test_a_name_lets_the_file_move(spool: Place) -> None:
 
 
 def test_two_importers_of_one_file(spool: Place) -> None:
-    """The second is refused while the first is at it; a killed one holds nothing."""
-    name = spool.write("rows.csv", "n\n" + "1\n" * 60_000)
-    command = spool.command("import", name, "--job", "echo")
-    first = subprocess.Popen(command, cwd=spool.folder, env=spool.env(), stdout=subprocess.DEVNULL)
-    until(lambda: spool.store.queues(), "the first chunk is in")
-    os.kill(first.pid, signal.SIGSTOP)
-    spool.run("import", name, "--job", "echo").refused(2, "another process")
-    first.kill()
-    first.wait()
-    done = spool.imported(name, "--job", "echo")
-    assert done["rows"] == 60_000
-    assert spool.store.stats("default").totals["enqueued"] == 60_000
+    args, second = numbered(spool, 500), []
+    with on("moved", lambda: second.append(spool.run("import", *args))):
+        spool.imported(*args)
+    second[0].refused(2, "another process")
+    assert numbers(spool) == list(range(500))
 
 
 def test_marks_that_may_be_forgotten_are_not_trusted(spool: Place) -> None:
@@ -314,47 +257,20 @@ def test_a_place_that_can_not_be_written_is_said(spool: Place) -> None:
     assert spool.store.queues() == []
 
 
-def test_a_store_that_is_away_is_waited_for(tmp_path: Path, prefix: str) -> None:
-    """It comes back within --patience: nothing is lost; it does not: exit 4, and the same command goes on."""
-    from tests.servers import Server, flavours
-
+@pytest.mark.extended
+def test_store_outage_ends_or_pauses_the_import(spool):
     server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
+    args = (*numbered(spool, 1500), "--url", server.url)
     try:
-        _away(server, tmp_path, prefix)
+        with on("moved", server.kill):
+            first = spool.imported(*args, "--patience", "0s")
+        assert (first["code"], first["end"]) == (4, "failed")
+        assert "run the same command to resume" in first["err"]
+        server.start()
+        with on("moved", server.kill), on("waiting", server.start):
+            done = spool.imported(*args, "--patience", "1h")
+        assert (done["code"], done["earlier"], done["enqueued"]) == (0, 480, 1020)
+        with App(url=server.url, prefix=spool.prefix, fallback=False) as app:
+            assert [int(job.kwargs["n"]) for job in app.jobs()] == list(range(1500))
     finally:
         server.stop()
-
-
-def _away(server: object, folder: Path, prefix: str) -> None:
-    from tests.servers import Server
-
-    assert isinstance(server, Server)
-    with opened(folder, "valkey", server.url, prefix) as rig:
-        write_rows(folder / "rows.csv", range(60_000))
-        command = ("rows.csv", "--job", "load", "-q", "rows", "--json")
-
-        def until_in(rows: int, process: subprocess.Popen[bytes]) -> None:
-            def enough() -> bool:
-                assert process.poll() is None, process.communicate()
-                return rig.store.stats("rows").totals["enqueued"] >= rows
-
-            until(enough, f"{rows} rows are in")
-
-        process = start(rig, *command, "--patience", "0s")
-        until_in(1, process)
-        server.kill()
-        out, err = process.communicate(timeout=30)
-        assert process.returncode == 4, err
-        assert b"goes on where it ended" in err
-        assert json.loads(out.splitlines()[-1])["end"] == "failed"
-        server.start()
-        before = rig.store.stats("rows").totals["enqueued"]
-        process = start(rig, *command, "--patience", "20s")
-        until_in(before + 1, process)
-        server.kill()
-        server.start()
-        out, err = process.communicate(timeout=60)
-        assert process.returncode == 0, err
-        summary = json.loads(out.splitlines()[-1])
-        assert summary["rows"] == 60_000
-        assert rig.store.stats("rows").totals["enqueued"] == 60_000

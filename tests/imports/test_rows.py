@@ -6,18 +6,15 @@ import json
 import os
 import re
 import subprocess
-from collections.abc import Callable
 from typing import Any
 
 import pytest
 
-from batchq.cli.import_.progress import LINE_S, Lines
+from batchq.cli.import_.progress import Lines
 from batchq.importing.run import Counts
 from batchq.job import NewJob, pack_row
 from batchq.lifecycle import State
 from batchq.tally import NewBatch
-from tests.cli.conftest import Ran
-from tests.process.rig import let_pass
 
 from .conftest import Place
 
@@ -59,13 +56,14 @@ def test_every_row_is_accounted_for(place: Place) -> None:
 def test_terms_of_the_jobs(spool: Place) -> None:
     """--priority, --max-attempts, --in and --queue are every row's."""
     name = spool.write("rows.ndjson", '{"n":1}\n{"n":2}\n')
+    before = spool.store.now_ms()
     spool.imported(name, "--job", "echo", "--priority", "7", "--max-attempts", "3", "-q", "mail", "--in", "1h")
     jobs = spool.jobs("mail", State.DELAYED)
     assert [(job.job, job.priority, job.max_attempts, job.kwargs) for job in jobs] == [
         ("echo", 7, 3, {"n": 1}),
         ("echo", 7, 3, {"n": 2}),
     ]
-    assert 3_590_000 < jobs[0].since_ms - spool.store.now_ms() <= 3_600_000
+    assert before <= jobs[0].since_ms - 3_600_000 <= spool.store.now_ms() + 1
 
 
 def test_strict_stops_at_the_first(place: Place) -> None:
@@ -121,7 +119,7 @@ def test_a_rejected_row_can_be_read_whatever_it_was_written_in(spool: Place, enc
 def test_a_rejected_row_that_is_no_text_keeps_its_bytes(spool: Place) -> None:
     """Of a text that had to be transcoded these are not at hand. A cut costs no more than the character it is in."""
     long = "é" * 40_000
-    spool.write("bytes.csv", b"a,b\n1,\xe9\n")
+    spool.write("bytes.csv", b"a,b\n1,\xff\n")
     spool.write("wide.csv", "a,b\n1,é".encode("utf-16") + b"\x00\xd8")
     spool.write("long.csv", f"a,b\n{long}\n")
     found = []
@@ -130,7 +128,7 @@ def test_a_rejected_row_that_is_no_text_keeps_its_bytes(spool: Place) -> None:
         [line] = (spool.folder / f"{name}.rejects.ndjson").read_bytes().splitlines()
         found.append({key: value for key, value in json.loads(line).items() if key.startswith("raw")})
     assert found == [
-        {"raw": "1,\xe9", "raw_is": "latin-1"},
+        {"raw": "1,\xff", "raw_is": "latin-1"},
         {"raw": "1,é\ufffd"},
         {"raw": long[: 32 << 10], "raw_bytes": 80_000},
     ]
@@ -140,7 +138,7 @@ def test_nobody_s_file_is_overwritten(spool: Place) -> None:
     """A rejects path that holds something else is refused; a link is not followed."""
     name = spool.write("rows.csv", "a\n1\n1,2\n")
     spool.write("mine.txt", "mine\n")
-    spool.run("import", name, "--job", "echo", "--rejects", "mine.txt").refused(2, "holds something else")
+    spool.run("import", name, "--job", "echo", "--rejects", "mine.txt").refused(2, "not a rejects file")
     (spool.folder / "rows.csv.rejects.ndjson").symlink_to("mine.txt")
     spool.run("import", name, "--job", "echo").refused(2, "--rejects")
     assert (spool.folder / "mine.txt").read_text() == "mine\n"
@@ -161,6 +159,7 @@ def test_several_files(spool: Place) -> None:
     assert [(one["file"], one["line"]) for one in kept] == [(name, 3) for name in names]
 
 
+@pytest.mark.extended
 def test_a_reader_that_leaves_does_not_end_the_import(spool: Place) -> None:
     """`batchq import ... | head`: the rows are in, and the exit code says how that went."""
     name = spool.write("rows.csv", "a\n1\n1,2\n")
@@ -194,24 +193,22 @@ def test_a_reader_that_leaves_does_not_end_the_import(spool: Place) -> None:
         (("--job", "x", "--id", "z"), "no column 'z'"),
         (("--job", "x", "--types", "z:int"), "no column 'z'"),
         (("--job", "x", "--types", "handler"), "--app"),
-        (("--job", "x", "--encoding", "klingon"), "no encoding"),
+        (("--job", "x", "--encoding", "klingon"), "Unknown encoding"),
         (("--job", "x", "--delimiter", "ab"), "one ASCII character"),
         (("--job", "x", "--columns", "a"), None),
         (("--job", "x", "--columns", "a,b", "--header"), "2 names for 1 columns"),
-        (("--job", "x", "--format", "ndjson", "--types", "n:int"), "of use with CSV only"),
+        (("--job", "x", "--format", "ndjson", "--types", "n:int"), "does not apply to ndjson"),
         (("--job", "x", "--no-header", "--kwargs"), "no names"),
-        (("--job", "x", "--envelope"), "write envelopes as NDJSON"),
+        (("--job", "x", "--envelope"), "requires JSON"),
         (("--job", "x", "--dry-run", "--wait"), "--wait"),
         (("--job", "x", "--in", "20000d"), "2039"),
         (("--job", "x", "--in", "5000d"), "2039"),
     ],
 )
-def test_wrong_options_are_refused_before_the_first_row(
-    inside: Callable[..., Ran], spool: Place, args: tuple[str, ...], said: str | None
-) -> None:
+def test_wrong_options_are_refused_before_the_first_row(spool: Place, args: tuple[str, ...], said: str | None) -> None:
     """One line, exit 2, nothing in the store."""
     name = spool.write("rows.csv", "n\n1\n")
-    done = inside("import", name, *args)
+    done = spool.run("import", name, *args)
     if said is None:
         done.ended(0)
     else:
@@ -219,6 +216,7 @@ def test_wrong_options_are_refused_before_the_first_row(
         assert spool.store.queues() == []
 
 
+@pytest.mark.extended
 def test_types_by_the_handler(spool: Place) -> None:
     """Annotations say what cells are, the handler where they go, and its signature which columns it takes."""
     spool.write("tasks.py", APP)
@@ -260,10 +258,10 @@ def test_envelopes_say_what_they_are(place: Place) -> None:
         "rows.ndjson",
         lines(
             {"job": "a", "args": [1], "kwargs": {"x": 2}, "id": "one", "queue": "mail", "priority": 5},
-            {"job": "b", "delay": 0.5, "max_attempts": 2},
+            {"job": "b", "delay": 3600.5, "max_attempts": 2},
             {"kwargs": {"y": 3}},
             {"job": "c", "at": "2035-01-01T00:00:00+01:00"},
-            {"v": 1, "job": "d", "delay_ms": 60000, "max": 4, "given": False},
+            {"v": 1, "job": "d", "delay_ms": 3_600_000, "max": 4, "given": False},
             {"job": "e", "kwarg": {}},
             {"job": "f", "at": "2035-01-01T00:00:00"},
             {"job": "g", "delay": 1, "at": 5},
@@ -296,12 +294,13 @@ def test_an_object_with_a_job_in_it_is_no_envelope_by_itself(spool: Place) -> No
     assert (job.job, job.kwargs) == ("hire", {"job": "clerk", "args": [1]})
 
 
+@pytest.mark.extended
 def test_export_is_what_import_takes(place: Place) -> None:
     """The dead go out with their errors and come in again: known under their ids, new with --new-ids."""
     place.write("tasks.py", APP)
     rows = lines(*({"n": n, "paid": True, "price": 1.0, "tags": [], "note": "é"} for n in (13, 1, 13)))
-    place.imported(place.write("rows.ndjson", rows), "--job", "load", "--app", "tasks:app", "--max-attempts", "1")
-    place.run("start", "-n", "1", "tasks:app", "--burst", BATCHQ_FALLBACK="false").ended(0)
+    place.imported(place.write("rows.ndjson", rows), "--job", "load", "-q", "typed", "--max-attempts", "1")
+    assert place.run("start", "-n", "1", "tasks:app", "--burst", BATCHQ_FALLBACK="false").code == 0
     out = place.run("export", "--state", "dead", "-q", "typed").ended(0, "2 jobs").out
     exported = [json.loads(line) for line in out.splitlines()]
     assert [(one["state"], one["job"], one["error"], one["kwargs"]["n"]) for one in exported] == [
@@ -318,7 +317,7 @@ def test_export_is_what_import_takes(place: Place) -> None:
         (one["job"], one["kwargs"], 1) for one in exported
     ]
     listed = place.run("jobs", "--json", "--state", "dead", "-q", "typed").ended(0).out
-    done = place.imported("-", "--envelope", "--new-ids", "--format", "ndjson", stdin=listed.encode())
+    done = place.imported(place.write("listed", listed), "--envelope", "--new-ids")
     assert done["enqueued"] == 2
     assert place.run("export", "-s", "pending", "--limit", "1").ended(0).out.count("\n") == 1
 
@@ -329,7 +328,7 @@ def test_a_job_s_own_terms_come_with_it(place: Place) -> None:
     row = pack_row("load", [1], max_attempts=2, timeout_ms=7000, keep_ms=60_000)
     place.store.enqueue("default", [NewJob("a", row, given=True, batch="b")])
     out = place.run("export", "--state", "pending").ended(0).out
-    place.imported("-", "--envelope", "--new-ids", "--format", "ndjson", stdin=out.encode())
+    place.imported(place.write("out.json", out), "--envelope", "--new-ids")
     old, new = place.jobs()
     assert (new.max_attempts, new.timeout_ms, new.keep_ms) == (2, 7000, 60_000)
     assert (old.batch, new.batch) == ("b", "")
@@ -338,6 +337,7 @@ def test_a_job_s_own_terms_come_with_it(place: Place) -> None:
 # -- the second stage ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.extended
 def test_wait_sees_the_last_row_settled(place: Place) -> None:
     """It ends when nothing stands in the queue; a job that died makes the exit code 1, and what is counted is said."""
     place.write("tasks.py", APP)
@@ -351,7 +351,7 @@ def test_wait_sees_the_last_row_settled(place: Place) -> None:
         stderr=subprocess.DEVNULL,
     )
     try:
-        done = place.run("import", name, "--job", "load", "--app", "tasks:app", "--wait", "--json")
+        done = place.run("import", name, "--job", "load", "-q", "typed", "--wait", "--json")
         assert done.code == 1, done
         settled = done.lines[-1]
         assert (settled["event"], settled["queue"], settled["completed"], settled["dead"]) == (
@@ -361,7 +361,7 @@ def test_wait_sees_the_last_row_settled(place: Place) -> None:
             1,
         )
         assert settled["waiting"] == 0
-        assert "whoever enqueued there" in done.err
+        assert "all jobs in the queue" in done.err
         good = place.run("import", name, "--job", "anything", "-q", "open", "--wait")
         good.ended(0)
         assert "queue open: 600 completed, 0 dead" in good.out
@@ -369,35 +369,15 @@ def test_wait_sees_the_last_row_settled(place: Place) -> None:
         assert "600 completed" in place.run("import", name, "--job", "anything", "-q", "open", "--wait").ended(0).out
     finally:
         pool.terminate()
-        pool.wait(20)
+        pool.wait()
 
 
-def test_lines_and_events_while_it_runs(spool: Place) -> None:
-    """Once a second is over the next chunk brings a line with rows and rate, or an event for programs."""
-    rows = b"n\n" + b"1\n" * 40_000
-
-    def begin(*more: str) -> subprocess.Popen[bytes]:
-        args = ("import", "-", "--job", "echo", "--format", "csv", "--dry-run", *more)
-        pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
-        return subprocess.Popen(spool.command(*args), cwd=spool.folder, env=spool.env(), **pipes)  # type: ignore[call-overload,no-any-return]
-
-    plain, events = begin(), begin("--json")
-    for process in (plain, events):
-        assert process.stdin is not None
-        process.stdin.write(rows)
-        process.stdin.flush()
-        # It has begun once it says what it reads.
-        assert process.stderr is not None
-        assert b"csv" in process.stderr.readline()
-    let_pass(LINE_S)
-    (_, said), (out, _) = (process.communicate(rows[2:], timeout=30) for process in (plain, events))
-    assert re.search(rb"^stdin: \d+ rows, \d+ rows/s$", said, re.MULTILINE)
-    shown = [json.loads(line) for line in out.splitlines()]
-    assert [one["event"] for one in shown][-1] == "summary"
-    progress = [one for one in shown if one["event"] == "progress"]
-    assert progress
-    assert 0 < progress[0]["rows"] <= 80_000
-    assert progress[0]["total_bytes"] is None
+def test_progress_lines_and_events(spool, monkeypatch):
+    monkeypatch.setattr("batchq.cli.import_.progress.LINE_S", 0)
+    args = ("import", spool.write("rows.csv", "n\n" + "1\n" * 500), "--job", "echo", "--dry-run")
+    assert re.search(r"^rows.csv: 480 rows, 100%, \d+ rows/s", spool.run(*args).err, re.MULTILINE)
+    events = [(one["event"], one["rows"], one.get("total_bytes")) for one in spool.run(*args, "--json").lines]
+    assert events == [("progress", 480, 1002), ("progress", 500, 1002), ("summary", 500, None)]
 
 
 def test_the_time_left_is_by_bytes(capsys: pytest.CaptureFixture[str]) -> None:
@@ -406,7 +386,10 @@ def test_the_time_left_is_by_bytes(capsys: pytest.CaptureFixture[str]) -> None:
     lines.begin("rows.csv", 1000)
     lines._show(Counts(enqueued=90, rejected=10), 500, 2.0)
     lines._show(Counts(earlier=5), 0, 2.0)
+    lines.begin("stdin", None)
+    lines._show(Counts(enqueued=8), 500, 2.0)
     assert capsys.readouterr().err == (
         "rows.csv: 100 rows, 10 rejected, 50%, 50 rows/s, 2s left\n"
         "rows.csv: 5 rows, 5 by an earlier run, 0%, 2 rows/s\n"
+        "stdin: 8 rows, 4 rows/s\n"
     )

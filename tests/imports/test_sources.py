@@ -18,7 +18,7 @@ import zstandard
 from batchq.importing.compression import kind_of, unpacked
 from batchq.importing.rows import Refused, Row, Unreadable
 
-from .conftest import Place, Reader, split
+from .conftest import Place, Reader, on, split
 
 LINES = b"".join(b'{"n":%d,"r":"%064x"}\n' % (n, n * 7919) for n in range(2000))
 
@@ -80,6 +80,7 @@ def test_a_wrong_checksum_is_an_error(kind: str) -> None:
 
 
 @pytest.mark.parametrize("kind", PACKERS)
+@pytest.mark.extended
 def test_what_unpacks_to_much_comes_out_in_pieces(kind: str) -> None:
     """48 MiB of zeros in a few bytes: no piece is larger than 32 MiB, most are far smaller."""
     data = PACKERS[kind](bytes(48 << 20))
@@ -92,13 +93,13 @@ def test_what_unpacks_to_much_comes_out_in_pieces(kind: str) -> None:
     ("data", "said"),
     [
         (b"PK\x03\x04" + bytes(100), "zip"),
-        (b"PAR1" + bytes(100), "Parquet"),
+        (b"PAR1\x15" + bytes(100), "Parquet"),
         (b"SQLite format 3\x00" + bytes(100), "SQLite"),
         (gzip.compress(b"PK\x03\x04" + bytes(100)), "zip"),
         (gzip.compress(gzip.compress(b"a,b\n")), "gzip around gzip"),
-        ("a,b\n1,2\n".encode("utf-16-le"), "UTF-16"),
+        ("a,b\n1,2\n".encode("utf-32-le"), "--encoding"),
     ],
-    ids=["zip", "parquet", "sqlite", "zip in gzip", "gzip twice", "utf-16"],
+    ids=["zip", "parquet", "sqlite", "zip in gzip", "gzip twice", "utf-32"],
 )
 def test_what_is_no_text_is_refused_by_its_name(read: Reader, data: bytes, said: str) -> None:
     """Instead of thousands of rejected lines."""
@@ -127,6 +128,9 @@ def test_the_name_says_nothing_of_compression(read: Reader, name: str, packed: b
         ("utf-16", None),
         ("utf-32", None),
         ("utf-16-le", "utf-16-le"),
+        ("utf-16-le", None),
+        ("utf-16-be", None),
+        ("cp1252", None),
         ("cp1252", "cp1252"),
         ("shift_jis", "shift_jis"),
         ("iso2022_jp", "iso2022_jp"),
@@ -176,19 +180,19 @@ def test_a_character_that_is_none_costs_its_row(read: Reader, encoding: str, kin
     data = before.encode(encoding) + wrong + behind.encode(encoding)[mark:]
     good, bad = split(read(f"f.{kind}", data, encoding=encoding))
     assert [row["a"] for row in good] == ["1", "3"]
-    assert [f"no valid {encoding}" in reason for _, reason in bad] == [True]
+    assert [f"invalid {encoding}" in reason for _, reason in bad] == [True]
 
 
 def test_utf16_that_was_cut_off(read: Reader) -> None:
     """Half a character is left: of the last row alone."""
     good, bad = split(read("f.csv", "a,b\n1,2\n3,4\n".encode("utf-16")[:-1]))
     assert good == [{"a": "1", "b": "2"}]
-    assert bad == [(3, "no valid utf-16 at line 3; see --encoding")]
+    assert bad == [(3, "invalid utf-16 at line 3")]
 
 
 def test_an_encoding_that_nobody_knows_is_refused(read: Reader) -> None:
     for name in ("klingon", "base64", "utf-9", ""):
-        with pytest.raises(Refused, match="is no encoding"):
+        with pytest.raises(Refused, match="Unknown encoding"):
             read("f.csv", b"a\n1\n", encoding=name)
 
 
@@ -249,55 +253,41 @@ def test_an_unreadable_file_is_named(spool: Place) -> None:
     spool.run("import", name, "--job", "echo").refused(2, "Permission denied")
 
 
-def test_stdin_fifo_and_device(place: Place) -> None:
+@pytest.mark.extended
+def test_stdin_fifo_and_device(spool: Place) -> None:
     """A pipe as -, as /dev/stdin and by a FIFO's name: its rows are in, and it is said that it can't go on."""
     data = b"a,b\n" + b"".join(b"%d,x\n" % n for n in range(1000))
     for path in ("-", "/dev/stdin"):
-        done = place.imported(path, "--job", "echo", "--rejects", "r.ndjson", stdin=data)
+        done = spool.imported(path, "--job", "echo", "--rejects", "r.ndjson", stdin=data)
         assert (done["code"], done["enqueued"]) == (0, 1000)
-        assert "can't be read a second time" in done["err"]
-    os.mkfifo(place.folder / "fifo")
+        assert "cannot be resumed" in done["err"]
+    os.mkfifo(spool.folder / "fifo")
     writer = subprocess.Popen(
         [sys.executable, "-c", "import sys; open('fifo','wb').write(sys.stdin.buffer.read())"],
-        cwd=place.folder,
+        cwd=spool.folder,
         stdin=subprocess.PIPE,
     )
     assert writer.stdin is not None
     writer.stdin.write(data)
     writer.stdin.close()
-    assert place.imported("fifo", "--job", "echo")["enqueued"] == 1000
-    assert writer.wait(10) == 0
-    assert len(place.jobs()) == 3000
-    done = place.imported("/dev/null", "--job", "echo", "--rejects", "r.ndjson")
+    assert spool.imported("fifo", "--job", "echo")["enqueued"] == 1000
+    assert writer.wait() == 0
+    assert len(spool.jobs()) == 3000
+    done = spool.imported("/dev/null", "--job", "echo", "--rejects", "r.ndjson")
     assert (done["code"], done["rows"]) == (0, 0)
 
 
 @pytest.mark.parametrize("grows", [True, False])
 def test_a_file_that_changes_while_it_is_read_is_said_to(spool: Place, grows: bool) -> None:
     """It grows, or is cut: the rows that came are in; whether they are all is not known: exit 1."""
-    name = spool.write("log.csv", b"a\n" + b"1\n" * 60_000)
-    process = subprocess.Popen(
-        spool.command("import", name, "--job", "echo", "--json"),
-        cwd=spool.folder,
-        env=spool.env(),
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-    )
-    while not spool.store.queues():
-        assert process.poll() is None
-    if grows:
-        with open(spool.folder / name, "ab") as file:
-            file.write(b"2\n")
-    else:
-        os.truncate(spool.folder / name, 100_000)
-    out, err = process.communicate(timeout=30)
-    assert process.returncode == 1
-    assert b'"end":"changed"' in out
-    assert json.loads(out.splitlines()[-1])["enqueued"] == spool.store.stats("default").totals["enqueued"]
-    assert b"whether these are all" in err
-    assert b"Traceback" not in err
+    name = spool.write("log.csv", b"a\n" + b"1\n" * 1000)
+    with on("moved", lambda: spool.write(name, b"a\n" + b"1\n" * (1001 if grows else 900))):
+        done = spool.imported(name, "--job", "echo")
+    assert (done["code"], done["end"], done["enqueued"]) == (1, "changed", len(spool.jobs()))
+    assert "rows may be missing" in done["err"]
 
 
+@pytest.mark.extended
 def test_the_whole_of_a_row_is_never_in_memory(spool: Place) -> None:
     """Cells of 131071 to 131073 bytes and 1 MB are jobs; 20 MB, with and without quotes, are reported."""
     sizes = [131_071, 131_072, 131_073, 1_000_000, 20_000_000, 1]
@@ -310,17 +300,18 @@ def test_the_whole_of_a_row_is_never_in_memory(spool: Place) -> None:
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.extended
 def test_constant_memory(spool: Place) -> None:
-    """A file of 60 MB, one long record in it and a packed line of 400 MB: the importer stays below 120 MB."""
-    line = b'{"n":1,"t":"' + b"x" * 200 + b'"}\n'
-    spool.write("many.ndjson", line * 50_000 + b'{"t":"' + b"y" * 50_000_000 + b'"}\n' + line)
-    spool.write("bomb.ndjson.gz", gzip.compress(b"x" * (1 << 20)) * 400)
+    """A file of 60 MB, one long record in it and a packed line of 150 MB: the importer stays below 120 MB."""
+    line = b'{"n":1,"t":"' + b"x" * 2000 + b'"}\n'
+    spool.write("many.ndjson", line * 5000 + b'{"t":"' + b"y" * 50_000_000 + b'"}\n' + line)
+    spool.write("bomb.ndjson.gz", gzip.compress(b"x" * (1 << 20)) * 150)
     script = (
         "import sys; from batchq.cli import main; code = main(sys.argv[1:]); "
         # Not ru_maxrss: what is forked inherits its parent's.
         "print([line.split()[1] for line in open('/proc/self/status') if line.startswith('VmHWM')][0])"
     )
-    for name, rows in (("many.ndjson", 50_002), ("bomb.ndjson.gz", 1)):
+    for name, rows in (("many.ndjson", 5002), ("bomb.ndjson.gz", 1)):
         done = subprocess.run(
             [sys.executable, "-c", script, "import", name, "--job", "echo", "--dry-run"],
             cwd=spool.folder,

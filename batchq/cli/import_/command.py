@@ -20,52 +20,58 @@ if TYPE_CHECKING:
 
 @click.command("import")
 @click.argument("files", metavar="FILE...", nargs=-1, required=True)
-@click.option("--job", metavar="NAME", help="The handler that each row is for.")
-@click.option("-q", "--queue", metavar="QUEUE", help="[default: the handler's where its app is loaded, else default]")
+@click.option("--job", metavar="NAME", help="The handler to call for each row.")
+@click.option(
+    "-q", "--queue", metavar="QUEUE", help="[default: the handler's queue if the app is loaded, else default]"
+)
 @click.option(
     "--format",
-    type=click.Choice(["csv", "tsv", "ndjson", "json"]),
-    help="[default: by the file's name, else by its first character]",
+    type=click.Choice(["csv", "tsv", "ndjson", "json", "xlsx", "parquet"]),
+    help="[default: detected]",
 )
-@click.option("--encoding", metavar="NAME", help="Of the text.  [default: by its byte order mark, else utf-8]")
-@click.option("--delimiter", metavar="CHAR", help="CSV: between cells; tab for a tab.  [default: found in the head]")
-@click.option("--quote", metavar="CHAR", help='CSV: around cells; none for no quotes at all.  [default: "]')
-@click.option("--header/--no-header", default=None, help="CSV: the first row names the columns.  [default: it does]")
-@click.option("--columns", metavar="A,B,...", help="CSV: the columns' names; with --header instead of those there.")
+@click.option("--encoding", metavar="NAME", help="The text encoding.  [default: detected]")
+@click.option("--delimiter", metavar="CHAR", help="CSV: the cell separator, or tab.  [default: detected]")
+@click.option("--quote", metavar="CHAR", help='CSV: the quote character, or none.  [default: "]')
+@click.option("--header/--no-header", default=None, help="Whether the table has a header row.  [default: yes]")
+@click.option("--columns", metavar="A,B,...", help="Column names. With --header, they replace the file's names.")
+@click.option("--skip-lines", type=whole(0, 2**31 - 1), metavar="N", help="Lines above the table.  [default: detected]")
+@click.option("--sheet", metavar="NAME", help="xlsx: the sheet to import, if there are several.")
+@click.option("--json-key", metavar="KEY", help="JSON: the array of rows, such as data.items, or . for whole objects.")
 @click.option(
     "--types",
     metavar="COL:TYPE,...",
-    help="CSV: str, int, float, bool, json or date; a ? behind it makes an empty cell null. "
-    "`handler`: by the handler's annotations.  [default: every cell is a string]",
+    help="Column types: str, int, float, bool, json or date. Add ? to read empty cells as null. "
+    "`handler` uses the handler's annotations.  [default: every cell is a string]",
 )
+@click.option("--decimal", type=click.Choice(["point", "comma"]), help="The decimal mark.  [default: detected]")
+@click.option("--date-order", type=click.Choice(["dmy", "mdy", "ymd"]), help="For date columns.  [default: detected]")
 @click.option(
     "--args/--kwargs",
     "positional",
     default=None,
-    help="A row is the handler's positional, or its keyword arguments.  [default: CSV with names and JSON objects are "
-    "keyword, the rest positional]",
+    help="Pass a row as positional or keyword arguments.  [default: keyword if its values have names]",
 )
-@click.option(
-    "--envelope", is_flag=True, help="Each object says of itself what job it is, as `batchq export` writes it."
-)
-@click.option("--new-ids", is_flag=True, help="Envelopes: leave their ids aside.")
+@click.option("--envelope", is_flag=True, help="Each object describes a whole job, as `batchq export` writes it.")
+@click.option("--new-ids", is_flag=True, help="With --envelope: generate new job ids.")
 @click.option("--id", "id_column", metavar="COLUMN", help="The column, or key, that is the job's id.")
 @click.option("--priority", type=whole(-100, 100), default="0", metavar="N", help="-100 to 100, higher runs first.")
-@click.option("--in", "delay_ms", type=read_delay, default="0", metavar="DURATION", help="Not before: 10s, 5m, 2h, 1d.")
-@click.option("--max-attempts", type=whole(1, 2**31 - 1), metavar="N", help="Tries before a job is dead.")
+@click.option(
+    "--in", "delay_ms", type=read_delay, default="0", metavar="DURATION", help="Delay the jobs: 10s, 5m, 2h, 1d."
+)
+@click.option("--max-attempts", type=whole(1, 2**31 - 1), metavar="N", help="Attempts before a job is dead.")
 @click.option("--app", metavar="APP", help="module:app, for --types handler.  [default: BATCHQ_APP]")
-@click.option("--strict", is_flag=True, help="Stop at the first row that becomes no job.")
+@click.option("--strict", is_flag=True, help="Stop at the first rejected row.")
 @click.option("--dry-run", is_flag=True, help="Read and check everything, change nothing.")
 @click.option("--rejects", metavar="PATH", help="Where rejected rows go.  [default: FILE.rejects.ndjson]")
-@click.option("--name", metavar="NAME", help="The import's name, in place of the file's path: the file may move.")
-@click.option("--restart", is_flag=True, help="Import all rows anew, though an earlier run had enqueued some.")
-@click.option("--state-dir", metavar="DIR", help="What is remembered of imports.  [default: SPOOL.imports]")
-@click.option("--wait", is_flag=True, help="Then watch until no job stands in the queue any more.")
+@click.option("--name", metavar="NAME", help="Identify the import by this name instead of its path.")
+@click.option("--restart", is_flag=True, help="Enqueue every row, including those already imported.")
+@click.option("--state-dir", metavar="DIR", help="Where import state is stored.  [default: SPOOL.imports]")
+@click.option("--wait", is_flag=True, help="After importing, wait until the queue is empty.")
 @click.option(
     "--max-pending",
     type=whole(1, 2**31 - 1),
     metavar="N",
-    help="Wait while so many jobs are pending in the queue.  [default: the setting max_pending]",
+    help="Pause while this many jobs are pending in the queue.  [default: the setting max_pending]",
 )
 @click.option(
     "--patience",
@@ -73,16 +79,16 @@ if TYPE_CHECKING:
     type=span_ms,
     default="30s",
     metavar="DURATION",
-    help="How long to wait for a store that is away.  [default: 30s]",
+    help="How long to wait for an unavailable store.  [default: 30s]",
 )
 @takes_json
 @reaches_store
 def import_(files: tuple[str, ...], **given: Any) -> int:
-    """Enqueue a job for each row of CSV, TSV, NDJSON or a JSON array; - is stdin.
+    """Enqueue a job for each row of a CSV, JSON, xlsx or Parquet file. Use - for stdin.
 
-    gzip, bzip2, xz and zstd are recognised. The same command again goes on where it was interrupted: no row is
-    missing, none is doubled. Rows that can't be read are passed by and kept in a file with their lines and reasons;
-    the exit code is 0 only when there were none. `batchq imports` tells how far it is.
+    Text files can be compressed with gzip, bzip2, xz, zstd or zip. Run the same command again to resume an interrupted
+    import without losing or repeating a row. Invalid rows are saved to a rejects file and make the exit code 1.
+    `batchq imports` shows the progress.
 
     \b
     batchq import orders.csv --job load -q orders --wait
@@ -107,13 +113,14 @@ def import_(files: tuple[str, ...], **given: Any) -> int:
 def _check(files: Sequence[str], options: Options) -> None:
     """Options that exclude each other. Raises UsageError."""
     wrong = [
-        (not options.envelope and options.job is None, "--job is missing: which handler is a row for? (or --envelope)"),
+        (not options.envelope and options.job is None, "--job is missing. Name the handler, or use --envelope"),
         (options.envelope and options.id_column is not None, "--id: an envelope has its own id"),
         (options.envelope and options.positional is not None, "--args, --kwargs: an envelope holds both"),
-        (options.new_ids and not options.envelope, "--new-ids: of use with --envelope only"),
+        (options.new_ids and not options.envelope, "--new-ids requires --envelope"),
         (options.name is not None and len(files) > 1, "--name names one import; give one FILE"),
-        (options.name is not None and files[0] == "-", "--name: stdin can't be read again, so its import can't go on"),
-        (files.count("-") > 1, "stdin can be read once"),
+        (options.name is not None and files[0] == "-", "--name: an import from stdin cannot be resumed"),
+        (not options.types and bool(options.decimal or options.date_order), "--decimal and --date-order need --types"),
+        (files.count("-") > 1, "stdin can only be read once"),
         (options.wait and options.dry_run, "--wait: a dry run enqueues nothing to wait for"),
     ]
     for is_wrong, message in wrong:
@@ -146,7 +153,7 @@ def _app(options: Options) -> App:
 
     spec = options.app or app.settings.app
     if spec is None:
-        raise ConfigError("--types handler: which app has it? give --app module:app, or set BATCHQ_APP")
+        raise ConfigError("--types handler requires the app. Use --app module:app, or set BATCHQ_APP")
     app = load_app(spec)
     app.configure({"url": options.url, "prefix": options.prefix, "fallback": False})
     return app

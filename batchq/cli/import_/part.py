@@ -10,10 +10,11 @@ from batchq.cli.endings import DONE, FAILED, complain, say
 from batchq.cli.import_.progress import Watch, sums, tell
 from batchq.cli.output import clean, span
 from batchq.client.producer import Producer
+from batchq.core.text import abridge
 from batchq.importing.build import Build
 from batchq.importing.lane import Memory
 from batchq.importing.rejects import Rejects
-from batchq.importing.rows import Bad, Row
+from batchq.importing.rows import REASON_MAX, Bad, Row
 from batchq.importing.run import Counts, Stopped, run
 from batchq.importing.source import Source
 
@@ -78,15 +79,15 @@ class Part:
         except Stopped:
             assert self._last is not None
             self.watch.close()
-            complain(f"{shown}: stopped at line {self._last.line} (--strict); what was not sent yet stays out")
+            complain(f"{shown}: stopped at line {self._last.line} (--strict)")
             return "strict"
         self.watch.close()
         if broken is not None:
-            complain(f"{shown}: {broken}; what stood whole before that place was read")
+            complain(f"{shown}: {broken}. The complete rows before that point were read.")
             return "unreadable"
         change = self.source.change()
         if change:
-            complain(f"{shown}: {change}: whether these are all its rows is not known")
+            complain(f"{shown}: the file changed during the import ({change}), so rows may be missing")
             return "changed"
         return "done"
 
@@ -98,9 +99,9 @@ class Part:
         number = self.counts.rejected
         if number <= NAMED:
             lines = f"lines {bad.line} to {bad.last}" if bad.last > bad.line else f"line {bad.line}"
-            self.watch.say(f"batchq: {shown}: {lines}: {clean(bad.reason)}")
+            self.watch.say(f"batchq: {shown}: {lines}: {abridge(clean(bad.reason), REASON_MAX)}")
         elif number == NAMED + 1:
-            self.watch.say(f"batchq: {shown}: there are more")
+            self.watch.say(f"batchq: {shown}: further rejected rows are not shown")
         if self.rejects is not None:
             self.rejects.add(self.source, bad)
 
@@ -130,7 +131,7 @@ class Part:
         if not self._told_full:
             self._told_full = True
             shown = clean(self.source.shown)
-            self.watch.say(f"batchq: {shown}: queue {queue} is full ({most} pending): waits for room, each time")
+            self.watch.say(f"batchq: {shown}: queue {queue} is full ({most} pending): waiting for workers")
         # Time goes on: so do the lines, and what is remembered.
         self._note(self.counts, waits=True)
 
@@ -148,18 +149,20 @@ class Part:
         else:
             tell(f"{clean(self.source.shown)}: {in_words(self.counts, dry_run=self.producer is None)}")
         if rejects is not None:
-            say(f"batchq: the rejected rows are in {clean(rejects)}")
+            say(f"batchq: the rejected rows are in {clean(rejects)}. Correct them and import them as a separate file.")
         if end in ("interrupted", "failed"):
             say(f"batchq: {clean(self.source.shown)}: {self._how_to_go_on()}")
+        elif end == "strict" and self.memory is not None and self.memory.state.sent:
+            say("batchq: to import the remaining rows, leave the file unchanged and run again without --strict")
         elif self.memory is not None and self.memory.was_finished and not self.counts.enqueued and self.counts.earlier:
-            say(f"batchq: {clean(self.source.shown)}: was imported before; --restart imports it once more")
+            say(f"batchq: {clean(self.source.shown)}: was imported before, so nothing was enqueued")
 
     def _how_to_go_on(self) -> str:
         if self.producer is None:
             return "nothing was changed"
         if self.memory is None:
-            return "it was a stream, which can't be read again: import what is left of it by hand"
-        return "the same command goes on where it ended"
+            return "a stream cannot be resumed. Import the remaining rows separately."
+        return "run the same command to resume"
 
     def close(self) -> None:
         if self.rejects is not None:

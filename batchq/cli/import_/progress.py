@@ -177,7 +177,7 @@ class Bar:
         if self._open is None:
             say(message)
         else:
-            self._open.console.print(message, markup=False, soft_wrap=True)
+            self._open.console.print(clean(message), markup=False, soft_wrap=True)
 
     def close(self) -> None:
         if self._open is not None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 import inspect
 import os
+from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from dataclasses import replace
 from typing import TYPE_CHECKING
+from urllib.parse import quote as quote_name
 
 from batchq.cli.endings import DONE, FAILED, say
-from batchq.cli.import_.part import Part, in_words
+from batchq.cli.import_.part import NAMED, Part, in_words
 from batchq.cli.import_.progress import Watch, sums, tell
 from batchq.cli.import_.wait import ENDS, wait
 from batchq.cli.output import clean
@@ -20,13 +23,14 @@ from batchq.core.registry import DEFAULT_QUEUE, HandlerSpec, check_name
 from batchq.core.text import utf8
 from batchq.errors import ConfigError
 from batchq.importing.build import Terms, enveloped, plain, types_of
-from batchq.importing.formats import Opened, Wanted, check_character, open_rows
-from batchq.importing.lane import Ledger, Memory, default_folder, stream_lane
-from batchq.importing.options import Options
+from batchq.importing.dialect import check_character
+from batchq.importing.formats import open_rows
+from batchq.importing.lane import READER, Ledger, Memory, default_folder, stream_lane
+from batchq.importing.options import Options, Wanted
 from batchq.importing.rejects import Rejects
-from batchq.importing.rows import Bad, Refused, Row, Unreadable
+from batchq.importing.rows import Opened, Refused, Unreadable, listed
 from batchq.importing.run import Counts
-from batchq.importing.source import Source, open_source
+from batchq.importing.source import Source, failing, open_source
 from batchq.job import check_queue
 
 if TYPE_CHECKING:
@@ -84,12 +88,12 @@ class Session:
             terms = self._terms(opened, SYSTEM.now_us() // 1000)
             memory: Memory | None = None
             if source.is_stream and not options.dry_run:
-                say(f"batchq: {source.shown} can't be read a second time: an interrupted import of it can't go on")
+                say(f"batchq: {source.shown} is a stream, so this import cannot be resumed if it is interrupted")
             elif not options.dry_run:
                 memory = self._remember(source, opened, terms)
                 # What a delay counts from when it is asked whether it can be stored: the same in every run.
                 terms = self._terms(opened, memory.state.began_ms)
-            rejects = self._rejects(source)
+            rejects = self._rejects(source, opened.section)
             if not options.dry_run:
                 # Fail on an unusable store before the previous rejects file is removed.
                 _ = app.store
@@ -111,8 +115,9 @@ class Session:
                 # Beside the file: taken away by what is known to be its next run.
                 if rejects is not None:
                     rejects.prepare()
-                if opened.shown:
-                    self._watch.say(f"batchq: {clean(source.shown)}: {clean(opened.shown)}; queue {terms.queue}")
+                if opened.notes:
+                    notes = clean(listed(opened.notes, 1000))
+                    self._watch.say(f"batchq: {clean(source.shown)}: {notes}; queue {terms.queue}")
                 return part.run(opened.rows, enveloped(terms) if options.envelope else plain(terms))
 
     def _max_pending(self, queue: str) -> int:
@@ -127,16 +132,38 @@ class Session:
             raise ConfigError(f"{clean(path)} {error}") from error
         with closing(source):
             try:
-                opened = open_rows(source, self._wanted(), self._types if self._options.types == "handler" else None)
+                opened = self._read(source)
             except Refused as error:
                 raise ConfigError(f"{clean(source.shown)}: {error}") from error
             except Unreadable as error:
                 # Not even the header came out whole.
-                opened = Opened(_broken(error), "", {})
+                opened = Opened(failing(error), [], {})
             self._check_header(opened, clean(source.shown))
             yield source, opened
 
-    def _wanted(self) -> Wanted:
+    def _read(self, source: Source) -> Opened:
+        """Open the rows. An import that 0.1.0 started keeps its rules, so that its chunks hold the same rows."""
+        wanted = self._wanted(source)
+        if not source.is_stream and not self._options.restart:
+            recorded = self._ledger(source).legacy_options(source.fingerprint())
+            if recorded is not None:
+                wanted = wanted.resuming_legacy(recorded)
+        opened = open_rows(source, wanted)
+        if wanted.legacy:
+            return replace(opened, notes=[*opened.notes, "read as in 0.1.0, which started this import"])
+        return replace(opened, facts=opened.facts | {"reader": READER})
+
+    def _wanted(self, source: Source) -> Wanted:
+        # Counted by their first word, so that many warnings of one kind do not hide another kind.
+        warnings: Counter[str] = Counter()
+
+        def warn(message: str) -> None:
+            kind = message.partition(" ")[0]
+            warnings[kind] += 1
+            if warnings[kind] <= NAMED:
+                last = " Further warnings like this are not shown." if warnings[kind] == NAMED else ""
+                self._watch.say(clean(f"batchq: warning: {source.shown}: {message}{last}"))
+
         options = self._options
         quote, delimiter = options.quote, options.delimiter
         if quote is not None:
@@ -149,6 +176,13 @@ class Session:
             header=options.header,
             columns=None if options.columns is None else tuple(options.columns.split(",")),
             types=options.types,
+            skip_lines=options.skip_lines,
+            decimal=options.decimal,
+            date_order=options.date_order,
+            sheet=options.sheet,
+            json_key=options.json_key,
+            handler_types=self._types if options.types == "handler" else None,
+            warn=warn,
             positional=options.positional,
             envelope=options.envelope,
             max_payload=self._app.settings.max_payload_bytes,
@@ -159,8 +193,8 @@ class Session:
         assert self._handler is not None
         if self._handler.batch:
             raise ConfigError(
-                f"--types handler: {self._handler.name} takes jobs by the batch: no annotation says what one of them "
-                "is called with; write --types COL:TYPE,..."
+                f"--types handler: {self._handler.name} is a batch handler, so its annotations do not describe a row. "
+                "Use --types COL:TYPE,... instead."
             )
         return types_of(self._handler.function, self._handler.name, names, positional=positional)
 
@@ -168,7 +202,7 @@ class Session:
         """What a header tells before its rows: the id's column, and whether the handler takes these at all."""
         names, id_column = opened.names, self._options.id_column
         if names and id_column is not None and id_column not in names:
-            raise ConfigError(f"{shown}: --id: there is no column {id_column!r:.60}, only {', '.join(names)}")
+            raise ConfigError(f"{shown}: --id: there is no column {id_column!r:.60}, only {listed(names)}")
         if names and self._arity is not None:
             try:
                 if opened.positional:
@@ -176,7 +210,7 @@ class Session:
                 else:
                     self._arity.check((), dict.fromkeys(names))
             except TypeError as error:
-                raise ConfigError(f"{shown}: its columns are not what the handler takes: {error}") from error
+                raise ConfigError(f"{shown}: the columns do not match the handler's parameters: {error}") from error
 
     def _terms(self, opened: Opened, began_ms: int) -> Terms:
         options = self._options
@@ -188,7 +222,7 @@ class Session:
             if opened.names:
                 id_column = str(opened.names.index(id_column) + 1)
             elif not id_column.isdecimal() or int(id_column) < 1:
-                raise ConfigError(f"--id: rows without names count from 1; {id_column!r:.60} is no such number")
+                raise ConfigError(f"--id: expected a column number, starting at 1, found {id_column!r:.60}")
         check_fire(began_ms + options.delay_ms, "--in")
         return Terms(
             job=None if options.job is None else check_name(options.job),
@@ -203,7 +237,7 @@ class Session:
             arity=self._arity,
         )
 
-    def _rejects(self, source: Source) -> Rejects | None:
+    def _rejects(self, source: Source, section: str) -> Rejects | None:
         """Where its rejected rows go: one place for all files where it was named. None: nowhere, in a dry run."""
         if self._options.rejects is not None:
             if os.path.exists(self._options.rejects) and os.path.samestat(
@@ -215,15 +249,21 @@ class Session:
             return self._shared
         if self._options.dry_run:
             return None
-        return Rejects(("stdin" if source.path == "-" else source.path) + ".rejects.ndjson")
+        suffix = f".{quote_name(section, safe=' ')[:100]}" if section else ""
+        return Rejects(f"{'stdin' if source.path == '-' else source.path}{suffix}.rejects.ndjson")
 
-    def _remember(self, source: Source, opened: Opened, terms: Terms) -> Memory:
-        """What is known of this import. Raises ConfigError where it can't go on from there."""
+    def _ledger(self, source: Source, section: str = "") -> Ledger:
         settings, options = self._app.settings, self._options
         url = settings.store_url
         # The password may change, and is nobody's business.
         store = os.path.realpath(settings.own_spool) if url.startswith("spool:") else f"{masked(url)} {settings.prefix}"
         name = utf8(f"name:{options.name}" if options.name is not None else os.path.realpath(source.path))
+        name = f"{name} [{utf8(section)}]" if section else name
+        return Ledger(options.state_dir or default_folder(settings), name, options.job or "", utf8(store))
+
+    def _remember(self, source: Source, opened: Opened, terms: Terms) -> Memory:
+        """Lock and load the state of this import. Raises ConfigError if it cannot be resumed."""
+        settings, options = self._app.settings, self._options
         facts = opened.facts | {
             "v": 1,
             "job": terms.job,
@@ -236,8 +276,7 @@ class Session:
             "new_ids": options.new_ids,
             "handler": "" if self._handler is None else str(inspect.signature(self._handler.function)),
         }
-        ledger = Ledger(options.state_dir or default_folder(settings), name, terms.job or "", utf8(store))
-        return ledger.begin(
+        return self._ledger(source, opened.section).begin(
             source.fingerprint(),
             facts,
             restart=options.restart,
@@ -259,7 +298,7 @@ class Session:
             ended = wait(self._app.store, self._baseline, self._watch)
         except KeyboardInterrupt:
             self._watch.close()
-            say("batchq: the rows are in; the same command goes on watching")
+            say("batchq: all rows are enqueued. Run the same command to keep waiting.")
             raise
         self._watch.close()
         for queue, facts in ended.items():
@@ -268,11 +307,5 @@ class Session:
             else:
                 tell(f"queue {queue}: {', '.join(f'{facts[name]} {name}' for name in ENDS)}; nothing is left in it")
         if ended:
-            say("batchq: counted since the import began, whoever enqueued there")
+            say("batchq: these counts include all jobs in the queue since the import started")
         return sum(facts["dead"] for facts in ended.values())
-
-
-def _broken(error: Unreadable) -> Iterator[Row | Bad]:
-    """Rows of which there is not even the first."""
-    raise error
-    yield

@@ -29,7 +29,7 @@ def wait(store: Store, baseline: Mapping[str, dict[str, int]], watch: Watch) -> 
             facts = {queue: _facts(store, queue, totals) for queue, totals in baseline.items()}
             if not told_idle and not store.masters():
                 told_idle = True
-                watch.say("batchq: no master is at work on this store; the jobs wait for one (batchq start)")
+                watch.say("batchq: no workers are running on this store. Start them with batchq start.")
             told_away = False
         except StoreDenied:
             raise

@@ -1,0 +1,237 @@
+"""Converts cells to the types named by --types. The decimal mark and the date order are decided per column."""
+
+from __future__ import annotations
+
+import math
+import re
+from collections import Counter
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from datetime import date, datetime
+from decimal import Decimal
+from typing import Any
+
+from batchq.core.payload import parse
+
+Cell = Callable[[str], Any]
+
+
+class StoredNumber(str):
+    """The text of a spreadsheet's numeric cell. It has a decimal point, whatever the text cells around it use."""
+
+
+_INT = re.compile(r"[+-]?\d{1,20}", re.ASCII)
+_FLOAT = re.compile(r"[+-]?(?:\d+(?:\.\d*)?|\.\d+)(?:[eE][+-]?\d+)?", re.ASCII)
+_BOOLS = {"true": True, "yes": True, "1": True, "false": False, "no": False, "0": False}
+_SHORT_BOOLS = {"t": True, "y": True, "on": True, "f": False, "n": False, "off": False}
+
+
+def _int(text: str) -> int:
+    if not _INT.fullmatch(text.strip()):
+        raise ValueError("expected a whole number")
+    number = int(text)
+    if not -(2**63) <= number < 2**64:
+        raise ValueError("expected a whole number of at most 64 bits")
+    return number
+
+
+def _float(text: str) -> float:
+    if _FLOAT.fullmatch(text.strip()) and math.isfinite(number := float(text)):
+        return number
+    raise ValueError("expected a finite number")
+
+
+def _bool(text: str) -> bool:
+    try:
+        return _BOOLS[text.strip().lower()]
+    except KeyError:
+        raise ValueError("expected true or false, yes or no, 1 or 0") from None
+
+
+def _any_bool(text: str) -> bool:
+    value = _SHORT_BOOLS.get(text.strip().lower())
+    return _bool(text) if value is None else value
+
+
+def _json(text: str) -> Any:
+    try:
+        return parse(text)
+    except TypeError as error:
+        raise ValueError(str(error)) from None
+
+
+def _date(text: str) -> str:
+    """Validate a date and return it unchanged, because JSON has no date type."""
+    try:
+        date.fromisoformat(text)
+    except ValueError:
+        try:
+            datetime.fromisoformat(text)
+        except ValueError:
+            raise ValueError("expected a date such as 2026-01-31") from None
+    return text
+
+
+#: Converters for the standard spellings. They must keep accepting exactly what 0.1.0 did, to resume its imports.
+STANDARD: dict[str, Cell] = {"str": str, "int": _int, "float": _float, "bool": _bool, "json": _json, "date": _date}
+
+
+class Regional:
+    """A column whose spelling depends on a regional convention, called its style."""
+
+    #: The option that sets the style, and the styles that detection chooses between.
+    flag: str
+    styles: tuple[str, str]
+
+    def __init__(self, style: str | None) -> None:
+        self.style = style
+
+    def parse(self, text: str, style: str) -> Any:
+        """Return the value in that style, or None if the text is not valid in it."""
+        raise NotImplementedError
+
+    def votes(self, cells: Iterable[str]) -> tuple[Counter[str], str | None]:
+        """Count the cells that are valid in only one style, and return one that needs a style to be read."""
+        votes: Counter[str] = Counter()
+        example = None
+        for text, count in Counter(cell for cell in cells if type(cell) is str and not cell.isdigit()).items():
+            readings = self._readings(text)
+            if len(readings) == 1:
+                votes[next(iter(readings))] += count
+            if example is None and (len(readings) == 1 or self._is_ambiguous(text, readings)):
+                example = text
+        return votes, example
+
+    def _readings(self, text: str) -> dict[str, Any]:
+        return {style: value for style in self.styles if (value := self.parse(text, style)) is not None}
+
+    def _is_ambiguous(self, text: str, readings: dict[str, Any]) -> bool:
+        return len(set(readings.values())) > 1
+
+    def read(self, text: str) -> Any:
+        """Return the value or None. If the sample did not decide the style, the first cell with evidence does."""
+        if self.style is not None:
+            return self.parse(text, self.style)
+        readings = self._readings(text)
+        if self._is_ambiguous(text, readings):
+            raise ValueError(f"the value is ambiguous without {self.flag}")
+        if len(readings) == 1:
+            [self.style] = readings
+        return next(iter(readings.values()), None)
+
+
+def _number_pattern(mark: str, group: str) -> re.Pattern[str]:
+    # The second form of grouping is the Indian one: 12,34,567.
+    grouped = rf"[1-9]\d{{0,2}}(?P<g>[{group} '])\d{{3}}(?:(?P=g)\d{{3}})*|[1-9]\d?(?:[{group}]\d\d)+[{group}]\d{{3}}"
+    return re.compile(rf"[+-]?(?:(?:\d+|{grouped})(?:[{mark}]\d*)?|[{mark}]\d+)(?:[eE][+-]?\d{{1,4}})?", re.ASCII)
+
+
+_NUMBERS = {
+    "point": (_number_pattern(".", ","), str.maketrans("", "", ", '")),
+    "comma": (_number_pattern(",", "."), str.maketrans(",", ".", ". '")),
+}
+_TYPOGRAPHY = str.maketrans("\u2212\u00a0\u202f\u2009\u2019", "-   '")
+
+
+class Numbers(Regional):
+    flag = "--decimal"
+    styles = ("point", "comma")
+
+    def parse(self, text: str, style: str) -> Decimal | None:
+        pattern, plain = _NUMBERS[style]
+        text = text.strip().translate(_TYPOGRAPHY)
+        return Decimal(text.translate(plain)) if pattern.fullmatch(text) else None
+
+    def _number(self, text: str, expected: str) -> Decimal:
+        number = self.parse(text, "point") if type(text) is StoredNumber else self.read(text)
+        if number is None:
+            raise ValueError(f"expected {expected}")
+        return number
+
+    def to_float(self, text: str) -> float:
+        if self.style == "point" or text.isdigit():
+            try:
+                return _float(text)
+            except ValueError:
+                pass
+        return _float(str(self._number(text, f"a number with a decimal {self.style}" if self.style else "a number")))
+
+    def to_int(self, text: str) -> int:
+        try:
+            return _int(text)
+        except ValueError:
+            # A spreadsheet writes a long id as 1.23457E+15, which has lost digits.
+            if "e" in text.lower():
+                raise
+        number = self._number(text, "a whole number")
+        if number != number.to_integral_value():
+            raise ValueError("expected a whole number")
+        return _int(f"{number:.0f}")
+
+
+_MONTH_NAMES = "january february march april may june july august september october november december"
+_MONTHS = {name[:end]: number for number, name in enumerate(_MONTH_NAMES.split(), 1) for end in (3, 4, None)}
+_DATE = re.compile(
+    r"(\d{1,4}|[a-z]{3,9})(?:st|nd|rd|th)?[-/. ] ?(\d\d?|[a-z]{3,9})(?:st|nd|rd|th)?[-/., ] ?(\d{1,4})"
+    r"(?:,?[ t](\d\d?)(:\d\d(?::\d\d(?:\.\d{1,6})?)?)\s?([ap]m)? ?(z|utc|[+-]\d\d:?\d\d)?)?"
+)
+
+
+class Dates(Regional):
+    flag = "--date-order"
+    styles = ("dmy", "mdy")
+
+    def __init__(self, style: str | None) -> None:
+        super().__init__(style)
+        #: 03/04/05 could also start with the year, so only an explicit order allows it.
+        self.is_explicit = style is not None
+
+    def parse(self, text: str, style: str) -> str | None:
+        found = _DATE.fullmatch(text.strip().lower())
+        if found is None:
+            return None
+        first, second, third, hour, minutes, half, zone = found.groups()
+        if first in _MONTHS:
+            style = "mdy"
+        elif len(first) == 4:
+            style = "ymd"
+        elif second in _MONTHS:
+            style = "ymd" if style == "ymd" else "dmy"
+        elif len(third) != 4 and not self.is_explicit:
+            return None
+        parts = dict(zip(style, (first, second, third), strict=True))
+        with suppress(ValueError):
+            year = int(parts["y"]) if len(parts["y"]) == 4 else datetime.strptime(parts["y"], "%y").year
+            day = date(year, _MONTHS.get(parts["m"]) or int(parts["m"]), int(parts["d"]))
+            if hour is None:
+                return day.isoformat()
+            if half is None or 1 <= int(hour) <= 12:
+                hours = int(hour) if half is None else int(hour) % 12 + 12 * (half == "pm")
+                offset = "Z" if zone in ("z", "utc") else zone or ""
+                return datetime.fromisoformat(f"{day}T{hours:02}{minutes}{offset}").isoformat()
+        return None
+
+    def _is_ambiguous(self, text: str, readings: dict[str, Any]) -> bool:
+        return super()._is_ambiguous(text, readings) or bool(re.match(r"\s*\d\d?[-/.]\d\d?[-/.]\d\d\b", text))
+
+    def to_iso(self, text: str) -> str:
+        try:
+            return _date(text.strip())
+        except ValueError:
+            value: str | None = self.read(text)
+            if value is not None:
+                return value
+            if self.style is None:
+                raise
+        raise ValueError(f"expected a date in the order {self.style}")
+
+
+def converter(kind: str, decimal: str | None, date_order: str | None) -> tuple[Cell, Regional | None]:
+    """Return the converter for one column, and the object that holds its style if it has one."""
+    if kind in ("int", "float"):
+        numbers = Numbers(decimal)
+        return numbers.to_int if kind == "int" else numbers.to_float, numbers
+    if kind == "date":
+        dates = Dates(date_order)
+        return dates.to_iso, dates
+    return _any_bool if kind == "bool" else STANDARD[kind], None
