@@ -94,6 +94,7 @@ MOVES: tuple[Move, ...] = (
     Move("snooze", (_A,), (_D, _G), "not now: delayed, and the attempt is forgiven"),
     Move("release", (_A,), (_P, _G), "given back to the head of its priority; the attempt is forgiven"),
     Move("promote", (_D,), (_P,), "due jobs, in score order, to their priority's place"),
+    Move("expedite", (_D,), (_P,), "makes a delayed job ready before it is due, unless it waits for a limiter"),
     Move("expire", (_P, _D), (_X,), "a waiting job whose deadline has passed is dead"),
     Move("seal", (), (), "a worker is declared gone for good; answers what it held"),
     Move("reap", (_A,), (_D, _X, _G), "what a lost worker held is delayed, no attempt spent; its lease entry goes"),

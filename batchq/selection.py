@@ -62,6 +62,10 @@ def group_of(job: Job) -> str:
     """The id of the group that the job's last failure belongs to: eight characters."""
     found = failure_of(job)
     words = (job.queue, job.job, found.kind, shape(found.text)) if found else (job.queue, job.job, job.reason)
+    return group_id(*words)
+
+
+def group_id(*words: str) -> str:
     return sha256("\0".join(words).encode("utf-8", "backslashreplace")).hexdigest()[:8]
 
 

@@ -13,8 +13,8 @@ from batchq.cli.output import Column, Table, json_line, on_terminal, span, write
 from batchq.cli.params import load, span_ms, takes_json, whole, with_options
 
 if TYPE_CHECKING:
+    from batchq.admin.herd import Step
     from batchq.backoff import Called, Curve
-    from batchq.cli.herd import Step
 
 #: Rows of a histogram.
 HEIGHT = 8
@@ -70,7 +70,7 @@ def backoff(
     batchq backoff --job deliver --herd 1000
     batchq backoff --full-jitter --herd 1000 --svg herd.svg
     """
-    from batchq.cli.herd import curve
+    from batchq.admin.herd import curve
 
     policy, attempts, name = _policy(**policy_options)
     steps = curve(policy, attempts)
@@ -130,7 +130,7 @@ def _handler(name: str, app: str | None) -> tuple[Curve | Called, int]:
 
 
 def _herds(policy: Curve | Called, attempts: int, jobs: int, seed: int) -> dict[str, list[int]]:
-    from batchq.cli.herd import herd, plain
+    from batchq.admin.herd import herd, plain
 
     return {
         f"{jobs:,} jobs that failed at once, without jitter": herd(plain(policy), jobs, attempts, seed),
@@ -139,7 +139,7 @@ def _herds(policy: Curve | Called, attempts: int, jobs: int, seed: int) -> dict[
 
 
 def _as_dict(name: str, attempts: int, steps: Sequence[Step], times: dict[str, list[int]]) -> dict[str, Any]:
-    from batchq.cli.herd import peak
+    from batchq.admin.herd import peak
 
     out: dict[str, Any] = {"policy": name, "attempts": attempts, "steps": [step._asdict() for step in steps]}
     if times:
@@ -193,7 +193,7 @@ def _plot(steps: Sequence[Step]) -> None:
 
 def _histogram(words: str, times: Sequence[int], all_times: dict[str, list[int]]) -> None:
     """Columns of time, on the axes that all histograms share, but each with its own height."""
-    from batchq.cli.herd import WINDOW_MS, histogram, peak
+    from batchq.admin.herd import WINDOW_MS, histogram, peak
 
     end = max(max(found, default=0) for found in all_times.values())
     bins = max(10, _width() - 8)

@@ -10,7 +10,7 @@ from __future__ import annotations
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Protocol, Self, TypeVar
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypeVar
 
 from batchq.core.gates import Admission, GateState
 from batchq.core.schedule import Change, Changed
@@ -38,6 +38,9 @@ from batchq.job import (
 )
 from batchq.lifecycle import State, Word
 from batchq.tally import BatchStats, NewBatch
+
+if TYPE_CHECKING:
+    from batchq.core.monitor import Monitor
 
 T_co = TypeVar("T_co", covariant=True)
 
@@ -280,6 +283,10 @@ class Store(ABC):
         Also forgets given ids whose time is over."""
 
     @abstractmethod
+    def expedite(self, queue: str, ids: Sequence[str]) -> list[Word]:
+        """delayed -> pending before the job is due. OK, PARKED (it waits for a limiter), REFUSED or UNKNOWN."""
+
+    @abstractmethod
     def expire(self, queue: str, ids: Sequence[str]) -> list[Word]:
         """pending, delayed -> dead with the reason `expired`, if the deadline has passed. OK or REFUSED for each job.
 
@@ -393,6 +400,10 @@ class Store(ABC):
     @abstractmethod
     def checkpoints(self, queue: str, ids: Sequence[str]) -> list[bytes]:
         """Return each job's record for `parse_checkpoint`, or empty bytes."""
+
+    @abstractmethod
+    def monitor(self) -> Monitor:
+        """Return the job scans and the history of queue statistics."""
 
     @abstractmethod
     def leases(self, queue: str) -> Leases:

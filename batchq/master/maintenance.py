@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from batchq import log
+from batchq.admin.history import Recorder
 from batchq.coordinator.forwarder import Forwarder
 from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings
@@ -107,6 +108,7 @@ class Maintenance:
         self._watch = LeaseWatch(settings.lease_ms)
         self._timers = Timers()
         self._forwarder = Forwarder(store)
+        self._history = Recorder(store, SYSTEM.monotonic())
         self._waiter: Waiter | None = None
         self._waiter_fd: int | None = None
         #: Failures, and when they were told.
@@ -326,6 +328,8 @@ class Maintenance:
         if now >= t.expire:
             t.expire = now + EXPIRE_S
             self._on_each(self._expire)
+        if self.outage_since is None:
+            self.attempt(partial(self._history.run, now))
 
     def _on_each(self, task: Callable[[str], None]) -> None:
         """For every queue that is served: one where it fails keeps it from no other."""

@@ -433,7 +433,7 @@ class Master:
         """What is published each few seconds; the service manager hears the short form of it."""
         busy = len(self._pool.in_state(scoreboard.BUSY, scoreboard.STOPPING))
         self._notify.status(f"{self.state}, {len(self._pool)} workers, {busy} busy")
-        return self.status()
+        return self.status() | {"spooled": self._store.waiting_here()}
 
     def status(self) -> dict[str, object]:
         """What `batchq workers` shows of this master."""

@@ -1,4 +1,4 @@
-"""Administrative operations: cancel, expire, requeue, purge, pause and resume."""
+"""Administrative operations: cancel, expedite, expire, requeue, purge, pause and resume."""
 
 from __future__ import annotations
 
@@ -10,11 +10,13 @@ from batchq.lifecycle import State, Word
 from batchq.spool.engine import batches, limiter, policy
 from batchq.spool.engine.checkpoints import delete_checkpoints
 from batchq.spool.engine.database import QueueTransaction
+from batchq.spool.engine.limiter_storage import LimiterStorage
 from batchq.spool.engine.rows import COLUMNS, JobRecord, StateChanges, note, remove, row_of
 from batchq.spool.engine.schema import COUNTS, STATE_OF, sql
 
 _FIND = sql(f"SELECT state,{COLUMNS} FROM job WHERE queue=? AND id=?")
 _CANCEL = sql("UPDATE job SET cancel=1 WHERE seq=?")
+_EXPEDITE = sql("UPDATE job SET state=0,place=?,at=min(at,?) WHERE seq=?")
 
 #: What may be purged: active jobs are their holder's, cancel them.
 _PURGED = (State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD)
@@ -46,6 +48,26 @@ def _cancel(tx: QueueTransaction, job_id: str, limits: Limits) -> Word:
             return Word.CANCELLED
         case _:
             return Word.FINISHED
+
+
+def expedite(tx: QueueTransaction, ids: Sequence[str]) -> list[Word]:
+    return [_expedite(tx, job_id) for job_id in ids]
+
+
+def _expedite(tx: QueueTransaction, job_id: str) -> Word:
+    if (found := _find(tx, job_id)) is None:
+        return Word.UNKNOWN
+    state, record = found
+    if state is not State.DELAYED:
+        return Word.REFUSED
+    if (permit := LimiterStorage(tx).permit(job_id)) and permit.flag == "w":
+        return Word.PARKED
+    for counter in ("tail", "n_pending", "promoted"):
+        tx.n[counter] += 1
+    tx.n["n_delayed"] -= 1
+    tx.db.execute(_EXPEDITE, (tx.n["tail"], tx.now, record.seq))
+    tx.ready = True
+    return Word.OK
 
 
 def expire(tx: QueueTransaction, ids: Sequence[str]) -> list[Word]:

@@ -30,7 +30,7 @@ _TOP = sql("SELECT rank,at FROM job WHERE state=0 AND queue=? AND rank>? ORDER B
 _GET = sql(f"SELECT {_JOB} FROM job WHERE queue=? AND id=?")
 
 #: The list of each state: its order as columns, and the statement that reads on after a place in it.
-_ORDER: dict[State, tuple[str, ...]] = {
+ORDER: dict[State, tuple[str, ...]] = {
     State.PENDING: ("rank", "place"),
     State.DELAYED: ("at", "place"),
     State.ACTIVE: ("owner", "seq"),
@@ -93,7 +93,7 @@ def jobs(database: Database, queue: str, state: State, cursor: str, limit: int) 
     if state not in _LISTS:
         return Page((), "")
     limit = max(1, limit)
-    rows = database.query(_LISTS[state], (queue, *_place_of(cursor, state), limit + 1))
+    rows = database.query(_LISTS[state], (queue, *place_of(cursor, state), limit + 1))
     if len(rows) > limit and not all(isinstance(key, int) for key in rows[limit - 1][3:6]):
         # A cursor cannot point at a damaged sort key, so the page grows past it.
         return jobs(database, queue, state, cursor, 2 * limit)
@@ -103,12 +103,12 @@ def jobs(database: Database, queue: str, state: State, cursor: str, limit: int) 
 
 def _cursor_of(row: tuple[Any, ...], state: State) -> str:
     columns = dict(zip(("seq", "id", "state", "rank", "place", "at"), row[:6], strict=True)) | {"owner": row[11]}
-    first, second = (columns[name] for name in _ORDER[state])
+    first, second = (columns[name] for name in ORDER[state])
     # The number first: a worker's name may hold anything.
     return f"{state.value}:{second}:{first}"
 
 
-def _place_of(cursor: str, state: State) -> tuple[Any, int]:
+def place_of(cursor: str, state: State) -> tuple[Any, int]:
     """The place after which a page begins. Raises ConfigError for a cursor of another list or store."""
     if not cursor:
         return ("" if state is State.ACTIVE else _LEAST), _LEAST

@@ -128,6 +128,11 @@ ADDED_TABLES: Final[dict[str, tuple[str, ...]]] = {
  queue TEXT NOT NULL, id TEXT NOT NULL, record BLOB NOT NULL,
  PRIMARY KEY(queue, id)) WITHOUT ROWID""",
     ),
+    "history": (
+        """CREATE TABLE history(
+ queue TEXT NOT NULL, slot INTEGER NOT NULL, sample BLOB NOT NULL,
+ PRIMARY KEY(queue, slot)) WITHOUT ROWID""",
+    ),
     "unique_key": (
         """CREATE TABLE unique_key(
  queue TEXT NOT NULL, key TEXT NOT NULL, id TEXT NOT NULL,

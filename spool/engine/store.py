@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 from batchq.core.chunks import chunked, row_size
 from batchq.core.gates import Admission, GateState
 from batchq.core.json import orjson
+from batchq.core.monitor import Monitor
 from batchq.core.policy import join_results
 from batchq.core.schedule import Change, Changed
 from batchq.core.store import MAX_BYTES, MAX_JOBS, PROMOTE_LIMIT, Limits, Store
@@ -44,6 +45,7 @@ from batchq.spool.engine import (
     schedules,
 )
 from batchq.spool.engine.database import Database, Flush, Transaction
+from batchq.spool.engine.monitor import SqlMonitor
 from batchq.spool.engine.schema import sql
 from batchq.spool.engine.workflows import SqlWorkflows
 from batchq.tally import BatchStats, NewBatch
@@ -149,6 +151,9 @@ class SqlStore(Store):
         if over:
             self._run(Flush.STRICT, lambda tx: claim.unmark(tx.queue(queue), over, self._limits))
 
+    def expedite(self, queue: str, ids: Sequence[str]) -> list[Word]:
+        return self._run(Flush.ACCEPTED, lambda tx: manage.expedite(tx.queue(queue), ids))
+
     def expire(self, queue: str, ids: Sequence[str]) -> list[Word]:
         return self._run(Flush.STRICT, lambda tx: manage.expire(tx.queue(queue), ids))
 
@@ -226,6 +231,9 @@ class SqlStore(Store):
 
     def batches(self, queue: str, *, skip: int = 0, limit: int = 100) -> list[BatchStats]:
         return batches.batches(self._database, queue, skip, limit)
+
+    def monitor(self) -> Monitor:
+        return SqlMonitor(self._database, self._run)
 
     def leases(self, queue: str) -> Leases:
         return lease.leases(self._database, queue)

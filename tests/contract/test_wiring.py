@@ -23,7 +23,7 @@ NO_MOVES = {
     "exchange",
     *("queues", "stats", "get", "jobs", "batch", "batches", "gates", "leases", "now_ms", "info"),
     *("schedules", "scheduled_queues", "checkpoints"),
-    *("wake_waiter", "timer_waiter", "publish", "masters", "workflows"),
+    *("wake_waiter", "timer_waiter", "publish", "masters", "workflows", "monitor"),
     *("before_fork", "after_fork", "close"),
 }
 #: Store implements these once, over `exchange`.

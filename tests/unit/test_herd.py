@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
+from batchq.admin.herd import curve, herd, histogram, peak, plain
 from batchq.backoff import as_backoff, exponential, fixed, full_jitter
-from batchq.cli.herd import curve, herd, histogram, peak, plain
 from batchq.errors import ConfigError
 
 

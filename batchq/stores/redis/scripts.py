@@ -51,7 +51,7 @@ QUEUE_KEYS = {
     **dict.fromkeys(("mark", "version"), "STRING"),
     **dict.fromkeys(("outbox", "workflows", "workflow_due"), "ZSET"),
     "workflow": "HASH",
-    **dict.fromkeys(("schedules", "checkpoints"), "HASH"),
+    **dict.fromkeys(("schedules", "checkpoints", "history"), "HASH"),
     "active": "SET",
     "unique": "HASH",
     "deadlines": "ZSET",

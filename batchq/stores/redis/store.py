@@ -33,6 +33,7 @@ from batchq.stores.redis.ahead import SentAhead
 from batchq.stores.redis.diagnostics import RedisDiagnostics
 from batchq.stores.redis.executor import Command, Reply
 from batchq.stores.redis.forwarding import Adopted, Parcelled, RedisForwarding
+from batchq.stores.redis.monitor import RedisMonitor
 from batchq.stores.redis.repair import RedisRepair
 from batchq.stores.redis.replies import denied
 from batchq.stores.redis.schedules import RedisSchedules
@@ -47,7 +48,7 @@ __all__ = ["Adopted", "Parcelled", "RedisStore"]
 WALK = 250_000
 
 
-class RedisStore(RedisRepair, RedisSchedules, RedisForwarding, RedisDiagnostics):
+class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, RedisDiagnostics):
     """Stores jobs in Redis 7.0 or newer, or in Valkey."""
 
     #: True once this process has seen a claim that may hold a permit. Until then the plain scripts are enough.
@@ -184,6 +185,11 @@ class RedisStore(RedisRepair, RedisSchedules, RedisForwarding, RedisDiagnostics)
         _, moved, first, now, overdue = self._redis.run_script("promote", queue, argv)
         promoted = Promoted(int(moved), int(first) - int(now) / 1000 if first else None)
         return promoted.with_overdue(tuple(map(codec.text, overdue)))
+
+    def expedite(self, queue: str, ids: Sequence[str]) -> list[Word]:
+        # The script rewrites rows, which may be large, so each call carries only a few.
+        replies = (self._redis.run_script("expedite", queue, part) for part in chunked(ids, len, 32))
+        return [word for reply in replies for word in codec.read_words(reply)]
 
     def expire(self, queue: str, ids: Sequence[str]) -> list[Word]:
         argv = (expired_error(SYSTEM.now_us() // 1000), RECHECK_MS, WALK)

@@ -1,0 +1,99 @@
+"""Job scans and queue history on Redis. See `core.monitor.Monitor`."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from itertools import chain
+
+from batchq.core.json import orjson
+from batchq.core.monitor import HEAD_BYTES, ROW_HEAD, Monitor, Outline
+from batchq.errors import ConfigError
+from batchq.job import Job
+from batchq.lifecycle import State
+from batchq.stores.redis import codec
+from batchq.stores.redis.executor import Reply
+from batchq.stores.redis.notes import read_error
+from batchq.stores.redis.reads import RedisReads
+
+_ROW_HEAD = re.compile(ROW_HEAD)
+
+
+class RedisMonitor(RedisReads):
+    def monitor(self) -> Monitor:
+        return self
+
+    def outlines(self, queue: str, state: State, cursor: str, limit: int) -> tuple[list[Outline], str]:
+        scores: list[Reply] = []
+        if state is State.PENDING:
+            ids, cursor = self._page_pending(queue, cursor, limit)
+        elif state is State.ACTIVE:
+            ids, cursor = self._page_active(queue, cursor, limit)
+        elif state is State.DELAYED:
+            ids, cursor = self._page_sorted(queue, state.value, cursor, limit)
+        else:
+            ids, scores, cursor = self._page_reversed(queue, state.value, cursor, limit)
+        heads: list[Reply] = []
+        while len(heads) < len(ids):
+            heads += self._redis.run_script("read/heads", queue, [HEAD_BYTES, *ids[len(heads) :]])
+        found: dict[str, Outline] = {}
+        unusual: dict[str, int] = {}
+        kinds: dict[str, str] = {}
+        for job_id, head, died in zip(ids, heads, scores if state is State.DEAD else [0] * len(ids), strict=True):
+            row, size, note, batch = (head, len(head), b"", b"") if type(head) is bytes else head
+            inline_note, _, row = row.rpartition(b"\n\n")
+            lines = (note or inline_note).split(b"\n", 2)
+            try:
+                enqueued, name = _ROW_HEAD.match(row).groups()  # type: ignore[union-attr]
+                last = self._last_error(queue, lines[1], int(enqueued), kinds) if len(lines) > 1 else ("", "", 0)
+                found[job_id] = Outline(job_id, name.decode(), size, int(died or enqueued), batch.decode(), *last)
+            except (AttributeError, LookupError, TypeError, ValueError):
+                unusual[job_id] = size
+        found |= {job.id: Outline.of(job, unusual[job.id]) for job in self._read(queue, list(unusual), state)}
+        return [found[job_id] for job_id in ids if job_id in found], cursor
+
+    def _last_error(self, queue: str, line: bytes, enqueued_ms: int, kinds: dict[str, str]) -> tuple[str, str, int]:
+        """Decode an entry's type, message and time. `kinds` caches the types that are stored with shared tracebacks."""
+        entry = orjson.loads(line)
+        kind, text, _, at_ms = entry[:4]
+        if type(kind) is not str:
+            [reference] = entry[-1]
+            if reference not in kinds:
+                kinds[reference] = read_error(line, enqueued_ms, self._shared(queue, [line]))["kind"]
+            kind = kinds[reference]
+        if type(text) is not str:
+            text = read_error(line, enqueued_ms)["error"]
+        return kind, text, at_ms if at_ms >= 0 else enqueued_ms - at_ms - 1
+
+    def _page_reversed(self, queue: str, name: str, cursor: str, limit: int) -> tuple[list[str], list[Reply], str]:
+        """Return ids and scores, highest first. The cursor is the last one seen, as `<score>:<id>`."""
+        key = self._keys.of(queue, name)
+        start, stop = -limit, -1
+        if cursor:
+            score, colon, last = cursor.partition(":")
+            if not (colon and score.isascii() and score.isdigit() and len(score) < 20):
+                raise ConfigError(f"Invalid cursor {cursor!r:.60}. Start again from the first page.")
+            rank, count = self._query(queue, ("ZRANK", key, last), ("ZCOUNT", key, "-inf", score))
+            # If the job was removed or has ended again, continue with the jobs that have its old score.
+            end = int(count) if rank is None else min(int(rank), int(count))
+            if not end:
+                return [], [], ""
+            start, stop = max(0, end - limit), end - 1
+        [flat] = self._query(queue, ("ZRANGE", key, start, stop, "WITHSCORES"))
+        ids = list(map(codec.text, flat[-2::-2]))
+        return ids, flat[::-2], f"{codec.score_ms(flat[1])}:{ids[-1]}" if len(ids) == limit else ""
+
+    def read(self, queue: str, ids: Sequence[str]) -> list[Job]:
+        return self._read(queue, ids)
+
+    def waiting(self, queue: str, gate: str, limit: int) -> list[str]:
+        key = self._keys.of(queue, "waiters")
+        [members] = self._query(queue, ("ZRANGE", key, f"[{gate}\0", f"({gate}\1", "BYLEX", "LIMIT", 0, limit))
+        return [codec.text(member.rpartition(b"\0")[2]) for member in members]
+
+    def samples(self, queue: str, slots: range) -> list[bytes]:
+        return list(filter(None, self._query(queue, ("HMGET", self._keys.of(queue, "history"), *slots))[0]))
+
+    def save_sample(self, queue: str, slots: Sequence[int], sample: bytes) -> None:
+        fields = chain.from_iterable((b"%d" % slot, sample) for slot in slots)
+        self._redis.run(("HSET", self._keys.of(queue, "history"), *fields))
