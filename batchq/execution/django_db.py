@@ -5,10 +5,13 @@ from __future__ import annotations
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from batchq.errors import Dead, Retry, Snooze
 from batchq.execution.middleware import AsyncNext, Invocation, Middleware, Next
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 
 def is_loaded() -> bool:
@@ -46,30 +49,43 @@ def _close(*, only_stale: bool) -> None:
                 connection.close()
 
 
+@contextmanager
+def _own_query_thread() -> Iterator[list[Future[None]]]:
+    """As under ASGI, run a job's async queries in a thread of its own, which starts on the first query.
+
+    Afterwards, the list holds the closing of that thread's connections. `async with ThreadSensitiveContext()` is not
+    used, because it would wait for the query of a job that has timed out.
+    """
+    from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+
+    context = ThreadSensitiveContext()
+    token = SyncToAsync.thread_sensitive_context.set(context)
+    closing: list[Future[None]] = []
+    try:
+        yield closing
+    finally:
+        SyncToAsync.thread_sensitive_context.reset(token)
+        if (executor := SyncToAsync.context_to_thread_executor.pop(context, None)) is not None:
+            closing.append(executor.submit(_close, only_stale=False))
+            executor.shutdown(wait=False)
+
+
 class DjangoConnections(Middleware):
     """The middleware that workers add when Django is loaded."""
 
     def call(self, call_next: Next, invocation: Invocation) -> Any:
-        with fresh_connections():
-            return call_next(invocation)
+        # A plain function can also run async code, or return a coroutine.
+        with fresh_connections(), _own_query_thread() as closing:
+            result = call_next(invocation)
+        for future in closing:
+            future.result()
+        return result
 
     async def acall(self, call_next: AsyncNext, invocation: Invocation) -> Any:
         import asyncio
 
-        from asgiref.sync import SyncToAsync, ThreadSensitiveContext
-
-        # As under ASGI, each job runs its queries in a thread of its own, which starts on the first query.
-        context = ThreadSensitiveContext()
-        async with context:
-            has_returned = False
-            try:
-                result = await call_next(invocation)
-                has_returned = True
-                return result
-            finally:
-                # Take over the thread, because the context would wait for the query of a job that has timed out.
-                if (executor := SyncToAsync.context_to_thread_executor.pop(context, None)) is not None:
-                    closed = executor.submit(_close, only_stale=False)
-                    executor.shutdown(wait=False)
-                    if has_returned:
-                        await asyncio.shield(asyncio.wrap_future(closed))
+        with _own_query_thread() as closing:
+            result = await call_next(invocation)
+        for future in closing:
+            await asyncio.shield(asyncio.wrap_future(future))
+        return result

@@ -43,6 +43,10 @@ def plain(action):
 async def coroutine(action):
     await sync_to_async(plain)(action)
 
+@app.job
+def wrapped(action):
+    return coroutine(action)
+
 @app.job(batch=1, queue="batches")
 def batched(jobs):
     plain(*jobs[0].args)
@@ -56,7 +60,7 @@ def test_jobs_run_after_a_dropped_connection_an_open_transaction_and_a_timeout(t
     import psycopg
 
     program = Program(tmp_path, {"tasks.py": APP}, **postgres.env)
-    handlers = ["plain", "coroutine"] if is_concurrent else ["plain", "batched", "coroutine"]
+    handlers = ["plain", "coroutine"] if is_concurrent else ["plain", "batched", "coroutine", "wrapped"]
     queue, flags = ("serial", ("-c", "2", "--threads")) if is_concurrent else ("default", ())
     with App(spool=program.env["BATCHQ_SPOOL"]) as app:
         for handler in handlers:
