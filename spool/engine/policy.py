@@ -145,7 +145,7 @@ def revive(
             return holder
         if not (claimed and "start" in row.fields):
             taken[key] = job_id
-            tx.db.execute(_TAKE_KEY, (tx.queue, key, job_id))
+        tx.db.execute(_TAKE_KEY, (tx.queue, key, job_id))
     if (lifted := without_deadline(stored)) != stored:
         tx.db.execute(_REPLACE, (lifted, seq))
     return None
