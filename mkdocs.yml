@@ -62,6 +62,7 @@ nav:
       - Redis in production: redis.md
       - Durability: durability.md
       - What an operator sees: operating.md
+      - Dashboard: dashboard.md
       - Logging and Sentry: logging.md
       - Metrics: metrics.md
       - Where the time goes: performance.md

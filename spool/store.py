@@ -122,6 +122,9 @@ class SpoolStore(SqlStore):
         at it. Bounded: call again at once while it comes back with files."""
         return self._inbox.sweep()
 
+    def is_outdated(self) -> bool:
+        return self._database.is_outdated()
+
     def info(self) -> StoreInfo:
         version = f"format 1, schema {USER_VERSION}, SQLite {sqlite3.sqlite_version}"
         return StoreInfo(f"spool:{self.path}", "spool", version)

@@ -22,7 +22,8 @@ LARGE_BYTES = 32 << 10
 #: How many jobs of each queue the failure groups examine.
 GROUP_LIMITS = {State.DEAD: 250_000, State.DELAYED: 50_000, State.PENDING: 2_000, State.ACTIVE: 2_000}
 
-_CURSOR = re.compile(r"([^~]+)~([0-9]{1,3})~([ -~\n]*)")
+# The lookahead rejects offsets that are too large for Redis.
+_CURSOR = re.compile(r"([^~]+)~([0-9]{1,3})~(?!(?:\d:)?\d{18})([ -~\n]*)")
 _ZEROS = bytes.maketrans(b"123456789", b"000000000")
 
 

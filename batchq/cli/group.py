@@ -18,6 +18,7 @@ COMMANDS: dict[str, tuple[str, str]] = {
     "export": ("export", "Write jobs, with their errors, as lines that can be imported."),
     "status": ("status", "Queues, workers and store at a glance."),
     "top": ("top.command", "Watch queues and workers on one live screen."),
+    "dashboard": ("dashboard", "Serve the web dashboard."),
     "jobs": ("jobs", "List jobs by state and queue."),
     "dead": ("dead", "What jobs died of: how many, by which error."),
     "batches": ("batches", "List batches of jobs and how far they are."),

@@ -416,6 +416,10 @@ class Store(ABC):
     @abstractmethod
     def info(self) -> StoreInfo: ...
 
+    def is_outdated(self) -> bool:
+        """Return whether a long-running reader must open the store again. Raises StoreUnavailable if it is gone."""
+        return False
+
     def check_queue(self, queue: str) -> None:  # noqa: B027
         """Raise StoreCorrupt or StoreVersion if the queue as a whole is unusable. Does not check individual jobs."""
 

@@ -137,6 +137,14 @@ class FileDatabase:
         # Under `lock`: to another thread of this process the gate that one of them has would seem free.
         return self._db is not None and not self._writing and self._gate.is_free()
 
+    def is_outdated(self) -> bool:
+        """Return whether the spool was created or replaced after it was opened. Raises StoreUnavailable."""
+        with self.lock:
+            if not fs.is_there(self.layout.db):
+                raise StoreUnavailable(f"There is no spool at {self.layout.root}. The first job or pool creates it.")
+            self._opened()
+            return self.is_absent or not self._gate.stands()
+
     def _check_is_there(self) -> None:
         if self.is_absent:
             raise StoreUnavailable(f"spool: {self.layout.root}: expected a spool, found none; enqueue a job to make it")

@@ -25,7 +25,7 @@ DEADLINE_S = 60
 #: What a command that goes on says once it is up, and the exit code of its end by SIGTERM (by a key, on a screen).
 SERVES = (
     (re.compile(r"batchq start(?!.*--burst)"), "info started", (0,)),
-    (re.compile(r"batchq ingress\b"), "listening on", (0,)),
+    (re.compile(r"batchq (ingress|dashboard)\b"), "listening on", (0,)),
     (re.compile(r"batchq spool forward.*--watch"), "", (130, -signal.SIGTERM)),
 )
 #: Commands that also tell something by 1.

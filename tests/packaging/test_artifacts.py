@@ -21,6 +21,8 @@ NEEDED = (
     "batchq/spool/__init__.py",
     "batchq/spool/FORMAT.md",
     "batchq/cli/__init__.py",
+    "batchq/dashboard/templates/base.html",
+    "batchq/dashboard/static/dashboard.js",
 )
 
 USE = """

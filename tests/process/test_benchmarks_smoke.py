@@ -33,7 +33,7 @@ NAMES = (
         "workflows",
         "unique",
     ),
-    *("growth", "heavy", "idle", "inbox", "latency", "ingress", "promote", "retry", "size", "webhooks"),
+    *("growth", "heavy", "idle", "inbox", "latency", "ingress", "promote", "retry", "size", "dashboard", "webhooks"),
 )
 DEADLINE_S = 100
 

@@ -37,7 +37,7 @@ def run(url: str | None = None, *, seed: int | None = None, keep: bool = False, 
     seed = random.SystemRandom().randrange(1, 10**6) if seed is None else seed
     planned = plan.draw(seed)
     watch = progress.silent() if as_json else progress.chosen([kind.name for kind in planned.kinds])
-    with _ended_by_sigterm(), Place(url, keep=keep) as place, closing(watch):
+    with ended_by_sigterm(), Place(url, keep=keep) as place, closing(watch):
         app.configure(place.flags)
         watch.say(f"batchq demo: {WORKERS} workers on {place.shown}, seed {seed}")
         with closing(app):
@@ -63,7 +63,7 @@ def _work(planned: plan.Plan, place: Place, watch: progress.Watch) -> summary.Su
 
 
 @contextmanager
-def _ended_by_sigterm() -> Iterator[None]:
+def ended_by_sigterm() -> Iterator[None]:
     """SIGTERM unwinds like an exception, so that workers and throw-away store go too."""
 
     def leave(signum: int, frame: FrameType | None) -> None:

@@ -30,12 +30,12 @@ class Ended(NamedTuple):
 class Pool:
     """A context: `batchq start --burst` in the demo's folder, whose pyproject.toml names app and store."""
 
-    def __init__(self, folder: Path, *, workers: int) -> None:
+    def __init__(self, folder: Path, *, workers: int, burst: bool = True) -> None:
         self._log = folder / LOG
         self._began = time.monotonic()
         with open(self._log, "wb") as log:
             self._process = subprocess.Popen(
-                [sys.executable, "-m", "batchq", "start", "-n", str(workers), "--burst"],
+                [sys.executable, "-m", "batchq", "start", "-n", str(workers), *(["--burst"] if burst else [])],
                 cwd=folder,
                 env=_environment(),
                 stdin=subprocess.DEVNULL,

@@ -23,7 +23,8 @@ APP = "batchq.cli.demo.work:app"
 class Place:
     """A context. Raises ConfigError for a url that can't be used."""
 
-    def __init__(self, url: str | None, *, keep: bool = False) -> None:
+    def __init__(self, url: str | None, *, keep: bool = False, app: str = APP) -> None:
+        self._app = app
         self._keep = keep
         #: Something was written to the store.
         self.used = False
@@ -54,7 +55,7 @@ class Place:
         return str(self.folder) if self._keep else None
 
     def __enter__(self) -> Self:
-        settings = {"app": APP, **self.flags}
+        settings = {"app": self._app, **self.flags}
         # JSON's strings, numbers and booleans are TOML's as well.
         lines = [f"{name} = {json.dumps(value)}" for name, value in settings.items()]
         pyproject = self.folder / "pyproject.toml"

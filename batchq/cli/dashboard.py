@@ -1,0 +1,114 @@
+"""`batchq dashboard`: serves the web dashboard."""
+
+from __future__ import annotations
+
+import pkgutil
+import signal
+from collections.abc import Callable
+from importlib.util import find_spec
+from typing import TYPE_CHECKING, Any
+
+import click
+
+from batchq.cli.endings import say
+from batchq.cli.ingress import listen_at
+from batchq.cli.params import reach, reaches_store, whole
+from batchq.errors import ConfigError
+
+if TYPE_CHECKING:
+    from batchq.dashboard import Dashboard
+
+
+@click.command("dashboard")
+@click.option("--host", default="127.0.0.1", metavar="HOST", help="Address to listen on.  [default: 127.0.0.1]")
+@click.option("--port", type=whole(0, 65535), default="8000", metavar="PORT", help="[default: 8000; 0: any]")
+@click.option("--auth", metavar="USER:PASSWORD", help="Require HTTP Basic authentication. env:NAME reads a variable.")
+@click.option(
+    "--allowed-host", "allowed_hosts", multiple=True, metavar="NAME", help="Accept this host name. Repeatable."
+)
+@click.option("--read-only", is_flag=True, help="Refuse every action.")
+@click.option("--redact", metavar="MODULE:FUNCTION", help="A function that takes a job and returns the job to show.")
+@reaches_store
+def dashboard(
+    host: str,
+    port: int,
+    auth: str | None,
+    allowed_hosts: tuple[str, ...],
+    read_only: bool,
+    redact: str | None,
+    url: str | None,
+    prefix: str | None,
+) -> int:
+    """Serve a web dashboard for queues, jobs, failures and workers.
+
+    It needs only the store, not the app's code. Access from other machines requires --auth.
+
+    \b
+    batchq dashboard --port 8000
+    """
+    require_extra()
+    from batchq import log
+    from batchq.dashboard import Dashboard, local_only
+    from batchq.dashboard.security import is_loopback
+
+    if auth is None and (allowed_hosts or not is_loopback(host)):
+        raise click.UsageError("Access from other machines requires authentication. Add --auth USER:PASSWORD.")
+    authenticate = local_only if auth is None else _basic_auth(auth)
+    hook = None if redact is None else _load_hook(redact)
+    with reach(url, prefix, only_look=True, fallback=False) as app:
+        log.setup(app.settings.log_format, app.settings.log_level, explicit=app.settings.sources)
+        # Opening the store reports an invalid URL, but does not connect.
+        app.store.monitor()
+        web = Dashboard(app, auth=authenticate, allowed_hosts=(host, *allowed_hosts), read_only=read_only, redact=hook)
+        return serve(web, host, port)
+
+
+def require_extra() -> None:
+    if missing := [name for name in ("starlette", "jinja2", "uvicorn") if find_spec(name) is None]:
+        raise ConfigError(f"The dashboard needs the `dashboard` extra. Run pip install {' '.join(missing)}")
+
+
+def _basic_auth(value: str) -> Callable[[Any], str]:
+    from batchq.core.config import environment
+    from batchq.dashboard import basic_auth
+
+    if value.startswith("env:"):
+        name = value.removeprefix("env:")
+        if not (value := environment().get(name, "")):
+            raise ConfigError(f"The environment variable {name} for --auth is not set.")
+    user, _, password = value.partition(":")
+    return basic_auth(user, password)
+
+
+def _load_hook(spec: str) -> Any:
+    from batchq.cli.loading import describe, put_here_on_path
+
+    put_here_on_path()
+    try:
+        hook = pkgutil.resolve_name(spec)
+    except Exception as error:
+        raise ConfigError(f"Cannot load {spec} for --redact: {describe(error)}") from error
+    if not callable(hook):
+        raise ConfigError(f"--redact needs a function, and {spec} is not one. Use MODULE:FUNCTION.")
+    return hook
+
+
+def serve(web: Dashboard, host: str, port: int) -> int:
+    """Serve until SIGINT or SIGTERM, and return the exit code."""
+    import uvicorn
+
+    config = uvicorn.Config(
+        web, log_level="warning", lifespan="off", ws="none", proxy_headers=False, timeout_graceful_shutdown=20
+    )
+    server, listening = uvicorn.Server(config), listen_at(host, port)
+
+    def stop(number: int, frame: object) -> None:
+        server.should_exit = True
+
+    # uvicorn raises the signal again after it has shut down.
+    for number in (signal.SIGTERM, signal.SIGINT):
+        signal.signal(number, stop)
+    shown = f"[{host}]" if ":" in host else host
+    say(f"Dashboard listening on http://{shown}:{listening.getsockname()[1]}/ (press Ctrl-C to stop)")
+    server.run(sockets=[listening])
+    return 0 if server.started else 1

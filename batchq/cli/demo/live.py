@@ -1,0 +1,27 @@
+"""`batchq demo --dashboard`: serves the dashboard on a running pool until it is interrupted."""
+
+from __future__ import annotations
+
+from batchq.admin.history import record
+from batchq.cli.dashboard import require_extra, serve
+from batchq.cli.demo import ended_by_sigterm, shop
+from batchq.cli.demo.pool import Pool
+from batchq.cli.demo.workspace import Place
+from batchq.cli.endings import say
+
+
+def run(url: str | None, *, port: int, keep: bool) -> int:
+    require_extra()
+    from batchq.dashboard import Dashboard, local_only
+
+    with ended_by_sigterm(), Place(url, keep=keep, app=f"{shop.__name__}:app") as place, shop.app as app:
+        app.configure(place.flags)
+        app.store.info()
+        place.used = True
+        say(f"Simulating a shop on {place.shown}")
+        shop.take_orders()
+        shop.update_catalog()
+        for queue in app.store.queues():
+            record(app.store, queue)
+        with Pool(place.folder, workers=4, burst=False):
+            return serve(Dashboard(app, auth=local_only), "127.0.0.1", port)

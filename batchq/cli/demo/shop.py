@@ -1,0 +1,84 @@
+"""The app behind `batchq demo --dashboard`: a simulated shop whose schedules keep generating work."""
+
+from __future__ import annotations
+
+import math
+import random
+import time
+
+from batchq import App, Breaker, Dead, Step, current_job, exponential
+
+app = App(name="demo")
+
+
+@app.job(name="send_receipt", queue="mail", timeout=60, result=60)
+def send_receipt(order: int, *, to: str) -> dict[str, str]:
+    time.sleep(0.02)
+    if order % 199 == 0:
+        raise Dead(f"Mailbox {to} does not exist")
+    return {"delivered_to": to}
+
+
+@app.job(name="charge_card", queue="payments", timeout=60, max_attempts=3, backoff=exponential(8), rate="10/s")
+def charge_card(order: int, *, cents: int) -> None:
+    time.sleep(0.05)
+    if order % 23 == 0 or random.random() < 0.05:
+        raise TimeoutError(f"The payment gateway did not confirm order {order}")
+
+
+@app.job(
+    name="notify_partner", queue="webhooks", timeout=60, limit=2, key=lambda host, order: host, breaker=Breaker(3, 30)
+)
+def notify_partner(host: str, order: int) -> None:
+    """Sends nothing. One partner is simulated to be down for three minutes in every four."""
+    time.sleep(0.05)
+    if host.startswith("warehouse") and time.time() % 240 > 60:
+        raise ConnectionError(f"{host} responded with status 503")
+
+
+@app.job(name="resize_image", queue="images", timeout=60, batch_claim=False)
+def resize_image(path: str) -> None:
+    for done, width in enumerate((160, 640, 1280), 1):
+        time.sleep(0.2)
+        current_job().progress(done, 3, f"{width} pixels")
+
+
+@app.job(name="list_regions", queue="reports", timeout=60)
+def list_regions() -> list[Step[int]]:
+    return [app.current_workflow().add(sum_sales, region) for region in ("north", "south", "east", "west")]
+
+
+@app.job(name="sum_sales", queue="reports", timeout=60)
+def sum_sales(region: str) -> int:
+    time.sleep(1)
+    if region == "east" and current_job().token == 1:
+        raise Dead("The ledger is locked. Resume the workflow to try again.")
+    return random.randrange(100_000)
+
+
+@app.job(name="publish_report", queue="reports", timeout=60)
+def publish_report(sums: list[int]) -> int:
+    return sum(sums)
+
+
+@app.job(name="take_orders", queue="orders", timeout=60)
+def take_orders() -> None:
+    orders = random.sample(range(10_000, 100_000), round(40 + 25 * math.sin(time.time() / 30)))
+    for order in orders:
+        send_receipt.enqueue(order, to=f"customer{order}@example.com")
+    for order in orders[::4]:
+        charge_card.enqueue(order, cents=random.randrange(500, 20_000))
+    for host in ("warehouse.example.com", "shipping.example.org"):
+        notify_partner.enqueue(host, orders[0])
+
+
+@app.job(name="update_catalog", queue="orders", timeout=60)
+def update_catalog() -> None:
+    with app.batch("Product photos"):
+        resize_image.enqueue_many((f"photos/{number}.jpg",) for number in range(400))
+    with app.workflow("Sales report") as flow:
+        flow.add(publish_report, flow.add(list_regions))
+
+
+app.schedule(take_orders, every=2, overlap=False)
+app.schedule(update_catalog, cron="*/3 * * * *")

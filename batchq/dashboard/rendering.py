@@ -1,0 +1,118 @@
+"""Templates, static files and the formatting of values."""
+
+from __future__ import annotations
+
+import re
+from datetime import UTC, datetime
+from functools import cache
+from importlib.resources import files
+from typing import Any
+from urllib.parse import urlencode
+from zlib import crc32
+
+from jinja2 import Environment, PackageLoader, StrictUndefined
+
+from batchq.core.json import orjson
+from batchq.core.text import escape_controls, utf8
+from batchq.job import Job
+
+ASSETS = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "icon.svg": "image/svg+xml"}
+#: The number of characters shown of a job's arguments, result, metadata or checkpoint.
+MAX_VALUE = 20_000
+_MAX_SECRET = 2000
+# The lookahead keeps a port from being mistaken for a password, as in http://host:80/@name.
+_USERINFO = re.compile(rf'(://[^\s:/"]{{0,256}}:)(?!\d+/)(?:[^\s"]|(?<=\\)"){{1,{_MAX_SECRET}}}@')
+_QUERY_SECRET = re.compile(r"""([?&;][\w-]{0,30}(?:password|passwd|pwd|secret|token)=)[^\s&"]+""", re.IGNORECASE)
+
+
+def clean(text: str) -> str:
+    """Mask the passwords in URLs, and make control characters visible."""
+    if "://" in text:
+        text = _QUERY_SECRET.sub(r"\1***", _USERINFO.sub(r"\1***@", text))
+    return text if text.isprintable() else escape_controls(utf8(text))
+
+
+def shorten(value: object, limit: int) -> str:
+    """Cut text after masking it, because a password that is cut in half can no longer be recognized."""
+    text = clean(str(value))
+    return text if len(text) <= limit else f"{text[:limit]}…"
+
+
+def _json(value: object, option: int = 0) -> str:
+    try:
+        return orjson.dumps(value, default=str, option=option | orjson.OPT_NON_STR_KEYS).decode()
+    except TypeError:
+        return "(This value cannot be displayed.)"
+
+
+def pretty(value: object) -> str:
+    text = _json(value, orjson.OPT_INDENT_2)
+    return shorten(text, MAX_VALUE) + ("\nUse batchq show --json for the full value." if len(text) > MAX_VALUE else "")
+
+
+def arguments(job: Job) -> str:
+    keywords = (f"{name}={_json(value)}" for name, value in job.kwargs.items())
+    return shorten(", ".join((*map(_json, job.args), *keywords)), 120)
+
+
+def number(value: float | None) -> str:
+    if value is None:
+        return "\N{EN DASH}"
+    return f"{value:,.0f}" if value >= 10 else f"{round(value, 3):.2g}"
+
+
+def duration(ms: float) -> str:
+    if ms < 1000:
+        return f"{max(0, ms):.0f}ms"
+    seconds = int(ms / 1000)
+    for unit, size, lower, part in (("d", 86400, "h", 3600), ("h", 3600, "m", 60), ("m", 60, "s", 1)):
+        if seconds >= size:
+            rest = seconds % size // part
+            return f"{seconds // size}{unit}" + (f" {rest}{lower}" if rest else "")
+    return f"{number(ms / 1000)}s"
+
+
+def relative(at_ms: int, now_ms: int) -> str:
+    if abs(at_ms - now_ms) < 1000:
+        return "now"
+    span = duration(abs(at_ms - now_ms) // 1000 * 1000)
+    return f"in {span}" if at_ms > now_ms else f"{span} ago"
+
+
+def timestamp(at_ms: int) -> str:
+    return datetime.fromtimestamp(max(0, min(at_ms, 2**47)) // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
+
+
+def plural(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
+def url(path: str, /, **params: object) -> str:
+    query = urlencode({name: value for name, value in params.items() if value}, errors="replace")
+    return f"./{path}?{query}" if query else f"./{path}"
+
+
+@cache
+def asset(name: str) -> bytes:
+    return (files("batchq.dashboard") / "static" / name).read_bytes()
+
+
+@cache
+def _environment() -> Environment:
+    environment = Environment(
+        loader=PackageLoader("batchq.dashboard"),
+        autoescape=True,
+        undefined=StrictUndefined,
+        finalize=lambda value: clean(value) if type(value) is str else value,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    for function in (shorten, pretty, arguments, number, duration, relative, timestamp, plural):
+        environment.filters[function.__name__] = function
+    environment.globals.update(url=url, assets={name: url(f"static/{name}", v=crc32(asset(name))) for name in ASSETS})
+    return environment
+
+
+def render(template: str, /, **values: Any) -> str:
+    return _environment().get_template(f"{template}.html").render(values)

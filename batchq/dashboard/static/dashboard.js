@@ -1,0 +1,213 @@
+// Live updates, actions and keyboard shortcuts. The server renders every page.
+"use strict";
+
+const POLL_MS = 2000;
+const OVERDUE_MS = 5000;
+const TIMEOUT_MS = 60000;
+const $ = (selector, root = document) => root.querySelector(selector);
+
+let readAt = Date.now();
+let problem = "";
+let isPaused = false;
+let isActing = false;
+let request = null;
+let nextPollAt = Date.now() + POLL_MS;
+let toastTimer;
+
+// This runs before the first paint. Storage throws if the browser blocks site data.
+try {
+  document.documentElement.dataset.theme = localStorage.getItem("batchq-theme") ?? "";
+} catch {}
+
+function switchTheme() {
+  const { dataset } = document.documentElement;
+  const isDark = dataset.theme ? dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  dataset.theme = isDark ? "light" : "dark";
+  try {
+    localStorage.setItem("batchq-theme", dataset.theme);
+  } catch {}
+}
+
+// Update `node` in place to match `fresh`, which preserves focus, scroll positions and open tracebacks.
+function patch(node, fresh) {
+  if (node.nodeType !== Node.ELEMENT_NODE) {
+    if (node.data !== fresh.data) node.data = fresh.data;
+    return;
+  }
+  if ("static" in node.dataset) return;
+  for (const name of new Set([...node.getAttributeNames(), ...fresh.getAttributeNames()])) {
+    const value = fresh.getAttribute(name);
+    if (name === "open" || value === node.getAttribute(name)) continue;
+    if (value === null) node.removeAttribute(name);
+    else node.setAttribute(name, value);
+  }
+  const keyOf = (child) => `${child.nodeName} ${child.dataset?.key}`;
+  const unused = Map.groupBy(node.childNodes, keyOf);
+  const children = [...fresh.childNodes].map((child) => {
+    const existing = unused.get(keyOf(child))?.shift();
+    if (existing) patch(existing, child);
+    return existing ?? child;
+  });
+  for (const child of [...unused.values()].flat()) child.remove();
+  children.forEach((child, index) => {
+    // Moving an element resets its focus and scroll position, so remove what precedes it instead.
+    if (child.parentNode === node && child.nodeType === Node.ELEMENT_NODE) {
+      while (node.childNodes[index] !== child && (node.childNodes[index].nodeType !== Node.ELEMENT_NODE || child.contains(document.activeElement))) {
+        node.childNodes[index].remove();
+      }
+    }
+    if (node.childNodes[index] !== child) node.insertBefore(child, node.childNodes[index] ?? null);
+  });
+}
+
+function isHeld() {
+  const selection = getSelection();
+  return isPaused || isActing || (!selection.isCollapsed && selection.containsNode($("main"), true));
+}
+
+// fetch() rejects a relative URL if the page was opened with credentials in its address.
+function absolute(url) {
+  return new URL(url, location.origin + location.pathname);
+}
+
+async function refresh({ isPoll = false } = {}) {
+  request?.controller.abort();
+  const current = (request = { controller: new AbortController(), at: Date.now() });
+  const timeout = setTimeout(() => current.controller.abort(), TIMEOUT_MS);
+  try {
+    const headers = isPoll ? { "X-Batchq-Poll": "1" } : {};
+    const response = await fetch(absolute(location.search), { headers, signal: current.controller.signal, redirect: "manual" });
+    const isHtml = response.headers.get("Content-Type")?.startsWith("text/html");
+    const fresh = isHtml && $("main[data-page]", new DOMParser().parseFromString(await response.text(), "text/html"));
+    if (!fresh) {
+      problem = response.status >= 500 ? "The dashboard server returned an error." : "Access was refused. Reload to sign in.";
+    } else if (response.status === 503 && !$("#error")) {
+      const details = [...fresh.querySelectorAll("#error p:first-of-type, .notice")].map((node) => node.textContent);
+      problem = `The store is unavailable (${details.shift()}). ${details.join(" ")}`;
+    } else if (!isPoll || !isHeld()) {
+      problem = "";
+      readAt = Date.now() - fresh.dataset.age;
+      patch($("main"), fresh);
+    }
+  } catch {
+    if (request === current) problem = "The dashboard server is unreachable.";
+  }
+  clearTimeout(timeout);
+  if (request !== current) return;
+  request = null;
+  // Poll a slow page less often.
+  nextPollAt = Date.now() + (problem ? POLL_MS : Math.min(10000, Math.max(POLL_MS, 20 * (Date.now() - current.at))));
+  showStatus();
+}
+
+function showStatus() {
+  const seconds = Math.round((Date.now() - readAt) / 1000);
+  const age = seconds < 120 ? `${seconds}s` : `${Math.floor(seconds / 60)}m`;
+  const message = problem || (request && Date.now() - request.at > OVERDUE_MS ? "Waiting for the store to respond." : "");
+  $("#outage").hidden = !message;
+  if ($("#outage strong").textContent !== message) $("#outage strong").textContent = message;
+  $("#outage span").textContent = `The figures below are ${age} old. Retrying automatically.`;
+  const isDown = message || $("#error")?.dataset.status === "503";
+  $("#live").className = isDown ? "bad" : isHeld() ? "warn" : "good";
+  $("#live").textContent = (isDown ? "Offline" : isHeld() ? "Paused" : "Live") + (seconds > 12 ? ` · ${age} old` : "");
+  $("#live").hidden = Boolean($("#sliders"));
+}
+
+function tick() {
+  showStatus();
+  if (!request && Date.now() >= nextPollAt && !document.hidden && !isHeld() && !$("#sliders")) refresh({ isPoll: true });
+}
+
+function toast(text, style = "") {
+  clearTimeout(toastTimer);
+  Object.assign($("#toast"), { textContent: text, className: style });
+  if (style === "good") toastTimer = setTimeout(() => toast(""), 8000);
+}
+
+async function post(url) {
+  toast("Working…");
+  const response = await fetch(url, { method: "POST", headers: { "X-Batchq-Action": "1" }, redirect: "error" });
+  if (!response.ok) throw new Error((await response.text()).slice(0, 500));
+  toast("");
+  return response.json();
+}
+
+function ask({ question, detail }, button) {
+  const dialog = $("dialog");
+  $("#question").textContent = question;
+  $("#detail").textContent = detail;
+  $("#confirm").textContent = question.replace("?", "");
+  $("#confirm").classList.toggle("bad", button.classList.contains("danger"));
+  dialog.returnValue = "";
+  dialog.showModal();
+  return new Promise((resolve) => dialog.addEventListener("close", () => resolve(dialog.returnValue), { once: true }));
+}
+
+async function act(button) {
+  if (isActing) return;
+  isActing = true;
+  try {
+    const url = absolute(button.dataset.action);
+    let reply = await post(url);
+    if (reply.question) {
+      if (!(await ask(reply, button))) return;
+      for (const [name, value] of Object.entries(reply.params)) url.searchParams.set(name, value);
+      reply = await post(url);
+    }
+    toast(reply.message, "good");
+  } catch (error) {
+    toast(`The action did not complete. ${error.message}`, "bad");
+  } finally {
+    isActing = false;
+  }
+  refresh();
+}
+
+document.addEventListener("click", ({ target, detail }) => {
+  // The second click of a double click could land on the row that has taken the first one's place.
+  if (target.dataset.action && detail < 2) act(target);
+  else if (target.id === "theme") switchTheme();
+  else if (target.id === "toast") toast("");
+  else if (target.id === "live") isPaused = !isPaused;
+  showStatus();
+});
+
+let sliderTimer = null;
+document.addEventListener("input", ({ target: { form } }) => {
+  if (form !== $("#sliders") || !form) return;
+  sliderTimer ??= setTimeout(() => {
+    sliderTimer = null;
+    history.replaceState(null, "", `?${new URLSearchParams(new FormData(form))}`);
+    refresh();
+  }, 120);
+});
+
+document.addEventListener("keydown", (event) => {
+  if (event.target.matches("input, select") || event.ctrlKey || event.metaKey || event.altKey || isActing) return;
+  if (event.key === "/") {
+    event.preventDefault();
+    $("#find").focus();
+  } else if (event.key === "j" || event.key === "k") {
+    const rows = [...document.querySelectorAll("tbody tr:has(a, button)")];
+    const row = rows[rows.indexOf(event.target.closest("tr")) + (event.key === "j" ? 1 : -1)];
+    if (row) $("a, button", row).focus();
+  } else if (event.key === "Escape") {
+    toast("");
+  }
+});
+
+document.addEventListener("pointermove", ({ target, clientX }) => {
+  for (const readout of document.querySelectorAll(".readout:not(:empty)")) readout.textContent = "";
+  const chart = target.closest?.("svg[data-values]");
+  if (!chart) return;
+  const values = JSON.parse(chart.dataset.values);
+  const { left, width } = chart.getBoundingClientRect();
+  const index = Math.floor(((clientX - left) / width) * values.length);
+  const time = new Date(Number(chart.dataset.start) + index * chart.dataset.step).toLocaleTimeString();
+  $(".readout", chart.parentNode).textContent = `${values[index]?.toLocaleString() ?? "No data"} at ${time}`;
+});
+
+document.addEventListener("DOMContentLoaded", () => {
+  showStatus();
+  setInterval(tick, 500);
+});

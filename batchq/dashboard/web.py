@@ -1,0 +1,166 @@
+"""The ASGI application: guards, routing and error responses.
+
+All pages are at one level and link to each other with relative URLs, so the mount point never has to be known.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+from urllib.parse import parse_qsl, quote
+
+from starlette.concurrency import run_in_threadpool
+from starlette.exceptions import HTTPException
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, JSONResponse, PlainTextResponse, RedirectResponse, Response
+from starlette.routing import Router
+from starlette.types import Receive, Scope, Send
+from starlette.websockets import WebSocketClose
+
+from batchq import log
+from batchq.admin.overview import spooled_jobs
+from batchq.app import App
+from batchq.core.config import masked
+from batchq.dashboard import rendering, security
+from batchq.dashboard.actions import ACTIONS, Confirmation
+from batchq.dashboard.cache import Cache
+from batchq.dashboard.context import Context
+from batchq.dashboard.pages import PAGES
+from batchq.errors import BatchqError, ConfigError, StoreError
+from batchq.job import Job
+
+MAX_QUERY = 4096
+_LOGGED_PARAMS = ("queue", "id", "name", "key", "state", "job", "error", "group", "batch")
+
+
+class Dashboard:
+    """An ASGI application that shows and manages the jobs in `app`'s store. It does not need the handlers.
+
+    `auth` is called with each request, and may be async. It returns a user name or True to allow the request, or a
+    response to send instead. Anything else refuses it. `allowed_hosts` lists the host names to accept besides
+    `localhost` and IP addresses. `redact` receives each `Job` and returns the `Job` to show.
+    """
+
+    def __init__(
+        self,
+        app: App,
+        *,
+        auth: Callable[[Any], object],
+        allowed_hosts: Iterable[str] = (),
+        read_only: bool = False,
+        redact: Callable[[Job], Job] | None = None,
+    ) -> None:
+        if not callable(auth):
+            raise ConfigError("auth must be a function. For development, use batchq.dashboard.local_only.")
+        if isinstance(allowed_hosts, str):
+            raise ConfigError('allowed_hosts must be a list, such as ["jobs.example.com"].')
+        self.auth = auth
+        self.allowed_hosts = {host.lower() for host in allowed_hosts}
+        self._app = app
+        self._read_only = read_only
+        self._redact = redact
+        self._cache = Cache()
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        if scope["type"] == "websocket":
+            await WebSocketClose()(scope, receive, send)
+        elif scope["type"] == "lifespan":
+            await Router().lifespan(scope, receive, send)
+        else:
+            try:
+                response = await self._authorize_and_respond(Request(scope, receive))
+            except HTTPException as error:
+                response = refusal(error)
+            await response(scope, receive, send)
+
+    async def _authorize_and_respond(self, request: Request) -> Response:
+        security.check_host(request.headers.get("host", ""), self.allowed_hosts)
+        verdict = await run_in_threadpool(self.auth, request)
+        if inspect.isawaitable(verdict):
+            verdict = await verdict
+        if isinstance(verdict, Response):
+            return verdict
+        user, scope = security.user_of(verdict), request.scope
+        path = scope["path"].removeprefix(scope.get("root_path", "").rstrip("/"))
+        query = scope["query_string"].decode(errors="replace")
+        if not path:
+            return add_slash(scope["path"], query)
+        return await run_in_threadpool(self.respond, request.method, path, query, request.headers, user)
+
+    def respond(self, method: str, path: str, query: str, headers: Mapping[str, str], user: str) -> Response:
+        """Answer an authenticated request. `path` is relative to the mount point. Raises HTTPException."""
+        if len(query) > MAX_QUERY:
+            raise HTTPException(414, f"The query string is longer than {MAX_QUERY} characters.")
+        params = {name: value.strip() for name, value in parse_qsl(query) if value.strip()}
+        context = Context(self._app, params, self._cache, self._redact, "x-batchq-poll" in headers)
+        folder, _, name = path.rpartition("/")
+        methods = ("POST",) if folder == "/actions" else ("GET", "HEAD")
+        if method not in methods:
+            raise HTTPException(405, headers={"Allow": ", ".join(methods)})
+        if folder == "/actions" and name in ACTIONS:
+            security.check_same_origin(headers)
+            if self._read_only:
+                raise HTTPException(403, "This dashboard is read-only.")
+            return self._act(name, context, user)
+        if folder == "/static" and name in rendering.ASSETS:
+            caching = {"Cache-Control": "private, max-age=86400"}
+            return Response(rendering.asset(name), 200, security.HEADERS | caching, rendering.ASSETS[name])
+        if not folder and (name or "overview") in PAGES:
+            return self._show(name or "overview", context)
+        raise HTTPException(404, "This page does not exist.")
+
+    def _show(self, page: str, context: Context) -> Response:
+        template, status = page, 200
+        try:
+            # Reading the store's clock first keeps cached results from hiding an outage.
+            values = {"now_ms": context.now_ms} | PAGES[page](context)
+        except (BatchqError, HTTPException) as error:
+            status, message = _describe(error)
+            template, values = "error", {"status": status, "message": message}
+            if status == 503:
+                values["spooled"] = spooled_jobs([], self._app.settings.own_spool)
+        html = rendering.render(
+            template,
+            page=page,
+            params=context.params,
+            broken=context.broken,
+            age_ms=round(context.age_s * 1000),
+            read_only=self._read_only,
+            store_url=masked(self._app.settings.store_url),
+            **values,
+        )
+        return HTMLResponse(html, status, security.HEADERS)
+
+    def _act(self, action: str, context: Context, user: str) -> Response:
+        status = 200
+        try:
+            result = ACTIONS[action](context)
+        except (BatchqError, HTTPException) as error:
+            status, result = _describe(error)
+        if isinstance(result, Confirmation):
+            return JSONResponse(result._asdict(), headers=security.HEADERS)
+        self._cache = Cache()
+        result = rendering.clean(result)
+        target = " ".join(f"{name}={context.params[name]}" for name in _LOGGED_PARAMS if name in context.params)
+        # A warning, so that it is also recorded in a host application with the default log level.
+        log.event(
+            "warning", "dashboard_action", action=action, user=user, target=rendering.clean(target), result=result
+        )
+        if status != 200:
+            raise HTTPException(status, result)
+        return JSONResponse({"message": result}, headers=security.HEADERS)
+
+
+def _describe(error: BatchqError | HTTPException) -> tuple[int, str]:
+    if isinstance(error, HTTPException):
+        return error.status_code, error.detail
+    return 503 if isinstance(error, StoreError) else 400, str(error)
+
+
+def refusal(error: HTTPException) -> Response:
+    return PlainTextResponse(str(error.detail), error.status_code, {**security.HEADERS, **(error.headers or {})})
+
+
+def add_slash(path: str, query: str) -> Response:
+    return RedirectResponse(f"./{quote(path.rpartition('/')[2])}/{'?' if query else ''}{query}")

@@ -1,0 +1,161 @@
+"""The dashboard in Chromium, against servers on loopback."""
+
+import os
+import re
+import shutil
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager
+
+import pytest
+import uvicorn
+from starlette.applications import Starlette
+from starlette.routing import Mount
+
+from batchq import App
+from batchq.dashboard import Dashboard, local_only
+from tests.apps.conftest import require, unavailable
+from tests.dashboard.conftest import HTML
+from tests.servers import Server, flavours
+
+pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
+
+OFFLINE = [f"--disable-{name}" for name in ("gpu", "quic", "background-networking", "component-update", "sync")]
+
+
+@pytest.fixture(scope="module")
+def browser():
+    """Module scope, because Playwright keeps an event loop running, which breaks `asyncio.run` in other tests."""
+    require("playwright")
+    from playwright.sync_api import sync_playwright
+
+    path = shutil.which("chromium") or shutil.which("chromium-browser") or unavailable("Chromium is not on PATH")
+    with sync_playwright() as playwright:
+        browser = playwright.chromium.launch(executable_path=path, args=[*OFFLINE, "--no-first-run"])
+        yield browser
+        browser.close()
+
+
+@pytest.fixture
+def page(browser):
+    """Fails on script errors, policy violations, missing assets and requests to other hosts."""
+    page, problems = browser.new_page(), []
+    page.set_default_timeout(90_000)
+    page.on("pageerror", lambda error: problems.append(str(error)))
+    page.on(
+        "console", lambda message: re.search("Security Policy|404|500", message.text) and problems.append(message.text)
+    )
+    page.on("request", lambda request: "127.0.0.1:" in request.url or problems.append(request.url))
+    yield page
+    page.close()
+    assert problems == []
+
+
+@contextmanager
+def mounted(app, page):
+    web = Starlette(routes=[Mount("/ops/job-queue", Dashboard(app, auth=local_only))])
+    server = uvicorn.Server(uvicorn.Config(web, log_config=None, ws="none", loop="asyncio"))
+    with socket.create_server(("127.0.0.1", 0)) as listening:
+        thread = threading.Thread(target=server.run, args=([listening],))
+        thread.start()
+        try:
+            page.goto(f"http://127.0.0.1:{listening.getsockname()[1]}/ops/job-queue")
+            yield
+        finally:
+            page.goto("about:blank")
+            server.should_exit = True
+            thread.join()
+
+
+def test_live_updates_keep_state_and_actions_work_by_keyboard(app, page):
+    with app.testing() as jobs, mounted(app, page):
+        app.die.enqueue_many([(HTML,)] * 30)
+        jobs.run_pending()
+        page.wait_for_selector("#total-dead:text-is('30')")
+        page.click("a.count.dead")
+        assert HTML in page.inner_text("tbody tr")
+        page.fill("[name=error]", "draft")
+        page.locator("tbody a").nth(20).focus()
+        page.keyboard.press("j")
+        position = "[document.activeElement.href, Math.round(document.activeElement.getBoundingClientRect().top)]"
+        link, top = page.evaluate(position)
+        newest = app.die.enqueue(HTML)
+        jobs.run_pending()
+        page.get_by_text(newest.id).wait_for()
+        assert page.evaluate(position) == [link, pytest.approx(top, abs=1)]
+        assert page.locator("tbody a").nth(22).evaluate("link => link.href") == link
+        assert (page.input_value("[name=error]"), page.locator("main img").count()) == ("draft", 0)
+        page.get_by_text(newest.id).select_text()
+        page.wait_for_selector("#live:has-text('Paused')")
+
+        page.get_by_text("Purge all").press("Enter")
+        page.get_by_text("Purge 31 dead jobs?").wait_for()
+        page.keyboard.press("Escape")
+        page.get_by_text("Requeue all").click()
+        page.get_by_text("Requeue 31 dead jobs?").wait_for()
+        page.keyboard.press("Tab")
+        page.keyboard.press("Enter")
+        page.get_by_text("No dead jobs").wait_for()
+        assert app.store.stats("default").counts["pending"] == 31
+
+        page.click("#theme")
+        page.keyboard.press("/")
+        page.keyboard.insert_text(newest.id)
+        page.keyboard.press("Enter")
+        page.get_by_text("Waiting for a worker").wait_for()
+        assert page.evaluate("getComputedStyle(document.body).colorScheme") == "dark"
+        page.click("nav >> text=Backoff")
+        page.locator("[name=base]").press("ArrowRight")
+        page.get_by_text("exponential(2, cap=3600").wait_for()
+        assert "base=2" in page.url
+
+
+def test_an_outage_keeps_the_figures_and_ends_by_itself(page):
+    server = Server(flavours()[0])
+    try:
+        with App(server.url, fallback=False, enqueue_timeout=1) as app, mounted(app, page):
+            app.enqueue("job")
+            server.client.save()
+            page.wait_for_selector("#total-pending:text-is('1')")
+            server.kill()
+            page.wait_for_selector("#outage:has-text('The store is unavailable')")
+            assert re.search(r"figures below are [1-9]\d*[sm] old", page.inner_text("#outage"))
+            assert page.inner_text("#total-pending") == "1"
+            server.start()
+            page.wait_for_selector("#outage", state="hidden")
+            app.enqueue("job")
+            page.wait_for_selector("#total-pending:text-is('2')")
+    finally:
+        server.stop()
+
+
+def test_the_demo_fills_every_page_at_phone_width(page, tmp_path):
+    command = [sys.executable, "-m", "batchq", "demo", "--dashboard"]
+    page.set_viewport_size({"width": 360, "height": 700})
+    with subprocess.Popen(
+        command, stderr=subprocess.PIPE, text=True, env=os.environ | {"TMPDIR": str(tmp_path)}
+    ) as demo:
+        try:
+            url = next(found[0] for line in demo.stderr if (found := re.search(r"http://\S+", line)))
+            for name in (
+                "backoff",
+                "batches",
+                "workflows",
+                "workers",
+                "schedules",
+                "limits",
+                "failures",
+                "jobs?state=dead",
+                "",
+            ):
+                page.goto(url + name)
+                page.wait_for_selector("tbody tr")
+                assert page.evaluate("document.documentElement.scrollWidth") <= 360, name
+            # Only the master's samples can produce a chart.
+            page.wait_for_selector("svg[data-values]")
+            page.goto("about:blank")
+        finally:
+            demo.terminate()
+    assert (demo.returncode, list(tmp_path.iterdir())) == (0, [])

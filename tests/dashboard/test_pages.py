@@ -1,0 +1,167 @@
+"""What the pages show, and what their buttons do."""
+
+import re
+import shutil
+from dataclasses import replace
+
+import pytest
+
+from batchq import App, State
+from batchq.admin.history import record
+from batchq.admin.overview import list_limiters
+from batchq.dashboard.graph import lay_out
+from tests.dashboard.conftest import HTML, connect
+
+
+def counts(app):
+    return {state: count for state, count in app.store.stats("default").counts.items() if count}
+
+
+def test_empty_pages_explain_themselves(client):
+    assert "No queues yet" in client.text("/")
+    assert "No pending jobs" in client.text("/jobs")
+    for page in ("failures", "workers", "schedules", "batches", "workflows", "limits"):
+        assert f"No {page}" in client.text(f"/{page}")
+
+
+def test_user_text_is_escaped_and_passwords_are_masked(app, jobs, client):
+    text = f"{HTML} pg://me:hunter2@db"
+    done, retrying = app.echo.enqueue(text), app.fail.enqueue(text)
+    with app.batch(text):
+        dead = app.die.enqueue(text)
+    with app.workflow(text) as flow:
+        flow.add(app.die, text)
+    app.limited.enqueue_many([(text,)] * 2)
+    jobs.run_pending()
+    pages = ["failures", "batches", "workflows", f"workflow?id={flow.id}", "limits"]
+    pages += [f"job?id={job.id}" for job in (done, retrying, dead)]
+    pages += [f"jobs?state={state}" for state in ("dead", "delayed", "completed")]
+    for page in pages:
+        assert f"{HTML} pg://me:***@db" in client.text(page), page
+        assert not re.search("<img src=x|hunter2", client.html(page)), page
+
+
+def test_overview_shows_rates_drain_time_and_spools(app, jobs, ground, client):
+    refs = [app.echo.enqueue(number) for number in range(8)]
+    record(app.store, "default")
+    app.cancel([ref.id for ref in refs[:2]])
+    ground.advance(10_000)
+    app.store.publish("master", {"host": "web-1", "spooled": 1200}, 5000)
+    assert "default no workers 6 0 0 0 0 0 10s 30s" in client.text("/")
+    assert "1,200 jobs waiting in the spool on web-1" in client.text("/")
+    client.press("/", "Pause")
+    assert jobs.run_pending() == []
+    client.press("/", "Resume")
+    jobs.run_pending()
+    assert "default 0 0 0 0 0.6 0" in client.text("/")
+
+
+def test_job_actions(app, jobs, client):
+    page = f"/job?id={app.fail.enqueue('no luck').id}"
+    jobs.run_pending()
+    assert re.search("Next retry in 1m.*Attempt 1.*raise ValueError", client.text(page))
+    assert client.press("/failures", "Retry now") == "Moved 1 delayed job to pending."
+    jobs.run_pending()
+    assert re.search("Died.*Attempt 2.*Attempt 1.*Enqueued", client.text(page))
+    assert client.press(page, "Requeue") == "Requeued 1 dead job."
+    assert client.press(page, "Cancel") == "Cancelled 1 pending job."
+    assert client.get(page).status_code == 404
+
+
+def test_bulk_actions_change_only_what_was_confirmed(app, jobs, ground, client):
+    app.die.enqueue_many([("order 1",), ("order 22",), ("disk full",), ("disk full",), ("disk full",)])
+    jobs.run_pending()
+    url = "/actions/purge?state=dead&error=ORDER"
+    reply = client.ask(url)
+    assert (reply["question"], counts(app)) == ("Purge 2 dead jobs?", {"dead": 5})
+    ground.advance(5)
+    late = app.die.enqueue("order 3")
+    jobs.run_pending()
+    assert client.ask(url, **reply["params"])["message"] == "Purged 2 dead jobs."
+    assert client.press("/failures", "Requeue dead") == "Requeued 3 dead jobs."
+    assert [job.id for job in app.jobs(state=State.DEAD)] == [late.id]
+    assert client.press("/jobs?job=die", "Cancel all matching") == "Cancelled 3 pending jobs."
+
+
+def test_large_arguments_are_shortened(app, jobs, client):
+    large = [app.echo.enqueue("x" * 1_000_000) for _ in range(6)]
+    app.echo.enqueue("y" * 5000)
+    assert client.text("/jobs").count("KiB. Open the job") == 6
+    assert "y" * 119 + "…" in client.text("/jobs")
+    assert len(client.html(f"/job?id={large[0].id}")) < 30_000
+
+
+def test_schedule_and_circuit_actions(app, jobs, client):
+    app.limited.enqueue("api")
+    waiting = app.limited.enqueue("api")
+    jobs.run_pending()
+    assert waiting.id in client.text(f"/limit?queue=default&key={list_limiters(app.store, 'default')[0].key}")
+    assert "Skipped 1" in client.press("/jobs?state=delayed", "Run now")
+    for label, phase in (("Open circuit", "open"), ("Close circuit", "closed")):
+        client.press("/limits", label)
+        assert app.store.gates("default")[0].phase == phase
+    for label, state in (("Pause", "paused"), ("Resume", "active")):
+        client.press("/schedules", label)
+        assert f"leap-day {state}" in client.text("/schedules")
+    client.press("/schedules", "Run now")
+    assert len(list(app.jobs(job="echo"))) == 1
+
+
+def test_workflow_graph_and_actions(app, client):
+    with app.testing() as jobs:
+        with app.workflow("report") as flow:
+            flow.add(app.die, "no", flow.add(app.spread, 12))
+        jobs.run_pending()
+        graph = lay_out(list(flow.steps()))
+        assert [(node.steps[0].job, len(node.steps)) for node in graph.nodes] == [
+            ("spread", 1),
+            ("echo", 12),
+            ("die", 1),
+        ]
+        assert len(graph.edges) == 2
+        assert client.press("/workflows", "Resume") == "Restarted 1 step."
+        assert counts(app)["pending"] == 1
+        client.press(f"/workflow?id={flow.id}", "Cancel workflow")
+        assert "report cancelled" in client.text("/workflows")
+
+
+@pytest.mark.parametrize("redact", [lambda job: replace(job, args=["Hidden"]), lambda job: 1 / 0, lambda job: None])
+def test_redaction_hides_arguments_even_if_the_hook_fails(app, redact):
+    ref = app.echo.enqueue("card-number")
+    for page in ("/jobs", f"/job?id={ref.id}"):
+        assert re.findall("Hidden|card-number", connect(app, redact=redact).html(page)) == ["Hidden"]
+
+
+def test_invalid_parameters_are_explained(app, jobs, client):
+    app.echo.enqueue()
+    for page in (
+        *("/?range=1y", "/jobs?state=x", "/jobs?queue=%00", "/job", "/batches?skip=-1", "/backoff?jobs=9999999"),
+        *("/jobs?cursor=x", "/jobs?cursor=default~0~x", "/jobs?state=dead&cursor=default~0~x"),
+        f"/jobs?cursor=default~0~1:{'9' * 30}",
+    ):
+        response = client.get(page)
+        assert (response.status_code, "Invalid request" in response.text) == (400, True), page
+    for page in ("/job?id=%ff%00", "/workflow?id=x", "/limit?queue=default&key=x", "/static/..%2Fweb.py"):
+        assert client.get(page).status_code == 404, page
+    assert client.get("/jobs?error=" + "x" * 5000).status_code == 414
+
+
+def test_a_missing_spool_is_an_outage(tmp_path):
+    with App(f"spool:{tmp_path}/spool") as app:
+        app.only_look()
+        client = connect(app)
+        for queue in ("created", "replaced"):
+            assert client.get("/").status_code == 503
+            with App(f"spool:{tmp_path}/spool") as producer:
+                producer.enqueue("job", queue=queue)
+            assert queue in client.text("/")
+            shutil.rmtree(tmp_path / "spool")
+
+
+def test_a_damaged_queue_does_not_hide_the_others(redis_server, prefix):
+    with App(redis_server.url, prefix=prefix) as app:
+        for queue in ("broken", "healthy"):
+            app.enqueue("job", queue=queue)
+        redis_server.client.set(f"{prefix}:{{broken}}:dead", "text")
+        for page in ("/", "/jobs"):
+            assert re.search("Queue broken cannot be read.*healthy", connect(app).text(page))
