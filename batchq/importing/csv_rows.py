@@ -94,7 +94,7 @@ class _Feed:
         self._size += len(line)
         if self._size > self._limit:
             raise _TooMuch
-        if b"\0" in line:
+        if 0 in line:
             self.fault = self.fault or f"a NUL byte in line {self.number}"
         try:
             return line.decode(self._encoding)

@@ -81,6 +81,8 @@ class Opened:
     positional: bool = False
     #: The sheet or array, if the file has several. Each is a separate import.
     section: str = ""
+    #: Whether the rows continue an import that 0.1.0 started.
+    legacy: bool = False
 
 
 def listed(names: Iterable[str], most: int = 300) -> str:

@@ -120,7 +120,9 @@ class Table:
                 self._converters.convert(cells)
         except ValueError as error:
             return Bad(line, str(error), raw, line + len(raw) - 1)
-        return Row(line, cells if self.positional else dict(zip(self.names, cells, strict=True)), raw)
+        # The width is already checked. A strict zip and the named tuple's constructor would slow down every row.
+        value = cells if self.positional else dict(zip(self.names, cells))  # noqa: B905
+        return tuple.__new__(Row, (line, value, raw))
 
     def _check(self, line: int, cells: list[str]) -> None:
         """Raise ValueError if the cells are not a row of data."""

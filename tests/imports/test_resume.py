@@ -89,8 +89,23 @@ def test_import_interrupted_in_the_release_resumes_with_its_rules(spool):
     rows = b"".join(b"%d,x\n" % n for n in range(1000))
     spool.write("messy.csv", b"n,s\n3.0,x\n4,Zo\xeb\n,\n" + rows)
     spool.write("clean.csv", b"n,s\n" + rows)
-    for name in ("messy", "clean"):
-        args = (f"{name}.csv", "--job", "echo", "--types", "n:int", "-q", name)
+    values = [{"n": n} for n in range(1000)]
+    envelopes = [{"metadata": {"a": 1}}, *({"kwargs": value} for value in values)]
+    spool.write("envelopes.jsonl", "\n".join(map(json.dumps, envelopes)))
+    spool.write("decorated.jsonl", "\n".join(map(json.dumps, [{"other": 1}, *values])))
+    spool.write(
+        "decorated.py",
+        "import batchq, functools\napp = batchq.App()\ndef echo(n): ...\n"
+        "app.job(name='echo')(functools.wraps(echo)(lambda *args, **kwargs: None))\n",
+    )
+    for file, *options in (
+        ("messy.csv", "--types", "n:int"),
+        ("clean.csv", "--types", "n:int"),
+        ("envelopes.jsonl", "--envelope"),
+        ("decorated.jsonl", "--app", "decorated:app"),
+    ):
+        name = Path(file).stem
+        args = (file, "--job", "echo", "-q", name, *options)
         command = [sys.executable, "-c", KILLED, "3", "import", *args]
         subprocess.run(command, cwd=spool.folder, env=spool.env(PYTHONPATH=str(deployment.site)))
         # A clean file keeps its idempotency keys, so it resumes even without the state file.

@@ -26,6 +26,7 @@ from batchq.importing.build import Terms, enveloped, plain, types_of
 from batchq.importing.dialect import check_character
 from batchq.importing.formats import open_rows
 from batchq.importing.lane import READER, Ledger, Memory, default_folder, stream_lane
+from batchq.importing.legacy import undecorated_arity, without_newer_keys
 from batchq.importing.options import Options, Wanted
 from batchq.importing.rejects import Rejects
 from batchq.importing.rows import Opened, Refused, Unreadable, listed
@@ -118,7 +119,8 @@ class Session:
                 if opened.notes:
                     notes = clean(listed(opened.notes, 1000))
                     self._watch.say(f"batchq: {clean(source.shown)}: {notes}; queue {terms.queue}")
-                return part.run(opened.rows, enveloped(terms) if options.envelope else plain(terms))
+                build = enveloped(terms) if options.envelope else plain(terms)
+                return part.run(opened.rows, without_newer_keys(build) if options.envelope and opened.legacy else build)
 
     def _max_pending(self, queue: str) -> int:
         return self._options.max_pending or self._app.settings.pending_limit(queue)
@@ -150,7 +152,7 @@ class Session:
                 wanted = wanted.resuming_legacy(recorded)
         opened = open_rows(source, wanted)
         if wanted.legacy:
-            return replace(opened, notes=[*opened.notes, "read as in 0.1.0, which started this import"])
+            return replace(opened, legacy=True, notes=[*opened.notes, "read as in 0.1.0, which started this import"])
         return replace(opened, facts=opened.facts | {"reader": READER})
 
     def _wanted(self, source: Source) -> Wanted:
@@ -203,7 +205,7 @@ class Session:
         names, id_column = opened.names, self._options.id_column
         if names and id_column is not None and id_column not in names:
             raise ConfigError(f"{shown}: --id: there is no column {id_column!r:.60}, only {listed(names)}")
-        if names and self._arity is not None:
+        if names and self._arity is not None and not opened.legacy:
             try:
                 if opened.positional:
                     self._arity.check(tuple(names), {})
@@ -234,7 +236,7 @@ class Session:
             max_payload=self._app.settings.max_payload_bytes,
             new_ids=options.new_ids,
             began_ms=began_ms,
-            arity=self._arity,
+            arity=undecorated_arity(self._handler) if opened.legacy and self._handler else self._arity,
         )
 
     def _rejects(self, source: Source, section: str) -> Rejects | None:
