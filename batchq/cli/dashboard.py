@@ -93,7 +93,7 @@ def _load_hook(spec: str) -> Any:
     return hook
 
 
-def serve(web: Dashboard, host: str, port: int) -> int:
+def serve(web: Dashboard, host: str, port: int, page: str = "") -> int:
     """Serve until SIGINT or SIGTERM, and return the exit code."""
     import uvicorn
 
@@ -109,6 +109,6 @@ def serve(web: Dashboard, host: str, port: int) -> int:
     for number in (signal.SIGTERM, signal.SIGINT):
         signal.signal(number, stop)
     shown = f"[{host}]" if ":" in host else host
-    say(f"Dashboard listening on http://{shown}:{listening.getsockname()[1]}/ (press Ctrl-C to stop)")
+    say(f"Dashboard listening on http://{shown}:{listening.getsockname()[1]}/{page} (press Ctrl-C to stop)")
     server.run(sockets=[listening])
     return 0 if server.started else 1

@@ -86,8 +86,13 @@ def change_jobs(name: str, context: Context) -> str | Confirmation:
     else:
         count, changed = context.number("count"), 0
         for queue in search.queues:
-            ids = search.ids(store, queue, context.number("before"))[: count - changed]
-            changed += sum(_apply(store, name, queue, search.state, chunk) for chunk in chunked(ids, len))
+            while changed < count:
+                ids = search.ids(store, queue, context.number("before"))[: count - changed]
+                applied = sum(_apply(store, name, queue, search.state, chunk) for chunk in chunked(ids, len))
+                changed += applied
+                # Redis pages pending jobs by position, so a scan misses some while workers claim. Scan again.
+                if not applied or search.state is not State.PENDING:
+                    break
     done = "Asked {} to stop." if search.state is State.ACTIVE else action.done
     skipped = f" Skipped {count - changed:,}: {action.skipped}." if changed < count else ""
     return done.format(plural(changed, noun)) + skipped

@@ -34,7 +34,10 @@ def clean(text: str) -> str:
 
 def shorten(value: object, limit: int) -> str:
     """Cut text after masking it, because a password that is cut in half can no longer be recognized."""
-    text = clean(str(value))
+    text, window = str(value), limit + 10 * _MAX_SECRET
+    if len(text) > window:
+        return f"{clean(text[:window])[:-_MAX_SECRET][:limit]}…"
+    text = clean(text)
     return text if len(text) <= limit else f"{text[:limit]}…"
 
 
@@ -76,6 +79,8 @@ def relative(at_ms: int, now_ms: int) -> str:
     if abs(at_ms - now_ms) < 1000:
         return "now"
     span = duration(abs(at_ms - now_ms) // 1000 * 1000)
+    if 120_000 <= abs(at_ms - now_ms) < 3_600_000:
+        span = span.split()[0]
     return f"in {span}" if at_ms > now_ms else f"{span} ago"
 
 

@@ -97,7 +97,7 @@ def test_live_updates_keep_state_and_actions_work_by_keyboard(app, page):
         page.get_by_text("Requeue 31 dead jobs?").wait_for()
         page.keyboard.press("Tab")
         page.keyboard.press("Enter")
-        page.get_by_text("No dead jobs").wait_for()
+        page.get_by_text("No matching dead jobs").wait_for()
         assert app.store.stats("default").counts["pending"] == 31
 
         page.click("#theme")
@@ -138,7 +138,7 @@ def test_the_demo_fills_every_page_at_phone_width(page, tmp_path):
         command, stderr=subprocess.PIPE, text=True, env=os.environ | {"TMPDIR": str(tmp_path)}
     ) as demo:
         try:
-            url = next(found[0] for line in demo.stderr if (found := re.search(r"http://\S+", line)))
+            url = next(found[0] for line in demo.stderr if (found := re.search(r"http://\S+/", line)))
             for name in (
                 "backoff",
                 "batches",

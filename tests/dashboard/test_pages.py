@@ -10,6 +10,7 @@ from batchq import App, State
 from batchq.admin.history import record
 from batchq.admin.overview import list_limiters
 from batchq.dashboard.graph import lay_out
+from tests.contract.helpers import enlist, take
 from tests.dashboard.conftest import HTML, connect
 
 
@@ -81,6 +82,25 @@ def test_bulk_actions_change_only_what_was_confirmed(app, jobs, ground, client):
     assert client.press("/failures", "Requeue dead") == "Requeued 3 dead jobs."
     assert [job.id for job in app.jobs(state=State.DEAD)] == [late.id]
     assert client.press("/jobs?job=die", "Cancel all matching") == "Cancelled 3 pending jobs."
+
+
+def test_a_bulk_action_misses_nothing_while_workers_claim(app, jobs, client, monkeypatch):
+    app.echo.enqueue_many((number,) for number in range(8))
+    reply = client.ask("/actions/purge?state=pending")
+    monitor = type(app.store.monitor())
+    outlines, workers = monitor.outlines, [enlist(app.store, queue="default")]
+
+    def read_and_claim(self, queue, state, cursor, limit):
+        page = outlines(self, queue, state, cursor, 3)
+        if workers:
+            take(app.store, workers.pop(), 2, queue=queue)
+        return page
+
+    monkeypatch.setattr(monitor, "outlines", read_and_claim)
+    assert (
+        "Purged 6 pending jobs. Skipped 2" in client.ask("/actions/purge?state=pending", **reply["params"])["message"]
+    )
+    assert counts(app) == {"active": 2}
 
 
 def test_large_arguments_are_shortened(app, jobs, client):

@@ -24,4 +24,4 @@ def run(url: str | None, *, port: int, keep: bool) -> int:
         for queue in app.store.queues():
             record(app.store, queue)
         with Pool(place.folder, workers=4, burst=False):
-            return serve(Dashboard(app, auth=local_only), "127.0.0.1", port)
+            return serve(Dashboard(app, auth=local_only), "127.0.0.1", port, "?range=10m")

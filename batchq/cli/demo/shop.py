@@ -75,7 +75,7 @@ def take_orders() -> None:
 @app.job(name="update_catalog", queue="orders", timeout=60)
 def update_catalog() -> None:
     with app.batch("Product photos"):
-        resize_image.enqueue_many((f"photos/{number}.jpg",) for number in range(400))
+        resize_image.enqueue_many((f"photos/{number}.jpg",) for number in range(150))
     with app.workflow("Sales report") as flow:
         flow.add(publish_report, flow.add(list_regions))
 

@@ -50,12 +50,9 @@ function patch(node, fresh) {
   });
   for (const child of [...unused.values()].flat()) child.remove();
   children.forEach((child, index) => {
-    // Moving an element resets its focus and scroll position, so remove what precedes it instead.
-    if (child.parentNode === node && child.nodeType === Node.ELEMENT_NODE) {
-      while (node.childNodes[index] !== child && (node.childNodes[index].nodeType !== Node.ELEMENT_NODE || child.contains(document.activeElement))) {
-        node.childNodes[index].remove();
-      }
-    }
+    // Moving an element resets its focus and scroll position, so move the nodes before it instead.
+    const givesWay = (other) => other !== child && (other instanceof Text || child.contains(document.activeElement));
+    while (child.parentNode === node && givesWay(node.childNodes[index])) node.childNodes[index].remove();
     if (node.childNodes[index] !== child) node.insertBefore(child, node.childNodes[index] ?? null);
   });
 }
@@ -83,7 +80,7 @@ async function refresh({ isPoll = false } = {}) {
       problem = response.status >= 500 ? "The dashboard server returned an error." : "Access was refused. Reload to sign in.";
     } else if (response.status === 503 && !$("#error")) {
       const details = [...fresh.querySelectorAll("#error p:first-of-type, .notice")].map((node) => node.textContent);
-      problem = `The store is unavailable (${details.shift()}). ${details.join(" ")}`;
+      problem = ["The store is unavailable", ...details].join(" · ");
     } else if (!isPoll || !isHeld()) {
       problem = "";
       readAt = Date.now() - fresh.dataset.age;
@@ -109,7 +106,7 @@ function showStatus() {
   $("#outage span").textContent = `The figures below are ${age} old. Retrying automatically.`;
   const isDown = message || $("#error")?.dataset.status === "503";
   $("#live").className = isDown ? "bad" : isHeld() ? "warn" : "good";
-  $("#live").textContent = (isDown ? "Offline" : isHeld() ? "Paused" : "Live") + (seconds > 12 ? ` · ${age} old` : "");
+  $("#live").textContent = (isDown ? "Offline" : isHeld() ? "Paused" : "Live") + (seconds > 15 ? ` · ${age} old` : "");
   $("#live").hidden = Boolean($("#sliders"));
 }
 

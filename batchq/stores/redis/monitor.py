@@ -33,37 +33,47 @@ class RedisMonitor(RedisReads):
             ids, cursor = self._page_sorted(queue, state.value, cursor, limit)
         else:
             ids, scores, cursor = self._page_reversed(queue, state.value, cursor, limit)
+        return self._read_outlines(queue, state, ids, scores if state is State.DEAD else [0] * len(ids)), cursor
+
+    def _read_outlines(self, queue: str, state: State, ids: list[str], deaths: list[Reply]) -> list[Outline]:
+        """Decode the usual formats of `notes.py` directly. Any other job, damaged ones included, is read in full."""
         heads: list[Reply] = []
         while len(heads) < len(ids):
             heads += self._redis.run_script("read/heads", queue, [HEAD_BYTES, *ids[len(heads) :]])
-        found: dict[str, Outline] = {}
+        parsed = []
         unusual: dict[str, int] = {}
-        kinds: dict[str, str] = {}
-        for job_id, head, died in zip(ids, heads, scores if state is State.DEAD else [0] * len(ids), strict=True):
+        # An error's type may be stored with its shared traceback. This has one entry for each such reference.
+        examples: dict[str, bytes] = {}
+        for job_id, head, died in zip(ids, heads, deaths, strict=True):
             row, size, note, batch = (head, len(head), b"", b"") if type(head) is bytes else head
             inline_note, _, row = row.rpartition(b"\n\n")
             lines = (note or inline_note).split(b"\n", 2)
+            kind, text, at_ms, reference = "", "", 0, ""
             try:
                 enqueued, name = _ROW_HEAD.match(row).groups()  # type: ignore[union-attr]
-                last = self._last_error(queue, lines[1], int(enqueued), kinds) if len(lines) > 1 else ("", "", 0)
-                found[job_id] = Outline(job_id, name.decode(), size, int(died or enqueued), batch.decode(), *last)
+                if len(lines) > 1:
+                    entry = orjson.loads(lines[1])
+                    kind, text, _, at_ms = entry[:4]
+                    if at_ms < 0:
+                        at_ms = int(enqueued) - at_ms - 1
+                    if type(text) is not str:
+                        text = read_error(lines[1], 0)["error"]
+                    if type(kind) is not str and type(entry[-1]) is list:
+                        examples[reference := entry[-1][0]] = lines[1]
+                    elif type(kind) is not str:
+                        kind = read_error(lines[1], 0)["kind"]
+                fields = job_id, name.decode(), size, int(died or enqueued), batch.decode()
+                parsed.append((fields, reference, kind, text, at_ms))
             except (AttributeError, LookupError, TypeError, ValueError):
                 unusual[job_id] = size
-        found |= {job.id: Outline.of(job, unusual[job.id]) for job in self._read(queue, list(unusual), state)}
-        return [found[job_id] for job_id in ids if job_id in found], cursor
-
-    def _last_error(self, queue: str, line: bytes, enqueued_ms: int, kinds: dict[str, str]) -> tuple[str, str, int]:
-        """Decode an entry's type, message and time. `kinds` caches the types that are stored with shared tracebacks."""
-        entry = orjson.loads(line)
-        kind, text, _, at_ms = entry[:4]
-        if type(kind) is not str:
-            [reference] = entry[-1]
-            if reference not in kinds:
-                kinds[reference] = read_error(line, enqueued_ms, self._shared(queue, [line]))["kind"]
-            kind = kinds[reference]
-        if type(text) is not str:
-            text = read_error(line, enqueued_ms)["error"]
-        return kind, text, at_ms if at_ms >= 0 else enqueued_ms - at_ms - 1
+        shared = self._shared(queue, examples.values())
+        kinds = {reference: read_error(line, 0, shared)["kind"] for reference, line in examples.items()}
+        found = [Outline(*fields, kinds.get(ref, kind), text, at_ms) for fields, ref, kind, text, at_ms in parsed]
+        if unusual:
+            found += (Outline.of(job, unusual[job.id]) for job in self._read(queue, list(unusual), state))
+            order = {job_id: index for index, job_id in enumerate(ids)}
+            found.sort(key=lambda job: order[job.id])
+        return found
 
     def _page_reversed(self, queue: str, name: str, cursor: str, limit: int) -> tuple[list[str], list[Reply], str]:
         """Return ids and scores, highest first. The cursor is the last one seen, as `<score>:<id>`."""
