@@ -16,7 +16,7 @@ from batchq.lifecycle import State
 from batchq.selection import group_id, shape
 
 #: One page of a search examines about this many jobs at most.
-SEARCH_LIMIT = 10_000
+SEARCH_LIMIT = 5_000
 #: A page does not load jobs that are larger than this.
 LARGE_BYTES = 32 << 10
 #: How many jobs of each queue the failure groups examine.

@@ -13,7 +13,9 @@ local batches = redis.call('EXISTS', KEYS[3]) == 1 and redis.call('HMGET', KEYS[
 for n = 1, #ARGV - 1 do
   local row = redis.call('HGET', KEYS[1], ARGV[n + 1]) or ''
   if #row > length or notes[n] or batches[n] then
-    out[n] = {string.sub(row, 1, length), #row, string.match(notes[n] or '', '^[^\n]*\n?[^\n]*'), batches[n] or ''}
+    local note = notes[n] or ''
+    local second_end = string.find(note, '\n', (string.find(note, '\n', 1, true) or 0) + 1, true)
+    out[n] = {string.sub(row, 1, length), #row, string.sub(note, 1, second_end or -1), batches[n] or ''}
   else
     out[n] = row
   end

@@ -117,9 +117,14 @@ def test_no_delay_in_any_form_is_at_once(rig: Rig, entrance: str) -> None:
     if rig.kind != "spool":
         # A worker has taken the hints that were left over.
         rig.until(lambda: server_of(rig).llen(key(rig, "wake")) == 0, "no hint is left")
-        before = commands(rig)
-        stays(lambda: True, "idle", 1.0)
-        assert commands(rig) - before < 50
+
+        def is_idle():
+            before = commands(rig)
+            stays(lambda: True, "idle", 1.0)
+            return commands(rig) - before < 50
+
+        # One of the two seconds may include the master's history sample.
+        assert is_idle() or is_idle()
     assert pool.stop() == 0
 
 

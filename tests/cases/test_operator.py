@@ -213,7 +213,7 @@ def holds_the_dead_alone(rig: Rig, dead: int) -> None:
         "masters",
         *(
             f"{{default}}:{name}"
-            for name in ("meta", "rows", "attempts", "notes", "dead", "wake", "timer", "leases", "given")
+            for name in ("meta", "rows", "attempts", "notes", "dead", "wake", "timer", "leases", "given", "history")
         ),
     }, left
     assert all(client.hlen(key(rig, name)) == dead for name in ("rows", "attempts"))

@@ -61,7 +61,7 @@ class RedisMonitor(RedisReads):
                     if type(kind) is not str and type(entry[-1]) is list:
                         examples[reference := entry[-1][0]] = lines[1]
                     elif type(kind) is not str:
-                        kind = read_error(lines[1], 0)["kind"]
+                        kind = entry[-1].partition("\n")[0]
                 fields = job_id, name.decode(), size, int(died or enqueued), batch.decode()
                 parsed.append((fields, reference, kind, text, at_ms))
             except (AttributeError, LookupError, TypeError, ValueError):
