@@ -95,6 +95,8 @@ def measure(args: argparse.Namespace, store: str, new_url: Callable[[], str]) ->
         app.configure({"url": url})
         fill(app, args.jobs)
         web = Dashboard(app, auth=local_only)
+        for page in ("/", "/jobs"):
+            fetch(web, page, {})  # Compiles the templates.
         for page in PAGES:
             wall, cpu = [], []
             for _ in range(args.repeat):

@@ -1,4 +1,4 @@
-"""Filter, page and group long job lists without reading the jobs' arguments."""
+"""Filter, page and group long job lists without decoding the jobs' arguments."""
 
 from __future__ import annotations
 

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from itertools import chain
+from operator import itemgetter
 
+from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.monitor import HEAD_BYTES, ROW_HEAD, Monitor, Outline
 from batchq.errors import ConfigError
@@ -37,16 +39,12 @@ class RedisMonitor(RedisReads):
 
     def _read_outlines(self, queue: str, state: State, ids: list[str], deaths: list[Reply]) -> list[Outline]:
         """Decode the usual formats of `notes.py` directly. Any other job, damaged ones included, is read in full."""
-        heads: list[Reply] = []
-        while len(heads) < len(ids):
-            heads += self._redis.run_script("read/heads", queue, [HEAD_BYTES, *ids[len(heads) :]])
         parsed = []
         unusual: dict[str, int] = {}
         # An error's type may be stored with its shared traceback. This has one entry for each such reference.
         examples: dict[str, bytes] = {}
-        for job_id, head, died in zip(ids, heads, deaths, strict=True):
-            row, size, note, batch = (head, len(head), b"", b"") if type(head) is bytes else head
-            inline_note, _, row = row.rpartition(b"\n\n")
+        for (job_id, size, stored, note, batch), died in zip(self._stored(queue, ids), deaths, strict=True):
+            inline_note, _, row = (stored or b"")[:HEAD_BYTES].rpartition(b"\n\n")
             lines = (note or inline_note).split(b"\n", 2)
             kind, text, at_ms, reference = "", "", 0, ""
             try:
@@ -62,7 +60,7 @@ class RedisMonitor(RedisReads):
                         examples[reference := entry[-1][0]] = lines[1]
                     elif type(kind) is not str:
                         kind = entry[-1].partition("\n")[0]
-                fields = job_id, name.decode(), size, int(died or enqueued), batch.decode()
+                fields = job_id, name.decode(), size, int(died or enqueued), batch.decode() if batch else ""
                 parsed.append((fields, reference, kind, text, at_ms))
             except (AttributeError, LookupError, TypeError, ValueError):
                 unusual[job_id] = size
@@ -74,6 +72,17 @@ class RedisMonitor(RedisReads):
             order = {job_id: index for index, job_id in enumerate(ids)}
             found.sort(key=lambda job: order[job.id])
         return found
+
+    def _stored(self, queue: str, ids: list[str]) -> Iterator[tuple[Reply, ...]]:
+        """Yield each job's id, size, row, note and batch, reading about 1 MiB of rows at a time.
+
+        A script could shorten the rows, but copying a large value into Lua blocks the server longer than sending it.
+        """
+        sizes = self._redis.run_script("read/sizes", queue, ids)
+        keys = [self._keys.of(queue, name) for name in ("rows", "notes", "batched")]
+        for chunk in chunked(list(zip(ids, sizes, strict=True)), itemgetter(1)):
+            names, lengths = zip(*chunk, strict=True)
+            yield from zip(names, lengths, *self._query(queue, *(("HMGET", key, *names) for key in keys)), strict=True)
 
     def _page_reversed(self, queue: str, name: str, cursor: str, limit: int) -> tuple[list[str], list[Reply], str]:
         """Return ids and scores, highest first. The cursor is the last one seen, as `<score>:<id>`."""
