@@ -69,11 +69,11 @@ DeadHook = TypeVar("DeadHook", bound=Callable[[Job], object])
 
 
 class App:
-    """Handlers, settings and a store.
+    """An application: its handlers, settings and store.
 
-    `url` and the settings given here (`App(lease="30s")`) are above BATCHQ_* variables and [tool.batchq], and below
-    the flags of the command line. Without a url: BATCHQ_URL, the file, else the spool at its default place.
-    Raises ConfigError for a wrong setting.
+    Arguments such as `App(url, lease="30s")` override BATCHQ_* variables and `[tool.batchq]`. Command-line flags
+    override them all. If no URL is configured, the app uses the default spool. Raises ConfigError for an invalid
+    setting.
     """
 
     def __init__(self, url: str | None = None, *, name: str = "batchq", **settings: object) -> None:
@@ -101,32 +101,32 @@ class App:
 
     @property
     def settings(self) -> config.Settings:
-        """The effective settings, read at the first use. Raises ConfigError."""
+        """The effective settings, loaded on first use. Raises ConfigError if one is invalid."""
         return self.producer.settings
 
     def configure(self, flags: Mapping[str, object]) -> config.Settings:
-        """Puts the flags of a command line above everything else. Raises ConfigError. Closes an open store."""
+        """Override settings with command-line flags, and close the store if it is open. Raises ConfigError."""
         settings = self.producer.configure(flags)
         for name in self._keep_default:
             self.registry.replace(name, keep_ms=settings.result_keep_ms)
         return settings
 
     def only_look(self) -> None:
-        """For programs that read and enqueue nothing: a spool that is not there yet is not made."""
+        """Do not create the spool if it is missing. Use this in programs that only read."""
         self.producer.creates_spool = False
 
     @property
     def store(self) -> Store:
-        """The open store. Raises ConfigError, StoreError."""
+        """The store, opened on first use. Raises ConfigError or StoreError if it cannot be opened."""
         return self.producer.store
 
     @property
     def clock(self) -> Clock:
-        """This machine's clock; inside `testing()` the harness's."""
+        """The system clock, or the test clock inside `testing()`."""
         return self.producer.clock
 
     def close(self) -> None:
-        """Closes the store. The next use opens it again."""
+        """Close the store. It is reopened on next use."""
         self.producer.close()
 
     def __enter__(self) -> Self:
@@ -233,27 +233,27 @@ class App:
         concurrency: int | None = None,
         limits: Sequence[Limit] = (),
     ) -> Any:
-        """Registers a handler, under the function's name unless given.
+        """Register a function as a handler. `name` defaults to the function's name.
 
-        `max_attempts`: tries before a job is dead (setting: 5). `backoff`: a policy, a list of seconds, or a function
-        (attempt, error) -> seconds. `timeout`: seconds. `result`: True keeps what the handler returns for the setting
-        `result_keep`, seconds keep it that long. `batch_claim=False`: a worker claims its jobs one at a time.
-        `threads`: a plain function that workers with a `concurrency` may run on threads, beside others. `offline`: may
-        run from this host's fallback spool while the server is away.
+        - `max_attempts`: attempts before a job is dead. Defaults to the setting, normally 5.
+        - `backoff`: a retry policy, a list of seconds, or a function `(attempt, error) -> seconds`.
+        - `retry_on`, `dead_on`: the only exception classes to retry, and those never to retry.
+        - `timeout`: the time limit in seconds.
+        - `result`: how many seconds to keep the return value. True uses the `result_keep` setting.
+        - `batch_claim=False`: disable prefetching, so that workers claim these jobs one at a time.
+        - `threads=True`: mark a synchronous handler as thread-safe, so that it can run concurrently.
+        - `offline=True`: let jobs run from this host's fallback spool while Redis is unavailable.
+        - `unique`, `unique_until`, `debounce`, `max_wait`, `expires`: defaults for `handler.options`.
+        - `validate=True`: convert and check all annotated arguments before the call.
+        - `signature`: a function whose parameters and annotations describe one job, for batch handlers and for
+          decorators that supply arguments.
+        - `batch`: call the handler with a list of up to this many `BatchJob` objects. `linger` is how many seconds to
+          wait for a full list. With `bisect`, a call that raises is repeated with each half.
+        - `rate` ("100/s"), `limit` (jobs running at once), `breaker`: limits across all workers and hosts. With `key`,
+          a function of the job's arguments, they apply to each key separately. `limits` adds further limits.
+        - `concurrency`: the maximum number of these jobs running at once in one worker.
 
-        `unique`, `unique_until`, `debounce`, `max_wait` and `expires` set defaults for `handler.options`.
-
-        `retry_on`: retry only these exception classes. `dead_on`: never retry these. `validate=True`: convert and
-        check all annotated arguments before the call. `signature`: a function whose parameters and annotations
-        describe one job, for batch handlers and for decorators that supply arguments.
-
-        `batch=500`: the function is called with a list of up to so many jobs (`BatchJob`, see docs/batches.md); where
-        there are fewer it waits `linger` seconds for more; with `bisect` a call that raises is made again with each
-        half.
-
-        `rate` ("100/s"), `limit` (at once), `breaker`: over all workers and hosts, of the handler or, with `key` (a
-        function of the job's arguments), of each key; `limits`: more of them. `concurrency`: at once in one worker.
-        Raises ConfigError for a wrong argument, and for a name that is taken.
+        Raises ConfigError if an option is invalid or the name is already registered.
         """
 
         def register(function: Callable[..., Any]) -> Handler[Any, Any] | AsyncHandler[Any, Any] | BatchHandler:
@@ -322,7 +322,7 @@ class App:
     def limit_queue(
         self, queue: str, *, rate: str | None = None, limit: int | None = None, breaker: Breaker | None = None
     ) -> None:
-        """Limits all jobs of a queue together, over all workers and hosts: see `job`. Raises ConfigError."""
+        """Limit a whole queue, across all workers and hosts. See `job` for the options. Raises ConfigError."""
         self.registry.limit_queue(queue, Limit(rate, limit, None, breaker))
 
     def add_middleware(self, middleware: Middleware) -> None:
@@ -331,19 +331,23 @@ class App:
         self.registry.middleware += (middleware,)
 
     def on_worker_start(self, hook: Hook) -> Hook:
-        """Calls the function in each worker, after the fork and before its first job: open database pools there.
-        A coroutine function runs in the worker's event loop."""
+        """Register a hook that runs in each worker after the fork, before its first job.
+
+        Use it to open database pools. An async hook runs in the worker's event loop.
+        """
         self.worker_start_hooks.append(hook)
         return hook
 
     def on_worker_stop(self, hook: Hook) -> Hook:
-        """Calls the function in each worker that ends by itself, after its last job."""
+        """Register a hook that runs after a worker's last job, unless the worker crashes or is killed."""
         self.worker_stop_hooks.append(hook)
         return hook
 
     def on_dead(self, hook: DeadHook) -> DeadHook:
-        """Calls the function with each job that reaches the morgue: in a worker, once, and again only where that was
-        killed in the middle of it."""
+        """Register a hook that a worker calls with each job that dies.
+
+        It runs once per job, and is repeated only if the worker is killed during the call.
+        """
         self.dead_hooks.append(hook)
         return hook
 
@@ -370,10 +374,10 @@ class App:
         max_wait: Duration | None = None,
         expires: Expires | None = None,
     ) -> JobRef[Any]:
-        """Enqueues a call by the handler's name: for producers that do not have its code.
+        """Enqueue a job by handler name, without needing the handler's code.
 
-        The queue is the handler's where it is known here, else `default`. The other options and the errors are those
-        of `handler.options` and `handler.enqueue`.
+        `queue` defaults to the handler's queue if it is registered in this app, and otherwise to `default`. See
+        `handler.options` for the other options and `handler.enqueue` for the errors.
         """
         call = self.call(name).options(
             queue=queue,
@@ -398,7 +402,7 @@ class App:
         return call.enqueue(*args, **(kwargs or {}))
 
     def call(self, name: str) -> Call[..., Any]:
-        """What `enqueue` by name uses: has the same methods as a handler, for a handler whose code is elsewhere."""
+        """Return an object with a handler's enqueue methods, for a handler that is defined elsewhere."""
         return call_by_name(self.producer, name)
 
     # -- batches --------------------------------------------------------------------------------------------------
@@ -420,12 +424,12 @@ class App:
         return Batch(self, new_id(), name=name, queue=queue, on_complete=on_complete, on_success=on_success)
 
     def get_batch(self, batch_id: str, queue: str | None = None) -> Batch | None:
-        """One that has begun, in whatever process; None where there is none. Without a queue all are asked."""
+        """Return a batch started by any process, or None. Searches all queues unless `queue` is given."""
         stats = find_batch(self.store, batch_id, queue)
         return None if stats is None else Batch(self, batch_id, name=stats.name, queue=stats.queue, stands=True)
 
     def batches(self, queue: str | None = None) -> Iterator[BatchStats]:
-        """The numbers of all batches, queue by queue: those under way first, then the latest that ended."""
+        """Return the counts of all batches by queue: unfinished ones first, then the most recently finished."""
         return list_batches(self.store, queue)
 
     # -- workflows, imported on first use -------------------------------------------------------------------------
@@ -457,8 +461,7 @@ class App:
     # -- looking and mending --------------------------------------------------------------------------------------
 
     def stats(self) -> dict[str, Any]:
-        """Counts, totals, workers and the spool: what `batchq status --json` prints. While the store is away `up` is
-        false."""
+        """Return the data that `batchq status --json` prints. `up` is false if the store is unavailable."""
         url = self.settings.store_url if self.producer.harness is None else "memory:"
         return read_stats(self.store, url, since_ms=self.producer.opened_ms, spool=spool_stats(self.settings.own_spool))
 
@@ -474,11 +477,11 @@ class App:
         limit: int | None = None,
         cursor: str = "",
     ) -> Listing:
-        """Jobs of a state, a queue, a handler; of all where none is given. An iterator, read page by page.
+        """Iterate over jobs, optionally filtered by state, queue and handler. Jobs are fetched in pages.
 
-        `error`: those in whose last error this stands. `since`: those that died, failed or else were enqueued at most
-        so many seconds ago. `chosen`: a `Selection` instead of these three. `limit`: at most so many. Its `cursor`,
-        given again with the same queue and state, goes on where it ended.
+        `error` matches text in the last error. `since` matches jobs that died, failed or (if neither) were enqueued
+        within that many seconds. `chosen` takes a `Selection` in place of the handler, `error` and `since` filters.
+        `limit` caps the number of jobs. To continue later, pass the iterator's `cursor` with the same queue and state.
         """
         states = COUNTED if state is None else (check_state(state),)
         if limit is not None:
@@ -488,7 +491,7 @@ class App:
         return Listing(self.store, queues_of(self.store, queue), states, chosen=chosen, limit=limit, cursor=cursor)
 
     def get(self, job_id: str, queue: str | None = None) -> Job | None:
-        """One job as it stands now; None where it has left no row. Without a queue all are asked."""
+        """Return a snapshot of a job, or None if it is not stored. Searches all queues unless `queue` is given."""
         return find_job(self.store, job_id, queue)
 
     @overload
@@ -496,9 +499,11 @@ class App:
     @overload
     def cancel(self, job_id: Iterable[str], /, *, queue: str | None = None) -> list[Word]: ...
     def cancel(self, job_id: str | Iterable[str], /, *, queue: str | None = None) -> Word | list[Word]:
-        """Ends a job that waits (CANCELLED), or marks one that runs (MARKED): its handler meets JobCancelled.
+        """Cancel a job.
 
-        FINISHED where it ended already, UNKNOWN where there is none. Many ids answer a list, in their order.
+        Returns CANCELLED for a waiting job, or MARKED for a running job, whose handler then receives JobCancelled.
+        Returns FINISHED if the job has already finished and UNKNOWN if it does not exist. For several ids it returns a
+        list in the same order.
         """
         return self._ask(job_id, queue, self.store.cancel)
 
@@ -507,7 +512,7 @@ class App:
     @overload
     def requeue(self, job_id: Iterable[str], /, *, queue: str | None = None) -> Results: ...
     def requeue(self, job_id: str | Iterable[str], /, *, queue: str | None = None) -> Word | list[Word]:
-        """Sends a dead job (or a kept completed one) round again, its budgets afresh: OK.
+        """Requeue a dead or retained completed job with a fresh set of attempts, and return OK.
 
         Returns REFUSED in another state, UNKNOWN for a missing job, and DUPLICATE if another job holds its unique key.
         For several ids it returns a list, whose `holders` maps each duplicate's id to that of the holder.
@@ -534,43 +539,47 @@ class App:
         queue: str | None = None,
         chosen: Selection | None = None,
     ) -> int:
-        """Removes the jobs of a state (pending, delayed, completed, dead), and answers how many.
+        """Delete the jobs in a state (pending, delayed, completed or dead) and return their number.
 
-        `older_than` in seconds: the dead since their death, others since their enqueue. What comes meanwhile stays.
-        `error`: those in whose last error this stands. `chosen`: a `Selection` instead of these.
+        `older_than` is in seconds, measured from death for dead jobs and from enqueue for others. `error` matches text
+        in the last error. `chosen` takes a `Selection` in place of these filters. Jobs that arrive during the purge are
+        kept.
         """
         if chosen is None:
             chosen = Selection(job, error, older_than_ms=milliseconds(older_than, "older_than"))
         return purge_jobs(self.store, check_state(state, PURGED), chosen=chosen, queue=queue)
 
     def pause(self, queue: str) -> None:
-        """No job of the queue is begun until `resume`; enqueues go on."""
+        """Stop starting jobs from a queue until `resume` is called. Jobs can still be enqueued."""
         self.store.pause(check_queue(queue))
 
     def resume(self, queue: str) -> None:
-        """The queue's jobs run again."""
+        """Resume a paused queue."""
         self.store.resume(check_queue(queue))
 
     def gates(self, queue: str) -> list[GateState]:
-        """The limits and circuits of a queue at which anything is going on."""
+        """Return a queue's active limiters and circuit breakers."""
         return self.store.gates(check_queue(queue))
 
     def trip(self, gate: str, queue: str, for_s: Duration = 3600) -> None:
-        """Opens a circuit by hand for so many seconds: its jobs wait, without an attempt. Raises ConfigError."""
+        """Open a circuit breaker for a number of seconds. Its jobs wait without using an attempt.
+
+        Raises ConfigError for an invalid argument.
+        """
         self.store.trip(check_queue(queue), gate_name(gate), check_duration(for_s, "for_s"))
 
     def mend(self, gate: str, queue: str) -> None:
-        """Closes a circuit: its jobs pass again."""
+        """Close a circuit breaker, so that its jobs run again."""
         self.store.mend(check_queue(queue), gate_name(gate))
 
     # -- tests ----------------------------------------------------------------------------------------------------
 
     @contextmanager
     def testing(self, *, inline: bool = False, schedules: bool = True) -> Iterator[Harness]:
-        """Puts the app on a store in memory with a clock that stands: see `batchq.testing.Harness`.
+        """Switch the app to an in-memory store and a frozen clock. See `batchq.testing.Harness`.
 
-        With `inline`, a job that is enqueued to run at once has run when its enqueue returns.
-        With `schedules=False`, advancing the clock enqueues no scheduled runs.
+        With `inline=True`, a job without a delay runs before its enqueue returns. With `schedules=False`, advancing the
+        clock enqueues no scheduled runs.
         """
         from batchq.testing import Harness
 

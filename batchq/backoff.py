@@ -1,9 +1,10 @@
-"""When a failed attempt runs again. Pure arithmetic: it gives a `delay_ms`, to which the store adds its own clock.
+"""Retry policies, which compute the delay before the next attempt.
 
-The curve is clamped by `cap` before the jitter. Two jitters are in the field's use:
+The delay `d` is limited to `cap` before jitter is applied. There are two kinds of jitter:
 
-- proportional, fraction j of (0, 1] (BullMQ's): lo = trunc(d * (1 - j)); lo + uniform integer in 0..trunc(d * j * 2)
-- full (AWS Architecture Blog, "Exponential Backoff And Jitter"): uniform integer in 0..d
+- Proportional, with a fraction `j` up to 1, as in BullMQ: `trunc(d * (1 - j))` plus a random integer from 0 to `trunc(d
+  * j * 2)`.
+- Full (AWS Architecture Blog, "Exponential Backoff And Jitter"): a random integer from 0 to `d`.
 """
 
 from __future__ import annotations
@@ -107,14 +108,14 @@ def _jitter(value: float) -> float:
 
 
 def fixed(base: Duration, *, cap: Duration | None = None, jitter: float = 0.0) -> Curve:
-    """The same delay each time, in seconds. Raises ConfigError for a negative or non-finite one."""
+    """Wait the same number of seconds before each retry. Raises ConfigError if it is negative or not finite."""
     return Curve(
         (_checked(base, "base"),), DEFAULT_CAP_MS if cap is None else _checked(cap, "cap"), jitter=_jitter(jitter)
     )
 
 
 def exponential(base: Duration = 1.0, *, cap: Duration = 3600, jitter: float = 0.2) -> Curve:
-    """base * 2^(n-1) seconds after the n-th attempt failed, clamped by `cap`, then jittered.
+    """Wait `base * 2^(n-1)` seconds after the nth failure, up to `cap`, then apply jitter.
 
     Raises ConfigError for a jitter outside [0, 1] and for a negative or non-finite base or cap.
     """
@@ -122,7 +123,7 @@ def exponential(base: Duration = 1.0, *, cap: Duration = 3600, jitter: float = 0
 
 
 def full_jitter(inner: BackoffLike) -> Curve | Called:
-    """A uniform delay between 0 and what the inner policy says: spreads a herd the widest."""
+    """Wait a random time between 0 and the inner policy's delay. This spreads retries the most."""
     policy = as_backoff(inner)
     if isinstance(policy, Curve):
         return replace(policy, full=True, jitter=0.0)
@@ -135,7 +136,7 @@ def as_backoff(policy: BackoffLike) -> Curve | Called:
         return policy
     if isinstance(policy, Sequence) and not isinstance(policy, str | bytes):
         if not policy:
-            raise ConfigError("backoff: an empty list has no delay; write [1, 5, 30] or leave it out")
+            raise ConfigError("backoff: the list of delays is empty; use a list such as [1, 5, 30]")
         steps = tuple(_checked(delay, f"delay {i}") for i, delay in enumerate(policy, 1))
         return Curve(steps, max(DEFAULT_CAP_MS, *steps))
     if callable(policy):

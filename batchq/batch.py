@@ -102,8 +102,8 @@ class Batch:
         self._begin(queue)
         if queue != self.queue:
             raise ConfigError(
-                f"batch {self.id}: its jobs are in queue {self.queue}, this one is for {queue}; a batch has one "
-                f"queue: write .options(queue={self.queue!r}), or begin another batch"
+                f"batch {self.id}: its jobs are in queue {self.queue}, but this one is for {queue}; a batch has one "
+                f"queue: use .options(queue={self.queue!r}), or start another batch"
             )
         return self.id
 

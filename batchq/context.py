@@ -130,12 +130,12 @@ _current: ContextVar[_Running] = ContextVar("batchq.current_job")
 
 
 def current_job() -> CurrentJob:
-    """The job that runs here. Raises BatchqError outside a job."""
+    """Return the job that is currently running. Raises BatchqError outside a handler."""
     job = job_here()
     if job is None:
         raise BatchqError(
-            "current_job: no job runs here; call it inside a handler, in the thread or task that batchq started it in "
-            "(a batch handler has its jobs in its argument)"
+            "current_job: no job is running; call it inside a handler, from the handler's own thread or task (a batch "
+            "handler receives its jobs as an argument)"
         )
     return job
 

@@ -1,7 +1,6 @@
-"""Every error that batchq raises, and what handlers raise to steer their own job.
+"""The exceptions that batchq raises, and those that a handler raises to control its job.
 
-Messages have four parts: which job or setting, what was expected, what was found, what to do.
-Branch on class and attributes, never on text.
+Messages can change between releases. Check an exception's class and attributes instead of its text.
 """
 
 from __future__ import annotations
@@ -12,37 +11,37 @@ from batchq.core.text import abridge
 
 
 class BatchqError(Exception):
-    """The root of all errors of this package."""
+    """The base class of batchq's errors."""
 
     def __str__(self) -> str:
         return abridge(super().__str__())
 
 
 class ConfigError(BatchqError):
-    """A setting or an argument of yours is wrong. Raised before anything was changed."""
+    """A setting or argument is invalid. Nothing was changed."""
 
 
 class AppError(BatchqError):
-    """The app could not be loaded: your module raised, or does not hold an App under that name."""
+    """The app could not be loaded: its module raised an exception or has no App with that name."""
 
 
 class UnknownHandler(BatchqError):
-    """A job names a handler that this app does not have: the code that enqueued is newer or older than this one."""
+    """A job's handler is not registered in this app. The producer may be running newer or older code."""
 
 
 class QueueFull(BatchqError):
-    """Nothing more can be enqueued until something is worked off."""
+    """The queue is full. Enqueue again after workers have processed some jobs."""
 
     #: Of an enqueue whose earlier sending may have been done: see StoreUnavailable.
     mark: tuple[str, int] | None = None
 
 
 class StoreError(BatchqError):
-    """The store could not do what was asked. Nothing half-done is left behind."""
+    """A store operation failed. It leaves no partial changes."""
 
 
 class StoreUnavailable(StoreError):
-    """The store can't be reached: nobody's fault in this process. What was not acknowledged may be sent again."""
+    """The store cannot be reached. Unacknowledged calls can be sent again."""
 
     #: The call may have been done all the same: its answer was lost.
     maybe: bool = False
@@ -51,28 +50,27 @@ class StoreUnavailable(StoreError):
 
 
 class StoreDenied(StoreUnavailable):
-    """The store is there and refuses this user: a wrong password, or a right that is missing. The message names it."""
+    """The store denied access because of a wrong password or a missing permission, as the message explains."""
 
 
 class StoreFull(StoreError, QueueFull):
-    """The store has no room (memory limit, disk). Claims and settling go on, enqueue is refused."""
+    """The store is out of memory or disk space. Enqueues fail, but workers can still process jobs."""
 
 
 class SpoolError(StoreError):
-    """The spool of this host can't be used as a fallback: its disk, its owner, or what lies there. Redis is not at
-    fault."""
+    """This host's spool cannot be used as a fallback. Check its disk, owner and contents."""
 
 
 class StoreCorrupt(StoreError):
-    """The store's data is not what batchq wrote. A person must look."""
+    """The store contains damaged data and needs manual repair."""
 
 
 class StoreVersion(StoreError):
-    """The store is older or newer than this code can work with."""
+    """The store's version is too old or too new for this release of batchq."""
 
 
 class InternalError(BatchqError):
-    """A bug of batchq. Please report it with the message."""
+    """A bug in batchq. Please report it and include the message."""
 
 
 def milliseconds(duration: float | timedelta, name: str = "delay") -> int:
@@ -84,7 +82,9 @@ def milliseconds(duration: float | timedelta, name: str = "delay") -> int:
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise ConfigError(f"{name}: expected seconds (a number) or a timedelta, found {type(duration).__name__}")
     if seconds != seconds or seconds in (float("inf"), float("-inf")):
-        raise ConfigError(f"{name}: expected a finite number of seconds, found {seconds}; leave it out for none")
+        raise ConfigError(
+            f"{name}: expected a finite number of seconds, found {seconds}; omit it if you do not need one"
+        )
     if seconds <= 0:
         return 0
     # Integers stay integers: a huge one must reach the range check as it is, not as an overflow.
@@ -98,9 +98,9 @@ class Steer(BatchqError):
 
 
 class Retry(Steer):
-    """Raised by a handler: this attempt failed; run again after `after` seconds (clamped by the backoff's cap).
+    """Raise this in a handler to fail the attempt and retry in `after` seconds, up to the backoff's cap.
 
-    Without `after` the handler's own backoff decides. It spends an attempt like any failure.
+    Without `after`, the handler's backoff policy sets the delay. This counts as an attempt, like any failure.
     """
 
     def __init__(self, message: str = "", *, after: float | timedelta | None = None) -> None:
@@ -109,7 +109,7 @@ class Retry(Steer):
 
 
 class Snooze(Steer):
-    """Raised by a handler: not now, run again in `after` seconds (at least 0.1). No attempt is spent."""
+    """Raise this in a handler to run the job again in `after` seconds (at least 0.1) without using an attempt."""
 
     def __init__(self, after: float | timedelta, message: str = "") -> None:
         super().__init__(message or "snoozed by the handler")
@@ -117,15 +117,15 @@ class Snooze(Steer):
 
 
 class Dead(Steer):
-    """Raised by a handler: no retry can mend this; to the morgue at once with this reason."""
+    """Raise this in a handler to mark the job dead with the given reason, without further retries."""
 
     def __init__(self, reason: str = "given up by the handler") -> None:
         super().__init__(reason)
 
 
 class JobTimeout(BatchqError):
-    """Met inside a handler that ran past its time limit. The attempt counts as timed out whatever is returned."""
+    """Raised inside a handler that exceeds its time limit. The attempt times out even if this is caught."""
 
 
 class JobCancelled(BatchqError):
-    """Met inside a handler whose job was cancelled while it ran."""
+    """Raised inside a running handler when its job is cancelled."""

@@ -23,10 +23,10 @@ def parse_rate(text: object) -> tuple[int, int]:
     """(how many, in how many ms) of "100/s", "10/5s", "1000/m". Raises ValueError."""
     match = _RATE.fullmatch(text) if isinstance(text, str) else None
     if match is None:
-        raise ValueError("no rate")
+        raise ValueError("invalid rate")
     count, period = int(match[1]), duration_ms(f"{match[2] or '1'}{match[3]}")
     if count < 1 or period < 1:
-        raise ValueError("no rate")
+        raise ValueError("invalid rate")
     return count, period
 
 
@@ -38,9 +38,10 @@ def _windows(rate: str) -> tuple[int, int]:
 
 @dataclass(frozen=True, slots=True)
 class Breaker:
-    """A circuit breaker: opened by so many failures in a row, for so many seconds; then one job probes.
+    """A circuit breaker that opens after `failures` consecutive failures.
 
-    While it is open its jobs wait, and none of them spends an attempt. Raises ConfigError.
+    While it is open, jobs wait without using an attempt. After `reset` seconds, one job runs as a probe. Raises
+    ConfigError for an invalid value.
     """
 
     failures: int = 5
@@ -54,11 +55,12 @@ class Breaker:
 
 @dataclass(frozen=True, slots=True)
 class Limit:
-    """How many jobs may be begun in a time, and run at once, over all workers and hosts: of a handler, or of each key.
+    """A rate limit, concurrency limit or circuit breaker that applies across all workers and hosts.
 
-    `rate`: "100/s", "10/5s", "1000/m". `limit`: at once. `key`: called with the job's arguments, answers a string (or
-    what str() makes one of); without it all jobs of the handler are counted together. `breaker`: see Breaker.
-    `per_worker`: counted in each worker by itself. Raises ConfigError.
+    `rate` limits job starts, as in "100/s", "10/5s" or "1000/m". `limit` is the number of jobs that can run at once.
+    `breaker` takes a `Breaker`. `key` is called with the job's arguments, and each distinct `str()` of its result is
+    limited separately. Without it, all of the handler's jobs share the limit. `per_worker` applies the limit to each
+    worker separately. Raises ConfigError for an invalid value.
     """
 
     rate: str | None = None
@@ -74,7 +76,7 @@ class Limit:
             try:
                 parse_rate(self.rate)
             except ValueError:
-                raise ConfigError(f"rate: {self.rate!r:.100} is no rate; write 100/s, 10/5s or 1000/m") from None
+                raise ConfigError(f"rate: {self.rate!r:.100} is not a valid rate; use 100/s, 10/5s or 1000/m") from None
         if self.key is not None and not callable(self.key):
             raise ConfigError(f"key: expected a function of the job's arguments, found {self.key!r:.100}")
         if self.breaker is not None and not isinstance(self.breaker, Breaker):
@@ -108,7 +110,7 @@ def make_limits(
     if rate is not None or limit is not None or breaker is not None:
         made.append(Limit(rate, limit, key, breaker))
     elif key is not None:
-        raise ConfigError("key: it names what a rate, a limit or a breaker is for; give one of them")
+        raise ConfigError("key: requires a rate, a limit or a breaker; set one of them")
     if concurrency is not None:
         _check_count(concurrency, "concurrency")
         made.append(Limit(limit=concurrency, per_worker=True))

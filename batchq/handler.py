@@ -49,7 +49,7 @@ Item = tuple[Any, ...] | dict[str, Any]
 
 
 class Call(Generic[P, R]):
-    """A handler's name with options: what can be enqueued. `handler.options(...)` makes one."""
+    """A handler name with enqueue options, as returned by `handler.options(...)`."""
 
     def __init__(
         self,
@@ -78,26 +78,26 @@ class Call(Generic[P, R]):
     # -- one -----------------------------------------------------------------------------------------------------
 
     def enqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
-        """Enqueues one call, to run as soon as a worker is free (or at the options' time).
+        """Enqueue a job. It runs as soon as a worker is free, unless the options delay it.
 
-        Raises TypeError for arguments that the handler does not take, TypeError or ValueError for values that JSON
-        would change (the message has the path), ConfigError for a row above `max_payload`, StoreFull and
-        StoreUnavailable where the store can't take it.
+        Raises TypeError if the arguments do not match the handler, and TypeError or ValueError if a value cannot be
+        serialized unchanged. Raises ConfigError if the job exceeds `max_payload`, and StoreFull or StoreUnavailable if
+        the store cannot accept it.
         """
         return self._send(args, kwargs)
 
     def enqueue_in(self, delay: Duration, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
-        """Enqueues one call that runs after a delay in seconds (by the store's clock). Negative or 0: at once."""
+        """Enqueue a job to run after a delay in seconds, on the store's clock. Zero or less means now."""
         return self._send(args, kwargs, (self._delay_ms(delay), None))
 
     def enqueue_at(self, at: datetime, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
-        """Enqueues one call that runs at an instant. Past: at once. A naive datetime is refused (ConfigError)."""
+        """Enqueue a job to run at a given time, or now if it has passed. A naive datetime raises ConfigError."""
         return self._send(args, kwargs, (0, fire_ms_of(at)))
 
     async def aenqueue(self, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]:
-        """`enqueue` for code inside an event loop, which never waits for the store. Calls of many tasks go in one step.
+        """Enqueue a job without blocking the event loop. Concurrent calls are sent together.
 
-        Where the task is cancelled meanwhile the job may be enqueued all the same.
+        If the task is cancelled during the call, the job may still be enqueued.
         """
         options, producer = self._options, self._producer
         with self._enqueueing():
@@ -164,8 +164,11 @@ class Call(Generic[P, R]):
         return around_enqueue(self._producer.registry.middleware, self.name, self.queue)
 
     def callback_head(self, word: str, batch_id: str, name: str) -> bytes:
-        """The beginning of the row of a batch's callback, which is called with one argument. Raises ConfigError where
-        its options say what a callback can't have, and TypeError where it does not take the argument."""
+        """Serialize the fixed part of a batch callback job. Used by `Batch`.
+
+        Raises ConfigError for options that callbacks do not support, and TypeError if the handler does not accept one
+        argument.
+        """
         changed = [
             option
             for option in ("priority", "job_id", "delay_ms", "fire_ms")
@@ -185,7 +188,7 @@ class Call(Generic[P, R]):
                 self._arity.check(({},), {})
             except TypeError as error:
                 raise TypeError(
-                    f"{word}: it is called with one argument, an object with the batch's numbers: {error}"
+                    f"{word}: the callback must accept one argument, a dict of the batch's counts: {error}"
                 ) from None
         return callback(self._builder.head + self._fields((), {}) + b"}", batch_id, name, self._options.queue)
 
@@ -199,20 +202,18 @@ class Call(Generic[P, R]):
         job_id: Callable[[Any], str] | None = None,
         on_invalid: Callable[[int, Exception], object] | None = None,
     ) -> Enqueued:
-        """Enqueues a call for each item: a tuple of positional arguments, or a dict of keywords.
+        """Enqueue a job for each item: a tuple of positional arguments or a dict of keyword arguments.
 
-        Any iterable, read as it is sent, in constant memory: a step carries up to 480 jobs and 1 MiB. The ids are kept
-        and answered only with `ids=True`. `job_id` gives each job the id that it derives from the item, so that
-        a repeated item is known instead of new.
+        The iterable is streamed in constant memory, in chunks of up to 480 jobs and 1 MiB. Ids are returned only with
+        `ids=True`. `job_id` is a function that derives an id from each item, so that repeated items are skipped.
 
-        An item that can't be sent, and an iterable that raises, stop it: everything before that item is enqueued,
-        nothing from there on, and a note on the error says at which item (from 0). With `on_invalid(index, error)`
-        items that can't be sent are handed over and passed by instead. A step that the store does not take raises
-        its error, with a note that says how many items are in surely.
+        If an item is invalid or the iterable raises, all earlier items are enqueued and no later ones. A note on the
+        exception gives the item's zero-based index. Pass `on_invalid(index, error)` to report and skip invalid items
+        instead. If the store fails, a note on its exception says how many items are known to be enqueued.
         """
         if self._options.job_id is not None:
             raise ConfigError(
-                "job_id: one id can't name many jobs; give enqueue_many a function, job_id=lambda item: ..."
+                "job_id: each job needs its own id; give enqueue_many a function, job_id=lambda item: ..."
             )
         total = created = spooled = 0
         kept: list[str] = []
@@ -226,7 +227,7 @@ class Call(Generic[P, R]):
                     if ids:
                         kept += result.ids
         except Exception as error:
-            error.add_note(f"enqueue_many: the first {total} jobs are enqueued surely")
+            error.add_note(f"enqueue_many: at least the first {total} jobs were enqueued")
             raise
         return Enqueued(created, total - created, spooled, tuple(kept) if ids else None)
 
@@ -238,7 +239,7 @@ class Call(Generic[P, R]):
         job_id: Callable[[Any], str] | None = None,
         on_invalid: Callable[[int, Exception], object] | None = None,
     ) -> Enqueued:
-        """`enqueue_many` for code inside an event loop. It runs in a thread, which also reads the iterable."""
+        """The async version of `enqueue_many`. It runs in a thread, which also consumes the iterable."""
         return await self._producer.arun(
             lambda: self.enqueue_many(items, ids=ids, job_id=job_id, on_invalid=on_invalid)
         )
@@ -290,11 +291,12 @@ class Call(Generic[P, R]):
         max_wait: Duration | None = None,
         expires: Expires | None = None,
     ) -> Call[P, R]:
-        """A copy with other terms, for one call or many: `deliver.options(priority=5, job_id="order-7").enqueue(...)`.
+        """Return a reusable copy with other options: `deliver.options(priority=5).enqueue(...)`.
 
-        `priority` from -100 to 100, higher first. `job_id`: enqueued twice, it is one job, also for a day after its
-        end. `timeout`, `delay` and `result` (how long it is kept) are seconds or timedeltas. `when_full`, where the
-        setting `max_pending` bounds the queue: "raise" QueueFull, "spool", or how long to wait. Raises ConfigError.
+        `priority` ranges from -100 to 100, and higher runs first. `job_id` prevents a second job with that id, by
+        default until a day after the first finishes. `timeout`, `delay` and `result` (how long to keep the result) are
+        seconds or timedeltas. `when_full` applies when the queue reaches `max_pending`: "raise" raises QueueFull,
+        "spool" uses the fallback spool, and a duration waits that long. Raises ConfigError for an invalid option.
 
         `unique` is a key, a function of the arguments that returns one, or True to use the arguments. While a job holds
         the key, enqueueing returns that job. `unique_until` is "end" or "start". `debounce` waits for a pause of that
@@ -302,7 +304,7 @@ class Call(Generic[P, R]):
         which the job does not start. False turns off the handler's `unique`, `debounce` or `expires`.
         """
         if delay is not None and at is not None:
-            raise ConfigError("options: delay and at exclude each other; give one")
+            raise ConfigError("options: delay and at cannot be used together")
         changes: dict[str, Any] = {
             "queue": queue,
             "priority": priority,
@@ -345,7 +347,7 @@ class _Registered(Call[P, R]):
 
 
 class Handler(_Registered[P, R]):
-    """A registered function: callable as it was, and enqueued by the methods of Call."""
+    """A registered function. Call it directly, or enqueue it with the methods of `Call`."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> R:
         result: R = self.spec.function(*args, **kwargs)

@@ -32,7 +32,8 @@ def check_queue(name: object) -> str:
     if isinstance(name, str) and QUEUE.fullmatch(name):
         return name
     raise ConfigError(
-        f"queue: {name!r:.100} is no queue name; use a letter or digit, then up to 63 letters, digits, '.', '_' or '-'"
+        f"queue: {name!r:.100} is not a valid queue name; use a letter or digit, then up to 63 letters, digits, '.', "
+        "'_' or '-'"
     )
 
 
@@ -41,8 +42,8 @@ def check_id(job_id: object) -> str:
     if isinstance(job_id, str) and ID.fullmatch(job_id):
         return job_id
     raise ConfigError(
-        f"job_id: {job_id!r:.100} is no id; use a letter or digit, then up to 199 letters, digits or "
-        "any of . _ : @ / + = -"
+        f"job_id: {job_id!r:.100} is not a valid id; use a letter or digit, then up to 199 letters, digits or any of "
+        ". _ : @ / + = -"
     )
 
 
@@ -364,7 +365,7 @@ class Sealed(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """A job as people and programs see it: a reading, already past when it is looked at."""
+    """A snapshot of a job at the time it was read."""
 
     id: str
     queue: str
@@ -420,7 +421,7 @@ class Job:
         return self.attempts - self.forgiven
 
     def as_dict(self) -> dict[str, Any]:
-        """The job as one JSON object; keys are stable."""
+        """Return the job as a JSON-serializable dict with stable keys."""
         out: dict[str, Any] = {
             "id": self.id,
             "queue": self.queue,

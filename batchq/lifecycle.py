@@ -13,7 +13,7 @@ from enum import StrEnum
 
 
 class State(StrEnum):
-    """Where a job stands. A cancelled job leaves no row, only its count."""
+    """The state of a job. Cancelled jobs are counted and deleted, so they have no state."""
 
     PENDING = "pending"
     DELAYED = "delayed"
@@ -24,7 +24,7 @@ class State(StrEnum):
 
 
 class Word(StrEnum):
-    """What a store answers for one job or one call. A refusal is a word, not an exception: it is expected."""
+    """The result code of a store operation. Expected refusals are returned as codes instead of raised."""
 
     OK = "ok"
     #: enqueue: the id stands in the queue already, or is still remembered, or the job's unique key is taken.

@@ -63,7 +63,7 @@ class Look:
 
 
 class JobDead(BatchqError):
-    """The job whose result was asked for is dead: its handler failed. `job` has the errors, `reason` says why."""
+    """The job died, so it has no result. `job` holds its errors, and `reason` says why it died."""
 
     def __init__(self, job: Job) -> None:
         error = str(job.errors[0].get("error", "")) if job.errors else ""
@@ -76,11 +76,11 @@ class JobDead(BatchqError):
 
 
 class ResultGone(BatchqError):
-    """There is no result to wait for: it is not kept, it is past its time, or the job was cancelled or purged."""
+    """The result was not kept or has expired, or the job was cancelled or purged."""
 
 
 class JobRef(Generic[R]):
-    """A job that was enqueued."""
+    """A reference to an enqueued job."""
 
     __slots__ = ("_keeps", "_producer", "created", "id", "queue", "spooled")
 
@@ -107,11 +107,14 @@ class JobRef(Generic[R]):
         return f"JobRef(id={self.id!r}, queue={self.queue!r}, created={self.created}, spooled={self.spooled})"
 
     def get(self) -> Job | None:
-        """The job as it stands now; None where it has left no row (completed, cancelled, purged, still spooled)."""
+        """Return a snapshot of the job.
+
+        Returns None if it completed without being retained, was cancelled or purged, or is still in the fallback spool.
+        """
         return self._producer.store.get(self.queue, self.id)
 
     def status(self) -> State | None:
-        """Where the job stands now; None where it has left no row."""
+        """Return the job's current state, or None if it is not in the store."""
         job = self.get()
         return None if job is None else job.state
 
@@ -127,13 +130,13 @@ class JobRef(Generic[R]):
     def result(self, timeout: float | timedelta | None = None) -> R:
         """Wait for the job and return the handler's result. The polling interval grows to one second.
 
-        Raises JobDead with the error's text, TimeoutError after `timeout` seconds (None: waits as long as it takes),
-        ResultGone where the handler's results are not kept or the job has left no row.
+        Raises JobDead if the job died, and TimeoutError after `timeout` seconds (None waits indefinitely). Raises
+        ResultGone if the handler's results are not kept or the job is no longer stored.
         """
         if self._keeps is False:
             raise ResultGone(
-                f"job {self.id}: results of this handler are not kept; "
-                "write @app.job(result=True), or .options(result=True) for one call"
+                f"job {self.id}: results of this handler are not kept; use @app.job(result=True), or "
+                ".options(result=True) for one call"
             )
         look = Look(self._producer, timeout)
         while True:
@@ -147,8 +150,8 @@ class JobRef(Generic[R]):
     def _check_alive(self, job: Job | None) -> None:
         if job is None and not self.spooled:
             raise ResultGone(
-                f"job {self.id}: it has left no row in queue {self.queue}; its result is past its time or was not "
-                "kept, or the job was cancelled or purged"
+                f"job {self.id}: not found in queue {self.queue}; its result has expired or was not kept, or the job "
+                "was cancelled or purged"
             )
         if job is not None and job.state is State.DEAD:
             raise JobDead(job)
@@ -173,7 +176,7 @@ class DeferredJob(Generic[R]):
 
 @dataclass(frozen=True, slots=True)
 class Enqueued:
-    """The sum of an enqueue_many."""
+    """The result of `enqueue_many`."""
 
     #: New jobs.
     created: int

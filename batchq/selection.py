@@ -76,7 +76,7 @@ def age_from(job: Job) -> int:
 
 @dataclass(frozen=True, slots=True)
 class Selection:
-    """What a job must be like to be meant; None and "" ask for nothing."""
+    """A job filter. Fields that are None or "" match every job."""
 
     #: The handler's name.
     job: str | None = None
@@ -135,10 +135,10 @@ class Selection:
 
         said = {
             "of": self.job,
-            "of batch": self.batch,
-            "of group": self.group,
+            "in batch": self.batch,
+            "in group": self.group,
             "with error": repr(self.error) if self.error is not None else None,
-            "of host": self.host,
+            "on host": self.host,
             "since": None if self.since_ms is None else f"{show_duration(self.since_ms)} ago",
             "older than": None if self.older_than_ms is None else show_duration(self.older_than_ms),
             "due within": None if self.due_ms is None else show_duration(self.due_ms),

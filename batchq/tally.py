@@ -111,7 +111,7 @@ class BatchStats:
         return self.closed and self.pending == 0
 
     def as_dict(self) -> dict[str, Any]:
-        """The batch as one JSON object; keys are stable."""
+        """Return the batch as a JSON-serializable dict with stable keys."""
         return {
             "id": self.id,
             "queue": self.queue,
@@ -148,16 +148,16 @@ def stats_of(batch_id: str, queue: str, name: str, tally: Tally) -> BatchStats:
 def over(batch_id: str, queue: str) -> str:
     """What is wrong with a job for a batch that takes none."""
     return (
-        f"batch {batch_id}: expected one that is open in queue {queue}, found none: it has ended, is forgotten, or is "
-        "another queue's; begin a new one"
+        f"batch {batch_id}: not open in queue {queue}; it has finished, has expired or belongs to another queue, so "
+        "start a new batch"
     )
 
 
 def full(queue: str, pending: int, most: int) -> str:
     """What is wrong with a call for a queue that is full."""
     return (
-        f"queue {queue}: {pending} jobs are pending, max_pending is {most}: nothing was enqueued; wait until they are "
-        "worked off, or raise max_pending"
+        f"queue {queue}: {pending} jobs are pending, max_pending is {most}: nothing was enqueued; wait for the "
+        "workers to catch up, or raise max_pending"
     )
 
 

@@ -139,7 +139,7 @@ class Harness:
             self.run_pending()
 
     def close(self) -> None:
-        """Runs the stop hooks, if a job ran."""
+        """Run the worker stop hooks, if any job has run."""
         if self._started:
             self._runner.call_hooks(self.app.worker_stop_hooks)
         self._runner.close()

@@ -80,7 +80,7 @@ def drop(
         for lines in pack(jobs, mark, maybe, clock):
             if room and fs.free_bytes(layout.new) < room + sum(map(len, lines)):
                 raise StoreFull(
-                    f"spool: {layout.new}: less than {room >> 20} MiB would stay free; make room on its disk"
+                    f"spool: {layout.new}: less than {room >> 20} MiB would remain free; free some disk space"
                 )
             name = new_name(len(lines), to, clock)
             fs.write_whole(os.path.join(layout.tmp, name), os.path.join(layout.new, name), b"".join(lines))
@@ -88,7 +88,7 @@ def drop(
     except OSError as error:
         kind = StoreFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StoreUnavailable
         raise kind(
-            f"spool: {layout.new}: can't drop a parcel ({error}); check the disk, the owner and the mode"
+            f"spool: {layout.new}: can't write an inbox file ({error}); check the disk, the owner and the permissions"
         ) from error
     return dropped
 
@@ -153,7 +153,7 @@ class Box:
         """A parcel (I2), or None where the file was moved aside. Raises OSError where this machine is at fault."""
         named = _WORK_NAME.fullmatch(name)
         if named is None:
-            self.set_aside(name, "expected a name that the sweeper gave, found another; drop files into new/")
+            self.set_aside(name, "this file was not placed here by batchq; drop files into new/")
             return None
         u = named[1] + named[2]
         read = fs.read_foreign(
@@ -163,7 +163,7 @@ class Box:
         taken_ms = int(named[1], 16)
         if not fault and taken_ms + self._limits.mark_ttl_ms <= self._clock.now_us() // 1000:
             # Its mark may be forgotten by now: nobody knows whether the jobs are in.
-            fault = "expected to be taken sooner, found it under work/ for longer than marks are kept; drop it again"
+            fault = "the file was in work/ for longer than mark_ttl, so duplicates cannot be detected; drop it again"
         if not fault:
             try:
                 parcel = Parcel(name, u, len(read.data), read_parcel(read.data, u, taken_ms))
@@ -184,8 +184,8 @@ class Box:
         for entry in parcel.entries:
             if entry.mark is not None and entry.since_ms <= oldest:
                 return (
-                    f"job {entry.job.id}: expected a copy of a call that is younger than marks are kept, found one of "
-                    f"{entry.since_ms} ms since 1970; look whether the job is done, and drop it again without its mark"
+                    f"job {entry.job.id}: its enqueue call ({entry.since_ms} ms since 1970) is older than mark_ttl, "
+                    "so duplicates cannot be detected; if the job has not run, drop it again without its mark"
                 )
         return ""
 

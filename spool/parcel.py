@@ -123,7 +123,8 @@ def pack(jobs: Iterable[tuple[str, NewJob]], mark: Mark | None, maybe: bool, clo
         line = _line(queue, job, mark, maybe, clock)
         if len(line) > MAX_FILE:
             raise ConfigError(
-                f"job {job.id}: takes {len(line)} bytes, a spool's file holds {MAX_FILE}; lower max_payload"
+                f"job {job.id}: takes {len(line)} bytes, but the limit for an inbox file is {MAX_FILE}; lower "
+                "max_payload"
             )
         if lines and (len(lines) >= MAX_LINES or size + len(line) > MAX_FILE):
             yield lines

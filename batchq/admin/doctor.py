@@ -79,7 +79,7 @@ def examine(app: Application, load: Callable[[], Application | None], *, repair:
     settings = app.settings
     # What this look itself has set is nobody's setting.
     given = [f"{key} ({source})" for key, source in settings.sources.items() if source != "--socket-timeout"]
-    yield Finding("ok", "settings", f"given are {', '.join(given)}" if given else "all by default")
+    yield Finding("ok", "settings", f"configured: {', '.join(given)}" if given else "all defaults")
     yield from _app(load, settings)
     store = app.store
     try:
@@ -98,7 +98,9 @@ def examine(app: Application, load: Callable[[], Application | None], *, repair:
         yield from _queues(store, readable, masters)
         yield from _leases(store, readable)
     except StoreError as error:
-        yield Finding("bad", "store", str(error), "start it, or mend url, network or rights; batchq config url")
+        yield Finding(
+            "bad", "store", str(error), "start the store, or check the url (batchq config url), network and permissions"
+        )
         masters = []
     yield from _spool(settings, store.traits.kind, masters)
 
@@ -107,10 +109,10 @@ def _app(load: Callable[[], Application | None], settings: Settings) -> Iterator
     try:
         app = load()
     except AppError as error:
-        yield Finding("bad", "app", str(error).splitlines()[0], "batchq check shows where; batchq start can't run it")
+        yield Finding("bad", "app", str(error).splitlines()[0], "run batchq check for details")
         return
     if app is None:
-        yield Finding("warn", "app", "none is configured: its handlers were not looked at", "set BATCHQ_APP=module:app")
+        yield Finding("warn", "app", "no app is configured, so handlers were not checked", "set BATCHQ_APP=module:app")
         return
     names = app.registry.names()
     if not names:
@@ -119,12 +121,15 @@ def _app(load: Callable[[], Application | None], settings: Settings) -> Iterator
     yield Finding("ok", "app", f"{len(names)} handlers on queues {', '.join(app.registry.queues())}")
     meant, looked_at = _place(app.settings), _place(settings)
     if meant != looked_at:
-        text = f"its code names another store ({meant}) than this looks at ({looked_at}): code goes before variables"
-        yield Finding("bad", "app", text, "name the store in one place; batchq start --url goes before both")
+        text = (
+            f"the app's code sets a different store ({meant}) from the one checked here ({looked_at}), and code "
+            "overrides environment variables"
+        )
+        yield Finding("bad", "app", text, "set the store in one place; batchq start --url overrides both")
     unlimited = [name for name in names if not app.registry.get(name).timeout_ms]
     if unlimited and settings.timeout_ms is None:
         shown = ", ".join(unlimited[:5]) + (" ..." if len(unlimited) > 5 else "")
-        yield Finding("warn", "app", f"no time limit: {shown}", "a hung handler keeps its worker; set timeout")
+        yield Finding("warn", "app", f"no time limit: {shown}", "set timeout, or a hung handler will block its worker")
 
 
 def _place(settings: Settings) -> str:
@@ -145,17 +150,17 @@ def _store(store: Store, settings: Settings) -> Iterator[Finding]:
     info = store.info()
     middle = statistics.median(took)
     slow: Level = "bad" if middle > TOO_SLOW_MS else "warn" if middle > SLOW_MS else "ok"
-    advice = "move the pool nearer to the store, or find what loads it" if slow != "ok" else ""
+    advice = "move the workers closer to the store, or reduce its load" if slow != "ok" else ""
     yield Finding(
         slow, "store", f"{info.version} at {info.url} answers in {middle:.{1 if middle >= 1 else 2}f} ms", advice
     )
     skew = abs(there - here)
     if skew > SKEW_MS:
         level: Level = "bad" if skew > WRONG_CLOCK_MS else "warn"
-        text = f"its clock and this host's are {show_duration(skew)} apart"
-        yield Finding(level, "clock", text, "run NTP on both: times given to enqueue_at are by this host's clock")
+        text = f"the store's clock and this host's are {show_duration(skew)} apart"
+        yield Finding(level, "clock", text, "run NTP on both: enqueue_at times come from this host's clock")
     else:
-        yield Finding("ok", "clock", f"it and this host's are {skew} ms apart")
+        yield Finding("ok", "clock", f"the store's clock and this host's are {skew} ms apart")
     for words in store.warnings():
         grave = isinstance(words, Concern) and words.grave
         yield Finding("bad" if grave else "warn", "store", str(words), "see Redis in production, in the documentation")
@@ -172,8 +177,8 @@ def _confirms(store: Store, settings: Settings) -> Finding:
     try:
         store.check_confirm(settings.forward_confirm, syncs=True)
     except (SpoolError, StoreFull) as error:
-        return Finding("bad", "spool", str(error), "until then nothing is forwarded, or nothing leaves the spool")
-    return Finding("ok", "spool", f"forward_confirm: that server answers to {settings.forward_confirm}")
+        return Finding("bad", "spool", str(error), "jobs stay in the spool until this is fixed")
+    return Finding("ok", "spool", f"forward_confirm: the server supports {settings.forward_confirm}")
 
 
 def rights_of(settings: Settings) -> Finding:
@@ -187,11 +192,11 @@ def rights_of(settings: Settings) -> Finding:
     assert is_redis(store)
     try:
         _try_moves(store)
-        return Finding("ok", "rights", "every move is allowed to this user")
+        return Finding("ok", "rights", "this user can run every store operation")
     except NotConfirmed as error:
         return Finding("bad", "store", str(error), "enqueue_confirm keeps jobs in the spool until this is fixed")
     except StoreError as error:
-        return Finding("bad", "rights", str(error), "the least rights for an ACL are in Redis in production")
+        return Finding("bad", "rights", str(error), "see docs/redis.md for the required ACL permissions")
     finally:
         with contextlib.suppress(StoreError):  # The finding says why.
             store.forget("doctor")
@@ -214,7 +219,7 @@ def _try_moves(store: Store) -> None:
     heard = waiter.take()
     waiter.close()
     if not heard:
-        raise StoreDenied("blpop: the hint of an enqueue was not heard; this user needs that right, see docs/redis.md")
+        raise StoreDenied("blpop: no enqueue notification arrived; this user needs that permission (see docs/redis.md)")
     claims = store.claim(queue, worker, len(jobs), 0).claims
     store.renew(queue, [worker], 60_000)
     # One passes, the other waits.
@@ -282,7 +287,9 @@ def _queues(store: Store, names: list[str], masters: list[dict[str, Any]]) -> It
         pids = ", ".join(f"{worker['pid']} on {worker['host']}" for worker in stopped[:5])
         level: Level = "bad" if len(stopped) == len(workers) else "warn"
         text = f"{len(stopped)} of {len(workers)} workers are stopped by a signal: {pids}"
-        yield Finding(level, "workers", text, "kill -CONT, or kill -KILL: then their master replaces them")
+        yield Finding(
+            level, "workers", text, "resume them with kill -CONT, or use kill -KILL so that the master replaces them"
+        )
     for name in names:
         stats = store.stats(name)
         counts = stats.counts
@@ -290,7 +297,7 @@ def _queues(store: Store, names: list[str], masters: list[dict[str, Any]]) -> It
             yield Finding("warn", "queues", f"{name} is paused", f"batchq resume {name}")
         waiting = counts["pending"] + counts["delayed"]
         if waiting and name not in served:
-            text = f"{name}: {waiting} jobs wait and no master serves it"
+            text = f"{name}: {waiting} jobs are waiting and no master serves it"
             yield Finding("bad" if counts["pending"] else "warn", "queues", text, f"batchq start -q {name} module:app")
 
 
@@ -305,14 +312,14 @@ def _leases(store: Store, names: list[str]) -> Iterator[Finding]:
         hosts = sorted({host_of(worker) for worker in gone})
         counts = store.stats(name).counts
         text = (
-            f"{name}: {len(gone)} workers of {', '.join(hosts)} left their leases, {counts['active']} jobs are active"
+            f"{name}: {len(gone)} workers on {', '.join(hosts)} have expired leases, {counts['active']} jobs are active"
         )
         # Where all have left theirs, whoever kept the time for them hangs: what waits, waits for ever.
         waits = len(gone) == len(leases.ends) and counts["pending"] + counts["delayed"] > 0
-        advice = "any master that serves the queue reaps them; is theirs stopped (SIGSTOP), or its host gone?"
+        advice = "start a master for this queue to recover them; check for a suspended master or a lost host"
         yield Finding("bad" if counts["active"] or waits else "warn", "leases", text, advice)
     if none_left:
-        yield Finding("ok", "leases", "none is left over")
+        yield Finding("ok", "leases", "no expired leases")
 
 
 def _spool(settings: Settings, kind: str, masters: list[dict[str, Any]]) -> Iterator[Finding]:
@@ -322,23 +329,27 @@ def _spool(settings: Settings, kind: str, masters: list[dict[str, Any]]) -> Iter
     is_store = kind == "spool"
     path = settings.own_spool
     if not is_store and not settings.fallback:
-        yield Finding("warn", "spool", "there is no fallback", "while Redis is away producers get StoreUnavailable")
+        yield Finding(
+            "warn", "spool", "there is no fallback", "producers get StoreUnavailable while Redis is unavailable"
+        )
         return
     fault = fault_of(path, ephemeral=is_store or settings.fallback_ephemeral)
     if fault:
-        yield Finding("bad", "spool", fault.removeprefix("spool: "), "until then there is no fallback")
+        yield Finding("bad", "spool", fault.removeprefix("spool: "), "there is no fallback until this is fixed")
         return
     root = fs.real_path(path)
     if not os.path.exists(root):
-        yield Finding("ok", "spool", f"{root}: not made yet, it can be")
+        yield Finding("ok", "spool", f"{root}: will be created on first use")
         return
     wrong = fs.fault_of_dir(root)
     if wrong:
-        yield Finding("bad", "spool", f"{root}: {wrong}", "batchq refuses it")
+        yield Finding("bad", "spool", f"{root}: {wrong}", "batchq cannot use the spool until this is fixed")
         return
     system = fs.kind_of_fs(root)
     if fs.is_remote(system):
-        yield Finding("bad", "spool", f"{root} lies on {system}", "a ledger needs a local disk; set BATCHQ_SPOOL")
+        yield Finding(
+            "bad", "spool", f"{root} is on {system}", "the spool database needs a local disk; set BATCHQ_SPOOL"
+        )
     yield _room(root)
     yield from _inbox(root, is_store, masters)
 
@@ -353,7 +364,9 @@ def _room(root: str) -> Finding:
     if free < NO_BYTES or (inodes is not None and inodes < NO_INODES):
         level = "bad"
     text = f"{root}: {free / (1 << 30):.1f}GiB free" + (f", {inodes:,} inodes" if inodes is not None else "")
-    return Finding(level, "spool", text, "make room, or name another place in BATCHQ_SPOOL" if level != "ok" else "")
+    return Finding(
+        level, "spool", text, "free some space, or set BATCHQ_SPOOL to another path" if level != "ok" else ""
+    )
 
 
 def _inbox(root: str, is_store: bool, masters: list[dict[str, Any]]) -> Iterator[Finding]:
@@ -364,17 +377,24 @@ def _inbox(root: str, is_store: bool, masters: list[dict[str, Any]]) -> Iterator
     try:
         found = inbox.census(root)
     except OSError as error:
-        yield Finding("bad", "spool", f"{root}: can't be read ({error.strerror})", "check its owner and yours")
+        yield Finding("bad", "spool", f"{root}: can't be read ({error.strerror})", "check its owner and permissions")
         return
     if found.bad:
-        yield Finding("warn", "spool", f"{found.bad} files were moved aside", "batchq spool status shows why")
+        yield Finding("warn", "spool", f"{found.bad} files were rejected", "batchq spool status shows why")
     here = [master for master in masters if master.get("host") == platform.node()]
     cared_for = here if is_store else [one for one in here if one.get("spool") and fs.real_path(one["spool"]) == root]
     if found.files and not cared_for:
         advice = "batchq start, on this host" if is_store else "batchq spool forward; or start a master on this host"
-        yield Finding("bad", "spool", f"{found.jobs} jobs wait in {root} and no master of this host takes them", advice)
+        yield Finding(
+            "bad",
+            "spool",
+            f"{found.jobs} jobs are waiting in {root} and no master on this host is collecting them",
+            advice,
+        )
     elif found.files:
-        yield Finding("ok", "spool", f"{found.jobs} jobs wait in {root}; a master of this host takes them")
+        yield Finding(
+            "ok", "spool", f"{found.jobs} jobs are waiting in {root}; a master on this host is collecting them"
+        )
 
 
 def failed(error: BatchqError) -> Finding:

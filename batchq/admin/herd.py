@@ -47,7 +47,7 @@ def _delays(policy: Curve | Called, attempt: int) -> tuple[int, int, int]:
         asked = sorted(policy.delay_ms(attempt, None, rng) for _ in range(ASKED))
     except Exception as error:
         raise ConfigError(
-            f"backoff: this policy is a function, and it raised for attempt {attempt} without an exception at hand: "
+            f"backoff: the policy function failed when called for attempt {attempt} without a real exception: "
             f"{type(error).__name__}: {error}"
         ) from error
     return asked[ASKED // 2], asked[0], asked[-1]

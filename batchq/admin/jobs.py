@@ -30,7 +30,7 @@ def check_state(state: object, allowed: Sequence[State] = COUNTED) -> State:
         return State(state)
     near = difflib.get_close_matches(state.lower(), names, n=1) if isinstance(state, str) else []
     hint = f"did you mean {near[0]}?" if near else f"write {', '.join(names)}"
-    raise ConfigError(f"state: {state!r:.100} is no state that can be asked for here; {hint}")
+    raise ConfigError(f"state: {state!r:.100} is not a valid state here; {hint}")
 
 
 def queues_of(store: Store, queue: str | None) -> list[str]:
@@ -52,7 +52,7 @@ class Listing(Iterator[Job]):
         cursor: str,
     ) -> None:
         if cursor and (len(queues) != 1 or len(states) != 1):
-            raise ConfigError("cursor: it goes on in one list; give the queue and the state that it came from")
+            raise ConfigError("cursor: pass the same queue and state as the call that returned it")
         #: Where the list goes on behind what was read: "" at its end. Of use with one queue and one state.
         self.cursor = cursor
         self._store = store

@@ -39,30 +39,35 @@ def several(text: str) -> tuple[int, ...]:
 
 
 _POLICY = with_options(
-    click.option("--job", metavar="NAME", help="This handler's own policy and attempts; loads the app."),
+    click.option("--job", metavar="NAME", help="Use this handler's policy and attempt limit. Loads the app."),
     click.option("--app", metavar="APP", help="module:app, for --job.  [default: BATCHQ_APP]"),
     click.option("--base", "base_ms", type=span_ms, metavar="DURATION", help="The first delay.  [default: 1s]"),
     click.option("--cap", "cap_ms", type=span_ms, metavar="DURATION", help="The longest delay.  [default: 1h]"),
-    click.option("--jitter", type=fraction, metavar="FRACTION", help="Proportional, 0 to 1.  [default: 0.2]"),
-    click.option("--full-jitter", is_flag=True, help="Anything from 0 to the delay."),
-    click.option("--fixed", is_flag=True, help="The same delay each time, instead of doubling."),
-    click.option("--delays", type=several, metavar="D,D,...", help="These delays; the last one goes on."),
-    click.option("--attempts", type=whole(2, 1000), metavar="N", help="Tries in all.  [default: max_attempts]"),
+    click.option(
+        "--jitter", type=fraction, metavar="FRACTION", help="Proportional jitter, from 0 to 1.  [default: 0.2]"
+    ),
+    click.option("--full-jitter", is_flag=True, help="Pick a random time between 0 and the delay."),
+    click.option("--fixed", is_flag=True, help="Use the same delay each time instead of doubling it."),
+    click.option("--delays", type=several, metavar="D,D,...", help="Use these delays. The last one repeats."),
+    click.option(
+        "--attempts", type=whole(2, 1000), metavar="N", help="Total number of attempts.  [default: max_attempts]"
+    ),
 )
 
 
 @click.command("backoff")
 @_POLICY
-@click.option("--herd", type=whole(1, 100_000), metavar="N", help="So many jobs that failed at once: when they return.")
-@click.option("--seed", type=whole(0, 2**31), default="0", metavar="N", help="Another draw of the herd.")
-@click.option("--png", metavar="PATH", help="Write the picture; needs the extra `plot`.")
-@click.option("--svg", metavar="PATH", help="The same as SVG.")
+@click.option(
+    "--herd", type=whole(1, 100_000), metavar="N", help="Simulate the retries of this many jobs that fail together."
+)
+@click.option("--seed", type=whole(0, 2**31), default="0", metavar="N", help="Random seed for --herd.")
+@click.option("--png", metavar="PATH", help="Save the plot as PNG. Requires matplotlib.")
+@click.option("--svg", metavar="PATH", help="Save the plot as SVG. Requires matplotlib.")
 @takes_json
 def backoff(
     herd: int | None, seed: int, png: str | None, svg: str | None, as_json: bool, **policy_options: Any
 ) -> None:
-    """Show what a retry policy means: the delay after each failed attempt, its range under jitter, and the time since
-    the first failure.
+    """Preview a retry policy: each delay, its range with jitter, and the time since the first failure.
 
     \b
     batchq backoff
@@ -106,11 +111,11 @@ def _policy(
     shaped = [base_ms, cap_ms, jitter, delays, full_jitter or None, fixed or None]
     if job is not None:
         if any(option is not None for option in shaped):
-            raise click.UsageError("--job: the handler has its own policy; leave out --base, --cap, --jitter ...")
+            raise click.UsageError("--job: the handler has its own policy; remove --base, --cap, --jitter ...")
         found, most = _handler(job, app)
         return found, attempts or most, f"handler {job}"
     if delays is not None and (base_ms is not None or fixed):
-        raise click.UsageError("--delays: leave out --base and --fixed")
+        raise click.UsageError("--delays: cannot be combined with --base or --fixed")
     steps = delays or (base_ms if base_ms is not None else 1000,)
     cap = cap_ms if cap_ms is not None else max(DEFAULT.cap_ms, *steps)
     chosen = 0.0 if full_jitter else (DEFAULT.jitter if jitter is None else jitter)
@@ -134,7 +139,7 @@ def _herds(policy: Curve | Called, attempts: int, jobs: int, seed: int) -> dict[
 
     return {
         f"{jobs:,} jobs that failed at once, without jitter": herd(plain(policy), jobs, attempts, seed),
-        f"{jobs:,} jobs that failed at once, with it": herd(policy, jobs, attempts, seed),
+        f"{jobs:,} jobs that failed at once, with jitter": herd(policy, jobs, attempts, seed),
     }
 
 
@@ -153,7 +158,7 @@ def _table(steps: Sequence[Step], attempts: int) -> None:
     table = Table(*(Column(title, right=True) for title in titles))
     table.page((str(step.attempt), *(span(ms, tenths=True) for ms in step[1:])) for step in steps)
     end = f"{span(steps[-1].at_ms)} after the first failure" if steps else "at once"
-    write(f"\nAttempt {attempts} is the last: dead {end}, runs not counted.\n")
+    write(f"\nAttempt {attempts} is the last: dead {end}, excluding run time.\n")
 
 
 def _width() -> int:
@@ -185,7 +190,7 @@ def _plot(steps: Sequence[Step]) -> None:
         part = (log(ms / least) + 1) / (log(most / least) + 1) if logarithmic else ms / most
         return round(part * room)
 
-    write(f"\ndelay{' (logarithmic)' if logarithmic else ''}, {solid} at least, {spread} under jitter\n")
+    write(f"\ndelay{' (logarithmic)' if logarithmic else ''}, {solid} minimum, {spread} jitter range\n")
     for step in steps:
         low, high = columns(step.low_ms), columns(step.high_ms)
         write(f"{step.attempt:>4} {solid * low}{spread * (high - low)} {span(step.high_ms, tenths=True)}\n")
@@ -222,7 +227,7 @@ def _draw(path: str, name: str, steps: Sequence[Step], times: dict[str, list[int
         from matplotlib.figure import Figure
         from matplotlib.ticker import MaxNLocator
     except ImportError:
-        raise ConfigError("--png, --svg: matplotlib draws them; pip install matplotlib") from None
+        raise ConfigError("--png, --svg: plots require matplotlib; pip install matplotlib") from None
     figure = Figure(figsize=(8, 3 * (1 + len(times))), layout="constrained")
     first, *others = figure.subplots(1 + len(times), squeeze=False)[:, 0]
     attempts = [step.attempt for step in steps]
@@ -233,5 +238,5 @@ def _draw(path: str, name: str, steps: Sequence[Step], times: dict[str, list[int
     end = max((found[-1] for found in times.values()), default=0) / 1000
     for axes, (words, found) in zip(others, times.items(), strict=True):
         axes.hist([at / 1000 for at in found], bins=200, range=(0, end or 1))
-        axes.set(title=words, xlabel="s since they failed", ylabel="jobs")
+        axes.set(title=words, xlabel="seconds since the failure", ylabel="jobs")
     figure.savefig(path, format="svg" if path.lower().endswith(".svg") else None)

@@ -23,9 +23,9 @@ if TYPE_CHECKING:
 @takes_json
 @reaches_store
 def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefix: str | None) -> None:
-    """List batches: queue by queue, those under way first, then by their end, the latest first.
+    """List batches by queue: unfinished ones first, then the most recently finished.
 
-    PENDING are jobs that are still to end. A batch is known for seven days after its end. With --json one object a
+    PENDING counts unfinished jobs. Batches are kept for seven days after they finish. --json prints one object per
     line.
 
     \b
@@ -45,15 +45,15 @@ def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefi
         ).page((one.id, one.name, one.queue, *map(str, _numbers(one)), _standing(one, now_ms)) for one in found)
     flush()
     if not found:
-        say("batchq: no batch")
+        say("batchq: no batches")
 
 
 @click.command("batch")
 @click.argument("batch_id", metavar="ID")
 @takes_queue
-@click.option("-w", "--watch", is_flag=True, help="Again and again, until it is finished; exit 1 if not all succeeded.")
-@click.option("--every", "every_ms", type=interval_ms, default="1s", show_default=True, help="How often, with --watch.")
-@click.option("--close", is_flag=True, help="Say that no more jobs come: for a producer that ended in the middle.")
+@click.option("-w", "--watch", is_flag=True, help="Update until it finishes. Exit with 1 unless all jobs succeed.")
+@click.option("--every", "every_ms", type=interval_ms, default="1s", show_default=True, help="Interval for --watch.")
+@click.option("--close", is_flag=True, help="Close a batch that its producer left open.")
 @takes_json
 @reaches_store
 def batch(
@@ -66,9 +66,9 @@ def batch(
     url: str | None,
     prefix: str | None,
 ) -> int:
-    """Show the batch ID: how many jobs joined it, and what became of them.
+    """Show the progress of the batch ID.
 
-    `batchq jobs --batch ID` lists its jobs. With --json one object, with --watch one a line.
+    `batchq jobs --batch ID` lists its jobs. --json prints one object, or one per line with --watch.
 
     \b
     batchq batch 01h2x... --watch
@@ -77,7 +77,7 @@ def batch(
         found = app.get_batch(batch_id, queue) if batch_id.isprintable() else None
         if found is None:
             where = f"queue {queue}" if queue else "any queue"
-            say(f"batchq: error: batch {clean(batch_id):.200}: not in {where}; it never began, or is forgotten")
+            say(f"batchq: error: batch {clean(batch_id):.200}: not in {where}; it never started, or has expired")
             raise Failed
         if close:
             found.conclude()
@@ -87,10 +87,7 @@ def batch(
             _show(stats, app.store.now_ms(), as_json=as_json, watch=watch)
             if not (told or stats.closed or stats.pending):
                 told = True
-                say(
-                    "batchq: it is open, and nothing in it is pending: more may come; "
-                    "if its producer is gone, --close ends it"
-                )
+                say("batchq: the batch is still open but has no pending jobs; if its producer has exited, use --close")
             if not watch or stats.finished:
                 break
             time.sleep(every_ms / 1000)

@@ -17,13 +17,13 @@ if TYPE_CHECKING:
 
 @click.command("check")
 @click.argument("app", metavar="[APP]", required=False)
-@click.option("--json", "as_json", is_flag=True, help="For programs.")
-@click.option("--url", metavar="URL", help="The store, instead of the app's own.")
-@click.option("--prefix", metavar="PREFIX", help="What all Redis keys begin with.")
+@click.option("--json", "as_json", is_flag=True, help="Print JSON.")
+@click.option("--url", metavar="URL", help="Check this store instead of the app's.")
+@click.option("--prefix", metavar="PREFIX", help="Prefix for all Redis keys.")
 def check(app: str | None, as_json: bool, url: str | None, prefix: str | None) -> None:
-    """Import APP, list its handlers and the settings with their sources, and try the store.
+    """Import APP, list its handlers and settings, and test the store connection.
 
-    Exit codes: 2 a setting is wrong, 3 the app can't be loaded, 4 the store can't be reached, 0 all is well.
+    Exit codes: 0 success, 2 invalid setting, 3 the app can't be loaded, 4 the store can't be reached.
 
     \b
     batchq check tasks:app
@@ -91,7 +91,7 @@ def _print(report: dict[str, Any]) -> None:
             for one in report["handlers"]
         )
     else:
-        write("No handlers: every job would be parked, and dead after unknown_grace.\n")
+        write("No handlers: every job would be parked, then marked dead after unknown_grace.\n")
     write("\n")
     settings = Table(Column("SETTING", whole=True), Column("VALUE", fold=True), Column("FROM", fold=True))
     settings.page((key, one["value"], one["source"]) for key, one in report["settings"].items())

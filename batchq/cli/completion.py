@@ -12,7 +12,7 @@ from batchq.cli.output import write
 @click.command("completion")
 @click.argument("shell", type=click.Choice(["bash", "zsh", "fish"]))
 def completion(shell: str) -> None:
-    """Print the script that makes SHELL complete commands and options. A line for its start-up file:
+    """Print the completion script for SHELL. Add one of these lines to the shell's startup file:
 
     \b
     eval "$(batchq completion bash)"      in ~/.bashrc; zsh in ~/.zshrc

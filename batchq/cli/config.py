@@ -10,14 +10,13 @@ from batchq.cli.params import reach, takes_json
 
 @click.command("config")
 @click.argument("names", metavar="[SETTING]...", nargs=-1)
-@click.option("--changed", is_flag=True, help="Only those that differ from their default's source.")
+@click.option("--changed", is_flag=True, help="Show only settings that were set explicitly.")
 @takes_json
 def config(names: tuple[str, ...], changed: bool, as_json: bool) -> None:
-    """Show each SETTING, or all: value, where it comes from, and its variable. What an app's code sets is shown too
-    where one is configured.
+    """Show the value, source and environment variable of each SETTING, or of all settings.
 
-    A setting `lease` is the flag --lease, the variable BATCHQ_LEASE and the key lease of [tool.batchq]; flags win over
-    variables, and these over the file. Passwords are not shown.
+    A setting such as `lease` comes from --lease, the configured app's code, BATCHQ_LEASE or the key lease in
+    [tool.batchq], in that order of precedence. Passwords are hidden.
 
     \b
     batchq config

@@ -30,7 +30,12 @@ def takes_pid_file(command: F) -> F:
 def takes_wait(default: str) -> Callable[[F], F]:
     """Adds --wait."""
     return click.option(
-        "--wait", "wait_ms", type=span_ms, default=default, show_default=True, help="How long to wait for it; 0: not."
+        "--wait",
+        "wait_ms",
+        type=span_ms,
+        default=default,
+        show_default=True,
+        help="How long to wait for the master. 0 returns immediately.",
     )
 
 
@@ -47,7 +52,9 @@ def needed(pid_file: str | None) -> PidFile:
     """The same. Raises UsageError where none is named."""
     found = find(pid_file)
     if found is None:
-        raise click.UsageError("which master? Write --pid-file PATH, or set BATCHQ_PID_FILE, or pid_file in a file")
+        raise click.UsageError(
+            "no pid file is configured; use --pid-file PATH, BATCHQ_PID_FILE, or pid_file in [tool.batchq]"
+        )
     return found
 
 
@@ -74,7 +81,7 @@ def _tell(pid_file: str | None, request: dict[str, Any], number: int) -> tuple[P
     except NoControl:
         pid = found.holder()
         if pid is None:
-            complain(f"pid_file: no master runs by {found.path}")
+            complain(f"pid_file: no master is running for {found.path}")
             raise Failed from None
         os.kill(pid, number)
         return found, {"pid": pid}
@@ -90,20 +97,20 @@ def _until(condition: Callable[[], bool], wait_ms: int) -> bool:
 
 
 @click.command("stop")
-@click.option("--now", is_flag=True, help="At once: what runs is cut off and given back.")
+@click.option("--now", is_flag=True, help="Interrupt running jobs and return them to the queue.")
 @takes_wait("60s")
 @takes_pid_file
 def stop(now: bool, wait_ms: int, pid_file: str | None) -> None:
-    """Stop the master of this host: running jobs end, the rest is given back.
+    """Stop this host's master gracefully. Running jobs finish, and prefetched jobs return to the queue.
 
-    Exit code 1 if none runs, or it still does after the wait.
+    Exits with 1 if no master is running, or if it is still running after the wait.
 
     \b
     batchq stop --pid-file /run/batchq/master.pid
     """
     found, said = _tell(pid_file, {"do": "stop", "at_once": now}, signal.SIGQUIT if now else signal.SIGTERM)
     if wait_ms and not _until(lambda: found.holder() is None, wait_ms):
-        complain(f"the master (pid {said['pid']}) is still finishing jobs; wait on, or --now")
+        complain(f"the master (pid {said['pid']}) is still finishing jobs; wait longer, or use --now")
         raise Failed
     say(f"batchq: {'stopped' if wait_ms else 'told to stop'}, pid {said['pid']}")
 
@@ -112,9 +119,10 @@ def stop(now: bool, wait_ms: int, pid_file: str | None) -> None:
 @takes_wait("150s")
 @takes_pid_file
 def reload(wait_ms: int, pid_file: str | None) -> None:
-    """Let the master of this host read settings and app anew, without losing capacity.
+    """Reload the code and settings of this host's master without downtime.
 
-    Exit code 1 if none runs, or the app can't be imported: then the old code works on.
+    Exits with 1 if no master is running or the app can't be imported. After a failed reload, the old code keeps
+    running.
 
     \b
     batchq reload --pid-file /run/batchq/master.pid
@@ -135,10 +143,10 @@ def reload(wait_ms: int, pid_file: str | None) -> None:
         return moved and now["state"] != "reloading"
 
     if not _until(is_over, wait_ms):
-        complain("the reload is not over yet; the log of the master says more")
+        complain("the reload has not finished yet; see the master's log")
         raise Failed
     if now["reload_error"]:
-        complain(f"not reloaded, the old code works on: {now['reload_error']}")
+        complain(f"reload failed, so the old code is still running: {now['reload_error']}")
         raise Failed
     say(f"batchq: reloaded, pid {now['pid']}")
 
@@ -146,7 +154,7 @@ def reload(wait_ms: int, pid_file: str | None) -> None:
 @click.command("ping")
 @takes_pid_file
 def ping(pid_file: str | None) -> None:
-    """Ask the master of this host for a sign of life; it answers also while its store is away. For health checks.
+    """Check the health of this host's master. It answers even if the store is unavailable.
 
     Exits with 1 if no master answers, or if a worker is still booting after boot_timeout.
 
@@ -163,22 +171,22 @@ def ping(pid_file: str | None) -> None:
 @click.command("quiet")
 @takes_pid_file
 def quiet(pid_file: str | None) -> None:
-    """Let the master of this host claim nothing more: what runs ends, the rest is given back.
+    """Stop claiming new jobs on this host. Running jobs finish, and prefetched jobs return to the queue.
 
     \b
     batchq quiet --pid-file /run/batchq/master.pid
     """
     _, said = _tell(pid_file, {"do": "quiet"}, signal.SIGTSTP)
-    say(f"batchq: quiet, pid {said['pid']}; `batchq unquiet` lets it go on")
+    say(f"batchq: quiet, pid {said['pid']}; `batchq unquiet` resumes it")
 
 
 @click.command("unquiet")
 @takes_pid_file
 def unquiet(pid_file: str | None) -> None:
-    """Let the master of this host go on claiming.
+    """Resume claiming jobs on this host after `batchq quiet`.
 
     \b
     batchq unquiet --pid-file /run/batchq/master.pid
     """
     _, said = _tell(pid_file, {"do": "resume"}, signal.SIGCONT)
-    say(f"batchq: going on, pid {said['pid']}")
+    say(f"batchq: resumed, pid {said['pid']}")

@@ -37,25 +37,25 @@ _SHAPED = {
 
 @click.command("dead")
 @click.option(
-    "--by", type=click.Choice(list(_COLUMNS)), default="error", show_default=True, help="What puts them together."
+    "--by", type=click.Choice(list(_COLUMNS)), default="error", show_default=True, help="How to group the jobs."
 )
-@click.option("--retrying", is_flag=True, help="Also jobs that failed and will be tried again.")
+@click.option("--retrying", is_flag=True, help="Include failed jobs that will be retried.")
 @takes_filter
-@takes_limit(20, "At most so many groups; 0 for all.")
+@takes_limit(20, "Maximum number of groups; 0 for all.")
 @takes_json
 @reaches_store
 def dead(
     by: str, retrying: bool, chosen: Chosen, limit: int, as_json: bool, url: str | None, prefix: str | None
 ) -> None:
-    """Show what jobs died of: how many of which handler by which error, the most frequent first.
+    """Summarize dead jobs by handler and error, most frequent first.
 
-    Errors that differ in numbers and ids only are one group. GROUP is its name for `requeue`, `purge`, `jobs` and
-    `export`. With --json one object a line.
+    Errors that differ only in numbers and ids form one group. Pass its GROUP to `requeue`, `purge`, `jobs` or `export`
+    with --group. --json prints one object per line.
 
     \b
     batchq dead                          which handler fails most, and how
     batchq dead --by host --since 1h     which host
-    batchq dead --retrying               also what is still being tried
+    batchq dead --retrying               include jobs that will be retried
     batchq requeue --group 3f2a91bc      send one group back
     batchq purge -s dead --group 3f2a91bc
     """

@@ -26,10 +26,10 @@ _MARKS = {"ok": "ok", "warn": "look", "bad": "BAD"}
 @takes_json
 @reaches_store
 def doctor(app: str | None, repair: bool, as_json: bool, url: str | None, prefix: str | None) -> int:
-    """Look at settings, app, store, clocks, rights, queues, leases and spool, and say what is wrong and what to do.
+    """Check the settings, app, store, clocks, permissions, queues, leases and spool, and suggest fixes.
 
-    It makes every move of the store once, under a prefix of its own. Exit code 1 if anything is bad; with --json one
-    object a line.
+    Store operations are tested under a separate prefix. Exits with 1 if a check fails. --json prints one object per
+    line.
 
     \b
     batchq doctor tasks:app
@@ -42,7 +42,7 @@ def doctor(app: str | None, repair: bool, as_json: bool, url: str | None, prefix
     else:
         _print(findings)
         bad, look = (sum(one.level == level for one in findings) for level in ("bad", "warn"))
-        write(f"\n{bad} bad, {look} to look at, {len(findings) - bad - look} well\n")
+        write(f"\n{bad} failed, {look} warned, {len(findings) - bad - look} passed\n")
     return FAILED if any(one.level == "bad" for one in findings) else DONE
 
 

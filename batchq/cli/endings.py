@@ -76,8 +76,8 @@ def _end(error: BaseException) -> int:
             return FAILED
         case _:
             complain(
-                f"{type(error).__name__}: {error}. That is a bug of batchq; please report it with what the same command"
-                " says under BATCHQ_DEBUG=1"
+                f"{type(error).__name__}: {error}. This is a bug in batchq. Please rerun the command with "
+                "BATCHQ_DEBUG=1 and report the output"
             )
             return FAILED
 

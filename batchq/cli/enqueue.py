@@ -21,18 +21,18 @@ _FLAGS = {"delay": "--in", "at": "--at", "job_id": "--id", "queue": "--queue", "
 @click.command("enqueue")
 @click.argument("name", metavar="NAME")
 @click.option("--args", "args_text", metavar="JSON", help="Positional arguments: a JSON list, or - for stdin.")
-@click.option("--kwargs", "kwargs_text", metavar="JSON", help="Named arguments: a JSON object, or - for stdin.")
+@click.option("--kwargs", "kwargs_text", metavar="JSON", help="Keyword arguments: a JSON object, or - for stdin.")
 @click.option("-q", "--queue", metavar="QUEUE", help="[default: default]")
-@click.option("--in", "delay_ms", type=read_delay, metavar="DURATION", help="Not before: 10s, 5m, 2h, 1d from now.")
-@click.option("--at", type=instant, metavar="TIME", help="Not before: ISO 8601 with its zone.")
-@click.option("--id", "job_id", metavar="ID", help="Its id: a second job of that id is not enqueued.")
+@click.option("--in", "delay_ms", type=read_delay, metavar="DURATION", help="Delay the job: 10s, 5m, 2h, 1d.")
+@click.option("--at", type=instant, metavar="TIME", help="Run at this ISO 8601 time, which must include a time zone.")
+@click.option("--id", "job_id", metavar="ID", help="The job id. A second job with the same id is not enqueued.")
 @click.option("--priority", type=whole(-100, 100), default="0", metavar="N", help="-100 to 100, higher runs first.")
-@click.option("--max-attempts", type=whole(1, 2**31 - 1), metavar="N", help="Tries before it is dead.")
+@click.option("--max-attempts", type=whole(1, 2**31 - 1), metavar="N", help="Attempts before the job is dead.")
 @click.option(
     "--fallback/--no-fallback",
     "fallback",
     default=None,
-    help="While Redis is away the job waits in this host's spool.  [default: yes]",
+    help="Write the job to this host's spool if Redis is unavailable.  [default: yes]",
 )
 @takes_json
 @reaches_store
@@ -53,14 +53,14 @@ def enqueue(
 ) -> None:
     """Enqueue one job for the handler NAME and print its id.
 
-    The handler's code is not needed. An id that is known already enqueues nothing, says so on stderr, and is printed
-    all the same, with exit code 0; --json prints {"id", "created", "queue", "spooled"}.
+    The handler's code is not needed. If the id already exists, the command enqueues nothing and says so on stderr, but
+    still prints the id and exits with 0. --json prints {"id", "created", "queue", "spooled"}.
 
     \b
     batchq enqueue deliver --args '["https://example.org/hook"]' --in 10m
     """
     if delay_ms is not None and at is not None:
-        raise click.UsageError("--in and --at exclude each other; give one")
+        raise click.UsageError("--in and --at cannot be used together")
     if args_text == "-" == kwargs_text:
         raise click.UsageError("--args and --kwargs can't both be read from stdin; give one of them as text")
     app = reach(url, prefix, fallback=fallback)
@@ -88,7 +88,7 @@ def enqueue(
         if ref.spooled:
             say(f"batchq: job {ref.id} waits in this host's spool: {app.producer.spool_reason}")
     if not ref.created:
-        say(f"batchq: job {ref.id} is known in queue {ref.queue}: nothing was enqueued")
+        say(f"batchq: job {ref.id} already exists in queue {ref.queue}: nothing was enqueued")
     _print(ref.id, {"id": ref.id, "created": ref.created, "queue": ref.queue, "spooled": ref.spooled}, as_json)
 
 
@@ -101,7 +101,7 @@ def _print(job_id: str, answer: dict[str, Any], as_json: bool) -> None:
         flush()
     except OutputFailed as error:
         # The job is in: whoever sends it again must know.
-        raise OutputFailed(f"{error}; job {job_id} is enqueued all the same") from error
+        raise OutputFailed(f"{error}; job {job_id} was still enqueued") from error
 
 
 def _json(flag: str, text: str | None, kind: type, form: str, limit: int) -> Any:
@@ -133,8 +133,8 @@ def _stdin(flag: str, limit: int) -> bytes:
     raw = sys.stdin.buffer.read(4 * limit + 1)
     if len(raw) > 4 * limit:
         raise click.UsageError(
-            f"{flag}: more than {4 * limit} bytes on stdin, max_payload is {limit}; "
-            "store the data elsewhere and send its name"
+            f"{flag}: more than {4 * limit} bytes on stdin, max_payload is {limit}; store the data elsewhere and pass "
+            "a reference"
         )
     return raw
 

@@ -16,17 +16,22 @@ if TYPE_CHECKING:
 
 
 @click.command("export")
-@click.option("-s", "--state", type=click.Choice(STATES), required=True, help="Those in this state.")
+@click.option("-s", "--state", type=click.Choice(STATES), required=True, help="Export jobs in this state.")
 @takes_filter
 @takes_limit(0)
-@click.option("--format", "format_", type=click.Choice(["ndjson"]), default="ndjson", help="One object a line.")
+@click.option(
+    "--format",
+    "format_",
+    type=click.Choice(["ndjson"]),
+    default="ndjson",
+    help="Output format: one JSON object per line.",
+)
 @reaches_store
 def export(state: str, chosen: Chosen, limit: int, format_: str, url: str | None, prefix: str | None) -> None:
-    """Write the jobs of one state to stdout, a line of JSON each, with their errors.
+    """Write the jobs in one state, with their errors, to stdout as JSON lines.
 
-    `batchq import --envelope` makes jobs of these lines again: under the same ids, so that one which still stands, or
-    ended a short while ago, is a duplicate; with --new-ids under ids of their own. Nothing is removed here; see
-    `batchq purge`.
+    `batchq import --envelope` enqueues them again with the same ids, so a job that still exists or finished recently
+    counts as a duplicate. Import with --new-ids to avoid that. Exporting deletes nothing; see `batchq purge`.
 
     \b
     batchq export --state dead --job deliver > dead.ndjson

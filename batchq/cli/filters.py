@@ -16,14 +16,28 @@ if TYPE_CHECKING:
 
 _OPTIONS = with_options(
     takes_queue,
-    click.option("--job", metavar="NAME", help="Those of this handler only."),
-    click.option("--error", metavar="TEXT", help="Those whose last error holds this text, in whatever case."),
-    click.option("--group", metavar="ID", help="Those of this group of `batchq dead`."),
-    click.option("--batch", metavar="ID", help="Those of this batch."),
-    click.option("--host", metavar="HOST", help="Those that failed last, or run, on this host."),
-    click.option("--since", "since_ms", type=span_ms, metavar="DURATION", help="Died, failed or came within 1h, 2d."),
-    click.option("--older-than", "older_ms", type=span_ms, metavar="DURATION", help="Died, or else came, before that."),
-    click.option("--due", "due_ms", type=span_ms, metavar="DURATION", help="Delayed, and due within that."),
+    click.option("--job", metavar="NAME", help="Only jobs for this handler."),
+    click.option("--error", metavar="TEXT", help="Only jobs whose last error contains this text, ignoring case."),
+    click.option("--group", metavar="ID", help="Only jobs in this group from `batchq dead`."),
+    click.option("--batch", metavar="ID", help="Only jobs in this batch."),
+    click.option("--host", metavar="HOST", help="Only jobs that are running or last failed on this host."),
+    click.option(
+        "--since",
+        "since_ms",
+        type=span_ms,
+        metavar="DURATION",
+        help="Only jobs that died, failed or were enqueued within this time: 1h, 2d.",
+    ),
+    click.option(
+        "--older-than",
+        "older_ms",
+        type=span_ms,
+        metavar="DURATION",
+        help="Only jobs older than this. Dead jobs count from when they died.",
+    ),
+    click.option(
+        "--due", "due_ms", type=span_ms, metavar="DURATION", help="Only delayed jobs that are due within this time."
+    ),
 )
 
 

@@ -14,10 +14,10 @@ from batchq.cli.params import note_unknown_queue, reach, reaches_store, span_ms,
 @takes_json
 @reaches_store
 def gates(queue: str | None, as_json: bool, url: str | None, prefix: str | None) -> None:
-    """List the gates at which anything is going on: jobs that have passed (BUSY), jobs that wait, circuits.
+    """List active limiters and circuit breakers, with their running (BUSY) and waiting jobs.
 
-    A gate is a limit of a handler, a key or a queue; its jobs wait delayed, without an attempt. With --json one object
-    a line.
+    A gate is a limiter or circuit breaker for a handler, key or queue. Jobs that wait for one are delayed without using
+    an attempt. --json prints one object per line.
 
     \b
     batchq gates --queue webhooks
@@ -42,19 +42,27 @@ def gates(queue: str | None, as_json: bool, url: str | None, prefix: str | None)
         )
     flush()
     if not found:
-        say("batchq: nothing is going on at any gate")
+        say("batchq: no active limiters or circuit breakers")
 
 
 @click.command("trip")
 @click.argument("queue", metavar="QUEUE")
 @click.argument("gate", metavar="GATE")
-@click.option("--for", "for_ms", type=span_ms, default="1h", show_default=True, metavar="DURATION", help="How long.")
+@click.option(
+    "--for",
+    "for_ms",
+    type=span_ms,
+    default="1h",
+    show_default=True,
+    metavar="DURATION",
+    help="How long to keep the circuit open.",
+)
 @reaches_store
 def trip(queue: str, gate: str, for_ms: int, url: str | None, prefix: str | None) -> None:
-    """Open the circuit of GATE by hand: its jobs wait, without an attempt. Then one of them probes.
+    """Open the circuit breaker GATE. Its jobs wait without using an attempt, and then one runs as a probe.
 
-    What runs goes on; where it fails meanwhile it waits again. `batchq gates` lists names; they are made of the
-    handler's name and the key.
+    Running jobs continue, and wait too if they fail. A gate's name consists of the handler name and the key; `batchq
+    gates` lists them.
 
     \b
     batchq trip webhooks deliver:example.org:443 --for 2h
@@ -70,7 +78,7 @@ def trip(queue: str, gate: str, for_ms: int, url: str | None, prefix: str | None
 @click.argument("gate", metavar="GATE")
 @reaches_store
 def mend(queue: str, gate: str, url: str | None, prefix: str | None) -> None:
-    """Close the circuit of GATE by hand: its jobs pass again, those that wait first.
+    """Close the circuit breaker GATE. Jobs that were waiting run first.
 
     \b
     batchq mend webhooks deliver:example.org:443

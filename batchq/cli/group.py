@@ -9,56 +9,71 @@ import click
 
 from batchq.cli.endings import USAGE, say, show_tracebacks
 
-#: name -> (the module that holds the command under that name, its line of help). The order is that of the help.
-COMMANDS: dict[str, tuple[str, str]] = {
-    "start": ("start", "Run the app's jobs: a master and its workers."),
-    "enqueue": ("enqueue", "Enqueue one job by its handler's name."),
-    "import": ("import_.command", "Enqueue a job for each row of CSV, NDJSON or JSON files."),
-    "imports": ("imports", "How far the imports of this host are."),
-    "export": ("export", "Write jobs, with their errors, as lines that can be imported."),
-    "status": ("status", "Queues, workers and store at a glance."),
-    "top": ("top.command", "Watch queues and workers on one live screen."),
-    "dashboard": ("dashboard", "Serve the web dashboard."),
-    "jobs": ("jobs", "List jobs by state and queue."),
-    "dead": ("dead", "What jobs died of: how many, by which error."),
-    "batches": ("batches", "List batches of jobs and how far they are."),
-    "batch": ("batches", "One batch; --watch until it is finished."),
-    "workflows": ("workflows", "List workflows."),
-    "workflow": ("workflows", "Show, watch, resume or cancel a workflow."),
-    "show": ("jobs", "One job with its attempts and errors."),
-    "requeue": ("moves", "Send dead jobs back to their queue."),
-    "cancel": ("moves", "End jobs that wait or run."),
-    "purge": ("purge", "Remove the jobs of one state."),
-    "pause": ("queues", "Let no worker claim from a queue."),
-    "resume": ("queues", "Let workers claim from a queue again."),
-    "schedules": ("schedules", "List, pause, resume or run schedules."),
-    "gates": ("gates", "Limits and circuit breakers, and who waits there."),
-    "trip": ("gates", "Open a circuit by hand: its jobs wait."),
-    "mend": ("gates", "Close a circuit by hand."),
-    "workers": ("status", "The workers of all masters."),
-    "stop": ("control", "Stop this host's master in order."),
-    "reload": ("control", "Settings and app anew, without losing capacity."),
-    "quiet": ("control", "Let this host's master claim nothing more."),
-    "unquiet": ("control", "Let it go on."),
-    "ping": ("control", "Does this host's master answer? For health checks."),
-    "ingress": ("ingress", "Receive events over HTTP, acknowledged once they are durable."),
-    "spool": ("spool", "Look after the spool on this host."),
-    "backoff": ("backoff", "What a retry policy means: table, plot, and a herd of jobs."),
-    "config": ("config", "Every setting, its value and where that comes from."),
-    "doctor": ("doctor", "Look for what is wrong here, and say what to do."),
-    "check": ("check", "Try the app, the settings and the store."),
-    "completion": ("completion", "The script that completes commands in a shell."),
-    "demo": ("demo.command", "See it all on generated work, in a minute."),
+#: Heading -> command name -> (its module, its summary), in the order of the help.
+SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
+    "Common commands": {
+        "start": ("start", "Start a master and its workers."),
+        "status": ("status", "Show the status of queues, workers and the store."),
+        "dashboard": ("dashboard", "Serve the web dashboard."),
+        "top": ("top.command", "Watch queues and workers on one live screen."),
+        "enqueue": ("enqueue", "Enqueue one job by its handler's name."),
+        "doctor": ("doctor", "Diagnose problems and suggest fixes."),
+        "demo": ("demo.command", "Run a short demo with generated jobs."),
+    },
+    "Jobs": {
+        "jobs": ("jobs", "List jobs by state and queue."),
+        "show": ("jobs", "Show a job with its attempts and errors."),
+        "dead": ("dead", "Summarize dead jobs by error."),
+        "requeue": ("moves", "Send dead jobs back to their queue."),
+        "cancel": ("moves", "Cancel waiting or running jobs."),
+        "purge": ("purge", "Delete jobs in a given state."),
+    },
+    "Schedules, workflows and batches": {
+        "schedules": ("schedules", "List, pause, resume or run schedules."),
+        "workflows": ("workflows", "List workflows."),
+        "workflow": ("workflows", "Show, watch, resume or cancel a workflow."),
+        "batches": ("batches", "List batches and their progress."),
+        "batch": ("batches", "Show, watch or close a batch."),
+    },
+    "Queues and limits": {
+        "pause": ("queues", "Pause a queue."),
+        "resume": ("queues", "Resume a paused queue."),
+        "gates": ("gates", "List active limiters and circuit breakers."),
+        "trip": ("gates", "Open a circuit breaker, so that its jobs wait."),
+        "mend": ("gates", "Close a circuit breaker."),
+    },
+    "Workers": {
+        "workers": ("status", "List the workers on all hosts."),
+        "stop": ("control", "Stop this host's master gracefully."),
+        "reload": ("control", "Reload code and settings without downtime."),
+        "quiet": ("control", "Stop claiming new jobs on this host."),
+        "unquiet": ("control", "Resume claiming jobs on this host."),
+        "ping": ("control", "Check the health of this host's master."),
+    },
+    "Import and export": {
+        "import": ("import_.command", "Import jobs from a CSV, JSON, xlsx or Parquet file."),
+        "imports": ("imports", "Show the progress of this host's imports."),
+        "export": ("export", "Export jobs and their errors as JSON lines."),
+        "ingress": ("ingress", "Receive webhooks over HTTP and store them as jobs."),
+    },
+    "Setup and maintenance": {
+        "config": ("config", "Show each setting's value and source."),
+        "check": ("check", "Check the app, the settings and the store connection."),
+        "spool": ("spool", "Inspect and maintain this host's spool."),
+        "backoff": ("backoff", "Preview the delays of a retry policy."),
+        "completion": ("completion", "Print a shell completion script."),
+    },
 }
+COMMANDS = {name: entry for section in SECTIONS.values() for name, entry in section.items()}
 
 EPILOG = """\b
 What is slow now?             batchq top, or batchq workers
 Which handler fails most?     batchq dead --retrying, or --by job
 On which host?                batchq dead --by host --since 1h
-What waits longest?           batchq status (LAG), batchq jobs -s pending -n 1
+What has waited longest?      batchq status (LAG), batchq jobs -s pending -n 1
 What is due in the next hour? batchq jobs --due 1h
 Why did that job die?         batchq show ID
-How far is the import?        batchq imports
+How far along is the import?  batchq imports
 Is the spool empty?           batchq spool status
 What is wrong here?           batchq doctor
 
@@ -66,12 +81,12 @@ What is wrong here?           batchq doctor
 Completion: eval "$(batchq completion bash)", or zsh, or fish.
 
 \b
-Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the app can't be loaded,
+Exit codes: 0 success, 1 failure, 2 usage error, 3 the app can't be loaded,
 4 the store can't be reached, 5 the watchdog gave up, 130 interrupted.
 
 \b
-Settings are flags, what the code gives to App(...), BATCHQ_* variables and
-[tool.batchq] in pyproject.toml, in this order. `batchq config` lists them."""
+Settings come from flags, App(...) arguments, BATCHQ_* variables and
+[tool.batchq] in pyproject.toml, in that order. `batchq config` lists them."""
 
 CONTEXT = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 
@@ -80,6 +95,7 @@ class LazyGroup(click.Group):
     """A group that knows its commands from a table of (module, line of help)."""
 
     table = COMMANDS
+    sections = SECTIONS
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not args and not ctx.resilient_parsing:
@@ -100,14 +116,16 @@ class LazyGroup(click.Group):
         return command
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
-        with formatter.section("Commands"):
-            formatter.write_dl([(name, line) for name, (_, line) in self.table.items()])
+        width = max(map(len, self.table))
+        for heading, commands in self.sections.items():
+            with formatter.section(heading):
+                formatter.write_dl([(name.ljust(width), line) for name, (_, line) in commands.items()])
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
         if args and args[0] not in self.table and not args[0].startswith("-"):
-            ctx.fail(f"no command {args[0]!r:.60}.{near(args[0], list(self.table))}")
+            ctx.fail(f"unknown command {args[0]!r:.60}.{near(args[0], list(self.table))}")
         return super().resolve_command(ctx, args)
 
 
@@ -133,9 +151,11 @@ def _verbose(ctx: click.Context, param: click.Parameter, value: bool) -> None:
 
 
 @click.group(cls=LazyGroup, context_settings=CONTEXT, epilog=EPILOG)
-@click.option("--version", is_flag=True, is_eager=True, expose_value=False, callback=_version, help="Say the version.")
 @click.option(
-    "-v", "--verbose", is_flag=True, expose_value=False, callback=_verbose, help="The traceback of an error, too."
+    "--version", is_flag=True, is_eager=True, expose_value=False, callback=_version, help="Show the version and exit."
+)
+@click.option(
+    "-v", "--verbose", is_flag=True, expose_value=False, callback=_verbose, help="Show tracebacks for errors."
 )
 def cli() -> None:
-    """Jobs that must not be lost and must be fast, on Redis and on files."""
+    """A fast, durable job queue for Python, backed by Redis or local files."""

@@ -50,7 +50,7 @@ def ingress(
 
         from batchq.ingress.web import make_web
     except ImportError as error:
-        raise ConfigError(f"ingress: needs an extra ({error}); pip install starlette uvicorn") from None
+        raise ConfigError(f"ingress: a required package is missing ({error}); pip install starlette uvicorn") from None
     from batchq import log
     from batchq.core import config as settings_of
     from batchq.ingress.sources import make_source, read_sources

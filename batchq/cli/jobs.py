@@ -23,20 +23,20 @@ PAGE = 100
 
 
 @click.command("jobs")
-@click.option("-s", "--state", type=click.Choice(STATES), help="Those in this state only.")
+@click.option("-s", "--state", type=click.Choice(STATES), help="Only jobs in this state.")
 @takes_filter
 @takes_limit(100)
 @takes_json
 @reaches_store
 def jobs(state: str | None, chosen: Chosen, limit: int, as_json: bool, url: str | None, prefix: str | None) -> None:
-    """List jobs: queue by queue, state by state, in the order in which they will run or have ended.
+    """List jobs by queue and state, in the order in which they will run or have finished.
 
-    With --json one object a line. Completed jobs are listed only while they are kept.
+    Completed jobs are listed only while they are retained. --json prints one object per line.
 
     \b
     batchq jobs --state dead --job deliver --error timeout --since 1h
     batchq jobs --due 1h                  what is due in the next hour
-    batchq jobs --state pending -n 1      what waits longest, of each priority
+    batchq jobs --state pending -n 1      the oldest job of each priority
     """
     if state is None and chosen.what.due_ms is not None:
         state = "delayed"
@@ -111,11 +111,11 @@ def _standing(job: Job, now_ms: int) -> str:
 @takes_json
 @reaches_store
 def show(job_id: str, queue: str | None, as_json: bool, url: str | None, prefix: str | None) -> None:
-    """Show the job ID: its arguments, the attempts that failed (the last five), and the newest error in full.
+    """Show the job ID with its arguments, its last five failed attempts and its latest error in full.
 
     \b
     batchq show 01h2x...           why did it die
-    batchq show 01h2x... --json    all that is known, older tracebacks too
+    batchq show 01h2x... --json    all fields, including older tracebacks
     """
     with reach(url, prefix, only_look=True) as app:
         job = app.get(job_id, queue) if job_id.isprintable() else None

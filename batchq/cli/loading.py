@@ -44,7 +44,7 @@ def split(spec: str) -> tuple[str, str]:
     if all(part.isidentifier() for part in named) and not module.endswith(".py"):
         return module, path
     as_module = module.removeprefix("./").removesuffix(".py").strip("/").replace("/", ".") or "module"
-    raise ConfigError(f"APP: expected module:app, found {spec!r:.200}; write {as_module}:{path or 'app'}")
+    raise ConfigError(f"APP: expected module:app, found {spec!r:.200}; use {as_module}:{path or 'app'}")
 
 
 def put_here_on_path() -> None:
@@ -131,14 +131,18 @@ def _not_found(name: str) -> str:
     except OSError:
         there = set()
     near = get_close_matches(last, sorted(there), n=3)
-    hint = f"; near it in {folder} is {', '.join(near)}" if near else f"; {folder} comes first on the path"
+    hint = f"; similar names in {folder}: {', '.join(near)}" if near else f"; {folder} was searched first"
     return f"{name}: no such module{hint}"
 
 
 def _near(module: ModuleType, path: str) -> str:
     apps = _apps_of(module)
     if apps:
-        return f"; the App there is {' or '.join(f'{module.__name__}:{name}' for name in apps)}"
+        return f"; did you mean {' or '.join(f'{module.__name__}:{name}' for name in apps)}?"
     names = [name for name in vars(module) if not name.startswith("__")]
     near = get_close_matches(path, names, n=3)
-    return f"; near it is {', '.join(near)}" if near else f"; write {path.partition('.')[0]} = App(...) there"
+    return (
+        f"; similar names: {', '.join(near)}"
+        if near
+        else (f"; define {path.partition('.')[0]} = App(...) in that module")
+    )

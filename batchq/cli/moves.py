@@ -23,12 +23,12 @@ CHUNK = 480
 _DONE = {
     Word.OK: "requeued",
     Word.CANCELLED: "cancelled",
-    Word.MARKED: "marked: it runs, and is stopped within the time its handler needs (at most the grace)",
+    Word.MARKED: "marked: the job is running and will be stopped within the grace period",
 }
 _REFUSED = {
-    Word.REFUSED: "not requeued: it is neither dead nor kept after its completion",
+    Word.REFUSED: "not requeued: only dead jobs and retained completed jobs can be requeued",
     Word.DUPLICATE: "not requeued: job {holder} holds its unique key",
-    Word.FINISHED: "not cancelled: it has ended already",
+    Word.FINISHED: "not cancelled: it has already finished",
     Word.UNKNOWN: "no such job",
 }
 
@@ -55,7 +55,7 @@ _CANCEL = Moving(
 
 @click.command("requeue")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "everything", is_flag=True, help="All dead jobs, instead of ids or a filter.")
+@click.option("--all", "everything", is_flag=True, help="Requeue all dead jobs.")
 @takes_filter
 @takes_yes
 @takes_json
@@ -69,10 +69,10 @@ def requeue(
     url: str | None,
     prefix: str | None,
 ) -> None:
-    """Send dead jobs back to the tail of their queue, their attempts counted afresh: by id, or by a filter.
+    """Requeue dead jobs by id or filter. They go to the back of their queue with a fresh set of attempts.
 
-    Completed jobs that are kept can be requeued by their ids, too. Exit code 1 if one of the ids was not requeued. On a
-    terminal it asks before it requeues more than one job by a filter.
+    Retained completed jobs can also be requeued by id. Exits with 1 if any id was not requeued. On a terminal, it asks
+    for confirmation if a filter matches more than one job.
 
     \b
     batchq requeue 01h2x...
@@ -84,8 +84,8 @@ def requeue(
 
 @click.command("cancel")
 @click.argument("ids", metavar="[ID]...", nargs=-1)
-@click.option("--all", "everything", is_flag=True, help="All that wait or run, instead of ids or a filter.")
-@click.option("-s", "--state", type=click.Choice(_CANCEL.states), help="Those in this state only.")
+@click.option("--all", "everything", is_flag=True, help="Cancel all waiting and running jobs.")
+@click.option("-s", "--state", type=click.Choice(_CANCEL.states), help="Only jobs in this state.")
 @takes_filter
 @takes_yes
 @takes_json
@@ -100,10 +100,10 @@ def cancel(
     url: str | None,
     prefix: str | None,
 ) -> None:
-    """End jobs: those that wait at once, those that run by JobCancelled inside their handler. By id, or by a filter.
+    """Cancel jobs by id or filter. Waiting jobs are removed, and running handlers receive JobCancelled.
 
-    Exit code 1 if one of the ids is unknown or has ended already. On a terminal it asks before it ends more than one
-    job by a filter.
+    Exits with 1 if any id is unknown or has already finished. On a terminal, it asks for confirmation if a filter
+    matches more than one job.
 
     \b
     batchq cancel 01h2x...
@@ -129,7 +129,7 @@ def _run(
     if not ids and not everything and not filtered:
         raise click.UsageError("give an ID, a filter (--job, --error ...), or --all")
     if ids and (everything or filtered):
-        raise click.UsageError("IDs stand alone, but for --queue: leave out --all and the filters")
+        raise click.UsageError("IDs cannot be combined with --all or with filters other than --queue")
     with reach(url, prefix) as app:
         chosen.note_unknown(app)
         if ids:

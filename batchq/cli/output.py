@@ -86,7 +86,7 @@ def write(text: str, *, control: str = "") -> None:
     Raises OutputFailed, or BrokenPipeError if the reader has closed the pipe.
     """
     if sys.stdout is None:
-        raise OutputFailed("stdout is closed: the answer has nowhere to go")
+        raise OutputFailed("stdout is closed: cannot write the output")
     try:
         sys.stdout.write(control + escape_controls(text))
     except BrokenPipeError:
@@ -100,7 +100,7 @@ def json_line(value: Any, *, indent: bool = True) -> None:
     from batchq.core.json import orjson
 
     if sys.stdout is None:
-        raise OutputFailed("stdout is closed: the answer has nowhere to go")
+        raise OutputFailed("stdout is closed: cannot write the output")
     option = orjson.OPT_APPEND_NEWLINE | (orjson.OPT_INDENT_2 if on_terminal() and indent else 0)
     try:
         line = orjson.dumps(value, option=option)

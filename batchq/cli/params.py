@@ -42,7 +42,7 @@ def _duration_ms(text: str, shown: str) -> int:
         return duration_ms(text)
     except ValueError:
         raise click.BadParameter(
-            f"{shown!r:.100} is no duration; write 10s, 5m, 2h, 7d, 500ms or a number of seconds"
+            f"{shown!r:.100} is not a valid duration; use 10s, 5m, 2h, 7d, 500ms or a number of seconds"
         ) from None
 
 
@@ -50,9 +50,7 @@ def span_ms(text: str) -> int:
     """Reads a length of time."""
     ms = _duration_ms(text, text)
     if ms > MAX_FIRE_MS:
-        raise click.BadParameter(
-            f"{text!r:.100} is too long; no delay ends after 7 September 2039, and no job is older"
-        )
+        raise click.BadParameter(f"{text!r:.100} is too long; batchq supports times up to 7 September 2039")
     return ms
 
 
@@ -69,9 +67,11 @@ def instant(text: str) -> datetime:
     try:
         at = datetime.fromisoformat(text if text.isascii() else "")
     except ValueError:
-        raise click.BadParameter(f"{text!r:.100} is no time; write it as 2030-01-31T09:00:00+01:00") from None
+        raise click.BadParameter(
+            f"{text!r:.100} is not a valid time; use the format 2030-01-31T09:00:00+01:00"
+        ) from None
     if at.utcoffset() is None:
-        raise click.BadParameter(f"{text!r:.100} has no time zone, so it names no instant; append Z or +01:00")
+        raise click.BadParameter(f"{text!r:.100} has no time zone; append Z or +01:00")
     return at
 
 
@@ -79,20 +79,20 @@ def reaches_store(command: F) -> F:
     """Adds the options that say which store is meant: see `reach`."""
     return with_options(
         click.option("--url", metavar="URL", help="redis://HOST:PORT/DB, spool:PATH ...  [default: BATCHQ_URL]"),
-        click.option("--prefix", metavar="PREFIX", help="What all Redis keys begin with.  [default: bq]"),
+        click.option("--prefix", metavar="PREFIX", help="Prefix for all Redis keys.  [default: bq]"),
     )(command)
 
 
 def takes_json(command: F) -> F:
     """Adds --json."""
-    return click.option("--json", "as_json", is_flag=True, help="For programs.")(command)
+    return click.option("--json", "as_json", is_flag=True, help="Print JSON.")(command)
 
 
 def takes_spool(command: F) -> F:
     """Adds --spool."""
-    return click.option("--spool", "path", metavar="PATH", help="The spool.  [default: the store's, or BATCHQ_SPOOL]")(
-        command
-    )
+    return click.option(
+        "--spool", "path", metavar="PATH", help="The spool directory.  [default: the store's, or BATCHQ_SPOOL]"
+    )(command)
 
 
 def configured() -> str:
@@ -108,7 +108,7 @@ def takes_queue(command: F) -> F:
 
 def takes_yes(command: F) -> F:
     """Adds --yes."""
-    return click.option("-y", "--yes", is_flag=True, help="Do not ask.")(command)
+    return click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")(command)
 
 
 def asks(yes: bool) -> bool:
@@ -135,7 +135,7 @@ def with_options(*options: Callable[[F], F]) -> Callable[[F], F]:
     return add
 
 
-def takes_limit(default: int, shown: str = "At most so many; 0 for all.") -> Callable[[F], F]:
+def takes_limit(default: int, shown: str = "Maximum number to show; 0 for all.") -> Callable[[F], F]:
     """Adds --limit."""
     return click.option(
         "-n", "--limit", type=whole(0, 2**31 - 1), default=str(default), show_default=True, metavar="N", help=shown
@@ -150,7 +150,7 @@ def note_unknown_queue(app: App, queue: str | None) -> None:
         return
     known = app.store.queues()
     if check_queue(queue) not in known:
-        say(f"batchq: nothing was ever enqueued to queue {queue}; known are: {', '.join(known) or 'none'}")
+        say(f"batchq: nothing was ever enqueued to queue {queue}; known queues: {', '.join(known) or 'none'}")
 
 
 def warn_of_password(url: object) -> None:
@@ -158,7 +158,7 @@ def warn_of_password(url: object) -> None:
     from batchq.core.config import masked
 
     if isinstance(url, str) and masked(url) != url:
-        say("batchq: --url holds a password that every user of this host can see; put the url into BATCHQ_URL")
+        say("batchq: other users on this host can see the password in --url; use BATCHQ_URL instead")
 
 
 #: How long a look may wait, twice, for a server that is connected and silent, unless socket_timeout says otherwise.
@@ -194,7 +194,7 @@ def read_settings(flags: dict[str, object], command: str) -> tuple[Settings, str
     show_tracebacks(settings.debug)
     if settings.app is None:
         raise click.UsageError(
-            f"no app given; write `{command}`, or set BATCHQ_APP, or app in [tool.batchq]", click.get_current_context()
+            f"no app given; run `{command}`, or set BATCHQ_APP, or app in [tool.batchq]", click.get_current_context()
         )
     return settings, settings.app
 
@@ -231,7 +231,7 @@ def reach(
             app = load_app(settings.app)
         except AppError as error:
             raise AppError(
-                f"{error}\nThe app was asked which store it uses; --url or BATCHQ_URL name it too"
+                f"{error}\nThe app was loaded to find its store. To skip that, use --url or BATCHQ_URL"
             ) from error
     else:
         app = App()

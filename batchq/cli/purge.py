@@ -13,16 +13,16 @@ PURGED = ("dead", "completed", "pending", "delayed")
 
 
 @click.command("purge")
-@click.option("-s", "--state", type=click.Choice(PURGED), required=True, help="Those in this state.")
+@click.option("-s", "--state", type=click.Choice(PURGED), required=True, help="Delete jobs in this state.")
 @takes_filter
 @takes_yes
 @takes_json
 @reaches_store
 def purge(state: str, chosen: Chosen, yes: bool, as_json: bool, url: str | None, prefix: str | None) -> None:
-    """Remove the jobs of one state that the filters choose, and print how many they were.
+    """Delete the jobs in one state that match the filters, and print their number.
 
-    The age of dead jobs counts from their death, that of others from their enqueue. On a terminal it says how many
-    there are and asks first.
+    Age is measured from death for dead jobs and from enqueue for others. On a terminal, it shows the number of jobs and
+    asks for confirmation.
 
     \b
     batchq purge --state dead --older-than 7d

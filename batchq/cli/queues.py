@@ -12,7 +12,7 @@ from batchq.cli.params import note_unknown_queue, reach, reaches_store
 @click.argument("queue", metavar="QUEUE")
 @reaches_store
 def pause(queue: str, url: str | None, prefix: str | None) -> None:
-    """Let no worker claim from QUEUE. What runs goes on, and enqueues too, until `batchq resume`.
+    """Pause QUEUE until `batchq resume`. Running jobs continue, and jobs can still be enqueued.
 
     \b
     batchq pause mail
@@ -27,7 +27,7 @@ def pause(queue: str, url: str | None, prefix: str | None) -> None:
 @click.argument("queue", metavar="QUEUE")
 @reaches_store
 def resume(queue: str, url: str | None, prefix: str | None) -> None:
-    """Let workers claim from QUEUE again.
+    """Resume the paused QUEUE.
 
     \b
     batchq resume mail

@@ -15,55 +15,79 @@ if TYPE_CHECKING:
     from batchq.app import App
     from batchq.master.application import Application
 
-#: The line of help of each setting, in the order of the help. A test compares them with the settings there are.
-HELP = {
-    "processes": "Number of workers, from 1 to 256.  [default: one per available CPU]",
-    "preload": "Import the app once, before forking. --no-preload imports it in each worker.  [default: yes]",
-    "boot_timeout": "Report a worker, and fail ping, if it takes longer than this to boot. 0 disables the check.",
-    "concurrency": "Jobs that each worker runs at once: async handlers, and threads.",
-    "threads": "Plain functions may run on threads, with --concurrency.",
-    "queues": "A queue to serve, with its weight; again for more.  [default: those of the handlers, and default]",
-    "strict_order": "Serve the queues in the order given instead of by weight.",
-    "url": "redis://HOST:PORT/DB (also rediss, unix, redis+sentinel, redis+cluster), spool:PATH.  [default: the spool]",
-    "prefix": "What all Redis keys begin with.",
-    "lease": "A worker's promise to be alive; the time until a lost host's jobs run elsewhere.",
-    "shutdown_timeout": "How long a graceful stop waits for running jobs.",
-    "grace": "From JobTimeout or JobCancelled in a handler to SIGKILL.",
-    "timeout": "Time limit of handlers that have none of their own.",
-    "max_attempts": "Tries before a job is dead, where its handler says nothing else.",
-    "max_crashes": "Crashes of its worker before a job is dead as poison.",
-    "max_lost": "Losses of its host or master before a job is dead as poison.",
-    "unknown_grace": "How long a job without a handler is parked before it is dead.",
-    "max_jobs": "Replace a worker after about so many jobs.",
-    "max_rss": "Replace a worker, between jobs, above this memory.",
-    "max_rss_hard": "Kill a worker above this memory: a crash.",
-    "sweep": "How often the master looks for what is due, expired or too old.  [default: 1s, or a third of the lease]",
-    "watchdog": "What to bear without a claim though jobs are ready and a worker is idle; 0: all.",
-    "log_format": "text or json, an event a line.",
-    "log_level": "debug, info, warning or error.",
-    "metrics_port": "Serve /metrics, /healthz and /readyz there; needs the extra metrics.",
-    "metrics_host": "The address for that: 127.0.0.1, or 0.0.0.0 for all.",
-    "pid_file": "Where the master's process id is written.",
-    "spool": "The file spool: the store without a url.",
-    "fallback": "Forward the jobs that waited in the spool of this host while Redis was away.  [default: yes]",
-    "fallback_ephemeral": "Handlers may spool jobs also where the spool does not outlive this machine or container.",
-    "forward_confirm": "When forwarded jobs leave the spool: reply, waitaof or grace.",
-    "ordered": "Handlers go on spooling while jobs of this host wait, so that none overtakes them.",
-    "durability": "What a power cut may take from the spool: power, strict or process.",
-    "result_keep": "How long results stay where a handler asks for them.",
-    "result_max": "The greatest result that is kept.",
-    "dead_keep": "How long dead jobs stay.",
-    "dead_limit": "How many dead jobs stay, a queue.",
-    "max_payload": "The greatest job: name, arguments and options.",
-    "max_pending": "How many jobs may be pending in a queue for an enqueue to be taken (1000, orders:500).",
-    "when_full": "What a producer does about a full queue: raise, spool, or wait so long.",
-    "enqueue_confirm": "What an enqueue on Redis waits for: reply, replicas:N, aof or aof,replicas:N.",
-    "enqueue_timeout": "How long an enqueue may wait for a store that does not answer.",
-    "socket_timeout": "How long a connection may be silent inside a call.",
-    "mark_ttl": "How long an enqueue call can be repeated safely.",
-    "remember": "How long an id given by a caller is known after its job's end.",
-    "debug": "Show the traceback of an error that ends the command.",
+_COMMON = "Common options"
+
+#: Heading -> setting -> its help text, in the order of the help. A test checks that every setting is here.
+SECTIONS = {
+    _COMMON: {
+        "processes": "Number of workers, from 1 to 256.  [default: one per available CPU]",
+        "concurrency": "Number of jobs that each worker runs at once, as async tasks or threads.",
+        "threads": "Treat all synchronous handlers as thread-safe, for --concurrency.",
+        "queues": "A queue to serve, with an optional weight. Repeatable.  [default: the handlers' queues and default]",
+        "url": (
+            "The store: redis://HOST:PORT/DB (also rediss, unix, redis+sentinel, redis+cluster) or spool:PATH.  "
+            "[default: the spool]"
+        ),
+    },
+    "Timeouts and retries": {
+        "timeout": "Time limit for handlers that do not set their own.",
+        "grace": "Time between raising JobTimeout or JobCancelled in a handler and killing its worker.",
+        "max_attempts": "Attempts before a job is dead, unless its handler sets a limit.",
+        "max_crashes": "Mark a job dead after it crashes this many workers.",
+        "max_lost": "Mark a job dead after it loses its host or master this many times.",
+        "unknown_grace": "How long a job without a handler is parked before it is dead.",
+    },
+    "Workers": {
+        "strict_order": "Serve the queues in the order given instead of by weight.",
+        "preload": "Import the app once, before forking. --no-preload imports it in each worker.  [default: yes]",
+        "boot_timeout": "Report a worker, and fail ping, if it takes longer than this to boot. 0 disables the check.",
+        "shutdown_timeout": "How long a graceful stop waits for running jobs.",
+        "max_jobs": "Replace a worker after about this many jobs.",
+        "max_rss": "Replace a worker between jobs if it uses more memory than this.",
+        "max_rss_hard": "Kill a worker that uses more memory than this. Counts as a crash.",
+        "pid_file": "Write the master's process id to this file.",
+    },
+    "Logging and metrics": {
+        "log_level": "Log level: debug, info, warning or error.",
+        "log_format": "Log format: text or json.",
+        "metrics_port": "Serve /metrics, /healthz and /readyz on this port. Requires prometheus_client.",
+        "metrics_host": "Address of the metrics server. Use 0.0.0.0 for all interfaces.",
+        "debug": "Show the traceback of an error that ends the command.",
+    },
+    "Retention": {
+        "result_keep": "How long to keep the results of handlers with result=True.",
+        "result_max": "Maximum size of a stored result.",
+        "dead_keep": "How long to keep dead jobs.",
+        "dead_limit": "Maximum number of dead jobs to keep per queue.",
+        "remember": "How long a custom job id prevents duplicates after its job finishes.",
+    },
+    "Enqueueing": {
+        "max_payload": "Maximum size of a job, including its name, arguments and options.",
+        "max_pending": "Maximum number of pending jobs per queue, such as 1000 or orders:500.",
+        "when_full": "What an enqueue does if the queue is full: raise, spool, or wait for this duration.",
+        "enqueue_timeout": "How long an enqueue waits for an unavailable store.",
+        "mark_ttl": "How long an enqueue call can be repeated safely.",
+    },
+    "Redis": {
+        "prefix": "Prefix for all Redis keys.",
+        "enqueue_confirm": "What an enqueue on Redis waits for: reply, replicas:N, aof or aof,replicas:N.",
+        "socket_timeout": "How long to wait for a reply on a Redis connection.",
+    },
+    "Spool and fallback": {
+        "spool": "The spool directory: the default store, and the fallback for Redis.",
+        "durability": "How the spool protects jobs against power loss: power, strict or process.",
+        "fallback": "Spool jobs on this host while Redis is unavailable, and forward them later.  [default: yes]",
+        "fallback_ephemeral": "Allow a fallback spool on storage that is lost with the machine or container.",
+        "forward_confirm": "Confirmation required before forwarded jobs leave the spool: reply, waitaof or grace.",
+        "ordered": "Keep spooling new jobs until earlier ones are forwarded, to preserve their order.",
+    },
+    "Failure recovery": {
+        "lease": "How long a worker's lease lasts. A lost host's jobs run elsewhere after this time.",
+        "sweep": "How often the master checks for due jobs and expired data.  [default: 1s, or a third of the lease]",
+        "watchdog": "Start recovery if idle workers claim no ready job for this long. 0 disables it.",
+    },
 }
+HELP = {key: line for section in SECTIONS.values() for key, line in section.items()}
 
 _DEFAULTS = Settings()
 
@@ -112,6 +136,16 @@ class StartCommand(click.Command):
         flags = ["--burst=all" if arg == "--burst" else arg for arg in args[:end]]
         return super().parse_args(ctx, flags + args[end:])
 
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        options = [param for param in self.get_params(ctx) if isinstance(param, click.Option)]
+        records = {param.name: record for param in options if (record := param.get_help_record(ctx))}
+        for heading, settings in SECTIONS.items():
+            rows = [records[key] for key in settings]
+            if heading == _COMMON:
+                rows += [record for name, record in records.items() if name not in HELP]
+            with formatter.section(heading):
+                formatter.write_dl(rows)
+
 
 @click.command("start", cls=StartCommand)
 @click.argument("app", metavar="[APP]", required=False)
@@ -119,9 +153,11 @@ class StartCommand(click.Command):
     "--burst",
     type=click.Choice(["all", "ready"]),
     metavar="[=ready]",
-    help="Exit 0 when nothing is left; =ready does not wait for delayed jobs.",
+    help="Exit when the queues are empty. With =ready, do not wait for delayed jobs.",
 )
-@click.option("--autoreload", is_flag=True, help="For development: reload when a file below this folder changes.")
+@click.option(
+    "--autoreload", is_flag=True, help="Reload when a file under the current directory changes. For development."
+)
 @takes_settings
 def start(
     app: str | None,
@@ -130,23 +166,23 @@ def start(
     queues: tuple[str, ...],
     **flags: Any,
 ) -> int:
-    """Run the jobs of APP (module:app): a master and its workers.
+    """Start a master and its workers to run the jobs of APP (module:app).
 
-    APP is BATCHQ_APP, or app in [tool.batchq], where it is not given. Without a queue all those that its handlers name
-    are served.
+    APP defaults to BATCHQ_APP, or to app in [tool.batchq]. Without --queue, workers serve every queue that its handlers
+    use.
 
     \b
     batchq start -n 8 tasks:app
     batchq start -q critical:5 -q default --metrics-port 9464 tasks:app
 
     \b
-    TERM, INT   claim no more, wait for running jobs, give back the rest;
-                again: at once
-    QUIT        at once
-    HUP         reload: settings and app anew, without losing capacity
-    TTIN, TTOU  one worker more, one fewer
-    TSTP, CONT  claim nothing more; go on
-    USR1        the workers and their stacks to the log
+    TERM, INT   stop gracefully, waiting for running jobs;
+                a second signal stops immediately
+    QUIT        stop immediately
+    HUP         reload code and settings without downtime
+    TTIN, TTOU  add or remove one worker
+    TSTP, CONT  stop or resume claiming jobs
+    USR1        log the workers and their stack traces
     """
     from batchq.master.handover import Heritage, origin
     from batchq.master.signals import Signals

@@ -27,18 +27,19 @@ def interval_ms(text: str) -> int:
 
 @click.command("status")
 @takes_json
-@click.option("-w", "--watch", is_flag=True, help="Again and again, with rates, until Ctrl-C.")
-@click.option("--every", "every_ms", type=interval_ms, default="2s", show_default=True, help="How often, with --watch.")
+@click.option("-w", "--watch", is_flag=True, help="Keep updating, and show rates. Ctrl-C exits.")
+@click.option("--every", "every_ms", type=interval_ms, default="2s", show_default=True, help="Interval for --watch.")
 @takes_pid_file
 @reaches_store
 def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url: str | None, prefix: str | None) -> int:
-    """Show how many jobs stand where, what the workers do, and whether the store is up.
+    """Show job counts, worker activity and whether the store is up.
 
-    DONE counts since the queue began, the other columns jobs in that state now; KEPT are completed ones. LAG is how
-    long the oldest pending job has been ready. With --json one object, with --watch one a line.
+    DONE is the total since the queue was created. The other columns count the jobs now in each state; KEPT counts
+    retained completed jobs. LAG is how long the oldest pending job has been ready. --json prints one object, or one per
+    line with --watch.
 
-    Exit code 4 if the store can't be reached; then the workers shown are those of this host, where a pid file is
-    named. Exit code 1 if a queue is broken; the other queues are still shown.
+    Exits with 4 if the store can't be reached, but still shows this host's workers if a pid file is configured. Exits
+    with 1 if a queue is damaged, but still shows the other queues.
 
     \b
     batchq status --watch
@@ -95,7 +96,7 @@ def _show(
     elif store["up"]:
         _print(stats, rates, rows)
     elif stats["workers"]:
-        fields([("workers", f"{_workers_line(stats['workers'])} (this host's, by its control socket)")])
+        fields([("workers", f"{_workers_line(stats['workers'])} (this host only, from its control socket)")])
     if not store["up"]:
         complain(str(store.get("error") or f"{store['url']}: can't be reached"))
         return NO_STORE
@@ -115,7 +116,7 @@ def _print(stats: dict[str, Any], rates: dict[str, dict[str, float]] | None, row
     fields(facts)
     if not stats["queues"]:
         if "broken_queues" not in stats:
-            write("\nNo queue yet: nothing was ever enqueued.\n")
+            write("\nNo queues yet: nothing was ever enqueued.\n")
         return
     write("\n")
     titles = ["PENDING", "DELAYED", "ACTIVE", "DEAD", "KEPT", "DONE", "LAG"]
@@ -158,9 +159,10 @@ def _workers_line(workers: Sequence[dict[str, Any]]) -> str:
 @takes_pid_file
 @reaches_store
 def workers(as_json: bool, pid_file: str | None, url: str | None, prefix: str | None) -> None:
-    """List the workers of all masters, and what each one runs. With --json one object a line.
+    """List the workers on all hosts and their current jobs, longest-running first.
 
-    The one whose job runs longest comes first. While the store is away: those of this host, where a pid file is named.
+    If the store is unavailable and a pid file is configured, it lists this host's workers. --json prints one object per
+    line.
 
     \b
     batchq workers                        what is slow now
@@ -172,7 +174,7 @@ def workers(as_json: bool, pid_file: str | None, url: str | None, prefix: str | 
             here = local_status(pid_file)
             if here is None:
                 raise
-            say(f"batchq: {error} These are the workers of this host, by its control socket")
+            say(f"batchq: {error} Showing this host's workers, from its control socket")
             masters = [here]
     found = workers_of(masters)
     if as_json:

@@ -152,7 +152,7 @@ class Producer(StoreHandle):
                 if when_full == "spool" and may_spool:
                     if self._fallback is None:
                         raise ConfigError(
-                            f"when_full: spool needs the fallback spool of a store on Redis (fallback = true); {full}"
+                            f"when_full: spool requires Redis with a fallback spool (fallback = true); {full}"
                         ) from full
                     self._fallback.spool(queue, jobs, full)
                     return None
@@ -174,7 +174,7 @@ class Producer(StoreHandle):
                     ids[n], created[n] = holders[job.id], False
                 elif word is Word.KNOWN and not job.given:
                     raise InternalError(
-                        f"job {job.id}: a generated id is known already in queue {queue}; the job was not enqueued"
+                        f"job {job.id}: a generated id already exists in queue {queue}; the job was not enqueued"
                     )
         if self.harness is not None:
             self.harness.sent()

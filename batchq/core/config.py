@@ -170,7 +170,7 @@ class Settings:
     pid_file: str | None = _setting(None, Text(_PATH, "path", "a file", optional=True, path=True))
     #: Where Prometheus finds the metrics of this pool, and others its health; None: nowhere. Needs the extra `metrics`.
     metrics_port: int | None = _setting(
-        None, Count(0, 65535, optional=True, what="port", write="9464, 0 for one that is free, or none")
+        None, Count(0, 65535, optional=True, what="port", write="9464, 0 for any free port, or none")
     )
     #: The address of that port: 127.0.0.1 for this host alone, 0.0.0.0 for all.
     metrics_host: str = _setting("127.0.0.1", Text(_HOST, "host", "127.0.0.1 or 0.0.0.0"))
@@ -291,7 +291,7 @@ def read_value(key: str, value: object, source: str, *, text: bool = False, base
         out = kind.read(value, text)
     except Wrong as wrong:
         shown = masked(f'"{value}"' if isinstance(value, str) else repr(value))
-        raise ConfigError(f"{key}: {shown:.200} {wrong.what} (from {source}); write {wrong.write}") from None
+        raise ConfigError(f"{key}: {shown:.200} {wrong.what} (from {source}); use {wrong.write}") from None
     if isinstance(kind, Text):
         if kind.path and out is not None:
             out = _resolve_path(str(out), base)
@@ -315,7 +315,7 @@ def unknown(key: str, source: str, known: Sequence[str]) -> ConfigError:
         bare = {re.sub(r"[^a-z]", "", name.lower()): name for name in known}
         near = difflib.get_close_matches(re.sub(r"[^a-z]", "", key.lower()), list(bare), n=1, cutoff=0.5)
         near = [bare[name] for name in near]
-    hint = f"did you mean {near[0]}?" if near else f"known are: {', '.join(known)}"
+    hint = f"did you mean {near[0]}?" if near else f"valid settings: {', '.join(known)}"
     return ConfigError(f"{key:.100}: no such setting (from {source}); {hint}")
 
 
@@ -414,11 +414,13 @@ def _file(cwd: str | Path | None) -> _Source:
     try:
         table = tomllib.loads(path.read_text("utf-8-sig")).get("tool", {}).get("batchq")
     except (OSError, ValueError, AttributeError) as error:
-        raise ConfigError(f"{path}: can't be read as TOML ({error}); mend it, or move it out of the way") from error
+        raise ConfigError(f"{path}: can't be read as TOML ({error}); correct or remove the file") from error
     if table is None:
         return nothing
     if not isinstance(table, dict):
-        raise ConfigError(f"{where}: expected a table, found {table!r:.100}; write [tool.batchq] and a line a setting")
+        raise ConfigError(
+            f"{where}: expected a table, found {table!r:.100}; use [tool.batchq] with one setting per line"
+        )
     return _named(table, lambda key: where, text=False)._replace(base=path.parent)
 
 
@@ -432,9 +434,9 @@ def _pyproject(start: Path) -> Path | None:
 
 #: (smaller, greater, why): refused where both are given and stand the wrong way round.
 _ORDER = (
-    ("grace", "shutdown_timeout", "a job is killed after its grace, and the stop waits no longer than that"),
-    ("sweep", "lease", "an expired lease is seen only by a sweep"),
-    ("max_rss", "max_rss_hard", "a worker is replaced before it has to be killed"),
+    ("grace", "shutdown_timeout", "the grace period must fit within a shutdown"),
+    ("sweep", "lease", "expired leases are only detected by a sweep"),
+    ("max_rss", "max_rss_hard", "a worker should be replaced before it has to be killed"),
 )
 
 

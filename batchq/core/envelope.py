@@ -119,7 +119,10 @@ KEYS: dict[str, Key] = {
     "id": _STRING,
     "queue": _STRING,
     "priority": integer(-100, 100),
-    "delay": Key("seconds from 0", lambda value: type(value) in (int, float) and 0 <= value <= MAX_FIRE_MS // 1000),
+    "delay": Key(
+        "a non-negative number of seconds",
+        lambda value: type(value) in (int, float) and 0 <= value <= MAX_FIRE_MS // 1000,
+    ),
     "delay_ms": _TIME,
     "at": Key(f"{_TIME.expected} or an ISO 8601 time", lambda value: type(value) is str or _TIME.accepts(value)),
     "fire_ms": _TIME,

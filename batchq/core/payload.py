@@ -158,12 +158,12 @@ def _pairs(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     if len(out) != len(pairs):
         keys = [key for key, _ in pairs]
         twice = next(key for key in keys if keys.count(key) > 1)
-        raise ValueError(f"the key {twice!r:.60} stands twice in one object")
+        raise ValueError(f"the key {twice!r:.60} appears twice in one object")
     return out
 
 
 def _constant(text: str) -> NoReturn:
-    raise ValueError(f"{text} is no JSON")
+    raise ValueError(f"{text} is not valid JSON")
 
 
 _DECODER = json.JSONDecoder(object_pairs_hook=_pairs, parse_constant=_constant)
@@ -182,7 +182,7 @@ def parse(text: str | bytes, name: str = "JSON") -> Any:
     except RecursionError:
         raise ValueError(f"{name}: nested deeper than {MAX_DEPTH} levels") from None
     except UnicodeDecodeError as error:
-        raise ValueError(f"{name}: no valid UTF-8 at byte {error.start}") from None
+        raise ValueError(f"{name}: invalid UTF-8 at byte {error.start}") from None
     except ValueError as error:
         raise ValueError(f"{name}: {error}") from None
     if _RISKY.search(raw) or raw.count(b"[") + raw.count(b"{") > MAX_DEPTH:

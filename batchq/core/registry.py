@@ -35,7 +35,8 @@ def check_name(name: object) -> str:
     if isinstance(name, str) and NAME.fullmatch(name):
         return name
     raise ConfigError(
-        f"name: {name!r:.100} is no handler's name; use a letter, digit or _, then up to 199 of these or any of . : / -"
+        f"name: {name!r:.100} is not a valid handler name; use a letter, digit or _, then up to 199 of these or any "
+        "of . : / -"
     )
 
 
@@ -172,7 +173,8 @@ def make_spec(
     """Checks what `@app.job` was given. Raises ConfigError that names the handler and the argument."""
     if not callable(function):
         raise ConfigError(
-            f"@app.job: expected a function, found {function!r:.100}; name options, as in @app.job(queue=...)"
+            f"@app.job: expected a function, found {function!r:.100}; pass options by keyword, as in "
+            "@app.job(queue=...)"
         )
     name = getattr(function, "__name__", None) if name is None else name
     if name is None or name == "<lambda>":
@@ -185,9 +187,9 @@ def make_spec(
             if not isinstance(value, bool):
                 raise ConfigError(f"{word}: expected True or False, found {value!r:.100}")
         if threads and _is_async(function):
-            raise ConfigError("threads: a coroutine function runs in the event loop; leave it out")
+            raise ConfigError("threads: an async handler runs in the event loop; remove this option")
         if offline and keep_ms:
-            raise ConfigError("offline: a result is kept by the server alone; leave out offline=True or result")
+            raise ConfigError("offline: results can only be stored on the server; remove offline=True or result")
         if signature is not None and not inspect.isfunction(signature):
             raise ConfigError(f"signature: expected a function, found {signature!r:.100}")
         if validate and batch and signature is None:
@@ -227,7 +229,7 @@ def _check_batch(function: Callable[..., Any], batch: object, linger: object, bi
     """batch, linger in ms, bisect; (0, 0, False) for a handler of single jobs. Raises ConfigError."""
     if batch is None:
         if linger is not None or bisect:
-            raise ConfigError("linger, bisect: are for batch handlers; say how many jobs one call takes: batch=500")
+            raise ConfigError("linger, bisect: these apply only to batch handlers; set a batch size, such as batch=500")
         return 0, 0, False
     if not isinstance(bisect, bool):
         raise ConfigError(f"bisect: expected True or False, found {bisect!r:.100}")
@@ -238,7 +240,7 @@ def _check_batch(function: Callable[..., Any], batch: object, linger: object, bi
     try:
         Arity(function, "it").check(([],), {})
     except TypeError as error:
-        raise ConfigError(f"batch: its function is called with one argument, the list of jobs: {error}") from None
+        raise ConfigError(f"batch: the handler must accept one argument, the list of jobs: {error}") from None
     return count, linger_ms, bisect
 
 
@@ -257,7 +259,7 @@ def _check_kind(function: Callable[..., Any]) -> None:
     if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
         raise ConfigError("a generator's body would never run; write a function that loops, and return its result")
     if inspect.isclass(function):
-        raise ConfigError("a class is no handler; register a function")
+        raise ConfigError("a class cannot be a handler; register a function")
 
 
 def place(function: Callable[..., Any]) -> str:
@@ -307,8 +309,8 @@ class Registry:
             return self._specs[name]
         except KeyError:
             raise UnknownHandler(
-                f"handler {name!r:.100}: this app has none of that name, only {', '.join(self.names()) or 'no one'}; "
-                "deploy the code that has it, or enqueue under another name"
+                f"handler {name!r:.100}: not registered in this app (registered: "
+                f"{', '.join(self.names()) or 'none'}); check the name, or deploy the code that defines it"
             ) from None
 
     def result_of(self, job: Job) -> Any:

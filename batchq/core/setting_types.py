@@ -46,7 +46,7 @@ def duration_ms(value: object) -> int:
     if isinstance(value, str):
         match = _DURATION.fullmatch(value.strip())
         if match is None:
-            raise ValueError("no duration")
+            raise ValueError("invalid duration")
         count, of = _exact(match[1])
         return -(-count * _UNITS_MS[match[2] or "s"] // of)
     if isinstance(value, timedelta) or (isinstance(value, int | float) and not isinstance(value, bool)):
@@ -54,7 +54,7 @@ def duration_ms(value: object) -> int:
         if not math.isfinite(seconds) or seconds < 0:
             raise ValueError("negative or not finite")
         return milliseconds(value)
-    raise ValueError("no duration")
+    raise ValueError("invalid duration")
 
 
 def size_bytes(value: object) -> int:
@@ -62,12 +62,12 @@ def size_bytes(value: object) -> int:
     if isinstance(value, str):
         match = _SIZE.fullmatch(value.strip())
         if match is None:
-            raise ValueError("no size")
+            raise ValueError("invalid size")
         count, of = _exact(match[1])
         return count * _UNITS_BYTES[(match[2] or "")[:1].lower()] // of
     if isinstance(value, int) and not isinstance(value, bool) and value >= 0:
         return value
-    raise ValueError("no size")
+    raise ValueError("invalid size")
 
 
 def _exact(number: str) -> tuple[int, int]:
@@ -105,7 +105,7 @@ class Duration:
         try:
             ms = duration_ms(value)
         except ValueError:
-            raise Wrong("is no duration", self.write) from None
+            raise Wrong("is not a valid duration", self.write) from None
         if ms < self.low:
             raise Wrong("is too short", f"at least {show_duration(self.low)}")
         if ms > self.high:
@@ -143,7 +143,7 @@ class Size:
         try:
             size = size_bytes(value)
         except ValueError:
-            raise Wrong("is no size", "64KiB, 1MiB or a number of bytes") from None
+            raise Wrong("is not a valid size", "64KiB, 1MiB or a number of bytes") from None
         if not self.low <= size <= self.high:
             raise Wrong("is out of range", f"{show_size(self.low)} to {show_size(self.high)}")
         return size
@@ -168,7 +168,8 @@ class Count:
             value = int(value)
         if isinstance(value, bool) or not isinstance(value, int) or not self.low <= value <= self.high:
             raise Wrong(
-                f"is no {self.what} from {self.low} to {self.high}", self.write or str(min(max(4, self.low), self.high))
+                f"is not a valid {self.what} from {self.low} to {self.high}",
+                self.write or str(min(max(4, self.low), self.high)),
             )
         return value
 
@@ -198,7 +199,7 @@ class Choice:
     def read(self, value: object, text: bool) -> str:
         if isinstance(value, str) and value.strip().lower() in self.words:
             return value.strip().lower()
-        raise Wrong("is no choice", f"one of {', '.join(self.words)}")
+        raise Wrong("is not a valid choice", f"one of {', '.join(self.words)}")
 
     def show(self, value: Any) -> str:
         return str(value)
@@ -219,7 +220,7 @@ class Text:
         plain = os.fspath(value) if isinstance(value, os.PathLike) else value
         if isinstance(plain, str) and self.pattern.fullmatch(plain):
             return plain
-        raise Wrong(f"is no {self.what}", self.write)
+        raise Wrong(f"is not a valid {self.what}", self.write)
 
     def show(self, value: Any) -> str:
         return "none" if value is None else str(value)
@@ -275,7 +276,7 @@ class Queues:
             try:
                 out[name if name == self.bare else check_queue(name)] = weight
             except ConfigError as error:
-                raise Wrong("holds what is no queue name", str(error).rpartition("; use ")[2]) from None
+                raise Wrong("contains an invalid queue name", str(error).rpartition("; use ")[2]) from None
         return tuple(out.items())
 
     def _pairs(self, value: object) -> Iterator[tuple[Any, Any]]:
@@ -290,13 +291,13 @@ class Queues:
             for item in value:
                 yield self._pair(item)
         else:
-            raise Wrong("is no list of queues", self.example)
+            raise Wrong("is not a valid list of queues", self.example)
 
     def _pair(self, item: object) -> tuple[Any, Any]:
         if isinstance(item, tuple) and len(item) == 2:
             return item
         if not isinstance(item, str):
-            raise Wrong("is no list of queues", self.example)
+            raise Wrong("is not a valid list of queues", self.example)
         name, colon, weight = item.partition(":")
         if not colon and self.bare:
             return (self.bare, int(name)) if _COUNT.fullmatch(name) else (name, None)

@@ -146,7 +146,7 @@ class Runner:
         try:
             found = gates_of(spec.limits, spec.name, self.worker, job.args, job.kwargs)
         except (Exception, SystemExit) as error:  # noqa: BLE001 - a key function's fault is a failed attempt
-            error.add_note(f"key: the function of handler {spec.name!r} that names what its limits are for")
+            error.add_note(f"key: the limit key function of handler {spec.name!r}")
             return self.outcome_of(job, error)
         limit = self._registry.queue_limits.get(queue)
         return job._replace(gates=found if limit is None else (*found, limit.gate(f"queue {queue}")))

@@ -63,7 +63,7 @@ def _id_of(value: Any, column: str) -> str:
     try:
         found = value[column] if type(value) is dict else value[int(column) - 1]
     except (KeyError, IndexError):
-        raise ValueError(f"there is no {shorten(column)!r}, which is to be the id") from None
+        raise ValueError(f"the id field {shorten(column)!r} is missing") from None
     if type(found) is int:
         found = str(found)
     return check_id(found)
@@ -93,7 +93,7 @@ def types_of(function: Callable[..., Any], name: str, names: Sequence[str], *, p
         hints = typing.get_type_hints(function)
     except Exception as error:
         raise ConfigError(
-            f"--types handler: the annotations of {name} can't be read ({error}); write --types"
+            f"--types handler: the annotations of {name} can't be read ({error}); list the types with --types"
         ) from error
     parameters = [
         one.name

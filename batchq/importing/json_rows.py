@@ -111,7 +111,7 @@ def read_ndjson(blocks: Iterator[bytes], shapes: Shapes, limit: int) -> Iterator
 
 def too_long(size: int, limit: int) -> str:
     """Why a record of that size is none of ours."""
-    return f"a record of {size} bytes; at most {limit} can become a job (see max_payload)"
+    return f"a record of {size} bytes exceeds the limit of {limit} (see max_payload)"
 
 
 # -- one array -------------------------------------------------------------------------------------------------------

@@ -29,20 +29,20 @@ class Rejects:
         self._is_ready = True
         folder = os.path.dirname(self.path) or "."
         if not os.access(folder, os.W_OK | os.X_OK):
-            raise ConfigError(f"--rejects: {self.path}: this user can't write to {folder}; name another path")
+            raise ConfigError(f"--rejects: {self.path}: this user can't write to {folder}; use another path")
         try:
             fd = os.open(self.path, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
         except FileNotFoundError:
             return
         except OSError as error:
-            raise ConfigError(f"--rejects: {self.path}: {error.strerror}; name another path") from error
+            raise ConfigError(f"--rejects: {self.path}: {error.strerror}; use another path") from error
         with os.fdopen(fd, "rb") as file:
             try:
                 begun = file.read(len(_BEGIN))
             except OSError as error:
-                raise ConfigError(f"--rejects: {self.path}: {error.strerror}; name another path") from error
+                raise ConfigError(f"--rejects: {self.path}: {error.strerror}; use another path") from error
         if begun not in (b"", _BEGIN):
-            raise ConfigError(f"--rejects: {self.path} exists and is not a rejects file; move it, or name another path")
+            raise ConfigError(f"--rejects: {self.path} exists and is not a rejects file; move it, or use another path")
         os.unlink(self.path)
 
     def add(self, source: Source, bad: Bad) -> None:
@@ -59,7 +59,7 @@ class Rejects:
                 record = record[os.write(self._fd, record) :]
         except OSError as error:
             raise ConfigError(
-                f"--rejects: {self.path}: {error.strerror}; free some space, or name another path"
+                f"--rejects: {self.path}: {error.strerror}; free some space, or use another path"
             ) from error
 
     def close(self) -> None:

@@ -21,9 +21,7 @@ def check_installed() -> None:
     try:
         import watchfiles  # noqa: F401
     except ImportError:
-        raise ConfigError(
-            "autoreload: it needs watchfiles; pip install watchfiles, or leave --autoreload out"
-        ) from None
+        raise ConfigError("autoreload: requires watchfiles; pip install watchfiles, or remove --autoreload") from None
 
 
 def start(master: int, folder: str) -> int:

@@ -64,7 +64,7 @@ def answer(master: Commanded, request: dict[str, object]) -> dict[str, object]:
         case {"do": "workers"}:
             return {"workers": master.status()["workers"]}
         case {"do": "stop", **options}:
-            master.stop("asked to", at_once=bool(options.get("at_once")))
+            master.stop("requested", at_once=bool(options.get("at_once")))
         case {"do": "reload"}:
             master.reload()
         case {"do": "quiet" | "resume" as word}:

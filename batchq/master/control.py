@@ -47,7 +47,7 @@ def _reachable(path: str) -> Iterator[str]:
     try:
         by_number = f"/proc/self/fd/{folder}"
         if not os.path.exists(by_number):
-            raise OSError(errno.ENAMETOOLONG, f"more than {MOST_PATH} bytes are too long for a socket here")
+            raise OSError(errno.ENAMETOOLONG, f"the socket path exceeds the limit of {MOST_PATH} bytes")
         yield f"{by_number}/{os.path.basename(path)}"
     finally:
         os.close(folder)
@@ -70,15 +70,15 @@ class ControlServer(LoopServer):
         return orjson.dumps(self._reply(line)) + b"\n"
 
     def too_long(self) -> bytes:
-        return orjson.dumps({"ok": False, "error": f"{MOST_BYTES} bytes, and no line yet"}) + b"\n"
+        return orjson.dumps({"ok": False, "error": f"the request line exceeds {MOST_BYTES} bytes"}) + b"\n"
 
     def _reply(self, line: bytes) -> dict[str, Any]:
         try:
             request = orjson.loads(line)
             if not isinstance(request, dict):
-                raise ValueError("no object")
+                raise ValueError("not a JSON object")
         except ValueError:
-            return {"ok": False, "error": 'expected a JSON object a line, as in {"do": "status"}'}
+            return {"ok": False, "error": 'expected one JSON object per line, as in {"do": "status"}'}
         try:
             return {"ok": True, **self._answer(request)}
         except BatchqError as error:
@@ -96,7 +96,7 @@ class ControlServer(LoopServer):
 def _listen(path: str) -> socket.socket:
     with contextlib.suppress(FileNotFoundError):
         if not stat.S_ISSOCK(os.lstat(path).st_mode):
-            raise FileExistsError(17, "there is a file of that name, and it is no socket")
+            raise FileExistsError(17, "the path exists and is not a socket")
         os.unlink(path)  # Left by a master that was killed: the pid file's lock is ours.
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     # Never open to others, not even until the chmod.
@@ -146,7 +146,7 @@ def _ask_once(path: str, line: bytes, until: float) -> bytes:
     """The answer; b"" where the other side hung up instead. Raises OSError."""
     heard = b""
     if SYSTEM.monotonic() > until:
-        raise TimeoutError(0, "it hangs up again and again")
+        raise TimeoutError(0, "the connection was closed repeatedly")
     with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as talk:
         talk.settimeout(max(0.001, until - SYSTEM.monotonic()))
         with _reachable(path) as name:

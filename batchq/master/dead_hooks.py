@@ -67,7 +67,7 @@ class DeadHooks:
             self._withdraw()
             if self._tries >= MOST_TRIES:
                 queue, job_id = self.waiting[0]
-                why = f"{self._tries} workers died in it"
+                why = f"{self._tries} workers died while running the hook"
                 log.event("error", "hook_failed", hook="on_dead", queue=queue, job=job_id, error=why)
                 self._tell()
 

@@ -56,7 +56,9 @@ class Exporter(LoopServer):
         try:
             import prometheus_client  # noqa: F401
         except ImportError:
-            raise ConfigError("metrics_port: prometheus_client writes them; pip install prometheus_client") from None
+            raise ConfigError(
+                "metrics_port: metrics require prometheus_client; pip install prometheus_client"
+            ) from None
         listening = listen(*address, f"metrics_port: {address[0]}:{address[1]}", backlog=16)
         #: Where it listens: the port that was found where 0 was asked for.
         self.port: int = listening.getsockname()[1]
@@ -96,7 +98,7 @@ class Exporter(LoopServer):
             return (503, f"{unready}\n", plain) if unready else (200, "ready\n", plain)
         if path == "/metrics":
             return 200, self.metrics(), CONTENT_TYPE
-        return 404, "there are /metrics, /healthz and /readyz\n", plain
+        return 404, "not found; use /metrics, /healthz or /readyz\n", plain
 
     # -- metrics
 
@@ -118,12 +120,12 @@ class Exporter(LoopServer):
         """What the store counts; None where it went away meanwhile."""
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
-        jobs = GaugeMetricFamily("batchq_jobs", "Jobs in that state now.", labels=("queue", "state"))
+        jobs = GaugeMetricFamily("batchq_jobs", "Current number of jobs by state.", labels=("queue", "state"))
         events = CounterMetricFamily(
-            "batchq_queue_events", "What happened on the queue since it began: the totals.", labels=("queue", "event")
+            "batchq_queue_events", "Total job events since the queue was created.", labels=("queue", "event")
         )
         lag = GaugeMetricFamily("batchq_queue_lag_seconds", "Age of the oldest pending job.", labels=("queue",))
-        paused = GaugeMetricFamily("batchq_queue_paused", "1: no worker claims from it.", labels=("queue",))
+        paused = GaugeMetricFamily("batchq_queue_paused", "1 if the queue is paused.", labels=("queue",))
         try:
             for name in self._store.queues():
                 try:
@@ -147,13 +149,13 @@ class Exporter(LoopServer):
 
         from batchq import __version__
 
-        yield InfoMetricFamily("batchq", "The version.", value={"version": __version__})
-        yield GaugeMetricFamily("batchq_store_up", "1: the store answers this master.", value=int(store_up))
-        yield CounterMetricFamily("batchq_store_outages", "How often it was away.", value=status["outages"])
-        yield CounterMetricFamily("batchq_reloads", "Reloads that went well.", value=status["reloads"])
-        yield CounterMetricFamily("batchq_failed_reloads", "Those that did not.", value=status["failed_reloads"])
-        yield GaugeMetricFamily("batchq_workers_wanted", "How many workers the pool is to have.", status["processes"])
-        workers = GaugeMetricFamily("batchq_workers", "Workers of this pool by what they do.", labels=("state",))
+        yield InfoMetricFamily("batchq", "The batchq version.", value={"version": __version__})
+        yield GaugeMetricFamily("batchq_store_up", "1 if this master can reach the store.", value=int(store_up))
+        yield CounterMetricFamily("batchq_store_outages", "Number of store outages.", value=status["outages"])
+        yield CounterMetricFamily("batchq_reloads", "Number of successful reloads.", value=status["reloads"])
+        yield CounterMetricFamily("batchq_failed_reloads", "Number of failed reloads.", value=status["failed_reloads"])
+        yield GaugeMetricFamily("batchq_workers_wanted", "Target number of workers.", status["processes"])
+        workers = GaugeMetricFamily("batchq_workers", "Number of workers in this pool by state.", labels=("state",))
         states: Counter[str] = Counter({"booting": 0, "idle": 0, "busy": 0, "stopping": 0, "quiet": 0, "stopped": 0})
         states.update(worker["state"] for worker in status["workers"])
         for state, count in states.items():
@@ -161,7 +163,12 @@ class Exporter(LoopServer):
         yield workers
         for name, key, scale, words in (
             ("batchq_worker_rss_bytes", "rss", 1, "Resident memory of a worker."),
-            ("batchq_worker_running_seconds", "running_ms", 1000, "How long its job runs; 0: it has none."),
+            (
+                "batchq_worker_running_seconds",
+                "running_ms",
+                1000,
+                ("How long the worker's current job has been running, or 0 if it is idle."),
+            ),
         ):
             family = GaugeMetricFamily(name, words, labels=("pid",))
             for worker in status["workers"]:
@@ -169,7 +176,7 @@ class Exporter(LoopServer):
             yield family
         waiting = self._spool()
         if waiting is not None:
-            family = GaugeMetricFamily("batchq_spool", "What lies in the inbox of this host's spool.", labels=("what",))
+            family = GaugeMetricFamily("batchq_spool", "Contents of this host's spool inbox.", labels=("what",))
             for what, count in zip(("files", "jobs", "bad"), waiting, strict=True):
                 family.add_metric((what,), count)
             yield family
@@ -178,12 +185,10 @@ class Exporter(LoopServer):
         from prometheus_client.core import CounterMetricFamily, HistogramMetricFamily
 
         labels = ("queue", "handler")
-        ended = CounterMetricFamily(
-            "batchq_attempts", "Attempts of this pool's workers by how they ended.", labels=(*labels, "outcome")
-        )
-        run = HistogramMetricFamily("batchq_run_seconds", "How long handlers ran.", labels=labels)
+        ended = CounterMetricFamily("batchq_attempts", "Attempts in this pool by outcome.", labels=(*labels, "outcome"))
+        run = HistogramMetricFamily("batchq_run_seconds", "Handler run time.", labels=labels)
         wait = HistogramMetricFamily(
-            "batchq_wait_seconds", "How long jobs had been ready at their first claim.", labels=labels
+            "batchq_wait_seconds", "Time from when a job became ready to its first claim.", labels=labels
         )
         for row in self._meters.rows():
             for outcome, count in zip(ENDS, row.ends, strict=True):

@@ -128,7 +128,7 @@ class Guardian:
         if monotonic() - self._born > AGAIN_MOST_S:
             self._pause_s = AGAIN_S
         if self._pause_s == AGAIN_S:
-            log.event("warning", "guardian_ended", pid=self._owner.pid, why="another one is started")
+            log.event("warning", "guardian_ended", pid=self._owner.pid, why="starting a replacement")
         self._pause()
 
     def _pause(self) -> None:

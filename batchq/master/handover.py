@@ -114,8 +114,8 @@ def check_identity(wanted: str, settings: Settings) -> None:
     """Raises ConfigError where the next image could not take over."""
     if identity(settings) != wanted:
         raise ConfigError(
-            "reload: another url, prefix, pid_file or version of batchq's scoreboard can't take over running workers; "
-            "stop this pool and start it anew"
+            "reload: the url, prefix, pid_file or scoreboard version has changed, which requires a restart; stop this "
+            "pool and start it again"
         )
 
 

@@ -400,7 +400,12 @@ class Maintenance:
         if took.jobs:
             log.event("info", "ingested", files=took.files, jobs=took.jobs)
         if took.bad:
-            log.event("warning", "moved_aside", files=took.bad, why="no valid parcels; their reasons stand beside them")
+            log.event(
+                "warning",
+                "moved_aside",
+                files=took.bad,
+                why="invalid inbox files; run `batchq spool status` for the reasons",
+            )
         if took.files or took.bad:
             self._timers.sweep = 0.0
 

@@ -188,8 +188,8 @@ class Master:
     def _run(self) -> int:
         if not self._store.traits.shared:
             raise ConfigError(
-                f"url: a {self._store.traits.kind} store is seen by one process only; "
-                "start needs redis://... or spool:PATH"
+                f"url: a {self._store.traits.kind} store is limited to one process; start needs redis://... or "
+                "spool:PATH"
             )
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._signals.fd, selectors.EVENT_READ)
@@ -424,7 +424,7 @@ class Master:
 
     def _health(self) -> Health:
         away = self._maintenance.outage_since is not None
-        unready = "the store is away" if away else "" if self._is_ready else "no worker is up yet"
+        unready = "the store is unavailable" if away else "" if self._is_ready else "no worker is up yet"
         if self.state in ("stopping", "quiet"):
             unready = self.state
         return Health(self.state, unready, not away)
@@ -469,7 +469,7 @@ class Master:
             # No memory, or too many processes or files: those that there are work on.
             log.event("error", "fork_failed", error=str(error), workers=len(self._pool))
             self._pool.count_failed_fork()
-            self._look_who_can_start(f"no process can be forked: {error}")
+            self._look_who_can_start(f"cannot fork a process: {error}")
             return False
         self._pool.add(Child(pid, place, slot, SYSTEM.monotonic(), stacks_fd=stacks_fd, asks_fd=asks_fd))
         log.event("debug", "spawned", worker=place, pid=pid)
@@ -505,7 +505,7 @@ class Master:
             elif dead.pid == self._watcher:
                 # Its number may become another's.
                 self._watcher = None
-                log.event("warning", "not_watching", why=f"the watcher of files has ended with {dead.code}")
+                log.event("warning", "not_watching", why=f"the file watcher exited with code {dead.code}")
             # Else a stranger: adopted as PID 1, or a handler's.
         self._maintenance.reap_soon()
 
@@ -588,7 +588,7 @@ class Master:
         try:
             left.replace_process(self._origin)
         except Exception as error:  # noqa: BLE001 - whatever it is, the workers need this master
-            self._reload.fail(f"the next image can't be started: {error!r}")
+            self._reload.fail(f"cannot re-execute the master: {error!r}")
             self._signals.again(left.signals)
         finally:
             unblock()

@@ -44,8 +44,8 @@ def clear_away(board: Scoreboard, me: Owner, where: str) -> list[Left]:
     here = owner.boot == me.boot
     if here and owner.pid != me.pid and owner.birth and birth_of(owner.pid) == owner.birth:
         raise ConfigError(
-            f"pid_file: the scoreboard {where} belongs to a master that runs (pid {owner.pid}), though its pid file "
-            "is gone; stop that master, or name another file"
+            f"pid_file: the scoreboard {where} belongs to a running master (pid {owner.pid}), though its pid file is "
+            "gone; stop that master, or use another file"
         )
     slots = [board.slot(number) for number in range(board.slots)]
     if here:
@@ -89,7 +89,7 @@ def _end(workers: list[tuple[int, int]], owner: Owner) -> None:
         if not there:
             return
         if SYSTEM.monotonic() > until:
-            log.event("error", "not_gone", pids=",".join(map(str, there)), why="killed, and still there")
+            log.event("error", "not_gone", pids=",".join(map(str, there)), why="still running after SIGKILL")
             return
         time.sleep(0.005)
 

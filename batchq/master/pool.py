@@ -121,7 +121,7 @@ class Pool:
             if worker != child.laid_off and not child.slot.entries() and is_stopped(child.pid):
                 child.laid_off = worker
                 log.event("warning", "worker_stopped", worker=worker, pid=child.pid)
-                self.unreaped.append(Unreaped(worker, Death("stopped", "it was idle, and is stopped by a signal"), ()))
+                self.unreaped.append(Unreaped(worker, Death("stopped", "the idle worker was stopped by a signal"), ()))
 
     def goes_on(self, worker: str) -> bool:
         """It was laid off, and is not stopped any more: what it has now is its own, if it has not been reaped yet."""

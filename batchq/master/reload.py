@@ -53,7 +53,9 @@ class Reload:
     def ask(self) -> None:
         """It begins when none is under way."""
         if self._origin is None:
-            log.event("error", "reload_failed", why="this pool was not started by the command line; start it anew")
+            log.event(
+                "error", "reload_failed", why="this pool was not started from the command line; restart it instead"
+            )
         else:
             self.wanted = True
 

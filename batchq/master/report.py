@@ -65,12 +65,21 @@ def log_started(
 def log_unfinished(settings: Settings, pending_hooks: int, unreaped: int, *, outage: bool) -> None:
     """Log the `on_dead` calls and the dead workers' jobs that the master leaves behind when it exits."""
     if pending_hooks:
-        why = "the pool has ended; the next start here calls them" if settings.pid_file else "the pool has ended"
+        why = (
+            "the pool has stopped; the hooks will run at the next start on this host"
+            if settings.pid_file
+            else "the pool has stopped"
+        )
         log.event("warning", "hooks_not_called", hook="on_dead", jobs=pending_hooks, why=why)
     if unreaped:
-        why = "the store is away" if outage else "the store does not do it"
-        next_start = ", or the next start here" if settings.pid_file else ""
-        log.event("error", "not_given_back", workers=unreaped, why=f"{why}; leases will tell{next_start}")
+        why = "the store is unavailable" if outage else "the store rejected the operation"
+        next_start = ", or at the next start on this host" if settings.pid_file else ""
+        log.event(
+            "error",
+            "not_given_back",
+            workers=unreaped,
+            why=f"{why}; the jobs will be recovered when their leases expire{next_start}",
+        )
 
 
 def waiting_in_spool(settings: Settings) -> tuple[int, int, int] | None:

@@ -97,8 +97,8 @@ def _leave_some(fd: int) -> None:
     """Raises OSError where too few descriptors would be left to the master. `fd`: the lowest number that was free."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     if limit != resource.RLIM_INFINITY and fd >= limit - SPARE_FDS:
-        text = f"Too many open files: a worker more would leave the master fewer than {SPARE_FDS} of {limit}"
-        raise OSError(errno.EMFILE, f"{text}; raise the limit (ulimit -n, LimitNOFILE), or have fewer processes")
+        text = f"Too many open files: another worker would leave the master fewer than {SPARE_FDS} of {limit}"
+        raise OSError(errno.EMFILE, f"{text}; raise the limit (ulimit -n, LimitNOFILE), or use fewer processes")
 
 
 def _kind(settings: Settings) -> type[Worker] | type[ConcurrentWorker]:

@@ -55,7 +55,7 @@ def open_store(url: str, settings: Settings, *, make: bool = True) -> Store:
         from batchq.stores.memory import MemoryStore
 
         return MemoryStore(limits=limits)
-    raise ConfigError(f'url: "{masked(url):.200}" names no store; write {KINDS}')
+    raise ConfigError(f'url: "{masked(url):.200}" is not a valid store URL; use {KINDS}')
 
 
 def is_redis(store: Store) -> TypeGuard[RedisStore]:

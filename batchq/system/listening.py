@@ -16,4 +16,4 @@ def listen(host: str, port: int, said: str, *, backlog: int) -> socket.socket:
     except OSError as error:
         # Python adds the address to the system's words.
         why = str(error.strerror).partition(" (while")[0]
-        raise ConfigError(f"{said} can't be listened at ({why}); name another") from None
+        raise ConfigError(f"{said} is not available for listening ({why}); use another address or port") from None

@@ -27,14 +27,14 @@ class PidFile:
         try:
             fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o644)
         except OSError as error:
-            raise ConfigError(f"pid_file: {self.path} can't be written ({error.strerror}); name another path") from None
+            raise ConfigError(f"pid_file: {self.path} can't be written ({error.strerror}); use another path") from None
         try:
             fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except OSError:
             pid = os.read(fd, 20).decode(errors="replace").strip() or "unknown"
             os.close(fd)
             raise ConfigError(
-                f"pid_file: {self.path} is held by a master that runs (pid {pid}); stop it, or name another file"
+                f"pid_file: {self.path} is held by a running master (pid {pid}); stop it, or use another file"
             ) from None
         os.ftruncate(fd, 0)
         os.pwrite(fd, f"{os.getpid()}\n".encode(), 0)

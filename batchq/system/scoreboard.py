@@ -165,8 +165,8 @@ class Scoreboard:
                 raise
         except OSError as error:
             raise ConfigError(
-                f"pid_file: the scoreboard {path} beside it can't be opened ({error.strerror}); "
-                "name another path, or move that file away"
+                f"pid_file: the scoreboard {path} beside it can't be opened ({error.strerror}); use another path, or "
+                "move that file away"
             ) from None
 
     def own(self, owner: Owner) -> None:

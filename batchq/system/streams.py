@@ -91,7 +91,7 @@ class _Lenient(io.FileIO):
 
 
 def _too_slow() -> BlockingIOError:
-    return BlockingIOError(0, "its reader is too slow")
+    return BlockingIOError(0, "the log reader is too slow")
 
 
 def _without_waiting(fd: int) -> int | None:

@@ -76,7 +76,7 @@ class LoopWatch:
             **told,
             for_ms=int((now - since) * 1000),
             at=place,
-            why="a call that blocks stops every job of this worker; await it, or use asyncio.to_thread",
+            why="a blocking call delays every job in this worker; await it, or use asyncio.to_thread",
         )
 
 

@@ -53,14 +53,15 @@ def check_concurrency(registry: Registry, settings: Settings) -> None:
     for spec in map(registry.get, registry.names()):
         if spec.queue in served and spec.batch:
             raise ConfigError(
-                f"concurrency: {settings.concurrency} jobs at once, and handler {spec.name!r} ({place(spec.function)}) "
-                f"takes many jobs a call, one call at a time; {_two_pools(registry, served, settings.concurrency)}"
+                f"concurrency: {settings.concurrency} jobs at once, but handler {spec.name!r} "
+                f"({place(spec.function)}) is a batch handler, which cannot run concurrently; "
+                f"{_two_pools(registry, served, settings.concurrency)}"
             )
         if spec.queue in served and not settings.threads and not spec.wraps_async and not spec.threads:
             raise ConfigError(
-                f"concurrency: {settings.concurrency} jobs at once, and handler {spec.name!r} ({place(spec.function)}) "
-                "is a plain function, which may not bear that; mark it @app.job(threads=True), start with --threads, "
-                f"make it async def, or serve its queue {spec.queue!r} by a pool of its own (-q)"
+                f"concurrency: {settings.concurrency} jobs at once, but handler {spec.name!r} "
+                f"({place(spec.function)}) is synchronous and may not be thread-safe; mark it @app.job(threads=True), "
+                f"start with --threads, make it async def, or serve its queue {spec.queue!r} with a separate pool (-q)"
             )
 
 
@@ -72,7 +73,7 @@ def _two_pools(registry: Registry, served: Sequence[str], concurrency: int) -> s
     flags = " ".join(f"-q {queue}" for queue in batched)
     if both := [queue for queue in batched if queue in single]:
         return (
-            f"give it a queue of its own (other handlers are on {', '.join(both)}), and serve that by a pool of its own"
+            f"give it a queue of its own (other handlers are on {', '.join(both)}), and serve that with a separate pool"
         )
     if not single:
         return "start this pool with -c 1"

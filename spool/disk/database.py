@@ -147,7 +147,9 @@ class FileDatabase:
 
     def _check_is_there(self) -> None:
         if self.is_absent:
-            raise StoreUnavailable(f"spool: {self.layout.root}: expected a spool, found none; enqueue a job to make it")
+            raise StoreUnavailable(
+                f"spool: {self.layout.root}: expected a spool, found none; enqueue a job to create it"
+            )
 
     def _check_version(self, db: sqlite3.Connection) -> None:
         """A newer batchq has brought the database up to date while this one was at work: it must write no more."""
@@ -161,8 +163,8 @@ class FileDatabase:
         if not self._gate.stands():
             self._broken = True
             raise StoreUnavailable(
-                f"spool: {self.layout.root}: was removed or replaced while it was open; "
-                "open it anew, and never remove a spool that is in use"
+                f"spool: {self.layout.root}: was removed or replaced while it was open; reopen it, and never remove a "
+                "spool that is in use"
             )
 
     @contextmanager
@@ -224,8 +226,8 @@ class FileDatabase:
         free, least = fs.free_bytes(self.layout.root), reserve.RESERVE_BYTES
         if free < least:
             raise StoreFull(
-                f"spool: {self.layout.root}: expected at least {least >> 20} MiB free, found {free >> 20}; "
-                "make room or work the queue off: claims go on"
+                f"spool: {self.layout.root}: expected at least {least >> 20} MiB free, found {free >> 20}; free some "
+                "space, or let the workers drain the queue"
             )
         self._wal.check_room()
         self._room_until = now + 1.0
@@ -241,11 +243,11 @@ class FileDatabase:
             # What the log holds twice over is given back: the next attempt may find room.
             if self._writing:
                 wal.empty(db)
-            raise StoreFull(f"spool: {where}: the disk is full ({error}); make room, then call again") from error
+            raise StoreFull(f"spool: {where}: the disk is full ({error}); free some space and try again") from error
         if code in (sqlite3.SQLITE_BUSY, sqlite3.SQLITE_LOCKED):
             raise StoreUnavailable(
-                f"spool: {where}: locked for more than {opening.BUSY_S:.0f} s by something that is not behind the gate "
-                f"({error}); end that shell or backup"
+                f"spool: {where}: locked for more than {opening.BUSY_S:.0f} s by another program ({error}); close any "
+                "SQLite shell or backup that is using it"
             ) from error
         # Text that is no UTF-8 any more has no code.
         if code in (sqlite3.SQLITE_CORRUPT, sqlite3.SQLITE_NOTADB) or "Could not decode to UTF-8" in str(error):
@@ -256,7 +258,7 @@ class FileDatabase:
         if code in (sqlite3.SQLITE_IOERR, sqlite3.SQLITE_CANTOPEN, sqlite3.SQLITE_READONLY, sqlite3.SQLITE_PERM):
             # After an I/O error nothing is known of the cache: the next call begins with a new connection.
             self._broken = True
-            raise StoreUnavailable(f"spool: {where}: {error}; check the disk, the owner and the mode") from error
+            raise StoreUnavailable(f"spool: {where}: {error}; check the disk, the owner and the permissions") from error
         raise InternalError(f"spool: {where}: {type(error).__name__}: {error}") from error
 
     # -- the log ---------------------------------------------------------------------------------------------------

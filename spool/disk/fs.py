@@ -285,12 +285,12 @@ def read_foreign(path: str, *, limit: int, owners: Owners) -> Foreign:
             kind = "a directory" if stat.S_ISDIR(fact.st_mode) else "a FIFO or device"
             return Foreign(b"", f"expected a regular file, found {kind}")
         if fact.st_nlink != 1:
-            return Foreign(b"", f"expected a file of one name, found {fact.st_nlink} hard links; copy it instead")
+            return Foreign(b"", f"expected a file with one link, found {fact.st_nlink} hard links; copy it instead")
         if fact.st_uid not in owners.users and fact.st_gid != owners.group:
             return Foreign(
                 b"",
-                f"expected a file of uid {min(owners.users)} or another owner of the spool, found {fact.st_uid}; "
-                "`batchq spool share` lets a group drop files",
+                f"expected a file owned by uid {min(owners.users)} or another owner of the spool, found "
+                f"{fact.st_uid}; `batchq spool share` lets a group drop files",
             )
         parts: list[bytes] = []
         size = 0
@@ -561,7 +561,10 @@ def fault_of_dir(path: str) -> str:
     if not stat.S_ISDIR(fact.st_mode):
         return "expected a directory, found a file; give another path"
     if fact.st_uid not in (os.geteuid(), 0):
-        return f"expected a directory of uid {os.geteuid()} or root, found {fact.st_uid}; its owner owns the jobs"
+        return (
+            f"expected a directory owned by uid {os.geteuid()} or root, found {fact.st_uid}; change its owner, or run "
+            "as that user"
+        )
     if fact.st_mode & stat.S_IWOTH:
         return f"expected a private directory, found mode {stat.S_IMODE(fact.st_mode):04o}; run chmod o-w on it"
     return ""

@@ -140,8 +140,8 @@ def prepare(path: str, *, ledger: bool) -> Layout:
             raise ConfigError(f"spool: {root}: {fault}")
         if ledger and fs.is_remote(kind := fs.kind_of_fs(root)):
             raise StoreError(
-                f"spool: {root}: lies on {kind}, where SQLite's locks and shared memory do not hold; "
-                "use a local file system (ext4, xfs, btrfs, apfs, tmpfs)"
+                f"spool: {root}: is on {kind}, where SQLite's locks and shared memory are unreliable; use a local "
+                "file system (ext4, xfs, btrfs, apfs, tmpfs)"
             )
         is_new = not _check_present(layout, fs.names(root))
         for part in _INBOX:
@@ -168,7 +168,7 @@ def check_links(layout: Layout) -> None:
 
 
 def _unusable(root: str, error: OSError) -> StoreUnavailable:
-    return StoreUnavailable(f"spool: {root}: can't be made or entered ({error}); check the path and its owner")
+    return StoreUnavailable(f"spool: {root}: can't be created or accessed ({error}); check the path and its owner")
 
 
 def _stamp(layout: Layout) -> None:

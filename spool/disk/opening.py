@@ -38,7 +38,7 @@ def _connect(layout: Layout) -> sqlite3.Connection:
     try:
         fs.create_empty(layout.db)
     except OSError as error:
-        raise StoreUnavailable(f"spool: {layout.db}: {error}; check the disk, the owner and the mode") from error
+        raise StoreUnavailable(f"spool: {layout.db}: {error}; check the disk, the owner and the permissions") from error
     db = None
     try:
         db = sqlite3.connect(
@@ -48,7 +48,7 @@ def _connect(layout: Layout) -> sqlite3.Connection:
         [[mode]] = db.execute("PRAGMA journal_mode=WAL")
         if mode != "wal":
             raise StoreError(
-                f"spool: {layout.db}: expected SQLite to keep a WAL here, it keeps {mode!r}; use another disk"
+                f"spool: {layout.db}: SQLite cannot use WAL mode here (the journal mode is {mode!r}); use another disk"
             )
         db.execute("PRAGMA synchronous=NORMAL")
         db.execute("PRAGMA wal_autocheckpoint=0")
@@ -106,8 +106,8 @@ def _keep(db: sqlite3.Connection, layout: Layout, version: int) -> None:
     free, needed = fs.free_bytes(layout.root), pages * size + reserve.RESERVE_BYTES
     if free < needed:
         raise StoreFull(
-            f"spool: {layout.db}: expected {needed >> 20} MiB free for a copy of it, before it is brought from schema "
-            f"{version} to {USER_VERSION}, found {free >> 20}; make room, or use the batchq that wrote it"
+            f"spool: {layout.db}: expected {needed >> 20} MiB free for a backup before migrating from schema "
+            f"{version} to {USER_VERSION}, found {free >> 20}; free some space, or use the batchq that wrote it"
         )
     target = layout.kept(version)
     new = f"{target}.new"

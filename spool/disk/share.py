@@ -38,15 +38,15 @@ def share(layout: Layout, group: str) -> None:
         is_number = group.isdecimal() and int(group) < _NO_GROUP
         number = int(group) if is_number else grp.getgrnam(group).gr_gid
     except KeyError:
-        raise ConfigError(f"group: {group!r:.100} is no group of this host; see `getent group`") from None
+        raise ConfigError(f"group: {group!r:.100} is not a group on this host; see `getent group`") from None
     try:
         # Nobody enters before all is as it should be.
         for path, mode in _modes(layout).items():
             fs.give_to_group(path, number, mode)
     except PermissionError as error:
         raise ConfigError(
-            f"group: {layout.root} can't be given to {group} ({error.strerror}); only root, and the spool's owner as a "
-            "member of that group, may do so"
+            f"group: {layout.root} can't be assigned to {group} ({error.strerror}); run as root, or as the spool's "
+            "owner if it belongs to that group"
         ) from error
 
 

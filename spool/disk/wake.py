@@ -170,8 +170,8 @@ class FifoWaiter:
         failure, self._failure = self._failure, None
         if failure is not None:
             raise StoreError(
-                f"spool: {self._layout.waiting}: nobody can wait there ({failure}), so work is found late; "
-                "remove it, and it is made anew"
+                f"spool: {self._layout.waiting}: cannot wait for notifications ({failure}), so jobs may start late; "
+                "remove it and batchq will recreate it"
             )
         return roused
 

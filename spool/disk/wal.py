@@ -62,8 +62,8 @@ class Wal:
                 # A second fsync would succeed and lie: the pages are marked clean.
                 self._file.close()
                 raise StoreError(
-                    f"spool: {self._layout.wal}: could not be flushed ({error}); what was just enqueued may be lost "
-                    "by a power cut: enqueue it again under the same ids"
+                    f"spool: {self._layout.wal}: could not be flushed ({error}); the jobs just enqueued may be lost "
+                    "in a power cut: enqueue them again with the same ids"
                 ) from error
             self._flushed = covers
 
@@ -103,14 +103,14 @@ class Wal:
         size = fs.size_of(self._layout.wal)
         if size > MOST_BYTES:
             raise StoreFull(
-                f"spool: {self._layout.wal}: expected at most {MOST_BYTES >> 20} MiB, found {size >> 20}, for "
-                f"somebody reads in one transaction: {self._readers()}; end that, claims go on"
+                f"spool: {self._layout.wal}: expected at most {MOST_BYTES >> 20} MiB, found {size >> 20}, because of "
+                f"a long read transaction by {self._readers()}; end that transaction (workers can still claim jobs)"
             )
 
     def _readers(self) -> str:
         """Who has the database open besides this process, most likely in a long transaction."""
         found = [one for one in writelock.holders(self._layout.at("queue.db-shm"), "POSIX") if one.pid != os.getpid()]
-        return ", ".join(map(str, found)) or "nobody that can be seen"
+        return ", ".join(map(str, found)) or "an unknown process"
 
     def close(self) -> None:
         """Lets go of the file; the next call opens it again."""

@@ -60,7 +60,7 @@ def holders(path: str, kind: str = "FLOCK") -> list[Holder]:
 def named(path: str) -> str:
     """Who holds the gate, for messages."""
     found = holders(path)
-    return ", ".join(map(str, found)) if found else f"nobody that can be seen (`lsof {path}` may tell)"
+    return ", ".join(map(str, found)) if found else f"an unknown process (try `lsof {path}`)"
 
 
 class WriteLock:
@@ -123,8 +123,8 @@ class WriteLock:
             given_up.set()
             self._fd = -1
         raise StoreUnavailable(
-            f"spool: {self.path}: held for more than {seconds:g} s by {named(self.path)}; "
-            "let that process go on, or end it: nothing is lost by that"
+            f"spool: {self.path}: held for more than {seconds:g} s by {named(self.path)}; resume or kill that process "
+            "(no data will be lost)"
         )
 
     def unlock(self) -> None:

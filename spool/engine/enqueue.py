@@ -99,7 +99,7 @@ def _fire_of(job: NewJob, now_us: int) -> int:
         fire = fire_ms(now_us, job.delay_ms)
     if fire > MAX_FIRE_MS:
         raise ConfigError(
-            f"job {job.id}: fires at {fire} ms since 1970, the latest possible is {MAX_FIRE_MS} (7 September 2039); "
+            f"job {job.id}: is due at {fire} ms since 1970, the latest possible is {MAX_FIRE_MS} (7 September 2039); "
             "choose an earlier time"
         )
     return fire

@@ -127,8 +127,8 @@ def place_of(cursor: str, state: State) -> tuple[Any, int]:
 
 def _refuse(cursor: str, state: State) -> NoReturn:
     raise ConfigError(
-        f"cursor: {cursor!r:.100} is none of the {state.value} list of this store; pass on the one of the last page, "
-        'or "" to begin'
+        f"cursor: {cursor!r:.100} is not valid for this store's {state.value} list; use the previous page's cursor, "
+        'or "" to start again'
     )
 
 

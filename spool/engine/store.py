@@ -87,7 +87,9 @@ class SqlStore(Store):
         parts = []
         self._database.check_room()
         if mark is not None and len(next(chunked(jobs, row_size))) < len(jobs):
-            raise ValueError(f"{len(jobs)} jobs do not fit one mark: at most {MAX_JOBS}, and {MAX_BYTES} bytes of rows")
+            raise ValueError(
+                f"{len(jobs)} jobs exceed the limit for one store call: at most {MAX_JOBS} jobs and {MAX_BYTES} bytes"
+            )
         for chunk in chunked(jobs, row_size, _CHUNK_JOBS, _CHUNK_BYTES):
             with self._database.write(Flush.ACCEPTED) as tx:
                 parts.append(enqueue.enqueue(tx.queue(queue), chunk, mark, self._limits, max_pending=max_pending))

@@ -88,14 +88,14 @@ class Checker:
                 return self.found
             self._files()
             if layout is None:
-                self._say(Level.NOTE, "no ledger: an outbox, or a spool that was never used")
+                self._say(Level.NOTE, "no database: the spool is unused, or is only a fallback")
                 self._inbox()
             else:
                 self._database()
             self._room()
         except OSError as error:
             raise StoreUnavailable(
-                f"spool: {self.layout.root}: can't be read ({error}); check its owner and yours"
+                f"spool: {self.layout.root}: can't be read ({error}); check its owner and permissions"
             ) from error
         return self.found
 
@@ -112,13 +112,13 @@ class Checker:
     def _place(self) -> None:
         if fs.is_remote(kind := fs.kind_of_fs(self.layout.root)):
             level = Level.FAULT if fs.is_there(self.layout.db) else Level.NOTE
-            self._say(level, f"lies on {kind}, where a ledger is not safe; only the inbox may be used there")
+            self._say(level, f"is on {kind}, which is unsafe for the database; only the inbox can be used there")
         version = sqlite3.sqlite_version_info
         if version < _SAFE_SQLITE and not any(version[:2] == one[:2] and version >= one for one in _MENDED_SQLITE):
             self._say(
                 Level.NOTE,
-                f"SQLite {sqlite3.sqlite_version} can damage a log when writers do not queue: batchq's do; "
-                "write with `batchq spool sql`, not with another shell, while it is in use",
+                f"SQLite {sqlite3.sqlite_version} can corrupt its WAL if writers bypass batchq's write lock; while "
+                "the spool is in use, write only with `batchq spool sql`",
             )
 
     def _files(self) -> None:
@@ -127,21 +127,26 @@ class Checker:
         for name in fs.names(self.layout.root):
             path = self.layout.at(name)
             if name.startswith("FORMAT."):
-                if now_s - fs.changed_s(path, now_s) > _STAMP_S and self._may_mend(f"{name}: left by one that died"):
+                if now_s - fs.changed_s(path, now_s) > _STAMP_S and self._may_mend(
+                    f"{name}: left by a process that died"
+                ):
                     fs.remove(path)
             elif not is_ours(name):
-                self._say(Level.NOTE, f"{name!r:.100}: is none of the spool's files; it is left alone")
+                self._say(Level.NOTE, f"{name!r:.100}: not a spool file; ignored")
             else:
                 self._mode(path)
                 if name.startswith("queue.db.v"):
                     self._say(
-                        Level.NOTE, f"{name}: the ledger before it was brought up to date; remove it when all is well"
+                        Level.NOTE,
+                        f"{name}: backup from before a schema migration; remove it once the upgrade is verified",
                     )
         for folder in (self.layout.tmp, self.layout.new, self.layout.work, self.layout.sent, self.layout.bad):
             self._mode(folder)
         dead = wake.rubbish(self.layout, now_s)
         if dead:
-            self._say(Level.MENDED if self._repair else Level.NOTE, f"{len(dead)} hints of waiters that died")
+            self._say(
+                Level.MENDED if self._repair else Level.NOTE, f"{len(dead)} notification files left by dead processes"
+            )
             if self._repair:
                 wake.tidy(self.layout, now_s)
 
@@ -155,18 +160,18 @@ class Checker:
             self._say(Level.FAULT, f"{name}: belongs to uid {fact.st_uid}; chown it, or run as that user")
         elif name != "lost+found" and (mode := stat.S_IMODE(fact.st_mode)) & 0o077 & ~self._open.get(path, 0):
             wanted = mode & (0o700 | self._open.get(path, 0))
-            if self._may_mend(f"{name}: mode {mode:04o} lets others in (mended: {wanted:04o})"):
+            if self._may_mend(f"{name}: mode {mode:04o} gives other users access (repair: {wanted:04o})"):
                 fs.set_mode(path, wanted)
 
     def _room(self) -> None:
         free = fs.free_bytes(self.layout.root)
         if free < (least := reserve.RESERVE_BYTES):
-            self._say(Level.FAULT, f"{free >> 20} MiB free: enqueue is refused below {least >> 20}; make room")
+            self._say(Level.FAULT, f"{free >> 20} MiB free: enqueue is refused below {least >> 20}; free some space")
         inodes = fs.free_inodes(self.layout.root)
         if inodes is not None and inodes < reserve.FILES:
-            self._say(Level.FAULT, f"{inodes} inodes free: no file can be dropped soon; make room")
+            self._say(Level.FAULT, f"{inodes} inodes free: writing inbox files will soon fail; delete some files")
         if self._repair and reserve.missing(self.layout) and fs.is_there(self.layout.db) and reserve.keep(self.layout):
-            self._say(Level.MENDED, "the ballast was not whole; it is there again")
+            self._say(Level.MENDED, "the reserved disk space was incomplete and has been restored")
 
     # -- the inbox -----------------------------------------------------------------------------------------------------
 
@@ -184,26 +189,28 @@ class Checker:
         now_s = self._clock.now_us() / 1e6
         ages = [now_s - fs.changed_s(os.path.join(layout.tmp, name), now_s) for name in fs.names(layout.tmp)]
         old = [age for age in ages if age * 1000 > TMP_MS]
-        if old and self._may_mend(f"inbox/tmp: {len(old)} files that no producer can be at any more"):
+        if old and self._may_mend(f"inbox/tmp: {len(old)} abandoned files"):
             box.tidy()
         here = box.census()
         if here.files:
-            self._say(Level.NOTE, f"inbox: {here.files} files wait, {here.jobs} jobs by their names")
+            self._say(
+                Level.NOTE, f"inbox: {here.files} files are waiting, with {here.jobs} jobs according to their names"
+            )
         if here.sent:
-            self._say(Level.NOTE, f"inbox/sent: {here.sent} files wait for the server to confirm them")
+            self._say(Level.NOTE, f"inbox/sent: {here.sent} files are waiting for the server to confirm them")
         hidden = [name for name in fs.names(layout.new) if name.startswith(".")]
         if hidden:
-            self._say(Level.NOTE, f"inbox/new: {len(hidden)} files begin with a dot; nobody takes them")
+            self._say(Level.NOTE, f"inbox/new: {len(hidden)} files begin with a dot and are ignored")
         bad = fs.names(layout.bad)
         files = [name for name in bad if not name.endswith(".why")]
         if files:
             self._say(
                 Level.FAULT,
-                f"inbox/bad: {len(files)} files were moved aside; `batchq spool status` says why: mend and "
-                "`batchq spool accept` them, or remove them",
+                f"inbox/bad: {len(files)} files were rejected; `batchq spool status` shows why: correct and `batchq "
+                "spool accept` them, or remove them",
             )
         lost = [name for name in bad if name.endswith(".why") and name.removesuffix(".why") not in files]
-        if lost and self._may_mend(f"inbox/bad: {len(lost)} reasons of files that are gone"):
+        if lost and self._may_mend(f"inbox/bad: {len(lost)} reason files without a rejected file"):
             for name in lost:
                 fs.remove(os.path.join(layout.bad, name))
 
@@ -213,12 +220,16 @@ class Checker:
         log_bytes = fs.size_of(self.layout.wal)
         if log_bytes > wal.LONG_BYTES:
             found = writelock.holders(self.layout.at("queue.db-shm"), "POSIX")
-            readers = ", ".join(map(str, found)) or "nobody to be seen"
-            self._say(Level.FAULT, f"queue.db-wal: {log_bytes >> 20} MiB, somebody reads for long: {readers}; end that")
+            readers = ", ".join(map(str, found)) or "an unknown process"
+            self._say(
+                Level.FAULT,
+                f"queue.db-wal: {log_bytes >> 20} MiB, because of a long read transaction by {readers}; end that "
+                "transaction",
+            )
         try:
             database = FileDatabase(self._path, clock=self._clock, durability="power")
         except BatchqError as error:
-            hint = "; `batchq spool salvage` saves what can be read" if isinstance(error, StoreCorrupt) else ""
+            hint = "; `batchq spool salvage` recovers the readable data" if isinstance(error, StoreCorrupt) else ""
             self._say(Level.FAULT, f"{error}{hint}")
             self._inbox()
             return
@@ -230,7 +241,7 @@ class Checker:
                         self._parcel_marks(database)
                 self._inbox()
         except StoreCorrupt as error:
-            self._say(Level.FAULT, f"{error}; `batchq spool salvage` saves what can be read")
+            self._say(Level.FAULT, f"{error}; `batchq spool salvage` recovers the readable data")
         finally:
             database.close()
 
@@ -240,11 +251,11 @@ class Checker:
             found, by_index = faults.damage(db, quick=self._quick)
         if not found:
             return True
-        text = f"queue.db: SQLite finds {len(found)} faults, the first: {found[0]:.300}"
+        text = f"queue.db: SQLite found {len(found)} errors, the first: {found[0]:.300}"
         if not by_index:
             self._say(Level.FAULT, f"{text}; stop everything, and run `batchq spool salvage`")
             return False
-        if not self._may_mend(f"{text} (mended: indexes built anew)"):
+        if not self._may_mend(f"{text} (repair: rebuild the indexes)"):
             return False
         with database.alone() as db:
             db.execute("REINDEX")
@@ -260,14 +271,14 @@ class Checker:
             odd = list(faults.odd(db))
             [[over]] = db.execute(_OVER, (self._clock.now_us() // 1000,))
         if over:
-            self._say(Level.NOTE, f"{over} active jobs of workers whose lease is over: the next master reaps them")
-        if rows and self._may_mend(f"{len(rows)} jobs whose rows are no jobs (mended: moved to inbox/bad)"):
+            self._say(Level.NOTE, f"{over} active jobs have expired leases: the next master will recover them")
+        if rows and self._may_mend(f"{len(rows)} invalid job records (repair: move to inbox/bad)"):
             self._move_aside(database, rows)
         for table, n in odd:
             self._say(
                 Level.FAULT,
-                f"{n} rows of the table {table} hold what it can't: `batchq spool dump` shows them, "
-                "`batchq spool sql --write` mends them",
+                f"{n} rows of the table {table} contain invalid values: `batchq spool dump` shows them, `batchq spool "
+                "sql --write` can correct them",
             )
         for fault, n in found:
             text = fault.text.format(n=n)
@@ -280,7 +291,7 @@ class Checker:
             with database.read() as db:
                 for fault, n in faults.count(db):
                     if fault.mend:
-                        self._say(Level.FAULT, f"still there: {fault.text.format(n=n)}")
+                        self._say(Level.FAULT, f"not repaired: {fault.text.format(n=n)}")
 
     def _move_aside(self, database: FileDatabase, rows: list[faults.BadRow]) -> None:
         """First the file, then the row goes: a crash between leaves both, and the next look moves it again."""
@@ -302,7 +313,10 @@ class Checker:
             (queue, lane) for queue, lane in database.query(_MARKS) if _PARCEL.fullmatch(lane) and lane not in working
         ]
         if over:
-            self._say(Level.MENDED if self._repair else Level.NOTE, f"{len(over)} marks of parcels that were taken")
+            self._say(
+                Level.MENDED if self._repair else Level.NOTE,
+                f"{len(over)} leftover idempotency keys of processed inbox files",
+            )
             if self._repair:
                 database.run(Flush.STRICT, lambda tx: tx.db.executemany(_UNMARK, over))
 

@@ -113,7 +113,7 @@ def load(database: FileDatabase, lines: Iterable[bytes]) -> int:
             except (ValueError, TypeError, KeyError, AttributeError, sqlite3.Error) as error:
                 raise ConfigError(f"dump: line {number}: {error}") from error
         if not begun:
-            raise ConfigError("dump: expected a line with batchq_dump, found no line")
+            raise ConfigError("dump: expected a line with batchq_dump, found empty input")
         faults.mend(tx.db, tx.now_us // 1000)
     return jobs
 
@@ -139,7 +139,9 @@ def _insert(db: sqlite3.Connection, fields: dict[str, Any], columns: dict[str, d
             fields[name] = value.encode()
     unknown = sorted(fields.keys() - columns[table].keys())
     if unknown:
-        raise ValueError(f"{table}: knows no {unknown[0]!r:.60}; it has {', '.join(sorted(columns[table]))}")
+        raise ValueError(
+            f"{table}: unknown column {unknown[0]!r:.60}; the columns are {', '.join(sorted(columns[table]))}"
+        )
     names = list(fields)
     # The names are the table's own: they were just compared.
     statement = f"INSERT INTO {table}({','.join(names)}) VALUES({','.join('?' * len(names))})"

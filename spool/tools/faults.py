@@ -43,12 +43,12 @@ class Fault(NamedTuple):
 #: In the order in which they are mended: counts come last.
 FAULTS: Final = (
     Fault(
-        "{n} jobs in a state that is none (mended: dead)",
+        "{n} jobs in an invalid state (repair: mark as dead)",
         whole(f"SELECT count(*) FROM job WHERE state NOT IN ({_STATES})"),
         (whole(f"UPDATE job SET state={_DEAD},at=:now,owner=NULL WHERE state NOT IN ({_STATES})"),),
     ),
     Fault(
-        "{n} active jobs that no worker holds (mended: pending at their old place, forgiven)",
+        "{n} active jobs that no worker holds (repair: return to the queue without counting an attempt)",
         whole("SELECT count(*) FROM job WHERE state=2 AND owner IS NULL"),
         (whole("UPDATE job SET state=0,forgiven=forgiven+1 WHERE state=2 AND owner IS NULL"),),
     ),
@@ -58,7 +58,7 @@ FAULTS: Final = (
         (whole("UPDATE job SET owner=NULL WHERE state<>2 AND owner IS NOT NULL"),),
     ),
     Fault(
-        "{n} active jobs of workers without a lease: nobody would reap them (mended: the next master does)",
+        "{n} active jobs of workers without a lease (repair: let the next master recover them)",
         whole(f"SELECT count(*) FROM job WHERE {_UNLEASED}"),
         (
             whole(
@@ -68,37 +68,37 @@ FAULTS: Final = (
         ),
     ),
     Fault(
-        "{n} notes that belong to no job",
+        "{n} error histories that belong to no job",
         whole(f"SELECT count(*) FROM note WHERE {_JOBLESS}"),
         (whole(f"DELETE FROM note WHERE {_JOBLESS}"),),
     ),
     Fault(
-        "{n} jobs whose notes are missing: their errors are lost",
+        "{n} jobs whose error history is missing",
         whole(f"SELECT count(*) FROM job WHERE {_NOTELESS}"),
         (whole(f"UPDATE job SET noted=0 WHERE {_NOTELESS}"),),
     ),
     Fault(
-        "{n} queues that have jobs and no tally",
+        "{n} queues that have jobs but no counters",
         whole("SELECT count(DISTINCT queue) FROM job WHERE queue NOT IN (SELECT queue FROM tally)"),
         (whole("INSERT OR IGNORE INTO tally(queue) SELECT DISTINCT queue FROM job"),),
     ),
     Fault(
-        "{n} queues with places beyond the last that was given out",
+        "{n} queues with job positions beyond their sequence counter",
         whole(f"SELECT count(*) FROM tally WHERE tail<{_LAST} OR head>{_FIRST}"),
         (whole(f"UPDATE tally SET tail=max(tail,{_LAST}),head=min(head,{_FIRST})"),),
     ),
     Fault(
-        "{n} queues whose counts are not what a recount gives",
+        "{n} queues with incorrect job counts",
         whole("SELECT count(*) FROM tally WHERE " + " OR ".join(f"{name}<>{n}" for name, n in _RECOUNT.items())),
         (whole("UPDATE tally SET " + ",".join(f"{name}={n}" for name, n in _RECOUNT.items())),),
     ),
     Fault(
-        "{n} queues whose totals do not add up (mended: what is missing is dropped, what is too much was enqueued)",
+        "{n} queues whose totals do not add up (repair: count missing jobs as dropped and extra jobs as enqueued)",
         whole(f"SELECT count(*) FROM tally WHERE {_MISSING}<>0"),
         (whole(f"UPDATE tally SET dropped=dropped+max(0,{_MISSING}),enqueued=enqueued+max(0,-{_MISSING})"),),
     ),
     Fault(
-        "{n} batches whose open jobs are not those that stand (`batchq batches` shows them; conclude them by hand)",
+        "{n} batches whose pending count does not match their jobs (`batchq batches` shows them; close them manually)",
         whole(
             "SELECT count(*) FROM batch LEFT JOIN (SELECT queue AS q,batch AS b,count(*) AS n FROM job "
             "WHERE batch IS NOT NULL AND state<3 GROUP BY queue,batch) ON q=queue AND b=id "

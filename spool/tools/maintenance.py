@@ -44,7 +44,9 @@ def content(layout: Layout, path: str) -> bytes:
     """A file of the inbox. Raises SpoolError for what is none, or can't be read."""
     parts = path.split("/")
     if len(parts) != 3 or parts[0] != "inbox" or parts[1] not in FOLDERS or parts[2] in ("", ".", ".."):
-        raise SpoolError(f"{path!r:.200}: expected inbox/<folder>/<file>, the folder one of {', '.join(FOLDERS)}")
+        raise SpoolError(
+            f"{path!r:.200}: expected inbox/<folder>/<file>, where the folder is one of {', '.join(FOLDERS)}"
+        )
     try:
         check_links(layout)
         read = fs.read_foreign(layout.at(*parts), limit=MAX_FILE, owners=fs.owners_of(layout.new))
@@ -80,11 +82,11 @@ def accept(layout: Layout, name: str) -> int:
     try:
         entries = read_parcel(data, "0" * 24, SYSTEM.now_us() // 1000)
     except ValueError as error:
-        raise SpoolError(f"bad/{name:.200}: still is no parcel: {error}") from error
+        raise SpoolError(f"bad/{name:.200}: still invalid: {error}") from error
     if any(entry.mark is not None for entry in entries):
         raise SpoolError(
-            f"bad/{name:.200}: a line has a mark: it is a copy of a call that may have been done; "
-            "look whether it was, and take `mark` and `maybe` out of the line"
+            f"bad/{name:.200}: a line has a mark, so its job may already be enqueued; if it is not, remove `mark` and "
+            "`maybe` from the line"
         )
     # Its label, as the producer named it, behind the identity that the sweeper gave.
     _, dash, label = name.partition("-")
@@ -127,7 +129,7 @@ def _answer(db: sqlite3.Connection, statement: str) -> Table:
         cursor = db.execute(statement)
         return Table([one[0] for one in cursor.description or ()], cursor.fetchall(), max(0, cursor.rowcount))
     except (sqlite3.OperationalError, sqlite3.ProgrammingError, sqlite3.IntegrityError, sqlite3.Warning) as error:
-        hint = "; to write say --write" if "readonly" in str(error) else ""
+        hint = "; use --write to allow changes" if "readonly" in str(error) else ""
         raise ConfigError(f"sql: {error}{hint}") from error
 
 
@@ -152,7 +154,8 @@ def vacuum(database: FileDatabase) -> Vacuumed:
         needed = 2 * (pages - free) * size
         if fs.free_bytes(layout.root) < needed:
             raise StoreFull(
-                f"spool: {layout.root}: vacuum needs {needed >> 20} MiB free; make room, or dump and load elsewhere"
+                f"spool: {layout.root}: vacuum needs {needed >> 20} MiB free; free some space, or dump and load "
+                "elsewhere"
             )
         db.execute("PRAGMA wal_checkpoint(TRUNCATE)").fetchall()
         db.execute("VACUUM")

@@ -61,7 +61,7 @@ def salvage(old: str, new: str) -> Salvaged:
     """
     source = Layout(fs.real_path(old))
     if not fs.size_of(source.db):
-        raise StoreUnavailable(f"spool: {source.root}: expected a ledger, found none")
+        raise StoreUnavailable(f"spool: {source.root}: expected a database, found none")
     target = Layout(fs.real_path(new))
     if fs.is_there(target.root) and fs.names(target.root):
         raise StoreError(f"spool: {target.root}: expected a new directory, found one with files in it")
@@ -102,11 +102,11 @@ def _read(copy: str, database: FileDatabase) -> Salvaged:
             columns = {table: columns_of(db, table) for table in (*TABLES, "note")}
         except sqlite3.DatabaseError as error:
             raise StoreCorrupt(
-                f"spool: {copy}: not even its list of tables can be read ({error}); "
-                "SQLite's own shell may save more: sqlite3 queue.db .recover"
+                f"spool: {copy}: cannot read the list of tables ({error}); the SQLite shell may recover more: sqlite3 "
+                "queue.db .recover"
             ) from error
         if not columns["job"]:
-            raise StoreCorrupt("spool: the database has no table of jobs; SQLite's own shell may save more")
+            raise StoreCorrupt("spool: the database has no job table; the SQLite shell may recover more")
         return database.run(Flush.ALWAYS, lambda tx: _move(db, tx, columns))
     finally:
         db.close()

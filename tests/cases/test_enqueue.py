@@ -444,7 +444,7 @@ def test_ids_are_refused_or_good_for_every_command(rig: Rig) -> None:
             ran = call(rig, "enqueue", "work", f"--id={job_id}")
             assert ran.code == (0 if job_id in accepted else 2), (job_id, ran)
             if job_id in accepted:
-                assert "known" in ran.err, ran
+                assert "already exists" in ran.err, ran
         assert accepted == ["a", "x" * 200, "a:b", "a/../b", "a@b.c/d+e=f", "1e5", "NULL"]
         assert rig.stats().counts["pending"] == bystanders + len(accepted)
         for n, job_id in enumerate(accepted):
@@ -715,7 +715,7 @@ def test_a_bulk_says_of_each_item_what_became_of_it(rig: Rig) -> None:
 
         with pytest.raises(OSError, match="the disk is away") as caught:
             handler.enqueue_many(breaks())
-        assert "the first 700 jobs are enqueued surely" in "".join(caught.value.__notes__)
+        assert "at least the first 700 jobs were enqueued" in "".join(caught.value.__notes__)
         assert rig.stats().counts["pending"] == 997 + 2 + 700
 
 

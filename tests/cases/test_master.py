@@ -447,7 +447,7 @@ def test_health_tells_a_deaf_pool_from_an_idle_one(serve: Callable[..., Server],
     rig.app(APP)
     rig.enqueue("work")
     # Also while the app is still being imported, or hangs at it.
-    until_said(rig, 1, "1 jobs wait and no master serves it")
+    until_said(rig, 1, "1 jobs are waiting and no master serves it")
     pool = rig.start("--lease", "500ms", "--fallback-ephemeral", "--pid-file", "pool.pid", n=2)
     rig.until_counts(done=1)
     # Somebody's wish: to be looked at, and no failure.
@@ -457,7 +457,7 @@ def test_health_tells_a_deaf_pool_from_an_idle_one(serve: Callable[..., Server],
     # Whoever keeps the time hangs: what becomes due would wait for ever.
     pool.send(signal.SIGSTOP)
     later = rig.enqueue("work", delay_ms=3_600_000)
-    until_said(rig, 1, "left their leases")
+    until_said(rig, 1, "have expired leases")
     pool.send(signal.SIGCONT)
     call(rig, "cancel", later).ended(0)
     until_said(rig, 0)

@@ -168,7 +168,7 @@ def test_a_password_is_shown_nowhere(serve: Callable[..., Server], rig_on: Calla
         shown += (admin.dump(name) or b"").decode("latin-1")
     shown += json.dumps(rig.job(rig.store.jobs("default", State.DEAD).jobs[0].id).as_dict(), ensure_ascii=False)
     if source == "flag":
-        assert "every user of this host can see" in shown, "it is warned of"
+        assert "other users on this host can see" in shown, "it is warned of"
     for form in (SECRET, encoded, quote(SECRET), SECRET.encode().decode("latin-1")):
         assert form not in shown, shown[max(0, shown.find(form) - 300) : shown.find(form) + 100]
 

@@ -338,7 +338,7 @@ def test_producers_that_die_or_stand_still_leave_whole_entries_or_none(rig: Rig)
         rig.until(lambda: half is not None and is_stopped(half.pid), "it stands in the middle of a write")
     here = {"BATCHQ_FALLBACK_EPHEMERAL": "1"}
     if rig.kind != "spool":
-        assert "1 files were moved aside" in call(rig, "spool", "forward", "--all", **here).ended(1).err
+        assert "1 files were rejected" in call(rig, "spool", "forward", "--all", **here).ended(1).err
     pool = rig.start(n=2, **here)
     rig.until(lambda: listed(root / "inbox" / "bad") == 2, "the foreign file is aside, with its reason")
     rig.until(lambda: accepted <= {entry.job for entry in rig.ledger.ends()}, "what was accepted has run")

@@ -71,11 +71,11 @@ def test_no_app_is_wrong_usage(run: Run, command: tuple[str, ...]) -> None:
 @pytest.mark.parametrize(
     ("spec", "said"),
     [
-        ("shop:ap", "has no 'ap'; the App there is shop:app"),
+        ("shop:ap", "has no 'ap'; did you mean shop:app?"),
         ("shop:app.deliver", "has no 'app.deliver'"),
         ("shop:other", "'other' is of type int, not a batchq App"),
         ("shop:make", "'make' is of type function, not a batchq App"),
-        ("shpo:app", "shpo: no such module; near it in "),
+        ("shpo:app", "shpo: no such module; similar names in "),
         ("shop.tasks:app", "shop.tasks: no such module"),
         ("nowhere.at.all:app", "nowhere: no such module"),
     ],

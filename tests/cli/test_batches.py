@@ -63,7 +63,7 @@ def test_watching_until_it_is_finished(run: Run, store: Store) -> None:
     end(store, dead=0)
     standing = run("batch", "good", "--json").ended(0)
     assert standing.json["finished"] is False
-    assert "if its producer is gone, --close ends it" in standing.err
+    assert "if its producer has exited, use --close" in standing.err
     done = run("batch", "good", "--close", "--watch").ended(0)
     assert done.err == ""
     assert done.out.startswith("1 of 1: 1 completed, 0 dead, 0 cancelled; finished")

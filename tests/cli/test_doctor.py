@@ -43,7 +43,7 @@ def test_a_sound_spool(run: Run, app: str, scene: Scene) -> None:
     [limit] = [one for one in of(done.lines, "app") if one["level"] == "warn"]
     assert "deliver, plain" in limit["text"]
     table = run("doctor", app).ended(0).out
-    assert table.splitlines()[-1].startswith("0 bad, 1 to look at")
+    assert table.splitlines()[-1].startswith("0 failed, 1 warned")
 
 
 def test_redis_and_its_rights(run: Run, app: str, server: str) -> None:
@@ -77,7 +77,7 @@ def test_a_server_that_cant_confirm(run: Run, app: str, server: str, here: Path)
     """Whether what is forwarded can leave the spool as it is to; a forward by hand says the same, and sends nothing."""
     env = {"BATCHQ_URL": server, "BATCHQ_FALLBACK_EPHEMERAL": "1", "BATCHQ_FORWARD_CONFIRM": "grace"}
     grace, *_ = of(run("doctor", app, "--json", env=env).lines, "spool")
-    assert (grace["level"], "answers to grace" in grace["text"]) == ("ok", True)
+    assert (grace["level"], "supports grace" in grace["text"]) == ("ok", True)
     waitaof, *_ = of(run("doctor", app, "--json", env=env | {"BATCHQ_FORWARD_CONFIRM": "waitaof"}).lines, "spool")
     assert waitaof["level"] == "bad"
     assert "set appendonly yes" in waitaof["text"] or "Redis 7.2" in waitaof["text"]
@@ -88,7 +88,7 @@ def test_a_server_that_cant_confirm(run: Run, app: str, server: str, here: Path)
     [waits] = (path / "inbox").glob("*/*")
     (path / "inbox" / "sent").mkdir()
     waits.rename(path / "inbox" / "sent" / f"01234567-{waits.name}")
-    assert "1 (taken, not yet confirmed)" in run("spool", "status", "--spool", str(path)).out
+    assert "1 (forwarded, not yet confirmed)" in run("spool", "status", "--spool", str(path)).out
     assert "inbox/sent/" in run("spool", "ls", "--spool", str(path)).out
 
 
@@ -144,10 +144,10 @@ def test_what_nobody_looks_after(run: Run, app: str, scene: Scene, tmp_path: Pat
     lines = run("doctor", app, "--json").ended(1).lines
     said = [(one["level"], one["text"]) for one in of(lines, "queues")]
     assert ("warn", "mail is paused") in said
-    assert ("bad", "mail: 1 jobs wait and no master serves it") in said
+    assert ("bad", "mail: 1 jobs are waiting and no master serves it") in said
     [leases] = of(lines, "leases")
-    assert (leases["level"], leases["text"].startswith("held: 1 workers of host")) == ("bad", True)
-    assert any("1 jobs wait in" in one["text"] and one["level"] == "bad" for one in of(lines, "spool"))
+    assert (leases["level"], leases["text"].startswith("held: 1 workers on host")) == ("bad", True)
+    assert any("1 jobs are waiting in" in one["text"] and one["level"] == "bad" for one in of(lines, "spool"))
     assert all(one["advice"] for one in lines if one["level"] != "ok")
 
 

@@ -42,7 +42,7 @@ def test_nesting_is_taken_or_refused_as_usage(run: Run, levels: int) -> None:
 def test_a_known_id_is_said_and_printed(run: Run) -> None:
     """A second job of an id is no error: nothing is enqueued, and a program can tell."""
     run("enqueue", "deliver", "--id", "once").ended(0)
-    again = run("enqueue", "deliver", "--id", "once").ended(0, "job once is known")
+    again = run("enqueue", "deliver", "--id", "once").ended(0, "job once already exists")
     assert again.out == "once\n"
     assert run("enqueue", "deliver", "--id", "once", "--json").ended(0).json["created"] is False
     assert run("status", "--json").json["queues"]["default"]["totals"]["enqueued"] == 1
@@ -74,9 +74,9 @@ def test_numbers_arrive_exactly(run: Run, number: float) -> None:
         (("--args", "7"), "found a number"),
         (("--args", "null"), "found null"),
         (("--kwargs", "[1]"), "--kwargs: expected an object"),
-        (("--kwargs", '{"a": 1, "a": 2}'), "stands twice"),
-        (("--kwargs", '{"a": {"b": NaN}}'), "NaN is no JSON"),
-        (("--args", "[Infinity]"), "Infinity is no JSON"),
+        (("--kwargs", '{"a": 1, "a": 2}'), "appears twice"),
+        (("--kwargs", '{"a": {"b": NaN}}'), "NaN is not valid JSON"),
+        (("--args", "[Infinity]"), "Infinity is not valid JSON"),
         (("--args", "[1e999]"), "--args[0]: inf has no form"),
         (("--args", f"[{2**64}]"), "--args[0]: an integer beyond 64 bits"),
         (("--args", '["\\ud800"]'), "lone surrogate"),
@@ -93,7 +93,7 @@ def test_wrong_json_is_refused(run: Run, args: tuple[str, ...], said: str) -> No
 
 def test_stdin_that_is_no_json(run: Run) -> None:
     """The same from stdin, where bytes may be no text at all."""
-    run("enqueue", "deliver", "--args", "-", stdin=b"\xff\xfe").refused(2, "--args: no valid UTF-8 at byte 0")
+    run("enqueue", "deliver", "--args", "-", stdin=b"\xff\xfe").refused(2, "--args: invalid UTF-8 at byte 0")
     run("enqueue", "deliver", "--args", "-", stdin="").refused(2, "--args: Expecting value")
     too_much = '["' + "x" * (1 << 20) + '"]'
     run("enqueue", "deliver", "--args", "-", stdin=too_much).refused(2, "max_payload")
@@ -128,7 +128,7 @@ TOO_LONG = [
 @pytest.mark.parametrize("delay", BAD_DELAYS)
 def test_what_is_no_delay_is_refused(run: Run, delay: str) -> None:
     """One line that names the option; nothing reaches the store."""
-    run("enqueue", "deliver", f"--in={delay}").refused(2, "--in", "is no duration")
+    run("enqueue", "deliver", f"--in={delay}").refused(2, "--in", "is not a valid duration")
     assert run("status", "--json").json["queues"] == {}
 
 
@@ -174,11 +174,11 @@ def test_an_instant_in_the_past_is_now(run: Run) -> None:
     ("args", "said"),
     [
         (("--at", "2030-01-31T09:00:00"), "no time zone"),
-        (("--at", "tomorrow"), "'tomorrow' is no time"),
-        (("--at", ""), "is no time"),
-        (("--at", "\uff12\uff10\uff13\uff10-01-31T09:00:00Z"), "is no time"),
+        (("--at", "tomorrow"), "'tomorrow' is not a valid time"),
+        (("--at", ""), "is not a valid time"),
+        (("--at", "\uff12\uff10\uff13\uff10-01-31T09:00:00Z"), "is not a valid time"),
         (("--at", "2040-01-01T00:00:00Z"), "7 September 2039"),
-        (("--in", "1h", "--at", "2030-01-31T09:00:00Z"), "exclude each other"),
+        (("--in", "1h", "--at", "2030-01-31T09:00:00Z"), "cannot be used together"),
         (("--id", ""), "--id"),
         (("--id", "a b"), "--id"),
         (("--id", "x" * 201), "--id"),

@@ -14,7 +14,7 @@ def test_circuit_by_hand(run: Run, url: str) -> None:
     store = open_store(url, Settings())
     store.enqueue("mail", [NewJob("a", pack_row("send"))])
     store.register("mail", "w1", 60_000)
-    assert "nothing is going on" in run("gates").err
+    assert "no active limiters" in run("gates").err
     assert run("trip", "mail", "send:host", "--for", "10m").out == "mail  send:host  open\n"
     [claim] = store.claim("mail", "w1", 1, 0).claims
     store.admit("mail", "w1", [Admission(claim, (Gate("send:host", limit=4, threshold=5, reset_ms=1000),))])

@@ -29,7 +29,7 @@ def test_help_imports_nothing_heavy(run: Run) -> None:
 
 def test_help_lists_every_command_once(run: Run) -> None:
     """Each command of the table stands in the help with its line."""
-    listed = run("--help").ended(0).out.partition("Commands:")[2]
+    listed = run("--help").ended(0).out.partition("Common commands:")[2]
     names = [line.split()[0] for line in listed.splitlines() if line.startswith("  ")]
     assert names[: len(COMMANDS)] == list(COMMANDS)
 
@@ -60,6 +60,22 @@ def test_each_command_shows_an_example(name: str) -> None:
     for example in examples:
         words = re.split(r"\s{2,}|\|", example)[0].split()
         assert {word for word in words if word.startswith("-") and len(word) > 1} <= known
+
+
+def test_start_groups_its_options(run: Run) -> None:
+    """The common options come first, and every option is listed exactly once."""
+    out = run("start", "--help").ended(0).out
+    assert re.findall(r"^(\w.*):$", out, re.MULTILINE)[:2] == ["Common options", "Timeouts and retries"]
+    flags = re.findall(r"^  (?:-\w, )?(--[\w-]+)", out, re.MULTILINE)
+    assert flags[:6] == ["--processes", "--concurrency", "--threads", "--queue", "--url", "--burst"]
+    options = [one.opts[-1] for one in cli.get_command(None, "start").params if isinstance(one, click.Option)]
+    assert sorted(flags) == sorted([*options, "--help"])
+    assert out.count("[APP]") == 1
+
+
+def test_spool_lists_only_its_own_commands(run: Run) -> None:
+    listed = run("spool", "--help").ended(0).out.partition("Commands:")[2]
+    assert re.findall(r"^  (\w+)", listed, re.MULTILINE) == list(SpoolGroup.table)
 
 
 def test_the_help_of_start_has_every_setting_with_its_default() -> None:
@@ -105,15 +121,15 @@ def test_no_command_shows_the_help(run: Run) -> None:
     """Asked for nothing, it shows what there is, as wrong usage."""
     done = run()
     assert done.code == 2
-    assert "Commands:" in done.err
+    assert "Common commands:" in done.err
     assert done.out == ""
 
 
 @pytest.mark.parametrize(
     ("args", "said"),
     [
-        (("stats",), "no command 'stats'. Did you mean status"),
-        (("xyzzy",), "no command 'xyzzy'"),
+        (("stats",), "unknown command 'stats'. Did you mean status"),
+        (("xyzzy",), "unknown command 'xyzzy'"),
         (("--nonsense",), "No such option '--nonsense'"),
         (("status", "--jsn"), "--json"),
         (("show",), "ID"),

@@ -197,7 +197,7 @@ def test_jobs_refuses(run: Run, args: tuple[str, ...], said: str) -> None:
 def test_a_queue_that_was_never_used_is_said(run: Run, scene: Scene) -> None:
     """An empty list of a queue that nobody knows is most likely a slip."""
     scene.pending("p")
-    run("jobs", "-q", "defualt").ended(0, "nothing was ever enqueued to queue defualt; known are: default")
+    run("jobs", "-q", "defualt").ended(0, "nothing was ever enqueued to queue defualt; known queues: default")
 
 
 def test_show_says_all(run: Run, scene: Scene) -> None:

@@ -170,6 +170,6 @@ def test_pause_and_resume(run: Run, scene: Scene) -> None:
 def test_pause_of_a_queue_that_was_never_used(run: Run, scene: Scene, command: str) -> None:
     """It is done, before the first job comes; a slip is told."""
     scene.pending("p")
-    run(command, "defualt").ended(0, "nothing was ever enqueued to queue defualt; known are: default")
+    run(command, "defualt").ended(0, "nothing was ever enqueued to queue defualt; known queues: default")
     run(command, "a b").refused(2, "queue")
     run(command).refused(2, "QUEUE")

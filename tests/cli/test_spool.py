@@ -23,7 +23,7 @@ def drop(path: Path, name: str, text: str) -> None:
 def test_check_of_a_well_spool(run: Run, scene: Scene) -> None:
     scene.dead("d")
     scene.active("a")
-    assert "all is well" in run("spool", "check").ended(0).out
+    assert "no problems remain" in run("spool", "check").ended(0).out
     found = run("spool", "check", "--json").ended(0).json
     assert found["well"]
     assert {one["level"] for one in found["findings"]} <= {"note"}
@@ -33,9 +33,9 @@ def test_check_says_what_repair_would_mend(run: Run, scene: Scene) -> None:
     """1 while something is to be done, 0 once it is."""
     scene.pending("p")
     run("spool", "sql", "--write", "UPDATE tally SET n_pending=5").ended(0)
-    broken = run("spool", "check").ended(1, "--repair mends what is mendable")
-    assert "mendable  1 queues whose counts" in broken.out
-    assert "mended    1 queues whose counts" in run("spool", "check", "--repair").ended(0).out
+    broken = run("spool", "check").ended(1, "--repair to fix the problems marked mendable")
+    assert "mendable  1 queues with incorrect job counts" in broken.out
+    assert "mended    1 queues with incorrect job counts" in run("spool", "check", "--repair").ended(0).out
     assert "mend" not in run("spool", "check").ended(0).out
 
 
@@ -76,7 +76,7 @@ def test_people_can_look_inside(run: Run, scene: Scene, path: Path) -> None:
     assert run("spool", "ls", "mail/pending", "--json").ended(0).lines[0]["path"] == "mail/pending/p"
     assert "inbox/new/order.json" in run("spool", "ls", "inbox/new").ended(0).out
     assert "default/dead/d" in run("spool", "ls", "default").ended(0).out
-    run("spool", "ls", "nowhere").refused(2, "no such place")
+    run("spool", "ls", "nowhere").refused(2, "no such location")
     # A name may be any bytes.
     (path / "inbox" / "new" / os.fsdecode(b"a\xff")).touch()
     assert "inbox/new/a\\udcff" in [one["path"] for one in run("spool", "ls", "inbox/new", "--json").ended(0).lines]
@@ -101,9 +101,9 @@ def test_file_that_was_moved_aside_is_mended_and_accepted(run: Run, scene: Scene
     scene.store.sweep_inbox()
     assert "accept" in run("spool", "check").ended(1).out
     [name] = [one for one in os.listdir(path / "inbox" / "bad") if not one.endswith(".why")]
-    run("spool", "accept", name).refused(1, "still is no parcel")
+    run("spool", "accept", name).refused(1, "still invalid")
     (path / "inbox" / "bad" / name).write_text('{"job":"send"}')
-    assert run("spool", "accept", name).ended(0).out == f"1 jobs of {name}\n"
+    assert run("spool", "accept", name).ended(0).out == f"1 jobs from {name}\n"
     run("spool", "check").ended(0)
     assert scene.store.sweep_inbox().jobs == 1
 
@@ -113,7 +113,7 @@ def test_sql_of_several_lines(run: Run, scene: Scene) -> None:
     scene.pending("p")
     text = "SELECT id\n  FROM job;\nSELECT n_pending, paused FROM tally;"
     assert run("spool", "sql", "--json", stdin=text).ended(0).lines == [{"id": "p"}, {"n_pending": 1, "paused": 0}]
-    run("spool", "sql", "DELETE FROM job").refused(2, "to write say --write")
+    run("spool", "sql", "DELETE FROM job").refused(2, "use --write to allow changes")
     assert run("spool", "sql", "SELECT id, owner FROM job").ended(0).out.split() == ["id", "owner", "p"]
 
 
@@ -131,8 +131,8 @@ def test_share_and_back(run: Run, scene: Scene, path: Path) -> None:
     group = str(os.getgid())
     assert f"members of {group} may drop files" in run("spool", "share", group).ended(0).out
     assert (path / "inbox" / "new").stat().st_mode & 0o7777 == 0o3770
-    assert "all is well" in run("spool", "check").ended(0).out
+    assert "no problems remain" in run("spool", "check").ended(0).out
     run("spool", "share", "--off").ended(0)
     assert (path / "inbox" / "new").stat().st_mode & 0o7777 == 0o700
     run("spool", "share").refused(2, "expected a GROUP, or --off")
-    run("spool", "share", "no-such-group").refused(2, "no group of this host")
+    run("spool", "share", "no-such-group").refused(2, "not a group on this host")

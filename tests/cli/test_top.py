@@ -119,10 +119,10 @@ def test_the_server_goes_and_comes(own_server: Server, here: Path) -> None:
     with top(own_server.url, here) as shown:
         shown.until("pending 1 ")
         own_server.kill()
-        shown.until("AWAY for")
+        shown.until("DOWN for")
         shown.forget()
         own_server.start()
-        shown.until("no queue yet")
+        shown.until("no queues yet")
         shown.press("q")
         assert shown.wait() == 0
     store.close()
@@ -150,7 +150,7 @@ def test_polling_stays_within_the_command_budget(own_server: Server, monkeypatch
 def test_looking_makes_no_spool(here: Path, tmp_path: Path) -> None:
     """A spool that is not there yet is none: it is shown so, and not made."""
     with top(f"spool:{tmp_path / 'none'}", here) as shown:
-        shown.until("no queue yet")
+        shown.until("no queues yet")
         shown.press("q")
         assert shown.wait() == 0
     assert not (tmp_path / "none").exists()

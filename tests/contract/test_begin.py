@@ -72,7 +72,7 @@ def test_a_batch_that_is_not_there_refuses_the_call(store: Store) -> None:
     """Nothing of it is written: not the other jobs, not the mark."""
     store.begin("other", NewBatch("b"))
     before = snapshot(store)
-    with pytest.raises(ConfigError, match=f"batch b: expected one that is open in queue {Q}"):
+    with pytest.raises(ConfigError, match=f"batch b: not open in queue {Q}"):
         store.enqueue(Q, [a_job("a"), a_job("c", batch="b")], Mark("lane", 1))
     assert snapshot(store) == before
     assert store.enqueue(Q, [a_job("a")], Mark("lane", 1)) == [Word.OK]

@@ -248,7 +248,7 @@ def test_jobs_of_a_concluded_batch_may_add_more(store: Store) -> None:
     assert numbers(store) == (2, 1, 1, 0, 0)
     [claim] = take(store)
     settle(store, Completed(claim))
-    with pytest.raises(ConfigError, match="it has ended"):
+    with pytest.raises(ConfigError, match="it has finished"):
         store.enqueue(Q, [a_job("d", batch="b")])
 
 

@@ -55,7 +55,7 @@ def test_mark_covers_exactly_one_step(store: Store) -> None:
     """MAX_JOBS fit a mark, one more is refused before anything is written."""
     assert store.enqueue(Q, [a_job(f"j{n}") for n in range(MAX_JOBS)], Mark("lane", 1)) == [Word.OK] * MAX_JOBS
     before = snapshot(store)
-    with pytest.raises(ValueError, match="mark"):
+    with pytest.raises(ValueError, match="exceed the limit for one store call"):
         store.enqueue(Q, [a_job(f"k{n}") for n in range(MAX_JOBS + 1)], Mark("lane", 2))
     assert snapshot(store) == before
     assert store.enqueue(Q, [a_job("k0")], Mark("lane", 2)) == [Word.OK]
@@ -64,7 +64,7 @@ def test_mark_covers_exactly_one_step(store: Store) -> None:
 def test_mark_covers_max_bytes_of_rows_or_one_larger_job(store: Store) -> None:
     """Two rows of 900 KiB are more than one step carries; one of 1.5 MiB is one larger job."""
     row = pack_row("send", ["x" * LARGE])
-    with pytest.raises(ValueError, match="mark"):
+    with pytest.raises(ValueError, match="exceed the limit for one store call"):
         store.enqueue(Q, [a_job("a", row=row), a_job("b", row=row)], Mark("lane", 1))
     assert listed(store, State.PENDING) == []
     larger = pack_row("send", ["x" * (MAX_BYTES * 3 // 2)])

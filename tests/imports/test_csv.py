@@ -132,8 +132,8 @@ def test_what_is_too_long_is_passed_by(block: int) -> None:
     good, bad = split(rows_of(data, block=block))
     assert [row["a"] for row in good] == ["1", "4", "7"]
     assert [line for line, _ in bad] == [3, 5, 107]
-    assert "at most 1000" in bad[0][1]
-    assert "at most 1000" in bad[1][1]
+    assert "limit of 1000" in bad[0][1]
+    assert "limit of 1000" in bad[1][1]
     assert "not closed before the end" in bad[2][1]
 
 

@@ -135,7 +135,7 @@ def test_a_broken_element_costs_nobody_else(block: int) -> None:
     assert good == [{"a": 1}, {"a": 3}]
     assert [line for line, _ in bad] == [3, 4]
     assert isinstance(found[2], Bad)
-    assert (found[2].last, found[2].reason) == (5, "JSON: the key 'a' stands twice in one object")
+    assert (found[2].last, found[2].reason) == (5, "JSON: the key 'a' appears twice in one object")
 
 
 @pytest.mark.parametrize("block", [0, 1, 64])
@@ -147,7 +147,7 @@ def test_an_element_that_is_too_long_is_passed_by(block: int) -> None:
     assert good == [{"a": 1}, {"a": 2}]
     assert [line for line, _ in bad] == [2, 504]
     assert isinstance(found[1], Bad)
-    assert "at most 1000" in found[1].reason
+    assert "limit of 1000" in found[1].reason
     assert (found[1].size, found[1].last) == (3008, 502)
 
 

@@ -48,7 +48,7 @@ def test_every_row_is_accounted_for(place: Place) -> None:
     assert place.jobs()[0].kwargs == {"id": "a", "n": "1"}
     rejects = [json.loads(line) for line in (place.folder / f"{name}.rejects.ndjson").read_bytes().splitlines()]
     assert [(one["line"], one["raw"]) for one in rejects] == [(5, "no id,4"), (6, "c")]
-    assert "job_id: 'no id' is no id" in rejects[0]["reason"]
+    assert "job_id: 'no id' is not a valid id" in rejects[0]["reason"]
     text = place.run("import", *args, "--restart").ended(1, "line 5", "line 6", "rejects.ndjson")
     assert text.out == "rows.csv: 0 jobs enqueued + 4 duplicates + 2 rejected = 6 rows\n"
 
@@ -185,8 +185,8 @@ def test_a_reader_that_leaves_does_not_end_the_import(spool: Place) -> None:
     ("args", "said"),
     [
         ((), "--job is missing"),
-        (("--job", "no name"), "no handler's name"),
-        (("--job", "x", "-q", "no queue"), "no queue name"),
+        (("--job", "no name"), "not a valid handler name"),
+        (("--job", "x", "-q", "no queue"), "not a valid queue name"),
         (("--envelope", "--id", "n"), "--id"),
         (("--envelope", "--args"), "--args"),
         (("--job", "x", "--new-ids"), "--new-ids"),

@@ -99,7 +99,7 @@ def test_server_that_is_gone_in_between_is_told_with_the_call_that_may_have_been
         assert away.value.maybe
         assert away.value.mark is not None
         # The answer to the first step may have come in before the end.
-        surely = [f"enqueue_many: the first {jobs} jobs are enqueued surely" for jobs in (0, STEP)]
+        surely = [f"enqueue_many: at least the first {jobs} jobs were enqueued" for jobs in (0, STEP)]
         assert away.value.__notes__ in ([surely[0]], [surely[1]])
         proxy.refusing = False
         app.close()
@@ -116,7 +116,7 @@ def test_iterable_that_raises_leaves_what_came_before(redis_server: Server, pref
 
     with pytest.raises(LookupError) as raised:
         send(app, items())
-    assert raised.value.__notes__ == [f"enqueue_many: the first {STEP + 100} jobs are enqueued surely"]
+    assert raised.value.__notes__ == [f"enqueue_many: at least the first {STEP + 100} jobs were enqueued"]
     assert numbers(app) == list(range(1, STEP + 101))
     app.close()
 

@@ -146,7 +146,7 @@ def test_spool_that_is_served_is_not_emptied(store: RedisStore, path: Path) -> N
     spool = SpoolStore(path)
     spool.enqueue(Q, [a_job()])
     spool.publish("host.1", {"id": "host.1"}, 60_000)
-    with pytest.raises(SpoolError, match=r"expected no master, found host\.1"):
+    with pytest.raises(SpoolError, match=r"still in use by a master \(host\.1"):
         list(empty(spool, store))
     assert not spool.stats(Q).paused
     spool.close()
@@ -189,4 +189,4 @@ def test_command_line_moves_a_ledger(redis_server: Server, prefix: str, store: R
     assert store.stats(Q).counts["pending"] == 6
     nothing = run(path.parent / "none")
     assert nothing.returncode == 1
-    assert "expected a ledger" in nothing.stderr
+    assert "no database found" in nothing.stderr

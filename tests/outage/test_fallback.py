@@ -134,7 +134,7 @@ def test_without_a_fallback_the_caller_is_told(app_on: Callable[..., App], spool
     app = app_on(f"redis://127.0.0.1:{free_port()}/0", fallback=off)
     for _ in range(2):
         began = time.monotonic()
-        with pytest.raises(StoreUnavailable, match="is the server up"):
+        with pytest.raises(StoreUnavailable, match="check the url and that the server"):
             app.enqueue("work")
         assert time.monotonic() - began < 0.3 + 1
     assert not spool.exists()
@@ -150,7 +150,7 @@ def test_spool_that_may_be_gone_tomorrow_is_no_fallback(
     monkeypatch.setattr(logging.getLogger("batchq"), "propagate", True)
     app = app_on(f"redis://127.0.0.1:{free_port()}/0", spool=str(folder), fallback_ephemeral=False)
     for _ in range(2):
-        with pytest.raises(StoreUnavailable, match=r"no fallback.*lies on tmpfs.*fallback_ephemeral"):
+        with pytest.raises(StoreUnavailable, match=r"no fallback.*is on tmpfs.*fallback_ephemeral"):
             app.enqueue("work")
     assert not folder.exists()
     assert len([record for record in caplog.records if "fallback_off" in record.getMessage()]) == 1
@@ -168,7 +168,7 @@ def test_spool_that_can_not_be_written_is_told_with_both_reasons(app_on: Callabl
     spool.mkdir(mode=0o700)
     (spool / "letters.txt").write_text("not a spool")
     app = app_on(f"redis://127.0.0.1:{free_port()}/0")
-    with pytest.raises(StoreUnavailable, match=r"refused.*fallback can't take it either.*letters\.txt"):
+    with pytest.raises(StoreUnavailable, match=r"refused.*fallback spool also failed.*letters\.txt"):
         app.enqueue("work")
 
 

@@ -182,7 +182,7 @@ def test_copy_of_a_call_that_is_older_than_marks_goes_aside(store: RedisStore, s
     assert drain(store, spool) == Ingested(2, 2, 1)
     assert {job.id for job in store.jobs(Q, State.PENDING).jobs} == {"plain", "young"}
     [why] = (spool / "inbox" / "bad").glob("*.why")
-    assert "younger than marks are kept" in why.read_text()
+    assert "older than mark_ttl" in why.read_text()
 
 
 def test_mark_on_more_lines_than_a_call_can_have_goes_aside(store: RedisStore, spool: Path) -> None:

@@ -203,5 +203,5 @@ def test_only_whole_parcels_of_this_server_and_pool_are_taken(
 
 def test_result_can_not_be_kept_of_a_job_that_runs_elsewhere() -> None:
     """Callers look for it at the server."""
-    with pytest.raises(ConfigError, match="offline: a result is kept by the server alone"):
+    with pytest.raises(ConfigError, match="offline: results can only be stored on the server"):
         App("memory:").job(name="spare", offline=True, result=True)(lambda: None)

@@ -200,7 +200,7 @@ def test_command_line_spools_and_forwards(serve: Serve, rig_on: RigOn) -> None:
     (rig.folder / "fallback" / "inbox" / "new" / "bad.json").write_text("{")
     bad = batchq(rig, "spool", "forward", url=server.url)
     assert bad.returncode == 1
-    assert "moved aside" in bad.stderr
+    assert "rejected" in bad.stderr
     wrong = batchq(rig, "spool", "forward", url=f"spool:{rig.folder / 'store'}")
     assert wrong.returncode == 2
 

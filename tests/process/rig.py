@@ -386,7 +386,7 @@ class Rig:
 def check_spool(path: str) -> None:
     """Whatever happened to a spool, `batchq spool check` has nothing to mend in it."""
     if os.path.exists(path):
-        found = [one for one in check(path) if one.level is not Level.NOTE and "moved aside" not in one.text]
+        found = [one for one in check(path) if one.level is not Level.NOTE and "rejected" not in one.text]
         assert not found, found
 
 

@@ -165,7 +165,7 @@ def test_commands_steer_the_master(redis_rig: Rig) -> None:
     for command in ("stop", "reload", "quiet", "unquiet"):
         done = batchq(redis_rig, command)
         assert done.returncode == 1
-        assert "no master runs" in done.stderr
+        assert "no master is running" in done.stderr
         assert done.stderr.count("\n") == 1
 
 
@@ -237,7 +237,7 @@ def test_commands_work_while_the_store_is_away(away: tuple[Rig, Server]) -> None
         assert batchq(rig, command).returncode == 0
         assert len(pool.lines(line)) == 1
     done = batchq(rig, "reload", "--wait", "1s")
-    assert (done.returncode, "not over yet" in done.stderr) == (1, True), done
+    assert (done.returncode, "not finished yet" in done.stderr) == (1, True), done
     rig.until(lambda: pool.lines("took_over"), "the next image is there")
     old = {worker["pid"] for worker in told}
     rig.until(lambda: set(pool.workers()) > old, "new ones come, and no old one goes before one can work")

@@ -105,7 +105,7 @@ def test_people_see_a_table_progress_and_what_comes_next(tmp_path: Path) -> None
     """Data on stdout, progress on stderr, and a hint at the end."""
     done = _batchq(tmp_path, "demo")
     assert done.returncode == 0, done
-    assert "All of it adds up." in done.stdout
+    assert "All totals match." in done.stdout
     assert "FAULT" not in done.stdout
     assert "Next: " in done.stdout
     assert "import 5000/5000" in done.stderr

@@ -140,7 +140,7 @@ def test_without_proc_jobs_run_and_the_next_start_takes_over(rig: Rig) -> None:
     os.kill(rig.until_started(crashed), signal.SIGKILL)
     rig.until_counts(done=1, crashed=1)
     [no_control] = pool.lines("no_control")
-    assert "too long for a socket here" in no_control
+    assert "socket path exceeds the limit" in no_control
     job = rig.enqueue("run", 3600)
     rig.until_started(job)
     pool.send(signal.SIGKILL)

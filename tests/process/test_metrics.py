@@ -67,7 +67,7 @@ def get(url: str) -> tuple[int, str]:
 def lint(text: str, families: Sequence[Metric]) -> None:
     """What `promtool check metrics` and a scrape look at."""
     names = [family.name for family in families]
-    assert len(names) == len(set(names)), "a family stands twice"
+    assert len(names) == len(set(names)), "a family appears twice"
     for family in families:
         assert family.documentation, family.name
         assert family.type != "unknown", family.name
@@ -78,7 +78,7 @@ def lint(text: str, families: Sequence[Metric]) -> None:
         )
         assert not re.search(r"_(ms|milliseconds|minutes|kb|percent)\b", family.name), "a base unit"
         one = [(sample.name, tuple(sorted(sample.labels.items()))) for sample in family.samples]
-        assert len(one) == len(set(one)), "a sample stands twice"
+        assert len(one) == len(set(one)), "a sample appears twice"
         if family.type == "histogram":
             lint_histogram(family)
 
@@ -186,7 +186,7 @@ def test_a_port_that_is_taken(ports: Rig) -> None:
     port = address(rig, first).rpartition(":")[2]
     second = rig.start("--metrics-port", port, "-q", "mail", ready=False)
     assert second.wait() == 2
-    assert f"metrics_port: 127.0.0.1:{port} can't be listened at" in second.log()
+    assert f"metrics_port: 127.0.0.1:{port} is not available for listening" in second.log()
 
 
 @pytest.mark.parametrize("name", ["alerts.yml", "grafana.json", "metrics.md"])

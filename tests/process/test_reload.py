@@ -361,7 +361,7 @@ def test_exec_that_fails_after_a_good_check_changes_nothing(rig: Rig) -> None:
     fifo.unlink()
     os.close(let_on)
     rig.until(lambda: pool.lines("reload_failed"), "the exec fails")
-    assert "the next image can't be started" in pool.lines("reload_failed")[0]
+    assert "cannot re-execute the master" in pool.lines("reload_failed")[0]
     assert pool.workers() == workers
     old = rig.enqueue("version")
     rig.until(lambda: rig.ledger.entries("S1", old), "old code runs")

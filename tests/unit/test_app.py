@@ -286,7 +286,7 @@ def test_by_name_a_producer_needs_no_code(app: App, deliver: Any, store: Recorde
             app.enqueue("elsewhere", wrong)  # type: ignore[arg-type]
     with pytest.raises(TypeError, match="kwargs: expected a dict"):
         app.enqueue("elsewhere", [], [1])  # type: ignore[arg-type]
-    with pytest.raises(ConfigError, match="no handler's name"):
+    with pytest.raises(ConfigError, match="not a valid handler name"):
         app.enqueue("not a name")
 
 
@@ -367,7 +367,7 @@ def test_derived_ids_make_a_repeated_bulk_harmless(deliver: Any) -> None:
     assert (sent.created, sent.known) == (1, 10)
     assert sent.ids is not None
     assert sent.ids[-1] == "order-10"
-    with pytest.raises(ConfigError, match="one id"):
+    with pytest.raises(ConfigError, match="its own id"):
         deliver.options(job_id="x").enqueue_many(items)
 
 
@@ -386,7 +386,7 @@ def test_a_bad_item_stops_a_bulk_at_a_known_place(deliver: Any, store: Recorder,
         deliver.enqueue_many(a_stream({700: bad}))
     assert store.stats("webhooks").counts["pending"] == 700
     notes = "\n".join(caught.value.__notes__)
-    assert "the first 700 jobs are enqueued surely" in notes
+    assert "at least the first 700 jobs were enqueued" in notes
     assert isinstance(bad, OSError) or "item 700 (from 0)" in notes
 
 
@@ -480,7 +480,7 @@ def test_a_result_that_is_not_kept_is_said_at_once(app: App, deliver: Any, store
         deliver.enqueue("u").result()
     by_name = app.enqueue("elsewhere")
     finish(store, "default")
-    with pytest.raises(ResultGone, match="no row"):
+    with pytest.raises(ResultGone, match="not found in queue"):
         by_name.result()
     assert by_name.status() is None
     assert by_name.get() is None
@@ -672,7 +672,7 @@ def test_urls_name_their_stores(tmp_path: Any) -> None:
     for wrong in ("mysql://u:hunter2@x/0", "memory", "spool:", "memory:x", ""):
         with pytest.raises(ConfigError) as caught:
             open_store(wrong, Settings())
-        assert "names no store" in str(caught.value)
+        assert "is not a valid store URL" in str(caught.value)
         assert "hunter2" not in str(caught.value)
 
 

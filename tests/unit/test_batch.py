@@ -228,9 +228,9 @@ def test_what_has_not_begun_or_is_forgotten_says_so(jobs: Harness) -> None:
     [
         (lambda: square.options(priority=5), ConfigError, "on_complete: square has options for priority"),
         (lambda: square.options(delay=5), ConfigError, "delay_ms"),
-        (lambda: fan_out, TypeError, "on_complete: it is called with one argument"),
+        (lambda: fan_out, TypeError, "on_complete: the callback must accept one argument"),
         (lambda: print, ConfigError, "on_complete: expected a handler or its name"),
-        (lambda: "no name!", ConfigError, "is no handler's name"),
+        (lambda: "no name!", ConfigError, "is not a valid handler name"),
     ],
 )
 def test_callbacks_that_can_not_be_called_are_refused(callback: Any, error: type[Exception], says: str) -> None:
@@ -300,7 +300,7 @@ def test_spooling_needs_a_fallback() -> None:
     made, note = bounded(max_pending=1, when_full="spool")
     with made.testing():
         note.enqueue(1)
-        with pytest.raises(ConfigError, match="when_full: spool needs the fallback spool"):
+        with pytest.raises(ConfigError, match="when_full: spool requires Redis with a fallback spool"):
             note.enqueue(2)
 
 

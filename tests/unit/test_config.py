@@ -171,13 +171,13 @@ def test_sizes(written: object, size: int) -> None:
 def test_a_wrong_value_names_setting_value_source_and_remedy(here: Path) -> None:
     """The message has the four parts, in the form that is promised."""
     message = refusal(environ={"BATCHQ_LEASE": "half a minute"}, cwd=here)
-    assert message == 'lease: "half a minute" is no duration (from BATCHQ_LEASE); write 30s or 30'
+    assert message == 'lease: "half a minute" is not a valid duration (from BATCHQ_LEASE); use 30s or 30'
 
 
 def test_a_port_has_a_hint_of_its_own(here: Path) -> None:
     """What is shown to write is a port, not any small number."""
     message = refusal(environ={"BATCHQ_METRICS_PORT": "70000"}, cwd=here)
-    said = "is no port from 0 to 65535 (from BATCHQ_METRICS_PORT); write 9464, 0 for one that is free, or none"
+    said = "is not a valid port from 0 to 65535 (from BATCHQ_METRICS_PORT); use 9464, 0 for any free port, or none"
     assert message == f'metrics_port: "70000" {said}'
 
 

@@ -102,7 +102,9 @@ def test_calls_wait_for_a_server_that_is_away_until_they_are_told_not_to(nowhere
         tries += 1
         return ping(link, again)
 
-    with pytest.raises(StoreUnavailable, match=r"^redis at [\d.:]+: Connection refused; is the server up"):
+    with pytest.raises(
+        StoreUnavailable, match=r"^redis at [\d.:]+: Connection refused; check the url and that the server"
+    ):
         links.run(exchange)
     assert tries == 5
 
@@ -262,7 +264,7 @@ def test_read_does_not_end_an_outage_of_writes() -> None:
 @pytest.mark.parametrize(
     ("code", "way_out"),
     [
-        ("READONLY You can't write against a read only replica.", "name the primary"),
+        ("READONLY You can't write against a read only replica.", "point the url at the primary"),
         ("BUSY Redis is busy running a script.", "SCRIPT KILL"),
         ("MISCONF Errors writing to the AOF file", "disk"),
         ("NOREPLICAS Not enough good replicas to write.", "min-replicas-to-write"),
@@ -280,7 +282,7 @@ def test_server_that_is_there_and_says_no_is_not_asked_whether_it_is_up(code: st
         StoreUnavailable, match=f"redis at here:6379: {re.escape(code)}; .*{re.escape(way_out)}"
     ) as told:
         links.run(refused)
-    assert "is the server up" not in str(told.value)
+    assert "check the url and that the server" not in str(told.value)
 
 
 @pytest.mark.parametrize(

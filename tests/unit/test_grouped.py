@@ -250,8 +250,8 @@ def test_its_plain_call_takes_a_list() -> None:
         ({"batch": 0}, "batch: expected a whole number from 1"),
         ({"batch": True}, "batch"),
         ({"batch": 20_000}, "from 1 to 10000"),
-        ({"batch": None, "linger": 1}, "linger, bisect: are for batch handlers"),
-        ({"batch": None, "bisect": True}, "for batch handlers"),
+        ({"batch": None, "linger": 1}, "linger, bisect: these apply only to batch handlers"),
+        ({"batch": None, "bisect": True}, "only to batch handlers"),
         ({"batch": 5, "linger": -1}, "linger"),
         ({"batch": 5, "linger": 90}, "linger: expected at most 60 s"),
         ({"batch": 5, "bisect": 1}, "bisect: expected True or False"),
@@ -269,7 +269,7 @@ def test_a_function_that_takes_no_list_is_refused() -> None:
     def load(a: int, b: int) -> None:
         pass
 
-    with pytest.raises(ConfigError, match="is called with one argument, the list of jobs"):
+    with pytest.raises(ConfigError, match="must accept one argument, the list of jobs"):
         app.job(batch=5)(load)  # type: ignore[arg-type]
 
 
@@ -277,7 +277,7 @@ def test_a_pool_with_a_concurrency_does_not_serve_batch_handlers() -> None:
     """It says so before it starts; other queues are served all the same."""
     app, _ = app_of(lambda jobs: None, queue="bulk")
     wide = replace(Settings(), concurrency=5)
-    with pytest.raises(ConfigError, match=r"handler 'load'.*takes many jobs a call.*start this pool with -c 1"):
+    with pytest.raises(ConfigError, match=r"handler 'load'.*is a batch handler.*start this pool with -c 1"):
         check_concurrency(app.registry, wide)
     app.job(name="one", threads=True)(print)
     with pytest.raises(ConfigError, match="two pools: `batchq start -c 1 -q bulk` and `batchq start -c 5 -q default`"):

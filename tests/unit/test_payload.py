@@ -192,8 +192,8 @@ def test_parse_reads_exactly(text: str, value: Any) -> None:
 @pytest.mark.parametrize(
     ("text", "hint"),
     [
-        ('{"a":1,"a":2}', "'a' stands twice"),
-        ('[{"b":{"x":1,"y":2,"x":1}}]', "'x' stands twice"),
+        ('{"a":1,"a":2}', "'a' appears twice"),
+        ('[{"b":{"x":1,"y":2,"x":1}}]', "'x' appears twice"),
         ("NaN", "NaN"),
         ("[Infinity]", "Infinity"),
         ('{"a":-Infinity}', "Infinity"),

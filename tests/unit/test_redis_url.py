@@ -34,7 +34,7 @@ def test_a_password_that_is_encoded_is_taken_as_it_is_meant() -> None:
 
 def test_option_that_nobody_reads_is_named() -> None:
     """A slip in the name of a file with certificates must not pass for no certificates."""
-    with pytest.raises(ConfigError, match=r"known \(.*ssl_ca_certs.*found ssl_ca_cert$"):
+    with pytest.raises(ConfigError, match=r"supported option \(.*ssl_ca_certs.*found ssl_ca_cert$"):
         parse("rediss://db/0?ssl_ca_cert=/x")
 
 

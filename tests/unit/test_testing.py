@@ -286,7 +286,7 @@ def test_afterwards_the_app_is_what_it_was(app: App) -> None:
 
 def test_outside_a_job_there_is_no_current_job() -> None:
     """The error says where to call it."""
-    with pytest.raises(BatchqError, match="no job runs here"):
+    with pytest.raises(BatchqError, match="no job is running"):
         current_job()
 
 

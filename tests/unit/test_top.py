@@ -80,7 +80,7 @@ def test_while_the_store_is_away_nothing_lies() -> None:
     looked = snapshot(1, 0)
     looked.down_since, looked.error = 10.0, "redis at x: refused"
     text = "\n".join(line.plain for line in screen(looked, View(), 120, 24, 15.0))
-    assert "AWAY for 5s" in text
+    assert "DOWN for 5s" in text
     assert "redis at x: refused" in text
     assert "LAST SEEN" in text
 

@@ -314,7 +314,7 @@ def test_address_that_can_not_be_had_is_named() -> None:
     with listen_at("127.0.0.1", 0) as listening:
         port = listening.getsockname()[1]
         with pytest.raises(
-            ConfigError, match=f"127.0.0.1, port {port} can't be listened at \\(Address already in use\\)"
+            ConfigError, match=f"127.0.0.1, port {port} is not available for listening \\(Address already in use\\)"
         ):
             listen_at("127.0.0.1", port)
     with pytest.raises(ConfigError, match="port: 192"):

@@ -11,8 +11,8 @@ from batchq.cli.params import takes_json, warn_of_password, whole
 
 @click.command("demo")
 @click.option("--url", metavar="URL", help="redis://..., or spool:PATH that does not exist yet.  [default: a spool]")
-@click.option("--seed", metavar="N", type=whole(0, 2**53), help="Repeat an input.  [default: another each time]")
-@click.option("--keep", is_flag=True, help="Leave store and files, and say how to look at them.")
+@click.option("--seed", metavar="N", type=whole(0, 2**53), help="Seed for repeatable input.  [default: random]")
+@click.option("--keep", is_flag=True, help="Keep the store and files for inspection.")
 @click.option("--dashboard", is_flag=True, help="Serve the web dashboard on continuous work, until Ctrl-C.")
 @click.option("--port", type=whole(0, 65535), default="0", metavar="PORT", help="The dashboard's port.  [default: any]")
 @takes_json

@@ -56,32 +56,37 @@ def for_people(found: Summary, place: Place) -> None:
         write(f"{'ok   ' if check.ok else 'FAULT'} {check}\n")
     write("\n")
     if found.ok:
-        write("All of it adds up.\n")
+        write("All totals match.\n")
     else:
-        say("\n".join(["batchq demo: this does not add up:", *(f"  {fault}" for fault in found.faults)]))
+        say("\n".join(["batchq demo: these totals do not match:", *(f"  {fault}" for fault in found.faults)]))
         if found.ended.log:
-            say(f"The workers' last words:\n{found.ended.log}")
+            say(f"End of the worker log:\n{found.ended.log}")
     write("\n" + "\n".join(_next(place)) + "\n")
 
 
 def _told(found: Summary) -> Iterator[str]:
     yield (
-        f"{found.ended_jobs:,} jobs in {found.ended.seconds:.1f} s, {found.jobs_per_s:,.0f} a second,"
-        " waits for retries and delays included."
+        f"{found.ended_jobs:,} jobs in {found.ended.seconds:.1f} s, {found.jobs_per_s:,.0f} per second, including "
+        "waits for retries and delays."
     )
     if found.reasons:
-        yield f"In the morgue: {', '.join(f'{count} {reason}' for reason, count in found.reasons.items())}."
+        yield f"Dead jobs: {', '.join((f'{count} {reason}' for reason, count in found.reasons.items()))}."
     if found.late_median_ms is not None:
-        yield f"Delayed jobs began {found.late_median_ms:.0f} ms late in the median, {max(found.late_ms)} ms at most."
+        yield (
+            f"Delayed jobs started a median of {found.late_median_ms:.0f} ms late, and at most {max(found.late_ms)} ms."
+        )
     if found.repeated:
-        yield f"{found.repeated} webhooks were accepted twice: at least once is the promise."
+        yield f"{found.repeated} webhooks were accepted twice, which at-least-once delivery allows."
 
 
 def _next(place: Place) -> Iterator[str]:
     if place.kept is None:
-        yield "Next: `batchq demo --keep` leaves the store to look at; `batchq start --help` is for an app of your own."
+        yield (
+            "Next: `batchq demo --keep` keeps the store for inspection, and `batchq start --help` shows how to run "
+            "your app."
+        )
         return
-    yield "The store is kept. Look around in it:"
+    yield "The store was kept. To explore it:"
     yield f"  cd {place.kept}"
     settings = sorted(name for name in os.environ if name.startswith("BATCHQ_") and not name.startswith("BATCHQ__"))
     if settings:

@@ -32,8 +32,10 @@ class Place:
         if url is not None and url.startswith("spool:") and len(url) > 6:
             self._own_spool = _unused(Path(url[6:]).absolute())
         elif url is not None and not url.startswith(("redis://", "rediss://", "unix://")):
-            found = "a memory store is seen by one process only" if url == "memory:" else "names no store"
-            raise ConfigError(f'url: "{masked(url):.200}" {found}; write {KINDS.removesuffix(" or memory:")}')
+            found = (
+                "is a memory store, which is limited to one process" if url == "memory:" else "is not a valid store URL"
+            )
+            raise ConfigError(f'url: "{masked(url):.200}" {found}; use {KINDS.removesuffix(" or memory:")}')
         self.folder = Path(tempfile.mkdtemp(prefix="batchq-demo-")).resolve()
         self.on_redis = url is not None and self._own_spool is None
         self.url = url if url is not None and self.on_redis else f"spool:{self._own_spool or self.folder / 'spool'}"

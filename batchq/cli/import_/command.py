@@ -53,7 +53,7 @@ if TYPE_CHECKING:
 )
 @click.option("--envelope", is_flag=True, help="Each object describes a whole job, as `batchq export` writes it.")
 @click.option("--new-ids", is_flag=True, help="With --envelope: generate new job ids.")
-@click.option("--id", "id_column", metavar="COLUMN", help="The column, or key, that is the job's id.")
+@click.option("--id", "id_column", metavar="COLUMN", help="The column or key to use as the job id.")
 @click.option("--priority", type=whole(-100, 100), default="0", metavar="N", help="-100 to 100, higher runs first.")
 @click.option(
     "--in", "delay_ms", type=read_delay, default="0", metavar="DURATION", help="Delay the jobs: 10s, 5m, 2h, 1d."
@@ -61,8 +61,8 @@ if TYPE_CHECKING:
 @click.option("--max-attempts", type=whole(1, 2**31 - 1), metavar="N", help="Attempts before a job is dead.")
 @click.option("--app", metavar="APP", help="module:app, for --types handler.  [default: BATCHQ_APP]")
 @click.option("--strict", is_flag=True, help="Stop at the first rejected row.")
-@click.option("--dry-run", is_flag=True, help="Read and check everything, change nothing.")
-@click.option("--rejects", metavar="PATH", help="Where rejected rows go.  [default: FILE.rejects.ndjson]")
+@click.option("--dry-run", is_flag=True, help="Validate the file without enqueueing anything.")
+@click.option("--rejects", metavar="PATH", help="File for rejected rows.  [default: FILE.rejects.ndjson]")
 @click.option("--name", metavar="NAME", help="Identify the import by this name instead of its path.")
 @click.option("--restart", is_flag=True, help="Enqueue every row, including those already imported.")
 @click.option("--state-dir", metavar="DIR", help="Where import state is stored.  [default: SPOOL.imports]")

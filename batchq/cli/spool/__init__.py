@@ -9,24 +9,25 @@ class SpoolGroup(LazyGroup):
     """The subcommands."""
 
     table = {  # noqa: RUF012 - like its base
-        "status": ("spool.inbox", "What waits in its inbox, and what was moved aside."),
-        "ls": ("spool.browse", "List its files, queues and jobs, as in a directory."),
+        "status": ("spool.inbox", "Show waiting and rejected inbox files."),
+        "ls": ("spool.browse", "List files, queues and jobs."),
         "cat": ("spool.browse", "Print files and jobs."),
-        "forward": ("spool.inbox", "Send what waits there to Redis."),
-        "share": ("spool.maintenance", "Let the members of a group drop files."),
-        "accept": ("spool.maintenance", "Take files back that were moved aside, once mended."),
-        "check": ("spool.repair", "Look whether all is as it should be; mend it."),
-        "dump": ("spool.repair", "Write all of its ledger as lines of JSON."),
-        "load": ("spool.repair", "Make a ledger of such lines."),
-        "salvage": ("spool.repair", "Save what can be read of a damaged ledger."),
-        "vacuum": ("spool.maintenance", "Give back the room of jobs that are done."),
-        "sql": ("spool.maintenance", "Ask its database, through the gate."),
+        "forward": ("spool.inbox", "Forward spooled jobs to Redis."),
+        "share": ("spool.maintenance", "Let a Unix group add files to the inbox."),
+        "accept": ("spool.maintenance", "Return corrected files to the inbox."),
+        "check": ("spool.repair", "Check the spool, and optionally repair it."),
+        "dump": ("spool.repair", "Export the database as JSON lines."),
+        "load": ("spool.repair", "Create a database from a dump."),
+        "salvage": ("spool.repair", "Recover data from a damaged database."),
+        "vacuum": ("spool.maintenance", "Reclaim unused disk space."),
+        "sql": ("spool.maintenance", "Run SQL on the spool database."),
     }
+    sections = {"Commands": table}  # noqa: RUF012
 
 
 @click.group("spool", cls=SpoolGroup)
 def spool() -> None:
-    """Look after the spool on this host.
+    """Inspect and maintain this host's spool.
 
     \b
     batchq spool status                   is it empty

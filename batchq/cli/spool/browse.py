@@ -25,7 +25,7 @@ PAGE = 100
 @takes_spool
 @takes_json
 def ls(place: str, path: str | None, as_json: bool) -> None:
-    """List what is in a spool, or in a PLACE in it: `inbox/new`, `inbox/bad`, a queue, or `<queue>/<state>`.
+    """List the contents of a spool, or of a PLACE in it: `inbox/new`, `inbox/bad`, `<queue>` or `<queue>/<state>`.
 
     \b
     batchq spool ls
@@ -94,7 +94,7 @@ def _entries(store: SpoolStore, place: str) -> Iterator[tuple[str, str, str]]:
                 yield f"{queue}/{state}/{job.id}", job.job, span(store.now_ms() - job.enqueued_ms)
         case _:
             raise ConfigError(
-                f"{place!r:.200}: no such place; write inbox/<{'|'.join(FOLDERS)}>, <queue> or "
+                f"{place!r:.200}: no such location; use inbox/<{'|'.join(FOLDERS)}>, <queue> or "
                 f"<queue>/<{'|'.join(STATES)}>"
             )
 
@@ -115,9 +115,9 @@ def _jobs(store: SpoolStore, queue: str, state: str) -> Iterator[Job]:
 @click.argument("places", metavar="PATH...", nargs=-1, required=True)
 @takes_spool
 def cat(places: tuple[str, ...], path: str | None) -> int:
-    """Print files of the inbox as they are, and jobs as the lines that would make them anew.
+    """Print inbox files unchanged, or jobs in the inbox file format.
 
-    PATH is one that `batchq spool ls` shows, or a job's id. Exit code 1 where one is not there.
+    PATH is a path from `batchq spool ls` or a job id. Exits with 1 if any is not found.
 
     \b
     batchq spool cat inbox/bad/019abc...-orders.json
@@ -145,7 +145,7 @@ def cat(places: tuple[str, ...], path: str | None) -> int:
                 job = find_job(store, job_id, queue[0] if queue else None) if job_id.isprintable() else None
                 if job is None:
                     failed = True
-                    complain(f"{clean(place):.200}: no such job; `batchq spool ls` shows what there is")
+                    complain(f"{clean(place):.200}: no such job; `batchq spool ls` lists the spool's contents")
                     continue
                 data = parcel_line(job) + b"\n"
             write("")

@@ -28,9 +28,9 @@ STUCK_S = 5.0
 @takes_spool
 @takes_json
 def status(path: str | None, as_json: bool) -> None:
-    """Show what waits in the inbox for a master, and which files were moved aside, with the reason.
+    """Show the files waiting in the inbox, and the rejected files with their reasons.
 
-    Nothing is made or changed; a spool that is not there yet is said to be so.
+    This command never creates or changes a spool.
 
     \b
     batchq spool status
@@ -42,25 +42,25 @@ def status(path: str | None, as_json: bool) -> None:
         return
     facts = [(name, str(found[name])) for name in ("path", "files", "jobs", "bad")]
     if found["sent"]:
-        facts.append(("sent", f"{found['sent']} (taken, not yet confirmed)"))
+        facts.append(("sent", f"{found['sent']} (forwarded, not yet confirmed)"))
     facts.append(("free", f"{found['free_bytes'] / (1 << 30):.1f}GiB" if found["exists"] else "- (no spool there yet)"))
     fields(facts)
     if found["moved_aside"]:
         write("\n")
-        table = Table(Column("MOVED ASIDE", whole=True), Column("WHY", fold=True))
+        table = Table(Column("REJECTED FILE", whole=True), Column("WHY", fold=True))
         table.page((one["file"], one["why"]) for one in found["moved_aside"])
 
 
 @click.command("forward")
-@click.option("--spool", "path", metavar="PATH", help="The spool.  [default: BATCHQ_SPOOL]")
-@click.option("--watch", is_flag=True, help="Go on until interrupted; wait for a server that is away.")
-@click.option("--ledger", is_flag=True, help="Also the jobs that stand in its ledger: it was the store before.")
+@click.option("--spool", "path", metavar="PATH", help="The spool directory.  [default: BATCHQ_SPOOL]")
+@click.option("--watch", is_flag=True, help="Run until interrupted, and wait for Redis if it is unavailable.")
+@click.option("--ledger", is_flag=True, help="Also move the jobs in the spool database, to migrate to Redis.")
 @click.option(
     "--confirm",
     type=click.Choice(("reply", "waitaof", "grace")),
-    help="When a file has arrived.  [default: BATCHQ_FORWARD_CONFIRM, or reply]",
+    help="The confirmation required before a file is deleted.  [default: BATCHQ_FORWARD_CONFIRM, or reply]",
 )
-@click.option("--all", "everything", is_flag=True, help="Also what waits for another server or prefix.")
+@click.option("--all", "everything", is_flag=True, help="Include jobs that were spooled for another server or prefix.")
 @takes_json
 @reaches_store
 def forward(
@@ -73,18 +73,22 @@ def forward(
     url: str | None,
     prefix: str | None,
 ) -> int:
-    """Send the jobs that wait in a spool of this host to Redis, each exactly once.
+    """Forward the jobs in this host's spool to Redis, each exactly once.
 
-    Masters of this host do so by themselves; this is for hosts that have none. It may be interrupted, killed, and run
-    beside others: what it had sent is known by its mark. With --confirm=waitaof a file stays until its jobs are on the
-    server's disk (Redis 7.2 or newer, or Valkey), with =grace until the server has run on for 5 s. With --ledger the
-    spool's queues are paused for good, and its pending and delayed jobs move with all their attempts; stop the pools
-    that serve it first. Exit code 0 when nothing is left, 1 when files were moved aside, 4 when the server can't be
-    reached (not with --watch).
+    Masters do this automatically, so use it on hosts without one. It is safe to interrupt or kill, and to run alongside
+    other forwarders.
+
+    --confirm=waitaof keeps each file until its jobs are on the server's disk (Redis 7.2 or newer, or Valkey).
+    --confirm=grace keeps it until the server has stayed up for another 5 s.
+
+    --ledger pauses the spool's queues permanently and moves their pending and delayed jobs with all their attempts.
+    Stop the pools that serve the spool first.
+
+    Exit codes: 0 nothing is left, 1 files were rejected, 4 the server can't be reached (except with --watch).
 
     \b
-    batchq spool forward                  what waits there, once
-    batchq spool forward --watch          for ever, on a host without a pool
+    batchq spool forward                  forward once and exit
+    batchq spool forward --watch          keep forwarding
     """
     with reach(url, prefix) as app:
         forwarder = _forwarder(app, path, everything, confirm)
@@ -93,9 +97,9 @@ def forward(
     if not watch and as_json:
         json_line({"path": forwarder.path, **sums._asdict(), **({"moved": moved} if ledger else {})})
     elif not watch:
-        write(f"{sums.jobs} jobs of {sums.files} files\n")
+        write(f"{sums.jobs} jobs from {sums.files} files\n")
     if sums.bad:
-        say(f"batchq: {sums.bad} files were moved aside; `batchq spool status` shows why")
+        say(f"batchq: {sums.bad} files were rejected; `batchq spool status` shows why")
         return FAILED
     return DONE
 
@@ -109,8 +113,8 @@ def _forwarder(app: App, path: str | None, everything: bool, confirm: Confirm | 
     store = app.store
     if not is_redis(store):
         raise ConfigError(
-            f"url: expected the Redis that the jobs wait for, found {store.info().url:.200}; "
-            "write --url redis://HOST:PORT/DB, or set BATCHQ_URL"
+            f"url: expected a Redis URL to forward to, found {store.info().url:.200}; use --url redis://HOST:PORT/DB, "
+            "or set BATCHQ_URL"
         )
     return Forwarder(
         store,
@@ -131,7 +135,7 @@ def _empty(app: App, path: str) -> int:
     from batchq.stores.fallback.migration import empty, left
 
     if not fs.size_of(Layout(path).db):
-        raise SpoolError(f"spool: {path}: expected a ledger, found none; leave out --ledger, or give another --spool")
+        raise SpoolError(f"spool: {path}: no database found; remove --ledger, or check --spool")
     assert is_redis(app.store)
     ledger = SpoolStore(path, limits=limits_of(app.settings))
     try:
@@ -139,11 +143,11 @@ def _empty(app: App, path: str) -> int:
         active, ended = left(ledger)
     finally:
         ledger.close()
-    say(f"batchq: {moved} jobs have left the ledger of {path}; its queues are paused")
+    say(f"batchq: {moved} jobs were moved from the database in {path}; its queues are paused")
     if active:
-        say(f"batchq: {active} jobs are still held by its workers; forward again when they have ended")
+        say(f"batchq: {active} jobs are still held by the spool's workers; forward again when they finish")
     if ended:
-        say(f"batchq: {ended} jobs that have ended stay there; `batchq jobs --url spool:{path}` shows them")
+        say(f"batchq: {ended} finished jobs remain in the spool; `batchq jobs --url spool:{path}` shows them")
     return moved
 
 
@@ -185,8 +189,8 @@ def _run_forward(forwarder: Forwarder, watch: bool, tell: Callable[[Ingested], N
             time.sleep(0.05)
         elif left:
             raise forwarder.blocked_by or StoreUnavailable(
-                f"spool: {forwarder.path}: {left} files can't be forwarded now: the server has no room for them, does "
-                "not confirm them, or another forwarder is at it; try again"
+                f"spool: {forwarder.path}: {left} files can't be forwarded now: the server is full or has not "
+                "confirmed them, or another forwarder is sending them; try again"
             )
         else:
             return sums
@@ -196,7 +200,7 @@ def _tell_portion(took: Ingested, as_json: bool) -> None:
     if as_json:
         json_line(took._asdict())
     else:
-        write(f"{took.jobs} jobs of {took.files} files" + (f", {took.bad} moved aside\n" if took.bad else "\n"))
+        write(f"{took.jobs} jobs from {took.files} files" + (f", {took.bad} rejected\n" if took.bad else "\n"))
     flush()
 
 
@@ -224,7 +228,9 @@ def _look(path: str) -> dict[str, Any]:
         none = inbox.Census(0, 0, 0)._asdict()
         return {"path": root, "exists": False, **none, "free_bytes": 0, "moved_aside": []}
     except OSError as error:
-        raise StoreUnavailable(f"spool: {root}: can't be read ({error.strerror}); check its owner and yours") from error
+        raise StoreUnavailable(
+            f"spool: {root}: can't be read ({error.strerror}); check its owner and permissions"
+        ) from error
 
 
 def _why(path: str) -> str:
@@ -233,5 +239,5 @@ def _why(path: str) -> str:
     try:
         read = fs.read_foreign(path, limit=4096, owners=fs.owners_of(os.path.dirname(path)))
     except OSError:
-        return "no reason was kept"
+        return "no reason was recorded"
     return read.data.decode("utf-8", "replace").strip() or read.fault

@@ -22,9 +22,9 @@ if TYPE_CHECKING:
 @click.argument("names", metavar="FILE...", nargs=-1, required=True)
 @takes_spool
 def accept(names: tuple[str, ...], path: str | None) -> int:
-    """Put files of inbox/bad back into the inbox, once they are mended: a master takes them then.
+    """Move corrected files from inbox/bad back to the inbox.
 
-    Each is read before: one that still is no parcel stays, and its fault is said. Exit code 1 where one stays.
+    A file that is still invalid stays in inbox/bad. The command then prints the reason and exits with 1.
 
     \b
     batchq spool accept 019abc...-orders.json
@@ -43,19 +43,19 @@ def accept(names: tuple[str, ...], path: str | None) -> int:
             failed = True
             complain(str(error))
         else:
-            write(f"{jobs} jobs of {name}\n")
+            write(f"{jobs} jobs from {name}\n")
     return FAILED if failed else DONE
 
 
 @click.command("share")
 @click.argument("group", metavar="GROUP", required=False)
-@click.option("--off", is_flag=True, help="Nobody but the owner may, as at first.")
+@click.option("--off", is_flag=True, help="Restrict access to the owner again.")
 @takes_spool
 def share(group: str | None, off: bool, path: str | None) -> None:
-    """Let the members of GROUP drop jobs into the inbox, and nothing else.
+    """Let the members of GROUP add jobs to the inbox, without any other access to the spool.
 
-    They may make files in inbox/tmp and move them to inbox/new. Their files must be readable for the group where the
-    pool runs under another user (umask 027). Needs root, or the spool's owner as a member of GROUP.
+    They can create files in inbox/tmp and move them to inbox/new. If the pool runs as another user, the files must be
+    group-readable (umask 027). Run this as root, or as the spool's owner if it belongs to GROUP.
 
     \b
     batchq spool share www-data
@@ -71,7 +71,7 @@ def share(group: str | None, off: bool, path: str | None) -> None:
     layout = prepare(fs.real_path(path or configured()), ledger=False)
     if group is None:
         unshare(layout)
-        write(f"{layout.root}: only its owner may enter\n")
+        write(f"{layout.root}: only its owner has access\n")
     else:
         open_to(layout, group)
         write(f"{layout.root}: members of {group} may drop files into inbox/new\n")
@@ -81,10 +81,10 @@ def share(group: str | None, off: bool, path: str | None) -> None:
 @takes_spool
 @takes_json
 def vacuum(path: str | None, as_json: bool) -> None:
-    """Give the room that finished jobs have left in the database back to the disk.
+    """Shrink the database by reclaiming the space of finished jobs.
 
-    Not needed in daily life: new jobs use that room. Nobody can enqueue or claim meanwhile, some seconds for a million
-    jobs; twice the size of what is left must be free.
+    This is rarely needed, because new jobs reuse that space. It blocks enqueues and claims, for a few seconds per
+    million jobs, and needs free disk space of twice the remaining data.
 
     \b
     batchq spool vacuum
@@ -101,15 +101,15 @@ def vacuum(path: str | None, as_json: bool) -> None:
 
 @click.command("sql")
 @click.argument("statement", required=False)
-@click.option("--write", "writes", is_flag=True, help="The statements may change something.")
+@click.option("--write", "writes", is_flag=True, help="Allow statements that modify the database.")
 @takes_spool
 @takes_json
 def sql(statement: str | None, writes: bool, path: str | None, as_json: bool) -> None:
-    """Run a STATEMENT of SQL on the ledger, or those that come on stdin, each when its semicolon has come.
+    """Run an SQL STATEMENT on the spool database, or read semicolon-terminated statements from stdin.
 
-    Unlike another shell it goes through the gate, where writers queue. Without --write nothing can be changed; with it
-    each statement is a transaction of its own, and `batchq spool check` says whether the counts still hold. The tables
-    are explained in FORMAT.md. With --json one object a row.
+    Unlike the SQLite shell, this command uses batchq's write lock. It is read-only without --write. With --write, each
+    statement is a separate transaction; run `batchq spool check` afterwards to verify the counters. FORMAT.md describes
+    the tables. --json prints one object per row.
 
     \b
     batchq spool sql "SELECT state, count(*) FROM job GROUP BY state"

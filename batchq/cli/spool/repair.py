@@ -28,7 +28,7 @@ def open_database(path: str | None, *, make: bool = False) -> Iterator[FileDatab
     database = FileDatabase(where, clock=SYSTEM, durability="power", make=make)
     try:
         if database.is_absent:
-            raise StoreUnavailable(f"spool: {database.layout.root}: expected a spool with a ledger, found none")
+            raise StoreUnavailable(f"spool: {database.layout.root}: expected a spool with a database, found none")
         yield database
     finally:
         database.close()
@@ -36,15 +36,14 @@ def open_database(path: str | None, *, make: bool = False) -> Iterator[FileDatab
 
 @click.command("check")
 @takes_spool
-@click.option("--repair", is_flag=True, help="Mend what a program may mend.")
-@click.option("--quick", is_flag=True, help="Look less closely at the database's pages and indexes.")
+@click.option("--repair", is_flag=True, help="Repair problems that can be fixed automatically.")
+@click.option("--quick", is_flag=True, help="Run a faster, less thorough database check.")
 @takes_json
 def check(path: str | None, repair: bool, quick: bool, as_json: bool) -> int:
-    """Look whether a spool is as it should be: its place, modes and files, the database, the counts and the law of the
-    totals, marks, the inbox, room on its disk.
+    """Check a spool's location, permissions, files, database, counters, inbox and free disk space.
 
-    It may be in use. A `note` is nothing to worry about; what is `mendable` is mended with --repair; a `fault` needs a
-    person. Exit code 0 when nothing is left to do, 1 otherwise, 4 where there is no spool.
+    The spool can be in use. A `note` is informational, a `mendable` problem can be fixed with --repair, and a `fault`
+    needs manual repair. Exits with 0 if no problems remain, 1 if some do, and 4 if there is no spool.
 
     \b
     batchq spool check
@@ -61,20 +60,20 @@ def check(path: str | None, repair: bool, quick: bool, as_json: bool) -> int:
     else:
         for one in found:
             write(f"{one.level:<8}  {clean(one.text)}\n")
-        write("all is well\n" if well else "")
+        write("no problems remain\n" if well else "")
     flush()
     if not well and not repair and any(one.level == "mendable" for one in found):
-        say("batchq: --repair mends what is mendable")
+        say("batchq: run with --repair to fix the problems marked mendable")
     return DONE if well else FAILED
 
 
 @click.command("dump")
 @takes_spool
 def dump(path: str | None) -> None:
-    """Write all of the ledger to stdout, a line of JSON each: jobs in every state, totals, marks, leases.
+    """Write the spool database to stdout as JSON lines: all jobs, totals, idempotency keys and leases.
 
-    One instant of it, also while it is in use. `batchq spool load` makes a spool of these lines again, also after you
-    have changed some. Files in the inbox are files already, and not in it.
+    The dump is a consistent snapshot, even if the spool is in use. You can edit it, and restore it with `batchq spool
+    load`. Inbox files are not included.
 
     \b
     batchq spool dump > all.ndjson
@@ -88,7 +87,7 @@ def dump(path: str | None) -> None:
 
 def _out(lines: Iterable[bytes]) -> None:
     if sys.stdout is None:
-        raise OutputFailed("stdout is closed: the answer has nowhere to go")
+        raise OutputFailed("stdout is closed: cannot write the output")
     sys.stdout.flush()
     for line in lines:
         sys.stdout.buffer.write(line)
@@ -99,9 +98,9 @@ def _out(lines: Iterable[bytes]) -> None:
 @click.option("--spool", "path", metavar="PATH", required=True, help="The new spool: a directory without jobs.")
 @takes_json
 def load(file: Iterable[bytes], path: str, as_json: bool) -> None:
-    """Make a ledger of the lines of FILE (- for stdin), which `batchq spool dump` wrote: all of it or nothing.
+    """Create a spool database from a FILE written by `batchq spool dump`. Use - for stdin.
 
-    Counts are made anew, so lines may be left out or changed.
+    The load is atomic. Counters are rebuilt, so you can edit or remove lines first.
 
     \b
     batchq spool load all.ndjson --spool ./new
@@ -122,10 +121,10 @@ def load(file: Iterable[bytes], path: str, as_json: bool) -> None:
 @takes_spool
 @takes_json
 def salvage(new: str, path: str | None, as_json: bool) -> int:
-    """Save what can still be read of a damaged ledger into a new spool in the directory NEW.
+    """Recover the readable data of a damaged database into a new spool in the directory NEW.
 
-    Stop everything that uses the damaged one first; it is not changed. Counts are made anew, and the files of the inbox
-    are copied. Jobs that are known by name only are listed. Exit code 1 where something could not be read.
+    First stop everything that uses the damaged spool, which is left unchanged. Counters are rebuilt and inbox files are
+    copied. Jobs for which only the id survives are listed. Exits with 1 if anything was unreadable.
 
     \b
     batchq spool salvage ./new
@@ -142,8 +141,8 @@ def salvage(new: str, path: str | None, as_json: bool) -> int:
             write(f"lost  {clean(queue)}  {clean(id)}\n")
     if found.torn:
         say(
-            f"batchq: could be read in part only: {', '.join(found.torn)}; "
-            f"look at it with `batchq spool check --spool {new}`"
+            f"batchq: only partly readable: {', '.join(found.torn)}; check the result with `batchq spool check "
+            f"--spool {new}`"
         )
         return FAILED
     return DONE

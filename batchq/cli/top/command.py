@@ -14,22 +14,22 @@ from batchq.cli.status import interval_ms
 
 
 @click.command("top")
-@click.option("--every", "every_ms", type=interval_ms, default="1s", show_default=True, help="How often to look.")
+@click.option("--every", "every_ms", type=interval_ms, default="1s", show_default=True, help="Refresh interval.")
 @takes_pid_file
 @reaches_store
 def top(every_ms: int, pid_file: str | None, url: str | None, prefix: str | None) -> None:
-    """Watch queues, workers and throughput on one screen; pause queues, look at the dead, requeue or delete them.
+    """Watch queues, workers and throughput live. Pause queues, and inspect, requeue or delete dead jobs.
 
-    Workers that have run longest stand first: what is slow now. It sends the store less than 20 commands a second; with
-    many queues each is looked at a little less often. While the store is away, the workers of this host are shown by
-    the control socket, where a pid file is named.
+    The longest-running jobs are listed first. It sends the store fewer than 20 commands per second, so with many queues
+    each is refreshed less often. If the store is unavailable and a pid file is configured, it shows this host's
+    workers.
 
     \b
     batchq top
     batchq top --url redis://127.0.0.1:6379/0 --every 2s
     """
     if not on_terminal() or not sys.stdin.isatty():
-        raise click.UsageError("top needs a terminal; `batchq status --watch` does not", click.get_current_context())
+        raise click.UsageError("top needs a terminal; use `batchq status --watch` instead", click.get_current_context())
     from batchq.cli.top.screen import run
 
     with ended_by_sigterm(), reach(url, prefix, only_look=True, brief=True) as app:

@@ -116,7 +116,7 @@ def _head(snapshot: Snapshot, columns: int, now: float, *, blocks: bool) -> list
     if snapshot.down_since is None:
         state = Text(snapshot.version or "connecting", style="green")
     else:
-        state = Text(f"AWAY for {span((now - snapshot.down_since) * 1000)}", style="bold red")
+        state = Text(f"DOWN for {span((now - snapshot.down_since) * 1000)}", style="bold red")
     url = cell(snapshot.url, max(10, columns - state.cell_len - 14)).plain.rstrip()
     first = Text.assemble(("batchq top", "bold"), "  ", url, "  ", state)
     return [first, _sums(snapshot), _spark(snapshot, columns, blocks=blocks)]
@@ -142,7 +142,7 @@ def _sums(snapshot: Snapshot) -> Text:
 def _spark(snapshot: Snapshot, columns: int, *, blocks: bool) -> Text:
     """Completed a second; as wide as there is room, the newest at the right end."""
     points = list(snapshot.throughput)
-    label = f" {rate(points[-1] if points else None)}/s done, most {rate(max(points, default=None))}"
+    label = f" {rate(points[-1] if points else None)}/s done, peak {rate(max(points, default=None))}"
     ink = "▁▂▃▄▅▆▇█" if blocks else "_.-=+*%#"
     room = max(0, columns - len(label))
     shown = points[-room:] if room else []
@@ -168,7 +168,7 @@ def _main(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) -
         for at in range(first, min(len(names), first + room - 1))
     ]
     if not names:
-        lines.append(Text("no queue yet: nothing was ever enqueued" if snapshot.down_since is None else ""))
+        lines.append(Text("no queues yet: nothing was ever enqueued" if snapshot.down_since is None else ""))
     rest = rows - len(lines)
     return [*lines, *_workers(snapshot, workers, columns, rest, now)]
 
@@ -245,7 +245,7 @@ def _workers(snapshot: Snapshot, workers: Sequence[dict[str, Any]], columns: int
         return []
     hosts = len({worker.get("host") for worker in workers})
     busy = sum(worker.get("state") == "busy" for worker in workers)
-    source = ", by the control socket" if snapshot.by_socket else ""
+    source = ", from the control socket" if snapshot.by_socket else ""
     age = (
         f", as of {span((now - snapshot.masters_at) * 1000)} ago"
         if snapshot.masters_at and now - snapshot.masters_at >= 4

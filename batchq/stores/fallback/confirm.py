@@ -119,7 +119,7 @@ class Unconfirmed:
         if lost := _of_other_runs(names, run):
             self._sync.close()
             self._send_again(lost)
-            why = "the server was started anew, or is another now"
+            why = "the server was restarted or replaced"
             log.event("warning", "forwarding_again", files=len(lost), why=why)
         return [name for name in names if name.startswith(run)]
 
@@ -136,7 +136,9 @@ class Unconfirmed:
             self._end([name for name in asked if name.startswith(run)])
         elif on_disk is False:
             # It is asked anew with the next look.
-            self._late.begin(TimeoutError("the server has not synced what it was sent; is appendfsync no there?"))
+            self._late.begin(
+                TimeoutError("the server has not synced the forwarded jobs; check its appendfsync setting")
+            )
 
     def _end(self, names: Sequence[str]) -> None:
         """Unlinks files that the server has for sure (W5)."""

@@ -227,7 +227,10 @@ class Forwarder:
         for (queue, mark), jobs in groups.items():
             for n, step in enumerate(chunked(jobs, row_size, STEP_JOBS, STEP_BYTES)):
                 if mark is not None and n:
-                    box.set_aside(parcel.name, f"mark: expected on lines of one call, found on {len(jobs)} jobs")
+                    box.set_aside(
+                        parcel.name,
+                        f"mark: a mark must belong to a single enqueue call, but was found on {len(jobs)} jobs",
+                    )
                     return None
                 number += 1
                 calls.append(Parcelled(queue, step, mark or Mark(parcel.u, number)))

@@ -34,8 +34,8 @@ def empty(spool: SpoolStore, store: RedisStore, *, clock: Clock = SYSTEM) -> Ite
     """
     if masters := spool.masters():
         raise SpoolError(
-            f"spool: {spool.path}: expected no master, found {masters[0].get('id', 'one')}; "
-            "stop the pools that serve it, then forward again"
+            f"spool: {spool.path}: still in use by a master ({masters[0].get('id', 'unknown')}); stop the pools that "
+            "serve it, then forward again"
         )
     # What was dropped for the ledger goes its way.
     while spool.sweep_inbox().files:

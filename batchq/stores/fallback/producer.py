@@ -47,8 +47,8 @@ def fault_of(path: str, *, ephemeral: bool) -> str:
     kind = fs.kind_of_fs(there)
     if kind in EPHEMERAL and not ephemeral:
         return (
-            f"spool: {path} lies on {kind}, which may end with this machine or container; "
-            "set BATCHQ_SPOOL to a path on a disk or volume, or fallback_ephemeral = true"
+            f"spool: {path} is on {kind}, which may be lost with this machine or container; set BATCHQ_SPOOL to a "
+            "path on a disk or volume, or fallback_ephemeral = true"
         )
     if not os.access(there, os.W_OK | os.X_OK):
         return f"spool: {there} can't be written by this user; set BATCHQ_SPOOL, or change its owner"
@@ -142,7 +142,7 @@ class Fallback:
         try:
             self._drop(queue, jobs, mark if error.mark is None else Mark(*error.mark))
         except BatchqError as spool_error:
-            raise _with(error, f"and the fallback can't take it either: {spool_error}") from spool_error
+            raise _with(error, f"and the fallback spool also failed: {spool_error}") from spool_error
 
     def _drop(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None) -> None:
         from batchq.spool.inbox import drop

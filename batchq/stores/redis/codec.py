@@ -133,7 +133,7 @@ def read_enqueued(queue: str, jobs: Sequence[NewJob], answer: Reply, max_pending
     if answer[0] == b"late":
         late = jobs[answer[1] - 1].id
         raise ConfigError(
-            f"delay: job {late} would run after 7 September 2039, the latest fire-time there is; give an earlier"
+            f"delay: job {late} would run after 7 September 2039, the latest supported time; choose an earlier time"
         )
     if answer[0] == b"full":
         raise QueueFull(full(queue, answer[1], max_pending))

@@ -20,8 +20,8 @@ class RedisDiagnostics(RedisBase):
         version = fields.get("redis_version", "0")
         if tuple(int(part) for part in version.split(".")[:2]) < OLDEST:
             raise StoreVersion(
-                f"redis at {self._redis.where}: expected version 7.0 or newer, found {version}; "
-                "update the server, or name another in the url"
+                f"redis at {self._redis.where}: expected version 7.0 or newer, found {version}; upgrade the server, "
+                "or use another one"
             )
         name = f"valkey {fields['valkey_version']}" if "valkey_version" in fields else f"redis {version}"
         return StoreInfo(f"{self._redis.scheme}://{self._redis.where}", "redis", name)
@@ -29,7 +29,7 @@ class RedisDiagnostics(RedisBase):
     def warnings(self) -> list[str]:
         out: list[str] = []
         if self.inbox is not None and (fault := self.inbox.fault()):
-            out.append(Concern(f"{fault}; until then nothing is forwarded", grave=True))
+            out.append(Concern(f"{fault}; nothing is forwarded until this is fixed", grave=True))
         memory, persistence = self._fields("memory"), self._fields("persistence")
         if memory is None or persistence is None:
             return [
@@ -38,23 +38,25 @@ class RedisDiagnostics(RedisBase):
             ]
         policy = memory.get("maxmemory_policy", "noeviction")
         if policy != "noeviction":
-            text = f"maxmemory-policy is {policy}: the server throws jobs away when it is full; set it to noeviction"
+            text = f"maxmemory-policy is {policy}: the server can evict jobs when it is full; set it to noeviction"
             out.append(Concern(text, grave=True))
         most, used = (int(memory.get(name, 0)) for name in ("maxmemory", "used_memory"))
         if most and used > most * 0.9:
-            out.append(f"{used * 100 // most}% of maxmemory are in use: enqueues are refused when it is full")
+            out.append(f"{used * 100 // most}% of maxmemory is in use: enqueues are refused when it is full")
         if persistence.get("aof_enabled", "0") == "0":
             saves = self._saves()
             if saves is None:
                 out.append(
-                    "appendonly is off, and CONFIG GET is forbidden to this user: nobody looked whether it saves"
-                    " at all (+config|get)"
+                    "appendonly is off, and CONFIG GET is forbidden to this user: snapshot settings were not checked "
+                    "(+config|get)"
                 )
             elif not saves:
                 text = "the server saves nothing (appendonly no, save ''): a restart loses all jobs"
                 out.append(Concern(text, grave=True))
             else:
-                out.append(f"the server saves only now and then (save {saves}): a crash loses what came since")
+                out.append(
+                    f"the server only saves snapshots (save {saves}): a crash loses all changes since the last one"
+                )
         return out
 
     def _fields(self, section: str) -> dict[str, str] | None:

@@ -11,7 +11,7 @@ from batchq.errors import ConfigError, InternalError, StoreCorrupt, StoreDenied,
 Reply = Any
 Command = tuple[str | bytes | int, ...]
 
-_REPLICA = "it is a replica: name the primary in the url, or its sentinels"
+_REPLICA = "it is a replica: point the url at the primary or its sentinels"
 #: Codes that mean "not executed, try again", with advice for the operator.
 _TRANSIENT = {
     "LOADING": "the server is starting and will answer once its data is loaded",
@@ -49,7 +49,7 @@ class Unreached(Exception):
         denied: bool = False,
         refused: bool = False,
         timed_out: bool = False,
-        way_out: str = "is the server up, and the url right?",
+        way_out: str = "check the url and that the server is running",
     ) -> None:
         super().__init__(text)
         #: Advice for the operator.
@@ -92,7 +92,7 @@ def text_of(error: BaseException) -> str:
 def denied(where: str, what: str) -> StoreDenied:
     """Build the error for a missing ACL permission."""
     return StoreDenied(
-        f"redis at {where} refuses: {what}; give the user of the url that right (docs/redis.md lists all)"
+        f"redis at {where} denied access: {what}; grant the Redis user that permission (see docs/redis.md)"
     )
 
 

@@ -63,7 +63,9 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
             return []
         chunks = list(chunked(jobs, row_size))
         if mark is not None and len(chunks) > 1:
-            raise ValueError(f"{len(jobs)} jobs do not fit one mark: at most {MAX_JOBS}, and {MAX_BYTES} bytes of rows")
+            raise ValueError(
+                f"{len(jobs)} jobs exceed the limit for one store call: at most {MAX_JOBS} jobs and {MAX_BYTES} bytes"
+            )
         return join_results([self._enqueue(queue, chunk, mark, max_pending) for chunk in chunks])
 
     def _enqueue(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None, max_pending: int) -> list[Word]:

@@ -122,8 +122,8 @@ class Sync:
             fields = dict(line.split(":", 1) for line in text.decode().splitlines() if ":" in line)
             if not fields.get("run_id"):
                 raise SpoolError(
-                    f"forward_confirm: the server at {self._links.where} has no run_id in INFO, so that nobody "
-                    "sees when it was started anew; set forward_confirm = reply"
+                    f"forward_confirm: the server at {self._links.where} has no run_id in INFO, so restarts cannot be "
+                    "detected; set forward_confirm = reply"
                 )
             # A primary that was a replica for a while has lost what the others had not: its history is another then.
             runs.add(f"{fields['run_id']} {fields.get('master_replid', '')}")
@@ -133,7 +133,7 @@ class Sync:
         """Raises Unreached: of no connection nothing is known, and all would seem well."""
         if parts := self._link.parts():
             return parts
-        raise Unreached(f"redis at {self._links.where}: the connection has ended")
+        raise Unreached(f"redis at {self._links.where}: the connection was closed")
 
     def _check_pid(self) -> None:
         if self._pid != os.getpid():
@@ -146,7 +146,7 @@ def fault_of_reply(reply: ErrorReply, where: str) -> str:
     """What is wrong where a server does not take WAITAOF, and what to do."""
     text = str(reply)
     if reply.code == "NOPERM":
-        advice = "give the user of the url that right (+waitaof)"
+        advice = "grant the Redis user that permission (+waitaof)"
     elif "unknown command" in text:
         advice = "it needs Redis 7.2 or newer, or Valkey: update the server, or set forward_confirm = grace"
     elif "appendonly" in text:

@@ -110,7 +110,7 @@ def _query_options(query: dict[str, str], *, tls: bool) -> dict[str, Any]:
     options: dict[str, Any] = {key: value for key, value in query.items() if key not in _IGNORED}
     for key, value in sorted(options.items()):
         if key not in _OPTIONS:
-            raise ConfigError(f"url: expected an option that is known ({', '.join(_OPTIONS)}), found {key:.40}")
+            raise ConfigError(f"url: expected a supported option ({', '.join(_OPTIONS)}), found {key:.40}")
         if key.startswith("ssl_") and not tls:
             raise ConfigError(f"url: {key} is for TLS: write rediss:// before the host, or remove the option")
         # Text options skip parse_url, because redis-py 6 percent-decodes them twice.

@@ -77,23 +77,26 @@ def test_outbox_is_well_and_stays_one(tmp_path: Path, monkeypatch: pytest.Monkey
     before = sorted(os.listdir(tmp_path / "s"))
     found = check(str(tmp_path / "s"), repair=True)
     assert levels(found) == {Level.NOTE}, found
-    assert any("1 files wait" in one.text for one in found)
+    assert any("1 files are waiting" in one.text for one in found)
     assert sorted(os.listdir(tmp_path / "s")) == before
 
 
 BROKEN: dict[str, tuple[tuple[str, ...], str]] = {
-    "count": (("UPDATE tally SET n_pending=7 WHERE queue='mail'",), "1 queues whose counts"),
+    "count": (("UPDATE tally SET n_pending=7 WHERE queue='mail'",), "1 queues with incorrect job counts"),
     "law": (("UPDATE tally SET completed=completed+3",), "2 queues whose totals do not add up"),
-    "row gone": (("DELETE FROM job WHERE id='p1'", "UPDATE batch SET cancelled=1"), "1 queues whose counts"),
-    "tally gone": (("DELETE FROM tally WHERE queue='other'",), "1 queues that have jobs and no tally"),
-    "state": (("UPDATE job SET state=9 WHERE id='p2'",), "1 jobs in a state that is none"),
+    "row gone": (
+        ("DELETE FROM job WHERE id='p1'", "UPDATE batch SET cancelled=1"),
+        "1 queues with incorrect job counts",
+    ),
+    "tally gone": (("DELETE FROM tally WHERE queue='other'",), "1 queues that have jobs but no counters"),
+    "state": (("UPDATE job SET state=9 WHERE id='p2'",), "1 jobs in an invalid state"),
     "no owner": (("UPDATE job SET owner=NULL WHERE state=2",), "1 active jobs that no worker holds"),
     "owner": (("UPDATE job SET owner='w' WHERE id='p1'",), "1 jobs that have an owner and are not active"),
     "no lease": (("DELETE FROM lease",), "1 active jobs of workers without a lease"),
-    "stray note": (("INSERT INTO note(seq) VALUES(999)",), "1 notes that belong to no job"),
-    "lost note": (("DELETE FROM note",), "jobs whose notes are missing"),
-    "place": (("UPDATE tally SET tail=0",), "queues with places beyond the last"),
-    "row": (("UPDATE job SET row=x'7b' WHERE id='p2'",), "1 jobs whose rows are no jobs"),
+    "stray note": (("INSERT INTO note(seq) VALUES(999)",), "1 error histories that belong to no job"),
+    "lost note": (("DELETE FROM note",), "jobs whose error history is missing"),
+    "place": (("UPDATE tally SET tail=0",), "queues with job positions beyond"),
+    "row": (("UPDATE job SET row=x'7b' WHERE id='p2'",), "1 invalid job records"),
 }
 
 
@@ -137,7 +140,7 @@ def test_job_without_a_lease_runs_again_after_repair(path: Path) -> None:
 def test_batch_that_misses_a_job_needs_a_person(path: Path) -> None:
     change(path, "UPDATE job SET batch=NULL")
     found = check(str(path), repair=True)
-    assert [one for one in found if one.level is Level.FAULT and "1 batches whose open jobs" in one.text]
+    assert [one for one in found if one.level is Level.FAULT and "1 batches whose pending count" in one.text]
 
 
 def test_index_that_lost_an_entry_is_built_anew(path: Path) -> None:
@@ -208,7 +211,7 @@ def test_values_that_are_none_of_their_columns_need_a_person(path: Path, table: 
     """SQLite takes any value anywhere; those who read it do not. A dump shows it."""
     change(path, statement)
     found = [one for one in check(str(path)) if one.level is Level.FAULT]
-    assert any(f"of the table {table} hold what it can't" in one.text for one in found), found
+    assert any(f"of the table {table} contain invalid values" in one.text for one in found), found
     assert dumped(path)
 
 
@@ -286,7 +289,9 @@ WRONG = {
     b"": "expected a line with batchq_dump",
     b'{"batchq_dump":9}': "line 1: expected batchq_dump 1, found 9",
     b'{"batchq_dump":1,"schema":999}': "line 1: expected schema",
-    b'{"batchq_dump":1,"schema":1}\n{"table":"job","colour":1,"row":{"job":"x","t":1},"state":"pending"}': "knows no",
+    b'{"batchq_dump":1,"schema":1}\n{"table":"job","colour":1,"row":{"job":"x","t":1},"state":"pending"}': (
+        "unknown column"
+    ),
     b'{"batchq_dump":1,"schema":1}\n\n{"table":"x"}': "line 3: table: expected one of tally",
     b'{"batchq_dump":1,"schema":1}\n{"table":"job","row":5}': "line 2: row: expected an object with job and t, found 5",
     b'{"batchq_dump":1,"schema":1}\n{"table":"job","row":{"job":"x","t":1},"state":"no"}': "'no' is not a valid",
@@ -393,7 +398,7 @@ def test_any_damage_ends_in_an_error_or_a_well_spool(tmp_path: Path, seed: int) 
     except StoreCorrupt:
         return
     found = [one for one in check(str(tmp_path / "new")) if one.level is not Level.NOTE]
-    assert all("files were moved aside" in one.text for one in found), found
+    assert all("files were rejected" in one.text for one in found), found
     check_books(tmp_path / "new")
 
 
@@ -449,7 +454,7 @@ def test_mended_file_is_accepted(path: Path) -> None:
     assert store.sweep_inbox() == Ingested(0, 0, 1)
     [name] = [one for one in os.listdir(path / "inbox" / "bad") if not one.endswith(".why")]
     layout = store._database.layout
-    with pytest.raises(SpoolError, match="still is no parcel: line 1: job: expected the handler's name"):
+    with pytest.raises(SpoolError, match="still invalid: line 1: job: expected the handler's name"):
         maintenance.accept(layout, name)
     (path / "inbox" / "bad" / name).write_text('{"job":"send","id":"mended"}')
     assert maintenance.accept(layout, f"bad/{name}") == 1
@@ -492,7 +497,7 @@ def test_sql_reads_and_writes_only_when_told(path: Path) -> None:
     answer = maintenance.ask(database, "SELECT id FROM job WHERE state=0 ORDER BY id", write=False)
     assert (answer.columns, answer.rows) == (["id"], [("elsewhere",), ("p1",), ("p2",)])
     for statement in ("DELETE FROM job", "UPDATE tally SET paused=1", "DROP TABLE job"):
-        with pytest.raises(ConfigError, match="to write say --write"):
+        with pytest.raises(ConfigError, match="use --write to allow changes"):
             maintenance.ask(database, statement, write=False)
     with pytest.raises(ConfigError, match="syntax error"):
         maintenance.ask(database, "SELEC", write=True)

@@ -211,7 +211,7 @@ def test_full_disk_refuses_enqueue_and_lets_claims_go_on(
     store.close()
     store = SpoolStore(path)
     monkeypatch.setattr(fs, "free_bytes", lambda path: 1 << 20)
-    with pytest.raises(StoreFull, match="expected at least 16 MiB free, found 1; make room"):
+    with pytest.raises(StoreFull, match="expected at least 16 MiB free, found 1; free some space"):
         store.enqueue(Q, [a_job("b")])
     with pytest.raises(QueueFull):
         store.enqueue(Q, [a_job("b")])
@@ -262,7 +262,7 @@ def test_foreign_lock_is_waited_for_and_then_named(path: Path, monkeypatch: pyte
     store = SpoolStore(path)
     shell = sqlite3.connect(path / "queue.db", isolation_level=None)
     shell.execute("BEGIN IMMEDIATE")
-    with pytest.raises(StoreUnavailable, match="not behind the gate"):
+    with pytest.raises(StoreUnavailable, match="by another program"):
         store.enqueue(Q, [a_job("a")])
     shell.execute("ROLLBACK")
     shell.close()

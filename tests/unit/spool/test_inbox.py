@@ -130,7 +130,7 @@ def test_import_keys_and_a_byte_order_mark_are_accepted(store, path, indent):
     ("extra", "warning"),
     [
         ({"priorty": 5}, "unknown key 'priorty'; did you mean priority?"),
-        ({"delay": "soon"}, "delay: expected seconds from 0, found 'soon'"),
+        ({"delay": "soon"}, "delay: expected a non-negative number of seconds, found 'soon'"),
         ({"max": 2, "max_attempts": 3}, "max, max_attempts: use only one of these keys"),
         ({"job": "any name", "timeout": 2**53, "trace": "00-1-2-01", "state": "dead"}, None),
     ],
@@ -223,9 +223,9 @@ BAD_LINES = {
     "version": (b'{"job":"x","v":2}', "v: expected 1, found 2"),
     "args": (b'{"job":"x","args":{}}', "args: expected a list, found {}"),
     "kwargs": (b'{"job":"x","kwargs":[]}', "kwargs: expected an object"),
-    "queue": (b'{"job":"x","queue":"../etc"}', "queue: '../etc' is no queue name"),
+    "queue": (b'{"job":"x","queue":"../etc"}', "queue: '../etc' is not a valid queue name"),
     "queue no string": (b'{"job":"x","queue":5}', "queue: expected a string"),
-    "id": (b'{"job":"x","id":"a b"}', "job_id: 'a b' is no id"),
+    "id": (b'{"job":"x","id":"a b"}', "job_id: 'a b' is not a valid id"),
     "id number": (b'{"job":"x","id":5}', "id: expected a string"),
     "priority": (b'{"job":"x","priority":101}', "priority: expected a whole number from -100 to 100"),
     "priority bool": (b'{"job":"x","priority":true}', "priority: expected a whole number"),
@@ -239,11 +239,11 @@ BAD_LINES = {
     "mark": (b'{"job":"x","mark":["a"]}', "mark: expected [lane, call]"),
     "mark lane": (b'{"job":"x","mark":["\\ud800",1]}', "mark[0]: a string with a lone surrogate"),
     "given": (b'{"job":"x","id":"a","given":1}', "given: expected true or false"),
-    "twice": (b'{"job":"x","job":"y"}', "'job' stands twice"),
-    "nan": (b'{"job":"x","args":[NaN]}', "NaN is no JSON"),
+    "twice": (b'{"job":"x","job":"y"}', "'job' appears twice"),
+    "nan": (b'{"job":"x","args":[NaN]}', "NaN is not valid JSON"),
     "big": (b'{"job":"x","args":[123456789012345678901234567890]}', "beyond 64 bits"),
     "surrogate": (b'{"job":"x","args":["\\ud800"]}', "line 1:"),
-    "utf-8": (b'{"job":"\xff"}', "no valid UTF-8"),
+    "utf-8": (b'{"job":"\xff"}', "invalid UTF-8"),
     "deep": (b'{"job":"x","args":' + b"[" * 5000 + b"]" * 5000 + b"}", "nested deeper"),
     "second line": (b'{"job":"x"}\n{"job":1}\n', "line 2: job:"),
     "empty": (b"", "expected at least one job, found an empty file"),
@@ -518,7 +518,7 @@ def test_parcel_whose_mark_may_be_forgotten_is_moved_aside(path: Path, clock: Ma
     store._inbox._box.take(10)
     clock.advance(HOUR_MS)
     assert store.sweep_inbox() == Ingested(0, 0, 1)
-    assert "longer than marks are kept" in reasons(path)["a.json"]
+    assert "longer than mark_ttl" in reasons(path)["a.json"]
     store.close()
 
 
@@ -575,7 +575,7 @@ def test_full_disk_leaves_the_files_where_they_are(
 
 
 def test_drop_refuses_a_queue_that_is_none(path: Path) -> None:
-    with pytest.raises(ConfigError, match="is no queue name"):
+    with pytest.raises(ConfigError, match="is not a valid queue name"):
         drop(path, [("a/b", a_job())])
 
 

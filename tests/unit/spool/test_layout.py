@@ -205,7 +205,7 @@ def test_older_schema_is_brought_up_to_date(tmp_path: Path, monkeypatch: pytest.
     # The way back: the database as it was stands beside it, and is a whole one.
     kept = tmp_path / "s" / f"queue.db.v{USER_VERSION}"
     assert stat.S_IMODE(kept.stat().st_mode) == 0o600
-    assert f"{kept.name}: the ledger before it was brought up to date" in str(check(str(tmp_path / "s")))
+    assert f"{kept.name}: backup from before a schema migration" in str(check(str(tmp_path / "s")))
     kept.replace(tmp_path / "s" / "queue.db")
     before = SpoolStore(tmp_path / "s")
     assert [job.id for job in before.jobs(Q, State.PENDING).jobs] == ["a"]
@@ -222,7 +222,7 @@ def test_ledger_is_not_brought_up_to_date_without_room_for_its_copy(
     _add_a_step(monkeypatch, "ALTER TABLE job ADD COLUMN colour TEXT")
     with monkeypatch.context() as patch:
         patch.setattr(fs, "free_bytes", lambda path: 1 << 20)
-        with pytest.raises(StoreFull, match=r"expected 16 MiB free for a copy of it, .* found 1; make room"):
+        with pytest.raises(StoreFull, match=r"expected 16 MiB free for a backup .* found 1; free some space"):
             SpoolStore(tmp_path / "s")
     assert (tmp_path / "s" / "queue.db").read_bytes() == before
     (tmp_path / "s" / f"queue.db.v{USER_VERSION}.new").write_bytes(b"half")
@@ -349,7 +349,7 @@ def test_macos_names_its_file_systems_in_another_way(path: str, monkeypatch: pyt
 def test_ledger_on_a_remote_file_system_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """SQLite's WAL corrupts there. Its inbox alone works."""
     monkeypatch.setattr(fs, "kind_of_fs", lambda path, table=None: "nfs4")
-    with pytest.raises(StoreError, match=r"lies on nfs4, where SQLite's locks and shared memory do not hold"):
+    with pytest.raises(StoreError, match=r"is on nfs4, where SQLite's locks and shared memory are unreliable"):
         SpoolStore(tmp_path / "s")
     assert drop(tmp_path / "s", [(Q, a_job())])
 

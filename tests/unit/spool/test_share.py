@@ -80,7 +80,7 @@ def test_members_may_drop_and_nothing_else(layout: Layout) -> None:
         assert not does(layout, MEMBER, line), line
     assert not does(layout, STRANGER, DROP, group=STRANGER)
     # Its modes are no fault, and are not mended.
-    assert [finding for finding in check(layout.root, repair=True) if "lets others in" in finding.text] == []
+    assert [finding for finding in check(layout.root, repair=True) if "gives other users access" in finding.text] == []
     assert does(layout, MEMBER, DROP)
     unshare(layout)
     assert modes(layout) == {}
@@ -148,6 +148,6 @@ def test_file_of_another_group_is_refused_all_the_same(layout: Layout) -> None:
 @pytest.mark.parametrize("group", ["no-such-group", str(2**32 - 1), str(2**40), "²", "-1"])
 def test_group_that_is_none_is_named(layout: Layout, group: str) -> None:
     """Numbers that can be no group's, too: the first would leave all as it is."""
-    with pytest.raises(ConfigError, match=f"'{group}' is no group of this host"):
+    with pytest.raises(ConfigError, match=f"'{group}' is not a group on this host"):
         share(layout, group)
     assert modes(layout) == {}

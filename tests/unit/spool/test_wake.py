@@ -163,7 +163,7 @@ def test_where_nobody_can_wait_that_is_said_when_hints_are_taken(store: SpoolSto
     for _ in range(2):
         waiter.arm()
         assert roused([waiter]) == [waiter]
-        with pytest.raises(StoreError, match=f"{waiting}: nobody can wait there .*remove"):
+        with pytest.raises(StoreError, match=f"{waiting}: cannot wait for notifications .*remove"):
             waiter.take()
     waiting.unlink()
     waiter.arm()

@@ -185,7 +185,7 @@ def test_long_reader_is_named_and_the_log_stays_bounded(
             store._database._room_until = 0.0
             store.enqueue(Q, [a_job()._replace(row=row)])
 
-    with pytest.raises(StoreFull, match="somebody reads in one transaction"):
+    with pytest.raises(StoreFull, match="a long read transaction"):
         enqueue_on()
     assert "log_grows" in caplog.text
     if sys.platform == "linux":
