@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 from collections import defaultdict
 from collections.abc import Generator, Iterator, Sequence
 
@@ -17,10 +18,11 @@ from batchq.job import Mark, NewJob
 SLICE_S = 0.05
 
 
-def forward(store: Store, queue: str) -> Iterator[None]:
+def forward(store: Store, queue: str, *, shuffle: bool = False) -> Iterator[None]:
     """Work until a poll finds nothing new, and yield between store calls.
 
     A workflow or callback that fails is skipped and keeps its entries. The first such error is raised at the end.
+    With `shuffle`, masters that read the same entries share the work instead of competing for each workflow in turn.
     """
     storage = store.workflows()
     errors: list[BatchqError] = []
@@ -43,7 +45,10 @@ def forward(store: Store, queue: str) -> Iterator[None]:
             by_target[tuple(entry.text.split(b" ", 3)[2:3])].append(entry)
             after = entry.seq
         done: list[Entry] = []
-        for entries in by_target.values():
+        groups = list(by_target.values())
+        if shuffle:
+            random.SystemRandom().shuffle(groups)
+        for entries in groups:
             if (yield from attempt(_deliver(store, entries))):
                 done += entries
         if done:
@@ -76,7 +81,7 @@ class Forwarder:
 
     def run(self, queue: str) -> bool:
         """Return whether there is more to do."""
-        work = self._unfinished.pop(queue, None) or forward(self._store, queue)
+        work = self._unfinished.pop(queue, None) or forward(self._store, queue, shuffle=True)
         until = monotonic() + SLICE_S
         for _ in work:
             if monotonic() >= until:

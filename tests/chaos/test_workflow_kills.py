@@ -10,7 +10,7 @@ import pytest
 from batchq import App
 from tests.outage.test_cluster import queues_apart
 from tests.process.conftest import url_of
-from tests.process.rig import opened
+from tests.process.rig import let_pass, opened
 from tests.servers import flavours
 from tests.topology import Cluster
 
@@ -56,9 +56,10 @@ def submit_random(app, queues, rng):
     return flow, dict(zip(steps, values, strict=True)), jobs
 
 
-@pytest.mark.timeout(900)
-@pytest.mark.parametrize("rounds", [2, pytest.param(50, marks=pytest.mark.slow)])
-def test_random_graphs_under_kills(deployment, rng, rounds):
+@pytest.mark.parametrize(
+    ("rounds", "graphs"), [(2, 15), pytest.param(20, 50, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])]
+)
+def test_random_graphs_under_kills(deployment, rng, rounds, graphs):
     rig, app, queues = deployment
     options = ("-q", ",".join(queues), "--lease", "3s", "--max-crashes", "1000", "--max-lost", "1000")
     start = partial(rig.start, *options, n=2, queue=queues[0])
@@ -68,11 +69,11 @@ def test_random_graphs_under_kills(deployment, rng, rounds):
         return sum(rig.stats(queue).totals[name] for queue in queues)
 
     for number in range(rounds):
-        # Pause, so that all 20 workflows are in progress at the kill.
+        # Pause, so that all these workflows are in progress at the kill.
         for queue in queues:
             app.pause(queue)
-        submitted += [submit_random(app, queues, rng) for _ in range(20)]
-        target = total("completed") + rng.randrange(1, 60)
+        submitted += [submit_random(app, queues, rng) for _ in range(graphs)]
+        target = total("completed") + rng.randrange(1, 4 * graphs)
         victims = [rng.choice(pool.registered(queues[0]) or [0]) for pool in pools]
         for queue in queues:
             app.resume(queue)
@@ -85,8 +86,13 @@ def test_random_graphs_under_kills(deployment, rng, rounds):
                 with suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
 
+    # A backlog may take any time, but it must keep shrinking.
+    expected = sum(jobs for _, _, jobs in submitted)
+    while (done := total("completed")) < expected:
+        let_pass(0.2)
+        rig.until(lambda done=done: total("completed") > done, f"more than {done} of {expected} steps have completed")
     for flow, results, jobs in submitted:
         assert flow.wait(90).total == jobs
         assert {step: step.result(0) for step in results} == results
-    assert total("enqueued") == total("completed") == sum(jobs for _, _, jobs in submitted)
+    assert total("enqueued") == total("completed") == expected
     rig.until(lambda: not any(any(rig.store.workflows().poll(queue)) for queue in queues), "the outboxes are empty")

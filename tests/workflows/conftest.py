@@ -6,8 +6,15 @@ import pytest
 
 from batchq import App, Dead, current_job, fixed, testing
 from tests.contract.conftest import ground
+from tests.servers import flavours
 
 __all__ = ["ground"]
+
+
+def pytest_itemcollected(item):
+    """A plain run covers each engine once: SQL in memory, and Lua on one server."""
+    if hasattr(item, "callspec") and item.callspec.params.get("ground") in ("spool", *flavours()[1:]):
+        item.add_marker(pytest.mark.extended)
 
 
 @pytest.fixture

@@ -1,5 +1,6 @@
 """Workflows with real pools and the command line."""
 
+import asyncio
 import json
 
 import pytest
@@ -12,8 +13,8 @@ from tests.process.conftest import on_redis, on_spool, rig
 __all__ = ["rig"]
 
 APP = """
-@app.job(backoff=fixed(0))
-async def part(n):
+@app.job(backoff=fixed(0), threads=True)
+def part(n):
     if n % 1000 == 999 and current_job().attempt == 1:
         raise ValueError("the first attempt fails")
     return n
@@ -34,8 +35,8 @@ def test_join_of_ten_thousand(rig):
     with App(rig.url, prefix=rig.prefix, fallback=None, enqueue_timeout=60) as app:
         with app.workflow() as flow:
             joined = flow.add("is_ordered", [flow.add("part", n) for n in range(10_000)])
-        rig.run_burst("--concurrency", "100")
-        assert joined.result(0) == 10_000
+        rig.start()
+        assert asyncio.run(joined.aresult()) == 10_000
     assert (rig.stats().totals["enqueued"], rig.stats().totals["retried"]) == (10_002, 10)
 
 
@@ -65,7 +66,7 @@ def test_commands_show_resume_and_cancel(rig):
         assert isinstance(run(workflow, *args)[0], Exception)
 
     rig.release("fixed")
-    rig.start()
+    rig.start("--concurrency", "4")
     assert run(workflow, old, "--cancel")[0] == 0
     code, text = run(workflow, new, "--resume", "--watch", "--every", "100ms")
     assert (code, "(added by 3)" in text) == (0, True)
