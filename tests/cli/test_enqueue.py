@@ -77,7 +77,7 @@ def test_numbers_arrive_exactly(run: Run, number: float) -> None:
         (("--kwargs", '{"a": 1, "a": 2}'), "appears twice"),
         (("--kwargs", '{"a": {"b": NaN}}'), "NaN is not valid JSON"),
         (("--args", "[Infinity]"), "Infinity is not valid JSON"),
-        (("--args", "[1e999]"), "--args[0]: inf has no form"),
+        (("--args", "[1e999]"), "--args[0]: inf is not valid in JSON"),
         (("--args", f"[{2**64}]"), "--args[0]: an integer beyond 64 bits"),
         (("--args", '["\\ud800"]'), "lone surrogate"),
         (("--args", "[" * 100_000), "nested deeper than 250"),
