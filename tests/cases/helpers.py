@@ -2,44 +2,72 @@
 
 from __future__ import annotations
 
-import subprocess
+import gc
+import logging
+import os
+import signal
 import sys
 import time
 from collections.abc import Callable, Iterable
 from itertools import pairwise
+from tempfile import TemporaryFile
 from typing import Any
 
+import click
 import psutil
 
 from batchq import App
+from batchq.cli import main
+from batchq.cli.group import cli
 from batchq.job import Job
 from batchq.lifecycle import State
 from tests.cli.conftest import Ran
 from tests.process.ledger import Entry
-from tests.process.rig import Pool, Rig
+from tests.process.rig import DEADLINE_S, Pool, Rig
+from tests.unit.spool.helpers import fork
 
 #: Between two looks that a condition still holds.
 LOOK_S = 0.02
-DEADLINE_S = 60.0
 
 
 def app_on(rig: Rig, **settings: Any) -> App:
     """An App of this process on the rig's store, as a producer has it. A context manager."""
-    return App(rig.url, prefix=rig.prefix, spool=str(rig.folder / "fallback"), **settings)
+    return App(rig.url, prefix=rig.prefix, spool=str(rig.folder / "fallback"), **{"enqueue_timeout": 30, **settings})
 
 
-def call(rig: Rig, *args: str, stdin: str | bytes = "", within: float = DEADLINE_S, **env: str) -> Ran:
-    """`batchq ARGS...` in the rig's folder and on its store."""
-    done = subprocess.run(
-        [sys.executable, "-m", "batchq", *args],
-        input=stdin.encode() if isinstance(stdin, str) else stdin,
-        capture_output=True,
-        timeout=within,
-        cwd=rig.folder,
-        env=rig.env(**env),
-        check=False,
-    )
-    ran = Ran(done.returncode, done.stdout.decode(errors="replace"), done.stderr.decode(errors="replace"))
+def call(rig: Rig, *args: str, stdin: str | bytes = "", **env: str) -> Ran:
+    """Run `batchq ARGS...` in the rig's folder and on its store.
+
+    The command runs in a fork of this process, which saves the imports. It gets a new interpreter if it loads the app
+    or if `env` configures Python. Tests of an unavailable store should set BATCHQ_ENQUEUE_TIMEOUT.
+    """
+    environ = rig.env(**{"BATCHQ_ENQUEUE_TIMEOUT": "30s", **env})
+    needs_interpreter = args[0] in ("start", "check") or any(name.startswith("PYTHON") for name in env)
+    cli.get_command(click.Context(cli), args[0])
+
+    def run() -> None:
+        gc.disable()
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+        signal.alarm(int(DEADLINE_S))
+        for fd, file in enumerate((source, out, err)):
+            os.dup2(file.fileno(), fd)
+        os.chdir(rig.folder)
+        if needs_interpreter:
+            os.execve(sys.executable, [sys.executable, "-m", "batchq", *args], environ)
+        os.environ.clear()
+        os.environ.update(environ)
+        logging.getLogger().handlers.clear()
+        with open(0) as sys.stdin, open(1, "w") as sys.stdout, open(2, "w") as sys.stderr:
+            code = main(args)
+        os._exit(code)
+
+    with TemporaryFile() as source, TemporaryFile() as out, TemporaryFile() as err:
+        source.write(stdin.encode() if isinstance(stdin, str) else stdin)
+        source.seek(0)
+        code = os.waitstatus_to_exitcode(os.waitpid(fork(run), 0)[1])
+        out.seek(0)
+        err.seek(0)
+        ran = Ran(code, out.read().decode(errors="replace"), err.read().decode(errors="replace"))
     assert ran.err.count("Traceback") <= ran.err.count(" error died "), ran
     return ran
 

@@ -147,11 +147,26 @@ class Pool:
         self._rig.until(ready, f"{workers} workers are registered", within)
         return self
 
+    def until_asleep(self) -> None:
+        """Wait for a tenth of a second in which no process wakes up. A pool that polls or spins never has one."""
+        processes = [psutil.Process(pid) for pid in (self.pid, *self.workers())]
+
+        def slept() -> bool:
+            before = [process.num_ctx_switches() for process in processes]
+            time.sleep(0.1)
+            is_running = sys.platform == "linux" and any(one.status() == psutil.STATUS_RUNNING for one in processes)
+            return not is_running and before == [process.num_ctx_switches() for process in processes]
+
+        self._rig.until(slept, "the pool sleeps")
+
     def send(self, number: int) -> None:
         self.process.send_signal(number)
 
     def freeze(self) -> list[int]:
-        """SIGSTOP for the master, then for every worker, as a host that hangs. Answers who."""
+        """SIGSTOP for the master, then for every worker, like a host that hangs. Returns the pids.
+
+        Use it on Redis only: on the spool, a stopped process may hold the write lock.
+        """
         self.send(signal.SIGSTOP)
         self._rig.until(lambda: is_stopped(self.pid), "the master is stopped")
         pids = [self.pid, *self.workers()]

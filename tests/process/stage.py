@@ -10,6 +10,7 @@ from pathlib import Path
 
 from tests.faults.proxy import Held, Proxy
 from tests.process.rig import Pool, Rig
+from tests.process.snippets import FULL_PREFETCH
 
 #: A worker that gets it calls os._exit.
 EXIT = signal.SIGRTMIN
@@ -88,7 +89,7 @@ class Stage:
         #: Stands between the pool and its server, where the store is one.
         self.proxy = proxy
         self.gates = {name: Gate(rig.folder / f"{name}.gate") for name in ("import", "begin", "job")}
-        self.options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "60s")
+        self.options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "1h", "--shutdown-timeout", "1h")
         self.socket = str(rig.folder / "pool.pid.sock")
         self.processes = 2
         #: Jobs that had ended and were not settled, those whose handler stood at the gate, and all others.
@@ -98,7 +99,6 @@ class Stage:
         #: The worker to which it happens.
         self.worker = 0
         self.held: Held | None = None
-        rig.app(APP)
 
     @property
     def jobs(self) -> list[str]:
@@ -112,6 +112,7 @@ class Stage:
 
     def enter(self, phase: str) -> None:
         """Until it is in that phase."""
+        self.rig.app(APP + (FULL_PREFETCH if phase == "in_batch" else ""))
         self.gates["import"].open()
         if phase != "starting":
             self.gates["begin"].open()
@@ -152,27 +153,15 @@ class Stage:
 
     def _enter_in_batch(self) -> None:
         self.processes = 1
-        warm = self.rig.enqueue_many("short", [(0,)] * 200)
+        warm = self.rig.enqueue_many("short", [(0,)] * 3)
         self.start()
         self.rig.until_counts(done=len(warm))
-        self.others = warm
-        # How many are claimed together is what lately ran in 50 ms: on a busy machine that may be too few at first.
-        self.rig.until(self._hold_batch, "a batch is claimed as one")
-
-    def _hold_batch(self) -> bool:
-        self.gates["job"].shut()
         self.rig.store.pause("default")
         batch = self.rig.enqueue_many("short", [(0,)] * 3 + [(1,)] + [(0,)] * 4)
         self.rig.store.resume("default")
         self.worker = self.rig.until_started(batch[3])
-        if self.rig.stats().counts["active"] == len(batch):
-            # Nobody has settled or given back any.
-            self.finished, self.running, self.others = batch[:3], batch[3:4], [*batch[4:], *self.others]
-            return True
-        self.gates["job"].open()
-        self.others = [*batch, *self.others]
-        self.rig.until_counts(done=len(self.others))
-        return False
+        assert self.rig.stats().counts["active"] == len(batch)
+        self.finished, self.running, self.others = batch[:3], batch[3:4], [*batch[4:], *warm]
 
     def _enter_settling(self) -> None:
         assert self.proxy is not None

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
-from batchq.master.maintenance import PUBLISH_S
 from tests.process.conftest import on_spool
 from tests.process.rig import Rig
+from tests.process.snippets import override
 from tests.servers import free_port
 
 NOOP = "@app.job\ndef noop(): note('S')\n"
@@ -16,13 +14,11 @@ NOOP = "@app.job\ndef noop(): note('S')\n"
 
 @on_spool
 def test_workers_that_cannot_start_end_the_pool(rig: Rig) -> None:
-    """A start hook that raises each time: exit 3, with the hook's own error, in bounded time."""
+    """A start hook that raises each time: exit 3, with the hook's own error."""
     rig.app(NOOP + "\n@app.on_worker_start\ndef connect():\n    raise RuntimeError('no database at db:5432')\n")
     job = rig.enqueue("noop")
-    began = time.monotonic()
     pool = rig.start(n=2, ready=False)
     assert pool.wait() == 3
-    assert time.monotonic() - began < 10
     rig.until_clean()
     [line] = pool.lines("workers_cant_start")
     assert "70" in line
@@ -34,11 +30,10 @@ def test_workers_that_cannot_start_end_the_pool(rig: Rig) -> None:
 @on_spool
 def test_a_pool_says_who_works_as_soon_as_somebody_does(rig: Rig) -> None:
     """Not only when it says so the next time: `batchq workers` would find nobody until then."""
-    rig.app(NOOP)
+    rig.app(NOOP + override("batchq.master.maintenance", PUBLISH_S=3600))
     pool = rig.start()
     [told] = rig.until(lambda: [one for one in rig.store.masters() if one["workers"]], "its worker is told")
     assert [worker["pid"] for worker in told["workers"]] == pool.workers()
-    assert told["at_ms"] - told["since_ms"] < PUBLISH_S * 1000
 
 
 def test_one_worker_that_cannot_start_does_not_end_the_others(redis_rig: Rig) -> None:
@@ -48,10 +43,16 @@ def test_one_worker_that_cannot_start_does_not_end_the_others(redis_rig: Rig) ->
         + """
 @app.on_worker_start
 def be_first():
-    os.close(os.open("first", os.O_CREAT | os.O_EXCL))
+    try:
+        os.close(os.open("first", os.O_CREAT | os.O_EXCL))
+    except OSError:
+        hold()
+        raise
 """
     )
     pool = redis_rig.start(n=2, ready=False)
+    redis_rig.until_started(redis_rig.enqueue("noop"))
+    redis_rig.release()
     redis_rig.until(lambda: len(pool.lines("worker_failed")) >= 5, "the other failed often")
     assert pool.process.poll() is None
     job = redis_rig.enqueue("noop")

@@ -72,13 +72,8 @@ def test_smoke_run_answers_for_both_stores(name: str, tmp_path: Path) -> None:
         rows = [line for line in lines if line.startswith(store)]
         assert len(rows) >= 2, lines
         assert all(re.search(r"\d", row) for row in rows), rows
-
-
-def test_delayed_jobs_are_never_early(tmp_path: Path) -> None:
-    """The one figure of the benchmarks that is a promise."""
-    told = [line for line in smoke("latency", tmp_path) if "lateness" in line]
-    assert len(told) == 2
-    assert all(line.endswith("early 0") for line in told), told
+    if name == "latency":
+        assert [line.endswith("early 0") for line in lines if "lateness" in line] == [True, True], lines
 
 
 def test_outage_loses_nothing(tmp_path: Path) -> None:

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-import os
-import time
-
 import pytest
 
 from batchq.lifecycle import State
 from tests.process.conftest import on_spool
-from tests.process.rig import Rig
+from tests.process.rig import Rig, let_pass
+from tests.process.snippets import HELD
 
 APP = """
 @app.job
@@ -90,26 +88,14 @@ def test_burst_does_not_wait_for_a_paused_queue(rig: Rig) -> None:
 @on_spool
 def test_burst_waits_for_a_job_that_another_pool_runs(rig: Rig) -> None:
     """Active jobs count as left, whoever runs them: they may come back."""
-    gate = rig.folder / "gate"
-    rig.app(
-        APP
-        + """
-@app.job
-def gated():
-    note("S")
-    while not os.path.exists("gate"):
-        time.sleep(0.01)
-    note("E")
-"""
-    )
-    job = rig.enqueue("gated")
+    rig.app(HELD)
+    job = rig.enqueue("held")
     holder = rig.start()
     rig.until_started(job)
     pool = rig.start("--burst", ready=True)
-    began = time.monotonic()
-    rig.until(lambda: time.monotonic() - began > 0.4 or pool.process.poll() is not None, "some time passes")
+    let_pass(0.3)
     assert pool.process.poll() is None
-    os.close(os.open(gate, os.O_CREAT))
+    rig.release()
     assert pool.wait() == 0
     assert holder.stop() == 0
     assert rig.stats().totals["completed"] == 1

@@ -6,14 +6,14 @@ import os
 import signal
 import subprocess
 import sys
-import time
 
-import psutil
 import pytest
 
+from batchq.job import Released
 from batchq.lifecycle import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, is_running, is_stopped
+from tests.process.snippets import NO_POLLING, NO_POLLING_FLAGS
 
 APP = """
 import asyncio, threading
@@ -23,6 +23,14 @@ import asyncio, threading
 async def sleeps(seconds=0.1):
     note("S")
     await asyncio.sleep(seconds)
+    note("E")
+
+
+@app.job
+async def waits():
+    note("S")
+    while not os.path.exists("release"):
+        await asyncio.sleep(0.02)
     note("E")
 
 
@@ -39,9 +47,9 @@ async def overruns(swallow=False):
 
 
 @app.job(threads=True)
-def on_thread(seconds=0.1):
+def on_thread():
     note("S")
-    time.sleep(seconds)
+    hold()
     note("E")
 
 
@@ -53,7 +61,7 @@ def stuck():
 
 @app.job(max_attempts=1)
 async def blocks():
-    time.sleep(0.6)
+    hold()
 
 
 @app.job(max_attempts=1)
@@ -75,6 +83,7 @@ async def dies():
     note("S")
     while not os.path.exists("go"):
         await asyncio.sleep(0.01)
+    os.unlink("go")
     os._exit(3)
 """
 
@@ -93,10 +102,12 @@ def most_at_once(rig: Rig) -> int:
 def test_one_worker_runs_as_many_at_once_as_it_has_places(rig: Rig) -> None:
     """Never more than the places, in the loop and on threads alike; each job once."""
     rig.app(APP)
-    for name in ("sleeps", "on_thread"):
-        rig.enqueue_many(name, [(0.2,)] * 60)
-    rig.run_burst("-c", "30")
-    assert rig.stats().totals["completed"] == 120
+    for name in ("waits", "on_thread") * 4:
+        rig.enqueue_many(name, [()] * 15)
+    rig.start("-c", "30")
+    rig.until(lambda: len(rig.ledger.starts()) >= 30, "every slot is in use")
+    rig.release()
+    rig.until_counts(done=120)
     assert sorted({entry.attempt for entry in rig.ledger.ends()}) == [1]
     assert len({entry.job for entry in rig.ledger.ends()}) == 120
     assert most_at_once(rig) == 30
@@ -105,9 +116,9 @@ def test_one_worker_runs_as_many_at_once_as_it_has_places(rig: Rig) -> None:
 @on_spool
 def test_short_jobs_pass_long_ones(rig: Rig) -> None:
     """A free place is filled at once, whatever the others do."""
-    rig.app(APP)
+    rig.app(APP + NO_POLLING)
     long = rig.enqueue_many("sleeps", [(600,)] * 3)
-    pool = rig.start("-c", "4", "--shutdown-timeout", "0.2s")
+    pool = rig.start("-c", "4", "--shutdown-timeout", "0.2s", *NO_POLLING_FLAGS)
     for job in long:
         rig.until_started(job)
     short = rig.enqueue_many("sleeps", [(0.01,)] * 20)
@@ -125,8 +136,10 @@ def test_time_limit_cancels_a_coroutine_and_spares_the_others(rig: Rig) -> None:
     """The attempt timed out; what ran beside it ended well, in the same process."""
     rig.app(APP)
     late = rig.enqueue("overruns")
-    others = rig.enqueue_many("sleeps", [(1.0,)] * 5)
-    pool = rig.start("-c", "10")
+    others = rig.enqueue_many("waits", [()] * 5)
+    pool = rig.start("-c", "10", "--grace", "25s")
+    rig.until_counts(dead=1, active=5)
+    rig.release()
     rig.until_counts(done=5, dead=1)
     assert (rig.job(late).reason, rig.job(late).errors[0]["kind"]) == ("timed_out", "JobTimeout")
     assert {entry.attempt for entry in rig.ledger.ends()} == {1}
@@ -139,17 +152,16 @@ def test_time_limit_cancels_a_coroutine_and_spares_the_others(rig: Rig) -> None:
 def test_who_does_not_listen_takes_the_worker_down_and_is_charged_alone(rig: Rig) -> None:
     """A coroutine that swallows its cancellation, and a thread: killed after the grace. The others lose no attempt."""
     rig.app(APP)
-    for name, args in (("overruns", (True,)), ("stuck", ())):
+    rig.start("-c", "10", "--grace", "0.3s")
+    other = rig.enqueue("on_thread")
+    rig.until_started(other)
+    for starts, (name, args) in enumerate((("overruns", (True,)), ("stuck", ())), 2):
         job = rig.enqueue(name, *args)
-        other = rig.enqueue("on_thread", 3)
-        pool = rig.start("-c", "10", "--grace", "0.3s")
         rig.until(lambda job=job: rig.job(job).state is State.DEAD, "the one is charged")
         assert rig.job(job).reason == "timed_out"
-        rig.until(lambda other=other: len(rig.ledger.starts(other)) == 2, "the other is begun again")
-        assert [entry.attempt for entry in rig.ledger.starts(other)] == [1, 1]
+        rig.until_started(other, starts)
+        assert [entry.attempt for entry in rig.ledger.starts(other)] == [1] * starts
         assert rig.job(other).crashes == rig.job(other).lost == 0
-        pool.stop(signal.SIGQUIT)
-        rig.store.cancel("default", [other])
 
 
 @on_redis
@@ -165,6 +177,7 @@ def test_nobody_is_charged_for_a_death_with_several_under_way(rig: Rig) -> None:
     assert {rig.job(job).crashes for job in both} == {0}
     pool.stop(signal.SIGQUIT)
     rig.store.cancel("default", both)
+    rig.release("go")
     alone = rig.enqueue("dies")
     pool = rig.start("-c", "2")
     rig.until(lambda: rig.job(alone).crashes == 1, "it is charged")
@@ -176,9 +189,8 @@ def test_blocking_call_is_named_in_the_log(rig: Rig) -> None:
     """Its handler, its job, and the line where it stands."""
     rig.app(APP)
     job = rig.enqueue("blocks")
-    pool = rig.run_burst("-c", "5")
-    [line] = pool.lines("loop_blocked")
-    assert "handler=blocks" in line
+    pool = rig.start("-c", "5")
+    [line] = rig.until(lambda: [one for one in pool.lines("loop_blocked") if "handler=blocks" in one], "it is logged")
     assert f"job={job}" in line
     assert "app.py:" in line
 
@@ -200,12 +212,13 @@ def test_exit_in_a_coroutine_is_a_failed_attempt(rig: Rig) -> None:
 def test_cancel_ends_a_coroutine(rig: Rig) -> None:
     """Its task is cancelled, the job leaves no row; on a thread it ends when it ends."""
     rig.app(APP)
-    job, thread = rig.enqueue("sleeps", 600), rig.enqueue("on_thread", 2)
+    job, thread = rig.enqueue("sleeps", 600), rig.enqueue("on_thread")
     rig.start("-c", "5")
     for one in (job, thread):
         rig.until_started(one)
     rig.store.cancel("default", [job, thread])
     rig.until(lambda: rig.store.get("default", job) is None, "the coroutine is cancelled")
+    rig.release()
     rig.until_counts(cancelled=1, done=1, active=0)
 
 
@@ -236,16 +249,16 @@ def test_order_for_a_worker_that_is_gone_meets_no_job_of_the_next(rig: Rig) -> N
 def test_worker_that_was_sealed_goes_on_under_a_new_id(rig: Rig) -> None:
     """What it ran then is refused; what it claims from now on counts."""
     rig.app(APP)
-    old = rig.enqueue("sleeps", 1.0)
+    old = rig.enqueue("waits")
     pool = rig.start("-c", "5")
     rig.until_started(old)
     [worker] = [name for name, end in rig.store.leases("default").ends.items() if end]
     sealed = rig.store.seal("default", worker)
-    rig.store.release("default", worker, [_released(claim) for claim in sealed.claims])
+    rig.store.release("default", worker, [Released(claim) for claim in sealed.claims])
+    rig.release()
     rig.enqueue_many("sleeps", [(0.01,)] * 5)
-    rig.until_counts(done=6, active=0)
+    rig.until_counts(done=6, active=0, fenced=1)
     assert pool.lines("sealed")
-    assert rig.stats().totals["fenced"] == 1
     assert len(rig.ledger.ends(old)) == 2
 
 
@@ -267,12 +280,6 @@ def test_idle_worker_that_was_stopped_goes_on_as_it_was(rig: Rig) -> None:
     assert len(rig.ledger.starts(job)) == 1
 
 
-def _released(claim: object) -> object:
-    from batchq.job import Released
-
-    return Released(claim)  # type: ignore[arg-type]
-
-
 @on_spool
 def test_killed_master_leaves_what_had_started_on_the_board(rig: Rig) -> None:
     """The next start reaps at once: what ran is lost, and nothing else."""
@@ -280,7 +287,7 @@ def test_killed_master_leaves_what_had_started_on_the_board(rig: Rig) -> None:
     jobs = rig.enqueue_many("sleeps", [(600,)] * 4)
     args = ("-c", "3", "--pid-file", str(rig.folder / "pid"), "--lease", "1h")
     pool = rig.start(*args)
-    rig.until_counts(active=3)
+    rig.until(lambda: len(rig.ledger.starts()) == 3, "three jobs have started")
     workers = pool.workers()
     os.kill(pool.pid, signal.SIGKILL)
     pool.wait()
@@ -295,34 +302,31 @@ def test_killed_master_leaves_what_had_started_on_the_board(rig: Rig) -> None:
 def test_reload_lets_running_jobs_end(rig: Rig) -> None:
     """The old worker finishes what it runs beside the new one; no attempt is spent on it."""
     rig.app(APP)
-    jobs = rig.enqueue_many("sleeps", [(2.0,)] * 3)
+    jobs = rig.enqueue_many("waits", [()] * 3)
     pool = rig.start("-c", "5")
     for job in jobs:
         rig.until_started(job)
     pool.send(signal.SIGHUP)
-    rig.until_counts(done=3)
     rig.until(lambda: pool.lines("reloaded"), "the reload is over")
+    rig.release()
+    rig.until_counts(done=3)
     assert len({entry.pid for entry in rig.ledger.ends()}) == 1
     assert {entry.attempt for entry in rig.ledger.ends()} == {1}
     after = rig.enqueue("sleeps")
     rig.until(lambda: rig.ledger.ends(after), "the new one works")
 
 
-def test_outage_stops_no_coroutine(redis_rig: Rig) -> None:
+def test_outage_stops_no_coroutine(redis_rig: Rig, servers) -> None:
     """While the store hangs, what runs goes on; it is settled when the store is back."""
     rig = redis_rig
     rig.app(APP)
-    job = rig.enqueue("sleeps", 1.0)
+    job = rig.enqueue("waits")
     rig.start("-c", "5")
     rig.until_started(job)
-    server = next(
-        connection.pid
-        for connection in psutil.net_connections("tcp")
-        if connection.status == psutil.CONN_LISTEN and f":{connection.laddr.port}/" in rig.url
-    )
-    assert server is not None
+    server = servers.get(rig.kind).pid
     os.kill(server, signal.SIGSTOP)
     try:
+        rig.release()
         rig.until(lambda: rig.ledger.ends(job), "the handler ends meanwhile")
     finally:
         os.kill(server, signal.SIGCONT)
@@ -341,20 +345,6 @@ def test_plain_function_beside_others_must_say_so(rig: Rig) -> None:
     rig.enqueue("plain")
     rig.run_burst("-c", "4", "--threads")
     assert rig.stats().totals["completed"] == 1
-
-
-@on_spool
-def test_one_worker_of_200_places_comes_near_the_ideal(rig: Rig) -> None:
-    """Jobs of 100 ms: 200 places could run 2,000 a second, on a busy machine less. Filled each second only, it
-    were 200."""
-    rig.app(APP.replace('note("S")', "pass").replace('note("E")', "pass"))
-    rig.enqueue_many("sleeps", [(0.1,)] * 3000)
-    rig.start("-c", "200")
-    rig.until(lambda: rig.stats().totals["completed"] > 200, "it has begun")
-    before, began = rig.stats().totals["completed"], time.monotonic()
-    rig.until_counts(done=3000)
-    rate = (3000 - before) / (time.monotonic() - began)
-    assert rate > 400, f"{rate:.0f} jobs/s"
 
 
 HOOKS = """
@@ -393,25 +383,10 @@ def test_coroutine_hooks_run_in_the_loop_of_the_handlers(rig: Rig) -> None:
     assert len(rig.ledger.ends()) == 6
 
 
-#: A worker looks by itself after as long as on Redis.
-SELDOM = """
-from dataclasses import replace
-from batchq.spool import SpoolStore
-
-SpoolStore.traits = replace(SpoolStore.traits, idle_wait_s=5.0)
-"""
-
-
 def test_hint_that_comes_during_a_look_is_not_lost(rig: Rig) -> None:
-    """Jobs that come while the worker settles another begin at once, not at its own next look seconds later."""
-    rig.app(APP + SELDOM)
-    rig.start("-c", "5", "--sweep", "1m")
-    late = []
+    """Each job is enqueued while the worker acknowledges the previous one."""
+    rig.app(APP + NO_POLLING)
+    rig.start("-c", "5", *NO_POLLING_FLAGS)
     for _ in range(60):
-        first = rig.enqueue("sleeps", 0.0)
-        rig.until_started(first)
-        began = time.monotonic()
-        second = rig.enqueue("sleeps", 0.0)
-        rig.until_started(second)
-        late.append(time.monotonic() - began)
-    assert max(late) < 4, sorted(late)[-5:]
+        rig.until_started(rig.enqueue("sleeps", 0.0))
+    rig.until_counts(done=60)

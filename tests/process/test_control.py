@@ -6,9 +6,7 @@ import json
 import os
 import socket
 import subprocess
-import sys
 import threading
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -18,7 +16,10 @@ from batchq.errors import BatchqError
 from batchq.master.control import ask
 from batchq.master.loop_server import MOST_CLIENTS
 from batchq.system.pidfile import PidFile
-from tests.process.rig import Pool, Rig, opened
+from tests.cases.helpers import call
+from tests.cli.conftest import Ran
+from tests.process.rig import DEADLINE_S, Pool, Rig, opened
+from tests.process.snippets import HELD
 from tests.servers import Server, flavours
 
 APP = """
@@ -37,21 +38,13 @@ def short():
 
 
 def start(rig: Rig, *args: str, n: int = 2) -> tuple[Pool, str]:
-    rig.app(APP)
+    rig.app(APP + HELD)
     pid_file = str(rig.folder / "pool.pid")
     return rig.start("--pid-file", pid_file, *args, n=n), pid_file
 
 
-def batchq(rig: Rig, *args: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "batchq", *args],
-        cwd=rig.folder,
-        env=rig.env(BATCHQ_PID_FILE=str(rig.folder / "pool.pid")),
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
+def batchq(rig: Rig, *args: str) -> Ran:
+    return call(rig, *args, BATCHQ_PID_FILE=str(rig.folder / "pool.pid"), BATCHQ_ENQUEUE_TIMEOUT="100ms")
 
 
 @pytest.mark.smoke
@@ -60,12 +53,13 @@ def test_socket_answers_and_obeys(redis_rig: Rig) -> None:
     pool, pid_file = start(redis_rig)
     path = f"{pid_file}.sock"
     assert os.stat(path).st_mode & 0o777 == 0o600
-    job = redis_rig.enqueue("run", 0.5)
+    job = redis_rig.enqueue("held")
     worker = redis_rig.until_started(job)
     status = ask(path, {"do": "status"})
     assert (status["pid"], status["state"], status["processes"]) == (pool.pid, "running", 2)
     [busy] = [told for told in ask(path, {"do": "workers"})["workers"] if told["job"] == job]
     assert (busy["pid"], busy["state"]) == (worker, "busy")
+    redis_rig.release()
     ask(path, {"do": "resize", "processes": 3})
     pool.wait_ready(3)
     for wrong in ({"do": "resize", "processes": 0}, {"do": "resize"}, {"do": "dance"}, {}):
@@ -75,7 +69,7 @@ def test_socket_answers_and_obeys(redis_rig: Rig) -> None:
     assert ask(path, {"do": "status"})["state"] == "quiet"
     ask(path, {"do": "resume"})
     ask(path, {"do": "reload"})
-    redis_rig.until(lambda: ask(path, {"do": "status"}, 10)["reloads"] == 1, "it has reloaded")
+    redis_rig.until(lambda: ask(path, {"do": "status"}, DEADLINE_S)["reloads"] == 1, "it has reloaded")
     redis_rig.until(lambda: ask(path, {"do": "status"})["state"] == "running", "it is over")
     assert ask(path, {"do": "status"})["pid"] == pool.pid
     redis_rig.until_counts(done=1)
@@ -93,7 +87,7 @@ def test_bad_clients_do_not_hurt(redis_rig: Rig) -> None:
     def talk(data: bytes) -> socket.socket:
         made = socket.socket(socket.AF_UNIX)
         made.connect(path)
-        made.settimeout(5)
+        made.settimeout(DEADLINE_S)
         made.sendall(data)
         talks.append(made)
         return made
@@ -124,11 +118,9 @@ def test_bad_clients_do_not_hurt(redis_rig: Rig) -> None:
     flooding.start()
     for _ in range(3 * MOST_CLIENTS):
         talk(b"")
-    began = time.monotonic()
     jobs = redis_rig.enqueue_many("short", [()] * 50)
     redis_rig.until_counts(done=50)
     assert ask(path, {"do": "status"})["state"] == "running"
-    assert time.monotonic() - began < 3
     flooding.join()
     for made in talks:
         made.close()
@@ -141,32 +133,32 @@ def test_bad_clients_do_not_hurt(redis_rig: Rig) -> None:
 def test_commands_steer_the_master(redis_rig: Rig) -> None:
     """quiet, unquiet, reload (refused and done) and stop, each with its exit code and one line."""
     pool, _ = start(redis_rig)
-    assert batchq(redis_rig, "quiet").returncode == 0
+    assert batchq(redis_rig, "quiet").code == 0
     assert pool.lines("quiet")
-    assert batchq(redis_rig, "unquiet").returncode == 0
+    assert batchq(redis_rig, "unquiet").code == 0
     assert pool.lines("going_on")
     good = (redis_rig.folder / "app.py").read_text()
     (redis_rig.folder / "app.py").write_text("from batchq import *\nraise OSError('no such volume')\n")
     done = batchq(redis_rig, "reload")
-    assert done.returncode == 1
-    assert "no such volume" in done.stderr
+    assert done.code == 1
+    assert "no such volume" in done.err
     (redis_rig.folder / "app.py").write_text(good + "# mended\n")
     done = batchq(redis_rig, "reload")
-    assert (done.returncode, done.stdout) == (0, ""), done.stderr
-    assert f"reloaded, pid {pool.pid}" in done.stderr
+    assert (done.code, done.out) == (0, ""), done.err
+    assert f"reloaded, pid {pool.pid}" in done.err
     job = redis_rig.enqueue("run", 3600)
     redis_rig.until_started(job)
     done = batchq(redis_rig, "stop", "--wait", "300ms")
-    assert done.returncode == 1
-    assert "still" in done.stderr
-    assert batchq(redis_rig, "stop", "--now").returncode == 0
+    assert done.code == 1
+    assert "still" in done.err
+    assert batchq(redis_rig, "stop", "--now").code == 0
     assert pool.wait() == 0
     assert redis_rig.job(job).attempt == 0
     for command in ("stop", "reload", "quiet", "unquiet"):
         done = batchq(redis_rig, command)
-        assert done.returncode == 1
-        assert "no master is running" in done.stderr
-        assert done.stderr.count("\n") == 1
+        assert done.code == 1
+        assert "no master is running" in done.err
+        assert done.err.count("\n") == 1
 
 
 def test_commands_work_without_the_socket(redis_rig: Rig) -> None:
@@ -174,19 +166,19 @@ def test_commands_work_without_the_socket(redis_rig: Rig) -> None:
     pool, pid_file = start(redis_rig)
     os.unlink(f"{pid_file}.sock")
     assert PidFile(pid_file).holder() == pool.pid
-    assert batchq(redis_rig, "quiet").returncode == 0
+    assert batchq(redis_rig, "quiet").code == 0
     redis_rig.until(lambda: pool.lines("quiet"), "it is quiet")
-    assert batchq(redis_rig, "stop").returncode == 0
+    assert batchq(redis_rig, "stop").code == 0
     assert pool.wait() == 0
     assert PidFile(pid_file).holder() is None
 
 
 def test_pid_of_a_stranger_is_signalled_by_nobody(redis_rig: Rig) -> None:
     """The pid file of a killed master names a process that is another's by now: nobody holds its lock."""
-    stranger = subprocess.Popen(["sleep", "60"])
+    stranger = subprocess.Popen(["sleep", "3600"])
     try:
         (redis_rig.folder / "pool.pid").write_text(f"{stranger.pid}\n")
-        assert batchq(redis_rig, "stop", "--now").returncode == 1
+        assert batchq(redis_rig, "stop", "--now").code == 1
         assert stranger.poll() is None
     finally:
         stranger.kill()
@@ -218,30 +210,32 @@ def test_commands_work_while_the_store_is_away(away: tuple[Rig, Server]) -> None
     """`workers` and `status` fall back to the socket, status still ends with 4; quiet, unquiet, reload and stop are
     obeyed. A reload keeps the old workers until new ones can work."""
     rig, server = away
-    pool, _ = start(rig)
+    pool, pid_file = start(rig)
     job = rig.enqueue("run", 3600)
     rig.until_started(job)
+    status = {"do": "workers"}
+    rig.until(lambda: "idle" in {one["state"] for one in ask(f"{pid_file}.sock", status)["workers"]}, "one is idle")
     server.kill()
     done = batchq(rig, "workers", "--json")
-    assert done.returncode == 0, done.stderr
-    told = [json.loads(line) for line in done.stdout.splitlines()]
+    assert done.code == 0, done.err
+    told = [json.loads(line) for line in done.out.splitlines()]
     assert sorted(worker["pid"] for worker in told) == pool.workers()
     assert [worker["job"] for worker in told if worker["job"]] == [job]
-    assert "control socket" in done.stderr
+    assert "control socket" in done.err
     done = batchq(rig, "status", "--json")
-    assert done.returncode == 4
-    assert len(json.loads(done.stdout)["workers"]) == 2
+    assert done.code == 4
+    assert len(json.loads(done.out)["workers"]) == 2
     done = batchq(rig, "status")
-    assert "1 busy, 1 idle" in done.stdout
+    assert "1 busy, 1 idle" in done.out
     for command, line in (("quiet", "quiet"), ("unquiet", "going_on")):
-        assert batchq(rig, command).returncode == 0
+        assert batchq(rig, command).code == 0
         assert len(pool.lines(line)) == 1
     done = batchq(rig, "reload", "--wait", "1s")
-    assert (done.returncode, "not finished yet" in done.stderr) == (1, True), done
+    assert (done.code, "not finished yet" in done.err) == (1, True), done
     rig.until(lambda: pool.lines("took_over"), "the next image is there")
     old = {worker["pid"] for worker in told}
     rig.until(lambda: set(pool.workers()) > old, "new ones come, and no old one goes before one can work")
-    assert batchq(rig, "stop", "--now").returncode == 0
+    assert batchq(rig, "stop", "--now").code == 0
     # What could not be given back.
     assert pool.wait() == 1
     server.start()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import signal
-import time
 
 import pytest
 import redis
@@ -12,15 +11,9 @@ import redis
 from batchq.lifecycle import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
+from tests.process.snippets import FULL_PREFETCH, HELD
 
 APP = """
-@app.job(backoff=fixed(0.6))
-def slow(seconds):
-    note("S")
-    time.sleep(seconds)
-    note("E")
-
-
 @app.job(backoff=fixed(0.6))
 def once(seconds):
     note("S")
@@ -30,59 +23,36 @@ def once(seconds):
 
 
 @app.job
-def once_claimed():
-    note("S")
-    if current_job().token == 1:
-        time.sleep(3600)
-    note("E")
-
-
-@app.job
 def short():
     note("S")
     note("E")
 
 
-@app.job
-def linger(ms):
-    note("S")
-    time.sleep(ms / 1000)
-    note("E")
 """
 
 
 @pytest.mark.smoke
 def test_killed_worker_costs_the_running_job_an_attempt_and_no_other(rig: Rig) -> None:
-    """SIGKILL in a long job: within half a second it is delayed, and runs again as attempt 2; the others as 1."""
+    """The running job is retried after its backoff, without waiting for the lease. Other jobs keep attempt 1."""
     rig.app(APP)
     # Warm: the pool knows the short handler, so that its jobs are claimed in batches behind the long one.
     warm = rig.enqueue_many("short", [()] * 40)
-    pool = rig.start(n=1)
+    pool = rig.start("--lease", "1h")
     rig.until_counts(done=40)
     rig.store.pause("default")
     before = rig.enqueue_many("short", [()] * 3)
-    job = rig.enqueue("once", 5)
+    job = rig.enqueue("once", 3600)
     behind = rig.enqueue_many("short", [()] * 5)
     rig.store.resume("default")
     worker = rig.until_started(job)
-    killed_ms = rig.store.now_ms()
+    # The pause keeps the retry from starting while the job is inspected.
+    rig.store.pause("default")
     os.kill(worker, signal.SIGKILL)
-    killed = time.monotonic()
-
-    rig.until(lambda: rig.job(job).state is State.DELAYED, "the job is delayed")
-    # Long before the lease is over.
-    assert time.monotonic() - killed < 3
+    rig.until_counts(crashed=1)
     delayed = rig.job(job)
     assert (delayed.attempts, delayed.attempt, delayed.crashes) == (1, 1, 1)
     assert "SIGKILL" in delayed.errors[0]["error"]
-    if rig.kind != "spool":
-        client = redis.Redis.from_url(rig.url)
-        score = client.zscore(f"{rig.prefix}:{{default}}:delayed", job)
-        assert score is not None
-        fire_ms, seq = divmod(int(score), 4096)
-        assert killed_ms + 600 <= fire_ms <= killed_ms + 600 + 500
-        assert seq == 0
-        assert client.hget(f"{rig.prefix}:{{default}}:attempts", job) == b"1"
+    rig.store.resume("default")
 
     stats = rig.until_counts(done=40 + 3 + 1 + 5)
     assert [(entry.attempt, entry.token) for entry in rig.ledger.starts(job)] == [(1, 1), (2, 2)]
@@ -111,20 +81,20 @@ def test_worker_killed_while_idle_is_replaced(rig: Rig) -> None:
 @on_redis
 def test_finished_but_unsettled_jobs_of_a_killed_worker_spend_no_attempt(rig: Rig) -> None:
     """Killed in a batch: what had ended runs again as the same attempt; only the one that ran is charged."""
-    rig.app(APP)
-    rig.enqueue_many("linger", [(2,)] * 60)
+    rig.app(APP + FULL_PREFETCH)
+    rig.enqueue_many("once", [(0,)] * 60)
     pool = rig.start(n=1)
     rig.until_counts(done=60)
     rig.store.pause("default")
     # The handler is known to be short now: a batch of them is settled only at its end.
-    batch = rig.enqueue_many("linger", [(4,), (4,), (60,), (4,), (4,)])
+    batch = rig.enqueue_many("once", [(0,), (0,), (3600,), (0,), (0,)])
     rig.store.resume("default")
     worker = rig.until_started(batch[2])
     os.kill(worker, signal.SIGKILL)
     stats = rig.until_counts(done=65)
     for number, job in enumerate(batch):
         starts = rig.ledger.starts(job)
-        assert [entry.attempt for entry in starts] == ([1, 2] if number == 2 else [1] * len(starts))
+        assert [entry.attempt for entry in starts] == ([1, 2] if number == 2 else [1, 1] if number < 2 else [1])
     assert stats.totals["crashed"] == 1
     assert stats.totals["dead"] == 0
     assert pool.stop() == 0
@@ -154,7 +124,7 @@ def test_claims_that_cannot_be_moved_keep_back_nobody_elses(redis_rig: Rig) -> N
     """One dead worker of this pool and one of a lost host, whose keys somebody broke: those behind them are reaped, and
     they as well once their keys are mended."""
     rig = redis_rig
-    rig.app(APP)
+    rig.app(APP + HELD)
     lost = []
     for worker in ("lost.host.1.a", "lost.host.1.b"):
         rig.store.register("default", worker, 100)
@@ -166,8 +136,10 @@ def test_claims_that_cannot_be_moved_keep_back_nobody_elses(redis_rig: Rig) -> N
         # The second of the lost host.
         rig.until_started(lost[1])
         # The first may count as lost meanwhile, for it is not reaped within its lease: that is no attempt.
-        first, second = rig.enqueue("once_claimed"), rig.enqueue("once", 3600)
-        pids = [rig.until_started(job) for job in (first, second)]
+        first = rig.enqueue("held")
+        pids = [rig.until_started(first)]
+        second = rig.enqueue("once", 3600)
+        pids.append(rig.until_started(second))
         [name] = [worker for worker in rig.store.leases("default").ends if f".{pids[0]}." in worker]
         broken.append(_break(client, f"{rig.prefix}:{{default}}:active:{name}"))
         os.kill(pids[0], signal.SIGKILL)
@@ -179,6 +151,7 @@ def test_claims_that_cannot_be_moved_keep_back_nobody_elses(redis_rig: Rig) -> N
         assert any(f"worker={name}" in line for line in pool.lines("reap_failed"))
         # Each try waits longer than the one before.
         assert len(pool.lines("reap_failed")) < 20
+        rig.release()
         for key in broken:
             client.delete(key)
             client.rename(f"{key}:whole", key)

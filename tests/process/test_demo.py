@@ -72,7 +72,13 @@ def _check(found: dict[str, Any]) -> None:
 
 def test_demo_on_a_throw_away_spool_adds_up_and_leaves_nothing(tmp_path: Path) -> None:
     """The default: one command, no server, exit 0, and the temporary folder is empty again."""
-    _check(_demo(tmp_path, "--seed", "1"))
+    done = _batchq(tmp_path, "demo")
+    assert done.returncode == 0, done
+    assert "All totals match." in done.stdout
+    assert "FAULT" not in done.stdout
+    assert "Next: " in done.stdout
+    assert "import 5000/5000" in done.stderr
+    assert "Traceback" not in done.stdout + done.stderr
     assert list(tmp_path.iterdir()) == []
 
 
@@ -82,14 +88,16 @@ def test_demo_on_redis_adds_up_and_leaves_no_key(tmp_path: Path, redis_server: S
         client.set("demo:of-somebody-else", "1")
         before = set(client.scan_iter())
         _check(_demo(tmp_path, "--url", redis_server.url))
-        assert set(client.scan_iter()) == before
+        # Keys of earlier tests may expire meanwhile.
+        assert {b"demo:of-somebody-else"} <= set(client.scan_iter()) <= before
         client.delete("demo:of-somebody-else")
     assert list(tmp_path.iterdir()) == []
 
 
 def test_kept_store_can_be_looked_at_in_its_folder(tmp_path: Path) -> None:
     """--keep: the commands that it prints work in that folder without any option."""
-    found = _demo(tmp_path, "--keep")
+    found = _demo(tmp_path, "--keep", "--seed", "1")
+    _check(found)
     folder = Path(found["kept"])
     assert folder.parent == tmp_path
     listed = _batchq(tmp_path, "jobs", "--state", "dead", "--json", cwd=folder)
@@ -99,17 +107,6 @@ def test_kept_store_can_be_looked_at_in_its_folder(tmp_path: Path) -> None:
     assert _batchq(tmp_path, "start", "-n", "2", "--burst", cwd=folder).returncode == 0
     again = _batchq(tmp_path, "jobs", "--state", "dead", "--json", cwd=folder)
     assert len(again.stdout.splitlines()) == 7
-
-
-def test_people_see_a_table_progress_and_what_comes_next(tmp_path: Path) -> None:
-    """Data on stdout, progress on stderr, and a hint at the end."""
-    done = _batchq(tmp_path, "demo")
-    assert done.returncode == 0, done
-    assert "All totals match." in done.stdout
-    assert "FAULT" not in done.stdout
-    assert "Next: " in done.stdout
-    assert "import 5000/5000" in done.stderr
-    assert "Traceback" not in done.stdout + done.stderr
 
 
 def test_a_url_that_names_no_server_ends_with_4(tmp_path: Path) -> None:
@@ -150,7 +147,7 @@ def _wait_for_pool(demo: subprocess.Popen[str]) -> psutil.Process:
 
 
 def _gone(processes: list[psutil.Process]) -> bool:
-    _, alive = psutil.wait_procs(processes, timeout=15)
+    _, alive = psutil.wait_procs(processes, timeout=DEADLINE_S)
     return not alive
 
 

@@ -83,8 +83,9 @@ def test_macos_worker_that_dies_is_seen_and_its_job_charged(rig: Rig, macos: dic
     """The job is tried again by another worker; a time limit is kept; a stop is in order."""
     rig.app(APP)
     pool = rig.start(n=2, **macos)
-    job, late = rig.enqueue("run", 3600), rig.enqueue("late")
+    job = rig.enqueue("run", 3600)
     os.kill(rig.until_started(job), signal.SIGKILL)
+    late = rig.enqueue("late")
     stats = rig.until_counts(done=1, dead=1)
     assert (stats.totals["crashed"], stats.totals["timed_out"]) == (1, 1)
     assert [entry.attempt for entry in rig.ledger.starts(job)] == [1, 2]

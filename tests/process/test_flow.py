@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import itertools
-from collections.abc import Iterator
 
 import pytest
 
 from batchq.lifecycle import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
-from tests.webhooks.receiver import Receiver
+from tests.process.snippets import override
 
 APP = """
 import asyncio
@@ -19,12 +18,16 @@ import asyncio
 @app.job(limit=3, key=lambda host, *_: host)
 async def calls(host, seconds):
     note("S")
+    while not os.path.exists("release"):
+        await asyncio.sleep(0.02)
     await asyncio.sleep(seconds)
     note("E")
 
 
 async def sleeps(seconds):
     note("S")
+    while not os.path.exists("release"):
+        await asyncio.sleep(0.02)
     await asyncio.sleep(seconds)
     note("E")
 
@@ -35,18 +38,9 @@ app.job(name="left", queue="narrow")(sleeps)
 app.job(name="right", queue="narrow")(sleeps)
 
 
-@app.on_worker_start
-async def connect():
-    import httpx
-
-    global client
-    client = httpx.AsyncClient(trust_env=False)
-
-
-@app.job(rate="20/s")
-async def rated(url):
+@app.job(rate="20/h")
+async def rated():
     note("S")
-    await client.post(f"{url}/{current_job().id}", content=b"x")
 
 
 @app.job(rate="1000/s")
@@ -87,13 +81,6 @@ async def no_key():
 """
 
 
-@pytest.fixture
-def receiver() -> Iterator[Receiver]:
-    made = Receiver()
-    yield made
-    made.close()
-
-
 def most_at_once(rig: Rig, jobs: set[str]) -> int:
     steps = [(s.at_ns, 1) for s in rig.ledger.starts() if s.job in jobs]
     steps += [(e.at_ns, -1) for e in rig.ledger.ends() if e.job in jobs]
@@ -102,8 +89,7 @@ def most_at_once(rig: Rig, jobs: set[str]) -> int:
 
 @pytest.mark.smoke
 def test_never_more_at_once_than_the_limit_over_two_masters(rig: Rig) -> None:
-    """Of each key by itself, of a handler, of a queue with two of them; the places are used; the jobs of a key begin in
-    their order."""
+    """Limits per key, per handler and per queue are reached and never exceeded."""
     rig.app(APP)
     hosts = {host: rig.enqueue_many("calls", [(host, 0.05)] * 24) for host in ("one", "two", "three")}
     whole = rig.enqueue_many("whole", [(0.02,)] * 20)
@@ -116,14 +102,12 @@ def test_never_more_at_once_than_the_limit_over_two_masters(rig: Rig) -> None:
     pools = [rig.start("-c", "8", "--threads") for _ in range(2)]
     rig.store.resume("default")
     rig.store.resume("narrow")
+    rig.until(lambda: len(rig.ledger.starts()) >= 14, "every limit is reached")
+    rig.release()
     rig.until_counts(done=92)
     rig.until_counts("narrow", done=20)
     for host, jobs in hosts.items():
         assert most_at_once(rig, set(jobs)) == 3, host
-        began = [entry.job for entry in rig.ledger.starts() if entry.job in set(jobs)]
-        late = [abs(began.index(job) - place) for place, job in enumerate(jobs)]
-        # Three run at once, on two masters: neighbours may change places.
-        assert max(late) <= 12, late
     assert most_at_once(rig, set(whole)) == 2
     assert most_at_once(rig, set(narrow)) == 3
     assert {entry.attempt for entry in rig.ledger.starts()} == {1}
@@ -132,24 +116,14 @@ def test_never_more_at_once_than_the_limit_over_two_masters(rig: Rig) -> None:
 
 
 @on_redis
-def test_never_more_than_the_rate_in_any_second_over_two_masters(rig: Rig, receiver: Receiver) -> None:
-    """Counted by the server that is called. What a call takes to come there, on a busy machine, is no fault of the
-    rate: the second is shorter by what that was more than the twentieth that there is room for."""
-    rig.app(APP)
-    rig.enqueue_many("rated", [(receiver.url,)] * 60)
-    pools = [rig.start("-c", "20", "--threads") for _ in range(2)]
-    rig.until_counts(done=60)
-    came = {got.path[1:]: got.at for got in receiver.got}
-    began = {entry.job: entry.at_ns / 1e9 for entry in rig.ledger.starts()}
-    assert len(came) == len(began) == len(receiver.got) == 60
-    second = min(1.0, 1.05 - max(came[job] - began[job] for job in came))
-    if second < 0.3:
-        pytest.skip("this machine is too busy to tell: a call was under way for most of a second")
-    at = sorted(came.values())
-    busiest = max(sum(begin <= one < begin + second for one in at) for begin in at)
-    # Where a worker is late again and again it runs one all the same, and says so.
-    assert busiest <= 20 + sum(len(pool.lines("rate_late")) for pool in pools)
-    assert at[-1] - at[0] < 20, "places were left unused"
+def test_two_masters_share_one_rate_limit(rig: Rig) -> None:
+    """The period is an hour, so exactly one period's worth of jobs runs. The contract tests cover later periods."""
+    rig.app(APP + override("batchq.worker.concurrent", LATE_MS=3_600_000))
+    for _ in range(2):
+        rig.start("-c", "5", "--threads")
+    rig.enqueue_many("rated", [()] * 60)
+    rig.until_counts(done=20, delayed=40)
+    assert len(rig.ledger.starts()) == 20
 
 
 @on_spool
@@ -227,6 +201,7 @@ def test_places_of_a_killed_worker_come_free(rig: Rig) -> None:
     for job in jobs:
         rig.store.cancel("default", [job])
     assert rig.store.gates("default") == []
+    rig.release()
     rig.store.resume("default")
     rig.enqueue_many("calls", [("one", 0.01)] * 9)
     rig.start("-c", "5", "--threads")

@@ -72,7 +72,7 @@ def test_batches_are_full_and_every_job_is_done_once(rig: Rig) -> None:
     rig.app(APP)
     ids = rig.enqueue_many("load", [(n,) for n in range(2000)])
     rig.enqueue_many("single", [(n,) for n in range(3)])
-    rig.run_burst(n=2)
+    rig.run_burst(n=1)
     done = calls(rig)
     numbers = sorted(int(n) for call in done for n in call if n.isdecimal())
     assert numbers == list(range(2000))

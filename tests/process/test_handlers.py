@@ -11,7 +11,7 @@ import pytest
 from batchq import App
 from batchq.lifecycle import State
 from tests.process.conftest import on_spool
-from tests.process.rig import Rig, is_running
+from tests.process.rig import DEADLINE_S, Rig, is_running
 
 BAD = """
 import ctypes, resource
@@ -200,8 +200,8 @@ def test_handlers_use_programs_and_forks_as_any_program_does(rig: Rig) -> None:
     with App(rig.url, prefix=rig.prefix, spool=rig.settings.spool) as app:
         used = app.enqueue("uses_programs", result=True)
         mapped = app.enqueue("maps", result=True)
-        assert used.result(timeout=10) == ["out\n", 4, -2, -1]
-        assert mapped.result(timeout=10) == [1, 2, 3]
+        assert used.result(timeout=DEADLINE_S) == ["out\n", 4, -2, -1]
+        assert mapped.result(timeout=DEADLINE_S) == [1, 2, 3]
     assert pool.stop() == 0
 
 
@@ -218,7 +218,7 @@ def test_handler_that_comes_back_in_two_processes_is_settled_by_one(rig: Rig) ->
     stats = rig.until_counts(done=1 + len(jobs))
     assert {entry.pid for entry in rig.ledger.starts() if entry.job in jobs} == {worker}
     assert stats.totals["fenced"] == 0
-    assert [child for child in psutil.Process(worker).children() if is_running(child.pid)] == []
+    rig.until(lambda: not any(is_running(one.pid) for one in psutil.Process(worker).children()), "the copy has exited")
     assert pool.stop() == 0
     assert not pool.lines("unknown_claims")
 
@@ -236,7 +236,7 @@ async def add_async(one, two):
     return one + two
 
 
-@app.job(result=True, max_attempts=3, backoff=fixed(60))
+@app.job(result=True, max_attempts=3, backoff=fixed(3600))
 def asks_for_time():
     note("S")
     if current_job().attempt == 1:
@@ -268,19 +268,19 @@ def test_results_and_steering_end_to_end(rig: Rig) -> None:
     pool = rig.start(n=2)
     with App(rig.url, prefix=rig.prefix, spool=rig.settings.spool) as app:
         added = app.enqueue("add", [2], {"two": 3}, result=True)
-        result = added.result(timeout=10)
+        result = added.result(timeout=DEADLINE_S)
         assert (result["sum"], result["attempt"], result["id"]) == (5, 1, added.id)
         assert result["token"] >= 1
-        assert app.enqueue("add_async", [2, 5], result=True).result(timeout=10) == 7
+        assert app.enqueue("add_async", [2, 5], result=True).result(timeout=DEADLINE_S) == 7
         late, sleepy = app.enqueue("asks_for_time", result=True), app.enqueue("snoozes", result=True)
         lost = app.enqueue("gives_up")
-        assert late.result(timeout=10) == 2
-        assert sleepy.result(timeout=10) == 1
+        assert late.result(timeout=DEADLINE_S) == 2
+        assert sleepy.result(timeout=DEADLINE_S) == 1
         first, second = rig.ledger.starts(late.id)
-        assert 0.3 <= (second.at_ns - first.at_ns) / 1e9 < 10
+        assert (second.at_ns - first.at_ns) / 1e9 >= 0.3
         starts = rig.ledger.starts(sleepy.id)
         assert [entry.attempt for entry in starts] == [1, 1, 1]
-        assert all(0.2 <= (b.at_ns - a.at_ns) / 1e9 < 10 for a, b in pairwise(starts))
+        assert all((b.at_ns - a.at_ns) / 1e9 >= 0.2 for a, b in pairwise(starts))
         assert starts[0].token < starts[1].token < starts[2].token
         rig.until(lambda: lost.status() is State.DEAD, "it is dead")
     dead = rig.job(lost.id)

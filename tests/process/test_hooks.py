@@ -9,9 +9,10 @@ import signal
 import pytest
 
 from batchq.lifecycle import State
+from batchq.master.control import ask
 from batchq.master.dead_hooks import MOST_TRIES
 from tests.process.conftest import on_redis, on_spool
-from tests.process.rig import Rig
+from tests.process.rig import DEADLINE_S, Rig
 
 APP = """
 def tell(line):
@@ -134,6 +135,8 @@ def test_hooks_survive_a_killed_master(rig: Rig) -> None:
     rig.until(lambda: rig.ledger.entries("H", asked), "another is")
     waiting = rig.enqueue("poison")
     rig.until(lambda: rig.job(waiting).state is State.DEAD, "it is dead")
+    # The master replies only after it has recorded the pending hook.
+    ask(str(rig.folder / "pool.pid.sock"), {"do": "status"}, DEADLINE_S)
     os.kill(pool.pid, signal.SIGKILL)
     pool.wait()
     rig.until_clean()

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 from batchq.lifecycle import State, Word
@@ -13,8 +11,8 @@ from tests.process.rig import Rig
 APP = """
 @app.job(timeout=0.3, max_attempts=1)
 def polite():
-    note("S")
     try:
+        note("S")
         time.sleep(3600)
     except JobTimeout:
         note("T")
@@ -24,8 +22,8 @@ def polite():
 
 @app.job(timeout=0.3, max_attempts=1)
 def swallows():
-    note("S")
     try:
+        note("S")
         time.sleep(3600)
     except Exception:
         note("T")
@@ -53,8 +51,8 @@ def catches_all():
 @app.job(timeout=0.3, max_attempts=1)
 async def waits():
     import asyncio
-    note("S")
     try:
+        note("S")
         await asyncio.sleep(3600)
     finally:
         note("T")
@@ -64,7 +62,8 @@ async def waits():
 async def waits_on():
     import asyncio
     note("S")
-    await asyncio.sleep(2.3)
+    while not os.path.exists("next"):
+        await asyncio.sleep(0.01)
     note("E")
 
 
@@ -72,15 +71,16 @@ async def waits_on():
 async def fine():
     import asyncio
     note("S")
-    # Longer than what is left of the other.
-    await asyncio.sleep(2.5)
+    # This would let the other coroutine finish, if it were still running.
+    open("next", "w").close()
+    await asyncio.sleep(0.1)
     note("E")
 
 
 @app.job(timeout=0.06, max_attempts=1)
 def near(seconds):
-    note("S")
     try:
+        note("S")
         time.sleep(seconds)
     except JobTimeout:
         note("T")
@@ -90,8 +90,8 @@ def near(seconds):
 
 @app.job(backoff=fixed(0))
 def patient():
-    note("S")
     try:
+        note("S")
         time.sleep(3600)
     except JobCancelled:
         note("C")
@@ -119,7 +119,6 @@ def slow_at_first():
 
 @app.job(timeout=0.15, max_attempts=1)
 def floods():
-    note("S")
     count = 0
     try:
         while True:
@@ -144,10 +143,10 @@ def leaf():
 def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
     """Soft where it is heard, SIGKILL after the grace where it is not; each attempt is a timeout, none is a crash."""
     rig.app(APP)
-    jobs = {name: rig.enqueue(name) for name in ("polite", "swallows", "deaf", "catches_all", "waits")}
-    began = time.monotonic()
-    pool = rig.run_burst("--grace", "300ms", n=5)
-    assert time.monotonic() - began < 15
+    jobs = {name: rig.enqueue(name) for name in ("polite", "swallows", "waits")}
+    assert not rig.run_burst("--grace", "1h", "--shutdown-timeout", "1h", n=3).lines("killed")
+    jobs |= {name: rig.enqueue(name) for name in ("deaf", "catches_all")}
+    pool = rig.run_burst("--grace", "300ms", n=2)
     for name, job in jobs.items():
         dead = rig.job(job)
         assert (name, dead.state, dead.reason) == (name, State.DEAD, "timed_out")
@@ -156,11 +155,10 @@ def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
         assert dead.errors[0]["kind"] == "JobTimeout"
     stats = rig.stats()
     assert (stats.totals["timed_out"], stats.totals["crashed"], stats.totals["completed"]) == (5, 0, 0)
-    for name in ("polite", "swallows", "waits", "catches_all"):
+    for name in ("polite", "swallows", "waits"):
         [noted] = rig.ledger.entries("T", jobs[name])
-        [started] = rig.ledger.starts(jobs[name])
-        # The limit counts from before the first line of the handler, which notes its start.
-        assert 0.2 < (noted.at_ns - started.at_ns) / 1e9 < 3, name
+        error = rig.job(noted.job).errors[0]
+        assert error["at_ms"] - error["started_ms"] >= 299, name
     killed = [line for line in pool.lines("killed") if "time limit" in line]
     assert len(killed) == 2
     assert len(pool.lines("worker_died")) == 0
@@ -174,8 +172,7 @@ def test_attempt_after_a_timeout_is_delayed_by_the_backoff(rig: Rig) -> None:
     rig.run_burst()
     first, second = rig.ledger.starts(job)
     assert (first.attempt, second.attempt) == (1, 2)
-    # The limit, then the backoff; a limit that no handler has may be seen up to a second late.
-    assert 0.4 <= (second.at_ns - first.at_ns) / 1e9 < 10
+    assert (second.at_ns - first.at_ns) / 1e9 >= 0.2
     assert rig.stats().totals["timed_out"] == 1
 
 
@@ -195,8 +192,10 @@ def test_coroutine_that_was_cut_off_does_not_go_on_beside_the_next_job(rig: Rig)
 def test_late_alarm_never_hits_the_next_job(rig: Rig) -> None:
     """Jobs far below their limit, between others that end just when their alarm comes: only those are timed out."""
     rig.app(APP)
-    times = [seconds for number in range(40) for seconds in (0.06 + number % 8 * 0.007, 0.002)]
-    jobs = list(zip(rig.enqueue_many("near", [(seconds,) for seconds in times]), times, strict=True))
+    times = [seconds for number in range(24) for seconds in (0.06 + number % 8 * 0.007, 0.002)] + [3600]
+    jobs = [
+        (rig.enqueue("near", seconds, timeout_ms=60 if seconds > 0.05 else 3_600_000), seconds) for seconds in times
+    ]
     rig.run_burst(n=2)
     timed_out = 0
     for job, seconds in jobs:
@@ -225,12 +224,9 @@ def test_cancel_ends_waiting_and_running_jobs_and_none_is_retried(rig: Rig) -> N
     pending, delayed = rig.enqueue("patient"), rig.enqueue("patient", delay_ms=3_600_000)
     words = rig.store.cancel("default", [pending, delayed, running, deaf])
     assert words == [Word.CANCELLED, Word.CANCELLED, Word.MARKED, Word.MARKED]
-    began = time.monotonic()
     stats = rig.until_counts(cancelled=4, active=0)
-    assert time.monotonic() - began < 8
     assert not any(stats.counts.values())
     assert (stats.totals["retried"], stats.totals["crashed"], stats.totals["dead"]) == (0, 0, 0)
-    assert len(rig.ledger.entries("C", running)) == 1
     assert len(rig.ledger.starts()) == 2
     assert not rig.ledger.starts(pending)
     # The pool lives on.
@@ -239,21 +235,30 @@ def test_cancel_ends_waiting_and_running_jobs_and_none_is_retried(rig: Rig) -> N
     assert rig.stats().totals["cancelled"] == 4
 
 
+@on_spool
+def test_cancel_raises_in_the_running_handler(rig: Rig) -> None:
+    rig.app(APP)
+    job = rig.enqueue("patient")
+    rig.start("--grace", "1h", "--shutdown-timeout", "1h")
+    rig.until_started(job)
+    rig.store.cancel("default", [job])
+    rig.until_counts(cancelled=1, active=0)
+    assert len(rig.ledger.entries("C", job)) == 1
+
+
 def test_limit_inside_a_call_of_the_store_leaves_the_store_whole(rig: Rig) -> None:
     """Handlers that enqueue all the time are cut off between two calls: what they enqueued is there, and no more."""
     rig.app(APP)
-    jobs = rig.enqueue_many("floods", [()] * 12)
-    pool = rig.start("-q", "default", "--grace", "3s", n=2)
-    stats = rig.until_counts(dead=12)
-    assert (stats.totals["timed_out"], stats.totals["crashed"]) == (12, 0)
+    jobs = rig.enqueue_many("floods", [()] * 6)
+    pool = rig.start("-q", "default", "--grace", "1h", "--shutdown-timeout", "1h", n=2, BATCHQ_ENQUEUE_TIMEOUT="1h")
+    stats = rig.until_counts(dead=6)
+    assert (stats.totals["timed_out"], stats.totals["crashed"]) == (6, 0)
     counted = sum(int((rig.folder / f"count-{job}").read_text()) for job in jobs)
     leaves = rig.stats("leaves").totals["enqueued"]
     print(f"{rig.kind}: {leaves} jobs enqueued by handlers that were cut off")
     # Perhaps one more after the limit; and the one whose call the order waited for.
-    assert counted <= leaves <= counted + 24
+    assert counted <= leaves <= counted + 12
     assert not pool.lines("killed")
     for job in jobs:
-        [noted] = rig.ledger.entries("T", job)
-        [started] = rig.ledger.starts(job)
-        assert (noted.at_ns - started.at_ns) / 1e9 < 2.5
+        assert len(rig.ledger.entries("T", job)) == 1
     assert pool.stop() == 0

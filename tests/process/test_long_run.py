@@ -10,6 +10,7 @@ import time
 import psutil
 import pytest
 
+from tests.process.conftest import on_spool
 from tests.process.rig import Pool, Rig
 
 APP = """
@@ -62,23 +63,12 @@ def test_two_hundred_thousand_jobs_leave_memory_flat(rig: Rig) -> None:
     assert pool.stop() == 0
 
 
-def test_worker_is_replaced_in_the_time_of_a_fork(redis_rig: Rig) -> None:
-    """The app takes 0.3 s to import; from the kill of a worker to the next job's start it is far less."""
-    redis_rig.app(APP + "\ntime.sleep(0.3)\n")
-    pool = redis_rig.start()
-    times = []
-    for _ in range(7):
-        [worker] = pool.workers()
-        killed = time.monotonic_ns()
+@on_spool
+def test_app_is_imported_once_for_all_workers_and_their_replacements(rig: Rig) -> None:
+    rig.app(APP + "open('imports', 'a').write('x')\n")
+    pool = rig.start(n=2)
+    workers = pool.workers()
+    for worker in workers:
         os.kill(worker, signal.SIGKILL)
-        job = redis_rig.enqueue("short")
-        redis_rig.until_started(job)
-        [start] = redis_rig.ledger.starts(job)
-        assert start.pid != worker
-        times.append((start.at_ns - killed) / 1e6)
-        redis_rig.until(lambda: redis_rig.stats().counts["active"] == 0, "it has ended")
-        pool.wait_ready(1)
-    median = sorted(times)[len(times) // 2]
-    print(f"from the kill of a worker to the next job's start: {median:.0f} ms (median of {len(times)})")
-    assert median < 250
-    assert pool.stop() == 0
+    assert rig.until_started(rig.enqueue("short")) not in workers
+    assert (rig.folder / "imports").read_text() == "x"

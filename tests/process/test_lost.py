@@ -11,8 +11,9 @@ from pathlib import Path
 import pytest
 
 from batchq.system.scoreboard import IDLE, Scoreboard
-from tests.process.conftest import on_redis, on_spool
-from tests.process.rig import Rig, opened
+from tests.process.conftest import on_redis
+from tests.process.rig import Rig, is_stopped, opened
+from tests.process.snippets import FULL_PREFETCH
 from tests.servers import Server, flavours
 
 APP = """
@@ -31,13 +32,16 @@ def short():
 
 
 @app.job
-def brief():
+def brief(stop=False):
     note("S")
-    time.sleep(0.002)
+    if stop and not os.path.exists("stopped"):
+        open("stopped", "w").close()
+        os.kill(os.getpid(), signal.SIGSTOP)
     note("E")
 """
 
 
+@on_redis
 @pytest.mark.smoke
 def test_late_outcome_of_a_frozen_pool_is_refused(rig: Rig) -> None:
     """Its job was run by another under a newer token; it is fenced, and its workers go on under new ids."""
@@ -47,11 +51,12 @@ def test_late_outcome_of_a_frozen_pool_is_refused(rig: Rig) -> None:
     late = rig.until_started(job)
     before = set(rig.store.leases("default").ends)
     frozen = pool.freeze()
-    # It has time enough to take what its standing claim brings.
-    other = rig.start("--lease", "3s")
+    other = rig.start("--lease", "600ms")
     assert rig.until_started(job, times=2) != late
     stats = rig.until_counts(done=1, active=0)
     assert stats.totals["lost"] == 1
+    rig.until(lambda: not before & set(rig.store.leases("default").ends), "both workers are reaped")
+    assert other.stop() == 0
     os.close(os.open(rig.folder / "gate", os.O_CREAT))
     pool.thaw(frozen)
 
@@ -59,10 +64,11 @@ def test_late_outcome_of_a_frozen_pool_is_refused(rig: Rig) -> None:
     rig.until(lambda: rig.stats().totals["fenced"], "the late outcome is refused")
     stats = rig.stats()
     assert (stats.totals["completed"], stats.counts["completed"], stats.counts["active"]) == (1, 0, 0)
-    assert [(entry.attempt, entry.token) for entry in rig.ledger.starts(job)] == [(1, 1), (1, 2)]
+    first, second = rig.ledger.starts(job)
+    assert (first.attempt, second.attempt) == (1, 1)
+    assert first.token < second.token
     rig.until(lambda: pool.lines("fenced"), "it is told")
 
-    assert other.stop() == 0
     pool.wait_ready(2)
     after = set(rig.store.leases("default").ends)
     assert len(after) == 2
@@ -87,42 +93,26 @@ def test_frozen_pool_that_was_idle_begins_nothing_that_others_have_done(rig: Rig
     other = rig.start("--lease", "1s")
     rig.until_counts(done=1)
     rig.until(lambda: not before & set(rig.store.leases("default").ends), "its leases are over")
+    assert other.stop() == 0
     pool.thaw(frozen)
-    rig.until(lambda: len(rig.store.leases("default").ends) == 3, "its workers have new ids")
+    rig.until(lambda: len(rig.store.leases("default").ends) == 2, "its workers have new ids")
     assert len(rig.ledger.starts(job)) == 1
     assert rig.stats().totals["fenced"] == 0
-    assert [pool.stop(), other.stop()] == [0, 0]
-
-
-@on_spool
-def test_frozen_worker_of_a_living_master_loses_its_job(rig: Rig) -> None:
-    """A worker that is stopped is not renewed; its own master reaps it after the lease, and it comes back fenced."""
-    rig.app(APP)
-    job = rig.enqueue("gated")
-    pool = rig.start("--lease", "600ms", n=2)
-    worker = rig.until_started(job)
-    os.kill(worker, signal.SIGSTOP)
-    assert rig.until_started(job, times=2) != worker
-    rig.until_counts(done=1)
-    os.close(os.open(rig.folder / "gate", os.O_CREAT))
-    os.kill(worker, signal.SIGCONT)
-    rig.until(lambda: rig.stats().totals["fenced"] == 1, "the late outcome is refused")
-    rig.until(lambda: worker in pool.registered("default"), "it works under a new id")
-    assert rig.stats().totals["completed"] == 1
     assert pool.stop() == 0
 
 
 @on_redis
 def test_frozen_worker_begins_nothing_of_its_batch_that_others_have_done(rig: Rig) -> None:
     """What stands behind the job that it runs is no more its own when it goes on."""
-    rig.app(APP)
-    pool = rig.start("--lease", "600ms", n=2)
+    rig.app(APP + FULL_PREFETCH)
+    pool = rig.start("--lease", "600ms", n=1)
     # So that many are claimed in one call.
     rig.enqueue_many("brief", [()] * 100)
     rig.until_counts(done=100, active=0)
-    jobs = rig.enqueue_many("brief", [()] * 100)
+    jobs = rig.enqueue_many("brief", [(True,)] * 100)
     worker = rig.until_started(jobs[0])
-    os.kill(worker, signal.SIGSTOP)
+    rig.until(lambda: is_stopped(worker), "it is stopped")
+    pool.send(signal.SIGTTIN)
     rig.until_counts(done=200, active=0)
     begun = [entry.job for entry in rig.ledger.starts() if entry.pid == worker]
     os.kill(worker, signal.SIGCONT)

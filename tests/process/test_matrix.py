@@ -14,7 +14,7 @@ import pytest
 from batchq.master.control import ask
 from tests.faults.proxy import Proxy
 from tests.process.conftest import STORES, url_of
-from tests.process.rig import opened
+from tests.process.rig import DEADLINE_S, opened
 from tests.process.stage import EXIT, PHASES, Stage
 from tests.servers import Servers
 
@@ -156,7 +156,7 @@ def look_at_effect(stage: Stage, phase: str, event: str) -> None:
     rig, pool = stage.rig, stage.pool
 
     def status() -> dict[str, object]:
-        return ask(stage.socket, {"do": "status"}, 20)
+        return ask(stage.socket, {"do": "status"}, DEADLINE_S)
 
     if event == "TSTP":
         rig.until(lambda: status()["state"] == "quiet", "it is quiet")

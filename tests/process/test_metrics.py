@@ -36,7 +36,7 @@ async def wait():
 
 @app.job(queue="slow")
 def stay(path):
-    import os, time
+    note("S")
     while not os.path.exists(path):
         time.sleep(0.01)
 """
@@ -169,7 +169,7 @@ def test_health(ports: Rig) -> None:
     with pytest.raises(urllib.error.HTTPError, match="405"):
         urllib.request.urlopen(f"{url}/metrics", data=b"x", timeout=10)
     job = rig.enqueue("stay", str(rig.folder / "go"), queue="slow")
-    rig.until(lambda: rig.job(job, "slow").state == "active", "it runs")
+    rig.until_started(job)
     rig.until(lambda: of(scrape(url), "batchq_workers", state="busy") == 1, "it is seen")
     pool.process.terminate()
     rig.until(lambda: get(f"{url}/readyz") == (503, "stopping\n"), "it is not ready")
@@ -189,8 +189,7 @@ def test_a_port_that_is_taken(ports: Rig) -> None:
     assert f"metrics_port: 127.0.0.1:{port} is not available for listening" in second.log()
 
 
-@pytest.mark.parametrize("name", ["alerts.yml", "grafana.json", "metrics.md"])
-def test_what_the_documents_name_is_there(redis_rig: Rig, name: str) -> None:
+def test_what_the_documents_name_is_there(redis_rig: Rig) -> None:
     """Each metric in alert rules, dashboard and reference is one that a pool shows; the reference has all."""
     rig = redis_rig
     rig.app(APP)
@@ -200,14 +199,15 @@ def test_what_the_documents_name_is_there(redis_rig: Rig, name: str) -> None:
     rig.until_counts("mail", done=1)
     there = {sample for sample, _ in scrape(url)}
     families = {re.sub(r"_(bucket|sum|count|created)$", "", sample) for sample in there}
-    text = (Path(__file__).parents[2] / "docs" / name).read_text()
-    named = set(re.findall(r"\bbatchq_[a-z_]+[a-z]\b", text))
-    assert named
-    assert named <= there | families
-    if name == "metrics.md":
-        assert families <= named
-    if name == "grafana.json":
-        json.loads(text)
+    for name in ("alerts.yml", "grafana.json", "metrics.md"):
+        text = (Path(__file__).parents[2] / "docs" / name).read_text()
+        named = set(re.findall(r"\bbatchq_[a-z_]+[a-z]\b", text))
+        assert named, name
+        assert named <= there | families, name
+        if name == "metrics.md":
+            assert families <= named
+        if name == "grafana.json":
+            json.loads(text)
 
 
 def test_a_reload_serves_the_same_port(redis_rig: Rig) -> None:
@@ -223,6 +223,7 @@ def test_a_reload_serves_the_same_port(redis_rig: Rig) -> None:
     rig.until_counts("mail", done=1)
     pool.send(signal.SIGHUP)
     rig.until(lambda: pool.lines("reloaded"), "it is reloaded")
+    rig.until(lambda: len(pool.workers()) == 1, "the old worker has exited")
     rig.enqueue("send", 2, queue="mail")
     rig.until_counts("mail", done=2)
     samples = scrape(url)

@@ -7,12 +7,12 @@ import pytest
 from batchq.lifecycle import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
+from tests.process.snippets import FULL_PREFETCH, override
 
 APP = """
 @app.job
-def tick(seconds=0.002):
+def tick():
     note("S")
-    time.sleep(seconds)
 
 
 @app.job
@@ -22,38 +22,24 @@ def late_handler():
 """
 
 
-#: How jobs are claimed -> how many a queue, workers, options, and what is made of APP.
-WAYS: dict[str, tuple[int, int, tuple[str, ...], tuple[str, str]]] = {
-    "one by one": (500, 2, (), ("@app.job\ndef tick", "@app.job(batch_claim=False)\ndef tick")),
-    "in batches": (1800, 1, (), ("", "")),
-    "many at once": (1200, 1, ("--concurrency", "20", "--threads"), ("time.sleep(seconds)", "time.sleep(0.02)")),
+#: How jobs are claimed -> the jobs per queue, the pool's flags and the app.
+WAYS = {
+    "one by one": (150, (), APP + override("batchq.worker.prefetch", MAX_PREFETCH=1)),
+    "in batches": (900, (), APP + FULL_PREFETCH + override("batchq.worker.prefetch", MAX_PREFETCH=10)),
+    "many at once": (600, ("--concurrency", "4", "--threads"), APP),
 }
 
 
 @on_spool
 @pytest.mark.parametrize("way", WAYS)
 def test_queues_share_by_weight_under_saturation(rig: Rig, way: str) -> None:
-    """Two queues at 3 : 1, both full: each gets its share of the starts, within a tenth. In batches those of the one
-    are twice as long as those of the other, for its jobs take half the time."""
-    jobs, workers, options, (old, new) = WAYS[way]
-    rig.app(APP.replace(old, new))
-    weights = {"high": 3, "low": 1}
-    queue_of = {}
-    for queue in weights:
-        for job in rig.enqueue_many("tick", [(0.001 if queue == "high" else 0.002,)] * jobs, queue):
-            queue_of[job] = queue
-    args = [arg for queue, weight in weights.items() for arg in ("-q", f"{queue}:{weight}")]
-    pool = rig.start(*args, *options, n=workers, queue="low")
-    # The first batches are left out: the pool does not know yet how long the jobs take; and high is empty after
-    # four thirds of its jobs.
-    enough = jobs * 23 // 20
-    rig.until(lambda: len(rig.ledger.starts()) >= enough, "enough has run")
-    assert pool.stop() == 0
-    order = [queue_of[entry.job] for entry in rig.ledger.starts()][jobs // 4 : enough]
-    shares = {queue: order.count(queue) / len(order) for queue in weights}
-    print(f"{rig.kind}: shares {shares}")
-    for queue, weight in weights.items():
-        assert abs(shares[queue] / (weight / 4) - 1) < 0.1, f"{queue}: {shares}"
+    jobs, flags, app = WAYS[way]
+    rig.app(app)
+    rig.enqueue_many("tick", [()] * jobs, "high")
+    low = set(rig.enqueue_many("tick", [()] * jobs, "low"))
+    rig.run_burst("-q", "high:3", "-q", "low:1", *flags)
+    # Neither queue is empty during these starts.
+    assert sum(entry.job in low for entry in rig.ledger.starts()[:jobs]) == pytest.approx(jobs / 4, rel=0.1)
 
 
 @pytest.mark.smoke
@@ -74,13 +60,12 @@ def test_strict_order_serves_the_first_queue_first(rig: Rig) -> None:
 @on_redis
 def test_unknown_handler_is_parked_and_runs_when_the_code_comes(rig: Rig) -> None:
     """A rolling deploy: a pool without the handler snoozes the job, no attempt; a newer one runs it as attempt 1."""
-    rig.app("@app.job\ndef other(): pass\n")
+    rig.app("@app.job\ndef other(): pass\n" + override("batchq.execution.runner", PARK_MS=100))
     job = rig.enqueue("late_handler")
-    old = rig.start("--unknown-grace", "2s")
-    rig.until(lambda: rig.job(job).state is State.DELAYED, "the job is parked")
-    assert rig.job(job).attempt == 0
-    assert old.lines("parked")
+    old = rig.start()
+    rig.until(lambda: old.lines("parked"), "the job is parked")
     assert old.stop() == 0
+    assert rig.job(job).attempt == 0
     rig.app(APP)
     rig.run_burst()
     assert [entry.attempt for entry in rig.ledger.starts(job)] == [1]

@@ -9,6 +9,7 @@ import pytest
 from batchq.lifecycle import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
+from tests.process.snippets import override
 
 APP = """
 kept = []
@@ -20,7 +21,7 @@ def quick(n=0):
     note("E")
 
 
-@app.job
+@app.job(batch_claim=False)
 def leaks():
     note("S")
     kept.append(bytearray(os.urandom(1) * (24 << 20)))
@@ -39,7 +40,7 @@ async def waits(for_it=""):
 @app.job(max_attempts=2, backoff=fixed(0.1))
 def grows():
     note("S")
-    kept.append(bytearray(b"x" * (600 << 20)))
+    kept.append(bytearray(b"x" * (200 << 20)))
     time.sleep(3600)
     note("E")
 """
@@ -89,9 +90,9 @@ def test_one_with_places_is_replaced_before_its_longest_job_ends(rig: Rig) -> No
 @on_spool
 def test_worker_is_replaced_above_its_memory(rig: Rig) -> None:
     """A leak is cut off between two jobs: nothing fails for it."""
-    rig.app(APP)
-    ids = rig.enqueue_many("leaks", [()] * 40)
-    pool = rig.run_burst("--max-rss", "200MiB", n=1)
+    rig.app(APP + override("batchq.worker.recycle", LOOK_S=0))
+    ids = rig.enqueue_many("leaks", [()] * 8)
+    pool = rig.run_burst("--max-rss", "140MiB", n=1)
     assert Counter(entry.job for entry in rig.ledger.ends()) == Counter(ids)
     assert len({entry.pid for entry in rig.ledger.ends()}) > 1
     assert any("max_rss" in line for line in pool.lines("recycled"))
@@ -102,7 +103,7 @@ def test_worker_is_replaced_above_its_memory(rig: Rig) -> None:
 def test_worker_above_the_hard_limit_is_a_crash_of_what_ran(rig: Rig) -> None:
     """Killed, charged, and the error names the limit; the others go on."""
     rig.app(APP)
-    rig.start("--max-rss-hard", "400MiB", n=2)
+    rig.start("--max-rss-hard", "160MiB", n=2)
     greedy = rig.enqueue("grows")
     rig.until(lambda: rig.job(greedy).state is State.DEAD, "the greedy one is dead")
     job = rig.job(greedy)

@@ -16,7 +16,7 @@ from tests.process.rig import Rig
 from tests.servers import Server
 
 APP = """
-@app.job(max_attempts=5, backoff=fixed(60))
+@app.job(max_attempts=5, backoff=fixed(3600))
 def fails():
     note("S")
     raise ValueError("no")
@@ -66,7 +66,7 @@ def test_retry_is_a_delayed_job_like_any_other(redis_rig: Rig) -> None:
     rig = redis_rig
     rig.app(APP)
     client = raw(rig)
-    scheduled = rig.enqueue("fails", delay_ms=60_000)
+    scheduled = rig.enqueue("fails", delay_ms=3_600_000)
     job = rig.enqueue("fails")
     before_ms = rig.store.now_ms()
     pool = rig.start()
@@ -76,7 +76,7 @@ def test_retry_is_a_delayed_job_like_any_other(redis_rig: Rig) -> None:
     members = client.zrange(key(rig, "delayed"), 0, -1, withscores=True)
     assert [name for name, _ in members] == [scheduled, job]
     fire_ms, seq = divmod(int(members[1][1]), 4096)
-    assert before_ms + 60_000 <= fire_ms <= after_ms + 60_000 + 1
+    assert before_ms + 3_600_000 <= fire_ms <= after_ms + 3_600_000 + 1
     assert seq == 0
     assert client.hkeys(key(rig, "attempts")) == [job]
     assert pool.stop() == 0
@@ -120,7 +120,7 @@ def test_what_a_large_batch_holds_is_kept_in_tables(redis_server: Server, prefix
     """Redis walks a packed list at each look-up. What makes it a table leaves nothing behind."""
     store, client = RedisStore(redis_server.url, prefix=prefix), redis_server.client
     attempts, active = (f"{prefix}:{{default}}:{name}" for name in ("attempts", "active:one"))
-    store.register("default", "one", 60_000)
+    store.register("default", "one", 3_600_000)
     ids = [new_id() for _ in range(100)]
     store.enqueue("default", [NewJob(job_id, pack_row("work")) for job_id in ids])
     claims = store.claim("default", "one", 100, 0).claims
@@ -135,7 +135,7 @@ def test_what_a_large_batch_holds_is_kept_in_tables(redis_server: Server, prefix
 def test_jobs_without_a_batch_touch_nothing_of_batches(redis_rig: Rig) -> None:
     """Their moves ask one field of a hash whether there are any; those of a batch write its two keys once a call."""
     store, client = redis_rig.store, raw(redis_rig)
-    store.register("default", "w", 60_000)
+    store.register("default", "w", 3_600_000)
     # Scripts are loaded once: what is sent before a script is known is not looked at.
     assert len(touched(redis_rig, client, live, "")) > 20
     assert [command for command in touched(redis_rig, client, live, "") if ":batch" in command] == []

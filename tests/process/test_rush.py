@@ -11,8 +11,11 @@ import redis
 from batchq.worker.prefetch import MAX_PREFETCH, OVERRUN_MS
 from tests.process.conftest import on_spool
 from tests.process.rig import Pool, Rig, is_stopped
+from tests.process.snippets import ALWAYS_SHORT, FULL_PREFETCH, override
 
-JOBS = 30_000
+JOBS = 4_000
+#: Workers pipeline their claims from the third prefetch on.
+PIPELINED = ALWAYS_SHORT + override("batchq.worker.prefetch", SUSTAINED=2)
 #: A run is a byte. The handler itself finds the moments at which its worker holds more than a batch, so that no test
 #: races the worker for one: `{then}` is done at the first `{times}` of them, and noted.
 APP = """
@@ -22,7 +25,7 @@ _runs = os.open("runs", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 @app.job
 def nothing(n):
     os.write(_runs, b".")
-    if n % 500 == 0 and is_wanted() and app.store.stats("default").counts["active"] > {most}:
+    if n % 200 == 0 and is_wanted() and app.store.stats("default").counts["active"] > {most}:
         note("S")
         {then}
 
@@ -62,7 +65,7 @@ phase = "quick"
 @app.job
 def work(n):
     global phase
-    if phase == "quick" and n >= 4000 and n % 100 == 0:
+    if phase == "quick" and n >= 500 and n % 100 == 0:
         stats = app.store.stats("default")
         if n - stats.totals["completed"] < 40 and stats.counts["active"] >= {MAX_PREFETCH} and current_job().token == 1:
             phase = "slow"
@@ -101,7 +104,7 @@ def fill(rig: Rig, handler: str, jobs: int = JOBS) -> None:
 
 def rush(rig: Rig, then: str, *args: str, times: int = 1, head: str = "") -> Pool:
     """A pool of one worker, once that has come to the first such moment."""
-    rig.app(head + APP.format(most=MAX_PREFETCH, then=then, times=times))
+    rig.app(PIPELINED + head + APP.format(most=MAX_PREFETCH, then=then, times=times))
     fill(rig, "nothing")
     pool = rig.start(*args, ready=False)
     rig.until(rig.ledger.starts, "the next batch has come before the last has ended")
@@ -111,7 +114,11 @@ def rush(rig: Rig, then: str, *args: str, times: int = 1, head: str = "") -> Poo
 def test_stop_gives_back_what_came_ahead(redis_rig: Rig) -> None:
     """All that ran is settled, and nothing else."""
     rig = redis_rig
-    pool = rush(rig, "os.kill(os.getppid(), signal.SIGTERM); os.kill(os.getpid(), signal.SIGTERM)")
+    pool = rush(
+        rig, "os.kill(os.getppid(), signal.SIGTERM); hold(); os.kill(os.getpid(), signal.SIGTERM)", head=FULL_PREFETCH
+    )
+    rig.until(lambda: pool.lines("stopping"), "the pool is stopping")
+    rig.release()
     assert pool.wait() == 0
     stats = rig.stats()
     assert stats.counts["active"] == 0
@@ -146,7 +153,7 @@ def test_worker_that_was_frozen_begins_nothing_that_others_have_done(redis_rig: 
     pool = rush(rig, freeze, "--lease", "1s", head=FREEZE)
     [frozen] = rig.ledger.starts()
     rig.until(lambda: is_stopped(frozen.pid), "it is stopped")
-    rig.start()
+    pool.send(signal.SIGTTIN)
     rig.until_counts(done=JOBS)
     before = runs(rig)
     os.kill(frozen.pid, signal.SIGCONT)
@@ -173,7 +180,7 @@ def test_call_is_made_again_where_scripts_were_flushed(redis_rig: Rig) -> None:
 def test_what_a_lost_answer_had_claimed_is_given_back(redis_rig: Rig) -> None:
     """And nothing of the batch that ran meanwhile."""
     rig = redis_rig
-    pool = rush(rig, "lose_answers()", times=3, head=LOSE_ANSWERS)
+    pool = rush(rig, "lose_answers()", times=3, head=FULL_PREFETCH + LOSE_ANSWERS)
     assert rig.until_counts(done=JOBS).totals["fenced"] == 0
     assert runs(rig) == JOBS
     assert pool.lines("unknown_claims")
@@ -195,20 +202,20 @@ def test_batch_handler_behind_a_rush_has_whole_batches(redis_rig: Rig) -> None:
     """It claims more by itself, which no call may be ahead of."""
     rig = redis_rig
     many = "@app.job(batch=250, max_attempts=1)\ndef many(jobs):\n    assert len(jobs) == 250\n"
-    rig.app(many + APP.format(most=MAX_PREFETCH, then="pass", times=1))
+    rig.app(PIPELINED + many + APP.format(most=MAX_PREFETCH, then="pass", times=1))
     for _ in range(4):
-        fill(rig, "nothing", 5_000)
-        fill(rig, "many", 1_000)
+        fill(rig, "nothing", 1_000)
+        fill(rig, "many", 500)
     pool = rig.run_burst()
     assert rig.ledger.starts()
-    assert (runs(rig), rig.stats().totals["completed"]) == (20_000, 24_000)
+    assert (runs(rig), rig.stats().totals["completed"]) == (4_000, 6_000)
     assert not pool.lines("unknown_claims")
 
 
 @on_spool
 def test_batch_whose_jobs_have_all_become_slower_is_given_back(rig: Rig) -> None:
     """None of them is long, and together they would keep others waiting for most of a second."""
-    rig.app(SLOWER)
-    fill(rig, "work", 10_000)
+    rig.app(ALWAYS_SHORT + SLOWER)
+    fill(rig, "work")
     rig.run_burst()
     assert 0 < len(rig.ledger.starts()) < 2 * OVERRUN_MS / 5

@@ -14,16 +14,10 @@ from batchq.lifecycle import State
 from batchq.master.control import ask
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, let_pass
+from tests.process.snippets import FAST_STATUS, HELD, override
 
 APP = """
 import hashlib, re, threading
-
-
-@app.job
-def run(seconds):
-    note("S")
-    time.sleep(seconds)
-    note("E")
 
 
 @app.job
@@ -63,18 +57,18 @@ def stuck_in_a_lock():
 
 @pytest.mark.smoke
 def test_quiet_pool_finishes_what_runs_and_claims_nothing(rig: Rig) -> None:
-    """TSTP: the running job ends well, those behind it are given back, new ones wait. CONT: on it goes."""
-    rig.app(APP)
+    """TSTP: the running job ends well, other jobs wait. CONT: on it goes."""
+    rig.app(APP + HELD + FAST_STATUS)
     warm = rig.enqueue_many("short", [()] * 30)
     pool = rig.start("--pid-file", str(rig.folder / "pool.pid"), n=2)
     rig.until_counts(done=30)
-    rig.store.pause("default")
-    jobs = [rig.enqueue("run", 0.5), rig.enqueue("run", 0.5)]
-    behind = rig.enqueue_many("short", [()] * 6)
-    rig.store.resume("default")
+    jobs = rig.enqueue_many("held", [()] * 2)
     for job in jobs:
         rig.until_started(job)
+    behind = rig.enqueue_many("short", [()] * 6)
     pool.send(signal.SIGTSTP)
+    rig.until(lambda: pool.lines("quiet"), "it is quiet")
+    rig.release()
     rig.until_counts(done=32, pending=6, active=0)
     rig.until(lambda: said(rig) == {"quiet"}, "every worker says that it is quiet")
     rig.until(lambda: [master["state"] for master in rig.store.masters()] == ["quiet"], "the store knows it too")
@@ -101,13 +95,16 @@ def said(rig: Rig) -> set[str]:
 @on_spool
 def test_quiet_pool_stops_in_order(rig: Rig) -> None:
     """TERM while it is quiet and a job runs."""
-    rig.app(APP)
-    job = rig.enqueue("run", 0.4)
+    rig.app(APP + HELD)
+    job = rig.enqueue("held")
     pool = rig.start(n=2)
     rig.until_started(job)
     pool.send(signal.SIGTSTP)
     rig.until(lambda: pool.lines("quiet"), "it is quiet")
-    assert pool.stop() == 0
+    pool.send(signal.SIGTERM)
+    rig.until(lambda: pool.lines("stopping"), "it is stopping")
+    rig.release()
+    assert pool.wait() == 0
     assert rig.stats().totals["completed"] == 1
 
 
@@ -126,8 +123,7 @@ def test_stacks_of_workers_go_to_the_log(redis_rig: Rig, handler: str) -> None:
         dumped = len(pool.lines("scoreboard"))
         pool.send(signal.SIGUSR1)
         redis_rig.until(lambda: len(pool.lines("scoreboard")) > dumped, "the scoreboard is there")
-        until = time.monotonic() + 0.15
-        redis_rig.until(lambda: time.monotonic() > until, "the stacks had time to come")
+        let_pass(0.15)
         return [line for line in pool.lines("stack") if f"{call} /" in line]
 
     redis_rig.until(lambda: dumps("_wait"), "the idle one's stack")
@@ -144,7 +140,7 @@ def test_stacks_of_workers_go_to_the_log(redis_rig: Rig, handler: str) -> None:
 
 def test_worker_answers_without_a_signal_while_it_can(redis_rig: Rig) -> None:
     """Stacks that are read from a signal handler move meanwhile: it ended workers by SIGSEGV, one in thousands."""
-    redis_rig.app(APP)
+    redis_rig.app(APP + override("batchq.master.stacks", STUCK_S=3600))
     job = redis_rig.enqueue("listening", 3600)
     pool = redis_rig.start(n=1)
     redis_rig.until_started(job)
@@ -166,11 +162,10 @@ def test_stopped_worker_is_named_instead_of_its_stack(redis_rig: Rig) -> None:
     first, second = pool.workers()
     os.kill(first, signal.SIGSTOP)
     pool.send(signal.SIGUSR1)
-    redis_rig.until(lambda: pool.lines("no_stack"), "it is said")
+    redis_rig.until(lambda: pool.lines("no_stack") and pool.lines("stack"), "both workers are reported")
     assert f"pid={first} " in pool.lines("no_stack")[0]
     assert "stopped" in pool.lines("no_stack")[0]
     assert all(f"pid={second} " in line for line in pool.lines("stack"))
-    assert pool.lines("stack")
     os.kill(first, signal.SIGCONT)
     assert pool.stop() == 0
 
@@ -225,23 +220,18 @@ def test_signals_in_any_order_and_number_disturb_no_job(rig: Rig, number: int) -
     assert not list(rig.folder.glob("pool.pid*"))
 
 
+@on_spool
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT], ids=lambda n: n.name)
-def test_signals_while_it_starts_end_it_cleanly(redis_rig: Rig, number: signal.Signals) -> None:
+def test_signals_while_it_starts_end_it_cleanly(rig: Rig, number: signal.Signals) -> None:
     """Before there is a pid file the process just ends, from then on in order; nothing is left either way."""
-    redis_rig.app(APP + "\ntime.sleep(0.05)\n")
-    pid_file = redis_rig.folder / "pool.pid"
-    seen = 0
-    for delay_ms in (0, 70, 140, 200, 260, None):
-        pool = redis_rig.start("--pid-file", str(pid_file), n=2, ready=False)
-        if delay_ms is None:
-            redis_rig.until(pid_file.exists, "the pid file is there")
-        else:
-            let_pass(delay_ms / 1000)
-        seen += pid_file.exists()
+    rig.app(APP + "open('importing', 'w').close()\nhold()\n")
+    pid_file = rig.folder / "pool.pid"
+    for sign in (rig.folder / "importing", pid_file):
+        pool = rig.start("--pid-file", str(pid_file), n=2, ready=False)
+        rig.until(sign.exists, f"{sign.name} exists")
         pool.send(number)
-        code = pool.wait()
-        assert code in (0, 1, 130, -number), pool.log()
-        redis_rig.until_clean()
-        assert not list(redis_rig.folder.glob("pool.pid*")), (delay_ms, code)
-        assert not redis_rig.store.leases("default").ends
-    assert seen
+        rig.release()
+        assert pool.wait() in (0, 1, 130, -number), pool.log()
+        rig.until_clean()
+        assert not list(rig.folder.glob("pool.pid*")), sign
+        assert not rig.store.leases("default").ends

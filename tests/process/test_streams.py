@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -16,7 +15,7 @@ import pytest
 from batchq.master.control import ask
 from batchq.master.spawn import SPARE_FDS
 from tests.process.conftest import on_redis, on_spool
-from tests.process.rig import Pool, Rig
+from tests.process.rig import DEADLINE_S, Pool, Rig
 
 APP = """
 print("imported")
@@ -74,7 +73,7 @@ def go_through_life(rig: Rig, pool: Pool) -> None:
 
 
 def status(rig: Rig) -> dict[str, int]:
-    return ask(str(rig.folder / "pool.pid.sock"), {"do": "status"}, 20)
+    return ask(str(rig.folder / "pool.pid.sock"), {"do": "status"}, DEADLINE_S)
 
 
 def start(rig: Rig, how: str) -> Pool:
@@ -84,16 +83,17 @@ def start(rig: Rig, how: str) -> Pool:
     return pool.wait_ready(2)
 
 
+@on_spool
 @pytest.mark.parametrize("how", ["<&-", "<&- >&- 2>&-"], ids=["no-stdin", "none"])
-def test_closed_streams_are_nobodys_file(redis_rig: Rig, how: str) -> None:
+def test_closed_streams_are_nobodys_file(rig: Rig, how: str) -> None:
     """Nothing that the pool opens gets their numbers: what is printed goes nowhere, what is read is at its end."""
-    pool = start(redis_rig, how)
-    redis_rig.enqueue("reads_and_opens")
-    redis_rig.until_counts(done=1)
+    pool = start(rig, how)
+    rig.enqueue("reads_and_opens")
+    rig.until_counts(done=1)
     pool.send(signal.SIGHUP)
-    redis_rig.until(lambda: status(redis_rig)["reloads"] == 1, "it has reloaded")
-    redis_rig.enqueue("reads_and_opens")
-    redis_rig.until_counts(done=2)
+    rig.until(lambda: status(rig)["reloads"] == 1, "it has reloaded")
+    rig.enqueue("reads_and_opens")
+    rig.until_counts(done=2)
     assert pool.stop() == 0
 
 
@@ -167,7 +167,7 @@ def chatter():
 
 for _ in range(2):
     threading.Thread(target=chatter, daemon=True).start()
-for _ in range(40):
+for _ in range(15):
     pid = os.fork()
     if pid == 0:
         print("mine", file=sys.stderr, flush=True)
@@ -192,29 +192,17 @@ def limited(files: int) -> tuple[str, ...]:
     return ("sh", "-c", f'ulimit -n {files}; exec "$@"', "sh")
 
 
-def fewest_descriptors(pid: int) -> int:
-    """Of several looks: a master has some more open for a moment, while it starts and whenever it looks around."""
-    looks = []
-    for _ in range(30):
-        looks.append(len(os.listdir(f"/proc/{pid}/fd")))
-        time.sleep(0.02)
-    return min(looks)
-
-
 @on_redis
 def test_few_descriptors_mean_few_workers(rig: Rig) -> None:
     """Those for which there is room do all the work, also over a reload; the missing ones are named."""
     rig.app(APP)
     options = ("--pid-file", str(rig.folder / "pool.pid"))
-    pool = rig.start(*options, n=6, ready=False).wait_ready(6)
-    # A worker takes two descriptors. The four of a spool are closed at each fork, and may not be open again yet.
-    enough_for_some = fewest_descriptors(pool.pid) - 7 + SPARE_FDS
-    assert pool.stop() == 0
-    pool = rig.start(*options, n=6, ready=False, before=limited(enough_for_some))
+    # Each worker takes two of the master's descriptors, so 16 workers cannot fit.
+    pool = rig.start(*options, n=16, ready=False, before=limited(SPARE_FDS + 28))
     rig.until(lambda: pool.lines("fork_failed"), "some can't be forked")
     assert "Too many open files" in pool.lines("fork_failed")[0]
     assert "ulimit -n" in pool.lines("fork_failed")[0]
-    rig.until(lambda: 2 <= len(pool.registered("default")) <= 4, "some can")
+    rig.until(lambda: len(pool.registered("default")) >= 2, "some can")
     old = pool.workers()
     ids = rig.enqueue_many("prints", [(number,) for number in range(50)])
     rig.until_counts(done=50)

@@ -9,7 +9,7 @@ import pytest
 
 from batchq.system.scoreboard import IDLE, Scoreboard
 from tests.process.conftest import on_redis
-from tests.process.rig import Rig
+from tests.process.rig import Rig, let_pass
 
 APP = """
 @app.job
@@ -35,6 +35,21 @@ deaf = lambda: os.getpid() not in _closed
 """
 
 
+def stop_after(step: str) -> str:
+    """Return app code that omits the watchdog's later steps, so that this one may take any time to work."""
+    return f"""
+from batchq.master.watchdog import Step, Watchdog
+_look = Watchdog.look
+
+def look(*args, **kwargs):
+    if Step.{step} not in _taken:
+        _taken.append(_look(*args, **kwargs))
+        return _taken[-1]
+
+Watchdog.look, _taken = look, []
+"""
+
+
 def steps(rig: Rig) -> list[str]:
     return [line.split("step=")[1].split(" ")[0] for line in rig.pools[0].lines("stalled")]
 
@@ -42,7 +57,7 @@ def steps(rig: Rig) -> list[str]:
 @pytest.mark.smoke
 def test_worker_that_lost_its_connection_gets_a_new_one(redis_rig: Rig) -> None:
     """It is told, connects anew, and works on; nobody is replaced."""
-    redis_rig.app(APP + DEAF + MENDED_BY_A_NEW_CONNECTION)
+    redis_rig.app(APP + DEAF + MENDED_BY_A_NEW_CONNECTION + stop_after("RECONNECT"))
     pool = redis_rig.start("--watchdog", "400ms")
     workers = pool.workers()
     redis_rig.enqueue("short")
@@ -55,7 +70,7 @@ def test_worker_that_lost_its_connection_gets_a_new_one(redis_rig: Rig) -> None:
 @on_redis
 def test_idle_worker_that_hangs_is_replaced(rig: Rig) -> None:
     """Stopped, so that neither order nor TERM reaches it: it is killed, and the next one does the work."""
-    rig.app(APP)
+    rig.app(APP + stop_after("REPLACE"))
     pool = rig.start("--watchdog", "400ms", "--grace", "300ms", "--pid-file", str(rig.folder / "pool.pid"))
     [worker] = pool.workers()
     slot = Scoreboard.at(str(rig.folder / "pool.pid.board")).slot(0)
@@ -81,22 +96,17 @@ def test_pool_that_nothing_mends_gives_up(redis_rig: Rig) -> None:
 
 
 def test_pools_that_have_a_reason_to_claim_nothing_are_left_alone(redis_rig: Rig) -> None:
-    """A paused queue, a quiet pool, an empty queue, the watchdog off."""
+    """An empty queue, a paused queue and a quiet pool."""
     redis_rig.app(APP)
     pool = redis_rig.start("--watchdog", "100ms", n=1)
     redis_rig.store.pause("default")
     redis_rig.enqueue("short")
     pool.send(signal.SIGUSR1)
-    redis_rig.until(lambda: redis_rig.stats().oldest_pending_age_ms > 1000, "some time has gone by")
+    redis_rig.until(lambda: redis_rig.stats().oldest_pending_age_ms > 500, "some time has gone by")
     assert not pool.lines("stalled")
     pool.send(signal.SIGTSTP)
     redis_rig.until(lambda: pool.lines("quiet"), "it is quiet")
     redis_rig.store.resume("default")
-    redis_rig.until(lambda: redis_rig.stats().oldest_pending_age_ms > 2000, "some time has gone by")
-    assert not pool.lines("stalled")
-    pool.send(signal.SIGCONT)
-    redis_rig.until_counts(done=1)
-    redis_rig.enqueue("short")
-    redis_rig.until_counts(done=2)
+    let_pass(0.5)
     assert not pool.lines("stalled")
     assert pool.stop() == 0

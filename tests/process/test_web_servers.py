@@ -134,7 +134,7 @@ def test_fork_without_hooks_renews_ids_locks_and_threads(server, state):
 def test_every_accepted_job_reaches_redis(server, monkeypatch, program, state):
     monkeypatch.setenv("ENQUEUE_AT_IMPORT", "1")
     with redis_is(state, server):
-        responses = post(program, 400)
+        responses = post(program, 120)
     assert stored_ids() == sorted(response.text for response in responses)
 
 
@@ -143,7 +143,7 @@ def test_every_accepted_job_reaches_redis(server, monkeypatch, program, state):
 def test_every_accepted_job_reaches_the_spool(tmp_path, monkeypatch, program):
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("BATCHQ_URL", f"spool:{tmp_path / 'spool'}")
-    responses = post(program, 400)
+    responses = post(program, 120)
     assert stored_ids() == sorted(response.text for response in responses)
 
 
