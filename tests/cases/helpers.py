@@ -14,7 +14,6 @@ from tempfile import TemporaryFile
 from typing import Any
 
 import click
-import psutil
 
 from batchq import App
 from batchq.cli import main
@@ -23,7 +22,7 @@ from batchq.job import Job
 from batchq.lifecycle import State
 from tests.cli.conftest import Ran
 from tests.process.ledger import Entry
-from tests.process.rig import DEADLINE_S, Pool, Rig
+from tests.process.rig import DEADLINE_S, Rig
 from tests.unit.spool.helpers import fork
 
 #: Between two looks that a condition still holds.
@@ -78,12 +77,6 @@ def stays(condition: Callable[[], object], what: str, for_s: float) -> None:
     while time.monotonic() < end:
         assert condition(), f"no longer: {what}"
         time.sleep(LOOK_S)
-
-
-def cpu_s(pool: Pool) -> float:
-    """What the master has spent so far."""
-    times = psutil.Process(pool.pid).cpu_times()
-    return float(times.user + times.system)
 
 
 def gaps_s(entries: Iterable[Entry]) -> list[float]:

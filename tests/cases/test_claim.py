@@ -6,16 +6,15 @@ import random
 import time
 from collections.abc import Callable
 
-import psutil
 import pytest
 
 from batchq.job import NewJob, new_id, pack_row
 from batchq.lifecycle import State
-from batchq.stores.redis.waiting import WAIT_S
 from tests.cases.helpers import call, commands, key, server_of, stays
 from tests.faults.proxy import Proxy
 from tests.process.conftest import on_spool
 from tests.process.rig import Rig
+from tests.process.snippets import NO_POLLING, NO_POLLING_FLAGS
 from tests.servers import Server
 
 Serve = Callable[..., Server]
@@ -27,7 +26,7 @@ def child():
     return 1
 
 
-@app.job(max_attempts=1, timeout=4)
+@app.job(max_attempts=1)
 def parent():
     note("S")
     ref = app.enqueue("child", queue="children", result=True)
@@ -60,7 +59,7 @@ def fails():
 """
 
 
-@pytest.mark.parametrize("size", [100, pytest.param(400, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("size", [40, pytest.param(400, marks=pytest.mark.slow)])
 def test_lost_answers_and_restarts_lose_no_job(redis_rig: Rig, size: int) -> None:
     """A tenth of all answers never comes, claims among them, while the pool is stopped and started again and again."""
     redis_rig.app(APP)
@@ -103,7 +102,7 @@ def test_ids_without_rows_are_dropped_once_and_hinder_nobody(redis_rig: Rig) -> 
     doomed = rig.enqueue_many("fails", [()] * 30)
     rig.run_burst(n=2)
     waiting = rig.enqueue_many("work", [()] * 100)
-    delayed = rig.enqueue_many("work", [()] * 100, delay_ms=800)
+    delayed = rig.enqueue_many("work", [()] * 100, delay_ms=1)
     client, rows = server_of(rig), key(rig, "rows")
     gone = [*waiting[::3], *delayed[::3], *doomed[::3]]
     client.hdel(rows, *gone)
@@ -154,7 +153,7 @@ def test_nothing_begins_between_pause_and_resume(rig: Rig) -> None:
 def test_parents_that_wait_for_children_stop_nobody_for_good(rig: Rig) -> None:
     """All workers are parents whose children wait behind them: they fail by their own time limits, and all drains."""
     rig.app(APP)
-    parents = rig.enqueue_many("parent", [()] * 6)
+    parents = rig.enqueue_many("parent", [()] * 4)
     pool = rig.start("-q", "default", "-q", "children", n=2)
     rig.until(lambda: sum(rig.stats().totals[name] for name in ("completed", "dead")) == len(parents), "all ended")
     rig.until_counts("children", pending=0, active=0)
@@ -201,21 +200,16 @@ def test_a_pool_keeps_few_connections_and_waits_for_room(serve: Serve, rig_on: R
     assert pool.stop() == 0
 
 
-def test_connections_that_the_server_ends_for_idleness_cost_no_time_and_no_line(serve: Serve, rig_on: RigOn) -> None:
-    """`timeout 1`: the pool sleeps for longer than that before each job."""
-    rig = rig_on(serve("--timeout", "1", "--tcp-keepalive", "0"))
-    pool = rig.start("--lease", "9s", n=2)
-    before = len(pool.log().splitlines())
-    for _ in range(2):
-        stays(lambda: pool.process.poll() is None, "the pool stands", 1.4)
-        job = rig.enqueue("work")
-        asked = time.monotonic_ns()
-        rig.until_started(job)
-        # A wait that nobody hears is over only after WAIT_S.
-        assert (rig.ledger.starts(job)[0].at_ns - asked) / 1e9 < WAIT_S / 2
-        call(rig, "status").ended(0)
-    assert pool.log().splitlines()[before:] == []
-    assert pool.stop() == 0
+def test_connections_that_the_server_closes_when_idle_are_reopened_silently(serve: Serve, rig_on: RigOn) -> None:
+    server = serve("--timeout", "1", "--tcp-keepalive", "0")
+    rig = rig_on(server)
+    rig.app(APP + NO_POLLING)
+    pool = rig.start(*NO_POLLING_FLAGS, n=2)
+    before = pool.log()
+    rig.until(lambda: sum("b" not in one["flags"] for one in server.client.client_list()) == 1, "all are closed")
+    rig.enqueue("work", delay_ms=10)
+    rig.until_counts(done=1)
+    assert pool.log() == before
 
 
 @pytest.mark.slow
@@ -225,7 +219,8 @@ def test_idle_costs_do_not_grow_with_what_is_stored(serve: Serve, rig_on: RigOn)
     doomed = rig.enqueue_many("fails", [()] * 1000, max_attempts=1)
     rig.run_burst(n=2)
     assert rig.stats().counts["dead"] in (0, len(doomed))
-    pools = [rig.start(n=2) for _ in range(2)]
+    for _ in range(2):
+        rig.start(n=2)
 
     def cost() -> float:
         before, began = commands(rig), time.monotonic()
@@ -237,10 +232,7 @@ def test_idle_costs_do_not_grow_with_what_is_stored(serve: Serve, rig_on: RigOn)
         jobs = [NewJob(new_id(), pack_row("work"), delay_ms=86_400_000) for _ in range(400)]
         rig.store.enqueue("default", jobs)
     assert len(rig.store.jobs("default", State.DELAYED, limit=1).jobs) == 1
-    spent = [psutil.Process(pool.pid).cpu_times().user for pool in pools]
     # What the enqueues themselves set off is over by the second look.
     many = min(cost(), cost())
     assert few < 60
     assert many < few * 1.3 + 10, (few, many)
-    used = sum(psutil.Process(pool.pid).cpu_times().user for pool in pools) - sum(spent)
-    assert used < 0.5

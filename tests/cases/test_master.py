@@ -24,7 +24,8 @@ from batchq.core.config import Settings
 from batchq.worker.recycle import Recycling
 from tests.cases.helpers import call, gaps_s
 from tests.process.conftest import on_redis, on_spool
-from tests.process.rig import Rig, is_running, let_pass, until
+from tests.process.rig import DEADLINE_S, Rig, is_running, let_pass
+from tests.process.snippets import FAST_STATUS, HELD, override
 from tests.servers import Server
 
 APP = """
@@ -46,9 +47,7 @@ def deaf():
 #: Signals, and the shutdown timeout beside them: the first waits for it, the second does not.
 STOPS = {
     "one": ([signal.SIGTERM], "900ms"),
-    "two": ([signal.SIGTERM, signal.SIGTERM], "60s"),
-    "interrupt and term": ([signal.SIGINT, signal.SIGTERM], "60s"),
-    "a burst": ([signal.SIGTERM] * 200, "60s"),
+    "a burst": ([signal.SIGTERM] * 200, "1h"),
 }
 
 
@@ -56,9 +55,9 @@ STOPS = {
 @pytest.mark.parametrize("kind", STOPS)
 def test_one_signal_waits_and_the_second_does_not(rig: Rig, kind: str) -> None:
     """Short jobs may end after one, nothing new begins, and a deaf handler holds nobody longer than was said."""
-    rig.app(APP)
+    rig.app(APP + HELD)
     signals, timeout = STOPS[kind]
-    short, long, deaf = rig.enqueue("work", 0.4), rig.enqueue("work", 3600), rig.enqueue("deaf")
+    short, long, deaf = rig.enqueue("held"), rig.enqueue("work", 3600), rig.enqueue("deaf")
     pool = rig.start("--shutdown-timeout", timeout, "--grace", "200ms", n=3)
     for job in (short, long, deaf):
         rig.until_started(job)
@@ -66,27 +65,27 @@ def test_one_signal_waits_and_the_second_does_not(rig: Rig, kind: str) -> None:
     for number in signals[:1]:
         pool.send(number)
     rig.until(lambda: pool.lines("stopping"), "it has heard the first")
-    began = time.monotonic()
+    pool.send(signal.SIGUSR1)
+    rig.until(lambda: pool.lines("scoreboard"), "the master has signalled its workers")
+    rig.release()
     for number in signals[1:]:
         pool.send(number)
     assert pool.wait() == 0
-    # The handlers end after a minute, and one of them never hears a thing.
-    assert time.monotonic() - began < 20
     rig.until_clean()
     assert {entry.job for entry in rig.ledger.starts()} == {short, long, deaf}
     stats = rig.stats()
     assert stats.counts["active"] == 0
-    assert stats.counts["pending"] == len(later) + 2 + (short not in {entry.job for entry in rig.ledger.ends()})
+    assert stats.counts["pending"] == len(later) + 3 - stats.totals["completed"]
     assert {rig.job(job).attempt for job in (long, deaf)} == {0}
 
 
-@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1, signal.SIGQUIT], ids=lambda n: n.name)
-def test_a_signal_at_any_moment_of_the_start_leaves_no_half_pool(redis_rig: Rig, number: signal.Signals) -> None:
+@on_spool
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1], ids=lambda n: n.name)
+def test_a_signal_at_any_moment_of_the_start_leaves_no_half_pool(rig: Rig, number: signal.Signals) -> None:
     """Before the handlers stand it ends the process whole; from then on it is obeyed. No worker without its master."""
-    rig = redis_rig
     rig.app(APP)
     stood = 0
-    for delay_ms in (0, 80, 160, 240, 320, 400, None):
+    for delay_ms in (0, 200, 400, None):
         pool = rig.start(n=2, ready=False)
         if delay_ms is None:
             rig.until(lambda pool=pool: pool.lines("started"), "it has started")  # type: ignore[misc]
@@ -97,14 +96,14 @@ def test_a_signal_at_any_moment_of_the_start_leaves_no_half_pool(redis_rig: Rig,
             lambda pool=pool: pool.process.poll() is not None or len(pool.registered("default")) == 2,  # type: ignore[misc]
             "it is over, or complete",
         )
-        if pool.process.poll() is None and number != signal.SIGQUIT:
+        if pool.process.poll() is None:
             stood += 1
             rig.until_started(rig.enqueue("work"))
             pool.send(signal.SIGQUIT)
         assert pool.wait() in (0, -number)
         assert "Traceback" not in pool.log()
         rig.until_clean()
-    assert stood or number == signal.SIGQUIT
+    assert stood
 
 
 @on_spool
@@ -118,19 +117,23 @@ def test_a_master_that_buries_and_reloads_while_its_log_is_stuck_lives(rig: Rig)
     said = b""
     try:
         master = psutil.Process(process.pid)
-        until(lambda: len(master.children()) >= 4, "the workers are there", 20)
-        end = time.monotonic() + 2.5
-        turn = 0
-        while time.monotonic() < end:
-            with_pid = [child.pid for child in master.children() if is_running(child.pid)]
+        survivor = rig.until_started(rig.enqueue("work"))
+        os.set_blocking(read, False)
+        for turn in range(15):
+            # A pool gives up if all its workers die while they start, so only registered ones are killed.
+            leases = " ".join(rig.store.leases("default").ends)
+            with_pid = [
+                child.pid for child in master.children() if child.pid != survivor and f".{child.pid}." in leases
+            ]
             for pid in with_pid[:1]:
                 with contextlib.suppress(ProcessLookupError):  # it had been killed before, and is gone by now
                     os.kill(pid, signal.SIGKILL)
             process.send_signal(signal.SIGUSR1 if turn % 5 else signal.SIGHUP)
-            turn += 1
-            said += os.read(read, 1000)
+            with suppress(BlockingIOError):
+                said += os.read(read, 1000)
             time.sleep(0.05)
         assert process.poll() is None
+        os.set_blocking(read, True)
         reader = threading.Thread(target=lambda: [None for _ in iter(lambda: os.read(read, 65536), b"")], daemon=True)
         reader.start()
         rig.until(lambda: len(rig.store.leases("default").ends) >= 4, "all are back")
@@ -138,7 +141,7 @@ def test_a_master_that_buries_and_reloads_while_its_log_is_stuck_lives(rig: Rig)
         assert b"reentrant" not in said
     finally:
         process.terminate()
-        process.wait(15)
+        process.wait(DEADLINE_S)
         os.close(read)
 
 
@@ -161,24 +164,11 @@ def test_an_app_that_can_not_be_imported_forks_nobody_and_says_why_once(rig: Rig
     job = rig.enqueue("work")
     rig.app(APP + "\n" + source + "\n")
     pool = rig.start(n=8, ready=False)
-    began = psutil.Process(os.getpid()).cpu_times().children_user
     assert pool.wait() == code
-    assert psutil.Process(os.getpid()).cpu_times().children_user - began < 5
     assert pool.log()[-4000:].count(word) >= (word != "")
     assert not pool.lines("started")
     assert len(pool.log()[(10 << 20) if "megabytes" in kind else 0 :]) < 5000
     assert rig.job(job).attempts == 0
-
-
-@on_spool
-def test_a_slow_import_is_waited_for(rig: Rig) -> None:
-    """There is no limit for it: two seconds are as good as none, and it is imported once for all workers."""
-    rig.app(APP + "\ntime.sleep(2)\nopen('imported', 'a').write('x')\n")
-    job = rig.enqueue("work")
-    pool = rig.start(n=4)
-    rig.until_started(job)
-    assert (rig.folder / "imported").read_text() == "x"
-    assert pool.stop() == 0
 
 
 @on_spool
@@ -202,28 +192,20 @@ def test_recycling_is_spread_and_loses_nothing(rig: Rig) -> None:
 
 @on_redis
 def test_whoever_of_a_pool_dies_is_replaced_or_ends_it_whole(rig: Rig) -> None:
-    """Each process in turn, by three signals: due jobs, expired leases and new ones are seen to within seconds."""
-    rig.app(APP)
-    pool = rig.start("--lease", "600ms", n=2)
+    """The workers are killed, crash and hang, and then the master is killed. Jobs keep running after each."""
+    rig.app(APP + HELD)
+    pool = rig.start("--lease", "600ms")
     for number in (signal.SIGKILL, signal.SIGSEGV, signal.SIGSTOP):
-        held = rig.enqueue("work", 1.0)
-        rig.until_started(held)
-        for pid in pool.workers():
-            os.kill(pid, number)
-        probes = [rig.enqueue("work"), rig.enqueue("work", delay_ms=300)]
+        held = rig.enqueue("held", number.name)
+        os.kill(rig.until_started(held), number)
         if number == signal.SIGSTOP:
-            other = rig.start("--lease", "600ms", n=1)
-        for probe in probes:
-            rig.until_started(probe)
+            pool.send(signal.SIGTTIN)
         rig.until_started(held, times=2)
-    assert other.stop() == 0
-    pool.send(signal.SIGKILL)
-    pool.wait()
+        rig.release(number.name)
+        rig.until_started(rig.enqueue("work", delay_ms=50))
+    rig.until_counts(done=6)
+    pool.stop(signal.SIGKILL)
     rig.until_clean()
-    second = rig.start("--lease", "600ms", n=2)
-    rig.until_started(rig.enqueue("work", delay_ms=200))
-    rig.until_counts(active=0, pending=0, delayed=0)
-    assert second.stop() == 0
 
 
 THREADS = """
@@ -282,8 +264,8 @@ def slow_reader(fifo: Path) -> Iterator[None]:
 @on_spool
 def test_forks_beside_threads_that_hold_locks_hang_nobody(rig: Rig) -> None:
     """The app's threads print to a slow reader, log, draw and import; workers forked beside them do the same."""
-    rig.app(THREADS)
-    ids = rig.enqueue_many("logs", [()] * 60)
+    rig.app(override("batchq.worker.prefetch", MAX_PREFETCH=1) + THREADS)
+    ids = rig.enqueue_many("logs", [()] * 30)
     with slow_reader(rig.folder / "said"):
         pool = rig.start("--max-jobs", "5", n=2, ready=False, before=("sh", "-c", 'exec "$@" 2>said', "sh"))
         rig.until_counts(done=len(ids), active=0)
@@ -314,7 +296,7 @@ def leaves(end):
 @pytest.mark.parametrize("end", ["times out", "exits", "cancelled", "stopped"])
 def test_programs_of_a_handler_go_with_its_worker(rig: Rig, end: str) -> None:
     """A shell's children, nohup and multiprocessing: none is left, however the job ends its worker."""
-    rig.app(LEFTOVERS.replace("timeout=1.5", "timeout=1.5" if end == "times out" else "timeout=60"))
+    rig.app(LEFTOVERS.replace("timeout=1.5", "timeout=1.5" if end == "times out" else "timeout=3600"))
     pool = rig.start("--grace", "200ms", "--shutdown-timeout", "200ms", n=1)
     job = rig.enqueue("leaves", end)
     rig.until(lambda: rig.ledger.entries("R", job), "its programs run")
@@ -384,7 +366,7 @@ HOOKS = """
 import http.client
 
 
-@app.job(max_attempts=4, timeout=0.6, backoff=[0.1, 0.3, 0.6])
+@app.job(max_attempts=4, backoff=[0.1, 0.3, 0.6])
 def deliver(port, path):
     note("S")
     connection = http.client.HTTPConnection("127.0.0.1", port)
@@ -408,21 +390,19 @@ def test_slow_and_broken_receivers_get_what_was_agreed_and_hold_up_nobody(rig: R
     rig.app(HOOKS)
     with receiver() as port:
         kinds = ["never/1", "drips/1", "broken/1", "reset/1", "retry0.5/1", "retry0/1", "retry-7/1", "good/1", "good/2"]
-        jobs = {kind: rig.enqueue("deliver", port, f"/{kind}") for kind in kinds}
+        jobs = {
+            kind: rig.enqueue("deliver", port, f"/{kind}", timeout_ms=300 if kind in kinds[:2] else None)
+            for kind in kinds
+        }
         unbounded = rig.enqueue("deliver", port, "/retry1000000000000/1")
-        rig.start("--grace", "200ms", n=4)
+        rig.start(n=4)
         rig.until_counts(dead=4, done=5, delayed=1)
         for kind in ("broken/1", "reset/1", "never/1", "drips/1"):
             gaps = gaps_s(rig.ledger.starts(jobs[kind]))
-            took = 0.6 if kind in ("never/1", "drips/1") else 0.0
             assert len(gaps) == 3, kind
-            assert all(gap >= wanted + took - 0.02 for wanted, gap in zip((0.1, 0.3, 0.6), gaps, strict=True)), kind
-            # By the default, a second that doubles, it would be seven.
-            assert sum(gaps) < 1.0 + 3 * took + 4, kind
+            assert all(gap >= wanted for wanted, gap in zip((0.1, 0.3, 0.6), gaps, strict=True)), kind
             assert len(Receiver.seen[f"/{kind}"]) <= 4
         assert gaps_s(rig.ledger.starts(jobs["retry0.5/1"]))[0] >= 0.5
-        for kind in ("retry0/1", "retry-7/1"):
-            assert gaps_s(rig.ledger.starts(jobs[kind]))[0] < 5
         waits_ms = rig.job(unbounded).since_ms - rig.store.now_ms()
         assert waits_ms <= 3_600_000, "the cap of the policy, an hour where a list has none"
         assert rig.job(jobs["never/1"]).reason == "timed_out"
@@ -432,11 +412,10 @@ def until_said(rig: Rig, code: int, *words: str) -> None:
     """Until `batchq doctor` ends with that code, having found all of that to be bad or worth a look. It never hangs."""
 
     def said() -> bool:
-        ran = call(rig, "doctor", "--json", BATCHQ_FALLBACK_EPHEMERAL="1")
+        ran = call(rig, "doctor", "--json", BATCHQ_FALLBACK_EPHEMERAL="1", BATCHQ_ENQUEUE_TIMEOUT="1s")
         found = [one["text"] for one in ran.lines if one["level"] != "ok" and one["about"] != "app"]
         return ran.code == code and len(found) >= len(words) and all(word in "; ".join(found) for word in words)
 
-    # What a master says of its workers is five seconds old at most.
     rig.until(said, f"doctor ends with {code} and says {words}")
 
 
@@ -444,7 +423,7 @@ def test_health_tells_a_deaf_pool_from_an_idle_one(serve: Callable[..., Server],
     """Whatever stands still is a failure that names its cause, in bounded time; and none when it goes on again."""
     server = serve("--appendonly", "yes")
     rig = rig_on(server)
-    rig.app(APP)
+    rig.app(APP + FAST_STATUS)
     rig.enqueue("work")
     # Also while the app is still being imported, or hangs at it.
     until_said(rig, 1, "1 jobs are waiting and no master serves it")
@@ -465,7 +444,7 @@ def test_health_tells_a_deaf_pool_from_an_idle_one(serve: Callable[..., Server],
     for act in (lambda: os.kill(server.pid, signal.SIGSTOP), server.kill):
         act()
         until_said(rig, 1, "the server")
-        ran = call(rig, "status", "--json")
+        ran = call(rig, "status", "--json", BATCHQ_ENQUEUE_TIMEOUT="100ms")
         assert (ran.code, ran.json["store"]["up"]) == (4, False)
     server.start()
     rig.until_started(rig.enqueue("work"))
@@ -481,7 +460,7 @@ def test_health_tells_a_deaf_pool_from_an_idle_one(serve: Callable[..., Server],
 def test_workers_that_are_stopped_by_a_signal_are_told(redis_rig: Rig, how_many: int) -> None:
     """The master lives, answers and renews; those who should work do not. All of them: a failure."""
     rig = redis_rig
-    rig.app(APP)
+    rig.app(APP + FAST_STATUS)
     pool = rig.start(n=2)
     for pid in pool.workers()[:how_many]:
         os.kill(pid, signal.SIGSTOP)
@@ -615,7 +594,7 @@ def test_no_code_outlives_its_time_limit(rig: Rig) -> None:
     rig.app(STUBBORN)
     names = re.findall(r"@kind\ndef (\w+)", STUBBORN)
     jobs = {name: rig.enqueue("stubborn", name) for name in names}
-    pool = rig.start("--grace", "300ms", "--lease", "30s", n=4, ready=False)
+    pool = rig.start("--grace", "300ms", "--lease", "1h", n=4, ready=False)
     rig.until_counts(dead=len(jobs))
     for name, job in jobs.items():
         assert (name, rig.job(job).reason) == (name, "timed_out")

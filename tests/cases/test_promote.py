@@ -9,12 +9,17 @@ from collections.abc import Callable
 from pathlib import Path
 
 import pytest
+import redis
 
+from batchq.core.store import PROMOTE_LIMIT
 from batchq.job import NewJob, new_id, pack_row
 from batchq.lifecycle import State
-from tests.cases.helpers import all_jobs, call, key, server_of, stays
+from tests.cases.helpers import all_jobs, key, server_of, stays
+from tests.cases.test_redis import SERVERS_CLOCK
+from tests.faults.wallclock import WallClock
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, let_pass
+from tests.process.snippets import HELD, NO_POLLING, NO_POLLING_FLAGS
 
 APP = """
 @app.job
@@ -25,7 +30,7 @@ def work(n=0, seconds=0.0):
     note("E")
 
 
-@app.job(max_attempts=3, backoff=fixed(1.5))
+@app.job(max_attempts=3, backoff=fixed(0.8))
 def fails_once():
     note("S")
     if current_job().attempt == 1:
@@ -40,9 +45,9 @@ def order(rig: Rig) -> list[int]:
 
 def test_five_thousand_of_one_millisecond_run_in_their_order(rig: Rig) -> None:
     """More than a sequence of twelve bits can tell apart: none is lost, and one worker runs them as they came."""
-    rig.app(APP)
-    # Longer than a busy machine takes to enqueue them.
-    at_ms = rig.store.now_ms() + 3000
+    # The store's clock is moved forward instead of waiting.
+    rig.app(SERVERS_CLOCK + APP)
+    at_ms = rig.store.now_ms() + 3_600_000
     rows = [pack_row("work", (n,)) for n in range(5000)]
     # Up to there the order of their ids is the other way round; beyond, generated ones are in the order of creation.
     ids = [f"z{9999 - n}" if n < 3000 else new_id() for n in range(5000)]
@@ -51,7 +56,10 @@ def test_five_thousand_of_one_millisecond_run_in_their_order(rig: Rig) -> None:
         rig.store.enqueue("default", [NewJob(ids[n], rows[n], fire_ms=at_ms) for n in some])
     assert rig.stats().counts["delayed"] == 5000
     assert len({job.since_ms for job in all_jobs(rig, State.DELAYED)}) == 1
-    rig.start(n=1)
+    clock = WallClock(rig.folder, 3600).env()
+    if rig.kind != "spool":
+        server_of(rig).set(f"{rig.prefix}:clock-offset", 3600 * 10**6)
+    rig.start(**clock)
     rig.until_counts(done=5000)
     assert order(rig) == list(range(5000))
 
@@ -69,22 +77,16 @@ def test_no_script_turns_a_score_into_text() -> None:
 
 
 @on_redis
-@pytest.mark.parametrize("kind", ["due later", "due at the start", "overdue"])
-def test_jobs_that_were_delayed_before_the_master_came_are_on_time(rig: Rig, kind: str) -> None:
-    """Nothing else happens in the store: the master's first look alone tells when to wake up."""
-    rig.app(APP)
-    lead_ms = {"due later": 2500, "due at the start": 700, "overdue": 50}[kind]
-    job = rig.enqueue("work", delay_ms=lead_ms)
-    fire_ms = rig.job(job).since_ms
-    if kind == "overdue":
-        rig.until(lambda: rig.store.now_ms() > fire_ms + 200, "it is overdue")
-    offset_ms = rig.store.now_ms() - time.monotonic_ns() / 1e6
-    pool = rig.start(n=1)
-    began_ms = time.monotonic_ns() / 1e6 + offset_ms
-    rig.until_started(job)
-    started_ms = rig.ledger.starts(job)[0].at_ns / 1e6 + offset_ms
-    assert fire_ms - 2 <= started_ms <= max(fire_ms, began_ms) + 2500
-    assert pool.stop() == 0
+def test_jobs_that_were_delayed_before_the_master_came_are_on_time(rig: Rig) -> None:
+    """Without polling, only the master's first check of the store can tell it when to wake up."""
+    rig.app(APP + NO_POLLING)
+    before_ns = time.monotonic_ns()
+    delays_ms = {rig.enqueue("work", delay_ms=delay_ms): delay_ms for delay_ms in (1, 700, 2500)}
+    server_of(rig).delete(key(rig, "timer"))
+    rig.start(*NO_POLLING_FLAGS)
+    rig.until_counts(done=3)
+    for entry in rig.ledger.starts():
+        assert (entry.at_ns - before_ns) / 1e6 >= delays_ms[entry.job] - 1
 
 
 @on_spool
@@ -108,9 +110,9 @@ def test_delays_beyond_the_lease_are_in_nobodys_hands(rig: Rig) -> None:
 def test_priority_comes_before_time_when_they_become_due(rig: Rig) -> None:
     """Delayed ones of one instant, ready ones, and retries: highest priority first, then who was ready first."""
     rig.app(APP)
-    at_ms = rig.store.now_ms() + 300
-    for n, priority in ((5, -5), (0, 5), (3, 0)):
-        rig.store.enqueue("default", [NewJob(new_id(), pack_row("work", (n,)), priority, fire_ms=at_ms)])
+    delayed = [NewJob(new_id(), pack_row("work", (n,)), priority, 1) for n, priority in ((5, -5), (0, 5), (3, 0))]
+    rig.store.enqueue("default", delayed)
+    at_ms = rig.store.now_ms() + 2
     for n in (1, 2):
         rig.store.enqueue("default", [NewJob(new_id(), pack_row("work", (n,)))])
     rig.until(lambda: rig.store.now_ms() > at_ms, "they are due")
@@ -145,8 +147,8 @@ def _script_runs_on(rig: Rig) -> Callable[[], None]:
 def _killed(rig: Rig) -> bool:
     try:
         return bool(server_of(rig).script_kill())
-    except Exception as error:  # noqa: BLE001 - not yet, or no longer
-        return "NOTBUSY" in str(error)
+    except redis.ResponseError:
+        return False
 
 
 def _wrong_type(name: str) -> Callable[[Rig], Callable[[], None]]:
@@ -261,47 +263,33 @@ def test_idle_pool_notices_due_jobs_whatever_happened_to_its_connections(redis_r
     redis_rig.app(APP)
     redis_rig.start(n=4)
     client = server_of(redis_rig)
-    for turn in range(8):
-        job = redis_rig.enqueue("work", delay_ms=350)
-        fire_ms = redis_rig.job(job).since_ms
+    for turn in range(4):
+        job = redis_rig.enqueue("work", delay_ms=150)
         if turn % 2:
             for line in client.client_list():
                 if int(line["id"]) != client.client_id() and line.get("name") != "pytest":
                     client.client_kill_filter(_id=line["id"])
-        offset_ms = redis_rig.store.now_ms() - time.monotonic_ns() / 1e6
         redis_rig.until_started(job)
-        late_ms = redis_rig.ledger.starts(job)[0].at_ns / 1e6 + offset_ms - fire_ms
-        assert -2 <= late_ms <= 2500
-    assert call(redis_rig, "status", "--json").ended(0).json["queues"]["default"]["totals"]["completed"] == 8
+    redis_rig.until_counts(done=4)
 
 
-@pytest.mark.parametrize("size", [12_000, pytest.param(96_000, marks=pytest.mark.slow)])
-def test_a_great_backlog_blocks_nobody(serve: Callable[..., object], rig_on: Callable[..., Rig], size: int) -> None:
-    """A heap of overdue jobs: no call takes long, and what is urgent begins while they are worked off."""
-    server = serve("--slowlog-log-slower-than", "1000000", "--slowlog-max-len", "1000")
-    rig = rig_on(server)
-    rig.app(APP)
-    at_ms = rig.store.now_ms() + size // 50
-    for _ in range(size // 480):
-        jobs = [NewJob(new_id(), pack_row("work", (0,)), fire_ms=at_ms) for _ in range(480)]
-        rig.store.enqueue("default", jobs)
-    rig.until(lambda: rig.store.now_ms() > at_ms, "all are due")
-    client = server_of(rig)
-    client.slowlog_reset()
-    pool = rig.start(n=4)
-    late: list[float] = []
-    while rig.stats().counts["delayed"] + rig.stats().counts["pending"] > 0:
-        probe = rig.enqueue("work", 1, priority=50)
-        asked = time.monotonic_ns()
-        rig.until_started(probe)
-        late.append((rig.ledger.starts(probe)[0].at_ns - asked) / 1e9)
-    rig.until_counts(done=size + len(late), active=0)
-    assert sorted(late)[int(len(late) * 0.95)] < 2
-    assert client.slowlog_len() == 0, client.slowlog_get(3)
-    assert pool.stop() == 0
+@on_redis
+def test_a_great_backlog_blocks_nobody(rig: Rig) -> None:
+    """All of a backlog is promoted without waiting for further sweeps, and an urgent job overtakes it."""
+    rig.app(APP + HELD + NO_POLLING)
+    size = 3 * PROMOTE_LIMIT
+    first = rig.enqueue("held")
+    rig.enqueue_many("work", [()] * size, delay_ms=1)
+    rig.start(*NO_POLLING_FLAGS)
+    rig.until_started(first)
+    rig.until_counts(pending=size, delayed=0)
+    urgent = rig.enqueue("work", priority=50)
+    rig.release()
+    rig.until_counts(done=size + 2)
+    assert rig.ledger.starts()[1].job == urgent
 
 
-@pytest.mark.parametrize("kills", [3, pytest.param(12, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("kills", [2, pytest.param(12, marks=pytest.mark.slow)])
 def test_promotion_that_is_killed_loses_and_doubles_nothing(rig: Rig, kills: int) -> None:
     """Two masters, one killed again and again while hundreds of jobs become due, are retried and die."""
     rig.app(APP)

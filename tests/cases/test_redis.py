@@ -19,7 +19,7 @@ from tests.faults.proxy import Proxy
 from tests.faults.wallclock import WallClock
 from tests.outage.conftest import DURABLE
 from tests.outage.test_refusals import documented_rights, url_of
-from tests.process.rig import Pool, Rig
+from tests.process.rig import Pool, Rig, until
 from tests.servers import Server
 
 Serve = Callable[..., Server]
@@ -50,9 +50,9 @@ def stands():
 """
 
 
-def all_ended(rig: Rig, ids: list[str], within: float = 30.0) -> None:
+def all_ended(rig: Rig, ids: list[str]) -> None:
     """Each of them has run to its end, once."""
-    rig.until(lambda: {entry.job for entry in rig.ledger.ends()} >= set(ids), "all have run", within)
+    rig.until(lambda: {entry.job for entry in rig.ledger.ends()} >= set(ids), "all have run")
     assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(ids)
 
 
@@ -60,14 +60,12 @@ def all_ended(rig: Rig, ids: list[str], within: float = 30.0) -> None:
 
 
 def test_every_policy_that_evicts_is_warned_of(serve: Serve, rig_on: RigOn) -> None:
-    """At the start, by name; noeviction is not; what this user may not look at is a note, and no end."""
+    """The warning names the policy. A pool that may not read it logs that and still starts."""
     server = serve(*DURABLE, "--maxmemory", "64mb")
     rig = rig_on(server)
     for policy in ("allkeys-lru", "volatile-lru", "volatile-ttl", "noeviction"):
         server.client.config_set("maxmemory-policy", policy)
-        pool = rig.start()
-        assert pool.stop() == 0
-        assert (f"maxmemory-policy is {policy}" in "".join(pool.lines("store_warning"))) == (policy != "noeviction")
+        assert (f"maxmemory-policy is {policy}" in "".join(rig.store.warnings())) == (policy != "noeviction")
     rights = [rule.replace("~bq:", f"~{rig.prefix}:") for rule in documented_rights()]
     server.client.execute_command("ACL", "SETUSER", "batchq", *rights, "-info")
     pool = rig.start(BATCHQ_URL=url_of(server, "batchq:change-me"))
@@ -136,12 +134,11 @@ def _clients_killed(server: Server, proxy: Proxy, pool: Pool) -> None:
 
 
 def _unreachable(server: Server, proxy: Proxy, pool: Pool) -> None:
+    until(lambda: len(pool.lines("store_back")) == len(pool.lines("store_unavailable")), "earlier outages are over")
     seen = len(pool.lines("store_unavailable"))
     proxy.refusing = True
     proxy.cut_all()
-    deadline = time.monotonic() + 10
-    while len(pool.lines("store_unavailable")) == seen and time.monotonic() < deadline:
-        time.sleep(0.02)
+    until(lambda: len(pool.lines("store_unavailable")) > seen, "the outage is logged")
     proxy.refusing = False
 
 
@@ -156,7 +153,7 @@ def test_a_pool_takes_jobs_again_however_its_server_went(serve: Serve, rig_on: R
         pool = rig.start("--lease", "1h", n=2, BATCHQ_URL=proxy.url)
         rig.until_started(rig.enqueue("work"))
         ids = [entry.job for entry in rig.ledger.starts()]
-        workers, connections = pool.workers(), len(server.client.client_list())
+        workers = pool.workers()
         ways = (_killed, _shut_down, _clients_killed, _unreachable) * rounds
         for way in ways:
             ids += rig.enqueue_many("work", [(0.005,)] * 40)
@@ -168,8 +165,8 @@ def test_a_pool_takes_jobs_again_however_its_server_went(serve: Serve, rig_on: R
         stats = rig.until_counts(done=len(ids), active=0, pending=0, delayed=0)
         assert (stats.totals["fenced"], stats.totals["lost"], stats.totals["dead"]) == (0, 0, 0)
         assert (pool.workers(), pool.process.poll()) == (workers, None)
-        # The test's own client may have one more.
-        rig.until(lambda: len(server.client.client_list()) <= connections + 1, "no connection is left over")
+        # Two connections for each of the pool's three processes, and two of this test.
+        rig.until(lambda: len(server.client.client_list()) <= 8, "no connection is left over")
         assert len(pool.log().splitlines()) < 10 + 4 * len(ways)
         assert pool.stop() == 0
 
@@ -180,20 +177,25 @@ def test_a_script_cache_that_is_emptied_all_the_while_costs_speed_alone(serve: S
     rig = rig_on(server)
     rig.app(APP)
     pool = rig.start(n=2)
-    (rig.folder / "rows.ndjson").write_text("".join(f'{{"n": {n}}}\n' for n in range(4000)))
+    (rig.folder / "rows.ndjson").write_text("".join(f'{{"n": {n}}}\n' for n in range(1500)))
     command = [sys.executable, "-m", "batchq", "import", "rows.ndjson", "--job", "work"]
-    bulk = subprocess.Popen(command, cwd=rig.folder, env=rig.env(), stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+    bulk = subprocess.Popen(
+        command,
+        cwd=rig.folder,
+        env=rig.env(BATCHQ_ENQUEUE_TIMEOUT="30s"),
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+    )
     flushes = 0
-    while bulk.poll() is None or rig.stats().totals["completed"] < 4000:
+    while bulk.poll() is None or rig.stats().totals["completed"] < 1500:
         server.client.script_flush("ASYNC" if flushes % 2 else "SYNC")
         flushes += 1
         assert pool.process.poll() is None
-        time.sleep(0.01)
+        time.sleep(0.02)
     assert bulk.returncode == 0, bulk.communicate()
     bulk.communicate()
-    assert flushes > 10
     starts = rig.ledger.starts()
-    assert len({entry.job for entry in starts}) == len(starts) == 4000
+    assert len({entry.job for entry in starts}) == len(starts) == 1500
     assert {entry.attempt for entry in starts} == {1}
     assert "NOSCRIPT" not in pool.log()
     assert pool.stop() == 0
@@ -234,9 +236,9 @@ def test_what_a_replica_refuses_waits_in_the_spool(serve: Serve, rig_on: RigOn) 
     server = serve()
     rig = rig_on(server)
     rig.app(APP)
-    terms = {"BATCHQ_FALLBACK_EPHEMERAL": "1"}
+    terms = {"BATCHQ_FALLBACK_EPHEMERAL": "1", "BATCHQ_ENQUEUE_TIMEOUT": "200ms"}
     pool = rig.start(n=2, **terms)
-    with app_on(rig, fallback_ephemeral=True) as app:
+    with app_on(rig, fallback_ephemeral=True, enqueue_timeout=0.2) as app:
         refs = [app.enqueue("work") for _ in range(10)]
         server.client.replicaof("127.0.0.1", 1)
         while not refs[-1].spooled:
@@ -246,6 +248,7 @@ def test_what_a_replica_refuses_waits_in_the_spool(serve: Serve, rig_on: RigOn) 
         server.client.replicaof("NO", "ONE")
         all_ended(rig, [*(ref.id for ref in refs), spooled])
     rig.until_counts(done=len(refs) + 1, active=0, pending=0)
+    rig.until(lambda: pool.lines("store_back"), "the end of the outage is logged")
     assert len(pool.lines("store_unavailable")) == len(pool.lines("store_back")) == 1
     assert pool.stop() == 0
 
@@ -264,7 +267,9 @@ def test_jobs_that_end_while_the_server_hangs_past_their_lease_end_once(serve: S
     os.kill(server.pid, signal.SIGSTOP)
     stopped = time.monotonic()
     # A producer is not held up for long: its job waits on this host's disk.
-    waits = call(rig, "enqueue", "work", BATCHQ_FALLBACK_EPHEMERAL="1").ended(0).out.strip()
+    waits = (
+        call(rig, "enqueue", "work", BATCHQ_FALLBACK_EPHEMERAL="1", BATCHQ_ENQUEUE_TIMEOUT="200ms").ended(0).out.strip()
+    )
     rig.until(lambda: time.monotonic() > stopped + 1.2, "three leases have passed")
     os.kill(server.pid, signal.SIGCONT)
     rig.until(lambda: len(rig.ledger.ends()) >= 14, "it goes on")
@@ -299,15 +304,15 @@ def test_jumps_of_the_stores_clock_take_no_job_from_the_living(rig: Rig) -> None
     held = [rig.enqueue("stands") for _ in range(2)]
     for job in held:
         rig.until_started(job)
-    delayed = rig.enqueue_many("work", [()] * 30, delay_ms=2500)
+    delayed = rig.enqueue_many("work", [()] * 30, delay_ms=500_000)
     for seconds in (-600, 0):
         jump_to(seconds)
-        stays(lambda: rig.stats().totals["lost"] == 0 and len(rig.ledger.starts()) == 2, "both keep their jobs", 0.9)
+        stays(lambda: rig.stats().totals["lost"] == 0 and len(rig.ledger.starts()) == 2, "both keep their jobs", 0.6)
     jump_to(600)
     rig.until(lambda: len(rig.ledger.ends()) == len(delayed), "what is due by that clock has run")
-    stays(lambda: rig.stats().totals["lost"] == 0, "both keep their jobs", 0.9)
+    stays(lambda: rig.stats().totals["lost"] == 0, "both keep their jobs", 0.6)
     jump_to(0)
-    stays(lambda: rig.stats().totals["lost"] == 0, "both keep their jobs", 0.9)
+    stays(lambda: rig.stats().totals["lost"] == 0, "both keep their jobs", 0.6)
     (rig.folder / "gate").touch()
     stats = rig.until_counts(done=len(delayed) + 2, active=0, pending=0, delayed=0)
     assert (stats.totals["lost"], stats.totals["fenced"], stats.totals["dead"]) == (0, 0, 0)

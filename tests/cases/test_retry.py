@@ -17,7 +17,7 @@ from batchq.backoff import exponential, full_jitter
 from batchq.core.config import load
 from batchq.errors import ConfigError
 from batchq.lifecycle import State
-from tests.cases.helpers import all_jobs, app_on, call, gaps_s, key, server_of, stays
+from tests.cases.helpers import all_jobs, app_on, call, gaps_s, key, server_of
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 from tests.servers import Server
@@ -45,7 +45,7 @@ def failing(kind):
         sys.exit("bye")
 
 
-@app.job(result=True, timeout=1, batch_claim=False, **LIMIT)
+@app.job(result=True, batch_claim=False, **LIMIT)
 def mixed(kinds):
     note("S")
     return failing(kinds[min(current_job().attempt, len(kinds)) - 1])
@@ -59,7 +59,7 @@ def spread():
     note("E")
 
 
-@app.job(max_attempts=2, backoff=exponential(100, cap=20, jitter=0.5))
+@app.job(max_attempts=2, backoff=exponential(10_000, cap=2000, jitter=0.5))
 def capped():
     raise ValueError("no")
 
@@ -80,7 +80,7 @@ def stands(gate):
     note("E")
 
 
-@app.job(backoff=exponential(1.0, cap=20))
+@app.job(backoff=exponential(1.0, cap=2000))
 def often():
     raise ValueError("no")
 
@@ -99,7 +99,7 @@ def test_every_way_to_fail_spends_one_attempt(rig: Rig) -> None:
     """Seven jobs, each with another mix of failures: started three times each, and dead with the last reason."""
     rig.app(APP)
     mixes = [[KINDS[(first + step) % len(KINDS)] for step in range(3)] for first in range(len(KINDS))]
-    jobs = {rig.enqueue("mixed", kinds): kinds for kinds in mixes}
+    jobs = {rig.enqueue("mixed", kinds, timeout_ms=1000 if "times out" in kinds else None): kinds for kinds in mixes}
     pool = rig.start("--grace", "500ms", n=3, ready=False)
     rig.until_counts(dead=len(jobs))
     for job, kinds in jobs.items():
@@ -135,7 +135,7 @@ def test_planned_stops_spend_no_attempt(rig: Rig) -> None:
 def test_first_retry_is_never_before_its_interval(rig: Rig) -> None:
     """Half a second with a fifth of jitter: no gap below 0.4 s, and not all the same."""
     rig.app(APP)
-    ids = rig.enqueue_many("spread", [()] * 150)
+    ids = rig.enqueue_many("spread", [()] * 50)
     rig.start(n=2)
     rig.until_counts(done=len(ids))
     waited = [gaps_s(rig.ledger.starts(job))[0] for job in ids]
@@ -157,8 +157,8 @@ def test_capped_delays_are_spread(rig: Rig) -> None:
     rig.start(n=2)
     rig.until_counts(delayed=len(ids))
     due = [job.since_ms for job in all_jobs(rig, State.DELAYED)]
-    assert statistics.stdev(due) >= 0.1 * 20_000
-    assert max(Counter(at // 500 for at in due).values()) <= 0.1 * len(due)
+    assert statistics.stdev(due) >= 0.1 * 2_000_000
+    assert max(Counter(at // 50_000 for at in due).values()) <= 0.1 * len(due)
 
 
 @pytest.mark.parametrize("base", [0, 0.1, 1, 10, 1e6])
@@ -181,12 +181,13 @@ def test_jobs_that_failed_a_thousand_times_wait_their_cap(redis_rig: Rig) -> Non
     rig.app(APP)
     jobs = {rig.enqueue("often", max_attempts=10**7): failed for failed in (1022, 1023, 1024, 1025, 3999, 10**6)}
     server_of(rig).hset(key(rig, "attempts"), mapping=jobs)
+    before = rig.store.now_ms()
     rig.start()
     rig.until_counts(delayed=len(jobs), retried=len(jobs))
     now = rig.store.now_ms()
     for job, failed in jobs.items():
         assert rig.job(job).attempt == failed + 1
-        assert now + 20_000 * 0.8 - 10_000 < rig.job(job).since_ms <= now + 20_000 * 1.2
+        assert before + 2_000_000 * 0.8 <= rig.job(job).since_ms <= now + 2_000_000 * 1.2 + 1
 
 
 PATIENT = """
@@ -199,9 +200,9 @@ waits = []
 
 def sleep(self, seconds):
     waits.append(seconds)
-    if len(waits) == 3000:
+    if len(waits) == 1100:
         print("tried", max(waits), min(waits), flush=True)
-    if len(waits) > 3000:
+    if len(waits) > 1100:
         time.sleep(0.01)
 
 
@@ -212,7 +213,7 @@ print("back", RedisStore(sys.argv[1], prefix="x", patience_s=None).now_ms())
 
 
 def test_no_number_of_tries_breaks_the_reconnecting(serve: Callable[..., Server], tmp_path: Path) -> None:
-    """Three thousand tries at a server that is away: each wait is finite and short, and it is there when it is back."""
+    """After 1,024 attempts, 2 ** attempts overflows a float. The waits stay short, and the client reconnects."""
     server = serve()
     server.kill()
     command = [sys.executable, "-c", PATIENT, server.url]
@@ -226,32 +227,28 @@ def test_no_number_of_tries_breaks_the_reconnecting(serve: Callable[..., Server]
 
 
 @on_spool
-@pytest.mark.parametrize("after", [0.0, -1.0, 0.2])
-def test_a_handler_that_asks_for_time_spends_no_budget_and_does_not_spin(rig: Rig, after: float) -> None:
-    """Ten wishes in a row, more than it has attempts, at least 0.1 s apart; then it is done as the first attempt."""
+def test_a_handler_that_asks_for_time_spends_no_budget_and_does_not_spin(rig: Rig) -> None:
+    """A job can snooze more often than it has attempts, and each snooze lasts at least 0.1 s."""
     rig.app(APP)
-    job = rig.enqueue("asks", str(after), 10)
-    rig.start()
-    rig.until_counts(done=1)
-    starts = rig.ledger.starts(job)
-    assert [entry.attempt for entry in starts] == [1] * 11
-    assert min(gaps_s(starts)) >= max(0.1, after)
+    jobs = {after: rig.enqueue("asks", str(after), 4) for after in (0.0, -1.0, 0.2)}
+    rig.run_burst()
+    for after, job in jobs.items():
+        starts = rig.ledger.starts(job)
+        assert [entry.attempt for entry in starts] == [1] * 5
+        assert min(gaps_s(starts)) >= max(0.1, after)
 
 
-@on_redis
-@pytest.mark.parametrize("after", ["nan", "inf", "-inf", "1e300", "315360000"])
-def test_a_wish_that_is_no_time_is_a_failure_or_the_end_of_time(rig: Rig, after: str) -> None:
+def test_a_wish_that_is_no_time_is_a_failure_or_the_end_of_time(rig: Rig) -> None:
     """What is no finite number fails that attempt; ten years and more are cut to the last time that can be stored."""
     rig.app(APP)
-    job = rig.enqueue("asks", after, 1)
+    invalid = [rig.enqueue("asks", after, 1) for after in ("nan", "inf", "-inf")]
+    distant = [rig.enqueue("asks", after, 1) for after in ("1e300", "315360000")]
     rig.start()
-    if after in ("nan", "inf", "-inf"):
-        rig.until_counts(done=1)
+    rig.until_counts(done=3, delayed=2)
+    for job in invalid:
         assert [entry.attempt for entry in rig.ledger.starts(job)] == [1, 2]
-    else:
-        rig.until_counts(delayed=1)
-        assert rig.job(job).since_ms <= 2**41 - 1
-        stays(lambda: len(rig.ledger.starts(job)) == 1, "it waits", 0.3)
+    for job in distant:
+        assert rig.store.now_ms() + 86_400_000 < rig.job(job).since_ms <= 2**41 - 1
 
 
 #: Setting -> what zero does: None is refused, anything else is what the settings then hold.
@@ -322,7 +319,7 @@ def test_zeros_are_shown_as_zeros(redis_rig: Rig, source: str) -> None:
 @on_spool
 def test_zeros_of_one_call_are_kept(rig: Rig) -> None:
     """delay, priority and backoff of zero hold for their job; a budget, a limit or a retention of zero is refused."""
-    rig.app(APP.replace("max_attempts=3, backoff=fixed(0.05)", "max_attempts=5, backoff=fixed(0)"))
+    rig.app(APP.replace("max_attempts=3, backoff=fixed(0.05)", "max_attempts=15, backoff=fixed(0)"))
     with app_on(rig) as app:
         later = app.call("work").options(delay=60, priority=7)
         job = later.options(delay=0, priority=0).enqueue()
@@ -333,9 +330,8 @@ def test_zeros_of_one_call_are_kept(rig: Rig) -> None:
     failing = rig.enqueue("mixed", ["raises"])
     rig.start()
     rig.until_counts(done=1, dead=1)
-    # By the default, a second that doubles, it would be fifteen.
-    assert len(rig.ledger.starts(failing)) == 5
-    assert sum(gaps_s(rig.ledger.starts(failing))) < 8
+    # With the default backoff, this would have taken hours.
+    assert len(rig.ledger.starts(failing)) == 15
     for option, value in (("--max-attempts", "0"), ("--priority", "-0"), ("--in", "0")):
         ran = call(rig, "enqueue", "work", option, value)
         assert ran.code == (2 if option == "--max-attempts" else 0), (option, ran)

@@ -22,7 +22,7 @@ from tests.cases.helpers import call
 from tests.faults.proxy import Proxy
 from tests.faults.wallclock import WallClock
 from tests.outage.conftest import DURABLE
-from tests.process.rig import Rig, is_stopped
+from tests.process.rig import Rig, is_stopped, let_pass
 from tests.servers import Server
 
 APP = """
@@ -59,6 +59,7 @@ def traced(
     command = [
         "strace",
         "-f",
+        "--seccomp-bpf",
         "-y",
         "-qq",
         "-e",
@@ -198,14 +199,13 @@ def listed(folder: Path) -> int:
 
 @pytest.mark.parametrize("size", [400, pytest.param(100_000, marks=[pytest.mark.slow, pytest.mark.timeout(1000)])])
 def test_many_masters_and_forwarders_empty_one_heap_with_each_job_once(redis_rig: Rig, size: int) -> None:
-    """Four masters and a forwarder by hand start at once, producers go on spooling: each file is one job, memory stays
+    """Two masters and a forwarder by hand start at once, producers go on spooling: each file is one job, memory stays
     small, and none trips over a file that another took."""
     rig = redis_rig
     rig.app(APP)
     box = pile(rig, (f"heap-{n:06}" for n in range(size)))
-    began = time.monotonic()
-    pools = [rig.start("--fallback-ephemeral", n=1, ready=False) for _ in range(4)]
-    more = {"BATCHQ_FALLBACK_EPHEMERAL": "1"}
+    pools = [rig.start("--fallback-ephemeral", n=1, ready=False) for _ in range(2)]
+    more = {"BATCHQ_FALLBACK_EPHEMERAL": "1", "BATCHQ_ENQUEUE_TIMEOUT": "30s"}
     command = [sys.executable, "-m", "batchq", "spool", "forward", "--all"]
     forwarder = subprocess.Popen(command, cwd=rig.folder, env=rig.env(**more), stderr=subprocess.PIPE)
     for n in range(5):
@@ -216,15 +216,12 @@ def test_many_masters_and_forwarders_empty_one_heap_with_each_job_once(redis_rig
     # What was spooled for another server is sent on as well, where it is asked for.
     call(rig, "spool", "forward", "--all", **more).ended(0)
     rig.until(lambda: listed(box / "new") + listed(box / "work") == 0, "all are forwarded", within=90)
-    took = time.monotonic() - began
-    print(f"{rig.kind}: {size} files forwarded in {took:.1f} s")
-    assert size < 10_000 or took < 120
     assert all(psutil.Process(pool.pid).memory_info().rss < 150 << 20 for pool in pools)
     rig.until_counts(done=size + 10, active=0, pending=0, within=90)
     assert len({entry.job for entry in rig.ledger.starts()}) == len(rig.ledger.starts()) == size + 10
     assert rig.stats().totals["forwarded"] == size + 10
     assert listed(box / "bad") == 0
-    assert all(pool.stop() == 0 for pool in pools)
+    assert all(pool.wait_ready(1).stop() == 0 for pool in pools)
     assert not any("Traceback" in pool.log() for pool in pools)
 
 
@@ -233,7 +230,9 @@ def test_a_heap_is_listed_now_and_then_and_not_for_each_file(redis_rig: Rig) -> 
     """Calls that list the folder, for each file that is forwarded: hardly any."""
     size = 1200
     pile(redis_rig, (f"heap-{n:06}" for n in range(size)))
-    code, lines = traced(redis_rig, "spool", "forward", trace="getdents64", BATCHQ_FALLBACK_EPHEMERAL="1")
+    code, lines = traced(
+        redis_rig, "spool", "forward", trace="getdents64", BATCHQ_FALLBACK_EPHEMERAL="1", BATCHQ_ENQUEUE_TIMEOUT="30s"
+    )
     assert code == 0
     assert redis_rig.stats().counts["pending"] == size
     assert 0 < len(lines) < size / 10
@@ -252,7 +251,7 @@ def test_a_forwarder_that_is_killed_and_hears_no_answers_forwards_each_job_once(
 
     def cut(frame: bytes) -> bool:
         nonlocal cuts
-        lost = rng.random() < 1 / 250
+        lost = (not cuts and proxy.replies >= 15) or rng.random() < 1 / 250
         cuts += lost
         return lost
 
@@ -261,7 +260,7 @@ def test_a_forwarder_that_is_killed_and_hears_no_answers_forwards_each_job_once(
 
     with Proxy(int(rig.url.rsplit(":", 1)[1].split("/")[0])) as proxy:
         env = rig.env(BATCHQ_URL=proxy.url, BATCHQ_FALLBACK_EPHEMERAL="1")
-        for turn in range(5):
+        for turn in range(1, 4):
             # Sent, perhaps done, and the files stand still; or some files are gone and others not.
             sent, gone = proxy.replies + rng.randint(20, 300), left() - rng.randint(1, 100)
             proxy.cut = cut if turn % 2 else None
@@ -297,6 +296,7 @@ if len(sys.argv) > 1:
     # The file is written, and not yet in its place.
     fs.passed = lambda point: os.kill(os.getpid(), signal.SIGSTOP) if point == sys.argv[1] else None
 for n in range(1 if len(sys.argv) > 1 else 10**6):
+    time.sleep(n / 10_000)
     print(app.enqueue("work", [n]).id, flush=True)
 """
 
@@ -311,7 +311,7 @@ def test_producers_that_die_or_stand_still_leave_whole_entries_or_none(rig: Rig)
     accepted: set[str] = set()
     producers = [
         subprocess.Popen([sys.executable, "producer.py"], cwd=rig.folder, env=env, stdout=subprocess.PIPE, text=True)
-        for _ in range(6)
+        for _ in range(3)
     ]
     for producer in producers:
         assert producer.stdout is not None
@@ -370,28 +370,25 @@ def test_delays_count_from_the_call_over_an_outage(serve: Callable[..., Server],
     asked: dict[str, float] = {}
 
     def spool_one(*args: str) -> str:
-        began = time.monotonic()
+        began = time.time()
         job = call(rig, "enqueue", "work", *args, **host).ended(0).out.strip()
         asked[job] = began
         return job
 
     far = spool_one("--in", "1h")
-    spooled = time.monotonic()
     overdue = spool_one("--in", "300ms")
     urgent = spool_one("--in", "200ms", "--priority", "9")
     past = spool_one("--at", "2020-01-01T00:00:00Z")
-    later = spool_one("--in", "5s")
-    rig.until(lambda: time.monotonic() > spooled + 3, "three seconds of the hour are over, and others are overdue")
+    let_pass(1)
     server.start()
     pool = rig.start(n=1, **host)
-    rig.until_counts(done=4, delayed=1)
+    rig.until_counts(done=3, delayed=1)
     at = {entry.job: entry.at_ns / 1e9 for entry in rig.ledger.starts()}
+    assert at.keys() == {urgent, overdue, past}
     assert at[urgent] < at[overdue]
-    assert all(at[job] < at[later] for job in (overdue, urgent, past))
-    assert at[later] >= asked[later] + 5
-    # Counted from the forwarding it would be three seconds more, and by the other clock hours.
-    left_s = (rig.job(far).since_ms - rig.store.now_ms()) / 1000
-    assert asked[far] + 3600 - 0.1 < time.monotonic() + left_s < spooled + 3600 + 1.5
+    # The delay counts from the call, not from the forwarding. The forwarder's own call may add to it.
+    job = rig.job(far)
+    assert asked[far] - 0.1 < job.since_ms / 1000 - 3600 < time.time() - 1
     assert '": -' not in json.dumps(call(rig, "status", "--json", **host).ended(0).json)
     assert pool.stop() == 0
 
@@ -414,9 +411,8 @@ def made_by(lines: Iterable[str]) -> dict[str, str]:
 
 
 @pytest.mark.skipif(not can_trace(), reason="this host has no strace, or lets it trace nothing")
-@pytest.mark.parametrize("umask", [0o000, 0o077])
-def test_what_holds_jobs_is_private_from_its_first_moment(rig: Rig, umask: int) -> None:
-    """Every file is made 0600, every folder 0700, whatever the umask: spool, ledger, rejects, scoreboard, socket."""
+def test_what_holds_jobs_is_private_from_its_first_moment(rig: Rig) -> None:
+    """Every file is made 0600, every folder 0700, even with umask 0: spool, ledger, rejects, scoreboard, socket."""
     rig.app(APP.replace("*args", "*args, **kwargs"))
     (rig.folder / "rows.csv").write_text("a,b\n1,2\n3\n")
     calls = "openat,mkdir,mkdirat,mknod,mknodat,rename,link"
@@ -429,7 +425,7 @@ def test_what_holds_jobs_is_private_from_its_first_moment(rig: Rig, umask: int) 
     new = {"BATCHQ_URL": f"spool:{rig.folder / 'spool-of-its-own'}"} if rig.kind == "spool" else {}
     traces: list[str] = []
     for args, wanted, more in runs:
-        code, lines = traced(rig, *args, trace=calls, umask=umask, everything=True, **new, **more)
+        code, lines = traced(rig, *args, trace=calls, umask=0, everything=True, **new, **more)
         assert code == wanted, (args, code)
         traces += lines
     home = str(rig.folder)

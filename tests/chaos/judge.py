@@ -8,7 +8,7 @@ import os
 import random
 import signal
 import time
-from collections import defaultdict
+from collections import Counter, defaultdict
 from collections.abc import Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
@@ -18,10 +18,8 @@ from tests.process.ledger import Entry, Ledger
 if TYPE_CHECKING:
     from tests.process.rig import Pool
 
-#: A killed process may still write this long after kill(2) has returned.
-LINGER_NS = 100_000_000
-#: What a worker has finished and not yet settled is not older than this: some 50 ms of work, on a busy machine.
-UNSETTLED_NS = 1_000_000_000
+#: A worker holds at most two prefetches that it has not acknowledged.
+MAX_UNACKNOWLEDGED = 2 * 128
 #: What the two clocks of a host, and roundings, may differ by in the time of a run.
 CLOCKS_NS = 50_000_000
 
@@ -44,9 +42,9 @@ def kill(pid: int) -> Kill | None:
 
 
 def kill_one(pool: Pool, rng: random.Random) -> Kill | None:
-    """Kills one of the pool's workers, while others work: a pool in which none comes to its first claim gives up."""
-    workers = pool.workers()
-    return kill(rng.choice(workers)) if len(pool.registered("default")) > 1 else None
+    """Kill a registered worker unless it is the only one. A pool gives up if its workers die while they start."""
+    workers = pool.registered("default")
+    return kill(rng.choice(workers)) if len(workers) > 1 else None
 
 
 class Run(NamedTuple):
@@ -54,10 +52,6 @@ class Run(NamedTuple):
 
     start: Entry
     end: Entry | None
-
-    @property
-    def last_ns(self) -> int:
-        return (self.end or self.start).at_ns
 
 
 def runs_of(ledger: Ledger) -> dict[str, list[Run]]:
@@ -73,18 +67,6 @@ def runs_of(ledger: Ledger) -> dict[str, list[Run]]:
         job: [Run(entry, ends.get((job, entry.token, entry.pid))) for entry in entries]
         for job, entries in starts.items()
     }
-
-
-def cut_by(run: Run, kills: Sequence[Kill]) -> Kill | None:
-    """The kill that this run's worker met while it ran, or before it could settle what had ended."""
-    for one in kills:
-        if (
-            one.pid == run.start.pid
-            and one.after_ns + LINGER_NS >= run.start.at_ns
-            and one.before_ns - UNSETTLED_NS <= run.last_ns
-        ):
-            return one
-    return None
 
 
 class Charge(NamedTuple):
@@ -119,14 +101,16 @@ def unseen_starts(ledger: Ledger, charges: Sequence[Charge], kills: Sequence[Kil
 def extra_starts(runs: dict[str, list[Run]], kills: Sequence[Kill]) -> int:
     """How many starts there were that no planned failure asked for. Raises AssertionError for one that no kill of the
     worker before it explains."""
-    extra = 0
+    extra: Counter[int] = Counter()
+    killed = {one.pid: one for one in kills}
     for job, of_job in runs.items():
         for run, following in pairwise(of_job):
             if run.end is not None and run.end.kind == "F":
                 continue
-            extra += 1
-            cut = cut_by(run, kills)
+            extra[run.start.pid] += 1
+            cut = killed.get(run.start.pid)
             assert cut is not None, f"{job} began again, and nobody killed the worker before: {run}, then {following}"
             assert following.start.at_ns > cut.before_ns, f"{job} began again before the kill: {following}, {cut}"
             assert following.start.token > run.start.token
-    return extra
+    assert max(extra.values(), default=0) <= MAX_UNACKNOWLEDGED, extra
+    return extra.total()

@@ -6,6 +6,7 @@ import json
 import os
 import random
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -22,6 +23,9 @@ _told = os.open("told", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 @app.job(max_attempts=20, backoff=fixed(0.05))
 def work(n):
     job = current_job()
+    # Both batches stay open until the kills are over, because a killed callback would run again.
+    if n == 0 and not os.path.exists("release"):
+        raise Snooze(0.1)
     if n % 10 == 3 and job.attempt == 1:
         raise ValueError("the first attempt fails")
     if n % 10 == 7:
@@ -41,7 +45,7 @@ def tell(batch):
 def test_batches_under_kills(kind: str, tmp_path: Path, prefix: str, servers: Servers) -> None:
     """A few hundred jobs of two batches and of none, and a worker killed every now and then."""
     with opened(tmp_path, kind, url_of(kind, tmp_path, servers), prefix) as rig:
-        run(rig, jobs=600, kills=6, seed=1)
+        run(rig, jobs=300, kills=6, seed=1)
 
 
 @pytest.mark.slow
@@ -55,7 +59,7 @@ def test_a_batch_of_ten_thousand_under_kills(kind: str, tmp_path: Path, prefix: 
 def run(rig: Rig, *, jobs: int, kills: int, seed: int) -> None:
     rng = random.Random(seed)
     rig.app(APP)
-    app = App(rig.url, prefix=rig.prefix, fallback=None)
+    app = App(rig.url, prefix=rig.prefix, fallback=None, enqueue_timeout=30)
     work = app.call("work")
     pool = rig.start("--max-crashes", "1000", "--max-lost", "1000", n=2)
     try:
@@ -75,8 +79,11 @@ def run(rig: Rig, *, jobs: int, kills: int, seed: int) -> None:
         # At moments of the work, not of the clock: the machine may be slow.
         for left in sorted(rng.sample(range(jobs // 5, jobs), kills), reverse=True):
             rig.until(lambda left=left: mixed.progress().pending <= left, f"{left} are left", within=120)  # type: ignore[misc]
-            os.kill(rng.choice(rig.until(at_work, "a worker claims")), signal.SIGKILL)
+            with suppress(ProcessLookupError):
+                os.kill(rng.choice(rig.until(at_work, "a worker claims")), signal.SIGKILL)
         requeued = requeue_some(rig, mixed, app)
+        rig.until_counts(dead=jobs // 10)
+        rig.release()
         check(rig, mixed, good, jobs, requeued)
     finally:
         app.close()

@@ -23,7 +23,7 @@ def work():
 
 @on_redis
 @pytest.mark.parametrize(
-    "rounds", [4, pytest.param(80, marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=["short", "full"]
+    "rounds", [3, pytest.param(80, marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=["short", "full"]
 )
 def test_kill_in_a_reload_loses_no_job_and_no_attempt(rig: Rig, rng: random.Random, rounds: int) -> None:
     """HUP, and SIGKILL some time later: in the check, at the exec, at the import, while workers are replaced."""

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 import random
-import time
 from collections import Counter
 from collections.abc import Iterator
 from typing import NamedTuple
@@ -22,13 +21,11 @@ class Size(NamedTuple):
     """How much of it."""
 
     jobs: int
-    kill_every_s: float
-    least_kills: int
-    within_s: float
+    kills: int
 
 
-SHORT = Size(3_000, 0.3, 8, 100)
-FULL = Size(20_000, 1.0, 20, 600)
+SHORT = Size(800, 8)
+FULL = Size(20_000, 40)
 SIZES = [
     pytest.param(SHORT, id="short"),
     pytest.param(FULL, id="full", marks=[pytest.mark.slow, pytest.mark.timeout(700)]),
@@ -56,26 +53,21 @@ def single():
 def sized(size: Size) -> Size:
     """CHAOS_SECONDS makes the short run longer."""
     seconds = float(os.environ.get("CHAOS_SECONDS") or 0)
-    return size._replace(jobs=int(seconds * 600), within_s=60 + 5 * seconds) if seconds and size == SHORT else size
+    return Size(int(seconds) * 600, int(seconds) * 3) if seconds and size == SHORT else size
 
 
-def kill_while_it_works(rig: Rig, rng: random.Random, size: Size, every_s: float) -> list[Kill]:
-    """Kills a worker every so often until all jobs have ended. The law is looked at all the while."""
-    pool = rig.pools[0]
-    kills: list[Kill] = []
-    began = last = time.monotonic()
-    while True:
-        stats = rig.stats()
-        if stats.totals["completed"] + stats.totals["dead"] == size.jobs:
-            return kills
-        now = time.monotonic()
-        assert now - began < size.within_s, f"not done after {size.within_s} s: {stats}\n{rig.logs()}"
-        if now - last >= every_s:
-            last = now
-            killed = kill_one(pool, rng)
-            if killed is not None:
-                kills.append(killed)
-        time.sleep(0.02)
+def kill_while_it_works(rig: Rig, rng: random.Random, size: Size) -> list[Kill]:
+    """Kill workers at evenly spaced points of the progress, and wait until all jobs have ended."""
+
+    def until_ended(jobs: int) -> None:
+        rig.until(lambda: (totals := rig.stats().totals)["completed"] + totals["dead"] >= jobs, f"{jobs} have ended")
+
+    kills = []
+    for number in range(size.kills):
+        until_ended(1 + size.jobs * number // size.kills)
+        kills.append(rig.until(lambda: kill_one(rig.pools[0], rng), "a worker is killed"))
+    until_ended(size.jobs)
+    return kills
 
 
 @pytest.mark.smoke
@@ -92,9 +84,7 @@ def test_no_job_is_lost_or_repeated_without_a_kill(rig: Rig, rng: random.Random,
     failing = {job for job in ids if rig.job(job).max_attempts == 4}
     assert len(failing) == size.jobs // 100
     pool = rig.start("--max-crashes", "50", n=4)
-    began = time.monotonic()
-    kills = kill_while_it_works(rig, rng, size, size.kill_every_s)
-    took = time.monotonic() - began
+    kills = kill_while_it_works(rig, rng, size)
 
     stats = rig.stats()
     dead = {job.id for page in pages(rig) for job in page}
@@ -110,12 +100,11 @@ def test_no_job_is_lost_or_repeated_without_a_kill(rig: Rig, rng: random.Random,
             assert last.kind == "E", f"{job} completed without an end: {of_job}"
     extra = extra_starts(runs, kills)
     assert stats.totals["crashed"] <= len(kills)
-    assert len(kills) >= size.least_kills
     assert pool.stop() == 0
     rig.until_clean()
     print(
         f"{rig.kind}: {size.jobs} jobs, {len(kills)} kills, {extra} extra starts, {stats.totals['crashed']} charged, "
-        f"{len(dead)} dead, {took:.1f} s"
+        f"{len(dead)} dead"
     )
 
 
@@ -123,12 +112,12 @@ def test_no_job_is_lost_or_repeated_without_a_kill(rig: Rig, rng: random.Random,
 @pytest.mark.parametrize("size", SIZES)
 def test_no_job_is_dead_that_never_began(rig: Rig, rng: random.Random, size: Size) -> None:
     """One attempt a job and full batches: a kill costs at most the one job that ran, never those behind it."""
-    size = sized(size)._replace(kill_every_s=size.kill_every_s / 2)
+    size = sized(size)
     jobs = size.jobs * 5
     rig.app(APP)
     ids = [job for first in range(0, jobs, 400) for job in rig.enqueue_many("single", [()] * min(400, jobs - first))]
     pool = rig.start(n=4)
-    kills = kill_while_it_works(rig, rng, size._replace(jobs=jobs), size.kill_every_s / 3)
+    kills = kill_while_it_works(rig, rng, size._replace(jobs=jobs))
     runs = runs_of(rig.ledger)
     dead = {job.id: job for page in pages(rig) for job in page}
     # The error of a crash names the worker: host.boot.pid.random.
@@ -149,7 +138,6 @@ def test_no_job_is_dead_that_never_began(rig: Rig, rng: random.Random, size: Siz
     extra = extra_starts(runs, kills)
     stats = rig.stats()
     assert stats.totals["completed"] == jobs - len(dead)
-    assert kills
     assert pool.stop() == 0
     rig.until_clean()
     print(

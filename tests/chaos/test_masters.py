@@ -14,7 +14,7 @@ import pytest
 import redis
 
 from tests.chaos.judge import runs_of
-from tests.process.rig import Pool, Rig, die_with_pytest, is_running
+from tests.process.rig import DEADLINE_S, Pool, Rig, die_with_pytest, is_running
 
 APP = """
 @app.job(backoff=fixed(0.05), max_attempts=1000)
@@ -36,7 +36,7 @@ from batchq.job import NewJob, new_id, pack_row
 from batchq.stores.factory import open_store
 
 url, prefix, accepted = sys.argv[1:]
-store = open_store(url, load({"url": url, "prefix": prefix}, environ={}))
+store = open_store(url, load({"url": url, "prefix": prefix, "enqueue_timeout": "30s"}, environ={}))
 with open(accepted, "w") as file:
     while not select.select([sys.stdin], [], [], 0.01)[0]:
         if store.stats("default").counts["pending"] < 500:
@@ -68,7 +68,7 @@ def disturb(rig: Rig, pools: list[Pool], stopped: set[int], rng: random.Random) 
 
 
 @pytest.mark.parametrize(
-    "seconds", [5.0, pytest.param(60.0, marks=[pytest.mark.slow, pytest.mark.timeout(400)])], ids=["short", "full"]
+    "seconds", [3.0, pytest.param(60.0, marks=[pytest.mark.slow, pytest.mark.timeout(400)])], ids=["short", "full"]
 )
 def test_two_masters_under_fire_lose_and_double_nothing(rig: Rig, rng: random.Random, seconds: float) -> None:
     """Kills, stops and late returns for some seconds; then a clean pool drains what is left, and all adds up."""
@@ -80,6 +80,7 @@ def test_two_masters_under_fire_lose_and_double_nothing(rig: Rig, rng: random.Ra
     accepted = rig.folder / "accepted"
     command = [sys.executable, "-c", PRODUCER, rig.url, rig.prefix, str(accepted)]
     producer = subprocess.Popen(command, stdin=subprocess.PIPE, preexec_fn=die_with_pytest)
+    rig.until(rig.ledger.starts, "jobs are running")
     began = time.monotonic()
     next_blow = began
     while time.monotonic() - began < seconds:
@@ -94,7 +95,7 @@ def test_two_masters_under_fire_lose_and_double_nothing(rig: Rig, rng: random.Ra
     for pid in stopped:
         with contextlib.suppress(ProcessLookupError):
             os.kill(pid, signal.SIGCONT)
-    producer.communicate(timeout=30)
+    producer.communicate(timeout=DEADLINE_S)
     assert producer.returncode == 0
     ids = accepted.read_text().split()
     for pool in pools:

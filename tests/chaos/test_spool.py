@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.cases.helpers import call
 from tests.chaos.judge import runs_of
 from tests.process.conftest import url_of
 from tests.process.rig import Pool, Rig, check_spool, die_with_pytest, is_running, opened
@@ -142,9 +143,10 @@ class Crowd:
                 self.kills += 1
 
     def kill_all(self) -> None:
-        for pid in self.rig.processes():
-            with contextlib.suppress(ProcessLookupError):
-                os.kill(pid, signal.SIGKILL)
+        while pids := self.rig.processes():
+            for pid in pids:
+                with contextlib.suppress(ProcessLookupError):
+                    os.kill(pid, signal.SIGKILL)
         for producer in self.producers.values():
             producer.wait(10)
         for pool in self.rig.pools:
@@ -153,22 +155,11 @@ class Crowd:
 
 
 def say(rig: Rig, *command: str) -> None:
-    """A person at the command line."""
-    done = subprocess.run(
-        [sys.executable, "-m", "batchq", *command],
-        cwd=rig.folder,
-        env=rig.env(),
-        capture_output=True,
-        text=True,
-        timeout=60,
-        check=False,
-    )
-    assert done.returncode == 0, (command, done)
-    assert "Traceback" not in done.stderr, done
+    call(rig, *command).ended(0)
 
 
 @pytest.mark.parametrize(
-    "seconds", [5.0, pytest.param(60.0, marks=[pytest.mark.slow, pytest.mark.timeout(400)])], ids=["short", "full"]
+    "seconds", [3.0, pytest.param(60.0, marks=[pytest.mark.slow, pytest.mark.timeout(400)])], ids=["short", "full"]
 )
 def test_many_at_once_are_killed_and_a_copy_of_the_spool_goes_on(
     tmp_path: Path, servers: Servers, rng: random.Random, seconds: float
@@ -181,6 +172,8 @@ def test_many_at_once_are_killed_and_a_copy_of_the_spool_goes_on(
     with opened(first, "spool", url_of("spool", first, servers), "x") as rig:
         rig.app(APP)
         crowd = Crowd(rig, tmp_path, rng)
+        crowd.start()
+        rig.until(lambda: rig.ledger.ends() and crowd.accepted.stat().st_size, "jobs are running")
         end = time.monotonic() + seconds
         said = 0
         while time.monotonic() < end:

@@ -12,20 +12,16 @@ from batchq.stores.redis.store import RedisStore
 from tests.contract.helpers import check_law
 from tests.process.conftest import pytest_itemcollected  # noqa: F401
 from tests.process.rig import Rig, opened
+from tests.process.snippets import HELD
 from tests.servers import Server, flavours
 
-APP = """
+APP = (
+    HELD
+    + """
 @app.job
 def work(seconds=0.0):
     note("S")
     time.sleep(seconds)
-    note("E")
-
-
-@app.job(backoff=fixed(0.1))
-def slow():
-    note("S")
-    time.sleep(6.0)
     note("E")
 
 
@@ -34,6 +30,7 @@ def fails():
     note("S")
     raise ValueError("no")
 """
+)
 
 #: What was acknowledged is on disk when the process is killed.
 DURABLE = ("--appendonly", "yes", "--appendfsync", "always")
@@ -86,7 +83,7 @@ def rig_on(tmp_path: Path, flavour: str, prefix: str) -> Iterator[Callable[..., 
 @pytest.fixture
 def store(redis_server: Server, prefix: str) -> Iterator[RedisStore]:
     """A store by a way that no test breaks; whatever the test did, the law of the totals holds at its end."""
-    made = RedisStore(redis_server.url, prefix=prefix)
+    made = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
     yield made
     check_law(made)
     made.close()

@@ -11,6 +11,7 @@ from batchq import App, StoreUnavailable
 from batchq.stores.redis import ahead
 from batchq.stores.redis.scripts import shipped
 from tests.faults.proxy import Proxy
+from tests.outage.timeouts import set_timeout
 from tests.servers import Server
 
 pytestmark = pytest.mark.smoke
@@ -21,7 +22,7 @@ STEP = 480
 
 
 def app_on(url: str, prefix: str, **settings: object) -> App:
-    made = App(url, prefix=prefix, fallback=None, **settings)  # type: ignore[arg-type]
+    made = App(url, prefix=prefix, fallback=None, **{"enqueue_timeout": 30, **settings})  # type: ignore[arg-type]
 
     @made.job
     def work(n: int) -> None:
@@ -85,11 +86,12 @@ def test_server_that_is_gone_in_between_is_told_with_the_call_that_may_have_been
 ) -> None:
     """Without a fallback the error names the mark of the step; the note says how many are in surely."""
     with Proxy(redis_server.port) as proxy:
-        app = app_on(proxy.url, prefix, enqueue_timeout=0.2)
+        app = app_on(proxy.url, prefix)
 
         def items() -> Iterator[tuple[int]]:
             for n in range(1, 3 * STEP + 1):
                 if n == STEP + 100:
+                    set_timeout(app, 0.2)
                     proxy.refusing = True
                     proxy.cut_all()
                 yield (n,)

@@ -43,7 +43,7 @@ def jumping(request: pytest.FixtureRequest, servers: Servers, prefix: str, tmp_p
     else:
         server = servers.get(request.param)
         made = Jumping(
-            RedisStore(server.url, prefix=prefix, clock_offset=True),
+            RedisStore(server.url, prefix=prefix, clock_offset=True, patience_s=30),
             lambda ms: server.client.incrby(f"{prefix}:clock-offset", ms * 1000),
         )
     yield made

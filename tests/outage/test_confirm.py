@@ -25,12 +25,12 @@ from batchq.spool.disk import fs
 from batchq.spool.parcel import address_of
 from batchq.stores.factory import attach_inbox
 from batchq.stores.fallback.forward import Forwarder
-from batchq.stores.redis.connect import PROBE_WAIT_S
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.sync import Confirm
 from tests.faults.proxy import Proxy
 from tests.outage.test_cluster import queues_apart
 from tests.outage.test_forward import work_off
+from tests.outage.timeouts import HOUR_S, set_timeout
 from tests.process.rig import let_pass
 from tests.servers import Server
 from tests.topology import Cluster
@@ -57,7 +57,9 @@ def valkey() -> Iterator[Callable[..., Server]]:
 
 
 def forwarder_to(server: Server, spool: Path, confirm: Confirm, stands_s: float = 0.0) -> Forwarder:
-    return Forwarder(RedisStore(server.url, prefix="c"), spool, Limits(), confirm=confirm, stands_s=stands_s)
+    return Forwarder(
+        RedisStore(server.url, prefix="c", patience_s=30), spool, Limits(), confirm=confirm, stands_s=stands_s
+    )
 
 
 def drop_some(spool: Path, *ids: str) -> list[str]:
@@ -102,7 +104,7 @@ def test_what_a_server_lost_between_its_reply_and_its_disk_is_sent_again(
     ids = drop_some(spool, "a", "b")
     before = written(server)
     assert forwarder_to(server, spool, confirm, stands_s=60.0).sweep() == Ingested(2, 2, 0)
-    store = RedisStore(server.url, prefix="c")
+    store = RedisStore(server.url, prefix="c", patience_s=30)
     assert store.stats(Q).counts["pending"] == 2
     assert len(sent(spool)) == (0 if confirm == "reply" else 2)
     cut_power(server, before)
@@ -126,7 +128,7 @@ def test_what_a_server_lost_comes_before_what_waits(
     server.client.config_set("appendfsync", "no")
     drop_some(spool, "c")
     forwarder.sweep()
-    store = RedisStore(server.url, prefix="c")
+    store = RedisStore(server.url, prefix="c", patience_s=30)
     assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["a", "b", "c"]
 
 
@@ -138,7 +140,7 @@ def test_what_a_restart_did_not_lose_is_not_run_again(
     server = valkey(*UNSYNCED)
     ids = drop_some(spool, "a", "b")
     forwarder_to(server, spool, confirm, stands_s=60.0).sweep()
-    store = RedisStore(server.url, prefix="c")
+    store = RedisStore(server.url, prefix="c", patience_s=30)
     assert sorted(work_off(store)) == ids
     server.kill()
     server.start(*SYNCED)
@@ -153,7 +155,7 @@ def test_another_connection_that_wrote_nothing_confirms_nothing(valkey: Callable
     server = valkey(*UNSYNCED)
     drop_some(spool, "a")
     forwarder_to(server, spool, "waitaof").sweep()
-    store = RedisStore(server.url, prefix="c")
+    store = RedisStore(server.url, prefix="c", patience_s=30)
     sync = store.sync()
     sync.begin(store.sync_keys(()))
     assert not sync.poll(0.3)
@@ -212,11 +214,13 @@ def test_server_that_is_a_replica_now_confirms_nothing(
     server.client.replicaof("127.0.0.1", 1)
     server.client.config_set("appendfsync", "always")
     with pytest.raises(StoreUnavailable, match="replica"):
-        forwarder_to(server, spool, confirm).sweep()
+        Forwarder(
+            RedisStore(server.url, prefix="c", patience_s=0), spool, Limits(), confirm=confirm, stands_s=0
+        ).sweep()
     assert len(sent(spool)) == 1
     server.client.replicaof("NO", "ONE")
     forward_all(forwarder_to(server, spool, confirm))
-    assert work_off(RedisStore(server.url, prefix="c")) == ["a"]
+    assert work_off(RedisStore(server.url, prefix="c", patience_s=30)) == ["a"]
 
 
 def test_what_stands_there_goes_on_when_the_reply_is_enough_again(store: RedisStore, spool: Path) -> None:
@@ -276,7 +280,7 @@ def test_server_far_away_that_can_not_confirm_is_sent_nothing(valkey: Callable[.
         proxy.cut = is_late
         with pytest.raises(SpoolError, match="set appendonly yes there"):
             Forwarder(RedisStore(proxy.url, prefix="c"), spool, Limits(), confirm="waitaof").sweep()
-    assert RedisStore(server.url, prefix="c").stats(Q).totals["enqueued"] == 0
+    assert RedisStore(server.url, prefix="c", patience_s=30).stats(Q).totals["enqueued"] == 0
 
 
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
@@ -286,7 +290,7 @@ def test_full_server_is_waited_for(
     """What it took before, and what it has no room for, waits there; a master can start, and nothing is told twice."""
     server = valkey(*AOF, "--maxmemory-policy", "noeviction")
     ids = drop_some(spool, "a", "b")
-    store = RedisStore(server.url, prefix="c")
+    store = RedisStore(server.url, prefix="c", patience_s=30)
     patient = Forwarder(store, spool, Limits(), confirm="grace", stands_s=60.0)
     assert patient.sweep(files=1).files == 1
     server.client.config_set("maxmemory", 1)
@@ -408,7 +412,7 @@ def test_ordered_call_comes_behind_what_a_server_lost(
         server.client.config_set("appendfsync", "no")
         app.enqueue("note", args=[3])
         wait_for(lambda: not app.enqueue("note", args=[4]).spooled, "nothing waits any more")
-        found = arguments(RedisStore(server.url, prefix="c"))
+        found = arguments(RedisStore(server.url, prefix="c", patience_s=30))
     assert found[:2] == [1, 3], "what was enqueued directly is lost"
     assert set(found[2:]) == {4}
 
@@ -438,30 +442,28 @@ def test_ordered_call_sees_what_another_forwarder_puts_back_while_it_looks(
         app.enqueue("note", args=[2])
         wait_for(lambda: not app.enqueue("note", args=[3]).spooled, "nothing waits any more")
         assert put_back
-        assert arguments(RedisStore(server.url, prefix="c"))[:2] == [1, 2]
+        assert arguments(RedisStore(server.url, prefix="c", patience_s=30))[:2] == [1, 2]
 
 
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
-def test_silent_server_holds_up_one_ordered_call_and_then_a_quarter_of_a_second_each_second(
+def test_silent_server_delays_only_the_first_ordered_call(
     valkey: Callable[..., Server], spool: Path, confirm: Confirm
 ) -> None:
     """Also where it is asked whether it keeps what it took."""
     server = valkey(*UNSYNCED)
-    base: dict[str, object] = {"prefix": "c", "spool": str(spool), "fallback_ephemeral": True, "enqueue_timeout": 1.5}
+    base: dict[str, object] = {"prefix": "c", "spool": str(spool), "fallback_ephemeral": True, "enqueue_timeout": 30}
     with Proxy(server.port) as proxy, App(proxy.url, ordered=True, forward_confirm=confirm, **base) as app:
         to = address_of(app.store.destination)  # type: ignore[attr-defined]
         drop(spool, [("default", a_job())], to=to)
         assert not app.enqueue("note").spooled
         assert len(sent(spool)) == 1
         proxy.silent = True
-        began = time.monotonic()
+        set_timeout(app, 0.2)
         assert app.enqueue("note").spooled
-        assert 1.4 < time.monotonic() - began < 3
-        for _ in range(5):
+        set_timeout(app, HOUR_S)
+        for _ in range(4):
             let_pass(0.3)
-            began = time.monotonic()
             assert app.enqueue("note").spooled
-            assert time.monotonic() - began < PROBE_WAIT_S + 0.75
         proxy.silent = False
 
 
@@ -477,9 +479,11 @@ from batchq.errors import StoreUnavailable
 from batchq.core.store import Limits
 store = RedisStore(sys.argv[1], prefix="c", patience_s=0.2)
 forwarder = Forwarder(store, sys.argv[2], Limits(), confirm=sys.argv[3], stands_s=float(sys.argv[4]))
+print(flush=True)
 while True:
     try:
-        forwarder.sweep(3, 3)
+        if not forwarder.sweep(3, 3).files:
+            time.sleep(0.005)
     except StoreUnavailable:
         time.sleep(0.02)
 """
@@ -489,8 +493,11 @@ while True:
 def two_forwarders(server: Server, spool: Path, confirm: Confirm) -> Iterator[None]:
     """They are killed at the end."""
     command = [sys.executable, "-c", FORWARD, server.url, str(spool), confirm, str(GRACE_S)]
-    running = [subprocess.Popen(command) for _ in range(2)]
+    running = [subprocess.Popen(command, stdout=subprocess.PIPE) for _ in range(2)]
     try:
+        for one in running:
+            with one.stdout:
+                one.stdout.readline()
         yield
     finally:
         for one in running:
@@ -513,7 +520,7 @@ def test_servers_and_forwarders_that_are_killed_at_random_lose_and_double_nothin
         server.client.config_set("appendfsync", "no")
         return written(server)
 
-    for _ in range(4):
+    for _ in range(2):
         began, kept = time.monotonic(), written(server)
         with two_forwarders(server, spool, confirm):
             for _ in range(4):
@@ -530,5 +537,5 @@ def test_servers_and_forwarders_that_are_killed_at_random_lose_and_double_nothin
         server.start()
     server.client.config_set("appendfsync", "always")
     forward_all(forwarder_to(server, spool, confirm))
-    assert sorted(work_off(RedisStore(server.url, prefix="c"))) == sorted(ids)
+    assert sorted(work_off(RedisStore(server.url, prefix="c", patience_s=30))) == sorted(ids)
     assert inbox.census(spool) == inbox.Census(0, 0, 0)

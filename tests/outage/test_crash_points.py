@@ -18,8 +18,9 @@ from batchq.spool.tools.check import Level, check, is_well
 from batchq.stores.fallback.forward import Forwarder
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.sync import Confirm
+from tests.outage.crashes import crash_at
 from tests.servers import Server
-from tests.unit.spool.helpers import end_at, wait_for
+from tests.unit.spool.helpers import wait_for
 
 Q = "mail"
 N = 60
@@ -40,7 +41,7 @@ import sys
 from batchq.stores.fallback.forward import Forwarder
 from batchq.stores.redis.store import RedisStore
 from batchq.core.store import Limits
-store = RedisStore(sys.argv[1], prefix=sys.argv[2])
+store = RedisStore(sys.argv[1], prefix=sys.argv[2], patience_s=30)
 forwarder = Forwarder(store, sys.argv[3], Limits(), confirm=sys.argv[5], stands_s=0.0)
 while forwarder.waiting() + forwarder.unconfirmed():
     forwarder.sweep()
@@ -84,7 +85,7 @@ def test_what_a_crash_leaves_is_well_and_goes_on(
 ) -> None:
     """Twice at the same point; `is gone`: what came through is run and forgotten before the next one goes on."""
     server = syncing_server if what == "waitaof" else redis_server
-    remote = RedisStore(server.url, prefix=prefix)
+    remote = RedisStore(server.url, prefix=prefix, patience_s=30)
     address = "" if what == "ingest" else address_of(remote.destination)
     args = (server.url, prefix, str(path), address, what)
     code = {"drop": DROP, "ingest": INGEST}.get(what, FORWARD)
@@ -100,7 +101,7 @@ def test_what_a_crash_leaves_is_well_and_goes_on(
             inbox.drop(path, [(Q, one) for one in _jobs()[part::3]], to=address)
     ran: list[str] = []
     for _ in range(2):
-        end_at(point, code, *args)
+        crash_at(point, code, *args)
         found = check(str(path))
         assert is_well(found), found
         if meanwhile == "is gone":

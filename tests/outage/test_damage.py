@@ -38,6 +38,7 @@ def key(prefix):
 @pytest.fixture
 def cli(redis_server, prefix, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("BATCHQ_ENQUEUE_TIMEOUT", "30s")
     monkeypatch.setenv("BATCHQ_SPOOL", str(tmp_path / "spool"))
 
     def invoke(command, *args, url=redis_server.url):
@@ -123,7 +124,9 @@ def test_a_script_can_raise_the_version_but_not_lower_it(client, key, prefix, mo
 
 def test_a_producer_does_not_spool_for_a_newer_version(redis_server, client, prefix, key, spool):
     client.set(key("version"), 2)
-    with closing(App(url=redis_server.url, prefix=prefix, spool=str(spool), fallback_ephemeral=True)) as app:
+    with closing(
+        App(url=redis_server.url, prefix=prefix, spool=str(spool), fallback_ephemeral=True, enqueue_timeout=30)
+    ) as app:
 
         @app.job(name="send", queue=Q)
         def send():

@@ -19,6 +19,7 @@ from batchq.spool import drop
 from batchq.stores.fallback.forward import STEP_JOBS, Forwarder
 from batchq.stores.redis import durability
 from tests.outage.conftest import DURABLE
+from tests.outage.timeouts import set_timeout
 from tests.process.rig import until
 from tests.topology import AT_ONCE
 from tests.unit.spool.helpers import a_job
@@ -68,7 +69,8 @@ def test_confirmed_jobs_are_on_the_replica(serve, app_on):
 def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool, lost):
     primary, clock = serve(*AT_ONCE), ManualClock()
     assert enqueue_in_every_way(app_on(primary)) == 1002
-    forwarder = Forwarder(app_on(primary, enqueue_timeout=3).store, spool, Limits(), clock=clock)
+    app = app_on(primary, enqueue_timeout=3)
+    forwarder = Forwarder(app.store, spool, Limits(), clock=clock)
     assert forwarder.sweep().jobs == 0
     assert forwarder.jobs_waiting() == 1002
     assert "0 of 1 replicas" in str(forwarder.blocked_by)
@@ -77,6 +79,7 @@ def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool
         primary.client.flushall()
     replica = replicate(primary, serve())
     clock.advance(5000)
+    set_timeout(app, 30)
     assert forwarder.sweep().jobs == 1002
     assert len(pending(replica)) == len(set(pending(replica))) == 1002
 

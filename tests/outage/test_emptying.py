@@ -25,8 +25,10 @@ from batchq.lifecycle import State, Word, unaccounted
 from batchq.spool import SpoolStore, drop
 from batchq.stores.fallback.migration import empty, left
 from batchq.stores.redis.store import RedisStore
+from tests.outage.crashes import crash_at
+from tests.process.rig import DEADLINE_S
 from tests.servers import Server
-from tests.unit.spool.helpers import a_job, end_at
+from tests.unit.spool.helpers import a_job
 
 Q = "mail"
 HOUR_MS = 3_600_000
@@ -36,7 +38,7 @@ import sys
 from batchq.stores.fallback.migration import empty
 from batchq.stores.redis.store import RedisStore
 from batchq.spool import SpoolStore
-for _ in empty(SpoolStore(sys.argv[3]), RedisStore(sys.argv[1], prefix=sys.argv[2])):
+for _ in empty(SpoolStore(sys.argv[3]), RedisStore(sys.argv[1], prefix=sys.argv[2], patience_s=30)):
     pass
 """
 
@@ -83,8 +85,8 @@ def test_jobs_carry_what_they_have_behind_them(store: RedisStore, path: Path) ->
     assert crashed.errors[0]["error"] == "no 1"
     snoozed, later = sorted(store.jobs(Q, State.DELAYED).jobs, key=lambda job: job.id, reverse=True)
     assert (snoozed.id, snoozed.priority, snoozed.attempts, snoozed.forgiven) == ("snoozed", 7, 1, 1)
-    assert snoozed.since_ms - now == pytest.approx(HOUR_MS / 2, abs=5000)
-    assert later.since_ms - now == pytest.approx(2.5 * HOUR_MS, abs=5000)
+    assert snoozed.since_ms - now == pytest.approx(HOUR_MS / 2, abs=store.now_ms() - now + 1002)
+    assert later.since_ms - now == pytest.approx(2.5 * HOUR_MS, abs=store.now_ms() - now + 1002)
     # The next claim goes on with the number, and the id is remembered.
     [claim, _] = claim_all(store)
     assert (claim.id, claim.token, claim.attempt, claim.crashes) == ("crashed", 2, 2, 1)
@@ -105,7 +107,7 @@ def test_end_between_the_two_stores_doubles_nothing(
     spool.enqueue(Q, [a_job(id) for id in ids[:100]])
     spool.enqueue(Q, [a_job(id, delay_ms=HOUR_MS) for id in ids[100:]])
     spool.close()
-    end_at("A1", EMPTY, redis_server.url, prefix, str(path))
+    crash_at("A1", EMPTY, redis_server.url, prefix, str(path))
     done: list[str] = []
     if meanwhile == "is gone":
         worker = random_name()
@@ -178,7 +180,7 @@ def test_command_line_moves_a_ledger(redis_server: Server, prefix: str, store: R
             [sys.executable, "-m", "batchq", *command, "--url", redis_server.url, "--prefix", prefix],
             capture_output=True,
             text=True,
-            timeout=20,
+            timeout=DEADLINE_S,
             check=False,
         )
 

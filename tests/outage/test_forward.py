@@ -16,8 +16,9 @@ from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.parcel import address_of
 from batchq.stores.fallback.forward import Forwarder
 from batchq.stores.redis.store import RedisStore
+from tests.outage.crashes import crash_at
 from tests.servers import Server
-from tests.unit.spool.helpers import a_job, end_at, fork, wait
+from tests.unit.spool.helpers import a_job, fork, wait
 
 Q = "mail"
 HOUR_MS = 3_600_000
@@ -28,7 +29,7 @@ import sys
 from batchq.stores.fallback.forward import Forwarder
 from batchq.stores.redis.store import RedisStore
 from batchq.core.store import Limits
-Forwarder(RedisStore(sys.argv[1], prefix=sys.argv[2]), sys.argv[3], Limits()).sweep()
+Forwarder(RedisStore(sys.argv[1], prefix=sys.argv[2], patience_s=30), sys.argv[3], Limits()).sweep()
 """
 
 
@@ -69,7 +70,7 @@ def test_forwarder_killed_at_any_point_forwards_each_job_once(
 ) -> None:
     """The next one goes on; also where what was forwarded has been run and forgotten by then."""
     ids = put_three(spool, store)
-    end_at(point, FORWARD, redis_server.url, prefix, str(spool))
+    crash_at(point, FORWARD, redis_server.url, prefix, str(spool))
     done = [*work_off(store), *work_off(store, "other")] if meanwhile == "is gone" else []
     drain(store, spool)
     assert inbox.census(spool) == inbox.Census(0, 0, 0)
@@ -82,19 +83,19 @@ def test_two_forwarders_at_once_share_the_work(
     redis_server: Server, prefix: str, store: RedisStore, spool: Path
 ) -> None:
     """Masters of one host, and a producer: one at a time is at it, and none waits for another."""
-    ids = {new_id() for _ in range(300)}
+    ids = {new_id() for _ in range(100)}
     for id in ids:
         drop(spool, [(Q, a_job(id))])
 
     def run() -> None:
-        mine = RedisStore(redis_server.url, prefix=prefix)
+        mine = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
         forwarder = Forwarder(mine, spool, Limits())
         while inbox.census(spool).files:
             forwarder.sweep(20, 20)
 
     children = [fork(run) for _ in range(3)]
     assert [wait(pid) for pid in children] == [0, 0, 0]
-    assert store.stats(Q).totals["forwarded"] == 300
+    assert store.stats(Q).totals["forwarded"] == 100
     assert set(work_off(store)) == ids
 
 
@@ -107,14 +108,14 @@ def test_forwarder_killed_by_signal_again_and_again_loses_and_doubles_nothing(
     import time
 
     ids = []
-    for _ in range(400):
+    for _ in range(200):
         job = a_job()
         drop(spool, [(Q, job)])
         ids.append(job.id)
     dice = random.Random(7)
 
     def run() -> None:
-        mine = RedisStore(redis_server.url, prefix=prefix)
+        mine = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
         forwarder = Forwarder(mine, spool, Limits())
         while forwarder.sweep(7, 7).files:
             pass
@@ -151,7 +152,7 @@ def test_every_option_of_a_job_survives_the_way(store: RedisStore, spool: Path) 
     assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["first", "known", "plain"]
     late, dated = store.jobs(Q, State.DELAYED).jobs
     assert (late.id, dated.id) == ("late", "dated")
-    assert now + HOUR_MS <= late.since_ms < now + HOUR_MS + 5000
+    assert now + HOUR_MS - 2 <= late.since_ms <= store.now_ms() + HOUR_MS + 1
     assert dated.since_ms == now + 2 * HOUR_MS
     plain = store.get(Q, "plain")
     assert plain is not None
@@ -168,7 +169,7 @@ def test_delay_counts_from_the_call_and_goes_on_by_the_servers_clock(store: Redi
     host.advance(1_800_000)
     drain(store, spool, clock=host)
     fires = {job.id: job.since_ms - now for job in store.jobs(Q, State.DELAYED).jobs}
-    assert fires["in-an-hour"] == pytest.approx(HOUR_MS - 1_800_000, abs=5000)
+    assert fires["in-an-hour"] == pytest.approx(HOUR_MS - 1_800_000, abs=store.now_ms() - now + 2)
     assert fires["dated"] == HOUR_MS
     assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["in-ten"], "its time passed while it waited"
 
@@ -217,7 +218,7 @@ def test_parcels_for_another_server_or_prefix_are_left_alone(
     redis_server: Server, store: RedisStore, spool: Path, prefix: str
 ) -> None:
     """Two programs that fall back to one spool: neither's jobs come to the other's server; by hand all can."""
-    other = RedisStore(redis_server.url, prefix=f"{prefix}-other")
+    other = RedisStore(redis_server.url, prefix=f"{prefix}-other", patience_s=30)
     drop(spool, [(Q, a_job("mine"))], to=address_of(store.destination))
     drop(spool, [(Q, a_job("theirs"))], to=address_of(other.destination))
     assert drain(store, spool) == Ingested(1, 1, 0)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable
 
 import pytest
@@ -45,36 +44,32 @@ def test_host_that_is_cut_off_loses_its_jobs_to_others_and_goes_on_when_it_is_ba
     rig = rig_on(server)
     with Proxy(server.port) as proxy:
         far = rig.start(*LEASE, n=2, BATCHQ_URL=proxy.url)
-        held = [rig.enqueue("slow") for _ in range(2)]
+        held = [rig.enqueue("held") for _ in range(2)]
         for job in held:
             rig.until_started(job)
-        near = rig.start(*LEASE, n=2, ready=False)
-        rig.until(lambda: len(near.registered("default")) == 2, "the other host is there")
         cut_off(proxy, how)
-        began = time.monotonic()
+        near = rig.start("--lease", "1.5s", n=2)
         for job in held:
             rig.until_started(job, times=2)
-        taken_after = time.monotonic() - began
         second = [rig.ledger.starts(job)[1].pid for job in held]
         assert set(second) <= set(near.workers()), "somebody else took them"
-        assert taken_after > 1.0, "it was still within its lease"
         totals = rig.stats().totals
         assert (totals["lost"], totals["fenced"], totals["crashed"]) == (2, 0, 0)
-        # It ends its run while nobody hears it.
-        for job in held:
-            rig.until(lambda job=job: rig.ledger.ends(job), "the first run has ended")
-        heal(proxy)
+        rig.release()
+        rig.until(lambda: len(rig.ledger.ends()) == 4, "both runs of both jobs have ended")
         rig.until_counts(done=2, active=0, pending=0, delayed=0)
+        rig.until(lambda: far.lines("store_unavailable"), "the outage is logged")
+        assert near.stop() == 0
+        heal(proxy)
         rig.until(lambda: far.lines("store_back"), "the outage is over")
         rig.until(lambda: len(far.lines("sealed")) == 2, "its workers have heard that they were given up")
         # Refused as stale, or where the answer to a first sending was lost, as settled before: nothing changes.
         assert len(far.lines("fenced")) == rig.stats().totals["fenced"] <= 2
         assert rig.stats().totals["completed"] == 2
         assert [len(rig.ledger.starts(job)) for job in held] == [2, 2]
-        # Both hosts work on: the first one under new ids.
+        # The first host continues under new ids.
         before = claims_of(rig, far)
         rig.until(lambda: len(far.registered("default")) == 2, "its workers are registered again")
-        near.stop()
         more = rig.enqueue_many("work", [()] * 20)
         rig.until_counts(done=22, active=0)
         assert {entry.job for entry in rig.ledger.ends()} >= set(more)

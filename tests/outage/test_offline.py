@@ -39,6 +39,13 @@ def stumbles():
     raise ValueError("no")
 
 
+@app.job(offline=True)
+def held():
+    note("S")
+    hold()
+    note("E")
+
+
 @app.job
 def online():
     note("S")
@@ -59,6 +66,14 @@ def away(serve: Serve, rig_on: RigOn) -> Iterator[tuple[Server, Rig, Pool, App]]
         rig.until_counts(done=1)
         server.kill()
         yield server, rig, pool, app
+
+
+def release_during_the_stop(rig: Rig, pool: Pool) -> None:
+    """Let the held jobs finish once the offline pool has told its workers to stop."""
+    rig.until(lambda: pool.lines("stopping"), "the offline pool is stopping")
+    os.kill(int(pool.lines("offline")[0].split("pid=")[1].split()[0]), signal.SIGUSR1)
+    rig.until(lambda: pool.lines("scoreboard"), "it has handled a later signal")
+    rig.release()
 
 
 def test_jobs_of_such_handlers_run_meanwhile_and_never_again(away: tuple[Server, Rig, Pool, App]) -> None:
@@ -88,15 +103,16 @@ def test_what_has_not_ended_there_goes_to_the_server_with_what_is_behind_it(
     away: tuple[Server, Rig, Pool, App],
 ) -> None:
     """An attempt that failed is one of the budget; a job that was not begun is as new; one that runs may end."""
-    server, rig, _, app = away
+    server, rig, pool, app = away
     failed = app.enqueue("stumbles").id
     rig.until_started(failed)
     # Both places are taken until the server is back, and that is noticed.
-    long = [app.enqueue("spare", args=[4.0]).id for _ in range(2)]
+    long = [app.enqueue("held").id for _ in range(2)]
     for job in long:
         rig.until_started(job)
     waiting = [app.enqueue("spare", args=[0.01]).id for _ in range(10)]
     server.start()
+    release_during_the_stop(rig, pool)
     rig.until_counts(done=11, pending=0, active=0, delayed=1)
     job = rig.job(failed)
     assert (job.attempts, job.attempt, job.errors[0]["error"]) == (1, 1, "no")
@@ -146,7 +162,7 @@ def test_what_the_server_may_have_taken_does_not_run_here_again(serve: Serve, ri
         # What comes after this one was surely not sent.
         online = app.enqueue("online").id
         # Both places are taken until the server is back, and that is noticed.
-        long = [app.enqueue("spare", args=[3.0]).id for _ in range(2)]
+        long = [app.enqueue("held").id for _ in range(2)]
         for job in long:
             rig.until_started(job)
         waiting = [app.enqueue("spare").id for _ in range(10)]
@@ -154,6 +170,7 @@ def test_what_the_server_may_have_taken_does_not_run_here_again(serve: Serve, ri
         proxy.hold(sees)
         proxy.cut = lambda reply: proxy.refusing or (bool(given_back) and reply.endswith(b"ok\r\n") and away(reply))
         proxy.refusing = False
+        release_during_the_stop(rig, pool)
         rig.until(lambda: proxy.refusing, "they are given back, and nobody hears that it was done")
         rig.until(lambda: len(pool.lines("offline")) == 2, "the spool is served again")
         # Long enough for them to run there, if they would.

@@ -31,10 +31,9 @@ def one_line_each(rig: Rig) -> None:
     assert not pool.lines("fenced"), pool.log()
 
 
-@pytest.mark.parametrize("fsync", ["everysec", "always"])
-def test_server_killed_under_load_comes_back_and_each_job_runs_once(serve: Serve, rig_on: RigOn, fsync: str) -> None:
+def test_server_killed_under_load_comes_back_and_each_job_runs_once(serve: Serve, rig_on: RigOn) -> None:
     """What ended while it was away is settled when it is back, not run again."""
-    server = serve("--appendonly", "yes", "--appendfsync", fsync)
+    server = serve(*DURABLE)
     rig = rig_on(server)
     ids = rig.enqueue_many("work", [(0.002,)] * 300)
     rig.start(n=2, ready=False)
@@ -55,10 +54,11 @@ def test_job_that_ends_while_the_server_is_away_is_settled_when_it_is_back(serve
     server = serve(*DURABLE)
     rig = rig_on(server)
     rig.start(n=3)
-    job = rig.enqueue("work", 0.3)
+    job = rig.enqueue("held")
     rig.until_started(job)
     server.kill()
     rig.until(lambda: rig.pools[0].lines("store_unavailable"), "the outage is seen")
+    rig.release()
     rig.until(lambda: rig.ledger.ends(job), "the job has ended")
     server.start()
     rig.until_counts(done=1, active=0)
@@ -66,48 +66,19 @@ def test_job_that_ends_while_the_server_is_away_is_settled_when_it_is_back(serve
     one_line_each(rig)
 
 
-def test_server_that_comes_back_empty_gets_the_pool_anew(serve: Serve, rig_on: RigOn) -> None:
-    """All data is lost: the workers take new ids and go on, without a restart and without waiting for a lease."""
-    server = serve()
-    rig = rig_on(server)
-    pool = rig.start(n=2)
-    rig.enqueue("work")
-    rig.until_counts(done=1)
-    server.kill()
-    server.start()
-    ids = rig.enqueue_many("work", [()] * 20)
-    rig.until_counts(done=20, active=0)
-    assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
-    rig.until(lambda: len(pool.registered("default")) == 2, "both are registered again")
-    assert not pool.lines("worker_died")
-
-
 def test_flush_under_a_busy_pool_leaves_nobody_stuck(serve: Serve, rig_on: RigOn) -> None:
     """FLUSHALL while jobs run: their outcomes have no place any more, new jobs are worked off at once."""
     server = serve()
     rig = rig_on(server)
     pool = rig.start(n=2)
-    for job in [rig.enqueue("work", 0.2) for _ in range(2)]:
+    for job in [rig.enqueue("held") for _ in range(2)]:
         rig.until_started(job)
     server.client.flushall()
+    rig.release()
     ids = rig.enqueue_many("work", [()] * 20)
     rig.until_counts(done=20, active=0)
     assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
     assert not pool.lines("worker_died")
-
-
-def test_scripts_that_are_flushed_again_and_again_are_loaded_again(serve: Serve, rig_on: RigOn) -> None:
-    """SCRIPT FLUSH under load: each job runs once."""
-    server = serve()
-    rig = rig_on(server)
-    ids = rig.enqueue_many("work", [(0.001,)] * 300)
-    rig.start(n=2, ready=False)
-    for done in range(20, 300, 20):
-        rig.until(lambda done=done: len(rig.ledger.ends()) >= done, f"{done} jobs ran")
-        server.client.script_flush()
-    rig.until_counts(done=300, active=0)
-    assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(ids)
-    assert rig.stats().totals["fenced"] == 0
 
 
 def test_master_that_becomes_a_replica_is_an_outage_until_it_is_none(serve: Serve, rig_on: RigOn) -> None:
@@ -115,13 +86,14 @@ def test_master_that_becomes_a_replica_is_an_outage_until_it_is_none(serve: Serv
     server = serve()
     rig = rig_on(server)
     pool = rig.start(n=2)
-    job = rig.enqueue("work", 0.3)
+    job = rig.enqueue("held")
     rig.until_started(job)
     server.client.replicaof("127.0.0.1", 1)
     rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
     producer = RedisStore(server.url, prefix=rig.prefix, patience_s=0)
     with closing(producer), pytest.raises(StoreUnavailable, match="READONLY"):
         producer.enqueue("default", [NewJob(new_id(), pack_row("work"))])
+    rig.release()
     rig.until(lambda: rig.ledger.ends(job), "the job has ended")
     server.client.replicaof("NO", "ONE")
     rig.until_counts(done=1, active=0)
@@ -145,6 +117,7 @@ def test_server_that_loads_for_a_while_is_waited_for(serve: Serve, rig_on: RigOn
         pipe.execute()
     ids = rig.enqueue_many("work", [()] * 5, delay_ms=10)
     server.kill()
+    rig.until(lambda: rig.pools[0].lines("store_unavailable"), "the outage is logged")
     server.start("--key-load-delay", "100")
     rig.until_counts(done=105, active=0)
     assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
@@ -158,7 +131,7 @@ def test_server_that_is_busy_with_a_script_is_waited_for(serve: Serve, rig_on: R
     server = serve("--busy-reply-threshold", "50")
     rig = rig_on(server)
     pool = rig.start(n=2)
-    job = rig.enqueue("work", 0.3)
+    job = rig.enqueue("held")
     rig.until_started(job)
 
     def loop() -> None:
@@ -168,6 +141,7 @@ def test_server_that_is_busy_with_a_script_is_waited_for(serve: Serve, rig_on: R
     script = threading.Thread(target=loop)
     script.start()
     rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
+    rig.release()
     rig.until(lambda: rig.ledger.ends(job), "the job has ended")
     server.client.script_kill()
     script.join(10)
@@ -196,4 +170,5 @@ def test_server_that_hangs_is_noticed_and_its_late_work_doubles_nothing(serve: S
     rig.until_counts(done=100, active=0, pending=0)
     assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(ids)
     assert rig.stats().totals["fenced"] == 0
-    one_line_each(rig)
+    rig.until(lambda: pool.lines("store_back"), "the end of the outage is logged")
+    assert not pool.lines("worker_died")

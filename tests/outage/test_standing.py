@@ -19,7 +19,7 @@ pytestmark = pytest.mark.smoke
 
 @pytest.fixture
 def store(redis_server: Server, prefix: str) -> Iterator[RedisStore]:
-    handle = RedisStore(redis_server.url, prefix=prefix)
+    handle = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
     enlist(handle)
     # As a worker does before it waits: the server knows the script from then on.
     assert take(handle) == []

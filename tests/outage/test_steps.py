@@ -62,7 +62,7 @@ class Reads(RedisStore):
 
 def test_a_sweep_for_what_is_over_reads_no_more_than_it_has_to(redis_server: Server, prefix: str) -> None:
     """Each minute, whatever they carry: one that is not over is enough to know."""
-    store = Reads(redis_server.url, prefix=prefix)
+    store = Reads(redis_server.url, prefix=prefix, patience_s=30)
     enlist(store)
     for n in range(20):
         store.bury(Q, "w1", [Buried(active(store, f"dead-{n}"), "buried", b"")])

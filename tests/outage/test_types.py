@@ -174,7 +174,7 @@ def test_no_move_is_half_done(redis_server: Server, prefix: str, name: str) -> N
     for n, key in enumerate(load(script).keys):
         if key == "mark":
             continue  # What stands there is overwritten.
-        store = RedisStore(redis_server.url, prefix=f"{prefix}-{n}")
+        store = RedisStore(redis_server.url, prefix=f"{prefix}-{n}", patience_s=30)
         act = case(store)
         mine = f"{prefix}-{n}:{{{Q}}}:{key}" + (":w1" if key == "active" else "")
         had = bool(client.exists(mine))

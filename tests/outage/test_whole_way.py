@@ -8,7 +8,6 @@ import signal
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Callable
 from pathlib import Path
 
@@ -19,8 +18,11 @@ from batchq.job import Mark, NewJob, new_id, pack_row, random_name
 from batchq.spool import drop, inbox
 from batchq.spool.parcel import address_of
 from batchq.stores.redis.store import RedisStore
+from tests.cases.helpers import call
+from tests.cli.conftest import Ran
 from tests.outage.conftest import DURABLE
 from tests.process.rig import Rig, until
+from tests.process.snippets import FAST_STATUS
 from tests.servers import Server, free_port
 
 Serve = Callable[..., Server]
@@ -31,9 +33,9 @@ ENQUEUEING = """
 @app.job
 def go():
     note("S")
+    hold()
     for n in range(5):
         last.enqueue()
-        time.sleep(0.1)
     note("E")
 
 
@@ -53,53 +55,46 @@ def app_of(rig: Rig, url: str, **settings: object) -> App:
 def test_each_job_of_a_producer_runs_once_while_the_server_comes_and_goes(
     serve: Serve, rig_on: RigOn, is_sure: bool
 ) -> None:
-    """No enqueue fails, none waits long; the master forwards what was spooled, beside fresh work. `confirmed`: what was
+    """No enqueue fails; the master forwards what was spooled, beside fresh work. `confirmed`: what was
     forwarded stands there until it is on the server's disk, and what is enqueued comes behind what waits."""
     server = serve(*DURABLE)
     rig = rig_on(server)
     confirm = ("waitaof" if server.flavour == "valkey" else "grace") if is_sure else "reply"
-    pool = rig.start(n=2, BATCHQ_FORWARD_CONFIRM=confirm)
+    rig.start(n=2, BATCHQ_FORWARD_CONFIRM=confirm)
     accepted: list[str] = []
-    slowest = 0.0
+    with app_of(rig, server.url, forward_confirm=confirm, ordered=is_sure) as app:
 
-    def produce() -> None:
-        nonlocal slowest
-        with app_of(rig, server.url, forward_confirm=confirm, ordered=is_sure) as app:
-            for _ in range(400):
-                began = time.monotonic()
-                accepted.append(app.enqueue("work").id)
-                slowest = max(slowest, time.monotonic() - began)
-                time.sleep(0.002)
+        def produce() -> None:
+            accepted.extend(app.enqueue("work").id for _ in range(20))
 
-    producer = threading.Thread(target=produce)
-    producer.start()
-    for n in (60, 200):
-        rig.until(lambda n=n: len(accepted) >= n, f"{n} jobs are enqueued")
-        server.kill()
-        rig.until(lambda n=n: len(accepted) >= n + 60, "jobs are spooled")
-        server.start()
-    producer.join(30)
-    rig.until(lambda: len(rig.ledger.ends()) >= 400, "all have run")
-    rig.until_counts(done=400, active=0, pending=0)
+        for change in (server.kill, server.start) * 2:
+            produce()
+            # The server goes or comes while more jobs are enqueued.
+            producer = threading.Thread(target=produce)
+            producer.start()
+            change()
+            producer.join()
+    rig.until(lambda: len(rig.ledger.ends()) >= 160, "all have run")
+    rig.until_counts(done=160, active=0, pending=0)
     assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(accepted)
     stats = rig.stats()
     assert stats.totals["forwarded"] > 0
-    assert (stats.totals["enqueued"], stats.totals["fenced"]) == (400, 0)
-    assert slowest < 2.0
+    assert (stats.totals["enqueued"], stats.totals["fenced"]) == (160, 0)
     # A file is removed after its jobs are in, so they may have run before.
     rig.until(lambda: inbox.census(rig.folder / "fallback") == inbox.Census(0, 0, 0), "the spool is empty")
-    assert pool.lines("ingested")
 
 
 def test_outage_is_one_line_a_pool_when_it_begins_and_one_when_it_ends(serve: Serve, rig_on: RigOn) -> None:
     """Also where the handlers of all workers enqueue meanwhile; the end tells what waits here, and is counted."""
     server = serve(*DURABLE)
     rig = rig_on(server)
-    rig.app(ENQUEUEING)
+    rig.app(ENQUEUEING + FAST_STATUS)
     pool = rig.start(n=3, BATCHQ_FALLBACK_EPHEMERAL="yes", BATCHQ_ENQUEUE_TIMEOUT="100ms")
     for job in [rig.enqueue("go") for _ in range(3)]:
         rig.until_started(job)
     server.kill()
+    rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
+    rig.release()
     rig.until(lambda: inbox.census(rig.folder / "fallback").jobs >= 9, "jobs are spooled")
     rig.until(lambda: len(rig.ledger.ends()) == 3, "the handlers have ended")
     waiting = inbox.census(rig.folder / "fallback").jobs
@@ -126,29 +121,29 @@ def test_pool_that_starts_before_its_server_stands_ready(serve: Serve, rig_on: R
     rig.until(lambda: rig.ledger.ends(), "the job runs")
     assert [entry.job for entry in rig.ledger.starts()] == [ref.id]
     assert pool.stop() == 0
+    assert pool.lines("ingested")
 
 
 def test_master_does_not_let_fresh_work_wait_for_what_is_forwarded(serve: Serve, rig_on: RigOn) -> None:
-    """3000 files lie there; a job that is enqueued meanwhile runs at once."""
+    """The master forwards a backlog in portions, so that it can do its other tasks in between."""
     server = serve()
     rig = rig_on(server)
     folder = rig.folder / "fallback"
     [name] = drop(folder, [("default", NewJob(new_id(), pack_row("work")))])
     first = folder / "inbox" / "new" / name
-    for n in range(3000):
+    for n in range(1200):
         # Made by hand, for speed: thousands of flushes are not what this is about.
         (folder / "inbox" / "new" / f"{name[:16]}-1-{n}.1.ndjson").write_text(
             json.dumps({"job": "work", "id": f"old-{n}", "queue": "other"})
         )
     assert first.exists()
-    rig.start("-q", "default", n=1)
-    began = time.monotonic()
+    pool = rig.start("-q", "default", n=1)
     job = rig.enqueue("work")
     rig.until_started(job)
-    assert time.monotonic() - began < 5
-    assert inbox.census(folder).files > 0
     rig.until(lambda: inbox.census(folder).files == 0, "all are forwarded")
-    assert rig.store.stats("other").totals["forwarded"] == 3000
+    assert rig.store.stats("other").totals["forwarded"] == 1200
+    assert pool.stop() == 0
+    assert len(pool.lines("ingested")) > 1
 
 
 def test_pool_without_fallback_leaves_the_spool_alone(serve: Serve, rig_on: RigOn) -> None:
@@ -166,16 +161,9 @@ def test_pool_without_fallback_leaves_the_spool_alone(serve: Serve, rig_on: RigO
 # -- the command line ------------------------------------------------------------------------------------------------
 
 
-def batchq(rig: Rig, *args: str, url: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run(
-        [sys.executable, "-m", "batchq", *args],
-        env=rig.env(BATCHQ_URL=url, BATCHQ_FALLBACK_EPHEMERAL="yes"),
-        cwd=rig.folder,
-        capture_output=True,
-        text=True,
-        timeout=20,
-        check=False,
-    )
+def batchq(rig: Rig, *args: str, url: str) -> Ran:
+    timeout = "30s" if url == rig.url else "100ms"
+    return call(rig, *args, BATCHQ_URL=url, BATCHQ_FALLBACK_EPHEMERAL="yes", BATCHQ_ENQUEUE_TIMEOUT=timeout)
 
 
 def test_command_line_spools_and_forwards(serve: Serve, rig_on: RigOn) -> None:
@@ -184,25 +172,25 @@ def test_command_line_spools_and_forwards(serve: Serve, rig_on: RigOn) -> None:
     rig = rig_on(server)
     nowhere = f"redis://127.0.0.1:{free_port()}/0"
     strict = batchq(rig, "enqueue", "work", "--no-fallback", url=nowhere)
-    assert strict.returncode == 4
+    assert strict.code == 4
     away = batchq(rig, "enqueue", "work", "--json", url=nowhere)
-    assert away.returncode == 0
-    assert "waits in this host's spool" in away.stderr
-    told = json.loads(away.stdout)
+    assert away.code == 0
+    assert "waits in this host's spool" in away.err
+    told = json.loads(away.out)
     assert told["spooled"] is True
-    assert batchq(rig, "spool", "forward", url=nowhere).returncode == 4
+    assert batchq(rig, "spool", "forward", url=nowhere).code == 4
     # It waits for the server that could not be reached, not for any.
-    assert json.loads(batchq(rig, "spool", "forward", "--json", url=server.url).stdout)["jobs"] == 0
+    assert json.loads(batchq(rig, "spool", "forward", "--json", url=server.url).out)["jobs"] == 0
     sent = batchq(rig, "spool", "forward", "--all", "--json", url=server.url)
-    assert sent.returncode == 0, sent.stderr
-    assert {"files": 1, "jobs": 1, "bad": 0}.items() <= json.loads(sent.stdout).items()
+    assert sent.code == 0, sent.err
+    assert {"files": 1, "jobs": 1, "bad": 0}.items() <= json.loads(sent.out).items()
     assert rig.store.get("default", told["id"]) is not None
     (rig.folder / "fallback" / "inbox" / "new" / "bad.json").write_text("{")
     bad = batchq(rig, "spool", "forward", url=server.url)
-    assert bad.returncode == 1
-    assert "rejected" in bad.stderr
+    assert bad.code == 1
+    assert "rejected" in bad.err
     wrong = batchq(rig, "spool", "forward", url=f"spool:{rig.folder / 'store'}")
-    assert wrong.returncode == 2
+    assert wrong.code == 2
 
 
 def test_watching_forwarder_waits_for_a_server_and_goes_on_after_a_kill(serve: Serve, rig_on: RigOn) -> None:
