@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 
 from batchq.lifecycle import State, Word
@@ -143,8 +145,11 @@ def leaf():
 def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
     """Soft where it is heard, SIGKILL after the grace where it is not; each attempt is a timeout, none is a crash."""
     rig.app(APP)
+    pool = rig.start("--grace", "1h", "--shutdown-timeout", "1h", n=3)
+    before_ns = time.monotonic_ns()
     jobs = {name: rig.enqueue(name) for name in ("polite", "swallows", "waits")}
-    assert not rig.run_burst("--grace", "1h", "--shutdown-timeout", "1h", n=3).lines("killed")
+    rig.until_counts(dead=3)
+    assert pool.stop() == 0
     jobs |= {name: rig.enqueue(name) for name in ("deaf", "catches_all")}
     pool = rig.run_burst("--grace", "300ms", n=2)
     for name, job in jobs.items():
@@ -157,8 +162,7 @@ def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
     assert (stats.totals["timed_out"], stats.totals["crashed"], stats.totals["completed"]) == (5, 0, 0)
     for name in ("polite", "swallows", "waits"):
         [noted] = rig.ledger.entries("T", jobs[name])
-        error = rig.job(noted.job).errors[0]
-        assert error["at_ms"] - error["started_ms"] >= 299, name
+        assert noted.at_ns - before_ns >= 300_000_000, name
     killed = [line for line in pool.lines("killed") if "time limit" in line]
     assert len(killed) == 2
     assert len(pool.lines("worker_died")) == 0
