@@ -19,7 +19,7 @@ from tests.cases.test_redis import SERVERS_CLOCK
 from tests.faults.wallclock import WallClock
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, let_pass
-from tests.process.snippets import HELD, NO_POLLING, NO_POLLING_FLAGS
+from tests.process.snippets import FULL_PREFETCH, HELD, NO_POLLING, NO_POLLING_FLAGS
 
 APP = """
 @app.job
@@ -46,7 +46,7 @@ def order(rig: Rig) -> list[int]:
 def test_five_thousand_of_one_millisecond_run_in_their_order(rig: Rig) -> None:
     """More than a sequence of twelve bits can tell apart: none is lost, and one worker runs them as they came."""
     # The store's clock is moved forward instead of waiting.
-    rig.app(SERVERS_CLOCK + APP)
+    rig.app(SERVERS_CLOCK + FULL_PREFETCH + APP)
     at_ms = rig.store.now_ms() + 3_600_000
     rows = [pack_row("work", (n,)) for n in range(5000)]
     # Up to there the order of their ids is the other way round; beyond, generated ones are in the order of creation.
@@ -285,7 +285,7 @@ def test_a_great_backlog_blocks_nobody(rig: Rig) -> None:
     rig.until_counts(pending=size, delayed=0)
     urgent = rig.enqueue("work", priority=50)
     rig.release()
-    rig.until_counts(done=size + 2)
+    rig.until_started(urgent)
     assert rig.ledger.starts()[1].job == urgent
 
 

@@ -20,6 +20,7 @@ from tests.faults.wallclock import WallClock
 from tests.outage.conftest import DURABLE
 from tests.outage.test_refusals import documented_rights, url_of
 from tests.process.rig import Pool, Rig, until
+from tests.process.snippets import ALWAYS_SHORT
 from tests.servers import Server
 
 Serve = Callable[..., Server]
@@ -79,7 +80,7 @@ def test_eviction_of_what_has_a_lifetime_costs_no_job(serve: Serve, rig_on: RigO
     """The server is full and evicts all the while, by volatile-lru: no key that a job needs has a lifetime."""
     server = serve("--maxmemory-policy", "volatile-lru")
     rig = rig_on(server)
-    rig.app(APP)
+    rig.app(APP + ALWAYS_SHORT)
     client = server.client
     used = int(client.info("memory")["used_memory"])
     client.config_set("maxmemory", used + (8 << 20) + size * 1000)
@@ -175,7 +176,7 @@ def test_a_script_cache_that_is_emptied_all_the_while_costs_speed_alone(serve: S
     """Under a pool and under a bulk import at once: no error, no second attempt, no line."""
     server = serve()
     rig = rig_on(server)
-    rig.app(APP)
+    rig.app(APP + ALWAYS_SHORT)
     pool = rig.start(n=2)
     (rig.folder / "rows.ndjson").write_text("".join(f'{{"n": {n}}}\n' for n in range(1500)))
     command = [sys.executable, "-m", "batchq", "import", "rows.ndjson", "--job", "work"]

@@ -23,6 +23,7 @@ from tests.faults.proxy import Proxy
 from tests.faults.wallclock import WallClock
 from tests.outage.conftest import DURABLE
 from tests.process.rig import Rig, is_stopped, let_pass
+from tests.process.snippets import ALWAYS_SHORT
 from tests.servers import Server
 
 APP = """
@@ -241,7 +242,7 @@ def test_a_heap_is_listed_now_and_then_and_not_for_each_file(redis_rig: Rig) -> 
 def test_a_forwarder_that_is_killed_and_hears_no_answers_forwards_each_job_once(redis_rig: Rig) -> None:
     """SIGKILL in the midst, again and again, answers lost, and what came through runs meanwhile."""
     rig = redis_rig
-    rig.app(APP)
+    rig.app(APP + ALWAYS_SHORT)
     rng = random.Random(5)
     size = 1000
     box = pile(rig, (f"heap-{n:06}" for n in range(size)))

@@ -15,6 +15,7 @@ from batchq.lifecycle import State
 from tests.chaos.judge import Charge, Kill, extra_starts, kill_one, runs_of, unseen_starts
 from tests.process.conftest import on_redis
 from tests.process.rig import Rig
+from tests.process.snippets import FULL_PREFETCH
 
 
 class Size(NamedTuple):
@@ -114,7 +115,7 @@ def test_no_job_is_dead_that_never_began(rig: Rig, rng: random.Random, size: Siz
     """One attempt a job and full batches: a kill costs at most the one job that ran, never those behind it."""
     size = sized(size)
     jobs = size.jobs * 5
-    rig.app(APP)
+    rig.app(APP + FULL_PREFETCH)
     ids = [job for first in range(0, jobs, 400) for job in rig.enqueue_many("single", [()] * min(400, jobs - first))]
     pool = rig.start(n=4)
     kills = kill_while_it_works(rig, rng, size._replace(jobs=jobs))
