@@ -289,7 +289,7 @@ def test_a_forwarder_that_is_killed_and_hears_no_answers_forwards_each_job_once(
 # -- producers that die ------------------------------------------------------------------------------------------------
 
 PRODUCER = """
-import os, signal, sys
+import os, signal, sys, time
 from app import app
 import batchq.spool.disk.fs as fs
 

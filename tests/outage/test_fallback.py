@@ -355,7 +355,7 @@ def test_flapping_server_gets_each_job_once(
         stop.set()
         breaker.join()
         proxy.cut_before, proxy.refusing = None, False
-        last = RedisStore(proxy.url, prefix=direct.destination.split(" ")[1])
+        last = RedisStore(proxy.url, prefix=direct.destination.split(" ")[1], patience_s=30)
         while Forwarder(last, spool, Limits()).sweep().files:
             pass
         through.close()
@@ -379,7 +379,7 @@ def test_results_of_spooled_jobs_are_waited_for(
         proxy.refusing = True
         ref = work.enqueue()
         proxy.refusing = False
-        forward_all(RedisStore(proxy.url, prefix=direct.destination.split(" ")[1]), spool)
+        forward_all(RedisStore(proxy.url, prefix=direct.destination.split(" ")[1], patience_s=30), spool)
         direct.register(Q, "w", 60_000)
         [claim] = direct.claim(Q, "w", 1, 0).claims
         assert direct.complete(Q, "w", [Completed(claim, b"7", 60_000)]) == [Word.OK]

@@ -22,8 +22,9 @@ from batchq.lifecycle import COUNTED, Word
 from batchq.stores.redis.store import RedisStore
 from tests.faults.drive import Q, check, drive
 from tests.faults.proxy import Proxy
-from tests.outage.conftest import documented_rights
+from tests.outage.conftest import APP, documented_rights
 from tests.process.rig import Rig, let_pass, until
+from tests.process.snippets import FULL_PREFETCH
 from tests.servers import Server
 
 Serve = Callable[..., Server]
@@ -208,6 +209,8 @@ def test_who_may_not_wait_looks_by_itself(serve: Serve, rig_on: RigOn, fault: st
     what comes is run all the same."""
     server = serve()
     rig = rig_on(server)
+    # Releasing a prefetched job would need the damaged key.
+    rig.app(APP + FULL_PREFETCH)
     url = server.url
     if fault == "blpop":
         rights = [f"~{rig.prefix}:*" if rule == "~bq:*" else rule for rule in documented_rights()]
