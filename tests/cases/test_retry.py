@@ -39,8 +39,6 @@ def failing(kind):
         os.kill(os.getpid(), signal.SIGKILL)
     if kind == "base":
         raise KeyboardInterrupt
-    if kind == "unstorable":
-        return {1, 2}
     if kind == "leaves":
         sys.exit("bye")
 
@@ -91,12 +89,12 @@ def work():
     note("E")
 """
 
-KINDS = ("raises", "times out", "exits", "killed", "base", "unstorable", "leaves")
+KINDS = ("raises", "times out", "exits", "killed", "base", "leaves")
 
 
 @on_redis
 def test_every_way_to_fail_spends_one_attempt(rig: Rig) -> None:
-    """Seven jobs, each with another mix of failures: started three times each, and dead with the last reason."""
+    """Six jobs, each with another mix of failures: started three times each, and dead with the last reason."""
     rig.app(APP)
     mixes = [[KINDS[(first + step) % len(KINDS)] for step in range(3)] for first in range(len(KINDS))]
     jobs = {rig.enqueue("mixed", kinds, timeout_ms=1000 if "times out" in kinds else None): kinds for kinds in mixes}

@@ -344,9 +344,6 @@ def circle():
     one.append(one)
     return one
 
-async def coroutine():
-    pass
-
 VALUES = {
     "object": object,
     "generator": lambda: (n for n in range(3)),
@@ -360,7 +357,6 @@ VALUES = {
     "lazy": Lazy,
     "tuple": lambda: (1, 2),
     "set": lambda: {1},
-    "coroutine": coroutine,
     "surrogate": lambda: "\\udcff",
     "long": lambda: 2**64,
 }
@@ -382,11 +378,11 @@ def not_kept(name):
 
 
 @on_spool
-def test_a_result_that_can_not_be_stored_is_a_failed_attempt_that_says_so(rig: Rig) -> None:
+def test_a_result_that_cannot_be_stored_is_dead_without_a_retry(rig: Rig) -> None:
     """Never active for ever, never changed on the way; where the result is not kept, nobody looks at it."""
     rig.app(HEAD + RESULTS)
-    names = re.findall(r'"([\w ]+)": ?(?:lambda|object|circle|Lazy|coroutine)', RESULTS)
-    assert len(names) == 15
+    names = re.findall(r'"([\w ]+)": ?(?:lambda|object|circle|Lazy)', RESULTS)
+    assert len(names) == 14
     jobs = {name: rig.enqueue("returns", name) for name in names}
     ignored = [rig.enqueue("not_kept", name) for name in names]
     none = rig.enqueue("nothing")
@@ -396,8 +392,8 @@ def test_a_result_that_can_not_be_stored_is_a_failed_attempt_that_says_so(rig: R
     assert rig.job(none).result is None
     for name, job in jobs.items():
         dead = rig.job(job)
-        assert len(rig.ledger.starts(job)) == 2, name
-        assert dead.reason == "max_attempts", name
+        assert len(rig.ledger.starts(job)) == 1, name
+        assert dead.reason == "bad_result", name
         assert "result" in dead.errors[0]["error"], (name, dead.errors[0])
     with app_on(rig) as app:
         kept = app.enqueue("nothing", result=True)
