@@ -9,6 +9,7 @@ from typing import Any
 from batchq.core.arity import Arity
 from batchq.core.envelope import JobBuilder, parse_envelope
 from batchq.core.payload import pack_parsed_arguments
+from batchq.core.policy import Policy
 from batchq.core.registry import JobOptions
 from batchq.errors import ConfigError
 from batchq.importing.rows import shorten
@@ -38,10 +39,14 @@ class Terms:
     began_ms: int = 0
     #: What the handler takes, where its code is known.
     arity: Arity | None = None
+    #: The handler's uniqueness and expiry, if its code is known.
+    policy: Policy | None = None
 
     @property
     def options(self) -> JobOptions:
-        return JobOptions(self.queue, self.priority, max_attempts=self.max_attempts, delay_ms=self.delay_ms)
+        return JobOptions(
+            self.queue, self.priority, max_attempts=self.max_attempts, delay_ms=self.delay_ms, policy=self.policy
+        )
 
 
 def plain(terms: Terms) -> Build:

@@ -393,3 +393,11 @@ def test_the_time_left_is_by_bytes(capsys: pytest.CaptureFixture[str]) -> None:
         "rows.csv: 5 rows, 5 by an earlier run, 0%, 2 rows/s\n"
         "stdin: 8 rows, 4 rows/s\n"
     )
+
+
+def test_unique_handler_deduplicates_rows(spool):
+    spool.write("tasks.py", "from batchq import App\napp = App()\n@app.job(unique=True)\ndef load(n): ...\n")
+    name = spool.write("rows.ndjson", '{"n": 1}\n{"n": 2}\n{"n": 1}\n')
+    for enqueued in (2, 0):
+        assert spool.imported(name, "--job", "load", "--app", "tasks:app")["enqueued"] == enqueued
+    assert [job.kwargs for job in spool.jobs("default")] == [{"n": 1}, {"n": 2}]

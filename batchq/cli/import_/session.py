@@ -7,7 +7,7 @@ import os
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
-from dataclasses import replace
+from dataclasses import asdict, replace
 from typing import TYPE_CHECKING
 from urllib.parse import quote as quote_name
 
@@ -237,6 +237,7 @@ class Session:
             new_ids=options.new_ids,
             began_ms=began_ms,
             arity=undecorated_arity(self._handler) if opened.legacy and self._handler else self._arity,
+            policy=self._handler.policy if self._handler and not opened.legacy else None,
         )
 
     def _rejects(self, source: Source, section: str) -> Rejects | None:
@@ -278,6 +279,9 @@ class Session:
             "new_ids": options.new_ids,
             "handler": "" if self._handler is None else str(inspect.signature(self._handler.function)),
         }
+        if (policy := terms.policy) is not None:
+            # A policy changes the size of each job, and with it the chunk boundaries.
+            facts["policy"] = asdict(replace(policy, unique="function") if callable(policy.unique) else policy)
         return self._ledger(source, opened.section).begin(
             source.fingerprint(),
             facts,
