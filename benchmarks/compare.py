@@ -37,7 +37,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--seconds", type=float, default=1.5, metavar="S", help="how long a producer sends (1.5)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="where the figures go, after each round")
     parser.add_argument("--again", type=Path, metavar="FILE", help="measure what is asked anew, and put it in there")
-    parser.add_argument("--report", type=Path, metavar="FILE", help="make table, plot and README from these figures")
+    parser.add_argument("--report", type=Path, metavar="FILE", help="write the table and plot from these figures")
     parser.add_argument("--smoke", action="store_true", help="batchq alone, briefly: proves that it runs")
     parser.add_argument("--server", choices=("redis", "valkey"), help="default: redis-server if on PATH")
     parser.add_argument("--folder", help="where spools are made (default: the temporary folder)")

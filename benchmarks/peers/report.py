@@ -1,8 +1,7 @@
-"""Table and plot of what was measured, and their places in the documents. Measures nothing."""
+"""Write the table and the plot of the peer comparison from saved measurements."""
 
 from __future__ import annotations
 
-import re
 import statistics
 from dataclasses import dataclass
 from pathlib import Path
@@ -14,8 +13,6 @@ from peers.systems import IN_FILES, OURS
 ROOT = Path(__file__).resolve().parents[2]
 RESULTS = ROOT / "benchmarks" / "results"
 TABLE, PLOT = RESULTS / "peers.md", ROOT / "docs" / "peers.svg"
-README = ROOT / "README.md"
-_SECTION = re.compile(r"(<!-- peers: made by benchmarks/compare.py -->\n).*(<!-- /peers -->)", re.DOTALL)
 
 
 @dataclass(frozen=True, slots=True)
@@ -86,23 +83,10 @@ def label(system: str) -> str:
     }.get(system, system)
 
 
-#: What the README has room for.
-SHORT = (
-    "drain_per_s",
-    "one_per_s",
-    "many_per_s",
-    "retry_per_s",
-    "pickup_p99_ms",
-    "late_p99_ms",
-    "bytes_a_job",
-    "idle_mib",
-)
-
-
-def table(result: dict[str, Any], names: tuple[str, ...] = ()) -> str:
+def table(result: dict[str, Any]) -> str:
     """Markdown: a row a system; the best of each column is bold, what was measured in disquiet alone stands in
-    parentheses. `names`: these figures only."""
-    shown = [figure for figure in FIGURES if column(result, figure) and (not names or figure.name in names)]
+    parentheses."""
+    shown = [figure for figure in FIGURES if column(result, figure)]
     lines = ["| | " + " | ".join(figure.head for figure in shown) + " |", "|---" * (len(shown) + 1) + "|"]
     best = {}
     for figure in shown:
@@ -184,17 +168,13 @@ def used_by_others(result: dict[str, Any]) -> str:
 
 
 def publish(result: dict[str, Any]) -> None:
-    """Writes table and plot, and the section of the README."""
+    """Write the results table and the plot."""
     TABLE.parent.mkdir(exist_ok=True)
     head = f"# batchq beside other job queues\n\n{origin(result)}. {used_by_others(result)} {DISQUIET}.\n"
     note = "Two workers, but for the idle ones; about 100 bytes of JSON a job; Redis saves nothing.\n"
     TABLE.write_text(f"{head}{note}\n{table(result)}\n\n{ratios(result)}\n\n{details(result)}\n")
     title = origin(result).removesuffix(_again(result))
     PLOT.write_text(plot.panels(_panels(result), f"batchq beside other job queues: {title}"))
-    picture = f"![bars of the table below](docs/{PLOT.name})"
-    said = f"{origin(result)}. {used_by_others(result)} {DISQUIET}."
-    section = f"\n{picture}\n\n{table(result, SHORT)}\n\n{said}\n\n"
-    README.write_text(_SECTION.sub(lambda found: found[1] + section + found[2], README.read_text()))
 
 
 def _panels(result: dict[str, Any]) -> list[plot.Panel]:

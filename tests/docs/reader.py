@@ -4,6 +4,7 @@ interpreter, types its commands, each as it stands, and lets those that serve go
 from __future__ import annotations
 
 import contextlib
+import html
 import os
 import re
 import signal
@@ -13,6 +14,8 @@ import time
 from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple, Self
+
+import httpx
 
 from tests.cli.conftest import environment
 from tests.cli.terminal import Terminal
@@ -41,6 +44,8 @@ class Page(NamedTuple):
     files: Mapping[str, str | bytes] = {}
     #: Apps whose pools run beside, once these files of the page are there.
     pools: Mapping[str, str] = {}
+    #: Links to follow, in order, when the page starts the dashboard.
+    clicks: Sequence[str] = ()
 
 
 class Reader:
@@ -178,6 +183,18 @@ class Reader:
             return re.search(up, log.read_text()) is not None
 
         until(is_up, f"{line} is up", DEADLINE_S)
+        if dashboard := re.search(r"Dashboard listening on (http\S+)", log.read_text()):
+            self._browse(dashboard[1])
+
+    def _browse(self, url: str) -> None:
+        """Follow each link by its text, and record the page under that text."""
+        with httpx.Client(trust_env=False, timeout=DEADLINE_S) as client:
+            page = client.get(url).raise_for_status()
+            for text in self.page.clicks:
+                link = re.search(rf'href="([^"]+)"[^>]*>\s*{text}', page.text)
+                assert link, (text, page.text)
+                page = client.get(page.url.join(html.unescape(link[1]))).raise_for_status()
+                self.told[text] = page.text
 
     def _end(self, line: str, process: subprocess.Popen[bytes], codes: tuple[int, ...]) -> None:
         if process.poll() is None:

@@ -51,16 +51,7 @@ def on_event(**event):
 
 #: What pages take for granted; the others nothing.
 TAKEN = {
-    "README.md": Page(
-        given="urls = ['https://example.org/hook'] * 3\ncalls = [{'url': url, 'body': {}} for url in urls]",
-        files={
-            "orders.csv": ROWS,
-            # What runs beside: the page's own handlers, and those that it only names.
-            "others.py": "from tasks import app\n\n@app.job(queue='orders')\ndef load(**row): ...\n\n"
-            "@app.job(queue='webhooks')\ndef publish(batch): ...\n",
-        },
-        pools={"others:app": "tasks.py"},
-    ),
+    "coming-from.md": Page(clicks=("Failures", "FileNotFoundError", "Workflows", "sales")),
     "batches.md": Page(given="rows = [{'n': 1}, {'n': 2}]\nmore = [{'n': 3}]", pools={"tasks:app": "tasks.py"}),
     "workflows.md": Page(pools={"tasks:app": "tasks.py"}),
     "import.md": Page(
@@ -143,10 +134,20 @@ def check_tutorial(reader: Reader, receiver: Receiver) -> None:
 
 
 def check_readme(reader: Reader, receiver: Receiver) -> None:
-    """Its deliveries were made; its rows were imported and worked off; its batch succeeded."""
-    assert [got.body for got in receiver.got].count(b'{"id":7}') == 1
-    assert "3 jobs enqueued" in reader.told["batchq import orders.csv --job load -q orders --wait"]
-    assert reader.namespace["batch"].progress().completed == 3
+    reader.type("batchq start -n 1 --burst=ready")
+    reader.type("batchq status --json")
+    mail = json.loads(reader.told["batchq status --json"])["queues"]["mail"]
+    assert mail["totals"]["completed"] in (101, 102)  # the schedule adds one at 06:00
+    assert mail["counts"]["delayed"] == 1
+
+
+def check_migration(reader: Reader, receiver: Receiver) -> None:
+    """The dashboard leads to the failed job, and requeueing it completes the chord."""
+    assert "read_sales" in reader.told["Failures"]
+    assert "south" in reader.told["FileNotFoundError"]
+    assert reader.told["FileNotFoundError"].count("in read_sales") == 3
+    assert "blocked" in reader.told["sales"]
+    assert reader.told["cat report.txt"] == "Sales: 42\n"
 
 
 def check_batches(reader: Reader, receiver: Receiver) -> None:
@@ -177,6 +178,7 @@ CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
     "index.md": check_index,
     "tutorial.md": check_tutorial,
     "README.md": check_readme,
+    "coming-from.md": check_migration,
     "batches.md": check_batches,
     "import.md": check_import,
 }
@@ -186,6 +188,16 @@ def test_what_nobody_runs_is_little_and_says_why() -> None:
     """What installs, and what needs a damaged spool."""
     pages = Counter(line.partition(":")[0] for line in untouched(PAGES))
     assert pages == {"README.md": 2, "tutorial.md": 1, "spool.md": 1}
+
+
+def test_the_readme_figures_match_the_results() -> None:
+    def rows(path: Path) -> dict[str, list[str]]:
+        text = path.read_text("utf-8").lower().replace("**", "").replace(" ms |", " |")
+        return {name: rest.split(" | ") for name, rest in re.findall(r"^\| ([^|]+) \| (\d.*) \|$", text, re.M)}
+
+    measured, shown = rows(ROOT / "benchmarks" / "results" / "peers.md"), rows(ROOT / "README.md")
+    shown["batchq"], shown["batchq, spool"] = shown.pop("batchq on redis"), shown.pop("batchq on a spool")
+    assert shown == {name: [*measured[name][:3], measured[name][5]] for name in shown}
 
 
 def _command_of(words: list[str]) -> tuple[click.Command, list[str]]:
