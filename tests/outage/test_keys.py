@@ -13,6 +13,7 @@ from redis.crc import key_slot
 
 from batchq.core.workflows import Change
 from batchq.job import NewJob, pack_row
+from batchq.lifecycle import State
 from batchq.spool import SpoolStore
 from batchq.stores.fallback.migration import empty
 from batchq.stores.redis.connect import connector_for
@@ -57,6 +58,9 @@ def test_every_key_that_a_script_touches_is_declared_and_in_its_queues_slot(
         drive(store)
         list(empty(spool, store))
         store.stats(Q)
+        store.enqueue(Q, [NewJob("later", pack_row("send"), delay_ms=3_600_000)])
+        store.monitor().outlines(Q, State.DELAYED, "", 10)
+        store.expedite(Q, ["later"])
         store.enqueue(Q, [NewJob("flow.0", pack_row("send"), batch="workflow:other:flow")])
         store.cancel(Q, ["flow.0"])
         assert store.workflows().commit(Q, "flow", Change(b"", b"1", {"h": b"{}"}, notify=True))

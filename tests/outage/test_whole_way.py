@@ -214,7 +214,7 @@ def test_watching_forwarder_waits_for_a_server_and_goes_on_after_a_kill(serve: S
     env = rig.env(BATCHQ_URL=server.url)
     first = subprocess.Popen(watch, env=env, cwd=rig.folder, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
     assert first.stderr is not None
-    assert b"is the server up" in first.stderr.readline()
+    assert b"check the url" in first.stderr.readline()
     server.start()
     until(lambda: inbox.census(folder).files == 0, "all are forwarded")
     put(50)

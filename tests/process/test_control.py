@@ -95,7 +95,7 @@ def test_bad_clients_do_not_hurt(redis_rig: Rig) -> None:
     assert b'"ok":false' in talk(b"\xff\x00{[\n").recv(1000)
     assert b'"ok":false' in talk(b"[" * 3000 + b"\n").recv(1000)
     assert b'"ok":false' in talk(b"[1]\n").recv(1000)
-    assert b"no line yet" in talk(b"x" * 4097).recv(1000)
+    assert b"exceeds 4096 bytes" in talk(b"x" * 4097).recv(1000)
     many = talk(b'{"do":"quiet"}\n{"do":"resume"}\n' * 20)
     answers = b""
     while answers.count(b"\n") < 40:
