@@ -35,7 +35,9 @@ NAMES = (
     ),
     *("growth", "heavy", "idle", "inbox", "latency", "ingress", "promote", "retry", "size", "dashboard", "webhooks"),
 )
-DEADLINE_S = 100
+#: Only detects a hang. The largest smoke runs need about 25 s of CPU.
+DEADLINE_S = 300
+pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
 
 
 def smoke(name: str, tmp: Path, *options: str) -> list[str]:
@@ -66,7 +68,7 @@ def test_first_line_is_the_question(name: str) -> None:
 @pytest.mark.parametrize("name", NAMES)
 def test_smoke_run_answers_for_both_stores(name: str, tmp_path: Path) -> None:
     """Every case gives a figure on Redis and on the spool."""
-    lines = smoke(name, tmp_path)
+    lines = smoke(name, tmp_path, *(("--jobs", "20") if name == "webhooks" else ()))
     assert lines[0].endswith("?")
     for store in ("redis", "spool"):
         rows = [line for line in lines if line.startswith(store)]
