@@ -1,7 +1,4 @@
-"""What `mkdocs build` needs beside the pages: those that are made from the code, and files from elsewhere.
-
-A page that stands nowhere as text is made here, so that it can't say anything else than the code does.
-"""
+"""MkDocs hooks that generate reference pages from the code and include files from outside docs/."""
 
 from __future__ import annotations
 
@@ -14,7 +11,7 @@ from mkdocs.structure.files import File, Files
 
 ROOT = Path(__file__).parent
 
-#: Links that leave the folder of the pages, as they work on a checkout, and where they lead on the site.
+#: Links to files outside docs/, and their pages on the site.
 _ELSEWHERE = {
     "../spool/FORMAT.md": "reference/spool-format.md",
     "../ARCHITECTURE.md": "reference/architecture.md",
@@ -22,37 +19,38 @@ _ELSEWHERE = {
 
 
 def settings_page() -> str:
-    """Every setting: how it is given, its default, what it is for."""
+    """Build the table of settings."""
     from batchq.cli.start import HELP
     from batchq.core.config import Settings, rules
 
     defaults = {key: value for key, value, _ in Settings().effective()}
     # These depend on the machine.
-    defaults |= {"processes": "one a CPU", "spool": "/var/lib/batchq/spool, or ~/.local/state/batchq/spool"}
+    defaults |= {"processes": "one per CPU", "spool": "/var/lib/batchq/spool, or ~/.local/state/batchq/spool"}
     lines = [
         "# Settings",
         "",
-        "Each setting is a flag of `batchq start`, a variable, and a key of `[tool.batchq]` in",
-        "`pyproject.toml`, in this order; `App(lease=...)` stands between flag and variable. Durations are",
-        "`30s`, `5m`, `1h`, `7d`, `500ms` or a number of seconds, sizes `64KiB` or a number of bytes. `batchq",
-        "config` shows the values in effect and where each comes from. Unknown names are errors that name the",
-        "nearest.",
+        "Settings come from flags of `batchq start`, `App(...)` arguments, environment variables and `[tool.batchq]`",
+        "in `pyproject.toml`, in that order of precedence. `batchq config` shows each value and its source.",
+        "Unknown names are errors.",
         "",
-        "| setting | flag | variable | default | what |",
+        "Write durations as `500ms`, `30s`, `5m`, `1h`, `7d` or a number of seconds, and sizes as `64KiB` or a",
+        "number of bytes.",
+        "",
+        "| Setting | Flag | Variable | Default | Description |",
         "|---|---|---|---|---|",
     ]
     for key, rule in rules().items():
-        what = re.sub(r"\s*\[default: .*?\]", "", HELP.get(key, "Where the App is: module or module:name."))
+        what = re.sub(r"\s*\[default: .*?\]", "", HELP.get(key, "The app to load, as module or module:name."))
         given = f"`{'APP' if key == 'app' else rule.flag}` | `BATCHQ_{key.upper()}`"
         lines.append(f"| `{key}` | {given} | {defaults[key] or 'none'} | {what} |")
     return "\n".join(lines) + "\n"
 
 
 def cli_page() -> str:
-    """Every command's own help."""
+    """Build the page with every command's help."""
     from batchq.cli.group import cli
 
-    parts = ["# Command line", "", "What `batchq COMMAND --help` says.", "", "## batchq", "", _help(cli, "batchq")]
+    parts = ["# Command line", "", "The `--help` text of each command.", "", "## batchq", "", _help(cli, "batchq")]
     for path, command in _commands(cli, "batchq"):
         parts += [f"## {path}", "", _help(command, path)]
     return "\n".join(parts)
@@ -73,7 +71,7 @@ def _help(command: click.Command, path: str) -> str:
     return f"```text\n{command.get_help(ctx)}\n```\n"
 
 
-#: Pages that are made: where, and by what.
+#: The path and builder of each generated page.
 MADE = {
     "reference/settings.md": settings_page,
     "reference/cli.md": cli_page,
@@ -83,7 +81,7 @@ MADE = {
 
 
 def on_config(config: Any) -> Any:
-    """A page that the menu does not name yet stands at the end of the guides: none is left out."""
+    """Append pages that are missing from the navigation to the guides."""
     named = set(re.findall(r"[\w/-]+\.md", str(config.nav)))
     guides: list[Any] = next(part["Guides"] for part in config.nav if "Guides" in part)
     guides += [path.name for path in sorted((ROOT / "docs").glob("*.md")) if path.name not in named]
@@ -91,7 +89,7 @@ def on_config(config: Any) -> Any:
 
 
 def on_files(files: Files, config: Any) -> Files:
-    """Adds the pages that are made, and what pages link to outside their folder."""
+    """Add the generated pages, deployment files and examples."""
     for path, make in MADE.items():
         files.append(File.generated(config, path, content=make()))
     for folder in ("deploy", "examples"):
@@ -102,7 +100,7 @@ def on_files(files: Files, config: Any) -> Files:
 
 
 def on_page_markdown(markdown: str, page: Any, config: Any, files: Files) -> str:
-    """Links that work on a checkout lead to the same thing on the site."""
+    """Rewrite links to repository files so that they work on the site."""
     up = "../" * page.file.src_uri.count("/")
 
     def lead(match: re.Match[str]) -> str:
@@ -111,14 +109,14 @@ def on_page_markdown(markdown: str, page: Any, config: Any, files: Files) -> str
             return f"]({up}{_ELSEWHERE[target]}{hash_}{anchor})"
         if target.startswith(("../deploy", "../examples")):
             name = target.removeprefix("../").rstrip("/")
-            # A folder has no page: its first file stands for it.
+            # A directory has no page, so link to its first file.
             path = ROOT / name
             name = f"{name}/{sorted(one.name for one in path.iterdir() if one.is_file())[0]}" if path.is_dir() else name
             return f"]({up}{name})"
         return match[0]
 
     if page.file.src_uri in MADE:
-        # Written for the top of the checkout.
+        # These links are relative to the repository root.
         return re.sub(r"\]\((?!https?:|#)([^)]+)\)", _from_top(page), markdown)
     return re.sub(r"\]\((\.\./[^)]+)\)", lead, markdown)
 

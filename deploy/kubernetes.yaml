@@ -1,4 +1,4 @@
-# A pool as a Deployment. docs/deploy.md says why each line stands here.
+# A Deployment of worker pools. See docs/deploy.md.
 apiVersion: apps/v1
 kind: Deployment
 metadata:
@@ -11,7 +11,7 @@ spec:
     metadata:
       labels: {app: batchq}
     spec:
-      # Above shutdown_timeout (25 s) and the last grace: what is cut off here would wait for its lease.
+      # Must exceed shutdown_timeout (25 s) plus the final grace period. A killed pod's jobs wait for their leases.
       terminationGracePeriodSeconds: 40
       containers:
         - name: worker
@@ -19,16 +19,16 @@ spec:
           command: [".venv/bin/batchq", "start", "app.tasks:app"]
           env:
             - {name: BATCHQ_URL, valueFrom: {secretKeyRef: {name: batchq, key: url}}}
-            # One worker a CPU is counted by the host's, not by the limit below.
+            # The default is the host's CPU count, regardless of the resources below.
             - {name: BATCHQ_PROCESSES, value: "2"}
             - {name: BATCHQ_PID_FILE, value: /run/batchq/master.pid}
             - {name: BATCHQ_LOG_FORMAT, value: json}
-            # The file system of a container does not outlive it: producers are told instead.
+            # There is no persistent volume for a spool, so enqueues raise an error during an outage.
             - {name: BATCHQ_FALLBACK, value: "false"}
           resources:
             requests: {cpu: "2", memory: 512Mi}
             limits: {memory: 1Gi}
-          # The master itself answers, also while Redis is away: a restart mends no outage.
+          # This passes during a Redis outage, which a restart would not fix.
           livenessProbe:
             exec: {command: [".venv/bin/batchq", "ping"]}
             initialDelaySeconds: 30
@@ -37,5 +37,5 @@ spec:
           volumeMounts:
             - {name: run, mountPath: /run/batchq}
       volumes:
-        # Outlives the container, not the pod: a master that was killed is cleaned up after by the next start.
+        # Survives container restarts, so that the next master can recover a killed master's jobs.
         - {name: run, emptyDir: {}}

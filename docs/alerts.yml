@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. The thresholds are a beginning; the queue's lag is the one that users feel.
+# Alert rules for Prometheus. Adjust the thresholds to your workload; queue lag is what users notice most.
 groups:
   - name: batchq
     rules:
@@ -7,14 +7,14 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The oldest pending job of {{ $labels.queue }} waits for {{ $value | humanizeDuration }}"
-          description: "More workers, or a handler that hangs: batchq top"
+          summary: "The oldest pending job in {{ $labels.queue }} has waited for {{ $value | humanizeDuration }}"
+          description: "Add workers, or look for a hung handler with batchq top"
       - alert: BatchqJobsDie
         expr: max by (queue) (increase(batchq_queue_events_total{event="dead"}[15m])) > 0
         labels: {severity: warning}
         annotations:
-          summary: "Jobs of {{ $labels.queue }} died"
-          description: "Which, and of what: batchq dead --since 15m"
+          summary: "Jobs in {{ $labels.queue }} failed permanently"
+          description: "List the errors with batchq dead --since 15m"
       - alert: BatchqManyRetries
         expr: >
           max by (queue) (rate(batchq_queue_events_total{event="retried"}[10m]))
@@ -22,42 +22,42 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "More than a third of the attempts of {{ $labels.queue }} fail"
-          description: "With what: batchq dead --retrying"
+          summary: "More than a third of the attempts in {{ $labels.queue }} are failing"
+          description: "List the errors with batchq dead --retrying"
       - alert: BatchqWorkersCrash
         expr: max by (queue) (increase(batchq_queue_events_total{event="crashed"}[15m])) > 3
         labels: {severity: critical}
         annotations:
-          summary: "Handlers of {{ $labels.queue }} take their workers down"
+          summary: "Jobs in {{ $labels.queue }} are crashing workers"
       - alert: BatchqStoreAway
         expr: batchq_store_up == 0
         for: 1m
         labels: {severity: critical}
         annotations:
           summary: "The pool at {{ $labels.instance }} can't reach its store"
-          description: "Producers spool to disk meanwhile: batchq spool status"
+          description: "Producers with a fallback are spooling jobs to disk. See batchq spool status"
       - alert: BatchqSpoolWaits
         expr: batchq_spool{what="jobs"} > 0
         for: 10m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $value }} jobs wait in the spool of {{ $labels.instance }}"
-          description: "batchq doctor says whether anybody forwards them"
+          summary: "{{ $value }} jobs are waiting in the spool of {{ $labels.instance }}"
+          description: "Run batchq doctor on that host to check that they are being forwarded"
       - alert: BatchqSpoolBad
         expr: batchq_spool{what="bad"} > 0
         labels: {severity: warning}
         annotations:
-          summary: "Files were moved aside in the spool of {{ $labels.instance }}"
+          summary: "There are invalid inbox files in the spool of {{ $labels.instance }}"
           description: "batchq spool status shows why"
       - alert: BatchqWorkersMissing
         expr: sum by (instance) (batchq_workers) < sum by (instance) (batchq_workers_wanted)
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "The pool at {{ $labels.instance }} has fewer workers than it is to have"
+          summary: "The pool at {{ $labels.instance }} has fewer workers than configured"
       - alert: BatchqQueuePaused
         expr: max by (queue) (batchq_queue_paused) == 1
         for: 1h
         labels: {severity: info}
         annotations:
-          summary: "{{ $labels.queue }} is paused for an hour: batchq resume {{ $labels.queue }}"
+          summary: "{{ $labels.queue }} has been paused for an hour. To resume it, run batchq resume {{ $labels.queue }}"

@@ -1,17 +1,17 @@
-"""A bulk import: every row of a CSV is a job, and a batch handler loads 500 of them at a time into a table of SQLite.
+"""Import a CSV file with one job per row. A batch handler inserts 500 rows at a time into SQLite.
 
 In this folder, with batchq installed:
 
     python bulk_import.py make orders.csv                   # 20,000 orders, some of them broken
     batchq import orders.csv --app bulk_import:app --job load -q orders
-    batchq start -n 4 bulk_import:app --burst               # works them off and ends
-    python bulk_import.py summary                           # what is in the table, and what could not be
+    batchq start -n 4 bulk_import:app --burst               # processes the jobs and exits
+    python bulk_import.py summary                           # shows the loaded and rejected rows
 
-The second step makes a job of each row, in constant memory. It goes on where it was interrupted, and adds nothing when
-it is run a second time. Lines that are no rows go to orders.csv.rejects.ndjson with number and reason (exit code 1);
-rows that the handler refuses end in the morgue (`batchq dead`). All others are in the table, once each.
+The import uses constant memory, resumes if interrupted, and adds nothing if repeated. Malformed lines go to
+orders.csv.rejects.ndjson with their number and the reason (exit code 1). Rows that the handler rejects become dead jobs
+(`batchq dead`). Every other row is inserted once.
 
-The jobs stand in ./var/bulk_import. With BATCHQ_URL=redis://127.0.0.1:6379/0 all of these commands use Redis instead.
+Jobs are stored in ./var/bulk_import. With BATCHQ_URL=redis://127.0.0.1:6379/0 all of these commands use Redis instead.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def open_table() -> sqlite3.Connection:
 
 
 class Worker:
-    """What a worker process opens once and all of its jobs use."""
+    """Resources that the jobs of one worker process share."""
 
     table: sqlite3.Connection
 
@@ -57,10 +57,9 @@ def load(jobs: list[BatchJob]) -> None:
         try:
             orders.append((int(number), job.kwargs["customer"], int(Decimal(amount) * 100)))
         except InvalidOperation:
-            # No retry mends the file: this one to the morgue, the others go on.
+            # A retry cannot fix bad data, so fail this job and continue with the others.
             job.dead(f"order {number}: {amount!r} is no amount")
-    # One transaction for all. A job can run twice, if its worker dies at the wrong moment: the order's number makes
-    # that one row.
+    # A job can run twice if its worker dies. The primary key makes the second insert harmless.
     with Worker.table:
         Worker.table.executemany("INSERT OR IGNORE INTO orders VALUES (?, ?, ?)", orders)
 
@@ -72,7 +71,7 @@ def make(path: str, count: int = 20_000) -> None:
         writer.writerow(("number", "customer", "amount"))
         for number in range(1, count + 1):
             amount = "n/a" if number % 2_500 == 0 else f"{rng.randint(100, 99_999) / 100:.2f}"
-            # Now and then a cell is missing.
+            # Some rows lack a cell.
             row = (number, f"customer-{rng.randint(1, 500)}", amount)
             writer.writerow(row[:2] if number % 4_001 == 0 else row)
 

@@ -1,14 +1,14 @@
-// Enqueue jobs from Node, without a server: a file is written, and renamed into the spool's inbox.
+// Enqueue jobs from Node by writing a file and renaming it into the spool's inbox.
 //
 //     node produce.mjs SPOOL webhooks deliver '["https://example.org/hook", {"order": 17}]'
 //
-// SPOOL QUEUE HANDLER, then any number of argument lists, a job each, all of them in one file: they come in together or
-// not at all. The spool must be there: `batchq spool status` shows where.
+// The arguments are SPOOL QUEUE HANDLER, then one JSON argument list per job. The jobs share a file, so either all or
+// none are enqueued. The spool must exist; `batchq spool status` shows its path.
 import { randomBytes } from "node:crypto";
 import { open, rename, unlink } from "node:fs/promises";
 import { join } from "node:path";
 
-/** Resolves when the jobs outlive a power cut: [{queue, job, args, kwargs, priority, delay_ms, id}, ...], at most 1000. */
+/** Write up to 1000 jobs, each {queue, job, args, kwargs, priority, delay_ms, id}. Resolves once they are synced to disk. */
 export async function drop(spool, jobs) {
   const micros = BigInt(Date.now()) * 1000n;
   const stamp = micros.toString(16).padStart(16, "0");

@@ -1,10 +1,10 @@
 #!/bin/sh
-# Enqueue a job from a shell script, without Python: a file is written, and renamed into the spool's inbox.
+# Enqueue a job from a shell script by writing a file and renaming it into the spool's inbox.
 #
 #     sh produce.sh SPOOL webhooks deliver '"https://example.org/hook"' '{"order": 17}'
 #
-# SPOOL QUEUE HANDLER, then the handler's arguments, each as JSON. A master that serves the spool takes the file at once
-# or within a second. The spool must be there: `batchq spool status` shows where.
+# The arguments are SPOOL QUEUE HANDLER, then each handler argument as JSON. A running master picks up the file within a
+# second. The spool must exist; `batchq spool status` shows its path.
 set -eu
 spool=$1 queue=$2 job=$3
 shift 3
@@ -16,6 +16,6 @@ trap 'rm -f "$spool/inbox/tmp/$name"' EXIT
 umask 077
 printf '{"v":1,"queue":"%s","job":"%s","args":[%s]}\n' "$queue" "$job" "$args" >"$spool/inbox/tmp/$name"
 sync "$spool/inbox/tmp/$name"
-# The file is whole before anybody sees it.
+# The rename is atomic, so no reader sees a partial file.
 mv "$spool/inbox/tmp/$name" "$spool/inbox/new/"
 sync "$spool/inbox/new"

@@ -1,4 +1,4 @@
-"""A web application that makes jobs: Django, in one file. A job is enqueued once the transaction is committed.
+"""Enqueue jobs from a single-file Django application.
 
     pip install django uvicorn
     batchq start -n 1 producer_django:app                          # terminal 1
@@ -32,13 +32,13 @@ def send_mail(to: str) -> None:
 
 
 async def mail(request: HttpRequest) -> JsonResponse:
-    """Nothing is written here but the job, so it can go at once, without the loop waiting for it."""
+    """Enqueue immediately, without blocking the event loop. This view has no transaction."""
     ref = await send_mail.aenqueue(json.loads(request.body)["to"])
     return JsonResponse({"id": ref.id, "spooled": ref.spooled}, status=202)
 
 
 def order(request: HttpRequest) -> JsonResponse:
-    """A plain view with a transaction."""
+    """Enqueue when the transaction commits."""
     to = json.loads(request.body)["to"]
     with transaction.atomic():
         send_mail.enqueue_on_commit(to)

@@ -1,11 +1,11 @@
-"""A web application that makes jobs: Flask. A thread a request, so that the plain enqueue is right.
+"""Enqueue jobs from Flask. Each request has its own thread, so views use the synchronous `enqueue`.
 
     pip install flask
     batchq start -n 1 producer_flask:app                           # terminal 1
     flask --app producer_flask:web run --port 8000                 # terminal 2
     curl -H 'content-type: application/json' -d '{"to": "ada@example.org"}' http://127.0.0.1:8000/mail
 
-The jobs stand in the spool of this host, or where BATCHQ_URL says.
+Jobs are stored in this host's spool unless BATCHQ_URL is set.
 """
 
 from __future__ import annotations

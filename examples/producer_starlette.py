@@ -1,11 +1,11 @@
-"""A web application that makes jobs: Starlette, and FastAPI alike. The loop never waits for the store.
+"""Enqueue jobs from Starlette or FastAPI without blocking the event loop.
 
     pip install starlette uvicorn
     batchq start -n 1 --concurrency 50 producer_starlette:app      # terminal 1
     uvicorn producer_starlette:web --port 8000                     # terminal 2
     curl -d '{"to": "ada@example.org"}' http://127.0.0.1:8000/mail
 
-With FastAPI the endpoint reads `@web.post("/mail", status_code=202)`, and the rest stays.
+With FastAPI, declare the endpoint with `@web.post("/mail", status_code=202)`.
 """
 
 from __future__ import annotations

@@ -1,14 +1,14 @@
-"""Webhooks: try again what may go well later, give up what can't, and never surprise the receiver with a repetition.
+"""Deliver webhooks with an idempotency key. Retry temporary failures, and give up on permanent ones.
 
 In this folder, with batchq installed:
 
     python webhooks.py receive                            # terminal 1: a receiver that is often busy, on port 8765
     python webhooks.py                                    # terminal 2: enqueues 200 deliveries
-    batchq start -n 4 webhooks:app --burst                # works them off, retries included, and ends
-    BATCHQ_APP=webhooks:app batchq jobs --state dead      # those whose endpoint is gone
+    batchq start -n 4 webhooks:app --burst                # processes the jobs and their retries, then exits
+    BATCHQ_APP=webhooks:app batchq jobs --state dead      # deliveries whose endpoint is gone
     python webhooks.py counts                             # what the receiver counted
 
-The jobs stand in ./var/webhooks. With BATCHQ_URL=redis://127.0.0.1:6379/0 all of these commands use Redis instead.
+Jobs are stored in ./var/webhooks. With BATCHQ_URL=redis://127.0.0.1:6379/0 all of these commands use Redis instead.
 """
 
 from __future__ import annotations
@@ -32,12 +32,12 @@ app = App(spool="./var/webhooks")
 RECEIVER = os.environ.get("RECEIVER", "http://127.0.0.1:8765")
 
 
-# Delays of 0.5 s, 1 s, 2 s ... up to a minute, each 20 % more or less: what was refused together comes back apart.
+# Delays double from 0.5 s up to a minute. The 20% jitter spreads out jobs that failed together.
 @app.job(queue="webhooks", max_attempts=10, backoff=exponential(0.5, cap=60, jitter=0.2), timeout=15)
 def deliver(url: str, event: dict[str, str]) -> None:
     headers = {
         "Content-Type": "application/json",
-        # The same on every attempt: by it the receiver knows what it has taken already.
+        # The id is the same in every attempt, so the receiver can detect duplicates.
         "Idempotency-Key": current_job().id,
     }
     try:
@@ -48,11 +48,11 @@ def deliver(url: str, event: dict[str, str]) -> None:
                 raise Dead(f"{url} is gone ({error.code})") from None
             if error.code in (429, 503):
                 raise Retry(f"{url} is busy ({error.code})", after=_retry_after(error)) from None
-        raise  # Any other answer, and any failure of the connection: the backoff decides.
+        raise  # Other statuses, like connection errors, are retried with backoff.
 
 
 def _retry_after(error: HTTPError) -> float | None:
-    """What the receiver asks for, in seconds. None where it asks for nothing: then the backoff decides."""
+    """Return Retry-After in seconds, or None to use the backoff."""
     value = error.headers.get("Retry-After", "")
     return float(value) if value.isdecimal() else None
 
@@ -63,7 +63,7 @@ def deliveries(count: int = 200) -> Iterator[tuple[str, dict[str, str]]]:
 
 
 class Receiver(BaseHTTPRequestHandler):
-    """A third of the events meet 503 at first; some are taken, but the answer is lost; one customer is gone."""
+    """Answers a third of first attempts with 503, drops some responses, and returns 410 for one customer."""
 
     lock = threading.Lock()
     tries: ClassVar[Counter[str]] = Counter()
@@ -109,7 +109,7 @@ def main(what: str = "enqueue") -> None:
         with urlopen(RECEIVER, timeout=10) as answer:
             print(answer.read().decode())
     else:
-        # An id of its own for each event: a second run of this program enqueues none of them again.
+        # The event id is the job id, so running this program again enqueues no duplicates.
         done = deliver.enqueue_many(deliveries(), job_id=lambda item: item[1]["id"])
         print(f"{done.created} enqueued, {done.known} known already")
 
