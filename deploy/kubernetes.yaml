@@ -19,7 +19,7 @@ spec:
           command: [".venv/bin/batchq", "start", "app.tasks:app"]
           env:
             - {name: BATCHQ_URL, valueFrom: {secretKeyRef: {name: batchq, key: url}}}
-            # The default is the host's CPU count, regardless of the resources below.
+            # Without a CPU limit, the default would be the host's CPU count.
             - {name: BATCHQ_PROCESSES, value: "2"}
             - {name: BATCHQ_PID_FILE, value: /run/batchq/master.pid}
             - {name: BATCHQ_LOG_FORMAT, value: json}

@@ -58,7 +58,7 @@ def load(jobs: list[BatchJob]) -> None:
             orders.append((int(number), job.kwargs["customer"], int(Decimal(amount) * 100)))
         except InvalidOperation:
             # A retry cannot fix bad data, so fail this job and continue with the others.
-            job.dead(f"order {number}: {amount!r} is no amount")
+            job.dead(f"order {number}: {amount!r} is not a valid amount")
     # A job can run twice if its worker dies. The primary key makes the second insert harmless.
     with Worker.table:
         Worker.table.executemany("INSERT OR IGNORE INTO orders VALUES (?, ?, ?)", orders)
@@ -78,13 +78,13 @@ def make(path: str, count: int = 20_000) -> None:
 
 def summary() -> None:
     count, cents = open_table().execute("SELECT count(*), sum(cents) FROM orders").fetchone()
-    print(f"{count} orders in {TABLE}, {cents / 100:.2f} in all")
+    print(f"{count} orders in {TABLE}, {cents / 100:.2f} in total")
     for job in app.jobs(state=State.DEAD):
         print(f"not loaded: {job.errors[0]['error']}")
     for path in Path().glob("*.rejects.ndjson"):
         for line in path.read_text().splitlines():
             rejected = json.loads(line)
-            print(f"no row: {rejected['file']} line {rejected['line']}: {rejected['reason']}")
+            print(f"invalid row: {rejected['file']} line {rejected['line']}: {rejected['reason']}")
 
 
 if __name__ == "__main__":

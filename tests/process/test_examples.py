@@ -160,9 +160,9 @@ def test_bulk_import(shell: Shell) -> None:
     assert "19996 jobs enqueued + 0 duplicates + 4 rejected = 20000 rows" in shell.run(load, code=1)
     shell.run(start)
     first, *told = shell.run(summary).splitlines()
-    assert re.fullmatch(r"19988 orders in orders\.db, \d+\.\d\d in all", first)
-    refused = [f"not loaded: order {n * 2500}: 'n/a' is no amount" for n in range(1, 9)]
-    rejected = [line for line in told if line.startswith("no row: orders.csv line ")]
+    assert re.fullmatch(r"19988 orders in orders\.db, \d+\.\d\d in total", first)
+    refused = [f"not loaded: order {n * 2500}: 'n/a' is not a valid amount" for n in range(1, 9)]
+    rejected = [line for line in told if line.startswith("invalid row: orders.csv line ")]
     assert sorted(told) == sorted(refused + rejected)
     assert [int(line.split()[4].rstrip(":")) for line in rejected] == [n * 4001 + 1 for n in range(1, 5)]
     assert "0 jobs enqueued + 19996 enqueued by an earlier run + 0 duplicates + 4 rejected" in shell.run(load, code=1)
