@@ -1,11 +1,11 @@
-# The documentation: `make docs` builds it into ./site, with links checked. Pages that are made from the code: docs_hooks.py
+# `make docs` builds the manual in site/ and checks its links. docs_hooks.py generates some reference pages.
 site_name: batchq
-site_description: A job processor for jobs that must not be lost and must be fast
+site_description: A Python job queue for jobs that must not be lost and must be fast
 docs_dir: docs
 site_dir: site
 theme:
   name: material
-  font: false                # no request to anybody else's server
+  font: false                # load nothing from other hosts
   features: [navigation.sections, navigation.top, content.code.copy, search.suggest]
   palette:
     - {media: "(prefers-color-scheme: light)", scheme: default, toggle: {icon: material/weather-night, name: Dark}}
@@ -37,46 +37,55 @@ not_in_nav: |
   /examples/
 nav:
   - Home: index.md
-  - Tutorial: tutorial.md
-  - Guides:
+  - Getting started:
+      - Tutorial: tutorial.md
+      - Migrating from Celery and others: coming-from.md
+      - Installation and configuration: configuration.md
       - Django: django.md
       - FastAPI and SQLAlchemy: fastapi.md
+      - Limitations: not-done.md
+  - Guides:
       - Arguments and results: arguments.md
-      - Middleware: middleware.md
-      - Bulk import: import.md
-      - Webhooks: webhooks.md
-      - CPU-heavy work: cpu.md
-      - Forking: forking.md
-      - Many jobs at once: concurrency.md
-      - Batches and full queues: batches.md
-      - Workflows: workflows.md
       - Retries and backoff: retries.md
       - Schedules: schedules.md
-      - Checkpoints and progress: checkpoints.md
-      - Limits and circuit breakers: limits.md
+      - Workflows: workflows.md
+      - Batches: batches.md
       - Unique jobs, debounce and expiry: unique.md
-      - Effects exactly once: exactly-once.md
-      - The spool: spool.md
-      - In production: deploy.md
+      - Rate limits and circuit breakers: limits.md
+      - Checkpoints and progress: checkpoints.md
+      - Middleware: middleware.md
+      - Idempotency: exactly-once.md
+      - Testing: testing.md
+      - File imports: import.md
+      - Webhooks: webhooks.md
+  - Workers:
+      - Concurrency: concurrency.md
+      - CPU-heavy work: cpu.md
+      - Forking: forking.md
+  - Production:
+      - Deployment: deploy.md
       - Upgrading: upgrading.md
-      - Redis in production: redis.md
+      - Redis and Valkey: redis.md
       - Durability: durability.md
-      - What an operator sees: operating.md
+      - The spool: spool.md
+      - Performance: performance.md
+  - Monitoring:
       - Dashboard: dashboard.md
+      - Command-line monitoring: operating.md
       - Logging and Sentry: logging.md
       - Metrics: metrics.md
-      - Where the time goes: performance.md
+      - Troubleshooting: troubleshooting.md
   - Reference:
+      - Glossary: glossary.md
       - Python API: reference/api.md
       - Command line: reference/cli.md
       - Settings: reference/settings.md
-      - status --json: reference/status.md
+      - Status JSON: reference/status.md
       - Log events: reference/logs.md
+  - Internals:
+      - Architecture: reference/architecture.md
+      - Processes: processes.md
       - Store operations: reference/operations.md
       - Redis data layout: redis-layout.md
-      - The spool format: reference/spool-format.md
-      - Processes: processes.md
-      - Architecture: reference/architecture.md
-  - Coming from others: coming-from.md
-  - What it does not do: not-done.md
-  - Decisions: decisions.md
+      - Spool format: reference/spool-format.md
+      - Design decisions: decisions.md

@@ -27,7 +27,7 @@ from .pages import ROOT, Block, commands
 DEADLINE_S = 60
 #: What a command that goes on says once it is up, and the exit code of its end by SIGTERM (by a key, on a screen).
 SERVES = (
-    (re.compile(r"batchq start(?!.*--burst)"), "info started", (0,)),
+    (re.compile(r"batchq start(?!.*--(burst|help))"), "info started", (0,)),
     (re.compile(r"batchq (ingress|dashboard)\b"), "listening on", (0,)),
     (re.compile(r"batchq spool forward.*--watch"), "", (130, -signal.SIGTERM)),
 )

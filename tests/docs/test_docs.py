@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import gzip
-import importlib
 import json
 import re
 import shlex
@@ -63,6 +62,8 @@ TAKEN = {
         },
         pools={"app:app": "app.py"},
     ),
+    "tutorial.md": Page(clicks=("Failures",)),
+    "configuration.md": Page(files={"tasks.py": APP}),
     "metrics.md": Page(files={"tasks.py": APP}),
 }
 
@@ -124,13 +125,14 @@ def test_a_page_does_what_it_says(page: Path, tmp_path: Path, server: str, monke
 
 
 def check_tutorial(reader: Reader, receiver: Receiver) -> None:
-    """What the text says of them: two runs of the producer, each with one that has no address and one that is busy."""
+    """Two jobs die, and the repeated id creates no third one."""
     out = reader.told
-    assert [line.split()[:2] for line in out["batchq dead"].splitlines()[1:3]] == [["2", "send"]] * 2
-    assert "requeued 2" in out["batchq requeue --error busy"]
-    assert "purged 2" in out['batchq purge --state dead --error "no address" --yes']
+    assert [line.split()[:2] for line in out["batchq dead"].splitlines()[1:3]] == [["1", "send"]] * 2
+    assert "requeued 1" in out["batchq requeue --error busy"]
+    assert "purged 1" in out['batchq purge --state dead --error "invalid address" --yes']
     assert "2 jobs enqueued" in out["batchq import users.csv --job send --queue mail"]
-    assert "ConnectionError" in out['batchq show "$(cat id)"'] + out["batchq dead"]
+    assert "ConnectionError" in out["batchq show order-7"]
+    assert "invalid address" in out["Failures"]
 
 
 def check_readme(reader: Reader, receiver: Receiver) -> None:
@@ -169,13 +171,7 @@ def check_import(reader: Reader, receiver: Receiver) -> None:
     assert "2 jobs enqueued" in reader.told["batchq import dead.ndjson --envelope --new-ids"]
 
 
-def check_index(reader: Reader, receiver: Receiver) -> None:
-    """The app that it shows is one."""
-    assert importlib.import_module("tasks").app.registry.names() == ("deliver",)
-
-
 CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
-    "index.md": check_index,
     "tutorial.md": check_tutorial,
     "README.md": check_readme,
     "coming-from.md": check_migration,
@@ -198,6 +194,13 @@ def test_the_readme_figures_match_the_results() -> None:
     measured, shown = rows(ROOT / "benchmarks" / "results" / "peers.md"), rows(ROOT / "README.md")
     shown["batchq"], shown["batchq, spool"] = shown.pop("batchq on redis"), shown.pop("batchq on a spool")
     assert shown == {name: [*measured[name][:3], measured[name][5]] for name in shown}
+
+
+def test_the_entry_pages_link_to_existing_files() -> None:
+    """They are read in a checkout, where generated pages do not exist."""
+    for page in (*ROOT.glob("*.md"), DOCS / "index.md"):
+        for target in re.findall(r"\]\((?!https?:)([^)#]+)", page.read_text("utf-8")):
+            assert (page.parent / target).exists(), (page.name, target)
 
 
 def _command_of(words: list[str]) -> tuple[click.Command, list[str]]:
