@@ -1,20 +1,23 @@
-# A pool as a container: the master is PID 1, adopts and reaps what handlers leave, and needs no init beside it.
+# Runs a pool for your project. Copy this file and .dockerignore, and replace app.tasks:app with your app.
+# Your project must depend on batchq by path or URL, because the package of that name on PyPI is unrelated.
 #   docker build -t app -f deploy/Dockerfile . && docker run --stop-timeout 40 -e BATCHQ_URL=redis://redis:6379/0 app
 FROM python:3.13-slim
 
 RUN useradd --system --create-home --home-dir /srv/app batchq
+# Outside the working directory, so that COPY cannot overwrite it with a local virtual environment.
+RUN python -m venv /opt/venv
 WORKDIR /srv/app
-RUN python -m venv .venv
 COPY --chown=batchq . .
-RUN .venv/bin/pip install --no-cache-dir .
+RUN /opt/venv/bin/pip install --no-cache-dir .
 
 USER batchq
-ENV BATCHQ_PID_FILE=/tmp/batchq.pid \
+ENV PATH=/opt/venv/bin:$PATH \
+    BATCHQ_PID_FILE=/tmp/batchq.pid \
     BATCHQ_LOG_FORMAT=json \
     PYTHONUNBUFFERED=1
-# In order: running jobs end, the rest is given back.
+# A graceful stop: running jobs finish, and prefetched jobs are released.
 STOPSIGNAL SIGTERM
-# Answers from the master itself, also while Redis is away: a restart mends no outage.
-HEALTHCHECK --interval=30s --timeout=10s CMD [".venv/bin/batchq", "ping"]
-# The form with brackets: a shell in between would keep the signals to itself.
-CMD [".venv/bin/batchq", "start", "app.tasks:app"]
+# The master answers even while Redis is down, because a restart would not fix an outage.
+HEALTHCHECK --interval=30s --timeout=10s CMD ["/opt/venv/bin/batchq", "ping"]
+# The exec form makes the master PID 1, so it receives signals. It reaps orphaned processes and needs no init.
+CMD ["/opt/venv/bin/batchq", "start", "app.tasks:app"]

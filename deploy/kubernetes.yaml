@@ -16,7 +16,7 @@ spec:
       containers:
         - name: worker
           image: registry.example.org/app:1
-          command: [".venv/bin/batchq", "start", "app.tasks:app"]
+          command: ["/opt/venv/bin/batchq", "start", "app.tasks:app"]
           env:
             - {name: BATCHQ_URL, valueFrom: {secretKeyRef: {name: batchq, key: url}}}
             # Without a CPU limit, the default would be the host's CPU count.
@@ -30,7 +30,7 @@ spec:
             limits: {memory: 1Gi}
           # This passes during a Redis outage, which a restart would not fix.
           livenessProbe:
-            exec: {command: [".venv/bin/batchq", "ping"]}
+            exec: {command: ["/opt/venv/bin/batchq", "ping"]}
             initialDelaySeconds: 30
             periodSeconds: 30
             timeoutSeconds: 10

@@ -93,7 +93,7 @@ def test_containers_are_given_time_and_the_right_signal() -> None:
     """Longer than a stop takes, TERM, and no shell in between."""
     docker, kubernetes = (DEPLOY / "Dockerfile").read_text(), (DEPLOY / "kubernetes.yaml").read_text()
     assert "\nSTOPSIGNAL SIGTERM\n" in docker
-    assert re.search(r'^CMD \["\.venv/bin/batchq", "start", ', docker, re.MULTILINE)
+    assert re.search(r'^CMD \["/opt/venv/bin/batchq", "start", ', docker, re.MULTILINE)
     assert float(re.findall(r"--stop-timeout (\d+)", docker)[0]) > STOP_S + 5
     assert float(re.findall(r"terminationGracePeriodSeconds: (\d+)", kubernetes)[0]) > STOP_S + 5
     assert "\t" not in kubernetes
@@ -108,3 +108,11 @@ def test_the_signals_in_the_docs_are_those_that_the_master_handles() -> None:
     rows = re.findall(r"^\| ([A-Z0-9, ]+?) \|", (DEPLOY.parent / "docs" / "deploy.md").read_text(), re.MULTILINE)
     told = {name for row in rows for name in row.split(", ")}
     assert told == {number.name.removeprefix("SIG") for number in HANDLED} - {"CHLD", "USR2"}
+
+
+def test_the_build_context_cannot_overwrite_the_image_environment() -> None:
+    docker, kubernetes = (DEPLOY / "Dockerfile").read_text(), (DEPLOY / "kubernetes.yaml").read_text()
+    [workdir], [venv] = re.findall(r"WORKDIR (\S+)", docker), re.findall(r"-m venv (\S+)", docker)
+    assert not Path(workdir, venv).is_relative_to(workdir)
+    assert set(re.findall(r"([\w./]+)/bin/(?:batchq|pip)", docker + kubernetes)) == {venv}
+    assert "**/.venv" in (DEPLOY.parent / ".dockerignore").read_text().split()
