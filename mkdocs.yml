@@ -54,7 +54,7 @@ nav:
       - Rate limits and circuit breakers: limits.md
       - Checkpoints and progress: checkpoints.md
       - Middleware: middleware.md
-      - Idempotency: exactly-once.md
+      - Idempotent jobs: exactly-once.md
       - Testing: testing.md
       - File imports: import.md
       - Webhooks: webhooks.md
@@ -71,7 +71,7 @@ nav:
       - Performance: performance.md
   - Monitoring:
       - Dashboard: dashboard.md
-      - Command-line monitoring: operating.md
+      - Inspecting and managing jobs: operating.md
       - Logging and Sentry: logging.md
       - Metrics: metrics.md
       - Troubleshooting: troubleshooting.md
