@@ -12,7 +12,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Any, Literal
+from typing import TYPE_CHECKING, Any, Literal
 
 from batchq.core.digest import blake2b
 from batchq.core.json import orjson
@@ -20,7 +20,10 @@ from batchq.errors import ConfigError
 from batchq.job import pack_error
 from batchq.lifecycle import Word
 
-Unique = bool | str | Callable[..., str | int]
+if TYPE_CHECKING:
+    from uuid import UUID
+
+Unique = bool | str | Callable[..., "str | int | UUID"]
 UniqueUntil = Literal["end", "start"]
 
 #: The start of a new job that has a policy.
@@ -82,7 +85,12 @@ class Policy:
             return _digest(arguments)
         key = self.unique(*args, **kwargs) if callable(self.unique) else self.unique
         if isinstance(key, bool) or not isinstance(key, str | int) or key == "":
-            raise TypeError(f"unique: the key function must return a non-empty string or an integer, not {key!r:.60}")
+            from uuid import UUID  # Slow to import, and most producers do not need it.
+
+            if not isinstance(key, UUID):
+                raise TypeError(
+                    f"unique: the key function must return a non-empty string, an integer or a UUID, not {key!r:.60}"
+                )
         key = str(key)
         return key if _PLAIN_KEY.fullmatch(key) else _digest(key.encode(errors="surrogatepass"))
 

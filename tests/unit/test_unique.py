@@ -4,6 +4,7 @@ import asyncio
 import json
 from datetime import UTC, date, datetime
 from types import SimpleNamespace
+from uuid import UUID
 
 import pytest
 
@@ -57,6 +58,15 @@ def test_typed_arguments_can_be_the_key(app):
         pass
 
     assert [report.enqueue(date(2027, 1, day)).created for day in (1, 1, 2)] == [True, False, True]
+
+
+def test_key_function_can_return_a_uuid(app):
+    @app.job(unique=lambda user, revision: user)
+    def sync(user: UUID, revision: int):
+        pass
+
+    users = [UUID(int=1), UUID(int=1), str(UUID(int=1)), UUID(int=2)]
+    assert [sync.enqueue(user, n).created for n, user in enumerate(users)] == [True, False, False, True]
 
 
 def test_any_text_can_be_a_key(app):
