@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from datetime import date, datetime
+from decimal import Decimal
 from typing import Any
 
 from batchq.core.arity import Arity
@@ -89,7 +91,9 @@ def enveloped(terms: Terms) -> Build:
 # -- types from a handler --------------------------------------------------------------------------------------------
 
 
-def types_of(function: Callable[..., Any], name: str, names: Sequence[str], *, positional: bool) -> dict[str, str]:
+def types_of(
+    function: Callable[..., Any], name: str, names: Sequence[str], *, positional: bool, validate: bool
+) -> dict[str, str]:
     """The types of the columns by the annotations of a handler. Raises ConfigError where these can't be read."""
     import inspect
     import typing
@@ -108,11 +112,11 @@ def types_of(function: Callable[..., Any], name: str, names: Sequence[str], *, p
     out = {}
     for place, column in enumerate(names):
         hint = hints.get(parameters[place] if positional and place < len(parameters) else column)
-        out[column] = _kind_of(hint)
+        out[column] = _kind_of(hint, validate=validate)
     return out
 
 
-def _kind_of(hint: Any) -> str:
+def _kind_of(hint: Any, *, validate: bool) -> str:
     import types
     import typing
 
@@ -130,4 +134,7 @@ def _kind_of(hint: Any) -> str:
             return word + optional
     if base in (list, dict) or typing.is_typeddict(base):
         return "json" + optional
+    if validate:
+        # The worker converts these strings, but accepts only their standard spellings.
+        return {Decimal: "decimal", date: "day", datetime: "datetime"}.get(base, "str") + optional
     return "str"

@@ -8,7 +8,7 @@ from typing import Any
 
 from batchq.importing.options import Wanted
 from batchq.importing.rows import Refused, listed, shorten
-from batchq.importing.values import STANDARD, Cell, Dates, Regional, converter
+from batchq.importing.values import KINDS, STANDARD, Cell, Dates, Regional, converter
 
 
 def check_names(names: Sequence[str], ignored: Container[int] = ()) -> list[str]:
@@ -39,7 +39,7 @@ def read_types(text: str) -> dict[str, str]:
     for part in text.split(","):
         # A column name can contain commas and colons.
         name, colon, kind = (pending + part).strip().rpartition(":")
-        if not colon or kind.removesuffix("?") not in STANDARD:
+        if not colon or kind.removesuffix("?") not in KINDS:
             pending += part + ","
         elif name in out:
             raise Refused(f"--types: column {shorten(name)!r} is listed twice.")
@@ -47,7 +47,7 @@ def read_types(text: str) -> dict[str, str]:
             out[name], pending = kind, ""
     if pending:
         raise Refused(
-            f"--types: invalid entry {shorten(pending[:-1])!r}. Use COLUMN:TYPE with {', '.join(STANDARD)}. Add ? to "
+            f"--types: invalid entry {shorten(pending[:-1])!r}. Use COLUMN:TYPE with {', '.join(KINDS)}. Add ? to "
             "a type to read empty cells as null."
         )
     return out
@@ -71,7 +71,9 @@ class Converters:
             if types[name] == "str":
                 continue
             read, column = (
-                (STANDARD[kind], None) if wanted.legacy else converter(kind, wanted.decimal, wanted.date_order)
+                (STANDARD[kind], None)
+                if wanted.legacy and kind in STANDARD
+                else converter(kind, wanted.decimal, wanted.date_order)
             )
             place = names.index(name)
             self._columns.append((place, name, read, types[name].endswith("?")))
@@ -80,11 +82,13 @@ class Converters:
                 regional[name] = column
         # Programs that separate cells with commas write decimal points.
         _decide(
-            regional, cells, {name: "point" for name, kind in kinds.items() if kind == "float" and delimiter == ","}
+            regional,
+            cells,
+            {name: "point" for name, kind in kinds.items() if kind in ("float", "decimal") and delimiter == ","},
         )
         for name in cells:
             style = regional[name].style if name in regional else None
-            if style not in (None, "point") or not _all_valid(STANDARD[kinds[name]], set(cells[name])):
+            if style not in (None, "point") or not _all_valid(STANDARD.get(kinds[name], str), set(cells[name])):
                 self.facts[name] = style
         self.notes = [f"{name} read with {one.flag} {one.style}" for name, one in regional.items() if one.style]
 

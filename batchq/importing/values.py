@@ -7,7 +7,7 @@ import re
 from collections import Counter
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from datetime import date, datetime
+from datetime import date, datetime, time
 from decimal import Decimal
 from typing import Any
 
@@ -74,6 +74,7 @@ def _date(text: str) -> str:
 
 #: Converters for the standard spellings. They must keep accepting exactly what 0.1.0 did, to resume its imports.
 STANDARD: dict[str, Cell] = {"str": str, "int": _int, "float": _float, "bool": _bool, "json": _json, "date": _date}
+KINDS = (*STANDARD, "decimal", "day", "datetime")
 
 
 class Regional:
@@ -154,7 +155,10 @@ class Numbers(Regional):
                 return _float(text)
             except ValueError:
                 pass
-        return _float(str(self._number(text, f"a number with a decimal {self.style}" if self.style else "a number")))
+        return _float(self.to_decimal(text))
+
+    def to_decimal(self, text: str) -> str:
+        return str(self._number(text, f"a number with a decimal {self.style}" if self.style else "a number"))
 
     def to_int(self, text: str) -> int:
         try:
@@ -225,13 +229,22 @@ class Dates(Regional):
                 raise
         raise ValueError(f"expected a date in the order {self.style}")
 
+    def to_datetime(self, text: str) -> str:
+        return datetime.fromisoformat(self.to_iso(text)).isoformat()
+
+    def to_day(self, text: str) -> str:
+        value = datetime.fromisoformat(self.to_iso(text))
+        if value.time() != time():
+            raise ValueError("expected a date without a time of day")
+        return value.date().isoformat()
+
 
 def converter(kind: str, decimal: str | None, date_order: str | None) -> tuple[Cell, Regional | None]:
     """Return the converter for one column, and the object that holds its style if it has one."""
-    if kind in ("int", "float"):
+    if kind in ("int", "float", "decimal"):
         numbers = Numbers(decimal)
-        return numbers.to_int if kind == "int" else numbers.to_float, numbers
-    if kind == "date":
+        return {"int": numbers.to_int, "float": numbers.to_float, "decimal": numbers.to_decimal}[kind], numbers
+    if kind in ("date", "day", "datetime"):
         dates = Dates(date_order)
-        return dates.to_iso, dates
+        return {"date": dates.to_iso, "day": dates.to_day, "datetime": dates.to_datetime}[kind], dates
     return _any_bool if kind == "bool" else STANDARD[kind], None

@@ -40,7 +40,8 @@ if TYPE_CHECKING:
 @click.option(
     "--types",
     metavar="COL:TYPE,...",
-    help="Column types: str, int, float, bool, json or date. Add ? to read empty cells as null. "
+    help="Column types: str, int, float, decimal, bool, json, date, day or datetime. "
+    "Add ? to read empty cells as null. "
     "`handler` uses the handler's annotations.  [default: every cell is a string]",
 )
 @click.option("--decimal", type=click.Choice(["point", "comma"]), help="The decimal mark.  [default: detected]")

@@ -193,12 +193,13 @@ class Session:
     def _types(self, names: Sequence[str], positional: bool) -> dict[str, str]:
         """The columns' types by the handler's annotations."""
         assert self._handler is not None
-        if self._handler.batch:
+        if self._handler.batch and self._handler.signature is None:
             raise ConfigError(
                 f"--types handler: {self._handler.name} is a batch handler, so its annotations do not describe a row. "
-                "Use --types COL:TYPE,... instead."
+                "Give it a signature=, or use --types COL:TYPE,... instead."
             )
-        return types_of(self._handler.function, self._handler.name, names, positional=positional)
+        function = self._handler.signature or self._handler.function
+        return types_of(function, self._handler.name, names, positional=positional, validate=self._handler.validate)
 
     def _check_header(self, opened: Opened, shown: str) -> None:
         """What a header tells before its rows: the id's column, and whether the handler takes these at all."""
