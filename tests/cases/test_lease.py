@@ -127,7 +127,7 @@ def test_a_late_copy_of_an_older_outcome_is_refused_while_the_same_worker_runs_i
         rig.store.pause("default")
         job = rig.enqueue("asks_once")
         # Made known to no other call before: this is the outcome of the first claim, on its way.
-        held = proxy.hold(lambda frame, n: job.encode() in frame)
+        held = proxy.hold(lambda frame, n: job.encode() in frame and b":active:" in frame)
         rig.store.resume("default")
         worker = rig.until_started(job, times=2)
         assert held.caught.is_set()

@@ -170,8 +170,8 @@ class Stage:
         self.rig.store.pause("default")
         self.finished = [self.rig.enqueue("gated")]
         name = self.finished[0].encode()
-        # Only the settling of a job names its id on this way.
-        self.held = self.proxy.hold(lambda frame, _: name in frame)
+        # The status that the master publishes can name the job too, but not the key of the active jobs.
+        self.held = self.proxy.hold(lambda frame, _: name in frame and b":active:" in frame)
         self.rig.store.resume("default")
         self.rig.until(self.held.caught.is_set, "its outcome is on the way")
         self.worker = self.rig.ledger.ends(self.finished[0])[0].pid

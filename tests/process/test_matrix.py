@@ -191,7 +191,11 @@ def judge(stage: Stage, phase: str, event: str, code: int | None) -> None:
         assert attempts[job] == [1], "neither had it begun, nor was it cut off"
     for job in stage.running:
         assert attempts[job] == ([1, 2] if died else [1, 1] if killed or at_once else [1])
-    for job in stage.finished:
+    # If no handler was running, a crash counts against the last unacknowledged job.
+    blamed = stage.finished if died and phase == "settling" else []
+    for job in blamed:
+        assert attempts[job] == [1, 2]
+    for job in set(stage.finished) - set(blamed):
         assert attempts[job] == [1] or (attempts[job] == [1, 1] and (died or killed or at_once))
     for job in stage.jobs:
         tokens = [entry.token for entry in rig.ledger.starts(job)]
@@ -199,7 +203,7 @@ def judge(stage: Stage, phase: str, event: str, code: int | None) -> None:
         assert rig.ledger.ends(job)[-1].token == tokens[-1]
         assert len(rig.ledger.ends(job)) == (len(tokens) if job in stage.finished else 1)
     totals = rig.stats().totals
-    cut = len(stage.running)
+    cut = len(stage.running) + len(blamed)
     assert (totals["completed"], totals["enqueued"]) == (len(stage.jobs), len(stage.jobs))
     assert (totals["crashed"], totals["retried"]) == ((cut, cut) if died else (0, 0))
     assert totals["lost"] == (cut if killed else 0)
