@@ -272,7 +272,8 @@ class Runner:
                 return Buried(claim, "expired", expired_error(self.deadlines.now_ms()))
             case Dead():
                 self.failures.remember(claim, error)
-                return Buried(claim, "buried", self._error(claim, "Dead", safe_text(error)))
+                trace = "" if error.__cause__ is None else trace_of(error)
+                return Buried(claim, "buried", self._error(claim, "Dead", safe_text(error), trace))
             case TypeError() if is_signature_mismatch(job, error, safe_text(error)):
                 return self._refuse_arguments(job, error)
             case _ if not is_retryable(job.spec, error):
@@ -284,7 +285,8 @@ class Runner:
 
     def _retried(self, job: Prepared, error: BaseException, cause: str) -> Retried:
         claim = job.claim
-        trace = "" if isinstance(error, Retry | JobTimeout | JobCancelled) else trace_of(error)
+        is_plain_retry = isinstance(error, Retry) and error.__cause__ is None
+        trace = "" if is_plain_retry or isinstance(error, JobTimeout | JobCancelled) else trace_of(error)
         delay_ms = self._delay_ms(job, error)
         entry = self._error(claim, type(error).__name__, safe_text(error), trace, delay_ms)
         if claim.attempt >= job.max_attempts:

@@ -314,3 +314,18 @@ def test_error_in_a_dead_hook_reaches_the_test():
         fails.enqueue()
         with pytest.raises(KeyError):
             jobs.run_pending()
+
+
+@pytest.mark.parametrize("kind", [Retry, Dead])
+def test_retry_and_dead_keep_the_traceback_of_their_cause(app, jobs, kind):
+    @app.job
+    def look_up(chained):
+        try:
+            return {}["sku"]
+        except KeyError as error:
+            raise kind("no price") from (error if chained else None)
+
+    chained, plain = look_up.enqueue(True), look_up.enqueue(False)
+    jobs.run_pending()
+    assert "KeyError: 'sku'" in chained.get().errors[0].get("trace", "")
+    assert not plain.get().errors[0].get("trace")
