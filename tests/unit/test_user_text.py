@@ -46,7 +46,7 @@ def test_stdout_is_escaped(capsys):
 
 def test_logged_traceback_is_escaped():
     record = logging.LogRecord("app", logging.ERROR, "", 0, "failed", (), (ValueError, ValueError(ESCAPES), None))
-    assert TextFormat().format(record).endswith(f"\nValueError: {ESCAPED}")
+    assert TextFormat().format(record).endswith("\nValueError: \\u001b[2J\\u009b31m")
 
 
 def test_errors_are_escaped_and_bounded(capsys):
