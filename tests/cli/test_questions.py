@@ -55,7 +55,7 @@ def test_eight_questions(run: Run, scene: Scene, here: Path) -> None:
     assert first.split()[:4] == ["4", "3", "deliver", "mail"]
     assert "no user" in first
     assert [line.split()[:2] for line in answers["On which host?"].splitlines()[1:]] == [["4", "host"]]
-    mail = next(line for line in answers["What waits longest?"].splitlines() if line.startswith("mail"))
+    mail = next(line for line in answers["What has waited longest?"].splitlines() if line.startswith("mail"))
     assert re.search(r"\d+(ms|s)", mail)
     assert "batchq jobs -s pending -n 1" in text
     assert run("jobs", "-s", "pending", "-n", "1").ended(0).out.splitlines()[1].startswith("old ")
@@ -63,5 +63,5 @@ def test_eight_questions(run: Run, scene: Scene, here: Path) -> None:
     why = answers["Why did that job die?"]
     assert "ValueError: no user 1" in why
     assert "buried" in why
-    assert re.search(r"rows\.csv\s+finished\s+100%\s+2\b", answers["How far is the import?"])
+    assert re.search(r"rows\.csv\s+finished\s+100%\s+2\b", answers["How far along is the import?"])
     assert re.search(r"^jobs +0$", answers["Is the spool empty?"], re.MULTILINE)
