@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import warnings
 from collections.abc import Callable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import timedelta
 from typing import Generic, TypeVar, cast
 
-from batchq.client.producer import HasProducer, Producer, producer_of
+from batchq.client.producer import HasProducer, OpenBatch, Producer, current_batch, producer_of
 from batchq.core.checkpoint import Progress
 from batchq.errors import BatchqError, milliseconds
 from batchq.job import Job, NewJob
@@ -167,11 +168,15 @@ class DeferredJob(Generic[R]):
     when_full: str | int | None
     #: Enters the `around_enqueue` hooks.
     around: Callable[[], AbstractContextManager[None]]
+    batch: OpenBatch | None = field(default_factory=current_batch.get)
 
     def send(self) -> None:
         with self.around():
             result = self.producer.send(self.ref.queue, [self.job], self.when_full)
             [self.ref.id], [self.ref.created], self.ref.spooled = result
+        if self.batch is not None and self.batch is not current_batch.get():
+            message = "The commit came after the batch was closed, so the batch does not wait for this job."
+            warnings.warn(f"{message} Commit inside the batch's block.", RuntimeWarning, stacklevel=2)
 
 
 @dataclass(frozen=True, slots=True)

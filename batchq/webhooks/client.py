@@ -36,6 +36,8 @@ class Client:
         self._guard = guard
         self._proxy = None if proxy is None else _parse_proxy(proxy)
         self._sessions: dict[asyncio.AbstractEventLoop, tuple[aiohttp.ClientSession, object]] = {}
+        # Loading the certificates is slow, so do it before the fork instead of on each worker's event loop.
+        self._tls = _tls_context()
 
     async def post(self, url: URL, content: bytes, headers: Mapping[str, str]) -> Response:
         """Raises Blocked, aiohttp.ClientError or OSError."""
@@ -57,7 +59,7 @@ class Client:
             connector=aiohttp.TCPConnector(
                 limit=0,
                 keepalive_timeout=KEEPALIVE_S,
-                ssl=_tls_context(),
+                ssl=self._tls,
                 resolver=guard,
                 socket_factory=guard.open_socket,
             ),

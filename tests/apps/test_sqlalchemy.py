@@ -135,3 +135,11 @@ def test_the_fastapi_example(tmp_path):
     program = Program(tmp_path, {}, PYTHONPATH=str(Path(__file__).parents[2] / "examples"))
     program.run("-c", REQUEST)
     assert program.burst("-c", "10", app="fastapi_sqlalchemy:app").stdout == "receipt to ada@example.org\n"
+
+
+def test_a_commit_after_the_batch_has_closed_warns(app, later, session):
+    with app.batch():
+        later(session, 1)
+    with pytest.warns(RuntimeWarning, match="does not wait"):
+        session.commit()
+    assert enqueued(app) == [1]

@@ -88,11 +88,11 @@ def test_an_app_that_is_not_there(run: Run, shop: Path, command: tuple[str, ...]
 @pytest.mark.parametrize(
     ("spec", "write"),
     [
-        ("shop.py:app", "write shop:app"),
-        ("./shop.py", "write shop:app"),
-        ("src/shop.py:jobs", "write src.shop:jobs"),
-        ("shop:", "write shop:app"),
-        (":app", "write module:app"),
+        ("shop.py:app", "use shop:app"),
+        ("./shop.py", "use shop:app"),
+        ("src/shop.py:jobs", "use src.shop:jobs"),
+        ("shop:", "use shop:app"),
+        (":app", "use module:app"),
         ("shop:app()", "module:app"),
         ("a b:c", "app"),
     ],

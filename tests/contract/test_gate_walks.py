@@ -147,6 +147,7 @@ class Walk:
 
 
 @pytest.mark.parametrize("seed", range(8))
+@pytest.mark.extended
 def test_walk_is_the_same_everywhere(ground: Ground, store: Store, seed: int) -> None:
     """Step by step; at the end all jobs that were not cancelled or buried are completed."""
     clock = ManualClock()

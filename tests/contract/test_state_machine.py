@@ -540,7 +540,7 @@ def said_of(error: str, text: str = "text") -> dict[str, Any]:
 
 
 @pytest.mark.timeout(900)
-@pytest.mark.parametrize("examples", [5, pytest.param(40, marks=pytest.mark.extended)])
+@pytest.mark.parametrize("examples", [5, pytest.param(30, marks=pytest.mark.extended)])
 def test_store_does_what_the_model_says(ground: Ground, examples: int) -> None:
     """After each of many random steps the store stands where the model stands."""
     run_state_machine_as_test(

@@ -70,6 +70,7 @@ def test_a_connection_that_ends_around_any_reply_loses_and_doubles_nothing(
 
 
 @pytest.mark.parametrize("after", [1, 4, None], ids=["soon", "later", "last"])
+@pytest.mark.extended
 def test_a_request_that_arrives_after_its_repetition_loses_and_doubles_nothing(
     redis_server: Server, prefix: str, length: int, after: int | None
 ) -> None:

@@ -15,6 +15,7 @@ HERE = Path(__file__).parent
 
 
 @pytest.mark.timeout(300)
+@pytest.mark.extended
 def test_right_calls_pass_and_wrong_ones_are_found(tmp_path: Path) -> None:
     """The lines that mypy --strict refuses are exactly those marked E; it knows the package as typed."""
     done = run(

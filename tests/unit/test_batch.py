@@ -104,7 +104,9 @@ def test_a_batch_is_of_one_queue(jobs: Harness) -> None:
     """A job for another is refused by name, and nothing of it is in; nothing stops the batch."""
     with app.batch() as batch:
         square.enqueue(1)
-        with pytest.raises(ConfigError, match=r"its jobs are in queue default, but this one is for other.*options\(queue="):
+        with pytest.raises(
+            ConfigError, match=r"its jobs are in queue default, but this one is for other.*options\(queue="
+        ):
             elsewhere.enqueue()
         elsewhere.options(queue="default").enqueue()
     assert batch.progress().total == 2

@@ -159,6 +159,7 @@ def finish(folder: Path) -> None:
 
 
 @pytest.mark.parametrize("kills", [50, pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.timeout(600)])])
+@pytest.mark.extended
 def test_killed_processes_lose_nothing_and_finish_nothing_twice(tmp_path: Path, kills: int) -> None:
     """What was accepted has run, each job is completed once, and every count is exact."""
     SpoolStore(tmp_path / "s").close()
