@@ -9,7 +9,7 @@ from __future__ import annotations
 import os
 import sqlite3
 from collections.abc import Iterator
-from contextlib import suppress
+from contextlib import closing, suppress
 from typing import Any, Final, NamedTuple
 
 from batchq.core.clock import SYSTEM
@@ -87,7 +87,8 @@ def salvage(old: str, new: str) -> Salvaged:
         database.close()
     # Rows that were read and are rubbish all the same go to bad/.
     check(target.root, repair=True)
-    return found
+    with closing(FileDatabase(new, clock=SYSTEM, durability="power")) as repaired, repaired.read() as db:
+        return found._replace(jobs=db.execute(whole("SELECT count(*) FROM job")).fetchone()[0])
 
 
 def _read(copy: str, database: FileDatabase) -> Salvaged:

@@ -23,6 +23,7 @@ from batchq.spool.tools import dump, maintenance
 from batchq.spool.tools.check import Finding, Level, check, is_well
 from batchq.spool.tools.salvage import salvage
 from batchq.tally import NewBatch
+from tests.process.rig import check_spool
 from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all
 
 
@@ -378,7 +379,7 @@ def test_a_ledger_that_lost_its_end_is_read_up_to_there(tmp_path: Path, part: fl
     assert known < ids
     assert len(known) > 8000 * part * 0.8
     assert stand or part < 0.5
-    assert levels(check(str(tmp_path / "new"))) <= {Level.NOTE}
+    check_spool(str(tmp_path / "new"))  # A partly written row may have been rejected.
     check_books(tmp_path / "new")
 
 
