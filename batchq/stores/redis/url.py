@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import ssl
 from dataclasses import dataclass, field
 from typing import Any
@@ -63,9 +64,11 @@ def parse(url: str) -> RedisUrl:
 
 
 def _parse(url: str) -> RedisUrl:
-    parts = urlsplit(url)
+    # Recent versions of urlsplit reject an IPv6 address in a list of hosts, so take the hosts out first.
+    head, netloc, tail = re.split(r"(?<=://)([^/?#]*)", url, maxsplit=1)
+    parts = urlsplit(f"{head}host{tail}")
     scheme, _, topology = parts.scheme.partition("+")
-    userinfo, at, hosts = parts.netloc.rpartition("@")
+    userinfo, at, hosts = netloc.rpartition("@")
     query = dict(parse_qsl(parts.query))
     path, service, sentinel_options = parts.path, "", {}
     if scheme == "unix":
