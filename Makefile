@@ -7,7 +7,7 @@ SECONDS ?= 60
 SEED ?=
 STORE ?=
 ROUNDS ?= 5
-BENCHMARKS ?= enqueue bulk drain crowd retry workflows latency webhooks ingress fairness heavy cost outage breakdown idle schedules growth promote contention inbox size spool_peers
+BENCHMARKS ?= enqueue bulk drain crowd retry workflows latency webhooks ingress fairness heavy cost outage breakdown idle schedules unique dashboard growth promote contention inbox size spool_peers
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 14

@@ -66,7 +66,9 @@ def _parse(doc: str | None, options: dict[str, Option]) -> argparse.Namespace:
         many = isinstance(option.default, list)
         kind = type(option.default[0] if many else option.default)
         shown = {"metavar": option.metavar, "help": f"{option.help} (default: {option.default})"}
-        made.add_argument(f"--{name}", type=kind, nargs="+" if many else None, default=None, **shown)
+        made.add_argument(
+            f"--{name}", type=kind, nargs="*" if name == "peers" else "+" if many else None, default=None, **shown
+        )
     args = made.parse_args()
     for name, option in options.items():
         if getattr(args, name) is None:
