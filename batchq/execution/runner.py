@@ -36,6 +36,8 @@ PARK_MS, PARK_MAX_MS = 5_000, 60_000
 PARKS = 5
 #: Inbox files may ask for longer retention than a store can add to its clock.
 MAX_KEEP_MS = MAX_INTEGER // 2
+#: The defaults of the fields of Prepared that follow `ready_ms`.
+_LATER_FIELDS = tuple(Prepared._field_defaults.values())[1:]
 
 
 class Runner:
@@ -89,12 +91,14 @@ class Runner:
         except ValueError as error:
             return Buried(claim, "unreadable", self._error(claim, "StoreCorrupt", f"Invalid job record: {error}"))
         ready_ms = max(row["t"], row["at"]) if row.get("at") else row["t"]
+        name = row["job"]
+        has_suffix = "!" in name
         try:
-            spec = self._registry.get(handler_name(row["job"]))
+            spec = self._registry.get(handler_name(name) if has_suffix else name)
         except UnknownHandler as error:
-            return self._park(claim, handler_name(row["job"]), ready_ms, error)
+            return self._park(claim, handler_name(name), ready_ms, error)
         settings = self._settings
-        job = Prepared(
+        values = (
             claim,
             spec,
             row.get("args") or [],
@@ -105,9 +109,11 @@ class Runner:
             row["t"],
             ready_ms,
         )
-        if STEP_SUFFIX in row["job"]:
+        # Bypassing the named tuple's constructor saves a Python call per job.
+        job = tuple.__new__(Prepared, values + _LATER_FIELDS)
+        if has_suffix and STEP_SUFFIX in name:
             job = job._replace(step=StepAttempt())
-        if EXPIRES in row["job"]:
+        if has_suffix and EXPIRES in name:
             # A damaged deadline counts as passed.
             job = job._replace(deadline_ms=deadline_of(row) or 0)
             # A job that may have waited at a limiter must be admitted first, so that its turn passes to the next job.
@@ -230,7 +236,7 @@ class Runner:
 
     def _completed(self, job: Prepared, result: Any) -> Outcome:
         if job.keep_ms <= 0 and job.step is None:
-            return Completed(job.claim)
+            return tuple.__new__(Completed, (job.claim, b"", 0))
         try:
             if job.step is not None and job.step.added is not None:
                 data = job.step.added.pack_result(result, partial(self._pack_result, job))
