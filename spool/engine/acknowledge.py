@@ -12,10 +12,10 @@ from batchq.core.gates import Verdict, verdict_of
 from batchq.core.store import Limits
 from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Lost, Outcome, Released, Retried, Snoozed
 from batchq.lifecycle import Word
-from batchq.spool.engine import batches, limiter, policy
+from batchq.spool.engine import batches, limiter
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.limiter_storage import LimiterStorage
-from batchq.spool.engine.rows import JobRecord, StateChanges, held, lease_of, note, remember, remove
+from batchq.spool.engine.rows import JobRecord, StateChanges, delete_related, held, lease_of, note, remember, remove
 from batchq.spool.engine.schema import sql
 
 _LIGHT = sql("SELECT id,attempts,given OR noted OR batch IS NOT NULL FROM job WHERE state=2 AND queue=? AND owner=?")
@@ -94,8 +94,7 @@ def _all_went_well(tx: QueueTransaction, worker: str, outcomes: Sequence[Outcome
     if len(rows) != len(outcomes) or {id: attempts for id, attempts, more in rows if not more} != tokens:
         return False
     tx.db.execute(_ALL_GONE, (tx.queue, worker))
-    limiter.gone(tx, tokens)
-    policy.unindex(tx, tokens)
+    delete_related(tx, tokens)
     tx.n["completed"] += len(rows)
     tx.n["n_active"] -= len(rows)
     return True

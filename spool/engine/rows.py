@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from typing import Any, NamedTuple
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
@@ -109,9 +109,14 @@ def delete(tx: QueueTransaction, rows: Iterable[tuple[str, int, int]]) -> None:
     tx.db.executemany(_DELETE, [(seq,) for _, seq, _ in rows])
     if notes := [(seq,) for _, seq, noted in rows if noted]:
         tx.db.executemany(_UNNOTE, notes)
-    gone(tx, (id for id, _, _ in rows))
-    delete_checkpoints(tx, (id for id, _, _ in rows))
-    policy.unindex(tx, (id for id, _, _ in rows))
+    delete_related(tx, [id for id, _, _ in rows])
+
+
+def delete_related(tx: QueueTransaction, ids: Collection[str]) -> None:
+    """Delete what other tables hold under the ids of deleted jobs."""
+    gone(tx, ids)
+    delete_checkpoints(tx, ids)
+    policy.unindex(tx, ids)
 
 
 def remove(tx: QueueTransaction, records: Sequence[JobRecord], remember_ms: int) -> None:

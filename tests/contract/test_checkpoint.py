@@ -2,7 +2,7 @@
 
 from batchq import Progress, State, Word
 from batchq.core.checkpoint import pack_checkpoint
-from batchq.job import Completed
+from batchq.job import Completed, NewJob
 from tests.contract.helpers import OUTCOMES, Q, active, enlist, lost, read, settle, take
 
 
@@ -42,6 +42,16 @@ def test_a_checkpoint_is_deleted_with_its_job(store):
     store.purge(Q, State.DELAYED, ["snooze"])
     store.purge(Q, State.DEAD, ["bury"])
     assert store.checkpoints(Q, list(claims)) == [b""] * 5
+
+
+def test_a_checkpoint_is_deleted_when_a_worker_completes_all_its_jobs(store):
+    """The SQL engine has a fast path for this, which needs generated ids."""
+    enlist(store)
+    store.enqueue(Q, [NewJob(name, b'{"job":"work"}') for name in "ab"])
+    claims = take(store, "w1", 2)
+    assert [save(store, claim, 500) for claim in claims] == [Word.OK] * 2
+    store.complete(Q, "w1", [Completed(claim) for claim in claims])
+    assert store.checkpoints(Q, ["a", "b"]) == [b"", b""]
 
 
 def test_requeue_resumes_a_dead_job_and_restarts_a_completed_one(store):
