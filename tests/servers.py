@@ -7,9 +7,11 @@ Requesting a flavour that is not installed is an error.
 
 from __future__ import annotations
 
+import atexit
 import contextlib
 import ctypes
 import functools
+import itertools
 import os
 import shutil
 import signal
@@ -18,6 +20,7 @@ import subprocess
 import sys
 import tempfile
 import time
+from collections.abc import Iterator
 from pathlib import Path
 
 import redis
@@ -26,6 +29,9 @@ FLAVOURS = ("valkey", "redis")
 #: Two underscores: it is no setting, and apps refuse other BATCHQ_* variables that they don't know.
 _ASKED = os.environ.get("BATCHQ__TEST_SERVERS")
 READY_WITHIN_S = 10.0
+#: Below the ranges from which Linux and macOS assign ports to clients and to servers that ask for port 0.
+PORTS = range(12_000, 32_000)
+PORTS_PER_PROCESS = 400
 
 
 def flavours() -> tuple[str, ...]:
@@ -61,11 +67,29 @@ def binary(flavour: str) -> str:
     return str(servers[0])
 
 
+@functools.cache
+def _reserve_ports() -> tuple[socket.socket, Iterator[int]]:
+    """Reserve a block of TCP ports for this process. A UDP socket bound to its first number is the lock."""
+    for first in PORTS[::PORTS_PER_PROCESS]:
+        lock = socket.socket(type=socket.SOCK_DGRAM)
+        try:
+            lock.bind(("127.0.0.1", first))
+        except OSError:
+            lock.close()
+        else:
+            atexit.register(lock.close)
+            return lock, itertools.cycle(range(first, first + PORTS_PER_PROCESS))
+    raise RuntimeError(f"Other test processes have reserved every port in {PORTS}.")
+
+
 def free_port() -> int:
-    """A loopback port that nobody listens on now."""
-    with socket.socket() as probe:
-        probe.bind(("127.0.0.1", 0))
-        return int(probe.getsockname()[1])
+    """Return an unused loopback port. It stays free while its server is down: no other test process receives it."""
+    _, ports = _reserve_ports()
+    for port in itertools.islice(ports, PORTS_PER_PROCESS):
+        with socket.socket() as probe, contextlib.suppress(OSError):
+            probe.bind(("127.0.0.1", port))
+            return port
+    raise RuntimeError("Every port reserved by this process is in use.")
 
 
 def die_with_parent() -> None:

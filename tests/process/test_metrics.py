@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import re
 import signal
-import socket
 import urllib.error
 import urllib.request
 from collections import defaultdict
@@ -18,6 +17,7 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from batchq.system.meters import BOUNDS_S
 from tests.process.conftest import on_spool
+from tests.servers import free_port
 
 from .rig import Pool, Rig
 
@@ -214,9 +214,7 @@ def test_a_reload_serves_the_same_port(redis_rig: Rig) -> None:
     """The next image listens where the one before did; what handlers did is counted anew, the queues' totals go on."""
     rig = redis_rig
     rig.app(APP)
-    with socket.socket() as free:
-        free.bind(("127.0.0.1", 0))
-        port = free.getsockname()[1]
+    port = free_port()
     rig.enqueue("send", 2, queue="mail")
     pool = rig.start("--metrics-port", str(port), "-q", "mail", queue="mail")
     url = address(rig, pool)
