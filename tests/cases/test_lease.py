@@ -11,7 +11,7 @@ from batchq.lifecycle import State
 from tests.cases.helpers import app_on, call, server_of, stays
 from tests.faults.proxy import Proxy
 from tests.process.conftest import on_redis, on_spool
-from tests.process.rig import Rig, is_running
+from tests.process.rig import Rig, freeze, is_running
 from tests.process.test_pid_one import NAMESPACE, can_be_pid_one
 from tests.servers import flavours
 
@@ -92,7 +92,7 @@ def test_whatever_a_late_worker_made_of_a_job_that_another_took_over_is_refused(
     job = rig.enqueue("late", end)
     pool = rig.start("--lease", "400ms", "--remember", "0", n=2)
     worker = rig.until_started(job)
-    os.kill(worker, signal.SIGSTOP)
+    freeze(worker)
     if when == "before":
         # It goes on as soon as it is reaped, perhaps before anybody else has the job.
         rig.until(lambda: rig.stats().totals["lost"] == 1, "it is reaped")

@@ -24,7 +24,7 @@ from batchq.core.config import Settings
 from batchq.worker.recycle import Recycling
 from tests.cases.helpers import call, gaps_s
 from tests.process.conftest import on_redis, on_spool
-from tests.process.rig import DEADLINE_S, Rig, is_running, let_pass
+from tests.process.rig import DEADLINE_S, Rig, freeze, is_running, let_pass
 from tests.process.snippets import FAST_STATUS, HELD, override
 from tests.servers import Server
 
@@ -274,12 +274,14 @@ def test_forks_beside_threads_that_hold_locks_hang_nobody(rig: Rig) -> None:
 
 
 LEFTOVERS = """
+import multiprocessing.popen_fork
+
+
 @app.job(timeout=1.5, max_attempts=1)
 def leaves(end):
     note("S")
     subprocess.Popen("sleep 1000 & exec sleep 1000", shell=True)
     subprocess.Popen(["nohup", "sleep", "1000"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-    import multiprocessing
     multiprocessing.get_context("fork").Process(target=time.sleep, args=(1000,)).start()
     note("R")
     if end == "exits":
@@ -434,14 +436,14 @@ def test_health_tells_a_deaf_pool_from_an_idle_one(serve: Callable[..., Server],
     until_said(rig, 0, "default is paused")
     call(rig, "resume", "default").ended(0)
     # Whoever keeps the time hangs: what becomes due would wait for ever.
-    pool.send(signal.SIGSTOP)
+    freeze(pool.pid)
     later = rig.enqueue("work", delay_ms=3_600_000)
     until_said(rig, 1, "have expired leases")
     pool.send(signal.SIGCONT)
     call(rig, "cancel", later).ended(0)
     until_said(rig, 0)
     # The server answers nothing; then it is gone.
-    for act in (lambda: os.kill(server.pid, signal.SIGSTOP), server.kill):
+    for act in (lambda: freeze(server.pid), server.kill):
         act()
         until_said(rig, 1, "the server")
         ran = call(rig, "status", "--json", BATCHQ_ENQUEUE_TIMEOUT="100ms")
@@ -463,7 +465,7 @@ def test_workers_that_are_stopped_by_a_signal_are_told(redis_rig: Rig, how_many:
     rig.app(APP + FAST_STATUS)
     pool = rig.start(n=2)
     for pid in pool.workers()[:how_many]:
-        os.kill(pid, signal.SIGSTOP)
+        freeze(pid)
 
     def told() -> set[str]:
         return {one["state"] for one in call(rig, "workers", "--json").lines}

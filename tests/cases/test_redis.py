@@ -19,7 +19,7 @@ from tests.faults.proxy import Proxy
 from tests.faults.wallclock import WallClock
 from tests.outage.conftest import DURABLE
 from tests.outage.test_refusals import documented_rights, url_of
-from tests.process.rig import Pool, Rig, until
+from tests.process.rig import Pool, Rig, freeze, until
 from tests.process.snippets import ALWAYS_SHORT
 from tests.servers import Server
 
@@ -265,7 +265,7 @@ def test_jobs_that_end_while_the_server_hangs_past_their_lease_end_once(serve: S
     pool = rig.start("--lease", "400ms", "--socket-timeout", "300ms", "--fallback-ephemeral", n=4)
     ids = rig.enqueue_many("work", [(0.2,)] * 28)
     rig.until(lambda: len(rig.ledger.ends()) >= 4, "some have ended")
-    os.kill(server.pid, signal.SIGSTOP)
+    freeze(server.pid)
     stopped = time.monotonic()
     # A producer is not held up for long: its job waits on this host's disk.
     waits = (

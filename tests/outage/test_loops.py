@@ -10,7 +10,7 @@ from pathlib import Path
 
 from batchq import App
 from tests.outage.timeouts import HOUR_S, set_timeout
-from tests.process.rig import is_stopped, until
+from tests.process.rig import freeze
 from tests.servers import Server
 
 Serve = Callable[..., Server]
@@ -30,11 +30,10 @@ def test_loop_turns_while_the_server_hangs_and_nothing_is_lost(serve: Serve, tmp
     async def main() -> None:
         assert await count_spooled() == 0
         # Only the loop can resume the server, so a call that blocked the loop would never return.
-        os.kill(server.pid, signal.SIGSTOP)
+        freeze(server.pid)
         asyncio.get_running_loop().call_later(0.3, os.kill, server.pid, signal.SIGCONT)
         assert await count_spooled() == 0
-        os.kill(server.pid, signal.SIGSTOP)
-        until(lambda: is_stopped(server.pid), "the server is stopped")
+        freeze(server.pid)
         set_timeout(app, 0.3)
         assert await count_spooled() == 350
 

@@ -11,7 +11,7 @@ from batchq.stores.redis.connect import PROBE_WAIT_S
 from batchq.stores.redis.connector import DISCOVERY_TIMEOUT_S
 from tests.outage.conftest import APP
 from tests.outage.tls_proxy import CA_PEM, tls_in_front_of
-from tests.process.rig import is_stopped, opened, until
+from tests.process.rig import freeze, opened, until
 from tests.servers import free_port
 from tests.topology import Cluster, Watched
 
@@ -21,9 +21,8 @@ pytestmark = pytest.mark.extended
 @contextmanager
 def frozen(server):
     """The port stays open, but nothing answers."""
-    server.process.send_signal(signal.SIGSTOP)
+    freeze(server.pid)
     try:
-        until(lambda: is_stopped(server.pid), "the server is stopped")
         yield
     finally:
         server.process.send_signal(signal.SIGCONT)

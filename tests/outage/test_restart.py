@@ -15,7 +15,7 @@ from batchq.errors import StoreUnavailable
 from batchq.job import NewJob, new_id, pack_row
 from batchq.stores.redis.store import RedisStore
 from tests.outage.conftest import DURABLE
-from tests.process.rig import Rig
+from tests.process.rig import Rig, freeze
 from tests.servers import Server
 
 Serve = Callable[..., Server]
@@ -157,7 +157,7 @@ def test_server_that_hangs_is_noticed_and_its_late_work_doubles_nothing(serve: S
     pool = rig.start("--socket-timeout", "300ms", n=3)
     ids = rig.enqueue_many("work", [(0.01,)] * 100)
     rig.until(lambda: len(rig.ledger.ends()) >= 20, "20 jobs ran")
-    os.kill(server.pid, signal.SIGSTOP)
+    freeze(server.pid)
     try:
         rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
         producer = RedisStore(server.url, prefix=rig.prefix, patience_s=0.3)

@@ -3,6 +3,7 @@
 Tests must pass on a machine of any speed:
 
 - Wait for a condition with `until`. Its deadline only ends a test that hangs.
+- A signal takes effect some time after it is sent. Use `freeze` and `kill`, or wait for the signal's log event.
 - To keep a job running, call `hold()` in its handler and `rig.release()` in the test.
 - To show that something is not waited for, make it take an hour. See `snippets` for intervals without a setting.
 - A master never reaps its own running workers. A short lease is therefore safe unless a second master is running.
@@ -72,18 +73,38 @@ def let_pass(seconds: float) -> None:
     time.sleep(seconds)
 
 
+def _states(pid: int) -> set[str]:
+    """The states of a process's live threads. Linux stops and ends threads one at a time; macOS has one state."""
+    tasks, states = [pid], set()
+    if sys.platform == "linux":
+        with contextlib.suppress(FileNotFoundError, ProcessLookupError):
+            tasks = [int(name) for name in os.listdir(f"/proc/{pid}/task")]
+    for task in tasks:
+        with contextlib.suppress(psutil.Error):
+            states.add(psutil.Process(task).status())
+    return states - {psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD}
+
+
 def is_stopped(pid: int) -> bool:
-    """The process is stopped by a signal (state T)."""
-    with contextlib.suppress(psutil.Error):
-        return bool(psutil.Process(pid).status() == psutil.STATUS_STOPPED)
-    return False
+    """Every thread of the process is stopped by a signal."""
+    return _states(pid) == {psutil.STATUS_STOPPED}
 
 
 def is_running(pid: int) -> bool:
-    """There is such a process, and it is no zombie."""
-    with contextlib.suppress(psutil.Error):
-        return bool(psutil.Process(pid).status() not in (psutil.STATUS_ZOMBIE, psutil.STATUS_DEAD))
-    return False
+    """The process has a live thread. It keeps its files and locks until the last one ends."""
+    return bool(_states(pid))
+
+
+def freeze(pid: int) -> None:
+    """Send SIGSTOP and wait until every thread has stopped."""
+    os.kill(pid, signal.SIGSTOP)
+    until(lambda: is_stopped(pid), f"process {pid} is stopped")
+
+
+def kill(pid: int) -> None:
+    """Send SIGKILL and wait until every thread has ended. The process is not reaped."""
+    os.kill(pid, signal.SIGKILL)
+    until(lambda: not is_running(pid), f"process {pid} has ended")
 
 
 def _guards(process: psutil.Process) -> bool:
@@ -167,12 +188,10 @@ class Pool:
 
         Use it on Redis only: on the spool, a stopped process may hold the write lock.
         """
-        self.send(signal.SIGSTOP)
-        self._rig.until(lambda: is_stopped(self.pid), "the master is stopped")
+        freeze(self.pid)
         pids = [self.pid, *self.workers()]
         for pid in pids[1:]:
-            os.kill(pid, signal.SIGSTOP)
-        self._rig.until(lambda: all(is_stopped(pid) for pid in pids), "the workers are stopped")
+            freeze(pid)
         return pids
 
     def thaw(self, pids: Iterable[int]) -> None:
@@ -215,7 +234,10 @@ class Rig:
         head = (
             "import signal, subprocess, sys, threading\nfrom batchq import *\n" + WRITER + _HOLD + "\napp = App()\n\n\n"
         )
-        (self.folder / "app.py").write_text(head + source)
+        # A reload may import the module at any moment.
+        draft = self.folder / "app.tmp"
+        draft.write_text(head + source)
+        draft.replace(self.folder / "app.py")
 
     def release(self, name: str = "release") -> None:
         """Let every current and future `hold(name)` in the app return."""

@@ -12,7 +12,7 @@ import pytest
 from batchq.job import Released
 from batchq.lifecycle import State
 from tests.process.conftest import on_redis, on_spool
-from tests.process.rig import Rig, is_running, is_stopped
+from tests.process.rig import Rig, freeze, is_running
 from tests.process.snippets import NO_POLLING, NO_POLLING_FLAGS
 
 APP = """
@@ -269,8 +269,7 @@ def test_idle_worker_that_was_stopped_goes_on_as_it_was(rig: Rig) -> None:
     pool = rig.start("-c", "4", "--threads")
     before = set(rig.store.leases("default").ends)
     [worker] = pool.workers()
-    os.kill(worker, signal.SIGSTOP)
-    rig.until(lambda: is_stopped(worker), "it is stopped")
+    freeze(worker)
     pool.send(signal.SIGUSR1)
     rig.until(lambda: pool.lines("scoreboard"), "the master has looked")
     os.kill(worker, signal.SIGCONT)
@@ -324,7 +323,7 @@ def test_outage_stops_no_coroutine(redis_rig: Rig, servers) -> None:
     rig.start("-c", "5")
     rig.until_started(job)
     server = servers.get(rig.kind).pid
-    os.kill(server, signal.SIGSTOP)
+    freeze(server)
     try:
         rig.release()
         rig.until(lambda: rig.ledger.ends(job), "the handler ends meanwhile")

@@ -10,7 +10,7 @@ import redis
 
 from batchq.lifecycle import State
 from tests.process.conftest import on_redis, on_spool
-from tests.process.rig import Rig
+from tests.process.rig import Rig, kill
 from tests.process.snippets import FULL_PREFETCH, HELD
 
 APP = """
@@ -71,7 +71,7 @@ def test_worker_killed_while_idle_is_replaced(rig: Rig) -> None:
     rig.app(APP)
     pool = rig.start(n=1)
     [worker] = pool.workers()
-    os.kill(worker, signal.SIGKILL)
+    kill(worker)
     job = rig.enqueue("short")
     assert rig.until_started(job) != worker
     stats = rig.until_counts(done=1, active=0)

@@ -108,7 +108,7 @@ def test_macos_pool_of_a_killed_master_ends_and_the_next_start_reaps(rig: Rig, m
     pool.send(signal.SIGKILL)
     pool.wait()
     rig.until_clean()
-    assert not is_running(child)
+    rig.until(lambda: not is_running(child), "the handler's program has ended")
     again = rig.start(*options, **macos)
     rig.until_counts(done=1, lost=1)
     assert again.stop() == 0

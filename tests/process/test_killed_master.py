@@ -16,7 +16,7 @@ from batchq.system.identity import boot_id
 from batchq.system.parent import birth_of
 from batchq.system.scoreboard import Owner, Scoreboard
 from tests.process.conftest import on_spool
-from tests.process.rig import Rig, is_running, is_stopped, opened
+from tests.process.rig import Rig, freeze, is_running, opened
 from tests.servers import Server, flavours
 
 APP = """
@@ -95,8 +95,7 @@ def test_programs_of_a_killed_pool_are_ended_by_the_next_start(rig: Rig) -> None
     rig.until(made.exists, "its program runs")
     child = int(made.read_text())
     guardian = rig.guardian()
-    os.kill(guardian, signal.SIGSTOP)
-    rig.until(lambda: is_stopped(guardian), "the guardian is stopped")
+    freeze(guardian)
     pool.send(signal.SIGKILL)
     pool.wait()
     rig.until(lambda: rig.processes() == [child], "only the handler's program is left")

@@ -11,6 +11,9 @@ from tests.process.conftest import on_spool
 from tests.process.rig import Rig
 
 APP = """
+import asyncio
+
+
 @app.job(timeout=0.3, max_attempts=1)
 def polite():
     try:
@@ -52,7 +55,6 @@ def catches_all():
 
 @app.job(timeout=0.3, max_attempts=1)
 async def waits():
-    import asyncio
     try:
         note("S")
         await asyncio.sleep(3600)
@@ -62,7 +64,6 @@ async def waits():
 
 @app.job(timeout=0.3, max_attempts=1)
 async def waits_on():
-    import asyncio
     note("S")
     while not os.path.exists("next"):
         await asyncio.sleep(0.01)
@@ -71,7 +72,6 @@ async def waits_on():
 
 @app.job(max_attempts=1)
 async def fine():
-    import asyncio
     note("S")
     # This would let the other coroutine finish, if it were still running.
     open("next", "w").close()

@@ -12,7 +12,7 @@ import pytest
 
 from batchq.system.scoreboard import IDLE, Scoreboard
 from tests.process.conftest import on_redis
-from tests.process.rig import Rig, is_stopped, opened
+from tests.process.rig import Rig, freeze, is_stopped, opened
 from tests.process.snippets import FULL_PREFETCH
 from tests.servers import Server, flavours
 
@@ -132,9 +132,9 @@ def test_idle_worker_that_goes_on_before_it_is_reaped_keeps_its_jobs(tmp_path: P
             rig.until(lambda: [board.slot(place).state for place in (0, 1)] == [IDLE, IDLE], "both are idle")
             rig.store.pause("default")
             jobs = rig.enqueue_many("gated", [()] * 2)
-            os.kill(server.pid, signal.SIGSTOP)
+            freeze(server.pid)
             worker = pool.workers()[0]
-            os.kill(worker, signal.SIGSTOP)
+            freeze(worker)
             rig.until(lambda: pool.lines("worker_stopped"), "the master has seen it")
             os.kill(worker, signal.SIGCONT)
             rig.until(lambda: pool.lines("store_unavailable"), "the master has tried to reap it")

@@ -13,7 +13,7 @@ import pytest
 from batchq.lifecycle import State
 from batchq.master.control import ask
 from tests.process.conftest import on_redis, on_spool
-from tests.process.rig import Rig, let_pass
+from tests.process.rig import Rig, freeze, let_pass
 from tests.process.snippets import FAST_STATUS, HELD, override
 
 APP = """
@@ -160,7 +160,7 @@ def test_stopped_worker_is_named_instead_of_its_stack(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     pool = redis_rig.start(n=2)
     first, second = pool.workers()
-    os.kill(first, signal.SIGSTOP)
+    freeze(first)
     pool.send(signal.SIGUSR1)
     redis_rig.until(lambda: pool.lines("no_stack") and pool.lines("stack"), "both workers are reported")
     assert f"pid={first} " in pool.lines("no_stack")[0]

@@ -12,7 +12,7 @@ import pytest
 
 from batchq.lifecycle import State
 from tests.process.conftest import on_spool
-from tests.process.rig import Pool, Rig, is_running, is_stopped, let_pass, opened
+from tests.process.rig import Pool, Rig, freeze, is_running, let_pass, opened
 from tests.process.snippets import HELD
 from tests.servers import Server, flavours
 
@@ -261,9 +261,8 @@ def test_server_that_hangs_does_not_hold_the_stop(own: Rig, server: Server) -> N
     job = own.enqueue("held")
     pool = own.start("--shutdown-timeout", "1s", "--grace", "500ms", "--socket-timeout", "1s", n=2)
     own.until_started(job)
-    os.kill(server.pid, signal.SIGSTOP)
+    freeze(server.pid)
     try:
-        own.until(lambda: is_stopped(server.pid), "the server is stopped")
         own.release()
         own.until(lambda: own.ledger.ends(job), "the handler has ended")
         assert pool.stop() == 1

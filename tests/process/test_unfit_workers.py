@@ -6,6 +6,7 @@ import pytest
 
 from batchq.cli import main
 from tests.process.conftest import on_redis, on_spool
+from tests.process.rig import freeze
 
 both_workers = pytest.mark.parametrize("flags", [(), ("-c", "2", "--threads")], ids=["sync", "concurrent"])
 
@@ -94,7 +95,7 @@ def test_worker_is_replaced_after_closed_streams_or_leftover_threads(rig, flags)
     ]:
         before = len(pool.lines("recycled"))
         # A suspended master cannot time the job out before its code has run.
-        pool.send(signal.SIGSTOP)
+        freeze(pool.pid)
         first = rig.until_started(rig.enqueue(handler, code))
         pool.send(signal.SIGCONT)
         rig.until_counts(active=0)

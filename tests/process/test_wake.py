@@ -13,7 +13,7 @@ import pytest
 from batchq.lifecycle import State
 from batchq.system.scoreboard import IDLE, Scoreboard
 from tests.process.conftest import on_redis, on_spool
-from tests.process.rig import Rig
+from tests.process.rig import Rig, freeze
 from tests.process.snippets import NO_POLLING, NO_POLLING_FLAGS
 
 APP = """
@@ -69,7 +69,7 @@ def test_idle_worker_that_is_stopped_keeps_no_job_from_the_others(rig: Rig) -> N
     rig.until(lambda: [board.slot(place).state for place in (0, 1)] == [IDLE, IDLE], "both are idle")
     stopped, other = pool.workers()
     at = next(place for place in (0, 1) if board.slot(place).process[0] == other)
-    os.kill(stopped, signal.SIGSTOP)
+    freeze(stopped)
     rig.until(lambda: pool.lines("worker_stopped"), "the master has seen it")
     jobs = [rig.enqueue("tick") for _ in range(4)]
     # The end of the lease is an hour away.
@@ -77,7 +77,7 @@ def test_idle_worker_that_is_stopped_keeps_no_job_from_the_others(rig: Rig) -> N
     assert {entry.pid for job in jobs for entry in rig.ledger.starts(job)} == {other}
     # It has let go of the store.
     rig.until(lambda: board.slot(at).state == IDLE, "the other is idle")
-    os.kill(other, signal.SIGSTOP)
+    freeze(other)
     os.kill(stopped, signal.SIGCONT)
     job = rig.enqueue("tick")
     assert rig.until_started(job) == stopped

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import os
 import signal
 
 import pytest
 
 from batchq.system.scoreboard import IDLE, Scoreboard
 from tests.process.conftest import on_redis
-from tests.process.rig import Rig, let_pass
+from tests.process.rig import Rig, freeze, let_pass
 
 APP = """
 @app.job
@@ -75,7 +74,7 @@ def test_idle_worker_that_hangs_is_replaced(rig: Rig) -> None:
     [worker] = pool.workers()
     slot = Scoreboard.at(str(rig.folder / "pool.pid.board")).slot(0)
     rig.until(lambda: slot.state == IDLE, "it is idle")
-    os.kill(worker, signal.SIGSTOP)
+    freeze(worker)
     job = rig.enqueue("short")
     assert rig.until_started(job) != worker
     assert steps(rig) == ["reconnect", "replace"]

@@ -22,6 +22,7 @@ from batchq.lifecycle import Word
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.disk.database import Durability
 from batchq.spool.tools.check import Level, check
+from tests.process.rig import freeze
 from tests.unit.spool.helpers import Q, check_books, fork, wait_for
 from tests.unit.spool.mounts import mounted
 
@@ -102,9 +103,7 @@ def test_power_cut_takes_no_more_than_the_mode_says(tmp_path: Path, durability: 
                 lambda: len(noted(notes / "completed")) > 150 and len(noted(notes / "dropped")) > 20, "some work", 60
             )
             for pid in children:
-                os.kill(pid, signal.SIGSTOP)
-            for pid in children:
-                assert os.WIFSTOPPED(os.waitpid(pid, os.WUNTRACED)[1])
+                freeze(pid)
             # What was promised by now is what the cut must not take.
             promised = {name: noted(notes / name) for name in ("accepted", "dropped", "started", "completed")}
             shutil.copyfile(image, after)

@@ -25,6 +25,7 @@ from batchq.spool.disk import fs, slots
 from batchq.spool.disk.layout import Layout
 from batchq.spool.disk.slots import LOOKS, MOST, PART, TERM_S, WriterSlots
 from batchq.spool.disk.writelock import WriteLock
+from tests.process.rig import freeze
 from tests.unit.spool.helpers import Q, a_job, check_books, fork, wait, wait_for
 
 RESTING = MOST
@@ -207,7 +208,7 @@ def test_a_rest_ends_when_the_caller_gives_up(rush: Rush, path: str) -> None:
 def test_a_rest_ends_by_itself_whatever_the_others_do(rush: Rush, path: str) -> None:
     """Whoever has a seat may be stopped, or busy with something else."""
     with another(path, 0, 1) as other:
-        other.send_signal(signal.SIGSTOP)
+        freeze(other.pid)
         rush.slots.rest(lambda: False)
         assert rush.looks == LOOKS
         assert is_free(path, RESTING)
