@@ -1,4 +1,4 @@
-"""The deliveries of `webhooks.py`: its app, and the receiver that they go to."""
+"""The app of `webhooks.py`, and the receiver of its deliveries."""
 
 from __future__ import annotations
 
@@ -12,19 +12,20 @@ from typing import Any
 
 from batchq import App, Breaker, fixed, webhooks
 
+#: Seconds until a failed delivery is retried, and the duration of `waits`.
+RETRY_S, CALL_S = 0.2, 0.1
+
 app = App()
 deliver = webhooks.register(
     app,
     queue="default",
-    private=True,
+    secrets=["whsec_YmVuY2htYXJrLXNlY3JldC1vZi0zMi1ieXRlcy4uLi4="],
+    allow=["127.0.0.1/32"],
     limit=int(os.environ.get("BATCHQ__PER_HOST", "20")),
     breaker=Breaker(failures=10, reset=1.0),
-    backoff=fixed(0.2),
+    backoff=fixed(RETRY_S),
     max_attempts=50,
 )
-
-#: Of a call that costs nothing but time.
-CALL_S = 0.1
 
 
 @app.job
@@ -32,29 +33,35 @@ async def waits() -> None:
     await asyncio.sleep(CALL_S)
 
 
-ANSWERS = {status: f"HTTP/1.1 {status} X\r\ncontent-length: 2\r\n\r\nok".encode() for status in (200, 503)}
+RESPONSES = {status: f"HTTP/1.1 {status} X\r\ncontent-length: 2\r\n\r\nok".encode() for status in (200, 503)}
 
 
 def receive(sockets: list[socket.socket], latencies_s: Sequence[float], errors: float, delivered: Any) -> None:
-    """Answers every POST after the latency of its host, some with 503, and counts the others by host. Never ends."""
+    """Answer every POST after its host's latency, some with 503, and count the others by host. Never returns."""
     rng = random.Random(1)
 
-    async def talk(host: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        try:
-            while head := await reader.readuntil(b"\r\n\r\n"):
-                length = int(head.lower().partition(b"content-length: ")[2].partition(b"\r")[0])
-                await reader.readexactly(length)
-                await asyncio.sleep(latencies_s[host])
-                failed = rng.random() < errors
-                delivered[host] += not failed
-                writer.write(ANSWERS[503 if failed else 200])
-        except (asyncio.IncompleteReadError, ConnectionError):
-            writer.close()
+    class Connection(asyncio.Protocol):
+        """A protocol needs less CPU than streams, and the receiver shares the cores with what is measured."""
 
-    async def serve() -> None:
-        servers = [
-            await asyncio.start_server(partial(talk, host), sock=one, limit=1 << 16) for host, one in enumerate(sockets)
-        ]
-        await asyncio.gather(*(server.serve_forever() for server in servers))
+        def __init__(self, host: int) -> None:
+            self.host, self.request = host, b""
 
-    asyncio.run(serve())
+        def connection_made(self, transport: Any) -> None:
+            self.transport = transport
+
+        def data_received(self, data: bytes) -> None:
+            self.request += data
+            head, blank, body = self.request.partition(b"\r\n\r\n")
+            if blank and len(body) >= int(head.lower().partition(b"content-length: ")[2].partition(b"\r")[0]):
+                self.request = b""
+                loop.call_later(latencies_s[self.host], self.respond)
+
+        def respond(self) -> None:
+            failed = rng.random() < errors
+            delivered[self.host] += not failed
+            self.transport.write(RESPONSES[503 if failed else 200])
+
+    loop = asyncio.new_event_loop()
+    for host, one in enumerate(sockets):
+        loop.run_until_complete(loop.create_server(partial(Connection, host), sock=one, backlog=512))
+    loop.run_forever()

@@ -1,24 +1,23 @@
-"""How long do ten thousand deliveries to slow hosts take, and what do a dead and a very slow host cost the others?
+"""How long do 10,000 webhook deliveries take, and how much do a dead and a slow host delay the other hosts?
 
-A receiver answers each POST after 50 ms, one in twenty with 503, and counts what it took. The ideal is what the places
-of all workers could do if a delivery cost nothing but that wait: deliveries * (1 + errors) * latency / places. Beside
-it a bare loop of httpx posts in as many processes with as many places: what the client alone costs this machine. Then
-one host of ten is dead and one answers after two seconds: the eight others' deliveries are timed with those two and
-without, and the attempts that the dead one's jobs have spent are counted. Times are from the first delivery to all but
-one in a thousand: the last tries of single jobs say nothing.
+Ten hosts answer each POST after 50 ms, one in twenty with 503. Two workers make 100 deliveries at a time each. The
+ideal time counts only the waiting: deliveries * (1 + errors) * latency / concurrency. The baseline is aiohttp without
+a queue, with the same processes, concurrency and retry delay; its runs alternate with those of batchq. Only batchq
+signs its requests, checks addresses, and has a limit and a circuit breaker per host.
 
-Before that one worker alone, with 200 places and calls of 100 ms that cost no CPU: what is left of the ideal is what
-batchq itself takes.
+Times run from the first delivery until 99.9% are done, which leaves out the last retries. CPU time is per delivery,
+and includes the master for batchq.
 
-The same work is given to other queues that can make many calls at once: as many processes and places, the same client,
-a failed delivery tried again. They have no limits of a host and no circuits: that is part of the answer.
+In the second case, one host is dead and one answers after two seconds. The other eight are timed with and without
+them. In the third, one worker runs 200 jobs at a time that only sleep, which shows the overhead of the queue alone.
+
+Other queues run the first two cases with the same processes and concurrency; see peers/delivery.py.
 """
 
 from __future__ import annotations
 
 import argparse
 import asyncio
-import contextlib
 import multiprocessing
 import os
 import socket
@@ -26,20 +25,22 @@ import sys
 import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from typing import Any, NamedTuple
 
 import hooks
+import psutil
 import rig
 from peers import systems
-from peers.delivery import PLACES, apost
+from peers.delivery import CONCURRENCY, apost, session
 from peers.environments import NotInstallable
 from peers.trial import Failed, Trial
 
 WORKERS, HOSTS = 2, 10
-#: Places of a worker that is alone.
-MANY = 200
+#: The concurrency of the worker whose jobs only sleep.
+SLEEPERS = 200
 LATENCY_S, SLOW_S, ERRORS = 0.05, 2.0, 0.05
-#: Other queues, with the question that names their configuration.
+#: Name -> the adapter and the key of its configuration.
 PEERS = {
     "arq": ("arq", "deliver"),
     "taskiq": ("taskiq", "deliver"),
@@ -47,40 +48,48 @@ PEERS = {
     "celery-threads": ("celery", "deliver"),
     "celery-gevent": ("celery", "deliver_gevent"),
 }
-#: One that takes so much longer than the ideal is stopped.
-MOST_S = 90.0
+#: Another queue is stopped after this time.
+PEER_TIMEOUT_S = 90.0
 
 
 class Hosts(NamedTuple):
-    """Where deliveries go to."""
+    """The URLs of the receiver."""
 
-    #: Those that answer in time.
     good: list[str]
     slow: list[str]
     dead: list[str]
-    #: How many the good ones have taken.
-    taken: Callable[[], int]
+    #: Returns the number of deliveries that the good hosts have accepted.
+    accepted: Callable[[], int]
 
     @property
     def all(self) -> list[str]:
         return [*self.dead, *self.slow, *self.good]
 
-    def share(self, jobs: int) -> int:
-        """Of so many deliveries to all of them, how many go to the good ones: but for one in a thousand."""
-        whole = sum(1 for n in range(jobs) if self.all[n % len(self.all)] in self.good)
-        return whole - whole // 1000
+    def timed_count(self, jobs: int) -> int:
+        """Return 99.9% of the deliveries that go to good hosts."""
+        urls = self.all
+        count = sum(urls[n % len(urls)] in self.good for n in range(jobs))
+        return count - count // 1000
+
+
+class Run(NamedTuple):
+    seconds: float
+    #: CPU time per delivery, of the senders and of Redis. 0 if it was not measured.
+    cpu_us: float = 0.0
+    redis_us: float = 0.0
+    #: Attempts that were spent on dead hosts.
+    wasted: int = 0
 
 
 @contextmanager
 def receiver(good: int, *, slow: int = 0, dead: int = 0) -> Iterator[Hosts]:
-    """So many hosts of each kind."""
     sockets = [socket.create_server(("127.0.0.1", 0), backlog=512) for _ in range(good + slow)]
     context = multiprocessing.get_context("fork")
     delivered = context.Array("Q", good + slow, lock=False)
     latencies = [LATENCY_S] * good + [SLOW_S] * slow
     process = context.Process(target=hooks.receive, args=(sockets, latencies, ERRORS, delivered), daemon=True)
     process.start()
-    # Bound and not listening: nobody else gets the port, and nobody is answered.
+    # A bound socket that does not listen reserves its port and refuses connections.
     closed = [socket.socket() for _ in range(dead)]
     for one in closed:
         one.bind(("127.0.0.1", 0))
@@ -94,124 +103,160 @@ def receiver(good: int, *, slow: int = 0, dead: int = 0) -> Iterator[Hosts]:
             one.close()
 
 
-def timed(hosts: Hosts, jobs: int, wait: Callable[[Callable[[], bool], str], Any]) -> float:
-    """Seconds from the first delivery to a good host to the last that counts."""
-    wait(lambda: hosts.taken() > 0, "the first delivery")
-    before, began = hosts.taken(), time.monotonic()
-    share = hosts.share(jobs)
-    wait(lambda: hosts.taken() >= share, f"{share} deliveries")
-    return (time.monotonic() - began) * share / max(1, share - before)
+def timed(
+    hosts: Hosts,
+    jobs: int,
+    processes: Sequence[psutil.Process] = (),
+    url: str = "",
+    wait: Callable[[Callable[[], bool], str], Any] = rig.wait_until,
+) -> Run:
+    """Time the deliveries to good hosts. Those that arrive before the first look are extrapolated."""
+
+    def clocks() -> tuple[float, float, float]:
+        redis_s = rig.redis_cpu_s(url) if url.startswith("redis:") else 0.0
+        return time.monotonic(), sum(map(rig.cpu_s, processes)), redis_s
+
+    count = hosts.timed_count(jobs)
+    wait(lambda: hosts.accepted() > 0, "the first delivery")
+    began, before = clocks(), hosts.accepted()
+    wait(lambda: hosts.accepted() >= count, f"{count} deliveries")
+    seconds, cpu_s, redis_s = (
+        (end - start) / max(1, count - before) for start, end in zip(began, clocks(), strict=True)
+    )
+    return Run(seconds * count, 1e6 * cpu_s, 1e6 * redis_s)
 
 
-def ours(url: str, hosts: Hosts, jobs: int) -> tuple[float, int]:
-    """Seconds, and the attempts that jobs to dead hosts have spent."""
+def run_batchq(new_url: Callable[[], str], jobs: int, hosts: Hosts) -> Run:
+    url, urls = new_url(), hosts.all
     hooks.app.configure({"url": url})
-    hooks.deliver.enqueue_many((hosts.all[n % len(hosts.all)], {"n": n}) for n in range(jobs))
-    os.environ["BATCHQ__PER_HOST"] = str(WORKERS * PLACES // HOSTS)
-    with rig.workers(url, WORKERS, hooks.app, module="hooks", args=["-c", str(PLACES)]):
-        took = timed(hosts, jobs, rig.wait_until)
-        spent = sum(job.attempt for job in hooks.app.jobs(limit=jobs) if job.args[0] in hosts.dead)
+    hooks.app.pause("default")
+    hooks.deliver.enqueue_many((urls[n % len(urls)], {"n": n}) for n in range(jobs))
+    os.environ["BATCHQ__PER_HOST"] = str(WORKERS * CONCURRENCY // HOSTS)
+    with rig.workers(url, WORKERS, hooks.app, module="hooks", args=["-c", str(CONCURRENCY)]) as master:
+        pool = [master, *master.children()]
+        hooks.app.resume("default")
+        run = timed(hosts, jobs, pool, url)
+        wasted = sum(job.attempt for job in hooks.app.jobs(limit=jobs) if job.args[0] in hosts.dead)
     hooks.app.close()
-    return took, spent
+    return run._replace(wasted=wasted)
 
 
-def alone(url: str, jobs: int) -> float:
-    """Seconds of one worker for calls that only wait."""
-    hooks.app.configure({"url": url})
-    store = hooks.app.store
-    store.pause("default")
-    hooks.waits.enqueue_many(() for _ in range(jobs))
-    with rig.workers(url, 1, hooks.app, module="hooks", args=["-c", str(MANY)]):
-        began = time.monotonic()
-        store.resume("default")
-        rig.wait_completed(store, jobs)
-        took = time.monotonic() - began
-    hooks.app.close()
-    return took
-
-
-def theirs(args: argparse.Namespace, system: systems.System, question: str, hosts: Hosts, jobs: int) -> float:
-    """Seconds of another queue. Raises NotInstallable, Failed."""
+def run_peer(args: argparse.Namespace, name: str, hosts: Hosts) -> Run:
+    """Raises NotInstallable or Failed."""
+    system, configuration = systems.read(PEERS[name][0]), PEERS[name][1]
     child = system.install_to_deliver()
-    with Trial(system, child, question, server=args.server, folder=args.folder, hosts=hosts.all) as trial:
-        trial.enqueue("many", jobs=jobs, kind="deliver")
+    with Trial(system, child, configuration, server=args.server, folder=args.folder, hosts=hosts.all) as trial:
+        trial.enqueue("many", jobs=args.jobs, kind="deliver")
         trial.start(WORKERS)
-        return timed(hosts, jobs, lambda true, what: trial.expect(true, what, MOST_S))
+        return timed(hosts, args.jobs, wait=lambda true, what: trial.expect(true, what, PEER_TIMEOUT_S))
 
 
-def bare(hosts: Sequence[str], jobs: int) -> float:
-    """Seconds of httpx alone."""
+def run_aiohttp(jobs: int, hosts: Hosts) -> Run:
+    """Deliver from a list in memory. As in a job queue, a retry waits and then joins the end."""
+    context = multiprocessing.get_context("fork")
+    barrier = context.Barrier(WORKERS)
 
-    def loop() -> int:
-        async def main() -> int:
-            left = iter(range(jobs // WORKERS))
+    async def deliver(numbers: range) -> None:
+        waiting: asyncio.Queue[int] = asyncio.Queue()
+        for n in numbers:
+            waiting.put_nowait(n)
 
-            async def post() -> int:
-                count = 0
-                for n in left:
-                    with contextlib.suppress(ValueError):
-                        await apost({"number": n, "url": hosts[n % len(hosts)]})
-                    count += 1
-                return count
+        async def send() -> None:
+            while True:
+                n = await waiting.get()
+                try:
+                    await apost({"number": n, "url": hosts.good[n % len(hosts.good)]})
+                except ValueError:
+                    asyncio.get_running_loop().call_later(hooks.RETRY_S, waiting.put_nowait, n)
 
-            return sum(await asyncio.gather(*(post() for _ in range(PLACES))))
+        async with session():
+            barrier.wait()
+            await asyncio.gather(*(send() for _ in range(CONCURRENCY)))
 
-        return asyncio.run(main())
-
-    return rig.race(WORKERS, loop)[0]
-
-
-def ask(store: str, name: str, jobs: int, deliver: Callable[[Hosts], tuple[float, str]], *more: str) -> None:
-    """All figures of one system."""
-    ideal = jobs * (1 + ERRORS) * LATENCY_S / (WORKERS * PLACES)
+    senders = [
+        context.Process(target=lambda n=n: asyncio.run(deliver(range(n, jobs, WORKERS))), daemon=True)
+        for n in range(WORKERS)
+    ]
+    for sender in senders:
+        sender.start()
     try:
-        with receiver(HOSTS) as hosts:
-            took, _ = deliver(hosts)
-        share = f"ideal {ideal:.2f} s ({100 * ideal / took:.0f} %)"
-        rig.row(store, f"{name}: {jobs} deliveries, {HOSTS} hosts", f"{took:.2f} s", share, *more)
-        with receiver(HOSTS - 2, slow=1, dead=1) as hosts:
-            beside, told = deliver(hosts)
-        with receiver(HOSTS - 2) as hosts:
-            without, _ = deliver(hosts)
-        without *= (HOSTS - 2) / HOSTS
-        cells = (f"{beside:.2f} s", f"without them {without:.2f} s ({beside / without:.2f} times)", told)
-        rig.row(store, f"{name}: eight beside a dead and a slow", *cells)
-    except (Failed, NotInstallable, TimeoutError) as error:
-        print(f"LEFT OUT: {name}: {error}", file=sys.stderr, flush=True)
+        return timed(hosts, jobs, [psutil.Process(sender.pid) for sender in senders])
+    finally:
+        for sender in senders:
+            sender.kill()
+            sender.join()
+
+
+def run_sleepers(url: str, jobs: int) -> Run:
+    hooks.app.configure({"url": url})
+    hooks.app.pause("default")
+    hooks.waits.enqueue_many(() for _ in range(jobs))
+    with rig.workers(url, 1, hooks.app, module="hooks", args=["-c", str(SLEEPERS)]):
+        began = time.monotonic()
+        hooks.app.resume("default")
+        rig.wait_completed(hooks.app.store, jobs)
+        seconds = time.monotonic() - began
+    hooks.app.close()
+    return Run(seconds)
+
+
+def against(run: Callable[[Hosts], Run], good: int = HOSTS, *, slow: int = 0, dead: int = 0) -> Run:
+    """Run once against a new receiver."""
+    with receiver(good, slow=slow, dead=dead) as hosts:
+        return run(hosts)
+
+
+def median(runs: Sequence[Run]) -> Run:
+    return Run._make(map(rig.middle, zip(*runs, strict=True)))
+
+
+def duration(runs: Sequence[Run]) -> str:
+    times = [run.seconds for run in runs]
+    return f"{rig.middle(times):.2f} s" + (f"  ({min(times):.2f}-{max(times):.2f})" if len(runs) > 1 else "")
+
+
+def report(store: str, case: str, runs: Sequence[Run], ideal_s: float, *more: str) -> None:
+    run = median(runs)
+    cpu = (
+        [f"CPU {run.cpu_us:.0f} us" + (f", Redis {run.redis_us:.0f} us" if run.redis_us else "")] if run.cpu_us else []
+    )
+    rig.row(store, case, duration(runs), f"{ideal_s / run.seconds:.0%} of the ideal rate", *cpu, *more)
+
+
+def report_bad_hosts(store: str, name: str, run: Callable[[Hosts], Run], repeat: int) -> None:
+    pairs = [(against(run, HOSTS - 2, slow=1, dead=1), against(run, HOSTS - 2)) for _ in range(repeat)]
+    beside, alone = zip(*pairs, strict=True)
+    # Without the two bad hosts, the eight others got all the jobs.
+    without = median(alone).seconds * (HOSTS - 2) / HOSTS
+    cells = [duration(beside), f"{median(beside).seconds / without:.2f} x the time without"]
+    if name == "batchq":
+        cells.append(f"{median(beside).wasted:.0f} attempts on the dead host")
+    rig.row(store, f"{name}: a dead and a slow host", *cells)
 
 
 def measure(args: argparse.Namespace, store: str, new_url: Callable[[], str]) -> None:
     jobs = args.jobs
-    took, ideal = alone(new_url(), jobs), jobs * hooks.CALL_S / MANY
-    rig.row(
-        store,
-        f"one worker, {MANY} calls of 100 ms",
-        f"{took:.2f} s",
-        f"ideal {ideal:.2f} s ({100 * ideal / took:.0f} %)",
-    )
-    with receiver(HOSTS) as hosts:
-        client = bare(hosts.good, jobs)
-
-    def by_us(hosts: Hosts) -> tuple[float, str]:
-        took, spent = ours(new_url(), hosts, jobs)
-        return took, f"attempts spent on the dead {spent}" if hosts.dead else ""
-
-    ask(store, "batchq", jobs, by_us, f"httpx alone {client:.2f} s")
+    ideal_s = jobs * (1 + ERRORS) * LATENCY_S / (WORKERS * CONCURRENCY)
+    ours = partial(run_batchq, new_url, jobs)
+    pairs = [(against(partial(run_aiohttp, jobs)), against(ours)) for _ in range(args.repeat)]
+    share = rig.middle(bare.seconds / run.seconds for bare, run in pairs)
+    report(store, f"aiohttp alone: {jobs:,} deliveries", [bare for bare, _ in pairs], ideal_s)
+    report(store, f"batchq: {jobs:,} deliveries", [run for _, run in pairs], ideal_s, f"{share:.0%} of aiohttp alone")
+    report_bad_hosts(store, "batchq", ours, args.repeat)
+    report(store, "batchq: jobs that only sleep", [run_sleepers(new_url(), jobs)], jobs * hooks.CALL_S / SLEEPERS)
     for name in args.peers if store == "redis" else ():
-        system, question = systems.read(PEERS[name][0]), PEERS[name][1]
-        ask(store, name, jobs, lambda hosts, system=system, question=question: _told(args, system, question, hosts))
-
-
-def _told(args: argparse.Namespace, system: systems.System, question: str, hosts: Hosts) -> tuple[float, str]:
-    return theirs(args, system, question, hosts, args.jobs), ""
+        theirs = partial(run_peer, args, name)
+        try:
+            report(store, f"{name}: {jobs:,} deliveries", [against(theirs)], ideal_s)
+            report_bad_hosts(store, name, theirs, 1)
+        except (Failed, NotInstallable, TimeoutError) as error:
+            print(f"LEFT OUT: {name}: {error}", file=sys.stderr, flush=True)
 
 
 if __name__ == "__main__":
     rig.main(
         __doc__,
         measure,
-        jobs=rig.Option(10_000, 200, "N", "deliveries of each case"),
-        peers=rig.Option(
-            list(PEERS), [], "NAME", f"other queues that are asked: {', '.join(PEERS)}; none in a smoke run"
-        ),
+        jobs=rig.Option(10_000, 200, "N", "deliveries in each case"),
+        peers=rig.Option(list(PEERS), [], "NAME", "other queues to run, once each; none in a smoke run"),
     )

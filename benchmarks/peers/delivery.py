@@ -1,47 +1,53 @@
-"""One delivery, as a job of every system makes it: a POST by httpx, its connection kept. Imported where there is httpx.
+"""The POST that the other queues' jobs make: with aiohttp in an event loop, and with httpx in threads and greenlets.
 
-Each client has one connection: the pool of a client with a hundred of them costs more CPU than all else. ValueError is
-what every adapter tries again.
+Connections are reused. A failure raises ValueError, which every adapter retries. Each environment has only one of the
+two clients, so they are imported on first use.
 """
 
 from __future__ import annotations
 
 from collections import defaultdict
+from functools import cache
 from typing import Any
 
-import httpx
+#: Concurrent deliveries in each process.
+CONCURRENCY = 100
 
-#: Calls at once in each process.
-PLACES = 100
-#: Without TLS, whose context takes 30 ms to make.
-_SETTINGS: dict[str, Any] = {"timeout": 60, "trust_env": False, "verify": False}
+#: Idle httpx clients by URL. Each has one connection, because httpx's pool is slow with many.
+_idle: defaultdict[str, list[Any]] = defaultdict(list)
 
-#: Those that nobody uses, by url.
-_free: defaultdict[str, list[httpx.AsyncClient]] = defaultdict(list)
-_plain: defaultdict[str, list[httpx.Client]] = defaultdict(list)
+
+@cache
+def session() -> Any:
+    """Return this process's aiohttp session."""
+    import aiohttp
+
+    return aiohttp.ClientSession(connector=aiohttp.TCPConnector(limit=0), cookie_jar=aiohttp.DummyCookieJar())
 
 
 async def apost(job: dict[str, Any]) -> None:
-    free = _free[job["url"]]
-    client = free.pop() if free else httpx.AsyncClient(**_SETTINGS)
+    import aiohttp
+
     try:
-        (await client.post(job["url"], json={"n": job["number"]})).raise_for_status()
-    except httpx.HTTPError as error:
+        async with session().post(job["url"], json={"n": job["number"]}) as response:
+            await response.read()
+            response.raise_for_status()
+    except aiohttp.ClientError as error:
         raise ValueError(str(error)) from error
-    finally:
-        free.append(client)
 
 
 def post(job: dict[str, Any]) -> None:
-    free = _plain[job["url"]]
+    import httpx
+
+    idle = _idle[job["url"]]
     try:
-        client = free.pop()
+        client = idle.pop()
     except IndexError:
-        # Another thread may have taken the last one.
-        client = httpx.Client(**_SETTINGS)
+        # The receiver has no TLS, and loading certificates would take 30 ms per client.
+        client = httpx.Client(timeout=60, trust_env=False, verify=False)
     try:
         client.post(job["url"], json={"n": job["number"]}).raise_for_status()
     except httpx.HTTPError as error:
         raise ValueError(str(error)) from error
     finally:
-        free.append(client)
+        idle.append(client)

@@ -15,7 +15,7 @@ ABOUT = {
     "wide": "N x arq, max_jobs 100, poll_delay 0.02, results off",
 }
 BEST = {"idle": "default", "heavy": "default", "deliver": "wide"}
-DELIVERS = ("httpx",)
+DELIVERS = ("aiohttp",)
 NOTE = "No bulk call: 50 sends at a time. Workers poll."
 
 from arq import Retry, create_pool  # noqa: E402

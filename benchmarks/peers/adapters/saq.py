@@ -17,7 +17,7 @@ ABOUT = {
     "wider": "saq --workers N, concurrency 100, results off",
 }
 BEST = {"times": "default", "idle": "default", "heavy": "default", "deliver": "wider"}
-DELIVERS = ("httpx",)
+DELIVERS = ("aiohttp",)
 NOTE = "No bulk call: 50 sends at a time. Due times are whole seconds: lateness is counted from the second asked for."
 
 from saq import Job, Queue  # noqa: E402

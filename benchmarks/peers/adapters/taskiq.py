@@ -15,7 +15,7 @@ ABOUT = {
     "stream": "RedisStreamBroker (acknowledged), the same",
 }
 BEST = {"idle": "stream", "heavy": "stream", "deliver": "stream"}
-DELIVERS = ("httpx",)
+DELIVERS = ("aiohttp",)
 NOTE = "No bulk call: 50 sends at a time. Delays need a scheduler process, which looks each second."
 
 from taskiq import SimpleRetryMiddleware, TaskiqScheduler  # noqa: E402
