@@ -38,6 +38,7 @@ from batchq.lifecycle import Word
 from batchq.stores.expiry import expire_overdue
 from batchq.stores.memory import MemoryStore
 from batchq.stores.scheduler import schedulers
+from batchq.system.libraries.django import shared_connections
 
 #: Longer than any test moves the clock.
 _LEASE_MS = 10**13
@@ -205,9 +206,10 @@ class Harness:
         # Jobs that the handler enqueues must not join a batch that the test has open.
         token = current_batch.set(None)
         try:
-            if jobs[0].spec.batch:
-                return list(chain.from_iterable(run_batch(jobs, self._runner.call_batch)))
-            return [self._runner.call(jobs[0])]
+            with shared_connections():
+                if jobs[0].spec.batch:
+                    return list(chain.from_iterable(run_batch(jobs, self._runner.call_batch)))
+                return [self._runner.call(jobs[0])]
         finally:
             current_batch.reset(token)
             self._depth -= 1

@@ -28,7 +28,7 @@ def site(tmp_path, prefix):
 
 
 def test_the_backend_and_on_commit_under_djangos_test_runner(site):
-    assert "Ran 12 tests" in site.run(*MANAGE, "test", "django_site.checks").stderr
+    assert "Ran 13 tests" in site.run(*MANAGE, "test", "django_site.checks").stderr
 
 
 ENQUEUE = """

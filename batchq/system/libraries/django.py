@@ -1,8 +1,10 @@
-"""Keep Django's connections out of forked workers."""
+"""Keep Django's connections out of forked workers, and share them with async handlers in tests."""
 
 from __future__ import annotations
 
 import sys
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
 
 
 def close_connections() -> None:
@@ -17,3 +19,30 @@ def close_connections() -> None:
                 db.connections[alias].close_pool()
     if cache := sys.modules.get("django.core.cache"):
         cache.close_caches()
+
+
+@contextmanager
+def shared_connections() -> Iterator[None]:
+    """Run async queries on this thread's database connections, so that they see a test's open transaction."""
+    db = sys.modules.get("django.db")
+    if db is None or not sys.modules["django.conf"].settings.configured:
+        yield
+        return
+    from concurrent.futures import ThreadPoolExecutor
+
+    from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+
+    connections = db.connections.all(initialized_only=True)
+
+    def adopt() -> None:
+        for connection in connections:
+            db.connections[connection.alias] = connection
+
+    with ExitStack() as stack:
+        for connection in connections:
+            connection.inc_thread_sharing()
+            stack.callback(connection.dec_thread_sharing)
+        context = ThreadSensitiveContext()
+        SyncToAsync.context_to_thread_executor[context] = stack.enter_context(ThreadPoolExecutor(1, initializer=adopt))
+        stack.callback(SyncToAsync.thread_sensitive_context.reset, SyncToAsync.thread_sensitive_context.set(context))
+        yield

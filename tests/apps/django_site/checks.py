@@ -63,6 +63,12 @@ class Backend(TestCase):
         assert self.finish(async_to_sync(tasks.add.aenqueue)(1, b=2)).return_value == 3
         assert self.seen == ["READY", "RUNNING", "SUCCESSFUL"]
 
+    def test_async_queries_see_the_transaction_of_the_test(self):
+        with connection.cursor() as cursor:
+            cursor.execute("create table uncommitted as select 1")
+        assert self.finish(tasks.query.enqueue()).return_value == 1
+        assert tasks.wrapped_query.enqueue().result() == 1
+
     def test_a_failure_is_not_retried_by_default(self):
         [error] = self.finish(tasks.parse.enqueue("{")).errors
         assert error.exception_class is json.JSONDecodeError

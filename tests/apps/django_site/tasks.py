@@ -4,6 +4,8 @@ import os
 from importlib import import_module
 
 import django
+from asgiref.sync import sync_to_async
+from django.db import connection
 from django.dispatch import receiver
 from notes import note
 
@@ -27,6 +29,22 @@ def echo(value):
 async def add(a, b):
     await asyncio.sleep(0)
     return a + b
+
+
+@sync_to_async
+def count_rows():
+    with connection.cursor() as cursor:
+        return cursor.execute("select count(*) from uncommitted").fetchone()[0]
+
+
+@api.task
+async def query():
+    return await count_rows()
+
+
+@app.job(result=True)
+def wrapped_query():
+    return count_rows()
 
 
 @api.task
