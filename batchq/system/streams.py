@@ -43,7 +43,8 @@ class _Lenient(io.FileIO):
 
     def close(self) -> None:
         """Stay open, because the log and other running jobs still write here."""
-        _Lenient.close_called = True
+        # This also runs at interpreter exit, when the module's globals may be gone.
+        type(self).close_called = True
 
     def write(self, data: object) -> int:
         """All of it, or what there is room for."""

@@ -223,3 +223,10 @@ def test_too_few_descriptors_for_any_worker_end_the_pool(redis_rig: Rig, files: 
     assert pool.wait() in (1, 3, 4)
     assert "Too many open files" in pool.log()
     assert "Traceback" not in pool.log()
+
+
+def test_streams_close_silently_at_interpreter_exit() -> None:
+    """Python clears the globals of a module that is still referenced at exit. `-X dev` reports errors in `close`."""
+    code = "import sys; from batchq.system import streams; streams.secure(); sys.kept = streams"
+    done = subprocess.run([sys.executable, "-X", "dev", "-c", code], capture_output=True, text=True, check=True)
+    assert "AttributeError" not in done.stderr
