@@ -130,7 +130,7 @@ class Soak:
         if ended:
             log = (self.folder / f"{ended[0].split()[0]}.log").read_text()[-4000:]
             raise RuntimeError(f"{self.store}: ended unexpectedly: {', '.join(ended)}\n{log}")
-        sample: Sample = {f"{role}, RSS MiB": p.memory_info().rss / MIB for role, p in self.lasting.items()}
+        sample: Sample = {f"{role}, MiB": memory_mib(p) for role, p in self.lasting.items()}
         sample["open files of these processes"] = sum(p.num_fds() for p in self.lasting.values())
         sample["threads of these processes"] = sum(p.num_threads() for p in self.lasting.values())
         sizes, entries = measure_redis(self.redis) if self.redis else measure_spool(Path(self.url.partition(":")[2]))
@@ -256,6 +256,12 @@ class Soak:
                 except (ValueError, KeyError, TypeError):
                     events["other lines"] += 1
         rig.row(self.store, "warnings and errors", ", ".join(f"{n:,} {e}" for e, n in events.most_common()) or "0")
+
+
+def memory_mib(process: psutil.Process) -> float:
+    """Return resident memory. On Linux, leave out mapped files: the kernel can evict them, which would hide growth."""
+    info = process.memory_info()
+    return (info.rss - getattr(info, "shared", 0)) / MIB
 
 
 def measure_redis(client: Any) -> tuple[Sample, Counter[str]]:
