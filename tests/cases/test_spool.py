@@ -54,7 +54,7 @@ def traced(
     everything: bool = False,
     **env: str,
 ) -> tuple[int, list[str]]:
-    """Exit code and system calls of `batchq ARGS...`, those on the spool alone unless everything is asked for."""
+    """Exit code and successful system calls of `batchq ARGS...`. By default, only calls on the spool are returned."""
     out = rig.folder / "trace"
     more = ["-e", f"inject={inject}"] if inject else []
     command = [
@@ -63,6 +63,8 @@ def traced(
         "--seccomp-bpf",
         "-y",
         "-qq",
+        # Without a status filter, strace splits a call over two lines if another process makes one meanwhile.
+        "--successful-only",
         "-e",
         f"trace={trace}",
         *more,
