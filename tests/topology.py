@@ -12,7 +12,7 @@ from tests.process.rig import until
 from tests.servers import Server, binary, free_port
 
 NODES = 3
-#: A node or primary that is silent so long is down, ms.
+#: Sentinels consider a primary down after it has been silent this long.
 DOWN_MS = 500
 #: A replica is served when it asks; else five seconds later, with others.
 AT_ONCE = ("--repl-diskless-sync-delay", "0")
@@ -114,7 +114,7 @@ class _Sentinel(Server):
             conf.write_text(
                 f"bind 127.0.0.1\nport {self.port}\ndir {self.folder}\n"
                 f"sentinel monitor main 127.0.0.1 {self._primary.port} 2\n"
-                f"sentinel down-after-milliseconds main {DOWN_MS}\nsentinel failover-timeout main 4000\n"
+                f"sentinel down-after-milliseconds main 3600000\nsentinel failover-timeout main 4000\n"
             )
         return [binary(self.flavour), str(conf), "--sentinel", *more]
 
@@ -153,7 +153,7 @@ class Replicated:
 
 
 class Watched:
-    """A primary, a replica and three sentinels."""
+    """A primary, a replica and three sentinels. They start no failover until `detect_failures` is called."""
 
     def __init__(self, flavour: str) -> None:
         self.primary = Server(flavour, *AT_ONCE)
@@ -181,6 +181,10 @@ class Watched:
     def url(self) -> str:
         hosts = ",".join(f"127.0.0.1:{sentinel.port}" for sentinel in self.sentinels)
         return f"redis+sentinel://{hosts}/main/0"
+
+    def detect_failures(self) -> None:
+        for sentinel in self.sentinels:
+            sentinel.client.execute_command("SENTINEL", "SET", "main", "down-after-milliseconds", DOWN_MS)
 
     def cut_replica(self) -> None:
         """The replica gets no write from now on, and can't come back."""

@@ -50,6 +50,7 @@ def watched(flavour):
 def test_producer_recovers_when_primary_and_first_sentinel_hang(watched, producer):
     app = producer(watched.url)
     until_direct(app)
+    watched.detect_failures()
     with frozen(watched.primary), frozen(watched.sentinels[0]):
         assert app.enqueue("work").spooled
         until_direct(app)
@@ -92,7 +93,6 @@ def test_all_clients_follow_a_planned_failover(watched, producer, prefix, tmp_pa
     for sentinel in watched.sentinels:
         # With the fixture's short period, the other sentinels can undo the promotion before they hear of it.
         sentinel.client.execute_command("SENTINEL", "DEBUG", "publish-period", 2000)
-        sentinel.client.execute_command("SENTINEL", "SET", "main", "down-after-milliseconds", 30_000)
 
     def fail_over():
         with suppress(redis.ResponseError):
