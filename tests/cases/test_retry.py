@@ -49,7 +49,7 @@ def mixed(kinds):
     return failing(kinds[min(current_job().attempt, len(kinds)) - 1])
 
 
-@app.job(max_attempts=2, backoff=exponential(0.5, jitter=0.2))
+@app.job(max_attempts=2, backoff=exponential(0.5, jitter=0.2), result=True)
 def spread():
     note("S")
     if current_job().attempt == 1:
@@ -136,9 +136,12 @@ def test_first_retry_is_never_before_its_interval(rig: Rig) -> None:
     ids = rig.enqueue_many("spread", [()] * 50)
     rig.start(n=2)
     rig.until_counts(done=len(ids))
-    waited = [gaps_s(rig.ledger.starts(job))[0] for job in ids]
-    assert min(waited) >= 0.4
-    assert statistics.stdev(waited) > 0.02
+    delays_ms = {job: rig.job(job).errors[0]["delay_ms"] for job in ids}
+    assert min(delays_ms.values()) >= 400
+    assert statistics.stdev(delays_ms.values()) > 20
+    for job, delay_ms in delays_ms.items():
+        # The store's clock counts whole milliseconds.
+        assert gaps_s(rig.ledger.starts(job))[0] * 1000 >= delay_ms - 1
     for attempt in (1, 2, 5, 30):
         policy = exponential(1.0, cap=60, jitter=0.2)
         low, high = policy.range_ms(attempt)

@@ -31,13 +31,14 @@ def work():
 OPTIONS = ("--lease", "1s", "--max-crashes", "1000", "--max-lost", "1000", "--no-fallback")
 
 #: Each writes down the ids that were accepted, after they were. argv: spool, file, a name of its own.
+#: Lines are padded to 64 bytes, because SIGKILL can end a write at a page boundary.
 HEAD = """
 import itertools, os, sys, threading, time
 from batchq.job import NewJob, pack_row
 from batchq.spool import SpoolStore, drop
 path, accepted, name = sys.argv[1:4]
 out = os.open(accepted, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
-def note(ids): os.write(out, "".join(f"{one}\\n" for one in ids).encode())
+def note(ids): os.write(out, "".join(f"{one:63}\\n" for one in ids).encode())
 def jobs(who, n, size): return [NewJob(f"{name}-{who}-{n}-{m}", pack_row("work")) for m in range(size)]
 """
 PRODUCERS = {

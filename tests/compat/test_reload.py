@@ -55,6 +55,7 @@ def test_reload_after_upgrade_in_place_runs_every_job_once(deployment, app):
         with deployment.running("reload") as reload:
             wait_for(lambda: enqueue("record") and reload.poll() is not None)
             assert reload.returncode == 0
+        wait_for(lambda: sum(worker.is_running() for worker in old_workers) == 1)
         assert version() == "current"
 
         [held] = app.jobs(state="active", job="block")

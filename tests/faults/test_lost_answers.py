@@ -10,17 +10,20 @@ import pytest
 from batchq.stores.redis.store import RedisStore
 from tests.faults.drive import check, drive
 from tests.faults.proxy import Proxy
+from tests.outage.timeouts import HOUR_S
 from tests.servers import Server
 
 #: Shorter than any wait for a late request, and long enough for a busy machine.
 TIMEOUT_S = 0.3
 
 
-def _run(server: Server, prefix: str, fault: Callable[[Proxy], Callable[[], object]], what: str) -> Proxy:
+def _run(
+    server: Server, prefix: str, fault: Callable[[Proxy], Callable[[], object]], what: str, timeout_s: float = TIMEOUT_S
+) -> Proxy:
     """One run of all moves through a proxy with that fault; the store is then looked at without the proxy."""
     with Proxy(server.port) as proxy:
         end = fault(proxy)
-        store = RedisStore(proxy.url, prefix=prefix, socket_timeout_s=TIMEOUT_S, patience_s=None)
+        store = RedisStore(proxy.url, prefix=prefix, socket_timeout_s=timeout_s, patience_s=None)
         try:
             drive(store)
         finally:
@@ -50,8 +53,8 @@ def _all(
 @pytest.fixture
 def length(redis_server: Server, prefix: str) -> int:
     """How many replies a run has without a fault. All scripts are loaded by then."""
-    proxy = _run(redis_server, prefix, lambda proxy: lambda: None, "no fault")
-    proxy = _run(redis_server, f"{prefix}-again", lambda proxy: lambda: None, "no fault")
+    proxy = _run(redis_server, prefix, lambda proxy: lambda: None, "no fault", HOUR_S)
+    proxy = _run(redis_server, f"{prefix}-again", lambda proxy: lambda: None, "no fault", HOUR_S)
     assert proxy.replies == proxy.requests > 30
     return proxy.replies
 

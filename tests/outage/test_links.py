@@ -41,7 +41,7 @@ def test_job_claimed_by_a_late_copy_is_found_before_the_lease_ends(serve: Serve,
         held = proxy.hold(lambda frame, number: claim in frame)
         rig.enqueue("work")
         rig.until_counts(done=1)
-        assert held.caught.is_set()
+        rig.until(held.caught.is_set, "the claim is on its way")
         # The worker must not take the job with a claim of its own first.
         pool.send(signal.SIGTSTP)
         rig.until(lambda: [one["state"] for one in rig.store.masters()[0]["workers"]] == ["quiet"], "it is quiet")

@@ -11,7 +11,7 @@ import pytest
 
 from batchq.lifecycle import State
 from batchq.system.memory import RAISE
-from tests.process.rig import Rig
+from tests.process.rig import Rig, until
 
 APP = """
 @app.job(max_attempts=1)
@@ -51,6 +51,7 @@ def group() -> Iterator[Path]:
         with contextlib.suppress(OSError):
             (made / "memory.swap.max").write_text("0")
         yield made
+        until(lambda made=made: not (made / "cgroup.procs").read_text(), "the control group is empty")
         made.rmdir()
         return
     pytest.skip("NO CONTROL GROUP CAN BE MADE HERE: a real want of memory is not tested")
@@ -79,7 +80,7 @@ def test_peak_memory_stands_in_the_error_of_a_crash(redis_rig: Rig) -> None:
     assert 100 <= peak < 250
 
 
-def test_a_kill_by_the_kernel_is_told_from_others(redis_rig: Rig, group: Path) -> None:
+def test_a_kill_by_the_kernel_is_told_from_others(group: Path, redis_rig: Rig) -> None:
     """The master and the other worker live on; the error names the want of memory."""
     redis_rig.app(APP)
     job = redis_rig.enqueue("grow", 2 * LIMIT_MIB)

@@ -382,6 +382,7 @@ def test_exec_that_fails_after_a_good_check_changes_nothing(rig: Rig) -> None:
     pool.wait_ready(3)
     python.symlink_to(os.path.realpath(sys.executable))
     reload(rig, pool)
+    rig.until(lambda: len(pool.workers()) == 4, "the idle old workers have exited")
     new = rig.enqueue("version")
     rig.until(lambda: rig.ledger.entries("S2", new), "new code runs")
     (rig.folder / "gate").touch()

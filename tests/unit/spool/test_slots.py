@@ -160,10 +160,12 @@ def test_who_rests_is_seen_and_takes_the_first_seat_that_is_free(rush: Rush, pat
 def test_who_makes_room_rouses_one_of_those_who_rest(rush: Rush, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """At once, where each by itself would look an hour later."""
     monkeypatch.setattr(slots, "LOOK_S", 3600.0)
+    roused = Path(path).with_name("roused")
 
     def rests() -> None:
         place = WriterSlots(rush.layout, rush.gate, threading.RLock(), lambda: False, 2)
         place.rest(lambda: False)
+        roused.touch()
         signal.pause()
 
     def waiting() -> int:
@@ -175,7 +177,9 @@ def test_who_makes_room_rouses_one_of_those_who_rest(rush: Rush, path: str, monk
         try:
             wait_for(lambda: waiting() == 3, "all rest")
             assert rush.comes(TERM_S * 1.1)
-            wait_for(lambda: not is_free(path, 0), "one has the seat")
+            # `is_free` holds a free slot for a moment, so polling it could keep the child out.
+            wait_for(roused.exists, "one has stopped waiting")
+            assert not is_free(path, 0)
             assert waiting() == 2
         finally:
             for child in children:

@@ -15,7 +15,7 @@ from batchq.core.clock import SYSTEM
 from batchq.job import Claim, Completed, Lost, Mark, NewJob, Outcome, Released, Retried, pack_error, pack_row
 from batchq.lifecycle import State, Word
 from batchq.spool import SpoolStore, drop
-from tests.unit.spool.helpers import check_books, fork
+from tests.unit.spool.helpers import check_books, fork, wait_for
 
 QUEUE = "torture"
 #: One file for each thing that a process promises or does, a line a job.
@@ -23,13 +23,13 @@ ACCEPTED, STARTED = "accepted", "started"
 
 
 class Note:
-    """Appends lines to a file that outlives the writer: one write a batch, so that none is torn."""
+    """Appends lines to a file. SIGKILL can end a write at a page boundary, so lines are padded to 64 bytes."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 
     def lines(self, lines: list[str]) -> None:
-        os.write(self._fd, "".join(f"{line}\n" for line in lines).encode())
+        os.write(self._fd, "".join(f"{line:63}\n" for line in lines).encode())
 
 
 def producer(folder: Path, name: str) -> None:
@@ -129,6 +129,8 @@ def torture(folder: Path, kills: int, seed: int) -> None:
             if kind is worker:
                 reap(store, name, rng)
             start(kind)
+        accepted = folder / ACCEPTED
+        wait_for(lambda: accepted.exists() and len(accepted.read_text().split()) > 100, "enough jobs are accepted")
     finally:
         for pid in running:
             os.kill(pid, signal.SIGKILL)
@@ -176,7 +178,6 @@ def test_killed_processes_lose_nothing_and_finish_nothing_twice(tmp_path: Path, 
     # A killed producer may have come through without a word; a killed worker runs a job again. No job completes twice.
     assert stats.totals["completed"] == stats.totals["enqueued"] == len(set(started))
     assert stats.totals["fenced"] == 0
-    assert len(accepted) > 100
     assert store.leases(QUEUE).ends.keys() == {"last"}
     store.close()
     print(f"{kills} kills, {len(started)} runs of {stats.totals['enqueued']} jobs, {stats.totals['lost']} lost claims")
