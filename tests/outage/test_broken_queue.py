@@ -14,6 +14,9 @@ from batchq.master.pool import Pool
 from batchq.stores.redis.store import RedisStore
 from tests.servers import Server
 
+#: A stopping master tries to reap its workers on a broken queue until the shutdown timeout.
+SHORT_STOP = ("--shutdown-timeout", "200ms")
+
 
 @pytest.mark.parametrize("name", ["delayed", "attempts", "leases", "meta", "version"])
 def test_maintenance_continues_after_a_broken_queue(redis_server, prefix, name):
@@ -51,7 +54,7 @@ def test_a_burst_runs_all_healthy_jobs_and_then_fails(redis_server, rig_on, name
     redis_server.client.hset(f"{rig.prefix}:{{default}}:attempts", bad, "x")
     key = f"{rig.prefix}:{{broken}}:{name}"
     redis_server.client.set(key, "x")
-    pool = rig.start("--burst", "-q", "broken,default", ready=False)
+    pool = rig.start("--burst", "-q", "broken,default", *SHORT_STOP, ready=False)
     assert pool.wait() == 1
     rig.until_counts(done=40, dead=1)
     assert "stored" in str(rig.job(bad).errors)
@@ -62,7 +65,7 @@ def test_a_burst_runs_all_healthy_jobs_and_then_fails(redis_server, rig_on, name
 @pytest.mark.extended
 def test_a_newer_version_stops_the_pool_and_prevents_a_start(redis_server, rig_on):
     rig = rig_on(redis_server)
-    running = rig.start()
+    running = rig.start(*SHORT_STOP)
     redis_server.client.set(f"{rig.prefix}:{{default}}:version", 2)
     for pool in (running, rig.start(ready=False)):
         assert pool.wait() == 1
