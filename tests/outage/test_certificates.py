@@ -9,7 +9,9 @@ import pytest
 import redis
 
 from batchq import StoreUnavailable
+from batchq.core.store import OutagePolicy
 from batchq.stores.redis.store import RedisStore
+from tests.outage.timeouts import HOUR_S
 from tests.outage.tls_proxy import tls_in_front_of
 from tests.servers import free_port
 
@@ -32,7 +34,9 @@ def certs(tmp_path_factory):
 
 
 def server_time(url):
-    with closing(RedisStore(url, patience_s=0)) as store:
+    """Fail on a refused handshake, but not on a slow one: this policy has no deadline."""
+    with closing(RedisStore(url, socket_timeout_s=HOUR_S)) as store:
+        store.set_outage_policy(OutagePolicy(retry_until=lambda: True))
         return store.now_ms()
 
 
@@ -65,8 +69,7 @@ def test_cluster_node_is_verified_against_its_announced_name(serve, certs):
         options = f"ssl_ca_certs={certs}/ca.pem&ssl_exclude_verify_flags=VERIFY_X509_STRICT"
         url = f"rediss+cluster://localhost:{port}?{options}"
         node.client.config_set("cluster-announce-port", port, "cluster-announce-hostname", "localhost")
-        with closing(RedisStore(url, patience_s=30)) as store:
-            assert store.now_ms()
+        assert server_time(url)
         node.client.config_set("cluster-announce-hostname", "other.invalid")
         with pytest.raises(StoreUnavailable, match="mismatch"):
             server_time(url)

@@ -18,7 +18,7 @@ from batchq.job import Completed, Mark, Retried
 from batchq.lifecycle import Word
 from batchq.spool import SpoolStore
 from batchq.spool.disk import database, fs, opening, wal, writelock
-from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all, fork, run, wait
+from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all, fork, run, wait, wait_for
 
 
 @pytest.fixture
@@ -85,14 +85,15 @@ def test_one_flush_serves_all_that_committed_before_it(path: Path, monkeypatch: 
 
     monkeypatch.setattr(fs, "flush", flush)
     threads = [threading.Thread(target=store.enqueue, args=(Q, [a_job(f"a{i}")])) for i in range(6)]
+    earlier = store._database._wal._commits
     threads[0].start()
     assert flushing.wait(20)
     for thread in threads[1:]:
         thread.start()
+    # A reader can see a commit before the store has counted it.
+    wait_for(lambda: store._database._wal._commits == earlier + 6, "all have committed")
     reader = SpoolStore(path)
-    deadline = threading.Event()
-    while reader.stats(Q).counts["pending"] < 6:
-        assert not deadline.wait(0.002)
+    assert reader.stats(Q).counts["pending"] == 6
     go_on.set()
     for thread in threads:
         thread.join(20)
