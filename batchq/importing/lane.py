@@ -172,7 +172,10 @@ def _goes_on(before: State, now: State, mark_ttl_ms: int, shown: str) -> bool:
         ended = "finished" if before.finished else "was interrupted"
         problem = f"An import of this file {ended} too long ago to be resumed (see mark_ttl). {separately}"
     elif not before.finished:
-        problem = f"An import was interrupted, and {changed} since. Finish it with the original file and options."
+        problem = (
+            f"An import was interrupted, and {changed} since. Finish it with the original file and options, or import "
+            "the missing rows from a separate file."
+        )
     elif same_content:
         problem = f"This file was imported before, and {changed} since. {separately}"
     elif before.rejected:

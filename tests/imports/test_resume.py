@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import gzip
 import json
 import signal
 import subprocess
@@ -176,6 +177,20 @@ def test_a_changed_file_is_refused(place: Place) -> None:
     assert (done["enqueued"], done["earlier"], done["code"]) == (1001, 0, 0)
     assert place.imported(*args)["earlier"] == 1001
     assert place.imported(*args, "--restart")["enqueued"] == 1001
+
+
+def test_the_advice_for_a_truncated_file_imports_each_row_once(spool: Place) -> None:
+    rows = [f'{{"n": {n}}}\n' for n in range(1000)]
+    whole = gzip.compress("".join(rows).encode())
+    args = (spool.write("rows.ndjson.gz", whole[: len(whole) // 2]), "--job", "echo")
+    ran = spool.run("import", *args)
+    count = len(spool.jobs())
+    assert 0 < count < len(rows)
+    assert f"The first {count} rows were read. Import the rest from a separate file." in ran.err
+    spool.write("rows.ndjson.gz", whole)
+    spool.run("import", *args).refused(2, "the file has changed", "separate file")
+    spool.imported(spool.write("rest.ndjson", "".join(rows[count:])), "--job", "echo")
+    assert sorted(job.kwargs["n"] for job in spool.jobs()) == list(range(1000))
 
 
 def test_a_change_anywhere_in_a_file_is_seen(spool: Place) -> None:

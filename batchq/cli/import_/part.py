@@ -83,7 +83,8 @@ class Part:
             return "strict"
         self.watch.close()
         if broken is not None:
-            complain(f"{shown}: {broken}. The complete rows before that point were read.")
+            advice = f" The first {self.counts.rows} rows were read. Import the rest from a separate file."
+            complain(f"{shown}: {broken}.{advice if self.counts.rows and self.producer is not None else ''}")
             return "unreadable"
         change = self.source.change()
         if change:
