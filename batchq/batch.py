@@ -157,7 +157,7 @@ class Batch:
             yield Result(job.id, self._producer.registry.result_of(job))
         if found < stats.completed:
             raise ResultGone(
-                f"batch {self.id}: {stats.completed - found} of {stats.completed} results are not there. They expired, "
+                f"batch {self.id}: {stats.completed - found} of {stats.completed} results are missing. They expired, "
                 "were purged or were never kept. Use @app.job(result=True), or .options(result=3600)"
             )
 

@@ -50,7 +50,7 @@ class FailureLog:
             if self._counts[similar] > BURST:
                 return
         if died:
-            why = outcome.reason if isinstance(outcome, Buried) else "budget spent"
+            why = outcome.reason if isinstance(outcome, Buried) else "max_attempts"
             exception = self._exceptions.get(outcome.claim[:3])
             trace = "" if exception is None else self._format_trace(exception)
             log_death(outcome.claim, outcome.error, why, exception, trace)

@@ -38,5 +38,5 @@ def assign(dead: Unreaped, seal: Callable[[], Sealed], max_lost: int) -> Blame:
             # Decoding a job or calling its key function can kill every worker that claims it.
             return Blame(often_released, f"{dead.death.text}; the handler had not started")
     if suspects > 1:
-        return Blame(began, f"{dead.death.text}; {suspects} jobs were under way, nobody knows whose fault it was")
+        return Blame(began, f"{dead.death.text}; {suspects} jobs were running, so the cause is unknown")
     return Blame(began)

@@ -137,7 +137,7 @@ def reap_lost(
     now_ms = SYSTEM.now_us() // 1000
     lost = []
     for claim in sealed.claims:
-        entry = pack_error("WorkerLost", f"the lease of worker {worker} is over", attempt=claim.attempt, at_ms=now_ms)
+        entry = pack_error("WorkerLost", f"the lease of worker {worker} expired", attempt=claim.attempt, at_ms=now_ms)
         lost.append(Lost(claim, terms_of(claim).backoff.delay_ms(claim.lost + 1), max_lost, entry))
     _reap(store, queue, worker, lost, on_dead)
     if lost:

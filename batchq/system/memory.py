@@ -69,7 +69,7 @@ def _file(root: Path, own: Path) -> Path | None:
 def hint(by_kernel: bool | None) -> str:
     """What to add to "killed by SIGKILL"."""
     if by_kernel is None:
-        return "; out of memory, or killed by hand?"
+        return "; it ran out of memory, or another process killed it"
     if by_kernel:
-        return ": out of memory, the kernel's count of such kills in this control group has grown"
-    return ", by hand or by another program: the kernel has counted no kill for want of memory"
+        return ": out of memory (the kernel reported an OOM kill in this cgroup)"
+    return " from another process (the kernel reported no OOM kill)"

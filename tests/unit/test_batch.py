@@ -84,7 +84,7 @@ def test_results_are_streamed(jobs: Harness) -> None:
     assert [job.reason for job in batch.jobs("dead")] == ["buried"]
     assert [job.id for job in app.jobs(state="dead")] == [refs[2].id]
     jobs.advance(3700)
-    with pytest.raises(ResultGone, match="2 of 2 results are not there"):
+    with pytest.raises(ResultGone, match="2 of 2 results are missing"):
         list(batch.results())
 
 
