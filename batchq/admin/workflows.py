@@ -14,6 +14,7 @@ from batchq.coordinator.graph import Graph
 from batchq.coordinator.record import MAX_DATA_BYTES, MAX_STEPS, Record, StepState, WorkflowState
 from batchq.core.store import MAX_JOBS, Store
 from batchq.job import ID
+from batchq.selection import failure_of
 
 _EXPLANATIONS = {
     "dead": "The job died and has since been removed.",
@@ -66,6 +67,7 @@ class StepInfo:
     #: The state of its job, if it is enqueued or failed and the job exists.
     job_state: str | None = None
     reason: str = ""
+    #: The type and message of its job's last error, or why the step failed without one.
     error: str = ""
 
     def as_dict(self) -> dict[str, Any]:
@@ -99,7 +101,7 @@ def list_steps(store: Store, stats: WorkflowStats, *, state: str | None = None, 
     """Yield steps in the order in which they were added, from index `start`."""
     for step in _steps(store, stats, state, start):
         if step.state in ("enqueued", "failed") and (job := store.get(step.queue, step.id)):
-            error = str(job.errors[0].get("error", "")) if job.errors else ""
+            error = failure.shown if (failure := failure_of(job)) else ""
             yield replace(step, job_state=job.state.value, reason=job.reason or step.reason, error=error)
         else:
             yield replace(step, error=_EXPLANATIONS.get(step.reason, ""))

@@ -22,7 +22,8 @@ def test_failure_names_the_step_and_resume_continues(app, jobs, how):
     for wait in (bad.result, last.result, flow.wait):
         with pytest.raises(WorkflowFailed, match=rf"nightly\) failed at step echo \(job {bad.id}") as caught:
             wait(10)
-    assert caught.value.steps[0].error == ("bad is broken" if "dies" in how else "The job was cancelled or purged.")
+    error = "Dead: bad is broken" if "dies" in how else "The job was cancelled or purged."
+    assert caught.value.steps[0].error == error
     assert states(flow) == ["failed", "completed", "blocked", "blocked", "completed"]
 
     if how == "dies and is purged":
