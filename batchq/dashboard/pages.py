@@ -29,6 +29,17 @@ Values = dict[str, Any]
 PAGE_SIZE = 50
 MAX_GRAPH_STEPS = 1000
 RANGES = {"10m": (history.HOUR, 60), "1h": (history.HOUR, 358), "24h": (history.DAY, 287)}
+DEAD_REASONS = {
+    "max_attempts": "Its last attempt failed.",
+    "buried": "The handler failed it permanently.",
+    "not_retryable": "The handler's retry_on or dead_on excludes this exception.",
+    "poison": "It crashed or lost its worker too often.",
+    "no_handler": "No worker knew its handler.",
+    "bad_arguments": "The handler does not accept its arguments.",
+    "bad_result": "The handler returned, but its result could not be stored.",
+    "expired": "It did not start before its deadline.",
+    "unreadable": "Its stored record is damaged.",
+}
 #: Parameter -> label, default, minimum and maximum.
 SLIDERS = {
     "base": ("First delay (s)", 1, 1, 120),
@@ -103,6 +114,7 @@ def job(context: Context) -> Values:
     return {
         "job": context.redact(found[0]),
         "flow": workflow_of(found[0].batch),
+        "reasons": DEAD_REASONS,
         "also_in": [one.queue for one in found[1:]],
     }
 

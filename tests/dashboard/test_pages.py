@@ -42,6 +42,13 @@ def test_user_text_is_escaped_and_passwords_are_masked(app, jobs, client):
         assert not re.search("<img src=x|hunter2", client.html(page)), page
 
 
+def test_a_job_shows_its_progress_and_why_it_died(app, jobs, client):
+    done, dead = app.echo.enqueue(HTML), app.die.enqueue("gone")
+    jobs.run_pending()
+    assert f"Progress 1 / 2 {HTML}" in client.text(f"job?id={done.id}")
+    assert "The handler failed it permanently. Reason: buried" in client.text(f"job?id={dead.id}")
+
+
 def test_overview_shows_rates_drain_time_and_spools(app, jobs, ground, client):
     refs = [app.echo.enqueue(number) for number in range(8)]
     record(app.store, "default")
