@@ -52,7 +52,15 @@ def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefi
 @click.argument("batch_id", metavar="ID")
 @takes_queue
 @click.option("-w", "--watch", is_flag=True, help="Update until it finishes. Exit with 1 unless all jobs succeed.")
-@click.option("--every", "every_ms", type=interval_ms, default="1s", show_default=True, help="Interval for --watch.")
+@click.option(
+    "--every",
+    "every_ms",
+    type=interval_ms,
+    metavar="DURATION",
+    default="1s",
+    show_default=True,
+    help="Interval for --watch.",
+)
 @click.option("--close", is_flag=True, help="Close a batch that its producer left open.")
 @takes_json
 @reaches_store

@@ -33,6 +33,7 @@ def takes_wait(default: str) -> Callable[[F], F]:
         "--wait",
         "wait_ms",
         type=span_ms,
+        metavar="DURATION",
         default=default,
         show_default=True,
         help="How long to wait for the master. 0 returns immediately.",
@@ -132,7 +133,7 @@ def reload(wait_ms: int, pid_file: str | None) -> None:
     before = local_status(pid_file) or {}
     found, said = _tell(pid_file, {"do": "reload"}, signal.SIGHUP)
     if not before or not wait_ms:
-        say(f"batchq: told to reload, pid {said['pid']}")
+        say(f"batchq: reload requested, pid {said['pid']}")
         return
     now: dict[str, Any] = {}
 

@@ -15,7 +15,9 @@ if TYPE_CHECKING:
     from batchq.admin.doctor import Finding
     from batchq.app import App
 
-_MARKS = {"ok": "ok", "warn": "look", "bad": "BAD"}
+_MARKS = {"ok": "ok", "warn": "WARN", "bad": "FAIL"}
+#: The JSON output keeps the released names.
+_SUBJECTS = {"rights": "permissions"}
 
 
 @click.command("doctor")
@@ -41,12 +43,13 @@ def doctor(app: str | None, repair: bool, as_json: bool, url: str | None, prefix
             json_line(one._asdict(), indent=False)
     else:
         _print(findings)
-        bad, look = (sum(one.level == level for one in findings) for level in ("bad", "warn"))
-        write(f"\n{bad} failed, {look} warned, {len(findings) - bad - look} passed\n")
+        bad, warned = (sum(one.level == level for one in findings) for level in ("bad", "warn"))
+        write(f"\n{bad} failed, {warned} warned, {len(findings) - bad - warned} passed\n")
     return FAILED if any(one.level == "bad" for one in findings) else DONE
 
 
 def _print(findings: list[Finding]) -> None:
+    findings = [one._replace(about=_SUBJECTS.get(one.about, one.about)) for one in findings]
     mark, about, found = Column("", whole=True), Column("ABOUT", whole=True), Column("FOUND", fold=True)
     if not on_terminal():
         rows = [(_MARKS[one.level], one.about, one.text, one.advice) for one in findings]

@@ -199,9 +199,9 @@ class Table:
 _STYLES = {
     "dead": "red",
     "failed": "red",
-    "BAD": "bold red",
+    "FAIL": "bold red",
     "paused": "yellow",
-    "look": "yellow",
+    "WARN": "yellow",
     "active": "cyan",
     "completed": "green",
     "ok": "green",

@@ -28,7 +28,15 @@ def interval_ms(text: str) -> int:
 @click.command("status")
 @takes_json
 @click.option("-w", "--watch", is_flag=True, help="Keep updating, and show rates. Ctrl-C exits.")
-@click.option("--every", "every_ms", type=interval_ms, default="2s", show_default=True, help="Interval for --watch.")
+@click.option(
+    "--every",
+    "every_ms",
+    type=interval_ms,
+    metavar="DURATION",
+    default="2s",
+    show_default=True,
+    help="Interval for --watch.",
+)
 @takes_pid_file
 @reaches_store
 def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url: str | None, prefix: str | None) -> int:

@@ -58,7 +58,15 @@ def _summary(stats: WorkflowStats, now_ms: int) -> list[str]:
 @click.option("-s", "--state", metavar="STATE", help="Show only steps in this state, such as failed or enqueued.")
 @takes_limit(50, "Show at most this many steps; 0 for all.")
 @click.option("-w", "--watch", is_flag=True, help="Update until it ends. Exit with 1 unless it completes.")
-@click.option("--every", "every_ms", type=interval_ms, default="1s", show_default=True, help="Interval for --watch.")
+@click.option(
+    "--every",
+    "every_ms",
+    type=interval_ms,
+    metavar="DURATION",
+    default="1s",
+    show_default=True,
+    help="Interval for --watch.",
+)
 @click.option("--resume", is_flag=True, help="Restart its failed steps.")
 @click.option("--cancel", is_flag=True, help="Cancel all its unfinished steps.")
 @takes_json

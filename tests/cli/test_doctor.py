@@ -51,6 +51,9 @@ def test_redis_and_its_rights(run: Run, app: str, server: str) -> None:
     done = run("doctor", app, env={"BATCHQ_URL": server, "BATCHQ_FALLBACK_EPHEMERAL": "1"}).ended(1)
     lines = run("doctor", app, "--json", env={"BATCHQ_URL": server, "BATCHQ_FALLBACK_EPHEMERAL": "1"}).lines
     assert of(lines, "rights")[0]["level"] == "ok", done
+    assert {("ok", "permissions"), ("WARN", "app"), ("FAIL", "store")} <= {
+        tuple(line.split()[:2]) for line in done.out.splitlines()
+    }
     assert of(lines, "clock")[0]["level"] == "ok"
     [bad] = [one for one in lines if one["level"] == "bad"]
     assert "saves nothing" in bad["text"]

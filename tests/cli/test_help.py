@@ -40,6 +40,7 @@ def test_each_command_has_help(run: Run, name: str) -> None:
     long, short = run(name, "--help").ended(0), run(name, "-h").ended(0)
     assert long.out.startswith(f"Usage: batchq {name} ")
     assert long.out == short.out
+    assert not re.search(r"--[a-z-]+ [A-Z]+_MS\b", long.out), "a converter's name is shown as the option's value"
 
 
 @pytest.mark.parametrize("name", [*COMMANDS, *(f"spool {name}" for name in SpoolGroup.table)])

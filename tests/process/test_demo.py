@@ -75,7 +75,7 @@ def test_demo_on_a_throw_away_spool_adds_up_and_leaves_nothing(tmp_path: Path) -
     done = _batchq(tmp_path, "demo")
     assert done.returncode == 0, done
     assert "All totals match." in done.stdout
-    assert "FAULT" not in done.stdout
+    assert "FAIL" not in done.stdout
     assert "Next: " in done.stdout
     assert "import 5000/5000" in done.stderr
     assert "Traceback" not in done.stdout + done.stderr

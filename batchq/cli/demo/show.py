@@ -53,7 +53,7 @@ def for_people(found: Summary, place: Place) -> None:
     )
     write("\n" + "\n".join(_told(found)) + "\n\n")
     for check in found.checks:
-        write(f"{'ok   ' if check.ok else 'FAULT'} {check}\n")
+        write(f"{'ok  ' if check.ok else 'FAIL'} {check}\n")
     write("\n")
     if found.ok:
         write("All totals match.\n")

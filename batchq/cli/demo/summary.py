@@ -146,8 +146,8 @@ def own_checks(plan: Plan, lines: tuple[Line, ...], dead: list[Job]) -> list[Che
         Check("accepted", "jobs generated", plan.jobs, "enqueued", totals["enqueued"]),
         Check("ended", "enqueued", totals["enqueued"], "completed or dead", totals["completed"] + totals["dead"]),
         Check("left over", "jobs waiting or running", sum(line.standing for line in lines), "expected", 0),
-        Check("law of the totals", "jobs unaccounted for", sum(abs(line.missing) for line in lines), "expected", 0),
-        Check("morgue", "jobs listed", len(dead), "counted dead", totals["dead"]),
+        Check("balance", "jobs unaccounted for", sum(abs(line.missing) for line in lines), "expected", 0),
+        Check("dead jobs", "jobs listed", len(dead), "counted dead", totals["dead"]),
     ]
 
 

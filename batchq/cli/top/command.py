@@ -14,7 +14,15 @@ from batchq.cli.status import interval_ms
 
 
 @click.command("top")
-@click.option("--every", "every_ms", type=interval_ms, default="1s", show_default=True, help="Refresh interval.")
+@click.option(
+    "--every",
+    "every_ms",
+    type=interval_ms,
+    metavar="DURATION",
+    default="1s",
+    show_default=True,
+    help="Refresh interval.",
+)
 @takes_pid_file
 @reaches_store
 def top(every_ms: int, pid_file: str | None, url: str | None, prefix: str | None) -> None:
