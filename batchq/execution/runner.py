@@ -205,19 +205,19 @@ class Runner:
         self, job: Prepared, enter: Callable[[], None], cancel_reason: Callable[[], BaseException | None]
     ) -> Outcome:
         """Run an async handler in the current task. `cancel_reason` tells why the worker cancelled it, if it did."""
-        import asyncio
-
         # A batch handler gets here if its job was sent to a queue other than its own.
         batch = BatchCall([job]) if job.spec.batch else None
         token = context.enter(job, self.tracker_of)
         try:
             enter()
-            if self.deadlines.has_passed(job):
+            if job.deadline_ms is not None and self.deadlines.has_passed(job):
                 raise Expired
             if batch is None:
                 return self._completed(job, await self.caller.acall((job,), job.args, job.kwargs, cancel_reason))
             batch.accept(await self.caller.acall((job,), [list(batch.views)], {}, cancel_reason))
         except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
+            import asyncio
+
             cause = (cancel_reason() or error) if isinstance(error, asyncio.CancelledError) else error
             if batch is None:
                 return self.outcome_of(job, cause)

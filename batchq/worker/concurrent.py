@@ -30,7 +30,7 @@ from batchq.errors import ConfigError, StoreError, StoreUnavailable
 from batchq.execution.admission import portion
 from batchq.execution.runner import Interrupted
 from batchq.execution.session import RETRY_S, Received
-from batchq.job import Outcome, Released
+from batchq.job import Claim, Outcome, Released
 from batchq.system import scoreboard
 from batchq.system.pipes import drain
 from batchq.system.scoreboard import Entry, Slot
@@ -85,10 +85,11 @@ def _two_pools(registry: Registry, served: Sequence[str], concurrency: int) -> s
 class _Run:
     """One running job."""
 
-    __slots__ = ("entry", "index", "is_lost", "number", "ready", "request", "started_ns", "task")
+    __slots__ = ("entry", "index", "is_lost", "number", "queue", "ready", "request", "started_ns", "task")
 
     def __init__(self, ready: Prepared, entry: Entry, index: int) -> None:
         self.ready = ready
+        self.queue = ready.claim.queue
         self.entry = entry
         self.index = index
         self.started_ns = monotonic_ns()
@@ -259,7 +260,7 @@ class ConcurrentWorker(WorkerBase):
     async def _release_strays(self) -> None:
         """Check the queues that get no claims while every slot is in use."""
         if self._store.is_unsure:
-            asked = {run.ready.claim.queue for run in self._runs.values()} | self._finished.keys()
+            asked = {run.queue for run in self._runs.values()} | self._finished.keys()
             await self._call_store(self._session.release_strays, [name for name in self._queues if name not in asked])
 
     async def _listen(self) -> None:
@@ -340,13 +341,15 @@ class ConcurrentWorker(WorkerBase):
     async def _exchange_on(self, queue: str, want: int) -> tuple[int, int]:
         """Return the numbers of jobs acknowledged and claimed. Registering again counts as one acknowledgement."""
         outcomes = self._finished.pop(queue, [])
-        mine = {(run.ready.claim.id, run.ready.claim.token): run for run in self._runs.values() if _is_on(run, queue)}
-        held = sum(not run.is_lost for run in mine.values())
+        mine = [run for run in self._runs.values() if run.queue == queue]
+        held = [run.is_lost for run in mine].count(False)
         count = len(outcomes)
+
+        def is_known(claim: Claim) -> bool:
+            return any(run.ready.claim.id == claim.id and run.ready.claim.token == claim.token for run in mine)
+
         try:
-            got = await self._call_store(
-                self._session.exchange, queue, outcomes, want, held, lambda claim: (claim.id, claim.token) in mine
-            )
+            got = await self._call_store(self._session.exchange, queue, outcomes, want, held, is_known)
         finally:
             if outcomes:
                 self._finished[queue] = outcomes + self._finished.get(queue, [])
@@ -364,6 +367,10 @@ class ConcurrentWorker(WorkerBase):
 
     async def _begin_all(self, queue: str, ready: Sequence[Prepared]) -> None:
         """Admit and start jobs. Rate-limited jobs are admitted in small groups, so that each starts on time."""
+        if not any(one.needs_admission for one in ready):
+            for one in ready:
+                self._begin(one)
+            return
         some, rated = [one for one in ready if not one.rates], deque(one for one in ready if one.rates)
         full: set[str] = set()
         try:
@@ -384,14 +391,14 @@ class ConcurrentWorker(WorkerBase):
                 self._end(Released(one.claim._replace(gated=True)))
             raise
 
-    def _mark_lost(self, got: Received, mine: dict[tuple[str, int], _Run]) -> None:
+    def _mark_lost(self, got: Received, mine: Sequence[_Run]) -> None:
         """Mark the runs that the worker no longer owns. They finish, but the store rejects their outcomes."""
         if got.renewed:
             for run in self._runs.values():
                 run.is_lost = True
         elif got.held is not None:
-            for key, run in mine.items():
-                run.is_lost = key not in got.held
+            for run in mine:
+                run.is_lost = (run.ready.claim.id, run.ready.claim.token) not in got.held
             # Claim again now, because this worker consumed the notification.
             self._wakeup.set()
 
@@ -459,7 +466,6 @@ class ConcurrentWorker(WorkerBase):
         return False
 
     def _ended(self, run: _Run, future: asyncio.Future[Outcome]) -> None:
-        seen = run.entry.run()
         run.entry.end()
         if why := self._recycling.after_job(run.request):
             self._recycle(why)
@@ -471,19 +477,16 @@ class ConcurrentWorker(WorkerBase):
             outcome = self._runner.outcome_of(run.ready, run.cancel_reason() or Interrupted())
         else:
             outcome = future.result()
-        outcome = self._enforce_timeout(run.request, run.ready, outcome)
-        if self._slot.meter is not None and seen is not None and run.number:
-            self._slot.meter.ran(run.ready, outcome, seen.started_ns)
+        if run.request:
+            outcome = self._enforce_timeout(run.request, run.ready, outcome)
+        if self._slot.meter is not None and run.number:
+            self._slot.meter.ran(run.ready, outcome, run.started_ns)
         self._end(outcome)
 
     def _end(self, outcome: Outcome) -> None:
         self._finished.setdefault(outcome.claim.queue, []).append(outcome)
         self._should_claim = True
         self._wakeup.set()
-
-
-def _is_on(run: _Run, queue: str) -> bool:
-    return run.ready.claim.queue == queue
 
 
 async def _call_hooks(hooks: Sequence[Callable[[], object]]) -> None:
