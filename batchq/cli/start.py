@@ -40,6 +40,7 @@ SECTIONS = {
     "Workers": {
         "strict_order": "Serve the queues in the order given instead of by weight.",
         "preload": "Import the app once, before forking. --no-preload imports it in each worker.  [default: yes]",
+        "uvloop": "With --concurrency, use uvloop if it is installed.  [default: yes]",
         "boot_timeout": "Report a worker, and fail ping, if it takes longer than this to boot. 0 disables the check.",
         "shutdown_timeout": "How long a graceful stop waits for running jobs.",
         "max_jobs": "Replace a worker after about this many jobs.",

@@ -138,6 +138,8 @@ class Settings:
     concurrency: int = _setting(1, Count(high=MAX_CONCURRENCY), flag="-c")
     #: Plain functions run on threads, without a word of their own (`@app.job(threads=True)`).
     threads: bool = _setting(False, Flag())
+    #: Workers with a concurrency above 1 use uvloop, if it is installed.
+    uvloop: bool = _setting(True, Flag())
     #: (queue, weight) that workers serve; empty for those that the handlers name, and `default`.
     queues: tuple[tuple[str, int], ...] = _setting((), Queues(), flag="-q")
     #: Serve the queues in strict order instead of by weight.

@@ -36,6 +36,7 @@ from batchq.system.pipes import drain
 from batchq.system.scoreboard import Entry, Slot
 from batchq.worker.base import POLL_S, WorkerBase, error_of
 from batchq.worker.blocking import LoopWatch
+from batchq.worker.eventloop import new_loop, start_task
 
 T = TypeVar("T")
 
@@ -85,9 +86,9 @@ def _two_pools(registry: Registry, served: Sequence[str], concurrency: int) -> s
 class _Run:
     """One running job."""
 
-    __slots__ = ("entry", "index", "is_lost", "number", "queue", "ready", "request", "started_ns", "task")
+    __slots__ = ("entry", "index", "is_lost", "number", "on_thread", "queue", "ready", "request", "started_ns", "task")
 
-    def __init__(self, ready: Prepared, entry: Entry, index: int) -> None:
+    def __init__(self, ready: Prepared, entry: Entry, index: int, *, on_thread: bool) -> None:
         self.ready = ready
         self.queue = ready.claim.queue
         self.entry = entry
@@ -96,16 +97,16 @@ class _Run:
         #: The run number on the scoreboard; 0 until the handler starts.
         self.number = 0
         self.request = scoreboard.NOTHING
-        #: None: on a thread.
-        self.task: asyncio.Task[Outcome] | None = None
+        self.on_thread = on_thread
+        self.task: asyncio.Task[None] | None = None
         #: The store no longer attributes this job to the worker.
         self.is_lost = False
 
     def enter(self) -> None:
         """Record the start on the scoreboard. From here on, a crash counts as an attempt."""
-        ready, on_thread = self.ready, self.task is None
+        ready = self.ready
         self.number = self.entry.begin(
-            ready.claim, ready.spec.name, self.started_ns, ready.timeout_ms, on_thread=on_thread
+            ready.claim, ready.spec.name, self.started_ns, ready.timeout_ms, on_thread=self.on_thread
         )
 
     def cancel_reason(self) -> BaseException | None:
@@ -143,14 +144,14 @@ class ConcurrentWorker(WorkerBase):
         #: The waiter is armed.
         self._listens = False
         self._connected = slot.anew
+        self._loop = self._runner.caller.shared_loop = new_loop(use_uvloop=settings.uvloop)
+        self._wakeup = asyncio.Event()
 
     # -- life
 
     def run(self) -> int:
         """Work until stopped, and return the exit code."""
-        self._loop = self._runner.caller.shared_loop = asyncio.new_event_loop()
         asyncio.set_event_loop(self._loop)
-        self._wakeup = asyncio.Event()
         life = self._loop.create_task(self._main())
         while True:
             try:
@@ -162,7 +163,19 @@ class ConcurrentWorker(WorkerBase):
                 log.event("error", "task_exited", worker=self._session.id, error=repr(error))
 
     def obey(self, signum: int, frame: FrameType | None) -> None:
-        """Do nothing: the signal also wakes the event loop, which reads the requests."""
+        """Have the event loop read the master's requests."""
+        self._notify_loop()
+
+    def stop(self) -> None:
+        super().stop()
+        self._notify_loop()
+
+    def go_on(self) -> None:
+        self._notify_loop()
+
+    def _notify_loop(self) -> None:
+        # The wakeup descriptor is not enough, because uvloop and `add_signal_handler` replace it with their own.
+        self._loop.call_soon_threadsafe(self._on_signal)
 
     async def _main(self) -> int:
         self._loop.add_reader(self._wakeup_fd, self._on_signal)
@@ -421,23 +434,39 @@ class ConcurrentWorker(WorkerBase):
         if self._stop or self._slot.pool_is_quiet:
             self._end(Released(ready.claim))
             return
-        number = self._free.pop()
-        run = self._runs[number] = _Run(ready, self._entries[number], number)
-        spec = ready.spec
+        spec, number = ready.spec, self._free.pop()
         # A plain decorator around an async function may block, so it gets a thread if threads are allowed.
-        if spec.is_async or (not spec.threads and not self._threads_for_all and spec.wraps_async):
-            run.task = self._loop.create_task(self._call(run), name=f"{ready.spec.name} {ready.claim.id}")
-            run.task.add_done_callback(partial(self._ended, run))
+        in_loop = spec.is_async or (not spec.threads and not self._threads_for_all and spec.wraps_async)
+        run = self._runs[number] = _Run(ready, self._entries[number], number, on_thread=not in_loop)
+        if in_loop:
+            task = start_task(self._loop, self._call(run), f"{spec.name} {ready.claim.id}")
+            if number in self._runs:
+                run.task = task
+                task.add_done_callback(partial(self._task_done, run))
         else:
             future = self._loop.run_in_executor(self._pool, copy_context().run, self._call_plain, run)
-            future.add_done_callback(partial(self._ended, run))
+            future.add_done_callback(partial(self._thread_done, run))
 
-    async def _call(self, run: _Run) -> Outcome:
+    async def _call(self, run: _Run) -> None:
+        outcome: Outcome
         if self._is_late(run.ready):
-            return Released(run.ready.claim)
-        outcome = await self._runner.acall(run.ready, run.enter, run.cancel_reason)
-        self._exit_if_unusable()
-        return outcome
+            outcome = Released(run.ready.claim)
+        else:
+            outcome = await self._runner.acall(run.ready, run.enter, run.cancel_reason)
+            self._exit_if_unusable()
+        self._free_slot(run)
+        self._record(run, outcome)
+
+    def _task_done(self, run: _Run, task: asyncio.Task[None]) -> None:
+        """Clean up after a task that did not reach its end, because it was cancelled before its first step."""
+        if self._runs.get(run.index) is run:
+            self._free_slot(run)
+            if task.cancelled():
+                self._record(run, self._runner.outcome_of(run.ready, Interrupted()))
+
+    def _thread_done(self, run: _Run, future: asyncio.Future[Outcome]) -> None:
+        self._free_slot(run)
+        self._record(run, future.result())
 
     def _call_plain(self, run: _Run) -> Outcome:
         if run.ready.spec.threads or self._threads_for_all:
@@ -465,18 +494,15 @@ class ConcurrentWorker(WorkerBase):
         log.event("warning", "rate_late", worker=self._session.id, **told, for_ms=late_ms)
         return False
 
-    def _ended(self, run: _Run, future: asyncio.Future[Outcome]) -> None:
+    def _free_slot(self, run: _Run) -> None:
         run.entry.end()
         if why := self._recycling.after_job(run.request):
             self._recycle(why)
         self._usual_ms += ((monotonic_ns() - run.started_ns) / 1e6 - self._usual_ms) / 16
         del self._runs[run.index]
         self._free.append(run.index)
-        if future.cancelled():
-            # The task was cancelled before its first step.
-            outcome = self._runner.outcome_of(run.ready, run.cancel_reason() or Interrupted())
-        else:
-            outcome = future.result()
+
+    def _record(self, run: _Run, outcome: Outcome) -> None:
         if run.request:
             outcome = self._enforce_timeout(run.request, run.ready, outcome)
         if self._slot.meter is not None and run.number:

@@ -87,7 +87,7 @@ def test_the_help_of_start_has_every_setting_with_its_default() -> None:
     for key, rule in rules().items():
         default = rule.kind.show(getattr(Settings(), rule.name))
         # These are said in words.
-        if key not in ("app", "processes", "spool", "fallback", "preload"):
+        if key not in ("app", "processes", "spool", "fallback", "preload", "uvloop"):
             told = f"[default: {default}" in str(shown[key].help)
             assert told == (default not in ("none", "false")) or key in ("url", "queues"), key
     assert shown["queues"].opts == ["-q", "--queue"]
