@@ -6,8 +6,8 @@ PY := .venv/bin/python
 SECONDS ?= 60
 SEED ?=
 STORE ?=
-ROUNDS ?= 5
-BENCHMARKS ?= enqueue bulk drain crowd retry workflows latency webhooks ingress fairness heavy cost outage breakdown idle schedules unique dashboard growth promote contention inbox size spool_peers
+ROUNDS ?= 3
+BENCHMARKS ?= bulk cost crowd dashboard growth idle outage promote schedules unique webhooks workflows
 
 help: ## List the targets
 	@sed -n 's/^\([a-z-]*\):.*## \(.*\)/\1\t\2/p' $(MAKEFILE_LIST) | expand -t 14
@@ -36,7 +36,7 @@ cases: ## Run the failure scenarios in tests/cases, including slow ones
 chaos: ## Run long tests that kill processes: make chaos SECONDS=60 SEED=7 STORE=spool
 	CHAOS_SECONDS=$(SECONDS) CHAOS_SEED=$(SEED) .venv/bin/pytest -n 0 --timeout 1200 -m "slow or not slow" tests/chaos -s $(if $(STORE),-k $(STORE))
 
-bench: ## Run the benchmarks and write benchmarks/results: make bench BENCHMARKS="drain latency"
+bench: ## Run the benchmarks and write benchmarks/results: make bench BENCHMARKS="bulk idle"
 	mkdir -p benchmarks/results
 	for b in $(BENCHMARKS); do $(PY) benchmarks/$$b.py >benchmarks/results/$$b.txt || exit 1; cat benchmarks/results/$$b.txt; echo; done
 

@@ -1,8 +1,7 @@
-"""How does batchq do beside other job queues, at the same work on the same machine?
+"""How does batchq compare with other job queues, on the same work and the same machine?
 
-Each system is installed from PyPI (BullMQ also from npm) into a throw-away environment, and asked each question by the
-same driver, round by round, so that what is compared was measured back to back. See peers/ for how; README.md for how
-to read it. `--report` makes table and plot from figures that are there, and measures nothing.
+Each system is installed into its own environment on this Python. Each round measures every system, so compared figures
+are taken close together. `--report` rebuilds the table and the plot from saved figures.
 """
 
 from __future__ import annotations
@@ -33,10 +32,9 @@ def parse() -> argparse.Namespace:
     parser = argparse.ArgumentParser(description=(__doc__ or "").partition("\n")[0])
     parser.add_argument("--only", nargs="+", choices=systems.names(), metavar="SYSTEM", help="these (default: all)")
     parser.add_argument("--ask", nargs="+", choices=list(QUESTIONS), metavar="QUESTION", help="these (default: all)")
-    parser.add_argument("--rounds", type=int, default=5, metavar="N", help="runs of each; the median counts (5)")
+    parser.add_argument("--rounds", type=int, default=3, metavar="N", help="runs of each; the median counts (3)")
     parser.add_argument("--seconds", type=float, default=1.5, metavar="S", help="how long a producer sends (1.5)")
     parser.add_argument("--json", type=Path, metavar="FILE", help="where the figures go, after each round")
-    parser.add_argument("--again", type=Path, metavar="FILE", help="measure what is asked anew, and put it in there")
     parser.add_argument("--report", type=Path, metavar="FILE", help="write the table and plot from these figures")
     parser.add_argument("--smoke", action="store_true", help="batchq alone, briefly: proves that it runs")
     parser.add_argument("--server", choices=("redis", "valkey"), help="default: redis-server if on PATH")
@@ -99,8 +97,6 @@ def machine(args: argparse.Namespace) -> dict[str, Any]:
 def run(args: argparse.Namespace) -> dict[str, Any]:
     children, told = install(args)
     result: dict[str, Any] = {**machine(args), "rounds": 0, "systems": told, "runs": {name: {} for name in children}}
-    if args.again:
-        result = renewed(args, result)
     for number in range(args.rounds):
         for question in args.ask or QUESTIONS:
             if number and question in ONCE:
@@ -110,25 +106,10 @@ def run(args: argparse.Namespace) -> dict[str, Any]:
                 if system.answers(question):
                     found = measure(args, system, child, question)
                     result["runs"][name].setdefault(question, []).append(found)
-        if not args.again:
-            result["rounds"] = number + 1
+        result["rounds"] = number + 1
         if args.json:
             args.json.write_text(json.dumps(result, indent=1) + "\n")
     return result
-
-
-def renewed(args: argparse.Namespace, fresh: dict[str, Any]) -> dict[str, Any]:
-    """The figures that are there, without those that are now measured anew; what is new says so."""
-    kept: dict[str, Any] = json.loads(args.again.read_text())
-    asked = [str(question) for question in args.ask or QUESTIONS]
-    for name in fresh["runs"]:
-        kept["systems"][name] = fresh["systems"][name]
-        runs = kept["runs"].setdefault(name, {})
-        for question in asked:
-            runs.pop(question, None)
-    again = {"date": fresh["date"], "systems": list(fresh["runs"]), "asked": asked, "rounds": args.rounds}
-    kept.setdefault("again", []).append(again)
-    return kept
 
 
 def main() -> None:
@@ -136,7 +117,6 @@ def main() -> None:
     if args.report:
         report.publish(json.loads(args.report.read_text()))
         return
-    args.json = args.json or args.again
     if args.json:
         args.json.parent.mkdir(parents=True, exist_ok=True)
     print((__doc__ or "").partition("\n")[0])

@@ -1,8 +1,7 @@
-"""What does a job cost: bytes in the store while it waits, and CPU of workers and of Redis while it passes?
+"""How many bytes does a waiting job take in the store?
 
-About 100 bytes of JSON a job. Bytes: never claimed, due in an hour, and after a failed attempt, with its error and
-traceback and with neither, as long as the second is not due and when it is pending. CPU: two workers, no-op jobs, by
-the kernel's count and the server's own; beside it the bare loop.
+Each job carries about 100 bytes of JSON. Jobs are measured when pending, when delayed, and after one failed attempt,
+with and without a traceback. Failed jobs are measured both before and after their retry is due.
 """
 
 from __future__ import annotations
@@ -12,7 +11,6 @@ import os
 from collections.abc import Callable
 from pathlib import Path
 
-import bare
 import rig
 import work
 
@@ -65,31 +63,12 @@ def failed_bytes(url: str, handler: str, jobs: int, again_s: float) -> tuple[flo
     return (delayed - before) / jobs, (pending - before) / jobs
 
 
-def bare_cpu(url: str, jobs: int) -> tuple[float, float]:
-    """CPU us a job of the bare loop: of its two processes, and of Redis."""
-    bare.fill_redis(url, jobs)
-    used, served = sum(os.times()[2:4]), rig.redis_cpu_s(url)
-    rig.race(WORKERS, bare.drain_redis(url))
-    return 1e6 * (sum(os.times()[2:4]) - used) / jobs, 1e6 * (rig.redis_cpu_s(url) - served) / jobs
-
-
 def measure(args: argparse.Namespace, store: str, new_url: Callable[[], str]) -> None:
     rig.row(store, "pending, never claimed", f"{waiting_bytes(new_url(), args.jobs):.0f} bytes")
     rig.row(store, "due in an hour", f"{waiting_bytes(new_url(), args.jobs, delay_s=3600):.0f} bytes")
     for case, handler in (("failed once, error and traceback", "fail"), ("failed by Retry", "come_again")):
         delayed, pending = failed_bytes(new_url(), handler, args.jobs // 2, args.again)
         rig.row(store, case, f"{delayed:.0f} bytes", "", f"pending again {pending:.0f}")
-    runs = [rig.drained(new_url(), work.app, work.noop, args.jobs, WORKERS) for _ in range(args.repeat)]
-    mine, redis = rig.middle(run.workers_us for run in runs), rig.middle(run.redis_us for run in runs)
-    if store != "redis":
-        rig.row(store, "CPU of workers", f"{mine:.1f} us a job")
-        return
-    floor = [bare_cpu(new_url(), args.jobs) for _ in range(args.repeat)]
-    bare_mine, bare_redis = (rig.middle(run[place] for run in floor) for place in (0, 1))
-    rig.row(store, "CPU of workers", f"{mine:.1f} us a job", f"bare {bare_mine:.1f} us")
-    rig.row(
-        store, "CPU of Redis", f"{redis:.1f} us a job", f"bare {bare_redis:.1f} us", f"{redis / bare_redis:.2f} times"
-    )
 
 
 if __name__ == "__main__":

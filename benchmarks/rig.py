@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import contextlib
 import importlib.util
-import multiprocessing
 import os
 import platform
 import shutil
@@ -276,31 +275,6 @@ def wait_until(true: Callable[[], bool], what: str, *, look_s: float = 0.005) ->
         if time.monotonic() > deadline:
             raise TimeoutError(f"not within {DEADLINE_S:.0f} s: {what}")
         time.sleep(look_s)
-
-
-def race(count: int, loop: Callable[[], int]) -> tuple[float, int]:
-    """Runs the loop in so many forked processes that begin together.
-
-    Answers the seconds from the first begin to the last end, by their own clocks, and the sum of what they answered.
-    """
-    context = multiprocessing.get_context("fork")
-    barrier, answers = context.Barrier(count), context.SimpleQueue()
-
-    def run() -> None:
-        barrier.wait()
-        began = time.monotonic()
-        answer = loop()
-        answers.put((began, time.monotonic(), answer))
-
-    processes = [context.Process(target=run) for _ in range(count)]
-    for process in processes:
-        process.start()
-    for process in processes:
-        process.join(DEADLINE_S)
-        if process.exitcode != 0:
-            raise RuntimeError(f"a bare loop ended with {process.exitcode}")
-    found = [answers.get() for _ in processes]
-    return max(end for _, end, _ in found) - min(began for began, _, _ in found), sum(answer for *_, answer in found)
 
 
 # -- what it costs ---------------------------------------------------------------------------------------------------

@@ -17,6 +17,7 @@ import random
 import re
 import time
 from collections.abc import Iterator
+from contextlib import suppress
 from itertools import islice
 from pathlib import Path
 from typing import Any
@@ -94,7 +95,11 @@ async def produce(adapter: Any, args: argparse.Namespace) -> dict[str, Any]:
 def versions(adapter: Any) -> dict[str, str]:
     """Of the packages that the adapter asks for."""
     names = [re.split(r"[^A-Za-z0-9_-]", requirement)[0] for requirement in adapter.PACKAGES]
-    return {name: importlib.metadata.version(name) for name in [*names, *getattr(adapter, "ALSO", ())]}
+    found = {}
+    for name in [*names, *getattr(adapter, "ALSO", ())]:
+        with suppress(importlib.metadata.PackageNotFoundError):
+            found[name] = importlib.metadata.version(name)
+    return found
 
 
 def main() -> None:
@@ -104,7 +109,7 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--mode", choices=("one", "many", "paced", "delayed", "csv"), default="one")
     parser.add_argument("--file", type=Path)
-    parser.add_argument("--kind", choices=("noop", "fail", "heavy", "deliver"), default="noop")
+    parser.add_argument("--kind", choices=("noop", "wait", "fail", "heavy", "deliver"), default="noop")
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=60.0)
     args = parser.parse_args()

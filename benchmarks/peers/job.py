@@ -20,6 +20,10 @@ FAILED, ENDED = 1 << 31, 1 << 30
 NUMBER = ENDED - 1
 #: CPU seconds of a heavy job.
 HEAVY_S = 0.020
+#: How long a job of the kind `wait` sleeps.
+WAIT_S = 0.010
+#: Whether this run measures async handlers.
+IS_ASYNC = os.environ.get("PEERS_QUESTION") in ("async", "wait")
 
 _out = os.open(os.environ.get("PEERS_NOTES", os.devnull), os.O_WRONLY | os.O_APPEND)
 
@@ -34,8 +38,13 @@ def payload(number: int, kind: str, at_ns: int = 0) -> dict[str, Any]:
 
 
 async def arun(job: dict[str, Any]) -> None:
-    """The same in an event loop: a delivery waits there, all else is as short as in a plain function."""
-    if job["kind"] == "deliver":
+    """Run a job in an event loop. Only the kinds `wait` and `deliver` await anything."""
+    if job["kind"] == "wait":
+        import asyncio
+
+        await asyncio.sleep(WAIT_S)
+        note(job["number"])
+    elif job["kind"] == "deliver":
         from peers.delivery import apost
 
         await apost(job)

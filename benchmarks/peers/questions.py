@@ -6,6 +6,7 @@ import argparse
 import contextlib
 import time
 from collections.abc import Callable
+from functools import partial
 
 import psutil
 import rig
@@ -36,18 +37,35 @@ def drain(trial: Trial, args: argparse.Namespace) -> Figures:
     trial.start(WORKERS)
     trial.expect(lambda: trial.count() > 0, "the first job began")
     before, first = trial.spent(), trial.count()
-    # Of slow systems a part of the jobs is enough.
-    trial.wait(lambda: trial.count() >= jobs, "all jobs ran", 2 * args.seconds + 1)
+    _wait_for_jobs(trial, jobs, args)
     after, last = trial.spent(), trial.count()
-    began = sorted(note.noted_ns for note in trial.notes())
-    if len(began) < 2:
-        raise Failed(f"{trial.system.name}: only {len(began)} jobs ran")
-    figures["drain_per_s"] = (len(began) - 1) / ((began[-1] - began[0]) / 1e9)
+    figures["drain_per_s"] = _rate(trial)
     if last > first:
         figures["workers_us"] = 1e6 * (after.workers - before.workers) / (last - first)
         if not trial.system.has_spool:
             figures["redis_us"] = 1e6 * (after.redis - before.redis) / (last - first)
     return figures
+
+
+def drain_async(name: str, kind: str, trial: Trial, args: argparse.Namespace) -> Figures:
+    """Two workers run an async handler, from the first job to the last."""
+    jobs = trial.enqueue("many", seconds=args.seconds, jobs=args.most, kind=kind)["jobs"]
+    trial.start(WORKERS)
+    trial.expect(lambda: trial.count() > 0, "the first job began")
+    _wait_for_jobs(trial, jobs, args)
+    return {name: _rate(trial)}
+
+
+def _wait_for_jobs(trial: Trial, jobs: int, args: argparse.Namespace) -> None:
+    # Slow systems are timed on a part of their jobs.
+    trial.wait(lambda: trial.count() >= jobs, "all jobs ran", 2 * args.seconds + 1)
+
+
+def _rate(trial: Trial) -> float:
+    noted = [note.noted_ns for note in trial.notes()]
+    if len(noted) < 2:
+        raise Failed(f"{trial.system.name}: only {len(noted)} jobs ran")
+    return (len(noted) - 1) / ((max(noted) - min(noted)) / 1e9)
 
 
 def times(trial: Trial, args: argparse.Namespace) -> Figures:
@@ -113,6 +131,8 @@ def _seconds(first: Note, last: Note) -> float:
 QUESTIONS: dict[str, Callable[[Trial, argparse.Namespace], Figures]] = {
     "one": one,
     "drain": drain,
+    "async": partial(drain_async, "async_per_s", "noop"),
+    "wait": partial(drain_async, "wait_per_s", "wait"),
     "times": times,
     "retry": retry,
     "heavy": heavy,

@@ -28,25 +28,27 @@ class Figure:
 
 
 FIGURES = (
-    Figure("drain_per_s", "drain", "worked off, jobs/s", more_is_better=True),
-    Figure("one_per_s", "one", "enqueued one by one, /s", more_is_better=True),
-    Figure("many_per_s", "drain", "enqueued in bulk, /s", more_is_better=True),
-    Figure("retry_per_s", "retry", "failing once, jobs/s", more_is_better=True),
-    Figure("pickup_p50_ms", "times", "picked up after, p50 ms", 1),
-    Figure("pickup_p99_ms", "times", "picked up after, p99 ms", 1),
-    Figure("late_p50_ms", "times", "delayed: late by, p50 ms", 1),
-    Figure("late_p99_ms", "times", "delayed: late by, p99 ms", 1),
-    Figure("bytes_a_job", "drain", "Redis bytes a pending job"),
-    Figure("redis_us", "drain", "Redis CPU us a job"),
-    Figure("workers_us", "drain", "worker CPU us a job"),
-    Figure("heavy", "heavy", "20 ms CPU jobs: time / ideal", 2),
-    Figure("idle_mib", "idle", "8 idle workers, MiB"),
+    Figure("drain_per_s", "drain", "No-op jobs/s", more_is_better=True),
+    Figure("async_per_s", "async", "Async no-op jobs/s", more_is_better=True),
+    Figure("wait_per_s", "wait", "Async 10 ms jobs/s", more_is_better=True),
+    Figure("one_per_s", "one", "Single enqueues/s", more_is_better=True),
+    Figure("many_per_s", "drain", "Bulk enqueues/s", more_is_better=True),
+    Figure("retry_per_s", "retry", "Jobs that fail once, per second", more_is_better=True),
+    Figure("pickup_p50_ms", "times", "Start latency, p50 ms", 1),
+    Figure("pickup_p99_ms", "times", "Start latency, p99 ms", 1),
+    Figure("late_p50_ms", "times", "Lateness of delayed jobs, p50 ms", 1),
+    Figure("late_p99_ms", "times", "Lateness of delayed jobs, p99 ms", 1),
+    Figure("bytes_a_job", "drain", "Redis bytes per pending job"),
+    Figure("redis_us", "drain", "Redis CPU per job, µs"),
+    Figure("workers_us", "drain", "Worker CPU per job, µs"),
+    Figure("heavy", "heavy", "20 ms CPU jobs, time / ideal", 2),
+    Figure("idle_mib", "idle", "Eight idle workers, MiB"),
 )
 
 
-#: A run meanwhile which other processes used more of a core says little about times and rates.
+#: A run is discarded if other processes used more than this share of a core.
 QUIET_PCT = 30.0
-DISQUIET = f"Runs while they used more than {QUIET_PCT:.0f} % are left out; in parentheses: there was no other"
+DISQUIET = f"Runs above {QUIET_PCT:.0f} % are discarded; a figure in parentheses had no quieter run"
 
 
 def median(result: dict[str, Any], system: str, figure: Figure) -> float | None:
@@ -107,12 +109,12 @@ def table(result: dict[str, Any]) -> str:
 
 def ratios(result: dict[str, Any]) -> str:
     """Markdown: batchq on Redis against the best of the others, figure by figure; its spools against those in files."""
-    lines = ["| | batchq | the best other | batchq is |", "|---|---|---|---|"]
+    lines = ["| | batchq | Best other | Ratio |", "|---|---|---|---|"]
     for figure in FIGURES:
         found = column(result, figure)
         found = {name: value for name, value in found.items() if is_sure(result, name, figure)}
         pairs = [("batchq", [name for name, value in found.items() if name not in OURS + IN_FILES and value > 0])]
-        if figure.name == "drain_per_s":
+        if figure.name in ("drain_per_s", "one_per_s", "many_per_s"):
             pairs += [(ours, [theirs]) for ours, theirs in zip(OURS[1:], IN_FILES, strict=True)]
         for ours, others in pairs:
             others = [name for name in others if name in found]
@@ -121,7 +123,7 @@ def ratios(result: dict[str, Any]) -> str:
             best = (max if figure.more_is_better else min)(others, key=found.__getitem__)
             mine, theirs = (f"{found[name]:,.{figure.digits}f}" for name in (ours, best))
             head = figure.head if ours == "batchq" else f"{figure.head}, {label(ours).partition(', ')[2]}"
-            lines.append(f"| {head} | {mine} | {theirs} ({label(best)}) | {found[ours] / found[best]:.2f} times |")
+            lines.append(f"| {head} | {mine} | {theirs} ({label(best)}) | {found[ours] / found[best]:.2f} |")
     return "\n".join(lines)
 
 
@@ -129,17 +131,8 @@ def origin(result: dict[str, Any]) -> str:
     """Where and when."""
     return (
         f"{result['date']}, {result['machine']}, Python {result['python']}, {result['server']}; "
-        f"median of {result['rounds']} round{'s' * (result['rounds'] != 1)}{_again(result)}"
+        f"median of {result['rounds']} round{'s' * (result['rounds'] != 1)}"
     )
-
-
-def _again(result: dict[str, Any]) -> str:
-    """What was measured at another time than the rest."""
-    told = []
-    for one in result.get("again", ()):
-        whose = "all" if set(one["systems"]) == set(result["systems"]) else " and ".join(map(label, one["systems"]))
-        told.append(f"; {', '.join(one['asked'])} of {whose} later ({one['date']})")
-    return "".join(told)
 
 
 def details(result: dict[str, Any]) -> str:
@@ -170,22 +163,14 @@ def used_by_others(result: dict[str, Any]) -> str:
 def publish(result: dict[str, Any]) -> None:
     """Write the results table and the plot."""
     TABLE.parent.mkdir(exist_ok=True)
-    head = f"# batchq beside other job queues\n\n{origin(result)}. {used_by_others(result)} {DISQUIET}.\n"
-    note = "Two workers, but for the idle ones; about 100 bytes of JSON a job; Redis saves nothing.\n"
+    head = f"# batchq compared with other job queues\n\n{origin(result)}. {used_by_others(result)} {DISQUIET}.\n"
+    note = "There are two workers, each job carries about 100 bytes of JSON, and Redis has no persistence.\n"
     TABLE.write_text(f"{head}{note}\n{table(result)}\n\n{ratios(result)}\n\n{details(result)}\n")
-    title = origin(result).removesuffix(_again(result))
-    PLOT.write_text(plot.panels(_panels(result), f"batchq beside other job queues: {title}"))
+    PLOT.write_text(plot.panels(_panels(result), origin(result)))
 
 
 def _panels(result: dict[str, Any]) -> list[plot.Panel]:
-    chosen = {
-        "drain_per_s": "jobs/s worked off by 2 workers",
-        "many_per_s": "jobs/s enqueued in bulk by 1 producer",
-        "pickup_p99_ms": "ms until an idle worker begins, p99",
-        "late_p99_ms": "ms that delayed jobs are late, p99",
-        "bytes_a_job": "Redis bytes a pending job",
-        "idle_mib": "MiB of 8 idle workers",
-    }
+    chosen = ("drain_per_s", "many_per_s", "pickup_p99_ms", "late_p99_ms", "bytes_a_job", "idle_mib")
     made = []
     for figure in FIGURES:
         if figure.name in chosen:
@@ -193,5 +178,5 @@ def _panels(result: dict[str, Any]) -> list[plot.Panel]:
             found = {name: value for name, value in column(result, figure).items() if value >= 0}
             ranked = sorted(found.items(), key=lambda item: item[1], reverse=figure.more_is_better)
             bars = [plot.Bar(label(name), value, name.startswith("batchq")) for name, value in ranked]
-            made.append(plot.Panel(chosen[figure.name], bars, figure.digits))
+            made.append(plot.Panel(figure.head, bars, figure.digits))
     return made

@@ -20,20 +20,17 @@ from tests.servers import flavours
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 NAMES = (
-    *(
-        "breakdown",
-        "bulk",
-        "contention",
-        "cost",
-        "crowd",
-        "drain",
-        "enqueue",
-        "fairness",
-        "schedules",
-        "workflows",
-        "unique",
-    ),
-    *("growth", "heavy", "idle", "inbox", "latency", "ingress", "promote", "retry", "size", "dashboard", "webhooks"),
+    "bulk",
+    "cost",
+    "crowd",
+    "dashboard",
+    "growth",
+    "idle",
+    "promote",
+    "schedules",
+    "unique",
+    "webhooks",
+    "workflows",
 )
 #: Only detects a hang. The largest smoke runs need about 25 s of CPU.
 DEADLINE_S = 300
@@ -56,7 +53,7 @@ def smoke(name: str, tmp: Path, *options: str) -> list[str]:
     return done.stdout.splitlines()
 
 
-@pytest.mark.parametrize("name", [*NAMES, "outage", "spool_peers"])
+@pytest.mark.parametrize("name", [*NAMES, "outage", "soak", "compare"])
 def test_first_line_is_the_question(name: str) -> None:
     """A benchmark says what it wants to know before anything else."""
     doc = ast.get_docstring(ast.parse((BENCHMARKS / f"{name}.py").read_text()))
@@ -74,8 +71,6 @@ def test_smoke_run_answers_for_both_stores(name: str, tmp_path: Path) -> None:
         rows = [line for line in lines if line.startswith(store)]
         assert len(rows) >= 2, lines
         assert all(re.search(r"\d", row) for row in rows), rows
-    if name == "latency":
-        assert [line.endswith("early 0") for line in lines if "lateness" in line] == [True, True], lines
 
 
 def test_outage_loses_nothing(tmp_path: Path) -> None:
@@ -87,19 +82,15 @@ def test_outage_loses_nothing(tmp_path: Path) -> None:
     assert {"first job done", "full rate again", "first enqueue while it is away", "those after it"} <= told.keys()
 
 
-def test_comparison_with_other_queues_in_files_runs(tmp_path: Path) -> None:
-    """Without any of them, which a test does not install."""
-    rows = [line for line in smoke("spool_peers", tmp_path) if line.startswith("spool ")]
-    assert len(rows) == 6
-    assert all("/s" in row and row.endswith("flushed") for row in rows), rows
-
-
 def test_comparison_with_other_queues_runs(tmp_path: Path) -> None:
     """Without any of them, which a test does not install: batchq answers every question."""
     lines = smoke("compare", tmp_path, "--only", "batchq")
     assert lines[0].endswith("?")
     [row] = [line for line in lines if line.startswith("| batchq |")]
-    assert len(re.findall(r"\d", row)) >= 13, row
+    assert all(re.search(r"\d", cell) for cell in row.split("|")[2:-1]), row
+    assert {line.split()[1] for line in lines if line.startswith("batchq ")} == set(
+        imported("peers.questions").QUESTIONS
+    )
     assert not [line for line in lines if "within" in line or "ended" in line], lines
 
 

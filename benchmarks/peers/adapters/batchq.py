@@ -3,28 +3,25 @@
 import os
 import sys
 
-from peers.job import run
+from peers.job import IS_ASYNC, arun, run
 
 PACKAGES = ()
-ABOUT = {"default": "batchq start -n N"}
-BEST: dict[str, str] = {}
-NOTE = "Installed where the benchmark runs. Retries by fixed(0)."
+ALSO = ("batchq", "redis", "hiredis", "uvloop")
+ABOUT = {"default": "batchq start -n N", "concurrent": "batchq start -n N -c 1000"}
+BEST = {"async": "concurrent", "wait": "concurrent"}
+NOTE = "Runs in the benchmark's own environment. Retries use fixed(0)."
 
 # Behind the constants, which are read without it.
 from batchq import App, fixed  # noqa: E402
 
 app = App(os.environ.get("PEERS_URL"))
-
-
-@app.job(backoff=fixed(0))
-def work(job: dict) -> None:
-    run(job)
+work = app.job(name="work", backoff=fixed(0))(arun if IS_ASYNC else run)
 
 
 def fleet(workers: int) -> list[list[str]]:
     os.environ["BATCHQ_URL"] = os.environ["PEERS_URL"]
-    module = "peers.adapters.batchq:app"
-    return [[sys.executable, "-m", "batchq", "start", "-n", str(workers), "--log-level", "error", module]]
+    flags = ["-n", str(workers), "-c", "1000" if IS_ASYNC else "1", "--log-level", "error"]
+    return [[sys.executable, "-m", "batchq", "start", *flags, "peers.adapters.batchq:app"]]
 
 
 class Producer:
