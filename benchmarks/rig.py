@@ -60,7 +60,7 @@ def _parse(doc: str | None, options: dict[str, Option]) -> argparse.Namespace:
     made.add_argument("--store", choices=STORES, action="append", help="this store only (default: both)")
     made.add_argument("--server", choices=("redis", "valkey"), help="default: redis if on PATH, else valkey")
     made.add_argument("--folder", help="where the spools are made (default: the temporary folder)")
-    made.add_argument("--repeat", type=int, default=5, metavar="N", help="runs of each case; the median is shown")
+    made.add_argument("--repeat", type=int, default=3, metavar="N", help="runs of each case; the median is shown")
     for name, option in options.items():
         many = isinstance(option.default, list)
         kind = type(option.default[0] if many else option.default)
@@ -83,6 +83,8 @@ def _begin(args: argparse.Namespace, doc: str | None) -> None:
         args.repeat = 1
     print((doc or "").partition("\n")[0])
     busy = psutil.cpu_percent(0.05 if args.smoke else 1.0)
+    if sys.argv[1:] and not args.smoke:
+        print("Options:", *sys.argv[1:])
     print(
         f"{time.strftime('%F', time.gmtime())}, {platform.system()} {platform.machine()}, {cores()} CPUs, "
         f"Python {platform.python_version()}; others used {busy:.0f} % of the machine before"
