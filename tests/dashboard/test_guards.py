@@ -95,6 +95,14 @@ def test_the_command_refuses_unsafe_options(option, message, capfd, monkeypatch)
     assert message in capfd.readouterr().err
 
 
+def test_the_command_listens_on_loopback_by_default(monkeypatch):
+    hosts = []
+    monkeypatch.setattr("batchq.cli.dashboard.serve", lambda web, host, port: hosts.append(host) or 0)
+    monkeypatch.setattr("batchq.log.setup", lambda *args, **kwargs: None)
+    assert main(["dashboard", "--url=memory:"]) == 0
+    assert hosts == ["127.0.0.1"]
+
+
 def test_passwords_are_masked_before_text_is_cut():
     assert shorten("redis://:p@ss/w:rd@host/0", 14) == "redis://:***@h…"
     assert shorten("unix:///s?password=x&db=1", 99) == "unix:///s?password=***&db=1"

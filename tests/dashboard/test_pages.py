@@ -1,5 +1,6 @@
 """What the pages show, and what their buttons do."""
 
+import html
 import re
 import shutil
 from dataclasses import replace
@@ -108,6 +109,15 @@ def test_a_bulk_action_misses_nothing_while_workers_claim(app, jobs, client, mon
         "Purged 6 pending jobs. Skipped 2" in client.ask("/actions/purge?state=pending", **reply["params"])["message"]
     )
     assert counts(app) == {"active": 2}
+
+
+def test_long_lists_are_paged(app, jobs, client):
+    ids = app.echo.enqueue_many(((n,) for n in range(120)), ids=True).ids
+    pages = [client.html("/jobs")]
+    while link := re.search(r'href="\.([^"]*)"[^>]*>Next page', pages[-1]):
+        pages.append(client.html(html.unescape(link[1])))
+    shown = [re.findall(r'<tr data-key="default (\w+)"', page) for page in pages]
+    assert shown == [list(ids[start : start + 50]) for start in (0, 50, 100)]
 
 
 def test_large_arguments_are_shortened(app, jobs, client):
