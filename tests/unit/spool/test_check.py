@@ -392,9 +392,12 @@ def test_any_damage_ends_in_an_error_or_a_well_spool(tmp_path: Path, seed: int) 
     data = bytearray(db.read_bytes())
     for _ in range(rng.choice((1, 4, 30))):
         at = rng.randrange(100, len(data) - 300)
+        # Zeros are unused space, where damage is harmless.
+        while not any(data[at : at + 200]):
+            at = rng.randrange(100, len(data) - 300)
         data[at : at + 200] = rng.randbytes(200)
     db.write_bytes(data[: rng.choice((len(data), len(data) // 2))])
-    assert check(str(tmp_path / "s"))
+    assert any(one.level is not Level.NOTE for one in check(str(tmp_path / "s")))
     try:
         salvage(str(tmp_path / "s"), str(tmp_path / "new"))
     except StoreCorrupt:
