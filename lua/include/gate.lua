@@ -7,14 +7,10 @@
 local HEAD_MS, FALLBACK_MS, CALLED_MS, FORGET_MS, BEHIND_MS, CALLS, MOST_CALLS, SLACK_MS =
   5000, 300000, 5000, 86400000, 1000, 100, 1000, 100
 
-local FIELDS = {
-  'busy', 'called', 'since_ms', 'failures', 'ends_ms', 'limit', 'count', 'period_ms', 'threshold', 'reset_ms',
-}
-
 local TERMS = {'limit', 'count', 'period_ms', 'threshold', 'reset_ms'}
 
 local PHASES = {closed = true, open = true, probing = true}
-local RECORD = '^(%l+)' .. string.rep(' (%d+)', #FIELDS) .. '$'
+local RECORD, FORMAT = '^(%l+)' .. string.rep(' (%d+)', 10) .. '$', '%s' .. string.rep(' %d', 10)
 
 -- Gate name -> number of jobs that hold a permit. Reads every permit, so it is used only after damage.
 local function count_permits(k)
@@ -30,12 +26,14 @@ end
 -- A damaged record is rebuilt from the permits. The next job to arrive brings the limits.
 local function door_of(k, name)
   local text = redis.call('HGET', k.gates, name)
-  local words = {string.match(text or '', RECORD)}
-  local valid = PHASES[words[1]]
-  local door = {name = name, phase = valid and words[1] or 'closed'}
-  for n, field in ipairs(FIELDS) do door[field] = valid and tonumber(words[n + 1]) or 0 end
-  if text and not valid then door.busy = count_permits(k)[name] or 0 end
-  return door
+  local w = {string.match(text or '', RECORD)}
+  if not PHASES[w[1]] then w = {'closed', text and count_permits(k)[name] or 0, 0, 0, 0, 0, 0, 0, 0, 0, 0} end
+  -- This runs several times per job. One constructor and `+ 0` are much faster than a loop with tonumber.
+  return {
+    name = name, phase = w[1], busy = w[2] + 0, called = w[3] + 0, since_ms = w[4] + 0, failures = w[5] + 0,
+    ends_ms = w[6] + 0, limit = w[7] + 0, count = w[8] + 0, period_ms = w[9] + 0, threshold = w[10] + 0,
+    reset_ms = w[11] + 0,
+  }
 end
 
 -- The first that waits: its place and id. Forgets those that were claimed, cancelled or purged meanwhile.
@@ -74,9 +72,10 @@ local function put_door(k, door, us)
     redis.call('HDEL', k.gates, door.name)
     return
   end
-  local words = {door.phase}
-  for _, field in ipairs(FIELDS) do words[#words + 1] = whole(door[field]) end
-  redis.call('HSET', k.gates, door.name, table.concat(words, ' '))
+  redis.call('HSET', k.gates, door.name, string.format(
+    FORMAT, door.phase, door.busy, door.called, door.since_ms, door.failures, door.ends_ms, door.limit, door.count,
+    door.period_ms, door.threshold, door.reset_ms
+  ))
 end
 
 -- How many may pass now by the rate, and when the next may (0: now).
@@ -121,9 +120,9 @@ local function wait_at(k, door, id, token, place, again_ms, us)
   return due_ms(us) + HEAD_MS
 end
 
--- Returns how many were called.
-local function tend(k, name, us)
-  local door, now, free, wait_ms = door_of(k, name), due_ms(us), CALLS, 0
+-- Like tend, for a state that the caller has read and may have changed.
+local function put_and_tend(k, door, us)
+  local name, now, free, wait_ms = door.name, due_ms(us), CALLS, 0
   if door.called > 0 and now - door.since_ms > CALLED_MS then door.called = 0 end
   if door.phase == 'open' then
     if now >= door.ends_ms then free = 1 - door.called else free, wait_ms = 0, door.ends_ms end
@@ -173,6 +172,11 @@ local function tend(k, name, us)
   return #called
 end
 
+-- Returns how many were called.
+local function tend(k, name, us)
+  return put_and_tend(k, door_of(k, name), us)
+end
+
 -- Like pass_of, but removes a damaged record and frees the permits that it may have held.
 local function checked_pass(k, id, us)
   local known = pass_of(k, id)
@@ -184,8 +188,7 @@ local function checked_pass(k, id, us)
     if door.busy ~= busy then
       door.busy = busy
       if door.phase == 'probing' and busy == 0 then door.phase, door.ends_ms = 'open', due_ms(us) end
-      put_door(k, door, us)
-      tend(k, door.name, us)
+      put_and_tend(k, door, us)
     end
   end
   return nil
@@ -205,8 +208,7 @@ local function leave_doors(k, names, verdict, us)
     elseif door.phase == 'probing' and door.busy == 0 then
       door.phase, door.ends_ms = 'open', due_ms(us) -- the probe was cut off: the next may go at once
     end
-    put_door(k, door, us)
-    tend(k, name, us)
+    put_and_tend(k, door, us)
   end
 end
 
@@ -243,6 +245,5 @@ end
 local function switch(k, name, phase, ends_ms, us)
   local door = door_of(k, name)
   door.phase, door.ends_ms, door.failures = phase, ends_ms, 0
-  put_door(k, door, us)
-  tend(k, name, us)
+  put_and_tend(k, door, us)
 end

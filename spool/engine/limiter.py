@@ -122,8 +122,12 @@ def _park(
 def tend(storage: LimiterStorage, name: str) -> int:
     """Calls those that wait and may pass, and gives the first that has to wait for a time that time. Answers how many
     were called."""
-    state = storage.state(name)
-    now, free, wait_ms = storage.now_ms, CALLS, 0
+    return _put_and_tend(storage, storage.state(name))
+
+
+def _put_and_tend(storage: LimiterStorage, state: LimiterState) -> int:
+    """Like `tend`, for a state that the caller has read and may have changed."""
+    name, now, free, wait_ms = state.name, storage.now_ms, CALLS, 0
     if state.called and now - state.since_ms > CALLED_MS:
         state.called = 0
     if state.phase == OPEN:
@@ -234,8 +238,7 @@ def _release_all(storage: LimiterStorage, names: Sequence[str], verdict: Verdict
         elif state.phase == PROBING and not state.busy:
             # The probe was cut off: the next may go at once.
             state.phase, state.ends_ms = OPEN, storage.now_ms
-        storage.put(state)
-        tend(storage, name)
+        _put_and_tend(storage, state)
 
 
 def trip(storage: LimiterStorage, name: str, for_ms: int) -> None:
@@ -251,5 +254,4 @@ def mend(storage: LimiterStorage, name: str) -> None:
 def _switch(storage: LimiterStorage, name: str, phase: str, ends_ms: int) -> None:
     state = storage.state(name)
     state.phase, state.ends_ms, state.failures = phase, ends_ms, 0
-    storage.put(state)
-    tend(storage, name)
+    _put_and_tend(storage, state)

@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict, dataclass
-from typing import Any, NamedTuple
+from dataclasses import dataclass
+from typing import NamedTuple
 
 from batchq.core.gates import (
     CALLED_MS,
@@ -86,9 +86,6 @@ class LimiterState:
     def open(self, now_ms: int) -> None:
         self.phase, self.ends_ms, self.failures = OPEN, now_ms + self.reset_ms, 0
 
-    def as_dict(self) -> dict[str, Any]:
-        return asdict(self)
-
 
 def state_of(state: LimiterState, waiting: int) -> GateState:
     return GateState(
@@ -147,7 +144,7 @@ class LimiterStorage:
         if state.is_idle and self.first(state.name) is None:
             self._db.execute(_FORGET, (self._queue, state.name))
         else:
-            self._db.execute(_PUT, (self._queue, state.name, orjson.dumps(state.as_dict()).decode()))
+            self._db.execute(_PUT, (self._queue, state.name, orjson.dumps(state).decode()))
 
     def visit(self, name: str, at_ms: int) -> None:
         """A gate is to be looked after then, and not at the time that was said before."""

@@ -10,6 +10,7 @@ from batchq import App
 from batchq.cli.doctor import doctor
 from batchq.cli.status import status
 from batchq.core.attempt import parse_row
+from batchq.core.gates import Admission, Gate
 from batchq.errors import StoreCorrupt, StoreDenied, StoreVersion
 from batchq.job import Buried, Completed, NewJob, pack_error, pack_row
 from batchq.lifecycle import VERBS, State, Word
@@ -87,6 +88,16 @@ def test_a_damaged_job_does_not_affect_the_others(store, client, key, name, valu
     if name != "rows":
         store.requeue(Q, ["0"])
         assert parse_row(claim(store)[0])["job"] == "send"
+
+
+@pytest.mark.parametrize("value", [b"", b"closed 1", b"ajar" + b" 0" * 10, b"\xff"])
+def test_a_damaged_limiter_is_rebuilt_from_its_permits(store, client, key, value):
+    put(store, *"abcd")
+    admissions = [Admission(one, (Gate("g", limit=3),)) for one in claim(store)]
+    assert store.admit(Q, "w", admissions[:2]) == [Word.OK] * 2
+    client.hset(key("gates"), "g", value)
+    assert store.admit(Q, "w", admissions[2:]) == [Word.OK, Word.PARKED]
+    assert [(gate.busy, gate.waiting) for gate in store.gates(Q)] == [(3, 1)]
 
 
 @pytest.mark.parametrize("name", sorted(scripts.QUEUE_KEYS.keys() - {"active", "mark"}))
