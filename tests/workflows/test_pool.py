@@ -59,7 +59,7 @@ def test_commands_show_resume_and_cancel(rig):
     assert run(workflows)[1].splitlines()[1].split()[:7] == [new, "new", "default", "failed", "4", "3", "1"]
     code, text = run(workflow, new, "--watch")
     assert (code, text.splitlines()[4].split()) == (1, ["3", "is_ordered", "joins", "failed", "0-2"])
-    assert f"is_ordered ({new}.3): not \\x1b[2J fixed" in text
+    assert f"is_ordered ({new}.3): Dead: not \\x1b[2J fixed" in text
     shown = json.loads(run(workflow, new, "--json", "--limit", "1")[1])
     assert [one["after"] for one in shown["steps"] + shown["failures"]] == [[], [0, 1, 2]]
     for args in (["no such id"], [new, "--cancel", "--state", "x"], [new, "--cancel", "--resume"]):
