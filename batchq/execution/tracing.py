@@ -42,8 +42,10 @@ def is_needed(claims: Iterable[Claim]) -> bool:
     if api is None:
         return False
     # get_tracer_provider() reads the environment on every call until a provider is set.
-    has_provider = getattr(api, "_TRACER_PROVIDER", api) is not None or _has_provider_from_environment(api)
-    return has_provider or any(b'"trace":' in claim.row or b'"otel":' in claim.row for claim in claims)
+    if getattr(api, "_TRACER_PROVIDER", api) is not None or _has_provider_from_environment(api):
+        return True
+    rows = b"".join([claim.row for claim in claims])
+    return b'"trace":' in rows or b'"otel":' in rows
 
 
 @cache
