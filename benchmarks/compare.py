@@ -40,7 +40,7 @@ def parse() -> argparse.Namespace:
     parser.add_argument("--server", choices=("redis", "valkey"), help="default: redis-server if on PATH")
     parser.add_argument("--folder", help="where spools are made (default: the temporary folder)")
     args = parser.parse_args()
-    args.most, args.samples, args.failing, args.heavy, args.settle = 200_000, 150, 2_000, 200, 4.0
+    args.most, args.samples, args.failing, args.heavy, args.settle = 60_000, 150, 2_000, 200, 4.0
     if args.smoke:
         args.only, args.rounds, args.seconds = args.only or list(OURS), 1, 0.2
         args.most, args.samples, args.failing, args.heavy, args.settle = 500, 10, 50, 6, 1.0

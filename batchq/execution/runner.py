@@ -271,7 +271,9 @@ class Runner:
             case BaseExceptionGroup() if error.split(Yielded)[1] is None:
                 return Released(claim)
             case Interrupted():
-                return Released(claim, self._error(claim, "Interrupted", "interrupted by a shutdown; not counted as an attempt"))
+                return Released(
+                    claim, self._error(claim, "Interrupted", "interrupted by a shutdown; not counted as an attempt")
+                )
             case Snooze(after_ms=after_ms):
                 return Snoozed(claim, after_ms)
             case Expired():

@@ -7,6 +7,7 @@ import contextlib
 import time
 from collections.abc import Callable
 from functools import partial
+from typing import Any
 
 import psutil
 import rig
@@ -29,7 +30,7 @@ def drain(trial: Trial, args: argparse.Namespace) -> Figures:
     """One producer in bulk; what that takes of Redis; then two workers, from the first job to the last."""
     trial.enqueue("one", jobs=1)
     empty = 0 if trial.system.has_spool else trial.memory()
-    sent = trial.enqueue("many", seconds=args.seconds, jobs=args.most)
+    sent = _fill(trial, args)
     jobs = sent["jobs"] + 1
     figures = {"many_per_s": sent["jobs"] / sent["seconds"]}
     if not trial.system.has_spool:
@@ -49,11 +50,17 @@ def drain(trial: Trial, args: argparse.Namespace) -> Figures:
 
 def drain_async(name: str, kind: str, trial: Trial, args: argparse.Namespace) -> Figures:
     """Two workers run an async handler, from the first job to the last."""
-    jobs = trial.enqueue("many", seconds=args.seconds, jobs=args.most, kind=kind)["jobs"]
+    jobs = _fill(trial, args, kind)["jobs"]
     trial.start(WORKERS)
     trial.expect(lambda: trial.count() > 0, "the first job began")
     _wait_for_jobs(trial, jobs, args)
     return {name: _rate(trial)}
+
+
+def _fill(trial: Trial, args: argparse.Namespace, kind: str = "noop") -> Any:
+    """Enqueue in bulk. The fastest systems get a fixed number of jobs, so that slow enqueueing cannot shorten a run."""
+    seconds = 60.0 if trial.system.answers("async") else args.seconds
+    return trial.enqueue("many", seconds=seconds, jobs=args.most, kind=kind)
 
 
 def _wait_for_jobs(trial: Trial, jobs: int, args: argparse.Namespace) -> None:

@@ -19,7 +19,7 @@ NOTE = "Reliable mode (at-least-once), uvloop, results off. Only `drain` uses a 
 import uvloop  # noqa: E402
 from blitzq import Queue, RetryPolicy  # noqa: E402
 
-FLAGS = {"wide": os.environ.get("TUNE", "-c 1000 --batch-size 500").split(), "default": [], "narrow": ["-c", "1"]}
+FLAGS = {"wide": ["-c", "1000", "--batch-size", "500"], "default": [], "narrow": ["-c", "1"]}
 
 uvloop.install()
 app = Queue(redis_url=os.environ["PEERS_URL"], mode="reliable", store_results=False)

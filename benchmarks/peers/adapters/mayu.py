@@ -8,7 +8,7 @@ from peers.job import IS_ASYNC, arun, run
 
 PACKAGES = ("mayu==0.2.5",)
 ABOUT = {
-    "wide": "mayu worker --processes N --prefetch-multiplier 512, results off",
+    "wide": "mayu worker --processes N --prefetch-multiplier 256, results off",
     "default": "mayu worker --processes N, results off",
 }
 BEST = {"async": "wide", "wait": "wide", "times": "default", "heavy": "default", "idle": "default"}
@@ -31,7 +31,7 @@ def fail(job: dict) -> None:
 def fleet(workers: int) -> list[list[str]]:
     command = [str(Path(sys.executable).parent / "mayu"), "worker", "peers.adapters.mayu:app", "--log-level", "ERROR"]
     if os.environ["PEERS_CONFIGURATION"] == "wide":
-        command += ["--prefetch-multiplier", os.environ.get("TUNE", "512")]
+        command += ["--prefetch-multiplier", "256"]
     return [[*command, "--processes", str(workers)]]
 
 
