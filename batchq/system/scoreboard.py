@@ -193,7 +193,7 @@ class Scoreboard:
 
     @quiet.setter
     def quiet(self, value: bool) -> None:
-        _QUIET.pack_into(self._memory, _AT_QUIET, value)
+        _write(self._memory, _AT_QUIET, _QUIET.pack(value))
 
     def give_errand(self, errand: Errand) -> None:
         """One at a time: the last one is forgotten."""
@@ -219,6 +219,11 @@ class Scoreboard:
 
     def slot(self, number: int) -> Slot:
         return Slot(self._memory, HEADER + number * SLOT, number, self.fd)
+
+
+def _write(memory: mmap.mmap, at: int, data: bytes) -> None:
+    """Replace a value that other processes read. `pack_into` zeroes its target first, and they would see that."""
+    memory[at : at + len(data)] = data
 
 
 def _wipe(fd: int, size: int) -> None:
@@ -291,7 +296,7 @@ class Entry:
 
     def hear(self, run: int) -> None:
         """The order for this run is being obeyed: it need not be repeated."""
-        _HEARD.pack_into(self._memory, self._at_heard, run)
+        _write(self._memory, self._at_heard, _HEARD.pack(run))
 
     def order(self) -> tuple[int, int]:
         """The number of the run that the master's last order is for, and the order."""
@@ -301,7 +306,7 @@ class Entry:
     # -- the master writes
 
     def give_order(self, run: int, order: int) -> None:
-        _ORDER.pack_into(self._memory, self._at_order, run, order)
+        _write(self._memory, self._at_order, _ORDER.pack(run, order))
 
     # -- anyone reads
 
@@ -356,22 +361,22 @@ class Slot(Entry):
 
     def be(self, pid: int, birth: int) -> None:
         """The process that writes here: the first that a worker says."""
-        _PROCESS.pack_into(self._memory, self._at + _AT_PROCESS, pid, birth)
+        _write(self._memory, self._at + _AT_PROCESS, _PROCESS.pack(pid, birth))
 
     def enter(self, worker: str) -> None:
         """Says who writes here from now on: before the id is known to any store."""
-        _WHO.pack_into(self._memory, self._at + _AT_WHO, worker.encode())
+        _write(self._memory, self._at + _AT_WHO, _WHO.pack(worker.encode()))
 
     def say(self, state: int, claimed: int) -> None:
         """What the worker does, and how many jobs it has claimed so far."""
-        _COUNTS.pack_into(self._memory, self._at + _AT_COUNTS, state, claimed)
+        _write(self._memory, self._at + _AT_COUNTS, _COUNTS.pack(state, claimed))
 
     def widen(self, breadth: int) -> list[Entry]:
         """Makes room for so many jobs at once, and answers their entries, all of them empty."""
         # The file grows where it is too short; other workers do the same beside. And the worker that was here before
         # gave its runs the same numbers: an order for one of them would be obeyed by the one that has its number now.
         _fill(self._fd, *_entries_of(self._place, breadth))
-        _BREADTH.pack_into(self._memory, self._at + _AT_BREADTH, breadth)
+        _write(self._memory, self._at + _AT_BREADTH, _BREADTH.pack(breadth))
         return self.entries()
 
     def errand(self) -> Errand | None:
@@ -384,16 +389,16 @@ class Slot(Entry):
 
     def take(self, errand: Errand) -> None:
         """It is being done."""
-        _DONE.pack_into(self._memory, _AT_TAKEN, errand.number)
+        _write(self._memory, _AT_TAKEN, _DONE.pack(errand.number))
 
     def did(self, errand: Errand) -> None:
-        _DONE.pack_into(self._memory, _AT_DONE, errand.number)
+        _write(self._memory, _AT_DONE, _DONE.pack(errand.number))
 
     # -- the master writes
 
     def want_anew(self) -> None:
         """The worker is to connect anew."""
-        _ANEW.pack_into(self._memory, self._at + _AT_ANEW, self.anew + 1)
+        _write(self._memory, self._at + _AT_ANEW, _ANEW.pack(self.anew + 1))
 
     @property
     def anew(self) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 import os
 import signal
 import struct
@@ -13,7 +14,7 @@ import pytest
 from batchq.errors import ConfigError
 from batchq.job import Claim
 from batchq.system.notices import Notice
-from batchq.system.scoreboard import ENTRY, HEADER, MOST, SLOT, Owner, Scoreboard
+from batchq.system.scoreboard import BUSY, CANCEL, ENTRY, HEADER, MOST, SLOT, Owner, Scoreboard
 from tests.unit.spool.mounts import fill, small
 
 
@@ -43,6 +44,34 @@ def test_reading_while_the_worker_writes_mixes_no_two_runs() -> None:
             assert run.is_of(expected), f"a mixture: {run}"
             assert (run.started_ns, run.timeout_ms) == (run.number, run.number), f"a mixture: {run}"
             assert run.handler == f"handler-{run.number}"
+    finally:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+
+
+def test_value_that_is_being_rewritten_never_reads_as_zero() -> None:
+    """A zero state means booting, so the master would report a healthy worker, and a zero flag would end quiet mode."""
+    board = Scoreboard(1)
+    slot = board.slot(0)
+
+    def write(claimed: int) -> None:
+        slot.say(BUSY, claimed)
+        slot.give_order(7, CANCEL)
+        slot.hear(7)
+        slot.be(17, 4711)
+        slot.enter("worker")
+        board.quiet = True
+
+    write(0)
+    pid = os.fork()
+    if pid == 0:
+        for claimed in itertools.count():
+            write(claimed)
+    try:
+        seen = set()
+        while slot.claimed < 100_000:
+            seen.add((slot.state, slot.order(), slot.heard, slot.process, slot.worker, board.quiet))
+        assert seen <= {(BUSY, (7, CANCEL), 7, (17, 4711), "worker", True)}
     finally:
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
