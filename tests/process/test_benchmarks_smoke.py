@@ -28,6 +28,7 @@ NAMES = (
     "idle",
     "promote",
     "schedules",
+    "soak",
     "unique",
     "webhooks",
     "workflows",
@@ -53,7 +54,7 @@ def smoke(name: str, tmp: Path, *options: str) -> list[str]:
     return done.stdout.splitlines()
 
 
-@pytest.mark.parametrize("name", [*NAMES, "outage", "soak", "compare"])
+@pytest.mark.parametrize("name", [*NAMES, "outage", "compare"])
 def test_first_line_is_the_question(name: str) -> None:
     """A benchmark says what it wants to know before anything else."""
     doc = ast.get_docstring(ast.parse((BENCHMARKS / f"{name}.py").read_text()))
