@@ -193,7 +193,7 @@ def test_the_readme_figures_match_the_results() -> None:
 
     measured, shown = rows(ROOT / "benchmarks" / "results" / "peers.md"), rows(ROOT / "README.md")
     shown["batchq"], shown["batchq, spool"] = shown.pop("batchq on redis"), shown.pop("batchq on a spool")
-    assert shown == {name: [*measured[name][:3], measured[name][5]] for name in shown}
+    assert shown == {name: [measured[name][column] for column in (0, 1, 3, 4, 7)] for name in shown}
 
 
 def test_the_entry_pages_link_to_existing_files() -> None:
