@@ -185,7 +185,7 @@ def test_an_attempt_that_was_not_settled_is_a_fault(tmp_path: Path) -> None:
 
 
 def test_a_job_unaccounted_for_is_a_fault() -> None:
-    """The law of the totals, and two errors that would cancel each other out in a sum."""
+    """Two errors that would cancel each other out in a sum are both counted."""
     plan = planning.draw(2)
     kinds = plan.kinds
     lines = (
@@ -194,7 +194,7 @@ def test_a_job_unaccounted_for_is_a_fault() -> None:
         *map(_line, kinds[2:]),
     )
     [fault] = _faults(summary.own_checks(plan, lines, []))
-    assert fault == "law of the totals: 2 jobs unaccounted for is not 0 expected"
+    assert fault == "balance: 2 jobs unaccounted for is not 0 expected"
 
 
 @pytest.mark.parametrize(
