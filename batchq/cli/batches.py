@@ -11,7 +11,7 @@ import click
 from batchq.cli.endings import DONE, FAILED, Failed, flush, say
 from batchq.cli.output import Column, Table, clean, fields, json_line, on_terminal, span, when, write
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_limit, takes_queue
-from batchq.cli.status import interval_ms
+from batchq.cli.status import takes_interval
 
 if TYPE_CHECKING:
     from batchq.tally import BatchStats
@@ -52,15 +52,7 @@ def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefi
 @click.argument("batch_id", metavar="ID")
 @takes_queue
 @click.option("-w", "--watch", is_flag=True, help="Update until it finishes. Exit with 1 unless all jobs succeed.")
-@click.option(
-    "--every",
-    "every_ms",
-    type=interval_ms,
-    metavar="DURATION",
-    default="1s",
-    show_default=True,
-    help="Interval for --watch.",
-)
+@takes_interval("1s", "Interval for --watch.")
 @click.option("--close", is_flag=True, help="Close a batch that its producer left open.")
 @takes_json
 @reaches_store

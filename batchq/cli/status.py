@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shutil
 import time
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Any
 
 import click
@@ -13,7 +13,7 @@ from batchq.admin.stats import workers_of
 from batchq.cli.control import local_status, takes_pid_file
 from batchq.cli.endings import FAILED, NO_STORE, complain, flush, say
 from batchq.cli.output import Column, Table, fields, json_line, named, on_terminal, span, write, write_whole_frames
-from batchq.cli.params import reach, reaches_store, span_ms, takes_json
+from batchq.cli.params import F, reach, reaches_store, span_ms, takes_json
 from batchq.errors import StoreUnavailable
 
 #: Totals whose growth a second is shown while watching.
@@ -25,18 +25,17 @@ def interval_ms(text: str) -> int:
     return max(100, span_ms(text))
 
 
+def takes_interval(default: str, text: str) -> Callable[[F], F]:
+    """Add --every, with this default and help text."""
+    return click.option(
+        "--every", "every_ms", type=interval_ms, metavar="DURATION", default=default, show_default=True, help=text
+    )
+
+
 @click.command("status")
 @takes_json
 @click.option("-w", "--watch", is_flag=True, help="Keep updating, and show rates. Ctrl-C exits.")
-@click.option(
-    "--every",
-    "every_ms",
-    type=interval_ms,
-    metavar="DURATION",
-    default="2s",
-    show_default=True,
-    help="Interval for --watch.",
-)
+@takes_interval("2s", "Interval for --watch.")
 @takes_pid_file
 @reaches_store
 def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url: str | None, prefix: str | None) -> int:

@@ -12,7 +12,7 @@ import click
 from batchq.cli.endings import DONE, FAILED, Failed, flush, say
 from batchq.cli.output import Column, Table, clean, fields, json_line, on_terminal, shorten, span, when, write
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_limit, takes_queue
-from batchq.cli.status import interval_ms
+from batchq.cli.status import takes_interval
 
 if TYPE_CHECKING:
     from batchq.workflow import StepInfo, Workflow, WorkflowStats
@@ -58,15 +58,7 @@ def _summary(stats: WorkflowStats, now_ms: int) -> list[str]:
 @click.option("-s", "--state", metavar="STATE", help="Show only steps in this state, such as failed or enqueued.")
 @takes_limit(50, "Show at most this many steps; 0 for all.")
 @click.option("-w", "--watch", is_flag=True, help="Update until it ends. Exit with 1 unless it completes.")
-@click.option(
-    "--every",
-    "every_ms",
-    type=interval_ms,
-    metavar="DURATION",
-    default="1s",
-    show_default=True,
-    help="Interval for --watch.",
-)
+@takes_interval("1s", "Interval for --watch.")
 @click.option("--resume", is_flag=True, help="Restart its failed steps.")
 @click.option("--cancel", is_flag=True, help="Cancel all its unfinished steps.")
 @takes_json

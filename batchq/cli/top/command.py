@@ -10,19 +10,11 @@ from batchq.cli.control import local_status, takes_pid_file
 from batchq.cli.endings import ended_by_sigterm
 from batchq.cli.output import on_terminal
 from batchq.cli.params import reach, reaches_store
-from batchq.cli.status import interval_ms
+from batchq.cli.status import takes_interval
 
 
 @click.command("top")
-@click.option(
-    "--every",
-    "every_ms",
-    type=interval_ms,
-    metavar="DURATION",
-    default="1s",
-    show_default=True,
-    help="Refresh interval.",
-)
+@takes_interval("1s", "Refresh interval.")
 @takes_pid_file
 @reaches_store
 def top(every_ms: int, pid_file: str | None, url: str | None, prefix: str | None) -> None:
