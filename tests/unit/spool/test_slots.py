@@ -160,12 +160,12 @@ def test_who_rests_is_seen_and_takes_the_first_seat_that_is_free(rush: Rush, pat
 def test_who_makes_room_rouses_one_of_those_who_rest(rush: Rush, path: str, monkeypatch: pytest.MonkeyPatch) -> None:
     """At once, where each by itself would look an hour later."""
     monkeypatch.setattr(slots, "LOOK_S", 3600.0)
-    roused = Path(path).with_name("roused")
+    woken = Path(path).with_name("woken")
 
     def rests() -> None:
         place = WriterSlots(rush.layout, rush.gate, threading.RLock(), lambda: False, 2)
         place.rest(lambda: False)
-        roused.touch()
+        woken.touch()
         signal.pause()
 
     def waiting() -> int:
@@ -178,7 +178,7 @@ def test_who_makes_room_rouses_one_of_those_who_rest(rush: Rush, path: str, monk
             wait_for(lambda: waiting() == 3, "all rest")
             assert rush.comes(TERM_S * 1.1)
             # `is_free` holds a free slot for a moment, so polling it could keep the child out.
-            wait_for(roused.exists, "one has stopped waiting")
+            wait_for(woken.exists, "one has stopped waiting")
             assert not is_free(path, 0)
             assert waiting() == 2
         finally:
