@@ -1,17 +1,18 @@
-"""Notices a call that blocks the event loop of a worker, and names it in the log while it lasts.
+"""Logs calls that block a worker's event loop.
 
-A thread looks whether the loop still turns. Where it does not, the stack of the loop's thread says which handler stands
-in the way, and at which line. Ends nothing: that is the time limit's business. C code that holds the interpreter is
-named when it lets go.
+A thread checks that the loop still runs its timers. If it does not, the loop's stack shows the job and the line that
+block it. The call is not interrupted; only a timeout does that. C code that holds the GIL is seen when it releases it.
 """
 
 from __future__ import annotations
 
 import asyncio
+import inspect
 import os
 import sys
 import threading
 import time
+import traceback
 from types import FrameType
 from typing import Any
 
@@ -20,26 +21,27 @@ from batchq.core.attempt import Prepared
 from batchq.core.clock import monotonic
 from batchq.execution.runner import Runner
 
-#: The loop says so often that it turns.
+#: The interval between the loop's heartbeats.
 BEAT_S = 0.1
-#: Without such a sign for so long it is blocked.
+#: The loop is considered blocked after this long without a heartbeat.
 BLOCKED_S = 0.25
-#: The same place is named once in this time.
+#: Each line is logged at most once in this interval.
 AGAIN_S = 60.0
 
-_CALLER = Runner.acall.__code__
-_LOOP_FILES = os.path.dirname(asyncio.__file__)
+#: The modules that call into the application's code.
+_CALLERS = ("batchq.execution.caller", "batchq.worker.concurrent")
+_ASYNC = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 
 class LoopWatch:
-    """Made in the loop's thread."""
+    """Must be created in the loop's thread."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
         self._thread = threading.get_ident()
         self._beat = monotonic()
-        #: (handler, place) -> when it was named last.
-        self._told: dict[tuple[str, str], float] = {}
+        #: When each (handler, line) was last logged.
+        self._logged: dict[tuple[str, str], float] = {}
 
     def start(self) -> None:
         self._turn()
@@ -50,46 +52,58 @@ class LoopWatch:
         self._loop.call_later(BEAT_S, self._turn)
 
     def _watch(self) -> None:
-        named = 0.0
         while True:
             time.sleep(BEAT_S)
             beat = self._beat
-            if monotonic() - beat > BLOCKED_S and beat != named:
-                named = beat
-                self._name(beat)
+            if monotonic() - beat > BLOCKED_S:
+                self._report(beat)
 
-    def _name(self, since: float) -> None:
+    def _report(self, since: float) -> None:
         frame = sys._current_frames().get(self._thread)
-        place, ready = where(frame)
-        handler = ready.spec.name if ready is not None else ""
-        now = monotonic()
-        if now - self._told.get((handler, place), -AGAIN_S) < AGAIN_S:
+        if frame is None:
             return
-        self._told[handler, place] = now
-        told: dict[str, Any] = {}
-        if ready is not None:
-            told = {"queue": ready.claim.queue, "job": ready.claim.id, "token": ready.claim.token, "handler": handler}
+        line, job = _blocking_line(frame), _running_job(frame)
+        handler = job.spec.name if job is not None else ""
+        now = monotonic()
+        if now - self._logged.get((handler, line), -AGAIN_S) < AGAIN_S:
+            return
+        self._logged[handler, line] = now
+        fields: dict[str, Any] = {}
+        if job is not None:
+            fields = {"queue": job.claim.queue, "job": job.claim.id, "token": job.claim.token, "handler": handler}
         log.event(
             "warning",
             "loop_blocked",
             pid=os.getpid(),
-            **told,
+            **fields,
             for_ms=int((now - since) * 1000),
-            at=place,
+            at=line,
             why="a blocking call delays every job in this worker; await it, or use asyncio.to_thread",
         )
 
 
-def where(frame: FrameType | None) -> tuple[str, Prepared | None]:
-    """The innermost line of a thread's stack, and the job whose handler it is in: None for a task that a handler has
-    made, or for none."""
-    place = ""
-    while frame is not None:
-        code = frame.f_code
-        if code is _CALLER:
-            ready = frame.f_locals.get("job")
-            return place, ready if isinstance(ready, Prepared) else None
-        if not place and not code.co_filename.startswith(_LOOP_FILES):
-            place = f"{code.co_filename}:{frame.f_lineno} in {code.co_name}"
-        frame = frame.f_back
-    return place, None
+def _blocking_line(innermost: FrameType) -> str:
+    """Return the line that needs changing: that of the running coroutine, or else of the callback or decorator.
+
+    The innermost frame is usually in a library, such as `socket`, and does not tell the user which call to fix.
+    """
+    found = innermost, innermost.f_lineno
+    for frame, number in traceback.walk_stack(innermost):
+        module = str(frame.f_globals.get("__name__"))
+        if module in _CALLERS:
+            break
+        if module.partition(".")[0] not in ("asyncio", "batchq"):
+            found = frame, number
+            if frame.f_code.co_flags & _ASYNC:
+                break
+    frame, number = found
+    return f"{frame.f_code.co_filename}:{number} in {frame.f_code.co_name}"
+
+
+def _running_job(innermost: FrameType) -> Prepared | None:
+    """Return the job on this stack. Callbacks and the tasks that a handler creates have none."""
+    for frame, _ in traceback.walk_stack(innermost):
+        if frame.f_code is Runner.acall.__code__:
+            job = frame.f_locals.get("job")
+            return job if isinstance(job, Prepared) else None
+    return None

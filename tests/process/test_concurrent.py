@@ -60,11 +60,6 @@ def stuck():
 
 
 @app.job(max_attempts=1)
-async def blocks():
-    hold()
-
-
-@app.job(max_attempts=1)
 async def exits():
     note("S")
     sys.exit(3)
@@ -184,15 +179,62 @@ def test_nobody_is_charged_for_a_death_with_several_under_way(rig: Rig) -> None:
     pool.stop(signal.SIGQUIT)
 
 
+BLOCKING = """
+import asyncio, functools
+
+forever = threading.Event().wait
+
+
+@app.job
+async def in_library():
+    forever()  # in_library
+
+
+async def helper():
+    forever()  # in_coroutine
+
+
+@app.job
+async def in_coroutine():
+    await helper()
+
+
+def plain_decorator(function):
+    @functools.wraps(function)
+    def wrapper():
+        forever()  # in_decorator
+        return function()
+    return wrapper
+
+
+@app.job
+@plain_decorator
+async def in_decorator():
+    pass
+
+
+def callback():
+    forever()  # in_callback
+
+
+@app.job
+async def in_callback():
+    asyncio.get_running_loop().call_soon(callback)
+"""
+
+
 @on_spool
-def test_blocking_call_is_named_in_the_log(rig: Rig) -> None:
-    """Its handler, its job, and the line where it stands."""
-    rig.app(APP)
-    job = rig.enqueue("blocks")
+@pytest.mark.parametrize("handler", ["in_library", "in_coroutine", "in_decorator", "in_callback"])
+def test_blocking_call_is_named_in_the_log(rig: Rig, handler: str) -> None:
+    """The log names the application's line, not the library function that waits."""
+    rig.app(BLOCKING)
+    source = (rig.folder / "app.py").read_text().splitlines()
+    [number] = [number for number, text in enumerate(source, 1) if text.endswith(f"# {handler}")]
+    job = rig.enqueue(handler)
     pool = rig.start("-c", "5")
-    [line] = rig.until(lambda: [one for one in pool.lines("loop_blocked") if "handler=blocks" in one], "it is logged")
-    assert f"job={job}" in line
-    assert "app.py:" in line
+    lines = rig.until(lambda: [one for one in pool.lines("loop_blocked") if f"app.py:{number} " in one], "it is logged")
+    # A callback does not belong to a job.
+    assert (f"job={job} token=1 handler={handler} " in lines[0]) == (handler != "in_callback")
 
 
 @on_spool
