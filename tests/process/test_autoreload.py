@@ -48,7 +48,7 @@ def test_changed_file_is_a_reload(redis_rig: Rig) -> None:
         redis_rig.until(is_new, f"{version} runs")
         written = 0.0
     redis_rig.until(lambda: pool.lines("reloaded"), "it was a reload")
-    (redis_rig.folder / "app.py").write_text("import no_such_module_at_all\n")
+    redis_rig.app("import no_such_module_at_all\n")
     redis_rig.until(lambda: pool.lines("reload_failed"), "it is told")
     assert "no_such_module_at_all" in pool.lines("reload_failed")[0]
     assert pool.stop() == 0

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ast
-import contextlib
 import importlib
 import os
 import re
@@ -15,7 +14,7 @@ from typing import Any
 import psutil
 import pytest
 
-from tests.process.rig import until
+from tests.process.rig import is_running, until
 from tests.servers import flavours
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
@@ -135,8 +134,7 @@ def test_nothing_is_left_of_another_queue(tmp_path: Path) -> None:
         trial.start(1)
         until(told.exists, "it runs")
         assert psutil.Process(int(told.read_text())).status() != psutil.STATUS_ZOMBIE
-    with contextlib.suppress(psutil.NoSuchProcess):
-        assert psutil.Process(int(told.read_text())).status() == psutil.STATUS_ZOMBIE
+    until(lambda: not is_running(int(told.read_text())), "it has ended")
 
 
 def test_every_other_queue_says_how_it_is_run() -> None:

@@ -48,7 +48,7 @@ def test_burst_runs_all_that_is_there_and_what_it_brings(rig: Rig) -> None:
     failing = rig.enqueue("third_time")
     late = rig.enqueue("short", delay_ms=700)
     rig.enqueue("hand_on", 15, queue="other")
-    pool = rig.run_burst(n=2)
+    pool = rig.run_burst(n=2, BATCHQ_ENQUEUE_TIMEOUT="1h")
     assert [entry.attempt for entry in rig.ledger.starts(failing)] == [1, 2, 3]
     assert rig.ledger.ends(late)
     stats, other = rig.stats(), rig.stats("other")

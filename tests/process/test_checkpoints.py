@@ -95,8 +95,10 @@ def frozen():
 @on_redis
 def test_a_frozen_worker_cannot_move_its_successors_cursor(rig):
     rig.app(FROZEN)
+    # Enqueue first: a worker releases a job whose blocking claim it reads late, and the token is then 2.
+    job_id = rig.enqueue("frozen")
     first = rig.start("--lease", "2s")
-    rig.until_started(job_id := rig.enqueue("frozen"))
+    rig.until_started(job_id)
     pids = first.freeze()
     second = rig.start("--lease", "2s")
     rig.until_counts(done=1)

@@ -34,7 +34,7 @@ def short():
 @pytest.mark.smoke
 def test_killed_worker_costs_the_running_job_an_attempt_and_no_other(rig: Rig) -> None:
     """The running job is retried after its backoff, without waiting for the lease. Other jobs keep attempt 1."""
-    rig.app(APP)
+    rig.app(APP + FULL_PREFETCH)
     # Warm: the pool knows the short handler, so that its jobs are claimed in batches behind the long one.
     warm = rig.enqueue_many("short", [()] * 40)
     pool = rig.start("--lease", "1h")
@@ -153,7 +153,6 @@ def test_claims_that_cannot_be_moved_keep_back_nobody_elses(redis_rig: Rig) -> N
         assert len(pool.lines("reap_failed")) < 20
         rig.release()
         for key in broken:
-            client.delete(key)
             client.rename(f"{key}:whole", key)
     rig.until_counts(done=4, active=0)
     assert pool.stop() == 0

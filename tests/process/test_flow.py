@@ -48,11 +48,6 @@ async def in_turn():
     note("S")
 
 
-@app.job
-async def blocks(seconds):
-    time.sleep(seconds)
-
-
 @app.job(concurrency=2)
 async def narrow():
     note("S")
@@ -78,6 +73,22 @@ def plain():
 @app.job(limit=1, key=lambda: 1 / 0, max_attempts=1)
 async def no_key():
     note("S")
+"""
+
+#: A handler that blocks the event loop from before the worker's first admission call until 0.3 s after it.
+BLOCKS = """
+from batchq.execution.session import Session
+
+_admit, admitted = Session.admit, threading.Event()
+Session.admit = lambda *args: (_admit(*args), admitted.set())[0]
+
+
+@app.job
+async def blocks():
+    # An eagerly started task must first let the worker make the call.
+    await asyncio.sleep(0)
+    admitted.wait()
+    time.sleep(0.3)
 """
 
 
@@ -130,8 +141,8 @@ def test_two_masters_share_one_rate_limit(rig: Rig) -> None:
 def test_who_comes_late_to_its_turn_at_a_rate_asks_again(rig: Rig) -> None:
     """Something has blocked the loop between the admission and the handler: run now, these would be too many in the
     next window. But one in four goes all the same: no worker may be late for ever."""
-    rig.app(APP)
-    rig.enqueue("blocks", 0.3)
+    rig.app(APP + BLOCKS)
+    rig.enqueue("blocks")
     jobs = rig.enqueue_many("in_turn", [()] * 6)
     pool = rig.start("-c", "10", "--threads")
     stats = rig.until_counts(done=7)
@@ -169,7 +180,7 @@ def test_dead_host_burns_nothing_and_delays_nobody(rig: Rig) -> None:
     assert {entry.job for entry in rig.ledger.ends()} == set(alive)
     probes = len(rig.ledger.starts())
     rig.until(lambda: len(rig.ledger.starts()) >= probes + 2, "it is probed")
-    assert sum(rig.job(job).attempt for job in dead if rig.job(job).state is State.DELAYED) <= 3
+    assert sum(job.attempt for job in map(rig.job, dead) if job.state is State.DELAYED) <= 3
     [host] = [gate for gate in rig.store.gates("default") if gate.name == "posts:dead"]
     assert host.phase in ("open", "probing")
     (rig.folder / "mended").touch()

@@ -11,12 +11,12 @@ import psutil
 import pytest
 
 from tests.process.rig import Pool, Rig, is_running
+from tests.process.snippets import override
 
 APP = """
-if os.path.exists("import.fifo"):
+if os.path.exists("hold-imports"):
     open(f"import-{os.getpid()}", "w").close()
-    # Until somebody opens it for writing.
-    os.close(os.open("import.fifo", os.O_RDONLY))
+    hold(f"release-import-{os.getpid()}")
 
 
 @app.job
@@ -43,11 +43,10 @@ def reload(rig: Rig, pool: Pool) -> None:
 def begin_reload(rig: Rig, pool: Pool) -> None:
     """The next image imports the app."""
     before = rig.guardian()
-    fifo = rig.folder / "import.fifo"
-    os.mkfifo(fifo)
+    (rig.folder / "hold-imports").touch()
     pool.send(signal.SIGHUP)
-    rig.until(lambda: list(rig.folder.glob("import-*")), "the check imports")
-    os.close(os.open(fifo, os.O_WRONLY))
+    [check] = rig.until(lambda: list(rig.folder.glob("import-*")), "the check imports")
+    rig.release(f"release-{check.name}")
     rig.until((rig.folder / f"import-{pool.pid}").exists, "the next image imports")
     assert rig.guardians() == [before]
 
@@ -83,7 +82,7 @@ def test_programs_of_handlers_go_with_a_killed_master(redis_rig: Rig, before: ob
 
 def test_guardian_lives_as_long_as_its_pool_and_costs_next_to_nothing(redis_rig: Rig) -> None:
     """It is no child of the master, has no terminal and none of its files, passes signals over, and a stop ends it."""
-    redis_rig.app(APP)
+    redis_rig.app(APP + override("batchq.master.guardian", END_S=3600))
     pool = redis_rig.start("--pid-file", str(redis_rig.folder / "pool.pid"), n=2)
     guardian = redis_rig.guardian()
     process = psutil.Process(guardian)

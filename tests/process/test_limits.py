@@ -37,17 +37,17 @@ def swallows():
 
 @app.job(timeout=0.3, max_attempts=1)
 def deaf():
-    note("S")
     signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
+    note("S")
     time.sleep(3600)
     note("E")
 
 
 @app.job(timeout=0.3, max_attempts=1)
 def catches_all():
-    note("S")
     while True:
         try:
+            note("S")
             time.sleep(3600)
         except BaseException:
             note("T")
@@ -123,6 +123,7 @@ def slow_at_first():
 def floods():
     count = 0
     try:
+        note("S")
         while True:
             app.enqueue("leaf", queue="leaves")
             count += 1
@@ -139,12 +140,25 @@ def leaf():
     pass
 """
 
+#: The master enforces a time limit only on a first attempt, and only once the handler has noted its start.
+LIMIT_AFTER_START = """
+from batchq.master.limits import Limits
+_enforce_on = Limits._enforce_on
+
+def _enforce_after_start(self, child, entry, run, stopping):
+    with open(os.environ["LEDGER"]) as ledger:
+        if f"S {run.id} 1 {run.token} " in ledger.read():
+            _enforce_on(self, child, entry, run, stopping)
+
+Limits._enforce_on = _enforce_after_start
+"""
+
 
 @pytest.mark.smoke
 @on_spool
 def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
     """Soft where it is heard, SIGKILL after the grace where it is not; each attempt is a timeout, none is a crash."""
-    rig.app(APP)
+    rig.app(APP + LIMIT_AFTER_START)
     pool = rig.start("--grace", "1h", "--shutdown-timeout", "1h", n=3)
     before_ns = time.monotonic_ns()
     jobs = {name: rig.enqueue(name) for name in ("polite", "swallows", "waits")}
@@ -171,7 +185,7 @@ def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
 @on_spool
 def test_attempt_after_a_timeout_is_delayed_by_the_backoff(rig: Rig) -> None:
     """A limit of one call, on a handler without one: attempt 1 times out, attempt 2 completes."""
-    rig.app(APP)
+    rig.app(APP + LIMIT_AFTER_START)
     job = rig.enqueue("slow_at_first", timeout_ms=200)
     rig.run_burst()
     first, second = rig.ledger.starts(job)
@@ -183,7 +197,7 @@ def test_attempt_after_a_timeout_is_delayed_by_the_backoff(rig: Rig) -> None:
 @on_spool
 def test_coroutine_that_was_cut_off_does_not_go_on_beside_the_next_job(rig: Rig) -> None:
     """What its time limit ended stays ended, though the worker and its event loop live on."""
-    rig.app(APP)
+    rig.app(APP + LIMIT_AFTER_START)
     cut, after = rig.enqueue("waits_on"), rig.enqueue("fine")
     rig.run_burst()
     assert rig.job(cut).reason == "timed_out"
@@ -252,7 +266,7 @@ def test_cancel_raises_in_the_running_handler(rig: Rig) -> None:
 
 def test_limit_inside_a_call_of_the_store_leaves_the_store_whole(rig: Rig) -> None:
     """Handlers that enqueue all the time are cut off between two calls: what they enqueued is there, and no more."""
-    rig.app(APP)
+    rig.app(APP + LIMIT_AFTER_START)
     jobs = rig.enqueue_many("floods", [()] * 6)
     pool = rig.start("-q", "default", "--grace", "1h", "--shutdown-timeout", "1h", n=2, BATCHQ_ENQUEUE_TIMEOUT="1h")
     stats = rig.until_counts(dead=6)

@@ -127,9 +127,11 @@ def test_stacks_of_workers_go_to_the_log(redis_rig: Rig, handler: str) -> None:
         return [line for line in pool.lines("stack") if f"{call} /" in line]
 
     redis_rig.until(lambda: dumps("_wait"), "the idle one's stack")
-    stuck = redis_rig.until(lambda: dumps(handler), "the stuck one's stack")
+    # An earlier sample can show the handler on its way to the line that blocks.
+    blocks = f"app.py:{place + (2 if handler == 'stuck_in_c' else 4)} "
+    redis_rig.until(lambda: any(blocks in line for line in dumps(handler)), "the stuck one's stack")
+    stuck = [line for line in pool.lines("stack") if f"{handler} /" in line]
     assert all(f"pid={worker} " in line and f"job={job} " in line for line in stuck)
-    assert all(any(f"app.py:{place + offset}" in line for offset in (2, 4)) for line in stuck)
     assert any(f"pid={worker} " in line and "state=busy" in line for line in pool.lines("worker"))
     assert len(pool.workers()) == 2
     other = redis_rig.enqueue("short")

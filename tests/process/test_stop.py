@@ -36,6 +36,19 @@ def short():
 """
 )
 
+#: The master delays the kill at the end of a stop until only one worker is left.
+KILL_LAST_WORKER = """
+from batchq.master.stopping import Stop
+_at_once = Stop.at_once
+Stop.at_once = lambda self: len(self._pool) <= 1 and _at_once(self)
+"""
+
+#: The master waits for every worker to exit by itself.
+NEVER_KILL = """
+from batchq.master.stopping import Stop
+Stop.at_once = lambda self: None
+"""
+
 
 def until_signals_are_handled(rig: Rig, pool: Pool) -> None:
     """Wait until the master has acted on the signals that it has logged, which includes signalling its workers."""
@@ -83,7 +96,7 @@ def test_graceful_stop_finishes_what_runs_and_gives_back_the_rest(rig: Rig, numb
 @on_spool
 def test_job_longer_than_the_shutdown_timeout_is_interrupted_and_released(rig: Rig) -> None:
     """Interrupted after the timeout, killed where it does not listen; released either way, and the pool ends with 0."""
-    rig.app(APP)
+    rig.app(APP + KILL_LAST_WORKER)
     listens, deaf = rig.enqueue("held"), rig.enqueue("stubborn")
     pool = rig.start("--shutdown-timeout", "400ms", "--grace", "300ms", n=2)
     rig.until_started(listens)
@@ -189,7 +202,7 @@ def own_empty(empty_server: Server, tmp_path: Path, prefix: str) -> Iterator[Rig
 
 def test_stop_while_the_store_is_away_tells_that_work_was_not_given_back(own: Rig, server: Server) -> None:
     """The pool ends in bounded time with 1; when the store is back, another pool runs the job, no attempt spent."""
-    own.app(APP)
+    own.app(APP + NEVER_KILL)
     job = own.enqueue("held")
     pool = own.start("--shutdown-timeout", "1s", "--grace", "500ms", "--lease", "1s", n=2)
     own.until_started(job)

@@ -32,7 +32,8 @@ def work():
 @app.job
 def long():
     note("S")
-    time.sleep(1)
+    if current_job().token == 1:
+        time.sleep(3600)
     note("E")
 
 

@@ -88,7 +88,7 @@ def test_pool_that_nothing_mends_gives_up(redis_rig: Rig) -> None:
     """Exit 5, and the job is as it was."""
     redis_rig.app(APP + DEAF + "deaf = lambda: True\n")
     job = redis_rig.enqueue("short")
-    pool = redis_rig.start("--watchdog", "400ms", n=2)
+    pool = redis_rig.start("--watchdog", "400ms", n=2, ready=False)
     assert pool.wait() == 5
     assert steps(redis_rig) == ["reconnect", "replace", "give_up"]
     assert redis_rig.job(job).attempts == 0

@@ -39,10 +39,12 @@ COMMANDS = {
 }
 
 RAW_FORK = """
-import asyncio, ctypes, os, signal, threading, time
+import asyncio, ctypes, os, signal, sys, threading, time
 from batchq import App, job
 
 app = App()
+# Threads give up the interpreter lock only when they block.
+sys.setswitchinterval(60)
 # With the clock stopped, only the random part can distinguish the ids of two processes.
 now = time.time_ns()
 time.time_ns = lambda: now
@@ -63,8 +65,9 @@ enqueue()
 holder = threading.Thread(target=take_locks)
 holder.start()
 holder.join()
-# No thread may be waiting for the interpreter lock at the fork.
-time.sleep(0.1)
+# No thread may be waiting for the interpreter lock at the fork. In `_carry`, the bridge thread is waiting for a job.
+while {frame.f_code.co_name for frame in sys._current_frames().values()} != {"<module>", "_carry"}:
+    time.sleep(0.001)
 for _ in range(3):
     if (pid := ctypes.PyDLL(None).fork()) == 0:
         signal.alarm(60)
