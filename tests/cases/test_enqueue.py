@@ -23,7 +23,7 @@ import pytest
 from batchq import App
 from batchq.errors import ConfigError
 from batchq.lifecycle import State
-from tests.cases.helpers import all_jobs, app_on, call, key, server_of
+from tests.cases.helpers import all_jobs, app_on, call, key, server_of, time_limits_after
 from tests.faults.proxy import Proxy
 from tests.faults.wallclock import WallClock
 from tests.process.conftest import on_redis, on_spool
@@ -150,9 +150,8 @@ def test_delays_are_the_stores_whatever_clock_the_producer_has(redis_rig: Rig, o
     (rig.folder / "producer.py").write_text(PRODUCER)
     theirs, ours = WallClock(rig.folder, offset_s), WallClock(rig.folder, 120)
     before = rig.store.now_ms()
-    ran = subprocess.run(
-        [sys.executable, "producer.py"], cwd=rig.folder, env=rig.env(**theirs.env()), capture_output=True, text=True
-    )
+    env = rig.env(BATCHQ_ENQUEUE_TIMEOUT="30s", **theirs.env())
+    ran = subprocess.run([sys.executable, "producer.py"], cwd=rig.folder, env=env, capture_output=True, text=True)
     after = rig.store.now_ms()
     assert ran.returncode == 0, ran
     ids = ran.stdout.split()
@@ -530,7 +529,7 @@ def test_what_is_too_large_is_refused_early_and_hurts_nobody(rig: Rig) -> None:
 )
 def test_an_id_is_free_again_after_every_end(rig: Rig, how: str) -> None:
     """Known while its job lives, with the existing job named; afterwards it runs again, without a key left behind."""
-    rig.app(APP)
+    rig.app(APP + time_limits_after("S"))
     terms = {"job_id": "order-7", "timeout": 0.3 if how == "timeout" else None}
     start = ("--remember", "0", "--grace", "200ms", "--lease", "400ms", "--max-attempts", "2")
     with app_on(rig, remember=0) as app:

@@ -8,7 +8,7 @@ import signal
 import pytest
 
 from batchq.lifecycle import State
-from tests.cases.helpers import app_on, call, server_of, stays
+from tests.cases.helpers import app_on, call, server_of, stays, time_limits_after
 from tests.faults.proxy import Proxy
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, freeze, is_running
@@ -204,7 +204,7 @@ def test_each_pool_reaps_by_the_leases_that_others_were_given(rig: Rig) -> None:
 @on_spool
 def test_the_limit_of_one_call_counts_and_neither_the_lease_nor_the_setting(rig: Rig) -> None:
     """Longer than lease and setting, shorter than the handler's own, and none of its own."""
-    rig.app(APP)
+    rig.app(APP + time_limits_after("S"))
     long = rig.enqueue("limited", 1, timeout_ms=3_600_000)
     short = rig.enqueue("limited", 3600, timeout_ms=300, max_attempts=2)
     unlimited = rig.enqueue("stands")

@@ -22,7 +22,8 @@ import pytest
 
 from batchq.core.config import Settings
 from batchq.worker.recycle import Recycling
-from tests.cases.helpers import call, gaps_s
+from tests.cases.helpers import call, gaps_s, time_limits_after
+from tests.outage.conftest import DURABLE
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import DEADLINE_S, Rig, freeze, is_running, let_pass
 from tests.process.snippets import FAST_STATUS, HELD, override
@@ -66,7 +67,8 @@ def test_one_signal_waits_and_the_second_does_not(rig: Rig, kind: str) -> None:
         pool.send(number)
     rig.until(lambda: pool.lines("stopping"), "it has heard the first")
     pool.send(signal.SIGUSR1)
-    rig.until(lambda: pool.lines("scoreboard"), "the master has signalled its workers")
+    # The shutdown timeout may already have ended the pool.
+    rig.until(lambda: pool.lines("scoreboard") or pool.process.poll() is not None, "the workers have been signalled")
     rig.release()
     for number in signals[1:]:
         pool.send(number)
@@ -277,20 +279,19 @@ LEFTOVERS = """
 import multiprocessing.popen_fork
 
 
-@app.job(timeout=1.5, max_attempts=1)
+@app.job(timeout=0.1, max_attempts=1)
 def leaves(end):
     note("S")
     subprocess.Popen("sleep 1000 & exec sleep 1000", shell=True)
     subprocess.Popen(["nohup", "sleep", "1000"], stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     multiprocessing.get_context("fork").Process(target=time.sleep, args=(1000,)).start()
+    if end == "times out":
+        # Ignore the interrupt, so that the master has to kill this worker.
+        signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     note("R")
     if end == "exits":
         os._exit(1)
-    if end == "times out":
-        signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-    while True:
-        # Between two it would hear what its other thread has taken.
-        time.sleep(1000)
+    time.sleep(1000)
 """
 
 
@@ -298,8 +299,9 @@ def leaves(end):
 @pytest.mark.parametrize("end", ["times out", "exits", "cancelled", "stopped"])
 def test_programs_of_a_handler_go_with_its_worker(rig: Rig, end: str) -> None:
     """A shell's children, nohup and multiprocessing: none is left, however the job ends its worker."""
-    rig.app(LEFTOVERS.replace("timeout=1.5", "timeout=1.5" if end == "times out" else "timeout=3600"))
-    pool = rig.start("--grace", "200ms", "--shutdown-timeout", "200ms", n=1)
+    rig.app(LEFTOVERS + time_limits_after("R") if end == "times out" else LEFTOVERS.replace("=0.1", "=3600"))
+    grace = "1h" if end == "cancelled" else "200ms"
+    pool = rig.start("--grace", grace, "--shutdown-timeout", grace, n=1)
     job = rig.enqueue("leaves", end)
     rig.until(lambda: rig.ledger.entries("R", job), "its programs run")
     worker = rig.ledger.starts(job)[0].pid
@@ -389,7 +391,7 @@ def deliver(port, path):
 @on_spool
 def test_slow_and_broken_receivers_get_what_was_agreed_and_hold_up_nobody(rig: Rig) -> None:
     """Timeouts free their worker, delays follow the list, Retry-After is honoured up to the cap; four tries at most."""
-    rig.app(HOOKS)
+    rig.app(HOOKS + time_limits_after("S"))
     with receiver() as port:
         kinds = ["never/1", "drips/1", "broken/1", "reset/1", "retry0.5/1", "retry0/1", "retry-7/1", "good/1", "good/2"]
         jobs = {
@@ -423,7 +425,7 @@ def until_said(rig: Rig, code: int, *words: str) -> None:
 
 def test_health_tells_a_deaf_pool_from_an_idle_one(serve: Callable[..., Server], rig_on: Callable[..., Rig]) -> None:
     """Whatever stands still is a failure that names its cause, in bounded time; and none when it goes on again."""
-    server = serve("--appendonly", "yes")
+    server = serve(*DURABLE)
     rig = rig_on(server)
     rig.app(APP + FAST_STATUS)
     rig.enqueue("work")
@@ -593,7 +595,7 @@ def with_statement():
 @on_redis
 def test_no_code_outlives_its_time_limit(rig: Rig) -> None:
     """Native code, a stopped process, code that swallows whatever is raised in it: timed out, and never done."""
-    rig.app(STUBBORN)
+    rig.app(STUBBORN + time_limits_after("S"))
     names = re.findall(r"@kind\ndef (\w+)", STUBBORN)
     jobs = {name: rig.enqueue("stubborn", name) for name in names}
     pool = rig.start("--grace", "300ms", "--lease", "1h", n=4, ready=False)

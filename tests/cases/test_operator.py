@@ -12,9 +12,11 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable
+from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
+import psutil
 import pytest
 
 from batchq.lifecycle import State
@@ -94,11 +96,21 @@ def test_two_shells_that_requeue_everything_move_each_job_once(rig: Rig) -> None
     if gone:
         server_of(rig).hdel(key(rig, "rows"), *gone)
     command = [sys.executable, "-m", "batchq", "requeue", "--all", "--yes", "--json"]
+    env = rig.env(BATCHQ_ENQUEUE_TIMEOUT="30s")
     shells = [
-        subprocess.Popen(command, cwd=rig.folder, env=rig.env(), stdout=subprocess.PIPE, stderr=subprocess.PIPE)
+        subprocess.Popen(command, cwd=rig.folder, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
         for _ in range(3)
     ]
-    rig.until(lambda: rig.store.stats("default").totals["requeued"] or shells[0].poll() is not None, "one is at it")
+    first = psutil.Process(shells[0].pid)
+
+    def is_at_work() -> bool:
+        """The first command has opened the store. SIGINT during Python's start-up would end it with exit code 1."""
+        with suppress(psutil.Error):
+            if first.net_connections() or any("queue.db" in file.path for file in first.open_files()):
+                return rig.store.stats("default").totals["requeued"] > 0
+        return False
+
+    rig.until(lambda: shells[0].poll() is not None or is_at_work(), "one is at it")
     shells[0].send_signal(signal.SIGINT)
     said = [shell.communicate(timeout=60) for shell in shells]
     # By the signal itself where it came when Python was starting or had ended already.

@@ -17,7 +17,7 @@ from batchq.backoff import exponential, full_jitter
 from batchq.core.config import load
 from batchq.errors import ConfigError
 from batchq.lifecycle import State
-from tests.cases.helpers import all_jobs, app_on, call, gaps_s, key, server_of
+from tests.cases.helpers import all_jobs, app_on, call, gaps_s, key, server_of, time_limits_after
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 from tests.servers import Server
@@ -32,6 +32,7 @@ def failing(kind):
     if kind == "raises":
         raise ValueError("no")
     if kind == "times out":
+        note("T")
         time.sleep(3600)
     if kind == "exits":
         os._exit(1)
@@ -95,9 +96,9 @@ KINDS = ("raises", "times out", "exits", "killed", "base", "leaves")
 @on_redis
 def test_every_way_to_fail_spends_one_attempt(rig: Rig) -> None:
     """Six jobs, each with another mix of failures: started three times each, and dead with the last reason."""
-    rig.app(APP)
+    rig.app(APP + time_limits_after("T"))
     mixes = [[KINDS[(first + step) % len(KINDS)] for step in range(3)] for first in range(len(KINDS))]
-    jobs = {rig.enqueue("mixed", kinds, timeout_ms=1000 if "times out" in kinds else None): kinds for kinds in mixes}
+    jobs = {rig.enqueue("mixed", kinds, timeout_ms=100 if "times out" in kinds else None): kinds for kinds in mixes}
     pool = rig.start("--grace", "500ms", n=3, ready=False)
     rig.until_counts(dead=len(jobs))
     for job, kinds in jobs.items():

@@ -14,7 +14,7 @@ import pytest
 
 from batchq.job import Job
 from batchq.lifecycle import State
-from tests.cases.helpers import all_jobs, app_on, call, server_of
+from tests.cases.helpers import all_jobs, app_on, call, server_of, time_limits_after
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import DEADLINE_S, Rig, is_running
 from tests.servers import flavours
@@ -641,6 +641,7 @@ def test_ends_are_told_apart(rig: Rig) -> None:
     """Timed out, cancelled by a person, its worker killed, and a stop that cut it off: four reasons, four counters."""
     rig.app(
         HEAD
+        + time_limits_after("S")
         + """
 @app.job(max_attempts=1)
 def long(limit):

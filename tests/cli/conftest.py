@@ -98,12 +98,13 @@ def here(tmp_path: Path) -> Path:
 @pytest.fixture
 def run(here: Path, url: str) -> Run:
     """Calls `batchq ARGS...` in an empty folder, on the test's spool unless `env` says otherwise."""
+    defaults = {"BATCHQ_URL": url} | ({"BATCHQ_ENQUEUE_TIMEOUT": "30s"} if url.startswith("redis") else {})
 
     def call(
         *args: str, stdin: str | bytes = "", env: dict[str, str] | None = None, python: tuple[str, ...] = ()
     ) -> Ran:
         data = stdin.encode() if isinstance(stdin, str) else stdin
-        variables = environment(**({"BATCHQ_URL": url} | (env or {})))
+        variables = environment(**(defaults | (env or {})))
         # A master re-executes its interpreter, and other variables may affect how the interpreter starts.
         if not python and not {"start", "demo"} & set(args) and all(name.startswith("BATCHQ_") for name in env or {}):
             code, out, err = run_forked(args, data, here, variables, DEADLINE_S)
@@ -163,6 +164,6 @@ class Scene:
 
 @pytest.fixture
 def scene(url: str) -> Iterator[Scene]:
-    store = open_store(url, Settings())
+    store = open_store(url, Settings(enqueue_timeout_ms=30_000))
     yield Scene(store)
     store.close()

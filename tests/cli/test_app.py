@@ -10,6 +10,7 @@ import pytest
 
 from batchq.cli.start import HELP
 from batchq.core.config import rules
+from tests.servers import free_port
 
 from .conftest import BATCHQ, Run, environment
 from .terminal import Terminal
@@ -249,9 +250,7 @@ COMMANDS = [
 @pytest.fixture(scope="module")
 def nobody() -> str:
     """host:port on which nobody listens."""
-    with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
-        return f"127.0.0.1:{taken.getsockname()[1]}"
+    return f"127.0.0.1:{free_port()}"
 
 
 @pytest.mark.parametrize("command", COMMANDS)

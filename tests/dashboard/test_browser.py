@@ -75,6 +75,7 @@ def test_live_updates_keep_state_and_actions_work_by_keyboard(app, page):
         jobs.run_pending()
         page.wait_for_selector("#total-dead:text-is('30')")
         page.click("a.count.dead")
+        page.wait_for_url(re.compile("state=dead"))
         assert HTML in page.inner_text("tbody tr")
         page.fill("[name=error]", "draft")
         page.locator("tbody a").nth(20).focus()
@@ -107,6 +108,7 @@ def test_live_updates_keep_state_and_actions_work_by_keyboard(app, page):
         page.get_by_text("Waiting for a worker").wait_for()
         assert page.evaluate("getComputedStyle(document.body).colorScheme") == "dark"
         page.click("nav >> text=Backoff")
+        page.wait_for_url(re.compile("/backoff"))
         page.locator("[name=base]").press("ArrowRight")
         page.get_by_text("exponential(2, cap=3600").wait_for()
         assert "base=2" in page.url
@@ -115,8 +117,9 @@ def test_live_updates_keep_state_and_actions_work_by_keyboard(app, page):
 def test_an_outage_keeps_the_figures_and_ends_by_itself(page):
     server = Server(flavours()[0])
     try:
-        with App(server.url, fallback=False, enqueue_timeout=1) as app, mounted(app, page):
-            app.enqueue("job")
+        producer = App(server.url, fallback=False, enqueue_timeout=30)
+        with producer, App(server.url, fallback=False, enqueue_timeout=1) as app, mounted(app, page):
+            producer.enqueue("job")
             server.client.save()
             page.wait_for_selector("#total-pending:text-is('1')")
             server.kill()
@@ -125,7 +128,7 @@ def test_an_outage_keeps_the_figures_and_ends_by_itself(page):
             assert page.inner_text("#total-pending") == "1"
             server.start()
             page.wait_for_selector("#outage", state="hidden")
-            app.enqueue("job")
+            producer.enqueue("job")
             page.wait_for_selector("#total-pending:text-is('2')")
     finally:
         server.stop()

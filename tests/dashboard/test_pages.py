@@ -55,7 +55,7 @@ def test_overview_shows_rates_drain_time_and_spools(app, jobs, ground, client):
     record(app.store, "default")
     app.cancel([ref.id for ref in refs[:2]])
     ground.advance(10_000)
-    app.store.publish("master", {"host": "web-1", "spooled": 1200}, 5000)
+    app.store.publish("master", {"host": "web-1", "spooled": 1200}, 3_600_000)
     assert "default no workers 6 0 0 0 0 0 10s 30s" in client.text("/")
     assert "1,200 jobs waiting in the spool on web-1" in client.text("/")
     client.press("/", "Pause")

@@ -5,6 +5,7 @@ from __future__ import annotations
 
 import contextlib
 import html
+import json
 import os
 import re
 import signal
@@ -46,6 +47,8 @@ class Page(NamedTuple):
     pools: Mapping[str, str] = {}
     #: Links to follow, in order, when the page starts the dashboard.
     clicks: Sequence[str] = ()
+    #: Prefixes of commands that must wait until the pools have run every ready job.
+    after_jobs: tuple[str, ...] = ()
 
 
 class Reader:
@@ -101,6 +104,8 @@ class Reader:
         elif block.kind == "sh":
             beside = len(self._serving)
             for line in commands(block._replace(text=text)):
+                if line.startswith(self.page.after_jobs):
+                    until(self._is_drained, "every ready job has run")
                 self.type(line, f"line {block.line}")
             while len(self._serving) > beside:
                 self._end(*self._serving.pop())
@@ -123,6 +128,11 @@ class Reader:
         if "batch" in self.namespace:
             text = re.sub(r"\bID\b", str(self.namespace["batch"].id), text)
         return text
+
+    def _is_drained(self) -> bool:
+        self.type("batchq status --json")
+        queues = json.loads(self.told["batchq status --json"])["queues"].values()
+        return not any(queue["counts"]["pending"] or queue["counts"]["active"] for queue in queues)
 
     def _begin_pools(self) -> None:
         for name, needed in self.page.pools.items():

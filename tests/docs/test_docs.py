@@ -61,6 +61,7 @@ TAKEN = {
             "events.ndjson": '{"event_id": "e1", "kind": "paid"}\n{"event_id": "e2", "kind": "sent"}\n',
         },
         pools={"app:app": "app.py"},
+        after_jobs=("batchq export",),
     ),
     "tutorial.md": Page(clicks=("Failures",)),
     "configuration.md": Page(files={"tasks.py": APP}),

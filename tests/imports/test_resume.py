@@ -143,7 +143,7 @@ def test_chunk_that_is_on_its_way_is_in_the_sums(place: Place, end: BaseExceptio
         return "default", NewJob(new_id(), pack_row("load", value))
 
     counts = Counts()
-    with App(url=place.url, prefix=place.prefix, fallback=False) as app, pytest.raises(type(end)):
+    with App(url=place.url, prefix=place.prefix, fallback=False, enqueue_timeout=30) as app, pytest.raises(type(end)):
         run(
             rows(),
             build,
@@ -152,7 +152,7 @@ def test_chunk_that_is_on_its_way_is_in_the_sums(place: Place, end: BaseExceptio
             counts,
             Unheard(),
             strict=True,
-            patience_s=1,
+            patience_s=60,
             max_pending=lambda queue: 0,
         )
     assert counts.enqueued == place.store.stats("default").totals["enqueued"] == 960
@@ -288,19 +288,29 @@ def test_a_place_that_can_not_be_written_is_said(spool: Place) -> None:
 
 
 @pytest.mark.extended
-def test_store_outage_ends_or_pauses_the_import(spool):
+def test_store_outage_ends_or_pauses_the_import(spool, monkeypatch):
     server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
     args = (*numbered(spool, 1500), "--url", server.url)
+
+    def kill():
+        server.kill()
+        # Calls have a short time limit only while the server is down.
+        monkeypatch.setattr("batchq.stores.redis.connect.Links.call_s", 0.1)
+
+    def start():
+        monkeypatch.undo()
+        server.start()
+
     try:
-        with on("moved", server.kill):
+        with on("moved", kill):
             first = spool.imported(*args, "--patience", "0s")
         assert (first["code"], first["end"]) == (4, "failed")
         assert "run the same command to resume" in first["err"]
-        server.start()
-        with on("moved", server.kill), on("waiting", server.start):
+        start()
+        with on("moved", kill), on("waiting", start):
             done = spool.imported(*args, "--patience", "1h")
         assert (done["code"], done["earlier"], done["enqueued"]) == (0, 480, 1020)
-        with App(url=server.url, prefix=spool.prefix, fallback=False) as app:
+        with App(url=server.url, prefix=spool.prefix, fallback=False, enqueue_timeout=30) as app:
             assert [int(job.kwargs["n"]) for job in app.jobs()] == list(range(1500))
     finally:
         server.stop()

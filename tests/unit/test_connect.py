@@ -6,6 +6,7 @@ import logging
 import re
 import time
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 import tenacity
@@ -72,7 +73,7 @@ def test_no_job_retry_passes_through_the_policy(
         raise AssertionError("the policy of connections was asked")
 
     monkeypatch.setattr(Links, "_retry", insist)
-    store = RedisStore(redis_server.url, prefix=prefix)
+    store = RedisStore(redis_server.url, prefix=prefix, patience_s=60)
     store.register("mail", "w", 15_000)
     store.enqueue("mail", [NewJob("j", pack_row("send"))])
     for attempt in range(1, 4):
@@ -316,7 +317,7 @@ def test_database_that_the_server_does_not_have_is_a_wrong_url(redis_server: Ser
 
 def test_what_was_settled_beside_a_step_that_failed_is_not_fenced(redis_server: Server, prefix: str) -> None:
     """Outcomes of two kinds go in one write, each kind by its script."""
-    store = RedisStore(redis_server.url, prefix=prefix)
+    store = RedisStore(redis_server.url, prefix=prefix, patience_s=60)
     store.register("mail", "w", 15_000)
     store.enqueue("mail", [NewJob("a", pack_row("send")), NewJob("b", pack_row("send"))])
     first, second = store.claim("mail", "w", 2, 0).claims
@@ -335,7 +336,7 @@ def test_what_was_settled_beside_a_step_that_failed_is_not_fenced(redis_server: 
 def test_settling_again_after_an_unknown_outcome_is_not_fenced(redis_server: Server, prefix: str) -> None:
     """A call that was given up may have been done: the next one of that worker says so."""
     with Proxy(redis_server.port) as proxy:
-        store = RedisStore(proxy.url, prefix=prefix, patience_s=0.2)
+        store = RedisStore(proxy.url, prefix=prefix, patience_s=60)
         store.register("mail", "w", 15_000)
         store.enqueue("mail", [NewJob("first", pack_row("send")), NewJob("j", pack_row("send"))])
         [first, claim] = store.claim("mail", "w", 2, 0).claims
@@ -345,8 +346,9 @@ def test_settling_again_after_an_unknown_outcome_is_not_fenced(redis_server: Ser
         # Nothing would hold a second attempt, for which there may be a moment left.
         proxy.refusing = True
         done = [Completed(claim)]
-        with pytest.raises(StoreUnavailable):
+        with patch.object(Links, "call_s", 0.2), pytest.raises(StoreUnavailable):
             store.complete("mail", "w", done)
+        assert held.caught.wait(20)
         proxy.refusing = False
         held.release()
         assert store.complete("mail", "w", done) == [Word.SETTLED]

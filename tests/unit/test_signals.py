@@ -121,11 +121,12 @@ def bother():
     for number in range(1, 10_000):
         signal.pthread_kill(threading.get_ident(), signal.SIGTTIN)
         sent[:] = number.to_bytes(8, "little")
+        go_on.wait()
         time.sleep(0.00002)
 
 
 if heritage is None:
-    signals = Signals()
+    signals, go_on = Signals(), threading.Event()
     threading.Thread(target=bother, daemon=True).start()
     while not any(sent):
         time.sleep(0.001)
@@ -136,6 +137,7 @@ if heritage is None:
         again=False, outage_since=None, outages=0, signals=signals.came(),
     )
     known = int.from_bytes(sent[:], "little")
+    go_on.set()
     while int.from_bytes(sent[:], "little") < known + 10:
         time.sleep(0.001)
     left.replace_process(began)

@@ -60,6 +60,7 @@ def _deliver(rig: Rig, receivers: list[Receiver]) -> None:
     pools = [rig.start("-c", "10", queue="webhooks") for _ in range(2)]
     rig.until(lambda: all(len(one.got) == 10 for one in good), "the eight are served", 60)
     rig.until(lambda: any(gate.phase == "open" for gate in rig.store.gates("webhooks")), "the circuit opens")
+    rig.until(lambda: slow.got, "the slow one has a request")
     assert max(got.at_once for got in slow.got) <= 4
     assert rig.store.get("webhooks", jobs[0]) is not None
     states = [rig.job(job, "webhooks") for job in jobs]
