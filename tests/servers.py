@@ -28,7 +28,7 @@ import redis
 FLAVOURS = ("valkey", "redis")
 #: Two underscores: it is no setting, and apps refuse other BATCHQ_* variables that they don't know.
 _ASKED = os.environ.get("BATCHQ__TEST_SERVERS")
-READY_WITHIN_S = 10.0
+READY_WITHIN_S = 60.0
 #: Below the ranges from which Linux and macOS assign ports to clients and to servers that ask for port 0.
 PORTS = range(12_000, 32_000)
 PORTS_PER_PROCESS = 400

@@ -12,8 +12,12 @@ import pytest
 from batchq.core.cpus import cpus
 from tests.apps.conftest import require
 from tests.process.rig import opened
+from tests.process.snippets import override
 
 pytestmark = pytest.mark.extended
+
+#: An exiting worker flushes its logs and telemetry however long that takes.
+FULL_FLUSH = override("batchq.system.exiting", FLUSH_S=3600)
 
 RECORD = """
 def record(text):
@@ -130,7 +134,7 @@ groups()
 
 def test_threads_and_sockets_cause_warnings_that_no_preload_resolves(rig):
     require("polars")
-    rig.app(RECORD + THREADS)
+    rig.app(FULL_FLUSH + RECORD + THREADS)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = str(server.getsockname()[1])
         sockets, threads = rig.run_burst(n=2, PORT=port).lines("fork_unsafe")
@@ -237,7 +241,7 @@ def work(hang):
 
 def test_worker_flushes_and_runs_only_its_own_exit_functions(rig):
     require("sentry_sdk")
-    rig.app(RECORD + TELEMETRY)
+    rig.app(FULL_FLUSH + RECORD + TELEMETRY)
     jobs = rig.enqueue_many("work", [(True,), (False,)])
     pool = rig.start("--max-jobs", "1", "--log-level", "debug", ready=False)
     rig.until(lambda: len(pool.lines("spawned")) == 3, "two workers have exited")

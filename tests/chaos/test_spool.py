@@ -144,6 +144,9 @@ class Crowd:
                 self.kills += 1
 
     def kill_all(self) -> None:
+        # The scan below misses a process whose exec has not set up its environment yet.
+        for process in (*self.producers.values(), *(pool.process for pool in self.pools)):
+            process.kill()
         while pids := self.rig.processes():
             for pid in pids:
                 with contextlib.suppress(ProcessLookupError):

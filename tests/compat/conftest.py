@@ -14,7 +14,9 @@ def server(request, servers):
 
 @pytest.fixture
 def deployment(tmp_path, server, prefix):
-    return Deployment(tmp_path, server and server.url, prefix)
+    deployment = Deployment(tmp_path, server and server.url, prefix)
+    deployment.env["BATCHQ_ENQUEUE_TIMEOUT"] = "30s"
+    return deployment
 
 
 @pytest.fixture

@@ -51,8 +51,9 @@ class Frames:
 class Held:
     """A request that stands in the proxy while its sender gives up, and arrives late."""
 
-    def __init__(self, wanted: Callable[[bytes, int], bool], after: int | None) -> None:
+    def __init__(self, wanted: Callable[[bytes, int], bool], after: int | None, hang_up: bool) -> None:
         self.wanted = wanted
+        self.hang_up = hang_up
         #: Let go by itself after so many further replies to other requests; None: by `release`.
         self.after = after
         self.caught = threading.Event()
@@ -110,9 +111,12 @@ class Proxy:
     def url(self) -> str:
         return f"redis://127.0.0.1:{self.port}/0"
 
-    def hold(self, wanted: Callable[[bytes, int], bool], after: int | None = None) -> Held:
-        """Holds the next request for which `wanted(request, number)` is true."""
-        self.held = Held(wanted, after)
+    def hold(self, wanted: Callable[[bytes, int], bool], after: int | None = None, *, hang_up: bool = False) -> Held:
+        """Holds the next request for which `wanted(request, number)` is true.
+
+        With `hang_up`, its sender is disconnected, so it gives up without a timeout.
+        """
+        self.held = Held(wanted, after, hang_up)
         return self.held
 
     def forget_all(self) -> None:
@@ -183,6 +187,8 @@ class Proxy:
                             self._last_held = held
                     if held is not None and caught:
                         waiting[place] = held
+                        if held.hang_up:
+                            client.shutdown(socket.SHUT_RDWR)
                         held.catch(replies)
                     self._stand_still(mine)
                     server.sendall(frame)

@@ -29,7 +29,7 @@ def _run(
         finally:
             store.close()
         end()
-    direct = RedisStore(server.url, prefix=prefix)
+    direct = RedisStore(server.url, prefix=prefix, patience_s=30)
     try:
         check(direct, what)
     finally:

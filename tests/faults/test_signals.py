@@ -73,7 +73,7 @@ def test_exception_of_a_signal_never_gives_one_call_the_answer_of_another(
     redis_server: Server, prefix: str, striker: Striker
 ) -> None:
     """Reads and enqueues are struck at random instants; each answer that comes belongs to its own question."""
-    store = RedisStore(redis_server.url, prefix=prefix)
+    store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
     dice = random.Random(20260101)
     sure, struck = [], 0
     store.enqueue(Q, [NewJob("first", pack_row("send"))])

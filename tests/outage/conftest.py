@@ -4,12 +4,16 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
 
+from batchq.stores.redis import connect
+from batchq.stores.redis.durability import Confirmation
 from batchq.stores.redis.store import RedisStore
 from tests.contract.helpers import check_law
+from tests.outage.timeouts import HOUR_S
 from tests.process.conftest import pytest_itemcollected  # noqa: F401
 from tests.process.rig import Rig, opened
 from tests.process.snippets import HELD
@@ -87,6 +91,20 @@ def store(redis_server: Server, prefix: str) -> Iterator[RedisStore]:
     yield made
     check_law(made)
     made.close()
+
+
+@pytest.fixture
+def single_attempt(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RedisStore]:
+    """Opens a store that does not retry, and waits for a reply however long it takes."""
+    monkeypatch.setattr(connect, "BRISK_S", HOUR_S)
+    return partial(RedisStore, patience_s=0, socket_timeout_s=HOUR_S)
+
+
+@pytest.fixture
+def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server gives up on a confirmation after 50 ms, so `enqueue_timeout` can be long enough for its reply."""
+    commands = Confirmation._commands
+    monkeypatch.setattr(Confirmation, "_commands", lambda self, replicas, ms: commands(self, replicas, min(ms, 50)))
 
 
 @pytest.fixture

@@ -20,7 +20,10 @@ SHORT_STOP = ("--shutdown-timeout", "200ms")
 
 @pytest.mark.parametrize("name", ["delayed", "attempts", "leases", "meta", "version"])
 def test_maintenance_continues_after_a_broken_queue(redis_server, prefix, name):
-    with closing(RedisStore(redis_server.url, prefix=prefix)) as store, selectors.DefaultSelector() as selector:
+    with (
+        closing(RedisStore(redis_server.url, prefix=prefix, patience_s=30)) as store,
+        selectors.DefaultSelector() as selector,
+    ):
         store.enqueue("broken", [NewJob("a", pack_row("work"))])
         redis_server.client.set(f"{prefix}:{{broken}}:{name}", "x")
         maintenance = Maintenance(

@@ -19,7 +19,7 @@ from tests.faults.drive import check, drive
 from tests.outage.conftest import APP, documented_rights
 from tests.process.rig import Rig, opened, until
 from tests.process.snippets import NO_POLLING, NO_POLLING_FLAGS
-from tests.servers import Server
+from tests.servers import Server, free_port
 from tests.topology import Cluster
 
 RigOn = Callable[[Cluster], Rig]
@@ -183,7 +183,9 @@ def inbox_is_empty(rig: Rig) -> bool:
 
 def test_node_that_is_gone_is_passed_by(cluster: Cluster, prefix: str) -> None:
     """A node of the url that does not answer: the next one says who has which slot."""
-    store = RedisStore(f"redis+cluster://127.0.0.1:1,127.0.0.1:{cluster.nodes[0].port}", prefix=prefix)
+    store = RedisStore(
+        f"redis+cluster://127.0.0.1:{free_port()},127.0.0.1:{cluster.nodes[0].port}", prefix=prefix, patience_s=30
+    )
     assert store.queues() == []
     store.close()
 
@@ -197,7 +199,7 @@ def test_wrong_urls_of_clusters_are_refused() -> None:
 
 def test_server_that_is_a_node_says_how_to_name_a_cluster(cluster: Cluster, prefix: str) -> None:
     """A plain url at a node of a cluster."""
-    store = RedisStore(other_than_owner(cluster, f"{prefix}:queues").url, prefix=prefix)
+    store = RedisStore(other_than_owner(cluster, f"{prefix}:queues").url, prefix=prefix, patience_s=30)
     with pytest.raises(StoreError, match=r"write redis\+cluster://HOST:PORT"):
         store.queues()
     store.close()

@@ -32,7 +32,7 @@ from tests.outage.test_cluster import queues_apart
 from tests.outage.test_forward import work_off
 from tests.outage.timeouts import HOUR_S, set_timeout
 from tests.process.rig import let_pass
-from tests.servers import Server
+from tests.servers import Server, free_port
 from tests.topology import Cluster
 from tests.unit.spool.helpers import Q, a_job, wait_for
 
@@ -189,7 +189,7 @@ def test_nothing_is_confirmed_before_its_time(
     valkey: Callable[..., Server], spool: Path, confirm: Confirm, stands_ms: int
 ) -> None:
     """Also where the server says at once that it has synced: under everysec there are some that say so too soon."""
-    store, clock = RedisStore(valkey(*AOF, *SYNCED).url, prefix="c"), ManualClock()
+    store, clock = RedisStore(valkey(*AOF, *SYNCED).url, prefix="c", patience_s=30), ManualClock()
     drop_some(spool, "a")
     forwarder = Forwarder(store, spool, Limits(), confirm=confirm, clock=clock)
     forwarder.sweep()
@@ -205,18 +205,16 @@ def test_nothing_is_confirmed_before_its_time(
 
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
 def test_server_that_is_a_replica_now_confirms_nothing(
-    valkey: Callable[..., Server], spool: Path, confirm: Confirm
+    valkey: Callable[..., Server], single_attempt: Callable[..., RedisStore], spool: Path, confirm: Confirm
 ) -> None:
     """It still runs, and another one has what counts."""
     server = valkey(*UNSYNCED)
     drop_some(spool, "a")
     forwarder_to(server, spool, confirm, stands_s=60.0).sweep()
-    server.client.replicaof("127.0.0.1", 1)
+    server.client.replicaof("127.0.0.1", free_port())
     server.client.config_set("appendfsync", "always")
     with pytest.raises(StoreUnavailable, match="replica"):
-        Forwarder(
-            RedisStore(server.url, prefix="c", patience_s=0), spool, Limits(), confirm=confirm, stands_s=0
-        ).sweep()
+        Forwarder(single_attempt(server.url, prefix="c"), spool, Limits(), confirm=confirm, stands_s=0).sweep()
     assert len(sent(spool)) == 1
     server.client.replicaof("NO", "ONE")
     forward_all(forwarder_to(server, spool, confirm))
@@ -254,7 +252,7 @@ def test_server_that_can_not_confirm_is_sent_nothing_and_that_is_told(
         server.client.acl_setuser("some", enabled=True, passwords=["+p"], keys=["*"], commands=["+@all", user])
         url = url.replace("//", "//some:p@")
     drop_some(spool, "a")
-    store = RedisStore(url, prefix="c")
+    store = RedisStore(url, prefix="c", patience_s=30)
     with pytest.raises(SpoolError, match=why):
         Forwarder(store, spool, Limits(), confirm=confirm).sweep()
     assert store.stats(Q).totals["enqueued"] == 0
@@ -279,7 +277,7 @@ def test_server_far_away_that_can_not_confirm_is_sent_nothing(valkey: Callable[.
     with Proxy(server.port) as proxy:
         proxy.cut = is_late
         with pytest.raises(SpoolError, match="set appendonly yes there"):
-            Forwarder(RedisStore(proxy.url, prefix="c"), spool, Limits(), confirm="waitaof").sweep()
+            Forwarder(RedisStore(proxy.url, prefix="c", patience_s=30), spool, Limits(), confirm="waitaof").sweep()
     assert RedisStore(server.url, prefix="c", patience_s=30).stats(Q).totals["enqueued"] == 0
 
 
@@ -309,7 +307,7 @@ def test_full_server_is_waited_for(
 
 def test_server_that_never_syncs_is_told_of(valkey: Callable[..., Server]) -> None:
     """`batchq doctor` waits for the answer."""
-    store = RedisStore(valkey(*UNSYNCED).url)
+    store = RedisStore(valkey(*UNSYNCED).url, patience_s=30)
     with pytest.raises(SpoolError, match="did not sync within 2 s; set appendfsync everysec"):
         store.check_confirm("waitaof", syncs=True)
 

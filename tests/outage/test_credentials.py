@@ -9,6 +9,7 @@ from batchq import App, ConfigError, StoreDenied, StoreUnavailable, log
 from batchq.stores.redis.connect import Links, connector_for
 from batchq.stores.redis.replies import Unreached
 from batchq.stores.redis.store import RedisStore
+from tests.outage.timeouts import start_without_timeouts
 from tests.topology import Watched
 
 provider = UsernamePasswordCredentialProvider("app", "first")
@@ -66,9 +67,9 @@ def test_password_is_read_for_each_connection(server, source, tmp_path, monkeypa
         ("password=a&password_file=b", ConfigError, "one source"),
     ],
 )
-def test_unusable_credential_source_is_named(redis_server, query, error, message):
+def test_unusable_credential_source_is_named(redis_server, single_attempt, query, error, message):
     with pytest.raises(error, match=message):
-        RedisStore(url_of(redis_server, query=query), patience_s=0).ping()
+        single_attempt(url_of(redis_server, query=query)).ping()
 
 
 @pytest.mark.extended
@@ -102,10 +103,10 @@ def test_denial_after_a_lost_reply_keeps_the_outcome_unknown(redis_server):
     assert caught.value.maybe
 
 
-def test_denial_after_an_outage_is_logged(server, monkeypatch):
+def test_denial_after_an_outage_is_logged(server, single_attempt, monkeypatch):
     events = []
     monkeypatch.setattr(log, "event", lambda level, name, **fields: events.append(name))
-    with closing(RedisStore(url_of(server, "app:first"), patience_s=0)) as store:
+    with closing(single_attempt(url_of(server, "app:first"))) as store:
         server.kill()
         with pytest.raises(StoreUnavailable):
             store.ping()
@@ -120,7 +121,7 @@ def test_denial_after_an_outage_is_logged(server, monkeypatch):
 @pytest.mark.extended
 def test_pool_reports_a_changed_password_and_recovers(server, rig_on):
     rig = rig_on(server)
-    pool = rig.start(n=1, BATCHQ_URL=url_of(server, "app:first"))
+    pool = start_without_timeouts(rig, n=1, BATCHQ_URL=url_of(server, "app:first"))
     set_password(server, "second")
     rig.until(lambda: len(pool.lines("store_denied")) >= 2, "the master and the worker report it")
     assert not pool.lines("store_unavailable")

@@ -221,7 +221,7 @@ def test_the_scan_permissions_are_optional(store, cli, restricted_url):
 
 
 def test_register_detects_each_missing_permission(client, prefix, key, restricted_url):
-    with closing(RedisStore(restricted_url, prefix=prefix)) as store:
+    with closing(RedisStore(restricted_url, prefix=prefix, patience_s=30)) as store:
         for command in scripts.commands():
             client.execute_command("ACL", "SETUSER", prefix, f"-{command}")
             with pytest.raises(StoreDenied, match=rf"\b{command.lower()}\b"):

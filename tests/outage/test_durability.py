@@ -19,7 +19,6 @@ from batchq.spool import drop
 from batchq.stores.fallback.forward import STEP_JOBS, Forwarder
 from batchq.stores.redis import durability
 from tests.outage.conftest import DURABLE
-from tests.outage.timeouts import set_timeout
 from tests.process.rig import until
 from tests.topology import AT_ONCE
 from tests.unit.spool.helpers import a_job
@@ -31,6 +30,7 @@ def app_on(spool):
     """Open apps that wait 0.25 s for a confirmation, unless a test that expects one passes more time."""
     with ExitStack() as stack:
         defaults = {"spool": spool, "fallback_ephemeral": True, "enqueue_confirm": "replicas:1", "enqueue_timeout": 0.5}
+        defaults["socket_timeout"] = 60
         yield lambda server, **settings: stack.enter_context(App(server.url, **defaults | settings))
 
 
@@ -66,10 +66,10 @@ def test_confirmed_jobs_are_on_the_replica(serve, app_on):
 
 @pytest.mark.extended
 @pytest.mark.parametrize("lost", [False, True])
-def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool, lost):
+def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool, short_wait, monkeypatch, lost):
     primary, clock = serve(*AT_ONCE), ManualClock()
     assert enqueue_in_every_way(app_on(primary)) == 1002
-    app = app_on(primary, enqueue_timeout=3)
+    app = app_on(primary, enqueue_timeout=30)
     forwarder = Forwarder(app.store, spool, Limits(), clock=clock)
     assert forwarder.sweep().jobs == 0
     assert forwarder.jobs_waiting() == 1002
@@ -79,7 +79,7 @@ def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool
         primary.client.flushall()
     replica = replicate(primary, serve())
     clock.advance(5000)
-    set_timeout(app, 30)
+    monkeypatch.undo()  # Ends short_wait.
     assert forwarder.sweep().jobs == 1002
     assert len(pending(replica)) == len(set(pending(replica))) == 1002
 
@@ -95,8 +95,8 @@ def test_aof_is_confirmed_on_the_primary_and_a_replica(serve, app_on):
     assert pending(replica) == [ref.id for ref in refs]
 
 
-def test_doctor_blames_the_replicas_and_not_the_permissions(serve, app_on):
-    finding = rights_of(app_on(serve(), enqueue_timeout=2).settings)
+def test_doctor_blames_the_replicas_and_not_the_permissions(serve, app_on, short_wait):
+    finding = rights_of(app_on(serve(), enqueue_timeout=30).settings)
     assert "0 of 1 replicas" in str(finding)
     assert "ACL" not in str(finding)
 
@@ -118,19 +118,19 @@ def test_ingress_spools_or_refuses_an_unconfirmed_event(serve, app_on, spool):
     assert web(app_on(server, fallback=None)).post("/q/mail/send", content=b"{}").status_code == 503
 
 
-def test_deduplicated_resend_is_not_confirmed_by_a_stalled_replica(serve, app_on):
+def test_deduplicated_resend_is_not_confirmed_by_a_stalled_replica(serve, app_on, short_wait):
     primary = serve(*AT_ONCE)
     replicate(primary, serve()).client.execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
     jobs, mark = [a_job()], Mark("stream", 1)
     app_on(primary, enqueue_confirm="reply", enqueue_timeout=30).store.enqueue("default", jobs, mark)
     with pytest.raises(StoreUnavailable, match="0 of 1 replicas") as caught:
-        app_on(primary, fallback=None, enqueue_timeout=2).store.enqueue("default", jobs, mark)
+        app_on(primary, fallback=None, enqueue_timeout=30).store.enqueue("default", jobs, mark)
     assert (caught.value.maybe, caught.value.mark) == (True, mark)
 
 
-def test_later_enqueue_does_not_hide_a_lost_one(serve, app_on):
+def test_later_enqueue_does_not_hide_a_lost_one(serve, app_on, short_wait):
     primary = serve(*AT_ONCE)
-    store = app_on(primary, fallback=None, enqueue_timeout=2).store
+    store = app_on(primary, fallback=None, enqueue_timeout=30).store
     with pytest.raises(StoreUnavailable) as caught:
         store.enqueue("default", [a_job("lost")])
     primary.client.flushall()

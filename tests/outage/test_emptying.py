@@ -167,8 +167,11 @@ def test_full_server_takes_what_it_can_and_the_rest_stays(store: RedisStore, pat
     spool.close()
 
 
-def test_command_line_moves_a_ledger(redis_server: Server, prefix: str, store: RedisStore, path: Path) -> None:
+def test_command_line_moves_a_ledger(
+    redis_server: Server, prefix: str, store: RedisStore, path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """`batchq spool forward --ledger`, and what it says of a directory that has none."""
+    monkeypatch.setenv("BATCHQ_ENQUEUE_TIMEOUT", "30s")
     spool = SpoolStore(path)
     spool.enqueue(Q, [a_job() for _ in range(5)])
     spool.close()

@@ -51,7 +51,7 @@ def test_every_key_that_a_script_touches_is_declared_and_in_its_queues_slot(
     redis_server: Server, prefix: str, tmp_path: Path
 ) -> None:
     """All scripts, as a server sees them: each command inside is compared with the keys of its EVALSHA."""
-    store = RedisStore(redis_server.url, prefix=prefix)
+    store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
     spool = SpoolStore(tmp_path / "spool")
     spool.enqueue("other", [NewJob("adopted", pack_row("send"))])
     with monitored(redis_server) as seen:

@@ -83,9 +83,9 @@ def test_job_claimed_by_a_late_copy_is_released_by_a_busy_worker(
     claim = load("claim").sha.encode()
     first = f"{rig.prefix}:{{default}}:pending".encode()
     with Proxy(server.port) as proxy:
-        args = ("-q", "busy", "-q", "default", "--strict-order", "--socket-timeout", "300ms", "--lease", "1h")
+        args = ("-q", "busy", "-q", "default", "--strict-order", "--lease", "1h")
         pool = rig.start(*args, *places, n=1, BATCHQ_URL=proxy.url, BATCHQ_ENQUEUE_TIMEOUT="30s")
-        held = proxy.hold(lambda frame, number: claim in frame and first in frame)
+        held = proxy.hold(lambda frame, number: claim in frame and first in frame, hang_up=True)
         # It has asked both queues once more, and waits.
         rig.enqueue("work", queue="busy")
         rig.until_counts("busy", done=1)

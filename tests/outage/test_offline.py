@@ -126,7 +126,7 @@ def test_second_pool_that_is_killed_loses_nothing(away: tuple[Server, Rig, Pool,
     server, rig, pool, app = away
     jobs = [app.enqueue("spare", args=[0.3]).id for _ in range(12)]
     rig.until(lambda: len(rig.ledger.starts()) >= 5, "some run")
-    [line] = pool.lines("offline")
+    [line] = rig.until(lambda: pool.lines("offline"), "the offline pool is logged")
     os.kill(int(line.split("pid=")[1].split()[0]), signal.SIGKILL)
     running = len(rig.ledger.starts()) - len(rig.ledger.ends())
     server.start()

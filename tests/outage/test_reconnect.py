@@ -106,7 +106,7 @@ def test_all_clients_follow_a_planned_failover(watched, producer, prefix, tmp_pa
     with opened(tmp_path, "redis", watched.url, prefix) as rig:
         rig.app(APP)
         pool = rig.start(n=1, BATCHQ_URL=url)
-        app = producer(url)
+        app = producer(url, enqueue_timeout=30)
         assert not has_left()
         until(fail_over, "the failover starts")
         watched.until_promoted()

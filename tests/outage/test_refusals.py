@@ -23,6 +23,7 @@ from batchq.stores.redis.store import RedisStore
 from tests.faults.drive import Q, check, drive
 from tests.faults.proxy import Proxy
 from tests.outage.conftest import APP, documented_rights
+from tests.outage.timeouts import start_without_timeouts
 from tests.process.rig import Rig, let_pass, until
 from tests.process.snippets import FULL_PREFETCH
 from tests.servers import Server
@@ -54,7 +55,7 @@ def test_full_server_refuses_new_jobs_and_the_pool_works_the_others_off(serve: S
     server.client.config_set("maxmemory", 1)
     with pytest.raises(StoreFull, match=r"maxmemory.*nothing was enqueued"):
         rig.store.enqueue("default", [a_job()])
-    pool = rig.start(n=2)
+    pool = start_without_timeouts(rig, n=2)
     rig.until_counts(done=55, dead=5, active=0, pending=0, delayed=0)
     assert rig.stats().totals["retried"] == 10
     assert not pool.lines("store_unavailable")
@@ -259,12 +260,12 @@ def test_documented_rights_are_enough_and_each_of_them_is_needed(serve: Serve, p
     server = serve()
     rights = documented_rights()
     server.client.execute_command("ACL", "SETUSER", "batchq", *rights)
-    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq")
+    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq", patience_s=30)
     drive(store)
     check(store, "with the least rights")
     assert store.info().version == "unknown"
     assert "INFO is forbidden" in store.warnings()[0]
-    store.publish("m1", {"id": "m1"}, 5000)
+    store.publish("m1", {"id": "m1"}, 3_600_000)
     assert store.masters() == [{"id": "m1"}]
     store.publish("m1", {}, 0)
     for state in COUNTED:
@@ -327,7 +328,7 @@ def test_missing_right_is_named(serve: Serve, taken: str, named: str) -> None:
     """The message says which command is refused, also when a script meets it; nothing is half done."""
     server = serve()
     server.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights(), taken)
-    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq")
+    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq", patience_s=30)
     with pytest.raises(StoreDenied, match=rf"(?i){named}.*docs/redis\.md"):
         store.enqueue("mail", [a_job()])
     store.close()
@@ -338,7 +339,7 @@ def test_call_that_a_missing_right_refused_is_not_taken_for_done(serve: Serve, r
     server = serve()
     job, mark = [a_job()], Mark("lane", 1)
     server.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights(), f"-{right}")
-    with closing(RedisStore(url_of(server, "batchq:change-me"), prefix="bq")) as store:
+    with closing(RedisStore(url_of(server, "batchq:change-me"), prefix="bq", patience_s=30)) as store:
         with pytest.raises(StoreDenied):
             store.enqueue("mail", job, mark)
         server.client.execute_command("ACL", "SETUSER", "batchq", f"+{right}")
@@ -353,16 +354,16 @@ def test_missing_right_to_a_command_without_arguments_is_named(
     """There is no key that the message could name."""
     server = serve()
     server.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights(), f"-{right}")
-    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq")
+    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq", patience_s=30)
     with pytest.raises(StoreDenied, match=rf"(?i){right}.*docs/redis\.md"):
         act(store)
     store.close()
 
 
-def test_busy_server_is_one_that_is_away(serve: Serve, prefix: str) -> None:
+def test_busy_server_is_one_that_is_away(serve: Serve, single_attempt: Callable[..., RedisStore], prefix: str) -> None:
     """Whatever it is asked; the message says what ends that."""
     server = serve("--busy-reply-threshold", "50")
-    store = RedisStore(server.url, prefix=prefix, patience_s=0)
+    store = single_attempt(server.url, prefix=prefix)
 
     def spin() -> None:
         with pytest.raises(redis.ResponseError):
@@ -408,7 +409,7 @@ def test_missing_key_right_is_named(serve: Serve) -> None:
     """Another prefix than the rights allow."""
     server = serve()
     server.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights())
-    store = RedisStore(url_of(server, "batchq:change-me"), prefix="other")
+    store = RedisStore(url_of(server, "batchq:change-me"), prefix="other", patience_s=30)
     with pytest.raises(StoreDenied, match=r"(?i)\bkeys?\b"):
         store.enqueue("mail", [a_job()])
     store.close()
@@ -436,7 +437,7 @@ def test_server_that_is_too_old_is_refused_with_its_version(serve: Serve, prefix
     found = server.client.info("server")["redis_version"]
     with Proxy(server.port) as proxy:
         proxy.rewrite = (f"redis_version:{found}".encode(), f"redis_version:6{found[1:]}".encode())
-        store = RedisStore(proxy.url, prefix=prefix)
+        store = RedisStore(proxy.url, prefix=prefix, patience_s=30)
         with pytest.raises(StoreVersion, match=rf"expected version 7\.0 or newer, found 6{re.escape(found[1:])}"):
             store.info()
         store.close()
@@ -445,7 +446,7 @@ def test_server_that_is_too_old_is_refused_with_its_version(serve: Serve, prefix
 def test_master_warns_of_what_may_lose_jobs(serve: Serve, rig_on: RigOn) -> None:
     """Eviction and missing persistence, once at its start."""
     server = serve("--maxmemory", "64mb", "--maxmemory-policy", "allkeys-lru")
-    pool = rig_on(server).start(n=1)
+    pool = start_without_timeouts(rig_on(server), n=1)
     warnings = "\n".join(pool.lines("store_warning"))
     assert "maxmemory-policy is allkeys-lru" in warnings
     assert "saves nothing" in warnings
@@ -462,11 +463,11 @@ def test_what_may_not_be_looked_at_is_a_note(serve: Serve, prefix: str) -> None:
     """CONFIG is forbidden, INFO is not; then a server that has renamed CONFIG away."""
     server = serve()
     server.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights(), "+info")
-    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq")
+    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq", patience_s=30)
     assert [note for note in store.warnings() if "CONFIG GET is forbidden" in note]
     store.close()
     renamed = serve("--rename-command", "CONFIG", "")
-    store = RedisStore(renamed.url, prefix=prefix)
+    store = RedisStore(renamed.url, prefix=prefix, patience_s=30)
     assert [note for note in store.warnings() if "CONFIG GET is forbidden" in note]
     store.close()
 

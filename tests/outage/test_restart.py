@@ -15,8 +15,9 @@ from batchq.errors import StoreUnavailable
 from batchq.job import NewJob, new_id, pack_row
 from batchq.stores.redis.store import RedisStore
 from tests.outage.conftest import DURABLE
+from tests.outage.timeouts import start_without_timeouts
 from tests.process.rig import Rig, freeze
-from tests.servers import Server
+from tests.servers import Server, free_port
 
 Serve = Callable[..., Server]
 RigOn = Callable[[Server], Rig]
@@ -53,7 +54,7 @@ def test_job_that_ends_while_the_server_is_away_is_settled_when_it_is_back(serve
     """The worker keeps the outcome; the outage costs one line at its beginning and one at its end."""
     server = serve(*DURABLE)
     rig = rig_on(server)
-    rig.start(n=3)
+    start_without_timeouts(rig, n=3)
     job = rig.enqueue("held")
     rig.until_started(job)
     server.kill()
@@ -81,16 +82,18 @@ def test_flush_under_a_busy_pool_leaves_nobody_stuck(serve: Serve, rig_on: RigOn
     assert not pool.lines("worker_died")
 
 
-def test_master_that_becomes_a_replica_is_an_outage_until_it_is_none(serve: Serve, rig_on: RigOn) -> None:
+def test_master_that_becomes_a_replica_is_an_outage_until_it_is_none(
+    serve: Serve, rig_on: RigOn, single_attempt: Callable[..., RedisStore]
+) -> None:
     """READONLY: reads are answered all the while, and still it is one outage, with one line for its end."""
     server = serve()
     rig = rig_on(server)
-    pool = rig.start(n=2)
+    pool = start_without_timeouts(rig, n=2)
     job = rig.enqueue("held")
     rig.until_started(job)
-    server.client.replicaof("127.0.0.1", 1)
+    server.client.replicaof("127.0.0.1", free_port())
     rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
-    producer = RedisStore(server.url, prefix=rig.prefix, patience_s=0)
+    producer = single_attempt(server.url, prefix=rig.prefix)
     with closing(producer), pytest.raises(StoreUnavailable, match="READONLY"):
         producer.enqueue("default", [NewJob(new_id(), pack_row("work"))])
     rig.release()
@@ -105,9 +108,9 @@ def test_master_that_becomes_a_replica_is_an_outage_until_it_is_none(serve: Serv
 
 def test_server_that_loads_for_a_while_is_waited_for(serve: Serve, rig_on: RigOn) -> None:
     """LOADING is an answer, and no reason to give up."""
-    server = serve("--appendonly", "yes")
+    server = serve(*DURABLE)
     rig = rig_on(server)
-    rig.start(n=2)
+    start_without_timeouts(rig, n=2)
     rig.enqueue_many("work", [(0.001,)] * 100)
     rig.until_counts(done=100)
     # A server that loads looks at its clients every 1024 commands.
@@ -130,13 +133,13 @@ def test_server_that_is_busy_with_a_script_is_waited_for(serve: Serve, rig_on: R
     """BUSY: the pool stands until the script is killed, and nothing is lost meanwhile."""
     server = serve("--busy-reply-threshold", "50")
     rig = rig_on(server)
-    pool = rig.start(n=2)
+    pool = start_without_timeouts(rig, n=2)
     job = rig.enqueue("held")
     rig.until_started(job)
 
     def loop() -> None:
         with pytest.raises(redis.ResponseError):
-            redis.Redis.from_url(server.url).eval("while true do end", 0)
+            redis.Redis.from_url(server.url, socket_timeout=None).eval("while true do end", 0)
 
     script = threading.Thread(target=loop)
     script.start()

@@ -62,6 +62,7 @@ def test_the_hint_brings_the_claim(store: RedisStore) -> None:
 def test_a_wait_without_a_hint_ends_with_an_empty_claim(store: RedisStore, monkeypatch: pytest.MonkeyPatch) -> None:
     """The look of an idle worker by itself costs no call more."""
     monkeypatch.setattr(waiting, "WAIT_S", 0.05)
+    monkeypatch.setattr(waiting, "OVERDUE_S", 3600)
     standing = standing_for(store)
     assert answered(standing) == Claims(Word.OK)
     standing.close()

@@ -64,10 +64,12 @@ def test_certificate_of_a_stranger_is_refused(redis_server: Server, prefix: str)
 
 
 @pytest.mark.parametrize("option", ["ssl_ca_certs", "ssl_certfile"])
-def test_file_of_a_certificate_that_is_not_there_is_named(redis_server: Server, prefix: str, option: str) -> None:
+def test_file_of_a_certificate_that_is_not_there_is_named(
+    redis_server: Server, single_attempt: Callable[..., RedisStore], prefix: str, option: str
+) -> None:
     """It may come back (certificates are renewed): an outage, whose line says which file."""
     with tls_in_front_of(redis_server) as port:
-        store = RedisStore(f"rediss://127.0.0.1:{port}/0?{option}=/no/such.pem", prefix=prefix, patience_s=0)
+        store = single_attempt(f"rediss://127.0.0.1:{port}/0?{option}=/no/such.pem", prefix=prefix)
         with pytest.raises(StoreUnavailable, match=f"{option} /no/such.pem can't be used"):
             store.enqueue("mail", [NewJob(new_id(), pack_row("work"))])
         store.close()

@@ -21,6 +21,7 @@ from batchq.stores.redis.store import RedisStore
 from tests.cases.helpers import call
 from tests.cli.conftest import Ran
 from tests.outage.conftest import DURABLE
+from tests.outage.timeouts import start_without_timeouts
 from tests.process.rig import Rig, until
 from tests.process.snippets import FAST_STATUS
 from tests.servers import Server, free_port
@@ -89,7 +90,7 @@ def test_outage_is_one_line_a_pool_when_it_begins_and_one_when_it_ends(serve: Se
     server = serve(*DURABLE)
     rig = rig_on(server)
     rig.app(ENQUEUEING + FAST_STATUS)
-    pool = rig.start(n=3, BATCHQ_FALLBACK_EPHEMERAL="yes", BATCHQ_ENQUEUE_TIMEOUT="100ms")
+    pool = start_without_timeouts(rig, n=3, BATCHQ_FALLBACK_EPHEMERAL="yes", BATCHQ_ENQUEUE_TIMEOUT="100ms")
     for job in [rig.enqueue("go") for _ in range(3)]:
         rig.until_started(job)
     server.kill()
@@ -245,7 +246,7 @@ def test_spool_that_can_not_be_used_is_told_once_and_stops_nothing(serve: Serve,
     folder = rig.folder / "fallback"
     drop(folder, [("default", NewJob(new_id(), pack_row("work")))])
     folder.chmod(0o777)
-    pool = rig.start("--sweep", "50ms", n=1)
+    pool = start_without_timeouts(rig, "--sweep", "50ms", n=1)
     rig.until(lambda: pool.lines("spool_unusable"), "it is told")
     for n in range(1, 4):
         rig.enqueue("work", 0.1)

@@ -1,6 +1,8 @@
-"""Controls a producer's timeouts, so that only calls that are meant to fail have a short one."""
+"""Controls timeouts, so that only calls that are meant to fail have a short one."""
 
 from batchq import App
+from tests.process.rig import Pool, Rig
+from tests.process.snippets import override
 
 HOUR_S = 3600
 
@@ -10,3 +12,10 @@ def set_timeout(app: App, seconds: float) -> None:
     links = app.store._redis._links
     assert links.patience_s
     links.patience_s = seconds
+
+
+def start_without_timeouts(rig: Rig, *args: str, **options) -> Pool:
+    """Start a pool that does not take a slow reply for an outage. Use it in tests that count outages."""
+    with (rig.folder / "app.py").open("a") as app:
+        app.write(override("batchq.stores.redis.connect", BRISK_S=HOUR_S))
+    return rig.start("--socket-timeout", "1h", *args, **options)

@@ -9,9 +9,9 @@ from batchq.coordinator.forwarder import forward
 from batchq.job import Completed
 from batchq.spool import SpoolStore
 from batchq.spool.tools import dump, salvage
-from tests.outage.conftest import documented_rights, flavour, serve
+from tests.outage.conftest import documented_rights, flavour, serve, short_wait
 
-__all__ = ["flavour", "serve"]
+__all__ = ["flavour", "serve", "short_wait"]
 
 
 def start_chain(app):
@@ -50,8 +50,8 @@ def test_workflow_waits_for_a_full_server_and_for_a_newer_queue(serve):
 
 
 @pytest.mark.extended
-def test_submission_is_confirmed_like_an_enqueue(redis_server, prefix):
-    with App(redis_server.url, prefix=prefix, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=4) as app:
+def test_submission_is_confirmed_like_an_enqueue(redis_server, prefix, short_wait):
+    with App(redis_server.url, prefix=prefix, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=60) as app:
         with pytest.raises(StoreError, match="did not confirm") as caught:
             start_chain(app)
         assert "may have been submitted" in caught.value.__notes__[0]
