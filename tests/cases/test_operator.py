@@ -4,19 +4,15 @@ from __future__ import annotations
 
 import json
 import random
-import re
-import signal
 import subprocess
 import sys
 import threading
 import time
 from collections import Counter
 from collections.abc import Callable
-from contextlib import suppress
 from pathlib import Path
 from urllib.parse import quote
 
-import psutil
 import pytest
 
 from batchq.lifecycle import State
@@ -83,8 +79,25 @@ def test_commands_on_jobs_that_move_meanwhile_apply_or_are_refused(rig: Rig, rou
     assert pool.stop() == 0
 
 
-#: Ctrl-C that met Python at its end, or in a callback of an import.
-IGNORED = re.compile(rb"Exception ignored [^\n]*\nTraceback [^\n]*\n(?:  [^\n]*\n)*KeyboardInterrupt:? ?\n")
+#: Runs a command that waits for the end of stdin before its first requeue, and receives SIGINT after it.
+INTERRUPTED = """
+import signal, sys
+from batchq.cli import main
+from batchq.spool import SpoolStore
+from batchq.stores.redis.store import RedisStore
+
+def interrupted(requeue):
+    def wrapper(*args, **kwargs):
+        print("ready", flush=True)
+        sys.stdin.read()
+        requeue(*args, **kwargs)
+        signal.raise_signal(signal.SIGINT)
+    return wrapper
+
+for store in (SpoolStore, RedisStore):
+    store.requeue = interrupted(store.requeue)
+sys.exit(main())
+"""
 
 
 def test_two_shells_that_requeue_everything_move_each_job_once(rig: Rig) -> None:
@@ -95,29 +108,24 @@ def test_two_shells_that_requeue_everything_move_each_job_once(rig: Rig) -> None
     gone = ids[::40] if rig.kind != "spool" else []
     if gone:
         server_of(rig).hdel(key(rig, "rows"), *gone)
-    command = [sys.executable, "-m", "batchq", "requeue", "--all", "--yes", "--json"]
-    env = rig.env(BATCHQ_ENQUEUE_TIMEOUT="30s")
-    shells = [
-        subprocess.Popen(command, cwd=rig.folder, env=env, stdout=subprocess.PIPE, stderr=subprocess.PIPE)
-        for _ in range(3)
-    ]
-    first = psutil.Process(shells[0].pid)
 
-    def is_at_work() -> bool:
-        """The first command has opened the store. SIGINT during Python's start-up would end it with exit code 1."""
-        with suppress(psutil.Error):
-            if first.net_connections() or any("queue.db" in file.path for file in first.open_files()):
-                return rig.store.stats("default").totals["requeued"] > 0
-        return False
+    def start(*program: str) -> subprocess.Popen[bytes]:
+        return subprocess.Popen(
+            [sys.executable, *program, "requeue", "--all", "--yes", "--json"],
+            cwd=rig.folder,
+            env=rig.env(BATCHQ_ENQUEUE_TIMEOUT="30s"),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.PIPE,
+        )
 
-    rig.until(lambda: shells[0].poll() is not None or is_at_work(), "one is at it")
-    shells[0].send_signal(signal.SIGINT)
+    shells = [start("-c", INTERRUPTED)]
+    assert shells[0].stdout.readline() == b"ready\n"
+    shells += [start("-m", "batchq") for _ in range(2)]
+    rig.until(lambda: rig.store.stats("default").totals["requeued"], "another one is at it")
     said = [shell.communicate(timeout=60) for shell in shells]
-    # By the signal itself where it came when Python was starting or had ended already.
-    assert all(shell.returncode in (0, 130, -signal.SIGINT) for shell in shells), (said, [s.returncode for s in shells])
-    # Python's own words, where it had not come to batchq yet, or had left it: then it says that it ignores the signal.
-    words = [IGNORED.sub(b"", err) for (_, err), shell in zip(said, shells, strict=True) if shell.returncode >= 0]
-    assert not any(b"Traceback" in err for err in words), words
+    assert [shell.returncode for shell in shells] == [130, 0, 0], said
+    assert not any(b"Traceback" in err for _, err in said), said
     call(rig, "requeue", "--all", "--yes", "--json").ended(0)
     stats = rig.store.stats("default")
     assert (stats.counts["pending"], stats.counts["dead"]) == (len(ids) - len(gone), 0)
