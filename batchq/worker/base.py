@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import signal
+import threading
 from collections.abc import Sequence
 
 from batchq import log
@@ -30,6 +31,9 @@ POLL_S = 1.0
 
 #: The master sends this signal after writing a request to the worker's scoreboard slot.
 ORDER_SIGNAL = signal.SIGUSR1
+
+#: The signals that end an ordinary process, but that a worker handles or ignores.
+_ENDING_SIGNALS = frozenset({signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP})
 
 
 class WorkerBase:
@@ -65,7 +69,11 @@ class WorkerBase:
         self._leaving = False
         #: True in a child process that a handler forked.
         self._is_forked = False
-        os.register_at_fork(after_in_child=self._after_fork)
+        #: `blocked` holds the signals that this thread blocked for its current fork.
+        self._forking = threading.local()
+        os.register_at_fork(
+            before=self._block_signals, after_in_parent=self._unblock_signals, after_in_child=self._after_fork
+        )
 
     def stop(self) -> None:
         """Stop claiming, and let running jobs finish. Safe to call from a signal handler."""
@@ -134,13 +142,21 @@ class WorkerBase:
             return outcome
         return self._runner.outcome_of(ready, error)
 
+    def _block_signals(self) -> None:
+        """Keep signals pending until the child has its default handlers. The worker's handlers would discard them."""
+        self._forking.blocked = _ENDING_SIGNALS - signal.pthread_sigmask(signal.SIG_BLOCK, _ENDING_SIGNALS)
+
+    def _unblock_signals(self) -> None:
+        signal.pthread_sigmask(signal.SIG_UNBLOCK, vars(self._forking).pop("blocked", _ENDING_SIGNALS))
+
     def _after_fork(self) -> None:
         """Restore default signal handling in a handler's child: multiprocessing relies on SIGTERM."""
         self._is_forked = True
         signal.set_wakeup_fd(-1)
         signal.signal(signal.SIGINT, signal.default_int_handler)
-        for number in (signal.SIGTERM, signal.SIGQUIT, signal.SIGHUP, ORDER_SIGNAL):
+        for number in (*_ENDING_SIGNALS, ORDER_SIGNAL):
             signal.signal(number, signal.SIG_DFL)
+        self._unblock_signals()
 
     def _exit_if_unusable(self) -> None:
         """After a handler returns, exit at once if this process must not use the store."""

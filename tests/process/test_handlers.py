@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import signal
 from itertools import pairwise
 
 import psutil
@@ -203,6 +204,33 @@ def test_handlers_use_programs_and_forks_as_any_program_does(rig: Rig) -> None:
         assert used.result(timeout=DEADLINE_S) == ["out\n", 4, -2, -1]
         assert mapped.result(timeout=DEADLINE_S) == [1, 2, 3]
     assert pool.stop() == 0
+
+
+EARLY_SIGNAL = """
+to_send = []
+# This runs in the child before the worker's own fork hook.
+os.register_at_fork(after_in_child=lambda: to_send and os.kill(os.getpid(), to_send[0]))
+
+
+@app.job(result=True, threads=True)
+def forks(number):
+    to_send[:] = [number]
+    if (pid := os.fork()) == 0:
+        os._exit(0)
+    code = os.waitstatus_to_exitcode(os.waitpid(pid, 0)[1])
+    return [code, number in signal.pthread_sigmask(signal.SIG_BLOCK, [])]
+"""
+
+
+@on_spool
+@pytest.mark.parametrize("concurrency", ["1", "2"])
+def test_child_of_a_handler_can_be_terminated_right_after_the_fork(rig: Rig, concurrency: str) -> None:
+    """multiprocessing does this when it closes a pool, and then waits for the child."""
+    rig.app(EARLY_SIGNAL)
+    rig.start("-c", concurrency)
+    with App(rig.url, prefix=rig.prefix, spool=rig.settings.spool) as app:
+        for number in (signal.SIGTERM.value, signal.SIGHUP.value):
+            assert app.enqueue("forks", [number], result=True).result(timeout=DEADLINE_S) == [-number, False]
 
 
 @on_spool
