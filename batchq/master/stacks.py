@@ -31,8 +31,10 @@ STACKS_SIGNAL = signal.SIGUSR2
 STUCK_S = 1.0
 #: A worker writes within this, or nothing is said for it.
 WAIT_S = 2.0
-#: Between two looks; what has not grown in between is complete.
+#: The interval between checks for an answer.
 LOOK_S = 0.05
+#: Follows a complete dump. The signal handler and workers of 0.1.0 do not write it.
+_END = b"\0"
 
 _THREAD = re.compile(r"(?:Current thread|Thread) (0x[0-9a-f]+).*:")
 _CALL = re.compile(r'  File "(.*)", line (\d+) in (.*)')
@@ -57,6 +59,7 @@ def listen(fd: int, asks: int) -> None:
 def _answer(fd: int, asks: int) -> None:
     while os.read(asks, 4096):
         faulthandler.dump_traceback(file=fd, all_threads=True)
+        os.write(fd, _END)
 
 
 @dataclass(slots=True)
@@ -103,7 +106,8 @@ class Dumps:
     def _is_answered(self, child: Child, asked: _Asked, waited_s: float) -> bool:
         """Or given up."""
         before, asked.size = asked.size, os.fstat(child.stacks_fd).st_size
-        if asked.size and asked.size == before:
+        is_complete = asked.size and os.pread(child.stacks_fd, 1, asked.size - 1) == _END
+        if is_complete or (asked.size and asked.size == before and waited_s >= STUCK_S):
             _tell(child)
             return True
         if waited_s < STUCK_S:
@@ -120,7 +124,7 @@ class Dumps:
 
 
 def _tell(child: Child) -> None:
-    text = os.pread(child.stacks_fd, 1 << 20, 0).decode(errors="replace")
+    text = os.pread(child.stacks_fd, 1 << 20, 0).partition(_END)[0].decode(errors="replace")
     for thread, calls in threads_of(text):
         if _OWN.match(calls):
             continue

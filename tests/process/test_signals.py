@@ -157,6 +157,31 @@ def test_worker_answers_without_a_signal_while_it_can(redis_rig: Rig) -> None:
     assert pool.stop(signal.SIGQUIT) == 0
 
 
+PAUSES_IN_DUMP = """
+import faulthandler
+
+dump = faulthandler.dump_traceback
+
+
+def dump_with_pause(file, all_threads):
+    os.write(file, b"\\n")
+    time.sleep(0.3)
+    dump(file=file, all_threads=all_threads)
+
+
+faulthandler.dump_traceback = dump_with_pause
+"""
+
+
+def test_stacks_are_complete_if_the_worker_pauses_while_writing_them(redis_rig: Rig) -> None:
+    redis_rig.app(APP + PAUSES_IN_DUMP + override("batchq.master.stacks", STUCK_S=3600))
+    job = redis_rig.enqueue("listening", 3600)
+    pool = redis_rig.start(n=1)
+    redis_rig.until_started(job)
+    pool.send(signal.SIGUSR1)
+    redis_rig.until(lambda: any("listening /" in line for line in pool.lines("stack")), "the stack is logged")
+
+
 def test_stopped_worker_is_named_instead_of_its_stack(redis_rig: Rig) -> None:
     """It can't write anything: that is said after a moment, and the others' stacks come all the same."""
     redis_rig.app(APP)
