@@ -40,7 +40,7 @@ def call(rig: Rig, *args: str, stdin: str | bytes = "", **env: str) -> Ran:
     The command runs in a fork of this process, which saves the imports. It gets a new interpreter if it loads the app
     or if `env` configures Python. Tests of an unavailable store should set BATCHQ_ENQUEUE_TIMEOUT.
     """
-    environ = rig.env(**{"BATCHQ_ENQUEUE_TIMEOUT": "30s", **env})
+    environ = rig.env(**env)
     needs_interpreter = args[0] in ("start", "check") or any(name.startswith("PYTHON") for name in env)
     cli.get_command(click.Context(cli), args[0])
 

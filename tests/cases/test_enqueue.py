@@ -150,7 +150,7 @@ def test_delays_are_the_stores_whatever_clock_the_producer_has(redis_rig: Rig, o
     (rig.folder / "producer.py").write_text(PRODUCER)
     theirs, ours = WallClock(rig.folder, offset_s), WallClock(rig.folder, 120)
     before = rig.store.now_ms()
-    env = rig.env(BATCHQ_ENQUEUE_TIMEOUT="30s", **theirs.env())
+    env = rig.env(**theirs.env())
     ran = subprocess.run([sys.executable, "producer.py"], cwd=rig.folder, env=env, capture_output=True, text=True)
     after = rig.store.now_ms()
     assert ran.returncode == 0, ran

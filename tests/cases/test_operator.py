@@ -113,7 +113,7 @@ def test_two_shells_that_requeue_everything_move_each_job_once(rig: Rig) -> None
         return subprocess.Popen(
             [sys.executable, *program, "requeue", "--all", "--yes", "--json"],
             cwd=rig.folder,
-            env=rig.env(BATCHQ_ENQUEUE_TIMEOUT="30s"),
+            env=rig.env(),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,

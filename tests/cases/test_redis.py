@@ -183,7 +183,7 @@ def test_a_script_cache_that_is_emptied_all_the_while_costs_speed_alone(serve: S
     bulk = subprocess.Popen(
         command,
         cwd=rig.folder,
-        env=rig.env(BATCHQ_ENQUEUE_TIMEOUT="30s"),
+        env=rig.env(),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
     )

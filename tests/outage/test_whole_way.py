@@ -212,7 +212,7 @@ def test_watching_forwarder_waits_for_a_server_and_goes_on_after_a_kill(serve: S
     put(20)
     server.kill()
     watch = [sys.executable, "-m", "batchq", "spool", "forward", "--watch"]
-    env = rig.env(BATCHQ_URL=server.url)
+    env = rig.env(BATCHQ_URL=server.url, BATCHQ_ENQUEUE_TIMEOUT="1s")
     first = subprocess.Popen(watch, env=env, cwd=rig.folder, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE)
     assert first.stderr is not None
     assert b"check the url" in first.stderr.readline()

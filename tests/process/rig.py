@@ -140,8 +140,8 @@ class Pool:
         return self.log_path.read_text(errors="replace")
 
     def lines(self, verb: str) -> list[str]:
-        """The events of that verb, without their time and level."""
-        parts = (line.split(" ", 2) for line in self.log().splitlines())
+        """The events of that verb, without their time and level. A partly written last line is left out."""
+        parts = (line.split(" ", 2) for line in self.log().rpartition("\n")[0].splitlines())
         return [part[2] for part in parts if len(part) == 3 and part[2].split(" ", 1)[0] == verb]
 
     def workers(self) -> list[int]:
@@ -251,6 +251,8 @@ class Rig:
             "BATCHQ_URL": self.url,
             "BATCHQ_PREFIX": self.prefix,
             "BATCHQ_SPOOL": str(self.folder / "fallback"),
+            # With the default of one second, a slow reply would count as an outage.
+            "BATCHQ_ENQUEUE_TIMEOUT": "30s",
             "LEDGER": str(self.ledger.path),
             MARK: self.mark,
             **more,

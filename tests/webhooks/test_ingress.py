@@ -175,7 +175,7 @@ class Gate:
         self.process = subprocess.Popen(
             [sys.executable, "-m", "batchq", "ingress", "--port", str(self.port)],
             cwd=self._rig.folder,
-            env=self._rig.env(BATCHQ_FALLBACK_EPHEMERAL="true"),
+            env=self._rig.env(BATCHQ_FALLBACK_EPHEMERAL="true", BATCHQ_ENQUEUE_TIMEOUT="1s"),
             stderr=subprocess.DEVNULL,
             preexec_fn=die_with_pytest,
         )
