@@ -79,25 +79,6 @@ def stays(condition: Callable[[], object], what: str, for_s: float) -> None:
         time.sleep(LOOK_S)
 
 
-def time_limits_after(kind: str) -> str:
-    """Return app source that postpones each attempt's timeout until its handler has called `note(kind)`."""
-    return f"""
-from batchq.master.limits import Limits as _Limits
-
-_enforce_on = _Limits._enforce_on
-
-
-def _enforce_after_note(self, child, entry, run, stopping):
-    with open(os.environ["LEDGER"]) as ledger:
-        noted = any(words[:2] + words[3:4] == [{kind!r}, run.id, str(run.token)] for words in map(str.split, ledger))
-    if noted or run.number in child.orders:
-        _enforce_on(self, child, entry, run, stopping)
-
-
-_Limits._enforce_on = _enforce_after_note
-"""
-
-
 def gaps_s(entries: Iterable[Entry]) -> list[float]:
     """Seconds between one line and the next."""
     return [(b.at_ns - a.at_ns) / 1e9 for a, b in pairwise(entries)]

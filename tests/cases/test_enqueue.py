@@ -23,11 +23,12 @@ import pytest
 from batchq import App
 from batchq.errors import ConfigError
 from batchq.lifecycle import State
-from tests.cases.helpers import all_jobs, app_on, call, key, server_of, time_limits_after
+from tests.cases.helpers import all_jobs, app_on, call, key, server_of
 from tests.faults.proxy import Proxy
 from tests.faults.wallclock import WallClock
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
+from tests.process.snippets import time_limits_after
 from tests.servers import Server, flavours
 
 APP = """

@@ -8,10 +8,11 @@ import signal
 import pytest
 
 from batchq.lifecycle import State
-from tests.cases.helpers import app_on, call, server_of, stays, time_limits_after
+from tests.cases.helpers import app_on, call, server_of, stays
 from tests.faults.proxy import Proxy
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, freeze, is_running
+from tests.process.snippets import time_limits_after
 from tests.process.test_pid_one import NAMESPACE, can_be_pid_one
 from tests.servers import flavours
 

@@ -22,11 +22,11 @@ import pytest
 
 from batchq.core.config import Settings
 from batchq.worker.recycle import Recycling
-from tests.cases.helpers import call, gaps_s, time_limits_after
+from tests.cases.helpers import call, gaps_s
 from tests.outage.conftest import DURABLE
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import DEADLINE_S, Rig, freeze, is_running, let_pass
-from tests.process.snippets import FAST_STATUS, HELD, override
+from tests.process.snippets import FAST_STATUS, HELD, override, time_limits_after
 from tests.servers import Server
 
 APP = """

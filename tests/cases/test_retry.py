@@ -17,9 +17,10 @@ from batchq.backoff import exponential, full_jitter
 from batchq.core.config import load
 from batchq.errors import ConfigError
 from batchq.lifecycle import State
-from tests.cases.helpers import all_jobs, app_on, call, gaps_s, key, server_of, time_limits_after
+from tests.cases.helpers import all_jobs, app_on, call, gaps_s, key, server_of
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
+from tests.process.snippets import time_limits_after
 from tests.servers import Server
 
 APP = """

@@ -14,9 +14,10 @@ import pytest
 
 from batchq.job import Job
 from batchq.lifecycle import State
-from tests.cases.helpers import all_jobs, app_on, call, server_of, time_limits_after
+from tests.cases.helpers import all_jobs, app_on, call, server_of
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import DEADLINE_S, Rig, is_running
+from tests.process.snippets import time_limits_after
 from tests.servers import flavours
 
 HEAD = """

@@ -12,6 +12,25 @@ vars(_module).update({constants!r})
 """
 
 
+def time_limits_after(kind: str) -> str:
+    """Return app source that postpones each attempt's timeout until its handler has called `note(kind)`."""
+    return f"""
+from batchq.master.limits import Limits as _Limits
+
+_enforce_on = _Limits._enforce_on
+
+
+def _enforce_after_note(self, child, entry, run, stopping):
+    with open(os.environ["LEDGER"]) as ledger:
+        noted = any(words[:2] + words[3:4] == [{kind!r}, run.id, str(run.token)] for words in map(str.split, ledger))
+    if noted or run.number in child.orders:
+        _enforce_on(self, child, entry, run, stopping)
+
+
+_Limits._enforce_on = _enforce_after_note
+"""
+
+
 #: A handler that runs until the test calls `rig.release(name)`.
 HELD = """
 @app.job(backoff=fixed(0.05))

@@ -9,6 +9,7 @@ import pytest
 from batchq.lifecycle import State, Word
 from tests.process.conftest import on_spool
 from tests.process.rig import Rig
+from tests.process.snippets import time_limits_after
 
 APP = """
 import asyncio
@@ -115,6 +116,7 @@ def hears_nothing():
 def slow_at_first():
     note("S")
     if current_job().attempt == 1:
+        note("T")
         time.sleep(3600)
     note("E")
 
@@ -140,25 +142,12 @@ def leaf():
     pass
 """
 
-#: The master enforces a time limit only on a first attempt, and only once the handler has noted its start.
-LIMIT_AFTER_START = """
-from batchq.master.limits import Limits
-_enforce_on = Limits._enforce_on
-
-def _enforce_after_start(self, child, entry, run, stopping):
-    with open(os.environ["LEDGER"]) as ledger:
-        if f"S {run.id} 1 {run.token} " in ledger.read():
-            _enforce_on(self, child, entry, run, stopping)
-
-Limits._enforce_on = _enforce_after_start
-"""
-
 
 @pytest.mark.smoke
 @on_spool
 def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
     """Soft where it is heard, SIGKILL after the grace where it is not; each attempt is a timeout, none is a crash."""
-    rig.app(APP + LIMIT_AFTER_START)
+    rig.app(APP + time_limits_after("S"))
     pool = rig.start("--grace", "1h", "--shutdown-timeout", "1h", n=3)
     before_ns = time.monotonic_ns()
     jobs = {name: rig.enqueue(name) for name in ("polite", "swallows", "waits")}
@@ -185,7 +174,7 @@ def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
 @on_spool
 def test_attempt_after_a_timeout_is_delayed_by_the_backoff(rig: Rig) -> None:
     """A limit of one call, on a handler without one: attempt 1 times out, attempt 2 completes."""
-    rig.app(APP + LIMIT_AFTER_START)
+    rig.app(APP + time_limits_after("T"))
     job = rig.enqueue("slow_at_first", timeout_ms=200)
     rig.run_burst()
     first, second = rig.ledger.starts(job)
@@ -197,7 +186,7 @@ def test_attempt_after_a_timeout_is_delayed_by_the_backoff(rig: Rig) -> None:
 @on_spool
 def test_coroutine_that_was_cut_off_does_not_go_on_beside_the_next_job(rig: Rig) -> None:
     """What its time limit ended stays ended, though the worker and its event loop live on."""
-    rig.app(APP + LIMIT_AFTER_START)
+    rig.app(APP + time_limits_after("S"))
     cut, after = rig.enqueue("waits_on"), rig.enqueue("fine")
     rig.run_burst()
     assert rig.job(cut).reason == "timed_out"
@@ -266,7 +255,7 @@ def test_cancel_raises_in_the_running_handler(rig: Rig) -> None:
 
 def test_limit_inside_a_call_of_the_store_leaves_the_store_whole(rig: Rig) -> None:
     """Handlers that enqueue all the time are cut off between two calls: what they enqueued is there, and no more."""
-    rig.app(APP + LIMIT_AFTER_START)
+    rig.app(APP + time_limits_after("S"))
     jobs = rig.enqueue_many("floods", [()] * 6)
     pool = rig.start("-q", "default", "--grace", "1h", "--shutdown-timeout", "1h", n=2, BATCHQ_ENQUEUE_TIMEOUT="1h")
     stats = rig.until_counts(dead=6)
