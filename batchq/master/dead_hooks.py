@@ -14,7 +14,7 @@ from batchq import log
 from batchq.master.children import Child, signal_one
 from batchq.system import scoreboard
 from batchq.system.notices import Notice
-from batchq.system.scoreboard import Errand, Scoreboard
+from batchq.system.scoreboard import HookRequest, Scoreboard
 from batchq.worker.base import ORDER_SIGNAL
 
 #: So many workers that die in the hooks of one job: no other is asked.
@@ -30,20 +30,20 @@ class DeadHooks:
         self._notices = board.notices()
         if not wanted:
             self._notices.clear()
-        #: The first is under way, where there is an errand.
+        #: The first is under way, where there is a request.
         self.waiting = deque(self._notices.open())
         #: So many of these, the first ones, are noted.
         self._noted = len(self.waiting)
-        self._errand: Errand | None = None
+        self._request: HookRequest | None = None
         #: The pid of the worker that was asked.
         self._asked = 0
         self._tries = 0
-        # An errand that the image before this one has given must not pass for one of ours.
-        self._number = board.errand_done + 1
+        # A request that the image before this one has given must not pass for one of ours.
+        self._number = board.last_hook_done + 1
 
     @property
     def is_under_way(self) -> bool:
-        return self._errand is not None
+        return self._request is not None
 
     def add(self, queue: str, job_id: str) -> None:
         """The job is about to die."""
@@ -60,8 +60,8 @@ class DeadHooks:
     def bury(self, child: Child) -> None:
         """A worker is gone: what it had noted waits here, and what it was asked for is another's."""
         self._take_over(child.place)
-        self._look_at_errand()
-        if self._errand is not None and child.pid == self._asked:
+        self._check_request()
+        if self._request is not None and child.pid == self._asked:
             # Else it died of something else, before it came to it.
             self._tries += self._is_taken
             self._withdraw()
@@ -73,15 +73,15 @@ class DeadHooks:
 
     def drive(self, children: Collection[Child], *, quiet: bool) -> None:
         """Hands out the next: to an idle worker, else to a busy one, which comes to it when its batch is done."""
-        self._look_at_errand()
+        self._check_request()
         able = [child for child in children if child.is_up and not child.retiring]
         if not self.waiting or not able or quiet or self._is_in_good_hands(able):
             return
         child = next((child for child in able if child.slot.state == scoreboard.IDLE), able[0])
         self._number += 1
-        self._errand = Errand(self._number, child.place, *self.waiting[0])
+        self._request = HookRequest(self._number, child.place, *self.waiting[0])
         self._asked = child.pid
-        self._board.give_errand(self._errand)
+        self._board.request_hooks(self._request)
         signal_one(child.pid, ORDER_SIGNAL)
 
     def _take_over(self, place: int) -> None:
@@ -95,9 +95,9 @@ class DeadHooks:
         while self._noted < len(self.waiting) and self._notices.note(self.waiting[self._noted]):
             self._noted += 1
 
-    def _look_at_errand(self) -> None:
-        if self._errand is not None and self._board.errand_done == self._errand.number:
-            self._errand = None
+    def _check_request(self) -> None:
+        if self._request is not None and self._board.last_hook_done == self._request.number:
+            self._request = None
             self._tell()
 
     def _tell(self) -> None:
@@ -111,16 +111,16 @@ class DeadHooks:
 
     @property
     def _is_taken(self) -> bool:
-        return self._errand is not None and self._board.errand_taken == self._errand.number
+        return self._request is not None and self._board.last_hook_taken == self._request.number
 
     def _withdraw(self) -> None:
         """A new worker at that place must not take it for its own."""
-        self._errand = None
-        self._board.give_errand(Errand(0, 0, "", ""))
+        self._request = None
+        self._board.request_hooks(HookRequest(0, 0, "", ""))
 
     def _is_in_good_hands(self, able: Collection[Child]) -> bool:
         """The worker that was asked has begun with it, or is no busier than the others."""
-        if self._errand is None:
+        if self._request is None:
             return False
         idle = [child for child in able if child.slot.state == scoreboard.IDLE]
         return any(child.pid == self._asked and (self._is_taken or not idle or child in idle) for child in able)

@@ -46,7 +46,7 @@ class Stalls:
         log.event("error", "stalled", pid=os.getpid(), step=step.name.lower(), why=why)
         for child in idle:
             if step is Step.RECONNECT:
-                child.slot.want_anew()
+                child.slot.request_reconnect()
                 signal_one(child.pid, ORDER_SIGNAL)
             elif step is Step.REPLACE:
                 self._pool.retire(child)

@@ -42,9 +42,9 @@ _AT_NOTICES = _AT_ENTRIES + MOST * MOST_ENTRIES * ENTRY
 
 _HEAD = struct.Struct("<8sIIQQQ40p")
 _QUIET = struct.Struct("<B")
-_ERRAND = struct.Struct("<QI65p201pQ")
+_HOOK_REQUEST = struct.Struct("<QI65p201pQ")
 _DONE = struct.Struct("<Q")
-_AT_QUIET, _AT_ERRAND, _AT_DONE, _AT_TAKEN = 256, 512, 1024, 1032
+_AT_QUIET, _AT_HOOK_REQUEST, _AT_DONE, _AT_TAKEN = 256, 512, 1024, 1032
 
 _WHO = struct.Struct("<128p")
 _COUNTS = struct.Struct("<BQ")
@@ -54,9 +54,9 @@ _OVER = struct.Struct("<B")
 _ORDER = struct.Struct("<QB")
 _HEARD = struct.Struct("<Q")
 _PROCESS = struct.Struct("<IQ")
-_ANEW = struct.Struct("<Q")
+_RECONNECTS = struct.Struct("<Q")
 _BREADTH = struct.Struct("<H")
-_AT_WHO, _AT_COUNTS, _AT_PROCESS, _AT_RUN, _AT_ORDER, _AT_HEARD, _AT_ANEW, _AT_BREADTH = (
+_AT_WHO, _AT_COUNTS, _AT_PROCESS, _AT_RUN, _AT_ORDER, _AT_HEARD, _AT_RECONNECTS, _AT_BREADTH = (
     *(0, 128, 144, 160, 800, 832, 848),
     856,
 )
@@ -108,7 +108,7 @@ class Run(NamedTuple):
         return (self.queue, self.id, self.token) == (claim.queue, claim.id, claim.token)
 
 
-class Errand(NamedTuple):
+class HookRequest(NamedTuple):
     """A dead job whose `on_dead` hooks a worker is to call: the master runs no code of the user's."""
 
     number: int
@@ -195,19 +195,19 @@ class Scoreboard:
     def quiet(self, value: bool) -> None:
         _write(self._memory, _AT_QUIET, _QUIET.pack(value))
 
-    def give_errand(self, errand: Errand) -> None:
+    def request_hooks(self, request: HookRequest) -> None:
         """One at a time: the last one is forgotten."""
-        number, place, queue, job_id = errand
-        _ERRAND.pack_into(self._memory, _AT_ERRAND, number, place, queue.encode(), job_id.encode(), number)
+        number, place, queue, job_id = request
+        _HOOK_REQUEST.pack_into(self._memory, _AT_HOOK_REQUEST, number, place, queue.encode(), job_id.encode(), number)
 
     @property
-    def errand_done(self) -> int:
-        """The number of the errand that was done last."""
+    def last_hook_done(self) -> int:
+        """The number of the hook request that was done last."""
         return int(_DONE.unpack_from(self._memory, _AT_DONE)[0])
 
     @property
-    def errand_taken(self) -> int:
-        """The number of the errand that was begun last."""
+    def last_hook_taken(self) -> int:
+        """The number of the hook request that was begun last."""
         return int(_DONE.unpack_from(self._memory, _AT_TAKEN)[0])
 
     def notices(self, place: int | None = None) -> Notices:
@@ -379,31 +379,31 @@ class Slot(Entry):
         _write(self._memory, self._at + _AT_BREADTH, _BREADTH.pack(breadth))
         return self.entries()
 
-    def errand(self) -> Errand | None:
+    def hook_request(self) -> HookRequest | None:
         """What this worker is asked to do, and has not done."""
-        number, place, queue, job_id, again = _ERRAND.unpack_from(self._memory, _AT_ERRAND)
+        number, place, queue, job_id, again = _HOOK_REQUEST.unpack_from(self._memory, _AT_HOOK_REQUEST)
         done = int(_DONE.unpack_from(self._memory, _AT_DONE)[0])
         if place != self._place or number in (0, done) or number != again:
             return None
-        return Errand(number, place, queue.decode(), job_id.decode())
+        return HookRequest(number, place, queue.decode(), job_id.decode())
 
-    def take(self, errand: Errand) -> None:
+    def take(self, request: HookRequest) -> None:
         """It is being done."""
-        _write(self._memory, _AT_TAKEN, _DONE.pack(errand.number))
+        _write(self._memory, _AT_TAKEN, _DONE.pack(request.number))
 
-    def did(self, errand: Errand) -> None:
-        _write(self._memory, _AT_DONE, _DONE.pack(errand.number))
+    def did(self, request: HookRequest) -> None:
+        _write(self._memory, _AT_DONE, _DONE.pack(request.number))
 
     # -- the master writes
 
-    def want_anew(self) -> None:
-        """The worker is to connect anew."""
-        _write(self._memory, self._at + _AT_ANEW, _ANEW.pack(self.anew + 1))
+    def request_reconnect(self) -> None:
+        """Ask the worker to reconnect to the store."""
+        _write(self._memory, self._at + _AT_RECONNECTS, _RECONNECTS.pack(self.reconnects + 1))
 
     @property
-    def anew(self) -> int:
-        """How often the worker was told to connect anew."""
-        return int(_ANEW.unpack_from(self._memory, self._at + _AT_ANEW)[0])
+    def reconnects(self) -> int:
+        """How many times the worker has been asked to reconnect."""
+        return int(_RECONNECTS.unpack_from(self._memory, self._at + _AT_RECONNECTS)[0])
 
     def clear(self) -> None:
         """For the next worker."""

@@ -126,7 +126,7 @@ class WorkerBase:
 
     def _run_requested_hooks(self) -> None:
         """Run the `on_dead` hooks for a job that the master reaped."""
-        if (request := self._slot.errand()) is not None:
+        if (request := self._slot.hook_request()) is not None:
             self._slot.take(request)
             self._session.call_dead_hooks(request.queue, request.id)
             self._slot.did(request)

@@ -143,7 +143,7 @@ class ConcurrentWorker(WorkerBase):
         self._waits_on = -1
         #: The waiter is armed.
         self._listens = False
-        self._connected = slot.anew
+        self._connected = slot.reconnects
         self._loop = self._runner.caller.shared_loop = new_loop(use_uvloop=settings.uvloop)
         self._wakeup = asyncio.Event()
 
@@ -244,14 +244,14 @@ class ConcurrentWorker(WorkerBase):
 
     async def _check_scoreboard(self) -> None:
         """Act on the master's requests to reconnect, go quiet or run hooks."""
-        if self._slot.anew != self._connected:
-            self._connected = self._slot.anew
+        if self._slot.reconnects != self._connected:
+            self._connected = self._slot.reconnects
             self._stop_waiting()
             await self._call_store(self._store.close)
         if self._slot.pool_is_quiet or self._claims_no_more or not self._free:
             # Leave notifications to other workers.
             self._stop_waiting()
-        if self._slot.errand() is not None:
+        if self._slot.hook_request() is not None:
             await self._call_store(self._run_requested_hooks)
 
     async def _wait(self) -> None:

@@ -111,11 +111,11 @@ class Worker(WorkerBase):
         return self._stop or self._leaving or self._slot.pool_is_quiet
 
     def _loop(self) -> None:
-        connected = self._slot.anew
+        connected = self._slot.reconnects
         try:
             while not (self._stop or self._leaving):
-                if self._slot.anew != connected:
-                    connected = self._slot.anew
+                if self._slot.reconnects != connected:
+                    connected = self._slot.reconnects
                     self._stop_waiting()
                     with self._lock:
                         self._store.close()
@@ -152,7 +152,7 @@ class Worker(WorkerBase):
             self._flush()
             self._wait_quietly()
             return False
-        if self._slot.errand() is not None:
+        if self._slot.hook_request() is not None:
             # Do not hold jobs while hooks run.
             self._stop_waiting()
             self._flush()
