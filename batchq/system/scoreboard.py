@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from batchq.system.meters import Meter
 
 #: What a board begins with. The last two digits are the version of the layout: of header and slots.
-MAGIC = b"batchq04"
+MAGIC = b"batchq05"
 #: Bytes of the header, and of one slot.
 HEADER, SLOT = 4096, 1024
 #: Room for workers: twice as many as a pool has, for while a reload replaces them.
