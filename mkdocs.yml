@@ -19,6 +19,7 @@ plugins:
           options:
             show_source: false
             show_root_heading: true
+            show_root_full_path: false
             heading_level: 3
             members_order: source
             separate_signature: true

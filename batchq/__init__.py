@@ -5,8 +5,10 @@ Names are imported when they are used, so that `import batchq` and the command l
 
 from __future__ import annotations
 
+from importlib import import_module
 from typing import TYPE_CHECKING, Any
 
+from batchq._moved import FORMER_PACKAGES, MOVED
 from batchq._version import __version__
 
 if TYPE_CHECKING:
@@ -14,13 +16,26 @@ if TYPE_CHECKING:
     from batchq.backoff import exponential as exponential
     from batchq.backoff import fixed as fixed
     from batchq.backoff import full_jitter as full_jitter
-    from batchq.batch import Batch as Batch
-    from batchq.batch import BatchGone as BatchGone
+    from batchq.client.refs import Enqueued as Enqueued
+    from batchq.client.refs import JobDead as JobDead
+    from batchq.client.refs import JobRef as JobRef
+    from batchq.client.refs import ResultGone as ResultGone
     from batchq.context import CurrentJob as CurrentJob
     from batchq.context import current_job as current_job
     from batchq.context import current_metadata as current_metadata
     from batchq.core.attempt import BatchJob as BatchJob
+    from batchq.core.batch import BatchStats as BatchStats
     from batchq.core.checkpoint import Progress as Progress
+    from batchq.core.limits import Breaker as Breaker
+    from batchq.core.limits import Limit as Limit
+    from batchq.core.middleware import Invocation as Invocation
+    from batchq.core.middleware import Middleware as Middleware
+    from batchq.core.middleware import OutgoingJob as OutgoingJob
+    from batchq.core.run import Run as Run
+    from batchq.core.selection import Selection as Selection
+    from batchq.core.states import ResultCode as ResultCode
+    from batchq.core.states import State as State
+    from batchq.core.states import Word as Word
     from batchq.errors import AppError as AppError
     from batchq.errors import BatchqError as BatchqError
     from batchq.errors import ConfigError as ConfigError
@@ -40,42 +55,29 @@ if TYPE_CHECKING:
     from batchq.errors import StoreUnavailable as StoreUnavailable
     from batchq.errors import StoreVersion as StoreVersion
     from batchq.errors import UnknownHandler as UnknownHandler
-    from batchq.execution.middleware import Invocation as Invocation
-    from batchq.execution.middleware import Middleware as Middleware
-    from batchq.execution.middleware import OutgoingJob as OutgoingJob
-    from batchq.flow import Breaker as Breaker
-    from batchq.flow import Limit as Limit
+    from batchq.features.batches.api import Batch as Batch
+    from batchq.features.batches.api import BatchGone as BatchGone
+    from batchq.features.imports.api import Import as Import
+    from batchq.features.imports.api import ImportStopped as ImportStopped
+    from batchq.features.workflows.api import Step as Step
+    from batchq.features.workflows.api import StepBuilder as StepBuilder
+    from batchq.features.workflows.api import StepInfo as StepInfo
+    from batchq.features.workflows.api import Workflow as Workflow
+    from batchq.features.workflows.api import WorkflowFailed as WorkflowFailed
+    from batchq.features.workflows.api import WorkflowGone as WorkflowGone
+    from batchq.features.workflows.api import WorkflowStats as WorkflowStats
     from batchq.handler import BoundCall as BoundCall
     from batchq.handler import Call as Call
     from batchq.handler import Handler as Handler
-    from batchq.importing.handle import Import as Import
-    from batchq.importing.handle import ImportStopped as ImportStopped
     from batchq.job import Job as Job
-    from batchq.lifecycle import ResultCode as ResultCode
-    from batchq.lifecycle import State as State
-    from batchq.lifecycle import Word as Word
     from batchq.log import JobFilter as JobFilter
-    from batchq.refs import Enqueued as Enqueued
-    from batchq.refs import JobDead as JobDead
-    from batchq.refs import JobRef as JobRef
-    from batchq.refs import ResultGone as ResultGone
-    from batchq.runs import Run as Run
-    from batchq.selection import Selection as Selection
-    from batchq.tally import BatchStats as BatchStats
     from batchq.testing import Harness as Harness
-    from batchq.workflow import Step as Step
-    from batchq.workflow import StepBuilder as StepBuilder
-    from batchq.workflow import StepInfo as StepInfo
-    from batchq.workflow import Workflow as Workflow
-    from batchq.workflow import WorkflowFailed as WorkflowFailed
-    from batchq.workflow import WorkflowGone as WorkflowGone
-    from batchq.workflow import WorkflowStats as WorkflowStats
 
 
 _HOMES = {
     "batchq.app": ("App",),
     "batchq.backoff": ("exponential", "fixed", "full_jitter"),
-    "batchq.batch": ("Batch", "BatchGone"),
+    "batchq.features.batches.api": ("Batch", "BatchGone"),
     "batchq.context": ("CurrentJob", "current_job", "current_metadata"),
     "batchq.errors": (
         "AppError",
@@ -100,19 +102,19 @@ _HOMES = {
     ),
     "batchq.core.attempt": ("BatchJob",),
     "batchq.core.checkpoint": ("Progress",),
-    "batchq.execution.middleware": ("Invocation", "Middleware", "OutgoingJob"),
-    "batchq.flow": ("Breaker", "Limit"),
+    "batchq.core.middleware": ("Invocation", "Middleware", "OutgoingJob"),
+    "batchq.core.limits": ("Breaker", "Limit"),
     "batchq.handler": ("BoundCall", "Call", "Handler"),
-    "batchq.importing.handle": ("Import", "ImportStopped"),
+    "batchq.features.imports.api": ("Import", "ImportStopped"),
     "batchq.job": ("Job",),
-    "batchq.lifecycle": ("ResultCode", "State", "Word"),
+    "batchq.core.states": ("ResultCode", "State", "Word"),
     "batchq.log": ("JobFilter",),
-    "batchq.refs": ("Enqueued", "JobDead", "JobRef", "ResultGone"),
-    "batchq.runs": ("Run",),
-    "batchq.selection": ("Selection",),
-    "batchq.tally": ("BatchStats",),
+    "batchq.client.refs": ("Enqueued", "JobDead", "JobRef", "ResultGone"),
+    "batchq.core.run": ("Run",),
+    "batchq.core.selection": ("Selection",),
+    "batchq.core.batch": ("BatchStats",),
     "batchq.testing": ("Harness",),
-    "batchq.workflow": (
+    "batchq.features.workflows.api": (
         "Step",
         "StepBuilder",
         "StepInfo",
@@ -128,10 +130,10 @@ __all__ = ["__version__", *sorted(_HOME)]
 
 
 def __getattr__(name: str) -> Any:
+    if (path := f"batchq.{name}") in MOVED or path in FORMER_PACKAGES:
+        return import_module(path)
     if name not in _HOME:
         raise AttributeError(f"module 'batchq' has no attribute {name!r}")
-    from importlib import import_module
-
     value = getattr(import_module(_HOME[name]), name)
     globals()[name] = value
     return value

@@ -7,7 +7,10 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
-from batchq.admin.jobs import (
+from batchq.admin.stats import read_stats, spool_stats
+from batchq.backoff import BackoffLike
+from batchq.client.asynchronous import async_form, async_iterator
+from batchq.client.jobs import (
     PURGED,
     Listing,
     Requeued,
@@ -18,15 +21,15 @@ from batchq.admin.jobs import (
     queues_of,
     requeue_edited,
 )
-from batchq.admin.scan import Scan
-from batchq.admin.stats import read_stats, spool_stats
-from batchq.backoff import BackoffLike
-from batchq.batch import Batch, find_batch, list_batches
-from batchq.client.asynchronous import async_form, async_iterator
 from batchq.client.producer import Producer
+from batchq.client.refs import JobRef
+from batchq.client.scan import Scan
 from batchq.core import config, hints
+from batchq.core.batch import BatchStats
 from batchq.core.clock import Clock
 from batchq.core.gates import GateState, gate_name
+from batchq.core.limits import Breaker, Limit
+from batchq.core.middleware import Middleware, check_middleware
 from batchq.core.options import Attempts, Expires, handler_spec, options_in
 from batchq.core.policy import Label, Unique, UniqueUntil
 from batchq.core.registry import (
@@ -38,10 +41,13 @@ from batchq.core.registry import (
     check_count,
     check_duration,
 )
+from batchq.core.run import HistoryLevel, Run
+from batchq.core.selection import Selection
+from batchq.core.states import COUNTED, State, Word
 from batchq.core.store import Store
 from batchq.errors import ConfigError, milliseconds
-from batchq.execution.middleware import Middleware, check_middleware
-from batchq.flow import Breaker, Limit
+from batchq.features.batches.api import Batch, find_batch, list_batches
+from batchq.features.schedules.api import declare
 from batchq.handler import (
     AsyncHandler,
     BatchDecorator,
@@ -55,23 +61,17 @@ from batchq.handler import (
     call_by_name,
 )
 from batchq.job import Edit, Job, Results, check_queue, new_id
-from batchq.lifecycle import COUNTED, State, Word
-from batchq.refs import JobRef
-from batchq.runs import HistoryLevel, Run
-from batchq.schedules import declare
-from batchq.selection import Selection
-from batchq.tally import BatchStats
 
 if TYPE_CHECKING:
     from os import PathLike
     from zoneinfo import ZoneInfo
 
     from batchq.core.setting_names import SettingArguments
-    from batchq.importing.handle import Import
+    from batchq.features.imports.api import Import
+    from batchq.features.workflows.api import StepBuilder, Workflow, WorkflowStats
     from batchq.testing import Harness
     from batchq.testing.block import Testing
     from batchq.testing.clock import Start
-    from batchq.workflow import StepBuilder, Workflow, WorkflowStats
 
 Hook = TypeVar("Hook", bound=Callable[[], object])
 DeadHook = TypeVar("DeadHook", bound=Callable[[Job], object])
@@ -469,14 +469,14 @@ class App:
         The options are the command's flags, such as `queue`, `types`, `rename`, `id_column` and `on_complete`. Raises
         ConfigError if the file is refused before its first row, and ImportStopped if it cannot be read to its end.
         """
-        from batchq.importing.handle import import_file
+        from batchq.features.imports.api import import_file
 
         return import_file(self.producer, path, handler, options)
 
     def get_import(self, import_id: str) -> Import | None:
         """Return an import started by any process, or None."""
-        from batchq.admin.imports import find_import
-        from batchq.importing.handle import Import
+        from batchq.features.imports.api import Import
+        from batchq.features.imports.queries import find_import
 
         found = find_import(self.store, import_id)
         return None if found is None else Import(self.producer, found.queue, found.id)
@@ -488,25 +488,25 @@ class App:
 
         If a stored workflow has the same `idempotency_key`, nothing is submitted and the object refers to that one.
         """
-        from batchq.workflow import Workflow
+        from batchq.features.workflows.api import Workflow
 
         return Workflow(self.producer, name, keep, idempotency_key)
 
     def current_workflow(self) -> StepBuilder:
         """Let the running step add steps, which start when it completes. Raises ConfigError outside a step."""
-        from batchq.steps import builder_of_running_step
+        from batchq.features.workflows.steps import builder_of_running_step
 
         return builder_of_running_step(self.producer)
 
     def get_workflow(self, workflow_id: str, queue: str | None = None) -> Workflow | None:
         """Return the workflow with this id or idempotency key, or None. Without a queue, search all queues."""
-        from batchq.workflow import Workflow
+        from batchq.features.workflows.api import Workflow
 
         return Workflow._find(self.producer, workflow_id, queue)
 
     def workflows(self, queue: str | None = None) -> Iterator[WorkflowStats]:
         """Iterate over all workflows, or those whose first step is in `queue`, newest first."""
-        from batchq.admin.workflows import list_workflows
+        from batchq.features.workflows.queries import list_workflows
 
         return list_workflows(self.store, queue)
 
@@ -559,11 +559,10 @@ class App:
     ) -> list[Run]:
         """Return the recorded attempts that match, newest first.
 
-        `search` finds text in ids, arguments, results, errors, logs and details, ignoring case. `outcome` is one of
-        `batchq.runs.OUTCOMES`, or "failed" for both "retried" and "dead". `since` and `until` are times, or seconds
-        before now.
+        `search` finds text in ids, arguments, results, errors, logs and details, ignoring case. `outcome` is a value of
+        `Run.outcome`, or "failed" for both "retried" and "dead". `since` and `until` are times, or seconds before now.
         """
-        from batchq.admin.runs import RunFilter, find, time_ms
+        from batchq.features.history.queries import RunFilter, find, time_ms
 
         since_ms, until_ms = time_ms(self.store, since, "since"), time_ms(self.store, until, "until")
         wanted = RunFilter(search, job_id, handler, outcome, queue, group, since_ms, until_ms)

@@ -11,9 +11,11 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any, Generic, Literal, ParamSpec, Protocol, TypeVar, Unpack, cast, overload
 
 from batchq.client.producer import HasProducer, Producer, producer_of
+from batchq.client.refs import DeferredJob, Enqueued, JobDead, JobRef, ResultGone
 from batchq.core import hints
 from batchq.core.arity import Arity
 from batchq.core.envelope import NO_AMBIENT, JobBuilder, When
+from batchq.core.middleware import OutgoingJob, around_enqueue, enqueue_fields
 from batchq.core.options import (
     Attempts,
     Expires,
@@ -30,11 +32,9 @@ from batchq.core.policy import Ambient, Label, Unique, UniqueUntil
 from batchq.core.record import as_step, callback_start
 from batchq.core.registry import DEFAULT_QUEUE, Duration, HandlerSpec, WhenFull, check_name
 from batchq.errors import ConfigError, milliseconds
-from batchq.execution.integrations import enqueue_middleware
-from batchq.execution.middleware import OutgoingJob, around_enqueue, enqueue_fields
+from batchq.features.batches.mapping import KEEP_MS, Map, MapOptions
+from batchq.integrations.middleware import enqueue_middleware
 from batchq.job import NewJob, check_id
-from batchq.mapping import KEEP_MS, Map, MapOptions
-from batchq.refs import DeferredJob, Enqueued, JobDead, JobRef, ResultGone
 
 if TYPE_CHECKING:
     from batchq.core.attempt import BatchJob
@@ -158,7 +158,7 @@ class Call(Generic[P, R]):
                 "enqueue_on_commit() needs Django. With SQLAlchemy, use "
                 "batchq.sqlalchemy.enqueue_on_commit(session, handler, ...)."
             )
-        from batchq.outbox.django import enqueue_on_commit
+        from batchq.features.outbox.django import enqueue_on_commit
 
         job = self._defer(args, kwargs)
         enqueue_on_commit(job)

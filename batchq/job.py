@@ -20,9 +20,9 @@ from batchq.core.forks import PerProcess
 from batchq.core.json import orjson
 from batchq.core.record import pack_row as pack_row
 from batchq.core.record import with_call_time
+from batchq.core.states import State, Word
 from batchq.core.text import utf8
 from batchq.errors import ConfigError
-from batchq.lifecycle import State, Word
 
 #: A queue's name, which appears in Redis keys and on the command line.
 QUEUE = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")

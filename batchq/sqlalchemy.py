@@ -17,14 +17,14 @@ from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import await_only
 
-from batchq import outbox
 from batchq.app import App
 from batchq.client.producer import Producer
+from batchq.client.refs import DeferredJob, JobRef
+from batchq.features import outbox
+from batchq.features.outbox import sender
+from batchq.features.outbox.sqlalchemy import EngineTable, SessionTable, database_of, define_table
+from batchq.features.outbox.table import NAME
 from batchq.handler import Call, P, R
-from batchq.outbox import sender
-from batchq.outbox.sqlalchemy import EngineTable, SessionTable, database_of, define_table
-from batchq.outbox.table import NAME
-from batchq.refs import DeferredJob, JobRef
 
 if TYPE_CHECKING:
     from sqlalchemy.ext.asyncio import AsyncEngine, AsyncSession, async_scoped_session

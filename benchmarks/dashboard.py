@@ -16,8 +16,8 @@ import rig
 import work
 
 from batchq import App
-from batchq.admin.history import DAY, HOUR
 from batchq.dashboard import Dashboard, local_only
+from batchq.features.history.samples import DAY, HOUR
 from batchq.job import Retried, pack_error
 
 PAGES = (

@@ -15,7 +15,7 @@ from collections.abc import Callable
 import rig
 
 from batchq import App, current_job
-from batchq.admin.schedules import list_schedules
+from batchq.features.schedules.queries import list_schedules
 
 #: Tells the pool, which imports this module, "<count> <cron expression>".
 PLAN = "BATCHQ__SCHEDULES"

@@ -29,8 +29,8 @@ import rig
 from soak_work import KEEP_S, QUEUES
 
 from batchq import App
-from batchq.admin.schedules import pause_schedule
 from batchq.core.schedule import Record, parse_record
+from batchq.features.schedules.queries import pause_schedule
 
 SETTINGS = {
     **dict.fromkeys(("remember", "result_keep", "dead_keep"), f"{KEEP_S}s"),

@@ -6,9 +6,9 @@ from collections import Counter
 from itertools import islice
 from typing import NamedTuple
 
-from batchq.admin.scan import Match, Scan
+from batchq.client.scan import Match, Scan
+from batchq.core.selection import argument_of
 from batchq.errors import ConfigError
-from batchq.selection import argument_of
 
 #: The field of `Selection` that selects the jobs of one row.
 _FILTERS = {"handler": "job", "group": "job_group", "sequence": "sequence"}

@@ -15,16 +15,18 @@ from collections.abc import Callable, Iterator
 from itertools import islice
 from typing import Any, Literal, Protocol
 
-from batchq.admin.jobs import Listing
-from batchq.admin.scan import Scan
-from batchq.admin.schedules import list_schedules
 from batchq.admin.waits import needs_deployment
+from batchq.client.jobs import Listing
+from batchq.client.scan import Scan
+from batchq.core.batch import NewBatch
 from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings, default_spool, masked
 from batchq.core.finding import Finding
 from batchq.core.gates import Admission, Gate
 from batchq.core.registry import Registry
+from batchq.core.selection import Selection, host_of
 from batchq.core.setting_types import show_duration
+from batchq.core.states import COUNTED, State
 from batchq.core.store import Concern, Store
 from batchq.errors import (
     AppError,
@@ -36,6 +38,8 @@ from batchq.errors import (
     StoreFull,
     StoreVersion,
 )
+from batchq.features.schedules.queries import list_schedules
+from batchq.features.schedules.records import records_by_name
 from batchq.job import (
     Buried,
     Completed,
@@ -49,12 +53,8 @@ from batchq.job import (
     pack_row,
     random_name,
 )
-from batchq.lifecycle import COUNTED, State
-from batchq.selection import Selection, host_of
 from batchq.stores.factory import is_redis, open_store
-from batchq.stores.schedule_records import records_by_name
 from batchq.system.pipes import wait_for
-from batchq.tally import NewBatch
 
 Level = Literal["ok", "warn", "bad"]
 

@@ -7,12 +7,12 @@ from dataclasses import dataclass, field, replace
 from itertools import islice, product
 from typing import Any, Literal
 
-from batchq.admin.changes import Action, apply, changed
-from batchq.admin.scan import Match, Scan
+from batchq.client.changes import Action, apply, changed
+from batchq.client.scan import Match, Scan
+from batchq.core.selection import Outline, Selection, host_of
+from batchq.core.states import State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.job import Job
-from batchq.lifecycle import State
-from batchq.selection import Outline, Selection, host_of
 
 By = Literal["error", "job", "queue", "host"]
 

@@ -7,9 +7,9 @@ from heapq import nsmallest
 from typing import Any, Literal, NamedTuple
 
 from batchq.core.monitor import Backlog, Monitor
+from batchq.core.selection import Outline
 from batchq.core.store import MAX_JOBS, Store
 from batchq.job import Job
-from batchq.selection import Outline
 
 Order = Literal["largest", "oldest"]
 ORDERS: tuple[Order, ...] = ("largest", "oldest")

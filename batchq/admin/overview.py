@@ -9,10 +9,10 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from batchq.admin.history import Sample
 from batchq.admin.stats import spool_stats
 from batchq.core.gates import CLOSED, GateState
 from batchq.core.store import Store
+from batchq.features.history.samples import Sample
 from batchq.job import QueueStats
 
 #: The dashboard averages rates over at most this long.

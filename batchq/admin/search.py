@@ -6,8 +6,8 @@ from collections.abc import Iterator, Sequence
 from itertools import islice
 from typing import Literal, NamedTuple
 
-from batchq.admin.workflows import list_workflows, look_up_workflow
 from batchq.core.store import Store
+from batchq.features.workflows.queries import list_workflows, look_up_workflow
 from batchq.job import ID
 
 #: Part of an id or name is looked for in this many of each queue's newest batches, and as many workflows.

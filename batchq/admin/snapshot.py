@@ -16,10 +16,10 @@ from batchq.admin.stats import workers_of
 from batchq.core.checkpoint import parse_checkpoint
 from batchq.core.clock import SYSTEM
 from batchq.core.config import masked
+from batchq.core.states import COUNTED, TOTALS, State
 from batchq.core.store import Store
 from batchq.errors import BatchqError, StoreCorrupt, StoreError, StoreVersion
 from batchq.job import QueueStats
-from batchq.lifecycle import COUNTED, TOTALS, State
 
 #: Store commands per second. Queues that do not fit into one poll are read in the next.
 BUDGET = 16

@@ -9,11 +9,11 @@ from typing import Any, Literal, NamedTuple
 
 from batchq.admin.overview import Limiter
 from batchq.core.gates import OPEN, PROBING, GateState
+from batchq.core.states import State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.core.text import span
 from batchq.errors import UnknownHandler
 from batchq.job import Job
-from batchq.lifecycle import State
 
 Cause = Literal[
     "rate",

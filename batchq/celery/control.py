@@ -15,9 +15,9 @@ from batchq.app import App
 from batchq.celery import revocations
 from batchq.celery.messages import METADATA_KEY, envelope_of, record_of
 from batchq.celery.sender import Sender
+from batchq.core.states import State
 from batchq.errors import ConfigError
 from batchq.job import ID, Job
-from batchq.lifecycle import State
 from batchq.system.identity import pid_on
 
 #: The status of each pool on one host.

@@ -11,8 +11,8 @@ from celery.utils.time import rate
 
 from batchq.backoff import fixed
 from batchq.celery.messages import queue_name
+from batchq.core.limits import Limit
 from batchq.errors import ConfigError, JobTimeout
-from batchq.flow import Limit
 from batchq.job import PRIORITY_MAX
 
 #: The task attribute, and the argument of `apply_async`, that holds a dict of batchq options.

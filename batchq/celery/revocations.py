@@ -14,8 +14,8 @@ from typing import Any
 from celery.worker import state
 
 from batchq.app import App
+from batchq.core.states import State
 from batchq.errors import StoreError, StoreUnavailable
-from batchq.lifecycle import State
 
 QUEUE = "celery.revoked"
 #: Revocations older than this are deleted when the next one is added.

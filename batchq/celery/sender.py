@@ -18,11 +18,11 @@ from batchq.app import App
 from batchq.celery.messages import METADATA_KEY, Record, envelope_of, handler_name, queue_name, to_message, to_record
 from batchq.celery.options import OPTIONS_KEY, check_options, own_options, priority_of
 from batchq.client.producer import SendResult
+from batchq.client.refs import DeferredJob
+from batchq.core.middleware import Middleware, OutgoingJob
 from batchq.errors import ConfigError, InternalError
-from batchq.execution.middleware import Middleware, OutgoingJob
 from batchq.handler import Call
 from batchq.job import ID
-from batchq.refs import DeferredJob
 
 
 class Outgoing(NamedTuple):

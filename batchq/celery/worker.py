@@ -34,10 +34,10 @@ from batchq.celery.messages import Record, envelope_of, handler_name, queue_name
 from batchq.celery.options import handler_options, may_repeat_after_timeout
 from batchq.celery.sender import Outgoing, Sender, intercept
 from batchq.context import add_result, current_job, current_metadata
-from batchq.core import sentry
 from batchq.errors import BatchqError, ConfigError, Dead, JobCancelled, JobTimeout, Retry, Snooze, StoreUnavailable
-from batchq.execution.checkpoints import Yielded
+from batchq.integrations import sentry
 from batchq.job import Job
+from batchq.worker.checkpoints import Yielded
 
 logger = logging.getLogger("celery.worker.strategy")
 

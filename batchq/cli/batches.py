@@ -14,7 +14,7 @@ from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_js
 from batchq.cli.status import takes_interval
 
 if TYPE_CHECKING:
-    from batchq.tally import BatchStats
+    from batchq.core.batch import BatchStats
 
 
 @click.command("batches")

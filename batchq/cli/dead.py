@@ -11,7 +11,7 @@ from batchq.cli.filters import Chosen, takes_filter
 from batchq.cli.output import Column, Table, json_line, shorten, span
 from batchq.cli.params import reach, reaches_store, takes_json, takes_limit
 from batchq.core.masking import mask_text
-from batchq.lifecycle import State
+from batchq.core.states import State
 
 if TYPE_CHECKING:
     from batchq.admin.failures import By, FailureGroup

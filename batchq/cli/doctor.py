@@ -69,7 +69,7 @@ def _print(findings: list[Finding]) -> None:
 
 def _examine(spec: str | None, url: str | None, prefix: str | None, *, repair: bool) -> list[Finding]:
     from batchq.admin.doctor import examine, failed
-    from batchq.outbox import checks
+    from batchq.features.outbox import checks
 
     loaded: list[App] = []
 

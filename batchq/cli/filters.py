@@ -14,13 +14,13 @@ import click
 
 from batchq.cli.endings import say
 from batchq.cli.params import F, asks, confirm, instant, note_unknown_queue, span_ms, takes_queue, with_options
-from batchq.lifecycle import State, Word
+from batchq.core.states import State, Word
 
 if TYPE_CHECKING:
-    from batchq.admin.changes import Action
-    from batchq.admin.scan import Scan
     from batchq.app import App
-    from batchq.selection import Selection
+    from batchq.client.changes import Action
+    from batchq.client.scan import Scan
+    from batchq.core.selection import Selection
 
 
 def _time_ago_ms(text: str) -> int:
@@ -82,15 +82,15 @@ class Chosen(NamedTuple):
 
     def scan(self, app: App, states: Sequence[str], *, short_names: bool = False) -> Scan:
         """Only commands that change nothing may pass `short_names`."""
-        from batchq.admin.jobs import queues_of
-        from batchq.admin.scan import Scan
+        from batchq.client.jobs import queues_of
+        from batchq.client.scan import Scan
 
         selection = replace(self.what, short_names=short_names)
         return Scan(app.store, queues_of(app.store, self.queue), list(map(State, states)), selection)
 
     def apply(self, app: App, action: Action, states: Sequence[str], *, yes: bool) -> Counter[Word]:
         """Change the matching jobs. On a terminal, ask first, and change only the jobs that were counted."""
-        from batchq.admin.changes import apply, count
+        from batchq.client.changes import apply, count
 
         scan, now_ms, is_asking = self.scan(app, states), app.store.now_ms(), asks(yes)
         if is_asking and (jobs := count(scan, now_ms)) > 1:
@@ -104,7 +104,7 @@ def takes_filter(command: F) -> F:
 
     @wraps(command)
     def chosen(*, queue: str | None, **options: Any) -> Any:
-        from batchq.selection import Selection
+        from batchq.core.selection import Selection
 
         given = {one.name: options.pop(one.name) for one in fields(Selection) if one.name in options}
         return command(chosen=Chosen(queue, Selection(**given)), **options)

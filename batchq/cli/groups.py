@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from batchq.admin.groups import ORDERS, SCAN_LIMIT, Backlogs, Order, Ranking, read_backlogs
-from batchq.admin.jobs import queues_of
 from batchq.cli.endings import flush, say
 from batchq.cli.output import Column, Table, json_line, span, write
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_queue, whole
+from batchq.client.jobs import queues_of
 from batchq.core.store import MAX_JOBS
 
 

@@ -11,7 +11,7 @@ from batchq.cli.output import Column, Table, json_line, precise_span, when, writ
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, span_ms, takes_json, takes_queue
 
 if TYPE_CHECKING:
-    from batchq.admin.handlers import Figures, Report
+    from batchq.features.history.handlers import Figures, Report
 
 _FIGURES = [Column(title, right=True) for title in ("RUNS", "FAILED", "P50", "P95", "WAIT P95", "CPU")]
 
@@ -33,7 +33,7 @@ def handlers(
     batchq handlers --since 1h
     batchq handlers send_invoice
     """
-    from batchq.admin.handlers import MAX_PERIOD_MS, summaries
+    from batchq.features.history.handlers import MAX_PERIOD_MS, summaries
 
     if period_ms > MAX_PERIOD_MS:
         raise click.BadParameter("the statistics cover at most 7d", param_hint="--since")

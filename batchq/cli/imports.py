@@ -50,11 +50,11 @@ def imports(
 def _act(
     app: App, import_id: str, *, follow: bool, failed: str | None, results: str | None, cancel: bool, as_json: bool
 ) -> int:
-    from batchq.admin.imports import cancel_import, find_import
     from batchq.cli.import_.progress import chosen
     from batchq.cli.import_.report import check_output, write_tables
     from batchq.cli.import_.wait import wait
-    from batchq.importing.overview import describe
+    from batchq.features.imports.overview import describe
+    from batchq.features.imports.queries import cancel_import, find_import
 
     check_output(failed, "--failed")
     check_output(results, "--results")
@@ -76,10 +76,10 @@ def _act(
 
 
 def _list(app: App, state_dir: str | None, limit: int, *, as_json: bool) -> None:
-    from batchq.admin.imports import list_imports
     from batchq.core.clock import SYSTEM
-    from batchq.importing.lane import default_folder
-    from batchq.importing.overview import overview
+    from batchq.features.imports.overview import overview
+    from batchq.features.imports.queries import list_imports
+    from batchq.features.imports.state import default_folder
 
     folder = state_dir or default_folder(app.settings)
     try:

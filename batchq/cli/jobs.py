@@ -8,8 +8,6 @@ from itertools import islice
 import click
 
 from batchq.admin.backlog import count_by
-from batchq.admin.jobs import Listing
-from batchq.admin.scan import Scan
 from batchq.admin.search import find_named
 from batchq.admin.waits import Wait, explain_waits
 from batchq.app import App
@@ -17,6 +15,8 @@ from batchq.cli.endings import flush, say
 from batchq.cli.filters import Chosen, takes_filter
 from batchq.cli.output import Column, Table, clean, json_line, shorten, span
 from batchq.cli.params import STATES, reach, reaches_store, takes_json, takes_limit
+from batchq.client.jobs import Listing
+from batchq.client.scan import Scan
 from batchq.core.masking import mask_text
 from batchq.job import Job
 

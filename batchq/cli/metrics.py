@@ -9,11 +9,11 @@ from contextlib import closing
 
 import click
 
-from batchq.admin.metrics import store_metrics
 from batchq.cli.endings import flush, say
 from batchq.cli.output import write
 from batchq.cli.params import reach, reaches_store, whole
 from batchq.core.store import OutagePolicy
+from batchq.features.metrics import store_metrics
 from batchq.job import check_queue
 from batchq.master.exporter import MetricsServer
 

@@ -7,15 +7,15 @@ from typing import NamedTuple
 
 import click
 
-from batchq.admin.changes import Action
-from batchq.admin.jobs import Requeued
 from batchq.app import App
 from batchq.cli.endings import Failed, flush, say
 from batchq.cli.enqueue import read_arguments
 from batchq.cli.filters import Chosen, takes_filter
 from batchq.cli.output import clean, json_line, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_yes
-from batchq.lifecycle import Word
+from batchq.client.changes import Action
+from batchq.client.jobs import Requeued
+from batchq.core.states import Word
 
 #: What each answer means: said with the id, on stdout where it was done, on stderr where it was not.
 _DONE = {

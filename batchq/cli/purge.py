@@ -7,7 +7,7 @@ import click
 from batchq.cli.filters import Chosen, takes_filter
 from batchq.cli.output import json_line, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_yes
-from batchq.lifecycle import Word
+from batchq.core.states import Word
 
 #: What can be purged; active jobs are cancelled instead.
 PURGED = ("dead", "completed", "pending", "delayed")

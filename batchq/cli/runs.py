@@ -12,7 +12,7 @@ from batchq.cli.endings import flush, say
 from batchq.cli.output import Column, Table, clean, fields, json_line, precise_span, shorten, when, write
 from batchq.cli.params import instant, note_unknown_queue, reach, reaches_store, span_ms, takes_json, takes_queue, whole
 from batchq.core.json import orjson
-from batchq.runs import OUTCOMES, Run
+from batchq.core.run import OUTCOMES, Run
 
 
 def _time(text: str) -> datetime | timedelta:

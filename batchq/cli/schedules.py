@@ -6,7 +6,10 @@ from collections.abc import Sequence
 
 import click
 
-from batchq.admin.schedules import (
+from batchq.cli.endings import flush, say
+from batchq.cli.output import Column, Table, json_line, span, write
+from batchq.cli.params import reach, reaches_store, takes_json, takes_queue
+from batchq.features.schedules.queries import (
     ScheduleError,
     ScheduleInfo,
     delete_schedule,
@@ -15,9 +18,6 @@ from batchq.admin.schedules import (
     resume_schedule,
     run_schedule,
 )
-from batchq.cli.endings import flush, say
-from batchq.cli.output import Column, Table, json_line, span, write
-from batchq.cli.params import reach, reaches_store, takes_json, takes_queue
 
 _ACTIONS = {
     "show": lambda *_: None,

@@ -8,21 +8,21 @@ from typing import Any
 
 import click
 
-from batchq.admin.jobs import queues_of
-from batchq.admin.runs import RunFilter, find
 from batchq.admin.waits import Wait, explain_waits
 from batchq.cli.endings import Failed, say
 from batchq.cli.jobs import note_named
 from batchq.cli.output import Column, Table, clean, fields, json_line, shorten, span, when, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_queue
 from batchq.cli.runs import final_state, search_hint, write_finished, write_runs
+from batchq.client.jobs import queues_of
 from batchq.core.json import orjson
 from batchq.core.masking import mask_job, mask_text
+from batchq.core.run import Run
+from batchq.core.selection import host_of
+from batchq.core.states import State
 from batchq.core.store import Store
+from batchq.features.history.queries import RunFilter, find
 from batchq.job import Job
-from batchq.lifecycle import State
-from batchq.runs import Run
-from batchq.selection import host_of
 
 MAX_RUNS = 100
 #: The keys of `Job.as_dict` that are shown after the job's state, and their labels.

@@ -16,7 +16,7 @@ from batchq.cli.status import takes_interval
 
 if TYPE_CHECKING:
     from batchq.core.store import Store
-    from batchq.workflow import StepInfo, Workflow, WorkflowStats
+    from batchq.features.workflows.api import StepInfo, Workflow, WorkflowStats
 
 _CAUSES = {
     "rate": "rate limit",

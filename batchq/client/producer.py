@@ -12,10 +12,10 @@ from batchq.core.chunks import chunked, row_size
 from batchq.core.envelope import backdate
 from batchq.core.forks import PerProcess
 from batchq.core.registry import Registry
+from batchq.core.states import Word
 from batchq.core.store import MAX_JOBS, Sent
 from batchq.errors import ConfigError, InternalError, QueueFull, StoreError, StoreFull, StoreUnavailable
 from batchq.job import Mark, NewJob, Results
-from batchq.lifecycle import Word
 
 if TYPE_CHECKING:
     from batchq.client.bridge import Bridge

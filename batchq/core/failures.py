@@ -8,10 +8,10 @@ from contextlib import suppress
 from typing import Any
 
 from batchq import log
-from batchq.core import sentry
 from batchq.core.clock import monotonic
 from batchq.core.json import orjson
 from batchq.core.record import handler_name, outline
+from batchq.integrations import sentry
 from batchq.job import Buried, Claim, Outcome, Retried, error_kind
 
 #: A worker logs this many similar failures per window, and counts the rest.

@@ -22,8 +22,8 @@ from batchq.core.excerpts import excerpt, shorten_text
 from batchq.core.json import orjson
 from batchq.core.masking import mask, mask_text
 from batchq.core.record import summarize
+from batchq.core.run import Run
 from batchq.job import Buried, Completed, Lost, Outcome, Released, Retried, Snoozed, new_id
-from batchq.runs import Run
 
 #: A longer row is stored with shortened arguments.
 MAX_ROW_BYTES = 1024

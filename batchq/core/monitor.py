@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple, Protocol
 
+from batchq.core.selection import Outline
+from batchq.core.states import State
 from batchq.job import Job
-from batchq.lifecycle import State
-from batchq.selection import Outline
 
 
 class Backlog(NamedTuple):

@@ -17,12 +17,12 @@ from batchq.backoff import as_backoff
 from batchq.core.arguments import ArgumentTypes
 from batchq.core.arity import Arity
 from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.limits import Limit
 from batchq.core.policy import Policy, check_label
 from batchq.core.record import MAX_WEIGHT
 from batchq.core.registry import Duration, HandlerSpec, Keep, check_count, check_duration, check_name, is_async, place
 from batchq.core.setting_types import MAX_COUNT, UNLIMITED
 from batchq.errors import ConfigError, milliseconds
-from batchq.flow import Limit
 from batchq.job import check_id, check_priority, check_queue
 
 Attempts = int | Literal["unlimited"]

@@ -13,11 +13,11 @@ from typing import Any, Literal
 from batchq.backoff import Called, Curve
 from batchq.core.arguments import ArgumentTypes
 from batchq.core.arity import Arity
+from batchq.core.limits import Limit
 from batchq.core.policy import Policy
 from batchq.core.schedule import Schedule
 from batchq.core.setting_types import MAX_COUNT
 from batchq.errors import ConfigError, UnknownHandler, milliseconds
-from batchq.flow import Limit
 from batchq.job import Job, check_queue
 
 Duration = float | timedelta

@@ -9,10 +9,10 @@ from typing import NamedTuple
 
 from batchq.core.json import orjson
 from batchq.core.record import MAX_DISPLAY_MS, with_fields
+from batchq.core.states import Word
 from batchq.core.timing import Timing
 from batchq.errors import ConfigError
 from batchq.job import ID, PRIORITY_MAX, NewJob
-from batchq.lifecycle import Word
 
 #: Masters rewrite a record at least this often, to show that the app still declares the schedule.
 REFRESH_MS = 30_000

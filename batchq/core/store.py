@@ -14,8 +14,10 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypeVar
 
+from batchq.core.batch import BatchStats, NewBatch
 from batchq.core.gates import Admission, GateState
 from batchq.core.schedule import Change, Changed
+from batchq.core.states import State, Word
 from batchq.core.workflows import WorkflowStore
 from batchq.errors import BatchqError
 from batchq.job import (
@@ -37,8 +39,6 @@ from batchq.job import (
     Results,
     Sealed,
 )
-from batchq.lifecycle import State, Word
-from batchq.tally import BatchStats, NewBatch
 
 if TYPE_CHECKING:
     from batchq.core.history import Chunk

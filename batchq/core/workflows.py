@@ -1,6 +1,6 @@
 """What workflows need from a store: an outbox per queue, and records that are updated by compare-and-set.
 
-The stores know nothing about graphs. `batchq.coordinator` implements those once, for every store.
+The stores know nothing about graphs. `batchq.features.workflows` implements those once, for every store.
 """
 
 from __future__ import annotations

@@ -9,17 +9,20 @@ from datetime import timedelta
 from functools import partial
 from typing import NamedTuple
 
-from batchq.admin import changes, imports, schedules, workflows
-from batchq.admin.jobs import PURGED
+from batchq.client import changes
+from batchq.client.jobs import PURGED
 from batchq.core.registry import DEFAULT_QUEUE
+from batchq.core.states import State, Word
 from batchq.dashboard import forms
 from batchq.dashboard.context import Context
 from batchq.dashboard.pages.bulk import require_import, require_workflow
 from batchq.dashboard.pages.limits import require_limiter, show_limiter
 from batchq.dashboard.rendering import clean, plural, url
 from batchq.errors import ConfigError
+from batchq.features.imports import queries as imports
+from batchq.features.schedules import queries as schedules
+from batchq.features.workflows import queries as workflows
 from batchq.job import check_queue
-from batchq.lifecycle import State, Word
 
 OPEN_MS = 3_600_000
 

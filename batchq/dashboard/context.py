@@ -9,19 +9,19 @@ from functools import cached_property
 from itertools import islice
 from typing import Any, TypeVar, cast
 
-from batchq.admin import runs
-from batchq.admin.jobs import queues_of
-from batchq.admin.scan import Scan
 from batchq.app import App
+from batchq.client.jobs import queues_of
+from batchq.client.scan import Scan
+from batchq.core.run import Run
+from batchq.core.selection import Selection
 from batchq.core.setting_types import duration_ms
+from batchq.core.states import COUNTED, State
 from batchq.core.store import Store
 from batchq.dashboard.cache import MAX_AGE_S, Cache
 from batchq.dashboard.redaction import RedactedStore, Redactor
 from batchq.errors import ConfigError, StoreCorrupt, StoreVersion
+from batchq.features.history import queries as runs
 from batchq.job import check_queue
-from batchq.lifecycle import COUNTED, State
-from batchq.runs import Run
-from batchq.selection import Selection
 
 T = TypeVar("T")
 Values = dict[str, Any]

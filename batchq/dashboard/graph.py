@@ -8,7 +8,7 @@ from graphlib import TopologicalSorter
 from operator import attrgetter
 from typing import NamedTuple
 
-from batchq.admin.workflows import StepInfo
+from batchq.features.workflows.queries import StepInfo
 
 NODE_WIDTH, NODE_HEIGHT, COLUMN, ROW = 180, 48, 236, 62
 #: In a column with more steps, those with the same handler and state share a node.

@@ -14,11 +14,11 @@ from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.masking import mask_job, mask_text
 from batchq.core.monitor import Monitor
+from batchq.core.run import Run
+from batchq.core.selection import Outline
+from batchq.core.states import State
 from batchq.core.store import Store
 from batchq.job import Job, Page
-from batchq.lifecycle import State
-from batchq.runs import Run
-from batchq.selection import Outline
 
 HIDDEN = "(hidden)"
 

@@ -17,10 +17,10 @@ from zlib import crc32
 from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from batchq.core.json import orjson
+from batchq.core.run import Run
 from batchq.core.text import escape_controls, utf8
 from batchq.dashboard.charts import line_chart
 from batchq.job import Job
-from batchq.runs import Run
 
 ASSETS = {"dashboard.css": "text/css", "dashboard.js": "text/javascript", "icon.svg": "image/svg+xml"}
 #: The entries of the menu, and the pages that share each.

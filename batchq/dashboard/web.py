@@ -19,7 +19,6 @@ from starlette.types import Receive, Scope, Send
 from starlette.websockets import WebSocketClose
 
 from batchq import log
-from batchq.admin import metrics
 from batchq.admin.overview import spooled_jobs
 from batchq.app import App
 from batchq.core.config import masked
@@ -31,6 +30,7 @@ from batchq.dashboard.pages import PAGES
 from batchq.dashboard.pages.bulk import failed_rows
 from batchq.dashboard.redaction import Redactor
 from batchq.errors import BatchqError, ConfigError, StoreError
+from batchq.features import metrics
 from batchq.job import Job
 
 MAX_QUERY = 4096

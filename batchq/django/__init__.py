@@ -15,10 +15,10 @@ from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
 from django.utils.module_loading import module_has_submodule
 
-from batchq import outbox
 from batchq.app import App, checked_arguments
 from batchq.errors import ConfigError
-from batchq.outbox.django import DjangoTable
+from batchq.features import outbox
+from batchq.features.outbox.django import DjangoTable
 
 __all__ = ["app", "autodiscover"]
 

@@ -3,7 +3,7 @@
 from django.apps import AppConfig
 
 from batchq.django import app
-from batchq.outbox import tables_of
+from batchq.features.outbox import tables_of
 
 
 class BatchqConfig(AppConfig):

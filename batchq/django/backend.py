@@ -17,6 +17,7 @@ from django.utils import timezone
 
 from batchq.backoff import BackoffLike
 from batchq.core.registry import Duration
+from batchq.core.states import State
 from batchq.django import app, autodiscover, metadata
 from batchq.django.execution import TaskFailed, as_enqueued, handler_for, take_exception
 from batchq.django.results import task_result
@@ -32,7 +33,6 @@ from batchq.django.tasks_api import (
 from batchq.errors import ConfigError
 from batchq.handler import Call
 from batchq.job import ID, Job, check_queue
-from batchq.lifecycle import State
 
 #: The options of `@app.job` that OPTIONS and `@task` accept, with their defaults.
 #: Django does not retry tasks, so existing tasks may not be safe to retry.

@@ -11,12 +11,12 @@ from typing import Any
 from batchq.context import CurrentJob, current_job
 from batchq.core.clock import SYSTEM
 from batchq.core.payload import pack
+from batchq.core.states import State
 from batchq.django import app, metadata
 from batchq.django.results import task_result
 from batchq.django.tasks_api import base, normalize_json, signals
 from batchq.errors import BadResult, Dead, Snooze, StoreUnavailable
 from batchq.job import Job
-from batchq.lifecycle import State
 
 #: The exceptions of last attempts, by job id, until the store has confirmed the failure.
 _exceptions: dict[str, BaseException] = {}

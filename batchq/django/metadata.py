@@ -9,7 +9,7 @@ from datetime import datetime
 from typing import Any
 
 from batchq.core.clock import SYSTEM
-from batchq.execution.middleware import Middleware, OutgoingJob
+from batchq.core.middleware import Middleware, OutgoingJob
 from batchq.job import Job
 
 KEY = "django_task"

@@ -2,11 +2,11 @@
 
 from django.db import models
 
-from batchq.outbox.table import NAME
+from batchq.features.outbox.table import NAME
 
 
 class OutboxRow(models.Model):
-    """`batchq.outbox.table.Row` describes the columns."""
+    """`batchq.features.outbox.table.Row` describes the columns."""
 
     id = models.BigAutoField(primary_key=True)
     call_key = models.CharField(max_length=64, unique=True)

@@ -13,10 +13,10 @@ from typing import Any
 from django.conf import settings
 
 from batchq import errors
+from batchq.core.states import State
 from batchq.django import metadata
 from batchq.django.tasks_api import base
 from batchq.job import Job
-from batchq.lifecycle import State
 
 _STATUS = {State.ACTIVE: "RUNNING", State.COMPLETED: "SUCCESSFUL", State.DEAD: "FAILED"}
 

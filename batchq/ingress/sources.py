@@ -14,12 +14,12 @@ from typing import Any
 
 from batchq.core.clock import monotonic
 from batchq.core.json import orjson
+from batchq.core.limits import parse_rate
 from batchq.core.options import ORDER_FIELDS, check_options, options_in
 from batchq.core.policy import check_label
 from batchq.core.setting_types import MIB, size_bytes
 from batchq.core.signatures import standard_key
 from batchq.errors import ConfigError
-from batchq.flow import parse_rate
 from batchq.ingress.signatures import PROVIDERS
 
 #: The headers that a handler receives by default, in addition to the provider's event headers.

@@ -29,14 +29,14 @@ from batchq.core.record import handler_name
 from batchq.core.registry import HandlerSpec
 from batchq.core.schedule import Schedule
 from batchq.errors import AppError, ConfigError
+from batchq.features.outbox import tables_of
+from batchq.integrations.gevent import refuse_patched_threads
+from batchq.integrations.numeric import ThreadLimit
 from batchq.job import Claim
 from batchq.master.pool import death_of, signal_one
-from batchq.outbox import tables_of
 from batchq.system import fork_safety
 from batchq.system.exiting import ChildExit
 from batchq.system.files import unnamed_file
-from batchq.system.libraries.gevent import refuse_patched_threads
-from batchq.system.libraries.numeric import ThreadLimit
 from batchq.system.parent import die_with_parent
 from batchq.worker.recycle import check_memory_limits, rss_bytes
 

@@ -7,15 +7,15 @@ from functools import partial
 from typing import Literal
 
 from batchq import log
-from batchq.admin.jobs import Listing
-from batchq.admin.scan import Scan
-from batchq.coordinator.forwarder import Forwarder
+from batchq.client.jobs import Listing
+from batchq.client.scan import Scan
 from batchq.core.clock import monotonic
 from batchq.core.config import Settings
-from batchq.lifecycle import State
+from batchq.core.states import State
+from batchq.features.outbox.tasks import OutboxRelay
+from batchq.features.workflows.forwarder import Forwarder
 from batchq.master.application import AppDescription
 from batchq.master.pool import Pool
-from batchq.master.relay import OutboxRelay
 from batchq.master.tasks import Access, Sliced
 from batchq.system import scoreboard
 

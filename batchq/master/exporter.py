@@ -15,10 +15,10 @@ from selectors import BaseSelector
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq import log
-from batchq.admin.metrics import CONTENT_TYPE, read_metrics, render, require_prometheus
 from batchq.core.store import Store
 from batchq.errors import StoreError
-from batchq.master import relay
+from batchq.features.metrics import CONTENT_TYPE, read_metrics, render, require_prometheus
+from batchq.features.outbox import tasks as relay
 from batchq.master.control import Client, LoopServer
 from batchq.system.listening import listen
 from batchq.system.meters import BOUNDS_S, ENDS, Counts, Histogram, Meters

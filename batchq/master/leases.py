@@ -8,9 +8,9 @@ from math import inf
 
 from batchq import log
 from batchq.core.clock import monotonic
+from batchq.core.states import Word
 from batchq.errors import InternalError, QueueUnavailable, StoreCorrupt, StoreError, StoreVersion
 from batchq.job import Heartbeat
-from batchq.lifecycle import Word
 from batchq.master.pool import Child, DeadWorker, Pool, is_stopped, run_keys
 from batchq.master.tasks import MAX_PROBE_S, Access, Sliced, Task
 from batchq.stores.recovery import LEASE_EXPIRED, LeaseWatch, Policy, reap

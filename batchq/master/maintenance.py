@@ -11,19 +11,19 @@ from math import inf
 from typing import TYPE_CHECKING
 
 from batchq import log
-from batchq.admin import handlers
-from batchq.admin.history import HOUR, Recorder
-from batchq.coordinator.forwarder import Forwarder
 from batchq.core.clock import monotonic
 from batchq.core.config import Settings
 from batchq.core.schedule import Schedule
 from batchq.core.store import Ingested, Waiter
 from batchq.errors import SpoolError, StoreError, StoreFull
+from batchq.features.history import handlers
+from batchq.features.history.samples import HOUR, Recorder
+from batchq.features.schedules.scheduler import delete_abandoned, schedulers
+from batchq.features.workflows.forwarder import Forwarder
 from batchq.job import Heartbeat
 from batchq.master.pool import Pool
 from batchq.master.tasks import LOG_AGAIN_S, SLICE_S, Access, Sliced, Task
 from batchq.stores.maintenance import delete_old, sweep
-from batchq.stores.scheduler import delete_abandoned, schedulers
 from batchq.system.meters import Meters
 
 if TYPE_CHECKING:

@@ -30,6 +30,7 @@ from batchq.errors import (
     StoreUnavailable,
     StoreVersion,
 )
+from batchq.features.outbox.tasks import OutboxRelay
 from batchq.job import random_name
 from batchq.master import maintenance, spawn
 from batchq.master.application import Application
@@ -41,7 +42,6 @@ from batchq.master.health import BootWatch, Limits, Stalls
 from batchq.master.leases import ExpiredLeases, Reaper, Renewals
 from batchq.master.orphans import Guardian, kill_leftovers
 from batchq.master.pool import Child, DeadWorker, Pool, Shutdown, death_of, signal_group, signal_one
-from batchq.master.relay import OutboxRelay
 from batchq.master.reload import Handover, Origin, Reload, start_file_watcher
 from batchq.master.report import log_started, log_unfinished, log_workers, waiting_in_spool, workers_of
 from batchq.master.signals import Signals, unblock

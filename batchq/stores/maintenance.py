@@ -7,9 +7,9 @@ from math import inf
 from typing import NamedTuple
 
 from batchq import log
+from batchq.core.states import State, Word
 from batchq.core.store import MAX_JOBS, PROMOTE_LIMIT, Store
-from batchq.lifecycle import State, Word
-from batchq.stores.schedule_outcomes import record_expired
+from batchq.features.schedules.outcomes import record_expired
 
 #: The most jobs that one step of `delete_old` deletes.
 DELETE_LIMIT = 200

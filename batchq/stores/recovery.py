@@ -17,10 +17,10 @@ from batchq.core.clock import SYSTEM
 from batchq.core.failures import handler_of, log_death
 from batchq.core.json import orjson
 from batchq.core.record import summarize
+from batchq.core.states import Word
 from batchq.core.store import Store
+from batchq.features.schedules.outcomes import record_attempt
 from batchq.job import Claim, Leases, Lost, Released, Retried, pack_error
-from batchq.lifecycle import Word
-from batchq.stores.schedule_outcomes import record_attempt
 from batchq.system.meters import Meter
 from batchq.system.scoreboard import Run
 

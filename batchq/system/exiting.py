@@ -12,7 +12,7 @@ import weakref
 from typing import Any, NoReturn
 
 from batchq import log
-from batchq.system.libraries import telemetry
+from batchq.integrations import telemetry
 
 #: The time limits for all exit functions together, and for the flush that follows them.
 FUNCTIONS_S, FLUSH_S = 3.0, 2.0

@@ -11,7 +11,7 @@ import time
 from functools import cache
 
 from batchq import backoff, log
-from batchq.system.libraries import django, numeric, sqlalchemy
+from batchq.integrations import django, numeric, sqlalchemy
 from batchq.system.threads import app_threads, native_threads
 
 _REMEDY = "Create them in an @app.on_worker_start hook, or start with --no-preload."

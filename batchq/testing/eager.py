@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import time
 
-from batchq.admin.jobs import purge_jobs
+from batchq.client.jobs import purge_jobs
 from batchq.core.clock import SYSTEM, monotonic
 from batchq.core.registry import Duration
+from batchq.core.selection import Selection
+from batchq.core.states import State
 from batchq.errors import BatchqError, milliseconds
 from batchq.job import Retried
-from batchq.lifecycle import State
-from batchq.selection import Selection
 from batchq.stores.maintenance import delete_old
 from batchq.testing.clock import HarnessClock
 from batchq.testing.harness import Application, Harness, Ran

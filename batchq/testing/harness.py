@@ -16,24 +16,24 @@ from typing import NamedTuple, Protocol, TypeVar, cast
 from weakref import WeakKeyDictionary
 
 from batchq.client.producer import current_batch
-from batchq.coordinator.forwarder import forward
 from batchq.core.attempt import Prepared
 from batchq.core.config import Settings
 from batchq.core.registry import Duration, Registry
+from batchq.core.states import Word
 from batchq.core.store import Store
 from batchq.errors import BatchqError, milliseconds
-from batchq.execution.batched import gather, run_batch
-from batchq.execution.runner import Runner
-from batchq.execution.session import Session
+from batchq.features.outbox import memory
+from batchq.features.schedules.scheduler import schedulers
+from batchq.features.workflows.forwarder import forward
 from batchq.job import Claim, Job, Outcome, Released
-from batchq.lifecycle import Word
-from batchq.outbox import memory
 from batchq.stores.factory import limits_of
 from batchq.stores.maintenance import sweep
-from batchq.stores.scheduler import schedulers
 from batchq.testing.clock import HarnessClock, HarnessStore
 from batchq.testing.runner import HarnessRunner
 from batchq.testing.threads import Threads
+from batchq.worker.batched import gather, run_batch
+from batchq.worker.runner import Runner
+from batchq.worker.session import Session
 
 T = TypeVar("T")
 

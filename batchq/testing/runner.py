@@ -11,12 +11,12 @@ from batchq.core.clock import Clock
 from batchq.core.config import Settings
 from batchq.core.registry import Registry
 from batchq.errors import BatchqError, Retry
-from batchq.execution.batched import BatchCall
-from batchq.execution.caller import Caller
-from batchq.execution.checkpoints import Yielded
-from batchq.execution.runner import Runner
 from batchq.job import Buried, Claim, Outcome, Retried
 from batchq.testing.threads import Threads
+from batchq.worker.batched import BatchCall
+from batchq.worker.caller import Caller
+from batchq.worker.checkpoints import Yielded
+from batchq.worker.runner import Runner
 
 #: What a handler raises by itself. Ctrl-C, and pytest's time limit, `fail` and `skip`, are none of these.
 _OWN = (Exception, SystemExit, asyncio.CancelledError, Yielded)

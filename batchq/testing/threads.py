@@ -17,7 +17,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Any, TypeVar
 
-from batchq.system.libraries import django
+from batchq.integrations import django
 
 T = TypeVar("T")
 

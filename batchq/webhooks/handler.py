@@ -25,14 +25,14 @@ from batchq.core.arguments import ArgumentTypes
 from batchq.core.clock import SYSTEM
 from batchq.core.gates import gate_name
 from batchq.core.json import orjson
+from batchq.core.limits import Breaker
 from batchq.core.masking import digest, mask_response, mask_text
 from batchq.core.options import Attempts, check_options
 from batchq.core.registry import Duration, check_count, check_duration, is_async
 from batchq.core.signatures import sign_standard, standard_key
 from batchq.errors import ConfigError, Dead, Retry
-from batchq.execution import django_db
-from batchq.flow import Breaker
 from batchq.handler import AsyncHandler
+from batchq.integrations import django_db
 from batchq.webhooks.client import Client, Response
 from batchq.webhooks.guard import Blocked, Guard, check_url, endpoint_of, networks
 from batchq.webhooks.limits import DeliveryFailed, limit_options, retry_period_s

@@ -7,8 +7,8 @@ from dataclasses import replace
 from typing import Any
 
 from batchq.backoff import Called, Curve
+from batchq.core.limits import MAX_GIVE_UP_S, Breaker, Limit
 from batchq.errors import BatchqError
-from batchq.flow import MAX_GIVE_UP_S, Breaker, Limit
 from batchq.webhooks.guard import host_of
 
 #: Later delays of a retry policy are assumed to equal the last of these.

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from datetime import datetime
 
-from batchq.admin import changes
-from batchq.admin.scan import Scan
 from batchq.app import App
+from batchq.client import changes
+from batchq.client.scan import Scan
 from batchq.core.options import fire_ms_of
 from batchq.core.registry import Duration, check_duration
-from batchq.lifecycle import State
-from batchq.selection import Selection
+from batchq.core.selection import Selection
+from batchq.core.states import State
 
 
 def resend_failed(app: App, url: str, *, since: datetime | Duration | None = None) -> int:

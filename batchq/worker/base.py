@@ -14,7 +14,6 @@ from batchq.core.config import Settings
 from batchq.core.forks import Stage, on_fork
 from batchq.core.store import Store
 from batchq.errors import JobCancelled, JobTimeout, StoreUnavailable, StoreVersion
-from batchq.execution.runner import Interrupted, Runner
 from batchq.job import Outcome, Released
 from batchq.system import scoreboard
 from batchq.system.identity import new_worker_id
@@ -23,6 +22,7 @@ from batchq.system.titles import Title
 from batchq.worker.feeder import Feeder
 from batchq.worker.prefetch import QueueOrder
 from batchq.worker.recycle import Recycling
+from batchq.worker.runner import Interrupted, Runner
 
 #: Exit codes of a worker, for its master.
 DONE, BROKEN, UNSETTLED, DESCRIPTORS_CLOSED = 0, 70, 71, 89

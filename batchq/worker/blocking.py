@@ -19,7 +19,7 @@ from typing import Any
 from batchq import log
 from batchq.core.attempt import Prepared
 from batchq.core.clock import monotonic
-from batchq.execution.runner import Runner
+from batchq.worker.runner import Runner
 
 #: The interval between the loop's heartbeats.
 BEAT_S = 0.1
@@ -29,7 +29,7 @@ BLOCKED_S = 0.25
 AGAIN_S = 60.0
 
 #: The modules that call into the application's code.
-_CALLERS = ("batchq.execution.caller", "batchq.worker.concurrent")
+_CALLERS = ("batchq.worker.caller", "batchq.worker.concurrent")
 _ASYNC = inspect.CO_COROUTINE | inspect.CO_ASYNC_GENERATOR
 
 

@@ -26,16 +26,16 @@ from batchq.core.gates import LATE_MS
 from batchq.core.registry import Registry, place
 from batchq.core.store import Store
 from batchq.errors import ConfigError, StoreUnavailable
-from batchq.execution.admission import portion
-from batchq.execution.runner import Interrupted
 from batchq.job import Claim, Outcome, Released
 from batchq.system import scoreboard
 from batchq.system.pipes import drain
 from batchq.system.scoreboard import Entry, Slot
+from batchq.worker.admission import portion
 from batchq.worker.base import POLL_S, WorkerBase, error_of
 from batchq.worker.blocking import LoopWatch
 from batchq.worker.eventloop import new_loop, start_task
 from batchq.worker.feeder import Wait
+from batchq.worker.runner import Interrupted
 
 T = TypeVar("T")
 

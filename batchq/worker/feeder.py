@@ -13,13 +13,13 @@ from itertools import cycle, islice, takewhile
 from typing import NamedTuple
 
 from batchq.core.clock import monotonic
+from batchq.core.states import Word
 from batchq.core.store import MAX_JOBS, ClaimRequest, Sent, Waiter
 from batchq.errors import StoreError, StoreUnavailable
-from batchq.execution.session import FAILURES, RETRY_S, Session
 from batchq.job import Claim, Claims, Exchange, Outcome, Released
-from batchq.lifecycle import Word
 from batchq.system.pipes import wait_for
 from batchq.worker.prefetch import QueueOrder
+from batchq.worker.session import FAILURES, RETRY_S, Session
 
 #: Up to this many queues are polled by claiming from each, and a strict order is checked before every claim.
 FEW_QUEUES = 8

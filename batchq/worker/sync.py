@@ -21,14 +21,14 @@ from batchq.core.clock import monotonic_ns
 from batchq.core.config import Settings
 from batchq.core.store import MAX_JOBS, Store
 from batchq.errors import JobCancelled, JobTimeout, StoreError, StoreUnavailable
-from batchq.execution.batched import BatchCall, gather, run_batch
-from batchq.execution.runner import Interrupted, Runner
 from batchq.job import Claim, Outcome, Released
 from batchq.system import scoreboard
 from batchq.system.pipes import drain, wait_for
 from batchq.system.scoreboard import Slot
 from batchq.worker.base import POLL_S, WorkerBase, error_of
+from batchq.worker.batched import BatchCall, gather, run_batch
 from batchq.worker.prefetch import MAX_PREFETCH, OVERRUN_MS, Prefetch, Runtimes
+from batchq.worker.runner import Interrupted, Runner
 
 #: A handler is not interrupted inside the code in these directories, which holds locks and connections.
 _STORES = tuple(os.path.join(os.path.dirname(os.path.dirname(__file__)), name, "") for name in ("spool", "stores"))

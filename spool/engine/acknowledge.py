@@ -6,9 +6,9 @@ from collections.abc import Iterable, Sequence
 from typing import TypeVar
 
 from batchq.core.gates import Admission
+from batchq.core.states import Word
 from batchq.core.store import Limits
 from batchq.job import Claim, Completed, Outcome
-from batchq.lifecycle import Word
 from batchq.spool.engine import damage, finish, limiter, outcomes, permits, records, unique
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.outcomes import Parked, Superseded, Unsuccessful

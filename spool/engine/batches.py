@@ -1,21 +1,21 @@
-"""Batch operations, counters, callbacks and leases. `batchq.tally` defines the counters."""
+"""Batch operations, counters, callbacks and leases. `batchq.core.batch` defines the counters."""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
+from batchq.core.batch import BatchStats, NewBatch, Tally, over, stats_of
 from batchq.core.json import orjson
 from batchq.core.record import callback_row
+from batchq.core.states import Word
 from batchq.core.workflows import STEP_BATCH
 from batchq.errors import ConfigError
 from batchq.job import NewJob
-from batchq.lifecycle import Word
 from batchq.spool.engine import workflows
 from batchq.spool.engine.database import Database, QueueTransaction, Row
 from batchq.spool.engine.records import JobRef
 from batchq.spool.engine.schema import sql
-from batchq.tally import BatchStats, NewBatch, Tally, over, stats_of
 
 _COLUMNS = "total,completed,dead,cancelled,closed,told_complete,told_success,began,ended"
 _BEGIN = sql(

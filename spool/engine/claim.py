@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from batchq.core.states import Word
 from batchq.core.store import MAX_JOBS
 from batchq.job import Claim, Claims
-from batchq.lifecycle import Word
 from batchq.spool.engine import damage, dead_calls, delayed, lease, promotion, ready
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from batchq.core.states import Word
 from batchq.core.store import Limits
 from batchq.job import Mark, NewJob, Results
-from batchq.lifecycle import Word
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.insert import insert
 from batchq.spool.engine.schema import sql

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from batchq.spool.engine.database import Database
 from batchq.spool.engine.delayed import BLOCKED
 from batchq.spool.engine.records import HISTORY

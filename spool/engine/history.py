@@ -7,7 +7,7 @@ import sqlite3
 from collections.abc import Sequence
 
 from batchq.core.history import Chunk, ChunkName
-from batchq.lifecycle import Word
+from batchq.core.states import Word
 from batchq.spool.engine.schema import sql
 
 #: The most chunks that one step deletes, and the most steps in one transaction.

@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from batchq.core.batch import full
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
 from batchq.core.record import has_policy, stamp_row, summarize
+from batchq.core.states import Word
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import History, NewJob, Results
-from batchq.lifecycle import Word
 from batchq.spool.engine import batches, checkpoints, delayed, ready, records, sequences
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.policies import Policies
-from batchq.tally import full
 
 _stored = records.ListStatement("SELECT id FROM job WHERE queue=?1 AND id IN ({})")
 _remembered = records.ListStatement("SELECT id,until FROM gone WHERE queue=?1 AND id IN ({})")

@@ -6,9 +6,9 @@ from collections.abc import Mapping, Sequence
 
 from batchq.core.policy import RECHECK_MS, expired_error, gave_up_error
 from batchq.core.record import with_arguments, without_deadline
+from batchq.core.states import State, Word
 from batchq.core.store import Limits
 from batchq.job import Edit, Results
-from batchq.lifecycle import State, Word
 from batchq.spool.engine import (
     batches,
     checkpoints,

@@ -10,11 +10,11 @@ from typing import Any, Literal
 from batchq.core.json import orjson
 from batchq.core.monitor import Backlog
 from batchq.core.record import HEAD_BYTES, enqueued_ms, outline
+from batchq.core.selection import Outline
+from batchq.core.states import State
 from batchq.core.store import Limits
 from batchq.errors import ConfigError
 from batchq.job import Job
-from batchq.lifecycle import State
-from batchq.selection import Outline
 from batchq.spool.engine import history, permits, reads
 from batchq.spool.engine.database import Database, Flush, Transaction
 from batchq.spool.engine.records import HISTORY

@@ -6,9 +6,9 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
+from batchq.core.states import Word
 from batchq.core.store import Limits
 from batchq.job import SNOOZE_MIN_MS, Buried, Lost, Released, Retried, Snoozed
-from batchq.lifecycle import Word
 from batchq.spool.engine import delayed, finish, limiter, ready, records, unique
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.records import JobRecord

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
 from batchq.core.record import PolicyRow, stamp_row, summarize
+from batchq.core.states import State
 from batchq.job import NewJob
-from batchq.lifecycle import State
 from batchq.spool.engine import deadlines, delayed, groups, permits, records, sequences, unique
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.unique import Taker

@@ -9,9 +9,9 @@ from typing import Any, NoReturn
 from batchq.core.checkpoint import parse_checkpoint
 from batchq.core.payload import is_typed_result
 from batchq.core.record import summarize
+from batchq.core.states import TOTALS, State
 from batchq.errors import ConfigError
 from batchq.job import Job, Page, QueueStats
-from batchq.lifecycle import TOTALS, State
 from batchq.spool.engine import dead_calls, sequences
 from batchq.spool.engine.checkpoints import CHECKPOINT
 from batchq.spool.engine.damage import parse_json, read_history

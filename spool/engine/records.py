@@ -8,8 +8,8 @@ from itertools import starmap
 from typing import Any, Final
 
 from batchq.core.record import HEAD_BYTES, PolicyRow
+from batchq.core.states import State
 from batchq.job import ERRORS_KEPT
-from batchq.lifecycle import State
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import STATE_OF, sql
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from batchq.core.schedule import Change, Changed
-from batchq.lifecycle import Word
+from batchq.core.states import Word
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.insert import insert
 from batchq.spool.engine.schema import sql

@@ -5,8 +5,8 @@ from __future__ import annotations
 import sqlite3
 from typing import Final
 
+from batchq.core.states import TOTALS, State
 from batchq.errors import StoreVersion
-from batchq.lifecycle import TOTALS, State
 
 #: "bqsp", which identifies a spool in SQLite's file header.
 APPLICATION_ID: Final = 0x62717370

@@ -6,12 +6,14 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Any, TypeVar
 
+from batchq.core.batch import BatchStats, NewBatch
 from batchq.core.chunks import check_one_call, chunked, row_size
 from batchq.core.gates import Admission, GateState
 from batchq.core.history import Chunk
 from batchq.core.json import orjson
 from batchq.core.monitor import Monitor
 from batchq.core.schedule import Change, Changed
+from batchq.core.states import State, Word
 from batchq.core.store import PROMOTE_LIMIT, EnqueueCall, Limits, Store
 from batchq.core.workflows import WorkflowStore
 from batchq.errors import BatchqError, ConfigError, QueueFull, StoreFull
@@ -34,7 +36,6 @@ from batchq.job import (
     Sealed,
     check_queue,
 )
-from batchq.lifecycle import State, Word
 from batchq.spool.engine import (
     acknowledge,
     batches,
@@ -56,7 +57,6 @@ from batchq.spool.engine.database import Database, Flush, Transaction
 from batchq.spool.engine.monitor import SqlMonitor
 from batchq.spool.engine.schema import sql
 from batchq.spool.engine.workflows import SqlWorkflows
-from batchq.tally import BatchStats, NewBatch
 
 T = TypeVar("T")
 

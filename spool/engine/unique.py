@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from batchq.spool.engine import checkpoints, delayed, permits, records
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.records import JobRecord

@@ -15,8 +15,8 @@ from collections.abc import Iterable, Iterator
 from typing import Any, Final
 
 from batchq.core.json import orjson
+from batchq.core.states import State
 from batchq.errors import ConfigError, StoreError
-from batchq.lifecycle import State
 from batchq.spool.disk.database import FileDatabase
 from batchq.spool.engine.database import Flush
 from batchq.spool.engine.schema import ADDED_TABLES, NEWEST_VERSION, STATE, STATE_OF, full_scan

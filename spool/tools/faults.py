@@ -10,7 +10,7 @@ from collections.abc import Iterator
 from typing import Final, NamedTuple
 
 from batchq.core.json import orjson
-from batchq.lifecycle import State
+from batchq.core.states import State
 from batchq.spool.engine.delayed import BLOCKED
 from batchq.spool.engine.groups import PLACE_BOUNDARY, PLACE_OFFSET
 from batchq.spool.engine.schema import COUNTS, STATE, enable_ordering, full_scan

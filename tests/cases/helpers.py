@@ -18,8 +18,8 @@ import click
 from batchq import App
 from batchq.cli import main
 from batchq.cli.group import cli
+from batchq.core.states import State
 from batchq.job import Job
-from batchq.lifecycle import State
 from tests.cli.conftest import Ran
 from tests.process.ledger import Entry
 from tests.process.rig import DEADLINE_S, Rig

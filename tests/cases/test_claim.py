@@ -8,8 +8,8 @@ from collections.abc import Callable
 
 import pytest
 
+from batchq.core.states import State
 from batchq.job import NewJob, new_id, pack_row
-from batchq.lifecycle import State
 from tests.cases.helpers import call, commands, key, server_of, stays
 from tests.faults.proxy import Proxy
 from tests.process.conftest import on_spool

@@ -21,8 +21,8 @@ import psutil
 import pytest
 
 from batchq import App
+from batchq.core.states import State
 from batchq.errors import ConfigError
-from batchq.lifecycle import State
 from tests.cases.helpers import all_jobs, app_on, call, key, server_of
 from tests.faults.proxy import Proxy
 from tests.faults.wallclock import WallClock

@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.cases.helpers import app_on, call, server_of, stays
 from tests.faults.proxy import Proxy
 from tests.process.conftest import on_redis, on_spool

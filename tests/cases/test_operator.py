@@ -15,7 +15,7 @@ from urllib.parse import quote
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.cases.helpers import app_on, call, key, server_of
 from tests.process.rig import Rig, let_pass
 from tests.servers import Server

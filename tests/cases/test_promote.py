@@ -11,9 +11,9 @@ from pathlib import Path
 import pytest
 import redis
 
+from batchq.core.states import State
 from batchq.core.store import PROMOTE_LIMIT
 from batchq.job import NewJob, new_id, pack_row
-from batchq.lifecycle import State
 from tests.cases.helpers import all_jobs, key, server_of, stays
 from tests.cases.test_redis import SERVERS_CLOCK
 from tests.faults.wallclock import WallClock

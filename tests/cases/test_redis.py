@@ -13,7 +13,7 @@ from collections.abc import Callable
 import pytest
 
 from batchq import App
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.cases.helpers import app_on, call, server_of, stays
 from tests.faults.proxy import Proxy
 from tests.faults.wallclock import WallClock

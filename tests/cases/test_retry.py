@@ -15,8 +15,8 @@ import pytest
 
 from batchq.backoff import exponential, full_jitter
 from batchq.core.config import load
+from batchq.core.states import State
 from batchq.errors import ConfigError
-from batchq.lifecycle import State
 from tests.cases.helpers import all_jobs, app_on, call, gaps_s, key, server_of
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
@@ -195,7 +195,7 @@ def test_jobs_that_failed_a_thousand_times_wait_their_cap(redis_rig: Rig) -> Non
 
 PATIENT = """
 import sys
-from batchq.stores.redis.connect import Links
+from batchq.stores.redis.transport.connect import Links
 from batchq.stores.redis.store import RedisStore
 
 waits = []

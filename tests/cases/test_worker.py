@@ -12,8 +12,8 @@ import sys
 import psutil
 import pytest
 
+from batchq.core.states import State
 from batchq.job import Job
-from batchq.lifecycle import State
 from tests.cases.helpers import all_jobs, app_on, call, server_of
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import DEADLINE_S, Rig, is_running

@@ -10,8 +10,8 @@ from typing import NamedTuple
 
 import pytest
 
+from batchq.core.states import State
 from batchq.job import Job
-from batchq.lifecycle import State
 from tests.chaos.judge import Charge, Kill, extra_starts, kill_one, runs_of, unseen_starts
 from tests.process.conftest import on_redis
 from tests.process.rig import Rig

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from batchq.core.batch import NewBatch
+from batchq.core.states import Word
 from batchq.core.store import Store
 from batchq.job import Buried, Completed, NewJob, pack_error, pack_row
-from batchq.lifecycle import Word
-from batchq.tally import NewBatch
 from tests.cli.conftest import Run, Scene
 
 

@@ -7,7 +7,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 
 from .conftest import Run, Scene
 

@@ -13,7 +13,7 @@ import pytest
 
 from batchq.cli import output
 from batchq.cli.endings import flush
-from batchq.lifecycle import TOTALS, unaccounted
+from batchq.core.states import TOTALS, unaccounted
 from tests.unit.spool.helpers import ingest
 
 from .conftest import BATCHQ, DEADLINE_S, Run, Scene, environment

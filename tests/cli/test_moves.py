@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.lifecycle import State, Word
+from batchq.core.states import State, Word
 from tests.contract.helpers import a_job
 from tests.contract.policies import with_policy
 

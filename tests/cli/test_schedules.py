@@ -1,8 +1,8 @@
 """Schedules' outcomes on the command line, in `doctor` and in `metrics`, while no pool runs."""
 
 from batchq import App
-from batchq.admin.schedules import run_schedule
-from batchq.stores.scheduler import schedulers
+from batchq.features.schedules.queries import run_schedule
+from batchq.features.schedules.scheduler import schedulers
 from tests.contract.test_schedule_outcomes import BURY, COMPLETE, Q, end
 
 

@@ -2,9 +2,9 @@
 
 import re
 
+from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
 from batchq.job import NewJob, Snoozed, pack_error, pack_row
-from batchq.tally import NewBatch
 
 
 def test_search_and_short_names_do_not_widen_a_purge(run, scene):

@@ -7,7 +7,7 @@ from decimal import Decimal
 import pytest
 
 from batchq import App, State, Word
-from batchq.admin.schedules import list_schedules, resume_schedule
+from batchq.features.schedules.queries import list_schedules, resume_schedule
 
 from .deployment import RELEASES, V0_1, wait_for
 from .scenario import IMPORT, ROWS, VALUE, describe

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 import batchq
-from batchq.coordinator.keys import key_record
+from batchq.features.workflows.keys import key_record
 from tests.servers import flavours
 
 from .deployment import wait_for

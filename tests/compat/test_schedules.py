@@ -2,10 +2,10 @@
 
 import pytest
 
-from batchq.admin.schedules import list_schedules, run_schedule
 from batchq.core.checkpoint import pack_checkpoint
+from batchq.features.schedules.queries import list_schedules, run_schedule
+from batchq.features.schedules.scheduler import schedulers
 from batchq.job import Released
-from batchq.stores.scheduler import schedulers
 from tests.contract.helpers import enlist, take
 
 from .deployment import V0_1, has_commit

@@ -9,6 +9,7 @@ from dataclasses import asdict
 from typing import Any
 
 from batchq.core import history
+from batchq.core.states import COUNTED, TOTALS, State, Word, unaccounted
 from batchq.core.store import Store, Waiter
 from batchq.job import (
     Buried,
@@ -27,7 +28,6 @@ from batchq.job import (
     pack_row,
     random_name,
 )
-from batchq.lifecycle import COUNTED, TOTALS, State, Word, unaccounted
 
 #: The queue of most tests.
 Q = "mail"

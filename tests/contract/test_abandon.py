@@ -2,11 +2,11 @@
 
 import pytest
 
+from batchq.core.batch import NewBatch
+from batchq.core.states import Word
 from batchq.errors import ConfigError
 from batchq.job import Completed
-from batchq.lifecycle import Word
 from batchq.stores.maintenance import sweep
-from batchq.tally import NewBatch
 from tests.contract.helpers import DAY_MS, OUTCOMES, Q, a_job, enlist, put, settle, take
 
 LEASE_MS = 600_000

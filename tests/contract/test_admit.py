@@ -7,9 +7,9 @@ from collections.abc import Sequence
 import pytest
 
 from batchq.core.gates import Admission, Gate, GateState
+from batchq.core.states import State, Word
 from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, Lost, Outcome, Released, Retried, Snoozed
-from batchq.lifecycle import State, Word
 from tests.contract.conftest import Ground
 from tests.contract.helpers import Q, an_error, enlist, expire, nonzero, put, read, recover, settle, take
 

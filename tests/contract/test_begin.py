@@ -5,11 +5,11 @@ from __future__ import annotations
 import orjson
 import pytest
 
+from batchq.core.batch import BatchStats, NewBatch
+from batchq.core.states import State, Word
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Mark
-from batchq.lifecycle import State, Word
-from batchq.tally import BatchStats, NewBatch
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     DAY_MS,

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from batchq.core.states import State, Word
 from batchq.core.store import Store
 from batchq.job import Buried
-from batchq.lifecycle import State, Word
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     DAY_MS,

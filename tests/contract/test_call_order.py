@@ -4,9 +4,9 @@ import pytest
 
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.core.gates import Admission, Gate
+from batchq.core.states import State, Word
 from batchq.core.store import Limits
 from batchq.job import Buried, Completed
-from batchq.lifecycle import State, Word
 from tests.contract.helpers import (
     OUTCOMES,
     Q,

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import pytest
 
+from batchq.core.batch import NewBatch
 from batchq.core.record import callback_start
+from batchq.core.states import State, Word
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Buried, Claim, Completed, Lost, Released, pack_row
-from batchq.lifecycle import State, Word
-from batchq.tally import NewBatch
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     OUTCOMES,

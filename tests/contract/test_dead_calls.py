@@ -2,8 +2,8 @@
 
 import pytest
 
+from batchq.core.states import State, Word
 from batchq.job import Buried, Claims, Completed, DeadCall
-from batchq.lifecycle import State, Word
 from tests.contract.helpers import Q, a_job, active, an_error, enlist, hinted, lost, put, retried, take
 from tests.contract.policies import with_policy
 

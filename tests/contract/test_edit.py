@@ -1,7 +1,7 @@
 """requeue with new arguments."""
 
+from batchq.core.states import State, Word
 from batchq.job import Buried, Edit, NewJob, pack_row
-from batchq.lifecycle import State, Word
 from tests.contract.helpers import Q, an_error, enlist, put, take
 
 

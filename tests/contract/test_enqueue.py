@@ -8,10 +8,10 @@ import orjson
 import pytest
 
 from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.states import State, Word
 from batchq.core.store import Limits, Store
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Completed, Mark, new_id, pack_row
-from batchq.lifecycle import State, Word
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     DAY_MS,

@@ -1,10 +1,10 @@
 """enqueue_calls: several enqueues from a spool, each under its own idempotency key."""
 
 from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.states import State, Word
 from batchq.core.store import EnqueueCall
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Mark, NewJob, pack_row
-from batchq.lifecycle import State, Word
 
 
 def call(job_id, queue="mail", max_pending=0, **options):

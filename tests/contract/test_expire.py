@@ -1,9 +1,9 @@
 """Deadlines of waiting jobs."""
 
+from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
+from batchq.core.states import State, Word
 from batchq.job import Buried, Completed
-from batchq.lifecycle import State, Word
-from batchq.tally import NewBatch
 from tests.contract.helpers import Q, a_job, enlist, listed, put, read, retried, settle, take, totals
 from tests.contract.policies import index_size, offer, with_policy
 

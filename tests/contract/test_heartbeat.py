@@ -1,7 +1,7 @@
 """The reads that let a master skip idle queues and delete old jobs without loading them."""
 
+from batchq.core.states import State, Word
 from batchq.job import Buried, NewJob, pack_row
-from batchq.lifecycle import State, Word
 
 LEASE_MS = 15_000
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from batchq.admin import handlers
-from batchq.admin.runs import RunFilter, find
 from batchq.core.history import ChunkName
+from batchq.core.states import Word
 from batchq.core.store import Limits
+from batchq.features.history import handlers
+from batchq.features.history.queries import RunFilter, find
 from batchq.job import Buried, Claim, Completed, Snoozed
-from batchq.lifecycle import Word
 from batchq.stores.redis.store import RedisStore
 from batchq.system.meters import Meters
 from tests.contract.helpers import DAY_MS, Q, active, an_error, chunk_of, enlist, put, retried, take, take_all

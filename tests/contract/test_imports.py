@@ -1,7 +1,7 @@
 """The records of imports are listed newest first, and are deleted after their batch."""
 
+from batchq.core.batch import NewBatch
 from batchq.core.store import Limits
-from batchq.tally import NewBatch
 from tests.contract.helpers import Q, a_job
 
 

@@ -1,8 +1,8 @@
 """Jobs that pass two limiters, as a delivery passes its endpoint's and its host's, and jobs that give up waiting."""
 
 from batchq.core.gates import GIVE_UP_RECHECK_MS, Gate
+from batchq.core.states import State, Word
 from batchq.job import Completed
-from batchq.lifecycle import State, Word
 from batchq.stores.maintenance import sweep
 from tests.contract.helpers import Q, enlist, put, read
 from tests.contract.test_admit import end, failed, gate, ids, passing

@@ -8,9 +8,9 @@ from hashlib import sha1
 import orjson
 import pytest
 
+from batchq.core.states import State, Word, unaccounted
 from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, NewJob, Outcome, Released, Retried, Snoozed, pack_error
-from batchq.lifecycle import State, Word, unaccounted
 from batchq.stores.redis.notes import part
 from tests.contract.conftest import Ground
 from tests.contract.helpers import Q, enlist, lost, put, read, recover, settle, take_all

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from batchq.core.states import State
 from batchq.core.store import Limits, Store
 from batchq.job import Completed, Promoted
-from batchq.lifecycle import State
 from tests.contract.conftest import Ground
 from tests.contract.helpers import DRIFT_MS, Q, a_job, active, enlist, listed, put, retried, settle, stand, take, totals
 

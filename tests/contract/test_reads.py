@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import pytest
 
+from batchq.core.states import COUNTED, TOTALS, State, Word
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Completed, Page, Released
-from batchq.lifecycle import COUNTED, TOTALS, State, Word
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     DRIFT_MS,

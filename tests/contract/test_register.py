@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from batchq.core.states import Word
 from batchq.core.store import Store
-from batchq.lifecycle import Word
 from tests.contract.conftest import Ground
 from tests.contract.helpers import DRIFT_MS, LEASE_MS, Q, active, enlist, lost, put, recover
 

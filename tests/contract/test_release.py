@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from batchq.core.states import State, Word
 from batchq.core.store import Store
 from batchq.job import Completed, Released
-from batchq.lifecycle import State, Word
 from tests.contract.helpers import (
     Q,
     a_job,

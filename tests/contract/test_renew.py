@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from batchq.core.states import Word
 from batchq.core.store import Store
 from batchq.job import Completed, Renewal
-from batchq.lifecycle import Word
 from tests.contract.conftest import Ground
 from tests.contract.helpers import DRIFT_MS, LEASE_MS, Q, active, enlist, put, settle, take
 

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from batchq.core.states import State
 from batchq.core.store import Store
-from batchq.lifecycle import State
 from tests.contract.helpers import Q, a_job, enlist, hinted, listed, put, take
 
 

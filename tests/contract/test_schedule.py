@@ -5,9 +5,15 @@ import logging
 import pytest
 
 from batchq import App, State, StoreUnavailable, Word
-from batchq.admin.schedules import ScheduleError, list_schedules, pause_schedule, resume_schedule, run_schedule
 from batchq.core.schedule import DELETE_MS, INACTIVE_MS, REFRESH_MS, Change
-from batchq.stores.scheduler import Scheduler, delete_abandoned
+from batchq.features.schedules.queries import (
+    ScheduleError,
+    list_schedules,
+    pause_schedule,
+    resume_schedule,
+    run_schedule,
+)
+from batchq.features.schedules.scheduler import Scheduler, delete_abandoned
 from tests.contract.helpers import DAY_MS, OUTCOMES, Q, a_job, enlist, listed, pages, settle, stand, take
 
 

@@ -5,8 +5,14 @@ import logging
 import pytest
 
 from batchq import State
-from batchq.admin.schedules import ScheduleError, list_schedules, pause_schedule, resume_schedule, run_schedule
 from batchq.core.schedule import INACTIVE_MS, REFRESH_MS, Change
+from batchq.features.schedules.queries import (
+    ScheduleError,
+    list_schedules,
+    pause_schedule,
+    resume_schedule,
+    run_schedule,
+)
 from batchq.job import ID
 from tests.contract.helpers import DAY_MS, OUTCOMES, Q, enlist, listed, settle, take
 from tests.contract.test_schedule import counts, master, tick

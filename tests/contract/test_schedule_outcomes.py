@@ -5,13 +5,19 @@ from prometheus_client.parser import text_string_to_metric_families
 
 from batchq import Word
 from batchq.admin.doctor import _schedules
-from batchq.admin.metrics import store_metrics
-from batchq.admin.schedules import ScheduleError, delete_schedule, list_schedules, pause_schedule, resume_schedule
 from batchq.core.gates import Admission, Gate
 from batchq.core.schedule import DELETE_MS, INACTIVE_MS, Change
+from batchq.features.metrics import store_metrics
+from batchq.features.schedules.outcomes import KEPT, record_attempt
+from batchq.features.schedules.queries import (
+    ScheduleError,
+    delete_schedule,
+    list_schedules,
+    pause_schedule,
+    resume_schedule,
+)
+from batchq.features.schedules.scheduler import delete_abandoned
 from batchq.job import Buried, Completed, Retried, Snoozed
-from batchq.stores.schedule_outcomes import KEPT, record_attempt
-from batchq.stores.scheduler import delete_abandoned
 from tests.contract.helpers import DAY_MS, Q, a_job, enlist, put, take
 from tests.contract.test_schedule import master, tick
 

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
+from batchq.core.states import Word
 from batchq.core.store import Store
 from batchq.job import Completed, Sealed
-from batchq.lifecycle import Word
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     LEASE_MS,

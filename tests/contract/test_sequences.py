@@ -5,9 +5,9 @@ import pytest
 from batchq.core.gates import Admission, Gate
 from batchq.core.monitor import Backlog
 from batchq.core.record import pack_row, with_policy
+from batchq.core.states import State, Word
 from batchq.errors import QueueFull
 from batchq.job import Buried, Completed, Released, Snoozed
-from batchq.lifecycle import State, Word
 from tests.contract.helpers import Q, a_job, an_error, enlist, listed, lost, put, read, retried, settle, take
 
 

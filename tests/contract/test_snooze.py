@@ -5,9 +5,9 @@ from __future__ import annotations
 import pytest
 
 from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.states import State, Word
 from batchq.core.store import Store
 from batchq.job import SNOOZE_MIN_MS, Snoozed
-from batchq.lifecycle import State, Word
 from tests.contract.conftest import Ground
 from tests.contract.helpers import Q, active, enlist, listed, nonzero, put, read, settle, take
 

@@ -2,9 +2,9 @@
 
 import pytest
 
+from batchq.core.states import Word
 from batchq.errors import StoreFull
 from batchq.job import Buried, Completed
-from batchq.lifecycle import Word
 from tests.contract.helpers import Q, a_job, an_error, enlist, lost, put, retried, take
 
 WORKFLOW = f"workflow:{Q}:w"

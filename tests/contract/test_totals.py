@@ -6,9 +6,9 @@ import random
 import threading
 from collections import Counter
 
+from batchq.core.states import State, Word
 from batchq.core.store import Store
 from batchq.job import Claim, Completed, Outcome
-from batchq.lifecycle import State, Word
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     OUTCOMES,

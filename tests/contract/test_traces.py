@@ -5,9 +5,9 @@ from __future__ import annotations
 import orjson
 import pytest
 
+from batchq.core.states import State, Word
 from batchq.core.store import Limits, Store
 from batchq.job import Buried, Claim, NewJob, Retried, pack_error
-from batchq.lifecycle import State, Word
 from batchq.stores.redis.notes import apart
 from tests.contract.conftest import Ground
 from tests.contract.helpers import Q, a_job, enlist, lost, put, read, recover, take_all

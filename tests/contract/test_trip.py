@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from batchq.core.gates import Gate
+from batchq.core.states import State
 from batchq.core.store import Store
-from batchq.lifecycle import State
 from tests.contract.conftest import Ground
 from tests.contract.helpers import Q, enlist, put, read
 from tests.contract.test_admit import gate, ids, passing

@@ -2,13 +2,13 @@
 
 import pytest
 
+from batchq.core.batch import NewBatch
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.core.gates import Admission, Gate
 from batchq.core.record import stamp_row
+from batchq.core.states import State, Word
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Buried, Completed, History, Mark, Released
-from batchq.lifecycle import State, Word
-from batchq.tally import NewBatch
 from tests.contract.helpers import Q, a_job, an_error, enlist, listed, put, read, retried, settle, take
 from tests.contract.policies import index_size, offer, with_policy
 

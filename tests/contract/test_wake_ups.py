@@ -3,8 +3,8 @@
 import pytest
 
 from batchq.core.gates import Admission, Gate
+from batchq.core.states import State, Word
 from batchq.job import Buried, Completed
-from batchq.lifecycle import State, Word
 from tests.contract.helpers import DAY_MS, Q, a_job, an_error, enlist, listed, put, read, settle, take, totals
 from tests.contract.policies import with_policy
 from tests.contract.test_admit import ask, ids, passing

@@ -8,7 +8,7 @@ from starlette.testclient import TestClient
 
 from batchq import App, Dead, current_job, fixed
 from batchq.dashboard import Dashboard
-from batchq.execution import recorder
+from batchq.worker import recorder
 from tests.workflows.conftest import ground, jobs
 
 __all__ = ["ground", "jobs"]

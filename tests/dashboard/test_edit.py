@@ -5,7 +5,7 @@ from datetime import date
 import pytest
 
 from batchq import ConfigError, Dead, State, Word, current_job
-from batchq.admin.jobs import requeue_edited
+from batchq.client.jobs import requeue_edited
 from batchq.errors import JobTooLarge
 from batchq.job import Edit
 

@@ -8,9 +8,9 @@ from dataclasses import replace
 import pytest
 
 from batchq import App, State
-from batchq.admin.history import record
 from batchq.admin.overview import list_limiters
 from batchq.dashboard.graph import lay_out
+from batchq.features.history.samples import record
 from tests.contract.helpers import enlist, take
 from tests.dashboard.conftest import HTML, connect
 

@@ -3,16 +3,17 @@
 import pytest
 
 from batchq import ConfigError, Selection, State, Word
-from batchq.admin import history, scan
 from batchq.admin.backlog import count_by
-from batchq.admin.changes import apply
 from batchq.admin.failures import group_failures
-from batchq.admin.history import DAY, HOUR, Recorder, Sample, combine, read_samples
-from batchq.admin.scan import Scan
+from batchq.client import scan
+from batchq.client.changes import apply
+from batchq.client.scan import Scan
+from batchq.core.selection import Outline
+from batchq.core.states import COUNTED
 from batchq.dashboard import cache
+from batchq.features.history import samples as history
+from batchq.features.history.samples import DAY, HOUR, Recorder, Sample, combine, read_samples
 from batchq.job import NewJob
-from batchq.lifecycle import COUNTED
-from batchq.selection import Outline
 from tests.contract.helpers import enlist, put, take
 
 

@@ -20,7 +20,7 @@ import redis
 import batchq
 from batchq.cli.group import cli
 from batchq.core import config
-from batchq.lifecycle import TOTALS
+from batchq.core.states import TOTALS
 from tests.apps.conftest import require
 from tests.cli.conftest import Run
 from tests.cli.conftest import here as here

@@ -8,8 +8,10 @@ from __future__ import annotations
 
 from time import monotonic
 
+from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
 from batchq.core.schedule import Change
+from batchq.core.states import State, Word, unaccounted
 from batchq.core.store import Store
 from batchq.job import (
     Buried,
@@ -24,8 +26,6 @@ from batchq.job import (
     pack_error,
     pack_row,
 )
-from batchq.lifecycle import State, Word, unaccounted
-from batchq.tally import NewBatch
 from tests.contract.policies import offer, with_policy
 
 Q = "mail"

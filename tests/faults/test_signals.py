@@ -17,10 +17,10 @@ from typing import Any
 
 import pytest
 
+from batchq.core.states import State, unaccounted
 from batchq.job import NewJob, pack_row
-from batchq.lifecycle import State, unaccounted
-from batchq.stores.redis.connect import Links, connector_for
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport.connect import Links, connector_for
 from tests.servers import Server
 
 Q = "mail"

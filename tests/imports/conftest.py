@@ -18,14 +18,14 @@ import pytest
 
 from batchq.cli import main
 from batchq.core.config import load
+from batchq.core.states import State
 from batchq.core.store import Store
-from batchq.importing.formats import open_rows
-from batchq.importing.options import Wanted
-from batchq.importing.part import Part
-from batchq.importing.rows import Bad, Row
-from batchq.importing.source import open_source
+from batchq.features.imports.part import Part
+from batchq.features.imports.readers.formats import open_rows
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Bad, Row
+from batchq.features.imports.readers.source import open_source
 from batchq.job import Job
-from batchq.lifecycle import State
 from batchq.stores.factory import open_store
 from tests.cli.conftest import Ran, environment
 from tests.process.conftest import STORES, url_of

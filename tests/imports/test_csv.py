@@ -8,11 +8,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from batchq.importing.columns import check_names
-from batchq.importing.csv_rows import CsvRows
-from batchq.importing.dialect import Dialect, detect_dialect
-from batchq.importing.options import Wanted
-from batchq.importing.rows import Bad, Refused, Row
+from batchq.features.imports.readers.columns import check_names
+from batchq.features.imports.readers.csv_rows import CsvRows
+from batchq.features.imports.readers.dialect import Dialect, detect_dialect
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Bad, Refused, Row
 
 from .conftest import Reader, split
 

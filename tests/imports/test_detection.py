@@ -10,11 +10,11 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from batchq.importing.formats import open_rows
-from batchq.importing.json_objects import Objects
-from batchq.importing.options import Wanted
-from batchq.importing.rows import Refused, Unreadable
-from batchq.importing.source import BLOCK, Source
+from batchq.features.imports.readers.formats import open_rows
+from batchq.features.imports.readers.json_objects import Objects
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Refused, Unreadable
+from batchq.features.imports.readers.source import BLOCK, Source
 
 from .conftest import split
 

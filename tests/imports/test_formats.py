@@ -13,10 +13,10 @@ import xlsxwriter
 from arro3.core import Array, DataType, Table
 from arro3.io import write_parquet
 
-from batchq.importing.formats import open_rows
-from batchq.importing.options import Wanted
-from batchq.importing.rows import Refused
-from batchq.importing.source import open_source
+from batchq.features.imports.readers.formats import open_rows
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Refused
+from batchq.features.imports.readers.source import open_source
 
 from .conftest import INPUTS, interrupt, on, split
 
@@ -210,7 +210,7 @@ def test_parquet_memory_is_bounded_in_bytes(monkeypatch):
             assert tracemalloc.get_traced_memory()[1] < 100 << 20
         finally:
             tracemalloc.stop()
-    monkeypatch.setattr("batchq.importing.parquet_rows.MAX_PAGES", 1 << 20)
+    monkeypatch.setattr("batchq.features.imports.readers.parquet_rows.MAX_PAGES", 1 << 20)
     with closing(open_source(str(INPUTS / "repeated.parquet"))) as source, pytest.raises(Refused, match="pages"):
         open_rows(source, Wanted())
 
@@ -232,8 +232,8 @@ def test_missing_parquet_library_is_named(read, monkeypatch):
 
 
 def test_archive_limits_and_damage(read, monkeypatch):
-    monkeypatch.setattr("batchq.importing.archive.SMALL", 1 << 20)
-    monkeypatch.setattr("batchq.importing.workbook.MAX_XML", 50_000)
+    monkeypatch.setattr("batchq.features.imports.readers.archive.SMALL", 1 << 20)
+    monkeypatch.setattr("batchq.features.imports.readers.workbook.MAX_XML", 50_000)
     book = xlsx(One=[["a"], [1]])
     refusals = {
         "a.csv, b.csv": zipped({"a.csv": "a", "b.csv": "b"}),

@@ -7,7 +7,7 @@ import stat
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 
 from .conftest import Place
 

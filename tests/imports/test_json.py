@@ -11,9 +11,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from batchq.core.payload import pack_arguments, parse
-from batchq.importing.build import Terms, plain
-from batchq.importing.json_rows import Shapes, read_array, read_json, read_ndjson
-from batchq.importing.rows import Bad, Row, Unreadable
+from batchq.features.imports.build import Terms, plain
+from batchq.features.imports.readers.json_rows import Shapes, read_array, read_json, read_ndjson
+from batchq.features.imports.readers.rows import Bad, Row, Unreadable
 
 from .conftest import Reader, split
 

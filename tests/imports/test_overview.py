@@ -8,7 +8,7 @@ def test_no_imports(spool):
 
 
 def test_running_stopped_and_finished(spool, monkeypatch):
-    monkeypatch.setattr("batchq.importing.lane.WRITE_S", 0)
+    monkeypatch.setattr("batchq.features.imports.state.WRITE_S", 0)
     args = (spool.write("rows.csv", "n,pad\n" + f"1,{'x' * 1000}\n" * 1000), "--job", "load")
     seen = []
     with on("moved", lambda: seen.extend(spool.run("imports", "--json").lines)), on("moved", interrupt):

@@ -13,11 +13,11 @@ from pathlib import Path
 import pytest
 
 from batchq import App
-from batchq.importing.build import Placed
-from batchq.importing.rows import Bad, Row
-from batchq.importing.run import Counts, Sender, Stopped, run
+from batchq.core.states import State
+from batchq.features.imports.build import Placed
+from batchq.features.imports.readers.rows import Bad, Row
+from batchq.features.imports.run import Counts, Sender, Stopped, run
 from batchq.job import NewJob, new_id, pack_row
-from batchq.lifecycle import State
 from tests.compat.deployment import V0_1, Deployment, has_commit
 from tests.servers import Server, flavours
 
@@ -27,8 +27,8 @@ from .conftest import Place, on
 KILLED = """
 import itertools, os, sys
 from batchq.cli import main
-from batchq.importing import lane
-from batchq.importing.run import Sender
+from batchq.features.imports import lane
+from batchq.features.imports.run import Sender
 
 lane.WRITE_S = float("inf")
 points = itertools.count()
@@ -283,7 +283,7 @@ def test_store_outage_ends_or_pauses_the_import(spool, monkeypatch):
     def kill():
         server.kill()
         # Calls have a short time limit only while the server is down.
-        monkeypatch.setattr("batchq.stores.redis.connect.Links.call_s", 0.1)
+        monkeypatch.setattr("batchq.stores.redis.transport.connect.Links.call_s", 0.1)
 
     def start():
         monkeypatch.undo()

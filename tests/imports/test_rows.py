@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from batchq.cli.import_.progress import Lines
-from batchq.importing.run import Counts
+from batchq.core.batch import NewBatch
+from batchq.core.states import State
+from batchq.features.imports.run import Counts
 from batchq.job import NewJob, pack_row
-from batchq.lifecycle import State
-from batchq.tally import NewBatch
 
 from .conftest import Place
 

@@ -15,8 +15,8 @@ from collections.abc import Callable
 import pytest
 import zstandard
 
-from batchq.importing.compression import kind_of, unpacked
-from batchq.importing.rows import Refused, Row, Unreadable
+from batchq.features.imports.readers.compression import kind_of, unpacked
+from batchq.features.imports.readers.rows import Refused, Row, Unreadable
 
 from .conftest import Place, Reader, on, split
 

@@ -9,9 +9,9 @@ from pathlib import Path
 
 import pytest
 
-from batchq.stores.redis import connect
 from batchq.stores.redis.durability import Confirmation
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport import connect
 from tests.contract.helpers import check_law
 from tests.outage.timeouts import HOUR_S
 from tests.process.conftest import pytest_itemcollected  # noqa: F401

@@ -8,8 +8,8 @@ import pytest
 import redis
 
 from batchq import App, StoreUnavailable
-from batchq.stores.redis import ahead
 from batchq.stores.redis.scripts import shipped
+from batchq.stores.redis.transport import ahead
 from tests.faults.proxy import Proxy
 from tests.outage.timeouts import set_timeout
 from tests.servers import Server

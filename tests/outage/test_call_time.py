@@ -12,8 +12,8 @@ import pytest
 
 from batchq import App
 from batchq.core.clock import SYSTEM, ManualClock
+from batchq.core.states import State
 from batchq.core.store import Limits
-from batchq.lifecycle import State
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.drain import DatabaseDrain
 from batchq.stores.fallback.forward import RedisDrain

@@ -10,9 +10,9 @@ import pytest
 from batchq import backoff
 from batchq.core.attempt import Terms
 from batchq.core.clock import ManualClock
+from batchq.core.states import Word, unaccounted
 from batchq.core.store import Store
 from batchq.job import Claim, Completed, Mark, NewJob, pack_row
-from batchq.lifecycle import Word, unaccounted
 from batchq.spool import SpoolStore
 from batchq.stores.recovery import LEASE_EXPIRED, LeaseWatch, Policy, reap
 from batchq.stores.redis.store import RedisStore

@@ -15,8 +15,8 @@ from batchq.core.store import Limits
 from batchq.errors import QueueUnavailable
 from batchq.spool import inbox
 from batchq.stores.fallback.forward import RedisDrain
-from batchq.stores.redis.connect import connector_for
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport.connect import connector_for
 from tests.faults.drive import check, drive
 from tests.outage.conftest import APP, documented_rights
 from tests.process.rig import Rig, opened, until

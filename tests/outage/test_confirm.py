@@ -16,10 +16,10 @@ import pytest
 from batchq import App
 from batchq.core.clock import ManualClock
 from batchq.core.config import load
+from batchq.core.states import State
 from batchq.core.store import Concern, Ingested, Limits
 from batchq.errors import SpoolError, StoreUnavailable
 from batchq.job import NewJob, new_id, pack_row, random_name
-from batchq.lifecycle import State
 from batchq.spool import drop, inbox
 from batchq.spool.disk import fs
 from batchq.spool.inbox_format import address_of

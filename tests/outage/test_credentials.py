@@ -6,9 +6,9 @@ import pytest
 from redis.credentials import UsernamePasswordCredentialProvider
 
 from batchq import App, ConfigError, StoreDenied, StoreUnavailable, log
-from batchq.stores.redis.connect import Links, connector_for
-from batchq.stores.redis.replies import Unreached
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport.connect import Links, connector_for
+from batchq.stores.redis.transport.replies import Unreached
 from tests.outage.timeouts import start_without_timeouts
 from tests.topology import Watched
 

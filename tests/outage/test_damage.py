@@ -10,13 +10,13 @@ from batchq import App
 from batchq.cli.doctor import doctor
 from batchq.cli.status import status
 from batchq.core.attempt import parse_claim
+from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
+from batchq.core.states import State, Word
 from batchq.errors import StoreCorrupt, StoreDenied, StoreVersion
 from batchq.job import Buried, Completed, NewJob, pack_error, pack_row
-from batchq.lifecycle import State, Word
 from batchq.stores.redis import scripts
 from batchq.stores.redis.store import RedisStore
-from batchq.tally import NewBatch
 from tests.contract.helpers import Q, listed
 from tests.outage.conftest import documented_rights
 from tests.outage.test_keys import NAMES

@@ -11,10 +11,10 @@ import pytest
 from batchq import App, ConfigError, StoreUnavailable
 from batchq.admin.doctor import rights_of
 from batchq.core.clock import ManualClock
+from batchq.core.states import Word
 from batchq.core.store import Limits
 from batchq.errors import QueueFull, SpoolError, StoreCorrupt, StoreVersion
 from batchq.job import Mark
-from batchq.lifecycle import Word
 from batchq.spool import drop
 from batchq.stores.fallback.forward import CALL_JOBS, RedisDrain
 from batchq.stores.redis import durability

@@ -10,6 +10,7 @@ from pathlib import Path
 import pytest
 
 from batchq.core.clock import ManualClock
+from batchq.core.states import State, Word, unaccounted
 from batchq.errors import SpoolError
 from batchq.job import (
     Buried,
@@ -21,7 +22,6 @@ from batchq.job import (
     pack_error,
     random_name,
 )
-from batchq.lifecycle import State, Word, unaccounted
 from batchq.spool import SpoolStore, drop
 from batchq.stores.fallback.migration import migrate, remaining
 from batchq.stores.redis.store import RedisStore

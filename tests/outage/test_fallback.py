@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from batchq import App, QueueFull, StoreFull, StoreUnavailable
+from batchq.core.states import Word
 from batchq.core.store import Limits
 from batchq.job import Completed, Mark, NewJob, new_id, pack_row
-from batchq.lifecycle import Word
 from batchq.spool import inbox
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.fallback.producer import Fallback
@@ -64,7 +64,7 @@ def forward_all(store: RedisStore, spool: Path) -> int:
 
 
 def names(store: RedisStore) -> set[str]:
-    from batchq.lifecycle import State
+    from batchq.core.states import State
 
     return {job.id for job in store.jobs(Q, State.PENDING, limit=5000).jobs}
 

@@ -11,15 +11,15 @@ import pytest
 
 from batchq import App, current_job, log
 from batchq.core.store import OutagePolicy
-from batchq.execution import checkpoints
-from batchq.execution.runner import Runner
 from batchq.job import Completed, NewJob, new_id, pack_row
 from batchq.stores.redis import waiting
 from batchq.stores.redis.store import RedisStore
 from batchq.system.pipes import wait_for
+from batchq.worker import checkpoints
 from batchq.worker import feeder as feeder_module
 from batchq.worker.feeder import Feeder
 from batchq.worker.prefetch import QueueOrder
+from batchq.worker.runner import Runner
 from tests.outage import test_isolation
 from tests.outage.test_isolation import hanging, killed, migrating
 from tests.process.rig import DEADLINE_S, until

@@ -9,9 +9,9 @@ from pathlib import Path
 import pytest
 
 from batchq.core.clock import ManualClock
+from batchq.core.states import State
 from batchq.core.store import Ingested, Limits
 from batchq.job import Completed, Mark, NewJob, new_id, pack_row, random_name
-from batchq.lifecycle import State
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.inbox_format import address_of
 from batchq.stores.fallback.forward import RedisDrain

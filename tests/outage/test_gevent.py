@@ -3,7 +3,7 @@
 import subprocess
 import sys
 
-from batchq.stores.redis.pool import MAX_LINKS
+from batchq.stores.redis.transport.pool import MAX_LINKS
 
 PRELUDE = """
 from gevent import monkey, spawn

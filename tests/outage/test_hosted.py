@@ -10,13 +10,13 @@ from pathlib import Path
 import pytest
 
 from batchq import App, ConfigError, StoreUnavailable, log
+from batchq.core.states import State, Word
 from batchq.core.store import MAX_BYTES, OutagePolicy
 from batchq.errors import QueueUnavailable
 from batchq.job import Buried, NewJob, pack_row
-from batchq.lifecycle import State, Word
 from batchq.spool import inbox
-from batchq.stores.redis import connect
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport import connect
 from tests.faults.drive import check, drive
 from tests.faults.proxy import Proxy
 from tests.outage.timeouts import HOUR_S, retry_once

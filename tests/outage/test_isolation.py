@@ -8,13 +8,13 @@ import pytest
 from redis.crc import key_slot
 
 from batchq import App, log
-from batchq.coordinator.forwarder import forward
 from batchq.core.store import OutagePolicy
 from batchq.errors import QueueUnavailable, StoreError
+from batchq.features.workflows.forwarder import forward
 from batchq.job import Completed, NewJob, pack_row, random_name
 from batchq.spool import inbox
-from batchq.stores.redis.link import Link
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport.link import Link
 from tests.outage.test_cluster import queues_apart
 from tests.outage.timeouts import retry_once, set_timeout
 from tests.process.rig import freeze, until
@@ -46,8 +46,8 @@ def queues(cluster, prefix):
 
 @pytest.fixture(autouse=True)
 def slow_node_is_not_down(monkeypatch):
-    monkeypatch.setattr("batchq.stores.redis.connect.BRISK_S", 30)
-    monkeypatch.setattr("batchq.stores.redis.topology.DISCOVERY_TIMEOUT_S", 30)
+    monkeypatch.setattr("batchq.stores.redis.transport.connect.BRISK_S", 30)
+    monkeypatch.setattr("batchq.stores.redis.transport.topology.DISCOVERY_TIMEOUT_S", 30)
 
 
 @pytest.fixture

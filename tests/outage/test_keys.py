@@ -11,14 +11,14 @@ from pathlib import Path
 import pytest
 from redis.crc import key_slot
 
+from batchq.core.states import State
 from batchq.core.workflows import Change
 from batchq.job import NewJob, pack_row
-from batchq.lifecycle import State
 from batchq.spool import SpoolStore
 from batchq.stores.fallback.migration import migrate
-from batchq.stores.redis.connect import connector_for
 from batchq.stores.redis.scripts import Keys, load
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport.connect import connector_for
 from tests.faults.drive import Q, drive
 from tests.servers import Server
 

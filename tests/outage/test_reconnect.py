@@ -7,8 +7,8 @@ import pytest
 import redis
 
 from batchq import App
-from batchq.stores.redis.connect import PROBE_WAIT_S
-from batchq.stores.redis.connector import DISCOVERY_TIMEOUT_S
+from batchq.stores.redis.transport.connect import PROBE_WAIT_S
+from batchq.stores.redis.transport.connector import DISCOVERY_TIMEOUT_S
 from tests.outage.conftest import APP
 from tests.outage.tls_proxy import CA_PEM, tls_in_front_of
 from tests.process.rig import freeze, opened, until

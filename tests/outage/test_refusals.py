@@ -16,10 +16,10 @@ import redis
 
 from batchq.admin.doctor import rights_of
 from batchq.core.config import load
+from batchq.core.states import COUNTED, Word
 from batchq.core.store import ClaimRequest
 from batchq.errors import StoreDenied, StoreError, StoreFull, StoreUnavailable, StoreVersion
 from batchq.job import Claims, Mark, NewJob, Released, new_id, pack_row
-from batchq.lifecycle import COUNTED, Word
 from batchq.stores.redis.store import RedisStore
 from tests.faults.drive import Q, check, drive
 from tests.faults.proxy import Proxy

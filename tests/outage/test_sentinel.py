@@ -8,8 +8,8 @@ import pytest
 
 from batchq import ConfigError, StoreUnavailable
 from batchq.job import NewJob, new_id, pack_row
-from batchq.stores.redis.connect import connector_for
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport.connect import connector_for
 from tests.outage.conftest import APP
 from tests.process.rig import Rig, opened
 from tests.servers import free_port

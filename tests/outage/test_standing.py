@@ -7,9 +7,9 @@ from collections.abc import Iterator
 
 import pytest
 
+from batchq.core.states import State, Word
 from batchq.core.store import ClaimRequest
 from batchq.job import Claims, Completed
-from batchq.lifecycle import State, Word
 from batchq.stores.redis import waiting
 from batchq.stores.redis.store import RedisStore
 from tests.contract.helpers import DEADLINE_S, LEASE_MS, Q, active, enlist, put, take

@@ -6,8 +6,8 @@ from typing import Any
 
 import pytest
 
+from batchq.core.states import State, Word
 from batchq.job import Buried, Completed, Page
-from batchq.lifecycle import State, Word
 from batchq.stores.maintenance import delete_old
 from batchq.stores.redis.store import RedisStore
 from tests.contract.helpers import DAY_MS, Q, a_job, active, enlist, listed, nonzero

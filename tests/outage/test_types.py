@@ -8,7 +8,9 @@ from typing import Any
 import pytest
 
 from batchq.core import record
+from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
+from batchq.core.states import State, Word, unaccounted
 from batchq.errors import StoreCorrupt
 from batchq.job import (
     Buried,
@@ -25,10 +27,8 @@ from batchq.job import (
     pack_error,
     pack_row,
 )
-from batchq.lifecycle import State, Word, unaccounted
 from batchq.stores.redis.scripts import load
 from batchq.stores.redis.store import RedisStore
-from batchq.tally import NewBatch
 from tests.contract.helpers import LEASE_MS, Q, listed
 from tests.contract.policies import with_policy
 from tests.servers import Server

@@ -15,8 +15,8 @@ from batchq import ConfigError, StoreUnavailable
 from batchq.core.config import load
 from batchq.job import NewJob, new_id, pack_row
 from batchq.stores.factory import open_store
-from batchq.stores.redis import connection
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport import connection
 from tests.faults.drive import check, drive
 from tests.outage.conftest import APP
 from tests.outage.tls_proxy import CA_PEM, tls_in_front_of

@@ -16,11 +16,11 @@ def set_timeout(app: App, seconds: float) -> None:
 
 def retry_once(monkeypatch) -> None:
     """Make a refused call give up after one retry, however long its timeout is."""
-    monkeypatch.setattr("batchq.stores.redis.connect.PAUSES", lambda state: HOUR_S)
+    monkeypatch.setattr("batchq.stores.redis.transport.connect.PAUSES", lambda state: HOUR_S)
 
 
 def start_without_timeouts(rig: Rig, *args: str, **options) -> Pool:
     """Start a pool that does not take a slow reply for an outage. Use it in tests that count outages."""
     with (rig.folder / "app.py").open("a") as app:
-        app.write(override("batchq.stores.redis.connect", BRISK_S=HOUR_S))
+        app.write(override("batchq.stores.redis.transport.connect", BRISK_S=HOUR_S))
     return rig.start("--socket-timeout", "1h", *args, **options)

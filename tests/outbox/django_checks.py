@@ -12,8 +12,8 @@ from django.test import TestCase, TransactionTestCase, override_settings
 from batchq.core.clock import SYSTEM
 from batchq.django import app
 from batchq.django.models import OutboxRow
-from batchq.outbox import sender, tables_of
-from batchq.outbox.relay import Transfer
+from batchq.features.outbox import sender, tables_of
+from batchq.features.outbox.relay import Transfer
 
 ran = []
 

@@ -23,7 +23,7 @@ APP = """
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
 from batchq.master import relay
-from batchq.outbox import sender
+from batchq.features.outbox import sender
 from batchq.sqlalchemy import enqueue_on_commit, use_outbox
 
 relay.POLL_S = 0.1

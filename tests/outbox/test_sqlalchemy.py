@@ -11,9 +11,9 @@ import pytest
 
 from batchq import App, Middleware, StoreError
 from batchq.core.clock import SYSTEM
+from batchq.features.outbox import checks, sender, tables_of
+from batchq.features.outbox.relay import PAGE_ROWS, Transfer
 from batchq.job import Completed
-from batchq.outbox import checks, sender, tables_of
-from batchq.outbox.relay import PAGE_ROWS, Transfer
 from tests.apps.conftest import require
 from tests.servers import Server, flavours
 

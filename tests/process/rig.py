@@ -26,9 +26,9 @@ from typing import Any, TypeVar
 import psutil
 
 from batchq.core.config import Settings, load
+from batchq.core.states import unaccounted
 from batchq.core.store import Store
 from batchq.job import Job, NewJob, QueueStats, new_id, pack_row
-from batchq.lifecycle import unaccounted
 from batchq.master import orphans
 from batchq.spool.tools.check import Level, check
 from batchq.stores.factory import open_store

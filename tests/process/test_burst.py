@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.process.conftest import on_spool
 from tests.process.rig import Rig, let_pass
 from tests.process.snippets import HELD

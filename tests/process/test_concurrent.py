@@ -9,8 +9,8 @@ import sys
 
 import pytest
 
+from batchq.core.states import State
 from batchq.job import Released
-from batchq.lifecycle import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, freeze, is_running
 from tests.process.snippets import NO_POLLING, NO_POLLING_FLAGS
@@ -436,7 +436,7 @@ def test_hint_that_comes_during_a_look_is_not_lost(rig: Rig) -> None:
 def test_worker_keeps_its_connections_when_its_slots_fill(redis_rig):
     redis_rig.app(
         """
-from batchq.stores.redis.connector import Connector
+from batchq.stores.redis.transport.connector import Connector
 
 _open = Connector.open
 Connector.open = lambda *args: (open("connections", "a").write(f"{os.getpid()}\\n"), _open(*args))[1]

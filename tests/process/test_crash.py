@@ -8,7 +8,7 @@ import signal
 import pytest
 import redis
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, kill
 from tests.process.snippets import FULL_PREFETCH, HELD

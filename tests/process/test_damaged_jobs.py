@@ -3,8 +3,8 @@
 import pytest
 import redis
 
+from batchq.core.states import State
 from batchq.job import NewJob
-from batchq.lifecycle import State
 
 APP = """
 @app.job

@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.process.conftest import on_spool
 from tests.process.rig import Rig
 

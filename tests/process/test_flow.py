@@ -6,7 +6,7 @@ import itertools
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 from tests.process.snippets import override
@@ -77,7 +77,7 @@ async def no_key():
 
 #: A handler that blocks the event loop from before the worker's first admission call until 0.3 s after it.
 BLOCKS = """
-from batchq.execution.session import Session
+from batchq.worker.session import Session
 
 _admit, admitted = Session.admit, threading.Event()
 Session.admit = lambda *args, **keys: (_admit(*args, **keys), admitted.set())[0]

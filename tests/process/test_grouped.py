@@ -7,7 +7,7 @@ import signal
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 

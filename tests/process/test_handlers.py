@@ -10,7 +10,7 @@ import psutil
 import pytest
 
 from batchq import App
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.process.conftest import on_spool
 from tests.process.rig import DEADLINE_S, Rig, is_running
 

@@ -4,8 +4,8 @@ import signal
 
 import pytest
 
-from batchq.admin.handlers import summaries
-from batchq.admin.runs import RunFilter, find
+from batchq.features.history.handlers import summaries
+from batchq.features.history.queries import RunFilter, find
 from tests.process.conftest import on_spool
 
 APP = """

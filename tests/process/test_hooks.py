@@ -8,8 +8,8 @@ import signal
 
 import pytest
 
-from batchq.execution.session import MAX_HOOK_TRIES
-from batchq.lifecycle import State
+from batchq.core.states import State
+from batchq.worker.session import MAX_HOOK_TRIES
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 

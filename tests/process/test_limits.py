@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from batchq.lifecycle import State, Word
+from batchq.core.states import State, Word
 from tests.process.conftest import on_spool
 from tests.process.rig import Rig
 from tests.process.snippets import time_limits_after

@@ -7,7 +7,8 @@ import threading
 
 import pytest
 
-from batchq import App, JobDead, mapping
+from batchq import App, JobDead
+from batchq.features.batches import mapping
 from tests.process.conftest import on_spool
 from tests.process.rig import until
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from batchq.system.memory import RAISE
 from tests.process.rig import Rig, until
 

@@ -18,7 +18,7 @@ import yaml
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 
-from batchq.admin.schedules import list_schedules
+from batchq.features.schedules.queries import list_schedules
 from batchq.system.meters import BOUNDS_S
 from tests.process.conftest import on_redis, on_spool
 from tests.servers import free_port

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 from tests.process.snippets import FULL_PREFETCH, override
@@ -60,7 +60,7 @@ def test_strict_order_serves_the_first_queue_first(rig: Rig) -> None:
 @on_redis
 def test_unknown_handler_is_parked_and_runs_when_the_code_comes(rig: Rig) -> None:
     """A rolling deploy: a pool without the handler snoozes the job, no attempt; a newer one runs it as attempt 1."""
-    rig.app("@app.job\ndef other(): pass\n" + override("batchq.execution.runner", PARK_MS=100))
+    rig.app("@app.job\ndef other(): pass\n" + override("batchq.worker.runner", PARK_MS=100))
     job = rig.enqueue("late_handler")
     old = rig.start()
     rig.until(lambda: old.lines("parked"), "the job is parked")

@@ -6,7 +6,7 @@ from collections import Counter
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig
 from tests.process.snippets import override

@@ -8,10 +8,10 @@ from typing import Any
 import pytest
 import redis
 
+from batchq.core.batch import NewBatch
+from batchq.core.states import State
 from batchq.job import Completed, NewJob, Retried, new_id, pack_error, pack_row
-from batchq.lifecycle import State
 from batchq.stores.redis.store import RedisStore
-from batchq.tally import NewBatch
 from tests.process.rig import Rig
 from tests.servers import Server
 

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 import batchq
-from batchq.lifecycle import State
+from batchq.core.states import State
 from batchq.system import scoreboard
 from batchq.system.parent import birth_of
 from batchq.system.scoreboard import Scoreboard

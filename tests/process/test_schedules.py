@@ -3,7 +3,7 @@
 import signal
 
 from batchq import State
-from batchq.admin.schedules import list_schedules, pause_schedule
+from batchq.features.schedules.queries import list_schedules, pause_schedule
 from tests.contract.helpers import pages
 from tests.faults.proxy import Proxy
 from tests.process.conftest import on_redis, on_spool

@@ -10,7 +10,7 @@ from collections import Counter
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from batchq.master.control import ask
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, freeze, let_pass

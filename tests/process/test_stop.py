@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.process.conftest import on_spool
 from tests.process.rig import Pool, Rig, freeze, is_running, let_pass, opened
 from tests.process.snippets import HELD

@@ -13,7 +13,7 @@ both_workers = pytest.mark.parametrize("flags", [(), ("-c", "2", "--threads")], 
 APP = """
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from batchq.execution.session import Session
+from batchq.worker.session import Session
 
 executor = ThreadPoolExecutor(1)
 

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from batchq.system.scoreboard import IDLE, Scoreboard
 from tests.process.conftest import on_redis, on_spool
 from tests.process.rig import Rig, freeze

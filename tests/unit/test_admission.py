@@ -10,11 +10,11 @@ from batchq import App
 from batchq.core.attempt import Prepared
 from batchq.core.config import Settings
 from batchq.core.record import stamp_row
-from batchq.execution.admission import admit, portion
-from batchq.execution.runner import Runner
-from batchq.execution.session import Session
 from batchq.job import Claim, NewJob, Retried, new_id, pack_row
 from batchq.stores.memory import MemoryStore
+from batchq.worker.admission import admit, portion
+from batchq.worker.runner import Runner
+from batchq.worker.session import Session
 from tests.contract.helpers import Q, enlist, take
 
 

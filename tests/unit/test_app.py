@@ -21,13 +21,13 @@ import pytest
 
 import batchq
 from batchq.app import App
+from batchq.client.refs import JobDead, ResultGone
 from batchq.core.clock import MAX_FIRE_MS, SYSTEM, ManualClock
 from batchq.core.config import Settings
+from batchq.core.states import State, Word, unaccounted
 from batchq.core.store import MAX_BYTES, MAX_JOBS
 from batchq.errors import ConfigError, Dead, InternalError, StoreUnavailable
 from batchq.job import Completed, Mark, NewJob, Results
-from batchq.lifecycle import State, Word, unaccounted
-from batchq.refs import JobDead, ResultGone
 from batchq.spool import drop
 from batchq.stores.factory import open_store
 from batchq.stores.memory import MemoryStore

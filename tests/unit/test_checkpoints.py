@@ -13,10 +13,10 @@ from batchq import App, Progress, State, current_job, fixed
 from batchq.admin.snapshot import Poller
 from batchq.cli.show import show
 from batchq.cli.top.draw import View, screen
-from batchq.execution import checkpoints
 from batchq.spool import SpoolStore
 from batchq.stores.fallback.migration import migrate
 from batchq.stores.redis.store import RedisStore
+from batchq.worker import checkpoints
 from tests.contract.helpers import OUTCOMES, Q, active, enlist, lost, settle
 from tests.contract.test_checkpoint import save
 from tests.process.rig import until

@@ -13,6 +13,7 @@ import tenacity
 
 import batchq
 from batchq.core.clock import ManualClock
+from batchq.core.states import State, Word
 from batchq.errors import (
     ConfigError,
     InternalError,
@@ -22,13 +23,12 @@ from batchq.errors import (
     StoreUnavailable,
 )
 from batchq.job import Claim, Completed, NewJob, Retried, pack_error, pack_row
-from batchq.lifecycle import State, Word
-from batchq.stores.redis import connect
-from batchq.stores.redis.connect import Links, connector_for
-from batchq.stores.redis.link import Link, Reply
-from batchq.stores.redis.outage import Outage
-from batchq.stores.redis.replies import ErrorReply, Unreached, raise_for
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport import connect
+from batchq.stores.redis.transport.connect import Links, connector_for
+from batchq.stores.redis.transport.link import Link, Reply
+from batchq.stores.redis.transport.outage import Outage
+from batchq.stores.redis.transport.replies import ErrorReply, Unreached, raise_for
 from tests.faults.proxy import Proxy
 from tests.servers import Server, free_port
 

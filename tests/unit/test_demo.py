@@ -19,8 +19,8 @@ from batchq.cli.demo import progress, summary, work
 from batchq.cli.demo.pool import Ended
 from batchq.cli.demo.receiver import Receiver, Seen
 from batchq.cli.demo.workspace import Place
+from batchq.core.states import COUNTED, TOTALS
 from batchq.errors import ConfigError
-from batchq.lifecycle import COUNTED, TOTALS
 
 # -- the plan ---------------------------------------------------------------------------------------------------------
 

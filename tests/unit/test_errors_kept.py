@@ -10,10 +10,10 @@ import orjson
 import pytest
 
 from batchq.errors import Retry
-from batchq.execution import tracebacks
-from batchq.execution.tracebacks import FRAMES, trace_of
 from batchq.job import History, pack_error
 from batchq.stores.redis.notes import apart, pack_note, read_error, read_note, shorten
+from batchq.worker import tracebacks
+from batchq.worker.tracebacks import FRAMES, trace_of
 
 
 class Odd(Exception):

@@ -7,11 +7,11 @@ import pytest
 
 from batchq import App, Middleware
 from batchq.errors import StoreCorrupt, StoreUnavailable
-from batchq.execution.runner import Runner
 from batchq.job import Buried, Claim, Completed
 from batchq.master.application import describe
 from batchq.worker.feeder import Feeder
 from batchq.worker.prefetch import QueueOrder
+from batchq.worker.runner import Runner
 
 
 @pytest.fixture

@@ -13,11 +13,11 @@ import pytest
 from batchq import App, BatchJob, ConfigError, Dead, Retry, Snooze, State
 from batchq.core.config import Settings
 from batchq.core.record import stamp_row
-from batchq.execution.batched import gather
-from batchq.execution.runner import Runner
 from batchq.job import Claim, pack_row
 from batchq.testing import Harness, Ran
+from batchq.worker.batched import gather
 from batchq.worker.concurrent import check_concurrency
+from batchq.worker.runner import Runner
 
 calls: list[list[int]] = []
 

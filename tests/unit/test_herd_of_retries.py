@@ -8,7 +8,7 @@ from collections import Counter
 import pytest
 
 from batchq import App
-from batchq.lifecycle import State
+from batchq.core.states import State
 
 JOBS = 2_000
 #: Of the default policy: 1 s at the first retry, 2 s at the second, each a fifth more or less.

@@ -4,7 +4,8 @@ import copy
 
 import pytest
 
-from batchq import App, ConfigError, current_job, refs
+from batchq import App, ConfigError, current_job
+from batchq.client import refs
 
 app = App("memory:")
 

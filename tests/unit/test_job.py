@@ -17,6 +17,7 @@ from hypothesis import strategies as st
 
 from batchq.core.clock import MAX_FIRE_MS, ManualClock, due_ms, fire_ms
 from batchq.core.record import stamp_row
+from batchq.core.states import State
 from batchq.errors import ConfigError, Retry, Snooze, milliseconds
 from batchq.job import (
     ERROR_MAX,
@@ -32,7 +33,6 @@ from batchq.job import (
     pack_row,
     random_name,
 )
-from batchq.lifecycle import State
 
 # -- ids -----------------------------------------------------------------------------------------------------------
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.lifecycle import COUNTED, TOTALS, unaccounted
+from batchq.core.states import COUNTED, TOTALS, unaccounted
 
 
 def figures(**given: int) -> tuple[dict[str, int], dict[str, int]]:

@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 import pytest
 
-from batchq import App, ConfigError, Dead, JobDead, ResultGone, Snooze, StoreUnavailable, current_job, mapping
+from batchq import App, ConfigError, Dead, JobDead, ResultGone, Snooze, StoreUnavailable, current_job
+from batchq.features.batches import mapping
 
 
 @dataclass

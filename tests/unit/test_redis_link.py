@@ -3,8 +3,8 @@
 import hiredis
 import pytest
 
-from batchq.stores.redis.link import _pack
 from batchq.stores.redis.scripts import Keys, shipped
+from batchq.stores.redis.transport.link import _pack
 
 
 @pytest.mark.parametrize("argv", [[], [1, "é\n", b"\r\n\xff", b""]])

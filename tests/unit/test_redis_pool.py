@@ -1,7 +1,7 @@
 """The size of the connection pool."""
 
-from batchq.stores.redis.connect import connector_for
-from batchq.stores.redis.pool import INITIAL_LIMIT, MAX_LINKS, Pool
+from batchq.stores.redis.transport.connect import connector_for
+from batchq.stores.redis.transport.pool import INITIAL_LIMIT, MAX_LINKS, Pool
 
 
 def test_pool_grows_by_one_link_for_each_caller_that_had_to_wait():

@@ -10,9 +10,9 @@ import pytest
 from batchq import App
 from batchq.core.config import load
 from batchq.errors import ConfigError
-from batchq.stores.redis.connect import connector_for
 from batchq.stores.redis.store import RedisStore
-from batchq.stores.redis.url import parse
+from batchq.stores.redis.transport.connect import connector_for
+from batchq.stores.redis.transport.url import parse
 
 
 @pytest.mark.parametrize(

@@ -8,11 +8,11 @@ from datetime import UTC, datetime
 import pytest
 
 from batchq import App, ConfigError, Snooze, current_job, fixed
-from batchq.admin.runs import RunFilter, find
 from batchq.core.excerpts import excerpt
 from batchq.core.json import orjson
-from batchq.execution.cpu import CpuClock, timed
+from batchq.features.history.queries import RunFilter, find
 from batchq.job import NewJob, pack_row
+from batchq.worker.cpu import CpuClock, timed
 
 
 def make_app(**settings):

@@ -11,7 +11,7 @@ from click.testing import CliRunner
 from batchq import App, ConfigError, current_job, fixed
 from batchq.cli.schedules import schedules
 from batchq.core.timing import MAX_COUNTED, Timing
-from batchq.stores.scheduler import schedulers
+from batchq.features.schedules.scheduler import schedulers
 
 
 def ms(text):

@@ -9,9 +9,9 @@ import pytest
 
 from batchq import Dead, Retry, Snooze, current_job, fixed
 from batchq.app import App
+from batchq.core.states import State, Word, unaccounted
 from batchq.errors import BatchqError
 from batchq.job import Buried, Completed, Job, Retried, Snoozed
-from batchq.lifecycle import State, Word, unaccounted
 from batchq.testing import Harness
 
 

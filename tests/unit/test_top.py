@@ -15,8 +15,8 @@ from batchq.admin.snapshot import Poller, Snapshot
 from batchq.app import App
 from batchq.cli.top.draw import View, count, screen
 from batchq.cli.top.screen import act, keys_of
+from batchq.core.states import TOTALS
 from batchq.job import Buried, NewJob, QueueStats, new_id, pack_error, pack_row
-from batchq.lifecycle import TOTALS
 
 
 def worker(number: int, **more: Any) -> dict[str, Any]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import subprocess
 import sys
 
@@ -100,7 +101,7 @@ def test_where_no_provider_is_set_no_span_is_made() -> None:
     code = (
         "from opentelemetry import trace\n"
         "from opentelemetry.sdk.trace import TracerProvider\n"
-        "from batchq import App; from batchq.execution import tracing; app = App()\n"
+        "from batchq import App; from batchq.integrations import tracing; app = App()\n"
         "made, begin = [], tracing._begin\n"
         "tracing._begin = lambda ready: made.append(ready) or begin(ready)\n"
         "@app.job\n"
@@ -126,7 +127,7 @@ def test_batch_handler_span_links_to_each_enqueue(spans):
             with trace.get_tracer("test").start_as_current_span("request"):
                 ref = load.enqueue()
         jobs.run_pending()
-        assert "batchq/execution" not in app.get(ref.id).errors[0]["trace"]
+        assert not re.search("batchq/(worker|integrations|core)/", app.get(ref.id).errors[0]["trace"])
     *requests, span = spans.get_finished_spans()
     assert [link.context.span_id for link in span.links] == [request.context.span_id for request in requests]
     assert span.attributes["messaging.batch.message_count"] == 2

@@ -12,10 +12,10 @@ from batchq.cli.export import envelope
 from batchq.core.clock import ManualClock
 from batchq.core.envelope import parse_envelope
 from batchq.core.options import JobOptions
-from batchq.execution.batched import BatchCall
-from batchq.execution.runner import Runner
 from batchq.job import Completed
 from batchq.spool.inbox_format import parse_file
+from batchq.worker.batched import BatchCall
+from batchq.worker.runner import Runner
 
 
 @pytest.fixture

@@ -13,8 +13,8 @@ from email.utils import format_datetime
 import pytest
 
 from batchq import App, Breaker
+from batchq.core.states import State
 from batchq.ingress.signatures import verify_standard
-from batchq.lifecycle import State
 from batchq.webhooks import Blocked, host_of, register
 from batchq.webhooks.guard import Guard, check_url, is_public
 from batchq.webhooks.handler import retry_after_s

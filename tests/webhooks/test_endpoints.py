@@ -10,9 +10,9 @@ import pytest
 
 from batchq import App, Breaker, Limit, current_job
 from batchq.core.masking import mask_job
+from batchq.core.states import State
 from batchq.errors import ConfigError
 from batchq.ingress.signatures import verify_standard
-from batchq.lifecycle import State
 from batchq.webhooks import endpoint_of, host_of, register, resend_failed
 from batchq.webhooks.guard import Guard
 from tests.servers import free_port

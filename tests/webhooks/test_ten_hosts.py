@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.lifecycle import State
+from batchq.core.states import State
 from tests.process.conftest import url_of
 from tests.process.rig import Rig, opened
 from tests.servers import Servers, flavours, free_port

@@ -6,10 +6,10 @@ from itertools import pairwise, zip_longest
 import pytest
 
 from batchq import App, Dead
-from batchq.coordinator.forwarder import forward
 from batchq.core.chunks import chunked
 from batchq.core.store import MAX_BYTES
-from batchq.stores.redis.link import Link
+from batchq.features.workflows.forwarder import forward
+from batchq.stores.redis.transport.link import Link
 from tests.workflows.conftest import states
 
 
@@ -117,7 +117,7 @@ def test_interrupted_deletion_hides_the_workflow_and_is_finished_later(app, jobs
 
 
 def test_masters_that_store_different_fan_outs_both_finish(app, jobs, monkeypatch):
-    monkeypatch.setattr("batchq.coordinator.additions.chunked", partial(chunked, max_items=3))
+    monkeypatch.setattr("batchq.features.workflows.additions.chunked", partial(chunked, max_items=3))
     with app.workflow() as flow:
         one = flow.add(app.call("spread").options(queue="a"), 20, 1)
         two = flow.add(app.call("spread").options(queue="b"), 16, 2)

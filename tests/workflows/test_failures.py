@@ -3,7 +3,7 @@
 import pytest
 
 from batchq import ResultGone, WorkflowFailed
-from batchq.coordinator.driver import AUDIT_MS
+from batchq.features.workflows.driver import AUDIT_MS
 from batchq.job import Completed
 from tests.workflows.conftest import enqueued, states
 

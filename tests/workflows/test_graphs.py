@@ -5,8 +5,8 @@ from datetime import date
 
 import pytest
 
-from batchq import ConfigError, WorkflowFailed, WorkflowGone, current_job, fixed, steps
-from batchq.coordinator import graph, inputs
+from batchq import ConfigError, WorkflowFailed, WorkflowGone, current_job, fixed
+from batchq.features.workflows import graph, inputs, steps
 from tests.workflows.conftest import enqueued, states
 
 

@@ -6,8 +6,8 @@ from itertools import count
 import pytest
 
 from batchq import ConfigError, WorkflowFailed
-from batchq.coordinator.driver import ABANDONED_MS
-from batchq.coordinator.keys import key_record
+from batchq.features.workflows.driver import ABANDONED_MS
+from batchq.features.workflows.keys import key_record
 from tests.workflows.test_protocol import Killed, before_write, kill
 
 DAY = 86_400

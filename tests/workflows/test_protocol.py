@@ -6,10 +6,10 @@ from itertools import count
 import pytest
 
 from batchq import StoreError, StoreVersion
-from batchq.coordinator.driver import ABANDONED_MS
-from batchq.coordinator.forwarder import forward
-from batchq.coordinator.record import Record
 from batchq.core.workflows import Change
+from batchq.features.workflows.driver import ABANDONED_MS
+from batchq.features.workflows.forwarder import forward
+from batchq.features.workflows.record import Record
 from batchq.job import Completed
 from tests.servers import flavours
 from tests.workflows.conftest import enqueued, states

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 from batchq import current_job, fixed
-from batchq.admin.schedules import ScheduleError, list_schedules, run_schedule
+from batchq.features.schedules.queries import ScheduleError, list_schedules, run_schedule
 
 
 @pytest.fixture

@@ -5,9 +5,9 @@ from contextlib import closing
 import pytest
 
 from batchq import App, StoreError, StoreFull, StoreVersion
-from batchq.coordinator.forwarder import forward
+from batchq.core.states import State
+from batchq.features.workflows.forwarder import forward
 from batchq.job import Completed
-from batchq.lifecycle import State
 from batchq.spool import SpoolStore
 from batchq.spool.tools import dump, salvage
 from tests.outage.conftest import documented_rights, flavour, serve, short_wait

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from batchq.admin.history import record
 from batchq.cli.dashboard import require_extra, serve
 from batchq.cli.demo import ended_by_sigterm, shop
 from batchq.cli.demo.pool import Pool
 from batchq.cli.demo.workspace import Place
 from batchq.cli.endings import say
+from batchq.features.history.samples import record
 
 
 def run(url: str | None, *, port: int, keep: bool) -> int:

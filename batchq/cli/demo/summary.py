@@ -15,8 +15,8 @@ from batchq.cli.demo.plan import NOISY_JOBS, QUIET_TENANTS, Kind, Plan
 from batchq.cli.demo.pool import Ended
 from batchq.cli.demo.receiver import Seen
 from batchq.cli.demo.work import ATTEMPTS, TABLE
+from batchq.core.states import State, unaccounted
 from batchq.job import Job
-from batchq.lifecycle import State, unaccounted
 
 #: The totals that are shown, in their order.
 SHOWN = ("enqueued", "completed", "dead", "retried", "crashed", "reaped")

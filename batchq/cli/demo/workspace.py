@@ -86,8 +86,8 @@ def _unused(path: Path) -> Path:
 
 def _remove_keys(url: str, prefix: str) -> None:
     """Removes every key that begins with the prefix, which is nobody else's. Says so where it can't."""
-    from batchq.stores.redis.connect import connector_for
-    from batchq.stores.redis.replies import Unreached
+    from batchq.stores.redis.transport.connect import connector_for
+    from batchq.stores.redis.transport.replies import Unreached
 
     link = connector_for(url, socket_timeout_s=5.0).link()
     cursor = b"0"

@@ -1,4 +1,4 @@
-"""`batchq import`: its options. The work is done in `batchq.importing`."""
+"""`batchq import`: its options. The work is done in `batchq.features.imports`."""
 
 from __future__ import annotations
 
@@ -26,9 +26,9 @@ from batchq.errors import ConfigError
 if TYPE_CHECKING:
     from batchq.app import App
     from batchq.cli.import_.progress import Lines
-    from batchq.importing.part import Summary
-    from batchq.importing.request import Options
-    from batchq.importing.session import Session
+    from batchq.features.imports.part import Summary
+    from batchq.features.imports.request import Options
+    from batchq.features.imports.session import Session
 
 
 def _names(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> list[str]:
@@ -149,12 +149,12 @@ def import_(
     batchq import orders.csv --job load --follow --failed failed.csv
     zcat dump.ndjson.gz | batchq import - --job load
     """
-    from batchq.admin.imports import read_import
     from batchq.cli.import_.progress import chosen
     from batchq.cli.import_.report import check_output, write_tables
     from batchq.cli.import_.wait import wait as wait_for
-    from batchq.importing.request import Options
-    from batchq.importing.session import Session
+    from batchq.features.imports.queries import read_import
+    from batchq.features.imports.request import Options
+    from batchq.features.imports.session import Session
 
     options = Options(columns=None if columns is None else columns.split(","), **given)
     has_table = failed is not None or results is not None
@@ -197,8 +197,8 @@ def import_(
 def _run_all(session: Session, files: Sequence[str], options: Options, watch: Lines, *, as_json: bool) -> list[Summary]:
     from batchq.cli.import_.progress import sums, tell
     from batchq.cli.import_.report import in_words, print_summary
-    from batchq.importing.part import Summary
-    from batchq.importing.run import Counts
+    from batchq.features.imports.part import Summary
+    from batchq.features.imports.run import Counts
 
     for path in files if len(files) > 1 else ():
         session.check(path)
@@ -221,8 +221,8 @@ def _run_all(session: Session, files: Sequence[str], options: Options, watch: Li
 
 def _look_at_all(files: Sequence[str]) -> None:
     """Every path before the first row of the first: a line for each that can't be read, exit 2."""
-    from batchq.importing.rows import Refused
-    from batchq.importing.source import look_at
+    from batchq.features.imports.readers.rows import Refused
+    from batchq.features.imports.readers.source import look_at
 
     bad = False
     for path in files:

@@ -8,12 +8,12 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from batchq.admin.imports import ImportStats
 from batchq.cli import output
 from batchq.cli.endings import flush, say
 from batchq.cli.output import clean, span
-from batchq.importing.part import Watch
-from batchq.importing.run import Counts
+from batchq.features.imports.part import Watch
+from batchq.features.imports.queries import ImportStats
+from batchq.features.imports.run import Counts
 
 #: Between two looks.
 LINE_S = 1.0

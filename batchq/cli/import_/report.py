@@ -6,15 +6,15 @@ import os
 import tempfile
 from contextlib import suppress
 
-from batchq.admin.import_tables import FAILED_COLUMNS, Table, failed_table, results_table
-from batchq.admin.imports import ImportStats
 from batchq.cli.endings import complain, say
 from batchq.cli.import_.progress import sums, tell
 from batchq.cli.output import clean, shorten
 from batchq.core.store import Store
 from batchq.errors import ConfigError
-from batchq.importing.part import Summary
-from batchq.importing.run import Counts
+from batchq.features.imports.part import Summary
+from batchq.features.imports.queries import ImportStats
+from batchq.features.imports.run import Counts
+from batchq.features.imports.tables import FAILED_COLUMNS, Table, failed_table, results_table
 
 
 def in_words(counts: Counts, *, dry_run: bool) -> str:

@@ -5,11 +5,11 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 
-from batchq.admin.imports import ImportStats, read_import
 from batchq.cli.import_.progress import Lines, import_counts, tell
 from batchq.cli.output import clean
 from batchq.core.store import Store
 from batchq.errors import StoreDenied, StoreUnavailable
+from batchq.features.imports.queries import ImportStats, read_import
 
 #: The pause between polls.
 LOOK_S = 0.2

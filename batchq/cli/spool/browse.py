@@ -100,7 +100,7 @@ def _entries(store: SpoolStore, place: str) -> Iterator[tuple[str, str, str]]:
 
 
 def _jobs(store: SpoolStore, queue: str, state: str) -> Iterator[Job]:
-    from batchq.lifecycle import State
+    from batchq.core.states import State
 
     cursor = ""
     while True:
@@ -125,7 +125,7 @@ def cat(places: tuple[str, ...], path: str | None) -> int:
     """
     import sys
 
-    from batchq.admin.jobs import find_job
+    from batchq.client.jobs import find_job
     from batchq.errors import SpoolError
     from batchq.spool.disk.layout import Layout
     from batchq.spool.tools.maintenance import content, parcel_line

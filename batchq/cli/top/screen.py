@@ -14,11 +14,11 @@ from typing import Any
 from rich.console import Console, Group
 from rich.live import Live
 
-from batchq.admin.changes import Action
 from batchq.admin.failures import DeadJobs
 from batchq.admin.snapshot import Poller
 from batchq.app import App
 from batchq.cli.top.draw import View, screen, selected_group
+from batchq.client.changes import Action
 from batchq.core.clock import SYSTEM
 from batchq.core.store import Store
 

@@ -7,15 +7,22 @@ from itertools import chain, islice, repeat
 
 from starlette.exceptions import HTTPException
 
-from batchq.admin import runs
-from batchq.admin.import_tables import failed_table, from_cell, to_cell
-from batchq.admin.imports import ImportStats, find_import, list_imports
-from batchq.admin.workflows import WorkflowStats, find_workflow, list_steps, list_workflows, read_graph, step_jobs
 from batchq.core.masking import mask
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.graph import lay_out
 from batchq.dashboard.pages.jobs import waits_of
 from batchq.dashboard.rendering import mask_passwords
+from batchq.features.history import queries as runs
+from batchq.features.imports.queries import ImportStats, find_import, list_imports
+from batchq.features.imports.tables import failed_table, from_cell, to_cell
+from batchq.features.workflows.queries import (
+    WorkflowStats,
+    find_workflow,
+    list_steps,
+    list_workflows,
+    read_graph,
+    step_jobs,
+)
 
 MAX_DOWNLOAD = 64 << 20
 #: How many of a workflow's newest runs are read for the durations of its steps.

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from batchq.admin.handlers import HandlerSummary, summaries
-from batchq.admin.runs import RunFilter
 from batchq.core.masking import mask_text
+from batchq.core.run import OUTCOMES
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
-from batchq.runs import OUTCOMES
+from batchq.features.history.handlers import HandlerSummary, summaries
+from batchq.features.history.queries import RunFilter
 
 #: How far the list of runs can be paged.
 MAX_SKIP = 5000

@@ -11,23 +11,23 @@ from typing import Any, NamedTuple
 from starlette.exceptions import HTTPException
 
 from batchq.admin.failures import FAILED, Failures, group_failures
-from batchq.admin.jobs import find_job
-from batchq.admin.runs import RunFilter
-from batchq.admin.scan import Match, Scan
 from batchq.admin.search import find_named
 from batchq.admin.waits import explain_waits
-from batchq.admin.workflows import find_workflow, read_graph, step_jobs
+from batchq.client.jobs import find_job
+from batchq.client.scan import Match, Scan
 from batchq.core.masking import mask_text
 from batchq.core.registry import DEFAULT_QUEUE
+from batchq.core.run import Run
+from batchq.core.selection import Outline, Selection
+from batchq.core.states import COUNTED, State
 from batchq.core.workflows import workflow_of
 from batchq.dashboard import forms
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.redaction import job_of
 from batchq.dashboard.rendering import url
+from batchq.features.history.queries import RunFilter
+from batchq.features.workflows.queries import find_workflow, read_graph, step_jobs
 from batchq.job import Job
-from batchq.lifecycle import COUNTED, State
-from batchq.runs import Run
-from batchq.selection import Outline, Selection
 
 #: How many jobs of each state, and how many runs, the search shows.
 SEARCH_SIZE = 10

@@ -7,16 +7,16 @@ from functools import partial
 from itertools import chain
 from typing import cast
 
-from batchq.admin import history
 from batchq.admin.backlog import count_by
 from batchq.admin.groups import ORDERS, Order, read_backlogs
 from batchq.admin.overview import queue_health, spooled_jobs
-from batchq.admin.schedules import list_schedules
 from batchq.admin.stats import workers_of
 from batchq.core.monitor import Backlog
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.rendering import mask_passwords
-from batchq.stores.schedule_records import records_by_name
+from batchq.features.history import samples as history
+from batchq.features.schedules.queries import list_schedules
+from batchq.features.schedules.records import records_by_name
 
 #: How many groups, and how many sequences, of each queue the Groups page examines.
 MAX_BACKLOGS = 20_000

@@ -17,8 +17,8 @@ from batchq.errors import StoreFull
 from batchq.spool.disk import fs
 from batchq.spool.disk.layout import Layout
 from batchq.stores.redis.durability import SYNC_TIMEOUT_MS, ForwardConfirm
-from batchq.stores.redis.outage import Outage
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport.outage import Outage
 
 #: The least time for which a file is kept. `waitaof` needs one because some servers confirm too early under everysec.
 _HOLD_S = {"reply": 0.0, "waitaof": 2.0, "grace": 5.0}

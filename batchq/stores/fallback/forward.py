@@ -18,8 +18,8 @@ from batchq.spool.inbox import InboxFile
 from batchq.spool.inbox_format import address_in, address_of, jobs_in
 from batchq.stores.fallback.confirm import SentFiles
 from batchq.stores.redis.durability import ForwardConfirm
-from batchq.stores.redis.outage import Outage
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport.outage import Outage
 
 #: The size of one call. Calls are numbered, so every release must split a file in the same way.
 CALL_JOBS, CALL_BYTES = 480, 1 << 20

@@ -12,10 +12,10 @@ from hashlib import sha256
 from batchq.backoff import DEFAULT
 from batchq.core.attempt import Terms
 from batchq.core.clock import SYSTEM, Clock
+from batchq.core.states import State
 from batchq.core.store import EnqueueCall, Limits
 from batchq.errors import BatchqError, SpoolError
 from batchq.job import History, Mark, NewJob
-from batchq.lifecycle import State
 from batchq.spool import SpoolStore
 from batchq.spool.disk import fs
 from batchq.spool.drain import DatabaseDrain

@@ -23,8 +23,8 @@ from batchq.core.record import has_sequence
 from batchq.core.store import Limits, OutagePolicy, Sent
 from batchq.errors import BatchqError, QueueFull, StoreFull, StoreUnavailable
 from batchq.job import Mark, NewJob, Results
-from batchq.stores.redis.outage import Outage
 from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport.outage import Outage
 
 if TYPE_CHECKING:
     from batchq.stores.fallback.forward import RedisDrain

@@ -14,8 +14,8 @@ from batchq.job import Mark, NewJob
 from batchq.stores.redis import codec
 from batchq.stores.redis.clock import ServerClock
 from batchq.stores.redis.executor import Command, Executor
-from batchq.stores.redis.outage import Outage
 from batchq.stores.redis.scripts import Arg, Keys
+from batchq.stores.redis.transport.outage import Outage
 
 
 def _batch_args(jobs: Sequence[NewJob]) -> list[Arg] | None:

@@ -10,11 +10,13 @@ from itertools import chain, zip_longest
 from operator import itemgetter
 from typing import Any
 
+from batchq.core.batch import BatchStats, full, over, unpack
 from batchq.core.chunks import chunked
 from batchq.core.gates import OPEN, Gate, GateState
 from batchq.core.history import Chunk
 from batchq.core.json import orjson
 from batchq.core.record import MAX_DISPLAY_MS, Summary, has_policy, with_arguments
+from batchq.core.states import Word
 from batchq.core.store import MAX_BYTES, MAX_JOBS
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import (
@@ -32,11 +34,9 @@ from batchq.job import (
     Retried,
     Snoozed,
 )
-from batchq.lifecycle import Word
 from batchq.stores.redis.executor import Reply
 from batchq.stores.redis.notes import apart, pack_note, part, read_note, shorten
 from batchq.stores.redis.scripts import Arg
-from batchq.tally import BatchStats, full, over, unpack
 
 _GATE = re.compile(rb"(?:closed|open|probing)(?: \d{1,19}){10}")
 _BATCH = re.compile(rb'(?:\d+ ){4}(?:\d ){3}\d+ \d+\n".*\n.*\n.*')

@@ -9,12 +9,12 @@ from typing import Literal
 from batchq.core.clock import monotonic
 from batchq.errors import ConfigError, SpoolError, StoreDenied, StoreUnavailable
 from batchq.job import random_name
-from batchq.stores.redis.connect import Links
-from batchq.stores.redis.connector import DISCOVERY_TIMEOUT_S, Connector
-from batchq.stores.redis.link import Link
-from batchq.stores.redis.replies import Command, ErrorReply, Reply, Unreached
 from batchq.stores.redis.scripts import Keys
-from batchq.stores.redis.sentinel import POLL_BACKOFF_S, POLL_INTERVAL_S, SentinelConnector
+from batchq.stores.redis.transport.connect import Links
+from batchq.stores.redis.transport.connector import DISCOVERY_TIMEOUT_S, Connector
+from batchq.stores.redis.transport.link import Link
+from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached
+from batchq.stores.redis.transport.sentinel import POLL_BACKOFF_S, POLL_INTERVAL_S, SentinelConnector
 
 ForwardConfirm = Literal["reply", "waitaof", "grace"]
 

@@ -10,13 +10,13 @@ from batchq.core.clock import monotonic
 from batchq.core.store import OutagePolicy
 from batchq.errors import InternalError, QueueFull, StoreCorrupt, StoreFull, StoreUnavailable, StoreVersion
 from batchq.job import Mark
-from batchq.stores.redis.ahead import SentAhead
-from batchq.stores.redis.connect import Links, connector_for
 from batchq.stores.redis.durability import Confirmation, PersistenceProbe
-from batchq.stores.redis.link import Link
-from batchq.stores.redis.outage import Outage
-from batchq.stores.redis.replies import Command, ErrorReply, Reply, Unreached, raise_for
 from batchq.stores.redis.scripts import COMMAND, Arg, Keys, Script, load, shipped, type_probes
+from batchq.stores.redis.transport.ahead import SentAhead
+from batchq.stores.redis.transport.connect import Links, connector_for
+from batchq.stores.redis.transport.link import Link
+from batchq.stores.redis.transport.outage import Outage
+from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached, raise_for
 from batchq.stores.redis.version import check_refusal
 
 __all__ = ["Command", "Executor", "Reply"]

@@ -13,7 +13,7 @@ from batchq.job import Results, random_name
 from batchq.stores.redis import codec
 from batchq.stores.redis.base import RedisBase
 from batchq.stores.redis.durability import SYNC_TIMEOUT_MS, ForwardConfirm, NotConfirmed, PersistenceProbe
-from batchq.stores.redis.replies import Reply
+from batchq.stores.redis.transport.replies import Reply
 
 
 def _pipelines(calls: Sequence[EnqueueCall]) -> Iterator[list[EnqueueCall]]:

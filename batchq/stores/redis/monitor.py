@@ -9,10 +9,10 @@ from typing import Literal
 from batchq.core.json import orjson
 from batchq.core.monitor import Backlog, Monitor
 from batchq.core.record import HEAD_BYTES, outline
+from batchq.core.selection import Outline
+from batchq.core.states import State
 from batchq.errors import ConfigError
 from batchq.job import Job
-from batchq.lifecycle import State
-from batchq.selection import Outline
 from batchq.stores.redis import codec
 from batchq.stores.redis.executor import Reply
 from batchq.stores.redis.notes import read_error

@@ -6,21 +6,21 @@ from collections.abc import Iterable, Iterator, Sequence
 from operator import itemgetter
 from typing import Any
 
+from batchq.core.batch import BatchStats
 from batchq.core.checkpoint import parse_checkpoint
 from batchq.core.chunks import chunked
 from batchq.core.gates import GateState
 from batchq.core.payload import is_typed_result
 from batchq.core.record import summarize
+from batchq.core.states import TOTALS, State
 from batchq.errors import ConfigError, StoreCorrupt
 from batchq.job import Job, Leases, Page, QueueStats
-from batchq.lifecycle import TOTALS, State
 from batchq.stores.redis import codec
 from batchq.stores.redis.base import RedisBase
 from batchq.stores.redis.executor import Command, Reply
 from batchq.stores.redis.notes import apart, read_error, read_note, refs_in
 from batchq.stores.redis.scripts import Arg
 from batchq.stores.redis.version import check_version
-from batchq.tally import BatchStats
 
 #: The lowest score in `delayed` of a job that waits for its sequence. See lua/lib/delayed.lua.
 BLOCKED_SCORE = 2**53

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from batchq.core.chunks import chunked
-from batchq.lifecycle import TOTALS
+from batchq.core.states import TOTALS
 from batchq.stores.redis import codec
 from batchq.stores.redis.reads import RedisReads
 from batchq.stores.redis.scripts import QUEUE_KEYS, type_probe

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from batchq.core.chunks import chunked
 from batchq.core.schedule import Change, Changed
-from batchq.lifecycle import Word
+from batchq.core.states import Word
 from batchq.stores.redis import codec
 from batchq.stores.redis.reads import RedisReads
 from batchq.stores.redis.scripts import Arg

@@ -7,12 +7,14 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
+from batchq.core.batch import NewBatch
 from batchq.core.chunks import check_one_call, chunked, row_size
 from batchq.core.clock import SYSTEM
 from batchq.core.gates import Admission
 from batchq.core.history import Chunk
 from batchq.core.json import orjson
 from batchq.core.policy import RECHECK_MS, expired_error, gave_up_error
+from batchq.core.states import State, Word
 from batchq.core.store import MAX_BYTES, PROMOTE_LIMIT, ClaimRequest, Traits, Waiter
 from batchq.core.workflows import WorkflowStore
 from batchq.errors import InternalError, StoreError, StoreFull
@@ -32,20 +34,18 @@ from batchq.job import (
     Results,
     Sealed,
 )
-from batchq.lifecycle import State, Word
 from batchq.stores.redis import codec
-from batchq.stores.redis.ahead import SentAhead
 from batchq.stores.redis.diagnostics import RedisDiagnostics
 from batchq.stores.redis.executor import Command, Executor, Reply
 from batchq.stores.redis.forwarding import RedisForwarding
 from batchq.stores.redis.monitor import RedisMonitor
 from batchq.stores.redis.repair import RedisRepair
-from batchq.stores.redis.replies import denied
 from batchq.stores.redis.schedules import RedisSchedules
 from batchq.stores.redis.scripts import QUEUE_KEYS, Arg, commands, shipped
+from batchq.stores.redis.transport.ahead import SentAhead
+from batchq.stores.redis.transport.replies import denied
 from batchq.stores.redis.waiting import WAIT_S, ClaimingWaiter, RedisWaiter
 from batchq.stores.redis.workflows import RedisWorkflows
-from batchq.tally import NewBatch
 
 #: How many pending entries one script call may scan. The server is blocked meanwhile.
 WALK = 250_000

@@ -16,9 +16,9 @@ from batchq import log
 from batchq.core.clock import monotonic
 from batchq.core.store import ClaimRequest
 from batchq.job import Claims
-from batchq.stores.redis.connect import Links
-from batchq.stores.redis.link import FOR_EVER, Link
-from batchq.stores.redis.replies import Command, ErrorReply, Reply, Unreached
+from batchq.stores.redis.transport.connect import Links
+from batchq.stores.redis.transport.link import FOR_EVER, Link
+from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached
 from batchq.system.pipes import wait_for
 
 #: The timeout of one BLPOP.

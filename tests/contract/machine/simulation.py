@@ -4,16 +4,16 @@ import random
 from collections import Counter
 from dataclasses import dataclass
 
+from batchq.core.batch import NewBatch
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.core.gates import Admission, Gate
 from batchq.core.record import callback_start, features_of, pack_row, parse_row
 from batchq.core.schedule import Change
+from batchq.core.states import COUNTED, State
 from batchq.core.store import Limits
 from batchq.errors import ConfigError, QueueFull, StoreFull
 from batchq.job import Buried, Claim, Completed, Edit, Lost, Mark, Released, Retried, Snoozed, pack_error
-from batchq.lifecycle import COUNTED, State
 from batchq.stores.maintenance import sweep
-from batchq.tally import NewBatch
 from tests.contract.helpers import DAY_MS, LEASE_MS, Q, chunk_of, listed, pages
 from tests.contract.machine.calls import DRAWN_LIMITERS, MIXED_KEY, PADDINGS, Call, draw_bias, draw_call
 from tests.contract.machine.comparison import compare

@@ -13,9 +13,9 @@ import traceback
 from collections.abc import Callable
 from pathlib import Path
 
+from batchq.core.states import unaccounted
 from batchq.core.store import Ingested
 from batchq.job import Claim, NewJob, new_id, pack_row
-from batchq.lifecycle import unaccounted
 from batchq.spool import SpoolStore
 from batchq.spool.drain import DatabaseDrain
 from batchq.spool.engine.schema import COUNTS, STATE

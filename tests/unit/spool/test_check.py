@@ -11,18 +11,18 @@ from pathlib import Path
 import orjson
 import pytest
 
+from batchq.core.batch import NewBatch
 from batchq.core.clock import SYSTEM
+from batchq.core.states import State
 from batchq.core.store import Ingested
 from batchq.errors import ConfigError, SpoolError, StoreCorrupt, StoreError, StoreFull, StoreUnavailable
 from batchq.job import Buried, Completed, Mark, pack_error, pack_row
-from batchq.lifecycle import State
 from batchq.spool import SpoolStore, drop
 from batchq.spool.disk import fs
 from batchq.spool.disk.database import FileDatabase
 from batchq.spool.tools import dump, maintenance
 from batchq.spool.tools.check import Finding, Level, check, is_well
 from batchq.spool.tools.salvage import salvage
-from batchq.tally import NewBatch
 from tests.process.rig import check_spool
 from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all, ingest
 

@@ -6,11 +6,11 @@ from contextlib import closing
 import orjson
 import pytest
 
+from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
+from batchq.core.states import State, Word
 from batchq.job import Buried, Completed, Released
-from batchq.lifecycle import State, Word
 from batchq.spool import SpoolStore
-from batchq.tally import NewBatch
 from tests.unit.spool.helpers import Q, a_job, check_books, claim_all
 
 COLUMNS = ("rank", "place", "at", "attempts", "forgiven", "crashes", "lost", "cancel", "given", "noted")

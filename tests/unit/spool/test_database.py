@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from batchq.core.gates import Admission, Gate
+from batchq.core.states import Word
 from batchq.errors import ConfigError, QueueFull, StoreError, StoreFull, StoreUnavailable
 from batchq.job import Completed, Mark, Retried
-from batchq.lifecycle import Word
 from batchq.spool import SpoolStore
 from batchq.spool.disk import database, fs, opening, wal, writelock
 from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all, fork, run, wait, wait_for
@@ -379,8 +379,8 @@ def _released(claim: object) -> object:
 
 def test_row_number_that_is_used_again_carries_no_note(store: SpoolStore) -> None:
     """The rows of notes and of jobs share their numbers: a new job must not inherit the errors of a dead one."""
+    from batchq.core.states import State
     from batchq.job import Buried
-    from batchq.lifecycle import State
 
     store.enqueue(Q, [a_job("a")])
     [claim] = claim_all(store, "w1")

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from batchq.core.clock import MAX_FIRE_MS, ManualClock
+from batchq.core.states import State, Word
 from batchq.core.store import Ingested, Limits
 from batchq.errors import ConfigError, StoreFull
 from batchq.job import Completed, Mark, NewJob, pack_row
-from batchq.lifecycle import State, Word
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.disk import fs
 from batchq.spool.drain import DatabaseDrain

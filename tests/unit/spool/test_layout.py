@@ -11,13 +11,13 @@ from pathlib import Path
 import psutil
 import pytest
 
+from batchq.core.batch import NewBatch
+from batchq.core.states import State, Word
 from batchq.errors import ConfigError, StoreCorrupt, StoreError, StoreFull, StoreUnavailable, StoreVersion
-from batchq.lifecycle import State, Word
 from batchq.spool import SpoolStore, drop
 from batchq.spool.disk import database, fs, opening
 from batchq.spool.engine.schema import APPLICATION_ID, MIGRATIONS, NEWEST_VERSION, USER_VERSION
 from batchq.spool.tools.check import check
-from batchq.tally import NewBatch
 from tests.unit.spool.helpers import Q, a_job, check_books, claim_all, run
 
 

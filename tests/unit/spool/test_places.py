@@ -8,10 +8,10 @@ from pathlib import Path
 import pytest
 
 from batchq.core.clock import ManualClock
+from batchq.core.states import State, Word
 from batchq.core.store import Ingested, OutagePolicy
 from batchq.errors import StoreFull, StoreUnavailable
 from batchq.job import Completed, Outcome, Retried, pack_error
-from batchq.lifecycle import State, Word
 from batchq.spool import SpoolStore, drop
 from batchq.spool.disk import fs, reserve
 from batchq.spool.disk.layout import Layout

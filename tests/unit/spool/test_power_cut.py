@@ -17,8 +17,8 @@ from pathlib import Path
 
 import pytest
 
+from batchq.core.states import Word
 from batchq.job import Completed, NewJob, pack_row
-from batchq.lifecycle import Word
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.disk.database import Durability
 from batchq.spool.tools.check import Level, check

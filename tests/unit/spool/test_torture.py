@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from batchq.core.clock import SYSTEM
+from batchq.core.states import State, Word
 from batchq.job import Claim, Completed, Lost, Mark, NewJob, Outcome, Released, Retried, pack_error, pack_row
-from batchq.lifecycle import State, Word
 from batchq.spool import SpoolStore, drop
 from tests.unit.spool.helpers import check_books, fork, ingest, wait_for
 

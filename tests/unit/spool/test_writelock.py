@@ -14,8 +14,8 @@ from pathlib import Path
 
 import pytest
 
+from batchq.core.states import Word
 from batchq.errors import StoreFull, StoreUnavailable
-from batchq.lifecycle import Word
 from batchq.spool import SpoolStore
 from batchq.spool.disk import wal, writelock
 from batchq.spool.tools.check import Level, check

@@ -1,0 +1,150 @@
+"""List, find, cancel, requeue and purge jobs on any store.
+
+A job id does not identify its queue, so every queue is searched unless one is given.
+"""
+
+from __future__ import annotations
+
+import difflib
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from itertools import product
+
+from batchq.client.changes import apply, changed
+from batchq.client.scan import Scan
+from batchq.core.payload import pack_arguments
+from batchq.core.registry import Registry
+from batchq.core.selection import Selection
+from batchq.core.states import COUNTED, State, Word
+from batchq.core.store import Store
+from batchq.errors import ConfigError, JobTooLarge
+from batchq.job import Edit, Job, Results, check_queue
+
+#: The number of jobs that a listing reads at a time.
+PAGE = 100
+
+#: The states whose jobs can be purged.
+PURGED = (State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD)
+
+
+def check_state(state: object, allowed: Sequence[State] = COUNTED) -> State:
+    """Return the state with this name. Raises ConfigError."""
+    names = [one.value for one in allowed]
+    if isinstance(state, str) and state in names:
+        return State(state)
+    near = difflib.get_close_matches(state.lower(), names, n=1) if isinstance(state, str) else []
+    hint = f"did you mean {near[0]}?" if near else f"write {', '.join(names)}"
+    raise ConfigError(f"state: {state!r:.100} is not a valid state here; {hint}")
+
+
+def queues_of(store: Store, queue: str | None) -> list[str]:
+    """Return this queue, or all queues for None. Raises ConfigError."""
+    return store.queues() if queue is None else [check_queue(queue)]
+
+
+class Listing(Iterator[Job]):
+    """Iterates over the jobs of a scan, and reads them in pages. While jobs change state, one may be seen twice."""
+
+    def __init__(self, scan: Scan, *, limit: int | None = None, cursor: str = "") -> None:
+        if cursor and (len(scan.queues) != 1 or len(scan.states) != 1):
+            raise ConfigError("cursor: pass the same queue and state as the call that returned it")
+        #: Where a list of one queue and state continues after the pages that were read, or "" at its end.
+        self.cursor = cursor
+        self._jobs = self._read(scan, limit)
+
+    def __next__(self) -> Job:
+        return next(self._jobs)
+
+    def _read(self, scan: Scan, left: int | None) -> Iterator[Job]:
+        for queue, state in product(scan.queues, scan.states):
+            while left != 0:
+                # Read no more than is wanted, so that the cursor ends directly after the last job.
+                size = PAGE if left is None else min(PAGE, left)
+                matches, self.cursor = scan.read(queue, state, self.cursor, size, decode=True)
+                left = None if left is None else max(0, left - len(matches))
+                yield from (one.job for one in matches if one.job)
+                if not self.cursor:
+                    break
+
+
+def find_job(store: Store, job_id: str, queue: str | None) -> Job | None:
+    """Return the job with this id, or None."""
+    for name in queues_of(store, queue):
+        job = store.get(name, job_id)
+        if job is not None:
+            return job
+    return None
+
+
+class Requeued(list[Word]):
+    """What `App.requeue` returns for several ids: a result code for each.
+
+    `holders` maps the id of each DUPLICATE to the id of the job that holds its unique key.
+    """
+
+    def __init__(self, results: Results) -> None:
+        super().__init__(results.codes)
+        self.holders = dict(results.holders)
+
+
+def ask_all(
+    store: Store, ids: Sequence[str], queue: str | None, operation: Callable[[str, Sequence[str]], Results]
+) -> Results:
+    """Apply an operation to jobs whose queues are not known. The first queue that has an id gives its result."""
+    codes = dict.fromkeys(ids, Word.UNKNOWN)
+    holders: dict[str, str] = {}
+    for name in queues_of(store, queue):
+        left = [job_id for job_id, code in codes.items() if code is Word.UNKNOWN]
+        if not left:
+            break
+        results = operation(name, left)
+        codes.update(zip(left, results.codes, strict=True))
+        holders.update(results.holders)
+    return Results([codes[job_id] for job_id in ids], holders)
+
+
+def requeue_edited(
+    store: Store, queue: str, edits: Mapping[str, Edit], max_bytes: int, registry: Registry | None = None
+) -> Results:
+    """Requeue jobs, given by id, with new arguments. If any arguments are invalid, nothing changes.
+
+    Raises ConfigError unless they are plain JSON that the handler accepts, if `registry` has it. Raises JobTooLarge
+    if those of one job take more than `max_bytes`.
+    """
+    for job_id, (args, kwargs) in edits.items():
+        if not isinstance(args, list | tuple | None) or not isinstance(kwargs, dict | None):
+            raise ConfigError(f"Job {job_id}: args must be a list, and kwargs a dict.")
+        try:
+            size = len(pack_arguments(args or (), kwargs or {}))
+        except (TypeError, ValueError) as error:
+            raise ConfigError(f"Job {job_id}: {error}") from None
+        if size > max_bytes:
+            raise JobTooLarge(f"Job {job_id}: the new arguments take {size} bytes, but max_payload is {max_bytes}.")
+        if registry is not None and (job := store.get(queue, job_id)) is not None:
+            _check_edit(job, edits[job_id], registry)
+    return store.requeue(queue, list(edits), edits)
+
+
+def _check_edit(job: Job, edit: Edit, registry: Registry) -> None:
+    """Make the worker's checks. A job that failed them would wait for newer code, and could not be edited again."""
+    if isinstance(message := job.metadata.get("celery"), dict) and "body" in message:
+        raise ConfigError(
+            f"Job {job.id}: a Celery task's arguments can be edited only if they were sent as plain JSON."
+        )
+    if job.job not in registry:
+        return
+    spec = registry.get(job.job)
+    # The conversion changes these copies.
+    args = list(job.args if edit.args is None else edit.args)
+    kwargs = dict(job.kwargs if edit.kwargs is None else edit.kwargs)
+    try:
+        if (arity := spec.arity()) is not None:
+            arity.check(args, kwargs)
+        typed = [key for key in job.typed if not str(key).startswith("-") and spec.types.is_usable(key)]
+        spec.types.convert(args, kwargs, typed, validate=spec.validate)
+    except (TypeError, ValueError) as error:
+        raise ConfigError(f"Job {job.id}: {error}") from None
+
+
+def purge_jobs(store: Store, state: State, *, chosen: Selection, queue: str | None) -> int:
+    """Delete the matching jobs in a state, and return their number. Jobs that arrive meanwhile are kept."""
+    return changed(apply("purge", Scan(store, queues_of(store, queue), [state], chosen), store.now_ms()))

@@ -1,0 +1,153 @@
+"""Finds the jobs that match a `Selection`. A scan reads outlines, and decodes only the jobs that it has to."""
+
+from __future__ import annotations
+
+import heapq
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import dropwhile, groupby, islice
+from typing import NamedTuple
+
+from batchq.core.chunks import chunked
+from batchq.core.selection import Outline, Selection
+from batchq.core.states import State
+from batchq.core.store import MAX_JOBS, Store
+from batchq.errors import ConfigError
+from batchq.job import Job
+
+#: One page examines about this many jobs at most.
+SEARCH_LIMIT = 5_000
+#: A page does not decode larger jobs, unless the filter needs them.
+LARGE_BYTES = 32 << 10
+
+# The lookahead rejects offsets that are too large for Redis.
+_CURSOR = re.compile(r"([a-z]+)~([^~]*)~([0-9]{1,7})~(?!(?:\d:)?\d{18})([ -~\n]*)")
+
+
+class Match(NamedTuple):
+    outline: Outline
+    #: None if the job was not decoded.
+    job: Job | None = None
+
+
+class Page(NamedTuple):
+    jobs: list[Match]
+    #: Empty after the last page.
+    cursor: str
+    examined: int
+
+
+class _Position(NamedTuple):
+    """Where a job is: `skip` jobs after the store's `cursor`. Dead jobs of all queues are one list, with no `queue`."""
+
+    state: str = ""
+    queue: str = ""
+    skip: int = 0
+    cursor: str = ""
+
+
+@dataclass(frozen=True)
+class Scan:
+    """The jobs in these queues and states that match. While jobs change state, one may be seen twice."""
+
+    store: Store
+    queues: Sequence[str]
+    states: Sequence[State]
+    selection: Selection = field(default_factory=Selection)
+
+    @cached_property
+    def _now_ms(self) -> int:
+        return self.store.now_ms() if self.selection.needs_clock else 0
+
+    def read(
+        self, queue: str, state: State, cursor: str, limit: int, *, decode: bool = False, newest_first: bool = False
+    ) -> tuple[list[Match], str]:
+        """Examine up to `limit` jobs of one list. Return the matches, and the next cursor or "" at the end."""
+        outlines, cursor = self.store.monitor().outlines(queue, state, cursor, limit, newest_first=newest_first)
+        if outlines and self.selection.due_ms is not None:
+            last = self._decode(outlines[-1:])
+            cursor = "" if any(one.job and self.selection.is_past(one.job, self._now_ms) for one in last) else cursor
+        return self._filter(outlines, decode=decode), cursor
+
+    def matches(self, *, decode: bool = False, newest_first: bool = False) -> Iterator[Match]:
+        """Yield every match, by queue and then by state."""
+        for queue in self.queues:
+            for state in self.states:
+                cursor = ""
+                while True:
+                    found, cursor = self.read(queue, state, cursor, MAX_JOBS, decode=decode, newest_first=newest_first)
+                    yield from found
+                    if not cursor:
+                        break
+
+    def _filter(self, outlines: list[Outline], *, decode: bool = False) -> list[Match]:
+        selection, now_ms = self.selection, self._now_ms
+        if selection:
+            outlines = [one for one in outlines if selection.wants_outline(one, now_ms)]
+        if selection.needs_job:
+            return [one for one in self._decode(outlines) if one.job and selection.wants(one.job, now_ms)]
+        return self._decode(outlines) if decode else list(map(Match, outlines))
+
+    def _decode(self, outlines: Sequence[Outline]) -> list[Match]:
+        """Read these jobs in full. Those that have changed state meanwhile are left out."""
+        lists: dict[tuple[str, State], list[str]] = {}
+        for one in outlines:
+            lists.setdefault((one.queue, one.state), []).append(one.id)
+        read = self.store.monitor().read
+        jobs = {(queue, state, job.id): job for (queue, state), ids in lists.items() for job in read(queue, ids, state)}
+        return [Match(one, job) for one in outlines if (job := jobs.get((one.queue, one.state, one.id)))]
+
+    def page(self, cursor: str, size: int) -> Page:
+        """Return up to `size` matches, by state and then by queue. Dead jobs come newest first across queues.
+
+        A page that reaches SEARCH_LIMIT is short, but has a cursor.
+        """
+        step = MAX_JOBS if self.selection else size + 1
+        found: list[Match] = []
+        examined = 0
+        for chunk in chunked(self._walk(self._parse(cursor), step), lambda entry: entry[1].size, step):
+            matching = {one.outline: one for one in self._filter([outline for _, outline in chunk])}
+            for position, outline in chunk:
+                if examined == SEARCH_LIMIT or (outline in matching and len(found) == size):
+                    return Page(self._with_small_jobs(found), "~".join(map(str, position)), examined)
+                examined += 1
+                if outline in matching:
+                    found.append(matching[outline])
+        return Page(self._with_small_jobs(found), "", examined)
+
+    def _with_small_jobs(self, found: list[Match]) -> list[Match]:
+        small = [one.outline for one in found if one.job is None and one.outline.size <= LARGE_BYTES]
+        decoded = {one.outline: one for one in self._decode(small)}
+        return [decoded.get(one.outline, one) for one in found]
+
+    def _parse(self, cursor: str) -> _Position:
+        if not cursor:
+            return _Position(self.states[0])
+        if not (parts := _CURSOR.fullmatch(cursor)) or parts[1] not in self.states:
+            raise ConfigError(f"Invalid cursor {cursor!r:.60}. Start again from the first page.")
+        return _Position(parts[1], parts[2], int(parts[3]), parts[4])
+
+    def _walk(self, start: _Position, step: int) -> Iterator[tuple[_Position, Outline]]:
+        """Yield every job from `start` on, with its position."""
+        for state in dropwhile(lambda one: one != start.state, self.states):
+            later = [name for name in self.queues if state != start.state or name >= start.queue]
+            for queue in [""] if state is State.DEAD else later:
+                _, _, skip, cursor = start if (state, queue) == start[:2] else _Position()
+                jobs = self._walk_list(queue, state, cursor, step) if queue else self._walk_dead(cursor, step)
+                yield from islice(jobs, skip, None)
+
+    def _walk_list(self, queue: str, state: State, cursor: str, step: int) -> Iterator[tuple[_Position, Outline]]:
+        while True:
+            outlines, following = self.store.monitor().outlines(queue, state, cursor, step, newest_first=True)
+            yield from ((_Position(state, queue, index, cursor), one) for index, one in enumerate(outlines))
+            if not (cursor := following):
+                return
+
+    def _walk_dead(self, cursor: str, step: int) -> Iterator[tuple[_Position, Outline]]:
+        step = min(step, max(50, step // max(1, len(self.queues))))
+        lists = [(one for _, one in self._walk_list(queue, State.DEAD, cursor, step)) for queue in self.queues]
+        merged = heapq.merge(*lists, key=lambda one: -one.since_ms)
+        for died_ms, outlines in groupby(merged, key=lambda one: one.since_ms):
+            yield from ((_Position(State.DEAD, "", index, f"@{died_ms}"), one) for index, one in enumerate(outlines))

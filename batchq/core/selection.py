@@ -1,0 +1,218 @@
+"""The job filter that commands, the dashboard and `App` share, and the summary of a job that it examines first."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from functools import lru_cache
+from hashlib import sha256
+from typing import Any, NamedTuple
+
+from batchq.core.json import orjson
+from batchq.core.masking import MASK
+from batchq.core.states import State
+from batchq.errors import ConfigError
+from batchq.job import Job
+
+#: This many characters of an error's first line distinguish groups of failures.
+MAX_SHAPE = 160
+
+# Ids come before numbers, so that a mix of digits and letters is replaced as a whole.
+_VARIES = re.compile(
+    r"0x[0-9a-fA-F]+|[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}|\b(?=\w*\d)\w{16,}\b|\d+(?:[.:,]\d+)*"
+)
+_ONES = bytes.maketrans(b"0123456789", b"1111111111")
+
+
+def host_of(worker: str) -> str:
+    """Return the host in a worker's id, which has the form host.boot.pid.random."""
+    return worker.rsplit(".", 3)[0] if worker.count(".") >= 3 else worker
+
+
+def shape(text: str) -> str:
+    """Return the first line of an error, with # in place of numbers, addresses and ids."""
+    return _VARIES.sub("#", text.strip().partition("\n")[0])[:MAX_SHAPE]
+
+
+@lru_cache(maxsize=2048)
+def _group_id(queue: str, job: str, kind: str, error: bytes) -> str:
+    words = (queue, job, kind, shape(error.replace(b"\xff", b"0x").decode()))
+    return sha256("\0".join(words).encode("utf-8", "backslashreplace")).hexdigest()[:8]
+
+
+class Outline(NamedTuple):
+    """The fields of a job that a store can read without decoding its arguments."""
+
+    id: str
+    queue: str
+    state: State
+    job: str
+    #: The approximate size of the serialized job, in bytes.
+    size: int
+    enqueued_ms: int
+    #: When a dead job died, or when any other job was enqueued.
+    since_ms: int
+    batch: str
+    #: The type, message, time and worker of the last error. `kind` is empty if the job has not failed.
+    kind: str = ""
+    error: str = ""
+    failed_ms: int = 0
+    worker: str = ""
+
+    @classmethod
+    def of(cls, job: Job, size: int = 0) -> Outline:
+        is_dead = job.state is State.DEAD
+        since_ms = job.since_ms if is_dead else job.enqueued_ms
+        known = job.id, job.queue, job.state, job.job, size, job.enqueued_ms, since_ms, job.batch
+        if not job.errors:
+            return cls(*known, (job.reason or "unknown") if is_dead else "")
+        last = job.errors[0]
+        at_ms = last["at_ms"] if isinstance(last.get("at_ms"), int) else 0
+        return cls(*known, str(last.get("kind", "Error")), str(last.get("error", "")), at_ms, last.get("worker", ""))
+
+    @property
+    def failure(self) -> str:
+        """The last error with its type, or "" if the job has not failed."""
+        return f"{self.kind}: {self.error}" if self.error and self.error != self.kind else self.kind
+
+    @property
+    def failure_group(self) -> str:
+        """An id that is equal for jobs of one queue and handler whose errors differ only in numbers and ids."""
+        # `shape` treats all digits alike, except for the zero of 0x. Replacing them first lets errors share the cache.
+        error = self.error.encode(errors="replace").replace(b"0x", b"\xff").translate(_ONES)
+        return _group_id(self.queue, self.job, self.kind, error)
+
+
+def _as_text(value: object) -> str:
+    return value if isinstance(value, str) else orjson.dumps(value, default=str).decode()
+
+
+def argument_of(job: Job, path: str) -> str | None:
+    """Return the argument at a path such as "tenant", "0" or "0.tenant", as JSON unless it is a string."""
+    value: Any = {str(position): one for position, one in enumerate(job.args)} | job.kwargs
+    for key in path.split("."):
+        if isinstance(value, list):
+            value = {str(position): one for position, one in enumerate(value)}
+        if not isinstance(value, dict) or key not in value:
+            return None
+        value = value[key]
+    return _as_text(value)
+
+
+def _contains(job: Job, text: str) -> bool:
+    names = "\n".join((job.id, job.job, job.batch, job.group, job.sequence, job.unique, Outline.of(job).failure))
+    arguments = "\n".join(_as_text(one) for one in (job.args, job.kwargs) if one).casefold()
+    text = text.casefold()
+    # Quotes, backslashes and line breaks are escaped in the arguments.
+    return text in names.casefold() or text in arguments or _as_text([text])[2:-2] in arguments
+
+
+@dataclass(frozen=True, slots=True)
+class Selection:
+    """A job filter. A job matches if it passes every field that is not None."""
+
+    #: The handler's name.
+    job: str | None = None
+    #: Text in the last error or its type, ignoring case.
+    error: str | None = None
+    #: The host on which the job runs or last failed.
+    host: str | None = None
+    #: The id of a group of failures, from `batchq dead`.
+    group: str | None = None
+    #: The job died, failed or (if neither) was enqueued at most this long ago.
+    since_ms: int | None = None
+    #: The job died or (if it is not dead) was enqueued at least this long ago.
+    older_than_ms: int | None = None
+    #: The job is delayed, and due within this time.
+    due_ms: int | None = None
+    batch: str | None = None
+    #: The job's own `group` option.
+    job_group: str | None = None
+    sequence: str | None = None
+    #: Text in the id, handler, batch or workflow id, group, sequence, unique key, arguments or last error, in any case.
+    search: str | None = None
+    #: An argument's keyword or position and its value, such as "tenant=acme", "0=42" or "0.tenant=acme".
+    argument: str | None = None
+    #: The URL of a webhook delivery.
+    endpoint: str | None = None
+    #: Whether `job` may omit the module, so that "send" also matches shop.tasks.send.
+    short_names: bool = False
+
+    def __post_init__(self) -> None:
+        if self.argument is not None and self.argument.find("=") < 1:
+            raise ConfigError(f"Invalid argument filter {self.argument!r:.60}. Use a form such as tenant=acme or 0=42.")
+        if self.endpoint is not None and MASK in self.endpoint:
+            raise ConfigError("The endpoint's URL is masked. Use the real one, which `batchq show ID --json` prints.")
+
+    def __bool__(self) -> bool:
+        return self != Selection(short_names=self.short_names)
+
+    @property
+    def needs_clock(self) -> bool:
+        return (self.since_ms, self.older_than_ms, self.due_ms) != (None, None, None)
+
+    @property
+    def needs_job(self) -> bool:
+        """Whether a job whose outline passes can still fail to match."""
+        fields = self.host, self.due_ms, self.job_group, self.sequence, self.search, self.argument, self.endpoint
+        return any(value is not None for value in fields)
+
+    def wants_outline(self, job: Outline, now_ms: int) -> bool:
+        """Apply the fields that need only an outline."""
+        if self.job not in (None, job.job) and not (self.short_names and job.job.endswith(f".{self.job}")):
+            return False
+        if self.older_than_ms is not None and job.since_ms > now_ms - self.older_than_ms:
+            return False
+        if self.since_ms is not None:
+            last_ms = job.failed_ms if job.kind and job.state is not State.DEAD else job.since_ms
+            if last_ms < now_ms - self.since_ms:
+                return False
+        if self.error is not None and not (job.kind and self.error.lower() in job.failure.lower()):
+            return False
+        if self.group is not None and not (job.kind and self.group == job.failure_group):
+            return False
+        return self.batch in (None, job.batch)
+
+    def wants(self, job: Job, now_ms: int) -> bool:
+        """Return whether the job matches. `now_ms` is the store's time."""
+        outline = Outline.of(job)
+        if self.due_ms is not None and (job.state is not State.DELAYED or job.blocked or self.is_past(job, now_ms)):
+            return False
+        if self.host is not None and self.host not in (host_of(outline.worker), host_of(job.worker)):
+            return False
+        if self.argument is not None:
+            path, _, value = self.argument.partition("=")
+            if argument_of(job, path) != value:
+                return False
+        return (
+            self.wants_outline(outline, now_ms)
+            and self.job_group in (None, job.group)
+            and self.sequence in (None, job.sequence)
+            and self.endpoint in (None, job.args[0] if job.args else job.kwargs.get("url"))
+            and (self.search is None or _contains(job, self.search))
+        )
+
+    def is_past(self, job: Job, now_ms: int) -> bool:
+        """Return whether no later job in this job's list can match. Delayed jobs are listed by their due times."""
+        return self.due_ms is not None and job.state is State.DELAYED and job.since_ms > now_ms + self.due_ms
+
+    def __str__(self) -> str:
+        """Describe the filter as it would follow the word "jobs": " of deliver with error 'timeout'"."""
+        from batchq.core.setting_types import show_duration
+
+        phrases = {
+            "of": self.job,
+            "to": self.endpoint,
+            "in batch": self.batch,
+            "in group": self.group,
+            "of group": None if self.job_group is None else repr(self.job_group),
+            "of sequence": None if self.sequence is None else repr(self.sequence),
+            "with argument": None if self.argument is None else repr(self.argument),
+            "with error": None if self.error is None else repr(self.error),
+            "containing": None if self.search is None else repr(self.search),
+            "on host": self.host,
+            "since": None if self.since_ms is None else f"{show_duration(self.since_ms)} ago",
+            "older than": None if self.older_than_ms is None else show_duration(self.older_than_ms),
+            "due within": None if self.due_ms is None else show_duration(self.due_ms),
+        }
+        return "".join(f" {words} {value}" for words, value in phrases.items() if value is not None)

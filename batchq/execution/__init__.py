@@ -1,1 +1,0 @@
-"""Runs claimed jobs and records their outcomes. Shared by both worker loops and the test harness."""

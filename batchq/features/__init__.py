@@ -1,0 +1,1 @@
+"""The features that are built on the queue, one folder each. See ARCHITECTURE.md."""

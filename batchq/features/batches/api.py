@@ -1,0 +1,251 @@
+"""Batches: groups of jobs in one queue that the store counts together. See docs/batches.md."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Iterator
+from contextvars import Token
+from datetime import timedelta
+from types import TracebackType
+from typing import Any, NamedTuple, Self
+
+from batchq.client.asynchronous import async_form, async_iterator
+from batchq.client.jobs import Listing, check_state, queues_of
+from batchq.client.producer import HasProducer, OpenBatch, Producer, current_batch, producer_of
+from batchq.client.refs import Look, ResultGone
+from batchq.client.scan import Scan
+from batchq.core.batch import BatchStats, NewBatch
+from batchq.core.registry import DEFAULT_QUEUE
+from batchq.core.selection import Selection
+from batchq.core.states import COUNTED, State, Word
+from batchq.core.store import Store
+from batchq.errors import BatchqError, ConfigError, StoreError
+from batchq.handler import Call, call_by_name
+from batchq.job import check_queue
+
+
+class BatchGone(BatchqError):
+    """The batch is not in this store. Its retention time may have passed."""
+
+
+class Result(NamedTuple):
+    """What one job of a batch returned."""
+
+    #: The job's id.
+    id: str
+    value: Any
+
+
+class Batch:
+    """A group of jobs, from `app.batch()` or `app.get_batch()`. Jobs enqueued in its `with` block join it."""
+
+    def __init__(
+        self,
+        app: HasProducer | Producer,
+        id: str,
+        *,
+        name: str = "",
+        queue: str | None = None,
+        on_complete: Call[..., Any] | str | None = None,
+        on_success: Call[..., Any] | str | None = None,
+        stands: bool = False,
+    ) -> None:
+        self.id = id
+        self.name = name
+        #: Where its jobs are; None until the first one says so.
+        self.queue = None if queue is None else check_queue(queue)
+        self._producer = producer_of(app)
+        self._heads = [
+            b"" if call is None else _call_of(self._producer, call, word).callback_head(word, id, name)
+            for word, call in (("on_complete", on_complete), ("on_success", on_success))
+        ]
+        self._stands = stands
+        self._tokens: list[Token[OpenBatch | None]] = []
+        self._errors: list[StoreError] = []
+
+    def __repr__(self) -> str:
+        return f"<Batch {self.id} name={self.name!r} queue={self.queue}>"
+
+    # -- adding --------------------------------------------------------------------------------------------------
+
+    def __enter__(self) -> Self:
+        self._tokens.append(current_batch.set(OpenBatch(self._producer, self._join, self._errors)))
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        current_batch.reset(self._tokens.pop())
+        self._end(error)
+
+    async def __aenter__(self) -> Self:
+        return self.__enter__()
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        current_batch.reset(self._tokens.pop())
+        await self._producer.arun(lambda: self._end(error))
+
+    def _end(self, error: BaseException | None) -> None:
+        unsent = self._errors[:1]
+        self._errors.clear()
+        if error is not None:
+            self._note_open(error)
+            return
+        try:
+            if unsent:
+                raise unsent[0]
+            self.close()
+        except StoreError as away:
+            self._note_open(away)
+            raise
+
+    def _note_open(self, error: BaseException) -> None:
+        if self._stands:
+            error.add_note(
+                f"batch {self.id}: left open: its jobs run, but its callbacks wait until it is closed "
+                f"(app.get_batch({self.id!r}).close())"
+            )
+
+    def close(self) -> None:
+        """Close the batch, so that its callbacks are enqueued once all its jobs have ended.
+
+        A `with` block that ends without an error calls this. It is safe to repeat. Raises BatchGone.
+        """
+        self._begin(self.queue or DEFAULT_QUEUE)
+        if self._producer.store.conclude(self._queue(), self.id) is Word.UNKNOWN:
+            raise self._gone()
+        self._producer.run_inline()
+
+    def _join(self, queue: str) -> str:
+        """Prepare the batch for jobs of this queue and return its id."""
+        self._begin(queue)
+        if queue != self.queue:
+            raise ConfigError(
+                f"batch {self.id}: its jobs are in queue {self.queue}, but this one is for {queue}; a batch has one "
+                f"queue: use .options(queue={self.queue!r}), or start another batch"
+            )
+        return self.id
+
+    def _begin(self, queue: str) -> None:
+        if self._stands:
+            return
+        with self._producer.lock:
+            self.queue = self.queue or check_queue(queue)
+        # Several threads may get here. Beginning a batch again changes nothing.
+        on_complete, on_success = self._heads
+        self._producer.store.begin(self.queue, NewBatch(self.id, self.name, on_complete, on_success))
+        self._stands = True
+
+    # -- looking -------------------------------------------------------------------------------------------------
+
+    def progress(self) -> BatchStats:
+        """Return the current counts. Raises BatchGone."""
+        stats = self._producer.store.batch(self._queue(), self.id)
+        if stats is None:
+            raise self._gone()
+        return stats
+
+    def wait(self, timeout: float | timedelta | None = None) -> BatchStats:
+        """Wait until the batch is closed and all its jobs have ended, and return the counts.
+
+        Dead and cancelled jobs count as ended. Raises TimeoutError after `timeout` seconds, BatchGone, or ConfigError
+        inside its own `with` block.
+        """
+        look = Look(self._producer, timeout, self.queue)
+        return look.until(lambda: self._poll(look), f"batch {self.id}", ": not finished")
+
+    async def await_finished(self, timeout: float | timedelta | None = None) -> BatchStats:
+        """The async form of `wait`."""
+        look = Look(self._producer, timeout, self.queue)
+        return await look.auntil(lambda: self._poll(look), f"batch {self.id}", ": not finished")
+
+    def _poll(self, look: Look) -> list[BatchStats]:
+        if self._tokens:
+            raise ConfigError(f"batch {self.id}: wait() inside its `with` would never end. Call it after the block.")
+        stats = self.progress()
+        look.state = f"{stats.pending} of {stats.total} jobs are pending"
+        return [stats] if stats.finished else []
+
+    def jobs(self, state: State | str | None = None) -> Listing:
+        """Iterate over its unfinished, dead and retained jobs. This scans its queue."""
+        states = COUNTED if state is None else (check_state(state),)
+        return Listing(Scan(self._producer.store, [self._queue()], states, Selection(batch=self.id)))
+
+    def results(self, timeout: float | timedelta | None = None) -> Iterator[Result]:
+        """Wait for the batch, then yield the results of its completed jobs, in the order in which they expire.
+
+        Raises ResultGone at the end if some results were not retained.
+        """
+        stats = self.wait(timeout)
+        found = 0
+        for job in self.jobs(State.COMPLETED):
+            found += 1
+            yield Result(job.id, self._producer.registry.result_of(job))
+        self._check_results(found, stats)
+
+    async def aresults(self, timeout: float | timedelta | None = None) -> AsyncIterator[Result]:
+        """The async form of `results`."""
+        stats = await self.await_finished(timeout)
+        found = 0
+        async for job in self.ajobs(State.COMPLETED):
+            found += 1
+            yield Result(job.id, self._producer.registry.result_of(job))
+        self._check_results(found, stats)
+
+    def _check_results(self, found: int, stats: BatchStats) -> None:
+        if found < stats.completed:
+            raise ResultGone(
+                f"batch {self.id}: {stats.completed - found} of {stats.completed} results are missing. They expired, "
+                "were purged or were never kept. Use @app.job(result=True), or .options(result=3600)"
+            )
+
+    def cancel(self) -> int:
+        """Cancel its unfinished jobs, including running ones, and return their number."""
+        store, queue, hit = self._producer.store, self._queue(), 0
+        for state in (State.PENDING, State.DELAYED, State.ACTIVE):
+            ids = [job.id for job in self.jobs(state)]
+            hit += sum(word in (Word.CANCELLED, Word.MARKED) for word in store.cancel(queue, ids))
+        return hit
+
+    aclose = async_form(close)
+    conclude, aconclude = close, aclose
+    aprogress = async_form(progress)
+    acancel = async_form(cancel)
+    ajobs = async_iterator(jobs)
+
+    def _queue(self) -> str:
+        if self.queue is None:
+            raise BatchGone(f"batch {self.id}: it has not begun. Enqueue a job in its `with` block first.")
+        return self.queue
+
+    def _gone(self) -> BatchGone:
+        return BatchGone(
+            f"batch {self.id}: not in queue {self.queue}. It ended more than 7 days ago, or is in another store."
+        )
+
+
+def find_batch(store: Store, batch_id: str, queue: str | None) -> BatchStats | None:
+    """Return the batch, or None. Without a queue, search all queues."""
+    for name in queues_of(store, queue):
+        stats = store.batch(name, batch_id)
+        if stats is not None:
+            return stats
+    return None
+
+
+def list_batches(store: Store, queue: str | None, page: int = 100) -> Iterator[BatchStats]:
+    """Yield each queue's unfinished batches, then its finished ones, newest first."""
+    for name in queues_of(store, queue):
+        skip = 0
+        while found := store.batches(name, skip=skip, limit=page):
+            yield from found
+            skip += page
+
+
+def _call_of(producer: Producer, call: Call[..., Any] | str, word: str) -> Call[..., Any]:
+    if isinstance(call, str):
+        return call_by_name(producer, call)
+    if isinstance(call, Call):
+        return call
+    raise ConfigError(f"{word}: expected a handler or its name, found {call!r:.100}; register it with @app.job")

@@ -1,0 +1,357 @@
+"""`handler.map`: runs a handler on each item of an iterable, and yields the results. See docs/cpu.md.
+
+The jobs form a batch with a lease, which a thread of the caller renews. The caller deletes each job when it has read
+its result, and the rest when it stops. If the caller is killed, the lease ends and a master deletes them.
+"""
+
+from __future__ import annotations
+
+import atexit
+import os
+import sys
+import threading
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterable, Iterator, Sized
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass
+from itertools import islice
+from math import inf
+from typing import Any, TypedDict
+
+from batchq import context, log
+from batchq.client.producer import Producer
+from batchq.client.refs import FIRST_WAIT_S, JobDead, Look, ResultGone
+from batchq.core.batch import NewBatch
+from batchq.core.chunks import chunked, row_size
+from batchq.core.registry import Duration
+from batchq.core.states import State, Word
+from batchq.core.store import MAX_JOBS, Store
+from batchq.errors import ConfigError, QueueFull, StoreError, StoreFull, StoreUnavailable
+from batchq.job import Job, NewJob, random_name
+from batchq.stores.maintenance import discard_batch
+
+#: The lease of a map's batch, and how long a map waits for an unavailable store.
+LEASE_S = 60.0
+RENEW_S = 5.0
+#: The retention of results. It matters only if no master ends the lease, or if the caller pauses this long.
+KEEP_MS = 7 * 86_400_000
+#: The interval between polls grows to this, so that short maps return early and long ones leave the CPUs to the pool.
+POLL_S = 0.1
+#: In flight are this many jobs for each one that the pools can run at once, and those that end within `AHEAD_S`.
+JOBS_PER_SLOT, AHEAD_S = 4, 0.5
+MAX_IN_FLIGHT = 8000
+#: The size of the jobs in flight may exceed this only to give each slot two jobs.
+MAX_IN_FLIGHT_BYTES = 32 << 20
+#: While an ordered map waits for a slow job, this many later results can wait without holding back new jobs.
+MAX_WAITING_RESULTS = 1000
+#: How often the pools are counted.
+COUNT_POOLS_S = 2.0
+
+_END = object()
+
+
+class MapOptions(TypedDict, total=False):
+    """The keywords of `map` that do not affect the type of its results."""
+
+    ordered: bool
+    progress: bool
+    timeout: Duration | None
+
+
+@dataclass(eq=False)
+class Map:
+    """One call of `map` or `amap`. It alternates between reading input, polling the store and yielding results."""
+
+    producer: Producer
+    handler: str
+    queue: str
+    #: Builds the job with an id for an item.
+    new_job: Callable[[Any, str], NewJob]
+    #: Enters the `around_enqueue` hooks.
+    around: Callable[[], AbstractContextManager[None]]
+    ordered: bool
+    return_exceptions: bool
+    progress: bool
+    timeout: Duration | None
+
+    def __post_init__(self) -> None:
+        self._id = f"map-{random_name(16)}"
+        #: The store that has the batch, once it has begun.
+        self._store: Store | None = None
+        self._pid = os.getpid()
+        # A cancelled task can close the map while a thread still polls.
+        self._lock = threading.Lock()
+        self._closed = threading.Event()
+        self._has_input = True
+        self._input_error: Exception | None = None
+        self._unsent: list[NewJob] = []
+        #: The sizes of the jobs in the store, oldest first.
+        self._in_flight: dict[str, int] = {}
+        #: The total size of the jobs that are unsent or in flight.
+        self._bytes = 0
+        #: The jobs that have ended and have not been yielded. None is a job that was deleted.
+        self._ended: dict[str, Job | None] = {}
+        self._n_read = self._n_ended = self._n_yielded = 0
+        self._slots, self._jobs_per_s = 1, 0.0
+        self._started_at = self._collected_at = self._count_pools_at = self._now()
+        self._give_up_at = inf
+        self._warned_of_shared_pool = False
+        running = context.job_here()
+        self._callers_queue = running and running.queue
+        if self._callers_queue == self.queue:
+            raise ConfigError(
+                f"{self.handler}.map: a job cannot wait for jobs in its own queue {self.queue}, because all workers "
+                "might end up waiting. Use .options(queue=...) with a queue that has its own pool, or a workflow."
+            )
+
+    def run(self, items: Iterable[Any]) -> Generator[Any, None, None]:
+        source = iter(items)
+        try:
+            with self._showing_progress(items) as show:
+                while not self._is_over:
+                    self._read(source)
+                    self._look().until(self._poll, f"{self.handler}.map", ": no job ended")
+                    show(self._n_ended)
+                    yield from self._results()
+        finally:
+            self._close()
+        if self._input_error is not None:
+            raise self._input_error
+
+    async def arun(self, items: Iterable[Any] | AsyncIterable[Any]) -> AsyncGenerator[Any, None]:
+        source = aiter(items) if isinstance(items, AsyncIterable) else await self.producer.arun(lambda: iter(items))
+        try:
+            with self._showing_progress(items) as show:
+                while not self._is_over:
+                    if isinstance(source, Iterator):
+                        await self.producer.arun(lambda: self._read(source))
+                    else:
+                        with self._ending_input_on_error():
+                            for _ in self._room():
+                                self._add(await anext(source, _END))
+                    await self._look().auntil(self._poll, f"{self.handler}.map", ": no job ended")
+                    show(self._n_ended)
+                    for result in self._results():
+                        yield result
+        finally:
+            await self.producer.arun(self._close)
+        if self._input_error is not None:
+            raise self._input_error
+
+    @property
+    def _is_over(self) -> bool:
+        return not self._has_input and self._n_yielded == self._n_read
+
+    def _now(self) -> float:
+        return self.producer.clock.monotonic()
+
+    def _job_id(self, index: int) -> str:
+        return f"{self._id}.{index}"
+
+    # -- input
+
+    def _read(self, source: Iterator[Any]) -> None:
+        with self._ending_input_on_error():
+            for _ in self._room():
+                self._add(next(source, _END))
+
+    @contextmanager
+    def _ending_input_on_error(self) -> Iterator[None]:
+        """Postpone an error until the results of the earlier items have been yielded, as the built-in `map` does."""
+        try:
+            yield
+        except Exception as error:  # noqa: BLE001 - raised at the end of the map
+            error.add_note(f"{self.handler}.map: item {self._n_read} (from 0)")
+            self._has_input, self._input_error = False, error
+
+    def _room(self) -> Iterator[None]:
+        """Yield once for each item that may be read now. Slow input is interrupted for a poll."""
+        poll_at = self._now() + POLL_S
+        while self._has_room():
+            yield
+            if self._now() >= poll_at:
+                return
+
+    def _has_room(self) -> bool:
+        jobs = len(self._in_flight) + len(self._unsent)
+        if not self._has_input or (self._bytes >= MAX_IN_FLIGHT_BYTES and jobs >= 2 * self._slots):
+            return False
+        waiting = len(self._ended) if self._next_id() else max(0, len(self._ended) - MAX_WAITING_RESULTS)
+        return jobs + waiting < min(MAX_IN_FLIGHT, JOBS_PER_SLOT * self._slots + AHEAD_S * self._jobs_per_s)
+
+    def _add(self, item: object) -> None:
+        if item is _END:
+            self._has_input = False
+        else:
+            self._unsent.append(self.new_job(item, self._job_id(self._n_read))._replace(batch=self._id, given=False))
+            self._n_read += 1
+            self._bytes += row_size(self._unsent[-1])
+
+    # -- the store
+
+    @property
+    def _interval_s(self) -> float:
+        return min(POLL_S, max(FIRST_WAIT_S, (self._now() - self._started_at) / 20))
+
+    def _look(self) -> Look:
+        look = Look(self.producer, self.timeout, self.queue, first_wait_s=self._interval_s)
+        look.state = f"{self._n_read - self._n_ended} are unfinished"
+        return look
+
+    def _poll(self) -> list[bool]:
+        """Send new jobs and collect ended ones. Return an empty list if the map can only wait."""
+        ended, has_new_jobs = self._n_ended, bool(self._unsent)
+        with self._lock:
+            if self._closed.is_set() or self._is_over:
+                return [True]
+            try:
+                store = self._begin()
+                self._count_pools(store)
+                self._send(store)
+                if not has_new_jobs or self._now() >= self._collected_at + self._interval_s:
+                    self._collect(store)
+                self._give_up_at = inf
+            except StoreUnavailable:
+                self._give_up_at = min(self._give_up_at, self._now() + LEASE_S)
+                if self._store is None or self._now() >= self._give_up_at:
+                    raise
+        return [True] if self._n_ended > ended or self._next_id() or self._has_room() else []
+
+    def _begin(self) -> Store:
+        store = self.producer.store
+        if self._store is None:
+            store.begin(self.queue, NewBatch(self._id, f"{self.handler}.map", lease_ms=self._lease_ms))
+            self._store = store
+            if self.producer.harness is None:
+                atexit.register(self._close)
+                threading.Thread(target=self._keep_lease, args=(store,), name="batchq-map", daemon=True).start()
+        return store
+
+    @property
+    def _lease_ms(self) -> int:
+        # A test can advance its clock by any amount.
+        return int(LEASE_S * 1000) if self.producer.harness is None else 10**13
+
+    def _renew(self, store: Store) -> bool:
+        return store.renew_batch(self.queue, self._id, self._lease_ms) is Word.OK
+
+    def _keep_lease(self, store: Store) -> None:
+        while not self._closed.wait(RENEW_S):
+            with suppress(StoreError):
+                self._renew(store)
+
+    def _count_pools(self, store: Store) -> None:
+        """Find how many jobs the pools of the queue can run at once."""
+        if self._now() < self._count_pools_at:
+            return
+        pools = [pool for pool in store.masters() if self.queue in pool.get("queues", ())]
+        registry = self.producer.registry
+        per_call = (self.handler in registry and registry.get(self.handler).batch) or 1
+        self._slots = per_call * max(1, sum(pool.get("processes", 1) * pool.get("concurrency", 1) for pool in pools))
+        self._count_pools_at = self._now() + COUNT_POOLS_S
+        if pools and all(self._callers_queue in pool["queues"] for pool in pools) and not self._warned_of_shared_pool:
+            self._warned_of_shared_pool = True
+            why = (
+                f"A job in queue {self._callers_queue} waits for a map whose pools also serve that queue. If all their "
+                f"workers wait like this, nothing runs. Start a pool with `batchq start -q {self.queue}`."
+            )
+            log.event("warning", "map_shares_pool", queue=self.queue, handler=self.handler, why=why)
+
+    def _send(self, store: Store) -> None:
+        """Enqueue the unsent jobs that the queue has room for. Repeating this after an error adds no job twice."""
+        limit = self.producer.settings.pending_limit(self.queue)
+        for jobs in list(chunked(self._unsent, row_size, min(limit or MAX_JOBS, MAX_JOBS))):
+            try:
+                with self.around():
+                    self.producer.write(self.queue, jobs, max_pending=limit, may_spool=False)
+            except StoreFull:
+                raise
+            except QueueFull:
+                return
+            except ConfigError:
+                if not self._renew(store):
+                    raise self._gone() from None
+                raise
+            self._in_flight.update((job.id, row_size(job)) for job in jobs)
+            del self._unsent[: len(jobs)]
+
+    def _collect(self, store: Store) -> None:
+        """Read and delete ended jobs. The batch tells how many there are, and they are mostly the oldest."""
+        if (batch := store.batch(self.queue, self._id)) is None:
+            raise self._gone()
+        before, ended, unread = self._n_ended, batch.total - batch.pending, iter(list(self._in_flight))
+        while self._n_ended < ended and (ids := list(islice(unread, ended - self._n_ended + self._slots))):
+            jobs = {job.id: job for job in store.monitor().read(self.queue, ids)}
+            if len(jobs) < len(ids) and not self._renew(store):
+                raise self._gone()
+            for job_id in ids:
+                if (job := jobs.get(job_id)) is None or job.state in (State.COMPLETED, State.DEAD):
+                    self._ended[job_id] = job
+                    self._bytes -= self._in_flight.pop(job_id)
+                    self._n_ended += 1
+            for state in (State.COMPLETED, State.DEAD):
+                if finished := [job.id for job in jobs.values() if job.state is state]:
+                    store.purge(self.queue, state, finished)
+        now = self._now()
+        latest = (self._n_ended - before) / max(now - self._collected_at, FIRST_WAIT_S)
+        self._jobs_per_s, self._collected_at = (self._jobs_per_s + latest) / 2, now
+
+    def _gone(self) -> ResultGone:
+        return ResultGone(
+            f"{self.handler}.map: its jobs were deleted, because this process was suspended or could not reach the "
+            f"store for {LEASE_S:g} s, or because the store lost its data."
+        )
+
+    def _close(self) -> None:
+        # A forked child inherits the generator, but does not own the jobs.
+        if self._closed.is_set() or os.getpid() != self._pid:
+            return
+        self._closed.set()
+        # If the store is unavailable, the lease ends by itself.
+        with self._lock, suppress(StoreError):
+            atexit.unregister(self._close)
+            if self._store is not None:
+                discard_batch(self._store, self.queue, self._id)
+
+    # -- output
+
+    def _next_id(self) -> str | None:
+        """Return the id of the job to yield next, if it has ended."""
+        job_id = self._job_id(self._n_yielded) if self.ordered else next(iter(self._ended), None)
+        return job_id if job_id in self._ended else None
+
+    def _results(self) -> Iterator[Any]:
+        """Yield the results that are ready. A slow loop is interrupted for a poll, which keeps the pools busy."""
+        poll_at = self._now() + POLL_S
+        while job_id := self._next_id():
+            job = self._ended.pop(job_id)
+            self._n_yielded += 1
+            if job is not None and job.state is State.COMPLETED:
+                yield self.producer.registry.result_of(job)
+            else:
+                error = ResultGone(f"job {job_id}: it was cancelled or purged") if job is None else JobDead(job)
+                if not self.return_exceptions:
+                    raise error
+                yield error
+            if self._now() >= poll_at:
+                return
+
+    @contextmanager
+    def _showing_progress(self, items: object) -> Iterator[Callable[[int], None]]:
+        """Provide a function that shows the number of ended jobs on stderr."""
+        if not self.progress:
+            yield lambda ended: None
+            return
+        from rich import progress
+        from rich.console import Console
+
+        columns = (
+            progress.TextColumn("{task.description}", markup=False),
+            progress.BarColumn(),
+            progress.MofNCompleteColumn(),
+            progress.TimeElapsedColumn(),
+            progress.TimeRemainingColumn(),
+        )
+        # Redirected output is printed above the bar, on stderr, so a piped stdout must be left alone.
+        with progress.Progress(*columns, console=Console(stderr=True), redirect_stdout=sys.stdout.isatty()) as bar:
+            task = bar.add_task(self.handler, total=len(items) if isinstance(items, Sized) else None)
+            yield lambda ended: bar.update(task, completed=ended, total=None if self._has_input else self._n_read)

@@ -1,0 +1,171 @@
+"""Searches the history of attempts."""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from datetime import datetime
+from itertools import groupby
+from typing import NamedTuple
+
+from batchq.core import history
+from batchq.core.chunks import chunked
+from batchq.core.history import ChunkName
+from batchq.core.json import orjson
+from batchq.core.masking import digest, mask_text
+from batchq.core.registry import Duration
+from batchq.core.run import OUTCOMES, Run
+from batchq.core.store import Store
+from batchq.errors import ConfigError, milliseconds
+from batchq.job import check_queue
+
+FAILED = ("retried", "dead")
+
+
+@dataclass(frozen=True, slots=True)
+class RunFilter:
+    """Fields that are None or "" match every run."""
+
+    #: Text in the id, handler, host, group, sequence, arguments, result, error, log or details, in any case.
+    search: str = ""
+    job_id: str | None = None
+    #: A handler's name, or the part after its last dot.
+    handler: str | None = None
+    #: One of OUTCOMES, or "failed".
+    outcome: str | None = None
+    queue: str | None = None
+    group: str | None = None
+    #: The run ended at or after `since_ms`, and before `until_ms`.
+    since_ms: int | None = None
+    until_ms: int | None = None
+    #: The start of the job's id.
+    id_prefix: str = ""
+    #: If `search` is a masked URL, the digest of the real one. It excludes deliveries to URLs with other credentials.
+    url_digest: str = ""
+
+    def __post_init__(self) -> None:
+        if self.outcome and self.outcome not in (*OUTCOMES, "failed"):
+            raise ConfigError(f"outcome: expected failed or one of {', '.join(OUTCOMES)}; found {self.outcome!r:.100}")
+        if not isinstance(self.search, str):
+            raise ConfigError(f"search: expected text, found {self.search!r:.100}")
+        if self.queue:
+            check_queue(self.queue)
+
+    def may_be_in(self, chunk: ChunkName) -> bool:
+        return (
+            (not self.handler or self.handler in (chunk.handler, chunk.handler.rpartition(".")[2]))
+            and (self.outcome in (None, "", "discarded") or chunk.is_completed == (self.outcome == "completed"))
+            and (self.since_ms is None or chunk.at_ms + 1 >= self.since_ms)
+        )
+
+    def matches(self, run: Run) -> bool:
+        return (
+            (not self.job_id or run.job_id == self.job_id)
+            and run.job_id.startswith(self.id_prefix)
+            and (not self.outcome or run.outcome in (FAILED if self.outcome == "failed" else (self.outcome,)))
+            and (not self.group or run.group == self.group)
+            and (self.since_ms is None or run.ended_ms >= self.since_ms)
+            and (self.until_ms is None or run.ended_ms < self.until_ms)
+            and (not self.search or _folded(_as_json(self.search)) in _folded(_searched_text(run)))
+            and not self._is_other_url(run)
+        )
+
+    def _is_other_url(self, run: Run) -> bool:
+        if not self.url_digest or run.details.get("url") != self.search:
+            return False
+        return bool(run.details.get("url_digest", self.url_digest) != self.url_digest)
+
+
+def _as_json(text: str) -> bytes:
+    """Return text as it appears inside a stored JSON string."""
+    return orjson.dumps(text.encode(errors="replace").decode())[1:-1]
+
+
+def _folded(data: bytes) -> bytes:
+    return data.lower() if data.isascii() else data.decode(errors="replace").casefold().encode()
+
+
+def _searched_text(run: Run) -> bytes:
+    names = run.job_id, run.handler, run.host, run.group, run.sequence
+    return orjson.dumps((names, run.args, run.kwargs, run.result, run.error_kind, run.error, run.logs, run.details))
+
+
+def time_ms(store: Store, value: Duration | datetime | None, name: str) -> int | None:
+    """Convert a time, or a duration before now."""
+    if isinstance(value, datetime):
+        if value.utcoffset() is None:
+            raise ConfigError(f"{name}: expected a datetime with a time zone, found {value!r:.100}")
+        return int(value.timestamp() * 1000)
+    return None if value is None else store.now_ms() - milliseconds(value, name)
+
+
+class _Stored(NamedTuple):
+    at_ms: int
+    queue: str
+    name: str
+    parts: ChunkName
+
+
+def find(store: Store, wanted: RunFilter, limit: int = 100, visible: Callable[[Run], Run] | None = None) -> list[Run]:
+    """Return the runs that match and ended last, newest first.
+
+    `visible` removes what the reader must not see. The search and the group then apply only to what is left.
+    """
+    # Credentials in URLs are masked before they are stored.
+    if (masked := mask_text(wanted.search)) != wanted.search:
+        wanted = replace(wanted, search=masked, url_digest=digest(wanted.search))
+    # Testing the stored text first would reveal what it contains.
+    before = wanted if visible is None else replace(wanted, search="", group=None)
+    #: A heap of the newest matches. Its second field keeps the order of attempts that ended in the same millisecond.
+    newest: list[tuple[int, int, Run]] = []
+    count = 0
+    for stored, data in _read(store, _candidates(store, wanted)):
+        # Rounding may put a run's end just after the time of its chunk.
+        if len(newest) == limit and stored.at_ms + 1 < newest[0][0]:
+            break
+        for run in reversed(_unpack(stored, data, before)):
+            count += 1
+            key = (run.ended_ms, -count)
+            if (len(newest) < limit or key > newest[0][:2]) and before.matches(run):
+                shown = run if visible is None else visible(run)
+                if visible is None or wanted.matches(shown):
+                    (heapq.heappush if len(newest) < limit else heapq.heapreplace)(newest, (*key, shown))
+    return [entry[-1] for entry in sorted(newest, reverse=True)]
+
+
+def _candidates(store: Store, wanted: RunFilter) -> list[_Stored]:
+    """Return the chunks that may have a match, newest first."""
+    found = []
+    for queue in [wanted.queue] if wanted.queue else store.queues():
+        for name in store.monitor().run_names(queue):
+            with suppress(ValueError):
+                if wanted.may_be_in(parts := ChunkName.parse(name)):
+                    found.append(_Stored(parts.at_ms, queue, name, parts))
+    return sorted(found, key=lambda one: (one.at_ms, one.name.rsplit(" ", 2)[1]), reverse=True)
+
+
+def _read(store: Store, chunks: list[_Stored]) -> Iterator[tuple[_Stored, bytes]]:
+    for page in chunked(chunks, lambda one: one.parts.size):
+        data: dict[str, bytes] = {}
+        for queue, some in groupby(sorted(page, key=lambda one: one.queue), lambda one: one.queue):
+            names = [one.name for one in some]
+            data.update(zip(names, store.monitor().run_chunks(queue, names), strict=True))
+        yield from ((one, data[one.name]) for one in page)
+
+
+def _unpack(stored: _Stored, data: bytes, wanted: RunFilter) -> list[Run]:
+    """Decode only the runs whose stored text contains the filter's, which is much faster than decoding all."""
+    texts = [wanted.job_id or wanted.id_prefix, wanted.group or ""]
+    if wanted.search.casefold() not in stored.parts.handler.casefold():
+        texts.append(wanted.search)
+    # The braces in a group's name are stored as escapes.
+    needles = [_folded(_as_json(text)) for text in texts if text and "{" not in text and "}" not in text]
+
+    def keeps(text: bytes) -> bool:
+        return all(map(_folded(text).__contains__, needles))
+
+    if needles and not keeps(data):
+        return []
+    return history.unpack(stored.queue, stored.parts.handler, data, keeps if needles else None)

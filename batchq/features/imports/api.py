@@ -1,0 +1,117 @@
+"""`App.import_file`, and the object that it returns."""
+
+from __future__ import annotations
+
+import os
+import warnings
+from collections.abc import Mapping
+from datetime import timedelta
+from typing import Any
+
+from batchq.client.asynchronous import async_form
+from batchq.client.producer import Producer
+from batchq.client.refs import Look
+from batchq.core.options import check_options
+from batchq.errors import BatchqError, ConfigError, milliseconds
+from batchq.features.batches.api import BatchGone
+from batchq.features.imports.part import Summary, Watch
+from batchq.features.imports.queries import ImportStats, cancel_import, read_import
+from batchq.features.imports.request import Options
+from batchq.features.imports.session import Session
+from batchq.features.imports.tables import Table, failed_table, results_table
+from batchq.handler import AsyncHandler, BatchHandler, Call, Handler
+
+
+class Import:
+    """An import, from `app.import_file()` or `app.get_import()`."""
+
+    def __init__(self, producer: Producer, queue: str, id: str, summary: Summary | None = None) -> None:
+        self._producer = producer
+        self.queue = queue
+        #: Empty for a dry run, which has only a summary.
+        self.id = id
+        #: What `import_file` did: `counts`, and in a dry run `first_jobs`.
+        self.summary = summary or Summary()
+
+    def __repr__(self) -> str:
+        return f"<Import {self.id} queue={self.queue}>"
+
+    def progress(self) -> ImportStats:
+        """Return the current counts. Raises BatchGone."""
+        if not self.id or (found := read_import(self._producer.store, self.queue, self.id)) is None:
+            raise BatchGone(f"import {self.id}: not in this store. It was a dry run, or ended more than 7 days ago.")
+        return found
+
+    def wait(self, timeout: float | timedelta | None = None) -> ImportStats:
+        """Wait until the file has been read and all its jobs have ended. Raises TimeoutError or BatchGone."""
+        look = Look(self._producer, timeout, self.queue)
+
+        def poll() -> list[ImportStats]:
+            found = self.progress()
+            look.state = f"{found.waiting} of {found.rows} rows are waiting"
+            return [] if found.waiting or found.state == "reading" else [found]
+
+        return look.until(poll, f"import {self.id}", ": not finished")
+
+    def cancel(self) -> int:
+        """Stop the import, cancel its unfinished jobs, and return their number."""
+        return cancel_import(self._producer.store, self.progress())
+
+    def failed(self) -> Table:
+        """Return the rejected and dead rows. `import_file` reads the table's `csv()` back."""
+        return failed_table(self._producer.store, self.progress(), edited=self.summary.edited)
+
+    def results(self) -> Table:
+        """Return the completed rows whose results are still stored."""
+        return results_table(self._producer.store, self.progress())
+
+    aprogress = async_form(progress)
+    acancel = async_form(cancel)
+
+
+class ImportStopped(BatchqError):
+    """A file was not read to its end. The rows before that point may have been enqueued."""
+
+    #: The import, if any rows were enqueued.
+    imported: Import | None = None
+
+
+class _Warnings(Watch):
+    def __init__(self) -> None:
+        self.messages: list[str] = []
+
+    def warn(self, message: str) -> None:
+        self.messages.append(message)
+
+
+def import_file(
+    producer: Producer, path: str | os.PathLike[str], handler: Call[..., Any] | str | None, given: dict[str, Any]
+) -> Import:
+    """See `App.import_file`."""
+    if isinstance(handler, Handler | AsyncHandler | BatchHandler):
+        handler = handler.name
+    if not isinstance(handler, str | None):
+        raise ConfigError(
+            f"import_file: expected a handler or its name, found {handler!r:.100}. Pass options by keyword."
+        )
+    if isinstance(types := given.get("types"), Mapping):
+        given["types"] = ",".join(f"{column}:{kind}" for column, kind in types.items())
+    for name in ("columns", "select", "drop"):
+        if isinstance(given.get(name), str):
+            given[name] = given[name].split(",")
+    for name, option in (("delay", "delay_ms"), ("retry_for", "patience_ms")):
+        if name in given:
+            given[option] = milliseconds(given.pop(name), name)
+    checked = check_options({name: given[name] for name in ("priority", "max_attempts") if given.get(name) is not None})
+    options = Options(job=handler, **(given | checked))
+    summary, watch = Summary(), _Warnings()
+    # The command reads "-" as stdin.
+    Session(producer, options, watch).run(os.path.abspath(path), summary)
+    for message in watch.messages:
+        warnings.warn(message, stacklevel=3)
+    imported = Import(producer, *(summary.record or ("", "")), summary)
+    if summary.problem:
+        error = ImportStopped(f"{summary.file}: {summary.problem}")
+        error.imported = imported if summary.record else None
+        raise error
+    return imported

@@ -1,0 +1,187 @@
+"""What a row becomes: a job for one handler, or in an envelope whatever it says of itself."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from datetime import date, datetime
+from decimal import Decimal
+from functools import lru_cache
+from typing import Any
+
+from batchq.core.arity import Arity
+from batchq.core.envelope import JobBuilder, parse_envelope
+from batchq.core.options import JobOptions, call_options
+from batchq.core.payload import pack_parsed_arguments
+from batchq.core.policy import Policy
+from batchq.core.registry import Registry
+from batchq.errors import ConfigError, UnknownHandler
+from batchq.features.imports.readers.rows import shorten
+from batchq.job import NewJob, check_id, id_generator
+
+Placed = tuple[str, NewJob]
+#: Makes a job of a row's value. Raises ValueError, TypeError or ConfigError with the reason why there is none.
+Build = Callable[[Any], Placed]
+
+
+@dataclass(frozen=True, slots=True)
+class Terms:
+    """Under what terms rows become jobs."""
+
+    #: The handler's name; of envelopes that of the lines which name none.
+    job: str | None
+    queue: str
+    #: The column whose cells are the jobs' ids.
+    id_column: str | None = None
+    id_prefix: str = ""
+    priority: int = 0
+    delay_ms: int = 0
+    max_attempts: int | None = None
+    max_payload: int = 1 << 20
+    #: Envelopes: every job gets an id of its own.
+    new_ids: bool = False
+    #: When the import began: what a delay counts from where it is asked whether it can be stored.
+    began_ms: int = 0
+    #: What the handler takes, where its code is known.
+    arity: Arity | None = None
+    #: The handler's policy, if its code is known.
+    policy: Policy | None = None
+    #: The checked options for groups and sequences. They override the handler's.
+    order: Mapping[str, object] = field(default_factory=dict)
+    #: For envelopes: the app's handlers, which check each line and supply its defaults.
+    handlers: Registry | None = None
+    #: Whether `queue` overrides a handler's queue.
+    is_queue_given: bool = False
+
+    @property
+    def options(self) -> JobOptions:
+        """Raises ConfigError if `order` conflicts with the policy."""
+        options = JobOptions(
+            self.queue, self.priority, max_attempts=self.max_attempts, delay_ms=self.delay_ms, policy=self.policy
+        )
+        return call_options(options, self.order) if self.order else options
+
+
+def plain(terms: Terms) -> Build:
+    """Return a builder for rows that hold only arguments."""
+    new_job = JobBuilder(terms.job or "", terms.options, terms.arity, pack_parsed_arguments, id_generator()).build
+    queue, id_column, max_payload = terms.queue, terms.id_column, terms.max_payload
+
+    def build(value: Any) -> Placed:
+        job_id = None if id_column is None else _id_of(value, id_column, terms.id_prefix)
+        if type(value) is dict:
+            return queue, new_job((), value, job_id, max_payload)
+        return queue, new_job(value, {}, job_id, max_payload)
+
+    return build
+
+
+def _cell(row: Any, column: str, purpose: str) -> Any:
+    """Positional rows count their columns from 1."""
+    try:
+        return row[column] if type(row) is dict else row[int(column) - 1]
+    except (KeyError, IndexError):
+        raise ValueError(f"the {purpose} field {shorten(column)!r} is missing") from None
+
+
+def column_reader(column: str, option: str) -> Callable[..., object]:
+    """Return a `group` or `sequence` function that reads a column. An empty cell means none."""
+
+    def read(*args: Any, **kwargs: Any) -> object:
+        return None if (found := _cell(args or kwargs, column, option)) == "" else found
+
+    return read
+
+
+def _id_of(value: Any, column: str, prefix: str) -> str:
+    found = _cell(value, column, "id")
+    if type(found) is int:
+        found = str(found)
+    return check_id(prefix + found if found and type(found) is str else found)
+
+
+def enveloped(terms: Terms) -> Build:
+    """Return a builder for rows that are envelopes."""
+    handlers, plain_defaults = terms.handlers, terms.options
+
+    @lru_cache(maxsize=256)
+    def terms_of(name: str) -> tuple[JobOptions, Arity | None]:
+        if handlers is None or name not in handlers:
+            return plain_defaults, None
+        spec = handlers.get(name)
+        queue = terms.queue if terms.is_queue_given else spec.queue
+        return replace(terms, queue=queue, policy=spec.policy).options, spec.arity()
+
+    def parse(value: Any, defaults: JobOptions) -> Placed:
+        return parse_envelope(value, defaults, now_ms=terms.began_ms, max_payload=terms.max_payload, handler=terms.job)
+
+    def build(value: Any) -> Placed:
+        if terms.new_ids and type(value) is dict and type(value.get("id")) is str:
+            value = value | {"id": None}
+        # A line with a state comes from an export, and is restored as it was.
+        is_new = handlers is not None and type(value) is dict and "state" not in value
+        if handlers is None or not is_new or type(name := value.get("job") or terms.job) is not str:
+            return parse(value, plain_defaults)
+        defaults, arity = terms_of(name)
+        queue, job = parse(value, defaults)
+        try:
+            handlers.check_handled(name, queue)
+            if arity is not None:
+                arity.check(value.get("args") or (), value.get("kwargs") or {})
+        except (TypeError, UnknownHandler) as error:
+            raise ValueError(str(error)) from None
+        return queue, job
+
+    return build
+
+
+# -- types from a handler --------------------------------------------------------------------------------------------
+
+
+def types_of(
+    function: Callable[..., Any], name: str, names: Sequence[str], *, positional: bool, validate: bool
+) -> dict[str, str]:
+    """The types of the columns by the annotations of a handler. Raises ConfigError where these can't be read."""
+    import inspect
+    import typing
+
+    try:
+        hints = typing.get_type_hints(function)
+    except Exception as error:
+        raise ConfigError(
+            f"--types handler: the annotations of {name} can't be read ({error}); list the types with --types"
+        ) from error
+    parameters = [
+        one.name
+        for one in inspect.signature(function).parameters.values()
+        if one.kind in (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+    ]
+    out = {}
+    for place, column in enumerate(names):
+        hint = hints.get(parameters[place] if positional and place < len(parameters) else column)
+        out[column] = _kind_of(hint, validate=validate)
+    return out
+
+
+def _kind_of(hint: Any, *, validate: bool) -> str:
+    import types
+    import typing
+
+    options = [hint]
+    if typing.get_origin(hint) in (typing.Union, types.UnionType):
+        options = list(typing.get_args(hint))
+    optional = "?" if type(None) in options else ""
+    options = [one for one in options if one is not type(None)]
+    if str in options or len(options) != 1:
+        # What may be text stays text.
+        return "str"
+    base = typing.get_origin(options[0]) or options[0]
+    for kind, word in ((bool, "bool"), (int, "int"), (float, "float")):
+        if base is kind:
+            return word + optional
+    if base in (list, dict) or typing.is_typeddict(base):
+        return "json" + optional
+    if validate:
+        # The worker converts these strings, but accepts only their standard spellings.
+        return {Decimal: "decimal", date: "day", datetime: "datetime"}.get(base, "str") + optional
+    return "str"

@@ -1,0 +1,67 @@
+"""Finds the rows that the store dropped because a job of another handler has their id."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import cached_property
+
+from batchq.core.states import Word
+from batchq.core.store import Store
+from batchq.features.imports.queries import ImportStats, Record, list_imports
+from batchq.job import NewJob, Results
+
+_ADVICE = "Use --id-prefix to keep their ids apart."
+
+
+@dataclass
+class IdCheck:
+    store: Store
+    queue: str
+    record: Record
+    id_prefix: str
+    warn: Callable[[str], None]
+    #: A correction is never resumed, and its chunks are not those of the record.
+    is_correction: bool = False
+    _has_warned: bool = False
+
+    def conflicts(self, chunk: int, jobs: list[NewJob], results: Results) -> dict[int, str]:
+        """Return the reason to reject each such job, by its position in the chunk."""
+        if results.codes[0] is Word.AGAIN and not self.is_correction:
+            # The store does not repeat its first reply.
+            bits = int(self.record.conflicts.get(str(chunk), "0"), 16)
+            owners = {n: "was taken by another handler" for n in range(bits.bit_length()) if bits >> n & 1}
+        else:
+            known = (n for n, code in enumerate(results.codes) if code is Word.KNOWN)
+            owners = {n: owner for n in known if jobs[n].id not in results.holders and (owner := self._owner(jobs[n]))}
+            if owners and not self.is_correction:
+                self.record.conflicts[str(chunk)] = f"{sum(1 << n for n in owners):x}"
+                self.record.save(self.store)
+        return {n: f"the id {jobs[n].id!r} {owner}. {_ADVICE}" for n, owner in owners.items()}
+
+    def _owner(self, new: NewJob) -> str:
+        if (job := self.store.get(self.queue, new.id)) is not None:
+            return "" if job.job == self.record.job else f"belongs to a job of {job.job}"
+        # The store remembers the id of a completed job, but not its handler.
+        other = next((one for one in self._imports if one.job != self.record.job), None)
+        if other is None:
+            return ""
+        owner = f"may come from the import of {other.source} for {other.job}"
+        if not any(one.job == self.record.job and not one.record.conflicts for one in self._imports):
+            return owner
+        # Both handlers have imported ids without a conflict, so this is probably a real duplicate.
+        if not self._has_warned:
+            self._has_warned = True
+            self.warn(f"the id {new.id!r} {owner}, but counts as a duplicate and was NOT enqueued. {_ADVICE}")
+        return ""
+
+    @cached_property
+    def _imports(self) -> list[ImportStats]:
+        """The queue's other imports that have enqueued jobs with ids like these."""
+        return [
+            one
+            for one in list_imports(self.store, [self.queue])
+            if one.completed + one.waiting
+            and one.record.id_prefix == self.id_prefix
+            and one.id != self.record.batches[0][1]
+        ]

@@ -1,0 +1,129 @@
+"""Selects and renames columns, and matches them to a handler's parameters. This is the same for every format."""
+
+from __future__ import annotations
+
+import inspect
+import unicodedata
+from collections.abc import Iterable, Sequence
+from contextlib import suppress
+from functools import lru_cache
+from typing import Any
+
+from batchq.core.arity import signature_of
+from batchq.core.registry import HandlerSpec
+from batchq.features.imports.readers.rows import Refused, listed
+from batchq.features.imports.request import Options
+
+#: The most columns whose parameters are recorded. Each JSON row can have other keys.
+_MAX_RECORDED = 2000
+_NAMED = (inspect.Parameter.POSITIONAL_OR_KEYWORD, inspect.Parameter.KEYWORD_ONLY)
+
+
+def _simplified(name: str) -> str:
+    return "".join(filter(str.isalnum, unicodedata.normalize("NFKD", name).casefold())) or name
+
+
+def find_name(name: str, names: Sequence[str]) -> str | None:
+    """Return the name itself, or else the only one that differs from it in case, accents and punctuation alone."""
+    if name in names:
+        return name
+    similar = [other for other in names if _simplified(other) == _simplified(name)]
+    return similar[0] if len(similar) == 1 else None
+
+
+def find_column(name: str, columns: Sequence[str], plan: dict[str, str]) -> str | None:
+    """Return the column that an option names, either by its own name or by its parameter."""
+    return find_name(name, columns) or next((column for column, parameter in plan.items() if parameter == name), None)
+
+
+class Mapper:
+    """Turns a row into arguments. Names are matched loosely only if the handler would refuse them as they are."""
+
+    def __init__(
+        self, options: Options, handler: HandlerSpec | None, recorded: dict[str, str] | None = None, *, positional: bool
+    ) -> None:
+        """`recorded` are the `parameters` of the import whose rows are being corrected."""
+        self._options = options
+        self._positional = positional
+        self._recorded = recorded or {}
+        self._arity = None if handler is None else handler.arity()
+        self._accepted: list[str] = []
+        if handler is not None and self._arity is not None:
+            parameters = signature_of(handler.signature or handler.function).parameters.values()
+            self._accepted = [one.name for one in parameters if one.kind in _NAMED]
+        #: The names of the cells in positional rows.
+        self._columns: tuple[str, ...] = ()
+        #: The parameter of each column that has been passed on, once any row has been changed.
+        self.parameters: dict[str, str] = {}
+        self.is_needed = bool(self._accepted or options.maps_columns or recorded)
+        self.plan = lru_cache(maxsize=256)(self._plan)
+
+    def start(self, columns: Sequence[str], *, is_table: bool) -> None:
+        """Check the options against a table's header, or the keys of the first JSON rows. Raises Refused."""
+        options = self._options
+        renamed = list(options.rename.values())
+        for flag, names in (("select", options.select), ("drop", options.drop), ("rename", options.rename)):
+            for name in () if self._recorded else names:
+                if find_name(name, columns) is None and not (flag == "select" and name in renamed):
+                    found = f"only {listed(columns)}" if columns else "because the rows have no names"
+                    raise Refused(f"--{flag}: there is no column {name!r:.60}, {found}")
+        if not is_table:
+            with suppress(ValueError):
+                self.plan(tuple(columns))
+            return
+        self._columns = tuple(columns)
+        try:
+            plan = self.plan(self._columns)
+        except ValueError as error:
+            raise Refused(f"{error}. Use --rename or --drop.") from None
+        self.is_needed = bool(self.parameters)
+        if problem := self._misfit(plan.values()):
+            unmatched = [column for column, name in plan.items() if name not in self._accepted]
+            unused = [name for name in self._accepted if name not in plan.values()]
+            sides = (
+                f"Unmatched columns: {listed(unmatched) or 'none'}. Unmatched parameters: {listed(unused) or 'none'}"
+            )
+            advice = "Use --select or --drop" if self._positional else f"{sides}. Use --rename OLD=NEW or --drop"
+            raise Refused(f"the columns do not match the handler's parameters: {problem}. {advice}.")
+
+    def __call__(self, value: Any) -> Any:
+        """Raises ValueError."""
+        if type(value) is not dict:
+            if not self._columns:
+                return value
+            return [value[self._columns.index(column)] for column in self.plan(self._columns)]
+        return {name: value[column] for column, name in self.plan(tuple(value)).items()}
+
+    def _plan(self, columns: tuple[str, ...]) -> dict[str, str]:
+        """Return the parameter for each column that is kept. Raises ValueError if two get the same."""
+        options = self._options
+        plan = {column: column for column in columns}
+        for old, new in (*self._recorded.items(), *options.rename.items()):
+            if (column := find_name(old, columns)) is not None:
+                plan[column] = new
+        if self._recorded and self._columns:
+            plan = {column: plan[column] for column in self._recorded}
+        elif options.select:
+            kept = (find_column(name, columns, plan) for name in options.select)
+            plan = {column: plan[column] for column in kept if column is not None}
+        for name in options.drop:
+            plan.pop(find_name(name, columns) or name, None)
+        if not self._positional and self._misfit(plan.values()):
+            plan = {column: find_name(name, self._accepted) or name for column, name in plan.items()}
+        if len(set(names := list(plan.values()))) < len(plan):
+            same = [column for column, name in plan.items() if names.count(name) > 1]
+            raise ValueError(f"the columns {listed(same)} give the same argument")
+        if list(plan.items()) != list(zip(columns, columns, strict=True)) and len(self.parameters) < _MAX_RECORDED:
+            self.parameters.update(plan)
+        return plan
+
+    def _misfit(self, names: Iterable[str]) -> str:
+        if self._arity is not None:
+            try:
+                if self._positional:
+                    self._arity.check(tuple(names), {})
+                else:
+                    self._arity.check((), dict.fromkeys(names))
+            except TypeError as error:
+                return str(error)
+        return ""

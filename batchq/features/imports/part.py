@@ -1,0 +1,189 @@
+"""The run of one input. It passes each event to the user, the state file, the rejects file and the store's record."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Any
+
+from batchq.client.producer import Producer
+from batchq.core.text import abridge
+from batchq.errors import ConfigError, StoreError
+from batchq.features.imports.build import Build
+from batchq.features.imports.readers.rows import REASON_MAX, Bad, Row, Unreadable
+from batchq.features.imports.readers.source import Source
+from batchq.features.imports.rejects import Rejects
+from batchq.features.imports.run import Counts, Sender, Stopped, run
+from batchq.features.imports.state import Memory
+from batchq.features.imports.tracker import Cancelled, Tracker, describe
+
+#: The most rejected rows, and warnings of one kind, that are reported.
+MAX_REPORTED = 20
+
+
+class Watch:
+    """Receives an import's progress. Messages are not escaped for terminals."""
+
+    def begin(self, name: str, size: int | None) -> None:
+        """An input begins. The size of a stream is None."""
+
+    def look(self, counts: Counts, read: int, *, waits: bool = False) -> None:
+        """Called often, with the bytes read so far. `waits` means that the queue is full."""
+
+    def say(self, message: str) -> None:
+        """Report a decision or a rejected row."""
+
+    def warn(self, message: str) -> None:
+        """Report something that may be wrong but does not stop the import."""
+        self.say(f"warning: {message}")
+
+    def waiting(self, error: Exception, patience_s: float) -> None:
+        """The store is unavailable or full, and will be tried again."""
+
+
+@dataclass(slots=True)
+class Summary:
+    """The result for one input. It is filled in during the run, so that it is also right after an error."""
+
+    file: str = ""
+    counts: Counts = field(default_factory=Counts)
+    #: "" before the first row. Then done, strict, unreadable, changed, cancelled, interrupted or failed.
+    end: str = ""
+    #: Why the run stopped, for the ends that are not caused by an exception.
+    problem: str = ""
+    #: The queue and id of its record, if the store has one.
+    record: tuple[str, str] | None = None
+    #: The path of the rejects file, if it has rows.
+    rejects: str | None = None
+    bytes: int = 0
+    seconds: float = 0.0
+    #: Whether the same command would continue it.
+    can_resume: bool = False
+    #: In a dry run, the first jobs with their `line`, `queue`, `job`, `args` and `kwargs`.
+    first_jobs: list[dict[str, Any]] = field(default_factory=list)
+    #: For a table of failed rows, the reason and the cells of each row that was rejected again, by `batchq_row`.
+    edited: dict[str, tuple[str, list[str]]] | None = None
+
+
+@dataclass(slots=True)
+class Part:
+    """The `Observer` of a `Sender`."""
+
+    source: Source
+    facts: dict[str, object]
+    summary: Summary
+    watch: Watch
+    #: None in a dry run.
+    producer: Producer | None
+    #: Shared by the inputs of a session: the totals of each queue when its import began.
+    baseline: dict[str, dict[str, int]]
+    tracker: Tracker | None = None
+    memory: Memory | None = None
+    rejects: Rejects | None = None
+    _has_reported_full: bool = False
+
+    def run(self, rows: Iterator[Row | Bad], build: Build, sender: Sender, queue: str, *, strict: bool) -> None:
+        """Import the rows and fill in the summary. `queue` holds the record of an import without jobs."""
+        summary, counts, began = self.summary, self.summary.counts, time.monotonic()
+        self.watch.begin(self.source.shown, self.source.size)
+        summary.end = "failed"
+        try:
+            try:
+                summary.end, summary.problem = self._run(rows, build, sender, strict=strict)
+                sender.persist(lambda: self._finish(queue))
+            except ConfigError:
+                # A cancelled import's batch refuses further jobs.
+                if self.tracker is not None:
+                    self.tracker.check_cancelled()
+                raise
+        except Cancelled:
+            summary.end, summary.problem = "cancelled", "the import was cancelled"
+        except BaseException as error:
+            summary.end = "interrupted" if isinstance(error, KeyboardInterrupt) else "failed"
+            if not isinstance(error, StoreError):
+                with suppress(StoreError, Cancelled):
+                    self._finish(queue)
+            raise
+        finally:
+            if self.memory is not None:
+                has_jobs = bool(counts.enqueued or counts.earlier)
+                self.memory.end(finished=summary.end == "done", rejected=counts.rejected, has_jobs=has_jobs)
+            if self.tracker is not None and self.tracker.record.batches:
+                summary.record = self.tracker.record.batches[0]
+            if self.rejects is not None and counts.rejected:
+                summary.rejects = self.rejects.path
+            summary.bytes, summary.seconds = self.source.read, time.monotonic() - began
+
+    def _run(self, rows: Iterator[Row | Bad], build: Build, sender: Sender, *, strict: bool) -> tuple[str, str]:
+        try:
+            run(rows, build, sender, strict=strict)
+        except Stopped as stopped:
+            return "strict", str(stopped)
+        except Unreadable as error:
+            count = self.summary.counts.rows
+            advice = f" The first {count} rows were read. Import the rest from a separate file."
+            return "unreadable", f"{error}.{advice if count and self.producer is not None else ''}"
+        if change := self.source.change():
+            return "changed", f"the file changed during the import ({change}), so rows may be missing"
+        return "done", ""
+
+    def _finish(self, queue: str) -> None:
+        if self.tracker is not None:
+            self._note()
+            if self.summary.end == "done":
+                self.tracker.record.part = 1.0
+            self.tracker.finish("done" if self.summary.end == "done" else "stopped", queue)
+
+    def rejected(self, bad: Bad) -> None:
+        shown, number = self.source.shown, self.summary.counts.rejected
+        if number <= MAX_REPORTED:
+            lines = f"lines {bad.line} to {bad.last}" if bad.last > bad.line else f"line {bad.line}"
+            self.watch.say(f"{shown}: {lines}: {abridge(bad.reason, REASON_MAX)}")
+        elif number == MAX_REPORTED + 1:
+            self.watch.say(f"{shown}: further rejected rows are not shown")
+        if self.rejects is not None:
+            self.rejects.add(self.source, bad)
+        if self.tracker is not None:
+            self.tracker.reject(bad.line, lambda: describe(bad, self.source, self.facts))
+
+    def sending(self, queues: list[str]) -> None:
+        if self.producer is None:
+            return
+        known = {} if self.memory is None else self.memory.state.baseline
+        for queue in queues:
+            if queue not in self.baseline:
+                self.baseline[queue] = known.get(queue) or self.producer.store.stats(queue).totals
+            known.setdefault(queue, self.baseline[queue])
+        if self.tracker is not None:
+            self._note()
+            self.tracker.update(queues)
+        if self.memory is not None:
+            self.memory.sending()
+
+    def moved(self) -> None:
+        self.watch.look(self.summary.counts, self.source.read)
+        self._note()
+
+    def _note(self) -> None:
+        counts, read, size = self.summary.counts, self.source.read, self.source.size
+        if self.memory is not None:
+            self.memory.note(counts.rows, read, counts.rejected)
+        if self.tracker is not None:
+            record = self.tracker.record
+            record.rows, record.rejected = counts.rows, counts.rejected
+            record.part = min(1.0, read / size) if size else None
+
+    def waiting(self, error: Exception, patience_s: float) -> None:
+        self.watch.waiting(error, patience_s)
+
+    def full(self, queue: str, limit: int) -> None:
+        if not self._has_reported_full:
+            self._has_reported_full = True
+            self.watch.say(f"{self.source.shown}: queue {queue} is full ({limit} pending): waiting for workers")
+        self.watch.look(self.summary.counts, self.source.read, waits=True)
+        self._note()
+        if self.tracker is not None:
+            with suppress(StoreError):
+                self.tracker.update()

@@ -1,0 +1,196 @@
+"""Follows and cancels imports, from any host.
+
+An import is a batch, and a record with the same id in the same queue. Page 0 of the record is a `Record` as JSON. The
+later pages hold the rejected rows, with one `Rejected` as a JSON list on each line.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from dataclasses import asdict, dataclass, field, fields
+from typing import Any, NamedTuple
+
+from batchq.client.changes import apply, changed
+from batchq.client.scan import Scan
+from batchq.core.batch import BatchStats
+from batchq.core.json import orjson
+from batchq.core.selection import Selection
+from batchq.core.states import State
+from batchq.core.store import Store
+
+#: The keys in an imported job's metadata.
+FILE_KEY, LINE_KEY = "import_file", "import_line"
+#: An importer that has not saved its record for this long counts as stopped.
+SILENT_MS = 60_000
+
+
+@dataclass(slots=True)
+class Record:
+    """What the importer has read, and what is needed to turn its jobs back into rows."""
+
+    source: str
+    #: The handler, or "" if each row is an envelope.
+    job: str
+    host: str = ""
+    #: The queue and id of each batch. Envelopes can name several queues, and each correction adds a batch.
+    batches: list[tuple[str, str]] = field(default_factory=list)
+    #: "" while the file is being read, and then "done", "stopped" or "cancelled".
+    end: str = ""
+    updated_ms: int = 0
+    rows: int = 0
+    #: The fraction of the file that was read, or None for a stream.
+    part: float | None = None
+    rejected: int = 0
+    #: The number of rejected rows in the pages, and the number of those pages.
+    stored: int = 0
+    pages: int = 0
+    #: A hexadecimal bit set with the numbers of the rejected rows that have been corrected.
+    corrected: str = "0"
+    #: "text" for CSV and xlsx, whose cells are text; "parquet"; or "json".
+    kind: str = "text"
+    delimiter: str = ","
+    #: JSON rows have the one column "json".
+    columns: list[str] = field(default_factory=list)
+    positional: bool = False
+    #: The parameter of each column that is passed to the handler, in order. Empty if rows are passed unchanged.
+    parameters: dict[str, str] = field(default_factory=dict)
+    #: By column: its type, and its decimal mark or date order.
+    types: dict[str, str] = field(default_factory=dict)
+    spellings: dict[str, str | None] = field(default_factory=dict)
+    #: The text before each job id, or None if the ids do not come from a column.
+    id_prefix: str | None = None
+    #: By chunk number, a hexadecimal bit set with the positions of the rows whose id another handler had taken.
+    conflicts: dict[str, str] = field(default_factory=dict)
+
+    def save(self, store: Store) -> None:
+        queue, import_id = self.batches[0]
+        self.updated_ms = store.estimate_now_ms(queue)
+        store.save_import(queue, import_id, 0, orjson.dumps(asdict(self)))
+
+
+class Rejected(NamedTuple):
+    """A row that did not become a job."""
+
+    #: Counts the import's rejected rows from 0. Several JSON rows can share a line.
+    number: int
+    line: int
+    reason: str
+    cells: list[str]
+
+
+@dataclass(frozen=True, slots=True)
+class ImportStats:
+    """A snapshot of an import. rows = rejected + waiting + completed + dead + cancelled + skipped."""
+
+    id: str
+    queue: str
+    source: str
+    job: str
+    host: str
+    #: "reading", "stopped" before the end of the file, "waiting" for its jobs, "finished" or "cancelled".
+    state: str
+    #: The fraction of the file that was read, or None for a stream.
+    part: float | None
+    rows: int
+    #: Rows that have since been corrected do not count.
+    rejected: int
+    #: Pending, delayed and running jobs.
+    waiting: int
+    completed: int
+    dead: int
+    cancelled: int
+    #: Duplicates, and rows that an earlier release enqueued.
+    skipped: int
+    began_ms: int
+    updated_ms: int
+    batches: list[BatchStats] = field(repr=False)
+    record: Record = field(repr=False)
+
+    @property
+    def failed(self) -> int:
+        return self.rejected + self.dead
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the import as a JSON-serializable dict with stable keys."""
+        return {one.name: getattr(self, one.name) for one in fields(self) if one.repr}
+
+
+def read_import(store: Store, queue: str, import_id: str) -> ImportStats | None:
+    """Return an import whose first batch is in this queue. Return None if it is missing, expired or damaged."""
+    try:
+        stored = orjson.loads(store.import_page(queue, import_id, 0))
+        record = Record(**{one.name: stored[one.name] for one in fields(Record) if one.name in stored})
+        record.batches = [(name, batch_id) for name, batch_id in record.batches]
+        corrected = int(record.corrected, 16).bit_count()
+    except (ValueError, TypeError):
+        return None
+    found = [store.batch(*key) for key in record.batches]
+    if not found or found[0] is None:
+        return None
+    batches = [batch for batch in found if batch is not None]
+    waiting, rejected = sum(batch.pending for batch in batches), max(0, record.rejected - corrected)
+    if record.end == "done":
+        state = "waiting" if waiting else "finished"
+    elif batches[0].closed:
+        state = "cancelled"
+    else:
+        state = "stopped" if record.end or store.estimate_now_ms(queue) - record.updated_ms > SILENT_MS else "reading"
+    # The record lags behind the batches while the file is being read.
+    known = rejected + sum(batch.total for batch in batches)
+    return ImportStats(
+        id=import_id,
+        queue=queue,
+        source=record.source,
+        job=record.job,
+        host=record.host,
+        state=state,
+        part=record.part,
+        rows=max(record.rows, known),
+        rejected=rejected,
+        waiting=waiting,
+        completed=sum(batch.completed for batch in batches),
+        dead=sum(batch.dead for batch in batches),
+        cancelled=sum(batch.cancelled for batch in batches),
+        skipped=max(0, record.rows - known),
+        began_ms=batches[0].began_ms,
+        updated_ms=max(record.updated_ms, *(batch.ended_ms or 0 for batch in batches)),
+        batches=batches,
+        record=record,
+    )
+
+
+def find_import(store: Store, import_id: str, queues: Sequence[str] | None = None) -> ImportStats | None:
+    """Search these queues, or all."""
+    found = (read_import(store, queue, import_id) for queue in (store.queues() if queues is None else queues))
+    return next(filter(None, found), None)
+
+
+def list_imports(store: Store, queues: Sequence[str], limit: int = 100) -> list[ImportStats]:
+    """Return the most recent imports, newest first."""
+    found = (read_import(store, queue, import_id) for queue in queues for import_id in store.imports(queue, limit))
+    return sorted(filter(None, found), key=lambda one: -one.began_ms)[:limit]
+
+
+def rejected_rows(store: Store, found: ImportStats) -> Iterator[Rejected]:
+    """Yield the stored rejected rows that have not been corrected."""
+    corrected = int(found.record.corrected, 16)
+    for page in range(1, found.record.pages + 1):
+        for line in store.import_page(found.queue, found.id, page).splitlines():
+            row = Rejected(*orjson.loads(line))
+            if not corrected >> row.number & 1:
+                yield row
+
+
+def cancel_import(store: Store, found: ImportStats) -> int:
+    """Cancel the unfinished jobs and return their number. An importer stops when it sees that its batch is closed."""
+    if found.state == "finished":
+        return 0
+    for queue, batch_id in found.record.batches:
+        store.conclude(queue, batch_id)
+    states = (State.DELAYED, State.PENDING, State.ACTIVE)
+    scans = (Scan(store, [queue], states, Selection(batch=batch_id)) for queue, batch_id in found.record.batches)
+    count = sum(changed(apply("cancel", scan)) for scan in scans)
+    # A full store would refuse this write, so it comes last.
+    found.record.end = "cancelled"
+    found.record.save(store)
+    return count

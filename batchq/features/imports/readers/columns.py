@@ -1,0 +1,161 @@
+"""The names and types of a table's columns."""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Container, Iterable, Sequence
+from typing import Any
+
+from batchq.core.cells import KINDS, STANDARD, Cell, Dates, Regional, converter, is_null
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Refused, listed, shorten
+
+
+def check_names(names: Sequence[str], ignored: Container[int] = ()) -> list[str]:
+    """Return the stripped names, except at the `ignored` positions. Raises Refused for missing or duplicate ones."""
+    clean = {place: name.strip() for place, name in enumerate(names) if place not in ignored}
+    faults = [f"column {place + 1} has no name" for place, name in clean.items() if not name]
+    places: dict[str, list[int]] = {}
+    for place, name in clean.items():
+        if name:
+            places.setdefault(" ".join(unicodedata.normalize("NFKC", name).casefold().split()), []).append(place)
+    for same in places.values():
+        if len(same) > 1:
+            shown = listed(f"{shorten(names[place])!r} (column {place + 1})" for place in same)
+            exact = len({names[place] for place in same}) == 1
+            faults.append(f"{shown} have the same name" if exact else f"{shown} differ only in spacing, case or form")
+    if faults:
+        raise Refused(
+            f"Invalid header: {shorten('; '.join(faults), 500)}. Name the columns with --header --columns A,B,..., "
+            "use --skip-lines if the header is further down, or --no-header if there is none."
+        )
+    return list(clean.values())
+
+
+def read_types(text: str) -> dict[str, str]:
+    """Parse `col:int,other:float?`. Raises Refused."""
+    out: dict[str, str] = {}
+    pending = ""
+    for part in text.split(","):
+        # A column name can contain commas and colons.
+        name, colon, kind = (pending + part).strip().rpartition(":")
+        if not colon or kind.removesuffix("?") not in KINDS:
+            pending += part + ","
+        elif name in out:
+            raise Refused(f"--types: column {shorten(name)!r} is listed twice.")
+        else:
+            out[name], pending = kind, ""
+    if pending:
+        raise Refused(
+            f"--types: invalid entry {shorten(pending[:-1])!r}. Use COLUMN:TYPE with {', '.join(KINDS)}. Add ? to "
+            "a type to read empty cells as null."
+        )
+    return out
+
+
+class Converters:
+    """Converts the typed columns. Raises Refused if one is missing, or ambiguous in the sample."""
+
+    def __init__(
+        self,
+        types: dict[str, str],
+        names: list[str],
+        sample: Sequence[list[str]],
+        wanted: Wanted,
+        delimiter: str,
+        *,
+        converts_str: bool = False,
+    ) -> None:
+        #: The position, name and converter of each typed column, and whether it is optional.
+        self.columns: list[tuple[int, str, Cell, bool]] = []
+        self._reads_null_words = wanted.is_current
+        #: The style of each column that is not in the standard spelling.
+        self.facts: dict[str, str | None] = {}
+        regional: dict[str, Regional] = {}
+        cells: dict[str, list[str]] = {}
+        kinds = {name: kind.removesuffix("?") for name, kind in types.items()}
+        for name, kind in kinds.items():
+            if name not in names:
+                raise Refused(f"--types: there is no column {shorten(name)!r}. The columns are {listed(names)}.")
+            if types[name] == "str" and not converts_str:
+                continue
+            style = wanted.spellings.get(name)
+            read, column = (
+                (STANDARD[kind], None)
+                if wanted.legacy and kind in STANDARD
+                else converter(kind, wanted.decimal or style, wanted.date_order or style, is_current=wanted.is_current)
+            )
+            place = names.index(name)
+            self.columns.append((place, name, read, types[name].endswith("?")))
+            cells[name] = [row[place] for row in sample if row[place]]
+            if column is not None:
+                regional[name] = column
+        # Programs that separate cells with commas write decimal points.
+        _decide(
+            regional,
+            cells,
+            {name: "point" for name, kind in kinds.items() if kind in ("float", "decimal") and delimiter == ","},
+        )
+        for name in cells:
+            style = regional[name].style if name in regional else None
+            if style not in (None, "point") or not _all_valid(STANDARD.get(kinds[name], str), set(cells[name])):
+                self.facts[name] = style
+        self.notes = [f"{name} read with {one.flag} {one.style}" for name, one in regional.items() if one.style]
+
+    def convert(self, cells: list[Any]) -> None:
+        """Convert one row in place. Raises a ValueError that names the column."""
+        for place, name, read, is_optional in self.columns:
+            text = cells[place]
+            if not text and is_optional:
+                cells[place] = None
+                continue
+            try:
+                cells[place] = read(text)
+            except ValueError as error:
+                cells[place] = self.null_or_raise(name, text, error, is_optional=is_optional)
+
+    def null_or_raise(self, name: str, text: str, error: ValueError, *, is_optional: bool) -> Any:
+        """Handle a cell that could not be converted."""
+        if is_optional and self._reads_null_words and is_null(text):
+            return None
+        raise ValueError(f"column {shorten(name)}: {error}, found {shorten(text)!r}") from None
+
+
+def _all_valid(read: Cell, cells: Iterable[str]) -> bool:
+    try:
+        for cell in cells:
+            read(cell)
+    except ValueError:
+        return False
+    return True
+
+
+def _decide(columns: dict[str, Regional], cells: dict[str, list[str]], defaults: dict[str, str]) -> None:
+    """Set each column's style from its own cells, else from the other columns if they agree, else from `defaults`."""
+    examples: dict[str, str | None] = {}
+    for name, column in columns.items():
+        if column.style is None:
+            votes, examples[name] = column.votes(cells[name])
+            if votes:
+                [(column.style, count)] = votes.most_common(1)
+                if count < 0.9 * votes.total():
+                    raise _ambiguous(name, column, "its values use both forms")
+    decided = {column.style for column in columns.values()}
+    for name, example in examples.items():
+        column = columns[name]
+        if column.style is not None:
+            continue
+        others = [style for style in column.styles if style in decided]
+        if len(others) == 1:
+            [column.style] = others
+        elif not any("," in cell for cell in cells[name]):
+            column.style = defaults.get(name)
+        if example is not None and (column.style is None or column.parse(example, column.style) is None):
+            raise _ambiguous(name, column, f"{shorten(example)!r} can be read in more than one way")
+
+
+def _ambiguous(name: str, column: Regional, reason: str) -> Refused:
+    what, choices = (
+        ("date order", "dmy, mdy or ymd") if isinstance(column, Dates) else ("decimal mark", "point or comma")
+    )
+    return Refused(f"Cannot detect the {what} of column {shorten(name)!r}: {reason}. Specify {column.flag} {choices}.")

@@ -1,0 +1,312 @@
+"""Reads CSV and TSV. Cells can hold delimiters, quotes and line ends; line numbers are physical.
+
+A damaged record costs as few rows as possible, but no row is made from text that may be inside quotes.
+"""
+
+from __future__ import annotations
+
+import csv
+import re
+from array import array
+from collections.abc import Iterator, Sequence
+from itertools import islice
+
+from batchq.features.imports.readers.dialect import DELIMITERS, Dialect, check_quotes, detect_dialect
+from batchq.features.imports.readers.json_rows import too_long
+from batchq.features.imports.readers.layout import check_one_column
+from batchq.features.imports.readers.lines import Long, split_lines
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import RAW_MAX, Bad, Opened, Refused, Row
+from batchq.features.imports.readers.source import Source
+from batchq.features.imports.readers.table import EMPTY, Table
+
+#: The most lines of the sample that are parsed.
+_SAMPLE_LINES = 5000
+#: The attributes of a dialect that depart from standard CSV, with their descriptions.
+_DEPARTURES = {
+    "skip_spaces": "ignoring spaces after delimiters",
+    "blanks_after_quotes": "ignoring blanks after quotes",
+    "escape": "escape backslash",
+}
+#: Searching for one byte as a number is much faster than searching for two.
+_EQUALS = ord("=")
+_TEXT_FORMULA = re.compile(r'="([^"]*)"')
+
+
+def open_csv(source: Source, wanted: Wanted, default_delimiter: str) -> Opened:
+    """Decide the dialect and the columns. Raises Refused."""
+    # The limit is global. Longer records are caught before the csv module sees them.
+    csv.field_size_limit(max(csv.field_size_limit(), 2 * wanted.limit))
+    sample: list[list[str]] = []
+    if wanted.legacy:
+        dialect = Dialect(wanted.delimiter or default_delimiter, '"' if wanted.quote is None else wanted.quote)
+    else:
+        lines = _sample_lines(source, wanted.skip_lines or 0)
+        dialect = detect_dialect(lines, wanted, default_delimiter) if wanted.is_current else _recorded_dialect(wanted)
+        records = list(dialect.records(lines))
+        if wanted.quote is None:
+            check_quotes(lines, records, dialect)
+        sample = [record.cells for record in records[wanted.has_header :]]
+        if wanted.is_current:
+            sample = list(map(_without_formulas, sample))
+    rows = CsvRows(source.blocks(), dialect, wanted, sample, source.encoding, source.written_in)
+    table = rows.table
+    if wanted.is_current and table.width == 1 and wanted.has_header and wanted.delimiter is None:
+        check_one_column(records[0].cells[0] if records else "", records[1:], wanted)
+    facts = table.facts | {"delimiter": dialect.delimiter, "quote": dialect.quote}
+    delimiter = DELIMITERS.get(dialect.delimiter, repr(dialect.delimiter))
+    notes = [f"delimiter {delimiter}", f"quote {dialect.quote or 'none'}"]
+    for name, note in _DEPARTURES.items():
+        if getattr(dialect, name):
+            facts[name] = True
+            notes.append(note)
+    if wanted.short_rows:
+        facts["short_rows"] = True
+    if dialect.skip_lines:
+        facts["skip_lines"] = dialect.skip_lines
+        notes.append(f"starting at line {dialect.skip_lines + 1}")
+    return Opened(iter(rows), notes + table.notes, facts, table.names, table.positional)
+
+
+def _recorded_dialect(wanted: Wanted) -> Dialect:
+    """Return the dialect that 0.2.0 chose for the import that is resumed."""
+    recorded = wanted.recorded or {}
+    return Dialect(
+        wanted.delimiter or ",",
+        recorded.get("quote", '"') if wanted.quote is None else wanted.quote,
+        recorded.get("skip_spaces", False),
+        wanted.skip_lines or recorded.get("skip_lines", 0),
+        escape=wanted.escape == "backslash",
+    )
+
+
+def _without_formulas(cells: list[str]) -> list[str]:
+    """Read ="007" as 007. Exports write this so that a spreadsheet keeps the zeros."""
+    return [found[1] if (found := _TEXT_FORMULA.fullmatch(cell)) else cell for cell in cells]
+
+
+def _sample_lines(source: Source, skip: int) -> list[str]:
+    lines = source.head.splitlines(True)
+    if source.peek(len(source.head) + 1) != source.head:
+        # The last line is incomplete.
+        lines = lines[:-1] or lines
+        if skip >= len(lines):
+            raise Refused(f"--skip-lines: the table must start in the first {len(source.head) >> 10} KiB of the file.")
+    return [line.decode(source.encoding, "replace") for line in lines[: skip + _SAMPLE_LINES]]
+
+
+class _TooMuch(Exception):
+    """The record under way is longer than what can become a job."""
+
+
+class _Feed:
+    """Decodes lines for csv.reader and keeps those of the record under way."""
+
+    def __init__(self, lines: Iterator[bytes | Long], encoding: str, written_in: str, limit: int) -> None:
+        self._lines = lines
+        self._encoding = encoding
+        self._written_in = written_in
+        self._limit = limit
+        #: The last physical line that was read.
+        self.number = 0
+        self.held: list[bytes] = []
+        self._size = 0
+        #: What is wrong with the bytes of the record.
+        self.fault = ""
+        #: The line that alone is too long.
+        self.long: Long | None = None
+
+    def __iter__(self) -> _Feed:
+        return self
+
+    def __next__(self) -> str:
+        line = next(self._lines)
+        self.number += 1
+        if isinstance(line, Long):
+            self.long = line
+            raise _TooMuch
+        self.held.append(line)
+        self._size += len(line)
+        if self._size > self._limit:
+            raise _TooMuch
+        if 0 in line:
+            self.fault = self.fault or f"a NUL byte in line {self.number}"
+        try:
+            return line.decode(self._encoding)
+        except UnicodeDecodeError as error:
+            # Of a transcoded line the byte would be another one in the file.
+            byte = f"byte {error.start} of " if self._encoding == self._written_in else ""
+            self.fault = self.fault or f"invalid {self._written_in} at {byte}line {self.number}"
+            return line.decode(self._encoding, "replace")
+
+    def begin(self) -> None:
+        """A new record begins."""
+        self.held = []
+        self._size = 0
+        self.fault = ""
+        self.long = None
+
+    def skip(self, quote: bytes) -> tuple[int, bool]:
+        """Reads on to the line that closes the quotes that are open; answers its bytes, and whether there was one."""
+        size = 0
+        for line in self._lines:
+            self.number += 1
+            size += line.size if isinstance(line, Long) else len(line)
+            if (line.quotes if isinstance(line, Long) else line.count(quote)) % 2:
+                return size, True
+        return size, False
+
+
+class CsvRows:
+    """The rows of one input. Reads the header immediately, and raises Refused if it is invalid."""
+
+    def __init__(
+        self,
+        blocks: Iterator[bytes],
+        dialect: Dialect,
+        wanted: Wanted,
+        sample: Sequence[list[str]] = (),
+        encoding: str = "utf-8",
+        written_in: str = "utf-8",
+    ) -> None:
+        self._dialect = dialect
+        self._limit = wanted.limit
+        self._wanted = wanted
+        self._quote = dialect.quote.encode(encoding)
+        lines = islice(split_lines(blocks, self._limit, self._quote), dialect.skip_lines, None)
+        self._feed = _Feed(lines, encoding, written_in, self._limit)
+        self._feed.number = dialect.skip_lines
+        self._reader = dialect.reader(self._feed)
+        header = self._read_header() if wanted.has_header else []
+        if wanted.short_rows:
+            width = len(wanted.columns or header) or max(map(len, sample), default=0)
+            sample = [row + [""] * (width - len(row)) for row in sample]
+        self.table = Table(
+            _without_formulas(header) if wanted.is_current else header, sample, wanted, dialect.delimiter
+        )
+
+    def _read_header(self) -> list[str]:
+        while True:
+            self._feed.begin()
+            try:
+                cells = next(self._reader)
+            except StopIteration:
+                return []
+            except _TooMuch:
+                raise Refused(
+                    f"The header is longer than {self._limit} bytes. Check --delimiter, or use --no-header."
+                ) from None
+            except csv.Error as error:
+                raise Refused(f"Invalid header: {_words(error)}. Check --quote and --skip-lines.") from error
+            if self._feed.fault:
+                raise Refused(f"Invalid header: {self._feed.fault}. Check --encoding.")
+            if any(cell.strip() for cell in cells) or len(cells) > 1:
+                return cells
+
+    def __iter__(self) -> Iterator[Row | Bad]:
+        # Spreadsheets leave empty rows at the end, so these are reported only if another row follows.
+        empty = array("Q")
+        for row in self._rows():
+            if type(row) is Bad and row.reason == EMPTY:
+                empty.append(row.line)
+                continue
+            if empty:
+                raw = (self._dialect.delimiter.encode() * (self.table.width - 1),)
+                yield from (Bad(line, EMPTY, raw) for line in empty)
+                del empty[:]
+            yield row
+
+    def _rows(self) -> Iterator[Row | Bad]:
+        feed, reader, make_row = self._feed, self._reader, self.table.row
+        table, pads, is_current = self.table, self._wanted.short_rows, self._wanted.is_current
+        while True:
+            feed.begin()
+            begin = feed.number + 1
+            try:
+                cells = next(reader)
+            except StopIteration:
+                return
+            except _TooMuch:
+                yield from self._too_much(begin)
+                continue
+            except csv.Error as error:
+                yield from self._recover(begin, _words(error))
+                continue
+            if feed.number > begin + 1:
+                self._check_joined(begin)
+            if pads and cells and len(cells) < table.width and (len(cells) > 1 or cells[0].strip()):
+                cells += [""] * (table.width - len(cells))
+            if is_current and ((_EQUALS in (first := feed.held[0]) and b'="' in first) or feed.number > begin):
+                cells = _without_formulas(cells)
+            row = Bad(begin, feed.fault, feed.held, feed.number) if feed.fault else make_row(begin, cells, feed.held)
+            if row is not None:
+                yield row
+
+    def _check_joined(self, begin: int) -> None:
+        if self._dialect.look_like_rows([line.decode("latin-1") for line in self._feed.held[:100]], self.table.width):
+            self._wanted.warn(
+                f"quotes join lines {begin} to {self._feed.number} into one row, but they look like separate rows. "
+                "If they are, import them from a separate file with --quote none."
+            )
+
+    # -- what is broken
+
+    def _recover(self, begin: int, why: str) -> Iterator[Row | Bad]:
+        """A record over some lines that the reader refuses. Most often a quote in its first line has swallowed the
+        lines behind it: where each of these is a whole row by itself, with the right number of cells, more than one,
+        only the first line is passed by. Else all of them are: they may be one field's text."""
+        lines = self._feed.held
+        if not self._are_rows(lines):
+            yield Bad(begin, why, lines, begin + len(lines) - 1)
+            return
+        yield Bad(begin, why, lines[:1])
+        for place, line in enumerate(islice(lines, 1, None), begin + 1):
+            # Again: of a million short lines there is no room for all their cells.
+            row = self.table.row(place, self._alone(line) or [], [line])
+            if row is not None:
+                yield row
+
+    def _are_rows(self, lines: Sequence[bytes]) -> bool:
+        """Whether there are lines behind the first, each a whole row by itself."""
+        return (
+            len(lines) > 1
+            and self.table.width > 1
+            and all(self._alone(line) is not None for line in islice(lines, 1, None))
+        )
+
+    def _alone(self, line: bytes) -> list[str] | None:
+        """The cells of a line that is a whole row by itself, [] for a blank one; None for any other."""
+        try:
+            [cells] = self._dialect.reader([line.decode(self._feed._encoding)])
+        except (csv.Error, UnicodeDecodeError, ValueError):
+            return None
+        return cells if not cells or (len(cells) == self.table.width and b"\0" not in line) else None
+
+    def _too_much(self, begin: int) -> Iterator[Bad | Row]:
+        """A record above the limit: passed by to its end, without keeping it."""
+        feed = self._feed
+        held, long = feed.held, feed.long
+        if long is None and self._are_rows(held):
+            yield from self._recover(begin, "a quote is opened and not closed")
+            return
+        size = sum(map(len, held)) + (long.size if long else 0)
+        quotes = sum(line.count(self._quote) for line in held) + (long.quotes if long else 0) if self._quote else 0
+        closed = True
+        if quotes % 2:
+            more, closed = feed.skip(self._quote)
+            size += more
+        reason = too_long(size, self._limit) if closed else "a quote is opened and not closed before the end"
+        head = b"".join(held)[:RAW_MAX] or (long.head if long else b"")
+        yield Bad(begin, reason, (head,), feed.number, size)
+
+
+def _words(error: csv.Error) -> str:
+    """What is wrong, in words of ours: those of the module are for programmers."""
+    text = str(error)
+    if "unexpected end of data" in text:
+        return "a quote is opened and not closed"
+    if "expected after" in text:
+        return "a closing quote is followed by more text; a quote inside a quoted cell is written twice"
+    if "new-line" in text:
+        return "a carriage return in the middle of a cell that is not quoted"
+    return f"not CSV ({text})"

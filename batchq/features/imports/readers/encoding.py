@@ -1,0 +1,164 @@
+"""Detects the encoding of a text and converts it to UTF-8 if the readers cannot scan its bytes."""
+
+from __future__ import annotations
+
+import codecs
+import re
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
+
+from batchq.features.imports.readers.rows import Refused, Unreadable, shorten
+
+#: Replaces an invalid character in converted text. It is not valid UTF-8, so its row is rejected.
+DAMAGED = b"\xff"
+
+_BOMS = (
+    (codecs.BOM_UTF8, "utf-8"),
+    # The UTF-32 mark starts with the UTF-16 mark.
+    (codecs.BOM_UTF32_LE, "utf-32"),
+    (codecs.BOM_UTF32_BE, "utf-32"),
+    (codecs.BOM_UTF16_LE, "utf-16"),
+    (codecs.BOM_UTF16_BE, "utf-16"),
+)
+_HIGH_BYTES = bytes(range(0x80, 0x100))
+#: Bytes of non-ASCII cells after which detection stops.
+_ENOUGH = 64 << 10
+#: What chardet chooses from. With all of its encodings, it prefers rare relatives of Windows-1252.
+_CANDIDATES = (*(f"cp{n}" for n in (1252, 1250, 1251, 1253, 1254, 1255, 1257, 850, 932)), "mac-roman", "gb18030")
+_NOT_WESTERN = re.compile(
+    rb"""
+    [\x81\x8d\x8f\x90\x9d]                                  # undefined in Windows-1252
+    | [\xc0-\xff]{4}                                        # a word in another script
+    | (?<![A-Za-z])[\xa1-\xff]{2}[\xc0-\xff](?![A-Za-z])
+    | [\x82-\x90\xa1-\xa9][\x80-\x90\xa1-\xff]
+    | [A-Za-z][\x82-\x84\x86-\x89\x94\xa1-\xa8\xb1\xb3\xb6\xb9\xbe\xbf][a-z]   # a symbol inside a word
+    | [a-z][\x8a\x8c\x8e\xc0-\xd6\xd8-\xde] | \x9f          # a capital inside a word
+    """,
+    re.VERBOSE,
+)
+
+
+def check_encoding(name: str) -> str:
+    """Return the canonical name of a text encoding, or raise Refused."""
+    try:
+        known = codecs.lookup(name)
+        "a".encode(name, "ignore")
+    except (LookupError, ValueError, TypeError):
+        raise Refused(f"Unknown encoding {name!r:.40}. Use a name such as utf-8, utf-16 or cp1252.") from None
+    return "utf-8" if known.name == "utf-8-sig" else known.name
+
+
+def detect_encoding(head: bytes, blocks: Iterable[bytes], warn: Callable[[str], None]) -> str:
+    """Return the encoding, or raise Refused. `blocks` is the text from its start, and is read only as far as needed."""
+    for mark, name in _BOMS:
+        if head.startswith(mark):
+            return name
+    even, odd = head[0:256:2].count(0), head[1:256:2].count(0)
+    if (even + odd) * 4 > len(head[:256]):
+        if min(even, odd) * 10 < max(even, odd):
+            return "utf-16-le" if odd > even else "utf-16-be"
+        raise Refused("The file does not look like text. If it is UTF-16 or UTF-32, specify --encoding.")
+    valid, invalid = _non_ascii_cells(blocks)
+    text = b"\n".join(invalid)
+    if valid >= len(invalid) or text.translate(None, b"\xfe\xff").isascii():
+        # Any invalid bytes are damage, which costs only their rows.
+        return "utf-8"
+    _check_western(list(dict.fromkeys(invalid)), warn, is_excluded=bool(valid or _NOT_WESTERN.search(text)))
+    return "cp1252"
+
+
+def _check_western(cells: list[bytes], warn: Callable[[str], None], *, is_excluded: bool) -> None:
+    """Raise Refused if the cells are probably not Windows-1252, and warn if they may not be.
+
+    chardet is often wrong about a few short cells, so its guess is never used to read a file.
+    """
+    import chardet
+
+    found = chardet.detect_all(b"\n".join(cells) + b"\n", ignore_threshold=True, include_encodings=_CANDIDATES)
+    scores = {codecs.lookup(one["encoding"]).name: one["confidence"] for one in found if one["encoding"]}
+    guess = next(iter(scores), "cp1252")
+    differing = [cell for cell in cells if cell.decode(guess, "replace") != cell.decode("cp1252", "replace")]
+    western, other = (shorten((differing or cells)[0].decode(name, "replace"), 30) for name in ("cp1252", guess))
+    readings = f"{western!r} would be {other!r} with --encoding {guess}" if differing else repr(western)
+    if is_excluded or (len(differing) > 1 and scores[guess] > 1.5 * scores.get("cp1252", 0)):
+        raise Refused(
+            f"The text is not UTF-8 and does not look like Windows-1252: {readings}. Specify --encoding, for example "
+            "cp1252, cp1250 or shift_jis. With --encoding utf-8, the invalid rows are rejected."
+        )
+    if differing:
+        warn(f"encoding cp1252 is a guess: {readings}.")
+
+
+def _non_ascii_cells(blocks: Iterable[bytes]) -> tuple[int, list[bytes]]:
+    """Return the number of non-ASCII cells that are valid UTF-8, and the cells that are not."""
+    valid = size = 0
+    invalid: list[bytes] = []
+    for block in _whole_characters(blocks):
+        if block.isascii():
+            continue
+        if not invalid and _is_utf8(block):
+            return 1, []
+        for cell in re.split(rb"[\r\n\t,;]", block):
+            if not cell.isascii():
+                size += len(cell)
+                if _is_utf8(cell):
+                    valid += 1
+                else:
+                    invalid.append(cell)
+        if size > _ENOUGH:
+            break
+    return valid, invalid
+
+
+def _whole_characters(blocks: Iterable[bytes]) -> Iterator[bytes]:
+    """Move the block boundaries so that none splits a UTF-8 character."""
+    rest = b""
+    # The import itself reports a damaged file when it gets there.
+    with suppress(Unreadable):
+        for block in blocks:
+            data = rest + block
+            last = re.search(rb"[\xc0-\xff][\x80-\xbf]*\Z", data[-3:])
+            rest = last[0] if last else b""
+            yield data.removesuffix(rest)
+        yield rest
+
+
+def without_partial_character(head: bytes) -> bytes:
+    """Trim a sample that may end in the middle of a character."""
+    return head.rstrip(_HIGH_BYTES)
+
+
+def _is_utf8(data: bytes) -> bool:
+    try:
+        data.decode()
+    except UnicodeDecodeError:
+        return False
+    return True
+
+
+def splits_by_bytes(encoding: str) -> bool:
+    """Whether ASCII bytes always stand for themselves. In Shift JIS, a backslash can be half of a character."""
+    probe = 'a\n\r,"[{'
+    if probe.encode(encoding) != probe.encode("ascii"):
+        return False
+    return min("é表丂許가갂".encode(encoding, "ignore"), default=0x80) >= 0x80
+
+
+def _damaged(error: UnicodeError) -> tuple[str | bytes, int]:
+    """Decode an invalid character as a lone surrogate, and encode that as DAMAGED."""
+    assert isinstance(error, UnicodeDecodeError | UnicodeEncodeError)
+    return ("\udcff" if isinstance(error, UnicodeDecodeError) else DAMAGED), error.end
+
+
+codecs.register_error("batchq.damaged", _damaged)
+
+
+def transcoded(blocks: Iterator[bytes], encoding: str) -> Iterator[bytes]:
+    """Yield the text as UTF-8, with DAMAGED in place of invalid characters."""
+    try:
+        decoder = codecs.getincrementaldecoder(encoding)("batchq.damaged")
+        for block in blocks:
+            yield decoder.decode(block).encode("utf-8", "batchq.damaged")
+        yield decoder.decode(b"", final=True).encode("utf-8", "batchq.damaged")
+    except UnicodeError as error:
+        raise Unreadable(f"the text is not valid {encoding} ({getattr(error, 'reason', error)})") from error

@@ -1,0 +1,172 @@
+"""Chooses the reader for an input from its content, its name and the options."""
+
+from __future__ import annotations
+
+import re
+from contextlib import suppress
+from dataclasses import replace
+from itertools import pairwise
+
+from batchq.core.json import orjson
+from batchq.features.imports.readers.csv_rows import open_csv
+from batchq.features.imports.readers.encoding import check_encoding
+from batchq.features.imports.readers.json_objects import WHOLE, Objects, check_single_object, find_key, outline
+from batchq.features.imports.readers.json_rows import Shapes, read_array, read_ndjson
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.records import convert_records
+from batchq.features.imports.readers.rows import Opened, Refused, listed
+from batchq.features.imports.readers.source import Source
+
+_BY_NAME = {"csv": "csv", "tsv": "tsv", "tab": "tsv", "ndjson": "ndjson", "jsonl": "ndjson", "json": "json"}
+_PACKED = re.compile(r"\.(gz|gzip|bz2|xz|zst|zstd)$", re.IGNORECASE)
+_SUFFIX = re.compile(r"\.([A-Za-z0-9]+)$")
+_MARKUP = re.compile(rb"\s*(<(!doctype|!--|\?xml|(html|head|body|meta|style|table|div)\b)|MIME-Version:)", re.I)
+
+#: An element that opens on the first line and closes later. Column names such as <DATE> are never closed.
+_ELEMENT = re.compile(rb"<([A-Za-z_][\w:.-]*)(\s[^<>]*)?>\s*<.*(</\w[\w:.-]*>|/>)", re.DOTALL)
+
+_TABLE_OPTIONS = ("header", "columns", "skip_lines")
+_CSV_OPTIONS = ("delimiter", "quote", "escape", *_TABLE_OPTIONS)
+_OPTIONS = {
+    "csv": _CSV_OPTIONS,
+    "tsv": _CSV_OPTIONS,
+    "xlsx": ("sheet", *_TABLE_OPTIONS),
+    "json": ("json_key",),
+    "ndjson": ("json_key",),
+    "parquet": (),
+}
+
+
+def open_rows(source: Source, wanted: Wanted) -> Opened:
+    """Decide how to read a source. Raises Refused if it is ambiguous or does not match the options."""
+    source.begin(None if wanted.encoding is None else check_encoding(wanted.encoding), wanted.warn)
+    format_ = source.binary_format or wanted.format or _format_of(source, wanted)
+    if wanted.format not in (None, format_) or (format_ in ("xlsx", "parquet") and not source.binary_format):
+        raise Refused(f"The file is {source.binary_format or 'text'}, not {wanted.format}. Remove --format.")
+    for name in (*_CSV_OPTIONS, "sheet", "json_key"):
+        if getattr(wanted, name) is not None and name not in _OPTIONS[format_]:
+            raise Refused(f"--{name.replace('_', '-')} does not apply to {format_}. Remove it, or specify --format.")
+    if format_ in ("json", "ndjson"):
+        format_, opened = _open_json(source, wanted, format_)
+    elif wanted.envelope:
+        raise Refused(f"--envelope requires JSON or NDJSON, but the file is {format_}.")
+    elif format_ == "xlsx":
+        from batchq.features.imports.readers.xlsx_rows import open_xlsx
+
+        opened = open_xlsx(source, wanted)
+    elif format_ == "parquet":
+        from batchq.features.imports.readers.parquet_rows import open_parquet
+
+        opened = open_parquet(source, wanted)
+    else:
+        opened = open_csv(source, wanted, "\t" if format_ == "tsv" else ",")
+    if format_ in ("json", "ndjson", "parquet"):
+        opened = convert_records(opened, wanted, is_json=format_ != "parquet")
+    notes = [format_]
+    if not source.binary_format:
+        notes += [source.written_in, f"{source.member} in zip" if source.member else source.compression]
+    notes += [*opened.notes, f"columns {listed(opened.names)}" if opened.names else ""]
+    facts = opened.facts | {"format": format_, "encoding": source.written_in, "max_payload": wanted.max_payload}
+    return replace(opened, notes=[note for note in notes if note], facts=facts)
+
+
+def _named_format(source: Source) -> str | None:
+    suffix = _SUFFIX.search(_PACKED.sub("", source.member or source.path))
+    return _BY_NAME.get(suffix[1].lower()) if suffix else None
+
+
+def _format_of(source: Source, wanted: Wanted) -> str:
+    named, text = _named_format(source), source.head.lstrip()
+    if _MARKUP.match(text) or _ELEMENT.match(text):
+        raise Refused("The file is HTML or XML. Save it as CSV or xlsx, or specify --format if it is not markup.")
+    if named in ("csv", "tsv"):
+        if re.match(rb'(\[\s*)?\{\s*"[^"]*"\s*:', text):
+            raise Refused(f"The file is named .{named} but contains JSON. Specify --format json or --format {named}.")
+        return named
+    if named == "ndjson":
+        first, *more = text.rstrip().splitlines() or [b""]
+        if first.strip() in (b"[", b"{", b"[{") and re.match(rb'[\s\[]*\{\s*"', text):
+            return "json"
+        if re.match(rb"\[\s*\{", first) and not (wanted.positional or (more and _is_json(first))):
+            raise Refused(
+                "The file is named like NDJSON but contains one array of objects. Use --format json for a job per "
+                "object, or --format ndjson for a job per line."
+            )
+        return named
+    if named is None and any(getattr(wanted, name) is not None for name in _CSV_OPTIONS):
+        return "csv"
+    if named is None and wanted.types is not None and not re.match(rb'[\[\s]*\{\s*"', text):
+        return "csv"
+    if text.startswith(b"[") and len(lines := text.rstrip().splitlines()) > 1 and all(map(_is_json, lines[:2])):
+        raise Refused("The file has an array on each line. Use --format ndjson to make each array a job's arguments.")
+    if text.startswith((b"[", b"{")):
+        return "json"
+    if named == "json" and text:
+        found = text[:20].decode(source.encoding, "replace")
+        raise Refused(f"JSON must start with [ or {{, found {found!r}. Specify --format if the file is not JSON.")
+    return named or ("csv" if text else "ndjson")
+
+
+def _is_json(text: bytes) -> bool:
+    try:
+        orjson.loads(text.decode("latin-1"))
+    except ValueError:
+        return False
+    return True
+
+
+def _open_json(source: Source, wanted: Wanted, format_: str) -> tuple[str, Opened]:
+    kind = dict if wanted.envelope or wanted.positional is False else list if wanted.positional else None
+    facts: dict[str, object] = {"shape": None if kind is None else kind.__name__}
+    shapes = Shapes(kind, source.encoding, source.written_in, allows_scalars=kind is list and wanted.is_current)
+    if not source.head.lstrip().startswith(b"{"):
+        if wanted.json_key not in (None, WHOLE):
+            raise Refused("--json-key: the file does not start with an object. Remove the option.")
+    elif format_ == "json" or wanted.json_key is not None:
+        key, is_default = _json_key(source, wanted)
+        if key != WHOLE or not _is_line_delimited(source.head):
+            rows = read_array(source.blocks(), shapes, wanted.limit, Objects(wanted.limit, key, wanted.warn))
+            note = "a row per object" if key == WHOLE else f"rows in {key}"
+            section = "" if is_default or key == WHOLE else key
+            return "json", Opened(rows, [note], facts | {"json_key": key}, section=section)
+        format_ = "ndjson"
+    if format_ == "ndjson":
+        return format_, Opened(read_ndjson(source.blocks(), shapes, wanted.limit), [], facts)
+    return format_, Opened(read_array(source.blocks(), shapes, wanted.limit), [], facts)
+
+
+def _json_key(source: Source, wanted: Wanted) -> tuple[str, bool]:
+    """Return the path of the rows, and whether it is the one that is chosen without --json-key."""
+    first = outline(source.head)
+    if first.started == 1:
+        # Read far enough to see whether a second object follows. A larger first object could not be a job.
+        first = outline(text := source.peek(wanted.max_payload + len(source.head)))
+        if wanted.json_key is None and wanted.is_current and not wanted.envelope and b"{" not in first.arrays.values():
+            check_single_object(text, wanted.warn)
+    key = wanted.json_key
+    if key is None:
+        is_envelope = wanted.envelope and {"job", "args", "kwargs"} & set(first.keys)
+        return WHOLE if is_envelope or _has_object_lines(source.head) else find_key(first), True
+    if key != WHOLE and first.ended and key not in first.arrays:
+        raise Refused(
+            f"--json-key: there is no array {key!r:.60}. Arrays in the file: {listed(first.arrays) or 'none'}."
+        )
+    with suppress(Refused):
+        return key, key == find_key(first)
+    return key, False
+
+
+def _has_object_lines(head: bytes) -> bool:
+    """Whether two consecutive lines are whole objects, which shows NDJSON even if its first line is damaged."""
+    lines = [line for line in head.splitlines()[:20] if line.strip()]
+    whole = [line.startswith(b"{") and _is_json(line) for line in lines]
+    return (True, True) in pairwise(whole) or (whole == [False, True] and not lines[0].rstrip().endswith(b","))
+
+
+def _is_line_delimited(head: bytes) -> bool:
+    first, *more = head.strip().splitlines()
+    if _has_object_lines(head):
+        return True
+    if _is_json(first):
+        return not any(line.rstrip() == b"{" for line in more)
+    return not more and outline(first).started == 1

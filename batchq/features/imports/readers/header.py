@@ -1,0 +1,145 @@
+"""Finds the header row of a table below any titles and comments."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Iterable, Sequence
+from itertools import islice
+from typing import NamedTuple
+
+from batchq.features.imports.readers.rows import Refused, shorten
+
+#: The number of records that the header and the delimiter are detected from.
+RECORDS = 200
+
+_NUMERIC = re.compile(r"\s*[-+$€£]?\d[-\d.,:/ ]*%?")
+_DATA = re.compile(r"[\d@]")
+
+
+class Record(NamedTuple):
+    """A row of the sample, with its first and last physical line."""
+
+    line: int
+    last: int
+    cells: list[str]
+
+
+class Header(NamedTuple):
+    """The position of the header among the records."""
+
+    position: int
+    is_certain: bool = True
+
+
+def extent(cells: Sequence[str]) -> int:
+    """Return the number of cells, not counting empty ones at the end."""
+    return next((end for end in range(len(cells), 0, -1) if cells[end - 1].strip()), 0)
+
+
+def is_numeric(cell: str) -> bool:
+    return bool(_NUMERIC.fullmatch(cell))
+
+
+def first_records(records: Iterable[Record]) -> list[Record]:
+    """Return the records for detection. Leading comments do not count towards their number."""
+    rest, found = iter(records), []
+    for record in rest:
+        found.append(record)
+        if not _is_comment(record):
+            break
+    return [*found, *islice(rest, RECORDS)]
+
+
+def starts_with_labels(rows: Sequence[list[str]]) -> bool:
+    """Whether the first row of data looks like units or a second header."""
+    records = [Record(0, 0, cells) for cells in rows[:RECORDS]]
+    return len(rows) > 2 and any(map(is_numeric, rows[1])) and _names_data(records, 0)
+
+
+def header_line(records: Sequence[Record]) -> int:
+    """Return the line of the header. Raises Refused if two rows are plausible."""
+    position, is_certain = find_header(records)
+    first, found = records[0], records[position]
+    if not is_certain:
+        raise Refused(
+            f"Cannot tell whether line {first.line} ({shorten(' '.join(first.cells))!r}) is a title or the header. "
+            f"Use --skip-lines {first.line - 1} if it is the header, or --skip-lines {found.line - 1} if line "
+            f"{found.line} is. Use --no-header if there is none."
+        )
+    return found.line
+
+
+def find_header(records: Sequence[Record]) -> Header:
+    """Choose among non-empty records. The first one is the header unless there is evidence against it."""
+    start = next((at for at, record in enumerate(records) if not _is_comment(record)), 0)
+    used = _used_columns(records[start:])
+    full = [at for at, record in enumerate(records) if used <= _filled(record)]
+    found = next((at for at in full if at >= start), start)
+    if start - 1 in full and _are_equally_wide(records[start - 1], records[start]):
+        # "#" also starts column names and values.
+        if found == start and _names_data(records, start):
+            return Header(start)
+        is_prose = records[start - 1].cells[0].startswith(("# ", "//"))
+        if is_prose and not any(map(is_numeric, records[start].cells)):
+            return Header(start, is_certain=False)
+        return Header(start - 1 if is_prose else full[0])
+    if found == start:
+        # Export details can be as wide as the table below them.
+        for at in full[1:20]:
+            is_repeated = records[at].cells[-1] == records[start].cells[-1]
+            if at > start and not is_repeated and _follows_gap(records, at) and _names_data(records, at):
+                return Header(at, is_certain=False)
+        return Header(start)
+    cells, above = records[found].cells, records[start:found]
+    if _names_data(records, found) or (_follows_gap(records, found) and not is_numeric(cells[0])):
+        return Header(found, is_certain=not any(is_numeric(one.cells[0]) and extent(one.cells) > 1 for one in above))
+    below = records[found:]
+    is_regular = sum(len(record.cells) == len(cells) for record in below) >= 0.8 * len(below)
+    if is_regular and not is_numeric(cells[0]) and (extent(above[0].cells) == 1 or not any(map(is_numeric, cells))):
+        return Header(found, is_certain=False)
+    return Header(start)
+
+
+def _are_equally_wide(comment: Record, row: Record) -> bool:
+    return len(comment.cells) == len(row.cells) or 1 < extent(comment.cells) == extent(row.cells)
+
+
+def _is_comment(record: Record) -> bool:
+    return record.cells[0].startswith(("#", "//"))
+
+
+def _filled(record: Record) -> set[int]:
+    return {place for place, cell in enumerate(record.cells) if cell.strip()}
+
+
+def _used_columns(records: Sequence[Record]) -> set[int]:
+    """Return the columns that a header must name. The first one can be an unnamed index."""
+    extents = Counter(extent(record.cells) for record in records)
+    repeated = [width for width, count in extents.items() if count > 1]
+    width = max(repeated, key=lambda width: (width * extents[width], width), default=0)
+    counts = Counter(place for record in records if extent(record.cells) == width for place in _filled(record))
+    return {place for place, count in counts.items() if place and 2 * count > extents[width]}
+
+
+def _names_data(records: Sequence[Record], at: int) -> bool:
+    """Whether a record is all text, above a column of numbers, codes or addresses."""
+    cells = records[at].cells
+    below = [record.cells for record in records[at + 1 :] if len(record.cells) >= len(cells)]
+    if not below or any(map(is_numeric, cells)):
+        return False
+    return any(
+        name.strip()
+        and not _DATA.search(name)
+        and sum(bool(_DATA.search(row[place])) for row in below) >= 0.9 * len(below)
+        for place, name in enumerate(cells)
+    )
+
+
+def _follows_gap(records: Sequence[Record], at: int) -> bool:
+    """Whether a record has an empty line above it and a record directly below it."""
+    return (
+        at + 1 < len(records)
+        and records[at].line > records[at - 1].last + 1
+        and records[at + 1].line == records[at].last + 1
+    )

@@ -1,0 +1,112 @@
+"""Refuses a table whose sample shows that its header or its delimiter is not what it seems."""
+
+from __future__ import annotations
+
+import re
+from collections import Counter
+from collections.abc import Sequence
+from itertools import pairwise, takewhile
+
+from batchq.core.cells import is_null
+from batchq.features.imports.readers.dialect import DELIMITERS
+from batchq.features.imports.readers.header import RECORDS, Record
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Refused, listed, shorten
+
+#: Values that are rarely column names. The first pattern that matches is a cell's shape.
+_SHAPES = re.compile(
+    r"""(?P<address>[^@\s]+@[^@\s]+\.\w+) | (?P<link>\w+://\S+) | (?P<path>\S*/\S*\.[A-Za-z]\w{1,4})
+    | (?P<date>\d{1,4}[-/.]\d\d?[-/.]\d{1,4}([ T]\d.*)?)
+    | (?P<number>[-+]?[$€£]?\d+([.,]\d+)*%?) | (?P<phone>\+?\(?\d[-\d ()]{6,}\d)
+    | (?P<hash>(?=.*\d)[-\da-fA-F]{16,}) | (?P<code>[A-Za-z]{1,8}[-_]?\d{3,}[-\w]*)""",
+    re.VERBOSE,
+)
+_YEAR = re.compile(r"(19|20)\d\d")
+_OTHER_DELIMITERS = "~^:!*\x01\x1f"
+
+
+def _shape(cell: str) -> str | None:
+    found = _SHAPES.fullmatch(cell.strip()) if len(cell) < 2000 else None
+    return found.lastgroup if found else None
+
+
+def check_header(header: list[str], sample: Sequence[list[str]], wanted: Wanted) -> None:
+    """Raise Refused if the header looks like the rows below it, and warn if it may be one of them."""
+    # pandas numbers unnamed columns from 0.
+    if any(len(names) > 2 and names == list(map(str, range(len(names)))) for names in (header, header[1:])):
+        return
+    rows = [row for row in sample[:RECORDS] if len(row) >= len(header) and row != header]
+    # With --args, no parameter names would show that a row of words was taken for the header.
+    is_certain, is_possible = False, bool(wanted.positional and rows)
+    for place, cell in enumerate(header):
+        if not cell.strip():
+            continue
+        shape, column = _shape(cell), [row[place] for row in rows if row[place].strip()]
+        shapes = Counter(map(_shape, column))
+        if shape is None:
+            if not is_null(cell) and not re.search(r"[\d@]", cell) and shapes[None] < 0.2 * len(column):
+                # A word above a column of values is a name.
+                return
+            is_possible |= len(header) > 1 and cell in column
+        elif not column:
+            is_certain |= not sample and shape in ("address", "link")
+        elif shapes[shape] >= 0.8 * len(column):
+            # Years, sizes and positions can name columns of numbers.
+            is_year = place > 0 and bool(_YEAR.fullmatch(cell))
+            is_possible |= not is_year
+            is_certain |= not is_year and (shape != "number" or (place == 0 and not _counts_up(header)))
+    advice = "Use --no-header or --columns A,B,... if the file has no header, or --header if it has."
+    if is_certain:
+        raise Refused(f"The first row ({listed(header, 80)}) looks like data, not like a header. {advice}")
+    if is_possible:
+        wanted.warn(f"header ({listed(header, 80)}) may be a row of data. {advice}")
+
+
+def _counts_up(cells: list[str]) -> bool:
+    return len(cells) > 1 and all(a.isdecimal() and str(int(a[:20]) + 1) == b for a, b in pairwise(cells))
+
+
+def check_widths(least: int, most: int, sample: Sequence[list[str]]) -> None:
+    """Raise Refused if most rows of the sample share a number of cells that the header does not allow."""
+    for width, count in Counter(map(len, sample)).most_common(1):
+        if count > 1 and 2 * count > len(sample) and not least <= width <= most:
+            remedy = (
+                "The rows are short: use --short-rows to read the missing cells as empty"
+                if width < least
+                else "Check --delimiter and --columns"
+            )
+            raise Refused(
+                f"Most rows have {width} cells instead of {least}. {remedy}. If the first line is a title, "
+                "use --skip-lines. With --allow-rejects, these rows are rejected."
+            )
+
+
+def check_one_column(header: str, sample: Sequence[Record], wanted: Wanted) -> None:
+    """Raise Refused if a table of one column is probably a wider one that was not recognized."""
+    lines = [",".join(record.cells) for record in sample]
+    for mark in (*DELIMITERS, *_OTHER_DELIMITERS) if lines else ():
+        counts = [line.count(mark) for line in lines]
+        is_prose = f"{mark} " in header and mark in ",:"
+        if mark in header and not is_prose and counts.count(header.count(mark)) >= 0.8 * len(lines):
+            remedy = (
+                "Each line is inside quotes, which happens if a spreadsheet opened the file with the wrong delimiter. "
+                "Export it again"
+                if mark in DELIMITERS
+                else f"Use --delimiter {mark!r} to split it"
+            )
+            raise Refused(
+                f"The file has one column, named {shorten(header)!r}. {remedy}, or use --delimiter comma to keep one "
+                "column."
+            )
+        table = list(takewhile(counts[-1].__eq__, reversed(counts)))
+        is_late = len(lines) - len(table) >= RECORDS - 1 and wanted.skip_lines is None
+        if mark in DELIMITERS and counts[-1] and len(table) > 2 and is_late and not any(counts[: -len(table)][-20:]):
+            line = sample[-len(table)].line
+            raise Refused(
+                f"A table seems to start at line {line}. Use --skip-lines {line - 1} if the lines above it are titles, "
+                "or --skip-lines 0 if they are rows."
+            )
+    if re.search(r"\S(  +|[¦§¬])\S", header):
+        wanted.warn(
+            f"one column is named {shorten(header)!r}. If these are several names, the delimiter is unsupported."
+        )

@@ -1,0 +1,77 @@
+"""The options of the readers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
+from typing import Any
+
+from batchq.features.imports.readers.rows import TEXT_FACTOR
+
+
+@dataclass(frozen=True, slots=True)
+class Wanted:
+    """How to read an input. An option that is None is detected."""
+
+    format: str | None = None
+    encoding: str | None = None
+    delimiter: str | None = None
+    quote: str | None = None
+    escape: str | None = None
+    short_rows: bool = False
+    allow_rejects: bool = False
+    header: bool | None = None
+    columns: tuple[str, ...] | None = None
+    types: str | None = None
+    skip_lines: int | None = None
+    decimal: str | None = None
+    date_order: str | None = None
+    #: The decimal mark or date order of single columns, as in `Opened.facts`. The two options above override it.
+    spellings: Mapping[str, str | None] = field(default_factory=dict)
+    sheet: str | None = None
+    json_key: str | None = None
+    positional: bool | None = None
+    envelope: bool = False
+    max_payload: int = 1 << 20
+    #: For `--types handler`: returns the types, given the column names and whether they are positional.
+    handler_types: Callable[[Sequence[str], bool], dict[str, str]] | None = None
+    #: Reports something suspicious that does not reject a row.
+    warn: Callable[[str], None] = lambda message: None
+    #: The stored options of the import that is resumed, if an earlier release started it.
+    recorded: dict[str, Any] | None = None
+
+    @property
+    def is_current(self) -> bool:
+        """Whether this release's rules apply. Otherwise the rows must be exactly those of the earlier release."""
+        return self.recorded is None
+
+    @property
+    def legacy(self) -> bool:
+        """Whether the rules of 0.1.0 apply."""
+        return self.recorded is not None and "reader" not in self.recorded
+
+    @property
+    def limit(self) -> int:
+        """The size of the longest record that is parsed."""
+        return TEXT_FACTOR * self.max_payload
+
+    @property
+    def has_header(self) -> bool:
+        return self.columns is None if self.header is None else self.header
+
+    @property
+    def finds_header(self) -> bool:
+        return self.has_header and self.skip_lines is None
+
+    def resuming(self, recorded: dict[str, Any]) -> Wanted:
+        """Return the options that continue an import. An earlier release's decisions replace detection."""
+        newer = (self.skip_lines, self.decimal, self.date_order, self.json_key)
+        if recorded.get("reader", 1) > 2 or ("reader" not in recorded and newer != (None,) * 4):
+            return self
+        return replace(
+            self,
+            recorded=recorded,
+            format=self.format or recorded["format"],
+            encoding=self.encoding or recorded["encoding"],
+            delimiter=self.delimiter or recorded.get("delimiter"),
+        )

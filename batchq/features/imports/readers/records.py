@@ -1,0 +1,116 @@
+"""Applies --types to JSON and Parquet rows, whose values already have types, and reports numbers that lose digits."""
+
+from __future__ import annotations
+
+import json
+import re
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from decimal import Decimal
+from itertools import chain
+from typing import Any
+
+from batchq.core.cells import StoredNumber
+from batchq.core.json import orjson
+from batchq.features.imports.readers.columns import Converters, read_types
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Bad, Opened, Refused, Row, Unreadable, shorten
+from batchq.features.imports.readers.source import STREAM_SAMPLE, failing
+
+#: A float is written with up to 17 digits and a point.
+_MANY_DIGITS = re.compile(rb"[1-9][\d.]{18}")
+
+
+def convert_records(opened: Opened, wanted: Wanted, *, is_json: bool) -> Opened:
+    """Decide the conversion from the first rows. Raises Refused."""
+    if wanted.types is None:
+        return replace(opened, rows=_rows(opened.rows, None, wanted.warn, is_json=True)) if is_json else opened
+    if wanted.envelope:
+        raise Refused("--types does not apply to envelopes. Remove it.")
+    sample, rows = _sample(opened.rows)
+    is_positional = any(type(row.value) is list for row in sample)
+    numbers = (str(place + 1) for place in range(max((len(row.value) for row in sample), default=0)))
+    names = opened.names or list(numbers if is_positional else {key: None for row in sample for key in row.value})
+    types = read_types(wanted.types) if wanted.handler_types is None else wanted.handler_types(names, is_positional)
+    if wanted.types == "handler":
+        # Here, str means only that the annotation needs no conversion.
+        types = {name: kind for name, kind in types.items() if kind != "str"}
+    texts = [[value if type(value) is str else "" for value in _values(row, names)] for row in sample]
+    converters = Converters(types, names if sample else list(types), texts, wanted, ",", converts_str=True)
+    facts = opened.facts | {"types": types} | ({"spellings": converters.facts} if converters.facts else {})
+    rows = _rows(rows, converters, wanted.warn, is_json=is_json)
+    return replace(opened, rows=rows, notes=opened.notes + converters.notes, facts=facts)
+
+
+def _sample(rows: Iterator[Row | Bad]) -> tuple[list[Row], Iterator[Row | Bad]]:
+    """Return the valid rows among the first ones, and all rows."""
+    first: list[Row | Bad] = []
+    size = 0
+    try:
+        while size < STREAM_SAMPLE and (row := next(rows, None)) is not None:
+            first.append(row)
+            size += sum(map(len, row.raw)) + 1
+    except Unreadable as error:
+        rows = failing(error)
+    return [row for row in first if isinstance(row, Row)], chain(first, rows)
+
+
+def _values(row: Row, names: list[str]) -> list[Any]:
+    return list(map(row.value.get, names)) if isinstance(row.value, dict) else row.value + [None] * len(names)
+
+
+def _rows(
+    rows: Iterator[Row | Bad], converters: Converters | None, warn: Callable[[str], None], *, is_json: bool
+) -> Iterator[Row | Bad]:
+    for row in rows:
+        if isinstance(row, Bad):
+            yield row
+            continue
+        long = _long_numbers(row.raw[0]) if is_json and _MANY_DIGITS.search(row.raw[0]) else {}
+        if converters is not None:
+            try:
+                _convert(row.value, converters, long)
+            except ValueError as error:
+                yield Bad(row.line, str(error), row.raw)
+                continue
+        if long:
+            number = shorten(min(long.values()))
+            warn(f"digits of {number} in line {row.line} are lost. --types COLUMN:decimal keeps them.")
+        yield row
+
+
+def _long_numbers(text: bytes) -> dict[int | str, str]:
+    """Return the numbers with more digits than a float has, by key or position. A nested one has the key -1."""
+    found: list[str] = []
+
+    def read(number: str) -> object:
+        exact = Decimal(number)
+        if len("".join(map(str, exact.as_tuple().digits)).rstrip("0")) <= 17:
+            return None
+        found.append(number)
+        return StoredNumber(number)
+
+    value = json.loads(text.decode("utf-8", "replace"), parse_float=read)
+    items = value.items() if type(value) is dict else enumerate(value if type(value) is list else [value])
+    direct: dict[int | str, str] = {key: item for key, item in items if type(item) is StoredNumber}
+    nested = set(found).difference(direct.values())
+    return direct | {-1: min(nested)} if nested else direct
+
+
+def _convert(values: Any, converters: Converters, long: dict[int | str, str]) -> None:
+    """Convert one row in place, and remove the columns that it converts from `long`. Raises ValueError."""
+    for place, name, read, is_optional in converters.columns:
+        key = name if type(values) is dict else place
+        if key not in (values if type(values) is dict else range(len(values))):
+            continue
+        value = values[key]
+        if is_optional and value in (None, ""):
+            values[key] = None
+            continue
+        text = value if type(value) is str else long.pop(key, "") or StoredNumber(orjson.dumps(value).decode())
+        try:
+            if value is None:
+                raise ValueError("expected a value")
+            values[key] = read(text)
+        except ValueError as error:
+            values[key] = converters.null_or_raise(name, text, error, is_optional=is_optional)

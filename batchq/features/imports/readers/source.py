@@ -1,0 +1,236 @@
+"""An input file or stream, decompressed and decoded."""
+
+from __future__ import annotations
+
+import codecs
+import hashlib
+import os
+import stat
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import ExitStack, suppress
+from dataclasses import dataclass, field
+from itertools import chain
+from typing import TYPE_CHECKING, BinaryIO, Never
+
+from batchq.core.text import utf8
+from batchq.features.imports.readers.compression import LOOK, kind_of, unpacked
+from batchq.features.imports.readers.encoding import (
+    detect_encoding,
+    splits_by_bytes,
+    transcoded,
+    without_partial_character,
+)
+from batchq.features.imports.readers.rows import Refused, Unreadable
+
+if TYPE_CHECKING:
+    from zipfile import ZipFile
+
+#: The size of one read.
+BLOCK = 256 << 10
+#: The bytes that detection looks at. A stream gets fewer, because nothing is enqueued until they have arrived.
+SAMPLE = 256 << 10
+STREAM_SAMPLE = 64 << 10
+
+
+@dataclass(slots=True)
+class Source:
+    """An open input."""
+
+    #: As it was given on the command line.
+    path: str
+    file: BinaryIO
+    #: Bytes, of a regular file; None of a stream.
+    size: int | None
+    _changed_ns: int = 0
+    #: Bytes read so far, as they lie on the disk.
+    read: int = 0
+    #: gzip, bzip2, xz, zstd or "".
+    compression: str = ""
+    #: What the text is written in.
+    written_in: str = "utf-8"
+    #: What `head` and `blocks` are in: the same, or UTF-8 where bytes can't be told apart in that.
+    encoding: str = "utf-8"
+    #: xlsx, parquet, or "" for text.
+    binary_format: str = ""
+    archive: ZipFile | None = None
+    #: The name of the table in a zip archive.
+    member: str = ""
+    #: The start of the text. Its length does not depend on the size of reads, so detection is repeatable.
+    head: bytes = b""
+    #: Closed with the source.
+    resources: ExitStack = field(default_factory=ExitStack)
+    _buffer: bytes = b""
+    _rest: Iterator[bytes] = field(default_factory=lambda: iter(()))
+    #: The error that ended the input while the buffer was filled.
+    _broken: Unreadable | None = None
+    _digest: str = ""
+
+    @property
+    def is_stream(self) -> bool:
+        """Can't be read a second time: an interrupted import of it can't go on."""
+        return self.size is None
+
+    @property
+    def shown(self) -> str:
+        return "stdin" if self.path == "-" else utf8(self.path)
+
+    @property
+    def errors(self) -> str:
+        """How `head` and `blocks` are read where they are no text: bytes of the input are kept as they are, what stands
+        for them in a transcoded text is nobody's."""
+        return "strict" if self.encoding == self.written_in else "replace"
+
+    def begin(self, encoding: str | None, warn: Callable[[str], None]) -> None:
+        """Detect the container, the compression and the encoding, and read `head`. Raises Refused."""
+        size = STREAM_SAMPLE if self.is_stream else SAMPLE
+        self._rest = self._raw()
+        magic = self.peek(LOOK)
+        if magic.startswith((b"PK\x03\x04", b"PK\x05\x06", b"PAR1\x15")):
+            self._open_container(magic)
+            if self.binary_format:
+                return
+        else:
+            self.compression = kind_of(magic)
+        self._rest, self._buffer = self._unpacked(self.blocks()), b""
+        start = self.peek(size)
+        if inner := kind_of(start):
+            raise Refused(f"The file is compressed twice ({self.compression or 'zip'} around {inner}). Unpack it once.")
+        if encoding is None and self.is_stream:
+            encoding = detect_encoding(start, [start if len(start) < size else without_partial_character(start)], warn)
+        elif encoding is None:
+            # The first accent may be in the last row, so this reads past the sample.
+            read = self.read
+            encoding = detect_encoding(start, self._unpacked(self._raw()), warn)
+            self.read = read
+        self.written_in = self.encoding = encoding
+        if not splits_by_bytes(encoding):
+            self._rest, self._buffer = transcoded(self.blocks(), encoding), b""
+            self.encoding = "utf-8"
+        if self.encoding == "utf-8" and self.peek(3) == codecs.BOM_UTF8:
+            self._buffer = self._buffer[3:]
+        self.head = self.peek(size)
+
+    def _open_container(self, magic: bytes) -> None:
+        from batchq.features.imports.readers.archive import only_table, open_archive
+
+        if self.size is None:
+            raise Refused("Cannot read zip, xlsx or Parquet from a stream. Save it to a file and import that.")
+        if magic.startswith(b"PAR1"):
+            self.binary_format = "parquet"
+            return
+        self.archive = self.resources.enter_context(open_archive(self.file, self.size))
+        if "[Content_Types].xml" in self.archive.namelist():
+            self.binary_format = "xlsx"
+        else:
+            self.member = only_table(self.archive).filename
+
+    def peek(self, size: int) -> bytes:
+        """Return the first `size` bytes of the text without consuming them."""
+        try:
+            while len(self._buffer) < size and (block := next(self._rest, None)) is not None:
+                self._buffer += block
+        except Unreadable as error:
+            self._broken = error
+        return self._buffer[:size]
+
+    def blocks(self) -> Iterator[bytes]:
+        """Return the text from its start, without a byte order mark. The iterator can raise Unreadable."""
+        return filter(None, chain([self._buffer], self._rest if self._broken is None else failing(self._broken)))
+
+    def advance(self, done: int, total: int) -> None:
+        """Record the progress of a reader that does not read the file in order."""
+        self.read = (self.size or 0) * min(done, total) // max(total, 1)
+
+    def _raw(self) -> Iterator[bytes]:
+        place = 0
+        while True:
+            try:
+                block = self.file.read(BLOCK) if self.is_stream else os.pread(self.file.fileno(), BLOCK, place)
+            except OSError as error:
+                raise Unreadable(f"reading failed ({error.strerror})") from error
+            if not block:
+                return
+            self.read = place = place + len(block)
+            yield block
+
+    def _unpacked(self, raw: Iterator[bytes]) -> Iterator[bytes]:
+        if self.archive is None:
+            yield from unpacked(raw, self.compression) if self.compression else raw
+            return
+        from batchq.features.imports.readers.archive import member_blocks
+
+        for count, block in enumerate(member_blocks(self.archive, self.member, BLOCK), 1):
+            self.advance(count * BLOCK, self.archive.getinfo(self.member).file_size)
+            yield block
+
+    def fingerprint(self) -> dict[str, object]:
+        """Identify the content of a regular file. All of it is hashed, because any row may have changed."""
+        if not self._digest:
+            digest = hashlib.sha256()
+            place = 0
+            while block := os.pread(self.file.fileno(), BLOCK, place):
+                digest.update(block)
+                place += len(block)
+            self._digest = digest.hexdigest()
+        return {"size": self.size, "sha256": self._digest}
+
+    def change(self) -> str:
+        """How a regular file has changed since it was opened; "" where it has not."""
+        if self.size is None:
+            return ""
+        now = os.fstat(self.file.fileno())
+        if now.st_size != self.size:
+            return f"it had {self.size} bytes when it was opened and has {now.st_size} now"
+        return "it was written to" if now.st_mtime_ns != self._changed_ns else ""
+
+    def close(self) -> None:
+        with suppress(OSError), self.file:
+            self.resources.close()
+
+
+def open_source(path: str) -> Source:
+    """Opens one input; `-` is stdin. Raises Refused for what can't be read."""
+    try:
+        if path == "-":
+            if sys.stdin is None:
+                raise Refused("stdin is closed; give a file")
+            # Unbuffered: a pipe's rows are taken as they come.
+            file: BinaryIO = os.fdopen(os.dup(sys.stdin.fileno()), "rb", buffering=0)
+        else:
+            file = open(path, "rb", buffering=0)  # noqa: SIM115 - the source keeps it
+    except OSError as error:
+        raise Refused(_os_words(error)) from error
+    facts = os.fstat(file.fileno())
+    if stat.S_ISDIR(facts.st_mode):
+        file.close()
+        raise Refused("is a directory; name the files in it")
+    if not stat.S_ISREG(facts.st_mode) or path == "-":
+        return Source(path, file, None)
+    return Source(path, file, facts.st_size, facts.st_mtime_ns)
+
+
+def look_at(path: str) -> None:
+    """Whether it can be opened, without opening a FIFO, which would wait. Raises Refused."""
+    if path == "-":
+        return
+    try:
+        mode = os.stat(path).st_mode
+    except (OSError, ValueError) as error:
+        raise Refused(_os_words(error) if isinstance(error, OSError) else "is not a valid path") from error
+    if stat.S_ISDIR(mode):
+        raise Refused("is a directory; name the files in it")
+    if stat.S_ISSOCK(mode):
+        raise Refused("is a socket; pipe its output into batchq import -")
+    if not os.access(path, os.R_OK):
+        raise Refused("can't be read by this user (Permission denied)")
+
+
+def _os_words(error: OSError) -> str:
+    return f"can't be opened ({error.strerror})"
+
+
+def failing(error: Unreadable) -> Iterator[Never]:
+    """Return an iterator that raises `error`."""
+    yield from ()
+    raise error

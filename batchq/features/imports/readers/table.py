@@ -1,0 +1,168 @@
+"""Turns the cells of a CSV file or a worksheet into rows of named, typed values."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from typing import Any
+
+from batchq.features.imports.readers.columns import Converters, check_names, read_types
+from batchq.features.imports.readers.header import extent, starts_with_labels
+from batchq.features.imports.readers.layout import check_header, check_widths
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Bad, Refused, Row, listed
+
+#: The reason for rejecting a row that has only delimiters.
+EMPTY = "all cells are empty"
+
+_TOTAL_WORDS = "Total,Totals,Subtotal,Grand Total,Grand total,Sum,Summe,Gesamt,Totale,Totaal,Razem,Итого,合計,合计"
+_TOTALS = frozenset(form for word in _TOTAL_WORDS.split(",") for form in (word, word.upper(), f"{word}:"))
+_RULER = re.compile(r"[ :]*[-=_]+[ :]*")
+
+
+class Table:
+    """The columns of one input, decided from its header and a sample of its rows. Raises Refused."""
+
+    def __init__(self, header: list[str], sample: Sequence[list[str]], wanted: Wanted, delimiter: str = "") -> None:
+        if wanted.positional is False and wanted.columns is None and not wanted.has_header:
+            raise Refused("--kwargs: the columns have no names. Use --columns A,B,... or --header.")
+        self._header = header
+        self._wanted = wanted
+        self._delimiter = delimiter
+        #: What was decided, for the user.
+        self.notes: list[str] = []
+        #: The positions of the columns that are left out, and of those among them that must be empty.
+        self._dropped: set[int] = set()
+        self._empty: set[int] = set()
+        #: The line of dashes below the header, if there is one.
+        self._ruler: list[str] = []
+        if header and wanted.is_current:
+            if sample and max(map(len, sample[0])) > 2 and all(map(_RULER.fullmatch, sample[0])):
+                self._ruler, sample = sample[0], sample[1:]
+                self.notes.append("ignoring the line of dashes")
+            if wanted.header is None:
+                check_header(header, sample, wanted)
+        labels = list(header if wanted.columns is None else wanted.columns)
+        if header and not extent(header) <= len(labels) <= len(header):
+            raise Refused(f"--columns: {len(labels)} names for {len(header)} columns")
+        if labels and not wanted.legacy:
+            self._handle_unnamed(labels, sample)
+        #: The number of cells in a row; 0 until the first row if there are no names.
+        self.width = len(labels)
+        #: The number of cells that a row must have. Those after it have no names.
+        self._least = extent(labels)
+        self._kept = [place for place in range(self.width) if place not in self._dropped]
+        self.names = check_names(labels, self._dropped)
+        self.positional = bool(wanted.positional) or not self.names
+        self._first_names = {row[0] for row in (header, self.names) if row}
+        marked = () if wanted.legacy else ("\ufeff{}", '\ufeff"{}"')
+        self._first_names |= {form.format(name) for name in self._first_names for form in marked}
+        self._suspects = self._first_names | {"", *self._ruler[:1]}
+        self._totals = _TOTALS
+        self._types: dict[str, str] = {}
+        self._converters: Converters | None = None
+        if self.names:
+            self._set_types(self.names, sample)
+        elif sample:
+            # A line that could not be parsed is in the sample as one cell.
+            first = next((row for row in sample if len(row) > 1 or '"' not in row[0]), sample[0])
+            self._number_columns(len(first), sample)
+        if wanted.is_current and not wanted.allow_rejects:
+            check_widths(self._least, self.width, sample)
+        if starts_with_labels(sample):
+            wanted.warn(f"first row ({listed(sample[0], 60)}) may hold names or units. It is read like any row.")
+
+    def _handle_unnamed(self, labels: list[str], sample: Sequence[list[str]]) -> None:
+        """Drop empty columns and row numbers, and name an index column that holds anything else."""
+        padded = [len(row) for row in sample if len(row) > len(labels) >= extent(row)]
+        if 2 * len(padded) > len(sample):
+            labels += [""] * (min(padded) - len(labels))
+        for place, label in enumerate(labels):
+            if label.strip():
+                continue
+            cells = [row[place].strip() for row in sample if place < len(row) and row != self._header]
+            if not any(cells) or place >= max(len(self._header), extent(labels)):
+                self._empty.add(place)
+            elif (
+                place == 0 and cells[0] in ("0", "1") and cells == [str(n) for n, _ in enumerate(cells, int(cells[0]))]
+            ):
+                self._dropped.add(place)
+                self.notes.append("ignoring the row numbers in column 1")
+            elif place == 0:
+                labels[0] = "index"
+        self._dropped |= self._empty
+        if self._empty:
+            self.notes.append(f"ignoring empty column {listed(str(place + 1) for place in sorted(self._empty))}")
+
+    def _number_columns(self, width: int, sample: Sequence[list[str]]) -> None:
+        self.width = self._least = width
+        self._kept = list(range(width))
+        self._set_types([str(place + 1) for place in self._kept], sample)
+
+    def _set_types(self, names: list[str], sample: Sequence[list[str]]) -> None:
+        wanted = self._wanted
+        if wanted.handler_types is not None:
+            self._types = wanted.handler_types(names, bool(wanted.positional))
+        elif wanted.types is not None:
+            self._types = read_types(wanted.types)
+        if self._types:
+            rows = [[row[place] for place in self._kept] for row in sample if self._least <= len(row) <= self.width]
+            self._converters = Converters(self._types, names, rows, wanted, self._delimiter if self.width > 1 else "")
+            self.notes += self._converters.notes
+
+    @property
+    def facts(self) -> dict[str, object]:
+        """The decisions that identify the import. See `Opened.facts`."""
+        wanted = self._wanted
+        facts: dict[str, object] = {"header": wanted.has_header, "columns": self.names}
+        facts |= {"positional": bool(wanted.positional), "types": self._types if self.names else wanted.types}
+        if self._dropped:
+            facts["ignored_columns"] = sorted(self._dropped)
+        if self._converters is not None and self._converters.facts:
+            facts["spellings"] = self._converters.facts
+        return facts
+
+    def row(self, line: int, cells: list[Any], raw: Sequence[bytes]) -> Row | Bad | None:
+        """Return the row for these cells, or None for a blank line. `raw` holds its physical lines."""
+        width = len(cells)
+        try:
+            if width != self.width or width <= 1 or cells[0] in self._suspects:
+                if not cells or (width == 1 != self._least and not cells[0].strip()) or cells == self._ruler:
+                    return None
+                self._check(line, cells)
+            if not self._totals.isdisjoint(cells):
+                self._warn_of_totals(line, cells)
+            if self._dropped:
+                cells = self._without_dropped(cells)
+            if self._converters is not None:
+                self._converters.convert(cells)
+        except ValueError as error:
+            return Bad(line, str(error), raw, line + len(raw) - 1)
+        # The width is already checked. A strict zip and the named tuple's constructor would slow down every row.
+        value = cells if self.positional else dict(zip(self.names, cells))  # noqa: B905
+        return tuple.__new__(Row, (line, value, raw))
+
+    def _check(self, line: int, cells: list[str]) -> None:
+        """Raise ValueError if the cells are not a row of data."""
+        if not self.width:
+            self._number_columns(len(cells), ())
+        if len(cells) > 1 and not any(cells):
+            raise ValueError(EMPTY)
+        if not self._least <= len(cells) <= self.width:
+            names = f" ({listed(self.names, 60)})" if self.names else ""
+            raise ValueError(f"expected {self._least} cells{names}, found {len(cells)}")
+        if cells[0] in self._first_names:
+            first = cells[0][1:].strip('"') if cells[0].startswith("\ufeff") else cells[0]
+            if any(row in (self._header, self.names) for row in (cells, [first, *cells[1:]])):
+                raise ValueError("the header is repeated")
+
+    def _warn_of_totals(self, line: int, cells: list[str]) -> None:
+        self._totals = frozenset()
+        label = next(cell for cell in cells if cell in _TOTALS)
+        self._wanted.warn(f"line {line} has the cell {label!r} and may hold totals. It is read like any row.")
+
+    def _without_dropped(self, cells: list[str]) -> list[str]:
+        for place in self._empty:
+            if place < len(cells) and cells[place].strip():
+                raise ValueError(f"column {place + 1} has a value but no name")
+        return [cells[place] for place in self._kept]

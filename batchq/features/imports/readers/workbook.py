@@ -1,0 +1,198 @@
+"""The parts of an xlsx workbook, parsed in bounded memory. The shared strings are kept in temporary files.
+
+openpyxl's read-only mode and calamine both keep all shared strings in memory, and calamine also the whole sheet.
+"""
+
+from __future__ import annotations
+
+import os
+import posixpath
+import re
+import struct
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from itertools import chain
+from typing import Any, NamedTuple
+from xml.etree.ElementTree import Element, XMLPullParser, fromstring
+
+from openpyxl.styles.numbers import BUILTIN_FORMATS
+from openpyxl.utils.cell import range_boundaries
+from openpyxl.utils.datetime import MAC_EPOCH, WINDOWS_EPOCH
+
+from batchq.features.imports.readers.archive import member_blocks
+from batchq.features.imports.readers.rows import Refused, Unreadable, shorten
+from batchq.features.imports.readers.source import Source
+
+#: The maximum size of a row, a string, or a part that is parsed whole, such as the styles.
+MAX_XML = 8 << 20
+MAX_NESTING = 50
+MAX_MERGED = 250_000
+
+#: The built-in date and time formats of Chinese, Japanese, Korean and Thai, which openpyxl lacks.
+_ASIAN_FORMATS = dict.fromkeys((*range(27, 37), *range(50, 59), *range(71, 82)), "yyyy-mm-dd") | {79: "[h]:mm:ss"}
+_MERGED = re.compile(rb"""<(?:\w+:)?mergeCell\s+ref=["']([A-Z]+\d+:[A-Z]+\d+)["']""")
+
+
+class Range(NamedTuple):
+    """A rectangle of cells. Columns and rows start at 1."""
+
+    left: int
+    top: int
+    right: int
+    bottom: int
+
+
+@contextmanager
+def parsing() -> Iterator[None]:
+    """A damaged workbook can cause many kinds of error."""
+    try:
+        yield
+    except (Refused, Unreadable):
+        raise
+    except Exception as error:
+        raise Unreadable(f"cannot read the workbook ({shorten(str(error), 120)})") from error
+
+
+def string_of(element: Element) -> str:
+    """Return the text of a shared or inline string. Formatted text is split into runs. Phonetic hints are left out."""
+    namespace = element.tag[: element.tag.find("}") + 1]
+    return "".join(node.findtext(f"{namespace}t", "") for node in (element, *element.findall(f"{namespace}r")))
+
+
+class Workbook:
+    """Without `is_current`, it knows only the number formats that 0.2.0 did."""
+
+    def __init__(self, source: Source, *, is_current: bool) -> None:
+        assert source.archive is not None
+        self._source, self._archive = source, source.archive
+        self._paths = {name.lower(): name for name in self._archive.namelist()}
+        path = next(iter(self._links("", "officeDocument").values()), "xl/workbook.xml")
+        book, paths = self._parse(path), self._links(path, "worksheet")
+        #: The path of each sheet in the archive.
+        self.sheets: dict[str, str] = {}
+        self.visible: list[str] = []
+        for sheet in book.iterfind("{*}sheets/{*}sheet"):
+            link = next((value for key, value in sheet.items() if key.endswith("}id")), "")
+            if link in paths:
+                self.sheets[sheet.attrib["name"]] = paths[link]
+                if sheet.get("state", "visible") == "visible":
+                    self.visible.append(sheet.attrib["name"])
+        if not self.sheets:
+            raise Unreadable("the workbook has no worksheet")
+        is_1904 = any(one.get("date1904") in ("1", "true") for one in book.iterfind("{*}workbookPr"))
+        self.epoch = MAC_EPOCH if is_1904 else WINDOWS_EPOCH
+        styles = next(iter(self._links(path, "styles").values() if is_current else ()), "xl/styles.xml")
+        #: The number format of each cell style.
+        self.formats = self._formats(styles, BUILTIN_FORMATS | (_ASIAN_FORMATS if is_current else {}))
+        strings = next(iter(self._links(path, "sharedStrings").values()), "xl/sharedStrings.xml")
+        self.strings = _Strings(source, self.elements(strings, "si"))
+
+    def _links(self, path: str, kind: str) -> dict[str, str]:
+        """Return the paths of the parts of one kind that a part refers to, by their ids."""
+        folder, name = posixpath.split(path)
+        links = posixpath.join(folder, "_rels", f"{name}.rels")
+        found = {
+            link.attrib["Id"]: posixpath.normpath(posixpath.join(folder, link.attrib["Target"])).lstrip("/")
+            for link in (self._parse(links) if links.lower() in self._paths else ())
+            if link.get("Type", "").endswith(f"/{kind}")
+        }
+        return {key: self._paths.get(target.lower(), target) for key, target in found.items()}
+
+    def _formats(self, path: str, builtin: dict[int, str]) -> list[str]:
+        if path not in self._paths.values():
+            return []
+        styles = self._parse(path)
+        custom = styles.iterfind("{*}numFmts/{*}numFmt")
+        codes = builtin | {int(one.attrib["numFmtId"]): one.get("formatCode", "") for one in custom}
+        return [codes.get(int(one.get("numFmtId", 0)), "") for one in styles.iterfind("{*}cellXfs/{*}xf")]
+
+    def totals(self, sheet: str) -> list[Range]:
+        """Return the rows that the sheet's tables declare as their totals."""
+        tables = map(self._parse, self._links(self.sheets[sheet], "table").values())
+        ranges = (Range(*range_boundaries(one.get("ref"))) for one in tables if one.get("totalsRowCount", "0") != "0")
+        return [one._replace(top=one.bottom) for one in ranges]
+
+    def merged_down(self, sheet: str) -> list[Range]:
+        """Return the merged cells that span several rows. They are listed after the rows, so this scans the sheet."""
+        found: set[Range] = set()
+        rest = b""
+        for block in self._blocks(self.sheets[sheet]):
+            text, rest = rest + block, block[-100:]
+            if b"mergeCell" in text:
+                ranges = (Range(*range_boundaries(name.decode())) for name in _MERGED.findall(text))
+                found.update(one for one in ranges if one.bottom > one.top)
+            if len(found) > MAX_MERGED:
+                raise Unreadable(f"the sheet has more than {MAX_MERGED:,} merged cells")
+        return list(found)
+
+    def _blocks(self, path: str) -> Iterator[bytes]:
+        previous = b""
+        for block in member_blocks(self._archive, path, 16 << 10):
+            # Entities could expand beyond every limit. The zero bytes are those of UTF-16.
+            if b"<!ENTITY" in (previous[-16:] + block).replace(b"\0", b""):
+                raise Unreadable("the workbook defines XML entities")
+            yield (previous := block)
+
+    def _parse(self, path: str) -> Element:
+        path = self._paths.get(path.lower(), path)
+        if self._archive.getinfo(path).file_size > MAX_XML:
+            raise Unreadable(f"{shorten(path)} in the workbook exceeds the limit of {MAX_XML >> 20} MiB")
+        return fromstring(b"".join(self._blocks(path)))
+
+    def elements(self, path: str, name: str) -> Iterator[Element]:
+        """Yield the elements with that name, and discard everything that has been parsed."""
+        parser: Any = XMLPullParser(("start", "end"))
+        parents: list[Element] = []
+        suffix, current = f"}}{name}", None
+        read = discarded = 0
+        for block in chain(self._blocks(path), [b""]):
+            read += len(block)
+            if read - discarded > MAX_XML or len(parents) > MAX_NESTING:
+                raise Unreadable(f"the workbook has an element over {MAX_XML >> 20} MiB or {MAX_NESTING} levels deep")
+            if name == "row":
+                self._source.advance(read, self._archive.getinfo(path).file_size)
+            if block:
+                parser.feed(block)
+            else:
+                parser.close()
+            for event, element in parser.read_events():
+                if current is not None and element is not current:
+                    continue
+                if event == "start":
+                    parents.append(element)
+                    current = element if element.tag.endswith(suffix) else None
+                    continue
+                if current is not None:
+                    yield current
+                parents.pop()
+                if parents:
+                    parents[-1].remove(element)
+                current, discarded = None, read
+
+
+class _Strings:
+    """The shared strings, copied to temporary files as far as the sheet has needed them."""
+
+    _ENTRY = struct.Struct("QQ")
+
+    def __init__(self, source: Source, elements: Iterator[Element]) -> None:
+        self._elements = elements
+        self._texts = source.resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        self._index = source.resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        self._count = self._size = 0
+
+    def __getitem__(self, number: int) -> str:
+        if number < self._count:
+            self._texts.flush()
+            self._index.flush()
+            entry = os.pread(self._index.fileno(), self._ENTRY.size, number * self._ENTRY.size)
+            return os.pread(self._texts.fileno(), *self._ENTRY.unpack(entry)).decode()
+        for element in self._elements:
+            text = string_of(element)
+            size = self._texts.write(text.encode())
+            self._index.write(self._ENTRY.pack(size, self._size))
+            self._count, self._size = self._count + 1, self._size + size
+            if number < self._count:
+                return text
+        raise IndexError(f"shared string {number} is missing")

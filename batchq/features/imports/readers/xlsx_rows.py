@@ -1,0 +1,227 @@
+"""Reads one worksheet of an xlsx workbook. Cells become text, as in a CSV file."""
+
+from __future__ import annotations
+
+import csv
+import io
+import re
+from collections.abc import Iterator
+from contextlib import suppress
+from datetime import datetime, time, timedelta
+from functools import lru_cache
+from itertools import chain, dropwhile
+from typing import Any
+from xml.etree.ElementTree import Element
+
+from openpyxl.styles.numbers import is_datetime, is_timedelta_format
+from openpyxl.utils.cell import column_index_from_string
+from openpyxl.utils.datetime import from_excel, from_ISO8601
+
+from batchq.core.cells import StoredNumber
+from batchq.features.imports.readers.header import Record, extent, first_records, header_line
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Bad, Opened, Refused, Row, Unreadable, listed, shorten
+from batchq.features.imports.readers.source import SAMPLE, Source
+from batchq.features.imports.readers.table import Table
+from batchq.features.imports.readers.workbook import MAX_XML, Range, Workbook, parsing, string_of
+
+#: How Excel writes control characters, and an underscore that would otherwise start such an escape.
+_ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f]|005[Ff])_")
+#: A rounding error in the result of a formula, which some programs store as text.
+_NOISE = re.compile(r"-?(?=[\d.]{17})\d+\.\d*(0{6}|9{6})\d{1,2}")
+_CONDITION = re.compile(r"\[(<=?)(\d+)\]")
+
+
+class _Invalid(str):
+    """An error value, or a formula whose result is not stored in the file."""
+
+
+def open_xlsx(source: Source, wanted: Wanted) -> Opened:
+    """Choose the sheet and its header. Raises Refused."""
+    try:
+        with parsing():
+            workbook = Workbook(source, is_current=wanted.is_current)
+        visible = [name for name in workbook.visible if next(_records(workbook, name, wanted), None)]
+        name = wanted.sheet
+        if name is None and len(visible) > 1:
+            raise Refused(f"The workbook has several sheets: {listed(visible)}. Choose one with --sheet.")
+        if name is None:
+            name = [*visible, *workbook.visible, ""][0]
+        if name not in workbook.sheets:
+            raise Refused(f"--sheet: there is no sheet {shorten(name)!r}. The sheets are {listed(workbook.sheets)}.")
+        with parsing():
+            merged, totals = (workbook.merged_down(name), workbook.totals(name)) if wanted.is_current else ([], [])
+        skip = wanted.skip_lines or 0
+        records = _without_totals(_filled_down(_records(workbook, name, wanted), merged), totals)
+        records = dropwhile(lambda record: record.line <= skip, records)
+        sample = list(_sample(records))
+    except Unreadable as error:
+        raise Refused(f"{error}. Save it again as xlsx or CSV.") from error
+    width = max((len(record.cells) for record in sample), default=0)
+    first = sample[0].line if sample else 1
+    if wanted.finds_header and sample:
+        first = header_line([record._replace(cells=_padded(record.cells, width)) for record in first_records(sample)])
+        sample = [record for record in sample if record.line >= first]
+    header = [str(cell) for cell in sample.pop(0).cells] if wanted.has_header and sample else []
+    width = len(wanted.columns or header) or width
+    table = Table(header and _padded(header, width), [_padded(record.cells, width) for record in sample], wanted)
+    if top := min((one.top for one in merged if one.bottom > first), default=0):
+        wanted.warn(f"merged cells, from row {top} on, give their value to each row that they span.")
+    notes = [f"sheet {name}", *([f"starting at row {first}"] if first > 1 else [])]
+    return Opened(
+        _rows(chain(sample, records), table),
+        [*notes, *(f"ignoring the totals in row {one.top}" for one in totals), *table.notes],
+        table.facts | {"sheet": name, "skip_lines": first - 1},
+        table.names,
+        table.positional,
+        section="" if visible == [name] else name,
+    )
+
+
+def _sample(records: Iterator[Record]) -> Iterator[Record]:
+    size = widest = 0
+    for count, record in enumerate(records, 1):
+        yield record
+        size, widest = size + sum(map(len, record.cells)), max(widest, len(record.cells))
+        if size + count * widest >= SAMPLE:
+            return
+
+
+def _padded(cells: list[str], width: int) -> list[str]:
+    return cells + [""] * (width - len(cells))
+
+
+def _rows(records: Iterator[Record], table: Table) -> Iterator[Row | Bad]:
+    text = io.StringIO()
+    writer = csv.writer(text)
+    for line, _, filled in records:
+        cells = _padded(filled, table.width)
+        text.truncate(text.seek(0))
+        writer.writerow(cells)
+        raw = (text.getvalue().encode(),)
+        if _Invalid in map(type, cells):
+            cell = next(cell for cell in cells if type(cell) is _Invalid)
+            reason = "a formula has no stored result" if cell[0] == "=" else f"a cell has the error {shorten(cell)}"
+            yield Bad(line, reason, raw)
+        elif row := table.row(line, cells, raw):
+            yield row
+
+
+def _filled_down(records: Iterator[Record], merged: list[Range]) -> Iterator[Record]:
+    """Copy the value of a merged cell to the other rows that it spans."""
+    waiting = sorted(merged, key=lambda one: -one.top)
+    # The last row and the value of the merged cell in each column.
+    active: dict[int, tuple[int, str]] = {}
+    for record in records:
+        line, _, cells = record
+        while waiting and waiting[-1].top <= line:
+            left, top, _, bottom = waiting.pop()
+            if top == line and left <= len(cells):
+                active[left - 1] = bottom, cells[left - 1]
+        active = {place: one for place, one in active.items() if one[0] >= line}
+        for place, (_, value) in active.items():
+            cells += [""] * (place + 1 - len(cells))
+            cells[place] = value
+        yield record
+
+
+def _without_totals(records: Iterator[Record], totals: list[Range]) -> Iterator[Record]:
+    """Leave out the rows that hold nothing but a table's totals."""
+    rows = {one.top: one for one in totals}
+    for record in records:
+        one = rows.get(record.line)
+        if one is None or any(record.cells[: one.left - 1]) or any(record.cells[one.right :]):
+            yield record
+
+
+def _records(workbook: Workbook, sheet: str, wanted: Wanted) -> Iterator[Record]:
+    """Yield the non-empty rows, without their trailing empty cells."""
+    line, is_current = 0, wanted.is_current
+    with parsing():
+        for row in workbook.elements(workbook.sheets[sheet], "row"):
+            line = int(float(row.get("r", line + 1)))
+            cells: list[str] = []
+            size = column = 0
+            for node in row:
+                name = node.get("r")
+                column = column_index_from_string(name.rstrip("0123456789")) if name else column + 1
+                if text := _cell(node, workbook, is_current=is_current):
+                    if (size := size + len(text)) > MAX_XML:
+                        raise Unreadable(f"row {line} exceeds the limit of {MAX_XML >> 20} MiB")
+                    cells += [""] * (column - len(cells))
+                    cells[column - 1] = text
+            if width := extent(cells):
+                yield Record(line, line, cells[:width])
+
+
+def _cell(node: Element, workbook: Workbook, *, is_current: bool) -> str:
+    namespace, kind = node.tag[:-1], node.get("t", "n")
+    if kind == "inlineStr" and (inline := node.find(f"{namespace}is")) is not None:
+        return _unescaped(string_of(inline))
+    value = node.findtext(f"{namespace}v")
+    if not value:
+        formula = node.findtext(f"{namespace}f")
+        return "" if formula is None or kind == "str" else _Invalid(f"={formula}")
+    if kind == "s":
+        return _unescaped(workbook.strings[int(value)])
+    if kind == "b":
+        return "true" if int(value) else "false"
+    if is_current and kind == "e":
+        return _Invalid(value)
+    if kind not in ("n", "d") and not (
+        is_current and _NOISE.fullmatch(value) and node.find(f"{namespace}f") is not None
+    ):
+        return _unescaped(value)
+    style = int(node.get("s") or 0)
+    code = workbook.formats[style] if style < len(workbook.formats) else ""
+    if kind == "d":
+        return _time_text(from_ISO8601(value), code)
+    number = int(value) if value.strip().lstrip("+-").isdigit() else float(value)
+    if _date_kind(code):
+        with suppress(OverflowError, ValueError):
+            return _time_text(from_excel(number, workbook.epoch, timedelta=is_timedelta_format(code)), code)
+        if not is_current:
+            return "#VALUE!"
+    if not is_current:
+        return _number_text(number, "" if code.strip("0") else code)
+    # A spreadsheet shows 15 digits. The rest are rounding errors.
+    number = number if number % 1 == 0 else float(f"{number:.15g}")
+    return _number_text(number, _digit_mask(code, number) if "00" in code else "")
+
+
+def _unescaped(text: str) -> str:
+    return _ESCAPE.sub(lambda found: chr(int(found[1], 16)), text) if "_x" in text else text
+
+
+@lru_cache(maxsize=1024)
+def _date_kind(code: str) -> str | None:
+    """Return date, time or datetime, or None for any other number format."""
+    kind: str | None = is_datetime(code.lower())
+    return kind
+
+
+def _time_text(value: Any, code: str) -> str:
+    if isinstance(value, timedelta):
+        return _number_text(value.total_seconds(), "")
+    if isinstance(value, datetime) and value.time() == time() and _date_kind(code) == "date":
+        value = value.date()
+    return str(value.isoformat())
+
+
+def _digit_mask(code: str, number: float) -> str:
+    """Return the section of a format that applies if it is like 00000 or 000-0000, as for a postal code."""
+    sections = code.split(";")
+    condition = _CONDITION.search(sections[0])
+    is_other = condition and number >= int(condition[2]) + (condition[1] == "<=")
+    mask = re.sub(r'\[[^]]*\]|[\\"]', "", sections[1 if is_other and len(sections) > 1 else 0])
+    return mask if re.fullmatch(r"0+" if number < 0 else r"0[-0 ]*0", mask) else ""
+
+
+def _number_text(number: float, mask: str) -> str:
+    if isinstance(number, float) and (not number.is_integer() or abs(number) >= 1e15):
+        return StoredNumber(number)
+    digits = str(int(number)).zfill(mask.count("0"))
+    if not mask.strip("0"):
+        return digits
+    extra = len(digits) - mask.count("0")
+    return digits[:extra] + mask.replace("0", "{}").format(*digits[extra:])

@@ -1,0 +1,108 @@
+"""What an import was asked to do, by the command or by `App.import_file`."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass, field, fields
+from typing import TYPE_CHECKING, Any
+
+from batchq.errors import ConfigError
+from batchq.features.imports.readers.dialect import check_character
+from batchq.features.imports.readers.options import Wanted
+
+if TYPE_CHECKING:
+    from batchq.handler import Call
+
+#: The options that take one of a few words.
+CHOICES = {
+    "format": ("csv", "tsv", "ndjson", "json", "xlsx", "parquet"),
+    "escape": ("backslash", "none"),
+    "decimal": ("point", "comma"),
+    "date_order": ("dmy", "mdy", "ymd"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The options of `batchq import`. Those that `Wanted` also has are passed to the readers. Raises ConfigError."""
+
+    job: str | None = None
+    queue: str | None = None
+    format: str | None = None
+    encoding: str | None = None
+    delimiter: str | None = None
+    quote: str | None = None
+    escape: str | None = None
+    short_rows: bool = False
+    header: bool | None = None
+    columns: Sequence[str] | None = None
+    types: str | None = None
+    skip_lines: int | None = None
+    decimal: str | None = None
+    date_order: str | None = None
+    sheet: str | None = None
+    json_key: str | None = None
+    select: Sequence[str] = ()
+    drop: Sequence[str] = ()
+    rename: Mapping[str, str] = field(default_factory=dict)
+    positional: bool | None = None
+    envelope: bool = False
+    new_ids: bool = False
+    id_column: str | None = None
+    id_prefix: str = ""
+    priority: int = 0
+    delay_ms: int = 0
+    max_attempts: int | None = None
+    group: str | None = None
+    group_column: str | None = None
+    weight: int | None = None
+    sequence: str | None = None
+    sequence_column: str | None = None
+    halt_on_dead: bool | None = None
+    on_complete: Call[..., Any] | str | None = None
+    strict: bool = False
+    allow_rejects: bool = False
+    dry_run: bool = False
+    name: str | None = None
+    restart: bool = False
+    state_dir: str | None = None
+    #: None uses the setting.
+    max_pending: int | None = None
+    patience_ms: int = 30_000
+
+    def __post_init__(self) -> None:
+        for name, words in CHOICES.items():
+            if getattr(self, name) not in (None, *words):
+                raise ConfigError(f"{name}: expected one of {', '.join(words)}, found {getattr(self, name)!r:.60}")
+        has_column = self.group_column is not None or self.sequence_column is not None
+        wrong = [
+            (self.envelope and has_column, "--group-column, --sequence-column: an envelope has its own keys for these"),
+            (None not in (self.group, self.group_column), "Use either --group or --group-column"),
+            (None not in (self.sequence, self.sequence_column), "Use either --sequence or --sequence-column"),
+            (not self.envelope and self.job is None, "--job is missing. Name the handler, or use --envelope"),
+            (self.envelope and self.id_column is not None, "--id: an envelope has its own id"),
+            (self.envelope and self.positional is not None, "--args, --kwargs: an envelope holds both"),
+            (self.envelope and self.maps_columns, "--select, --drop, --rename: an envelope has no columns"),
+            (self.envelope and self.on_complete, "--on-complete needs one queue, but envelopes can name several"),
+            (self.new_ids and not self.envelope, "--new-ids requires --envelope"),
+            (self.id_prefix and self.id_column is None, "--id-prefix requires --id"),
+            (not self.types and (self.decimal or self.date_order), "--decimal and --date-order need --types"),
+        ]
+        for is_wrong, message in wrong:
+            if is_wrong:
+                raise ConfigError(message)
+
+    @property
+    def maps_columns(self) -> bool:
+        return bool(self.select or self.drop or self.rename)
+
+    def wanted(self, max_payload: int, warn: Callable[[str], None]) -> Wanted:
+        """Return the options for the readers."""
+        given = {one.name: getattr(self, one.name) for one in fields(Wanted) if hasattr(self, one.name)}
+        if self.quote is not None:
+            given["quote"] = "" if self.quote in ("none", "") else check_character(self.quote, "--quote")
+        if self.delimiter is not None:
+            given["delimiter"] = check_character(self.delimiter, "--delimiter")
+        if self.columns is not None:
+            given["columns"] = tuple(self.columns)
+        return Wanted(**given, max_payload=max_payload, warn=warn)

@@ -1,0 +1,267 @@
+"""Sends rows as numbered chunks, each under its idempotency key, and counts what became of them."""
+
+from __future__ import annotations
+
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field
+from operator import itemgetter
+from typing import NamedTuple, Protocol, TypeVar
+
+from batchq.client.producer import Producer
+from batchq.core.chunks import chunked
+from batchq.core.json import orjson
+from batchq.core.states import Word
+from batchq.core.store import Sent
+from batchq.errors import ConfigError, QueueFull, StoreDenied, StoreError, StoreFull, StoreUnavailable
+from batchq.features.imports.build import Build
+from batchq.features.imports.ids import IdCheck
+from batchq.features.imports.queries import FILE_KEY, LINE_KEY
+from batchq.features.imports.readers.rows import Bad, Row, Unreadable, shorten
+from batchq.job import Mark, NewJob, Results
+
+T = TypeVar("T")
+#: The size of a job, its line in the file, its queue, the job, and the row's text if its id may still be refused.
+RowJob = tuple[int, int, str, NewJob, Sequence[bytes]]
+#: The text of a longer row is not kept, because a chunk's size does not count the columns that are left out.
+MAX_KEPT_TEXT = 64 << 10
+
+#: The pause between attempts to reach a store that is unavailable or full.
+PAUSE_S = 0.5
+#: The pause between attempts to enqueue into a full queue.
+LOOK_S = 0.1
+
+
+@dataclass(slots=True)
+class Counts:
+    """What became of the rows so far. rows = enqueued + earlier + duplicates + rejected."""
+
+    enqueued: int = 0
+    #: Rows in chunks that an earlier run enqueued.
+    earlier: int = 0
+    #: Rows whose id or unique key was taken.
+    duplicates: int = 0
+    rejected: int = 0
+    chunks: int = 0
+
+    @property
+    def rows(self) -> int:
+        return self.enqueued + self.earlier + self.duplicates + self.rejected
+
+    def add(self, other: Counts) -> None:
+        self.enqueued += other.enqueued
+        self.earlier += other.earlier
+        self.duplicates += other.duplicates
+        self.rejected += other.rejected
+        self.chunks += other.chunks
+
+
+class Stopped(Exception):
+    """A row was rejected in a strict import."""
+
+
+class Observer(Protocol):
+    def rejected(self, bad: Bad) -> None: ...
+
+    def sending(self, queues: list[str]) -> None:
+        """A chunk for these queues is about to be sent. This is repeated if the store is unavailable."""
+
+    def moved(self) -> None:
+        """The counts have changed."""
+
+    def waiting(self, error: Exception, patience_s: float) -> None:
+        """The store is unavailable or full, and will be tried again."""
+
+    def full(self, queue: str, limit: int) -> None:
+        """The queue has no room, and will be tried again."""
+
+
+class _InFlight(NamedTuple):
+    queue: str
+    jobs: list[NewJob]
+    mark: Mark
+    sent: Sent[Results]
+
+
+@dataclass(slots=True)
+class Sender:
+    """Sends chunks in order. The next chunk is built while one is in flight."""
+
+    #: None in a dry run.
+    producer: Producer | None
+    lane: str
+    counts: Counts
+    observer: Observer
+    patience_s: float
+    #: Returns a queue's limit of pending jobs, or 0.
+    max_pending: Callable[[str], int]
+    #: The batch that the jobs join, and the name of their file.
+    batch: str = ""
+    file: str = ""
+    #: An envelope can name its own queue, and have metadata, which is kept as it is.
+    has_envelopes: bool = False
+    #: Set if the ids come from a column.
+    ids: IdCheck | None = None
+    #: The last chunk, and the reason to reject each of its rows that `ids` found, by position.
+    _chunk: Sequence[RowJob] = ()
+    _conflicts: dict[int, str] = field(default_factory=dict)
+    #: A chunk of this run is stored, so AGAIN now means that a reply was lost.
+    _has_stored: bool = False
+    _in_flight: _InFlight | None = None
+
+    def send(self, chunk: Sequence[RowJob]) -> None:
+        """Send one chunk, which `finish` must follow. Each queue has its own idempotency keys, so all use the same."""
+        self._chunk = chunk
+        parts = self._label(chunk)
+        self.persist(lambda: self.observer.sending(list(parts)))
+        mark = Mark(self.lane, self.counts.chunks + 1)
+        if len(parts) == 1:
+            [(queue, jobs)] = parts.items()
+            if self.producer is not None and not self.max_pending(queue):
+                sent = self.producer.write_ahead(queue, jobs, mark)
+                if sent is not None:
+                    self._in_flight = _InFlight(queue, jobs, mark, sent)
+                    return
+        for queue, jobs in parts.items():
+            self._enqueue(queue, jobs, mark)
+        self._count_chunk()
+
+    def finish(self) -> dict[int, Bad]:
+        """Wait until the last chunk is stored. Return its rows that must be rejected and counted, by position."""
+        if self._in_flight is not None:
+            call, self._in_flight = self._in_flight, None
+            self._enqueue(*call)
+            self._count_chunk()
+        conflicts, self._conflicts = self._conflicts, {}
+        return {n: Bad(self._chunk[n][1], reason, self._chunk[n][4]) for n, reason in conflicts.items()}
+
+    def abandon(self) -> None:
+        """Count the chunk in flight if its reply arrives, without waiting for an unavailable store."""
+        if self._in_flight is not None:
+            call, self._in_flight = self._in_flight, None
+            with suppress(StoreError):
+                self._count(call.jobs, call.sent.answer())
+                self.counts.chunks += 1
+
+    def persist(self, call: Callable[[], T]) -> T:
+        """Repeat a call while the store is unavailable or full, for up to `patience_s`."""
+        deadline = 0.0
+        while True:
+            try:
+                return call()
+            except StoreDenied:
+                raise
+            except (StoreUnavailable, StoreFull) as error:
+                now = time.monotonic()
+                if not deadline:
+                    deadline = now + self.patience_s
+                    if self.patience_s:
+                        self.observer.waiting(error, self.patience_s)
+                if now >= deadline:
+                    raise
+                time.sleep(PAUSE_S)
+
+    def _label(self, chunk: Sequence[RowJob]) -> dict[str, list[NewJob]]:
+        """Group the jobs by queue, and add their batch, file and line.
+
+        This happens after the chunk is cut, so that its boundaries are those of earlier releases.
+        """
+        start = b',"metadata":' + orjson.dumps({FILE_KEY: shorten(self.file, 100), LINE_KEY: 0})[:-2]
+        template, batch, new = b"%b" + start.replace(b"%", b"%%") + b"%d}}", self.batch, tuple.__new__
+        jobs = [
+            new(NewJob, (job_id, template % (row[:-1], line), priority, delay_ms, fire_ms, given, batch, None))
+            for _, line, _, (job_id, row, priority, delay_ms, fire_ms, given, _, _), _ in chunk
+        ]
+        if not self.has_envelopes:
+            return {chunk[0][2]: jobs}
+        parts: dict[str, list[NewJob]] = defaultdict(list)
+        for (_, _, queue, original, _), job in zip(chunk, jobs, strict=True):
+            parts[queue].append(job._replace(row=original.row) if "metadata" in orjson.loads(original.row) else job)
+        return parts
+
+    def _count_chunk(self) -> None:
+        self.counts.chunks += 1
+        self.observer.moved()
+
+    def _count(self, jobs: list[NewJob], results: Results) -> None:
+        counts, codes = self.counts, results.codes
+        self._has_stored |= codes[0] is not Word.AGAIN
+        if self.ids is not None:
+            self._conflicts = self.ids.conflicts(counts.chunks + 1, jobs, results)
+            codes = [code for n, code in enumerate(codes) if n not in self._conflicts]
+        known = codes.count(Word.KNOWN)
+        if self._has_stored:
+            counts.duplicates += known
+            counts.enqueued += len(codes) - known
+        else:
+            counts.earlier += len(codes)
+
+    def _enqueue(self, queue: str, jobs: list[NewJob], mark: Mark, sent: Sent[Results] | None = None) -> None:
+        producer, limit = self.producer, self.max_pending(queue)
+        if producer is None:
+            self.counts.enqueued += len(jobs)
+            return
+
+        def write() -> Results | None:
+            nonlocal sent
+            reply, sent = sent, None
+            # The input file is already a durable copy, so an import waits for the store instead of spooling.
+            return producer.write(queue, jobs, mark, max_pending=limit, sent=reply, may_spool=False)
+
+        while True:
+            try:
+                results = self.persist(write)
+                break
+            except StoreFull:
+                raise
+            except QueueFull:
+                self.observer.full(queue, limit)
+                producer.sleep(LOOK_S)
+        assert results is not None
+        self.persist(lambda: self._count(jobs, results))
+
+
+def run(rows: Iterator[Row | Bad], build: Build, sender: Sender, *, strict: bool) -> None:
+    """Send all rows. The counts are right however this ends, apart from a chunk whose reply was lost.
+
+    Raises Unreadable after the rows before the damage are sent, and Stopped for a rejected row if `strict`.
+    """
+
+    def reject(*rows: Bad) -> None:
+        for bad in rows:
+            sender.counts.rejected += 1
+            sender.observer.rejected(bad)
+        sender.observer.moved()
+        if strict:
+            finish()
+            raise Stopped(f"stopped at line {rows[0].line} (--strict)")
+
+    def finish() -> None:
+        if conflicts := sender.finish():
+            reject(*conflicts.values())
+
+    def jobs() -> Iterator[RowJob]:
+        for row in rows:
+            if isinstance(row, Bad):
+                reject(row)
+                continue
+            try:
+                queue, job = build(row.value)
+                raw = row.raw if job.given and sum(map(len, row.raw)) <= MAX_KEPT_TEXT else ()
+                yield len(job.row), row.line, queue, job, raw
+            except (ValueError, TypeError, ConfigError) as error:
+                reject(Bad(row.line, str(error), row.raw))
+
+    try:
+        for chunk in chunked(jobs(), itemgetter(0), flush_on=Unreadable):
+            finish()
+            sender.send(chunk)
+    except Unreadable:
+        finish()
+        raise
+    except BaseException:
+        sender.abandon()
+        raise
+    finish()

@@ -1,0 +1,88 @@
+"""The first rows of an input, which are examined before anything is enqueued."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from itertools import islice
+from typing import Any
+
+from batchq.core.json import orjson
+from batchq.core.record import handler_name
+from batchq.core.registry import HandlerSpec
+from batchq.core.store import MAX_JOBS
+from batchq.errors import ConfigError
+from batchq.features.imports.build import Build, Placed
+from batchq.features.imports.readers.rows import Bad, Opened, Refused, Row, Unreadable, listed, shorten
+from batchq.features.imports.readers.source import SAMPLE, failing
+
+MAX_ROWS = 1000
+#: A sample with fewer rejected rows is never refused.
+MIN_REJECTED = 20
+#: The number of jobs that a dry run shows.
+SHOWN = 3
+
+
+class Sample:
+    def __init__(self, opened: Opened, *, is_stream: bool) -> None:
+        self.rows: list[Row | Bad] = []
+        #: The rows after the sample.
+        self.rest: Iterator[Row | Bad] = opened.rows
+        size = 0
+        try:
+            # The first chunk of a slow stream must not wait for more rows than it holds.
+            for row in islice(opened.rows, MAX_JOBS if is_stream else MAX_ROWS):
+                self.rows.append(row)
+                size += sum(map(len, row.raw))
+                if size > SAMPLE:
+                    break
+        except Unreadable as error:
+            self.rest = failing(error)
+        values = [row.value for row in self.rows if isinstance(row, Row)]
+        #: The header, or else the keys of the sample's objects.
+        self.columns = opened.names or list({key: None for value in values if type(value) is dict for key in value})
+        #: The names of the columns of a table without a header.
+        self.numbers = [str(number + 1) for number in range(len(values[0]) if values else 0)]
+
+    def _built(self, build: Build) -> Iterator[tuple[int, Placed | str]]:
+        """Yield each row's line, with its job or the reason why it is rejected."""
+        for row in self.rows:
+            try:
+                yield row.line, row.reason if isinstance(row, Bad) else build(row.value)
+            except (ValueError, TypeError, ConfigError) as error:
+                yield row.line, str(error)
+
+    def check(self, build: Build, notes: list[str]) -> None:
+        """Raise Refused if most rows are rejected, because the file is then probably being misread."""
+        rejected = [(line, reason) for line, reason in self._built(build) if isinstance(reason, str)]
+        if len(rejected) >= MIN_REJECTED and 2 * len(rejected) > len(self.rows):
+            line, reason = rejected[0]
+            raise Refused(
+                f"{len(rejected)} of the first {len(self.rows)} rows would be rejected, starting with line {line}: "
+                f"{shorten(reason, 300)}. The file was read as {listed(notes)}. Check the header and the options, or "
+                "use --allow-rejects to import the other rows."
+            )
+
+    def check_arguments(self, build: Build, handler: HandlerSpec, warn: Callable[[str], None]) -> None:
+        """Warn about the rows that a worker would refuse because of `validate=True`."""
+        refused = []
+        for line, placed in self._built(build):
+            if not isinstance(placed, str):
+                row = orjson.loads(placed[1].row)
+                try:
+                    handler.types.convert(row.get("args", []), row.get("kwargs", {}), (), validate=True)
+                except (ValueError, TypeError) as error:
+                    refused.append(f"line {line}: {shorten(str(error), 300)}")
+        if refused:
+            warn(
+                f"{len(refused)} of the first {len(self.rows)} rows would fail validation in the worker, starting with "
+                f"{refused[0]}. --types handler converts whole columns, and rejects invalid rows during the import."
+            )
+
+    def first_jobs(self, build: Build) -> list[dict[str, Any]]:
+        jobs = ((line, *placed) for line, placed in self._built(build) if not isinstance(placed, str))
+        return [
+            {"line": line, "queue": queue, "job": handler_name(row["job"])}
+            | {"args": row.get("args", []), "kwargs": row.get("kwargs", {})}
+            for line, queue, job in islice(jobs, SHOWN)
+            if (row := orjson.loads(job.row))
+        ]

@@ -1,0 +1,416 @@
+"""Applies an import's options to each of its files. `batchq import` and `App.import_file` both use this."""
+
+from __future__ import annotations
+
+import inspect
+import os
+import socket
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import ExitStack, closing, contextmanager
+from dataclasses import dataclass, fields, replace
+from itertools import chain
+from typing import Any
+from urllib.parse import quote as quote_name
+
+from batchq.client.producer import Producer
+from batchq.core.clock import SYSTEM
+from batchq.core.config import masked
+from batchq.core.json import orjson
+from batchq.core.options import ORDER_FIELDS, check_fire, check_options, options_in
+from batchq.core.policy import Policy
+from batchq.core.registry import DEFAULT_QUEUE, HandlerSpec, Registry, check_name
+from batchq.core.text import utf8
+from batchq.errors import ConfigError
+from batchq.features.imports.build import Build, Terms, column_reader, enveloped, plain, types_of
+from batchq.features.imports.correction import Correction
+from batchq.features.imports.ids import IdCheck
+from batchq.features.imports.legacy import undecorated_arity, without_newer_keys, without_order_keys
+from batchq.features.imports.mapping import Mapper, find_column
+from batchq.features.imports.part import MAX_REPORTED, Part, Summary, Watch
+from batchq.features.imports.queries import Record
+from batchq.features.imports.readers.columns import read_types
+from batchq.features.imports.readers.formats import open_rows
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Opened, Refused, Unreadable, listed
+from batchq.features.imports.readers.source import Source, failing, open_source
+from batchq.features.imports.rejects import Rejects
+from batchq.features.imports.request import Options
+from batchq.features.imports.run import Sender
+from batchq.features.imports.sample import Sample
+from batchq.features.imports.state import READER, Ledger, Memory, State, default_folder, stream_lane
+from batchq.features.imports.tables import FAILED_COLUMNS
+from batchq.features.imports.tracker import Cancelled, Tracker
+from batchq.handler import call_by_name
+from batchq.job import check_queue, random_name
+
+#: The fields of a policy that 0.2.0 recorded. Newer ones are recorded only if they are set, so that its imports resume.
+_ALWAYS_RECORDED = ("unique", "until_start", "debounce_ms", "max_wait_ms", "ttl_ms", "deadline_ms")
+
+
+def _policy_facts(policy: Policy) -> dict[str, object]:
+    values = {field.name: getattr(policy, field.name) for field in fields(policy)}
+    return {
+        name: "function" if callable(value) else value
+        for name, value in values.items()
+        if value or name in _ALWAYS_RECORDED
+    }
+
+
+@dataclass(frozen=True, slots=True)
+class _Input:
+    """An open input whose columns have been checked."""
+
+    source: Source
+    opened: Opened
+    sample: Sample
+    mapper: Mapper
+    correction: Correction | None
+
+
+class Session:
+    """Imports files one after the other. Raises ConfigError for a file that is refused before its first row."""
+
+    def __init__(self, producer: Producer, options: Options, watch: Watch, rejects: str | bool = False) -> None:
+        """`rejects` is the path of one rejects file for all inputs, or True for one beside each."""
+        self._producer = producer
+        self._options = options
+        self._watch = watch
+        self._rejects = Rejects(rejects) if isinstance(rejects, str) else rejects
+        #: The totals of each queue when its import began.
+        self.baseline: dict[str, dict[str, int]] = {}
+        self._use(producer.registry)
+        # Check the callback before any file is read.
+        self._callback("")
+        if options.job is not None and len(producer.registry) and not (self._handler or options.envelope):
+            watch.warn(f"this app has no handler {options.job!r:.100}, so another app must serve its queue")
+
+    def _use(self, registry: Registry) -> None:
+        """Take the handlers for the next file from this registry."""
+        options, job = self._options, self._options.job
+        #: The handler, if it is registered. Envelopes may be for any.
+        self._handler: HandlerSpec | None = None
+        if job is not None and not options.envelope and (job in registry or options.types == "handler"):
+            self._handler = registry.get(job)
+        self._envelope_handlers = registry if options.envelope and len(registry) else None
+
+    def _callback(self, batch_id: str, name: str = "") -> bytes:
+        if (call := self._options.on_complete) is None:
+            return b""
+        call = call_by_name(self._producer, call) if isinstance(call, str) else call
+        try:
+            return call.callback_head("on_complete", batch_id, name)
+        except TypeError as error:
+            raise ConfigError(str(error)) from None
+
+    def check(self, path: str) -> None:
+        """Check the start of a regular file, so that none of several is imported if one would be refused."""
+        if os.path.isfile(path):
+            with self._open(path) as input_:
+                self._terms(input_, SYSTEM.now_us() // 1000)
+
+    def run(self, path: str, summary: Summary) -> None:
+        options, producer = self._options, self._producer
+        with self._open(path) as input_, ExitStack() as stack:
+            source, opened = input_.source, input_.opened
+            summary.file = source.shown
+            terms = self._terms(input_, SYSTEM.now_us() // 1000)
+            part = Part(
+                source, opened.facts, summary, self._watch, None if options.dry_run else producer, self.baseline
+            )
+            sender = Sender(part.producer, stream_lane(), summary.counts, part, options.patience_ms / 1000, self._limit)
+            sender.has_envelopes = options.envelope
+            if not options.dry_run and input_.correction is None:
+                sender.lane, part.memory = self._identify(input_, terms)
+                if part.memory is not None:
+                    stack.callback(part.memory.close)
+                    # Whether a delay can be stored must be decided alike in every run.
+                    terms = self._terms(input_, part.memory.state.began_ms)
+            build = self._builder(input_, terms)
+            if options.dry_run:
+                summary.first_jobs = input_.sample.first_jobs(build)
+                if self._handler is not None and self._handler.validate:
+                    input_.sample.check_arguments(build, self._handler, self._wanted(source).warn)
+            if input_.correction is not None:
+                sender.ids = self._id_check(input_, terms, input_.correction.found.record)
+                self._correct(input_.correction, opened, build, sender, summary)
+                return
+            has_begun = part.memory is not None and part.memory.state.sent
+            if not (has_begun or options.strict or options.allow_rejects):
+                input_.sample.check(build, opened.notes)
+            if not options.dry_run:
+                part.tracker = self._track(input_, terms, sender, part.memory)
+                sender.ids = self._id_check(input_, terms, part.tracker.record)
+            # This removes the previous run's file, so it comes after everything that can refuse the import.
+            part.rejects = self._rejects_file(source, opened.section)
+            if part.rejects is not None:
+                stack.callback(part.rejects.close)
+                part.rejects.prepare()
+            if opened.notes:
+                self._watch.say(f"{source.shown}: {listed(opened.notes, 1000)}; queue {terms.queue}")
+            summary.can_resume = part.memory is not None
+            part.run(opened.rows, build, sender, terms.queue, strict=options.strict)
+        producer.run_inline()
+
+    def _correct(self, correction: Correction, opened: Opened, build: Build, sender: Sender, summary: Summary) -> None:
+        found = correction.found
+        self._watch.say(f"{summary.file}: corrects the failed rows of {found.source} ({found.id})")
+        summary.end, summary.can_resume, summary.record = "failed", True, (found.queue, found.id)
+        self._watch.begin(summary.file, None)
+        summary.edited = correction.apply(opened, build, sender)
+        summary.end = "done"
+        self._producer.run_inline()
+
+    def _id_check(self, input_: _Input, terms: Terms, record: Record) -> IdCheck | None:
+        if terms.id_column is None or not record.job:
+            return None
+        correction, warn = input_.correction, self._wanted(input_.source).warn
+        queue = terms.queue if correction is None else correction.found.queue
+        return IdCheck(self._producer.store, queue, record, terms.id_prefix, warn, is_correction=correction is not None)
+
+    def _limit(self, queue: str) -> int:
+        return self._options.max_pending or self._producer.settings.pending_limit(queue)
+
+    # -- opening
+
+    @contextmanager
+    def _open(self, path: str) -> Iterator[_Input]:
+        try:
+            source = open_source(path)
+        except Refused as error:
+            raise ConfigError(f"{utf8(path)} {error}") from error
+        with closing(source):
+            try:
+                yield self._examine(source)
+            except Refused as error:
+                raise ConfigError(f"{source.shown}: {error}") from error
+
+    def _examine(self, source: Source) -> _Input:
+        options, correction = self._options, None
+        self._use(self._producer.registry)
+        try:
+            correction = Correction.open(source, lambda: self._producer.store, options.decimal)
+            opened = self._read(source) if correction is None else correction.read(self._wanted(source))
+        except Unreadable as error:
+            # The damage is before the first row.
+            opened = Opened(failing(error), [], {})
+        if correction is not None and correction.found.job != ("" if options.envelope else options.job):
+            flag = f"--job {correction.found.job}" if correction.found.job else "--envelope"
+            raise Refused(f"These rows were imported with {flag}. Use the same option to correct them.")
+        if opened.names[: len(FAILED_COLUMNS)] == FAILED_COLUMNS:
+            raise Refused("This is a table of failed rows. Save it as an uncompressed CSV file, and import that.")
+        sample = Sample(opened, is_stream=source.is_stream)
+        # An earlier release rejected the JSON rows that need matching. Accepting them would shift its chunks.
+        is_current = opened.facts.get("reader", READER) == READER and not opened.legacy and not options.envelope
+        recorded = None if correction is None else correction.found.record.parameters
+        handler = self._handler if is_current else None
+        mapper = Mapper(options, handler, recorded, positional=opened.positional)
+        if (sample.rows or opened.names) and not options.envelope:
+            mapper.start(sample.columns, is_table=bool(opened.names))
+        return _Input(source, replace(opened, rows=chain(sample.rows, sample.rest)), sample, mapper, correction)
+
+    def _read(self, source: Source) -> Opened:
+        """Open the rows. An import that an earlier release started keeps its rules, so its chunks are the same."""
+        wanted = self._wanted(source)
+        may_resume = not (source.is_stream or self._options.restart) and self._producer.harness is None
+        if may_resume:
+            # A sheet or array has its own state, unless it is the one that is read by default.
+            chosen = wanted.sheet or wanted.json_key or ""
+            for section in dict.fromkeys((chosen, "")):
+                recorded = self._ledger(source, section).recorded(source.fingerprint())
+                if recorded is not None and chosen in ("", recorded.get("sheet"), recorded.get("json_key")):
+                    wanted = wanted.resuming(recorded)
+                    break
+        opened = open_rows(source, wanted)
+        recorded = self._ledger(source, opened.section).recorded(source.fingerprint()) if may_resume else None
+        # An import that began without the app must continue without it, or its chunks would hold other jobs.
+        if recorded is not None and not recorded.get("handler") and self._options.types != "handler":
+            self._use(Registry())
+        if wanted.legacy:
+            return replace(opened, legacy=True, notes=[*opened.notes, "read as in 0.1.0, which started this import"])
+        return replace(opened, facts=opened.facts | {"reader": (recorded or {}).get("reader", READER)})
+
+    def _wanted(self, source: Source) -> Wanted:
+        # Counted by their first word, so that many warnings of one kind do not hide another kind.
+        warnings: Counter[str] = Counter()
+
+        def warn(message: str) -> None:
+            kind = message.partition(" ")[0]
+            warnings[kind] += 1
+            if warnings[kind] <= MAX_REPORTED:
+                last = " Further warnings like this are not shown." if warnings[kind] == MAX_REPORTED else ""
+                self._watch.warn(f"{source.shown}: {message}{last}")
+
+        wanted = self._options.wanted(self._producer.settings.max_payload_bytes, warn)
+        return wanted if wanted.types is None else replace(wanted, handler_types=self._types)
+
+    def _types(self, names: Sequence[str], positional: bool) -> dict[str, str]:
+        """Return the type of each column. --types can name a column or its parameter."""
+        handler, given = self._handler, self._options.types or ""
+        try:
+            plan = Mapper(self._options, handler, positional=positional).plan(tuple(names))
+        except ValueError as error:
+            raise Refused(f"{error}. Use --rename or --drop.") from None
+        if given != "handler":
+            return {find_column(name, names, plan) or name: kind for name, kind in read_types(given).items()}
+        assert handler is not None
+        if handler.batch and handler.signature is None:
+            raise ConfigError(
+                f"--types handler: {handler.name} is a batch handler, so its annotations do not describe a row. "
+                "Give it a signature=, or use --types COL:TYPE,... instead."
+            )
+        function, parameters = handler.signature or handler.function, list(plan.values())
+        types = types_of(function, handler.name, parameters, positional=positional, validate=handler.validate)
+        return {column: types[parameter] for column, parameter in plan.items()}
+
+    # -- from rows to jobs
+
+    def _locate(self, name: str, input_: _Input, flag: str) -> str:
+        """Return a column's key in the arguments, which for positional rows is its number."""
+        opened, columns = input_.opened, input_.sample.columns
+        if not opened.names:
+            if opened.positional and (not name.isdecimal() or int(name) < 1):
+                raise Refused(f"{flag}: expected a column number, starting at 1, found {name!r:.60}")
+            return input_.mapper.parameters.get(name, name)
+        plan = input_.mapper.plan(tuple(columns))
+        if (column := find_column(name, columns, plan)) is None:
+            raise Refused(f"{flag}: there is no column {name!r:.60}, only {listed(columns)}")
+        if column not in plan:
+            raise Refused(f"{flag}: the column {name!r:.60} is left out, but it must be passed to the handler")
+        return str(list(plan).index(column) + 1) if opened.positional else plan[column]
+
+    def _terms(self, input_: _Input, began_ms: int) -> Terms:
+        options, handler, is_legacy = self._options, self._handler, input_.opened.legacy
+        queue = DEFAULT_QUEUE if handler is None else handler.queue
+        order = check_options(options_in({name: getattr(options, name) for name in ORDER_FIELDS}))
+        for name, column in (("group", options.group_column), ("sequence", options.sequence_column)):
+            if column is not None:
+                order[name] = column_reader(self._locate(column, input_, f"--{name}-column"), name)
+        check_fire(began_ms + options.delay_ms, "--in")
+        return Terms(
+            job=None if options.job is None else check_name(options.job),
+            queue=check_queue(queue if options.queue is None else options.queue),
+            id_column=None if options.id_column is None else self._locate(options.id_column, input_, "--id"),
+            id_prefix=options.id_prefix,
+            priority=options.priority,
+            delay_ms=options.delay_ms,
+            max_attempts=options.max_attempts,
+            max_payload=self._producer.settings.max_payload_bytes,
+            new_ids=options.new_ids,
+            began_ms=began_ms,
+            arity=None if handler is None else undecorated_arity(handler) if is_legacy else handler.arity(),
+            policy=handler.policy if handler and not is_legacy else None,
+            order=order,
+            handlers=self._envelope_handlers,
+            is_queue_given=options.queue is not None,
+        )
+
+    def _builder(self, input_: _Input, terms: Terms) -> Build:
+        if not self._options.envelope:
+            build, mapper = plain(terms), input_.mapper
+            return (lambda value: build(mapper(value))) if mapper.is_needed else build
+        if input_.opened.legacy:
+            return without_newer_keys(enveloped(terms))
+        return without_order_keys(enveloped(terms)) if input_.opened.facts.get("reader") == 2 else enveloped(terms)
+
+    # -- what is kept of the run
+
+    def _rejects_file(self, source: Source, section: str) -> Rejects | None:
+        if isinstance(self._rejects, Rejects):
+            path = self._rejects.path
+            if os.path.exists(path) and os.path.samestat(os.stat(path), os.fstat(source.file.fileno())):
+                raise ConfigError(f"--rejects: {path} is the file that is imported; name another path")
+            return self._rejects
+        if self._options.dry_run or not self._rejects:
+            return None
+        suffix = f".{quote_name(section, safe=' ')[:100]}" if section else ""
+        return Rejects(f"{'stdin' if source.path == '-' else source.path}{suffix}.rejects.ndjson")
+
+    def _name(self, source: Source, section: str) -> str:
+        name = self._options.name
+        name = utf8(os.path.realpath(source.path) if name is None else f"name:{name}")
+        return f"{name} [{utf8(section)}]" if section else name
+
+    def _ledger(self, source: Source, section: str) -> Ledger:
+        settings, options = self._producer.settings, self._options
+        url = settings.store_url
+        # The password is left out, because it may change.
+        store = os.path.realpath(settings.own_spool) if url.startswith("spool:") else f"{masked(url)} {settings.prefix}"
+        folder = options.state_dir or default_folder(settings)
+        return Ledger(folder, self._name(source, section), options.job or "", utf8(store))
+
+    def _identify(self, input_: _Input, terms: Terms) -> tuple[str, Memory | None]:
+        """Return the stream of idempotency keys, and the locked state. Raises ConfigError if it cannot be resumed."""
+        source, section, options = input_.source, input_.opened.section, self._options
+        if source.is_stream:
+            self._watch.say(f"{source.shown} is a stream, so this import cannot be resumed if it is interrupted")
+            return stream_lane(), None
+        facts = input_.opened.facts | {
+            "v": 1,
+            "job": terms.job,
+            "queue": terms.queue,
+            "id": terms.id_column,
+            "priority": terms.priority,
+            "in": terms.delay_ms,
+            "max_attempts": terms.max_attempts,
+            "envelope": options.envelope,
+            "new_ids": options.new_ids,
+            "handler": "" if self._handler is None else str(inspect.signature(self._handler.function)),
+        }
+        if terms.handlers is not None:
+            facts["handler"] = "per line"
+        if (policy := terms.options.policy) is not None:
+            # A policy changes the size of each job, and with it the chunk boundaries.
+            facts["policy"] = _policy_facts(policy)
+        # Newer options are recorded only if they are set, so that the imports of earlier releases resume.
+        newer = ("group_column", "sequence_column", "id_prefix", "select", "drop", "rename")
+        facts |= orjson.loads(orjson.dumps({name: value for name in newer if (value := getattr(options, name))}))
+        if self._producer.harness is not None:
+            # The store of a test is in memory, so no state may outlive it.
+            nonce = random_name() if options.restart else ""
+            return State(self._name(source, section), source.fingerprint(), facts, nonce).lane, None
+        memory = self._ledger(source, section).begin(
+            source.fingerprint(),
+            facts,
+            restart=options.restart,
+            mark_ttl_ms=self._producer.settings.mark_ttl_ms,
+            shown=source.shown,
+        )
+        return memory.state.lane, memory
+
+    def _track(self, input_: _Input, terms: Terms, sender: Sender, memory: Memory | None) -> Tracker:
+        source, opened, options = input_.source, input_.opened, self._options
+        facts: dict[str, Any] = opened.facts
+        kind = {"json": "json", "ndjson": "json", "parquet": "parquet"}.get(facts.get("format", ""), "text")
+        name = source.shown if source.is_stream else self._name(source, opened.section).removeprefix("name:")
+        record = Record(
+            source=name,
+            job="" if options.envelope else terms.job or "",
+            host=socket.gethostname(),
+            kind=kind,
+            delimiter=facts.get("delimiter", ","),
+            columns=["json"] if kind == "json" else opened.names or input_.sample.numbers,
+            positional=opened.positional,
+            parameters=input_.mapper.parameters,
+            types=read_types(types) if isinstance(types := facts.get("types"), str) else types or {},
+            spellings=facts.get("spellings", {}),
+            id_prefix=None if terms.id_column is None else terms.id_prefix,
+        )
+        sender.file = os.path.basename(name)
+        was_finished = memory is not None and memory.was_finished
+
+        def callback(batch_id: str) -> bytes:
+            return b"" if was_finished else self._callback(batch_id, sender.file)
+
+        tracker = Tracker(self._producer.store, record, sender.file, callback)
+        queues = None if options.envelope else [terms.queue]
+        try:
+            sender.persist(lambda: tracker.identify(sender.lane, queues, self._producer.settings.mark_ttl_ms))
+        except Cancelled:
+            raise Refused(
+                "This import was cancelled. --restart would enqueue every row, including those that have run."
+            ) from None
+        if memory is not None and memory.state.sent and not tracker.is_resumed:
+            self._watch.say(f"{source.shown}: the jobs of the earlier run are in no batch, so they count as skipped")
+        sender.batch = tracker.id
+        return tracker

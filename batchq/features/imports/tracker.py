@@ -1,0 +1,140 @@
+"""Keeps an import's batches and its record in the store. `batchq.features.imports.queries` reads them."""
+
+from __future__ import annotations
+
+import csv
+import io
+import time
+from collections.abc import Callable, Mapping, Sequence
+from dataclasses import fields
+from itertools import count
+from typing import Any
+
+from batchq.core.batch import NewBatch
+from batchq.core.chunks import chunked
+from batchq.core.json import orjson
+from batchq.core.store import Store
+from batchq.features.imports.queries import Record, Rejected, cancel_import, find_import, read_import
+from batchq.features.imports.readers.dialect import Dialect
+from batchq.features.imports.readers.rows import Bad
+from batchq.features.imports.readers.source import Source
+from batchq.features.imports.state import import_id
+from batchq.features.imports.tables import to_cell
+
+#: The store keeps an import's first rejected rows, up to this size and this number.
+MAX_STORED_BYTES, MAX_STORED_ROWS = 16 << 20, 100_000
+#: The time between saves of the record while the file is being read.
+SAVE_S = 0.5
+
+
+class Cancelled(Exception):
+    """The import was cancelled before its last row was read."""
+
+
+def describe(bad: Bad, source: Source, facts: Mapping[str, Any]) -> tuple[str, list[str]]:
+    """Return the reason and the cells of a rejected row, as the table of failed rows shows them."""
+    entry = orjson.loads(bad.record("", source.encoding, source.errors))
+    reason, text = entry["reason"], entry["raw"]
+    if "raw_bytes" in entry:
+        # Cells that were cut could be imported by mistake.
+        return f"{reason} (the row is too long for this table; copy it from the file)", []
+    try:
+        if facts.get("format") == "parquet":
+            value = orjson.loads(text)
+            return reason, list(map(to_cell, value.values() if type(value) is dict else value))
+        if facts.get("format") in ("json", "ndjson"):
+            return reason, [text]
+        spelling = {one.name: facts[one.name] for one in fields(Dialect) if one.name in facts}
+        [cells] = Dialect(**spelling).reader(io.StringIO(text, newline=""))
+    except (ValueError, csv.Error):
+        return reason, [text]
+    ignored = facts.get("ignored_columns", ())
+    unnamed = [cell for place, cell in enumerate(cells) if place in ignored and place and cell.strip()]
+    return reason, [cell for place, cell in enumerate(cells) if place not in ignored] + unnamed
+
+
+class Tracker:
+    """The store's side of one run. Nothing is written before the first chunk, and every method can be repeated."""
+
+    def __init__(self, store: Store, record: Record, name: str, callback: Callable[[str], bytes]) -> None:
+        """`callback` returns the start of the `on_complete` job, given the batch's id."""
+        self._store = store
+        self._name = name
+        self._callback = callback
+        self.record = record
+        self.id = ""
+        #: Whether an earlier run of this import has a record, and whether that run read the whole file.
+        self.is_resumed = self._is_done = False
+        self._begun: set[str] = set()
+        self._unsaved: list[bytes] = []
+        self._stored_bytes = 0
+        self._save_at = 0.0
+
+    def identify(self, lane: str, queues: Sequence[str] | None, mark_ttl_ms: int) -> None:
+        """Choose the id, and continue the record of an earlier run. Raises Cancelled."""
+        for generation in count():
+            self.id = import_id(lane, generation)
+            found = find_import(self._store, self.id, queues)
+            if found is None:
+                return
+            # Once its idempotency keys have expired, the same file is a new import, which a closed batch would refuse.
+            age_ms = self._store.estimate_now_ms(found.queue) - found.record.updated_ms
+            if age_ms < mark_ttl_ms or not found.batches[0].closed:
+                break
+        assert found is not None
+        if found.state == "cancelled":
+            raise Cancelled
+        self.is_resumed, self._is_done = True, found.record.end == "done"
+        self.record.batches, self.record.corrected = found.record.batches, found.record.corrected
+        self.record.conflicts = found.record.conflicts
+
+    def reject(self, line: int, describe: Callable[[], tuple[str, list[str]]]) -> None:
+        record = self.record
+        if not self._is_done and self._stored_bytes < MAX_STORED_BYTES and record.stored < MAX_STORED_ROWS:
+            row = Rejected(record.stored, line, *describe())
+            self._unsaved.append(orjson.dumps(tuple(row)))
+            self._stored_bytes += len(self._unsaved[-1])
+            record.stored += 1
+
+    def update(self, queues: Sequence[str] = ()) -> None:
+        """Begin the batch in these queues, and save the record if that is due. Raises Cancelled."""
+        for queue in queues:
+            if queue not in self._begun:
+                self._store.begin(queue, NewBatch(self.id, self._name, self._callback(self.id)))
+                if (queue, self.id) not in self.record.batches:
+                    self.record.batches.append((queue, self.id))
+                self._begun.add(queue)
+                self._save_at = 0.0
+        if time.monotonic() >= self._save_at:
+            self._save()
+
+    def finish(self, end: str, queue: str) -> None:
+        """Save how the run ended, and close the batches if it is "done". `queue` is for an import without jobs."""
+        if end == "done" and not self.record.batches:
+            self.update([queue])
+        self.record.end = end
+        self._save()
+        for key in self.record.batches if end == "done" else ():
+            self._store.conclude(*key)
+
+    def check_cancelled(self) -> None:
+        """Raise Cancelled if the batch has been closed, after cancelling the jobs that were sent meanwhile."""
+        if self._is_done or not self.record.batches:
+            return
+        found = read_import(self._store, *self.record.batches[0])
+        if found is not None and found.state == "cancelled":
+            found.record.batches = self.record.batches
+            cancel_import(self._store, found)
+            raise Cancelled
+
+    def _save(self) -> None:
+        if self._is_done or not self.record.batches:
+            return
+        self.check_cancelled()
+        queue = self.record.batches[0][0]
+        for page in list(chunked(self._unsaved, len, MAX_STORED_ROWS)):
+            self._store.save_import(queue, self.id, self.record.pages + 1, b"\n".join(page))
+            self.record.pages += 1
+            del self._unsaved[: len(page)]
+        self.record.save(self._store)
+        self._save_at = time.monotonic() + SAVE_S

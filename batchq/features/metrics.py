@@ -1,0 +1,136 @@
+"""The Prometheus metrics that are read from the store. They are the same with or without a running pool."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Generator, Iterable, Iterator, Sequence
+from types import SimpleNamespace
+from typing import TYPE_CHECKING
+
+from batchq import log
+from batchq.core.store import Store
+from batchq.errors import ConfigError, QueueUnavailable, StoreCorrupt, StoreVersion
+from batchq.features.schedules.queries import ScheduleInfo, list_schedules
+from batchq.features.schedules.records import records_by_name
+
+if TYPE_CHECKING:
+    from prometheus_client.metrics_core import Metric
+
+CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
+
+#: The labels and the description of each metric, by its name without the prefix.
+_METRICS = {
+    "pools": ("", "Number of running pools."),
+    "jobs": ("queue state", "Current number of jobs by state."),
+    "queue_events_total": ("queue event", "Total job events since the queue was created."),
+    "queue_backlog": ("queue", "Jobs that are pending, due or running, and due schedules and workflows."),
+    "queue_pools": ("queue", "Number of running pools that serve the queue."),
+    "queue_lag_seconds": ("queue", "Longest wait of a job for a worker or a limit."),
+    "queue_paused": ("queue", "1 if the queue is paused."),
+    "queue_halted": ("queue", "Dead jobs that halt a sequence."),
+    "queue_limited": ("queue", "Jobs that wait for a rate limit, a concurrency limit or a circuit."),
+    "queue_limited_age_seconds": ("queue", "Age of the oldest job that waits for a limit or a circuit."),
+    "queue_open_circuits": ("queue", "Circuits that are open or probing."),
+    "schedule_failing": ("queue schedule", "1 if the latest run failed."),
+    "schedule_overdue_seconds": ("queue schedule", "How long an overdue run has waited to start, or 0."),
+    "schedule_next_run_timestamp_seconds": ("queue schedule", "When the next run is due."),
+    "schedule_last_success_timestamp_seconds": ("queue schedule", "When a run last completed."),
+    "schedule_last_duration_seconds": ("queue schedule", "Duration of the latest attempt."),
+    "schedule_missed_total": ("queue schedule", "Ticks that no pool enqueued in time."),
+}
+
+#: A metric's name, its label values, and its value if it has one.
+_Sample = tuple[str, tuple[str, ...], float | None]
+
+
+def require_prometheus(setting: str) -> None:
+    """Raise ConfigError that names the setting or command if the extra is missing."""
+    try:
+        import prometheus_client  # noqa: F401
+    except ImportError:
+        raise ConfigError(f"{setting}: metrics require prometheus_client; pip install prometheus_client") from None
+
+
+def render(families: Iterable[Metric]) -> str:
+    """Return the metrics in Prometheus's text format."""
+    from prometheus_client import generate_latest
+
+    return generate_latest(SimpleNamespace(collect=lambda: families)).decode()
+
+
+def store_metrics(store: Store, queues: Sequence[str] = ()) -> str:
+    """Return the text of `read_metrics`. Raises ConfigError without prometheus_client, and StoreError."""
+    require_prometheus("metrics")
+    steps = read_metrics(store, queues)
+    try:
+        while True:
+            next(steps)
+    except StopIteration as end:
+        return render(end.value)
+
+
+def read_metrics(store: Store, queues: Sequence[str] = ()) -> Generator[bytes, None, list[Metric]]:
+    """Read the metrics of these queues, or of all, and yield empty bytes between queues. Raises StoreError.
+
+    A queue that fails by itself is left out.
+    """
+    from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
+
+    masters, records = store.masters(), records_by_name(store, skip=QueueUnavailable)
+    pools = Counter(queue for master in masters for queue in master.get("queues", ()))
+    scheduled = {queue for by_queue in records.values() for queue in by_queue}
+    samples: list[_Sample] = [("pools", (), len(masters))]
+    for queue in sorted(set(queues) or {*store.queues(), *scheduled}):
+        yield b""
+        try:
+            schedules = list_schedules(store, queue, by_name=records) if queue in scheduled else []
+            samples += [*_of_queue(store, queue, pools[queue], schedules), *_of_schedules(schedules)]
+        except (QueueUnavailable, StoreCorrupt, StoreVersion) as error:
+            log.event("debug", "metrics_without_store", queue=queue, error=str(error))
+    families = {
+        name: (CounterMetricFamily if name.endswith("_total") else GaugeMetricFamily)(
+            f"batchq_{name}", text, labels=labels.split()
+        )
+        for name, (labels, text) in _METRICS.items()
+    }
+    for name, values, value in samples:
+        if value is not None:
+            families[name].add_metric(values, value)
+    return list(families.values())
+
+
+def _of_queue(store: Store, queue: str, pools: int, schedules: Sequence[ScheduleInfo]) -> Iterator[_Sample]:
+    stats, labels = store.stats(queue), (queue,)
+    counts = stats.counts
+    yield from (("jobs", (queue, state), count) for state, count in counts.items())
+    yield from (("queue_events_total", (queue, event), count) for event, count in stats.totals.items())
+    backlog = counts["active"]
+    if not stats.paused:
+        # Jobs behind a limit also fall due, to have it checked. One pool is enough for that.
+        backlog += counts["pending"] + max(stats.due - stats.limited, min(stats.due, 1))
+        # Only a master enqueues ticks and advances workflows, so they must start a pool that was scaled to zero.
+        now_ms = store.estimate_now_ms(queue)
+        backlog += any(store.workflows().poll(queue))
+        backlog += sum(one.due_ms is not None and one.due_ms <= now_ms for one in schedules)
+    yield "queue_backlog", labels, backlog
+    yield "queue_pools", labels, pools
+    yield "queue_lag_seconds", labels, stats.lag_ms / 1000
+    yield "queue_paused", labels, stats.paused
+    yield "queue_halted", labels, stats.halted
+    yield "queue_limited", labels, stats.limited
+    yield "queue_limited_age_seconds", labels, stats.oldest_limited_age_ms / 1000
+    yield "queue_open_circuits", labels, len(store.gates(queue, closed=False))
+
+
+def _of_schedules(schedules: Sequence[ScheduleInfo]) -> Iterator[_Sample]:
+    for one in schedules:
+        labels = (one.queue, one.name)
+        yield "schedule_failing", labels, one.failing
+        yield "schedule_missed_total", labels, one.missed
+        for name, ms in (
+            ("schedule_overdue_seconds", one.overdue_ms),
+            ("schedule_next_run_timestamp_seconds", one.due_ms),
+            ("schedule_last_success_timestamp_seconds", one.last_success_ms),
+            ("schedule_last_duration_seconds", one.last_duration_ms),
+        ):
+            yield name, labels, None if ms is None else ms / 1000

@@ -1,0 +1,23 @@
+"""The transactional outbox: jobs that wait in a table of the application's database. See docs/outbox.md.
+
+This package is internal. It is unrelated to the workflow outbox, which is part of the store.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING
+from weakref import WeakKeyDictionary
+
+from batchq.client.producer import Producer
+
+if TYPE_CHECKING:
+    from batchq.features.outbox.table import Table
+
+#: The integrations add a function for each app that may have an outbox. Django's reads the settings when it is called.
+sources: WeakKeyDictionary[Producer, Callable[[], Sequence[Table]]] = WeakKeyDictionary()
+
+
+def tables_of(producer: Producer) -> Sequence[Table]:
+    """Return an app's outbox tables, one for each database."""
+    return sources[producer]() if producer in sources else ()

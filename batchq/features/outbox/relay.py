@@ -1,0 +1,116 @@
+"""Stores the jobs that were committed to an outbox table but not sent.
+
+Order rests on one rule, which producers follow too: a row is sent only after the rows of its sequence that have lower
+ids in the same query result. Every query starts at the lowest id. A cursor would skip a row that commits late.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import groupby
+
+from batchq import log
+from batchq.core.clock import Clock, monotonic
+from batchq.core.config import Settings
+from batchq.core.envelope import backdate
+from batchq.core.store import EnqueueCall, Store
+from batchq.errors import (
+    BatchqError,
+    ConfigError,
+    InternalError,
+    QueueFull,
+    QueueUnavailable,
+    StoreError,
+    StoreUnavailable,
+)
+from batchq.features.outbox.table import Row, Table
+from batchq.job import Results
+
+#: The number of rows that one query reads.
+PAGE_ROWS = 100
+#: What a store raises or returns instead of storing a job.
+REFUSALS = (StoreError, QueueFull, ConfigError, InternalError)
+
+
+@dataclass
+class Transfer:
+    """Sends rows to the store and notes what became of them. Only `run` and `record` use the database."""
+
+    #: Returns the store. A failure to open it counts as a refusal.
+    store: Callable[[], Store]
+    settings: Settings
+    clock: Clock
+    stored: list[Row] = field(default_factory=list)
+    invalid: list[tuple[Row, str]] = field(default_factory=list)
+    #: The queues that refused a job, with their errors. They get no later rows, which would overtake it.
+    blocked: dict[str, BatchqError] = field(default_factory=dict)
+
+    def run(self, table: Table, last_id: int, seconds: float) -> int:
+        """Send a table's rows up to an id, for about that long. Return the number that were stored."""
+        count, deadline = 0, monotonic() + seconds
+        while rows := table.oldest(PAGE_ROWS, last_id=last_id, except_queues=self.blocked):
+            self.send(rows)
+            count += len(self.stored)
+            self.record(table)
+            if self.is_store_down or monotonic() >= deadline:
+                break
+        return count
+
+    @property
+    def is_store_down(self) -> bool:
+        errors = self.blocked.values()
+        return any(isinstance(one, StoreUnavailable) and not isinstance(one, QueueUnavailable) for one in errors)
+
+    def send(self, rows: Sequence[Row]) -> None:
+        """Send rows in order within each queue. A member of a batch goes alone, because it may need a second try."""
+        by_queue = sorted(rows, key=lambda row: row.queue)
+        for (queue, _), group in groupby(by_queue, lambda row: (row.queue, row.batch and row.call_key)):
+            if queue not in self.blocked and not self.is_store_down:
+                try:
+                    self._send_together(list(group))
+                except REFUSALS as error:
+                    self.blocked[queue] = error
+
+    def _send_together(self, rows: Sequence[Row]) -> None:
+        calls: list[tuple[Row, EnqueueCall]] = []
+        for row in rows:
+            try:
+                calls.append((row, self._call_of(row)))
+            except (ValueError, TypeError, OverflowError, RecursionError) as error:
+                self.invalid.append((row, str(error)))
+        if not calls:
+            return
+        results = self.store().enqueue_calls([call for _, call in calls])
+        for (row, call), result in zip(calls, results, strict=True):
+            if isinstance(result, Results):
+                self.stored.append(row)
+            elif not isinstance(result, ConfigError | InternalError):
+                self.blocked.setdefault(row.queue, result)
+            elif row.batch:
+                log.event("warning", "outbox_left_batch", queue=row.queue, job=call.jobs[0].id, batch=row.batch)
+                self._send_together([row._replace(batch="")])
+            else:
+                self.invalid.append((row, str(result)))
+
+    def _call_of(self, row: Row) -> EnqueueCall:
+        from batchq.spool.inbox_format import parse_file
+
+        # SQLite returns text if that is how someone corrected the row.
+        body = row.body.encode() if isinstance(row.body, str) else bytes(row.body)
+        line, *others = parse_file(body, row.call_key, row.created_ms)
+        if others or line.mark is None or line.queue != row.queue:
+            raise ValueError(f"expected one job for queue {row.queue}, with a mark")
+        if line.key_error:
+            raise ValueError(line.key_error)
+        jobs = backdate([line.job._replace(batch=row.batch)], line.called_ms * 1000, self.clock.now_us())
+        return EnqueueCall(line.queue, jobs, line.mark, self.settings.pending_limit(line.queue))
+
+    def record(self, table: Table) -> None:
+        """Delete the rows that are stored, and set the invalid ones aside."""
+        table.delete(self.stored)
+        for row, error in self.invalid:
+            # The text must fit the character set of any database.
+            table.set_error(row, ascii(error)[1:-1][:500])
+            log.event("error", "outbox_row_failed", database=table.database, row=row.id, error=error)
+        self.stored, self.invalid = [], []

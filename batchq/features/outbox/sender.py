@@ -1,0 +1,209 @@
+"""The producer's side of the outbox: write jobs inside a transaction, and send them after its commit."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass
+from functools import cache, partial
+from hashlib import blake2b
+from typing import Any
+from weakref import WeakKeyDictionary
+
+from batchq import log
+from batchq.client.producer import FIRST_WAIT_S, LAST_WAIT_S, Producer, current_batch
+from batchq.client.refs import DeferredJob
+from batchq.core.envelope import backdate
+from batchq.core.forks import PerProcess
+from batchq.core.record import PolicyRow
+from batchq.errors import BatchqError, JobCancelled, JobTimeout, QueueFull, StoreError, StoreFull
+from batchq.features.outbox import memory
+from batchq.features.outbox.relay import PAGE_ROWS, REFUSALS, Transfer
+from batchq.features.outbox.table import Row, Table
+from batchq.job import Mark, Results, random_name
+
+#: After it finds the store unavailable, a producer leaves its jobs to the pools for this long.
+PAUSE_S = 5.0
+
+#: Idempotency keys that are ready for use. A store remembers the highest call number of each stream for days, so a
+#: stream for every job would fill it. A stream continues once its previous call is stored, and is otherwise abandoned.
+_next_marks: PerProcess[deque[Mark]] = PerProcess(partial(deque, maxlen=1000))
+_paused_until: WeakKeyDictionary[Producer, float] = WeakKeyDictionary()
+_logged = PerProcess(partial(log.Throttle, 60.0))
+
+
+@dataclass(eq=False)
+class Entry:
+    """A job and its row."""
+
+    deferred: DeferredJob[Any]
+    mark: Mark
+    row: Row
+
+
+def prepare(deferred: DeferredJob[Any]) -> Entry:
+    """Build a job's row. Raises ConfigError, or StoreError if the open batch cannot begin."""
+    # Imported here because it loads the spool, which an app without an outbox may not need.
+    from batchq.spool.inbox_format import pack_files
+
+    producer, queue = deferred.producer, deferred.ref.queue
+    try:
+        mark = _next_marks.get().pop()
+    except IndexError:
+        mark = Mark(f"outbox-{random_name(16)}{random_name(16)}", 1)
+    now_us = producer.clock.now_us()
+    [[body]] = pack_files([(queue, deferred.job)], mark, now_us, maybe=False)
+    key = f"{mark.lane}:{mark.call}"
+    return Entry(deferred, mark, Row(key, queue, _sequence_key(deferred), _join(deferred), body, now_us // 1000))
+
+
+def _sequence_key(deferred: DeferredJob[Any]) -> str | None:
+    if deferred.producer.settings.ordered:
+        name = ""
+    elif (policy := PolicyRow.parse(deferred.job.row)) is None or not (name := policy.fields.get("sequence", "")):
+        return None
+    return blake2b(f"{deferred.ref.queue} {name}".encode(), digest_size=16).hexdigest()
+
+
+def _join(deferred: DeferredJob[Any]) -> str:
+    """Return the id of the app's open batch, or an empty string."""
+    batch = current_batch.get()
+    return batch.join(deferred.ref.queue) if batch is not None and batch.producer is deferred.producer else ""
+
+
+@cache
+def warn_of_missing_table(database: str) -> None:
+    why = "This database has no outbox, so a job is lost if the process dies right after the commit."
+    log.event("warning", "outbox_missing", database=database, why=why)
+
+
+def send(
+    table: Table, entries: Sequence[Entry], run: Callable[[Callable[[], None]], object] = lambda call: call()
+) -> None:
+    """Send one app's committed jobs. Those that the store or the database holds up are left to the pools.
+
+    `run` makes the calls that wait for the store. Only an error of the application's own, such as a hook's, is raised.
+    """
+    errors: list[Exception] = []
+    for start in range(0, len(entries), PAGE_ROWS):
+        page = _Page(table, entries[start : start + PAGE_ROWS], errors)
+        page.read()
+        run(page.send)
+        page.finish()
+    if errors:
+        errors[0].add_note("The transaction was committed. A pool will enqueue its remaining jobs from the outbox.")
+        raise errors[0]
+
+
+def send_simulated(deferred: DeferredJob[Any]) -> None:
+    """Send a committed job through the outbox of the test harness, if that is still in use."""
+    if (harness := deferred.producer.harness) is None:
+        deferred.send()
+        return
+    table, entry = memory.table_of(harness), prepare(deferred)
+    table.insert([entry.row])
+    send(table, [entry])
+
+
+class _Page:
+    """Sends some jobs, each after the rows that precede it in its sequence, whoever wrote them."""
+
+    def __init__(self, table: Table, entries: Sequence[Entry], errors: list[Exception]) -> None:
+        self._table = table
+        self._entries = entries
+        self._errors = errors
+        self._producer = producer = entries[0].deferred.producer
+        self._transfer = Transfer(lambda: producer.store, producer.settings, producer.clock)
+        self._rows: list[Row] = []
+        #: Whether a job that is not in `_rows` has been sent by another process.
+        self._has_all_rows = False
+
+    def read(self) -> None:
+        """Only rows that are read back are sent, because only those are certainly committed."""
+        with self._database_errors():
+            self._rows = self._table.with_sequences([entry.row for entry in self._entries], 2 * PAGE_ROWS)
+            self._has_all_rows = len(self._rows) < 2 * PAGE_ROWS
+
+    def send(self) -> None:
+        for entry in self._entries:
+            deferred = entry.deferred
+            deferred.ref.created = deferred.ref.spooled = True
+            try:
+                with deferred.around():
+                    self._send_one(entry)
+                deferred.warn_if_batch_closed()
+            except (JobTimeout, JobCancelled):
+                raise
+            except Exception as error:  # noqa: BLE001 - raised after the other jobs are sent
+                self._errors.append(error)
+            if deferred.ref.spooled and (batch := current_batch.get()) and batch.producer is self._producer:
+                batch.errors.append(StoreError(f"Job {deferred.ref.id} of the batch still waits in the outbox."))
+
+    def _send_one(self, entry: Entry) -> None:
+        producer, ref = self._producer, entry.deferred.ref
+        keys = [row.call_key for row in self._rows]
+        if entry.row.call_key not in keys:
+            ref.spooled = not self._has_all_rows
+            return
+        if producer.clock.monotonic() < _paused_until.get(producer, 0.0) and current_batch.get() is None:
+            return
+        transfer, position = self._transfer, keys.index(entry.row.call_key)
+        transfer.send(self._rows[:position])
+        del self._rows[:position]
+        if ref.queue not in transfer.blocked and not transfer.is_store_down:
+            try:
+                results = self._enqueue(entry)
+            except REFUSALS as error:
+                transfer.blocked[ref.queue] = error
+            else:
+                transfer.stored.append(self._rows.pop(0))
+                [ref.id], [ref.created], ref.spooled = producer.result_of(ref.queue, [entry.deferred.job], results)
+                return
+        if transfer.is_store_down and producer.harness is None:
+            _paused_until[producer] = producer.clock.monotonic() + PAUSE_S
+        self._log(transfer.blocked.get(ref.queue))
+
+    def _enqueue(self, entry: Entry) -> Results:
+        """As without an outbox, the job's times count from now, and it joins the batch that is open now."""
+        deferred, producer, queue = entry.deferred, self._producer, entry.row.queue
+        clock, limit, wait_s = producer.clock, producer.settings.pending_limit(queue), FIRST_WAIT_S
+        when_full = producer.settings.when_full if deferred.when_full is None else deferred.when_full
+        deadline = clock.monotonic() + (when_full / 1000 if isinstance(when_full, int) else 0)
+        jobs, called_us = [deferred.job._replace(batch=_join(deferred))], clock.now_us()
+        while True:
+            try:
+                current = backdate(jobs, called_us, clock.now_us())
+                return producer.store.enqueue(queue, current, entry.mark, max_pending=limit)
+            except QueueFull as full:
+                if isinstance(full, StoreFull) or (left_s := deadline - clock.monotonic()) <= 0:
+                    raise
+            producer.sleep(min(wait_s, left_s))
+            wait_s = min(wait_s * 1.5, LAST_WAIT_S)
+
+    def finish(self) -> None:
+        stored = {row.call_key for row in self._transfer.stored}
+        with self._database_errors():
+            self._transfer.record(self._table)
+            for entry in self._entries:
+                if entry.row.call_key in stored:
+                    _next_marks.get().append(entry.mark._replace(call=entry.mark.call + 1))
+
+    @contextmanager
+    def _database_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (JobTimeout, JobCancelled):
+            raise
+        except Exception as error:  # noqa: BLE001 - the data is committed, and each driver has its own errors
+            self._log(error)
+
+    def _log(self, error: Exception | None) -> None:
+        if error is not None and _logged.get().allows(type(error).__name__):
+            log.event("warning", "outbox_deferred", database=self._table.database, error=describe(error))
+
+
+def describe(error: Exception) -> str:
+    """Return one line. Later lines of a database's message may quote the parameters."""
+    text = str(error).partition("\n")[0]
+    return text if isinstance(error, BatchqError) else f"{type(error).__name__}: {text}"

@@ -1,0 +1,222 @@
+"""Relays the transactional outbox.
+
+Database calls can hang, and their connections must not cross a fork, so a child of the master makes them. It reports
+through a pipe after each pass, and an alarm ends it if a statement hangs.
+"""
+
+from __future__ import annotations
+
+import os
+import selectors
+import signal
+import time
+from collections.abc import Callable, Iterator, Sequence
+from math import inf
+from typing import TYPE_CHECKING, Any
+
+from batchq import log
+from batchq.core.clock import SYSTEM, monotonic
+from batchq.core.config import Settings
+from batchq.core.json import orjson
+from batchq.core.store import OutagePolicy, Store
+from batchq.features.outbox import tables_of
+from batchq.features.outbox.table import Parameters, Table
+from batchq.master import spawn
+from batchq.master.application import Application
+from batchq.master.pool import signal_one
+from batchq.master.signals import unblock
+from batchq.master.tasks import LOG_AGAIN_S, Task
+from batchq.stores.factory import open_store
+from batchq.system import fork_safety
+from batchq.system.pipes import pipe
+from batchq.system.titles import Title
+
+if TYPE_CHECKING:
+    from prometheus_client.metrics_core import Metric
+
+#: The pause between passes, and before a new child replaces one that has ended.
+POLL_S = 1.0
+#: A pass over a long backlog ends after about this long, to report and to retry the queues that refused jobs.
+PASS_S = 2.0
+#: A child whose statement takes this long is replaced. The limit doubles until the database answers again,
+#: because a server keeps the connection of each statement that waits for a lock.
+HUNG_S = 30
+
+
+class OutboxRelay(Task):
+    """Keeps a child running for one database, so that a database that hangs does not hold up another."""
+
+    def __init__(
+        self,
+        database: str,
+        application: Application,
+        settings: Settings,
+        store: Store,
+        selector: selectors.BaseSelector,
+        close_inherited: Callable[[], None],
+    ) -> None:
+        self.database = database
+        self._application = application
+        self._settings = settings
+        self._store = store
+        self._selector = selector
+        self._close_inherited = close_inherited
+        self._pid = 0
+        self._fd: int | None = None
+        self._start_at = 0.0
+        self._unread = b""
+        self._limit_s = HUNG_S
+        self._heard_at = 0.0
+        #: The latest report. It has only `sent` if the database could not be read.
+        self.report: dict[str, Any] = {}
+        #: The number of reports since `has_work` first asked, or since one that had sent jobs.
+        self._idle_reports: int | None = None
+        self._logged = log.Throttle(LOG_AGAIN_S)
+
+    def has_work(self) -> bool:
+        """For a pool whose queues are empty: whether the relay may still send jobs."""
+        if self.report.get("waiting") == 0 and not self.report["sent"]:
+            return False
+        # The pass that is in progress may have found a queue still full.
+        self._idle_reports = self._idle_reports or 0
+        return self._idle_reports < 3
+
+    def due_at(self) -> float:
+        return self._start_at if self._fd is None else inf
+
+    def run(self) -> None:
+        if self._fd is not None or monotonic() < self._start_at:
+            return
+        self._heard_at = monotonic()
+        self._start_at = self._heard_at + POLL_S
+        self._store.before_fork()
+        try:
+            self._fd, write = pipe()
+            self._selector.register(self._fd, selectors.EVENT_READ, self._on_readable)
+            try:
+                self._pid = spawn.fork_pool(self._close_inherited, lambda: self._serve(write))
+            finally:
+                os.close(write)
+        except OSError as error:
+            self._on_exit(f"cannot fork the relay: {error}")
+
+    def _on_readable(self, mask: int) -> None:
+        assert self._fd is not None
+        if not (data := os.read(self._fd, 65536)):
+            self._on_exit(f"the relay crashed, or waited {self._limit_s} s for the database; it is restarted")
+            if monotonic() - self._heard_at >= self._limit_s:
+                self._limit_s *= 2
+            return
+        self._heard_at, self._limit_s = monotonic(), HUNG_S
+        *lines, self._unread = (self._unread + data).split(b"\n")
+        for line in lines:
+            self._note(orjson.loads(line))
+
+    def _note(self, report: dict[str, Any]) -> None:
+        self.report = report
+        if self._idle_reports is not None:
+            self._idle_reports = None if report["sent"] else self._idle_reports + 1
+
+    def _on_exit(self, why: str) -> None:
+        self._pid = 0
+        self.close()
+        self._note({"sent": 0})
+        if self._logged.allows():
+            log.event("error", "outbox_blocked", database=self.database, error=why)
+
+    def close(self) -> None:
+        if self._pid:
+            signal_one(self._pid, signal.SIGKILL)
+        if self._fd is not None:
+            self._selector.unregister(self._fd)
+        self.close_in_child()
+
+    def close_in_child(self) -> None:
+        if self._fd is not None:
+            os.close(self._fd)
+            self._fd = None
+
+    def _serve(self, fd: int) -> int:
+        """Run in the child until the master closes the pipe, as it does on a reload."""
+        spawn.reset_signals()
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        unblock()
+        fork_safety.reset_in_child()
+        Title(f"outbox relay of {self._application.description.name}").say(self.database)
+        try:
+            [table] = [one for one in tables_of(self._application.load().producer) if one.database == self.database]
+            for report in _passes(_TimedTable(table, self._limit_s), self._settings):
+                os.write(fd, orjson.dumps(report) + b"\n")
+        except (BrokenPipeError, BlockingIOError):
+            return 0
+        except Exception as error:  # noqa: BLE001 - the app may fail to import
+            log.event("error", "outbox_blocked", database=self.database, error=repr(error), exc=error)
+        return 1
+
+
+class _TimedTable(Table):
+    """Ends the process if the database does not answer. Drivers have no common timeout."""
+
+    def __init__(self, table: Table, first_limit_s: int) -> None:
+        super().__init__(table.database, table.name)
+        self._table = table
+        self._limit_s = first_limit_s
+        signal.signal(signal.SIGALRM, signal.SIG_DFL)
+
+    def execute(self, sql: str, parameters: Sequence[Parameters]) -> Sequence[Sequence[Any]]:
+        signal.alarm(self._limit_s)
+        self._limit_s = HUNG_S
+        try:
+            return self._table.execute(sql, parameters)
+        except Exception:
+            self._table.close()
+            raise
+        finally:
+            signal.alarm(0)
+
+
+def _passes(table: Table, settings: Settings) -> Iterator[dict[str, Any]]:
+    from batchq.features.outbox.relay import Transfer
+    from batchq.features.outbox.sender import describe
+
+    store = open_store(settings.store_url, settings)
+    store.set_outage_policy(OutagePolicy(retry=False, log=False))
+    logged = log.Throttle(LOG_AGAIN_S)
+    # A pass sends only the rows up to the previous pass's last one. Newer ones are being sent by their producers.
+    last_id = 0
+    while True:
+        transfer, sent = Transfer(lambda: store, settings, SYSTEM), 0
+        errors: dict[str | None, Exception] = {}
+        try:
+            sent = transfer.run(table, last_id, PASS_S) if last_id else 0
+            backlog = table.backlog()
+        except Exception as error:  # noqa: BLE001 - each driver has its own errors
+            errors[None] = error
+            yield {"sent": sent}
+        else:
+            last_id = backlog.last_id if backlog.waiting else 0
+            yield {"sent": sent, **backlog._asdict()}
+        for queue, failure in [*errors.items(), *transfer.blocked.items()]:
+            if logged.allows((queue, type(failure).__name__)):
+                log.event("error", "outbox_blocked", database=table.database, queue=queue, error=describe(failure))
+        if sent:
+            log.event("info", "outbox_relayed", database=table.database, jobs=sent)
+        time.sleep(POLL_S / 10 if sent else POLL_S)
+
+
+def metrics(relays: Sequence[OutboxRelay]) -> Iterator[Metric]:
+    from prometheus_client.core import GaugeMetricFamily as Gauge
+
+    up = Gauge("batchq_outbox_up", "1 if the transactional outbox can be read.", labels=("database",))
+    jobs = Gauge("batchq_outbox_jobs", "Rows in the transactional outbox by state.", labels=("database", "state"))
+    lag = Gauge("batchq_outbox_lag_seconds", "Age of the oldest row that waits.", labels=("database",))
+    for relay in relays:
+        report = relay.report
+        up.add_metric((relay.database,), int("waiting" in report))
+        if "waiting" in report:
+            for state in ("waiting", "failed"):
+                jobs.add_metric((relay.database, state), report[state])
+            age_ms = 0 if report["oldest_ms"] is None else SYSTEM.now_us() // 1000 - report["oldest_ms"]
+            lag.add_metric((relay.database,), max(0, age_ms) / 1000)
+    if relays:
+        yield from (up, jobs, lag)

@@ -1,0 +1,234 @@
+"""List, pause, resume, run and delete schedules. These need only the store, not the app's code."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from typing import Any, Literal
+
+from batchq.core.schedule import INACTIVE_MS, Change, Record, parse_record, spread_offset_ms
+from batchq.core.states import State, Word
+from batchq.core.store import Store
+from batchq.errors import BatchqError, StoreCorrupt
+from batchq.features.schedules.outcomes import Outcomes, RunOutcome, parse_outcomes
+from batchq.features.schedules.records import records_by_name, unfinished_work
+from batchq.job import Job, check_queue, new_id
+
+#: A run is overdue if it has not started this long after its time.
+OVERDUE_MS = 60_000
+
+
+class ScheduleError(BatchqError):
+    """The schedule does not exist, its name is ambiguous, or it cannot run now."""
+
+
+@dataclass(frozen=True, slots=True)
+class ScheduleInfo:
+    """A schedule's state. Times are by the store's clock."""
+
+    name: str
+    queue: str
+    #: The handler's name.
+    job: str
+    cron: str | None
+    timezone: str | None
+    every_ms: int | None
+    overlap: bool
+    #: `inactive` means that no running master declares the schedule.
+    state: Literal["active", "paused", "inactive"]
+    paused: bool
+    last_ms: int | None
+    last_job: str | None
+    #: None unless the schedule is active.
+    next_ms: int | None
+    runs: int
+    #: Ticks that were skipped because no master could enqueue them in time.
+    missed: int
+    #: Ticks that were skipped because the previous run was unfinished.
+    overlapped: int
+    #: How long after its tick each run is enqueued, because of `spread`.
+    offset_ms: int = 0
+    #: When the next run is due, even if the schedule is inactive. None if it is paused.
+    due_ms: int | None = None
+    #: The latest runs that have ended an attempt, newest first.
+    outcomes: tuple[RunOutcome, ...] = ()
+    last_success_ms: int | None = None
+    #: The state of `last_job` while it is pending, delayed or active.
+    last_state: str | None = None
+    #: The newest run that was not cancelled is dead, or has failed and will be retried. False while paused.
+    failing: bool = False
+    #: How long an overdue run has waited for a master or, if the schedule is active, for a worker. Otherwise 0.
+    overdue_ms: int = 0
+
+    @property
+    def last_duration_ms(self) -> int | None:
+        return self.outcomes[0].duration_ms if self.outcomes else None
+
+    @property
+    def marks(self) -> list[str]:
+        return ["failing"] * self.failing + ["overdue"] * bool(self.overdue_ms)
+
+    def as_dict(self) -> dict[str, Any]:
+        return asdict(self) | {"outcomes": [run._asdict() for run in self.outcomes]}
+
+
+def list_schedules(
+    store: Store, queue: str | None = None, *, by_name: dict[str, dict[str, Record]] | None = None
+) -> list[ScheduleInfo]:
+    """Return the schedules that masters have declared, sorted by queue and name. One that has moved is listed once.
+
+    To list several queues in turn, pass the result of `records_by_name`.
+    """
+    now_ms, by_name = store.now_ms(), records_by_name(store) if by_name is None else by_name
+    by_queue: dict[str, dict[str, Record]] = {}
+    for where, name, _, record in _records(store, queue):
+        if not record.is_replaced_by(other for there, other in by_name.get(name, {}).items() if there != where):
+            by_queue.setdefault(where, {})[name] = record
+    return [one for where, records in by_queue.items() for one in _describe_all(store, where, records, now_ms)]
+
+
+def pause_schedule(store: Store, name: str, queue: str | None = None) -> None:
+    """Skip the schedule's ticks until it is resumed. Raises ScheduleError."""
+    _set_paused(store, name, queue, paused=True)
+
+
+def resume_schedule(store: Store, name: str, queue: str | None = None) -> None:
+    """Continue with the next tick. Raises ScheduleError."""
+    _set_paused(store, name, queue, paused=False)
+
+
+def run_schedule(store: Store, name: str, queue: str | None = None) -> str:
+    """Enqueue an extra run, even if the schedule is paused, and return its job id. Raises ScheduleError."""
+    job_id = new_id()
+    queue, data, record = _find_one(store, name, queue)
+    while record.manual_job != job_id:
+        if (work := unfinished_work(store, queue, name, record)) is not None:
+            raise _overlap_error(name, work)
+        change = record._replace(manual_job=job_id).run(name, data, store.now_ms(), job_id)
+        [(word, data)] = store.schedule(queue, [change])
+        if word is Word.REFUSED:
+            raise _overlap_error(name, f"job {record.last_job}")
+        record = _require(name, data)
+    return job_id
+
+
+def delete_schedule(store: Store, name: str, queue: str | None = None) -> None:
+    """Delete the state of a schedule that the app no longer declares. Raises ScheduleError."""
+    found, cutoff_ms = _find(store, name, queue), store.now_ms() - INACTIVE_MS
+    for where, data, record in found:
+        if record.seen_ms >= cutoff_ms or store.schedule(where, [Change(name, data, b"")])[0].word is not Word.OK:
+            raise ScheduleError(
+                f"A master has declared schedule {name!r} on queue {where} within the last {INACTIVE_MS // 1000} "
+                "seconds. Remove it from the app first, or pause it."
+            )
+        outcomes = store.schedules(where, outcomes=True).get(name, b"")
+        store.schedule(where, [Change(name, outcomes, b"", of_outcomes=True)])
+
+
+def _overlap_error(name: str, work: str) -> ScheduleError:
+    return ScheduleError(
+        f"Schedule {name!r} does not allow overlap, and {work} is unfinished. Wait for it or cancel it."
+    )
+
+
+def _set_paused(store: Store, name: str, queue: str | None, *, paused: bool) -> None:
+    """Without a queue, change every record with this name: during a deployment, it may be on two queues."""
+    for where, data, record in _find(store, name, queue):
+        while record.paused != paused:
+            passed_ms = store.now_ms() - spread_offset_ms(name, record.since_ms, record.spread_ms)
+            record = record._replace(paused=paused, through_ms=max(record.through_ms, passed_ms))
+            [(_, data)] = store.schedule(where, [record.change(name, data)])
+            record = _require(name, data)
+
+
+def _require(name: str, data: bytes) -> Record:
+    if (record := parse_record(data)) is None:
+        raise ScheduleError(f"Schedule {name!r} no longer exists.")
+    return record
+
+
+def _records(store: Store, queue: str | None) -> Iterator[tuple[str, str, bytes, Record]]:
+    for where in store.scheduled_queues() if queue is None else [check_queue(queue)]:
+        for name, data in sorted(store.schedules(where).items()):
+            if (record := parse_record(data)) is not None:
+                yield where, name, data, record
+
+
+def _find(store: Store, name: str, queue: str | None) -> list[tuple[str, bytes, Record]]:
+    found = [(where, data, record) for where, other, data, record in _records(store, queue) if other == name]
+    if not found:
+        raise ScheduleError(f"No schedule is named {name!r:.100}. Schedules appear once a master has loaded them.")
+    return found
+
+
+def _find_one(store: Store, name: str, queue: str | None) -> tuple[str, bytes, Record]:
+    found = _find(store, name, queue)
+    # A schedule that moved to another queue leaves a record behind.
+    found = [
+        one for one in found if not one[2].is_replaced_by(other[2] for other in found if other is not one)
+    ] or found
+    if len(found) > 1:
+        queues = ", ".join(where for where, _, _ in found)
+        raise ScheduleError(f"Schedule {name!r} exists on several queues ({queues}). Specify the queue.")
+    return found[0]
+
+
+def _describe_all(store: Store, queue: str, records: dict[str, Record], now_ms: int) -> Iterator[ScheduleInfo]:
+    stored: dict[str, bytes] = {}
+    jobs: dict[str, Job] = {}
+    lag_ms = 0
+    # A damaged queue must not hide its schedules.
+    with suppress(StoreCorrupt):
+        stored = store.schedules(queue, outcomes=True)
+        ids = [record.last_job for record in records.values() if record.last_job]
+        jobs = {job.id: job for job in store.monitor().read(queue, ids)}
+        lag_ms = store.stats(queue).oldest_pending_age_ms
+    for name, record in records.items():
+        outcomes = parse_outcomes(stored.get(name, b""))
+        yield _describe(name, queue, record, outcomes, jobs.get(record.last_job), lag_ms, now_ms)
+
+
+def _pending_ms(name: str, record: Record, outcomes: Outcomes, job: Job, lag_ms: int, now_ms: int) -> int:
+    """Estimate how long the oldest pending run has waited, given the newest one and the lag of their queue."""
+    ended_ms = max((run.ended_ms for run in outcomes.runs), default=record.since_ms)
+    first_ms = record.next_run_ms(name, ended_ms) or now_ms
+    return max(now_ms - job.since_ms, min(lag_ms, now_ms - first_ms))
+
+
+def _describe(
+    name: str, queue: str, record: Record, outcomes: Outcomes, job: Job | None, lag_ms: int, now_ms: int
+) -> ScheduleInfo:
+    is_declared = record.seen_ms >= now_ms - INACTIVE_MS
+    due_ms = None if record.paused else record.next_run_ms(name, max(record.through_ms, record.since_ms))
+    late_ms = 0 if due_ms is None else now_ms - due_ms
+    if job is not None and job.state is State.PENDING and not record.paused:
+        late_ms = max(late_ms, _pending_ms(name, record, outcomes, job, lag_ms, now_ms))
+    if job is not None and job.state is State.DEAD and (job.id, "dead") not in (run[1:3] for run in outcomes.runs):
+        # A worker of an older release records no outcomes.
+        outcomes = outcomes.with_runs([RunOutcome(record.last_ms, job.id, "dead", job.since_ms)])
+    latest = next((run.outcome for run in outcomes.runs if run.outcome != "cancelled"), None)
+    return ScheduleInfo(
+        name=name,
+        queue=queue,
+        job=record.handler,
+        cron=record.cron or None,
+        timezone=record.timezone if record.cron else None,
+        every_ms=record.every_ms or None,
+        overlap=record.overlap,
+        state="inactive" if not is_declared else "paused" if record.paused else "active",
+        paused=record.paused,
+        last_ms=record.last_ms or None,
+        last_job=record.last_job or None,
+        next_ms=due_ms if is_declared else None,
+        runs=record.runs,
+        missed=record.missed,
+        overlapped=record.overlapped,
+        offset_ms=spread_offset_ms(name, record.since_ms, record.spread_ms),
+        due_ms=due_ms,
+        outcomes=outcomes.runs,
+        last_success_ms=outcomes.success_ms or None,
+        last_state=job.state.value if job is not None and job.state not in (State.COMPLETED, State.DEAD) else None,
+        failing=latest in ("dead", "retried") and not record.paused,
+        overdue_ms=late_ms if late_ms > OVERDUE_MS else 0,
+    )

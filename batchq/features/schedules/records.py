@@ -1,0 +1,77 @@
+"""Reads schedule records, and tracks the work that a run of a schedule without overlap has started."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from contextlib import suppress
+
+from batchq.core.schedule import Change, Record, parse_record
+from batchq.core.states import State, Word
+from batchq.core.store import Store
+from batchq.core.workflows import is_running
+from batchq.errors import StoreCorrupt, StoreError, StoreVersion
+
+#: A schedule waits for at most this many of a run's workflows: the last ones submitted.
+MAX_WORKFLOWS = 100
+
+
+def read_record(store: Store, queue: str, name: str) -> tuple[bytes, Record | None]:
+    """Return one record, as stored and parsed."""
+    # This change does nothing, and its reply contains the record.
+    [(_, data)] = store.schedule(queue, [Change(name, b"", b"")])
+    return data, parse_record(data)
+
+
+def records_by_name(store: Store, skip: type[StoreError] = StoreCorrupt) -> dict[str, dict[str, Record]]:
+    """Return all readable records by name and queue. A queue that is damaged or raises `skip` is left out."""
+    found: dict[str, dict[str, Record]] = defaultdict(dict)
+    for queue in store.scheduled_queues():
+        with suppress(StoreCorrupt, StoreVersion, skip):
+            for name, data in store.schedules(queue).items():
+                if (record := parse_record(data)) is not None:
+                    found[name][queue] = record
+    return found
+
+
+def track_workflow(store: Store, queue: str, name: str, workflow_queue: str, workflow_id: str) -> None:
+    """Count a workflow as part of the schedule's current run. Call it before the run's job ends."""
+    workflow = f"{workflow_queue}:{workflow_id}"
+    data, record = read_record(store, queue, name)
+    while record is not None and not record.overlap and workflow not in record.workflows:
+        tracked = record._replace(workflows=(*record.workflows, workflow)[-MAX_WORKFLOWS:])
+        [(word, data)] = store.schedule(queue, [tracked.change(name, data)])
+        record = None if word is Word.OK else parse_record(data)
+
+
+def unfinished_work(store: Store, queue: str, name: str, record: Record) -> str | None:
+    """Describe what is left of the last run, or return None if the next run may start.
+
+    Usually the run is just its job, which `Store.schedule` checks atomically. This function then reads nothing.
+    """
+    if record.overlap or not (record.workflows or record.last_queue):
+        return None
+    # Unreadable data runs nothing, and must not stop the queue's schedules.
+    with suppress(StoreCorrupt, StoreVersion):
+        return _find_unfinished_work(store, queue, name, record)
+    return None
+
+
+def _find_unfinished_work(store: Store, queue: str, name: str, record: Record) -> str | None:
+    # Check the job first: once it has ended, it submits no more workflows.
+    job = store.get(record.last_queue or queue, record.last_job)
+    is_unfinished = job is not None and job.state not in (State.COMPLETED, State.DEAD)
+    if is_unfinished and (not record.last_queue or _has_workers(store, record.last_queue)):
+        return f"job {record.last_job}"
+    workflows = record.workflows
+    if record.last_queue and (previous := read_record(store, record.last_queue, name)[1]) is not None:
+        workflows = previous.workflows if previous.last_job == record.last_job else workflows
+    for workflow in reversed(workflows):
+        workflow_queue, _, workflow_id = workflow.partition(":")
+        if is_running(store.workflows(), workflow_queue, workflow_id):
+            return f"workflow {workflow_id}"
+    return None
+
+
+def _has_workers(store: Store, queue: str) -> bool:
+    leases = store.leases(queue)
+    return any(end_ms > leases.now_ms for end_ms in leases.ends.values())

@@ -1,0 +1,288 @@
+"""Enqueues the ticks of schedules, for masters and the test harness.
+
+Every master proposes each tick as a compare-and-swap of the schedule's record, so exactly one succeeds. The others
+receive the new record and plan from it. The same happens after a lost reply or an operator's change.
+"""
+
+from __future__ import annotations
+
+import heapq
+from collections.abc import Iterable, Mapping
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from batchq import log
+from batchq.core.json import orjson
+from batchq.core.schedule import (
+    DELETE_MS,
+    INACTIVE_MS,
+    REFRESH_MS,
+    Change,
+    Changed,
+    Record,
+    Schedule,
+    parse_record,
+    spread_offset_ms,
+    tick_job_id,
+)
+from batchq.core.states import Word
+from batchq.core.store import Store
+from batchq.errors import ConfigError
+from batchq.features.schedules.outcomes import copy_outcomes
+from batchq.features.schedules.records import read_record, records_by_name, unfinished_work
+
+#: How many schedules one call handles, so that the master's loop stays responsive.
+PER_CALL = 250
+#: If the store's clock is set back by more than this, ticks repeat. Otherwise schedules wait for it to catch up.
+CLOCK_RESET_MS = 3_600_000
+#: A disagreement between masters is logged at most this often for each schedule.
+CONFLICT_LOG_MS = 3_600_000
+
+
+class _Proposal(NamedTuple):
+    change: Change
+    tick_ms: int = 0
+    missed: int = 0
+    overlapped: bool = False
+
+
+class _Entry:
+    """One schedule, and its record as this process last saw it."""
+
+    def __init__(self, store: Store, schedule: Schedule, refresh_ms: int) -> None:
+        self._store = store
+        self.schedule = schedule
+        self._log_fields: dict[str, Any] = {"queue": schedule.queue, "schedule": schedule.name}
+        self._refresh_ms = refresh_ms
+        self._stored = b""
+        self._record = Record()
+        #: Kept here because masters with different timings overwrite the stored value during a deployment.
+        self._since_ms = 0
+        self._offset_ms = 0
+        self._is_declared = False
+        self._is_blocked = False
+        self._prepared: _Proposal | None = None
+        #: Other queues on which the name was active at the start, and when to check that it no longer is.
+        self._other_queues: list[str] = []
+        self._check_queues_ms = 0
+        self._quiet_until_ms = 0
+        #: Ticks of an earlier timing that were missed, and are counted with the first proposal.
+        self._missed_before = 0
+
+    def start(self, records: Mapping[str, Record], now_ms: int) -> None:
+        """Take over the state that is stored under this name, from another queue if the schedule has moved."""
+        others = {queue: record for queue, record in records.items() if queue != self.schedule.queue}
+        self._other_queues = [queue for queue, record in others.items() if record.seen_ms >= now_ms - INACTIVE_MS]
+        self._check_queues_ms = now_ms + INACTIVE_MS
+        own = records.get(self.schedule.queue)
+        if not others or not (own is None or own.is_replaced_by(others.values())):
+            return
+        self._stored, current = read_record(self._store, self.schedule.queue, self.schedule.name)
+        if current != own:
+            # Another master has just moved it.
+            self._record = current or Record()
+            return
+        queue, newest = max(others.items(), key=lambda item: item[1].seen_ms)
+        last_queue = newest.last_queue or (queue if newest.last_job else "")
+        self._record = newest._replace(
+            moved_ms=now_ms, last_queue="" if last_queue == self.schedule.queue else last_queue
+        )
+        copy_outcomes(self._store, self.schedule.name, queue, self.schedule.queue)
+        log.event("info", "schedule_moved", **self._log_fields, previous_queue=queue, paused=newest.paused)
+
+    def _continue_from_record(self, now_ms: int) -> None:
+        """Decide where the ticks begin. A run that the previous timing still owed is made up by the new one."""
+        record, timing, since_ms = self._record, self.schedule.timing, now_ms
+        self._missed_before = 0
+        if record.timing == timing:
+            since_ms = record.since_ms
+        elif record.seen_ms and not record.paused:
+            # This host may be unable to compute the previous timing.
+            with suppress(ConfigError, ValueError):
+                if (owed_ms := record.timing.next_after(max(record.through_ms, record.since_ms))) <= now_ms:
+                    since_ms = owed_ms - 1
+                    if timing.next_after(since_ms) > now_ms:
+                        self._missed_before = record.timing.newest(owed_ms, now_ms)[1] + 1
+        self._set_since(since_ms)
+
+    def _set_since(self, since_ms: int) -> None:
+        self._since_ms = since_ms
+        self._offset_ms = spread_offset_ms(self.schedule.name, since_ms, self.schedule.spread_ms)
+
+    def _next_tick(self) -> int:
+        return self.schedule.timing.next_after(max(self._record.through_ms, self._since_ms))
+
+    def due_ms(self) -> int:
+        """When `propose` next has something to do."""
+        if not self._is_declared:
+            return 0
+        return min(self._next_tick() + self._offset_ms, self._record.seen_ms + self._refresh_ms)
+
+    def prepare(self) -> int:
+        """Build the next tick's proposal in advance, because many schedules may share that tick. Returns `due_ms`."""
+        due_ms = self.due_ms()
+        needs_reads = self._record.workflows or self._record.last_queue
+        if due_ms and due_ms == self._next_tick() + self._offset_ms and not needs_reads:
+            self._prepared = self._build(due_ms)
+        return due_ms
+
+    def propose(self, now_ms: int) -> _Proposal | None:
+        if self._other_queues and now_ms > self._check_queues_ms:
+            self._check_other_queues(now_ms)
+        prepared, self._prepared = self._prepared, None
+        # Within this time, no later tick can be due and this one is not too late.
+        valid_ms = min(self.schedule.timing.every_ms or 1000, self.schedule.max_lateness_ms or 1000)
+        if prepared is not None and 0 <= now_ms - self._offset_ms - prepared.tick_ms < valid_ms:
+            return prepared
+        return self._build(now_ms)
+
+    def _build(self, now_ms: int) -> _Proposal | None:
+        if not self._is_declared:
+            self._continue_from_record(now_ms)
+        if max(self._record.through_ms, self._record.seen_ms, self._since_ms) > now_ms + CLOCK_RESET_MS:
+            self._record = self._record._replace(through_ms=now_ms, seen_ms=0, moved_ms=0)
+            self._set_since(now_ms)
+        if self.due_ms() > now_ms:
+            return None
+        schedule, first_ms, until_ms = self.schedule, self._next_tick(), now_ms - self._offset_ms
+        tick_ms, missed = schedule.timing.newest(first_ms, until_ms) if first_ms <= until_ms else (0, 0)
+        is_due = bool(tick_ms) and not self._record.paused
+        is_late = 0 < schedule.max_lateness_ms < until_ms - tick_ms
+        missed = self._missed_before + (missed + is_late if is_due else 0)
+        record = self._record._replace(
+            **schedule.timing._asdict(),
+            handler=schedule.handler,
+            row=schedule.row,
+            priority=schedule.priority,
+            overlap=schedule.overlap,
+            spread_ms=schedule.spread_ms,
+            since_ms=self._since_ms,
+            seen_ms=now_ms,
+            through_ms=tick_ms or self._record.through_ms,
+            missed=self._record.missed + missed,
+        )
+        is_blocked, self._is_blocked = self._is_blocked, False
+        if not is_due or is_late:
+            return _Proposal(record.change(schedule.name, self._stored), tick_ms, missed)
+        if is_blocked or unfinished_work(self._store, schedule.queue, schedule.name, record):
+            skipped = record._replace(overlapped=record.overlapped + 1)
+            return _Proposal(skipped.change(schedule.name, self._stored), tick_ms, missed, overlapped=True)
+        job_id = tick_job_id(schedule.name, tick_ms)
+        return _Proposal(record.run(schedule.name, self._stored, tick_ms, job_id), tick_ms, missed)
+
+    def receive(self, proposal: _Proposal, reply: Changed) -> None:
+        self._is_blocked = reply.word is Word.REFUSED
+        self._stored = reply.record
+        # If the store lost or damaged the record, the next proposal restores it from this copy.
+        if (record := parse_record(reply.record)) is not None:
+            if self._is_declared and reply.word is Word.STALE and record.seen_ms >= self._record.seen_ms:
+                self._compare_definitions(record)
+            self._record = record
+        if reply.word is not Word.OK:
+            return
+        self._is_declared, self._missed_before = True, 0
+        if proposal.missed:
+            log.event("warning", "ticks_missed", **self._log_fields, ticks=proposal.missed)
+        if proposal.overlapped:
+            log.event("info", "tick_overlapped", **self._log_fields, job=self._record.last_job)
+        if (job := proposal.change.job) is not None:
+            log.event("debug", "scheduled", **self._log_fields, job=job.id, tick_ms=proposal.tick_ms)
+
+    def _compare_definitions(self, record: Record) -> None:
+        """Warn if another master has written a different definition since this one declared its own."""
+        schedule, differences = self.schedule, []
+        if record.timing != schedule.timing:
+            differences.append(f"timing ({schedule.timing} here, {record.timing} there)")
+        if record.handler != schedule.handler:
+            differences.append(f"handler ({schedule.handler} here, {record.handler} there)")
+        elif record.row != schedule.row and _arguments(record.row) != _arguments(schedule.row):
+            differences.append("arguments")
+        differences += [name for name in ("priority", "overlap") if getattr(record, name) != getattr(schedule, name)]
+        if record.spread_ms != schedule.spread_ms:
+            differences.append("spread")
+        if differences and record.seen_ms >= self._quiet_until_ms:
+            self._quiet_until_ms = record.seen_ms + CONFLICT_LOG_MS
+            why = (
+                f"Another master declares this schedule with different settings: {', '.join(differences)}. Each master "
+                "runs its own ticks. Unless a deployment is in progress, declare the same on every host. To vary the "
+                "time, use spread= instead of a random value."
+            )
+            log.event("warning", "schedule_conflict", **self._log_fields, why=why)
+
+    def _check_other_queues(self, now_ms: int) -> None:
+        queues, self._other_queues = self._other_queues, []
+        for queue in queues:
+            _, record = read_record(self._store, queue, self.schedule.name)
+            if record is not None and record.seen_ms >= now_ms - INACTIVE_MS + REFRESH_MS:
+                why = (
+                    f"Another master declares this schedule on queue {queue}, so each tick runs on both queues. If "
+                    "that is intended, give the schedules different names."
+                )
+                log.event("warning", "schedule_conflict", **self._log_fields, why=why)
+
+
+def _arguments(row: str) -> object:
+    with suppress(ValueError, AttributeError):
+        fields = orjson.loads(row)
+        return fields.get("args"), fields.get("kwargs")
+    return None
+
+
+class Scheduler:
+    """The schedules of one queue."""
+
+    def __init__(self, store: Store, queue: str, schedules: Iterable[Schedule], refresh_ms: int = REFRESH_MS) -> None:
+        self._store = store
+        self.queue = queue
+        self._entries = [_Entry(store, schedule, refresh_ms) for schedule in schedules]
+        #: A heap of (due time, whether it was just handled, index into the entries).
+        self._due: list[tuple[int, bool, int]] = []
+        self._now_ms = 0
+
+    def run(self) -> int:
+        """Handle schedules that are due. Return the milliseconds from the start of this call until the next one."""
+        now_ms = self._store.now_ms()
+        if not self._due:
+            records = records_by_name(self._store)
+            for entry in self._entries:
+                entry.start(records.get(entry.schedule.name, {}), now_ms)
+        if not self._due or now_ms < self._now_ms:
+            self._due = [(0, False, index) for index in range(len(self._entries))]
+        self._now_ms = now_ms
+        due: list[int] = []
+        while self._due and self._due[0][0] <= now_ms and len(due) < PER_CALL:
+            due.append(heapq.heappop(self._due)[2])
+        proposals: dict[int, _Proposal] = {}
+        try:
+            proposals = {index: one for index in due if (one := self._entries[index].propose(now_ms))}
+            if proposals:
+                replies = self._store.schedule(self.queue, [proposal.change for proposal in proposals.values()])
+                for (index, proposal), reply in zip(proposals.items(), replies, strict=True):
+                    self._entries[index].receive(proposal, reply)
+        finally:
+            for index in due:
+                # Prepare the next tick only after the other due schedules have had their turn.
+                handled = index in proposals
+                heapq.heappush(self._due, (now_ms if handled else self._entries[index].prepare(), handled, index))
+        return max(0, self._due[0][0] - now_ms)
+
+
+def schedulers(store: Store, schedules: Iterable[Schedule], refresh_ms: int = REFRESH_MS) -> list[Scheduler]:
+    """Return one Scheduler per queue."""
+    by_queue: dict[str, list[Schedule]] = {}
+    for schedule in schedules:
+        by_queue.setdefault(schedule.queue, []).append(schedule)
+    return [Scheduler(store, queue, some, refresh_ms) for queue, some in by_queue.items()]
+
+
+def delete_abandoned(store: Store, queue: str) -> None:
+    """Delete the records that are damaged, or that no master has declared for DELETE_MS, with their outcomes."""
+    cutoff_ms = store.now_ms() - DELETE_MS
+    outcomes, records = store.schedules(queue, outcomes=True), store.schedules(queue)
+    kept = {name for name, data in records.items() if (parse_record(data) or Record()).seen_ms >= cutoff_ms}
+    changes = [
+        *(Change(name, data, b"") for name, data in records.items() if name not in kept),
+        *(Change(name, data, b"", of_outcomes=True) for name, data in outcomes.items() if name not in kept),
+    ]
+    if changes:
+        store.schedule(queue, changes)

@@ -1,0 +1,202 @@
+"""Commits a graph's changes, then makes its calls to the queues. Any number of processes may do so at once."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import suppress
+
+from batchq.core.store import Store
+from batchq.core.workflows import STEP_BATCH
+from batchq.errors import StoreError
+from batchq.features.workflows import keys
+from batchq.features.workflows.additions import FanOut
+from batchq.features.workflows.events import Event, events_for
+from batchq.features.workflows.graph import Graph, Operation
+from batchq.features.workflows.record import Conflict, Header, NewStep, Record
+from batchq.job import Mark, NewJob
+
+#: A submission that has made no progress for this long is deleted.
+ABANDONED_MS = 600_000
+#: A running workflow in which nothing changes is audited after this time, which then doubles up to the maximum.
+AUDIT_MS, MAX_AUDIT_MS = 300_000, 6 * 3_600_000
+
+
+def submit(
+    store: Store,
+    queue: str,
+    workflow_id: str,
+    name: str,
+    keep_ms: int,
+    steps: Sequence[NewStep],
+    key: str | None = None,
+) -> str:
+    """Store a workflow in chunks. Nothing runs before the last commit, and masters can do everything after it.
+
+    Return its id, or that of the workflow that already holds the idempotency key.
+    """
+    if key is not None and (holder_id := _resolve_key(store, queue, key)) is not None:
+        return holder_id
+    record = Record(store, queue, workflow_id)
+    graph = Graph(record, Header(name, keep_ms, store.now_ms()))
+    try:
+        for _ in graph.add(steps):
+            _commit_chunk(graph)
+        if key is not None:
+            # Store the whole graph first, so that anybody who finds it under the key can start it.
+            _commit_chunk(graph)
+            if (holder_id := _resolve_key(store, queue, key, graph)) is not None:
+                if holder_id != workflow_id:
+                    _finish(record.delete())
+                return holder_id
+        _start(graph)
+    except Conflict:
+        # A resent last commit conflicts if a master has already advanced the workflow.
+        header = Record(store, queue, workflow_id).header()
+        if header is None or header.state == "submitting":
+            raise StoreError(f"Workflow {workflow_id} was lost during its submission. Submit it again.") from None
+    return workflow_id
+
+
+def _finish(work: Iterable[None]) -> None:
+    for _ in work:
+        pass
+
+
+def _commit_chunk(graph: Graph) -> None:
+    graph.store_tasks()
+    graph.record.put("h", graph.header)
+    graph.record.commit(ABANDONED_MS, is_new=True)
+
+
+def _start(graph: Graph) -> None:
+    graph.header.state = "running"
+    _finish(graph.work())
+    _commit(graph, is_new=True, sync=True)
+    with suppress(Conflict, StoreError):
+        if graph.operations:
+            _finish(_perform(graph))
+            _commit(graph, notify=graph.has_tasks)
+
+
+def _resolve_key(store: Store, queue: str, key: str, candidate: Graph | None = None) -> str | None:
+    """Return the id of the workflow that holds the key. If the key is free, give it to `candidate` and return None.
+
+    The holder is started here if its own producer has not done so yet, because that process may have died.
+    """
+    while True:
+        record = keys.key_record(store, queue, key)
+        with suppress(Conflict):
+            if (holder := keys.holder_of(record)) is None:
+                if candidate is not None:
+                    keys.assign(record, candidate.record.id, candidate.header)
+                return None
+            if (header := holder.header()) is not None and header.state == "submitting":
+                _start(Graph(holder, header))
+            return holder.id
+
+
+def advance(
+    store: Store,
+    queue: str,
+    workflow_id: str,
+    *,
+    events: Sequence[Event] = (),
+    request: Callable[[Graph], object] | None = None,
+    is_due: bool = False,
+) -> Iterator[None]:
+    """Apply events or a user's request, and continue until the workflow has to wait. Yields between calls."""
+    parsed: dict[tuple[int, int], FanOut] = {}
+    while True:
+        record = Record(store, queue, workflow_id)
+        try:
+            yield from record.fetch("sn", (event.step for event in events), "h", "x", "o")
+            if (header := record.header()) is None:
+                yield from record.delete()
+                return
+            if keys.is_key(record):
+                yield from keys.delete_if_free(record, header)
+                return
+            graph = Graph(record, header)
+            if record.raw("o"):
+                graph.operations = record.get("o", lambda stored: list(map(Operation._make, stored)))
+            is_idle = header.state == "submitting" or not (graph.operations or graph.has_tasks)
+            # Ask again, because the workflow may have been due for work that another process has since done.
+            if is_due and is_idle and record.storage.is_due(queue, workflow_id):
+                if header.state != "running":
+                    yield from record.delete()
+                    return
+                header.audits += 1
+                graph.schedule("audit", range(header.total))
+            if header.state == "submitting":
+                return
+            remaining = graph.apply(events, parsed)
+            if request is not None:
+                request(graph)
+            while graph.operations or graph.has_tasks or record.changed:
+                # Commit a request before any work, or a busy master would always commit first.
+                if not (graph.operations or request or remaining or record.is_full):
+                    yield from graph.work()
+                # A commit without changes would only make the other processes start again.
+                if record.changed or request or not graph.operations:
+                    _commit(graph, sync=request is not None)
+                events, request = remaining, None
+                yield
+                yield from _perform(graph)
+                if events:
+                    yield from record.fetch("sn", (event.step for event in events), "x")
+                remaining = graph.apply(events, parsed)
+        except Conflict:
+            yield
+        except (TypeError, ValueError, LookupError) as error:
+            raise record.damaged("one of its values") from error
+        else:
+            return
+
+
+def run(store: Store, queue: str, workflow_id: str, request: Callable[[Graph], object]) -> None:
+    """Carry out a request completely. It is called again if another process commits first."""
+    _finish(advance(store, queue, workflow_id, request=request))
+
+
+def catch_up(store: Store, queue: str, workflow_id: str) -> None:
+    """Apply the workflow's events that are still in the outboxes of its queues."""
+    header = Record(store, queue, workflow_id).header()
+    for name in header.queues if header else ():
+        for events in events_for(store.workflows(), name, f"{STEP_BATCH}{queue}:{workflow_id}"):
+            _finish(advance(store, queue, workflow_id, events=events))
+
+
+def _commit(graph: Graph, *, notify: bool = False, is_new: bool = False, sync: bool = False) -> None:
+    record, header = graph.record, graph.header
+    graph.store_tasks()
+    is_busy = bool(graph.operations) or graph.has_tasks
+    if is_busy or header.counts["enqueued"]:
+        due_in_ms = 0 if is_busy else min(AUDIT_MS << min(header.audits, 10), MAX_AUDIT_MS)
+        if header.state != "cancelled":
+            header.state, header.ended_ms = "running", None
+    else:
+        due_in_ms = header.keep_ms
+        header.ended_ms = header.ended_ms or record.store.now_ms()
+        if header.state != "cancelled":
+            header.state = "failed" if header.counts["failed"] else "completed"
+    record.put("h", header)
+    record.put("o", graph.operations or b"")
+    record.commit(due_in_ms, notify=notify, is_new=is_new, sync=sync)
+
+
+def _perform(graph: Graph) -> Iterator[None]:
+    """Make the committed calls, in order: a queue ignores a call once it has seen that number or a higher one."""
+    record = graph.record
+    for queue, call, jobs in graph.operations:
+        if call:
+            new_jobs = [
+                NewJob(job_id, row.encode(), priority, delay_ms, fire_ms, batch=graph.batch)
+                for job_id, row, priority, delay_ms, fire_ms in jobs
+            ]
+            record.store.enqueue(queue, new_jobs, Mark(f"workflow-{record.id}", call), accepted=True)
+        else:
+            record.store.cancel(queue, jobs)
+        yield
+    if graph.operations:
+        graph.operations = []
+        record.put("o", b"")

@@ -1,0 +1,92 @@
+"""Empties a queue's outbox and looks after its due workflows. Masters and the test harness run this."""
+
+from __future__ import annotations
+
+import random
+from collections import defaultdict
+from collections.abc import Generator, Iterator, Sequence
+
+from batchq.core.clock import monotonic
+from batchq.core.store import Store
+from batchq.core.workflows import Entry, workflow_of
+from batchq.errors import BatchqError, QueueUnavailable, StoreError, StoreUnavailable
+from batchq.features.workflows.driver import advance
+from batchq.features.workflows.events import decode
+from batchq.job import Mark, NewJob
+
+#: How long a master forwards for one queue before it returns to its other tasks.
+SLICE_S = 0.05
+
+
+def forward(store: Store, queue: str, *, shuffle: bool = False) -> Iterator[None]:
+    """Work until a poll finds nothing new, and yield between store calls.
+
+    A workflow or callback that fails is skipped and keeps its entries. The first such error is raised at the end.
+    With `shuffle`, masters that read the same entries share the work instead of competing for each workflow in turn.
+    """
+    storage = store.workflows()
+    errors: list[BatchqError] = []
+    after = skip = 0
+
+    def attempt(work: Iterator[None]) -> Generator[None, None, bool]:
+        try:
+            yield from work
+        except BatchqError as error:
+            # An unavailable queue may be that of one step. If it is this queue, the next poll fails.
+            if isinstance(error, StoreUnavailable) and not isinstance(error, QueueUnavailable):
+                raise
+            errors.append(error)
+            yield
+            return False
+        return True
+
+    while any(poll := storage.poll(queue, after, skip)):
+        by_target: dict[tuple[bytes, ...], list[Entry]] = defaultdict(list)
+        for entry in poll.entries:
+            by_target[tuple(entry.text.split(b" ", 3)[2:3])].append(entry)
+            after = entry.seq
+        done: list[Entry] = []
+        groups = list(by_target.values())
+        if shuffle:
+            random.SystemRandom().shuffle(groups)
+        for entries in groups:
+            if (yield from attempt(_deliver(store, entries))):
+                done += entries
+        if done:
+            storage.remove(queue, done)
+        for workflow_id in poll.due:
+            skip += not (yield from attempt(advance(store, queue, workflow_id, is_due=True)))
+            yield
+        yield
+    if errors:
+        # Not the original class: a newer format in another queue must not stop this queue's pool.
+        raise StoreError(f"Cannot continue a workflow or batch: {errors[0]}") from errors[0]
+
+
+def _deliver(store: Store, entries: Sequence[Entry]) -> Iterator[None]:
+    events = list(map(decode, entries))
+    if workflow := workflow_of(events[0].target):
+        yield from advance(store, *workflow, events=events)
+        return
+    for event in events:
+        job = NewJob(event.job_id, event.data)
+        store.enqueue(event.target, [job], Mark(f"callback-{job.id}", 1), accepted=True)
+        yield
+
+
+class Forwarder:
+    """Runs `forward` in short slices."""
+
+    def __init__(self, store: Store) -> None:
+        self._store = store
+        self._unfinished: dict[str, Iterator[None]] = {}
+
+    def run(self, queue: str) -> bool:
+        """Return whether there is more to do."""
+        work = self._unfinished.pop(queue, None) or forward(self._store, queue, shuffle=True)
+        until = monotonic() + SLICE_S
+        for _ in work:
+            if monotonic() >= until:
+                self._unfinished[queue] = work
+                return True
+        return False

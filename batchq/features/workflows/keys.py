@@ -1,0 +1,48 @@
+"""Idempotency keys of workflows.
+
+A key's record is stored with its workflow's queue, and its field `w` holds the workflow's id. The record's own id
+starts with "~", which listings leave out. Its header describes an empty workflow, so 0.2.0 masters can read it too.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from hashlib import sha256
+from typing import Final
+
+from batchq.core.store import Store
+from batchq.features.workflows.record import Header, Record
+
+_PREFIX: Final = "~"
+#: Whether a key's workflow still exists is checked at most this often.
+_MIN_CHECK_MS: Final = 3_600_000
+
+
+def key_record(store: Store, queue: str, key: str) -> Record:
+    return Record(store, queue, _PREFIX + sha256(key.encode(errors="replace")).hexdigest()[:32])
+
+
+def is_key(record: Record) -> bool:
+    return record.id.startswith(_PREFIX)
+
+
+def holder_of(key: Record) -> Record | None:
+    """Return the record of the workflow that holds the key, or None if the key is free."""
+    if not key.raw("w"):
+        return None
+    holder = Record(key.store, key.queue, key.get("w", str))
+    return None if holder.header() is None else holder
+
+
+def assign(key: Record, workflow_id: str, workflow: Header) -> None:
+    """Give the key to a workflow. Raises Conflict if it has changed since `holder_of`."""
+    key.put("w", workflow_id)
+    key.put("h", Header("", workflow.keep_ms, workflow.created_ms, state="completed"))
+    key.commit(max(workflow.keep_ms, _MIN_CHECK_MS), is_new=True)
+
+
+def delete_if_free(key: Record, header: Header) -> Iterator[None]:
+    if holder_of(key) is None:
+        yield from key.delete()
+    else:
+        key.commit(max(header.keep_ms, _MIN_CHECK_MS))

@@ -1,0 +1,90 @@
+"""Reads and waits for a submitted workflow, on behalf of `Workflow` and `Step`."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+from batchq.client.producer import Producer
+from batchq.core.attempt import NO_RESULT
+from batchq.core.json import orjson
+from batchq.core.payload import TYPED_RESULT
+from batchq.errors import BatchqError, ConfigError
+from batchq.features.workflows.queries import StepInfo, WorkflowStats, find_workflow, list_steps, refresh_workflow
+from batchq.features.workflows.record import Record
+
+
+class WorkflowGone(BatchqError):
+    """The workflow is not in this store. Its retention time may have passed."""
+
+
+class WorkflowFailed(BatchqError):
+    """The workflow failed or was cancelled. `stats` describes it, and `steps` has up to ten of its failed steps."""
+
+    def __init__(self, stats: WorkflowStats, steps: list[StepInfo]) -> None:
+        super().__init__(stats, steps)
+        self.stats, self.steps = stats, steps
+
+    def __str__(self) -> str:
+        name = f"Workflow {self.stats.id}" + (f" ({self.stats.name})" if self.stats.name else "")
+        if self.stats.state == "cancelled":
+            return f"{name} was cancelled."
+        where = "".join(f" at step {step.job} (job {step.id}, {step.reason}): {step.error}" for step in self.steps[:1])
+        return f"{name} failed{where}"
+
+
+@dataclass(frozen=True)
+class Submitted:
+    """The `poll_*` methods return a list with the awaited value, or an empty list if it is not ready."""
+
+    producer: Producer
+    queue: str
+    id: str
+
+    def stats(self) -> WorkflowStats:
+        if (stats := find_workflow(self.producer.store, self.id, self.queue)) is None:
+            raise self._gone()
+        return stats
+
+    def poll_end(self) -> list[WorkflowStats]:
+        stats = self.stats()
+        if stats.state == "failed":
+            # The caller may have just requeued the failed step.
+            stats = refresh_workflow(self.producer.store, stats)
+        if stats.state in ("failed", "cancelled"):
+            raise self._failure(stats)
+        return [stats] if stats.finished else []
+
+    def poll_result(self, index: int, handler: str, refreshed: WorkflowStats | None = None) -> list[Any]:
+        store, registry = self.producer.store, self.producer.registry
+        record = Record(store, self.queue, self.id)
+        record.load("srf", [index], "h")
+        if (header := record.header()) is None:
+            raise self._gone()
+        if index >= header.total:
+            raise ConfigError(f"Workflow {self.id} has no step {index}. Its idempotency key was used for other steps.")
+        state = record.status(index).state
+        if state in ("waiting", "enqueued"):
+            return []
+        if state != "completed":
+            if refreshed is not None:
+                raise self._failure(refreshed, index if state == "failed" else 0)
+            return self.poll_result(index, handler, refresh_workflow(store, self.stats()))
+        if not (stored := record.raw(f"r{index}")):
+            return [NO_RESULT]
+        if stored.startswith(TYPED_RESULT) and handler in registry and not _returned_steps(record, index):
+            return [registry.get(handler).types.convert_result(orjson.loads(stored))]
+        return [orjson.loads(stored)]
+
+    def _failure(self, stats: WorkflowStats, start: int = 0) -> WorkflowFailed:
+        failed = list_steps(self.producer.store, stats, state="failed", start=start)
+        return WorkflowFailed(stats, list(islice(failed, min(10, stats.counts["failed"]))))
+
+    def _gone(self) -> WorkflowGone:
+        return WorkflowGone(f"Workflow {self.id} is not in queue {self.queue}. Its retention time may have passed.")
+
+
+def _returned_steps(record: Record, index: int) -> bool:
+    """If so, the handler's return annotation describes the steps, not their results."""
+    return record.raw(f"f{index}")[:1] not in (b"", b'"')

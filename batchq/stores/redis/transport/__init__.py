@@ -1,0 +1,1 @@
+"""Connections to Redis: URLs, credentials, pooling, Sentinel and Cluster routing, and retries."""

@@ -1,0 +1,305 @@
+"""Retries calls after connection failures. This is the only retry policy for Redis; it never retries a job."""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+from time import sleep
+from typing import NoReturn
+
+import tenacity
+
+from batchq.core.clock import monotonic
+from batchq.core.forks import PerProcess, Stage, on_fork
+from batchq.errors import QueueUnavailable, StoreDenied, StoreUnavailable
+from batchq.stores.redis.transport.connector import Connector
+from batchq.stores.redis.transport.link import FOR_EVER, Link
+from batchq.stores.redis.transport.outage import Outage, PartOutages
+from batchq.stores.redis.transport.pool import Pool
+from batchq.stores.redis.transport.replies import ErrorReply, Reply, Unreached, raise_for
+from batchq.stores.redis.transport.sentinel import SentinelConnector
+from batchq.stores.redis.transport.topology import ClusterConnector
+from batchq.stores.redis.transport.url import parse
+
+#: The timeout of a caller that makes a single attempt, such as the master.
+BRISK_S = 2.0
+#: During an outage, a caller that fails fast sends PING at this interval, starting with this timeout.
+PROBE_EVERY_S = 1.0
+PROBE_WAIT_S = 0.25
+#: How long after a lost reply a delayed copy of the call is assumed to be able to arrive.
+LATE_S = 60.0
+PAUSES = tenacity.wait_random_exponential(multiplier=0.02, max=2.0)
+
+
+def connector_for(url: str, *, socket_timeout_s: float) -> Connector:
+    """Return the connector for a URL, without connecting. Raises ConfigError."""
+    parsed = parse(url)
+    kind = SentinelConnector if parsed.topology == "sentinel" else ClusterConnector if parsed.addresses else Connector
+    return kind(parsed, socket_timeout_s=socket_timeout_s)
+
+
+class Links:
+    """Runs each call on a pooled link, within a deadline, and tracks outages."""
+
+    def __init__(self, connector: Connector, *, patience_s: float | None) -> None:
+        self._connector = connector
+
+        def discard(inherited: Pool) -> None:
+            inherited.close()
+            connector.close()
+
+        self._pool = PerProcess(lambda: Pool(connector.link), discard)
+        on_fork(Stage.DATABASE, in_child=self._pool.get)
+        self.max_block_s = connector.max_block_s
+        #: How long a call retries. None means no limit, and 0 a single attempt.
+        self.patience_s = patience_s
+        #: Polled during retries; True ends them.
+        self.give_up: Callable[[], bool] = lambda: False
+        #: During an outage, calls fail at once except for a periodic probe.
+        self.fails_fast = False
+        #: A call to a failed cluster node or slot is not retried.
+        self.isolates_queues = False
+        self.outage = Outage(connector.where)
+        self._parts = PartOutages(self.outage)
+        self._last = Unreached(f"redis at {connector.where}: no answer in time")
+        self._probe_at = 0.0
+        self._probe_s = PROBE_WAIT_S
+        self._unsure_until = 0.0
+
+    @property
+    def where(self) -> str:
+        return self._connector.where
+
+    @property
+    def is_cluster(self) -> bool:
+        """For a plain URL, this becomes true when the server first redirects a command."""
+        return self._connector.is_cluster
+
+    @property
+    def is_unsure(self) -> bool:
+        """Whether a reply was lost recently, so that the server may have state this process does not know of."""
+        return monotonic() < self._unsure_until
+
+    def doubt(self) -> None:
+        """Record that a reply was lost."""
+        self._unsure_until = monotonic() + LATE_S
+
+    @property
+    def call_s(self) -> float:
+        """The timeout of a call, or of one attempt if retries are unlimited."""
+        if self.patience_s is None:
+            return self._connector.socket_timeout_s
+        return self.patience_s or min(BRISK_S, self._connector.socket_timeout_s)
+
+    def new(self) -> Link:
+        """Return a dedicated link outside the pool."""
+        return self._connector.link()
+
+    def forget(self) -> None:
+        """Close all idle connections."""
+        self._pool.get().close()
+        self._connector.close()
+
+    def error_for(self, error: Unreached, *, maybe: bool = False) -> StoreUnavailable:
+        """Return the exception that callers of the store see."""
+        failure: StoreUnavailable
+        if error.denied:
+            failure = StoreDenied(str(error))
+        elif error.part or error.unknown:
+            failure = QueueUnavailable(f"{error}; {error.way_out}")
+            failure.part = error.part or f"server {self.where}"
+        else:
+            failure = StoreUnavailable(f"{error}; {error.way_out}")
+        failure.maybe = maybe
+        return failure
+
+    def outage_of(self, error: BaseException) -> Outage | None:
+        """Return the outage in progress that caused an error, if there is one."""
+        return self._parts.get(getattr(error, "part", "")) or (None if self.outage.since is None else self.outage)
+
+    def lend(self) -> Link | None:
+        """Borrow an open link for a pipelined call, until `take_back`. Return None if none is ready."""
+        if self.outage.since is not None or (link := self._pool.get().detach()) is None:
+            return None
+        self.begin_call(link)
+        if link.follow_failover():
+            self.doubt()
+        if link.is_open:
+            return link
+        self.take_back(link, broken=False)
+        return None
+
+    def begin_call(self, link: Link) -> None:
+        """Start the link's deadline."""
+        link.until = FOR_EVER if self.patience_s is None else monotonic() + self.call_s
+
+    def take_back(self, link: Link, *, broken: bool) -> None:
+        """Return a borrowed link. `broken` means that its last call may still reach the server."""
+        if broken:
+            link.new_lane()
+        self._pool.get().attach(link)
+
+    def run(self, exchange: Callable[[Link, bool], list[Reply]], *, writes: bool = True) -> list[Reply]:
+        """Call `exchange(link, again)` until it succeeds or time runs out. `again` is True on retries.
+
+        Raises StoreUnavailable or StoreDenied.
+        """
+        pool = self._pool.get()
+        link = pool.take()
+        if link is None:
+            link = self._wait_for_link()
+        else:
+            self.begin_call(link)
+        link.served = set() if self._parts else None
+        try:
+            probed = self.fails_fast and self.outage.since is not None
+            if probed:
+                self._probe(link)
+            if link.follow_failover():
+                self.doubt()
+            was_open = link.is_open
+            # The first attempt bypasses tenacity, which is slow to set up.
+            try:
+                replies = exchange(link, False)
+            except Unreached as error:
+                replies = self._retry(link, exchange, error, stale=was_open and not probed, once=probed, writes=writes)
+            if self.outage.since is not None and (writes or not self.outage.refused):
+                self.outage.end()
+            if link.served:
+                self._parts.end(link.served, writes=writes)
+            return replies
+        except BaseException as error:
+            # Each new sequence costs a key, and a failed queue may be called many times a second.
+            if not isinstance(error, QueueUnavailable) or error.maybe:
+                link.new_lane()
+            raise
+        finally:
+            link.served = None
+            pool.release(link)
+
+    def _wait_for_link(self) -> Link:
+        """Wait for a busy pool. The wait counts towards the deadline only during an outage: a burst is not one."""
+        deadline = FOR_EVER if self.patience_s is None else monotonic() + self.call_s
+
+        def expired() -> bool:
+            return self.outage.since is not None and (self.fails_fast or self.give_up() or monotonic() >= deadline)
+
+        link = self._pool.get().wait(expired)
+        if link is None:
+            self._raise(self._last, False)
+        self.begin_call(link)
+        if self.outage.since is not None:
+            link.until = deadline
+        return link
+
+    def _retry(
+        self,
+        link: Link,
+        exchange: Callable[[Link, bool], list[Reply]],
+        error: Unreached,
+        *,
+        stale: bool,
+        once: bool,
+        writes: bool,
+    ) -> list[Reply]:
+        """Retry after `error`. A `stale` connection may just have been closed while idle, and is reopened at once."""
+        maybe = False
+        # A late attempt may time out only for lack of time. The earlier error is then the more useful one.
+        half = (monotonic() + link.until) / 2
+
+        def note(error: Unreached) -> None:
+            nonlocal maybe
+            if error.sent:
+                maybe = True
+                self.doubt()
+
+        def again(link: Link) -> list[Reply]:
+            nonlocal error
+            began = monotonic()
+            link.served = set() if self._parts else None
+            try:
+                return exchange(link, True)
+            except StoreUnavailable as refusal:
+                refusal.maybe |= maybe
+                raise
+            except Unreached as another:
+                note(another)
+                if began < half or not another.timed_out:
+                    error = another
+                raise error  # noqa: B904 - keeps its original cause
+
+        def is_final() -> bool:
+            if error.unknown and (self.patience_s is None or not writes):
+                return True
+            known = self.fails_fast and self._parts.get(error.part) is not None
+            return bool(error.part) and (self.isolates_queues or known)
+
+        note(error)
+        if stale and not (error.skipped or error.keeps_connection) and monotonic() < link.until:
+            with contextlib.suppress(Unreached):
+                return again(link)
+        hopeless = error.denied and self.patience_s is not None
+        if once or hopeless or is_final() or self.patience_s == 0 or monotonic() >= link.until:
+            self._give_up(error, maybe, writes=writes)
+        unlimited = self.patience_s is None
+        policy = tenacity.Retrying(
+            retry=tenacity.retry_if_exception_type(Unreached),
+            wait=PAUSES,
+            stop=lambda state: self.give_up() or is_final() or monotonic() + state.upcoming_sleep >= link.until,
+            before_sleep=(lambda state: (self._parts if error.part else self.outage).begin(error))
+            if unlimited
+            else None,
+            sleep=self._sleep,
+            reraise=True,
+        )
+        try:
+            return policy(again, link)
+        except Unreached:
+            self._give_up(error, maybe, writes=writes)
+
+    def _probe(self, link: Link) -> None:
+        """Raise StoreUnavailable unless a probe is due and the server answers it."""
+        if monotonic() < self._probe_at:
+            self._raise(self._last, False)
+        self._probe_at = monotonic() + PROBE_EVERY_S
+        reserved_s = link.until - monotonic() - self._probe_s
+        link.until = monotonic() + self._probe_s
+        try:
+            [pong] = link.ask([("PING",)])
+            if isinstance(pong, ErrorReply) and pong.code != "NOPERM":
+                raise_for(pong, self.where)
+        except Unreached as error:
+            if error.part:
+                # The cluster has answered, so the call itself decides.
+                link.until += reserved_s
+                return
+            # A slow link needs a longer probe. Starting over keeps most probes of a hung server short.
+            self._probe_s = min(2 * self._probe_s, self.call_s) if self._probe_s < self.call_s else PROBE_WAIT_S
+            self._give_up(error, False)
+        self._probe_s = PROBE_WAIT_S
+        link.until += reserved_s
+
+    def _sleep(self, seconds: float) -> None:
+        """Sleep in short slices, so that a stop request is noticed."""
+        until = monotonic() + seconds
+        while not self.give_up() and (left := until - monotonic()) > 0:
+            sleep(min(left, 0.1))
+
+    def _give_up(self, error: Unreached, maybe: bool, *, writes: bool = True) -> NoReturn:
+        # An unknown refusal may concern only this call. It stops other calls only if they have a spool to go to.
+        if not error.unknown or (writes and self.fails_fast):
+            self._begin_outage(error)
+        self._raise(error, maybe)
+
+    def _begin_outage(self, error: Unreached) -> None:
+        if error.part:
+            self._parts.begin(error)
+            return
+        self._last = error
+        if not error.denied or self.outage.since is not None:
+            self.outage.begin(error)
+        self.outage.refused = error.refused
+        self._probe_at = monotonic() + PROBE_EVERY_S
+
+    def _raise(self, error: Unreached, maybe: bool) -> NoReturn:
+        raise self.error_for(error, maybe=maybe) from error

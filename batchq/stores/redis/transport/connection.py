@@ -1,0 +1,162 @@
+"""redis-py's connection classes, extended with a deadline. No other module uses their private attributes."""
+
+from __future__ import annotations
+
+import encodings.idna  # noqa: F401 - getaddrinfo needs it; imported here, forked workers share its memory
+import os
+import socket
+import ssl
+import weakref
+from typing import Any
+
+import redis
+from redis.backoff import NoBackoff
+from redis.connection import AbstractConnection, DefaultParser
+from redis.retry import Retry
+
+from batchq.core.clock import monotonic
+from batchq.stores.redis.transport.replies import ErrorReply, Rejected
+from batchq.system.resolver import resolve
+
+#: OpenSSL's verification codes for a certificate that was issued to another host name or IP address.
+_NAME_MISMATCH = (62, 64)
+#: Load balancers drop idle connections silently. Before version 8, redis-py leaves the first probe at two hours.
+_KEEPALIVE = {
+    getattr(socket, name): value
+    for name, value in {"TCP_KEEPIDLE": 30, "TCP_KEEPALIVE": 30, "TCP_KEEPINTVL": 5, "TCP_KEEPCNT": 3}.items()
+    if hasattr(socket, name)
+}
+
+
+class _Parser(DefaultParser):  # type: ignore[misc, valid-type]
+    """Keeps the code at the start of an error reply, which redis-py strips from some of them."""
+
+    @classmethod
+    def parse_error(cls, response: str) -> redis.RedisError:
+        if response.startswith(("NOAUTH", "WRONGPASS", "ERR AUTH", "ERR invalid password", "ERR Client sent AUTH")):
+            return redis.AuthenticationError(response)
+        if response.startswith(("LOADING", "DENIED", "ERR max number of clients")):
+            return Rejected(response)
+        return ErrorReply(response)
+
+
+#: Options of every connection. Their defaults differ between redis-py versions.
+DEFAULTS: dict[str, Any] = {
+    "protocol": 2,
+    # redis-py must not resend a call: the script has to be told that it may have run before.
+    "retry": Retry(NoBackoff(), 0),
+    "parser_class": _Parser,
+    "encoding_errors": "replace",
+}
+# The version is left out because it costs a round trip in redis-py 6.
+if hasattr(redis, "DriverInfo"):
+    DEFAULTS["driver_info"] = redis.DriverInfo(name="batchq", lib_version="")
+else:
+    DEFAULTS.update(lib_name="batchq", lib_version=None)
+
+
+class Connection(AbstractConnection):
+    """`deadline`, on the monotonic clock, bounds connecting, the handshake and `send_command` together."""
+
+    _sock: Any
+
+    def __init__(self, *, deadline: float, **options: Any) -> None:
+        super().__init__(**options)
+        self.deadline = deadline
+        self.timeout_s = 0.0
+        #: The time spent in the credential provider, which does not count towards any deadline.
+        self.credentials_s = 0.0
+        self._provider: Any = self.credential_provider
+        if self._provider is not None:
+            self.credential_provider = weakref.proxy(self)
+
+    def get_credentials(self) -> Any:
+        began = monotonic()
+        credentials = self._provider.get_credentials()
+        self.credentials_s = monotonic() - began
+        self.deadline += self.credentials_s
+        return credentials
+
+    def time_left(self) -> float:
+        left = self.deadline - monotonic()
+        if left <= 0:
+            raise redis.TimeoutError("Timeout connecting to server")
+        return left
+
+    def set_timeout(self, seconds: float) -> None:
+        self._sock.settimeout(seconds)
+        self.timeout_s = seconds
+
+    def send_command(self, *args: Any, **options: Any) -> None:
+        if self._sock is not None:
+            self.set_timeout(self.time_left())
+        super().send_command(*args, **options)
+
+    def fileno(self) -> int:
+        return int(self._sock.fileno())
+
+    def _error_message(self, exception: OSError) -> str:
+        # Callers add the server's address.
+        return exception.strerror or str(exception)
+
+
+class UnixConnection(redis.UnixDomainSocketConnection, Connection):
+    # redis-py 8 reads these when connecting times out.
+    host, port = "", 0
+
+    def _connect(self) -> Any:
+        self.socket_connect_timeout = self.time_left()
+        return super()._connect()
+
+
+class TcpConnection(redis.Connection, Connection):
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**{**options, "socket_keepalive": True, "socket_keepalive_options": _KEEPALIVE})
+        self._endpoint = self.host
+
+    def _connect(self) -> Any:
+        name = self.host
+        addresses = resolve(self._endpoint, self.time_left())
+        try:
+            while True:
+                # An unresponsive address must leave time for the others.
+                self.socket_connect_timeout = self.socket_timeout = self.time_left() / len(addresses)
+                self.host, *addresses = addresses
+                try:
+                    return super()._connect()
+                except OSError:
+                    if not addresses:
+                        raise
+        finally:
+            # TLS verifies the certificate against this attribute.
+            self.host = name
+
+
+class TlsConnection(redis.SSLConnection, TcpConnection):
+    """The certificate must match the host or `announced_name`, the host name that a cluster gives for this node."""
+
+    def __init__(self, *, announced_name: str = "", **options: Any) -> None:
+        # redis-py 5 does not check the host name by default, and fails if it is checked without the certificate.
+        verifies = options.get("ssl_cert_reqs") != ssl.CERT_NONE
+        options["ssl_check_hostname"] = verifies and options.get("ssl_check_hostname", True)
+        super().__init__(**options)
+        self._announced_name = announced_name
+        self._files = {key: options[key] for key in ("ssl_ca_certs", "ssl_certfile", "ssl_keyfile") if key in options}
+
+    def _connect(self) -> Any:
+        for option, path in self._files.items():
+            # The ssl module's error does not name the file.
+            if not os.access(path, os.R_OK):
+                raise OSError(f"{option} {path} can't be used: the file is missing or unreadable")
+        try:
+            return super()._connect()
+        except ssl.SSLCertVerificationError as error:
+            if not self._announced_name or error.verify_code not in _NAME_MISMATCH:
+                raise
+        self.host = self._announced_name
+        return super()._connect()
+
+    def _wrap_socket_with_ssl(self, sock: socket.socket) -> Any:
+        self.socket_connect_timeout = left = self.time_left()
+        sock.settimeout(left)
+        return super()._wrap_socket_with_ssl(sock)

@@ -1,0 +1,227 @@
+"""Sends each command of a pipeline to the cluster node that serves its key.
+
+redis-py's cluster pipeline cannot send now and read later, which pipelined claims and blocking waits need.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple, Protocol, TypeVar
+
+from redis.crc import key_slot
+
+from batchq.core.clock import monotonic
+from batchq.stores.redis.transport.link import ConnectionSource, Link
+from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached
+from batchq.stores.redis.transport.url import Address, format_address
+
+MAX_REDIRECTS = 5
+_REDIRECTS = ("MOVED", "ASK")
+_KEYLESS = frozenset(("PING", "TIME", "INFO", "CONFIG", "SCRIPT", "CLUSTER", "WAIT", "WAITAOF"))
+
+_T = TypeVar("_T")
+
+
+class SlotMap(ConnectionSource, Protocol):
+    """The part of a `ClusterConnector` that routing uses."""
+
+    is_cluster: bool
+
+    def node(self, address: Address) -> ConnectionSource: ...
+    def owner(self, slot: int | None, caller: Link) -> Address: ...
+    def moved(self, slot: int, address: Address) -> None: ...
+    def why_down(self, address: Address) -> str: ...
+    def note_failure(self, address: Address) -> None: ...
+    def note_error(self, address: Address, error: Unreached, took_s: float) -> None: ...
+    def note_success(self, address: Address) -> None: ...
+
+
+class _Route(NamedTuple):
+    position: int
+    slot: int | None
+    node: Address
+    #: The node was named by an ASK redirect, so ASKING must precede the command.
+    asking: bool = False
+
+
+class ClusterLink(Link):
+    """Holds one link per node, each opened on first use. It is a plain link until the first redirect."""
+
+    def __init__(self, cluster: SlotMap) -> None:
+        super().__init__(cluster)
+        self._cluster = cluster
+        self._links: dict[Address, Link] = {}
+        self._last_node: dict[int | None, Address] = {}
+        #: The route of the commands given to `send`, unless they went to a plain server.
+        self._pending: _Route | None = None
+
+    @property
+    def is_open(self) -> bool:
+        return self._connection is not None or any(link.is_open for link in self._links.values())
+
+    def parts(self) -> list[Link]:
+        return [link for link in self._links.values() if link.is_open] if self._links else super().parts()
+
+    def written_to(self, key: str) -> Link:
+        if not self._links:
+            return self
+        node = self._last_node.get(key_slot(key.encode()))
+        if node is None:
+            raise Unreached(f"redis at {self.where}: the server turned out to be a cluster", sent=True)
+        link = self._links[node]
+        link.until = self.until
+        return link
+
+    def ask(self, commands: Sequence[Command]) -> list[Reply]:
+        replies = self._ask_cluster(commands) if self._cluster.is_cluster else self._ask_server(commands)
+        if self.served is not None:
+            self.served.update(map(_slot, commands))
+        return replies
+
+    def _ask_server(self, commands: Sequence[Command]) -> list[Reply]:
+        replies = super().ask(commands)
+        if ErrorReply not in map(type, replies):
+            return replies
+        errors = [position for position, reply in enumerate(replies) if type(reply) is ErrorReply]
+        for position in errors:
+            if replies[position].code == "TRYAGAIN":
+                _tag(replies[position], _slot(commands[position]), self.where)
+        if redirected := [position for position in errors if replies[position].code in _REDIRECTS]:
+            self._cluster.is_cluster = True
+            try:
+                routed = self._ask_cluster([commands[position] for position in redirected])
+            except Unreached as error:
+                error.sent |= len(redirected) < len(commands)
+                raise
+            for position, reply in zip(redirected, routed, strict=True):
+                replies[position] = reply
+        return replies
+
+    def send(self, *commands: Command) -> None:
+        """Send commands whose keys are all in one slot."""
+        if not self._cluster.is_cluster:
+            super().send(*commands)
+            return
+        route = self._pending = self._routes(commands)[0]
+        self._last_node[route.slot] = route.node
+        self._on_node(route, lambda link: link.send(*commands))
+
+    def receive(self) -> Reply:
+        route = self._pending
+        try:
+            reply = super().receive() if route is None else self._on_node(route, Link.receive, is_reply=True)
+        except ErrorReply as error:
+            if route is not None:
+                self._redirect(error, route)
+            elif error.code in _REDIRECTS:
+                self._cluster.is_cluster = True
+            raise
+        if route is not None:
+            self._cluster.note_success(route.node)
+        return reply
+
+    def fileno(self) -> int:
+        return super().fileno() if self._pending is None else self._links[self._pending.node].fileno()
+
+    def close(self) -> None:
+        super().close()
+        for link in self._links.values():
+            link.close()
+
+    def _ask_cluster(self, commands: Sequence[Command]) -> list[Reply]:
+        replies: dict[int, Reply] = {}
+        routes = self._routes(commands)
+        try:
+            for _ in range(MAX_REDIRECTS):
+                redirected = []
+                for node in dict.fromkeys(route.node for route in routes):
+                    redirected += self._ask_node(commands, [route for route in routes if route.node == node], replies)
+                if not redirected:
+                    return [replies[position] for position in range(len(commands))]
+                routes = sorted(redirected)
+            _, slot, node, _ = routes[0]
+            self._cluster.note_failure(node)
+            text = f"redis cluster at {self.where}: a call was redirected {MAX_REDIRECTS} times"
+            raise Unreached(text, refused=True).only(f"slot {slot}", slot)
+        except Unreached as error:
+            error.sent |= bool(replies)
+            raise
+
+    def _routes(self, commands: Sequence[Command]) -> list[_Route]:
+        """Route by key. A command without a key follows the first that has one; SCRIPT follows all of them."""
+        # The connection that was used before the first redirect.
+        super().close()
+        slots = [_slot(command) for command in commands]
+        first = next((slot for slot in slots if slot is not None), None)
+        return [
+            _Route(position, slot, self._cluster.owner(first if slot is None else slot, self))
+            for position, slot in enumerate(slots)
+            if commands[position][0] != "SCRIPT" or first is None
+        ]
+
+    def _ask_node(self, commands: Sequence[Command], routes: list[_Route], replies: dict[int, Reply]) -> list[_Route]:
+        """Run one node's commands and fill in `replies`. Return new routes for those that it redirected."""
+        node, routed = routes[0].node, {route.position for route in routes}
+        loads = [i for i, command in enumerate(commands) if command[0] == "SCRIPT" and i not in routed]
+        pipeline = [commands[position] for position in loads]
+        for route in routes:
+            if route.asking:
+                pipeline.append(("ASKING",))
+            pipeline.append(commands[route.position])
+        answers = iter(self._on_node(routes[0], lambda link: link.ask(pipeline)))
+        self._cluster.note_success(node)
+        replies.update(zip(loads, answers, strict=False))
+        redirected = []
+        for route in routes:
+            if route.asking:
+                next(answers)
+            reply = next(answers)
+            if isinstance(reply, ErrorReply) and (target := self._redirect(reply, route)):
+                redirected.append(route._replace(node=target, asking=reply.code == "ASK"))
+            else:
+                replies[route.position] = reply
+                self._last_node[route.slot] = node
+        return redirected
+
+    def _redirect(self, error: ErrorReply, route: _Route) -> Address | None:
+        """Update the slot map from an error reply. Return the target if it is a redirect."""
+        _tag(error, route.slot, format_address(route.node))
+        if error.code == "CLUSTERDOWN":
+            self._cluster.note_failure(route.node)
+        if error.code not in _REDIRECTS:
+            return None
+        _, slot, endpoint = str(error).split()
+        host, _, port = endpoint.rpartition(":")
+        target = route.node[0] if host in ("", "?") else host.strip("[]"), int(port)
+        if error.code == "MOVED":
+            self._cluster.moved(int(slot), target)
+        return target
+
+    def _on_node(self, route: _Route, action: Callable[[Link], _T], *, is_reply: bool = False) -> _T:
+        node = route.node
+        if not is_reply and (reason := self._cluster.why_down(node)):
+            raise Unreached(reason, skipped=True).only(f"node {format_address(node)}", route.slot)
+        link = self._links.get(node)
+        if link is None or not link.is_open:
+            link = self._links[node] = Link(self._cluster.node(node))
+        link.until, began = self.until, monotonic()
+        try:
+            return action(link)
+        except Unreached as error:
+            self._cluster.note_error(node, error, monotonic() - began)
+            error.only(f"node {format_address(node)}", route.slot)
+            raise
+        finally:
+            # Time spent in a credential provider extends the deadline.
+            self.until = link.until
+
+
+def _tag(error: ErrorReply, slot: int | None, node: str) -> None:
+    error.part, error.slot = f"slot {slot}" if error.code in ("TRYAGAIN", *_REDIRECTS) else f"node {node}", slot
+
+
+def _slot(command: Command) -> int | None:
+    if command[0] in _KEYLESS:
+        return None
+    key = command[3] if command[0] == "EVALSHA" else command[1]
+    return key_slot(key if isinstance(key, bytes) else str(key).encode())

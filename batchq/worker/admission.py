@@ -1,0 +1,51 @@
+"""Admission of claimed jobs through rate limits, concurrency limits and circuit breakers."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Collection, Sequence
+
+from batchq.core.attempt import Prepared
+from batchq.core.clock import monotonic_ns
+from batchq.core.gates import LATE_MS, Admission
+from batchq.core.states import Word
+from batchq.core.store import Store
+
+
+def admit(store: Store, queue: str, worker: str, ready: Sequence[Prepared], *, rated: bool = True) -> list[Prepared]:
+    """Return the jobs that may run now, in order. The store delays the others. Makes at most one store call.
+
+    With `rated=False`, rate-limited jobs are returned unchecked. A rate counts from admission, so the sync worker
+    admits each of them just before it starts.
+    """
+    asked = {n: job for n, job in enumerate(ready) if job.needs_admission and (rated or not job.rates)}
+    if not asked:
+        return list(ready)
+    began_ns = monotonic_ns()
+    words = store.admit(queue, worker, [Admission(job.claim, job.gates) for job in asked.values()])
+    admitted = dict(enumerate(ready))
+    for (n, job), word in zip(asked.items(), words, strict=True):
+        if word is not Word.OK:
+            del admitted[n]
+        elif job.gates:
+            since_ns = began_ns if job.rates else 0
+            admitted[n] = job._replace(gates=(), admitted_ns=since_ns)
+    return list(admitted.values())
+
+
+def at_same_rate(ready: Prepared, names: Collection[str]) -> bool:
+    return any(gate.name in names for gate in ready.rates)
+
+
+def portion(jobs: deque[Prepared]) -> list[Prepared]:
+    """Pop the jobs for one admission call. Of those with a rate limit, take only as many as can start on time."""
+    chosen: list[Prepared] = []
+    most, rated = len(jobs), 0
+    while jobs:
+        if rates := jobs[0].rates:
+            most = min(most, *(gate.rate * LATE_MS // 2 // gate.period_ms for gate in rates))
+            if rated >= max(1, most):
+                break
+            rated += 1
+        chosen.append(jobs.popleft())
+    return chosen

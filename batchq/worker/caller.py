@@ -1,0 +1,149 @@
+"""Calls a handler through the middleware chain, and waits for it if it returns an awaitable."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Coroutine, Sequence
+from contextvars import ContextVar, copy_context
+from typing import TYPE_CHECKING, Any
+
+from batchq.core.arity import innermost
+from batchq.core.attempt import Prepared
+from batchq.core.middleware import AsyncNext, Invocation, Middleware, Next, compose
+from batchq.core.registry import HandlerSpec
+from batchq.errors import Dead
+
+if TYPE_CHECKING:
+    import asyncio
+
+#: Common results that need no inspection.
+_FINAL = frozenset((type(None), bool, int, float, str, list, dict))
+#: The coroutine of `wait_for` that the current task belongs to. The tasks that it creates inherit this.
+_origin: ContextVar[object] = ContextVar("batchq.origin", default=None)
+
+
+class Interrupted(BaseException):
+    """A shutdown interrupted the job. Not an Exception, so that `except Exception` in a handler does not catch it."""
+
+
+class Caller:
+    """The only entry to handlers and their middleware."""
+
+    def __init__(self) -> None:
+        #: The event loop of a concurrent worker, which also runs the awaitables that threaded handlers return.
+        self.shared_loop: asyncio.AbstractEventLoop | None = None
+        self._loop: asyncio.Runner | None = None
+        #: The coroutine that this loop is running, and its task.
+        self._coroutine: object = None
+        self._task: asyncio.Task[Any] | None = None
+        #: The reason why that task is being cancelled.
+        self._cancelled_by: BaseException | None = None
+        self._chains: tuple[Next, AsyncNext] | None = None
+
+    def set_middleware(self, middleware: Sequence[Middleware]) -> None:
+        self._chains = compose(middleware, self._call_handler, _acall_handler) if middleware else None
+
+    def call(self, jobs: Sequence[Prepared], args: Sequence[Any], kwargs: dict[str, Any]) -> Any:
+        """Run a handler of any kind to its end, in this thread."""
+        spec = jobs[0].spec
+        if spec.is_async:
+            return self.wait_for(self.acall(jobs, args, kwargs, self._cancel_reason))
+        if self._chains is not None:
+            return self._chains[0](Invocation(spec, jobs, args, kwargs, self._cancel_reason))
+        result = spec.function(*args, **kwargs)
+        return result if type(result) in _FINAL else self._finish(spec, result)
+
+    async def acall(
+        self,
+        jobs: Sequence[Prepared],
+        args: Sequence[Any],
+        kwargs: dict[str, Any],
+        cancel_reason: Callable[[], BaseException | None],
+    ) -> Any:
+        """Run an async handler in the current task."""
+        spec = jobs[0].spec
+        if self._chains is not None:
+            return await self._chains[1](Invocation(spec, jobs, args, kwargs, cancel_reason))
+        return await _resolve(spec, spec.function(*args, **kwargs))
+
+    def _call_handler(self, invocation: Invocation) -> Any:
+        return self._finish(invocation.spec, invocation.spec.function(*invocation.args, **invocation.kwargs))
+
+    def _finish(self, spec: HandlerSpec, result: Any) -> Any:
+        return self.wait_for(_resolve(spec, result)) if inspect.isawaitable(result) else _check_ran(spec, result)
+
+    def _cancel_reason(self) -> BaseException | None:
+        return self._cancelled_by
+
+    def wait_for(self, coroutine: Coroutine[Any, Any, Any]) -> Any:
+        """Run a coroutine in the event loop that the worker keeps between jobs."""
+        import asyncio
+
+        if self.shared_loop is not None:
+            return asyncio.run_coroutine_threadsafe(coroutine, self.shared_loop).result()
+        if self._loop is None:
+            self._loop = asyncio.Runner()
+        loop, context = self._loop.get_loop(), copy_context()
+        context.run(_origin.set, coroutine)
+        try:
+            self._coroutine = coroutine
+            self._task = loop.create_task(coroutine, context=context)
+            return loop.run_until_complete(self._task)
+        except asyncio.CancelledError:
+            if self._cancelled_by is None:
+                raise
+            raise self._cancelled_by from None
+        finally:
+            self._coroutine = self._task = self._cancelled_by = None
+
+    def interrupt(self, error: BaseException) -> None:
+        """End the running handler with `error`, from a signal handler.
+
+        The error is raised only in the handler's own code. If the event loop or an unrelated task is running, the
+        handler's task is cancelled instead, because other jobs still need the loop, its tasks and its connections.
+        """
+        coroutine = self._coroutine
+        if coroutine is None or self._loop is None:
+            raise error
+        import asyncio
+
+        def cancel() -> None:
+            if self._coroutine is coroutine and self._task is not None:
+                self._task.cancel()
+
+        loop = self._loop.get_loop()
+        running = asyncio.current_task(loop)
+        self._cancelled_by = error
+        if running is None or running is not self._task:
+            loop.call_soon_threadsafe(cancel)
+        if running is not None and _origin.get() is coroutine:
+            raise error
+
+    def close(self) -> None:
+        loop, self._loop = self._loop, None
+        if loop is not None:
+            loop.close()
+
+
+def _acall_handler(invocation: Invocation) -> Coroutine[Any, Any, Any]:
+    return _resolve(invocation.spec, invocation.spec.function(*invocation.args, **invocation.kwargs))
+
+
+async def _resolve(spec: HandlerSpec, result: Any) -> Any:
+    # A plain decorator may return a cached value, and an async one may return the handler's coroutine.
+    if spec.is_async or inspect.isawaitable(result):
+        result = await result
+    if type(result) in _FINAL:
+        return result
+    while inspect.iscoroutine(result):
+        result = await result
+    return _check_ran(spec, result)
+
+
+def _check_ran(spec: HandlerSpec, result: Any) -> Any:
+    """A decorator can hide a generator function from the check at registration."""
+    if inspect.isgenerator(result) or inspect.isasyncgen(result):
+        function = innermost(spec.function)
+        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+            raise Dead(f"Handler {spec.name!r} is a generator, so its body did not run. Use return instead of yield.")
+    return result

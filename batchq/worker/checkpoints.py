@@ -1,0 +1,259 @@
+"""Saves the cursors and progress of running jobs. Jobs that use neither have no state here."""
+
+from __future__ import annotations
+
+import signal
+import threading
+import time
+from collections import deque
+from collections.abc import Callable, Iterable
+from contextlib import suppress
+from numbers import Integral, Real
+from typing import Any
+
+from batchq import context, log
+from batchq.core import payload
+from batchq.core.checkpoint import MAX_CURSOR_BYTES, MAX_MESSAGE_CHARS, Progress, pack_checkpoint, parse_checkpoint
+from batchq.core.json import orjson
+from batchq.core.states import Word
+from batchq.core.store import Store
+from batchq.errors import ConfigError, InternalError, QueueUnavailable, StoreError, StoreUnavailable
+from batchq.integrations.transactions import Transaction, open_transactions
+from batchq.job import Completed, Outcome
+
+#: How long progress is collected before it is written.
+PROGRESS_S = 0.5
+#: The interval between tries to save a checkpoint while its queue is unavailable.
+RETRY_S = 0.25
+
+
+class Yielded(BaseException):
+    """Ends an attempt at a checkpoint. Not an Exception, so that `except Exception` in a handler does not catch it."""
+
+
+class Checkpoints:
+    """The trackers of one worker. `worker` returns its current id."""
+
+    def __init__(self, store: Store, worker: Callable[[], str], is_stopping: Callable[[], bool]) -> None:
+        self.store = store
+        self.worker = worker
+        self.is_stopping = is_stopping
+        self._open: dict[tuple[str, str, int], Tracker] = {}
+        self._lock = threading.Lock()
+
+    def tracker(self, job: context.Ready) -> Tracker:
+        with self._lock:
+            tracker = self._open.get(job.claim[:3])
+            if tracker is None or tracker.job is not job:
+                tracker = self._open[job.claim[:3]] = Tracker(self, job)
+            return tracker
+
+    def finish(self, outcomes: Iterable[Outcome]) -> None:
+        """Write the last progress of these jobs. Call this before their outcomes are recorded."""
+        for outcome in outcomes if self._open else ():
+            if (tracker := self._open.pop(outcome.claim[:3], None)) is not None:
+                tracker.close(outcome)
+
+
+class Tracker:
+    """The cursor and progress of one attempt.
+
+    No lock is held during a store call. Each write carries the whole state and a sequence number, so the store keeps
+    the newest one in whatever order they arrive.
+
+    A cursor that is given inside a database transaction is held back until that commits, and dropped on a rollback.
+    """
+
+    def __init__(self, owner: Checkpoints, job: context.Ready) -> None:
+        self._owner = owner
+        self.job = job
+        self._lock = threading.Lock()
+        self._is_loaded = job.claim.token == 1
+        self._cursor = b"null"
+        self._progress: Progress | None = None
+        self._written: Progress | None = None
+        #: The cursors that wait for a commit, oldest first.
+        self._held: deque[tuple[bytes, list[Transaction]]] = deque()
+        #: The newest cursor that may be saved and has not been.
+        self._unsaved: bytes | None = None
+        self._has_saved = False
+        self._sequence = 0
+        self._timer: threading.Timer | None = None
+        self._is_stale = False
+        self._is_closed = False
+
+    def cursor(self) -> Any:
+        self._call(self._load)
+        with self._lock:
+            self._release_committed()
+            # Like a database, show a transaction its own changes.
+            held = (data for data, waits in reversed(self._held) if _outcome(waits) is not False)
+            return orjson.loads(next(held, self._unsaved or self._cursor))
+
+    def prepare(self, cursor: object) -> Callable[[], None]:
+        """Serialize a cursor now, and return the blocking function that saves it."""
+        if self.job.step is not None and self.job.step.added is not None:
+            raise ConfigError(
+                "Cannot save a checkpoint after current_workflow(), because a retry would lose the steps added so far. "
+                "Add the steps after the last checkpoint."
+            )
+        data = _pack_cursor(cursor)
+        # In the handler's thread, because Django's connections belong to it.
+        waits = open_transactions(self._after_commit)
+
+        def save() -> None:
+            with self._lock:
+                if self._held and self._held[-1][1] == waits:
+                    self._held.pop()
+                self._held.append((data, waits))
+                self._release_committed()
+                if self._held and self._timer is None:
+                    self._start_timer()
+            if self._unsaved is not None:
+                self._call(self._write)
+            # Ending the attempt rolls back an open transaction, so it must have something to show first.
+            if self._is_stale or (self._has_saved and self._owner.is_stopping()):
+                raise Yielded
+
+        return save
+
+    def _release_committed(self) -> None:
+        """Move the newest committed cursor to `_unsaved`. The caller holds the lock."""
+        if self._held and not self._held[-1][1]:
+            self._unsaved = self._held[-1][0]
+            self._held.clear()
+        while self._held and (is_committed := _outcome(self._held[0][1])) is not None:
+            data, _ = self._held.popleft()
+            if is_committed:
+                self._unsaved = data
+
+    def _after_commit(self) -> None:
+        """Must not raise, or Django would skip the application's own callbacks."""
+        if not self._is_closed:
+            self._flush()
+
+    def report(self, done: float, total: float | None, message: str) -> None:
+        if not isinstance(message, str):
+            raise TypeError(f"progress: message must be a string, not {type(message).__name__}.")
+        message = message and message[:MAX_MESSAGE_CHARS].encode(errors="replace").decode()
+        progress = Progress(_amount(done, "done"), None if total is None else _amount(total, "total"), message)
+        if self._is_stale:
+            raise Yielded
+        with self._lock:
+            self._progress = progress
+            if self._timer is None:
+                self._start_timer()
+
+    def close(self, outcome: Outcome) -> None:
+        with self._lock:
+            self._is_closed = True
+            if self._timer is not None:
+                self._timer.cancel()
+            is_lost = bool(self._held) and not _outcome(self._held[-1][1])
+        if not isinstance(outcome, Completed) or outcome.keep_ms > 0:
+            self._flush()
+        if is_lost and not self._has_saved and not isinstance(outcome, Completed):
+            why = "Each checkpoint was inside a transaction that did not commit. Commit between checkpoints."
+            log.event("warning", "checkpoint_unsaved", queue=outcome.claim.queue, job=outcome.claim.id, why=why)
+
+    def _call(self, store_call: Callable[[], None]) -> None:
+        """Make a store call for the handler. It is retried until the worker is stopped or the job is interrupted."""
+        is_done = False
+        while not is_done:
+            try:
+                store_call()
+                is_done = True
+            except StoreUnavailable as error:
+                if self._owner.is_stopping():
+                    raise Yielded from None
+                if not isinstance(error, QueueUnavailable) or self._is_closed:
+                    raise
+                time.sleep(RETRY_S)
+            # A timeout or cancellation is deferred during a store call.
+            if (interrupt := context.waiting_order) is not None:
+                interrupt()
+
+    def _load(self) -> None:
+        if self._is_loaded:
+            return
+        [record] = self._owner.store.checkpoints(self.job.claim.queue, [self.job.claim.id])
+        saved = parse_checkpoint(record, self.job.enqueued_ms)
+        with self._lock:
+            if not self._is_loaded:
+                self._cursor, self._written = orjson.dumps(saved.cursor), saved.progress
+                self._progress = self._progress or saved.progress
+                self._is_loaded = True
+
+    def _write(self) -> None:
+        self._load()
+        with self._lock:
+            unsaved = self._unsaved
+            self._cursor = cursor = unsaved or self._cursor
+            self._sequence = sequence = self._sequence + 1
+            progress = self._progress
+        claim, data = self.job.claim, pack_checkpoint(self.job.enqueued_ms, cursor, progress)
+        if self._owner.store.checkpoint(claim.queue, self._owner.worker(), claim, sequence, data) is not Word.OK:
+            self._is_stale = True
+        with self._lock:
+            self._written = progress
+            self._has_saved |= unsaved is not None
+            if self._unsaved is unsaved:
+                self._unsaved = None
+
+    def _flush(self) -> None:
+        with self._lock:
+            self._release_committed()
+        if self._progress != self._written or self._unsaved is not None:
+            # A failed write only leaves an earlier cursor or progress, so it must not affect the job.
+            with suppress(StoreError, InternalError):
+                self._write()
+
+    def _start_timer(self) -> None:
+        if not self._is_closed:
+            self._timer = threading.Timer(PROGRESS_S, self._on_timer)
+            self._timer.daemon = True
+            # The thread inherits this mask. The worker's signals must reach its main thread.
+            mask = signal.pthread_sigmask(signal.SIG_BLOCK, ())
+            try:
+                signal.pthread_sigmask(signal.SIG_BLOCK, (signal.SIGCONT, signal.SIGUSR1, signal.SIGTERM))
+                self._timer.start()
+            finally:
+                signal.pthread_sigmask(signal.SIG_SETMASK, mask)
+
+    def _on_timer(self) -> None:
+        self._flush()
+        with self._lock:
+            self._timer = None
+            if self._progress != self._written or self._held:
+                self._start_timer()
+
+
+def _outcome(transactions: Iterable[Transaction]) -> bool | None:
+    """Return True if all have committed, False if one was rolled back, and None otherwise."""
+    outcomes = {one.is_committed for one in transactions}
+    return False if False in outcomes else None if None in outcomes else True
+
+
+def _pack_cursor(cursor: object) -> bytes:
+    data = payload.pack(cursor, "cursor")
+    if len(data) > MAX_CURSOR_BYTES:
+        raise ValueError(
+            f"cursor: {len(data)} bytes, but the limit is {MAX_CURSOR_BYTES}. "
+            "Store the data elsewhere and save a reference."
+        )
+    # An enum member equals its value, so `pack` accepts it.
+    if repr(orjson.loads(data)) != repr(cursor):
+        raise TypeError("cursor: JSON would change its type. Use plain str, int, float, bool, None, list and dict.")
+    return data
+
+
+def _amount(value: object, name: str) -> float:
+    if type(value) is int or isinstance(value, Integral):
+        number: float = int(value)
+    elif isinstance(value, Real):
+        number = float(value)
+    else:
+        raise TypeError(f"progress: {name} must be an int or a float, not {type(value).__name__}.")
+    if not 0 <= number < 2**63:
+        raise ValueError(f"progress: {name} must be at least 0 and less than 2**63.")
+    return number

@@ -1,0 +1,411 @@
+"""Runs handlers and turns what they return or raise into outcomes. Makes no store calls."""
+
+from __future__ import annotations
+
+import inspect
+import time
+from collections.abc import Callable, Iterable, Sequence
+from contextvars import copy_context
+from functools import partial
+from typing import Any
+
+from batchq import context, log
+from batchq.backoff import DEFAULT, requested_ms
+from batchq.core.arity import Arity
+from batchq.core.attempt import Prepared, parse_claim
+from batchq.core.clock import SYSTEM, Clock
+from batchq.core.config import Settings, scrub
+from batchq.core.excerpts import excerpt
+from batchq.core.failures import FailureLog
+from batchq.core.gates import Gate, gate_name
+from batchq.core.json import orjson
+from batchq.core.limits import gates_of, spared_by
+from batchq.core.policy import Expired, expired_error
+from batchq.core.record import MAX_INTEGER, features_of
+from batchq.core.registry import Registry
+from batchq.core.schedule import holds_up_next_run
+from batchq.core.workflows import FAN_OUT, StepAttempt, is_result_unused
+from batchq.errors import BadResult, Dead, JobCancelled, JobTimeout, Retry, Snooze, UnknownHandler
+from batchq.integrations.middleware import Integrations
+from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Outcome, Released, Retried, Snoozed, pack_error
+from batchq.worker.batched import BatchCall
+from batchq.worker.caller import Caller
+from batchq.worker.caller import Interrupted as Interrupted
+from batchq.worker.checkpoints import Yielded
+from batchq.worker.classify import is_retryable, is_signature_mismatch
+from batchq.worker.cpu import CpuClock, timed
+from batchq.worker.deadlines import Deadlines
+from batchq.worker.recorder import Recorder
+from batchq.worker.tracebacks import trace_of
+
+#: A job with an unknown handler, as during a rolling deployment, is snoozed for 5 s, doubling up to 60 s.
+PARK_MS, PARK_MAX_MS = 5_000, 60_000
+#: It is snoozed at least this many times, however short `unknown_grace` is.
+PARKS = 5
+#: Inbox files may ask for longer retention than a store can add to its clock.
+MAX_KEEP_MS = MAX_INTEGER // 2
+#: The defaults of the fields of Prepared that follow `ready_ms`.
+_LATER_FIELDS = tuple(Prepared._field_defaults.values())[1:]
+
+
+class Runner:
+    """Turns claims into outcomes. `worker` is recorded in job errors, and `clock` must match the store's."""
+
+    def __init__(
+        self,
+        registry: Registry,
+        settings: Settings,
+        worker: str = "",
+        *,
+        clock: Clock = SYSTEM,
+        closes_connections: bool = True,
+        caller: Caller | None = None,
+    ) -> None:
+        self._registry = registry
+        self._settings = settings
+        self.worker = worker
+        #: Set by the session, which saves checkpoints.
+        self.tracker_of: context.TrackerOf | None = None
+        self.failures = FailureLog(lambda error: scrub(trace_of(error), settings.url))
+        #: Until this is true, the session need not look for scheduled runs among the outcomes.
+        self.has_seen_schedule = False
+        self._clock = clock
+        self.deadlines = Deadlines(clock)
+        self.recorder = Recorder(settings.history, clock)
+        self._loop_cpu_at = CpuClock(time.thread_time_ns).at
+        # A worker that runs one job at a time includes the threads that the handler uses.
+        is_alone = settings.concurrency == 1 and clock is SYSTEM
+        self._cpu_at = CpuClock(time.process_time_ns).at if is_alone else lambda now_ns: time.thread_time_ns()
+        self.caller = caller or Caller()
+        self._middleware = registry.middleware
+        self.caller.set_middleware(self._middleware)
+        self._arities: dict[str, Arity | None] = {}
+        self._integrations = Integrations(closes_connections=closes_connections)
+
+    def prepare_all(self, claims: Sequence[Claim]) -> tuple[list[Prepared], list[Outcome]]:
+        """Split claims into the jobs that can run and the outcomes of those that cannot."""
+        if self._integrations.detect(claims) or self._middleware is not self._registry.middleware:
+            self._middleware = self._registry.middleware
+            self.caller.set_middleware([*self._integrations.middleware, *self._middleware])
+        jobs, outcomes = [], []
+        for prepared in map(self.prepare, claims):
+            if isinstance(prepared, Prepared):
+                jobs.append(prepared)
+            else:
+                outcomes.append(prepared)
+        return jobs, outcomes
+
+    def prepare(self, claim: Claim) -> Prepared | Outcome:
+        """Validate the row and find its handler and limiters. Returns an outcome if the job cannot run."""
+        try:
+            row = parse_claim(claim)
+        except ValueError as error:
+            return Buried(claim, "unreadable", self._error(claim, "StoreCorrupt", f"Invalid job record: {error}"))
+        ready_ms = max(row["t"], row["at"]) if row.get("at") else row["t"]
+        if "tick" in row:
+            self.has_seen_schedule = True
+        features = features_of(row)
+        name = row["job"] if features is None else features.handler
+        try:
+            spec = self._registry.get(name)
+        except UnknownHandler as error:
+            return self._park(claim, name, ready_ms, error)
+        settings = self._settings
+        values: tuple[object, ...] = (
+            claim,
+            spec,
+            row.get("args") or [],
+            row.get("kwargs") or {},
+            row.get("max") or spec.max_attempts or settings.max_attempts,
+            row.get("timeout") or spec.timeout_ms or settings.timeout_ms or 0,
+            settings.keep_ms(spec.keep_ms) if row.get("keep") is None else min(row["keep"], MAX_KEEP_MS),
+            row["t"],
+            # The ingress supplies the details of a received event.
+            {"details": row["details"]} if "details" in row and type(row["details"]) is dict else {},
+            ready_ms,
+        )
+        # Bypassing the named tuple's constructor saves a Python call per job.
+        job = tuple.__new__(Prepared, values + _LATER_FIELDS)
+        if features is not None:
+            # The calls of one debounced key run one at a time, so that an older one cannot end after a newer one.
+            gates = (Gate(gate_name(f"debounce {features.debounce_key}"), limit=1),) if features.debounce_key else ()
+            step = StepAttempt() if features.is_step else None
+            job = job._replace(gates=gates, deadline_ms=features.deadline_ms, step=step)
+            if self.deadlines.has_passed(job):
+                return self.outcome_of(job, Expired())
+        if ("typed" in row or spec.validate or spec.signature) and (refused := self._convert(job, row.get("typed"))):
+            return refused
+        return self._with_gates(job) if self._registry.is_limited else job
+
+    def _convert(self, job: Prepared, typed: object) -> Outcome | None:
+        """Check the arguments and convert them to their annotated types. Returns an outcome if that fails."""
+        spec = job.spec
+        try:
+            if spec.name not in self._arities:
+                self._arities[spec.name] = spec.arity()
+            if (arity := self._arities[spec.name]) is not None:
+                arity.check(job.args, job.kwargs)
+            if job.step is not None and type(typed) is list:
+                # Without an annotation, a step receives another step's result as plain JSON.
+                typed = list(filter(spec.types.is_usable, typed))
+            spec.types.convert(job.args, job.kwargs, typed if type(typed) is list else (), validate=spec.validate)
+        except (TypeError, ValueError) as error:
+            return self._refuse_arguments(job, error)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - any other error in a validator is a failed attempt
+            return self.outcome_of(job, error)
+        return None
+
+    def _refuse_arguments(self, job: Prepared, error: Exception) -> Outcome:
+        if job.spec.validate:
+            return self._buried(job.claim, "bad_arguments", error)
+        return self._park(job.claim, job.spec.name, job.ready_ms, error)
+
+    def _with_gates(self, job: Prepared) -> Prepared | Outcome:
+        """Attach the job's limiters. Returns a failure if a key function raises."""
+        spec, queue = job.spec, job.claim.queue
+        try:
+            found = gates_of(spec.limits, spec.name, self.worker, job.args, job.kwargs)
+        except (Exception, SystemExit) as error:  # noqa: BLE001 - a key function's fault is a failed attempt
+            error.add_note(f"key: the limit key function of handler {spec.name!r}")
+            return self.outcome_of(job, error)
+        found, limit = (*found, *job.gates), self._registry.queue_limits.get(queue)
+        return job._replace(gates=found if limit is None else (*found, limit.gate(f"queue {queue}")))
+
+    def _park(self, claim: Claim, handler: str, ready_ms: int, error: Exception) -> Outcome:
+        """Snooze a job that may need newer code than this worker has."""
+        is_unknown = isinstance(error, UnknownHandler)
+        now_ms, grace_ms = self._clock.now_us() // 1000, self._settings.unknown_grace_ms
+        # Fit all the snoozes into a short grace period.
+        delay_ms = min(PARK_MAX_MS, max(SNOOZE_MIN_MS, grace_ms // PARKS), PARK_MS << min(claim.forgiven, 10))
+        is_overdue = claim.forgiven >= PARKS and now_ms - ready_ms > grace_ms
+        if is_overdue or holds_up_next_run(claim.row, now_ms + delay_ms):
+            entry = self._error(claim, type(error).__name__, safe_text(error))
+            return Buried(claim, "no_handler" if is_unknown else "bad_arguments", entry)
+        why = "Unknown handler. Make the app's module import the module that defines it, or deploy the new code."
+        if not is_unknown:
+            why = f"The arguments do not fit this version of the handler: {safe_text(error)}"
+        log.event("warning", "parked", queue=claim.queue, job=claim.id, token=claim.token, handler=handler, why=why)
+        kind, text = type(error).__name__, scrub(safe_text(error), self._settings.url)
+        entry = pack_error(kind, text, attempt=0, at_ms=now_ms, delay_ms=delay_ms, worker=self.worker)
+        return Snoozed(claim, delay_ms, entry)
+
+    def call(self, job: Prepared, enter: Callable[[], None] | None = None) -> Outcome:
+        """Run a job in this thread. `enter` is called just before user code. Any exception becomes an outcome."""
+        if job.spec.batch:
+            return self.call_batch(BatchCall([job]), enter)[0]
+        # Context variables that one job sets must not reach the next.
+        return copy_context().run(self._call, job, enter)
+
+    def _call(self, job: Prepared, enter: Callable[[], None] | None) -> Outcome:
+        context.enter(job, self.tracker_of)
+        recorder = self.recorder
+        cpu_ns = self._cpu_at(started_ns := recorder.now_ns())
+        try:
+            if enter is not None:
+                enter()
+            if job.deadline_ms is not None and self.deadlines.has_passed(job):
+                raise Expired
+            return self._completed(job, self.caller.call((job,), job.args, job.kwargs))
+        except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
+            return self.outcome_of(job, error)
+        finally:
+            cpu_ns = self._cpu_at(ended_ns := recorder.now_ns()) - cpu_ns
+            recorder.attempts[id(job.claim)] = job, started_ns, ended_ns - started_ns, cpu_ns
+
+    def call_batch(self, batch: BatchCall, enter: Callable[[], None] | None = None) -> list[Outcome]:
+        """Call a batch handler once in this thread, and return one outcome per job."""
+        recorder, variables = self.recorder, copy_context()
+        variables.run(context.batch_output.set, batch.jobs[0])
+        cpu_ns = self._cpu_at(started_ns := recorder.now_ns())
+        try:
+            if enter is not None:
+                enter()
+            jobs = batch.start(self.deadlines.has_passed)
+            batch.accept(variables.run(self.caller.call, jobs, [list(batch.started)], {}))
+        except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
+            batch.error = error
+        cpu_ns = (self._cpu_at(ended_ns := recorder.now_ns()) - cpu_ns) // len(batch.jobs)
+        recorder.attempts.update(
+            {id(job.claim): (job, started_ns, ended_ns - started_ns, cpu_ns) for job in batch.jobs}
+        )
+        return list(map(self._batch_outcome, batch.jobs, batch.results()))
+
+    async def acall(
+        self, job: Prepared, enter: Callable[[], None], cancel_reason: Callable[[], BaseException | None]
+    ) -> Outcome:
+        """Run an async handler in the current task. `cancel_reason` tells why the worker cancelled it, if it did."""
+        # A batch handler gets here if its job was sent to a queue other than its own.
+        batch = BatchCall([job]) if job.spec.batch else None
+        token = context.enter(job, self.tracker_of)
+        recorder, cpu_ns = self.recorder, [0]
+        started_ns = recorder.now_ns()
+        try:
+            enter()
+            if job.deadline_ms is not None and self.deadlines.has_passed(job):
+                raise Expired
+            args, kwargs = (job.args, job.kwargs) if batch is None else ([list(batch.views)], {})
+            result = await timed(self.caller.acall((job,), args, kwargs, cancel_reason), self._loop_cpu_at, cpu_ns)
+            if batch is None:
+                return self._completed(job, result)
+            batch.accept(result)
+        except BaseException as error:  # noqa: BLE001 - even SystemExit only fails the attempt
+            import asyncio
+
+            cause = (cancel_reason() or error) if isinstance(error, asyncio.CancelledError) else error
+            if batch is None:
+                return self.outcome_of(job, cause)
+            batch.error = cause
+        finally:
+            context.leave(token)
+            recorder.attempts[id(job.claim)] = job, started_ns, recorder.now_ns() - started_ns, cpu_ns[0]
+        return self._batch_outcome(job, batch.results()[0])
+
+    def _batch_outcome(self, job: Prepared, result: object) -> Outcome:
+        if isinstance(result, BaseException):
+            return self.outcome_of(job, result)
+        try:
+            return self._completed(job, result)
+        except Exception as error:  # noqa: BLE001 - a result that cannot be stored fails only its own job
+            return self.outcome_of(job, error)
+
+    def _completed(self, job: Prepared, result: Any) -> Outcome:
+        if result is not None:
+            job.notes["result"] = excerpt(result)
+        if job.keep_ms <= 0 and job.step is None:
+            return tuple.__new__(Completed, (job.claim, b"", 0))
+        try:
+            if job.step is not None and job.step.added is not None:
+                data = job.step.added.pack_result(result, partial(self._pack_result, job))
+            else:
+                data = self._pack_result(job, result)
+        except (JobTimeout, JobCancelled):
+            raise
+        except Exception as error:  # noqa: BLE001 - the handler has done its work, so it must not be retried
+            return self._buried(job.claim, "bad_result", error)
+        return Completed(job.claim, data, 0 if data.startswith(FAN_OUT) else job.keep_ms)
+
+    def _pack_result(self, job: Prepared, result: object) -> bytes:
+        try:
+            data = job.spec.types.pack_result(result)
+            if len(data) > self._settings.result_max_bytes:
+                raise ValueError(
+                    f"result: {len(data)} bytes, more than result_max {self._settings.result_max_bytes}; "
+                    "store it elsewhere and return its path"
+                )
+        except (TypeError, ValueError) as error:
+            if job.keep_ms > 0 or not is_result_unused(job.claim.row):
+                raise
+            log.event("info", "result_dropped", queue=job.claim.queue, job=job.claim.id, error=safe_text(error))
+            return b""
+        return data
+
+    def _buried(self, claim: Claim, reason: str, error: BaseException, trace: str = "") -> Buried:
+        entry = self._error(claim, type(error).__name__, safe_text(error), trace)
+        self.failures.remember(claim, error)
+        return Buried(claim, reason, entry)
+
+    def outcome_of(self, job: Prepared, error: BaseException) -> Outcome:
+        """Return the outcome of an attempt that raised `error`."""
+        claim = job.claim
+        match error:
+            case Yielded():
+                return Released(claim)
+            case BaseExceptionGroup() if error.split(Yielded)[1] is None:
+                return Released(claim)
+            case Interrupted():
+                return Released(
+                    claim, self._error(claim, "Interrupted", "interrupted by a shutdown; not counted as an attempt")
+                )
+            case Snooze(after_ms=after_ms):
+                return Snoozed(claim, after_ms)
+            case Expired():
+                return Buried(claim, "expired", expired_error(self.deadlines.now_ms()))
+            case Dead():
+                self.failures.remember(claim, error)
+                trace = "" if error.__cause__ is None else trace_of(error)
+                return Buried(claim, "buried", self._error(claim, "Dead", safe_text(error), trace))
+            case BadResult(__cause__=BaseException() as cause):
+                return self._buried(claim, "bad_result", cause, trace_of(cause))
+            case TypeError() if is_signature_mismatch(job, error, safe_text(error)):
+                return self._refuse_arguments(job, error)
+            case _ if not is_retryable(job.spec, error):
+                return self._buried(claim, "not_retryable", error, trace_of(error))
+            case JobTimeout():
+                return self._retried(job, error, "timed_out")
+            case _:
+                return self._retried(job, error, "failed")
+
+    def after_timeout(self, job: Prepared, outcome: Outcome, timeout: JobTimeout) -> Outcome:
+        """Return the outcome of an attempt that reached its time limit, whether or not the handler caught that."""
+        if job.spec.catches_timeout:
+            return outcome
+        match outcome:
+            case Retried(cause="timed_out") | Buried(reason="buried"):
+                return outcome
+            case Retried() if orjson.loads(outcome.error)["kind"] == "Retry" and is_retryable(job.spec, timeout):
+                return outcome._replace(cause="timed_out")
+            case Completed():
+                why = "The handler returned after its time limit. To accept that, use @app.job(catches_timeout=True)."
+                claim = job.claim
+                log.event("warning", "result_late", queue=claim.queue, job=claim.id, handler=job.spec.name, why=why)
+        return self.outcome_of(job, timeout)
+
+    def _retried(self, job: Prepared, error: BaseException, cause: str) -> Retried:
+        claim = job.claim
+        is_plain_retry = isinstance(error, Retry) and error.__cause__ is None
+        trace = "" if is_plain_retry or isinstance(error, (JobTimeout, JobCancelled)) else trace_of(error)
+        delay_ms = self._delay_ms(job, error)
+        entry = self._error(claim, type(error).__name__, safe_text(error), trace, delay_ms)
+        if claim.attempt >= job.max_attempts:
+            self.failures.remember(claim, error)
+        spared = spared_by(job.spec.limits, error) if job.spec.limits else ()
+        return Retried(claim, delay_ms, job.max_attempts, entry, cause, self._settings.max_crashes, spared)
+
+    def _delay_ms(self, job: Prepared, error: BaseException) -> int:
+        policy = job.spec.backoff or DEFAULT
+        if isinstance(error, Retry) and error.after_ms is not None:
+            return requested_ms(policy, error.after_ms)
+        try:
+            return policy.delay_ms(job.claim.attempt, error)
+        except (Exception, SystemExit) as fault:  # noqa: BLE001 - a policy that raises does not lose the job
+            log.event(
+                "error",
+                "backoff_failed",
+                queue=job.claim.queue,
+                job=job.claim.id,
+                handler=job.spec.name,
+                error=safe_text(fault),
+            )
+            return DEFAULT.delay_ms(job.claim.attempt, error)
+
+    def _error(self, claim: Claim, kind: str, text: str, trace: str = "", delay_ms: int | None = None) -> bytes:
+        # An error may quote the store URL, including its password.
+        text, trace = scrub(text, self._settings.url), scrub(trace, self._settings.url)
+        return pack_error(
+            kind,
+            text,
+            attempt=max(0, min(claim.attempt, MAX_INTEGER)),
+            at_ms=SYSTEM.now_us() // 1000,
+            started_ms=context.started_ms(),
+            delay_ms=delay_ms,
+            worker=self.worker,
+            trace=trace,
+        )
+
+    def call_hooks(self, hooks: Iterable[Callable[[], object]]) -> None:
+        """Call start or stop hooks. Async hooks share the handlers' event loop."""
+        for hook in hooks:
+            answer = hook()
+            if inspect.iscoroutine(answer):
+                self.caller.wait_for(answer)
+
+    def close(self) -> None:
+        self.caller.close()
+
+
+def safe_text(error: BaseException) -> str:
+    """Return an exception's message, or its type if the message is empty or `__str__` raises."""
+    try:
+        return str(error) or type(error).__name__
+    except BaseException:  # noqa: BLE001 - a broken __str__ must not end the worker
+        return f"{type(error).__name__} (its text can't be read: __str__ raises)"

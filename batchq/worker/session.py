@@ -1,0 +1,421 @@
+"""A worker's calls to its store: registering, claiming, admitting, acknowledging and `on_dead` dispatch.
+
+A call that fails suspends only its own queue. Nothing is claimed from a suspended queue, and its outcomes are kept
+until they can be recorded. An outage of the whole store is raised to the caller. The test harness uses a session
+directly, and workers use its subclass `Feeder`.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict, deque
+from collections.abc import Callable, Sequence
+from contextlib import nullcontext
+from dataclasses import dataclass, field
+from math import inf
+from operator import attrgetter
+
+from batchq import log
+from batchq.core.attempt import Prepared
+from batchq.core.clock import monotonic, monotonic_ns
+from batchq.core.failures import claim_keys
+from batchq.core.history import Chunk
+from batchq.core.schedule import scheduled_run
+from batchq.core.states import State, Word
+from batchq.core.store import MAX_JOBS, Store
+from batchq.errors import InternalError, QueueUnavailable, StoreError, StoreUnavailable, StoreVersion
+from batchq.features.schedules.outcomes import record_attempt
+from batchq.integrations import django_db
+from batchq.job import Buried, Claim, Claims, Completed, DeadCall, Exchange, Job, Outcome, Released, Retried, Snoozed
+from batchq.worker.admission import admit, at_same_rate
+from batchq.worker.checkpoints import Checkpoints
+from batchq.worker.runner import Runner, safe_text
+
+#: The interval between retries of a suspended queue, and between checks for stray claims.
+RETRY_S = 1.0
+#: A store error is logged again only after it has been absent for this long.
+LOG_AGAIN_S = 60.0
+#: An `on_dead` call is abandoned after this many workers have died in it.
+MAX_HOOK_TRIES = 3
+#: How long a worker runs a backlog of `on_dead` calls before it claims jobs again.
+HOOK_SLICE_S = 1.0
+
+#: A Redis script that fails on unexpected data raises InternalError.
+FAILURES = (StoreError, InternalError)
+_UNLOGGED = (Completed, Released, Snoozed)
+_EMPTY = Exchange((), Claims(Word.OK))
+_key_of_claim, _key_of_outcome = attrgetter("id", "token"), attrgetter("claim.id", "claim.token")
+
+
+@dataclass
+class Session:
+    """The store as one worker uses it. The caller must make one call at a time."""
+
+    store: Store
+    runner: Runner
+    queues: Sequence[str]
+    lease_ms: int
+    new_id: Callable[[], str]
+    dead_hooks: Sequence[Callable[[Job], object]] = ()
+    #: Called when the store holds data in a format that this version cannot use.
+    on_incompatible: Callable[[StoreVersion], None] | None = None
+    #: Raise errors from the store and from hooks instead of logging them.
+    strict: bool = False
+    #: If this returns true, handlers end at their next checkpoint.
+    is_stopping: Callable[[], bool] = field(default=lambda: False)
+
+    def __post_init__(self) -> None:
+        self.id = ""
+        self.claimed = 0
+        self._checkpoints = Checkpoints(self.store, lambda: self.id, self.is_stopping)
+        #: The duration of the fastest admission call so far.
+        self.round_trip_ns = 0
+        #: Outcomes for the next call to record. Any thread may append to this.
+        self.outcomes: deque[Outcome] = deque()
+        self._unsent: dict[str, list[Outcome]] = {}
+        #: The history chunks that go with the unsent outcomes of each queue.
+        self._runs: defaultdict[str, list[Chunk]] = defaultdict(list)
+        #: The durations of the scheduled runs whose outcomes the store has not answered yet.
+        self._scheduled: dict[Claim, float | None] = {}
+        #: By queue, the ids and tokens of the claims whose outcomes have not been sent.
+        self._held: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
+        #: The queues on which a claim may find work.
+        self.ready: set[str] = set()
+        #: When to retry each suspended queue.
+        self.suspended: dict[str, float] = {}
+        self._unregistered: set[str] = set()
+        #: The queues on which a claim whose reply was lost may have taken jobs.
+        self._doubtful: set[str] = set()
+        self.failures = self.runner.failures
+        #: The queues on which the store has reported `on_dead` calls. See `run_dead_calls`.
+        self.dead_queues: set[str] = set()
+        self._dead_check_at = 0.0
+        #: The job whose hooks have run on each queue, until the store has recorded that.
+        self._hooks_done: dict[str, str] = {}
+        self._stray_check_at = 0.0
+        self._error_seen_at: dict[str, float] = {}
+
+    def register(self) -> None:
+        """Register under a new id: at start-up, after being sealed, and after the store has lost its data."""
+        self.id = self.runner.worker = self.new_id()
+        self.runner.tracker_of = self._checkpoints.tracker
+        # Jobs that are still running will finish, but the store will reject their outcomes.
+        self._held.clear()
+        self._unregistered = set(self.queues)
+        for queue in self.queues:
+            self._register(queue)
+
+    def _register(self, queue: str) -> None:
+        try:
+            self.store.register(queue, self.id, self.lease_ms)
+            self._unregistered.discard(queue)
+        except FAILURES as error:
+            self._suspend(queue, error)
+
+    # -- acknowledging
+
+    @property
+    def unrecorded(self) -> list[Outcome]:
+        """The outcomes that the store does not have yet."""
+        return [*(outcome for outcomes in self._unsent.values() for outcome in outcomes), *self.outcomes]
+
+    def record(self, *, skip: str = "") -> None:
+        """Record the outcomes of every queue but `skip`, and run their `on_dead` hooks."""
+        self._collect()
+        for queue in [queue for queue in self._unsent if queue != skip]:
+            self._exchange(queue, 0)
+
+    def acknowledge(self, queue: str, outcomes: Sequence[Outcome]) -> Sequence[Word]:
+        """Record these outcomes now, and return their result codes."""
+        self.outcomes.extend(outcomes)
+        self._collect()
+        return self._exchange(queue, 0).words
+
+    def _collect(self) -> None:
+        """Sort new outcomes by queue. A claim from those queues is free, because it shares the round trip."""
+        outcomes, queue = self.outcomes, None
+        for _ in range(len(outcomes)):
+            outcome = outcomes.popleft()
+            if outcome.claim.queue != queue:
+                queue = outcome.claim.queue
+                unsent = self._unsent.setdefault(queue, [])
+                self.ready.add(queue)
+            unsent.append(outcome)
+
+    def _take_unsent(self, queue: str) -> list[Outcome]:
+        outcomes = self._unsent.pop(queue, [])
+        self._held[queue].difference_update(map(_key_of_outcome, outcomes))
+        self._checkpoints.finish(outcomes)
+        for outcome in outcomes if self.runner.has_seen_schedule else ():
+            if scheduled_run(outcome.claim.row):
+                self._scheduled.setdefault(outcome.claim, self.runner.recorder.duration_ms(outcome))
+        if outcomes:
+            self._runs[queue] += self.runner.recorder.take(queue, self.id, outcomes)
+        return outcomes
+
+    def _put_back(self, queue: str, outcomes: list[Outcome]) -> None:
+        if outcomes:
+            self._unsent[queue] = outcomes + self._unsent.get(queue, [])
+
+    def _exchange(self, queue: str, want: int) -> Exchange:
+        if queue in self.suspended:
+            return _EMPTY
+        outcomes = self._take_unsent(queue)
+        held, on_dead, runs = len(self._held[queue]), bool(self.dead_hooks), self._runs.get(queue, ())
+        return self._complete(
+            queue,
+            outcomes,
+            lambda: self.store.exchange(queue, self.id, outcomes, want, held, on_dead=on_dead, runs=runs),
+        )
+
+    def _complete(self, queue: str, outcomes: list[Outcome], call: Callable[[], Exchange]) -> Exchange:
+        """Make a call that carries these outcomes. If it fails, they are kept for the next one."""
+        try:
+            reply = call()
+        except FAILURES as error:
+            self._put_back(queue, outcomes)
+            self._suspend(queue, error)
+            return _EMPTY
+        finally:
+            if self.store.is_unsure:
+                self._doubtful.add(queue)
+        if outcomes:
+            self._runs.pop(queue, None)
+        self._report(outcomes, reply.words)
+        return reply
+
+    # -- claiming
+
+    def exchange(self, queue: str, want: int) -> Claims:
+        """Record a queue's outcomes and claim from it, in one round trip if possible. Pass the result to `receive`."""
+        if self._need_hooks(queue):
+            # Hooks may be slow, so run them before claiming jobs that another worker could take.
+            self._exchange(queue, 0)
+        return self._exchange(queue, want).claimed
+
+    def receive(self, queue: str, reply: Claims) -> Sequence[Claim]:
+        """Act on the reply to a claim, and return the new jobs."""
+        self.failures.flush()
+        if reply.dead_calls and self.dead_hooks and (not reply.claims or monotonic() >= self._dead_check_at):
+            self.dead_queues.add(queue)
+        match reply.word:
+            case Word.OK:
+                self.claimed += len(reply.claims)
+                self._held[queue].update(map(_key_of_claim, reply.claims))
+                self.runner.deadlines.sync(self.store, reply.claims)
+                return reply.claims
+            case Word.HELD:
+                self._reconcile(queue, reply.claims)
+            case Word.SEALED | Word.UNKNOWN:
+                log.event("warning", "sealed", queue=queue, worker=self.id, why=reply.word.value)
+                self.register()
+        return ()
+
+    def claim(self, queue: str, want: int) -> Sequence[Claim]:
+        """Claim jobs in addition to those held. Any disagreement with the store is left to the next `exchange`."""
+        reply = self._claim(queue, min(want, MAX_JOBS))
+        return self.receive(queue, reply) if reply.word is Word.OK else ()
+
+    def _claim(self, queue: str, want: int) -> Claims:
+        if queue in self.suspended:
+            return _EMPTY.claimed
+        held = len(self._held[queue])
+        return self._complete(queue, [], lambda: Exchange((), self.store.claim(queue, self.id, want, held))).claimed
+
+    def release_strays(self) -> None:
+        """Release jobs that a claim took after its reply was lost, or that a delayed duplicate of it took."""
+        if not self.store.is_unsure:
+            self._doubtful.clear()
+        elif monotonic() >= self._stray_check_at:
+            self._stray_check_at = monotonic() + RETRY_S
+            for queue in self._doubtful - self._unsent.keys():
+                if (reply := self._claim(queue, 0)).word is Word.HELD:
+                    self._reconcile(queue, reply.claims)
+
+    def _reconcile(self, queue: str, claims: Sequence[Claim]) -> None:
+        """Forget the jobs that the store no longer attributes to this worker, and release those it did not know of."""
+        held = self._held[queue]
+        held.intersection_update(map(_key_of_claim, claims))
+        if unknown := [Released(claim) for claim in claims if _key_of_claim(claim) not in held]:
+            log.event("warning", "unknown_claims", queue=queue, worker=self.id, jobs=len(unknown))
+            self.ready.add(queue)
+            try:
+                self.store.acknowledge(queue, self.id, unknown)
+            except FAILURES as error:
+                self._suspend(queue, error)
+
+    def admit(
+        self, queue: str, jobs: Sequence[Prepared], *, rated: bool = True, behind: deque[Prepared] | None = None
+    ) -> list[Prepared]:
+        """Return the jobs that their limiters allow to run now. See `admission.admit`.
+
+        If a rate limiter refuses a job, the jobs `behind` that share it are submitted in one more call. Those that are
+        refused are removed from `behind`, and the others need no further admission.
+        """
+        if not any(job.needs_admission for job in jobs):
+            return list(jobs)
+        began_ns = monotonic_ns()
+        try:
+            admitted = admit(self.store, queue, self.id, jobs, rated=rated)
+        except FAILURES as error:
+            self.outcomes.extend(Released(job.claim) for job in jobs)
+            self._suspend(queue, error)
+            return []
+        if rated:
+            self.round_trip_ns = min(self.round_trip_ns or 1 << 62, monotonic_ns() - began_ns)
+        if len(admitted) < len(jobs):
+            passed = {job.claim.id for job in admitted}
+            refused = [job for job in jobs if job.claim.id not in passed]
+            self._held[queue].difference_update(map(_key_of_outcome, refused))
+            self.ready.add(queue)
+            if behind:
+                self._admit_same_rate(queue, {gate.name for job in refused for gate in job.rates}, behind)
+        return admitted
+
+    def _admit_same_rate(self, queue: str, rates: set[str], behind: deque[Prepared]) -> None:
+        jobs = list(behind)
+        asked = [job for job in jobs if at_same_rate(job, rates)]
+        others = {job.claim.id: job for job in jobs if not at_same_rate(job, rates)}
+        # If the call raises, it has released the jobs that it was given.
+        behind.clear()
+        behind.extend(others.values())
+        remaining = others | {job.claim.id: job for job in self.admit(queue, asked)}
+        behind.clear()
+        behind.extend(remaining[job.claim.id] for job in jobs if job.claim.id in remaining)
+
+    # -- store errors
+
+    @property
+    def is_suspended(self) -> bool:
+        """Whether no queue can be used."""
+        return len(self.suspended) == len(self.queues)
+
+    @property
+    def retry_in_s(self) -> float:
+        """The time until a suspended queue or the check for stray claims is due."""
+        stray_check_at = self._stray_check_at if self._doubtful and self.store.is_unsure else inf
+        return max(0.0, min([stray_check_at, *self.suspended.values()]) - monotonic())
+
+    def _suspend(self, queue: str, error: Exception) -> None:
+        if self.strict or _is_outage(error):
+            raise error
+        self.report_error(error, queue)
+        self.suspended[queue] = monotonic() + RETRY_S
+
+    def _resume(self, *, force: bool = False) -> None:
+        """Allow calls to the suspended queues that are due, or to all of them with `force`."""
+        for queue in [queue for queue, retry_at in self.suspended.items() if force or retry_at <= monotonic()]:
+            del self.suspended[queue]
+            self.ready.add(queue)
+            if queue in self._unregistered:
+                self._register(queue)
+
+    def report_error(self, error: Exception, queue: str | None = None) -> None:
+        """Log a store error, once for as long as it keeps occurring."""
+        if isinstance(error, StoreVersion) and self.on_incompatible is not None:
+            self.on_incompatible(error)
+            return
+        now, key = monotonic(), error.part if isinstance(error, QueueUnavailable) else str(error)
+        recent = {seen: at for seen, at in self._error_seen_at.items() if now - at < LOG_AGAIN_S}
+        self._error_seen_at = recent | {key: now}
+        if key not in recent:
+            log.event("error", "store_failed", worker=self.id, queue=queue, error=str(error))
+
+    # -- logging and on_dead
+
+    def _report(self, outcomes: Sequence[Outcome], words: Sequence[Word]) -> None:
+        deaths = 0
+        for outcome, word in zip(outcomes, words, strict=True):
+            if self._scheduled and outcome.claim in self._scheduled:
+                record_attempt(self.store, outcome, word, self._scheduled.pop(outcome.claim))
+            if word is Word.OK and type(outcome) in _UNLOGGED:
+                continue
+            # SETTLED means that an earlier call, which appeared to fail, recorded the outcome.
+            died = word is Word.DEAD or (word in (Word.OK, Word.SETTLED) and _is_fatal(outcome))
+            if word is Word.STALE:
+                log.event("warning", "fenced", **claim_keys(outcome.claim))
+            elif word is Word.CANCELLED:
+                log.event("info", "cancelled", **claim_keys(outcome.claim))
+            elif word is Word.SUPERSEDED:
+                log.event("info", "superseded", **claim_keys(outcome.claim))
+            elif isinstance(outcome, (Retried, Buried)):
+                self.failures.report(outcome, died=died)
+            deaths += died
+        self.failures.forget(outcomes)
+        if deaths and self.dead_hooks:
+            # A stopping worker also does this, so that it leaves no more calls than it found.
+            self._call_dead_hooks(outcomes[0].claim.queue, lambda calls: calls < deaths)
+
+    def _need_hooks(self, queue: str) -> bool:
+        return bool(self.dead_hooks) and any(map(_is_fatal, self._unsent.get(queue, ())))
+
+    def run_dead_calls(self) -> bool:
+        """Run the waiting `on_dead` calls of `dead_queues` for a short time. Returns whether there were any."""
+        until = monotonic() + HOOK_SLICE_S
+
+        def has_time(calls: int) -> bool:
+            return self.strict or (not self.is_stopping() and monotonic() < until)
+
+        calls = 0
+        while self.dead_queues and has_time(calls):
+            calls += self._call_dead_hooks(self.dead_queues.pop(), has_time)
+        if not calls:
+            # Other workers have taken them. While there are jobs to run, do not ask again after every claim.
+            self._dead_check_at = monotonic() + RETRY_S
+        return calls > 0
+
+    def _call_dead_hooks(self, queue: str, wants_more: Callable[[int], bool]) -> int:
+        """Take calls from the store while `wants_more` of the number made so far. Returns that number."""
+        calls = 0
+        while queue not in self.suspended and (call := self._next_dead_call(queue, take=wants_more(calls))):
+            calls += 1
+            if call.tries > MAX_HOOK_TRIES:
+                why = f"{MAX_HOOK_TRIES} workers died while running the hook"
+                log.event("error", "hook_failed", hook="on_dead", queue=queue, job=call.job_id, error=why)
+                self._hooks_done[queue] = call.job_id
+            else:
+                self._run_hooks(queue, call.job_id)
+        return calls
+
+    def _next_dead_call(self, queue: str, *, take: bool) -> DeadCall | None:
+        try:
+            call = self.store.next_dead_call(queue, self.id, self._hooks_done.get(queue, ""), take=take)
+        except FAILURES as error:
+            self._suspend(queue, error)
+            return None
+        self._hooks_done.pop(queue, None)
+        return call
+
+    def _run_hooks(self, queue: str, job_id: str) -> None:
+        """Call the `on_dead` hooks, unless the job has been requeued or deleted."""
+        job = None
+        try:
+            job = self.store.get(queue, job_id)
+        except StoreUnavailable as error:
+            # The call still belongs to this worker, which takes it again when the queue is resumed.
+            self._suspend(queue, error)
+            return
+        except Exception as error:  # noqa: BLE001 - a damaged record must not stop the worker
+            self._hook_failed(queue, job_id, error)
+        self._hooks_done[queue] = job_id
+        if job is None or job.state is not State.DEAD:
+            return
+        for hook in self.dead_hooks:
+            try:
+                with django_db.fresh_connections() if not self.strict and django_db.is_loaded() else nullcontext():
+                    hook(job)
+            except BaseException as error:  # noqa: BLE001 - not even SystemExit in a hook may stop the worker
+                self._hook_failed(queue, job_id, error)
+
+    def _hook_failed(self, queue: str, job_id: str, error: BaseException) -> None:
+        if self.strict:
+            self.store.next_dead_call(queue, self.id, job_id, take=False)
+            raise error
+        log.event("error", "hook_failed", hook="on_dead", queue=queue, job=job_id, error=safe_text(error), exc=error)
+
+
+def _is_outage(error: Exception) -> bool:
+    return isinstance(error, StoreUnavailable) and not isinstance(error, QueueUnavailable)
+
+
+def _is_fatal(outcome: Outcome) -> bool:
+    return isinstance(outcome, Buried) or (isinstance(outcome, Retried) and outcome.is_last)
