@@ -43,7 +43,7 @@ from batchq.core.registry import (
 )
 from batchq.core.run import HistoryLevel, Run
 from batchq.core.selection import Selection
-from batchq.core.states import COUNTED, State, Word
+from batchq.core.states import COUNTED, ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import ConfigError, milliseconds
 from batchq.features.batches.api import Batch, find_batch, list_batches
@@ -582,10 +582,10 @@ class App:
         return JobRef(self.producer, job_id, check_queue(queue), created=False)
 
     @overload
-    def cancel(self, job_id: str, /, *, queue: str | None = None) -> Word: ...  # type: ignore[overload-overlap]
+    def cancel(self, job_id: str, /, *, queue: str | None = None) -> ResultCode: ...  # type: ignore[overload-overlap]
     @overload
-    def cancel(self, job_id: Iterable[str], /, *, queue: str | None = None) -> list[Word]: ...
-    def cancel(self, job_id: str | Iterable[str], /, *, queue: str | None = None) -> Word | list[Word]:
+    def cancel(self, job_id: Iterable[str], /, *, queue: str | None = None) -> list[ResultCode]: ...
+    def cancel(self, job_id: str | Iterable[str], /, *, queue: str | None = None) -> ResultCode | list[ResultCode]:
         """Cancel a job.
 
         Returns CANCELLED for a waiting job, or MARKED for a running job, whose handler then receives JobCancelled.
@@ -603,7 +603,7 @@ class App:
         queue: str | None = None,
         args: Sequence[Any] | None = None,
         kwargs: dict[str, Any] | None = None,
-    ) -> Word: ...
+    ) -> ResultCode: ...
     @overload
     def requeue(
         self,
@@ -622,7 +622,7 @@ class App:
         queue: str | None = None,
         args: Sequence[Any] | None = None,
         kwargs: dict[str, Any] | None = None,
-    ) -> Word | list[Word]:
+    ) -> ResultCode | list[ResultCode]:
         """Requeue a dead or retained completed job with a fresh set of attempts, and return OK.
 
         Returns REFUSED in another state, UNKNOWN for a missing job, and DUPLICATE if another job holds its unique key.
@@ -647,7 +647,7 @@ class App:
         job_id: str | Iterable[str],
         queue: str | None,
         move: Callable[[str, Sequence[str]], Results],
-    ) -> Word | list[Word]:
+    ) -> ResultCode | list[ResultCode]:
         if isinstance(job_id, str):
             return ask_all(self.store, [job_id], queue, move).codes[0]
         return Requeued(ask_all(self.store, list(job_id), queue, move))
@@ -723,10 +723,12 @@ class App:
     agates, atrip, amend = alimits, aopen_circuit, aclose_circuit
 
     @overload
-    async def acancel(self, job_id: str, /, *, queue: str | None = None) -> Word: ...  # type: ignore[overload-overlap]
+    async def acancel(self, job_id: str, /, *, queue: str | None = None) -> ResultCode: ...  # type: ignore[overload-overlap]
     @overload
-    async def acancel(self, job_id: Iterable[str], /, *, queue: str | None = None) -> list[Word]: ...
-    async def acancel(self, job_id: str | Iterable[str], /, *, queue: str | None = None) -> Word | list[Word]:
+    async def acancel(self, job_id: Iterable[str], /, *, queue: str | None = None) -> list[ResultCode]: ...
+    async def acancel(
+        self, job_id: str | Iterable[str], /, *, queue: str | None = None
+    ) -> ResultCode | list[ResultCode]:
         """The async form of `cancel`."""
         return await self.producer.arun(lambda: self.cancel(job_id, queue=queue))
 
@@ -739,7 +741,7 @@ class App:
         queue: str | None = None,
         args: Sequence[Any] | None = None,
         kwargs: dict[str, Any] | None = None,
-    ) -> Word: ...
+    ) -> ResultCode: ...
     @overload
     async def arequeue(
         self,
@@ -758,7 +760,7 @@ class App:
         queue: str | None = None,
         args: Sequence[Any] | None = None,
         kwargs: dict[str, Any] | None = None,
-    ) -> Word | list[Word]:
+    ) -> ResultCode | list[ResultCode]:
         """The async form of `requeue`."""
         return await self.producer.arun(lambda: self.requeue(job_id, queue=queue, args=args, kwargs=kwargs))
 

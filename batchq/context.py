@@ -114,14 +114,14 @@ class CurrentJob(_JobFields):
     def _field(self, name: str) -> object:
         return None if self._ready is None else orjson.loads(self._ready.claim.row).get(name)
 
-    def _tracker(self) -> Tracker:
+    def _tracker(self) -> ProgressTracker:
         if self._ready is None or self._tracker_of is None:
             raise BatchqError("Checkpoints and progress need the object that current_job() returned, not a copy.")
         return self._tracker_of(self._ready)
 
 
-class Tracker(Protocol):
-    """The cursor and progress of one attempt. See `execution.checkpoints`."""
+class ProgressTracker(Protocol):
+    """The cursor and progress of one attempt. See `worker.checkpoints`."""
 
     def cursor(self) -> Any: ...
     def prepare(self, cursor: object) -> Callable[[], None]: ...
@@ -145,7 +145,7 @@ class Ready(Protocol):
     def notes(self) -> dict[str, Any]: ...
 
 
-TrackerOf = Callable[[Ready], Tracker]
+TrackerOf = Callable[[Ready], ProgressTracker]
 _Running = tuple[Ready, int, TrackerOf | None]
 
 #: Set by a worker while an order for the job here (JobTimeout, say) waits for the end of a store's call: raises it.

@@ -20,7 +20,7 @@ from batchq.core.forks import PerProcess
 from batchq.core.json import orjson
 from batchq.core.record import pack_row as pack_row
 from batchq.core.record import with_call_time
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.text import utf8
 from batchq.errors import ConfigError
 
@@ -135,14 +135,14 @@ def random_name(characters: int = 13) -> str:
     return os.urandom(8).hex()[:characters]
 
 
-class Mark(NamedTuple):
+class IdempotencyKey(NamedTuple):
     """An idempotency key: a stream's id and a sequence number. A resent, delayed or spooled call keeps its key."""
 
     lane: str
     call: int
 
 
-class History(NamedTuple):
+class CarriedCounters(NamedTuple):
     """What a job brings along when it moves to another store."""
 
     attempts: int = 0
@@ -169,7 +169,7 @@ class NewJob(NamedTuple):
     #: A batch that is open in the same queue, or "".
     batch: str = ""
     #: Set for a job from another store, whose row already has its times. It runs even if its unique key is taken.
-    history: History | None = None
+    history: CarriedCounters | None = None
 
     def backdated(self, called_ms: int, now_ms: int) -> NewJob:
         """Return the job of a call that was made earlier by this host's clock, so that its times count from then."""
@@ -181,7 +181,7 @@ class NewJob(NamedTuple):
 class Results:
     """The result of an enqueue or a requeue."""
 
-    codes: list[Word]
+    codes: list[ResultCode]
     #: Maps the id of each duplicate to the id of the job that holds its unique key.
     holders: Mapping[str, str] = field(default_factory=dict)
 
@@ -334,7 +334,7 @@ def error_kind(entry: bytes) -> str:
 class Claims(NamedTuple):
     """The result of a claim. With HELD, `claims` are the jobs that the worker really holds."""
 
-    word: Word
+    word: ResultCode
     claims: tuple[Claim, ...] = ()
     #: The queue has `on_dead` calls that are not done. See `Store.next_dead_call`.
     dead_calls: bool = False
@@ -351,14 +351,14 @@ class DeadCall(NamedTuple):
 class Exchange(NamedTuple):
     """The result of an exchange: a code for each outcome, in order, and the new claims."""
 
-    words: tuple[Word, ...]
+    words: tuple[ResultCode, ...]
     claimed: Claims
 
 
 class Renewal(NamedTuple):
     """The result of `renew`: a code for each worker, and the (worker, id, token) of each job to cancel."""
 
-    words: tuple[Word, ...]
+    words: tuple[ResultCode, ...]
     marks: tuple[tuple[str, str, int], ...] = ()
 
 
@@ -394,7 +394,7 @@ class Leases(NamedTuple):
 class Sealed(NamedTuple):
     """The result of `seal`: OK with the worker's jobs, RENEWED or UNKNOWN."""
 
-    word: Word
+    word: ResultCode
     claims: tuple[Claim, ...] = ()
 
 

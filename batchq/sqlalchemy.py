@@ -80,7 +80,7 @@ class _Waiting:
 
     job: DeferredJob[Any]
     #: Set if the job goes through an outbox table.
-    entry: sender.Entry | None
+    entry: sender.OutboxEntry | None
     #: The table that has its row.
     table: SessionTable | None = None
     #: True until `_write` has seen it.

@@ -29,7 +29,7 @@ import rig
 from soak_work import KEEP_S, QUEUES
 
 from batchq import App
-from batchq.core.schedule import Record, parse_record
+from batchq.core.schedule import ScheduleRecord, parse_record
 from batchq.features.schedules.queries import pause_schedule
 
 SETTINGS = {
@@ -73,7 +73,7 @@ class Soak:
         self.samples: list[Sample] = []
         self.kills: Counter[str] = Counter()
         self.faults: list[str] = []
-        self.schedules: dict[str, Record] = {}
+        self.schedules: dict[str, ScheduleRecord] = {}
         self.lasting: dict[str, psutil.Process] = {}
 
     def spawn(self, name: str, *arguments: str) -> None:
@@ -138,7 +138,7 @@ class Soak:
         sample["entries, except bounded ones"] = sum(n for name, n in entries.items() if name not in BOUNDED)
         self.samples.append(sample | {f"entries in {name}": n for name, n in entries.items()})
 
-    def read_schedules(self) -> dict[str, Record]:
+    def read_schedules(self) -> dict[str, ScheduleRecord]:
         parsed = {name: parse_record(data) for name, data in self.app.store.schedules("plain").items()}
         return {name: record for name, record in parsed.items() if record}
 

@@ -16,9 +16,9 @@ from contextlib import contextmanager
 from batchq import log
 from batchq.core.clock import SYSTEM, Clock, monotonic
 from batchq.core.envelope import backdate
-from batchq.core.store import EnqueueCall, Ingested, Limits, Store
+from batchq.core.store import EnqueueCall, Ingested, RetentionPeriods, Store
 from batchq.errors import BatchqError, ConfigError, InternalError, QueueFull, SpoolError
-from batchq.job import Mark, NewJob, Results
+from batchq.job import IdempotencyKey, NewJob, Results
 from batchq.spool.disk import fs, reserve, wake
 from batchq.spool.inbox import Inbox, InboxFile
 from batchq.spool.inbox_format import address_in
@@ -30,7 +30,7 @@ _RETRY_S = 5.0
 _TIDY_INTERVAL_S = 600.0
 
 #: A file's jobs by queue and by the idempotency key of their original call, in the order of their first lines.
-JobGroups = dict[tuple[str, Mark | None], list[NewJob]]
+JobGroups = dict[tuple[str, IdempotencyKey | None], list[NewJob]]
 
 
 class Drain(ABC):
@@ -39,7 +39,9 @@ class Drain(ABC):
     #: The names in FORMAT.md of the crash points after files are taken, read, stored and deleted.
     _crash_points: tuple[str, str, str, str]
 
-    def __init__(self, store: Store, path: str | os.PathLike[str], limits: Limits, *, clock: Clock = SYSTEM) -> None:
+    def __init__(
+        self, store: Store, path: str | os.PathLike[str], limits: RetentionPeriods, *, clock: Clock = SYSTEM
+    ) -> None:
         self._store = store
         self._inbox = Inbox(path, clock)
         self.path = self._inbox.layout.root
@@ -228,7 +230,9 @@ class DatabaseDrain(Drain):
 
     _crash_points = ("I1", "I2", "I4", "I5")
 
-    def __init__(self, store: Store, path: str | os.PathLike[str], limits: Limits, *, clock: Clock = SYSTEM) -> None:
+    def __init__(
+        self, store: Store, path: str | os.PathLike[str], limits: RetentionPeriods, *, clock: Clock = SYSTEM
+    ) -> None:
         super().__init__(store, path, limits, clock=clock)
         #: The (queue, stream) pairs of files that were deleted since work/ was last synced.
         self._deleted: list[tuple[str, str]] = []
@@ -239,7 +243,7 @@ class DatabaseDrain(Drain):
         return not address_in(name)
 
     def _calls(self, file_id: str, groups: JobGroups) -> list[EnqueueCall]:
-        return [EnqueueCall(queue, jobs, mark or Mark(file_id, 1)) for (queue, mark), jobs in groups.items()]
+        return [EnqueueCall(queue, jobs, mark or IdempotencyKey(file_id, 1)) for (queue, mark), jobs in groups.items()]
 
     def _run_locked(self, files: int, jobs: int, size: int, deadline: float) -> Ingested:
         # A run syncs work/ before it stores anything.

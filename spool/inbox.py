@@ -18,7 +18,7 @@ from typing import NamedTuple
 from batchq import log
 from batchq.core.clock import SYSTEM, Clock
 from batchq.errors import StoreFull, StoreUnavailable
-from batchq.job import Mark, NewJob
+from batchq.job import IdempotencyKey, NewJob
 from batchq.spool.disk import fs
 from batchq.spool.disk.layout import Layout, prepare
 from batchq.spool.inbox_format import (
@@ -67,7 +67,7 @@ def drop(
     path: str | os.PathLike[str],
     jobs: Sequence[tuple[str, NewJob]],
     *,
-    mark: Mark | None = None,
+    mark: IdempotencyKey | None = None,
     maybe: bool = False,
     to: str = "",
     room: int = 0,

@@ -18,7 +18,7 @@ from batchq.core.options import JobOptions, Key, integer
 from batchq.core.payload import parse
 from batchq.core.record import has_call_time, with_call_time, with_policy
 from batchq.errors import ConfigError
-from batchq.job import Mark, NewJob, check_queue
+from batchq.job import IdempotencyKey, NewJob, check_queue
 
 MAX_FILE_LINES = 1000
 MAX_FILE_BYTES = 16 << 20
@@ -55,7 +55,7 @@ class Line(NamedTuple):
     #: When the job was enqueued, by this host's clock.
     called_ms: int
     #: The idempotency key of the enqueue call that this line repeats.
-    mark: Mark | None
+    mark: IdempotencyKey | None
     #: Whether that call may have succeeded.
     maybe: bool
     ignored_keys: Sequence[str]
@@ -97,7 +97,7 @@ def jobs_in(name: str) -> int:
 
 
 def pack_files(
-    jobs: Iterable[tuple[str, NewJob]], mark: Mark | None, now_us: int, *, maybe: bool
+    jobs: Iterable[tuple[str, NewJob]], mark: IdempotencyKey | None, now_us: int, *, maybe: bool
 ) -> Iterator[list[bytes]]:
     """Serialize (queue, job) pairs, and yield the lines of each file."""
     lines: list[bytes] = []
@@ -118,7 +118,7 @@ def pack_files(
         yield lines
 
 
-def _pack_line(queue: str, job: NewJob, mark: Mark | None, now_us: int, *, maybe: bool) -> bytes:
+def _pack_line(queue: str, job: NewJob, mark: IdempotencyKey | None, now_us: int, *, maybe: bool) -> bytes:
     head: dict[str, Any] = {"v": 1, "id": job.id, "queue": check_queue(queue)}
     if not job.given:
         head["given"] = False
@@ -206,8 +206,8 @@ def _build_line(fields: dict[str, Any], keys: dict[str, Key], default_id: str, d
     return Line(queue, job, called_ms, _parse_mark(fields.get("mark")), bool(fields.get("maybe")), ignored)
 
 
-def _parse_mark(value: Any) -> Mark | None:
+def _parse_mark(value: Any) -> IdempotencyKey | None:
     match value:
         case [str(stream), int(call)] if _STREAM_ID.fullmatch(stream) and type(call) is int and 0 <= call < 2**53:
-            return Mark(stream, call)
+            return IdempotencyKey(stream, call)
     return None

@@ -11,7 +11,7 @@ from typing import TypeVar, get_args
 
 from batchq import log
 from batchq.core.clock import SYSTEM, Clock
-from batchq.core.store import Limits, OutagePolicy, StoreInfo, Traits
+from batchq.core.store import OutagePolicy, RetentionPeriods, StoreInfo, Traits
 from batchq.errors import ConfigError, StoreFull
 from batchq.spool.disk import wake
 from batchq.spool.disk.database import Durability, FileDatabase
@@ -49,7 +49,7 @@ class SpoolStore(SqlStore):
         self,
         path: str | os.PathLike[str],
         *,
-        limits: Limits = Limits(),  # noqa: B008 - a frozen value
+        limits: RetentionPeriods = RetentionPeriods(),  # noqa: B008 - a frozen value
         clock: Clock = SYSTEM,
         durability: Durability = "power",
         make: bool = True,

@@ -71,7 +71,7 @@ LOW_INODES, NO_INODES = 10_000, 500
 MAX_POSTPONED = 10_000
 
 
-class Application(Protocol):
+class CheckedApp(Protocol):
     """The parts of an App that the checks use."""
 
     registry: Registry
@@ -82,7 +82,7 @@ class Application(Protocol):
     def store(self) -> Store: ...
 
 
-def examine(app: Application, load: Callable[[], Application | None], *, repair: bool = False) -> Iterator[Finding]:
+def examine(app: CheckedApp, load: Callable[[], CheckedApp | None], *, repair: bool = False) -> Iterator[Finding]:
     """All checks, each finding as it is made. `app` is on the store that is meant, its settings were read.
 
     `load` imports the configured app, and answers None where none is configured.
@@ -139,7 +139,7 @@ def _stranded(settings: Settings) -> Iterator[Finding]:
             yield Finding("warn", "spool", text, advice)
 
 
-def _app(load: Callable[[], Application | None], settings: Settings) -> Iterator[Finding]:
+def _app(load: Callable[[], CheckedApp | None], settings: Settings) -> Iterator[Finding]:
     try:
         app = load()
     except AppError as error:

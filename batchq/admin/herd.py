@@ -15,7 +15,7 @@ ASKED = 200
 WINDOW_MS = 100
 
 
-class Step(NamedTuple):
+class RetryStep(NamedTuple):
     """What follows when this attempt has failed: delays, and the time since the first failure, in ms."""
 
     attempt: int
@@ -28,14 +28,14 @@ class Step(NamedTuple):
     at_high_ms: int
 
 
-def curve(policy: Curve | Called, attempts: int) -> list[Step]:
+def curve(policy: Curve | Called, attempts: int) -> list[RetryStep]:
     """A step for each failed attempt that is followed by another. Raises ConfigError for a policy that raises."""
-    steps: list[Step] = []
+    steps: list[RetryStep] = []
     at = at_low = at_high = 0
     for attempt in range(1, attempts):
         base, low, high = _delays(policy, attempt)
         at, at_low, at_high = at + base, at_low + low, at_high + high
-        steps.append(Step(attempt, base, low, high, at, at_low, at_high))
+        steps.append(RetryStep(attempt, base, low, high, at, at_low, at_high))
     return steps
 
 

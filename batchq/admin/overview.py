@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 from batchq.admin.stats import spool_stats
 from batchq.core.gates import CLOSED, GateState
 from batchq.core.store import Store
-from batchq.features.history.samples import Sample
+from batchq.features.history.samples import QueueSample
 from batchq.job import QueueStats
 
 #: The dashboard averages rates over at most this long.
@@ -63,7 +63,7 @@ class QueueHealth:
 
     def update(self, stats: QueueStats, now_s: float) -> None:
         rates = self._rates
-        rates.add(now_s, Sample.of(stats, round(now_s * 1000))._asdict() | {"enqueued": stats.totals["enqueued"]})
+        rates.add(now_s, QueueSample.of(stats, round(now_s * 1000))._asdict() | {"enqueued": stats.totals["enqueued"]})
         self.stats, self.seen = stats, now_s
         self.arrivals, self.throughput = rates.of("enqueued"), rates.of("completed")
         self.failures, self.growth = rates.of("failed"), rates.of("pending")
@@ -77,7 +77,7 @@ class QueueHealth:
 
 
 def queue_health(
-    store: Store, name: str, samples: Sequence[Sample], masters: Sequence[dict[str, Any]], now_ms: int
+    store: Store, name: str, samples: Sequence[QueueSample], masters: Sequence[dict[str, Any]], now_ms: int
 ) -> QueueHealth:
     """Read a queue once, and take the earlier reading for its rates from the stored history."""
     workers = sum(len(master.get("workers", ())) for master in masters if name in master.get("queues", ()))

@@ -33,7 +33,7 @@ Cause = Literal[
 _MAX_SKEW_MS = 60_000
 
 
-class Wait(NamedTuple):
+class WaitReason(NamedTuple):
     cause: Cause
     #: One sentence. It quotes neither an error nor a limiter's name, which may contain arguments.
     text: str
@@ -49,7 +49,7 @@ class Wait(NamedTuple):
         return self._asdict() | {"limiter": self.limiter and self.limiter.gate.name}
 
 
-def explain_waits(store: Store, jobs: Sequence[Job]) -> list[Wait | None]:
+def explain_waits(store: Store, jobs: Sequence[Job]) -> list[WaitReason | None]:
     """Return why each job waits, or None if it is neither pending nor delayed. This reads each queue a few times."""
     waiting = [job for job in jobs if job.state in (State.PENDING, State.DELAYED)]
     if not waiting:
@@ -97,38 +97,38 @@ class _Queue:
         ids = monitor.halted(self._name, MAX_JOBS) if self._stats.halted else []
         return {job.sequence: job.id for job in monitor.read(self._name, ids)}
 
-    def explain(self, job: Job) -> Wait:
+    def explain(self, job: Job) -> WaitReason:
         own = self._own_cause(job)
         if self._stats.paused:
-            queue = Wait("paused", "its queue is paused", f"batchq resume {self._name}")
+            queue = WaitReason("paused", "its queue is paused", f"batchq resume {self._name}")
         elif not self._is_served:
-            queue = Wait("no_pool", "no pool serves its queue", f"batchq start -q {self._name}")
+            queue = WaitReason("no_pool", "no pool serves its queue", f"batchq start -q {self._name}")
         else:
             return own._replace(text=f"{own.text}.")
         if own.cause in ("ready", "retry", "delay"):
             return queue._replace(text=f"{own.text}, but {queue.text}.", can_run_now=own.can_run_now)
         return own._replace(text=f"{own.text}, and {queue.text}.")
 
-    def _own_cause(self, job: Job) -> Wait:
+    def _own_cause(self, job: Job) -> WaitReason:
         if job.state is State.PENDING:
-            return Wait("ready", "Waits for a worker", "batchq workers")
+            return WaitReason("ready", "Waits for a worker", "batchq workers")
         if job.blocked:
             if dead := self._halting.get(job.sequence):
-                return Wait("sequence", f"Its sequence is halted by the dead job {dead}", f"batchq show {dead}")
+                return WaitReason("sequence", f"Its sequence is halted by the dead job {dead}", f"batchq show {dead}")
             command = f"batchq jobs -q {self._name} --sequence={shlex.quote(job.sequence)}"
-            return Wait("sequence", "Waits for the earlier jobs of its sequence", command)
+            return WaitReason("sequence", "Waits for the earlier jobs of its sequence", command)
         if job.id in self._awaited and (gate := self._limiters.get(self._awaited[job.id])):
             cause, text = self._limit(gate)
-            return Wait(cause, text, f"batchq limits -q {self._name}", limiter=Limiter(self._name, gate))
+            return WaitReason(cause, text, f"batchq limits -q {self._name}", limiter=Limiter(self._name, gate))
         if missing := needs_deployment(job):
             problem = "The workers do not know its handler"
             text = problem if missing == "unknown_handler" else "Its handler does not accept its arguments"
-            return Wait(missing, f"{text}, so it needs a deployment", "batchq check", can_run_now=True)
+            return WaitReason(missing, f"{text}, so it needs a deployment", "batchq check", can_run_now=True)
         left_ms = job.since_ms - self._now_ms
         when = f"in {span(left_ms)}" if left_ms > 0 else "now"
         if job.attempt and _delaying_error(job):
-            return Wait("retry", f"Attempt {job.attempt + 1} is due {when}", "", job.since_ms, can_run_now=True)
-        return Wait("delay", f"Due {when}", "", job.since_ms, can_run_now=True)
+            return WaitReason("retry", f"Attempt {job.attempt + 1} is due {when}", "", job.since_ms, can_run_now=True)
+        return WaitReason("delay", f"Due {when}", "", job.since_ms, can_run_now=True)
 
     def _limit(self, gate: GateState) -> tuple[Cause, str]:
         line = f" ({gate.waiting:,} jobs in line)" if gate.waiting > 1 else ""

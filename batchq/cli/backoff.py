@@ -9,11 +9,11 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from batchq.cli.output import Column, Table, json_line, on_terminal, span, write
+from batchq.cli.output import Column, OutputTable, json_line, on_terminal, span, write
 from batchq.cli.params import load, span_ms, takes_json, whole, with_options
 
 if TYPE_CHECKING:
-    from batchq.admin.herd import Step
+    from batchq.admin.herd import RetryStep
     from batchq.backoff import Called, Curve
 
 #: Rows of a histogram.
@@ -143,7 +143,7 @@ def _herds(policy: Curve | Called, attempts: int, jobs: int, seed: int) -> dict[
     }
 
 
-def _as_dict(name: str, attempts: int, steps: Sequence[Step], times: dict[str, list[int]]) -> dict[str, Any]:
+def _as_dict(name: str, attempts: int, steps: Sequence[RetryStep], times: dict[str, list[int]]) -> dict[str, Any]:
     from batchq.admin.herd import peak
 
     out: dict[str, Any] = {"policy": name, "attempts": attempts, "steps": [step._asdict() for step in steps]}
@@ -153,9 +153,9 @@ def _as_dict(name: str, attempts: int, steps: Sequence[Step], times: dict[str, l
     return out
 
 
-def _table(steps: Sequence[Step], attempts: int) -> None:
+def _table(steps: Sequence[RetryStep], attempts: int) -> None:
     titles = ("ATTEMPT", "DELAY", "LEAST", "MOST", "NEXT AT", "EARLIEST", "LATEST")
-    table = Table(*(Column(title, right=True) for title in titles))
+    table = OutputTable(*(Column(title, right=True) for title in titles))
     table.page((str(step.attempt), *(span(ms, tenths=True) for ms in step[1:])) for step in steps)
     end = f"{span(steps[-1].at_ms)} after the first failure" if steps else "at once"
     write(f"\nAttempt {attempts} is the last: dead {end}, excluding run time.\n")
@@ -174,7 +174,7 @@ def _plain_ink() -> bool:
     return False
 
 
-def _plot(steps: Sequence[Step]) -> None:
+def _plot(steps: Sequence[RetryStep]) -> None:
     """A bar a step: what the delay surely is, then what the jitter adds. By logarithm where it would show nothing."""
     from math import log
 
@@ -219,7 +219,7 @@ def _histogram(words: str, times: Sequence[int], all_times: dict[str, list[int]]
     write(f"{'':>6} 0{last:>{bins - 1}}\n")
 
 
-def _draw(path: str, name: str, steps: Sequence[Step], times: dict[str, list[int]]) -> None:
+def _draw(path: str, name: str, steps: Sequence[RetryStep], times: dict[str, list[int]]) -> None:
     """Writes the picture. Raises ConfigError where the extra is missing."""
     from batchq.errors import ConfigError
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from batchq.cli.endings import DONE, FAILED, Failed, flush, say
-from batchq.cli.output import Column, Table, clean, fields, json_line, on_terminal, span, when, write
+from batchq.cli.output import Column, OutputTable, clean, fields, json_line, on_terminal, span, when, write
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_limit, takes_queue
 from batchq.cli.status import takes_interval
 
@@ -40,7 +40,7 @@ def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefi
             json_line(one.as_dict(), indent=False)
     elif found:
         numbers = [Column(name, right=True) for name in ("TOTAL", "PENDING", "DONE", "DEAD", "CANCELLED")]
-        Table(
+        OutputTable(
             Column("ID", whole=True), Column("NAME"), Column("QUEUE", spare=1), *numbers, Column("STANDS", least=14)
         ).page((one.id, one.name, one.queue, *map(str, _numbers(one)), _standing(one, now_ms)) for one in found)
     flush()

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from batchq.cli.output import Column, Table, fields, json_line, named, write
+from batchq.cli.output import Column, OutputTable, fields, json_line, named, write
 from batchq.cli.params import load, quiet_events
 from batchq.core.config import masked
 from batchq.core.setting_types import MAX_COUNT, UNLIMITED, show_duration
@@ -85,7 +85,7 @@ def _print(report: dict[str, Any]) -> None:
     write("\n")
     if report["handlers"]:
         titles = ("HANDLER", "QUEUE", "ATTEMPTS", "TIMEOUT", "RESULT")
-        handlers = Table(*(Column(title, right=title == "ATTEMPTS") for title in titles))
+        handlers = OutputTable(*(Column(title, right=title == "ATTEMPTS") for title in titles))
         handlers.page(
             (
                 one["name"],
@@ -99,7 +99,7 @@ def _print(report: dict[str, Any]) -> None:
     else:
         write("No handlers: every job would be parked, then marked dead after unknown_grace.\n")
     write("\n")
-    settings = Table(Column("SETTING", whole=True), Column("VALUE", fold=True), Column("FROM", fold=True))
+    settings = OutputTable(Column("SETTING", whole=True), Column("VALUE", fold=True), Column("FROM", fold=True))
     settings.page((key, one["value"], one["source"]) for key, one in report["settings"].items())
     for warning in report["warnings"]:
         write(f"\nWarning: {warning}\n")

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from batchq.cli.output import Column, Table, json_line
+from batchq.cli.output import Column, OutputTable, json_line
 from batchq.cli.params import reach, takes_json
 
 
@@ -38,7 +38,7 @@ def config(names: tuple[str, ...], changed: bool, as_json: bool) -> None:
     if as_json:
         json_line({key: {"value": value, "source": source} for key, value, source in shown})
         return
-    table = Table(
+    table = OutputTable(
         Column("SETTING", whole=True),
         Column("VALUE", fold=True, least=16),
         Column("FROM", fold=True),

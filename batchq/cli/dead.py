@@ -8,7 +8,7 @@ import click
 
 from batchq.cli.endings import flush, say
 from batchq.cli.filters import Chosen, takes_filter
-from batchq.cli.output import Column, Table, json_line, shorten, span
+from batchq.cli.output import Column, OutputTable, json_line, shorten, span
 from batchq.cli.params import reach, reaches_store, takes_json, takes_limit
 from batchq.core.masking import mask_text
 from batchq.core.states import State
@@ -73,7 +73,7 @@ def dead(
             json_line(one.as_dict(), indent=False)
     elif shown:
         numbers = ("COUNT", *(("DEAD",) if retrying else ()))
-        table = Table(
+        table = OutputTable(
             *(Column(title, right=True) for title in numbers),
             *(_SHAPED.get(title, Column(title)) for title in _COLUMNS[by]),
         )

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from batchq.cli.endings import DONE, FAILED
-from batchq.cli.output import Column, Table, json_line, on_terminal, write
+from batchq.cli.output import Column, OutputTable, json_line, on_terminal, write
 from batchq.cli.params import load, reach, reaches_store, takes_json
 from batchq.errors import AppError, ConfigError
 
@@ -53,7 +53,7 @@ def _print(findings: list[Finding]) -> None:
     mark, about, found = Column("", whole=True), Column("ABOUT", whole=True), Column("FOUND", fold=True)
     if not on_terminal():
         rows = [(_MARKS[one.level], one.about, one.text, one.advice) for one in findings]
-        Table(mark, about, found, Column("WHAT TO DO")).page(rows)
+        OutputTable(mark, about, found, Column("WHAT TO DO")).page(rows)
         return
     # Sentences have the whole width: what to do stands below what was found.
     lines = [
@@ -64,7 +64,7 @@ def _print(findings: list[Finding]) -> None:
             *([("", "", f"-> {one.advice}")] if one.advice else []),
         )
     ]
-    Table(mark, about, found).page(lines)
+    OutputTable(mark, about, found).page(lines)
 
 
 def _examine(spec: str | None, url: str | None, prefix: str | None, *, repair: bool) -> list[Finding]:

@@ -14,7 +14,7 @@ import click
 
 from batchq.cli.endings import say
 from batchq.cli.params import F, asks, confirm, instant, note_unknown_queue, span_ms, takes_queue, with_options
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 
 if TYPE_CHECKING:
     from batchq.app import App
@@ -88,7 +88,7 @@ class Chosen(NamedTuple):
         selection = replace(self.what, short_names=short_names)
         return Scan(app.store, queues_of(app.store, self.queue), list(map(State, states)), selection)
 
-    def apply(self, app: App, action: Action, states: Sequence[str], *, yes: bool) -> Counter[Word]:
+    def apply(self, app: App, action: Action, states: Sequence[str], *, yes: bool) -> Counter[ResultCode]:
         """Change the matching jobs. On a terminal, ask first, and change only the jobs that were counted."""
         from batchq.client.changes import apply, count
 

@@ -6,7 +6,7 @@ import click
 
 from batchq.admin.groups import ORDERS, SCAN_LIMIT, Backlogs, Order, Ranking, read_backlogs
 from batchq.cli.endings import flush, say
-from batchq.cli.output import Column, Table, json_line, span, write
+from batchq.cli.output import Column, OutputTable, json_line, span, write
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_queue, whole
 from batchq.client.jobs import queues_of
 from batchq.core.store import MAX_JOBS
@@ -66,7 +66,9 @@ def _print_backlogs(kind: str, counted: str, rankings: dict[str, Ranking], order
     ]
     if rows:
         numbers = Column(counted, right=True), Column("AGE", right=True)
-        Table(Column("QUEUE"), Column(kind, least=16), *numbers, Column("FIRST JOB", whole=True, spare=1)).page(rows)
+        OutputTable(Column("QUEUE"), Column(kind, least=16), *numbers, Column("FIRST JOB", whole=True, spare=1)).page(
+            rows
+        )
         write("\n")
     flush()
     for queue, ranking in rankings.items():
@@ -82,7 +84,7 @@ def _print_halted(found: dict[str, Backlogs], now_ms: int) -> None:
     ]
     if rows:
         job = Column("DEAD JOB", whole=True), Column("SINCE", right=True), Column("ERROR", least=16, spare=1)
-        Table(Column("QUEUE"), Column("HALTED SEQUENCE", least=16), *job).page(rows)
+        OutputTable(Column("QUEUE"), Column("HALTED SEQUENCE", least=16), *job).page(rows)
         flush()
         total = sum(backlogs.halted_count for backlogs in found.values())
         say(f"batchq: {total} halted. A sequence continues when its dead job is requeued or purged.")

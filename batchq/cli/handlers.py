@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from batchq.cli.endings import flush, say
-from batchq.cli.output import Column, Table, json_line, precise_span, when, write
+from batchq.cli.output import Column, OutputTable, json_line, precise_span, when, write
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, span_ms, takes_json, takes_queue
 
 if TYPE_CHECKING:
@@ -60,14 +60,14 @@ def _cells(figures: Figures) -> tuple[str, ...]:
 
 
 def _totals(report: Report) -> None:
-    Table(Column("HANDLER", least=20), Column("QUEUE", spare=1), *_FIGURES, Column("CHANGE", right=True)).page(
+    OutputTable(Column("HANDLER", least=20), Column("QUEUE", spare=1), *_FIGURES, Column("CHANGE", right=True)).page(
         (one.handler, one.queue, *_cells(one.total), "-" if one.p95_change is None else f"{one.p95_change - 1:+.0%}")
         for one in report.handlers
     )
 
 
 def _over_time(report: Report) -> None:
-    Table(Column("FROM", whole=True), Column("HANDLER", spare=2), Column("QUEUE", spare=1), *_FIGURES).page(
+    OutputTable(Column("FROM", whole=True), Column("HANDLER", spare=2), Column("QUEUE", spare=1), *_FIGURES).page(
         (when(report.start_ms + step * report.step_ms)[:16], one.handler, one.queue, *_cells(figures))
         for one in report.handlers
         for step, figures in enumerate(one.series)

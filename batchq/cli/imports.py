@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from batchq.cli.endings import DONE, FAILED, complain, flush, say
-from batchq.cli.output import Column, Table, fields, json_line, span
+from batchq.cli.output import Column, OutputTable, fields, json_line, span
 from batchq.cli.params import reach, reaches_store, takes_json, takes_limit
 from batchq.errors import StoreError
 
@@ -92,7 +92,7 @@ def _list(app: App, state_dir: str | None, limit: int, *, as_json: bool) -> None
         for one in found:
             json_line(one, indent=False)
     elif found:
-        table = Table(
+        table = OutputTable(
             Column("ID", whole=True),
             Column("FILE", least=12),
             Column("STATE", whole=True),

@@ -9,11 +9,11 @@ import click
 
 from batchq.admin.backlog import count_by
 from batchq.admin.search import find_named
-from batchq.admin.waits import Wait, explain_waits
+from batchq.admin.waits import WaitReason, explain_waits
 from batchq.app import App
 from batchq.cli.endings import flush, say
 from batchq.cli.filters import Chosen, takes_filter
-from batchq.cli.output import Column, Table, clean, json_line, shorten, span
+from batchq.cli.output import Column, OutputTable, clean, json_line, shorten, span
 from batchq.cli.params import STATES, reach, reaches_store, takes_json, takes_limit
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
@@ -97,7 +97,7 @@ def _print_counts(scan: Scan, by: str, limit: int | None, *, as_json: bool) -> t
         for one in shown:
             json_line(one._asdict(), indent=False)
     elif shown:
-        Table(Column("JOBS", right=True), Column("OLDEST", right=True), Column(by.upper(), least=16)).page(
+        OutputTable(Column("JOBS", right=True), Column("OLDEST", right=True), Column(by.upper(), least=16)).page(
             (f"{one.jobs:,}", span(now_ms - one.oldest_ms), "-" if one.value is None else mask_text(one.value))
             for one in shown
         )
@@ -119,7 +119,7 @@ def _print_jobs(scan: Scan, limit: int | None, *, newest: bool, as_json: bool) -
     wanted = limit + 1 if limit and not scan.selection else None
     found = _newest_first(scan) if newest else Listing(scan, limit=wanted)
     now_ms, count = scan.store.now_ms(), 0
-    table = Table(
+    table = OutputTable(
         Column("ID", whole=True),
         Column("QUEUE"),
         Column("JOB"),
@@ -144,12 +144,12 @@ def _pages(found: Iterator[Job]) -> Iterator[list[Job]]:
         yield page
 
 
-def _row(job: Job, wait: Wait | None, now_ms: int) -> tuple[str, ...]:
+def _row(job: Job, wait: WaitReason | None, now_ms: int) -> tuple[str, ...]:
     age, status = span(now_ms - job.enqueued_ms), _status(job, wait, now_ms)
     return (job.id, job.queue, job.job, job.state, str(job.attempt), str(job.priority), age, status)
 
 
-def _status(job: Job, wait: Wait | None, now_ms: int) -> str:
+def _status(job: Job, wait: WaitReason | None, now_ms: int) -> str:
     error = shorten(mask_text(str(job.errors[0].get("error", ""))), 60) if job.errors else ""
     if wait:
         return wait.text + (f" Last error: {error}" if error and job.attempt else "")

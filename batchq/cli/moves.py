@@ -15,20 +15,20 @@ from batchq.cli.output import clean, json_line, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_yes
 from batchq.client.changes import Action
 from batchq.client.jobs import Requeued
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 
 #: What each answer means: said with the id, on stdout where it was done, on stderr where it was not.
 _DONE = {
-    Word.OK: "requeued",
-    Word.CANCELLED: "cancelled",
-    Word.MARKED: "marked: the job is running and will be stopped within the grace period",
+    ResultCode.OK: "requeued",
+    ResultCode.CANCELLED: "cancelled",
+    ResultCode.MARKED: "marked: the job is running and will be stopped within the grace period",
 }
 _REFUSED = {
-    Word.REFUSED: "not requeued: only dead jobs and retained completed jobs can be requeued",
-    Word.DUPLICATE: "not requeued: job {holder} holds its unique key",
-    Word.SUPERSEDED: "not requeued: a newer call of this debounced job has run",
-    Word.FINISHED: "not cancelled: it has already finished",
-    Word.UNKNOWN: "no such job",
+    ResultCode.REFUSED: "not requeued: only dead jobs and retained completed jobs can be requeued",
+    ResultCode.DUPLICATE: "not requeued: job {holder} holds its unique key",
+    ResultCode.SUPERSEDED: "not requeued: a newer call of this debounced job has run",
+    ResultCode.FINISHED: "not cancelled: it has already finished",
+    ResultCode.UNKNOWN: "no such job",
 }
 
 
@@ -37,19 +37,19 @@ class Moving(NamedTuple):
 
     verb: Action
     states: Sequence[str]
-    counted: dict[Word, str]
-    move: Callable[[App, Sequence[str], str | None], list[Word]]
+    counted: dict[ResultCode, str]
+    move: Callable[[App, Sequence[str], str | None], list[ResultCode]]
     #: See `reach`.
     handlers: bool | None = None
 
 
 _REQUEUE = Moving(
-    "requeue", ("dead",), {Word.OK: "requeued"}, lambda app, ids, queue: app.requeue(list(ids), queue=queue)
+    "requeue", ("dead",), {ResultCode.OK: "requeued"}, lambda app, ids, queue: app.requeue(list(ids), queue=queue)
 )
 _CANCEL = Moving(
     "cancel",
     ("pending", "delayed", "active"),
-    {Word.CANCELLED: "cancelled", Word.MARKED: "marked"},
+    {ResultCode.CANCELLED: "cancelled", ResultCode.MARKED: "marked"},
     lambda app, ids, queue: app.cancel(list(ids), queue=queue),
 )
 
@@ -89,7 +89,7 @@ def requeue(
     batchq requeue --group 3f2a91bc --yes
     """
 
-    def edit(app: App, ids: Sequence[str], queue: str | None) -> list[Word]:
+    def edit(app: App, ids: Sequence[str], queue: str | None) -> list[ResultCode]:
         args, kwargs = read_arguments(args_text, kwargs_text, app.settings.max_payload_bytes)
         return app.requeue(list(ids), queue=queue, args=args, kwargs=kwargs)
 
@@ -159,10 +159,10 @@ def _run(
 def _move_all(app: App, moving: Moving, states: Sequence[str], chosen: Chosen, *, yes: bool, as_json: bool) -> None:
     words = chosen.apply(app, moving.verb, states, yes=yes)
     done = {said: words[word] for word, said in moving.counted.items()}
-    if words[Word.DUPLICATE]:
-        done["duplicates"] = words[Word.DUPLICATE]
-    if words[Word.SUPERSEDED]:
-        done["superseded"] = words[Word.SUPERSEDED]
+    if words[ResultCode.DUPLICATE]:
+        done["duplicates"] = words[ResultCode.DUPLICATE]
+    if words[ResultCode.SUPERSEDED]:
+        done["superseded"] = words[ResultCode.SUPERSEDED]
     gone = words.total() - sum(done.values())
     if as_json:
         json_line(done | {"gone": gone})
@@ -171,16 +171,18 @@ def _move_all(app: App, moving: Moving, states: Sequence[str], chosen: Chosen, *
     write(f"{', '.join(said)}{f', {gone} had gone meanwhile' if gone else ''}\n")
 
 
-def _known(ids: Sequence[str], move: Callable[[list[str]], list[Word]]) -> tuple[dict[str, Word], Mapping[str, str]]:
+def _known(
+    ids: Sequence[str], move: Callable[[list[str]], list[ResultCode]]
+) -> tuple[dict[str, ResultCode], Mapping[str, str]]:
     """Return each id's result code, and the holders of duplicates. Invalid ids are not sent to the store."""
-    words = dict.fromkeys(ids, Word.UNKNOWN)
+    words = dict.fromkeys(ids, ResultCode.UNKNOWN)
     sendable = [job_id for job_id in words if job_id and job_id.isprintable()]
     results = move(sendable) if sendable else []
     words.update(zip(sendable, results, strict=True))
     return words, results.holders if isinstance(results, Requeued) else {}
 
 
-def _answer(ids: Sequence[str], words: dict[str, Word], holders: Mapping[str, str], as_json: bool) -> None:
+def _answer(ids: Sequence[str], words: dict[str, ResultCode], holders: Mapping[str, str], as_json: bool) -> None:
     """Says what became of each. Raises Failed where one was not moved."""
     for job_id in dict.fromkeys(ids):
         word = words[job_id]

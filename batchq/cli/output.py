@@ -127,7 +127,7 @@ def _all_utf8(value: Any) -> Any:
     return [_all_utf8(one) for one in value] if isinstance(value, list | tuple) else value
 
 
-class Table:
+class OutputTable:
     """Rows under titles, a page at a time: any number of rows in constant memory.
 
     Plain columns take their widths from the first page and only grow from there.

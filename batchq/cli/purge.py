@@ -7,7 +7,7 @@ import click
 from batchq.cli.filters import Chosen, takes_filter
 from batchq.cli.output import json_line, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_yes
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 
 #: What can be purged; active jobs are cancelled instead.
 PURGED = ("dead", "completed", "pending", "delayed")
@@ -31,7 +31,7 @@ def purge(state: str, chosen: Chosen, yes: bool, as_json: bool, url: str | None,
     """
     with reach(url, prefix) as app:
         chosen.note_unknown(app)
-        gone = chosen.apply(app, "purge", [state], yes=yes)[Word.OK]
+        gone = chosen.apply(app, "purge", [state], yes=yes)[ResultCode.OK]
     if as_json:
         json_line({"purged": gone})
     else:

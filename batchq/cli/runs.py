@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 import click
 
 from batchq.cli.endings import flush, say
-from batchq.cli.output import Column, Table, clean, fields, json_line, precise_span, shorten, when, write
+from batchq.cli.output import Column, OutputTable, clean, fields, json_line, precise_span, shorten, when, write
 from batchq.cli.params import instant, note_unknown_queue, reach, reaches_store, span_ms, takes_json, takes_queue, whole
 from batchq.core.json import orjson
 from batchq.core.run import OUTCOMES, Run
@@ -90,7 +90,7 @@ def search_hint(text: str) -> str:
 
 
 def _table(found: Sequence[Run]) -> None:
-    Table(
+    OutputTable(
         Column("STARTED", whole=True),
         Column("ID", whole=True),
         Column("HANDLER"),

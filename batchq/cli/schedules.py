@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import click
 
 from batchq.cli.endings import flush, say
-from batchq.cli.output import Column, Table, json_line, span, write
+from batchq.cli.output import Column, OutputTable, json_line, span, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_queue
 from batchq.features.schedules.queries import (
     ScheduleError,
@@ -90,7 +90,7 @@ def _duration(ms: int | None) -> str:
 
 
 def _table(found: Sequence[ScheduleInfo], now_ms: int) -> None:
-    Table(
+    OutputTable(
         *(Column("NAME"), Column("QUEUE", spare=4), Column("WHEN", spare=5), Column("STATE", whole=True)),
         *(Column("LAST", whole=True, spare=6), Column("RECENT", whole=True), Column("TOOK", whole=True, spare=3)),
         *(Column("SUCCESS", whole=True), Column("NEXT", whole=True)),
@@ -109,7 +109,7 @@ def _table(found: Sequence[ScheduleInfo], now_ms: int) -> None:
 
 def _runs(found: Sequence[ScheduleInfo], now_ms: int) -> None:
     write("\n")
-    Table(*(Column(title, whole=True) for title in ("JOB", "OUTCOME", "ENDED", "TOOK"))).page(
+    OutputTable(*(Column(title, whole=True) for title in ("JOB", "OUTCOME", "ENDED", "TOOK"))).page(
         (run.job_id, run.outcome, _relative(run.ended_ms, now_ms), _duration(run.duration_ms))
         for one in found
         for run in one.outcomes

@@ -8,10 +8,10 @@ from typing import Any
 
 import click
 
-from batchq.admin.waits import Wait, explain_waits
+from batchq.admin.waits import WaitReason, explain_waits
 from batchq.cli.endings import Failed, say
 from batchq.cli.jobs import note_named
-from batchq.cli.output import Column, Table, clean, fields, json_line, shorten, span, when, write
+from batchq.cli.output import Column, OutputTable, clean, fields, json_line, shorten, span, when, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_queue
 from batchq.cli.runs import final_state, search_hint, write_finished, write_runs
 from batchq.client.jobs import queues_of
@@ -114,7 +114,7 @@ def _finished(last: Run) -> dict[str, Any]:
     return {"id": last.job_id, "queue": last.queue, "job": last.handler, "state": final_state(last)}
 
 
-def _facts(job: Job, wait: Wait | None) -> Iterator[tuple[str, str]]:
+def _facts(job: Job, wait: WaitReason | None) -> Iterator[tuple[str, str]]:
     yield from (("id", job.id), ("queue", job.queue), ("handler", job.job))
     yield "state", f"{job.state}{', being cancelled' if job.cancel else ''}"
     if wait:
@@ -138,7 +138,7 @@ def _facts(job: Job, wait: Wait | None) -> Iterator[tuple[str, str]]:
 
 def _print_history(job: Job) -> None:
     """Print the failed attempts that the job keeps, oldest first."""
-    table = Table(
+    table = OutputTable(
         Column("ATTEMPT", right=True),
         Column("BEGAN", whole=True),
         Column("TOOK", right=True),

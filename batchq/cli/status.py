@@ -16,7 +16,7 @@ from batchq.cli.control import local_status, takes_pid_file
 from batchq.cli.endings import FAILED, NO_STORE, complain, flush, say
 from batchq.cli.output import (
     Column,
-    Table,
+    OutputTable,
     fields,
     json_line,
     named,
@@ -124,7 +124,7 @@ def _print(stats: dict[str, Any], rates: dict[str, Rates] | None, rows: int | No
     titles = ["PENDING", "DELAYED", "ACTIVE", "DEAD", "KEPT", "DONE", "LAG"]
     titles += [title for title, _ in RATES] if rates is not None else []
     numbers = (Column(title, right=True, spare=1 if title == "KEPT" else 0) for title in titles)
-    table = Table(Column("QUEUE", least=16), *numbers, Column(""))
+    table = OutputTable(Column("QUEUE", least=16), *numbers, Column(""))
     queues = list(stats["queues"].items())
     # Without the facts, a blank line and the titles.
     room = len(queues) if rows is None else max(1, rows - len(facts) - 2)
@@ -202,7 +202,7 @@ def workers(as_json: bool, pid_file: str | None, url: str | None, prefix: str | 
         for worker in found:
             json_line(worker, indent=False)
     elif found:
-        table = Table(
+        table = OutputTable(
             # Host and pid say as much.
             Column("ID", whole=True, spare=1),
             Column("HOST"),

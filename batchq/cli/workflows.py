@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from batchq.cli.endings import DONE, FAILED, Failed, flush, say
-from batchq.cli.output import Column, Table, clean, fields, json_line, on_terminal, shorten, span, when, write
+from batchq.cli.output import Column, OutputTable, clean, fields, json_line, on_terminal, shorten, span, when, write
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_limit, takes_queue
 from batchq.cli.status import takes_interval
 
@@ -52,7 +52,7 @@ def workflows(queue: str | None, limit: int, as_json: bool, url: str | None, pre
     elif found:
         names = Column("ID", whole=True), Column("NAME"), Column("QUEUE", spare=1), Column("STATE", whole=True)
         numbers = (Column(name, right=True) for name in ("STEPS", "DONE", "FAILED", "AGE"))
-        Table(*names, *numbers).page(_summary(one, now_ms) for one in found)
+        OutputTable(*names, *numbers).page(_summary(one, now_ms) for one in found)
     flush()
     if not found:
         say("batchq: No workflows found.")
@@ -138,7 +138,7 @@ def _show(
         if steps:
             columns = Column("JOB"), Column("QUEUE", spare=1), Column("STATE", whole=True), Column("AFTER")
             waits = _causes(store, steps)
-            Table(Column("STEP", right=True), *columns).page(_row(step, waits.get(step.id)) for step in steps)
+            OutputTable(Column("STEP", right=True), *columns).page(_row(step, waits.get(step.id)) for step in steps)
             write("\n")
         facts = [("id", stats.id), ("name", stats.name), ("state", stats.state), ("steps", counts)]
         facts.append(("created", when(stats.created_ms)))

@@ -9,24 +9,24 @@ from typing import Literal
 
 from batchq.client.scan import Scan
 from batchq.core.chunks import chunked
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 
 Action = Literal["cancel", "purge", "requeue", "run"]
 
 
-def changed(codes: Counter[Word]) -> int:
+def changed(codes: Counter[ResultCode]) -> int:
     """Return how many jobs an action changed."""
-    return codes[Word.OK] + codes[Word.CANCELLED] + codes[Word.MARKED]
+    return codes[ResultCode.OK] + codes[ResultCode.CANCELLED] + codes[ResultCode.MARKED]
 
 
-def apply_to_ids(action: Action, store: Store, queue: str, state: State, ids: Sequence[str]) -> Counter[Word]:
+def apply_to_ids(action: Action, store: Store, queue: str, state: State, ids: Sequence[str]) -> Counter[ResultCode]:
     """Return how many of the jobs got each result code. `purge` deletes only those that are in `state`."""
-    codes: Counter[Word] = Counter()
+    codes: Counter[ResultCode] = Counter()
     for chunk in chunked(ids, len):
         if action == "purge":
             purged = store.purge(queue, state, chunk)
-            codes += Counter({Word.OK: purged, Word.UNKNOWN: len(chunk) - purged})
+            codes += Counter({ResultCode.OK: purged, ResultCode.UNKNOWN: len(chunk) - purged})
         elif action == "requeue":
             codes.update(store.requeue(queue, chunk).codes)
         else:
@@ -48,10 +48,10 @@ def count(scan: Scan, before_ms: int) -> int:
     return sum(scan.store.stats(queue).counts[state] for queue in scan.queues for state in scan.states)
 
 
-def apply(action: Action, scan: Scan, before_ms: int | None = None, limit: int | None = None) -> Counter[Word]:
+def apply(action: Action, scan: Scan, before_ms: int | None = None, limit: int | None = None) -> Counter[ResultCode]:
     """Change up to `limit` matches, except those that were enqueued, or died, after `before_ms`."""
     store, began_ms = scan.store, scan.store.now_ms()
-    codes: Counter[Word] = Counter()
+    codes: Counter[ResultCode] = Counter()
     for queue in scan.queues:
         # In this order, a job that becomes pending or active meanwhile is not missed.
         for state in sorted(scan.states, key=lambda one: (one is not State.DELAYED, one is not State.PENDING)):

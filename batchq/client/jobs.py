@@ -14,7 +14,7 @@ from batchq.client.scan import Scan
 from batchq.core.payload import pack_arguments
 from batchq.core.registry import Registry
 from batchq.core.selection import Selection
-from batchq.core.states import COUNTED, State, Word
+from batchq.core.states import COUNTED, ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import ConfigError, JobTooLarge
 from batchq.job import Edit, Job, Results, check_queue
@@ -75,7 +75,7 @@ def find_job(store: Store, job_id: str, queue: str | None) -> Job | None:
     return None
 
 
-class Requeued(list[Word]):
+class Requeued(list[ResultCode]):
     """What `App.requeue` returns for several ids: a result code for each.
 
     `holders` maps the id of each DUPLICATE to the id of the job that holds its unique key.
@@ -90,10 +90,10 @@ def ask_all(
     store: Store, ids: Sequence[str], queue: str | None, operation: Callable[[str, Sequence[str]], Results]
 ) -> Results:
     """Apply an operation to jobs whose queues are not known. The first queue that has an id gives its result."""
-    codes = dict.fromkeys(ids, Word.UNKNOWN)
+    codes = dict.fromkeys(ids, ResultCode.UNKNOWN)
     holders: dict[str, str] = {}
     for name in queues_of(store, queue):
-        left = [job_id for job_id, code in codes.items() if code is Word.UNKNOWN]
+        left = [job_id for job_id, code in codes.items() if code is ResultCode.UNKNOWN]
         if not left:
             break
         results = operation(name, left)

@@ -12,10 +12,10 @@ from batchq.core.chunks import chunked, row_size
 from batchq.core.envelope import backdate
 from batchq.core.forks import PerProcess
 from batchq.core.registry import Registry
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import MAX_JOBS, Sent
 from batchq.errors import ConfigError, InternalError, QueueFull, StoreError, StoreFull, StoreUnavailable
-from batchq.job import Mark, NewJob, Results
+from batchq.job import IdempotencyKey, NewJob, Results
 
 if TYPE_CHECKING:
     from batchq.client.bridge import Bridge
@@ -131,7 +131,7 @@ class Producer(StoreHandle):
         self,
         queue: str,
         jobs: Sequence[NewJob],
-        mark: Mark | None = None,
+        mark: IdempotencyKey | None = None,
         *,
         max_pending: int = 0,
         sent: Sent[Results] | None = None,
@@ -146,7 +146,9 @@ class Producer(StoreHandle):
             self._fallback.flush_before(jobs)
         return store.enqueue(queue, jobs, mark, max_pending=max_pending) if sent is None else sent.answer()
 
-    def write_ahead(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None) -> Sent[Results] | None:
+    def write_ahead(
+        self, queue: str, jobs: Sequence[NewJob], mark: IdempotencyKey | None = None
+    ) -> Sent[Results] | None:
         """Send one chunk and leave its reply for `write`. Return None, and send nothing, if the store cannot."""
         store = self.store
         try:
@@ -173,7 +175,7 @@ class Producer(StoreHandle):
             jobs, may_spool = [job._replace(batch=batch_id) for job in jobs], False
         limit, wait_s = self.settings.pending_limit(queue), FIRST_WAIT_S
         deadline = self.clock.monotonic() + (when_full / 1000 if isinstance(when_full, int) else 0)
-        mark: Mark | None = None
+        mark: IdempotencyKey | None = None
         original, called_us = jobs, self.clock.now_us()
         while True:
             try:
@@ -190,7 +192,7 @@ class Producer(StoreHandle):
                     return None
                 if full.mark is not None:
                     # A delayed copy of this call may still arrive, so the next attempt reuses its idempotency key.
-                    mark = Mark(*full.mark)
+                    mark = IdempotencyKey(*full.mark)
                 left = deadline - self.clock.monotonic()
                 if left <= 0:
                     raise
@@ -201,13 +203,13 @@ class Producer(StoreHandle):
     def result_of(self, queue: str, jobs: Sequence[NewJob], results: Results | None) -> SendResult:
         """Interpret the store's reply, which is None for spooled jobs. In inline mode, also run the jobs."""
         ids, created = [job.id for job in jobs], [True] * len(jobs)
-        if results is not None and (results.holders or Word.KNOWN in results.codes):
+        if results is not None and (results.holders or ResultCode.KNOWN in results.codes):
             for n, (job, word) in enumerate(zip(jobs, results.codes, strict=True)):
-                created[n] = word is not Word.KNOWN
-                if word is not Word.OK and job.id in results.holders:
+                created[n] = word is not ResultCode.KNOWN
+                if word is not ResultCode.OK and job.id in results.holders:
                     ids[n], created[n] = results.holders[job.id], False
                     _warn_if_own_duplicate(queue, ids[n])
-                elif word is Word.KNOWN and not job.given:
+                elif word is ResultCode.KNOWN and not job.given:
                     raise InternalError(
                         f"job {job.id}: a generated id already exists in queue {queue}; the job was not enqueued"
                     )

@@ -27,7 +27,7 @@ FIRST_WAIT_S, LAST_WAIT_S = 0.01, 1.0
 CHECK_POOL_S = 5.0
 
 
-class Look:
+class ResultPoller:
     """Polls at growing intervals until there is a result or the time is over. `queue` is where the work runs."""
 
     def __init__(
@@ -181,15 +181,15 @@ class JobRef(Generic[R]):
         Raises JobDead if the job died, and TimeoutError after `timeout` seconds (None waits indefinitely). Raises
         ResultGone if the handler's results are not kept or the job is no longer stored.
         """
-        look = Look(self._producer, timeout, self.queue)
+        look = ResultPoller(self._producer, timeout, self.queue)
         return look.until(lambda: self._poll(look), f"job {self.id}", ": no result")
 
     async def aresult(self, timeout: float | timedelta | None = None) -> R:
         """The async form of `result`."""
-        look = Look(self._producer, timeout, self.queue)
+        look = ResultPoller(self._producer, timeout, self.queue)
         return await look.auntil(lambda: self._poll(look), f"job {self.id}", ": no result")
 
-    def _poll(self, look: Look) -> list[R]:
+    def _poll(self, look: ResultPoller) -> list[R]:
         if self._keeps is False:
             raise ResultGone(
                 f"job {self.id}: results of this handler are not kept; use @app.job(result=True), or "

@@ -32,7 +32,7 @@ class Match(NamedTuple):
     job: Job | None = None
 
 
-class Page(NamedTuple):
+class ScanPage(NamedTuple):
     jobs: list[Match]
     #: Empty after the last page.
     cursor: str
@@ -99,7 +99,7 @@ class Scan:
         jobs = {(queue, state, job.id): job for (queue, state), ids in lists.items() for job in read(queue, ids, state)}
         return [Match(one, job) for one in outlines if (job := jobs.get((one.queue, one.state, one.id)))]
 
-    def page(self, cursor: str, size: int) -> Page:
+    def page(self, cursor: str, size: int) -> ScanPage:
         """Return up to `size` matches, by state and then by queue. Dead jobs come newest first across queues.
 
         A page that reaches SEARCH_LIMIT is short, but has a cursor.
@@ -111,11 +111,11 @@ class Scan:
             matching = {one.outline: one for one in self._filter([outline for _, outline in chunk])}
             for position, outline in chunk:
                 if examined == SEARCH_LIMIT or (outline in matching and len(found) == size):
-                    return Page(self._with_small_jobs(found), "~".join(map(str, position)), examined)
+                    return ScanPage(self._with_small_jobs(found), "~".join(map(str, position)), examined)
                 examined += 1
                 if outline in matching:
                     found.append(matching[outline])
-        return Page(self._with_small_jobs(found), "", examined)
+        return ScanPage(self._with_small_jobs(found), "", examined)
 
     def _with_small_jobs(self, found: list[Match]) -> list[Match]:
         small = [one.outline for one in found if one.job is None and one.outline.size <= LARGE_BYTES]

@@ -65,7 +65,7 @@ class Prepared(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Terms:
+class RetryTerms:
     """The retry policy that the master applies to a reaped job."""
 
     max_attempts: int

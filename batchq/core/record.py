@@ -308,7 +308,7 @@ def outline(row: bytes) -> tuple[int, str]:
     return int(match[1]), match[2].decode()
 
 
-class Summary(NamedTuple):
+class JobSummary(NamedTuple):
     """A stored job for display. Damaged values read as defaults, so that the job can still be listed and purged."""
 
     #: 0 if unknown.
@@ -319,7 +319,7 @@ class Summary(NamedTuple):
     fields: dict[str, Any]
 
 
-def summarize(row: bytes | None) -> Summary:
+def summarize(row: bytes | None) -> JobSummary:
     try:
         decoded = orjson.loads(row or b"")
     except ValueError:
@@ -351,4 +351,4 @@ def summarize(row: bytes | None) -> Summary:
         "deadline_ms": _deadline_ms(stored, policy) if name.endswith(_EXPIRES) else None,
     }
     enqueued, due = number("t", MAX_DISPLAY_MS) or 0, number("at", MAX_DISPLAY_MS) or 0
-    return Summary(enqueued, max(enqueued, due), fields)
+    return JobSummary(enqueued, max(enqueued, due), fields)

@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 from batchq.core.json import orjson
 from batchq.core.record import MAX_DISPLAY_MS, with_fields
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.timing import Timing
 from batchq.errors import ConfigError
 from batchq.job import ID, PRIORITY_MAX, NewJob
@@ -64,7 +64,7 @@ def spread_offset_ms(name: str, since_ms: int, spread_ms: int) -> int:
     return int.from_bytes(sha256(f"{name} {since_ms}".encode()).digest()) % spread_ms if spread_ms else 0
 
 
-class Record(NamedTuple):
+class ScheduleRecord(NamedTuple):
     """A schedule's state, with the definition of the master that wrote it last. Stored as a JSON object."""
 
     #: Grows with every change, so that a delayed duplicate of a change never matches again.
@@ -103,11 +103,11 @@ class Record(NamedTuple):
     def timing(self) -> Timing:
         return Timing(self.cron, self.timezone, self.every_ms)
 
-    def change(self, name: str, expected: bytes) -> Change:
+    def change(self, name: str, expected: bytes) -> ScheduleChange:
         """Return the change that stores this as the next revision."""
         fields = self._asdict()
         fields["revision"] += 1
-        return Change(name, expected, orjson.dumps(fields))
+        return ScheduleChange(name, expected, orjson.dumps(fields))
 
     def next_run_ms(self, name: str, after_ms: int) -> int | None:
         """Return when the first tick after this time is due, or None if this host cannot compute the timing."""
@@ -115,7 +115,7 @@ class Record(NamedTuple):
             return self.timing.next_after(after_ms) + spread_offset_ms(name, self.since_ms, self.spread_ms)
         return None
 
-    def run(self, name: str, expected: bytes, tick_ms: int, job_id: str) -> Change:
+    def run(self, name: str, expected: bytes, tick_ms: int, job_id: str) -> ScheduleChange:
         """Return the change that also enqueues and counts a run."""
         fields: dict[str, object] = {"schedule": name, "tick": tick_ms}
         if not self.overlap:
@@ -124,21 +124,24 @@ class Record(NamedTuple):
         counted = self._replace(last_ms=tick_ms, last_job=job_id, last_queue="", workflows=(), runs=self.runs + 1)
         return counted.change(name, expected)._replace(job=job, after="" if self.overlap else self.last_job)
 
-    def is_replaced_by(self, others: Iterable[Record]) -> bool:
+    def is_replaced_by(self, others: Iterable[ScheduleRecord]) -> bool:
         """Whether the schedule has moved from this record to one with the same name on another queue."""
         return any(self.seen_ms < max(other.moved_ms, other.seen_ms - INACTIVE_MS) for other in others)
 
 
-_TYPES = list(map(type, Record()))
-_OPTIONAL = {name: Record._field_defaults[name] for name in Record._fields[Record._fields.index("spread_ms") :]}
+_TYPES = list(map(type, ScheduleRecord()))
+_OPTIONAL = {
+    name: ScheduleRecord._field_defaults[name]
+    for name in ScheduleRecord._fields[ScheduleRecord._fields.index("spread_ms") :]
+}
 
 
-def parse_record(data: bytes) -> Record | None:
+def parse_record(data: bytes) -> ScheduleRecord | None:
     """Return None for a missing or damaged record. Unknown fields are ignored."""
     try:
         fields = _OPTIONAL | orjson.loads(data)
         fields["workflows"] = tuple(map(str, fields["workflows"]))
-        record = Record._make(map(fields.__getitem__, Record._fields))
+        record = ScheduleRecord._make(map(fields.__getitem__, ScheduleRecord._fields))
     except (ValueError, LookupError, TypeError):
         return None
     if list(map(type, record)) != _TYPES or abs(record.priority) > PRIORITY_MAX:
@@ -146,7 +149,7 @@ def parse_record(data: bytes) -> Record | None:
     return record if min(record.every_ms, record.since_ms, record.through_ms, record.spread_ms) >= 0 else None
 
 
-class Change(NamedTuple):
+class ScheduleChange(NamedTuple):
     """A compare-and-swap of one schedule's record. Empty bytes mean no record."""
 
     name: str
@@ -163,5 +166,5 @@ class Change(NamedTuple):
 class Changed(NamedTuple):
     """The result code of a change, and the record that is now stored."""
 
-    word: Word
+    word: ResultCode
     record: bytes

@@ -16,7 +16,7 @@ class State(StrEnum):
     CANCELLED = "cancelled"
 
 
-class Word(StrEnum):
+class ResultCode(StrEnum):
     """The result code of a store operation. Expected refusals are returned as codes instead of raised."""
 
     OK = "ok"
@@ -56,7 +56,8 @@ class Word(StrEnum):
     RENEWED = "renewed"
 
 
-ResultCode = Word
+#: The name of ResultCode in earlier releases.
+Word = ResultCode
 
 #: What a queue has counted since it was created. `unaccounted` shows how they add up.
 TOTALS: tuple[str, ...] = (

@@ -3,7 +3,7 @@
 `Jobs` has what producers, workers and masters need to run jobs, `Admin` the operators' commands and queries, and
 `Records` the state that is kept beside jobs.
 
-Each operation is atomic and takes many jobs at once. It returns a result code (`Word`) for each, in order. A store
+Each operation is atomic and takes many jobs at once. It returns a `ResultCode` for each, in order. A store
 splits a call that exceeds MAX_JOBS or MAX_BYTES. All times are by the store's clock.
 """
 
@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypeVar
 
 from batchq.core.batch import BatchStats, NewBatch
 from batchq.core.gates import Admission, GateState
-from batchq.core.schedule import Change, Changed
-from batchq.core.states import State, Word
+from batchq.core.schedule import Changed, ScheduleChange
+from batchq.core.states import ResultCode, State
 from batchq.core.workflows import WorkflowStore
 from batchq.errors import BatchqError
 from batchq.job import (
@@ -27,9 +27,9 @@ from batchq.job import (
     Edit,
     Exchange,
     Heartbeat,
+    IdempotencyKey,
     Job,
     Leases,
-    Mark,
     NewJob,
     Outcome,
     Page,
@@ -72,7 +72,7 @@ class OutagePolicy:
 
 
 @dataclass(frozen=True, slots=True)
-class Limits:
+class RetentionPeriods:
     """How long a store keeps its bookkeeping."""
 
     #: Idempotency keys.
@@ -161,7 +161,7 @@ class EnqueueCall(NamedTuple):
 
     queue: str
     jobs: Sequence[NewJob]
-    mark: Mark
+    mark: IdempotencyKey
     max_pending: int = 0
 
 
@@ -202,7 +202,7 @@ class Jobs(ABC):
         self,
         queue: str,
         jobs: Sequence[NewJob],
-        mark: Mark | None = None,
+        mark: IdempotencyKey | None = None,
         *,
         max_pending: int = 0,
         accepted: bool = False,
@@ -227,16 +227,18 @@ class Jobs(ABC):
         (queue, stream) pairs.
         """
 
-    def send_ahead(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None) -> Sent[Results] | None:
+    def send_ahead(
+        self, queue: str, jobs: Sequence[NewJob], mark: IdempotencyKey | None = None
+    ) -> Sent[Results] | None:
         """Pipeline the enqueue of one chunk. Return None, and send nothing, if the caller must use `enqueue`."""
         return None
 
     @abstractmethod
-    def begin(self, queue: str, batch: NewBatch) -> Word:
+    def begin(self, queue: str, batch: NewBatch) -> ResultCode:
         """Create a batch. Returns OK, or KNOWN if it exists."""
 
     @abstractmethod
-    def conclude(self, queue: str, batch_id: str) -> Word:
+    def conclude(self, queue: str, batch_id: str) -> ResultCode:
         """Close a batch. Returns OK or UNKNOWN.
 
         The operation that ends its last job, which may be this one, enqueues `on_complete` as `<id>.complete`. If all
@@ -244,7 +246,7 @@ class Jobs(ABC):
         """
 
     @abstractmethod
-    def renew_batch(self, queue: str, batch_id: str, lease_ms: int) -> Word:
+    def renew_batch(self, queue: str, batch_id: str, lease_ms: int) -> ResultCode:
         """Extend a batch's lease. Returns OK, or UNKNOWN if it has no lease or the lease has ended."""
 
     @abstractmethod
@@ -257,7 +259,7 @@ class Jobs(ABC):
     # -- workers
 
     @abstractmethod
-    def register(self, queue: str, worker: str, lease_ms: int) -> Word:
+    def register(self, queue: str, worker: str, lease_ms: int) -> ResultCode:
         """Start a worker's lease. Returns OK, or SEALED. Worker ids are never reused."""
 
     @abstractmethod
@@ -284,7 +286,7 @@ class Jobs(ABC):
         again: bool = False,
         on_dead: bool = False,
         runs: Sequence[Chunk] = (),
-    ) -> list[Word]:
+    ) -> list[ResultCode]:
         """Record outcomes of any kinds, and free their jobs' permits.
 
         The code is OK if the outcome was applied as given. It is DEAD if a Retried or Lost job has no attempt left,
@@ -315,7 +317,9 @@ class Jobs(ABC):
         return None
 
     @abstractmethod
-    def admit(self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False) -> list[Word]:
+    def admit(
+        self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False
+    ) -> list[ResultCode]:
         """Decide whether claimed jobs may start. This is safe to repeat.
 
         OK means that the job holds a permit from each of its limiters until it is acknowledged. A PARKED job is delayed
@@ -324,7 +328,7 @@ class Jobs(ABC):
         """
 
     @abstractmethod
-    def checkpoint(self, queue: str, worker: str, claim: Claim, sequence: int, data: bytes) -> Word:
+    def checkpoint(self, queue: str, worker: str, claim: Claim, sequence: int, data: bytes) -> ResultCode:
         """Save an active job's cursor and progress, unless the claim has already saved this `sequence` or a later one.
 
         Returns OK or STALE. A stale claim is counted as fenced when its outcome arrives.
@@ -378,7 +382,7 @@ class Jobs(ABC):
         """
 
     @abstractmethod
-    def expire(self, queue: str, ids: Sequence[str], *, on_dead: bool = False) -> list[Word]:
+    def expire(self, queue: str, ids: Sequence[str], *, on_dead: bool = False) -> list[ResultCode]:
         """End waiting jobs whose deadline has passed, with the reason `expired`. Returns OK or REFUSED for each.
 
         Active jobs are refused, and on Redis some that are deep in a long backlog. `promote` reports them again later.
@@ -405,7 +409,7 @@ class Admin(ABC):
     """Operators' commands and queries."""
 
     @abstractmethod
-    def cancel(self, queue: str, ids: Sequence[str]) -> list[Word]:
+    def cancel(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
         """Delete waiting jobs (CANCELLED), or request that for active ones (MARKED). Also FINISHED or UNKNOWN."""
 
     @abstractmethod
@@ -420,7 +424,7 @@ class Admin(ABC):
         """
 
     @abstractmethod
-    def expedite(self, queue: str, ids: Sequence[str]) -> list[Word]:
+    def expedite(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
         """Make delayed jobs pending now. Returns OK, PARKED if the job waits for a limiter, REFUSED or UNKNOWN."""
 
     @abstractmethod
@@ -495,7 +499,7 @@ class Records(ABC):
     """Schedules, checkpoints, imports, workflows and masters' reports."""
 
     @abstractmethod
-    def schedule(self, queue: str, changes: Sequence[Change]) -> list[Changed]:
+    def schedule(self, queue: str, changes: Sequence[ScheduleChange]) -> list[Changed]:
         """Replace schedule records, each atomically with the enqueue of its job. Records must be distinct.
 
         Returns OK, STALE (the record is not the expected one) or REFUSED (the job `after` is unfinished) for each.

@@ -52,7 +52,7 @@ class StepAttempt:
     added: AddedSteps | None = None
 
 
-class Entry(NamedTuple):
+class EventEntry(NamedTuple):
     """An outbox entry. It is written atomically with the change that it reports."""
 
     #: Increases within a queue.
@@ -63,14 +63,14 @@ class Entry(NamedTuple):
 
 
 class Poll(NamedTuple):
-    entries: list[Entry]
+    entries: list[EventEntry]
     #: The ids of the workflows that are due, earliest first.
     due: list[str]
     #: The store returned fewer entries than it could, to limit the size of the reply.
     is_cut: bool = False
 
 
-class Change(NamedTuple):
+class WorkflowChange(NamedTuple):
     """An update of a workflow's record."""
 
     #: The version that the record must have. Empty if it must not exist.
@@ -95,7 +95,7 @@ class WorkflowStore(Protocol):
     def poll(self, queue: str, after: int = 0, skip: int = 0) -> Poll:
         """Return the outbox entries numbered above `after`, and the due workflows except the first `skip`."""
 
-    def remove(self, queue: str, entries: Sequence[Entry]) -> None:
+    def remove(self, queue: str, entries: Sequence[EventEntry]) -> None:
         """Remove entries from the outbox."""
 
     def read(self, queue: str, workflow_id: str, names: Sequence[str]) -> list[bytes]:
@@ -104,7 +104,7 @@ class WorkflowStore(Protocol):
         A store may return only the first ones, but at least two, to limit the size of the call.
         """
 
-    def commit(self, queue: str, workflow_id: str, change: Change) -> bool:
+    def commit(self, queue: str, workflow_id: str, change: WorkflowChange) -> bool:
         """Apply a change. Return False, and change nothing, if the record has another version."""
 
     def is_due(self, queue: str, workflow_id: str) -> bool: ...

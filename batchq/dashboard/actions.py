@@ -1,4 +1,4 @@
-"""The changes that the dashboard can make. Each returns a message, a `Result`, or a question to confirm first."""
+"""The changes that the dashboard can make. Each returns a message, a `ActionResult`, or a question to confirm first."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from typing import NamedTuple
 from batchq.client import changes
 from batchq.client.jobs import PURGED
 from batchq.core.registry import DEFAULT_QUEUE
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.dashboard import forms
 from batchq.dashboard.context import Context
 from batchq.dashboard.pages.bulk import require_import, require_workflow
@@ -27,14 +27,14 @@ from batchq.job import check_queue
 OPEN_MS = 3_600_000
 
 
-class Confirmation(NamedTuple):
+class ConfirmationPrompt(NamedTuple):
     question: str
     detail: str
     #: The parameters to add when the request is sent again.
     params: dict[str, int]
 
 
-class Result(NamedTuple):
+class ActionResult(NamedTuple):
     message: str
     changed: bool = True
     #: The page to open next.
@@ -87,12 +87,12 @@ def chosen_jobs(context: Context) -> dict[str, list[str]]:
     return chosen
 
 
-def change_jobs(name: changes.Action, context: Context) -> Result | Confirmation:
+def change_jobs(name: changes.Action, context: Context) -> ActionResult | ConfirmationPrompt:
     """Change the chosen jobs or all matches: at most the confirmed number, and none that is newer than the question."""
     action, scan, chosen = JOB_ACTIONS[name], context.scan(), chosen_jobs(context)
     state = context.choice("state", action.states, "")
     if "selection" in context.params and not chosen:
-        return Result("No jobs are selected.", changed=False)
+        return ActionResult("No jobs are selected.", changed=False)
     if chosen and state == "waiting":
         raise ConfigError("Give the state of the chosen jobs: pending or delayed.")
     job_id, noun, count = context.params.get("id"), f"{state} job", sum(map(len, chosen.values()))
@@ -100,11 +100,13 @@ def change_jobs(name: changes.Action, context: Context) -> Result | Confirmation
     if "count" not in context.params and not is_harmless:
         before_ms = context.now_ms
         if not (count := count or changes.count(scan, before_ms)):
-            return Result("No jobs match.", changed=False)
+            return ActionResult("No jobs match.", changed=False)
         where = f"queue {context.queue}" if "queue" in context.params else "all queues"
         scope = f"Job {job_id}." if job_id else "The selected jobs." if chosen else f"Jobs{scan.selection} in {where}."
         question = action.question.format(plural(count, noun))
-        return Confirmation(question, clean(f"{scope} {action.consequence}"), {"count": count, "before": before_ms})
+        return ConfirmationPrompt(
+            question, clean(f"{scope} {action.consequence}"), {"count": count, "before": before_ms}
+        )
     if chosen:
         apply = partial(changes.apply_to_ids, name, context.raw_store)
         queues = list(map(check_queue, chosen))
@@ -114,7 +116,7 @@ def change_jobs(name: changes.Action, context: Context) -> Result | Confirmation
         changed = changes.changed(changes.apply(name, scan, context.number("before"), count))
     done = "Asked {} to stop." if state == State.ACTIVE else action.done
     skipped = f" Skipped {count - changed:,}: {action.skipped}." if changed < count else ""
-    return Result((done.format(plural(changed, noun)) if changed else "Nothing changed.") + skipped, changed > 0)
+    return ActionResult((done.format(plural(changed, noun)) if changed else "Nothing changed.") + skipped, changed > 0)
 
 
 def edit(context: Context) -> str:
@@ -127,12 +129,12 @@ def edit(context: Context) -> str:
     args, kwargs = forms.read_json(context.params)
     with _checking_arguments():
         code = context.app.requeue(job.id, queue=job.queue, args=args, kwargs=kwargs)
-    if code is not Word.OK:
+    if code is not ResultCode.OK:
         raise ConfigError(f"The job was not requeued: it has {JOB_ACTIONS['requeue'].skipped}.")
     return "Requeued the job with its new arguments."
 
 
-def enqueue(context: Context) -> Result:
+def enqueue(context: Context) -> ActionResult:
     app, params, name = context.app, context.params, context.required("job")
     app.registry.check_handled(name, params.get("queue", DEFAULT_QUEUE))
     has_fields = name in app.registry and not params.keys() & {"args", "kwargs"}
@@ -145,10 +147,10 @@ def enqueue(context: Context) -> Result:
             name, args, kwargs, queue=params.get("queue"), priority=priority, delay=delay, when_full="raise"
         )
     if ref.spooled:
-        return Result(f"Job {ref.id} waits in this host's spool until the store is available.")
+        return ActionResult(f"Job {ref.id} waits in this host's spool until the store is available.")
     if not ref.created:
-        return Result(f"Nothing was enqueued, because job {ref.id} has the same unique key.", changed=False)
-    return Result(f"Enqueued job {ref.id}.", link=url("job", queue=ref.queue, id=ref.id))
+        return ActionResult(f"Nothing was enqueued, because job {ref.id} has the same unique key.", changed=False)
+    return ActionResult(f"Enqueued job {ref.id}.", link=url("job", queue=ref.queue, id=ref.id))
 
 
 @contextmanager
@@ -159,11 +161,11 @@ def _checking_arguments() -> Iterator[None]:
         raise ConfigError(str(error)) from error
 
 
-def cancel_import(context: Context) -> str | Confirmation:
+def cancel_import(context: Context) -> str | ConfirmationPrompt:
     found = require_import(context)
     if "count" not in context.params:
         detail = f"No more rows of {found.source} are read, and {plural(found.waiting, 'waiting job')} are deleted."
-        return Confirmation("Cancel this import?", clean(detail), {"count": found.waiting})
+        return ConfirmationPrompt("Cancel this import?", clean(detail), {"count": found.waiting})
     return f"Cancelled the import and {plural(imports.cancel_import(context.raw_store, found), 'job')}."
 
 
@@ -191,10 +193,10 @@ def resume_schedule(context: Context) -> str:
     return "Resumed the schedule."
 
 
-def delete_schedule(context: Context) -> str | Confirmation:
+def delete_schedule(context: Context) -> str | ConfirmationPrompt:
     name = context.required("name")
     if "count" not in context.params:
-        return Confirmation(
+        return ConfirmationPrompt(
             "Delete this schedule?", clean(f"The record of {name} and its runs is removed."), {"count": 1}
         )
     schedules.delete_schedule(context.raw_store, name, context.queue)
@@ -205,23 +207,23 @@ def resume_workflow(context: Context) -> str:
     return f"Restarted {plural(workflows.resume_workflow(context.raw_store, require_workflow(context)), 'step')}."
 
 
-def cancel_workflow(context: Context) -> str | Confirmation:
+def cancel_workflow(context: Context) -> str | ConfirmationPrompt:
     flow = require_workflow(context)
     if "count" not in context.params:
         count = flow.total - flow.counts.get("completed", 0)
         question = f"Cancel {plural(count, 'unfinished step')}?"
-        return Confirmation(question, "A cancelled workflow cannot be resumed.", {"count": count})
+        return ConfirmationPrompt(question, "A cancelled workflow cannot be resumed.", {"count": count})
     if not workflows.cancel_workflow(context.raw_store, flow):
         raise ConfigError("Only a running or failed workflow can be cancelled.")
     return "Cancelled the workflow."
 
 
-def open_circuit(context: Context) -> str | Confirmation:
+def open_circuit(context: Context) -> str | ConfirmationPrompt:
     limiter = require_limiter(context)
     name = show_limiter(context, limiter).gate.name
     if "count" not in context.params:
         detail = clean(f"No job of {name} starts for an hour, or until you close the circuit.")
-        return Confirmation("Open this circuit?", detail, {"count": 1})
+        return ConfirmationPrompt("Open this circuit?", detail, {"count": 1})
     context.raw_store.trip(limiter.queue, limiter.gate.name, OPEN_MS)
     return f"Opened {name} for an hour."
 
@@ -233,7 +235,7 @@ def close_circuit(context: Context) -> str:
     return f"Closed {name}."
 
 
-ACTIONS: dict[str, Callable[[Context], str | Result | Confirmation]] = {
+ACTIONS: dict[str, Callable[[Context], str | ActionResult | ConfirmationPrompt]] = {
     **{name: partial(change_jobs, name) for name in JOB_ACTIONS},
     "edit": edit,
     "enqueue": enqueue,

@@ -17,7 +17,7 @@ MAX_ROWS = 8
 MAX_COLUMNS = 8
 
 
-class Node(NamedTuple):
+class GraphNode(NamedTuple):
     x: int
     y: int
     #: The first of its steps, all of which have the same state.
@@ -27,10 +27,10 @@ class Node(NamedTuple):
     job: str
 
 
-class Graph(NamedTuple):
+class GraphLayout(NamedTuple):
     width: int
     height: int
-    nodes: list[Node]
+    nodes: list[GraphNode]
     #: SVG paths.
     edges: list[str]
     #: The index of the first failed step, or else of the first enqueued one.
@@ -77,7 +77,7 @@ def _rows(column: list[StepInfo], level: dict[int, int]) -> list[list[StepInfo]]
     return list(groups.values())
 
 
-def lay_out(steps: Sequence[StepInfo]) -> Graph:
+def lay_out(steps: Sequence[StepInfo]) -> GraphLayout:
     """`steps` are all steps of a workflow, in order."""
     parents = _dependencies(steps)
     level: dict[int, int] = {}
@@ -91,7 +91,7 @@ def lay_out(steps: Sequence[StepInfo]) -> Graph:
         for row, members in enumerate(groups):
             x, y = column * COLUMN + 2, (2 * row + rows - len(groups)) * ROW // 2 + 2
             job = members[0].job if len({step.job for step in members}) == 1 else ""
-            nodes.append(Node(x, y, members[0], len(members), job))
+            nodes.append(GraphNode(x, y, members[0], len(members), job))
             place.update({step.index: (x, y + NODE_HEIGHT // 2) for step in members})
     links = sorted({(place[parent], place[index]) for index in parents for parent in parents[index]})
     bend = (COLUMN - NODE_WIDTH) // 2
@@ -99,4 +99,4 @@ def lay_out(steps: Sequence[StepInfo]) -> Graph:
         f"M{x + NODE_WIDTH},{y}C{x + NODE_WIDTH + bend},{y} {u - bend},{v} {u},{v}" for (x, y), (u, v) in links if x < u
     ]
     width = max(0, len(columns) - 1) * COLUMN + NODE_WIDTH + 4
-    return Graph(width, (rows - 1) * ROW + NODE_HEIGHT + 4, nodes, edges, focus)
+    return GraphLayout(width, (rows - 1) * ROW + NODE_HEIGHT + 4, nodes, edges, focus)

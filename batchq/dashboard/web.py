@@ -23,7 +23,7 @@ from batchq.admin.overview import spooled_jobs
 from batchq.app import App
 from batchq.core.config import masked
 from batchq.dashboard import rendering, security
-from batchq.dashboard.actions import ACTIONS, Confirmation, Result, chosen_jobs
+from batchq.dashboard.actions import ACTIONS, ActionResult, ConfirmationPrompt, chosen_jobs
 from batchq.dashboard.cache import Cache
 from batchq.dashboard.context import FILTERS, Context, Values
 from batchq.dashboard.pages import PAGES
@@ -157,10 +157,10 @@ class Dashboard:
             result = ACTIONS[action](context)
         except (BatchqError, HTTPException) as error:
             status, result = _describe(error)
-        if isinstance(result, Confirmation):
+        if isinstance(result, ConfirmationPrompt):
             return JSONResponse(result._asdict(), headers=security.HEADERS)
         self._cache = Cache()
-        result = Result(result) if isinstance(result, str) else result
+        result = ActionResult(result) if isinstance(result, str) else result
         message = rendering.clean(result.message)
         target = [f"{name}={context.params[name]}" for name in _LOGGED_PARAMS if name in context.params]
         if "id" not in context.params:

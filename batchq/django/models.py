@@ -6,7 +6,7 @@ from batchq.features.outbox.table import NAME
 
 
 class OutboxRow(models.Model):
-    """`batchq.features.outbox.table.Row` describes the columns."""
+    """`batchq.features.outbox.table.StoredCall` describes the columns."""
 
     id = models.BigAutoField(primary_key=True)
     call_key = models.CharField(max_length=64, unique=True)

@@ -12,7 +12,7 @@ from batchq.integrations import sqlalchemy_db
 from batchq.integrations.django import is_loaded as has_django
 
 
-class Transaction(Protocol):
+class AppTransaction(Protocol):
     """The work that an open transaction has done so far."""
 
     @property
@@ -57,7 +57,7 @@ def _django_connections() -> list[Any]:
     return [one for one in connections if one.in_atomic_block and len(one.atomic_blocks) > _test_depth(one)]
 
 
-def open_transactions(on_commit: Callable[[], object]) -> list[Transaction]:
+def open_transactions(on_commit: Callable[[], object]) -> list[AppTransaction]:
     """Return the running job's transactions. `on_commit` is called after each of Django's commits."""
     return [*(_DjangoTransaction(one, on_commit) for one in _django_connections()), *sqlalchemy_db.open_transactions()]
 

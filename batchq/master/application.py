@@ -23,7 +23,7 @@ import psutil
 from batchq import log
 from batchq.app import App
 from batchq.backoff import DEFAULT, Curve
-from batchq.core.attempt import Terms, parse_claim
+from batchq.core.attempt import RetryTerms, parse_claim
 from batchq.core.config import Settings
 from batchq.core.record import handler_name
 from batchq.core.registry import HandlerSpec
@@ -76,7 +76,7 @@ class AppDescription:
     def offline_handlers(self) -> set[str]:
         return {name for name, handler in self.handlers.items() if handler.offline}
 
-    def terms(self, claim: Claim, default_attempts: int) -> Terms:
+    def terms(self, claim: Claim, default_attempts: int) -> RetryTerms:
         """Return the retry policy for a job whose worker died."""
         try:
             row = parse_claim(claim)
@@ -84,8 +84,10 @@ class AppDescription:
             row = {}
         name = handler_name(row.get("job", ""))
         if (handler := self.handlers.get(name)) is None:
-            return Terms(row.get("max") or default_attempts, DEFAULT)
-        return Terms(row.get("max") or handler.max_attempts or default_attempts, handler.backoff, name, handler.history)
+            return RetryTerms(row.get("max") or default_attempts, DEFAULT)
+        return RetryTerms(
+            row.get("max") or handler.max_attempts or default_attempts, handler.backoff, name, handler.history
+        )
 
 
 def describe(app: App) -> AppDescription:

@@ -36,7 +36,7 @@ CLIENT_S = 10.0
 
 
 @dataclass(eq=False, slots=True)
-class Client:
+class ControlClient:
     socket: socket.socket
     until: float
     received: bytes = b""
@@ -52,7 +52,7 @@ class LoopServer(Task, ABC):
 
     def __init__(self, listening: socket.socket, selector: selectors.BaseSelector) -> None:
         self._selector = selector
-        self._clients: list[Client] = []
+        self._clients: list[ControlClient] = []
         self._socket = listening
         self._socket.setblocking(False)
         self.fd = self._socket.fileno()
@@ -63,7 +63,7 @@ class LoopServer(Task, ABC):
         """Return whether the data starts with a complete request."""
 
     @abstractmethod
-    def answer(self, client: Client) -> Iterator[bytes]:
+    def answer(self, client: ControlClient) -> Iterator[bytes]:
         """Consume the first request and yield the reply. Slow work must yield empty parts in between."""
 
     @abstractmethod
@@ -79,13 +79,13 @@ class LoopServer(Task, ABC):
             accepted.setblocking(False)
             if len(self._clients) >= MAX_CLIENTS:
                 self._disconnect(self._clients[0])
-            client = Client(accepted, monotonic() + CLIENT_S)
+            client = ControlClient(accepted, monotonic() + CLIENT_S)
             self._clients.append(client)
             self._selector.register(
                 accepted, selectors.EVENT_READ, lambda mask, client=client: self._serve(client, mask)
             )
 
-    def _serve(self, client: Client, mask: int) -> None:
+    def _serve(self, client: ControlClient, mask: int) -> None:
         if client not in self._clients:
             return  # It was disconnected earlier in this turn.
         try:
@@ -95,7 +95,7 @@ class LoopServer(Task, ABC):
         except OSError:
             self._disconnect(client)
 
-    def _receive(self, client: Client) -> None:
+    def _receive(self, client: ControlClient) -> None:
         got = client.socket.recv(MAX_BYTES)
         client.received += got
         client.is_closing = not got
@@ -103,7 +103,7 @@ class LoopServer(Task, ABC):
             client.unsent = self.too_long()
             client.received, client.is_closing = b"", True
 
-    def _send(self, client: Client) -> None:
+    def _send(self, client: ControlClient) -> None:
         """Work on one reply per turn of the loop, so that a flood of requests cannot block it."""
         if self.is_complete(client.received) and not client.unsent and client.reply is None:
             client.reply = self.answer(client)
@@ -130,7 +130,7 @@ class LoopServer(Task, ABC):
         for client in [client for client in self._clients if now >= client.until]:
             self._disconnect(client)
 
-    def _disconnect(self, client: Client) -> None:
+    def _disconnect(self, client: ControlClient) -> None:
         self._clients.remove(client)
         with contextlib.suppress(KeyError, ValueError):
             self._selector.unregister(client.socket)
@@ -186,7 +186,7 @@ class ControlServer(LoopServer):
     def is_complete(self, received: bytes) -> bool:
         return b"\n" in received
 
-    def answer(self, client: Client) -> Iterator[bytes]:
+    def answer(self, client: ControlClient) -> Iterator[bytes]:
         line, _, client.received = client.received.partition(b"\n")
         yield orjson.dumps(self._reply(line)) + b"\n"
 

@@ -19,7 +19,7 @@ from batchq.core.store import Store
 from batchq.errors import StoreError
 from batchq.features.metrics import CONTENT_TYPE, read_metrics, render, require_prometheus
 from batchq.features.outbox import tasks as relay
-from batchq.master.control import Client, LoopServer
+from batchq.master.control import ControlClient, LoopServer
 from batchq.system.listening import listen
 from batchq.system.meters import BOUNDS_S, ENDS, Counts, Histogram, Meters
 
@@ -67,7 +67,7 @@ class MetricsServer(LoopServer):
     def too_long(self) -> bytes:
         return _response(431, "the request is too long\n")
 
-    def answer(self, client: Client) -> Iterator[bytes]:
+    def answer(self, client: ControlClient) -> Iterator[bytes]:
         words = client.received.split(b"\n", 1)[0].split()
         client.received, client.is_closing = b"", True
         if len(words) < 2 or words[0] not in (b"GET", b"HEAD"):

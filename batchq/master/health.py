@@ -19,7 +19,7 @@ from batchq.master.stacks import Dumps
 from batchq.master.tasks import SLICE_S, Access, Task
 from batchq.stores.recovery import Death
 from batchq.system import scoreboard
-from batchq.system.scoreboard import Entry, Run, Scoreboard
+from batchq.system.scoreboard import HandlerCall, Scoreboard, ScoreboardEntry
 from batchq.worker.recycle import rss_bytes
 
 #: How often limits are checked while a run has one, and while such a run may begin.
@@ -28,7 +28,7 @@ ACTIVE_CHECK_S, IDLE_CHECK_S = 0.05, 0.25
 WATCHDOG_CHECKS = 4
 
 
-class Limits(Task):
+class LimitWatch(Task):
     """Interrupts a handler at its time limit, and kills its worker after the grace period or above `max_rss_hard`."""
 
     def __init__(self, pool: Pool, shutdown: Shutdown, settings: Settings, app: AppDescription) -> None:
@@ -60,7 +60,7 @@ class Limits(Task):
         # A call can have a timeout although its handler has none, and more such calls may follow.
         self._has_timeouts |= self._is_active
 
-    def _enforce_time(self, child: Child, entry: Entry, run: Run) -> None:
+    def _enforce_time(self, child: Child, entry: ScoreboardEntry, run: HandlerCall) -> None:
         interrupted_at = child.interrupted_at.get(run.number)
         if interrupted_at is not None:
             if entry.heard != run.number:
@@ -74,7 +74,7 @@ class Limits(Task):
             child.interrupt(entry, run, scoreboard.TIMED_OUT)
 
 
-def _kill_for(child: Child, entry: Entry, run: Run) -> None:
+def _kill_for(child: Child, entry: ScoreboardEntry, run: HandlerCall) -> None:
     cancelled = entry.order()[1] == scoreboard.CANCEL
     if cancelled and run.on_thread:
         # Killing the worker would harm the other jobs. This one ends by itself, or at its time limit.
@@ -130,7 +130,7 @@ class BootWatch(Task):
         )
 
 
-class Step(Enum):
+class Remedy(Enum):
     """The watchdog's remedies. The value is the number of periods without a claim after which each is due."""
 
     #: The idle workers reconnect to the store.
@@ -150,14 +150,14 @@ class Watchdog:
         self._claimed = -1
         self._since = 0.0
         self._check_at = 0.0
-        self._steps = list(Step)
+        self._steps = list(Remedy)
 
-    def check(self, now: float, claimed: int, *, some_idle: bool, is_ready: Callable[[], bool]) -> Step | None:
+    def check(self, now: float, claimed: int, *, some_idle: bool, is_ready: Callable[[], bool]) -> Remedy | None:
         """`claimed` is the pool's total so far. `is_ready` queries the store, so it is called once per interval."""
         if not self._period_s:
             return None
         # Replacements get time to boot.
-        is_replacing = Step.REPLACE not in self._steps
+        is_replacing = Remedy.REPLACE not in self._steps
         if claimed != self._claimed or not (some_idle or is_replacing):
             self._reset(now, claimed)
         elif now >= self._check_at:
@@ -171,7 +171,7 @@ class Watchdog:
     def _reset(self, now: float, claimed: int) -> None:
         self._claimed, self._since = claimed, now
         self._check_at = now + self.interval_s
-        self._steps = list(Step)
+        self._steps = list(Remedy)
 
 
 class Stalls(Task):
@@ -213,13 +213,13 @@ class Stalls(Task):
         why = f"jobs are ready on {','.join(sorted(self._ready))}, {len(idle)} workers are idle, and none is claimed"
         log.event("error", "stalled", pid=os.getpid(), step=step.name.lower(), why=why)
         for child in idle:
-            if step is Step.RECONNECT:
+            if step is Remedy.RECONNECT:
                 child.slot.request_reconnect()
                 child.wake()
-            elif step is Step.REPLACE:
+            elif step is Remedy.REPLACE:
                 child.retire()
                 child.kill_at = now + self._grace_s
-        if step is Step.GIVE_UP:
+        if step is Remedy.GIVE_UP:
             self._give_up()
 
     def _find_ready(self) -> bool:

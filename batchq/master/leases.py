@@ -8,12 +8,12 @@ from math import inf
 
 from batchq import log
 from batchq.core.clock import monotonic
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.errors import InternalError, QueueUnavailable, StoreCorrupt, StoreError, StoreVersion
 from batchq.job import Heartbeat
 from batchq.master.pool import Child, DeadWorker, Pool, is_stopped, run_keys
 from batchq.master.tasks import MAX_PROBE_S, Access, Sliced, Task
-from batchq.stores.recovery import LEASE_EXPIRED, LeaseWatch, Policy, reap
+from batchq.stores.recovery import LEASE_EXPIRED, LeaseWatch, RecoverySettings, reap
 from batchq.system import scoreboard
 
 #: How often queues are polled between renewals.
@@ -93,7 +93,7 @@ class Renewals(Task):
         beats = self._access.store.heartbeat(queues, list(children), lease_ms)
         for queue, beat in zip(queues, beats, strict=True):
             for worker, word in zip(children, beat.renewal.words, strict=True):
-                if word is Word.SEALED:
+                if word is ResultCode.SEALED:
                     log.event("warning", "lease_lost", queue=queue, worker=worker)
             for worker, job_id, token in beat.renewal.marks:
                 _cancel(children[worker], queue, job_id, token)
@@ -121,7 +121,7 @@ def _cancel(child: Child, queue: str, job_id: str, token: int) -> None:
 class ExpiredLeases(Sliced):
     """Reaps the workers of any pool whose leases have expired."""
 
-    def __init__(self, access: Access, policy: Policy, lease_ms: int) -> None:
+    def __init__(self, access: Access, policy: RecoverySettings, lease_ms: int) -> None:
         super().__init__(inf)
         self._access = access
         self._policy = policy
@@ -149,7 +149,7 @@ class ExpiredLeases(Sliced):
 class Reaper(Sliced):
     """Recovers the jobs of this pool's dead workers, without waiting for their leases to expire."""
 
-    def __init__(self, access: Access, pool: Pool, queues: Sequence[str], policy: Policy) -> None:
+    def __init__(self, access: Access, pool: Pool, queues: Sequence[str], policy: RecoverySettings) -> None:
         super().__init__(inf)
         self._access = access
         self._pool = pool

@@ -17,7 +17,7 @@ from batchq.core.schedule import Schedule
 from batchq.core.store import Ingested, Waiter
 from batchq.errors import SpoolError, StoreError, StoreFull
 from batchq.features.history import handlers
-from batchq.features.history.samples import HOUR, Recorder
+from batchq.features.history.samples import HOUR, QueueSampler
 from batchq.features.schedules.scheduler import delete_abandoned, schedulers
 from batchq.features.workflows.forwarder import Forwarder
 from batchq.job import Heartbeat
@@ -191,14 +191,14 @@ class Retention(Sliced):
             yield from self._access.attempt_steps(self._delete(queue), queue)
 
 
-class History(Sliced):
+class QueueSampling(Sliced):
     """Samples the statistics of all queues for the dashboard's charts."""
 
     def __init__(self, access: Access, active_queues: Callable[[], Collection[str]]) -> None:
         super().__init__(HOUR.step_ms / 1000, first_in_s=HOUR.step_ms / 1000)
         self._access = access
         self._active_queues = active_queues
-        self._recorder = Recorder(access.store)
+        self._recorder = QueueSampler(access.store)
 
     def steps(self) -> Iterator[None]:
         return self._access.attempt_steps(self._recorder.sample_all(self._active_queues()))

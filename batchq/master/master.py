@@ -38,7 +38,7 @@ from batchq.master.autoscale import Autoscaler
 from batchq.master.burst import Burst, BurstMode
 from batchq.master.control import ControlServer
 from batchq.master.exporter import Exporter, Health
-from batchq.master.health import BootWatch, Limits, Stalls
+from batchq.master.health import BootWatch, LimitWatch, Stalls
 from batchq.master.leases import ExpiredLeases, Reaper, Renewals
 from batchq.master.orphans import Guardian, kill_leftovers
 from batchq.master.pool import Child, DeadWorker, Pool, Shutdown, death_of, signal_group, signal_one
@@ -48,7 +48,7 @@ from batchq.master.signals import Signals, unblock
 from batchq.master.stacks import Dumps
 from batchq.master.tasks import Access, Task
 from batchq.stores.factory import make_offline, open_drain, open_store
-from batchq.stores.recovery import Death, Policy
+from batchq.stores.recovery import Death, RecoverySettings
 from batchq.system import scoreboard, streams
 from batchq.system.identity import boot_id
 from batchq.system.meters import Meters
@@ -211,7 +211,7 @@ class Master:
         # The master counts crashed attempts in a block of its own.
         self._meters = Meters(len(self._app.handlers) + len(names), scoreboard.MOST + 1)
         meter = self._meters.of(scoreboard.MOST)
-        policy = Policy(terms_of, settings.max_lost, settings.max_crashes, self._app.has_dead_hooks, meter)
+        policy = RecoverySettings(terms_of, settings.max_lost, settings.max_crashes, self._app.has_dead_hooks, meter)
         self._drain = open_drain(self._store, settings)
         self._offline = make_offline(self._store, settings, self._app.offline_handlers, names, self._serve_offline)
         self._access = access = Access(self._store, names, self._spooled)
@@ -250,7 +250,7 @@ class Master:
         self._statistics = maintenance.HandlerStatistics(access, self._meters, self._app.release)
         self._tasks: list[Task] = [
             self._guardian,
-            Limits(pool, self._shutdown, settings, self._app),
+            LimitWatch(pool, self._shutdown, settings, self._app),
             access,
             self._reaper,
             *([maintenance.InboxDrain(access, self._drain, sweep_s)] if self._drain else []),
@@ -258,7 +258,7 @@ class Master:
             expired,
             self._publisher,
             maintenance.Retention(access, names, settings),
-            maintenance.History(access, sweeper.active_queues),
+            maintenance.QueueSampling(access, sweeper.active_queues),
             self._statistics,
             *self._relays,
             self._dumps,

@@ -32,7 +32,7 @@ from batchq.core.clock import monotonic
 from batchq.errors import ConfigError
 from batchq.master.tasks import Task
 from batchq.system.parent import birth_of
-from batchq.system.scoreboard import Owner, Run, Scoreboard
+from batchq.system.scoreboard import HandlerCall, Owner, Scoreboard
 
 #: A killed process exits within this time, unless it is blocked in the kernel.
 GONE_S = 5.0
@@ -42,7 +42,7 @@ class Leftover(NamedTuple):
     """A killed master's worker, and the handler calls that it had in progress."""
 
     worker: str
-    runs: tuple[Run, ...]
+    runs: tuple[HandlerCall, ...]
 
 
 def kill_leftovers(board: Scoreboard, me: Owner, path: str) -> list[Leftover]:

@@ -20,7 +20,7 @@ from batchq.stores.recovery import Death
 from batchq.system import scoreboard
 from batchq.system.memory import KillCount, hint
 from batchq.system.parent import Ended
-from batchq.system.scoreboard import Entry, Run, Slot
+from batchq.system.scoreboard import HandlerCall, ScoreboardEntry, Slot
 from batchq.worker.base import DESCRIPTORS_CLOSED, DONE, ORDER_SIGNAL, UNSETTLED
 
 #: The pool exits after this many consecutive boot failures, unless a worker is running.
@@ -81,11 +81,11 @@ class Child:
     def is_leaving(self) -> bool:
         return self.retiring or self.is_recycling
 
-    def runs(self) -> list[Run]:
+    def runs(self) -> list[HandlerCall]:
         """Return the handler calls that are in progress."""
         return [run for _, run in self.slot.under_way()]
 
-    def last_runs(self) -> tuple[Run, ...]:
+    def last_runs(self) -> tuple[HandlerCall, ...]:
         """Return the latest run of each concurrency slot, even if its handler has returned."""
         return tuple(run for entry in self.slot.entries() or [self.slot] if (run := entry.run()) is not None)
 
@@ -93,7 +93,7 @@ class Child:
         """Make the worker read its scoreboard slot."""
         signal_one(self.pid, ORDER_SIGNAL)
 
-    def interrupt(self, entry: Entry, run: Run, request: int) -> None:
+    def interrupt(self, entry: ScoreboardEntry, run: HandlerCall, request: int) -> None:
         """Send TIMED_OUT, CANCEL or INTERRUPT to one run."""
         self.interrupted_at[run.number] = monotonic()
         entry.give_order(run.number, request)
@@ -116,7 +116,7 @@ class DeadWorker:
     worker: str
     death: Death
     #: The handler calls that its death concerns.
-    runs: tuple[Run, ...]
+    runs: tuple[HandlerCall, ...]
     #: False if it exited normally or never began to claim. Then only its leases are left, which expire by themselves.
     may_hold_jobs: bool = True
     reaped_on: set[str] = field(default_factory=set)
@@ -339,7 +339,7 @@ def death_of(code: int, peak_bytes: int = 0, by_kernel: bool | None = None) -> D
     return Death("crashed", f"the worker was killed by {name}{peak}")
 
 
-def run_keys(runs: Sequence[Run]) -> dict[str, Any]:
+def run_keys(runs: Sequence[HandlerCall]) -> dict[str, Any]:
     """Return the log keys that name the running job, or count the jobs if there are several."""
     if len(runs) != 1:
         return {"running": len(runs)} if runs else {}

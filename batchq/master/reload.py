@@ -32,7 +32,7 @@ from batchq.stores.recovery import Death
 from batchq.system.files import unnamed_file
 from batchq.system.notify import Notifier
 from batchq.system.parent import die_with_parent
-from batchq.system.scoreboard import MAGIC, Run, Scoreboard
+from batchq.system.scoreboard import MAGIC, HandlerCall, Scoreboard
 
 #: The check fails if importing the app takes longer.
 CHECK_S = 120.0
@@ -262,7 +262,7 @@ class Handover:
             child.interrupted_at = dict(saved["interrupted_at"])
             child.is_old = True
         pool.unreaped = [
-            DeadWorker(one["worker"], Death(**one["death"]), tuple(map(Run._make, one["runs"])), one["jobs"])
+            DeadWorker(one["worker"], Death(**one["death"]), tuple(map(HandlerCall._make, one["runs"])), one["jobs"])
             for one in self.unreaped
         ]
 

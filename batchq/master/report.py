@@ -16,7 +16,7 @@ from batchq.master.application import AppDescription
 from batchq.master.pool import Child, is_stopped, run_keys
 from batchq.master.tasks import Access
 from batchq.system import scoreboard
-from batchq.system.scoreboard import Run
+from batchq.system.scoreboard import HandlerCall
 from batchq.worker.recycle import cpu_ms, rss_bytes
 
 
@@ -131,5 +131,5 @@ def log_workers(children: Iterable[Child]) -> None:
         )
 
 
-def _running_ms(run: Run) -> int:
+def _running_ms(run: HandlerCall) -> int:
     return (monotonic_ns() - run.started_ns) // 1_000_000

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import TYPE_CHECKING, TypeGuard
 
 from batchq.core.config import Settings, default_spool, masked
-from batchq.core.store import Limits, Store
+from batchq.core.store import RetentionPeriods, Store
 from batchq.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -64,9 +64,9 @@ def is_redis(store: Store) -> TypeGuard[RedisStore]:
     return store.traits.kind == "redis"
 
 
-def limits_of(settings: Settings) -> Limits:
+def limits_of(settings: Settings) -> RetentionPeriods:
     """What stores are told of the settings."""
-    return Limits(
+    return RetentionPeriods(
         mark_ttl_ms=settings.mark_ttl_ms,
         remember_ms=settings.remember_ms,
         history_keep_ms=settings.history_keep_ms,

@@ -7,7 +7,7 @@ from math import inf
 from typing import NamedTuple
 
 from batchq import log
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, PROMOTE_LIMIT, Store
 from batchq.features.schedules.outcomes import record_expired
 
@@ -30,10 +30,10 @@ def sweep(store: Store, queue: str, *, on_dead: bool) -> Sweep:
         discard_batch(store, queue, batch_id)
     # Every master sees the same overdue jobs, so only the one that ended a job reports it.
     words = store.expire(queue, promoted.overdue, on_dead=on_dead) if promoted.overdue else ()
-    if expired := words.count(Word.OK):
+    if expired := words.count(ResultCode.OK):
         log.event("warning", "jobs_expired", queue=queue, jobs=expired)
         record_expired(
-            store, queue, [one for one, word in zip(promoted.overdue, words, strict=True) if word is Word.OK]
+            store, queue, [one for one, word in zip(promoted.overdue, words, strict=True) if word is ResultCode.OK]
         )
     has_more = promoted.moved >= PROMOTE_LIMIT or expired > MAX_JOBS // 2
     return Sweep(expired, has_more, promoted.next_in_ms)
@@ -42,7 +42,9 @@ def sweep(store: Store, queue: str, *, on_dead: bool) -> Sweep:
 def discard_batch(store: Store, queue: str, batch_id: str) -> None:
     """Delete a leased batch and its jobs. Running jobs are asked to stop, and a later `sweep` finishes the work."""
     if ids := store.abandon(queue, batch_id):
-        ended = [job_id for job_id, code in zip(ids, store.cancel(queue, ids), strict=True) if code is Word.FINISHED]
+        ended = [
+            job_id for job_id, code in zip(ids, store.cancel(queue, ids), strict=True) if code is ResultCode.FINISHED
+        ]
         for state in (State.COMPLETED, State.DEAD) if ended else ():
             store.purge(queue, state, ended)
         store.abandon(queue, batch_id)

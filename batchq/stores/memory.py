@@ -12,7 +12,7 @@ from typing import Any
 
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.forks import Stage, on_fork
-from batchq.core.store import Limits, StoreInfo, Traits
+from batchq.core.store import RetentionPeriods, StoreInfo, Traits
 from batchq.errors import StoreError
 from batchq.job import Claims
 from batchq.spool.engine.database import Flush, Notification, Row, Transaction
@@ -132,7 +132,7 @@ class MemoryStore(SqlStore):
     traits = Traits(kind="memory", shared=False, durable=False, idle_wait_s=5.0)
     _database: MemoryDatabase
 
-    def __init__(self, *, limits: Limits = Limits(), clock: Clock = SYSTEM) -> None:  # noqa: B008 - a frozen value
+    def __init__(self, *, limits: RetentionPeriods = RetentionPeriods(), clock: Clock = SYSTEM) -> None:  # noqa: B008 - a frozen value
         super().__init__(MemoryDatabase(clock), limits)
 
     def info(self) -> StoreInfo:

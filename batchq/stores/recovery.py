@@ -12,17 +12,17 @@ from typing import Literal, NamedTuple
 
 from batchq import log
 from batchq.core import history
-from batchq.core.attempt import Terms
+from batchq.core.attempt import RetryTerms
 from batchq.core.clock import SYSTEM
 from batchq.core.failures import handler_of, log_death
 from batchq.core.json import orjson
 from batchq.core.record import summarize
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.features.schedules.outcomes import record_attempt
 from batchq.job import Claim, Leases, Lost, Released, Retried, pack_error
 from batchq.system.meters import Meter
-from batchq.system.scoreboard import Run
+from batchq.system.scoreboard import HandlerCall
 
 #: The start time of a job that has started, if nobody knows when.
 _UNKNOWN_MS = 1
@@ -45,10 +45,10 @@ class Death:
 LEASE_EXPIRED = Death("expired", "lease expired")
 
 
-class Policy(NamedTuple):
+class RecoverySettings(NamedTuple):
     """The settings that decide what happens to a dead worker's jobs."""
 
-    terms_of: Callable[[Claim], Terms]
+    terms_of: Callable[[Claim], RetryTerms]
     max_lost: int
     max_crashes: int = 0
     on_dead: bool = False
@@ -57,7 +57,12 @@ class Policy(NamedTuple):
 
 
 def decide(
-    claims: Sequence[Claim], worker: str, death: Death, runs: Sequence[Run], policy: Policy, now_ms: int
+    claims: Sequence[Claim],
+    worker: str,
+    death: Death,
+    runs: Sequence[HandlerCall],
+    policy: RecoverySettings,
+    now_ms: int,
 ) -> list[Released | Retried | Lost]:
     """Return an outcome for each claim of a dead worker. `runs` are the handler calls that its death concerns."""
     started, lost_error = _blame(claims, worker, death, runs, policy.max_lost)
@@ -85,7 +90,7 @@ def decide(
 
 
 def _blame(
-    claims: Sequence[Claim], worker: str, death: Death, runs: Sequence[Run], max_lost: int
+    claims: Sequence[Claim], worker: str, death: Death, runs: Sequence[HandlerCall], max_lost: int
 ) -> tuple[dict[str, int], str]:
     """Return the start times of the jobs concerned, and their error if they are lost instead of counting an attempt."""
     if death.cause == "expired":
@@ -109,9 +114,9 @@ def reap(
     queue: str,
     worker: str,
     death: Death,
-    policy: Policy,
+    policy: RecoverySettings,
     *,
-    runs: Sequence[Run] = (),
+    runs: Sequence[HandlerCall] = (),
     expected_ms: int | None = None,
 ) -> int:
     """Recover a worker's jobs on one queue, and return their number. After a store error, call it again.
@@ -119,7 +124,7 @@ def reap(
     With `expected_ms`, nothing happens unless the lease still ends at that time.
     """
     sealed = store.seal(queue, worker, expected_ms)
-    if sealed.word is not Word.OK:
+    if sealed.word is not ResultCode.OK:
         return 0
     now_ms = SYSTEM.now_us() // 1000
     outcomes = decide(sealed.claims, worker, death, runs, policy, now_ms)
@@ -128,13 +133,13 @@ def reap(
     # The worker's last acknowledgement may still arrive. That must not count as a fenced outcome.
     words = store.acknowledge(queue, worker, outcomes, again=True, on_dead=policy.on_dead, runs=chunks)
     for n, one in terms.items():
-        if policy.meter is not None and one.handler and words[n] is not Word.SETTLED:
+        if policy.meter is not None and one.handler and words[n] is not ResultCode.SETTLED:
             policy.meter.add(queue, one.handler, [outcomes[n]], (), (), 0)
     for outcome, word in zip(outcomes, words, strict=True):
         record_attempt(store, outcome, word)
         if isinstance(outcome, Retried):
             _log_attempt(outcome, word, death)
-        if word is Word.DEAD:
+        if word is ResultCode.DEAD:
             log_death(outcome.claim, outcome.error, "poison" if isinstance(outcome, Lost) else death.cause)
     if lost := sum(isinstance(outcome, Lost) for outcome in outcomes):
         log.event("warning", "reaped_lost", queue=queue, worker=worker, jobs=lost, why=death.text)
@@ -144,7 +149,9 @@ def reap(
     return len(outcomes)
 
 
-def _chunk(position: int, outcome: Released | Retried | Lost, terms: Terms, worker: str, now_ms: int) -> history.Chunk:
+def _chunk(
+    position: int, outcome: Released | Retried | Lost, terms: RetryTerms, worker: str, now_ms: int
+) -> history.Chunk:
     """Return the record of an attempt whose worker died. Its duration is 0 if its start is unknown."""
     claim, is_full = outcome.claim, terms.history == "full"
     started_ms = orjson.loads(outcome.error).get("started_ms", now_ms)
@@ -165,7 +172,7 @@ def _chunk(position: int, outcome: Released | Retried | Lost, terms: Terms, work
     return history.pack(terms.handler, columns, rows, is_completed=False, at_ms=now_ms)
 
 
-def _log_attempt(outcome: Retried, word: Word, death: Death) -> None:
+def _log_attempt(outcome: Retried, word: ResultCode, death: Death) -> None:
     claim = outcome.claim
     log.event(
         "warning",

@@ -66,7 +66,7 @@ _OVER_NOW, _OPEN, _ON_THREAD, _WHOLE = range(4)
 NOTHING, TIMED_OUT, CANCEL, INTERRUPT = range(4)
 
 
-class Run(NamedTuple):
+class HandlerCall(NamedTuple):
     """One handler call, as the scoreboard knows it."""
 
     number: int
@@ -204,7 +204,7 @@ def _fill(fd: int, at: int, size: int) -> None:
         at, zeros = at + done, zeros[done:]
 
 
-class Entry:
+class ScoreboardEntry:
     """One handler call and the one order for it. `first` and `step` number the calls."""
 
     def __init__(
@@ -278,7 +278,7 @@ class Entry:
         before, under_way = _BEGUN.unpack_from(self._memory, self._at_run)
         return bool(under_way or before != _BEHIND.unpack_from(self._memory, self._at_run + _RUN.size - 8)[0])
 
-    def run(self) -> Run | None:
+    def run(self) -> HandlerCall | None:
         """The last run; None before the first. A write that was cut off counts as a start: to be on the safe side."""
         # Race: the worker writes while this reads. Two equal readings are no mixture of two runs, or they are torn.
         # test_reading_while_the_worker_writes_mixes_no_two_runs
@@ -292,14 +292,14 @@ class Entry:
             return None
         torn = before != after or record != last
         queue, job_id, handler = (part.decode(errors="replace") for part in (queue, job_id, handler))
-        return Run(
+        return HandlerCall(
             *(before, bool(under_way) or torn, token, started, timeout, queue, job_id, handler, torn),
             on_thread=under_way == _ON_THREAD,
             whole=under_way == _WHOLE,
         )
 
 
-class Slot(Entry):
+class Slot(ScoreboardEntry):
     """One worker's place. It is an entry itself: that of a worker which runs one job at a time."""
 
     def __init__(self, memory: mmap.mmap, at: int, place: int, fd: int) -> None:
@@ -308,7 +308,7 @@ class Slot(Entry):
         self._place = place
         self._fd = fd
         #: Of a worker of many jobs at once.
-        self._entries: list[Entry] = []
+        self._entries: list[ScoreboardEntry] = []
         #: Counts what the handlers here do, where somebody wants to know.
         self.meter: Meter | None = None
 
@@ -326,7 +326,7 @@ class Slot(Entry):
         """What the worker does, and how many jobs it has claimed so far."""
         _write(self._memory, self._at + _AT_COUNTS, _COUNTS.pack(state, claimed))
 
-    def widen(self, breadth: int) -> list[Entry]:
+    def widen(self, breadth: int) -> list[ScoreboardEntry]:
         """Makes room for so many jobs at once, and answers their entries, all of them empty."""
         # The file grows where it is too short; other workers do the same beside. And the worker that was here before
         # gave its runs the same numbers: an order for one of them would be obeyed by the one that has its number now.
@@ -357,7 +357,7 @@ class Slot(Entry):
         """The master wants nothing to be claimed. Looked at before each job."""
         return self._memory[_AT_QUIET] != 0
 
-    def entries(self) -> list[Entry]:
+    def entries(self) -> list[ScoreboardEntry]:
         """Of a worker of many jobs at once; of others none."""
         breadth = int(_BREADTH.unpack_from(self._memory, self._at + _AT_BREADTH)[0])
         if len(self._entries) != breadth:
@@ -366,7 +366,7 @@ class Slot(Entry):
             self._entries = [_entry(memory, number) for number in range(breadth)]
         return self._entries
 
-    def under_way(self) -> list[tuple[Entry, Run]]:
+    def under_way(self) -> list[tuple[ScoreboardEntry, HandlerCall]]:
         """Every job that runs there now, with its entry."""
         entries = self.entries() or [self]
         runs = ((entry, entry.run()) for entry in entries if entry.is_under_way)
@@ -396,7 +396,7 @@ def _entries_of(place: int, breadth: int) -> tuple[int, int]:
     return _AT_ENTRIES + place * MOST_ENTRIES * ENTRY, breadth * ENTRY
 
 
-def _entry(memory: mmap.mmap, number: int) -> Entry:
+def _entry(memory: mmap.mmap, number: int) -> ScoreboardEntry:
     at = number * ENTRY
     # No two runs of a worker have the same number.
-    return Entry(memory, at, at + _RUN.size, at + _RUN.size + _ORDER.size, first=number, step=MOST_ENTRIES)
+    return ScoreboardEntry(memory, at, at + _RUN.size, at + _RUN.size + _ORDER.size, first=number, step=MOST_ENTRIES)

@@ -11,7 +11,7 @@ from typing import Any, Literal
 from batchq.core.clock import SYSTEM, ManualClock
 from batchq.core.options import fire_ms_of
 from batchq.core.record import PolicyRow
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.errors import ConfigError
 from batchq.job import NewJob
 from batchq.stores.memory import MemoryStore
@@ -78,7 +78,7 @@ class HarnessClock(ManualClock):
 class HarnessStore(MemoryStore):
     """Sees the jobs of producers, workflows and batches alike."""
 
-    def __init__(self, limits: Limits, clock: HarnessClock) -> None:
+    def __init__(self, limits: RetentionPeriods, clock: HarnessClock) -> None:
         super().__init__(limits=limits, clock=clock)
         self._harness_clock = clock
 

@@ -19,7 +19,7 @@ from batchq.client.producer import current_batch
 from batchq.core.attempt import Prepared
 from batchq.core.config import Settings
 from batchq.core.registry import Duration, Registry
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.errors import BatchqError, milliseconds
 from batchq.features.outbox import memory
@@ -33,7 +33,7 @@ from batchq.testing.runner import HarnessRunner
 from batchq.testing.threads import Threads
 from batchq.worker.batched import gather, run_batch
 from batchq.worker.runner import Runner
-from batchq.worker.session import Session
+from batchq.worker.session import WorkerSession
 
 T = TypeVar("T")
 
@@ -60,7 +60,7 @@ class Ran(NamedTuple):
 
     #: Completed, Retried, Buried, Snoozed or Released (batchq.job).
     outcome: Outcome
-    word: Word
+    word: ResultCode
 
     @property
     def claim(self) -> Claim:
@@ -239,7 +239,7 @@ class Harness:
                 self._threads.call(partial(self._threads.wait_for, finish(answer)), is_async=True)
 
     @contextmanager
-    def _worker(self) -> Iterator[Session]:
+    def _worker(self) -> Iterator[WorkerSession]:
         """Provide the session of the first worker that is not busy."""
         with self._lock:
             if len(self._busy) == len(self._runners):
@@ -249,7 +249,7 @@ class Harness:
         # Jobs that a handler enqueues must not join a batch that the test has open.
         batch_token, runner_token = current_batch.set(None), _current_runner.set(runner)
         try:
-            yield Session(
+            yield WorkerSession(
                 self.store,
                 runner,
                 self.store.queues(),
@@ -307,7 +307,7 @@ class Harness:
         if self.raises and failures:
             raise failures[0][1]
 
-    def _run_from(self, session: Session, queue: str) -> list[Ran]:
+    def _run_from(self, session: WorkerSession, queue: str) -> list[Ran]:
         prefetched: deque[Prepared] = deque()
         outcomes: list[Outcome] = []
         claimed: list[Claim] = []

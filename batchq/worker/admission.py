@@ -8,7 +8,7 @@ from collections.abc import Collection, Sequence
 from batchq.core.attempt import Prepared
 from batchq.core.clock import monotonic_ns
 from batchq.core.gates import LATE_MS, Admission
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import Store
 
 
@@ -25,7 +25,7 @@ def admit(store: Store, queue: str, worker: str, ready: Sequence[Prepared], *, r
     words = store.admit(queue, worker, [Admission(job.claim, job.gates) for job in asked.values()])
     admitted = dict(enumerate(ready))
     for (n, job), word in zip(asked.items(), words, strict=True):
-        if word is not Word.OK:
+        if word is not ResultCode.OK:
             del admitted[n]
         elif job.gates:
             since_ns = began_ns if job.rates else 0

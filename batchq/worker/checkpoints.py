@@ -15,10 +15,10 @@ from batchq import context, log
 from batchq.core import payload
 from batchq.core.checkpoint import MAX_CURSOR_BYTES, MAX_MESSAGE_CHARS, Progress, pack_checkpoint, parse_checkpoint
 from batchq.core.json import orjson
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.errors import ConfigError, InternalError, QueueUnavailable, StoreError, StoreUnavailable
-from batchq.integrations.transactions import Transaction, open_transactions
+from batchq.integrations.transactions import AppTransaction, open_transactions
 from batchq.job import Completed, Outcome
 
 #: How long progress is collected before it is written.
@@ -38,14 +38,14 @@ class Checkpoints:
         self.store = store
         self.worker = worker
         self.is_stopping = is_stopping
-        self._open: dict[tuple[str, str, int], Tracker] = {}
+        self._open: dict[tuple[str, str, int], AttemptTracker] = {}
         self._lock = threading.Lock()
 
-    def tracker(self, job: context.Ready) -> Tracker:
+    def tracker(self, job: context.Ready) -> AttemptTracker:
         with self._lock:
             tracker = self._open.get(job.claim[:3])
             if tracker is None or tracker.job is not job:
-                tracker = self._open[job.claim[:3]] = Tracker(self, job)
+                tracker = self._open[job.claim[:3]] = AttemptTracker(self, job)
             return tracker
 
     def finish(self, outcomes: Iterable[Outcome]) -> None:
@@ -55,7 +55,7 @@ class Checkpoints:
                 tracker.close(outcome)
 
 
-class Tracker:
+class AttemptTracker:
     """The cursor and progress of one attempt.
 
     No lock is held during a store call. Each write carries the whole state and a sequence number, so the store keeps
@@ -73,7 +73,7 @@ class Tracker:
         self._progress: Progress | None = None
         self._written: Progress | None = None
         #: The cursors that wait for a commit, oldest first.
-        self._held: deque[tuple[bytes, list[Transaction]]] = deque()
+        self._held: deque[tuple[bytes, list[AppTransaction]]] = deque()
         #: The newest cursor that may be saved and has not been.
         self._unsaved: bytes | None = None
         self._has_saved = False
@@ -192,7 +192,7 @@ class Tracker:
             self._sequence = sequence = self._sequence + 1
             progress = self._progress
         claim, data = self.job.claim, pack_checkpoint(self.job.enqueued_ms, cursor, progress)
-        if self._owner.store.checkpoint(claim.queue, self._owner.worker(), claim, sequence, data) is not Word.OK:
+        if self._owner.store.checkpoint(claim.queue, self._owner.worker(), claim, sequence, data) is not ResultCode.OK:
             self._is_stale = True
         with self._lock:
             self._written = progress
@@ -228,7 +228,7 @@ class Tracker:
                 self._start_timer()
 
 
-def _outcome(transactions: Iterable[Transaction]) -> bool | None:
+def _outcome(transactions: Iterable[AppTransaction]) -> bool | None:
     """Return True if all have committed, False if one was rolled back, and None otherwise."""
     outcomes = {one.is_committed for one in transactions}
     return False if False in outcomes else None if None in outcomes else True

@@ -29,7 +29,7 @@ from batchq.errors import ConfigError, StoreUnavailable
 from batchq.job import Claim, Outcome, Released
 from batchq.system import scoreboard
 from batchq.system.pipes import drain
-from batchq.system.scoreboard import Entry, Slot
+from batchq.system.scoreboard import ScoreboardEntry, Slot
 from batchq.worker.admission import portion
 from batchq.worker.base import POLL_S, WorkerBase, error_of
 from batchq.worker.blocking import LoopWatch
@@ -87,7 +87,7 @@ class _Run:
 
     __slots__ = ("entry", "index", "number", "on_thread", "ready", "request", "started_ns", "task")
 
-    def __init__(self, ready: Prepared, entry: Entry, index: int, *, on_thread: bool) -> None:
+    def __init__(self, ready: Prepared, entry: ScoreboardEntry, index: int, *, on_thread: bool) -> None:
         self.ready = ready
         self.entry = entry
         self.index = index

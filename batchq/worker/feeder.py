@@ -13,13 +13,13 @@ from itertools import cycle, islice, takewhile
 from typing import NamedTuple
 
 from batchq.core.clock import monotonic
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import MAX_JOBS, ClaimRequest, Sent, Waiter
 from batchq.errors import StoreError, StoreUnavailable
 from batchq.job import Claim, Claims, Exchange, Outcome, Released
 from batchq.system.pipes import wait_for
 from batchq.worker.prefetch import QueueOrder
-from batchq.worker.session import FAILURES, RETRY_S, Session
+from batchq.worker.session import FAILURES, RETRY_S, WorkerSession
 
 #: Up to this many queues are polled by claiming from each, and a strict order is checked before every claim.
 FEW_QUEUES = 8
@@ -47,7 +47,7 @@ class _Pipelined(NamedTuple):
 
 
 @dataclass
-class Feeder(Session):
+class Feeder(WorkerSession):
     """A session that serves several queues. The caller must make one call at a time."""
 
     order: QueueOrder = field(kw_only=True)
@@ -90,7 +90,7 @@ class Feeder(Session):
             if claims := self._accept(queue, reply, want):
                 return claims
             # After settling a disagreement with the store, claim again, but only once.
-            if reply.word not in (Word.OK, Word.PAUSED):
+            if reply.word not in (ResultCode.OK, ResultCode.PAUSED):
                 if queue in retried:
                     self.ready.discard(queue)
                 retried.add(queue)
@@ -100,7 +100,7 @@ class Feeder(Session):
 
     def _accept(self, queue: str, reply: Claims, want: int) -> Sequence[Claim]:
         claims = self.receive(queue, reply)
-        if reply.word in (Word.OK, Word.PAUSED) and queue not in self.suspended:
+        if reply.word in (ResultCode.OK, ResultCode.PAUSED) and queue not in self.suspended:
             self._notified.discard(queue)
             if len(claims) < want:
                 # If the claim left jobs behind, the store has sent a notification.
@@ -200,11 +200,11 @@ class Feeder(Session):
             queue = self.queues[0]
             self.ready.add(queue)
             reply = self._complete(queue, call.outcomes, call.sent.answer).claimed
-            if reply.word is Word.OK:
+            if reply.word is ResultCode.OK:
                 return reply
-            if reply.word is Word.HELD:
+            if reply.word is ResultCode.HELD:
                 self.receive(queue, reply)
-        return Claims(Word.OK)
+        return Claims(ResultCode.OK)
 
     # -- waiting
 

@@ -20,7 +20,7 @@ from batchq.core.clock import monotonic, monotonic_ns
 from batchq.core.failures import claim_keys
 from batchq.core.history import Chunk
 from batchq.core.schedule import scheduled_run
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.errors import InternalError, QueueUnavailable, StoreError, StoreUnavailable, StoreVersion
 from batchq.features.schedules.outcomes import record_attempt
@@ -42,12 +42,12 @@ HOOK_SLICE_S = 1.0
 #: A Redis script that fails on unexpected data raises InternalError.
 FAILURES = (StoreError, InternalError)
 _UNLOGGED = (Completed, Released, Snoozed)
-_EMPTY = Exchange((), Claims(Word.OK))
+_EMPTY = Exchange((), Claims(ResultCode.OK))
 _key_of_claim, _key_of_outcome = attrgetter("id", "token"), attrgetter("claim.id", "claim.token")
 
 
 @dataclass
-class Session:
+class WorkerSession:
     """The store as one worker uses it. The caller must make one call at a time."""
 
     store: Store
@@ -124,7 +124,7 @@ class Session:
         for queue in [queue for queue in self._unsent if queue != skip]:
             self._exchange(queue, 0)
 
-    def acknowledge(self, queue: str, outcomes: Sequence[Outcome]) -> Sequence[Word]:
+    def acknowledge(self, queue: str, outcomes: Sequence[Outcome]) -> Sequence[ResultCode]:
         """Record these outcomes now, and return their result codes."""
         self.outcomes.extend(outcomes)
         self._collect()
@@ -198,14 +198,14 @@ class Session:
         if reply.dead_calls and self.dead_hooks and (not reply.claims or monotonic() >= self._dead_check_at):
             self.dead_queues.add(queue)
         match reply.word:
-            case Word.OK:
+            case ResultCode.OK:
                 self.claimed += len(reply.claims)
                 self._held[queue].update(map(_key_of_claim, reply.claims))
                 self.runner.deadlines.sync(self.store, reply.claims)
                 return reply.claims
-            case Word.HELD:
+            case ResultCode.HELD:
                 self._reconcile(queue, reply.claims)
-            case Word.SEALED | Word.UNKNOWN:
+            case ResultCode.SEALED | ResultCode.UNKNOWN:
                 log.event("warning", "sealed", queue=queue, worker=self.id, why=reply.word.value)
                 self.register()
         return ()
@@ -213,7 +213,7 @@ class Session:
     def claim(self, queue: str, want: int) -> Sequence[Claim]:
         """Claim jobs in addition to those held. Any disagreement with the store is left to the next `exchange`."""
         reply = self._claim(queue, min(want, MAX_JOBS))
-        return self.receive(queue, reply) if reply.word is Word.OK else ()
+        return self.receive(queue, reply) if reply.word is ResultCode.OK else ()
 
     def _claim(self, queue: str, want: int) -> Claims:
         if queue in self.suspended:
@@ -228,7 +228,7 @@ class Session:
         elif monotonic() >= self._stray_check_at:
             self._stray_check_at = monotonic() + RETRY_S
             for queue in self._doubtful - self._unsent.keys():
-                if (reply := self._claim(queue, 0)).word is Word.HELD:
+                if (reply := self._claim(queue, 0)).word is ResultCode.HELD:
                     self._reconcile(queue, reply.claims)
 
     def _reconcile(self, queue: str, claims: Sequence[Claim]) -> None:
@@ -322,20 +322,20 @@ class Session:
 
     # -- logging and on_dead
 
-    def _report(self, outcomes: Sequence[Outcome], words: Sequence[Word]) -> None:
+    def _report(self, outcomes: Sequence[Outcome], words: Sequence[ResultCode]) -> None:
         deaths = 0
         for outcome, word in zip(outcomes, words, strict=True):
             if self._scheduled and outcome.claim in self._scheduled:
                 record_attempt(self.store, outcome, word, self._scheduled.pop(outcome.claim))
-            if word is Word.OK and type(outcome) in _UNLOGGED:
+            if word is ResultCode.OK and type(outcome) in _UNLOGGED:
                 continue
             # SETTLED means that an earlier call, which appeared to fail, recorded the outcome.
-            died = word is Word.DEAD or (word in (Word.OK, Word.SETTLED) and _is_fatal(outcome))
-            if word is Word.STALE:
+            died = word is ResultCode.DEAD or (word in (ResultCode.OK, ResultCode.SETTLED) and _is_fatal(outcome))
+            if word is ResultCode.STALE:
                 log.event("warning", "fenced", **claim_keys(outcome.claim))
-            elif word is Word.CANCELLED:
+            elif word is ResultCode.CANCELLED:
                 log.event("info", "cancelled", **claim_keys(outcome.claim))
-            elif word is Word.SUPERSEDED:
+            elif word is ResultCode.SUPERSEDED:
                 log.event("info", "superseded", **claim_keys(outcome.claim))
             elif isinstance(outcome, (Retried, Buried)):
                 self.failures.report(outcome, died=died)

@@ -6,15 +6,15 @@ from collections.abc import Iterable, Sequence
 from typing import TypeVar
 
 from batchq.core.gates import Admission
-from batchq.core.states import Word
-from batchq.core.store import Limits
+from batchq.core.states import ResultCode
+from batchq.core.store import RetentionPeriods
 from batchq.job import Claim, Completed, Outcome
 from batchq.spool.engine import damage, finish, limiter, outcomes, permits, records, unique
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.outcomes import Parked, Superseded, Unsuccessful
-from batchq.spool.engine.records import JobRecord, JobRef
+from batchq.spool.engine.records import JobColumns, JobRecord
 
-Job = TypeVar("Job", bound=JobRef)
+Job = TypeVar("Job", bound=JobColumns)
 
 
 def _verify(held: Iterable[Job], claims: Iterable[Claim]) -> list[Job | None]:
@@ -24,19 +24,25 @@ def _verify(held: Iterable[Job], claims: Iterable[Claim]) -> list[Job | None]:
 
 
 def acknowledge(
-    tx: QueueTransaction, worker: str, reported: Sequence[Outcome], limits: Limits, *, again: bool, on_dead: bool
-) -> list[Word]:
+    tx: QueueTransaction,
+    worker: str,
+    reported: Sequence[Outcome],
+    limits: RetentionPeriods,
+    *,
+    again: bool,
+    on_dead: bool,
+) -> list[ResultCode]:
     all_completed = {*map(type, reported)} == {Completed}
-    held: Sequence[JobRef] = records.held_refs(tx, worker) if all_completed else damage.held_jobs(tx, worker)
+    held: Sequence[JobColumns] = records.held_refs(tx, worker) if all_completed else damage.held_jobs(tx, worker)
     has_permits = permits.any_exist(tx)
-    codes = [Word.OK] * len(reported)
-    completed: list[JobRef] = []
+    codes = [ResultCode.OK] * len(reported)
+    completed: list[JobColumns] = []
     with_details: dict[str, Completed] = {}
     unsuccessful: dict[int, tuple[JobRecord, Unsuccessful]] = {}
     for position, job in enumerate(_verify(held, [outcome.claim for outcome in reported])):
         outcome = reported[position]
         if job is None:
-            codes[position] = Word.SETTLED if again else Word.STALE
+            codes[position] = ResultCode.SETTLED if again else ResultCode.STALE
             tx.counters["fenced"] += not again
         elif isinstance(outcome, Completed):
             # A job that completes despite a cancellation request counts as completed.
@@ -62,11 +68,11 @@ def acknowledge(
 
 
 def admit(
-    tx: QueueTransaction, worker: str, admissions: Sequence[Admission], limits: Limits, *, again: bool
-) -> list[Word]:
+    tx: QueueTransaction, worker: str, admissions: Sequence[Admission], limits: RetentionPeriods, *, again: bool
+) -> list[ResultCode]:
     """Decide whether claimed jobs may start. A job that may not uses no permit, and leaves its worker."""
     jobs = _verify(damage.held_jobs(tx, worker), [admission.claim for admission in admissions])
-    codes = [Word.OK if job else Word.SETTLED if again else Word.STALE for job in jobs]
+    codes = [ResultCode.OK if job else ResultCode.SETTLED if again else ResultCode.STALE for job in jobs]
     if not any(jobs):
         return codes
     refused = {
@@ -76,7 +82,7 @@ def admit(
     }
     tx.counters["n_active"] -= len(refused)
     for position, code in zip(refused, outcomes.apply(tx, refused.values(), limits), strict=True):
-        codes[position] = Word.PARKED if code is Word.OK else code
+        codes[position] = ResultCode.PARKED if code is ResultCode.OK else code
     limiter.update(tx)
     # Every job may bring a new limiter, so unused ones are deleted at least as fast.
     limiter.sweep(tx, 10 + 2 * len(admissions))

@@ -8,13 +8,13 @@ from collections.abc import Mapping, Sequence
 from batchq.core.batch import BatchStats, NewBatch, Tally, over, stats_of
 from batchq.core.json import orjson
 from batchq.core.record import callback_row
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.workflows import STEP_BATCH
 from batchq.errors import ConfigError
 from batchq.job import NewJob
 from batchq.spool.engine import workflows
 from batchq.spool.engine.database import Database, QueueTransaction, Row
-from batchq.spool.engine.records import JobRef
+from batchq.spool.engine.records import JobColumns
 from batchq.spool.engine.schema import sql
 
 _COLUMNS = "total,completed,dead,cancelled,closed,told_complete,told_success,began,ended"
@@ -44,19 +44,21 @@ _GET = sql(f"SELECT id,name,{_COLUMNS} FROM batch WHERE queue=? AND id=?")
 _LIST = sql(f"SELECT id,name,{_COLUMNS} FROM batch WHERE queue=? ORDER BY ended DESC,id DESC LIMIT ? OFFSET ?")
 
 
-def begin(tx: QueueTransaction, batch: NewBatch) -> Word:
+def begin(tx: QueueTransaction, batch: NewBatch) -> ResultCode:
     """A batch without jobs counts as ended, so that it is deleted if none is ever added."""
     name = orjson.dumps(batch.name).decode()
     values = (tx.queue, batch.id, name, batch.on_complete, batch.on_success, tx.now)
     if not tx.db.execute(_BEGIN, values).rowcount:
-        return Word.KNOWN
+        return ResultCode.KNOWN
     if batch.lease_ms:
         tx.db.execute(_LEASE, (tx.queue, batch.id, tx.now + batch.lease_ms))
-    return Word.OK
+    return ResultCode.OK
 
 
-def renew(tx: QueueTransaction, batch_id: str, lease_ms: int) -> Word:
-    return Word.OK if tx.db.execute(_RENEW, (tx.queue, batch_id, tx.now, lease_ms)).rowcount else Word.UNKNOWN
+def renew(tx: QueueTransaction, batch_id: str, lease_ms: int) -> ResultCode:
+    return (
+        ResultCode.OK if tx.db.execute(_RENEW, (tx.queue, batch_id, tx.now, lease_ms)).rowcount else ResultCode.UNKNOWN
+    )
 
 
 def abandon(tx: QueueTransaction, batch_id: str) -> list[str]:
@@ -94,7 +96,7 @@ def join(tx: QueueTransaction, batch_ids: Sequence[str]) -> None:
 
 
 def count(
-    tx: QueueTransaction, jobs: Sequence[JobRef], before: str, after: str, results: Mapping[str, bytes]
+    tx: QueueTransaction, jobs: Sequence[JobColumns], before: str, after: str, results: Mapping[str, bytes]
 ) -> list[NewJob]:
     """Move jobs between two counters of their batches, and return the callbacks to insert. "" means unfinished.
 

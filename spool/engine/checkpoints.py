@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.job import Claim
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
@@ -18,15 +18,15 @@ _PUT = sql("INSERT OR REPLACE INTO checkpoint(queue,id,record) VALUES(?,?,?)")
 _DELETE = sql("DELETE FROM checkpoint WHERE queue=? AND id=?")
 
 
-def checkpoint(tx: QueueTransaction, worker: str, claim: Claim, sequence: int, data: bytes) -> Word:
+def checkpoint(tx: QueueTransaction, worker: str, claim: Claim, sequence: int, data: bytes) -> ResultCode:
     row = tx.db.execute(_OF_CLAIM, (tx.queue, claim.id, worker, claim.token)).fetchone()
     if row is None:
-        return Word.STALE
+        return ResultCode.STALE
     writer = f"{claim.token} {worker}".encode()
     saved, _, saved_by = (row[0] or b"").partition(b"\n")[0].partition(b" ")
     if saved_by != writer or not saved.isdigit() or int(saved) < sequence:
         tx.db.execute(_PUT, (tx.queue, claim.id, b"%d %b\n%b" % (sequence, writer, data)))
-    return Word.OK
+    return ResultCode.OK
 
 
 def checkpoints(database: Database, queue: str, ids: Sequence[str]) -> list[bytes]:

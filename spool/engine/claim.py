@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import MAX_JOBS
 from batchq.job import Claim, Claims
 from batchq.spool.engine import damage, dead_calls, delayed, lease, promotion, ready
@@ -25,7 +25,7 @@ _PROBE = sql(f"{_WORKER},n_pending,paused,({delayed.EARLIEST}) FROM tally WHERE 
 class Claimed(NamedTuple):
     """The result of a claim. It is converted to `Claims` after the write lock is released."""
 
-    code: Word
+    code: ResultCode
     jobs: Sequence[ready.Candidate] = ()
     has_dead_calls: bool = False
 
@@ -42,23 +42,23 @@ def probe(database: Database, queue: str, worker: str, held: int) -> Claims | No
     for lease_end, really_held, calls, pending, paused, due_ms in database.query(_PROBE, (queue, worker)):
         has_jobs = pending or (due_ms is not None and due_ms <= database.clock.now_us() // 1000)
         if lease_end and really_held == held and (paused or not has_jobs):
-            return Claims(Word.PAUSED if paused else Word.OK, (), bool(calls))
+            return Claims(ResultCode.PAUSED if paused else ResultCode.OK, (), bool(calls))
     return None
 
 
 def claim(tx: QueueTransaction, worker: str, want: int, held: int) -> Claimed:
     [[lease_end, really_held, calls]] = tx.db.execute(_WORKER, (tx.queue, worker))
     if not lease_end:
-        return Claimed(Word.UNKNOWN if lease_end is None else Word.SEALED)
+        return Claimed(ResultCode.UNKNOWN if lease_end is None else ResultCode.SEALED)
     if really_held != held:
         jobs = damage.held_jobs(tx, worker)
         listed = [(job.id, job.attempts, b"", job.forgiven, job.crashes, job.lost, 0, None) for job in jobs]
-        return Claimed(Word.HELD, listed, bool(calls))
+        return Claimed(ResultCode.HELD, listed, bool(calls))
     if tx.counters["paused"]:
-        return Claimed(Word.PAUSED, (), bool(calls))
+        return Claimed(ResultCode.PAUSED, (), bool(calls))
     if tx.counters["n_delayed"]:
         promotion.promote_due(tx, _PROMOTE_LIMIT)
     taken = ready.pop(tx, worker, min(want, MAX_JOBS), damage.bury_damaged)
     if not taken and ready.count(tx):
         damage.bury_stateless(tx)
-    return Claimed(Word.OK, taken, bool(calls))
+    return Claimed(ResultCode.OK, taken, bool(calls))

@@ -12,7 +12,7 @@ from batchq.core.json import orjson
 from batchq.job import ERRORS_KEPT, pack_error
 from batchq.spool.engine import finish, records
 from batchq.spool.engine.database import QueueTransaction
-from batchq.spool.engine.records import HISTORY, MAX_NUMBER, NUMBERS, VALID, JobRecord, JobRef
+from batchq.spool.engine.records import HISTORY, MAX_NUMBER, NUMBERS, VALID, JobColumns, JobRecord
 from batchq.spool.engine.schema import COUNTS, STATE, STATE_OF, full_scan, sql
 
 _CHECK = sql(f"SELECT {VALID},{HISTORY} FROM job WHERE seq=?")
@@ -74,7 +74,7 @@ def bury(tx: QueueTransaction, seqs: Iterable[int]) -> None:
         values["attempts"] = max(values["attempts"], values["forgiven"])
         tx.db.execute(_RESET, (job_id, *values.values(), seq))
         tx.db.execute(_NOTE, (seq, b"\n".join(errors[:ERRORS_KEPT])))
-        jobs.append(JobRef(job_id, seq, values["attempts"], values["given"], noted=1, batch=batch))
+        jobs.append(JobColumns(job_id, seq, values["attempts"], values["given"], noted=1, batch=batch))
     finish.dead(tx, jobs)
 
 

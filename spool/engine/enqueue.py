@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.states import Word
-from batchq.core.store import Limits
-from batchq.job import Mark, NewJob, Results
+from batchq.core.states import ResultCode
+from batchq.core.store import RetentionPeriods
+from batchq.job import IdempotencyKey, NewJob, Results
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.insert import insert
 from batchq.spool.engine.schema import sql
@@ -24,24 +24,24 @@ _DELETE = sql("DELETE FROM mark WHERE queue=? AND lane=? AND at<=?")
 def enqueue(
     tx: QueueTransaction,
     jobs: Sequence[NewJob],
-    mark: Mark | None,
-    limits: Limits,
+    mark: IdempotencyKey | None,
+    limits: RetentionPeriods,
     *,
     max_pending: int = 0,
     called_us: int = 0,
 ) -> Results:
     """Raises ConfigError or QueueFull, and the caller must then roll back."""
     if mark is not None and not _use_mark(tx, mark, limits.mark_ttl_ms):
-        return Results([Word.AGAIN] * len(jobs))
+        return Results([ResultCode.AGAIN] * len(jobs))
     return insert(tx, jobs, called_us=called_us, max_pending=max_pending)
 
 
-def _use_mark(tx: QueueTransaction, mark: Mark, ttl_ms: int) -> bool:
+def _use_mark(tx: QueueTransaction, mark: IdempotencyKey, ttl_ms: int) -> bool:
     """Record an idempotency key. Return False if it has been used."""
     return tx.db.execute(_USE, (tx.queue, mark.lane, mark.call, tx.now, tx.now - ttl_ms)).rowcount > 0
 
 
-def expired_marks(database: Database, queue: str, cursor: str, limits: Limits) -> tuple[list[str], str]:
+def expired_marks(database: Database, queue: str, cursor: str, limits: RetentionPeriods) -> tuple[list[str], str]:
     """Scan some streams after `cursor`, and return the expired ones and the next cursor.
 
     The keys have no index by time, because every enqueue would pay for it.
@@ -51,5 +51,5 @@ def expired_marks(database: Database, queue: str, cursor: str, limits: Limits) -
     return [stream for stream, at in rows if at <= cutoff_ms], rows[-1][0] if len(rows) == _SCAN_LIMIT else ""
 
 
-def delete_marks(tx: QueueTransaction, streams: list[str], limits: Limits) -> None:
+def delete_marks(tx: QueueTransaction, streams: list[str], limits: RetentionPeriods) -> None:
     tx.db.executemany(_DELETE, [(tx.queue, stream, tx.now - limits.mark_ttl_ms) for stream in streams])

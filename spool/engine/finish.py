@@ -9,12 +9,12 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Literal, NamedTuple
 
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.job import Completed
 from batchq.spool.engine import batches, checkpoints, dead_calls, deadlines, groups, limiter, records, sequences, unique
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.insert import insert
-from batchq.spool.engine.records import JobRef
+from batchq.spool.engine.records import JobColumns
 from batchq.spool.engine.schema import sql
 
 
@@ -35,7 +35,9 @@ _DELETE_NOTE = sql("DELETE FROM note WHERE seq=?")
 _REMEMBER = sql("INSERT OR REPLACE INTO gone(queue,id,until) VALUES(?,?,?)")
 
 
-def completed(tx: QueueTransaction, jobs: Sequence[JobRef], outcomes: Mapping[str, Completed], limits: Limits) -> None:
+def completed(
+    tx: QueueTransaction, jobs: Sequence[JobColumns], outcomes: Mapping[str, Completed], limits: RetentionPeriods
+) -> None:
     """`outcomes` has those with a result or a retention, by id. Of a deleted job, only a workflow gets the result."""
     if not jobs:
         return
@@ -53,7 +55,7 @@ def completed(tx: QueueTransaction, jobs: Sequence[JobRef], outcomes: Mapping[st
     _delete(tx, jobs, in_use, limits)
 
 
-def dead(tx: QueueTransaction, jobs: Sequence[JobRef], *, on_dead: bool = False) -> None:
+def dead(tx: QueueTransaction, jobs: Sequence[JobColumns], *, on_dead: bool = False) -> None:
     """The jobs' notes have their reasons. With `on_dead`, the jobs are queued for the application's hooks."""
     if not jobs:
         return
@@ -66,7 +68,7 @@ def dead(tx: QueueTransaction, jobs: Sequence[JobRef], *, on_dead: bool = False)
 
 
 def discard(
-    tx: QueueTransaction, jobs: Sequence[JobRef], total: Literal["cancelled", "purged"], limits: Limits
+    tx: QueueTransaction, jobs: Sequence[JobColumns], total: Literal["cancelled", "purged"], limits: RetentionPeriods
 ) -> None:
     """Delete unfinished jobs, and add them to a total."""
     if jobs:
@@ -74,7 +76,7 @@ def discard(
         _delete(tx, jobs, _release(tx, jobs, "cancelled", {}), limits)
 
 
-def delete(tx: QueueTransaction, jobs: Sequence[JobRef], limits: Limits) -> None:
+def delete(tx: QueueTransaction, jobs: Sequence[JobColumns], limits: RetentionPeriods) -> None:
     """Delete jobs that had already ended."""
     if jobs:
         dead_calls.delete_waiting(tx, [job.id for job in jobs])
@@ -84,7 +86,7 @@ def delete(tx: QueueTransaction, jobs: Sequence[JobRef], limits: Limits) -> None
         _delete(tx, jobs, _unindex(tx, jobs), limits)
 
 
-def _unindex(tx: QueueTransaction, jobs: Sequence[JobRef]) -> _InUse:
+def _unindex(tx: QueueTransaction, jobs: Sequence[JobColumns]) -> _InUse:
     in_use = _InUse._make(tx.db.execute(_IN_USE, (tx.queue,)).fetchone())
     ids = [job.id for job in jobs] if any(in_use) else []
     if in_use.unique_key:
@@ -96,7 +98,9 @@ def _unindex(tx: QueueTransaction, jobs: Sequence[JobRef]) -> _InUse:
     return in_use
 
 
-def _release(tx: QueueTransaction, jobs: Sequence[JobRef], counter: str, outcomes: Mapping[str, Completed]) -> _InUse:
+def _release(
+    tx: QueueTransaction, jobs: Sequence[JobColumns], counter: str, outcomes: Mapping[str, Completed]
+) -> _InUse:
     """Free what unfinished jobs hold, and add them to a counter of their batches."""
     in_use = _unindex(tx, jobs)
     if tx.has_groups:
@@ -112,7 +116,7 @@ def _release(tx: QueueTransaction, jobs: Sequence[JobRef], counter: str, outcome
     return in_use
 
 
-def _delete(tx: QueueTransaction, jobs: Sequence[JobRef], in_use: _InUse, limits: Limits) -> None:
+def _delete(tx: QueueTransaction, jobs: Sequence[JobColumns], in_use: _InUse, limits: RetentionPeriods) -> None:
     seqs = [job.seq for job in jobs]
     _delete_jobs(tx, seqs)
     if tx.has_groups:
@@ -126,7 +130,7 @@ def _delete(tx: QueueTransaction, jobs: Sequence[JobRef], in_use: _InUse, limits
     _remember(tx, jobs, limits)
 
 
-def _remember(tx: QueueTransaction, jobs: Sequence[JobRef], limits: Limits) -> None:
+def _remember(tx: QueueTransaction, jobs: Sequence[JobColumns], limits: RetentionPeriods) -> None:
     """Keep the ids that callers supplied, so that they stay known for a while."""
     if rows := [(tx.queue, job.id, tx.now + limits.remember_ms) for job in jobs if job.given]:
         tx.db.executemany(_REMEMBER, rows)

@@ -7,7 +7,7 @@ import sqlite3
 from collections.abc import Sequence
 
 from batchq.core.history import Chunk, ChunkName
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.spool.engine.schema import sql
 
 #: The most chunks that one step deletes, and the most steps in one transaction.
@@ -27,8 +27,10 @@ NAMES = sql("SELECT name FROM run_chunk WHERE queue=?")
 DATA = sql("SELECT CAST(data AS BLOB) FROM run_chunk WHERE queue=? AND name=?")
 
 
-def add(db: sqlite3.Connection, queue: str, chunks: Sequence[Chunk], codes: Sequence[Word], max_bytes: int) -> None:
-    first_line = " ".join(codes).encode() if codes.count(Word.OK) < len(codes) else b""
+def add(
+    db: sqlite3.Connection, queue: str, chunks: Sequence[Chunk], codes: Sequence[ResultCode], max_bytes: int
+) -> None:
+    first_line = " ".join(codes).encode() if codes.count(ResultCode.OK) < len(codes) else b""
     for chunk in chunks:
         name = ChunkName.parse(chunk.name)
         if db.execute(_INSERT, (queue, chunk.name, name.size, first_line + chunk.data)).rowcount:

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from batchq.core.batch import full
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
 from batchq.core.record import has_policy, stamp_row, summarize
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.errors import ConfigError, QueueFull
-from batchq.job import History, NewJob, Results
+from batchq.job import CarriedCounters, NewJob, Results
 from batchq.spool.engine import batches, checkpoints, delayed, ready, records, sequences
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.policies import Policies
@@ -27,19 +27,19 @@ def insert(tx: QueueTransaction, jobs: Sequence[NewJob], *, called_us: int = 0, 
     known = _known_ids(tx, jobs)
     with_policy = [job for job in jobs if has_policy(job.row) or job.history is not None]
     policies = Policies(tx, with_policy, called_us) if with_policy else None
-    results = Results([Word.OK] * len(jobs), policies.holders if policies else {})
+    results = Results([ResultCode.OK] * len(jobs), policies.holders if policies else {})
     pending: list[records.NewRecord] = []
     later: list[records.NewRecord] = []
     batch_ids, migrated = [], []
     for position, job in enumerate(jobs):
         job_id, row, priority, delay_ms, at_ms, given, batch, history = job
         if job_id in known:
-            results.codes[position] = Word.KNOWN
+            results.codes[position] = ResultCode.KNOWN
             continue
         known.add(job_id)
         due_ms = _due_time(tx, job, called_us) if delay_ms > 0 or at_ms else None
         if policies and not (row := policies.plan(job, due_ms)):
-            results.codes[position] = Word.KNOWN
+            results.codes[position] = ResultCode.KNOWN
             continue
         if history is None:
             # As on Redis, a due time is exactly one delay after the enqueue time.
@@ -94,7 +94,7 @@ def _due_time(tx: QueueTransaction, job: NewJob, called_us: int) -> int | None:
     return due_ms if due_ms > tx.now else None
 
 
-def _restore_history(tx: QueueTransaction, job_id: str, history: History) -> None:
+def _restore_history(tx: QueueTransaction, job_id: str, history: CarriedCounters) -> None:
     if found := records.find(tx, job_id):
         job = found[1]
         job.attempts, job.forgiven, job.crashes, job.lost = history[:4]

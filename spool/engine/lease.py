@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.job import Claim, DeadCall, Leases, Renewal, Sealed
 from batchq.spool.engine import damage, dead_calls, records
 from batchq.spool.engine.database import Database, QueueTransaction
@@ -29,21 +29,21 @@ def _end_ms(tx: QueueTransaction, worker: str) -> int | None:
     return None if row is None else int(row[0])
 
 
-def register(tx: QueueTransaction, worker: str, lease_ms: int) -> Word:
+def register(tx: QueueTransaction, worker: str, lease_ms: int) -> ResultCode:
     if _end_ms(tx, worker) == 0:
-        return Word.SEALED
+        return ResultCode.SEALED
     tx.db.execute(_START, (tx.queue, worker, tx.now + lease_ms, lease_ms))
     tx.db.execute(_REGISTERED, (tx.queue, tx.now))
-    return Word.OK
+    return ResultCode.OK
 
 
 def renew(tx: QueueTransaction, workers: Sequence[str], lease_ms: int) -> Renewal:
     codes, cancelled = [], []
     for worker in workers:
         if tx.db.execute(_RENEW, (tx.now + lease_ms, lease_ms, tx.queue, worker)).rowcount:
-            codes.append(Word.OK)
+            codes.append(ResultCode.OK)
         else:
-            codes.append(Word.UNKNOWN if _end_ms(tx, worker) is None else Word.SEALED)
+            codes.append(ResultCode.UNKNOWN if _end_ms(tx, worker) is None else ResultCode.SEALED)
         cancelled += [(worker, job_id, token) for job_id, token in tx.db.execute(_CANCELLED, (tx.queue, worker))]
     # A lease that ends later than the longest one could was written before the clock was set back.
     [[longest]] = tx.db.execute(_LONGEST, (tx.queue,))
@@ -54,9 +54,9 @@ def renew(tx: QueueTransaction, workers: Sequence[str], lease_ms: int) -> Renewa
 def seal(tx: QueueTransaction, worker: str, expected_ms: int | None) -> Sealed:
     end_ms = _end_ms(tx, worker)
     if end_ms is None:
-        return Sealed(Word.UNKNOWN)
+        return Sealed(ResultCode.UNKNOWN)
     if end_ms and expected_ms is not None and end_ms != expected_ms:
-        return Sealed(Word.RENEWED)
+        return Sealed(ResultCode.RENEWED)
     claims = tuple(
         Claim(
             tx.queue,
@@ -74,7 +74,7 @@ def seal(tx: QueueTransaction, worker: str, expected_ms: int | None) -> Sealed:
     if end_ms:
         tx.db.execute(_SEAL, (tx.queue, worker))
         tx.counters["reaped"] += len(claims)
-    return Sealed(Word.OK, claims)
+    return Sealed(ResultCode.OK, claims)
 
 
 def reap(tx: QueueTransaction, worker: str) -> int:

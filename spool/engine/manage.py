@@ -6,8 +6,8 @@ from collections.abc import Mapping, Sequence
 
 from batchq.core.policy import RECHECK_MS, expired_error, gave_up_error
 from batchq.core.record import with_arguments, without_deadline
-from batchq.core.states import State, Word
-from batchq.core.store import Limits
+from batchq.core.states import ResultCode, State
+from batchq.core.store import RetentionPeriods
 from batchq.job import Edit, Results
 from batchq.spool.engine import (
     batches,
@@ -32,44 +32,44 @@ _WAITING, _ENDED = (State.PENDING, State.DELAYED), (State.DEAD, State.COMPLETED)
 _REQUEST_CANCELLATION = sql("UPDATE job SET cancel=1 WHERE seq=?")
 
 
-def cancel(tx: QueueTransaction, ids: Sequence[str], limits: Limits) -> list[Word]:
+def cancel(tx: QueueTransaction, ids: Sequence[str], limits: RetentionPeriods) -> list[ResultCode]:
     codes = []
     removed: dict[str, JobRecord] = {}
     for job_id in ids:
         match None if job_id in removed else records.find(tx, job_id):
             case None:
-                codes.append(Word.UNKNOWN)
+                codes.append(ResultCode.UNKNOWN)
             case State.ACTIVE, job:
                 tx.db.execute(_REQUEST_CANCELLATION, (job.seq,))
-                codes.append(Word.MARKED)
+                codes.append(ResultCode.MARKED)
             case state, job if state in _WAITING:
                 tx.counters[COUNTS[state]] -= 1
                 removed[job_id] = job
-                codes.append(Word.CANCELLED)
+                codes.append(ResultCode.CANCELLED)
             case _:
-                codes.append(Word.FINISHED)
+                codes.append(ResultCode.FINISHED)
     finish.discard(tx, list(removed.values()), "cancelled", limits)
     return codes
 
 
-def expedite(tx: QueueTransaction, ids: Sequence[str]) -> list[Word]:
+def expedite(tx: QueueTransaction, ids: Sequence[str]) -> list[ResultCode]:
     return [_expedite(tx, job_id) for job_id in ids]
 
 
-def _expedite(tx: QueueTransaction, job_id: str) -> Word:
+def _expedite(tx: QueueTransaction, job_id: str) -> ResultCode:
     if (found := records.find(tx, job_id)) is None:
-        return Word.UNKNOWN
+        return ResultCode.UNKNOWN
     state, job = found
     if state is not State.DELAYED:
-        return Word.REFUSED
+        return ResultCode.REFUSED
     if job.at == delayed.BLOCKED or ((permit := permits.read(tx, job_id)) and permit.state == permits.WAITING):
-        return Word.PARKED
+        return ResultCode.PARKED
     delayed.promote(tx, [job.seq])
-    return Word.OK
+    return ResultCode.OK
 
 
-def expire(tx: QueueTransaction, ids: Sequence[str], on_dead: bool) -> list[Word]:
-    codes, error = [Word.REFUSED] * len(ids), expired_error(tx.now)
+def expire(tx: QueueTransaction, ids: Sequence[str], on_dead: bool) -> list[ResultCode]:
+    codes, error = [ResultCode.REFUSED] * len(ids), expired_error(tx.now)
     expired: dict[str, JobRecord] = {}
     for position, job_id in enumerate(ids):
         found = None if job_id in expired else records.find(tx, job_id)
@@ -88,7 +88,7 @@ def expire(tx: QueueTransaction, ids: Sequence[str], on_dead: bool) -> list[Word
             deadlines.report_at(tx, job_id, tx.now + RECHECK_MS if policy.is_overdue(tx.now) else policy.deadline_ms)
             continue
         tx.counters[COUNTS[state]] -= 1
-        expired[job_id], codes[position] = job, Word.OK
+        expired[job_id], codes[position] = job, ResultCode.OK
     finish.dead(tx, list(expired.values()), on_dead=on_dead)
     return codes
 
@@ -111,33 +111,33 @@ def requeue(tx: QueueTransaction, ids: Sequence[str], edits: Mapping[str, Edit])
     for job_id in ids:
         match records.find(tx, job_id):
             case None:
-                codes.append(Word.UNKNOWN)
+                codes.append(ResultCode.UNKNOWN)
             case state, job if state in _ENDED:
                 edit = edits.get(job_id)
                 edited = edit and with_arguments(records.read_row(tx, job), *edit)
-                codes.append(Word.REFUSED if edit and not edited else _retake_key(tx, job, holders))
-                if codes[-1] is Word.OK:
+                codes.append(ResultCode.REFUSED if edit and not edited else _retake_key(tx, job, holders))
+                if codes[-1] is ResultCode.OK:
                     _restart(tx, state, job, edited)
                     requeued[state].append(job)
             case _:
-                codes.append(Word.REFUSED)
+                codes.append(ResultCode.REFUSED)
     for state, jobs in requeued.items():
         batches.count(tx, jobs, state.value, "", {})
     return Results(codes, holders)
 
 
-def _retake_key(tx: QueueTransaction, job: JobRecord, holders: dict[str, str]) -> Word:
+def _retake_key(tx: QueueTransaction, job: JobRecord, holders: dict[str, str]) -> ResultCode:
     """Give an ended job its unique key again, unless another call of that key prevents it from running."""
     if (policy := job.policy()) is None or not (key := policy.key):
-        return Word.OK
+        return ResultCode.OK
     is_debounced = "debounce" in policy.fields
     if (taker := unique.takers(tx, [key]).get(key)) and (taker.holds_key or is_debounced):
         holders[job.id] = taker.id
-        return Word.DUPLICATE
+        return ResultCode.DUPLICATE
     if is_debounced and "called" in policy.fields and (unique.last_started(tx, key) or 0) > policy.fields["called"]:
-        return Word.SUPERSEDED
+        return ResultCode.SUPERSEDED
     unique.take(tx, {key: job.id})
-    return Word.OK
+    return ResultCode.OK
 
 
 def _restart(tx: QueueTransaction, state: State, job: JobRecord, edited: bytes | None) -> None:
@@ -158,7 +158,7 @@ def _restart(tx: QueueTransaction, state: State, job: JobRecord, edited: bytes |
         ready.push(tx, [job.seq])
 
 
-def purge(tx: QueueTransaction, state: State, ids: Sequence[str], limits: Limits) -> int:
+def purge(tx: QueueTransaction, state: State, ids: Sequence[str], limits: RetentionPeriods) -> int:
     if state not in (*_WAITING, *_ENDED):
         return 0
     jobs = [found[1] for job_id in dict.fromkeys(ids) if (found := records.find(tx, job_id)) and found[0] is state]
@@ -170,11 +170,11 @@ def purge(tx: QueueTransaction, state: State, ids: Sequence[str], limits: Limits
     return len(jobs)
 
 
-def conclude(tx: QueueTransaction, batch_id: str) -> Word:
+def conclude(tx: QueueTransaction, batch_id: str) -> ResultCode:
     if (callbacks := batches.close(tx, batch_id)) is None:
-        return Word.UNKNOWN
+        return ResultCode.UNKNOWN
     insert(tx, callbacks)
-    return Word.OK
+    return ResultCode.OK
 
 
 def set_paused(tx: QueueTransaction, is_paused: bool) -> None:

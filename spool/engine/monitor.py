@@ -12,7 +12,7 @@ from batchq.core.monitor import Backlog
 from batchq.core.record import HEAD_BYTES, enqueued_ms, outline
 from batchq.core.selection import Outline
 from batchq.core.states import State
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.errors import ConfigError
 from batchq.job import Job
 from batchq.spool.engine import history, permits, reads
@@ -61,7 +61,7 @@ _SAVE = sql("INSERT OR REPLACE INTO history(queue,slot,sample) VALUES(?,?,?)")
 class SqlMonitor:
     database: Database
     run: Callable[[Flush, Callable[[Transaction], Any]], Any]
-    limits: Limits
+    limits: RetentionPeriods
 
     def outlines(
         self, queue: str, state: State, cursor: str, limit: int, *, newest_first: bool = False

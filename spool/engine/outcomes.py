@@ -6,8 +6,8 @@ from collections.abc import Iterable
 from typing import NamedTuple
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
-from batchq.core.states import Word
-from batchq.core.store import Limits
+from batchq.core.states import ResultCode
+from batchq.core.store import RetentionPeriods
 from batchq.job import SNOOZE_MIN_MS, Buried, Lost, Released, Retried, Snoozed
 from batchq.spool.engine import delayed, finish, limiter, ready, records, unique
 from batchq.spool.engine.database import QueueTransaction
@@ -36,17 +36,21 @@ class _Effect(NamedTuple):
 
 
 def apply(
-    tx: QueueTransaction, outcomes: Iterable[tuple[JobRecord, Unsuccessful]], limits: Limits, *, on_dead: bool = False
-) -> list[Word]:
+    tx: QueueTransaction,
+    outcomes: Iterable[tuple[JobRecord, Unsuccessful]],
+    limits: RetentionPeriods,
+    *,
+    on_dead: bool = False,
+) -> list[ResultCode]:
     """Move jobs that are no longer counted as active to their next states, and return their result codes."""
     codes, kept, later, released, cancelled, dead = [], [], [], [], [], []
     for job, outcome in outcomes:
         error, reason, total, due_ms = _Effect() if job.cancel else _count(tx, job, outcome)
         if job.cancel or isinstance(outcome, Superseded) or (reason is None and unique.is_replaced(tx, job)):
-            codes.append(Word.CANCELLED if job.cancel else Word.SUPERSEDED)
+            codes.append(ResultCode.CANCELLED if job.cancel else ResultCode.SUPERSEDED)
             cancelled.append(job)
             continue
-        codes.append(Word.OK if reason is None or isinstance(outcome, Buried) else Word.DEAD)
+        codes.append(ResultCode.OK if reason is None or isinstance(outcome, Buried) else ResultCode.DEAD)
         kept.append(job)
         if error or reason:
             records.save_note(tx, job, error=error, reason=reason or "")

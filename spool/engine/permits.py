@@ -44,7 +44,7 @@ class Permit(NamedTuple):
     held: Sequence[str] = ()
 
 
-class Waiter(NamedTuple):
+class WaitingJob(NamedTuple):
     id: str
     token: int
     position: int
@@ -110,10 +110,10 @@ def remove_waiter(tx: QueueTransaction, name: str, position: int) -> None:
     tx.db.execute(_REMOVE_WAITER, (tx.queue, name, position))
 
 
-def next_waiter(tx: QueueTransaction, name: str, after: int = 0) -> Waiter | None:
+def next_waiter(tx: QueueTransaction, name: str, after: int = 0) -> WaitingJob | None:
     """Return a limiter's first waiter behind a position. Removes the entries of jobs that were claimed or deleted."""
     while row := tx.db.execute(_NEXT_WAITER, (tx.queue, name, after)).fetchone():
-        waiter = Waiter._make(row[1:])
+        waiter = WaitingJob._make(row[1:])
         if row[0]:
             return waiter
         remove_waiter(tx, name, waiter.position)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.job import Promoted
 from batchq.spool.engine import batches, damage, deadlines, delayed, finish, imports, limiter, permits, records, unique
 from batchq.spool.engine.database import Database, QueueTransaction
@@ -41,7 +41,7 @@ def promote_due(tx: QueueTransaction, limit: int) -> int:
     return len(due)
 
 
-def probe(database: Database, queue: str, limits: Limits) -> Promoted | None:
+def probe(database: Database, queue: str, limits: RetentionPeriods) -> Promoted | None:
     """Without the write lock, do a `promote` that would change nothing. Otherwise return None."""
     now_us = database.clock.now_us()
     rows = database.query(_PROBE, (queue, now_us // 1000, limits.batch_keep_ms, limits.remember_ms))
@@ -53,7 +53,7 @@ def probe(database: Database, queue: str, limits: Limits) -> Promoted | None:
     return Promoted(0, None if due_ms is None else due_ms - now_us / 1000)
 
 
-def promote(tx: QueueTransaction, limit: int, limits: Limits) -> Promoted:
+def promote(tx: QueueTransaction, limit: int, limits: RetentionPeriods) -> Promoted:
     damage.bury_never_due(tx)
     tx.db.execute(_FORGET_IDS, (tx.queue, tx.now, _DELETE_LIMIT))
     unique.forget_starts(tx, tx.now - limits.remember_ms, _DELETE_LIMIT)

@@ -26,7 +26,7 @@ HISTORY: Final = "CASE WHEN noted THEN (SELECT CAST(errors AS BLOB) FROM note WH
 
 
 @dataclass(slots=True)
-class JobRef:
+class JobColumns:
     """The columns that are needed to end a job. FORMAT.md describes them."""
 
     id: str
@@ -38,7 +38,7 @@ class JobRef:
 
 
 @dataclass(slots=True)
-class JobRecord(JobRef):
+class JobRecord(JobColumns):
     """A job without its arguments."""
 
     forgiven: int
@@ -72,9 +72,9 @@ _SAVE_NOTE = sql("INSERT OR REPLACE INTO note(seq,reason,errors,result) VALUES(?
 NewRecord = tuple[str, int, int, bool, bytes, str]
 
 
-def held_refs(tx: QueueTransaction, worker: str) -> list[JobRef]:
+def held_refs(tx: QueueTransaction, worker: str) -> list[JobColumns]:
     """Return a worker's jobs. This costs a third of `held`."""
-    return list(starmap(JobRef, tx.db.execute(_HELD_REFS, (tx.queue, worker))))
+    return list(starmap(JobColumns, tx.db.execute(_HELD_REFS, (tx.queue, worker))))
 
 
 def held(tx: QueueTransaction, worker: str) -> tuple[list[JobRecord], list[int]]:
@@ -89,8 +89,8 @@ def find(tx: QueueTransaction, job_id: str) -> tuple[State, JobRecord] | None:
     return None if row is None or row[0] not in STATE_OF else (STATE_OF[row[0]], JobRecord(*row[1:]))
 
 
-def past_retention(tx: QueueTransaction, limit: int) -> list[JobRef]:
-    return list(starmap(JobRef, tx.db.execute(_EXPIRED, (tx.queue, tx.now, limit))))
+def past_retention(tx: QueueTransaction, limit: int) -> list[JobColumns]:
+    return list(starmap(JobColumns, tx.db.execute(_EXPIRED, (tx.queue, tx.now, limit))))
 
 
 def insert(tx: QueueTransaction, state: int, jobs: Sequence[NewRecord]) -> None:
@@ -105,12 +105,12 @@ def insert(tx: QueueTransaction, state: int, jobs: Sequence[NewRecord]) -> None:
     tx.db.executemany(_INSERT, rows)
 
 
-def read_row(tx: QueueTransaction, job: JobRef) -> bytes:
+def read_row(tx: QueueTransaction, job: JobColumns) -> bytes:
     [[row]] = tx.db.execute(_ROW, (job.seq,))
     return bytes(row)
 
 
-def replace_row(tx: QueueTransaction, job: JobRef, row: bytes) -> None:
+def replace_row(tx: QueueTransaction, job: JobColumns, row: bytes) -> None:
     tx.db.execute(_REPLACE_ROW, (row, job.seq))
 
 
@@ -124,7 +124,9 @@ def save_attempts(tx: QueueTransaction, jobs: Iterable[JobRecord]) -> None:
     tx.db.executemany(_SAVE_ATTEMPTS, rows)
 
 
-def save_note(tx: QueueTransaction, job: JobRef, *, error: bytes = b"", reason: str = "", result: bytes = b"") -> None:
+def save_note(
+    tx: QueueTransaction, job: JobColumns, *, error: bytes = b"", reason: str = "", result: bytes = b""
+) -> None:
     """Add to a job's error history, and replace its dead reason and result. The caller then stores `job.noted`."""
     if job.noted or error or reason or result:
         [earlier] = (job.noted and tx.db.execute(_ERRORS, (job.seq,)).fetchone()) or [b""]

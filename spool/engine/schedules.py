@@ -4,15 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.schedule import Change, Changed
-from batchq.core.states import Word
+from batchq.core.schedule import Changed, ScheduleChange
+from batchq.core.states import ResultCode
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.insert import insert
 from batchq.spool.engine.schema import sql
 
 
 def _for_both(statement: str) -> dict[bool, str]:
-    """Return a statement for each table, by `Change.of_outcomes`."""
+    """Return a statement for each table, by `ScheduleChange.of_outcomes`."""
     return {False: sql(statement.format("schedule")), True: sql(statement.format("schedule_outcome"))}
 
 
@@ -24,14 +24,14 @@ _ALL = _for_both("SELECT name,CAST(record AS BLOB) FROM {} WHERE queue=?")
 _QUEUES = sql("SELECT DISTINCT queue FROM schedule ORDER BY queue")
 
 
-def schedule(tx: QueueTransaction, changes: Sequence[Change]) -> list[Changed]:
+def schedule(tx: QueueTransaction, changes: Sequence[ScheduleChange]) -> list[Changed]:
     results, jobs = [], []
     for name, expected, record, job, after, of_outcomes in changes:
         [stored] = tx.db.execute(_GET[of_outcomes], (tx.queue, name)).fetchone() or [b""]
         if stored != expected:
-            results.append(Changed(Word.STALE, stored))
+            results.append(Changed(ResultCode.STALE, stored))
         elif after and tx.exists(_UNFINISHED, after):
-            results.append(Changed(Word.REFUSED, stored))
+            results.append(Changed(ResultCode.REFUSED, stored))
         else:
             if record:
                 tx.db.execute(_PUT[of_outcomes], (tx.queue, name, record))
@@ -39,7 +39,7 @@ def schedule(tx: QueueTransaction, changes: Sequence[Change]) -> list[Changed]:
                 tx.db.execute(_DELETE[of_outcomes], (tx.queue, name))
             if job is not None:
                 jobs.append(job)
-            results.append(Changed(Word.OK, record))
+            results.append(Changed(ResultCode.OK, record))
     if jobs:
         insert(tx, jobs)
     return results

@@ -12,9 +12,9 @@ from batchq.core.gates import Admission, GateState
 from batchq.core.history import Chunk
 from batchq.core.json import orjson
 from batchq.core.monitor import Monitor
-from batchq.core.schedule import Change, Changed
-from batchq.core.states import State, Word
-from batchq.core.store import PROMOTE_LIMIT, EnqueueCall, Limits, Store
+from batchq.core.schedule import Changed, ScheduleChange
+from batchq.core.states import ResultCode, State
+from batchq.core.store import PROMOTE_LIMIT, EnqueueCall, RetentionPeriods, Store
 from batchq.core.workflows import WorkflowStore
 from batchq.errors import BatchqError, ConfigError, QueueFull, StoreFull
 from batchq.job import (
@@ -23,9 +23,9 @@ from batchq.job import (
     DeadCall,
     Edit,
     Exchange,
+    IdempotencyKey,
     Job,
     Leases,
-    Mark,
     NewJob,
     Outcome,
     Page,
@@ -75,7 +75,7 @@ _MASTERS = sql("SELECT status FROM master WHERE until>? ORDER BY id")
 class SqlStore(Store):
     """Base class of the spool and the memory store. Subclasses add waiters and manage the database's lifetime."""
 
-    def __init__(self, database: Database, limits: Limits) -> None:
+    def __init__(self, database: Database, limits: RetentionPeriods) -> None:
         self._database = database
         self._limits = limits
         self._clock = database.clock
@@ -91,7 +91,7 @@ class SqlStore(Store):
         self,
         queue: str,
         jobs: Sequence[NewJob],
-        mark: Mark | None = None,
+        mark: IdempotencyKey | None = None,
         *,
         max_pending: int = 0,
         accepted: bool = False,
@@ -142,14 +142,16 @@ class SqlStore(Store):
             results += results[-1:] if results and isinstance(results[-1], QueueFull) else self.enqueue_calls([call])
         return results
 
-    def register(self, queue: str, worker: str, lease_ms: int) -> Word:
+    def register(self, queue: str, worker: str, lease_ms: int) -> ResultCode:
         check_queue(queue)
         return self._run(Flush.STRICT, lambda tx: lease.register(tx.queue(queue), worker, lease_ms))
 
     def renew(self, queue: str, workers: Sequence[str], lease_ms: int) -> Renewal:
         return self._run(Flush.STRICT, lambda tx: lease.renew(tx.queue(queue), workers, lease_ms))
 
-    def admit(self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False) -> list[Word]:
+    def admit(
+        self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False
+    ) -> list[ResultCode]:
         return self._run(
             Flush.STRICT, lambda tx: acknowledge.admit(tx.queue(queue), worker, admissions, self._limits, again=again)
         )
@@ -176,20 +178,20 @@ class SqlStore(Store):
         runs: Sequence[Chunk] = (),
     ) -> Exchange:
         if not outcomes:
-            nothing = Claims(Word.OK) if want <= 0 else claim.probe(self._database, queue, worker, held)
+            nothing = Claims(ResultCode.OK) if want <= 0 else claim.probe(self._database, queue, worker, held)
             if nothing is not None:
                 return Exchange((), nothing)
 
         # If the disk turns out to be full, the transaction is repeated without the runs.
         tries = iter([runs] if runs and self._has_room() else [])
 
-        def operation(tx: Transaction) -> tuple[list[Word], claim.Claimed]:
+        def operation(tx: Transaction) -> tuple[list[ResultCode], claim.Claimed]:
             queue_tx, codes = tx.queue(queue), []
             if outcomes:
                 codes = acknowledge.acknowledge(queue_tx, worker, outcomes, self._limits, again=again, on_dead=on_dead)
             if chunks := next(tries, None):
                 history.add(tx.db, queue, chunks, codes, self._limits.history_bytes)
-            return codes, claim.claim(queue_tx, worker, want, held) if want > 0 else claim.Claimed(Word.OK)
+            return codes, claim.claim(queue_tx, worker, want, held) if want > 0 else claim.Claimed(ResultCode.OK)
 
         codes, claimed = self._run(Flush.STRICT, operation)
         return Exchange(tuple(codes), claimed.as_claims(queue))
@@ -209,10 +211,10 @@ class SqlStore(Store):
         unchanged = promotion.probe(self._database, queue, limits)
         return unchanged or self._run(Flush.STRICT, lambda tx: promotion.promote(tx.queue(queue), limit, limits))
 
-    def expedite(self, queue: str, ids: Sequence[str]) -> list[Word]:
+    def expedite(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
         return self._run(Flush.ACCEPTED, lambda tx: manage.expedite(tx.queue(queue), ids))
 
-    def expire(self, queue: str, ids: Sequence[str], *, on_dead: bool = False) -> list[Word]:
+    def expire(self, queue: str, ids: Sequence[str], *, on_dead: bool = False) -> list[ResultCode]:
         return self._run(Flush.STRICT, lambda tx: manage.expire(tx.queue(queue), ids, on_dead))
 
     def seal(self, queue: str, worker: str, expected_ms: int | None = None) -> Sealed:
@@ -224,7 +226,7 @@ class SqlStore(Store):
     def next_dead_call(self, queue: str, worker: str, done: str = "", *, take: bool = True) -> DeadCall | None:
         return self._run(Flush.STRICT, lambda tx: lease.next_dead_call(tx.queue(queue), worker, done, take))
 
-    def cancel(self, queue: str, ids: Sequence[str]) -> list[Word]:
+    def cancel(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
         return self._run(Flush.ACCEPTED, lambda tx: manage.cancel(tx.queue(queue), ids, self._limits))
 
     def requeue(self, queue: str, ids: Sequence[str], edits: Mapping[str, Edit] | None = None) -> Results:
@@ -241,15 +243,15 @@ class SqlStore(Store):
         check_queue(queue)
         self._run(Flush.ACCEPTED, lambda tx: manage.set_paused(tx.queue(queue), False))
 
-    def begin(self, queue: str, batch: NewBatch) -> Word:
+    def begin(self, queue: str, batch: NewBatch) -> ResultCode:
         check_queue(queue)
         self._database.check_room()
         return self._run(Flush.ACCEPTED, lambda tx: batches.begin(tx.queue(queue), batch))
 
-    def conclude(self, queue: str, batch_id: str) -> Word:
+    def conclude(self, queue: str, batch_id: str) -> ResultCode:
         return self._run(Flush.ACCEPTED, lambda tx: manage.conclude(tx.queue(queue), batch_id))
 
-    def renew_batch(self, queue: str, batch_id: str, lease_ms: int) -> Word:
+    def renew_batch(self, queue: str, batch_id: str, lease_ms: int) -> ResultCode:
         return self._run(Flush.STRICT, lambda tx: batches.renew(tx.queue(queue), batch_id, lease_ms))
 
     def abandon(self, queue: str, batch_id: str) -> list[str]:
@@ -268,7 +270,7 @@ class SqlStore(Store):
     def workflows(self) -> WorkflowStore:
         return SqlWorkflows(self._database, self._run, self.now_ms)
 
-    def schedule(self, queue: str, changes: Sequence[Change]) -> list[Changed]:
+    def schedule(self, queue: str, changes: Sequence[ScheduleChange]) -> list[Changed]:
         check_queue(queue)
         if any(change.job for change in changes):
             self._database.check_room()
@@ -280,7 +282,7 @@ class SqlStore(Store):
     def scheduled_queues(self) -> list[str]:
         return schedules.scheduled_queues(self._database)
 
-    def checkpoint(self, queue: str, worker: str, claim: Claim, sequence: int, data: bytes) -> Word:
+    def checkpoint(self, queue: str, worker: str, claim: Claim, sequence: int, data: bytes) -> ResultCode:
         return self._run(
             Flush.STRICT, lambda tx: checkpoints.checkpoint(tx.queue(queue), worker, claim, sequence, data)
         )

@@ -6,7 +6,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from batchq.core.workflows import POLL_LIMIT, VERSION, Change, Entry, Poll
+from batchq.core.workflows import POLL_LIMIT, VERSION, EventEntry, Poll, WorkflowChange
 from batchq.spool.engine.database import Database, Flush, QueueTransaction, Transaction
 from batchq.spool.engine.schema import sql
 
@@ -35,7 +35,7 @@ def append(tx: QueueTransaction, kind: str, target: str, job_id: str, data: byte
     tx.notify_master = True
 
 
-def commit(tx: QueueTransaction, workflow_id: str, change: Change) -> bool:
+def commit(tx: QueueTransaction, workflow_id: str, change: WorkflowChange) -> bool:
     key = tx.queue, workflow_id
     [stored] = tx.db.execute(_GET, (*key, VERSION)).fetchone() or [b""]
     if stored != change.expected:
@@ -60,10 +60,10 @@ class SqlWorkflows:
 
     def poll(self, queue: str, after: int = 0, skip: int = 0) -> Poll:
         with self.database.read() as db:
-            entries = list(map(Entry._make, db.execute(_ENTRIES, (queue, after, POLL_LIMIT))))
+            entries = list(map(EventEntry._make, db.execute(_ENTRIES, (queue, after, POLL_LIMIT))))
             return Poll(entries, [one for (one,) in db.execute(_DUE, (queue, self.now_ms(), POLL_LIMIT, skip))])
 
-    def remove(self, queue: str, entries: Sequence[Entry]) -> None:
+    def remove(self, queue: str, entries: Sequence[EventEntry]) -> None:
         self.run(Flush.STRICT, lambda tx: tx.db.executemany(_REMOVE, [(queue, one.seq) for one in entries]).rowcount)
 
     def read(self, queue: str, workflow_id: str, names: Sequence[str]) -> list[bytes]:
@@ -71,7 +71,7 @@ class SqlWorkflows:
             rows = [db.execute(_GET, (queue, workflow_id, name)).fetchone() for name in names]
         return [row[0] if row else b"" for row in rows]
 
-    def commit(self, queue: str, workflow_id: str, change: Change) -> bool:
+    def commit(self, queue: str, workflow_id: str, change: WorkflowChange) -> bool:
         if change.is_new:
             self.database.check_room()
         flush = Flush.ACCEPTED if change.sync else Flush.STRICT

@@ -101,7 +101,7 @@ def accept(layout: Layout, name: str) -> int:
     return len(entries)
 
 
-class Table(NamedTuple):
+class QueryResult(NamedTuple):
     """What a statement answers."""
 
     columns: Sequence[str]
@@ -109,7 +109,7 @@ class Table(NamedTuple):
     changed: int
 
 
-def ask(database: FileDatabase, statement: str, *, write: bool) -> Table:
+def ask(database: FileDatabase, statement: str, *, write: bool) -> QueryResult:
     """One statement of SQL: reading, or with `write` in a transaction behind the gate.
 
     Raises ConfigError for one that SQLite refuses, and for one that would write without `write`.
@@ -124,10 +124,10 @@ def ask(database: FileDatabase, statement: str, *, write: bool) -> Table:
             db.execute("PRAGMA query_only=0")
 
 
-def _answer(db: sqlite3.Connection, statement: str) -> Table:
+def _answer(db: sqlite3.Connection, statement: str) -> QueryResult:
     try:
         cursor = db.execute(statement)
-        return Table([one[0] for one in cursor.description or ()], cursor.fetchall(), max(0, cursor.rowcount))
+        return QueryResult([one[0] for one in cursor.description or ()], cursor.fetchall(), max(0, cursor.rowcount))
     except (sqlite3.OperationalError, sqlite3.ProgrammingError, sqlite3.IntegrityError, sqlite3.Warning) as error:
         hint = "; use --write to allow changes" if "readonly" in str(error) else ""
         raise ConfigError(f"sql: {error}{hint}") from error

@@ -26,7 +26,7 @@ PATIENT_LIMITS = """
 from batchq.celery.interrupts import Interrupts
 from batchq.master import health
 
-enforce, kill, on_soft_limit = health.Limits._enforce_time, health._kill_for, Interrupts._on_soft_limit
+enforce, kill, on_soft_limit = health.LimitWatch._enforce_time, health._kill_for, Interrupts._on_soft_limit
 
 def enforce_after_note(self, child, entry, run):
     if run.token == 1 and app.notes(run.id):
@@ -40,7 +40,7 @@ def soft_limit_while_held(self, signum, frame):
     if frame.f_code.co_name == "hold":
         on_soft_limit(self, signum, frame)
 
-health.Limits._enforce_time, health._kill_for = enforce_after_note, kill_if_deaf
+health.LimitWatch._enforce_time, health._kill_for = enforce_after_note, kill_if_deaf
 Interrupts._on_soft_limit = soft_limit_while_held
 """
 

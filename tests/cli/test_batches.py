@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from batchq.core.batch import NewBatch
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.job import Buried, Completed, NewJob, pack_error, pack_row
 from tests.cli.conftest import Run, Scene
@@ -22,7 +22,7 @@ def end(store: Store, *, dead: int, queue: str = "default") -> None:
     claims = store.claim(queue, "w", 100, 0).claims
     error = pack_error("ValueError", "no", attempt=1, at_ms=1)
     outcomes = [Buried(one, "buried", error) if n < dead else Completed(one) for n, one in enumerate(claims)]
-    assert set(store.exchange(queue, "w", outcomes, 0, 0).words) == {Word.OK}
+    assert set(store.exchange(queue, "w", outcomes, 0, 0).words) == {ResultCode.OK}
 
 
 @pytest.fixture

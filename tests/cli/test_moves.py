@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from tests.contract.helpers import a_job
 from tests.contract.policies import with_policy
 
@@ -160,9 +160,9 @@ def test_pause_and_resume(run: Run, scene: Scene) -> None:
     assert run("status", "--json").json["queues"]["default"]["paused"] is True
     assert run("status").out.splitlines()[-1].endswith("paused")
     scene.store.register("default", "w", 60_000)
-    assert scene.store.claim("default", "w", 1, 0).word is Word.PAUSED
+    assert scene.store.claim("default", "w", 1, 0).word is ResultCode.PAUSED
     assert run("resume", "default").ended(0).out == "default  resumed\n"
-    assert scene.store.claim("default", "w", 1, 0).word is Word.OK
+    assert scene.store.claim("default", "w", 1, 0).word is ResultCode.OK
     assert scene.store.get("default", "p").state is State.ACTIVE  # type: ignore[union-attr]
 
 

@@ -15,7 +15,7 @@ from .deployment import V0_2, Deployment, has_commit
 INTERRUPTED = """
 import json, sys
 from batchq.cli import main
-from batchq.features.imports.run import Sender
+from batchq.importing.run import Sender
 
 def send(self, chunk, send=Sender.send):
     send(self, chunk)

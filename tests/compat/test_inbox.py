@@ -5,7 +5,7 @@ import os
 
 import pytest
 
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.job import Completed
 from batchq.spool import SpoolStore
 from batchq.spool.drain import DatabaseDrain
@@ -61,6 +61,6 @@ def test_half_stored_files_are_finished_without_duplicates(deployment, app, rele
     assert finish_jobs(store, "before") == list(range(1000))
 
     drain = DatabaseDrain if isinstance(store, SpoolStore) else RedisDrain
-    assert drain(store, deployment.spool, Limits()).run().files == 2
+    assert drain(store, deployment.spool, RetentionPeriods()).run().files == 2
     assert finish_jobs(store, "after") == list(range(1000, 1010))
     assert census(deployment.spool) == Census(0, 0, 0)

@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from batchq.core.clock import ManualClock
-from batchq.core.store import Limits, Store
+from batchq.core.store import RetentionPeriods, Store
 from batchq.errors import StoreFull
 from batchq.spool import SpoolStore
 from batchq.spool.engine.store import SqlStore
@@ -37,7 +37,7 @@ class Ground:
         self.opened: dict[Store, str] = {}
         self._handles: list[Store] = []
 
-    def open(self, limits: Limits = Limits()) -> Store:  # noqa: B008 - a frozen value
+    def open(self, limits: RetentionPeriods = RetentionPeriods()) -> Store:  # noqa: B008 - a frozen value
         """A store of its own: nothing is in it."""
         self._made += 1
         name = f"{self._prefix}-{self._made}"
@@ -49,10 +49,10 @@ class Ground:
         """A second handle on the same data, as another process would have; in memory there is only the one."""
         if self.kind == "memory":
             return store
-        self._handles.append(self._open(Limits(), self.opened[store]))
+        self._handles.append(self._open(RetentionPeriods(), self.opened[store]))
         return self._handles[-1]
 
-    def _open(self, limits: Limits, name: str) -> Store:
+    def _open(self, limits: RetentionPeriods, name: str) -> Store:
         if self.kind == "memory":
             return MemoryStore(limits=limits, clock=self._clock)
         if self.kind == "spool":

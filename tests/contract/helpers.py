@@ -9,15 +9,15 @@ from dataclasses import asdict
 from typing import Any
 
 from batchq.core import history
-from batchq.core.states import COUNTED, TOTALS, State, Word, unaccounted
+from batchq.core.states import COUNTED, TOTALS, ResultCode, State, unaccounted
 from batchq.core.store import Store, Waiter
 from batchq.job import (
     Buried,
     Claim,
     Completed,
+    IdempotencyKey,
     Job,
     Lost,
-    Mark,
     NewJob,
     Outcome,
     Released,
@@ -48,22 +48,22 @@ def a_job(id: str | None = None, *args: Any, **options: Any) -> NewJob:
 def put(store: Store, *jobs: NewJob | str, queue: str = Q) -> list[str]:
     """Enqueues new jobs (an id stands for a plain one) as producers do: under a mark of its own. Returns their ids."""
     batch = [a_job(job) if isinstance(job, str) else job for job in jobs]
-    assert store.enqueue(queue, batch, Mark(random_name(), 1)).codes == [Word.OK] * len(batch)
+    assert store.enqueue(queue, batch, IdempotencyKey(random_name(), 1)).codes == [ResultCode.OK] * len(batch)
     return [job.id for job in batch]
 
 
 def enlist(store: Store, worker: str = "w1", *, queue: str = Q, lease_ms: int = LEASE_MS) -> str:
     """Registers a worker."""
-    assert store.register(queue, worker, lease_ms) is Word.OK
+    assert store.register(queue, worker, lease_ms) is ResultCode.OK
     return worker
 
 
 def take(store: Store, worker: str = "w1", want: int = 1, *, queue: str = Q) -> list[Claim]:
     """Claims, whatever the worker holds already."""
     answer = store.claim(queue, worker, want, 0)
-    if answer.word is Word.HELD:
+    if answer.word is ResultCode.HELD:
         answer = store.claim(queue, worker, want, len(answer.claims))
-    assert answer.word is Word.OK, answer.word
+    assert answer.word is ResultCode.OK, answer.word
     return list(answer.claims)
 
 
@@ -166,7 +166,7 @@ def lost(claim: Claim, delay_ms: int = 10_000, *, max_lost: int = 10, error: byt
     return Lost(claim, delay_ms, max_lost, an_error("lease expired") if error is None else error)
 
 
-def settle(store: Store, outcome: Outcome, worker: str = "w1", *, again: bool = False, queue: str = Q) -> Word:
+def settle(store: Store, outcome: Outcome, worker: str = "w1", *, again: bool = False, queue: str = Q) -> ResultCode:
     """Acknowledge one outcome."""
     [word] = store.acknowledge(queue, worker, [outcome], again=again)
     return word
@@ -191,9 +191,9 @@ def stand(store: Store, state: State, id: str = "a", worker: str = "w1", *, give
     else:
         claim = active(store, id, worker, given=given)
         if state is State.DEAD:
-            assert settle(store, Buried(claim, "buried", an_error()), worker) is Word.OK
+            assert settle(store, Buried(claim, "buried", an_error()), worker) is ResultCode.OK
         elif state is State.COMPLETED:
-            assert settle(store, Completed(claim, b'"done"', 3_600_000), worker) is Word.OK
+            assert settle(store, Completed(claim, b'"done"', 3_600_000), worker) is ResultCode.OK
     assert state_of(store, id) is state
 
 

@@ -3,7 +3,7 @@
 import pytest
 
 from batchq.core.batch import NewBatch
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.errors import ConfigError
 from batchq.job import Completed
 from batchq.stores.maintenance import sweep
@@ -17,15 +17,15 @@ def test_lease_can_be_renewed_until_it_ends(store, clock):
     for _ in range(2):
         clock.advance(0.7 * LEASE_MS)
         assert store.promote(Q).abandoned == ()
-        assert store.renew_batch(Q, "b", LEASE_MS) is Word.OK
+        assert store.renew_batch(Q, "b", LEASE_MS) is ResultCode.OK
     clock.advance(LEASE_MS)
-    assert store.renew_batch(Q, "b", LEASE_MS) is Word.UNKNOWN
+    assert store.renew_batch(Q, "b", LEASE_MS) is ResultCode.UNKNOWN
     assert store.promote(Q).abandoned == ("b",)
 
 
 def test_batch_without_a_lease_is_not_abandoned(store):
     store.begin(Q, NewBatch("b"))
-    assert store.renew_batch(Q, "b", LEASE_MS) is Word.UNKNOWN
+    assert store.renew_batch(Q, "b", LEASE_MS) is ResultCode.UNKNOWN
     assert store.abandon(Q, "b") == []
     assert store.batch(Q, "b") is not None
 

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import pytest
 
 from batchq.core.gates import Admission, Gate, GateState
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, Lost, Outcome, Released, Retried, Snoozed
 from tests.contract.conftest import Ground
@@ -18,7 +18,9 @@ TWO = Gate("two", limit=2)
 WOKEN_MS, FORGET_MS = 5_000, 86_400_000
 
 
-def ask(store: Store, claims: Sequence[Claim], *gates: Gate, worker: str = "w1", again: bool = False) -> list[Word]:
+def ask(
+    store: Store, claims: Sequence[Claim], *gates: Gate, worker: str = "w1", again: bool = False
+) -> list[ResultCode]:
     return store.admit(Q, worker, [Admission(claim, gates) for claim in claims], again=again)
 
 
@@ -27,7 +29,7 @@ def passing(store: Store, *gates: Gate, want: int = 100, worker: str = "w1") -> 
     held = len(store.jobs(Q, State.ACTIVE, limit=1000).jobs) if worker == "w1" else 0
     claims = store.claim(Q, worker, want, held).claims
     words = ask(store, claims, *gates, worker=worker)
-    return [claim for claim, word in zip(claims, words, strict=True) if word is Word.OK]
+    return [claim for claim, word in zip(claims, words, strict=True) if word is ResultCode.OK]
 
 
 def ids(claims: Sequence[Claim]) -> list[str]:
@@ -38,7 +40,7 @@ def gate(store: Store, name: str) -> GateState | None:
     return next((one for one in store.gates(Q) if one.name == name), None)
 
 
-def end(store: Store, outcome: Outcome, worker: str = "w1") -> Word:
+def end(store: Store, outcome: Outcome, worker: str = "w1") -> ResultCode:
     return settle(store, outcome, worker)
 
 
@@ -59,7 +61,7 @@ def test_never_more_at_once_than_the_limit_and_in_order(store: Store) -> None:
     order = []
     while run:
         order.append(run[0].id)
-        assert end(store, Completed(run[0])) is Word.OK
+        assert end(store, Completed(run[0])) is ResultCode.OK
         run = run[1:] + passing(store, TWO)
         assert len(run) <= 2
     assert order == list("abcdef")
@@ -80,12 +82,12 @@ def test_every_end_of_a_run_leaves_its_place(store: Store, verb: str) -> None:
         "snooze": Snoozed(one, 60_000),
         "release": Released(one),
     }
-    assert end(store, ends[verb]) is Word.OK
+    assert end(store, ends[verb]) is ResultCode.OK
     claims = store.claim(Q, "w1", 1, 1).claims
     if verb == "release":
         # What was given back stands at the head; the one that was called stands in front of it.
         assert ids(claims) == ["c"]
-    assert ask(store, claims, TWO) == [Word.OK]
+    assert ask(store, claims, TWO) == [ResultCode.OK]
     assert ids(claims) == ["c"]
 
 
@@ -96,12 +98,12 @@ def test_places_of_a_dead_worker_come_free(store: Store) -> None:
     put(store, *"abcd")
     passing(store, TWO)
     a, b = store.seal(Q, "w1").claims
-    assert store.acknowledge(Q, "w1", [failed(a, cause="crashed")], again=True) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [failed(a, cause="crashed")], again=True) == [ResultCode.OK]
     assert ids(passing(store, TWO, worker="w2")) == ["c"]
     assert recover(store, "w1", [Lost(b, 60_000, 10, an_error("x"))]) == 0
     claims = store.claim(Q, "w2", 5, 1).claims
     assert ids(claims) == ["d"]
-    assert ask(store, claims, TWO, worker="w2") == [Word.OK]
+    assert ask(store, claims, TWO, worker="w2") == [ResultCode.OK]
 
 
 def test_repeated_call_passes_once(store: Store) -> None:
@@ -109,14 +111,14 @@ def test_repeated_call_passes_once(store: Store) -> None:
     enlist(store)
     put(store, "a")
     claims = take(store)
-    assert ask(store, claims, TWO) == [Word.OK]
-    assert ask(store, claims, TWO, again=True) == [Word.OK]
+    assert ask(store, claims, TWO) == [ResultCode.OK]
+    assert ask(store, claims, TWO, again=True) == [ResultCode.OK]
     found = gate(store, "two")
     assert found is not None
     assert found.busy == 1
     [claim] = claims
-    assert end(store, Completed(claim)) is Word.OK
-    assert store.acknowledge(Q, "w1", [Completed(claim)], again=True) == [Word.SETTLED]
+    assert end(store, Completed(claim)) is ResultCode.OK
+    assert store.acknowledge(Q, "w1", [Completed(claim)], again=True) == [ResultCode.SETTLED]
     assert store.gates(Q) == []
 
 
@@ -126,11 +128,11 @@ def test_stale_claim_passes_nothing(store: Store) -> None:
     enlist(store, "w2")
     put(store, "a", "b", "c")
     a, b, c = take(store, want=3)
-    assert ask(store, [a], TWO, worker="w2") == [Word.STALE]
-    assert ask(store, [a._replace(token=7)], TWO, again=True) == [Word.SETTLED]
-    assert ask(store, [a, b], TWO) == [Word.OK, Word.OK]
-    assert store.cancel(Q, ["c"]) == [Word.MARKED]
-    assert ask(store, [c], TWO) == [Word.CANCELLED]
+    assert ask(store, [a], TWO, worker="w2") == [ResultCode.STALE]
+    assert ask(store, [a._replace(token=7)], TWO, again=True) == [ResultCode.SETTLED]
+    assert ask(store, [a, b], TWO) == [ResultCode.OK, ResultCode.OK]
+    assert store.cancel(Q, ["c"]) == [ResultCode.MARKED]
+    assert ask(store, [c], TWO) == [ResultCode.CANCELLED]
     assert store.get(Q, "c") is None
 
 
@@ -141,7 +143,7 @@ def test_keys_do_not_hinder_each_other(store: Store) -> None:
     claims = take(store, want=4)
     one, other, both = Gate("k:one", limit=1), Gate("k:two", limit=1), Gate("all", limit=3)
     asked = [Admission(claim, (gate, both)) for claim, gate in zip(claims, (one, one, other, one), strict=True)]
-    assert store.admit(Q, "w1", asked) == [Word.OK, Word.PARKED, Word.OK, Word.PARKED]
+    assert store.admit(Q, "w1", asked) == [ResultCode.OK, ResultCode.PARKED, ResultCode.OK, ResultCode.PARKED]
     found = gate(store, "all")
     assert found is not None
     assert (found.busy, found.waiting) == (2, 0)
@@ -155,12 +157,12 @@ def test_newcomer_does_not_pass_those_that_wait(store: Store) -> None:
     [a] = passing(store, one)
     assert ids([a]) == ["a"]
     put(store, "new")
-    assert end(store, Completed(a)) is Word.OK
+    assert end(store, Completed(a)) is ResultCode.OK
     # b stands at the head now.
     claims = store.claim(Q, "w1", 2, 0).claims
     assert ids(claims) == ["b", "new"]
-    assert ask(store, claims, one) == [Word.OK, Word.PARKED]
-    assert end(store, Completed(claims[0])) is Word.OK
+    assert ask(store, claims, one) == [ResultCode.OK, ResultCode.PARKED]
+    assert end(store, Completed(claims[0])) is ResultCode.OK
     assert ids(passing(store, one)) == ["c"]
 
 
@@ -170,9 +172,9 @@ def test_one_that_is_gone_is_not_waited_for(store: Store) -> None:
     one = Gate("one", limit=1)
     put(store, *"abcde")
     [a] = passing(store, one)
-    assert store.cancel(Q, ["b"]) == [Word.CANCELLED]
+    assert store.cancel(Q, ["b"]) == [ResultCode.CANCELLED]
     assert store.purge(Q, State.DELAYED, ["c"]) == 1
-    assert end(store, Completed(a)) is Word.OK
+    assert end(store, Completed(a)) is ResultCode.OK
     assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["d"]
 
 
@@ -181,7 +183,7 @@ def called(store: Store, gate: Gate) -> Claim:
     enlist(store)
     put(store, *"abcd")
     [a] = passing(store, gate)
-    assert end(store, Completed(a)) is Word.OK
+    assert end(store, Completed(a)) is ResultCode.OK
     [b] = store.claim(Q, "w1", 1, 0).claims
     assert b.id == "b"
     return b
@@ -193,33 +195,33 @@ def test_id_that_comes_again_has_no_place_of_its_former_life(store: Store, verb:
     one = Gate("one", limit=1)
     b = called(store, one)
     if verb != "complete":
-        assert store.cancel(Q, ["b"]) == [Word.MARKED]
+        assert store.cancel(Q, ["b"]) == [ResultCode.MARKED]
     ends = {
-        "complete": (Completed(b), Word.OK),
-        "retry": (failed(b), Word.CANCELLED),
-        "bury": (Buried(b, "buried", an_error("x")), Word.CANCELLED),
-        "snooze": (Snoozed(b, 60_000), Word.CANCELLED),
-        "release": (Released(b), Word.CANCELLED),
+        "complete": (Completed(b), ResultCode.OK),
+        "retry": (failed(b), ResultCode.CANCELLED),
+        "bury": (Buried(b, "buried", an_error("x")), ResultCode.CANCELLED),
+        "snooze": (Snoozed(b, 60_000), ResultCode.CANCELLED),
+        "release": (Released(b), ResultCode.CANCELLED),
     }
     outcome, word = ends[verb]
     assert end(store, outcome) is word
     put(store, "b")
     c, b = store.claim(Q, "w1", 2, 0).claims
-    assert ask(store, [b, c], one) == [Word.PARKED, Word.OK]
+    assert ask(store, [b, c], one) == [ResultCode.PARKED, ResultCode.OK]
 
 
 def test_kept_job_leaves_its_place_when_its_time_is_over(store: Store, clock: Ground) -> None:
     """It was called, went well without having asked, and was kept for a while."""
     one = Gate("one", limit=1)
     b = called(store, one)
-    assert end(store, Completed(b, b"1", 1000)) is Word.OK
+    assert end(store, Completed(b, b"1", 1000)) is ResultCode.OK
     clock.advance(2000)
     store.promote(Q)
     expire(store)
     assert store.get(Q, "b") is None
     put(store, "b")
     c, b = store.claim(Q, "w1", 2, 0).claims
-    assert ask(store, [b, c], one) == [Word.PARKED, Word.OK]
+    assert ask(store, [b, c], one) == [ResultCode.PARKED, ResultCode.OK]
 
 
 def test_cancelled_woken_job_passes_its_turn_on_at_once(store: Store) -> None:
@@ -227,8 +229,8 @@ def test_cancelled_woken_job_passes_its_turn_on_at_once(store: Store) -> None:
     one = Gate("one", limit=1)
     put(store, *"abc")
     [a] = passing(store, one)
-    assert end(store, Completed(a)) is Word.OK
-    assert store.cancel(Q, ["b"]) == [Word.CANCELLED]
+    assert end(store, Completed(a)) is ResultCode.OK
+    assert store.cancel(Q, ["b"]) == [ResultCode.CANCELLED]
     assert ids(passing(store, one)) == ["c"]
 
 
@@ -240,7 +242,7 @@ def test_rate_is_kept_in_every_window(store: Store, clock: Ground) -> None:
     run = passing(store, gate_of_three)
     assert ids(run) == ["a", "b", "c"]
     for claim in run:
-        assert end(store, Completed(claim)) is Word.OK
+        assert end(store, Completed(claim)) is ResultCode.OK
     assert passing(store, gate_of_three) == []
     fire = read(store, "d").since_ms - store.now_ms()
     assert 55_000 < fire <= 60_101
@@ -260,15 +262,15 @@ def test_circuit_opens_forgives_probes_and_closes(store: Store, clock: Ground) -
     put(store, *"abcdef")
     run = passing(store, host, want=5)
     for claim in run[:3]:
-        assert end(store, failed(claim)) is Word.OK
+        assert end(store, failed(claim)) is ResultCode.OK
     assert [read(store, id).attempt for id in "abc"] == [1, 1, 1]
     found = gate(store, "host")
     assert found is not None
     assert (found.phase, found.busy) == ("open", 2)
     # In flight when it opened: forgiven, also at the end of its budget.
-    assert end(store, failed(run[3], most=1)) is Word.OK
+    assert end(store, failed(run[3], most=1)) is ResultCode.OK
     assert (read(store, "d").state, read(store, "d").attempt) == (State.DELAYED, 0)
-    assert end(store, Completed(run[4])) is Word.OK
+    assert end(store, Completed(run[4])) is ResultCode.OK
     # f never ran: it waits without an attempt.
     assert passing(store, host) == []
     assert read(store, "f").attempt == 0
@@ -278,7 +280,7 @@ def test_circuit_opens_forgives_probes_and_closes(store: Store, clock: Ground) -
     found = gate(store, "host")
     assert found is not None
     assert found.phase == "probing"
-    assert end(store, failed(probe, most=1)) is Word.OK
+    assert end(store, failed(probe, most=1)) is ResultCode.OK
     assert read(store, probe.id).attempt == 0
     found = gate(store, "host")
     assert found is not None
@@ -287,7 +289,7 @@ def test_circuit_opens_forgives_probes_and_closes(store: Store, clock: Ground) -
     store.promote(Q)
     [other] = passing(store, host)
     assert other.id != probe.id
-    assert end(store, Completed(other)) is Word.OK
+    assert end(store, Completed(other)) is ResultCode.OK
     assert ids(passing(store, host))[:1] == [probe.id]
 
 
@@ -298,8 +300,8 @@ def test_success_in_between_keeps_it_closed(store: Store) -> None:
     put(store, *"abcdef")
     a, b, c, d, e, f = passing(store, host)
     for outcome in (failed(a), Completed(b), failed(c), Buried(d, "buried", an_error("x")), failed(e)):
-        assert end(store, outcome) is Word.OK
-    assert end(store, failed(f, cause="crashed")) is Word.OK
+        assert end(store, outcome) is ResultCode.OK
+    assert end(store, failed(f, cause="crashed")) is ResultCode.OK
     found = gate(store, "host")
     assert found is not None
     assert (found.phase, found.failures) == ("closed", 1)
@@ -311,13 +313,13 @@ def test_probe_that_is_cut_off_makes_room_for_the_next(store: Store, clock: Grou
     host = Gate("host", threshold=1, reset_ms=1)
     put(store, *"ab")
     [a] = passing(store, host, want=1)
-    assert end(store, failed(a)) is Word.OK
+    assert end(store, failed(a)) is ResultCode.OK
     clock.advance(10)
     [b] = passing(store, host)
     found = gate(store, "host")
     assert found is not None
     assert found.phase == "probing"
-    assert end(store, Released(b)) is Word.OK
+    assert end(store, Released(b)) is ResultCode.OK
     assert ids(passing(store, host)) == ["b"]
 
 
@@ -326,8 +328,8 @@ def test_place_that_was_given_back_unknowingly_is_free(store: Store) -> None:
     enlist(store)
     put(store, *"ab")
     [a] = take(store)
-    assert ask(store, [a], TWO) == [Word.OK]
-    assert end(store, Released(a)) is Word.OK
+    assert ask(store, [a], TWO) == [ResultCode.OK]
+    assert end(store, Released(a)) is ResultCode.OK
     assert ids(passing(store, TWO)) == ["a", "b"]
     found = gate(store, "two")
     assert found is not None
@@ -341,10 +343,12 @@ def test_nothing_is_kept_of_keys_that_are_not_used(store: Store, clock: Ground) 
     put(store, *keys)
     claims = take(store, want=30)
     doors = [Gate(claim.id, 1, 5, 1000, 9, 1000) for claim in claims]
-    assert set(store.admit(Q, "w1", [Admission(c, (g,)) for c, g in zip(claims, doors, strict=True)])) == {Word.OK}
+    assert set(store.admit(Q, "w1", [Admission(c, (g,)) for c, g in zip(claims, doors, strict=True)])) == {
+        ResultCode.OK
+    }
     for n, claim in enumerate(claims):
         mine = claim
-        assert end(store, failed(mine) if n % 2 else Completed(mine)) is Word.OK
+        assert end(store, failed(mine) if n % 2 else Completed(mine)) is ResultCode.OK
     assert store.purge(Q, State.DELAYED, keys) == 15
     assert {one.failures for one in store.gates(Q)} == {1}
     clock.advance(2_000)
@@ -364,18 +368,18 @@ def test_nothing_is_kept_of_jobs_that_are_gone(store: Store, clock: Ground) -> N
     one = Gate("one", limit=1)
     put(store, *"abcdef")
     [a] = passing(store, one)
-    assert store.cancel(Q, ["b", "c"]) == [Word.CANCELLED, Word.CANCELLED]
+    assert store.cancel(Q, ["b", "c"]) == [ResultCode.CANCELLED, ResultCode.CANCELLED]
     assert store.purge(Q, State.DELAYED, ["d", "e"]) == 2
     put(store, "g")
     [g] = store.claim(Q, "w1", 1, 1).claims
-    assert store.cancel(Q, ["g"]) == [Word.MARKED]
-    assert ask(store, [g], one) == [Word.CANCELLED]
+    assert store.cancel(Q, ["g"]) == [ResultCode.MARKED]
+    assert ask(store, [g], one) == [ResultCode.CANCELLED]
     found = gate(store, "one")
     assert found is not None
     assert (found.busy, found.waiting) == (1, 1)
-    assert end(store, Completed(a)) is Word.OK
+    assert end(store, Completed(a)) is ResultCode.OK
     [f] = passing(store, one)
-    assert end(store, Completed(f)) is Word.OK
+    assert end(store, Completed(f)) is ResultCode.OK
     clock.advance(WOKEN_MS + 100)
     store.promote(Q)
     assert clock.at_gates(store, Q) == 0
@@ -387,17 +391,17 @@ def test_next_is_called_when_the_first_has_been_in_vain(store: Store, clock: Gro
     one, host = Gate("one", limit=1), Gate("host", threshold=1, reset_ms=30_000)
     put(store, *"abc")
     [a] = passing(store, one)
-    assert end(store, Completed(a)) is Word.OK
-    assert store.cancel(Q, ["b"]) == [Word.CANCELLED]
+    assert end(store, Completed(a)) is ResultCode.OK
+    assert store.cancel(Q, ["b"]) == [ResultCode.CANCELLED]
     clock.advance(WOKEN_MS + 100)
     store.promote(Q)
     [c] = passing(store, one)
-    assert end(store, Completed(c)) is Word.OK
+    assert end(store, Completed(c)) is ResultCode.OK
     put(store, *"def")
     [d] = passing(store, host, want=1)
-    assert end(store, failed(d)) is Word.OK
+    assert end(store, failed(d)) is ResultCode.OK
     assert passing(store, host) == []
-    assert store.cancel(Q, ["e"]) == [Word.CANCELLED]
+    assert store.cancel(Q, ["e"]) == [ResultCode.CANCELLED]
     clock.advance(30_000)
     store.promote(Q)
     assert ids(passing(store, host)) == ["f"]
@@ -408,13 +412,13 @@ def test_limits_that_are_taken_away_let_all_go(store: Store) -> None:
     enlist(store)
     put(store, *(f"{n:03d}" for n in range(250)))
     [first] = passing(store, Gate("one", limit=1, threshold=1, reset_ms=60_000), want=250)
-    assert end(store, Completed(first)) is Word.OK
+    assert end(store, Completed(first)) is ResultCode.OK
     order, most = [], []
     while claims := store.claim(Q, "w1", 250, 0).claims:
         most.append(len(claims))
-        assert ask(store, claims) == [Word.OK] * len(claims)
+        assert ask(store, claims) == [ResultCode.OK] * len(claims)
         order += ids(claims)
-        assert store.acknowledge(Q, "w1", [Completed(claim) for claim in claims]) == [Word.OK] * len(claims)
+        assert store.acknowledge(Q, "w1", [Completed(claim) for claim in claims]) == [ResultCode.OK] * len(claims)
     assert order == [f"{n:03d}" for n in range(1, 250)]
     assert most == [1, 100, 100, 48]
     assert store.gates(Q) == []
@@ -428,7 +432,7 @@ def test_sweep_calls_no_more_at_once_than_a_server_bears(store: Store, clock: Gr
         put(store, *(f"{door.name} {n}" for n in range(200)))
         claims = store.claim(Q, "w1", 200, 100 * doors.index(door)).claims
         words = ask(store, claims, door)
-        assert (words.count(Word.OK), words.count(Word.PARKED)) == (100, 100)
+        assert (words.count(ResultCode.OK), words.count(ResultCode.PARKED)) == (100, 100)
     clock.advance(60_101)
     assert store.stats(Q).counts["pending"] == 0
     store.promote(Q)
@@ -443,10 +447,10 @@ def test_cancelled_job_says_nothing_about_the_other_side(store: Store) -> None:
     host = Gate("host", threshold=1, reset_ms=30_000)
     put(store, *"ab")
     a, b = passing(store, host)
-    assert store.cancel(Q, ["a"]) == [Word.MARKED]
-    assert end(store, failed(a)) is Word.CANCELLED
+    assert store.cancel(Q, ["a"]) == [ResultCode.MARKED]
+    assert end(store, failed(a)) is ResultCode.CANCELLED
     found = gate(store, "host")
     assert found is not None
     assert (found.busy, found.phase, found.failures) == (1, "closed", 0)
-    assert end(store, Completed(b)) is Word.OK
+    assert end(store, Completed(b)) is ResultCode.OK
     assert store.gates(Q) == []

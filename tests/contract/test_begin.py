@@ -6,10 +6,10 @@ import orjson
 import pytest
 
 from batchq.core.batch import BatchStats, NewBatch
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import ConfigError
-from batchq.job import Mark
+from batchq.job import IdempotencyKey
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     DAY_MS,
@@ -36,7 +36,7 @@ def seen(store: Store, id: str = "b") -> BatchStats:
 def test_a_new_batch_counts_nothing_and_is_open(store: Store) -> None:
     """It stands from its beginning on, by the store's clock, and makes its queue known."""
     before = store.now_ms()
-    assert store.begin(Q, NewBatch("b", 'night"ly\n\u00e9')) is Word.OK
+    assert store.begin(Q, NewBatch("b", 'night"ly\n\u00e9')) is ResultCode.OK
     batch = seen(store)
     assert (batch.total, batch.pending, batch.closed, batch.finished) == (0, 0, False, False)
     assert batch.name == 'night"ly\n\u00e9'
@@ -51,7 +51,7 @@ def test_a_batch_that_stands_is_left_as_it_is(store: Store) -> None:
     """A call that is repeated changes nothing, whatever it says."""
     store.begin(Q, NewBatch("b", "first"))
     put(store, a_job("a", batch="b"))
-    assert store.begin(Q, NewBatch("b", "second")) is Word.KNOWN
+    assert store.begin(Q, NewBatch("b", "second")) is ResultCode.KNOWN
     assert (seen(store).name, seen(store).total) == ("first", 1)
 
 
@@ -60,8 +60,13 @@ def test_only_new_jobs_join(store: Store) -> None:
     store.begin(Q, NewBatch("b"))
     put(store, "a")
     jobs = [a_job("a", batch="b"), a_job("c", batch="b"), a_job("c", batch="b"), a_job("d", batch="b", delay_ms=60_000)]
-    assert store.enqueue(Q, jobs, Mark("lane", 1)).codes == [Word.KNOWN, Word.OK, Word.KNOWN, Word.OK]
-    assert store.enqueue(Q, jobs, Mark("lane", 1)).codes == [Word.AGAIN] * 4
+    assert store.enqueue(Q, jobs, IdempotencyKey("lane", 1)).codes == [
+        ResultCode.KNOWN,
+        ResultCode.OK,
+        ResultCode.KNOWN,
+        ResultCode.OK,
+    ]
+    assert store.enqueue(Q, jobs, IdempotencyKey("lane", 1)).codes == [ResultCode.AGAIN] * 4
     assert (seen(store).total, seen(store).pending) == (2, 2)
     assert [read(store, id).batch for id in ("a", "c", "d")] == ["", "b", "b"]
     assert read(store, "c").as_dict()["batch"] == "b"
@@ -73,9 +78,9 @@ def test_a_batch_that_is_not_there_refuses_the_call(store: Store) -> None:
     store.begin("other", NewBatch("b"))
     before = snapshot(store)
     with pytest.raises(ConfigError, match=f"batch b: not open in queue {Q}"):
-        store.enqueue(Q, [a_job("a"), a_job("c", batch="b")], Mark("lane", 1))
+        store.enqueue(Q, [a_job("a"), a_job("c", batch="b")], IdempotencyKey("lane", 1))
     assert snapshot(store) == before
-    assert store.enqueue(Q, [a_job("a")], Mark("lane", 1)).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.OK]
 
 
 def test_batches_are_forgotten_some_days_after_their_end(store: Store, clock: Ground) -> None:
@@ -92,7 +97,7 @@ def test_batches_are_forgotten_some_days_after_their_end(store: Store, clock: Gr
     clock.advance(0.2 * DAY_MS)
     store.promote(Q)
     assert [batch.id for batch in store.batches(Q)] == ["waits"]
-    assert store.requeue(Q, ["a"]).codes == [Word.OK]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     assert listed(store, State.PENDING) == ["a"]
     assert store.batch(Q, "dead") is None
 

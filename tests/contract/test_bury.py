@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Buried
 from tests.contract.conftest import Ground
@@ -30,7 +30,7 @@ def test_buried_job_is_dead_at_once_with_its_reason(store: Store, reason: str) -
     enlist(store)
     claim = active(store, "a")
     before = store.now_ms()
-    assert store.acknowledge(Q, "w1", [Buried(claim, reason, an_error("no mending"))]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [Buried(claim, reason, an_error("no mending"))]) == [ResultCode.OK]
     job = read(store, "a")
     assert (job.state, job.reason, job.attempts, job.worker) == (State.DEAD, reason, 1, "")
     assert [error["error"] for error in job.errors] == ["no mending"]
@@ -46,7 +46,7 @@ def test_error_of_the_burial_stands_before_those_of_the_retries(store: Store, cl
     settle(store, retried(active(store, "a"), error=an_error("first")))
     clock.advance(20_000)
     [claim] = take(store)
-    assert settle(store, Buried(claim, "buried", an_error("second"))) is Word.OK
+    assert settle(store, Buried(claim, "buried", an_error("second"))) is ResultCode.OK
     assert [error["error"] for error in read(store, "a").errors] == ["second", "first"]
 
 
@@ -55,7 +55,7 @@ def test_dead_are_listed_by_their_time_of_death(store: Store, clock: Ground) -> 
     enlist(store)
     put(store, "c", "a", "b")
     for claim in take(store, want=3):
-        assert settle(store, Buried(claim, "buried", an_error())) is Word.OK
+        assert settle(store, Buried(claim, "buried", an_error())) is ResultCode.OK
         clock.advance(10_000)
     assert listed(store, State.DEAD) == ["c", "a", "b"]
 
@@ -75,6 +75,6 @@ def test_marked_job_is_cancelled_instead(store: Store) -> None:
     enlist(store)
     claim = active(store, "a")
     store.cancel(Q, ["a"])
-    assert settle(store, Buried(claim, "buried", an_error())) is Word.CANCELLED
+    assert settle(store, Buried(claim, "buried", an_error())) is ResultCode.CANCELLED
     assert store.get(Q, "a") is None
     assert nonzero(store) == {"enqueued": 1, "cancelled": 1}

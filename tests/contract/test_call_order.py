@@ -4,8 +4,8 @@ import pytest
 
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.core.gates import Admission, Gate
-from batchq.core.states import State, Word
-from batchq.core.store import Limits
+from batchq.core.states import ResultCode, State
+from batchq.core.store import RetentionPeriods
 from batchq.job import Buried, Completed
 from tests.contract.helpers import (
     OUTCOMES,
@@ -32,7 +32,7 @@ ONE_AT_A_TIME = Gate("debounce k", limit=1)
 
 @pytest.fixture
 def store(ground):
-    store = ground.open(Limits(remember_ms=60_000))
+    store = ground.open(RetentionPeriods(remember_ms=60_000))
     enlist(store)
     return store
 
@@ -63,7 +63,7 @@ def claimed(store, job_id):
 
 def started(store, job_id):
     claim = claimed(store, job_id)
-    assert admit(store, claim) is Word.OK
+    assert admit(store, claim) is ResultCode.OK
     return claim
 
 
@@ -99,7 +99,7 @@ def test_started_call_is_remembered_for_a_time(store, clock):
     clock.advance(59_999)
     store.promote(Q)
     results = store.enqueue(Q, [older])
-    assert (results.codes, results.holders) == ([Word.KNOWN], {"older": "older"})
+    assert (results.codes, results.holders) == ([ResultCode.KNOWN], {"older": "older"})
     clock.advance(1)
     store.promote(Q)
     put(store, older)
@@ -114,11 +114,11 @@ def test_call_without_its_debounce_replaces_the_waiting_call_and_runs_now(store)
 
 def test_job_that_waits_for_a_limiter_gets_new_arguments_and_is_not_postponed(store, clock):
     store.trip(Q, ONE_AT_A_TIME.name, 500)
-    assert admit(store, claimed(store, "a")) is Word.PARKED
+    assert admit(store, claimed(store, "a")) is ResultCode.PARKED
     assert offer(store, debounced("b")) == "a"
     clock.advance(500)
     [claim] = take(store)
-    assert (admit(store, claim), read(store, "a").args) == (Word.OK, ["b"])
+    assert (admit(store, claim), read(store, "a").args) == (ResultCode.OK, ["b"])
 
 
 @pytest.mark.parametrize("progress", ["attempt", "checkpoint"])
@@ -129,7 +129,7 @@ def test_waiting_job_that_has_made_progress_keeps_its_arguments(store, clock, pr
     settle(store, OUTCOMES["retry" if progress == "attempt" else "snooze"](claim))
     clock.advance(10_000)
     store.trip(Q, ONE_AT_A_TIME.name, 500)
-    assert admit(store, *take(store)) is Word.PARKED
+    assert admit(store, *take(store)) is ResultCode.PARKED
     put(store, debounced("b"))
     assert read(store, "a").args == ["a"]
 
@@ -138,7 +138,7 @@ def test_waiting_job_that_has_made_progress_keeps_its_arguments(store, clock, pr
 def test_older_call_does_not_wait_for_another_attempt(store, outcome):
     claim = started(store, "a")
     put(store, debounced("b"))
-    assert settle(store, outcome(claim)) is Word.SUPERSEDED
+    assert settle(store, outcome(claim)) is ResultCode.SUPERSEDED
     assert (store.get(Q, "a"), totals(store)["cancelled"]) == (None, 1)
     assert offer(store, debounced("c")) == "b"
 
@@ -147,21 +147,21 @@ def test_older_call_does_not_wait_for_a_limiter(store):
     started(store, "a")
     b = claimed(store, "b")
     put(store, debounced("c"))
-    assert admit(store, b) is Word.SUPERSEDED
+    assert admit(store, b) is ResultCode.SUPERSEDED
     assert store.gates(Q)[0].waiting == 0
 
 
 def test_older_call_without_attempts_left_is_dead(store):
     claim = started(store, "a")
     put(store, debounced("b"))
-    assert settle(store, retried(claim, max_attempts=1)) is Word.DEAD
+    assert settle(store, retried(claim, max_attempts=1)) is ResultCode.DEAD
 
 
 def test_claimed_call_starts_while_the_newer_one_waits(store, clock):
     claim = claimed(store, "a")
     clock.advance(1)
     put(store, debounced("b"))
-    assert admit(store, claim) is Word.OK
+    assert admit(store, claim) is ResultCode.OK
 
 
 @pytest.mark.parametrize("has_ended", [False, True])
@@ -171,7 +171,7 @@ def test_claimed_call_does_not_start_after_a_newer_one(store, clock, has_ended):
     newer = started(store, "b")
     if has_ended:
         settle(store, Completed(newer))
-    assert admit(store, older) is Word.SUPERSEDED
+    assert admit(store, older) is ResultCode.SUPERSEDED
     assert listed(store, State.DELAYED) == []
 
 
@@ -180,10 +180,10 @@ def test_requeue_does_not_run_an_older_call(store, clock):
     clock.advance(1)
     newer = started(store, "b")
     results = store.requeue(Q, ["a"])
-    assert (results.codes, results.holders) == ([Word.DUPLICATE], {"a": "b"})
+    assert (results.codes, results.holders) == ([ResultCode.DUPLICATE], {"a": "b"})
     settle(store, Buried(newer, "buried", an_error()))
-    assert store.requeue(Q, ["a", "b"]).codes == [Word.SUPERSEDED, Word.OK]
-    assert admit(store, *take(store)) is Word.OK
+    assert store.requeue(Q, ["a", "b"]).codes == [ResultCode.SUPERSEDED, ResultCode.OK]
+    assert admit(store, *take(store)) is ResultCode.OK
 
 
 def test_call_with_its_own_delay_does_not_run_early_as_the_waiting_job(store, clock):
@@ -199,6 +199,6 @@ def test_older_call_does_not_start_after_the_key_was_freed_by_a_cancellation(sto
     put(store, debounced("b"))
     store.cancel(Q, ["b"])
     put(store, made_earlier(store, immediate("older"), 1))
-    assert admit(store, claim) is Word.OK
+    assert admit(store, claim) is ResultCode.OK
     settle(store, Completed(claim))
-    assert admit(store, *take(store)) is Word.SUPERSEDED
+    assert admit(store, *take(store)) is ResultCode.SUPERSEDED

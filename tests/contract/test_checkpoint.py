@@ -1,6 +1,6 @@
 """Checkpoints are fenced, ordered, and deleted with their job."""
 
-from batchq import Progress, State, Word
+from batchq import Progress, ResultCode, State
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.job import Completed, NewJob
 from tests.contract.helpers import OUTCOMES, Q, active, enlist, lost, read, recover, settle, take
@@ -13,21 +13,21 @@ def save(store, claim, cursor, sequence=1, worker="w1"):
 
 def test_a_stale_worker_cannot_move_the_cursor(store, clock):
     first = active(store, "a", enlist(store))
-    assert save(store, first, 500, sequence=7) is Word.OK
+    assert save(store, first, 500, sequence=7) is ResultCode.OK
     recover(store, "w1", [lost(claim, 1000) for claim in store.seal(Q, "w1").claims])
-    assert save(store, first, 501, sequence=8) is Word.STALE
+    assert save(store, first, 501, sequence=8) is ResultCode.STALE
     clock.advance(2000)
     [second] = take(store, enlist(store, "w2"))
     assert read(store, "a").cursor == 500
-    assert save(store, second, 900, worker="w2") is Word.OK
+    assert save(store, second, 900, worker="w2") is ResultCode.OK
     for claim, worker in [(first, "w1"), (first, "w2"), (second, "w1")]:
-        assert save(store, claim, 501, 9, worker) is Word.STALE
+        assert save(store, claim, 501, 9, worker) is ResultCode.STALE
     assert (read(store, "a").cursor, read(store, "a").progress) == (900, Progress(900, 1000))
 
 
 def test_a_delayed_duplicate_does_not_undo_a_later_save(store):
     claim = active(store, "a", enlist(store))
-    assert [save(store, claim, n, sequence=n) for n in (9, 10, 9)] == [Word.OK] * 3
+    assert [save(store, claim, n, sequence=n) for n in (9, 10, 9)] == [ResultCode.OK] * 3
     assert read(store, "a").cursor == 10
 
 
@@ -49,7 +49,7 @@ def test_a_checkpoint_is_deleted_when_a_worker_completes_all_its_jobs(store):
     enlist(store)
     store.enqueue(Q, [NewJob(name, b'{"job":"work"}') for name in "ab"])
     claims = take(store, "w1", 2)
-    assert [save(store, claim, 500) for claim in claims] == [Word.OK] * 2
+    assert [save(store, claim, 500) for claim in claims] == [ResultCode.OK] * 2
     store.acknowledge(Q, "w1", [Completed(claim) for claim in claims])
     assert store.checkpoints(Q, ["a", "b"]) == [b"", b""]
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Claims, Completed, Released, pack_row
 from tests.contract.conftest import Ground
@@ -32,7 +32,7 @@ def test_claim_hands_out_the_job_under_its_first_token(store: Store) -> None:
     row = pack_row("send", [1])
     put(store, a_job("a", row=row))
     answer = store.claim(Q, "w1", 1, 0)
-    assert answer.word is Word.OK
+    assert answer.word is ResultCode.OK
     [claim] = answer.claims
     assert (claim.queue, claim.id, claim.token, claim.attempt) == (Q, "a", 1, 1)
     assert (claim.forgiven, claim.crashes, claim.lost) == (0, 0, 0)
@@ -45,7 +45,7 @@ def test_unregistered_worker_gets_nothing(store: Store) -> None:
     """A claim needs a lease."""
     put(store, "a")
     before = snapshot(store)
-    assert store.claim(Q, "nobody", 1, 0) == Claims(Word.UNKNOWN)
+    assert store.claim(Q, "nobody", 1, 0) == Claims(ResultCode.UNKNOWN)
     assert snapshot(store) == before
 
 
@@ -55,7 +55,7 @@ def test_sealed_worker_gets_nothing(store: Store) -> None:
     put(store, "a")
     store.seal(Q, "w1")
     before = snapshot(store)
-    assert store.claim(Q, "w1", 1, 0) == Claims(Word.SEALED)
+    assert store.claim(Q, "w1", 1, 0) == Claims(ResultCode.SEALED)
     assert snapshot(store) == before
 
 
@@ -71,7 +71,7 @@ def test_claim_takes_no_more_than_wanted_and_no_more_than_there_is(store: Store)
 def test_claim_from_an_empty_or_unseen_queue_answers_ok(store: Store) -> None:
     """Nothing there is no failure."""
     enlist(store, queue="unseen")
-    assert store.claim("unseen", "w1", 5, 0) == Claims(Word.OK)
+    assert store.claim("unseen", "w1", 5, 0) == Claims(ResultCode.OK)
 
 
 def test_claims_of_two_workers_share_no_job(store: Store) -> None:
@@ -97,11 +97,11 @@ def test_token_grows_by_one_with_each_claim(store: Store, clock: Ground) -> None
     enlist(store)
     claim = active(store, "a")
     for token in range(2, 6):
-        assert settle(store, Released(claim)) is Word.OK
+        assert settle(store, Released(claim)) is ResultCode.OK
         [claim] = take(store)
         assert (claim.token, claim.forgiven, claim.attempt) == (token, token - 1, 1)
     for attempt in range(2, 5):
-        assert settle(store, retried(claim, 10_000, max_attempts=99)) is Word.OK
+        assert settle(store, retried(claim, 10_000, max_attempts=99)) is ResultCode.OK
         clock.advance(20_000)
         [claim] = take(store)
         assert (claim.token, claim.attempt) == (attempt + 4, attempt)
@@ -120,7 +120,7 @@ def test_worker_that_counts_otherwise_is_told_what_it_holds(store: Store, held: 
     take(store, "w2", 1)
     before = snapshot(store)
     answer = store.claim(Q, "w1", 5, held)
-    assert answer.word is Word.HELD
+    assert answer.word is ResultCode.HELD
     assert {(claim.id, claim.token, claim.row) for claim in answer.claims} == {(c.id, c.token, b"") for c in mine}
     assert snapshot(store) == before
     assert [claim.id for claim in store.claim(Q, "w1", 5, 2).claims] == ["d"]
@@ -130,7 +130,7 @@ def test_worker_that_lost_its_claims_is_told_that_it_holds_none(store: Store) ->
     """The list may be empty: then the worker drops what it believes to hold."""
     enlist(store)
     put(store, "a")
-    assert store.claim(Q, "w1", 1, 2) == Claims(Word.HELD)
+    assert store.claim(Q, "w1", 1, 2) == Claims(ResultCode.HELD)
 
 
 def test_listed_claim_can_be_released(store: Store) -> None:
@@ -139,7 +139,7 @@ def test_listed_claim_can_be_released(store: Store) -> None:
     put(store, "a", "b")
     take(store, want=2)
     answer = store.claim(Q, "w1", 1, 0)
-    assert store.acknowledge(Q, "w1", [Released(claim) for claim in answer.claims]) == [Word.OK, Word.OK]
+    assert store.acknowledge(Q, "w1", [Released(claim) for claim in answer.claims]) == [ResultCode.OK, ResultCode.OK]
     assert sorted(claim.id for claim in take(store, want=2)) == ["a", "b"]
 
 
@@ -149,7 +149,7 @@ def test_settled_claims_are_held_no_more(store: Store) -> None:
     put(store, *(f"a{n}" for n in range(6)))
     claims = take(store, want=3)
     store.acknowledge(Q, "w1", [Completed(claim) for claim in claims[:2]])
-    assert store.claim(Q, "w1", 1, 1).word is Word.OK
+    assert store.claim(Q, "w1", 1, 1).word is ResultCode.OK
 
 
 @pytest.mark.parametrize("priority", [0, 3])
@@ -175,7 +175,7 @@ def test_paused_queue_gives_nothing(store: Store) -> None:
     put(store, "a")
     store.pause(Q)
     before = snapshot(store)
-    assert store.claim(Q, "w1", 1, 0) == Claims(Word.PAUSED)
+    assert store.claim(Q, "w1", 1, 0) == Claims(ResultCode.PAUSED)
     assert snapshot(store) == before
 
 

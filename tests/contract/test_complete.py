@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Claim, Completed, Released
 from tests.contract.conftest import Ground
@@ -32,7 +32,7 @@ def test_completed_job_leaves_only_its_count(store: Store) -> None:
     """The row goes, the total stays."""
     enlist(store)
     claim = active(store, "a")
-    assert store.acknowledge(Q, "w1", [Completed(claim)]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [Completed(claim)]) == [ResultCode.OK]
     assert store.get(Q, "a") is None
     assert nonzero(store) == {"enqueued": 1, "completed": 1}
     assert not any(store.stats(Q).counts.values())
@@ -50,7 +50,7 @@ def test_kept_result_can_be_read_until_its_retention_is_over(store: Store, clock
     claim = active(store, "a", given=False)
     result = '{"n":[1.5,null,"ü"],"big":18446744073709551615}'.encode()
     before = store.now_ms()
-    assert store.acknowledge(Q, "w1", [Completed(claim, result, 600_000)]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [Completed(claim, result, 600_000)]) == [ResultCode.OK]
     job = read(store, "a")
     assert (job.state, job.attempts) == (State.COMPLETED, 1)
     assert job.result == {"n": [1.5, None, "ü"], "big": 18446744073709551615}
@@ -68,9 +68,9 @@ def test_kept_result_can_be_read_until_its_retention_is_over(store: Store, clock
 def test_kept_job_without_a_result_reads_none(store: Store) -> None:
     """Keeping does not need a result."""
     enlist(store)
-    assert settle(store, Completed(active(store, "a"), b"", 600_000)) is Word.OK
+    assert settle(store, Completed(active(store, "a"), b"", 600_000)) is ResultCode.OK
     assert read(store, "a").result is None
-    assert settle(store, Completed(active(store, "b"), b"null", 600_000)) is Word.OK
+    assert settle(store, Completed(active(store, "b"), b"null", 600_000)) is ResultCode.OK
     assert read(store, "b").result is None
 
 
@@ -80,7 +80,10 @@ def test_completed_are_listed_and_expire_by_the_end_of_their_retention(store: St
     put(store, "a", "b", "c", "d")
     a, b, c, d = take(store, want=4)
     keeps = {a: 900_000, b: 300_000, c: 600_000, d: 0}
-    assert store.acknowledge(Q, "w1", [Completed(claim, b"1", keep) for claim, keep in keeps.items()]) == [Word.OK] * 4
+    assert (
+        store.acknowledge(Q, "w1", [Completed(claim, b"1", keep) for claim, keep in keeps.items()])
+        == [ResultCode.OK] * 4
+    )
     assert listed(store, State.COMPLETED) == ["b", "c", "a"]
     for left in (["c", "a"], ["a"], []):
         clock.advance(310_000)
@@ -92,13 +95,13 @@ def test_cancel_mark_does_not_hinder_completion(store: Store) -> None:
     """What went well went well; the mark goes with the claim."""
     enlist(store)
     one, two = active(store, "a"), active(store, "b")
-    assert store.cancel(Q, ["a", "b"]) == [Word.MARKED, Word.MARKED]
-    assert settle(store, Completed(one)) is Word.OK
-    assert settle(store, Completed(two, b"1", 600_000)) is Word.OK
+    assert store.cancel(Q, ["a", "b"]) == [ResultCode.MARKED, ResultCode.MARKED]
+    assert settle(store, Completed(one)) is ResultCode.OK
+    assert settle(store, Completed(two, b"1", 600_000)) is ResultCode.OK
     assert read(store, "b").cancel is False
-    assert store.requeue(Q, ["b"]).codes == [Word.OK]
+    assert store.requeue(Q, ["b"]).codes == [ResultCode.OK]
     [claim] = take(store)
-    assert settle(store, Released(claim)) is Word.OK
+    assert settle(store, Released(claim)) is ResultCode.OK
     assert state_of(store, "b") is State.PENDING
     assert totals(store)["cancelled"] == 0
 
@@ -119,7 +122,7 @@ def unregistered_worker(store: Store, clock: Ground, claim: Claim) -> tuple[str,
 
 def older_token(store: Store, clock: Ground, claim: Claim) -> tuple[str, Claim]:
     """The same worker has claimed the job again since."""
-    assert settle(store, Released(claim)) is Word.OK
+    assert settle(store, Released(claim)) is ResultCode.OK
     take(store)
     return "w1", claim
 
@@ -133,7 +136,7 @@ def taken_over(store: Store, clock: Ground, claim: Claim) -> tuple[str, Claim]:
     """The worker was reaped, and another one runs the job."""
     enlist(store, "w2")
     store.seal(Q, "w1")
-    assert settle(store, Released(claim)) is Word.OK
+    assert settle(store, Released(claim)) is ResultCode.OK
     take(store, "w2")
     return "w1", claim
 
@@ -141,32 +144,32 @@ def taken_over(store: Store, clock: Ground, claim: Claim) -> tuple[str, Claim]:
 def next_life(store: Store, clock: Ground, claim: Claim) -> tuple[str, Claim]:
     """The job was completed, its id enqueued anew, and claimed under the same number by another worker."""
     enlist(store, "w2")
-    assert settle(store, Completed(claim)) is Word.OK
+    assert settle(store, Completed(claim)) is ResultCode.OK
     assert active(store, "a", "w2").token == claim.token
     return "w1", claim
 
 
 def gone(store: Store, clock: Ground, claim: Claim) -> tuple[str, Claim]:
     """The job is completed and gone."""
-    assert settle(store, Completed(claim)) is Word.OK
+    assert settle(store, Completed(claim)) is ResultCode.OK
     return "w1", claim
 
 
 def delayed_again(store: Store, clock: Ground, claim: Claim) -> tuple[str, Claim]:
     """The attempt was retried: the job waits."""
-    assert settle(store, OUTCOMES["retry"](claim)) is Word.OK
+    assert settle(store, OUTCOMES["retry"](claim)) is ResultCode.OK
     return "w1", claim
 
 
 def pending_again(store: Store, clock: Ground, claim: Claim) -> tuple[str, Claim]:
     """The claim was released: the job is ready."""
-    assert settle(store, Released(claim)) is Word.OK
+    assert settle(store, Released(claim)) is ResultCode.OK
     return "w1", claim
 
 
 def dead(store: Store, clock: Ground, claim: Claim) -> tuple[str, Claim]:
     """The job was buried."""
-    assert settle(store, OUTCOMES["bury"](claim)) is Word.OK
+    assert settle(store, OUTCOMES["bury"](claim)) is ResultCode.OK
     return "w1", claim
 
 
@@ -193,10 +196,10 @@ def test_stale_holder_changes_nothing(store: Store, clock: Ground, verb: str, st
     put(store, a_job("neighbour"), a_job("later", delay_ms=60_000))
     before, fenced = snapshot(store), totals(store)["fenced"]
     outcome = OUTCOMES[verb](claim)
-    assert settle(store, outcome, worker) is Word.STALE
+    assert settle(store, outcome, worker) is ResultCode.STALE
     assert snapshot(store) == before
     assert totals(store)["fenced"] == fenced + 1
-    assert settle(store, outcome, worker, again=True) is Word.SETTLED
+    assert settle(store, outcome, worker, again=True) is ResultCode.SETTLED
     assert snapshot(store) == before
     assert totals(store)["fenced"] == fenced + 1
 
@@ -206,9 +209,9 @@ def test_outcome_sent_again_is_settled_once(store: Store, verb: str) -> None:
     """The answer was lost, the work done: the second sending says `settled` and changes nothing."""
     enlist(store)
     outcome = OUTCOMES[verb](active(store, "a"))
-    assert settle(store, outcome) is Word.OK
+    assert settle(store, outcome) is ResultCode.OK
     before = snapshot(store)
-    assert settle(store, outcome, again=True) is Word.SETTLED
+    assert settle(store, outcome, again=True) is ResultCode.SETTLED
     assert snapshot(store) == before
     assert totals(store)["fenced"] == 0
 
@@ -217,7 +220,7 @@ def test_outcome_sent_again_is_settled_once(store: Store, verb: str) -> None:
 def test_outcome_whose_first_sending_was_lost_is_done_by_the_second(store: Store, verb: str) -> None:
     """`again` only says that it may have been done; where it was not, it is done."""
     enlist(store)
-    assert settle(store, OUTCOMES[verb](active(store, "a")), again=True) is Word.OK
+    assert settle(store, OUTCOMES[verb](active(store, "a")), again=True) is ResultCode.OK
     assert listed(store, State.ACTIVE) == []
 
 
@@ -227,7 +230,7 @@ def test_claim_named_twice_in_a_batch_is_settled_once(store: Store, verb: str) -
     enlist(store)
     outcome = OUTCOMES[verb](active(store, "a"))
     words = store.acknowledge(Q, "w1", [outcome, outcome])
-    assert sorted(words) == [Word.OK, Word.STALE]
+    assert sorted(words) == [ResultCode.OK, ResultCode.STALE]
     assert totals(store)["fenced"] == 1
 
 
@@ -239,5 +242,5 @@ def test_words_of_a_batch_come_in_its_order(store: Store, verb: str) -> None:
     claims = take(store, want=6)
     store.acknowledge(Q, "w1", [Completed(claims[1]), Completed(claims[4])])
     words = store.acknowledge(Q, "w1", [OUTCOMES[verb](claim) for claim in claims])
-    assert words == [Word.OK, Word.STALE, Word.OK, Word.OK, Word.STALE, Word.OK]
+    assert words == [ResultCode.OK, ResultCode.STALE, ResultCode.OK, ResultCode.OK, ResultCode.STALE, ResultCode.OK]
     assert listed(store, State.ACTIVE) == []

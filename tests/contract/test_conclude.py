@@ -6,7 +6,7 @@ import pytest
 
 from batchq.core.batch import NewBatch
 from batchq.core.record import callback_start
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Buried, Claim, Completed, Lost, Released, pack_row
@@ -35,11 +35,11 @@ from tests.contract.test_begin import seen
 def batch(store: Store, *ids: str, id: str = "b", name: str = "nightly", conclude: bool = True) -> list[Claim]:
     """A batch with both callbacks and these jobs, all claimed by w1."""
     heads = [callback_start(pack_row(word), id, name) for word in ("report", "cheer")]
-    assert store.begin(Q, NewBatch(id, name, *heads)) is Word.OK
+    assert store.begin(Q, NewBatch(id, name, *heads)) is ResultCode.OK
     if ids:
         put(store, *(a_job(job, batch=id) for job in ids))
     if conclude:
-        assert store.conclude(Q, id) is Word.OK
+        assert store.conclude(Q, id) is ResultCode.OK
     enlist(store)
     return take(store, want=len(ids)) if ids else []
 
@@ -74,7 +74,7 @@ def test_a_callback_can_be_claimed_and_settled(store: Store) -> None:
     settle(store, Completed(claim))
     called = take(store, want=2)
     assert [one.id for one in called] == ["b.complete", "b.success"]
-    assert all(settle(store, Completed(one)) is Word.OK for one in called)
+    assert all(settle(store, Completed(one)) is ResultCode.OK for one in called)
     assert numbers(store) == (1, 0, 1, 0, 0)
 
 
@@ -99,19 +99,19 @@ def test_nothing_is_called_before_the_batch_is_concluded(store: Store) -> None:
     settle(store, Completed(claim))
     assert seen(store).pending == 0
     assert listed(store, State.PENDING) == []
-    assert store.conclude(Q, "b") is Word.OK
+    assert store.conclude(Q, "b") is ResultCode.OK
     assert listed(store, State.PENDING) == ["b.complete", "b.success"]
 
 
 def test_concluding_twice_changes_nothing(store: Store) -> None:
     """The call can be repeated, before and after the end."""
     [claim] = batch(store, "a")
-    assert store.conclude(Q, "b") is Word.OK
+    assert store.conclude(Q, "b") is ResultCode.OK
     settle(store, Completed(claim))
     before = snapshot(store)
-    assert store.conclude(Q, "b") is Word.OK
+    assert store.conclude(Q, "b") is ResultCode.OK
     assert snapshot(store) == before
-    assert store.conclude(Q, "nobody's") is Word.UNKNOWN
+    assert store.conclude(Q, "nobody's") is ResultCode.UNKNOWN
 
 
 def test_an_empty_batch_ends_with_its_conclusion(store: Store) -> None:
@@ -129,16 +129,16 @@ def test_without_success_there_is_no_success(store: Store, way: str) -> None:
         case "bury":
             settle(store, Buried(bad, "buried", an_error()))
         case "spent":
-            assert settle(store, retried(bad, max_attempts=1)) is Word.DEAD
+            assert settle(store, retried(bad, max_attempts=1)) is ResultCode.DEAD
         case "lost":
             store.seal(Q, "w1")
             assert recover(store, "w1", [lost(bad, max_lost=1)]) == 0
         case "cancel":
             settle(store, Released(bad))
-            assert store.cancel(Q, ["c"]) == [Word.CANCELLED]
+            assert store.cancel(Q, ["c"]) == [ResultCode.CANCELLED]
         case "marked":
             store.cancel(Q, ["c"])
-            assert settle(store, retried(bad)) is Word.CANCELLED
+            assert settle(store, retried(bad)) is ResultCode.CANCELLED
         case _:
             settle(store, retried(bad))
             assert store.purge(Q, State.DELAYED, ["c"]) == 1
@@ -152,14 +152,14 @@ def test_what_comes_back_is_still_pending(store: Store, clock: Ground, verb: str
     """However often an attempt ends without the job's end, nothing is counted."""
     [claim] = batch(store, "a")
     for _ in range(3):
-        assert settle(store, OUTCOMES[verb](claim)) is Word.OK
+        assert settle(store, OUTCOMES[verb](claim)) is ResultCode.OK
         assert numbers(store) == (1, 1, 0, 0, 0)
         clock.advance(20_000)
         store.promote(Q)
         [claim] = take(store)
-    assert settle(store, Completed(claim)) is Word.OK
-    assert settle(store, Completed(claim), again=True) is Word.SETTLED
-    assert settle(store, Completed(claim)) is Word.STALE
+    assert settle(store, Completed(claim)) is ResultCode.OK
+    assert settle(store, Completed(claim), again=True) is ResultCode.SETTLED
+    assert settle(store, Completed(claim)) is ResultCode.STALE
     assert numbers(store) == (1, 0, 1, 0, 0)
     assert listed(store, State.PENDING) == ["b.complete", "b.success"]
 
@@ -170,7 +170,7 @@ def test_a_reaped_job_counts_where_it_ends(store: Store, clock: Ground) -> None:
     store.seal(Q, "w1")
     recover(store, "w1", [Lost(claim, 10_000, 10, an_error())])
     assert numbers(store) == (1, 1, 0, 0, 0)
-    assert settle(store, Completed(claim)) is Word.STALE
+    assert settle(store, Completed(claim)) is ResultCode.STALE
     clock.advance(20_000)
     store.promote(Q)
     enlist(store, "w2")
@@ -188,7 +188,7 @@ def test_a_requeued_job_is_pending_once_more(store: Store) -> None:
     assert listed(store, State.PENDING) == ["b.complete"]
     ended = seen(store).ended_ms
     assert ended is not None
-    assert store.requeue(Q, ["c"]).codes == [Word.OK]
+    assert store.requeue(Q, ["c"]).codes == [ResultCode.OK]
     assert numbers(store) == (2, 1, 1, 0, 0)
     assert seen(store).ended_ms is None
     [called, again] = take(store, want=2)
@@ -207,7 +207,7 @@ def test_a_kept_job_that_is_requeued_calls_nothing_twice(store: Store) -> None:
     for one in called:
         settle(store, Completed(one))
     assert read(store, "a").batch == "b"
-    assert store.requeue(Q, ["a"]).codes == [Word.OK]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     assert numbers(store) == (1, 1, 0, 0, 0)
     [again] = take(store)
     settle(store, Completed(again, b"1", 3_600_000))
@@ -225,7 +225,7 @@ def test_purging_what_has_ended_counts_nothing(store: Store) -> None:
     assert numbers(store) == (2, 0, 1, 1, 0)
     put(store, "a", "c")
     assert [read(store, id).batch for id in ("a", "c")] == ["", ""]
-    assert store.cancel(Q, ["a", "c"]) == [Word.CANCELLED] * 2
+    assert store.cancel(Q, ["a", "c"]) == [ResultCode.CANCELLED] * 2
     assert numbers(store) == (2, 0, 1, 1, 0)
 
 
@@ -273,6 +273,6 @@ def test_batches_that_end_in_one_call_are_all_called(store: Store) -> None:
         Completed(claims["y2"], b"1", 60_000),
     ]
     answer = store.exchange(Q, "w1", outcomes, 0, 0)
-    assert Word.STALE not in answer.words
+    assert ResultCode.STALE not in answer.words
     assert sorted(listed(store, State.PENDING)) == ["x.complete", "y.complete", "z.complete"]
     assert [numbers(store, name)[1:] for name in ("x", "y", "z")] == [(0, 2, 0, 0), (0, 2, 0, 0), (0, 0, 2, 0)]

@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Claims, Completed, DeadCall
 from tests.contract.helpers import Q, a_job, active, an_error, enlist, hinted, lost, put, retried, take
 from tests.contract.policies import with_policy
@@ -15,7 +15,7 @@ def workers(store):
 
 
 def bury(store, claim, *, on_dead=True):
-    assert store.acknowledge(Q, "w1", [Buried(claim, "buried", an_error())], on_dead=on_dead) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [Buried(claim, "buried", an_error())], on_dead=on_dead) == [ResultCode.OK]
 
 
 def drain(store, worker="w1"):
@@ -32,14 +32,14 @@ def test_every_kind_of_death_is_called_once_and_oldest_first(store, clock):
         store.acknowledge(Q, "w1", [outcome], on_dead=True)
         clock.advance(1)
     store.acknowledge(Q, "w1", [retried(again), Completed(completed)], on_dead=True)
-    assert store.expire(Q, ["a"], on_dead=True) == [Word.OK]
+    assert store.expire(Q, ["a"], on_dead=True) == [ResultCode.OK]
     assert drain(store) == [DeadCall(job_id, 1) for job_id in "dcba"]
     assert store.stats(Q).dead_calls == 0
 
 
 def test_no_call_is_kept_without_hooks(store):
     bury(store, active(store, "a"), on_dead=False)
-    assert (drain(store), store.claim(Q, "w1", 1, 0)) == ([], Claims(Word.OK))
+    assert (drain(store), store.claim(Q, "w1", 1, 0)) == ([], Claims(ResultCode.OK))
 
 
 def test_call_belongs_to_its_worker_until_it_is_done(store):
@@ -69,13 +69,13 @@ def test_call_of_a_gone_worker_goes_first_and_counts_tries(store, clock, is_reap
 
 def test_claims_report_waiting_and_taken_calls(store):
     bury(store, active(store, "a"))
-    assert store.claim(Q, "w2", 1, 0) == Claims(Word.OK, (), dead_calls=True)
+    assert store.claim(Q, "w2", 1, 0) == Claims(ResultCode.OK, (), dead_calls=True)
     store.next_dead_call(Q, "w1")
     store.pause(Q)
-    assert store.claim(Q, "w2", 1, 0) == Claims(Word.PAUSED, (), dead_calls=True)
-    assert store.claim(Q, "w2", 1, 1) == Claims(Word.HELD, (), dead_calls=True)
+    assert store.claim(Q, "w2", 1, 0) == Claims(ResultCode.PAUSED, (), dead_calls=True)
+    assert store.claim(Q, "w2", 1, 1) == Claims(ResultCode.HELD, (), dead_calls=True)
     store.next_dead_call(Q, "w1", "a")
-    assert store.claim(Q, "w2", 1, 0) == Claims(Word.PAUSED)
+    assert store.claim(Q, "w2", 1, 0) == Claims(ResultCode.PAUSED)
 
 
 def test_deleting_a_dead_job_deletes_its_waiting_call(store):

@@ -1,6 +1,6 @@
 """requeue with new arguments."""
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Edit, NewJob, pack_row
 from tests.contract.helpers import Q, an_error, enlist, put, take
 
@@ -12,7 +12,10 @@ def test_each_job_gets_its_own_edit_and_a_damaged_one_is_refused(store):
     worker = enlist(store)
     store.acknowledge(Q, worker, [Buried(claim, "buried", an_error()) for claim in take(store, worker, 4)])
     edits = {"args": Edit([large]), "kwargs": Edit(kwargs={"é": large}), "damaged": Edit([]), "missing": Edit([])}
-    assert store.requeue(Q, [*ids, "missing"], edits).codes == [Word.OK] * 3 + [Word.REFUSED, Word.UNKNOWN]
+    assert store.requeue(Q, [*ids, "missing"], edits).codes == [ResultCode.OK] * 3 + [
+        ResultCode.REFUSED,
+        ResultCode.UNKNOWN,
+    ]
     assert [(job.args, job.kwargs, job.max_attempts, len(job.errors)) for job in store.jobs(Q, State.PENDING).jobs] == [
         ([large], {"to": "old"}, 3, 1),
         ([1], {"é": large}, 3, 1),

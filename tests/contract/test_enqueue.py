@@ -8,10 +8,10 @@ import orjson
 import pytest
 
 from batchq.core.clock import MAX_FIRE_MS
-from batchq.core.states import State, Word
-from batchq.core.store import Limits, Store
+from batchq.core.states import ResultCode, State
+from batchq.core.store import RetentionPeriods, Store
 from batchq.errors import ConfigError, QueueFull
-from batchq.job import Completed, Mark, new_id, pack_row
+from batchq.job import Completed, IdempotencyKey, new_id, pack_row
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     DAY_MS,
@@ -41,7 +41,7 @@ def test_new_job_is_pending_and_reads_back_as_it_was_sent(store: Store) -> None:
     """What was enqueued can be read: handler, arguments, options, and when it came."""
     before = store.now_ms()
     row = pack_row("send", ["a", 1.5, None], {"to": "ü", "n": [1, {"x": []}]}, max_attempts=7)
-    assert store.enqueue(Q, [a_job("a", row=row, priority=3)], Mark("lane", 1)).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("a", row=row, priority=3)], IdempotencyKey("lane", 1)).codes == [ResultCode.OK]
     job = read(store, "a")
     assert (job.id, job.queue, job.job, job.state) == ("a", Q, "send", State.PENDING)
     assert (list(job.args), job.kwargs) == (["a", 1.5, None], {"to": "ü", "n": [1, {"x": []}]})
@@ -53,7 +53,7 @@ def test_new_job_is_pending_and_reads_back_as_it_was_sent(store: Store) -> None:
 
 def test_call_without_a_mark_is_done(store: Store) -> None:
     """A mark is what makes a call repeatable; without one it is done all the same."""
-    assert store.enqueue(Q, [a_job("a"), a_job("b")]).codes == [Word.OK, Word.OK]
+    assert store.enqueue(Q, [a_job("a"), a_job("b")]).codes == [ResultCode.OK, ResultCode.OK]
     assert listed(store, State.PENDING) == ["a", "b"]
 
 
@@ -64,8 +64,8 @@ def test_no_jobs_get_no_words(store: Store) -> None:
 
 def test_id_that_stands_twice_in_a_batch_is_known_the_second_time(store: Store) -> None:
     """Words come in the order of the jobs, and a batch can collide with itself."""
-    words = store.enqueue(Q, [a_job("a", 1), a_job("b"), a_job("a", 2)], Mark("lane", 1)).codes
-    assert words == [Word.OK, Word.OK, Word.KNOWN]
+    words = store.enqueue(Q, [a_job("a", 1), a_job("b"), a_job("a", 2)], IdempotencyKey("lane", 1)).codes
+    assert words == [ResultCode.OK, ResultCode.OK, ResultCode.KNOWN]
     assert list(read(store, "a").args) == [1]
     assert totals(store)["enqueued"] == 2
 
@@ -76,17 +76,19 @@ def test_known_id_changes_nothing(store: Store, state: State) -> None:
     enlist(store)
     stand(store, state)
     before = snapshot(store)
-    assert store.enqueue(Q, [a_job("a", "other", priority=9, delay_ms=5)], Mark("lane", 1)).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [a_job("a", "other", priority=9, delay_ms=5)], IdempotencyKey("lane", 1)).codes == [
+        ResultCode.KNOWN
+    ]
     assert snapshot(store) == before
 
 
 def test_known_id_does_not_hinder_its_neighbours(store: Store) -> None:
     """The new jobs of a batch go in, whatever the others are."""
     put(store, "b")
-    assert store.enqueue(Q, [a_job("a"), a_job("b"), a_job("c")], Mark("lane", 1)).codes == [
-        Word.OK,
-        Word.KNOWN,
-        Word.OK,
+    assert store.enqueue(Q, [a_job("a"), a_job("b"), a_job("c")], IdempotencyKey("lane", 1)).codes == [
+        ResultCode.OK,
+        ResultCode.KNOWN,
+        ResultCode.OK,
     ]
     assert listed(store, State.PENDING) == ["b", "a", "c"]
 
@@ -204,9 +206,9 @@ def test_refused_batch_leaves_nothing_behind(store: Store) -> None:
     put(store, "other")
     before = snapshot(store)
     with pytest.raises(ConfigError):
-        store.enqueue(Q, [a_job("a"), a_job("beyond", fire_ms=MAX_FIRE_MS + 1)], Mark("lane", 1))
+        store.enqueue(Q, [a_job("a"), a_job("beyond", fire_ms=MAX_FIRE_MS + 1)], IdempotencyKey("lane", 1))
     assert snapshot(store) == before
-    assert store.enqueue(Q, [a_job("a"), a_job("b")], Mark("lane", 1)).codes == [Word.OK, Word.OK]
+    assert store.enqueue(Q, [a_job("a"), a_job("b")], IdempotencyKey("lane", 1)).codes == [ResultCode.OK, ResultCode.OK]
 
 
 # -- marks: calls can be repeated ----------------------------------------------------------------------------------
@@ -214,53 +216,59 @@ def test_refused_batch_leaves_nothing_behind(store: Store) -> None:
 
 def test_call_sent_again_is_done_once(store: Store) -> None:
     """After a lost answer the same (lane, call) is sent again: it writes nothing, whatever it carries."""
-    assert store.enqueue(Q, [a_job("a"), a_job("b")], Mark("lane", 1)).codes == [Word.OK, Word.OK]
+    assert store.enqueue(Q, [a_job("a"), a_job("b")], IdempotencyKey("lane", 1)).codes == [ResultCode.OK, ResultCode.OK]
     before = snapshot(store)
-    assert store.enqueue(Q, [a_job("a"), a_job("c")], Mark("lane", 1)).codes == [Word.AGAIN, Word.AGAIN]
+    assert store.enqueue(Q, [a_job("a"), a_job("c")], IdempotencyKey("lane", 1)).codes == [
+        ResultCode.AGAIN,
+        ResultCode.AGAIN,
+    ]
     assert snapshot(store) == before
 
 
 def test_late_copy_of_an_older_call_does_nothing(store: Store) -> None:
     """A call overtaken by later ones on its lane was done before them."""
     for call in (1, 2, 5):
-        assert store.enqueue(Q, [a_job(f"a{call}")], Mark("lane", call)).codes == [Word.OK]
+        assert store.enqueue(Q, [a_job(f"a{call}")], IdempotencyKey("lane", call)).codes == [ResultCode.OK]
     for call in (1, 2, 3, 4, 5):
-        assert store.enqueue(Q, [a_job(f"late{call}")], Mark("lane", call)).codes == [Word.AGAIN]
-    assert store.enqueue(Q, [a_job("a6")], Mark("lane", 6)).codes == [Word.OK]
+        assert store.enqueue(Q, [a_job(f"late{call}")], IdempotencyKey("lane", call)).codes == [ResultCode.AGAIN]
+    assert store.enqueue(Q, [a_job("a6")], IdempotencyKey("lane", 6)).codes == [ResultCode.OK]
     assert listed(store, State.PENDING) == ["a1", "a2", "a5", "a6"]
 
 
 def test_other_lanes_and_queues_have_marks_of_their_own(store: Store) -> None:
     """A lane is one producer's: its numbers say nothing of another's."""
-    assert store.enqueue(Q, [a_job("a")], Mark("lane", 7)).codes == [Word.OK]
-    assert store.enqueue(Q, [a_job("b")], Mark("other", 1)).codes == [Word.OK]
-    assert store.enqueue("images", [a_job("a")], Mark("lane", 7)).codes == [Word.OK]
-    assert store.enqueue(Q, [a_job("a")], Mark("other", 2)).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 7)).codes == [ResultCode.OK]
+    assert store.enqueue(Q, [a_job("b")], IdempotencyKey("other", 1)).codes == [ResultCode.OK]
+    assert store.enqueue("images", [a_job("a")], IdempotencyKey("lane", 7)).codes == [ResultCode.OK]
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("other", 2)).codes == [ResultCode.KNOWN]
 
 
 def test_mark_is_set_where_all_ids_were_known(store: Store) -> None:
     """A call that found only known ids was done: sent again it says so."""
     put(store, "a")
-    assert store.enqueue(Q, [a_job("a")], Mark("lane", 1)).codes == [Word.KNOWN]
-    assert store.enqueue(Q, [a_job("a")], Mark("lane", 1)).codes == [Word.AGAIN]
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.KNOWN]
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.AGAIN]
 
 
 def test_call_sent_again_after_its_job_is_done_and_gone_runs_nothing(store: Store) -> None:
     """The mark outlives the job: a generated id is not remembered, the call is."""
     enlist(store)
-    assert store.enqueue(Q, [a_job("a")], Mark("lane", 1)).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.OK]
     [claim] = take(store)
-    assert settle(store, Completed(claim)) is Word.OK
-    assert store.enqueue(Q, [a_job("a")], Mark("lane", 1)).codes == [Word.AGAIN]
+    assert settle(store, Completed(claim)) is ResultCode.OK
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.AGAIN]
     assert state_of(store, "a") is None
 
 
 def test_mark_is_forgotten_after_its_time(ground: Ground) -> None:
     """Marks are kept for mark_ttl, not for ever."""
-    store = ground.open(Limits(mark_ttl_ms=50))
-    assert store.enqueue(Q, [a_job("a")], Mark("lane", 1)).codes == [Word.OK]
+    store = ground.open(RetentionPeriods(mark_ttl_ms=50))
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.OK]
     ground.advance(60_000)
-    wait_for(lambda: store.enqueue(Q, [a_job("b")], Mark("lane", 1)).codes != [Word.AGAIN], "the mark is forgotten")
+    wait_for(
+        lambda: store.enqueue(Q, [a_job("b")], IdempotencyKey("lane", 1)).codes != [ResultCode.AGAIN],
+        "the mark is forgotten",
+    )
     assert listed(store, State.PENDING) == ["a", "b"]
 
 
@@ -273,27 +281,27 @@ def test_generated_id_is_forgotten_with_its_job(store: Store) -> None:
     for _ in range(2):
         claim = active(store, "a")
         assert (claim.token, claim.attempt) == (1, 1)
-        assert settle(store, Completed(claim)) is Word.OK
+        assert settle(store, Completed(claim)) is ResultCode.OK
 
 
 def end_by_completion(store: Store) -> None:
-    assert settle(store, Completed(active(store, "a", given=True))) is Word.OK
+    assert settle(store, Completed(active(store, "a", given=True))) is ResultCode.OK
 
 
 def end_by_cancel_of_pending(store: Store) -> None:
     put(store, a_job("a", given=True))
-    assert store.cancel(Q, ["a"]) == [Word.CANCELLED]
+    assert store.cancel(Q, ["a"]) == [ResultCode.CANCELLED]
 
 
 def end_by_cancel_of_delayed(store: Store) -> None:
     put(store, a_job("a", given=True, delay_ms=60_000))
-    assert store.cancel(Q, ["a"]) == [Word.CANCELLED]
+    assert store.cancel(Q, ["a"]) == [ResultCode.CANCELLED]
 
 
 def end_by_mark(store: Store) -> None:
     claim = active(store, "a", given=True)
-    assert store.cancel(Q, ["a"]) == [Word.MARKED]
-    assert settle(store, OUTCOMES["release"](claim)) is Word.CANCELLED
+    assert store.cancel(Q, ["a"]) == [ResultCode.MARKED]
+    assert settle(store, OUTCOMES["release"](claim)) is ResultCode.CANCELLED
 
 
 def end_by_purge_of_pending(store: Store) -> None:
@@ -331,25 +339,25 @@ def test_given_id_is_remembered_for_a_day_after_the_end(store: Store, clock: Gro
     clock.advance(DAY_MS - 60_000)
     store.promote(Q)
     before = snapshot(store)
-    assert store.enqueue(Q, [a_job("a", given=True)], Mark("lane", 1)).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [a_job("a", given=True)], IdempotencyKey("lane", 1)).codes == [ResultCode.KNOWN]
     assert snapshot(store) == before
     clock.advance(120_000)
     store.promote(Q)
-    assert store.enqueue(Q, [a_job("a", given=True)], Mark("lane", 2)).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("a", given=True)], IdempotencyKey("lane", 2)).codes == [ResultCode.OK]
 
 
 def test_remember_is_a_limit_of_the_store(ground: Ground) -> None:
     """`remember` is what the store was told, counted from the end of the job, not from its enqueue."""
-    store = ground.open(Limits(remember_ms=600_000))
+    store = ground.open(RetentionPeriods(remember_ms=600_000))
     enlist(store)
     claim = active(store, "a", given=True)
     ground.advance(3_600_000)
-    assert settle(store, Completed(claim)) is Word.OK
+    assert settle(store, Completed(claim)) is ResultCode.OK
     ground.advance(540_000)
-    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.KNOWN]
     ground.advance(120_000)
     store.promote(Q)
-    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.OK]
 
 
 def test_given_id_of_a_dead_job_is_known_as_long_as_it_stands(store: Store, clock: Ground) -> None:
@@ -358,7 +366,7 @@ def test_given_id_of_a_dead_job_is_known_as_long_as_it_stands(store: Store, cloc
     stand(store, State.DEAD, "a", given=True)
     clock.advance(3 * DAY_MS)
     store.promote(Q)
-    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.KNOWN]
 
 
 def end_dead(store: Store) -> State:
@@ -367,7 +375,7 @@ def end_dead(store: Store) -> State:
 
 
 def end_completed(store: Store) -> State:
-    assert settle(store, Completed(active(store, "a", given=True), b"1", 3 * DAY_MS)) is Word.OK
+    assert settle(store, Completed(active(store, "a", given=True), b"1", 3 * DAY_MS)) is ResultCode.OK
     return State.COMPLETED
 
 
@@ -380,20 +388,20 @@ def test_given_id_outlives_the_row_of_a_finished_job(store: Store, clock: Ground
     assert store.purge(Q, state, ["a"]) == 1
     clock.advance(60_000)
     store.promote(Q)
-    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.KNOWN]
     clock.advance(DAY_MS)
     store.promote(Q)
-    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.OK]
 
 
 def test_given_id_is_remembered_past_a_shorter_retention(store: Store, clock: Ground) -> None:
     """The result is gone after an hour, the id is known for a day."""
     enlist(store)
-    assert settle(store, Completed(active(store, "a", given=True), b"1", 3_600_000)) is Word.OK
+    assert settle(store, Completed(active(store, "a", given=True), b"1", 3_600_000)) is ResultCode.OK
     clock.advance(7_200_000)
     expire(store)
     assert state_of(store, "a") is None
-    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.KNOWN]
 
 
 @pytest.mark.parametrize("end", [end_dead, end_completed])
@@ -403,25 +411,25 @@ def test_given_id_requeued_after_days_is_remembered_from_its_new_end(store: Stor
     end(store)
     clock.advance(2 * DAY_MS)
     store.promote(Q)
-    assert store.requeue(Q, ["a"]).codes == [Word.OK]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     store.promote(Q)
     [claim] = take(store)
-    assert settle(store, Completed(claim)) is Word.OK
+    assert settle(store, Completed(claim)) is ResultCode.OK
     store.promote(Q)
-    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.KNOWN]
     clock.advance(DAY_MS + 60_000)
     store.promote(Q)
-    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.OK]
 
 
 def test_given_id_lives_again_by_requeue(store: Store) -> None:
     """A requeued job's id is remembered from its new end."""
     enlist(store)
     stand(store, State.DEAD, "a", given=True)
-    assert store.requeue(Q, ["a"]).codes == [Word.OK]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     [claim] = take(store)
-    assert settle(store, Completed(claim)) is Word.OK
-    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [Word.KNOWN]
+    assert settle(store, Completed(claim)) is ResultCode.OK
+    assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.KNOWN]
 
 
 # -- rows are opaque -----------------------------------------------------------------------------------------------
@@ -449,10 +457,10 @@ def test_row_passes_unchanged(store: Store, clock: Ground, row: bytes, delay_ms:
     assert claim.row.endswith(row[1:])
     stamp = claim.row[: -len(row) + 1]
     assert set(orjson.loads(stamp[:-1] + b"}")) == ({"t", "at"} if delay_ms else {"t"})
-    assert settle(store, OUTCOMES["release"](claim)) is Word.OK
+    assert settle(store, OUTCOMES["release"](claim)) is ResultCode.OK
     [again] = take_all(store)
     assert again.row == claim.row
-    assert settle(store, Completed(again)) is Word.OK
+    assert settle(store, Completed(again)) is ResultCode.OK
 
 
 # -- a full queue ----------------------------------------------------------------------------------------------------
@@ -463,30 +471,38 @@ def test_a_full_queue_refuses_the_whole_call(store: Store) -> None:
     put(store, "a", "b", a_job("high", priority=5))
     before = snapshot(store)
     with pytest.raises(QueueFull, match=rf"queue {Q}: 3 jobs are pending, max_pending is 4") as refused:
-        store.enqueue(Q, [a_job("c"), a_job("d")], Mark("lane", 1), max_pending=4)
+        store.enqueue(Q, [a_job("c"), a_job("d")], IdempotencyKey("lane", 1), max_pending=4)
     assert refused.value.mark is None
     assert snapshot(store) == before
-    assert store.enqueue(Q, [a_job("c")], Mark("lane", 1), max_pending=4).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("c")], IdempotencyKey("lane", 1), max_pending=4).codes == [ResultCode.OK]
     with pytest.raises(QueueFull):
-        store.enqueue(Q, [a_job("d")], Mark("lane", 2), max_pending=4)
+        store.enqueue(Q, [a_job("d")], IdempotencyKey("lane", 2), max_pending=4)
 
 
 def test_what_was_done_before_is_no_matter_of_room(store: Store) -> None:
     """A call that is repeated answers `again`, a known id is known, whatever the queue holds."""
-    assert store.enqueue(Q, [a_job("a"), a_job("b")], Mark("lane", 1), max_pending=2).codes == [Word.OK] * 2
-    assert store.enqueue(Q, [a_job("a"), a_job("b")], Mark("lane", 1), max_pending=2).codes == [Word.AGAIN] * 2
-    assert store.enqueue(Q, [a_job("a")], Mark("lane", 2), max_pending=2).codes == [Word.KNOWN]
+    assert (
+        store.enqueue(Q, [a_job("a"), a_job("b")], IdempotencyKey("lane", 1), max_pending=2).codes
+        == [ResultCode.OK] * 2
+    )
+    assert (
+        store.enqueue(Q, [a_job("a"), a_job("b")], IdempotencyKey("lane", 1), max_pending=2).codes
+        == [ResultCode.AGAIN] * 2
+    )
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 2), max_pending=2).codes == [ResultCode.KNOWN]
 
 
 def test_only_what_is_ready_needs_room(store: Store) -> None:
     """Delayed jobs and those at work are not pending; when one is claimed there is room for one."""
     put(store, "a", "b")
-    assert store.enqueue(Q, [a_job("later", delay_ms=60_000)], Mark("x", 1), max_pending=2).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("later", delay_ms=60_000)], IdempotencyKey("x", 1), max_pending=2).codes == [
+        ResultCode.OK
+    ]
     with pytest.raises(QueueFull):
-        store.enqueue(Q, [a_job("c")], Mark("x", 2), max_pending=2)
+        store.enqueue(Q, [a_job("c")], IdempotencyKey("x", 2), max_pending=2)
     enlist(store)
     take(store)
-    assert store.enqueue(Q, [a_job("c")], Mark("x", 2), max_pending=2).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("c")], IdempotencyKey("x", 2), max_pending=2).codes == [ResultCode.OK]
 
 
 def test_a_call_larger_than_the_limit_waits_for_an_empty_queue(store: Store) -> None:
@@ -494,10 +510,10 @@ def test_a_call_larger_than_the_limit_waits_for_an_empty_queue(store: Store) -> 
     put(store, "a")
     jobs = [a_job(f"b{n}") for n in range(5)]
     with pytest.raises(QueueFull):
-        store.enqueue(Q, jobs, Mark("x", 1), max_pending=3)
+        store.enqueue(Q, jobs, IdempotencyKey("x", 1), max_pending=3)
     enlist(store)
     take(store)
-    assert store.enqueue(Q, jobs, Mark("x", 1), max_pending=3).codes == [Word.OK] * 5
+    assert store.enqueue(Q, jobs, IdempotencyKey("x", 1), max_pending=3).codes == [ResultCode.OK] * 5
 
 
 def test_two_producers_do_not_pass_the_limit_together(ground: Ground, store: Store) -> None:
@@ -508,7 +524,7 @@ def test_two_producers_do_not_pass_the_limit_together(ground: Ground, store: Sto
     def produce(handle: Store, name: str) -> None:
         for n in range(30):
             try:
-                handle.enqueue(Q, [a_job(f"{name}{n}")], Mark(name, n + 1), max_pending=25)
+                handle.enqueue(Q, [a_job(f"{name}{n}")], IdempotencyKey(name, n + 1), max_pending=25)
             except QueueFull:
                 refused.append(name)
 

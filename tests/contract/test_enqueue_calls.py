@@ -1,14 +1,16 @@
 """enqueue_calls: several enqueues from a spool, each under its own idempotency key."""
 
 from batchq.core.clock import MAX_FIRE_MS
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import EnqueueCall
 from batchq.errors import ConfigError, QueueFull
-from batchq.job import Mark, NewJob, pack_row
+from batchq.job import IdempotencyKey, NewJob, pack_row
 
 
 def call(job_id, queue="mail", max_pending=0, **options):
-    return EnqueueCall(queue, [NewJob(job_id, pack_row("send"), **options)], Mark(f"stream-{job_id}", 1), max_pending)
+    return EnqueueCall(
+        queue, [NewJob(job_id, pack_row("send"), **options)], IdempotencyKey(f"stream-{job_id}", 1), max_pending
+    )
 
 
 def pending(store, queue="mail"):
@@ -17,8 +19,12 @@ def pending(store, queue="mail"):
 
 def test_calls_run_in_order_and_only_once(store):
     calls = [call("b"), call("c", "other"), call("a")]
-    assert [result.codes for result in store.enqueue_calls(calls[:2])] == [[Word.OK], [Word.OK]]
-    assert [result.codes for result in store.enqueue_calls(calls)] == [[Word.AGAIN], [Word.AGAIN], [Word.OK]]
+    assert [result.codes for result in store.enqueue_calls(calls[:2])] == [[ResultCode.OK], [ResultCode.OK]]
+    assert [result.codes for result in store.enqueue_calls(calls)] == [
+        [ResultCode.AGAIN],
+        [ResultCode.AGAIN],
+        [ResultCode.OK],
+    ]
     assert (pending(store), pending(store, "other")) == (["b", "a"], ["c"])
     assert store.queues() == ["mail", "other"]
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Buried, Claims, Completed, Exchange, Outcome, Released, Snoozed
 from tests.contract.helpers import (
@@ -27,8 +27,8 @@ def test_settles_and_claims_in_one_call(store: Store) -> None:
     put(store, "a", "b", "c", "d")
     claims = take(store, want=2)
     answer = store.exchange(Q, "w1", [Completed(claim) for claim in claims], 5, 0)
-    assert answer.words == (Word.OK, Word.OK)
-    assert answer.claimed.word is Word.OK
+    assert answer.words == (ResultCode.OK, ResultCode.OK)
+    assert answer.claimed.word is ResultCode.OK
     assert [(claim.id, claim.token) for claim in answer.claimed.claims] == [("c", 1), ("d", 1)]
     assert listed(store, State.ACTIVE) == ["c", "d"]
 
@@ -52,9 +52,9 @@ def test_outcomes_of_all_kinds_settle_in_one_call(store: Store) -> None:
         Completed(claims["ok2"]),
     ]
     answer = store.exchange(Q, "w1", outcomes, 0, 0)
-    ok, stale = Word.OK, Word.STALE
-    assert answer.words == (ok, ok, Word.DEAD, ok, ok, ok, Word.CANCELLED, stale, ok)
-    assert answer.claimed == Claims(Word.OK)
+    ok, stale = ResultCode.OK, ResultCode.STALE
+    assert answer.words == (ok, ok, ResultCode.DEAD, ok, ok, ok, ResultCode.CANCELLED, stale, ok)
+    assert answer.claimed == Claims(ResultCode.OK)
     assert listed(store, State.PENDING) == ["back", "behind"]
     assert listed(store, State.DELAYED) == ["later", "failed"]
     assert sorted(listed(store, State.DEAD)) == ["bad", "spent"]
@@ -84,7 +84,7 @@ def test_nothing_wanted_claims_nothing(store: Store) -> None:
     enlist(store)
     put(store, "a", "b")
     [claim] = take(store)
-    assert store.exchange(Q, "w1", [Completed(claim)], 0, 7) == Exchange((Word.OK,), Claims(Word.OK))
+    assert store.exchange(Q, "w1", [Completed(claim)], 0, 7) == Exchange((ResultCode.OK,), Claims(ResultCode.OK))
     assert state_of(store, "b") is State.PENDING
 
 
@@ -103,10 +103,10 @@ def test_settles_where_nothing_can_be_claimed(store: Store) -> None:
     put(store, "a", "b", "c")
     one, two = take(store, want=2)
     store.pause(Q)
-    assert store.exchange(Q, "w1", [Completed(one)], 5, 1) == Exchange((Word.OK,), Claims(Word.PAUSED))
+    assert store.exchange(Q, "w1", [Completed(one)], 5, 1) == Exchange((ResultCode.OK,), Claims(ResultCode.PAUSED))
     store.resume(Q)
     store.seal(Q, "w1")
-    assert store.exchange(Q, "w1", [Completed(two)], 5, 0) == Exchange((Word.OK,), Claims(Word.SEALED))
+    assert store.exchange(Q, "w1", [Completed(two)], 5, 0) == Exchange((ResultCode.OK,), Claims(ResultCode.SEALED))
     assert listed(store, State.PENDING) == ["c"]
 
 
@@ -116,7 +116,7 @@ def test_unregistered_worker_is_told_so(store: Store) -> None:
     put(store, "a", "b")
     [claim] = take(store)
     answer = store.exchange(Q, "nobody", [Completed(claim)], 5, 0)
-    assert answer == Exchange((Word.STALE,), Claims(Word.UNKNOWN))
+    assert answer == Exchange((ResultCode.STALE,), Claims(ResultCode.UNKNOWN))
 
 
 def test_difference_in_held_settles_and_lists(store: Store) -> None:
@@ -125,8 +125,8 @@ def test_difference_in_held_settles_and_lists(store: Store) -> None:
     put(store, "a", "b", "c", "d")
     claims = take(store, want=3)
     answer = store.exchange(Q, "w1", [Completed(claims[0])], 5, 0)
-    assert answer.words == (Word.OK,)
-    assert answer.claimed.word is Word.HELD
+    assert answer.words == (ResultCode.OK,)
+    assert answer.claimed.word is ResultCode.HELD
     assert {(claim.id, claim.token) for claim in answer.claimed.claims} == {("b", 1), ("c", 1)}
     assert state_of(store, "d") is State.PENDING
 
@@ -137,11 +137,11 @@ def test_exchange_sent_again_settles_nothing_twice(store: Store) -> None:
     put(store, "a", "b", "c", "d", "e", "f", "g")
     outcomes = [make(claim) for make, claim in zip(OUTCOMES.values(), take(store, want=5), strict=True)]
     first = store.exchange(Q, "w1", outcomes, 1, 0)
-    assert first.words == (Word.OK,) * 5
+    assert first.words == (ResultCode.OK,) * 5
     before = snapshot(store)
     second = store.exchange(Q, "w1", outcomes, 1, 0, again=True)
-    assert second.words == (Word.SETTLED,) * 5
-    assert second.claimed.word is Word.HELD
+    assert second.words == (ResultCode.SETTLED,) * 5
+    assert second.claimed.word is ResultCode.HELD
     assert [claim[1:3] for claim in second.claimed.claims] == [claim[1:3] for claim in first.claimed.claims]
     assert snapshot(store) == before
     assert totals(store)["fenced"] == 0
@@ -159,6 +159,6 @@ def test_large_exchange_is_one_call_for_the_caller(store: Store) -> None:
     kinds = [OUTCOMES[name] for name in ("complete", "retry", "release")]
     outcomes = [kinds[n % 3](claim) for n, claim in enumerate(done)]
     answer = store.exchange(Q, "w1", outcomes, 10, len(claims) - 700)
-    assert answer.words == (Word.OK,) * 700
+    assert answer.words == (ResultCode.OK,) * 700
     assert [claim.id for claim in answer.claimed.claims] == [claim.id for claim in done[2::3]][:10]
     assert [claim.id for claim in answer.claimed.claims] == ids[2:30:3]

@@ -1,6 +1,6 @@
 """A delayed job can be made ready before it is due."""
 
-from batchq import State, Word
+from batchq import ResultCode, State
 from batchq.core.gates import Admission, Gate
 from tests.contract.helpers import Q, a_job, active, enlist, listed, put, read, retried, settle, take
 
@@ -10,7 +10,7 @@ def test_scheduled_jobs_and_retries_join_the_end_of_their_priority(store, clock)
     put(store, "ready", a_job("later", "x" * 2000, delay_ms=60_000), a_job("urgent", delay_ms=60_000, priority=5))
     clock.advance(1000)
     words = store.expedite(Q, ["later", "retry", "urgent", "later", "ready", "missing"])
-    assert words == [Word.OK] * 3 + [Word.REFUSED] * 2 + [Word.UNKNOWN]
+    assert words == [ResultCode.OK] * 3 + [ResultCode.REFUSED] * 2 + [ResultCode.UNKNOWN]
     assert listed(store, State.PENDING) == ["urgent", "ready", "later", "retry"]
     assert {read(store, name).since_ms for name in ("later", "retry", "urgent")} == {store.now_ms()}
     assert read(store, "later").args == ["x" * 2000]
@@ -21,5 +21,5 @@ def test_scheduled_jobs_and_retries_join_the_end_of_their_priority(store, clock)
 def test_a_job_that_waits_for_a_limiter_keeps_its_place(store):
     enlist(store)
     store.admit(Q, "w1", [Admission(active(store, name), (Gate("api", limit=1),)) for name in "abc"])
-    assert store.expedite(Q, ["a", "c"]) == [Word.REFUSED, Word.PARKED]
+    assert store.expedite(Q, ["a", "c"]) == [ResultCode.REFUSED, ResultCode.PARKED]
     assert store.monitor().waiting(Q, "api", 10) == ["b", "c"]

@@ -2,7 +2,7 @@
 
 from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed
 from tests.contract.helpers import Q, a_job, enlist, listed, put, read, retried, settle, take, totals
 from tests.contract.policies import index_size, offer, with_policy
@@ -14,7 +14,7 @@ def expiring(job_id, *args, **options):
 
 def sweep(store):
     overdue = store.promote(Q).overdue
-    return [job_id for job_id, word in zip(overdue, store.expire(Q, overdue), strict=True) if word is Word.OK]
+    return [job_id for job_id, word in zip(overdue, store.expire(Q, overdue), strict=True) if word is ResultCode.OK]
 
 
 def test_waiting_jobs_expire_in_a_paused_queue(ground, store, clock):
@@ -22,12 +22,12 @@ def test_waiting_jobs_expire_in_a_paused_queue(ground, store, clock):
     store.pause(Q)
     clock.advance(4999)
     assert sweep(store) == []
-    assert store.expire(Q, ["a", "plain", "unknown"]) == [Word.REFUSED] * 3
+    assert store.expire(Q, ["a", "plain", "unknown"]) == [ResultCode.REFUSED] * 3
     clock.advance(1)
     assert sweep(store) == ["a", "b", "c"]
     job = read(store, "a")
     assert (job.job, job.state, job.reason, job.deadline_ms) == ("send", State.DEAD, "expired", store.now_ms())
-    assert store.expire(Q, ["a"]) == [Word.REFUSED]
+    assert store.expire(Q, ["a"]) == [ResultCode.REFUSED]
     assert (totals(store)["dead"], index_size(ground, store)) == (3, 0)
 
 
@@ -38,7 +38,7 @@ def test_running_job_may_complete_but_is_not_retried(store, clock):
     clock.advance(5000)
     assert sweep(store) == []
     assert store.promote(Q).overdue == ()
-    assert settle(store, Completed(a)) is settle(store, retried(b)) is Word.OK
+    assert settle(store, Completed(a)) is settle(store, retried(b)) is ResultCode.OK
     clock.advance(1000)
     assert sweep(store) == ["b"]
     assert [error["kind"] for error in read(store, "b").errors] == ["Expired", "ValueError"]
@@ -62,7 +62,7 @@ def test_expired_probe_does_not_close_a_circuit(store, clock):
     clock.advance(1001)
     put(store, expiring("a"))
     [claim] = take(store)
-    assert store.admit(Q, "w1", [Admission(claim, (Gate("g", threshold=1, reset_ms=1000),))]) == [Word.OK]
+    assert store.admit(Q, "w1", [Admission(claim, (Gate("g", threshold=1, reset_ms=1000),))]) == [ResultCode.OK]
     settle(store, Buried(claim, "expired", b""))
     assert [gate.phase for gate in store.gates(Q)] == ["open"]
 
@@ -71,8 +71,8 @@ def test_requeue_lifts_the_deadline(store, clock):
     arguments = {"small": "x!expires", "large": "x" * 2000}
     put(store, *(expiring(*item) for item in arguments.items()))
     clock.advance(5000)
-    assert store.requeue(Q, sweep(store)).codes == [Word.OK] * 2
-    assert store.expire(Q, list(arguments)) == [Word.REFUSED] * 2
+    assert store.requeue(Q, sweep(store)).codes == [ResultCode.OK] * 2
+    assert store.expire(Q, list(arguments)) == [ResultCode.REFUSED] * 2
     for job_id, argument in arguments.items():
         job = read(store, job_id)
         assert (job.deadline_ms, job.args, len(job.errors)) == (None, [argument], 1)

@@ -7,7 +7,7 @@ import pytest
 from batchq.core.gates import Admission, Gate
 from batchq.core.monitor import Backlog
 from batchq.core.record import with_policy
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.errors import QueueFull
 from batchq.job import Buried, Completed, Released
 from tests.contract.helpers import Q, a_job, an_error, enlist, listed, put, read, retried, settle, take
@@ -27,7 +27,7 @@ def run(store, count, want=1):
     """Claim and complete up to `count` jobs, and return their ids, separated by spaces."""
     ids = []
     while len(ids) < count and (claims := take(store, want=min(want, count - len(ids)))):
-        assert store.acknowledge(Q, "w1", list(map(Completed, claims))) == [Word.OK] * len(claims)
+        assert store.acknowledge(Q, "w1", list(map(Completed, claims))) == [ResultCode.OK] * len(claims)
         ids += [claim.id for claim in claims]
     return " ".join(ids)
 
@@ -89,7 +89,7 @@ def test_constant_new_groups_do_not_starve_a_backlog(store):
 
 def test_cancelling_most_of_a_backlog_costs_its_group_no_turn(store):
     put(store, *many("a", 100), *many("b", 100))
-    assert store.cancel(Q, [f"a{n}" for n in range(98)]) == [Word.CANCELLED] * 98
+    assert store.cancel(Q, [f"a{n}" for n in range(98)]) == [ResultCode.CANCELLED] * 98
     assert run(store, 5) == "a98 b0 a99 b1 b2"
 
 
@@ -123,7 +123,10 @@ def test_jobs_that_fill_a_claim_still_take_turns(store):
 def test_job_woken_by_a_limiter_runs_in_the_next_turn_of_its_group(store):
     put(store, *many("a", 2))
     claims = take(store, want=2)
-    assert store.admit(Q, "w1", [Admission(one, (Gate("one", limit=1),)) for one in claims]) == [Word.OK, Word.PARKED]
+    assert store.admit(Q, "w1", [Admission(one, (Gate("one", limit=1),)) for one in claims]) == [
+        ResultCode.OK,
+        ResultCode.PARKED,
+    ]
     put(store, *many("b", 3), grouped("a2"))
     settle(store, Completed(claims[0]))
     assert run(store, 3) == "b0 a1 b1"
@@ -155,7 +158,7 @@ def test_any_text_can_name_a_group(store, name):
 def test_empty_groups_leave_nothing(ground, store):
     put(store, "plain", *many("a", 2), *many("b", 2), grouped("c0", priority=-5), grouped("d0", delay_ms=9000))
     assert run(store, 2) == "a0 b0"
-    assert store.cancel(Q, ["a1", "d0"]) == [Word.CANCELLED] * 2
+    assert store.cancel(Q, ["a1", "d0"]) == [ResultCode.CANCELLED] * 2
     assert store.purge(Q, State.PENDING, ["b1", "c0"]) == 2
     assert not [name for name in ground.stored(store) if "group" in name or name == "turns"]
     assert run(store, 9) == "plain"
@@ -181,7 +184,7 @@ def test_group_that_waited_for_a_circuit_does_not_starve_the_others(store):
     for _ in range(6):
         [claim] = take(store)
         order += claim.id[0]
-        assert store.admit(Q, "w1", [Admission(claim, (gate,) if order[-1] == "a" else ())]) == [Word.OK]
+        assert store.admit(Q, "w1", [Admission(claim, (gate,) if order[-1] == "a" else ())]) == [ResultCode.OK]
         settle(store, Completed(claim))
     assert order == "ababab"
 

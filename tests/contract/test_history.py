@@ -3,8 +3,8 @@
 import pytest
 
 from batchq.core.history import ChunkName
-from batchq.core.states import Word
-from batchq.core.store import Limits
+from batchq.core.states import ResultCode
+from batchq.core.store import RetentionPeriods
 from batchq.features.history import handlers
 from batchq.features.history.queries import RunFilter, find
 from batchq.job import Buried, Claim, Completed, Snoozed
@@ -18,7 +18,7 @@ LIMIT = 64 << 10
 
 @pytest.fixture
 def store(ground):
-    store = ground.open(Limits(history_bytes=LIMIT))
+    store = ground.open(RetentionPeriods(history_bytes=LIMIT))
     enlist(store)
     return store
 
@@ -57,8 +57,8 @@ def test_run_has_the_outcome_that_the_store_decided(store):
 def test_resent_acknowledgement_leaves_one_run(store):
     outcomes = [Completed(active(store, "a"))]
     chunk = chunk_of(outcomes, store.now_ms())
-    assert store.acknowledge(Q, "w1", outcomes, runs=[chunk]) == [Word.OK]
-    assert store.acknowledge(Q, "w1", outcomes, runs=[chunk], again=True) == [Word.SETTLED]
+    assert store.acknowledge(Q, "w1", outcomes, runs=[chunk]) == [ResultCode.OK]
+    assert store.acknowledge(Q, "w1", outcomes, runs=[chunk], again=True) == [ResultCode.SETTLED]
     # A master that reaps the worker makes a chunk of its own.
     acknowledge(store, [retried(outcomes[0].claim)], again=True)
     assert [run.outcome for run in find(store, RunFilter())] == ["completed"]
@@ -102,7 +102,7 @@ def test_full_store_drains_without_growing_its_history(ground, store):
     before = stored_bytes(store)
     claim = active(store, "a")
     ground.set_full(True)
-    assert acknowledge(store, [Completed(claim)]) == [Word.OK]
+    assert acknowledge(store, [Completed(claim)]) == [ResultCode.OK]
     # Redis also gives the memory back.
     assert stored_bytes(store) == (0 if ground.kind in FLAVOURS else before)
 
@@ -112,7 +112,7 @@ def test_damaged_history_does_not_keep_a_job_from_finishing(redis_server, prefix
     store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
     enlist(store)
     redis_server.client.set(f"{prefix}:{{{Q}}}:{key}", "not ours")
-    assert acknowledge(store, [Completed(active(store, "a"))]) == [Word.OK]
+    assert acknowledge(store, [Completed(active(store, "a"))]) == [ResultCode.OK]
     assert store.stats(Q).totals["completed"] == 1
     store.close()
 

@@ -1,7 +1,7 @@
 """The records of imports are listed newest first, and are deleted after their batch."""
 
 from batchq.core.batch import NewBatch
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from tests.contract.helpers import Q, a_job
 
 
@@ -14,7 +14,7 @@ def test_record_is_kept_as_long_as_its_batch(store, clock):
     store.enqueue(Q, [a_job("a")._replace(batch="busy")])
     assert (store.imports(Q, 5), store.imports(Q, 1)) == (["busy", "ended"], ["busy"])
     assert [store.import_page(Q, "ended", page) for page in (2, 3)] == [b"page 2", b""]
-    clock.advance(Limits().batch_keep_ms)
+    clock.advance(RetentionPeriods().batch_keep_ms)
     store.promote(Q)
     assert store.imports(Q, 5) == ["busy"]
     assert [store.import_page(Q, name, 2) for name in ("ended", "busy")] == [b"", b"page 2"]

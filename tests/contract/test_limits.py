@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_BYTES, MAX_JOBS, Store
-from batchq.job import Completed, Mark, pack_row
+from batchq.job import Completed, IdempotencyKey, pack_row
 from tests.contract.conftest import Ground
 from tests.contract.helpers import (
     OUTCOMES,
@@ -30,11 +30,11 @@ def test_batch_of_any_size_goes_in_and_out_in_order(store: Store, count: int) ->
     """One call for the caller, enqueued, claimed and completed."""
     enlist(store)
     ids = [f"j{n}" for n in range(count)]
-    assert store.enqueue(Q, [a_job(id) for id in ids]).codes == [Word.OK] * count
+    assert store.enqueue(Q, [a_job(id) for id in ids]).codes == [ResultCode.OK] * count
     assert listed(store, State.PENDING) == ids
     claims = take_all(store, want=2000)
     assert [claim.id for claim in claims] == ids
-    assert store.acknowledge(Q, "w1", [Completed(claim) for claim in claims]) == [Word.OK] * count
+    assert store.acknowledge(Q, "w1", [Completed(claim) for claim in claims]) == [ResultCode.OK] * count
     assert totals(store)["completed"] == count
 
 
@@ -47,28 +47,31 @@ def test_large_batch_of_every_outcome_is_settled_whole(store: Store, verb: str) 
     claims = take_all(store)
     store.acknowledge(Q, "w1", [Completed(claims[700])])
     words = store.acknowledge(Q, "w1", [OUTCOMES[verb](claim) for claim in claims])
-    assert words == [Word.OK] * 700 + [Word.STALE] + [Word.OK] * 300
+    assert words == [ResultCode.OK] * 700 + [ResultCode.STALE] + [ResultCode.OK] * 300
     assert listed(store, State.ACTIVE) == []
 
 
 def test_mark_covers_exactly_one_step(store: Store) -> None:
     """MAX_JOBS fit a mark, one more is refused before anything is written."""
-    assert store.enqueue(Q, [a_job(f"j{n}") for n in range(MAX_JOBS)], Mark("lane", 1)).codes == [Word.OK] * MAX_JOBS
+    assert (
+        store.enqueue(Q, [a_job(f"j{n}") for n in range(MAX_JOBS)], IdempotencyKey("lane", 1)).codes
+        == [ResultCode.OK] * MAX_JOBS
+    )
     before = snapshot(store)
     with pytest.raises(ValueError, match="exceed the limit for one store call"):
-        store.enqueue(Q, [a_job(f"k{n}") for n in range(MAX_JOBS + 1)], Mark("lane", 2))
+        store.enqueue(Q, [a_job(f"k{n}") for n in range(MAX_JOBS + 1)], IdempotencyKey("lane", 2))
     assert snapshot(store) == before
-    assert store.enqueue(Q, [a_job("k0")], Mark("lane", 2)).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("k0")], IdempotencyKey("lane", 2)).codes == [ResultCode.OK]
 
 
 def test_mark_covers_max_bytes_of_rows_or_one_larger_job(store: Store) -> None:
     """Two rows of 900 KiB are more than one step carries; one of 1.5 MiB is one larger job."""
     row = pack_row("send", ["x" * LARGE])
     with pytest.raises(ValueError, match="exceed the limit for one store call"):
-        store.enqueue(Q, [a_job("a", row=row), a_job("b", row=row)], Mark("lane", 1))
+        store.enqueue(Q, [a_job("a", row=row), a_job("b", row=row)], IdempotencyKey("lane", 1))
     assert listed(store, State.PENDING) == []
     larger = pack_row("send", ["x" * (MAX_BYTES * 3 // 2)])
-    assert store.enqueue(Q, [a_job("a", row=larger)], Mark("lane", 1)).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("a", row=larger)], IdempotencyKey("lane", 1)).codes == [ResultCode.OK]
     assert len(read(store, "a").args[0]) == MAX_BYTES * 3 // 2
 
 
@@ -77,12 +80,12 @@ def test_rows_beyond_one_step_go_in_and_out(store: Store, clock: Ground) -> None
     enlist(store)
     ids = [f"j{n}" for n in range(6)]
     jobs = [a_job(id, row=pack_row("send", [id * (LARGE // 2)])) for id in ids]
-    assert store.enqueue(Q, jobs).codes == [Word.OK] * 6
+    assert store.enqueue(Q, jobs).codes == [ResultCode.OK] * 6
     claims = take_all(store, want=10)
     assert [claim.id for claim in claims] == ids
     for claim, job in zip(claims, jobs, strict=True):
         assert claim.row.endswith(job.row[1:])
-    assert store.acknowledge(Q, "w1", [retried(claim) for claim in claims]) == [Word.OK] * 6
+    assert store.acknowledge(Q, "w1", [retried(claim) for claim in claims]) == [ResultCode.OK] * 6
     clock.advance(20_000)
     assert [claim.id for claim in take_all(store, want=10)] == ids
     sealed = store.seal(Q, "w1")
@@ -95,7 +98,7 @@ def test_large_results_are_kept_whole(store: Store) -> None:
     put(store, "a", "b", "c")
     claims = take_all(store)
     outcomes = [Completed(claim, b'"' + claim.id.encode() * LARGE + b'"', 600_000) for claim in claims]
-    assert store.acknowledge(Q, "w1", outcomes) == [Word.OK] * 3
+    assert store.acknowledge(Q, "w1", outcomes) == [ResultCode.OK] * 3
     for id in ("a", "b", "c"):
         assert read(store, id).result == id * LARGE
 
@@ -108,7 +111,7 @@ def test_more_workers_than_one_step_carries_are_renewed(store: Store, clock: Gro
     store.cancel(Q, ["a"])
     clock.advance(5_000)
     renewal = store.renew(Q, workers, 15_000)
-    assert renewal.words == (Word.OK,) * 600
+    assert renewal.words == (ResultCode.OK,) * 600
     assert renewal.marks == (("w577", "a", claim.token),)
 
 

@@ -1,7 +1,7 @@
 """Jobs that pass two limiters, as a delivery passes its endpoint's and its host's, and jobs that give up waiting."""
 
 from batchq.core.gates import GIVE_UP_RECHECK_MS, Gate
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.job import Completed
 from batchq.stores.maintenance import sweep
 from tests.contract.helpers import Q, enlist, put, read
@@ -59,7 +59,7 @@ def test_job_gives_up_only_behind_a_failed_probe_and_starts_again_when_requeued(
     job = read(store, "a")
     assert (job.state, job.reason, job.errors[0]["kind"]) == (State.DEAD, "circuit_open", "CircuitOpen")
     end(store, failed(*passing(store, CIRCUIT)))
-    assert store.requeue(Q, ["a"]).codes == [Word.OK]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     assert passing(store, CIRCUIT) == []
     assert advance(ground, store, 1000) == 1
     assert [job.id for job in store.jobs(Q, State.DEAD).jobs] == ["b"]

@@ -8,7 +8,7 @@ from hashlib import sha1
 import orjson
 import pytest
 
-from batchq.core.states import State, Word, unaccounted
+from batchq.core.states import ResultCode, State, unaccounted
 from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, NewJob, Outcome, Released, Retried, Snoozed, pack_error
 from batchq.stores.redis.notes import part
@@ -40,7 +40,7 @@ def test_times_of_errors_are_what_they_were(store: Store, clock: Ground, size: i
     ]
     for end, known in zip(ends, (1, 2, 2, 3), strict=True):
         [claim] = take_all(store)
-        assert settle(store, end(claim)) is Word.OK
+        assert settle(store, end(claim)) is ResultCode.OK
         assert read(store, "a").errors == (orjson.loads(error),) * known
         clock.advance(5_000)
 
@@ -72,7 +72,7 @@ def test_a_whole_life(store: Store, clock: Ground, size: int) -> None:
         fail(store, [claimed(token)], [failed(token)])
         assert known() == errors
     claimed(3)
-    assert store.seal(Q, "w1").word is Word.OK
+    assert store.seal(Q, "w1").word is ResultCode.OK
     [held] = store.seal(Q, "w1").claims
     assert held.row.endswith(a_row(size)[1:])
     assert recover(store, "w1", [lost(held, error=failed(3))]) == 0
@@ -81,18 +81,18 @@ def test_a_whole_life(store: Store, clock: Ground, size: int) -> None:
     clock.advance(20_000)
     [claim] = store.claim(Q, "w2", 9, 0).claims
     assert (claim.token, claim.forgiven, claim.lost) == (4, 1, 1)
-    assert store.cancel(Q, ["a"]) == [Word.MARKED]
+    assert store.cancel(Q, ["a"]) == [ResultCode.MARKED]
     assert read(store, "a").cancel
     assert known() == errors
     assert store.renew(Q, ["w2"], 15_000).marks == (("w2", "a", 4),)
-    assert store.acknowledge(Q, "w2", [Completed(claim, b"7", 3_600_000)]) == [Word.OK]
+    assert store.acknowledge(Q, "w2", [Completed(claim, b"7", 3_600_000)]) == [ResultCode.OK]
     assert known() == errors
-    assert store.requeue(Q, ["a"]).codes == [Word.OK]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     clock.advance(20_000)
     [claim] = store.claim(Q, "w2", 9, 0).claims
     assert (claim.token, claim.forgiven, claim.crashes, claim.lost) == (5, 4, 0, 0)
     assert known() == errors
-    assert store.acknowledge(Q, "w2", [Buried(claim, "why", failed(5))]) == [Word.OK]
+    assert store.acknowledge(Q, "w2", [Buried(claim, "why", failed(5))]) == [ResultCode.OK]
     assert known() == errors[:5]
     assert read(store, "a").reason == "why"
     assert store.purge(Q, State.DEAD, ["a"]) == 1
@@ -120,9 +120,9 @@ def test_a_note_stands_once(ground: Ground) -> None:
     assert [home(ground, store, id) for id in "abc"] == ["row", "apart", "apart"]
     ground.advance(20_000)
     claims = take_all(store)
-    assert store.cancel(Q, ["a"]) == [Word.MARKED]
+    assert store.cancel(Q, ["a"]) == [ResultCode.MARKED]
     assert [home(ground, store, id) for id in "abc"] == ["apart"] * 3
-    assert store.acknowledge(Q, "w1", [Completed(claim) for claim in claims]) == [Word.OK] * 3
+    assert store.acknowledge(Q, "w1", [Completed(claim) for claim in claims]) == [ResultCode.OK] * 3
     assert [home(ground, store, id) for id in "abc"] == [""] * 3
 
 
@@ -212,18 +212,18 @@ def test_a_row_that_is_none_harms_no_other(ground: Ground, slip: bytes, end: str
         assert recover(store, "w1", [lost(claim) for claim in claims]) == 0
         assert store.purge(Q, State.DELAYED, ["a", "b"]) == 2
     elif end == "complete":
-        assert store.acknowledge(Q, "w1", [Completed(claim) for claim in claims]) == [Word.OK] * 2
+        assert store.acknowledge(Q, "w1", [Completed(claim) for claim in claims]) == [ResultCode.OK] * 2
     else:
         ends = [
             Retried(claim, 1_000, 5, an_error_of(1, "x")) if end == "retry" else Released(claim) for claim in claims
         ]
-        assert [settle(store, one) for one in ends] == [Word.OK] * 2
+        assert [settle(store, one) for one in ends] == [ResultCode.OK] * 2
         ground.advance(20_000)
         claims = take_all(store)
         assert {claim.id for claim in claims} == {"a", "b"}
         assert (
             store.acknowledge(Q, "w1", [Buried(claim, "unreadable", an_error_of(1, "x")) for claim in claims])
-            == [Word.OK] * 2
+            == [ResultCode.OK] * 2
         )
         assert store.purge(Q, State.DEAD, ["a", "b"]) == 2
     stats = store.stats(Q)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed
 from tests.contract.conftest import Ground
@@ -17,13 +17,13 @@ def test_pause_stops_claims_and_nothing_else(store: Store, clock: Ground) -> Non
     store.pause(Q)
     assert store.stats(Q).paused is True
     for make, claim in zip(OUTCOMES.values(), claims, strict=True):
-        assert settle(store, make(claim)) is Word.OK
+        assert settle(store, make(claim)) is ResultCode.OK
     put(store, a_job("later", delay_ms=10_000), "g")
-    assert store.cancel(Q, ["f"]) == [Word.CANCELLED]
+    assert store.cancel(Q, ["f"]) == [ResultCode.CANCELLED]
     clock.advance(20_000)
     assert store.promote(Q).moved == 3
     assert sorted(listed(store, State.PENDING)) == ["b", "d", "e", "g", "later"]
-    assert store.claim(Q, "w1", 5, 0).word is Word.PAUSED
+    assert store.claim(Q, "w1", 5, 0).word is ResultCode.PAUSED
 
 
 def test_pause_can_be_repeated(store: Store) -> None:
@@ -32,9 +32,9 @@ def test_pause_can_be_repeated(store: Store) -> None:
     put(store, "a")
     store.pause(Q)
     store.pause(Q)
-    assert store.claim(Q, "w1", 1, 0).word is Word.PAUSED
+    assert store.claim(Q, "w1", 1, 0).word is ResultCode.PAUSED
     store.resume(Q)
-    assert store.claim(Q, "w1", 1, 0).word is Word.OK
+    assert store.claim(Q, "w1", 1, 0).word is ResultCode.OK
 
 
 def test_pause_is_of_one_queue(store: Store) -> None:
@@ -43,9 +43,9 @@ def test_pause_is_of_one_queue(store: Store) -> None:
         enlist(store, queue=queue)
         put(store, "a", queue=queue)
     store.pause("mail")
-    assert store.claim("mail", "w1", 1, 0).word is Word.PAUSED
+    assert store.claim("mail", "w1", 1, 0).word is ResultCode.PAUSED
     [claim] = take(store, queue="images")
-    assert settle(store, Completed(claim), queue="images") is Word.OK
+    assert settle(store, Completed(claim), queue="images") is ResultCode.OK
 
 
 def test_queue_can_be_paused_before_its_first_job(store: Store) -> None:
@@ -54,5 +54,5 @@ def test_queue_can_be_paused_before_its_first_job(store: Store) -> None:
     assert store.queues() == []
     enlist(store)
     put(store, "a")
-    assert store.claim(Q, "w1", 1, 0).word is Word.PAUSED
+    assert store.claim(Q, "w1", 1, 0).word is ResultCode.PAUSED
     assert store.stats(Q).paused is True

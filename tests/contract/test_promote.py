@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from batchq.core.states import State
-from batchq.core.store import Limits, Store
+from batchq.core.store import RetentionPeriods, Store
 from batchq.job import Completed, Promoted
 from tests.contract.conftest import Ground
 from tests.contract.helpers import DRIFT_MS, Q, a_job, active, enlist, listed, put, retried, settle, stand, take, totals
@@ -102,7 +102,7 @@ def test_retries_and_schedules_are_promoted_alike(store: Store, clock: Ground) -
 
 def test_promote_forgets_given_ids_whose_time_is_over(ground: Ground) -> None:
     """The sweep keeps the memory of ids bounded: afterwards the id is as new."""
-    store = ground.open(Limits(remember_ms=60_000))
+    store = ground.open(RetentionPeriods(remember_ms=60_000))
     enlist(store)
     stand(store, State.PENDING, "a", given=True)
     assert store.purge(Q, State.PENDING, ["a"]) == 1

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed
 from tests.contract.helpers import (
@@ -60,7 +60,7 @@ def test_active_jobs_are_never_purged(store: Store) -> None:
     for state in (*STATES, State.ACTIVE):
         assert store.purge(Q, state, ["a"]) == 0
     assert snapshot(store) == before
-    assert settle(store, Completed(claim)) is Word.OK
+    assert settle(store, Completed(claim)) is ResultCode.OK
 
 
 def test_purge_counts_what_it_removed(store: Store) -> None:

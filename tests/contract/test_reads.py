@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import COUNTED, TOTALS, State, Word
+from batchq.core.states import COUNTED, TOTALS, ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Completed, Page, Released
@@ -113,7 +113,7 @@ def test_dead_that_stay_are_seen_while_others_are_requeued(store: Store) -> None
         page = store.jobs(Q, State.DEAD, cursor=cursor, limit=4)
         ids = [job.id for job in page.jobs]
         read_so_far += ids
-        assert set(store.requeue(Q, ids).codes) <= {Word.OK}
+        assert set(store.requeue(Q, ids).codes) <= {ResultCode.OK}
         cursor, rounds = page.cursor, rounds + 1
         if not cursor:
             break
@@ -214,7 +214,7 @@ def test_age_counts_from_when_a_job_was_first_ready(store: Store, clock: Ground)
     clock.advance(30_000)
     [claim] = take(store)
     clock.advance(60_000)
-    assert settle(store, Released(claim)) is Word.OK
+    assert settle(store, Released(claim)) is ResultCode.OK
     assert 90_000 <= store.stats(Q).oldest_pending_age_ms < 90_000 + DRIFT_MS
     [claim] = take(store)
     settle(store, Completed(claim))
@@ -298,7 +298,7 @@ def test_fork_hooks_leave_the_store_usable(store: Store) -> None:
     enlist(store)
     claim = active(store, "a")
     store.before_fork()
-    assert settle(store, Completed(claim)) is Word.OK
+    assert settle(store, Completed(claim)) is ResultCode.OK
     store.before_fork()
     put(store, "b")
     assert listed(store, State.PENDING) == ["b"]

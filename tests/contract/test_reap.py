@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed, Released
 from tests.contract.conftest import Ground
@@ -51,7 +51,7 @@ def test_lease_entry_goes_with_the_last_claim(store: Store) -> None:
     assert recover(store, "w1", [lost(claims[0])]) == 2
     assert store.leases(Q).ends == {"w1": 0}
     assert store.reap(Q, "w1") == 2
-    assert settle(store, Released(claims[1])) is Word.OK
+    assert settle(store, Released(claims[1])) is ResultCode.OK
     assert store.leases(Q).ends == {"w1": 0}
     assert recover(store, "w1", [lost(claims[2])]) == 0
     assert store.leases(Q).ends == {}
@@ -60,7 +60,7 @@ def test_lease_entry_goes_with_the_last_claim(store: Store) -> None:
 def test_empty_worker_leaves_by_an_empty_reap(store: Store) -> None:
     """A worker that ends well is sealed and leaves no entry."""
     enlist(store)
-    assert settle(store, Completed(active(store, "a"))) is Word.OK
+    assert settle(store, Completed(active(store, "a"))) is ResultCode.OK
     store.seal(Q, "w1")
     assert store.reap(Q, "w1") == 0
     assert store.leases(Q).ends == {}
@@ -96,14 +96,14 @@ def test_reap_leaves_what_is_held_under_another_token_or_worker(store: Store) ->
     enlist(store, "w1")
     enlist(store, "w2")
     old = active(store, "a", "w1")
-    assert settle(store, Released(old)) is Word.OK
+    assert settle(store, Released(old)) is ResultCode.OK
     [newer] = take(store, "w1")
     put(store, "b")
     [other] = take(store, "w2")
     store.seal(Q, "w1")
     assert recover(store, "w1", [lost(old), lost(other)]) == 1
     assert sorted(listed(store, State.ACTIVE)) == ["a", "b"]
-    assert settle(store, Completed(newer), "w1") is Word.OK
+    assert settle(store, Completed(newer), "w1") is ResultCode.OK
 
 
 def test_job_lost_too_often_is_poison(store: Store, clock: Ground) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed, Released
 from tests.contract.helpers import (
@@ -25,7 +25,7 @@ def test_released_job_is_pending_and_forgiven(store: Store) -> None:
     """It comes back as the same attempt, under a new token."""
     enlist(store)
     claim = active(store, "a")
-    assert store.acknowledge(Q, "w1", [Released(claim)]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [Released(claim)]) == [ResultCode.OK]
     job = read(store, "a")
     assert (job.state, job.attempts, job.forgiven, job.attempt, job.worker) == (State.PENDING, 1, 1, 0, "")
     [claim] = take(store)
@@ -38,7 +38,7 @@ def test_released_batch_goes_to_the_head_in_its_order(store: Store) -> None:
     enlist(store)
     put(store, "a", "b", "c", "d", "e")
     a, b, c = take(store, want=3)
-    assert store.acknowledge(Q, "w1", [Released(a), Released(b), Released(c)]) == [Word.OK] * 3
+    assert store.acknowledge(Q, "w1", [Released(a), Released(b), Released(c)]) == [ResultCode.OK] * 3
     assert listed(store, State.PENDING) == ["a", "b", "c", "d", "e"]
     assert [claim.id for claim in take(store, want=5)] == ["a", "b", "c", "d", "e"]
 
@@ -74,7 +74,7 @@ def test_batch_of_more_than_one_step_keeps_its_order(store: Store) -> None:
         put(store, *ids[start : start + 480])
     claims = take_all(store)
     assert [claim.id for claim in claims] == ids
-    assert store.acknowledge(Q, "w1", [Released(claim) for claim in claims[:1100]]) == [Word.OK] * 1100
+    assert store.acknowledge(Q, "w1", [Released(claim) for claim in claims[:1100]]) == [ResultCode.OK] * 1100
     assert listed(store, State.PENDING) == ids[:1100]
     store.acknowledge(Q, "w1", [Completed(claim) for claim in claims[1100:]])
     assert [claim.id for claim in take_all(store)] == ids[:1100]
@@ -96,7 +96,11 @@ def test_marked_job_is_cancelled_instead(store: Store) -> None:
     put(store, "a", "b", "c")
     claims = take(store, want=3)
     store.cancel(Q, ["b"])
-    assert store.acknowledge(Q, "w1", [Released(claim) for claim in claims]) == [Word.OK, Word.CANCELLED, Word.OK]
+    assert store.acknowledge(Q, "w1", [Released(claim) for claim in claims]) == [
+        ResultCode.OK,
+        ResultCode.CANCELLED,
+        ResultCode.OK,
+    ]
     assert listed(store, State.PENDING) == ["a", "c"]
     assert nonzero(store) == {"enqueued": 3, "released": 2, "cancelled": 1}
 
@@ -106,5 +110,5 @@ def test_paused_queue_takes_releases(store: Store) -> None:
     enlist(store)
     claim = active(store, "a")
     store.pause(Q)
-    assert settle(store, Released(claim)) is Word.OK
+    assert settle(store, Released(claim)) is ResultCode.OK
     assert listed(store, State.PENDING) == ["a"]

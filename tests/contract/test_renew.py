@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.job import Completed, Renewal
 from tests.contract.conftest import Ground
@@ -16,7 +16,7 @@ def test_lease_ends_one_lease_from_now(store: Store, clock: Ground) -> None:
     old = store.leases(Q).ends["w3"]
     clock.advance(10_000)
     before = store.now_ms()
-    assert store.renew(Q, ["w1", "w2"], LEASE_MS) == Renewal((Word.OK, Word.OK), ())
+    assert store.renew(Q, ["w1", "w2"], LEASE_MS) == Renewal((ResultCode.OK, ResultCode.OK), ())
     leases = store.leases(Q)
     for worker in ("w1", "w2"):
         assert before + LEASE_MS <= leases.ends[worker] <= leases.now_ms + LEASE_MS + 1
@@ -29,7 +29,11 @@ def test_words_come_in_the_order_of_the_workers(store: Store) -> None:
     enlist(store, "gone")
     active(store, "a", "gone")
     store.seal(Q, "gone")
-    assert store.renew(Q, ["gone", "w1", "nobody"], LEASE_MS).words == (Word.SEALED, Word.OK, Word.UNKNOWN)
+    assert store.renew(Q, ["gone", "w1", "nobody"], LEASE_MS).words == (
+        ResultCode.SEALED,
+        ResultCode.OK,
+        ResultCode.UNKNOWN,
+    )
     assert store.leases(Q).ends["gone"] == 0
     assert "nobody" not in store.leases(Q).ends
 
@@ -44,8 +48,8 @@ def test_expired_lease_can_be_renewed_until_it_is_sealed(store: Store, clock: Gr
     enlist(store)
     claim = active(store, "a")
     clock.advance(10 * LEASE_MS)
-    assert store.renew(Q, ["w1"], LEASE_MS).words == (Word.OK,)
-    assert settle(store, Completed(claim)) is Word.OK
+    assert store.renew(Q, ["w1"], LEASE_MS).words == (ResultCode.OK,)
+    assert settle(store, Completed(claim)) is ResultCode.OK
 
 
 def test_cancel_marks_come_back_with_the_renewal(store: Store) -> None:
@@ -56,10 +60,10 @@ def test_cancel_marks_come_back_with_the_renewal(store: Store) -> None:
     one, two = take(store, "w1", 2)
     [three] = take(store, "w2", 1)
     assert store.renew(Q, ["w1", "w2"], LEASE_MS).marks == ()
-    assert store.cancel(Q, ["b", "c"]) == [Word.MARKED, Word.MARKED]
+    assert store.cancel(Q, ["b", "c"]) == [ResultCode.MARKED, ResultCode.MARKED]
     assert store.renew(Q, ["w1"], LEASE_MS).marks == (("w1", "b", 1),)
     assert set(store.renew(Q, ["w1", "w2"], LEASE_MS).marks) == {("w1", "b", 1), ("w2", "c", 1)}
-    assert settle(store, Completed(two)) is Word.OK
+    assert settle(store, Completed(two)) is ResultCode.OK
     assert store.renew(Q, ["w1", "w2"], LEASE_MS).marks == (("w2", "c", 1),)
     store.acknowledge(Q, "w2", [Completed(three)])
     store.acknowledge(Q, "w1", [Completed(one)])

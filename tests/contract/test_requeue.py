@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed
 from tests.contract.conftest import Ground
@@ -42,39 +42,39 @@ def test_dead_job_is_pending_with_fresh_budgets(store: Store, clock: Ground) -> 
         clock.advance(20_000)
         [claim] = take(store, "w2")
         word = settle(store, retried(claim, cause="crashed", max_attempts=2, error=an_error(f"e{n}")), "w2")
-    assert word is Word.DEAD
+    assert word is ResultCode.DEAD
     assert (read(store, "a").lost, read(store, "a").crashes) == (1, 2)
-    assert store.requeue(Q, ["a"]).codes == [Word.OK]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     job = read(store, "a")
     assert (job.state, job.attempts, job.forgiven, job.attempt) == (State.PENDING, 3, 3, 0)
     assert (job.crashes, job.lost, job.reason) == (0, 0, "")
     assert [error["error"] for error in job.errors] == ["e2", "e1", "lease expired"]
     [claim] = take(store, "w2")
     assert (claim.token, claim.forgiven, claim.attempt, claim.crashes, claim.lost) == (4, 3, 1, 0, 0)
-    assert settle(store, retried(claim, max_attempts=2), "w2") is Word.OK
+    assert settle(store, retried(claim, max_attempts=2), "w2") is ResultCode.OK
 
 
 def test_old_claims_of_a_requeued_job_are_stale(store: Store) -> None:
     """The token never goes back."""
     enlist(store, "w1")
     claim = active(store, "a")
-    assert settle(store, OUTCOMES["bury"](claim)) is Word.OK
+    assert settle(store, OUTCOMES["bury"](claim)) is ResultCode.OK
     store.requeue(Q, ["a"])
     [newer] = take(store)
-    assert settle(store, Completed(claim)) is Word.STALE
-    assert settle(store, Completed(newer)) is Word.OK
+    assert settle(store, Completed(claim)) is ResultCode.STALE
+    assert settle(store, Completed(newer)) is ResultCode.OK
 
 
 def test_kept_completed_job_runs_again_without_its_old_result(store: Store) -> None:
     """The result of the last run is not the result of the next."""
     enlist(store)
     stand(store, State.COMPLETED)
-    assert store.requeue(Q, ["a"]).codes == [Word.OK]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     job = read(store, "a")
     assert (job.state, job.result) == (State.PENDING, None)
     [claim] = take(store)
     assert (claim.token, claim.attempt) == (2, 1)
-    assert settle(store, Completed(claim, b"", 600_000)) is Word.OK
+    assert settle(store, Completed(claim, b"", 600_000)) is ResultCode.OK
     assert read(store, "a").result is None
     assert nonzero(store) == {"enqueued": 1, "requeued": 1, "completed": 2}
 
@@ -86,7 +86,7 @@ def test_requeued_jobs_go_to_the_tail_of_their_priority(store: Store) -> None:
     for claim in take(store, want=3):
         settle(store, OUTCOMES["bury"](claim))
     put(store, a_job("p5", priority=5), "p0")
-    assert store.requeue(Q, ["e0", "d0", "d5"]).codes == [Word.OK] * 3
+    assert store.requeue(Q, ["e0", "d0", "d5"]).codes == [ResultCode.OK] * 3
     assert listed(store, State.PENDING) == ["p5", "d5", "p0", "e0", "d0"]
     assert listed(store, State.DEAD) == []
 
@@ -97,7 +97,7 @@ def test_unfinished_job_is_refused(store: Store, state: State) -> None:
     enlist(store)
     stand(store, state)
     before = snapshot(store)
-    assert store.requeue(Q, ["a"]).codes == [Word.REFUSED]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.REFUSED]
     assert snapshot(store) == before
 
 
@@ -108,7 +108,7 @@ def test_words_of_a_batch_come_in_its_order(store: Store) -> None:
     stand(store, State.COMPLETED, "completed")
     stand(store, State.ACTIVE, "active")
     words = store.requeue(Q, ["nobody", "dead", "active", "completed", "dead"]).codes
-    assert words == [Word.UNKNOWN, Word.OK, Word.REFUSED, Word.OK, Word.REFUSED]
+    assert words == [ResultCode.UNKNOWN, ResultCode.OK, ResultCode.REFUSED, ResultCode.OK, ResultCode.REFUSED]
     assert listed(store, State.PENDING) == ["dead", "completed"]
     assert totals(store)["requeued"] == 2
 
@@ -118,8 +118,8 @@ def test_job_can_die_and_be_requeued_for_ever(store: Store) -> None:
     enlist(store)
     claim = active(store, "a")
     for n in range(1, 6):
-        assert settle(store, retried(claim, max_attempts=1)) is Word.DEAD
-        assert store.requeue(Q, ["a"]).codes == [Word.OK]
+        assert settle(store, retried(claim, max_attempts=1)) is ResultCode.DEAD
+        assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
         [claim] = take(store)
         assert (claim.token, claim.attempt) == (n + 1, 1)
     assert nonzero(store) == {"enqueued": 1, "requeued": 5, "dead": 5}
@@ -131,7 +131,7 @@ def test_expired_result_can_t_be_requeued(store: Store, clock: Ground) -> None:
     settle(store, Completed(active(store, "a"), b"1", 60_000))
     clock.advance(120_000)
     expire(store)
-    assert store.requeue(Q, ["a"]).codes == [Word.UNKNOWN]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.UNKNOWN]
 
 
 def test_more_ids_than_one_step_carries(store: Store) -> None:
@@ -142,8 +142,8 @@ def test_more_ids_than_one_step_carries(store: Store) -> None:
     held: list = []  # type: ignore[type-arg]
     while got := store.claim(Q, "w1", 480, len(held)).claims:
         held += got
-    assert store.acknowledge(Q, "w1", [OUTCOMES["bury"](claim) for claim in held]) == [Word.OK] * 1000  # type: ignore[misc]
-    assert store.requeue(Q, ids).codes == [Word.OK] * 1000
+    assert store.acknowledge(Q, "w1", [OUTCOMES["bury"](claim) for claim in held]) == [ResultCode.OK] * 1000  # type: ignore[misc]
+    assert store.requeue(Q, ids).codes == [ResultCode.OK] * 1000
     assert listed(store, State.PENDING) == ids
 
 
@@ -152,9 +152,9 @@ def test_dead_job_whose_row_is_gone_leaves_nothing_behind(ground: Ground) -> Non
     store = ground.open()
     enlist(store)
     claim = active(store, "a", given=True, priority=5)
-    assert settle(store, OUTCOMES["bury"](claim)) is Word.OK
+    assert settle(store, OUTCOMES["bury"](claim)) is ResultCode.OK
     ground.lose_row(store, Q, "a")
-    assert store.requeue(Q, ["a"]).codes == [Word.UNKNOWN]
+    assert store.requeue(Q, ["a"]).codes == [ResultCode.UNKNOWN]
     ground.advance(2 * 86_400_000)
     store.promote(Q)
     put(store, a_job("a", given=True))

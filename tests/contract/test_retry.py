@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from batchq.core.clock import MAX_FIRE_MS
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import ERRORS_KEPT, Released, Retried, Snoozed
 from tests.contract.conftest import Ground
@@ -38,7 +38,7 @@ def test_failed_attempt_is_delayed_by_what_the_caller_computed(store: Store) -> 
     enlist(store)
     claim = active(store, "a")
     before = store.now_ms()
-    assert store.acknowledge(Q, "w1", [retried(claim, 45_678)]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [retried(claim, 45_678)]) == [ResultCode.OK]
     job = read(store, "a")
     assert (job.state, job.attempts, job.worker) == (State.DELAYED, 1, "")
     assert before + 45_678 <= job.since_ms <= store.now_ms() + 45_679
@@ -73,7 +73,7 @@ def test_delay_of_zero_is_due_at_once(store: Store, clock: Ground) -> None:
     """No delay means the next sweep."""
     enlist(store)
     claim = active(store, "a")
-    assert store.acknowledge(Q, "w1", [retried(claim, 0)]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [retried(claim, 0)]) == [ResultCode.OK]
     clock.advance(5)
     store.promote(Q)
     assert listed(store, State.PENDING) == ["a"]
@@ -83,7 +83,7 @@ def test_delay_past_the_end_of_time_ends_there(store: Store) -> None:
     """An outcome is never refused for its delay."""
     enlist(store)
     claim = active(store, "a")
-    assert store.acknowledge(Q, "w1", [retried(claim, 10**15)]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [retried(claim, 10**15)]) == [ResultCode.OK]
     assert read(store, "a").since_ms == MAX_FIRE_MS
     put(store, a_job("b", delay_ms=60_000))
     assert listed(store, State.DELAYED) == ["b", "a"]
@@ -108,10 +108,10 @@ def test_job_is_dead_when_its_attempts_are_spent(store: Store, clock: Ground) ->
     enlist(store)
     claim = active(store, "a")
     for n in (1, 2):
-        assert settle(store, retried(claim, max_attempts=3, error=an_error(f"e{n}", attempt=n))) is Word.OK
+        assert settle(store, retried(claim, max_attempts=3, error=an_error(f"e{n}", attempt=n))) is ResultCode.OK
         claim = again(store, clock)  # type: ignore[assignment]
     before = store.now_ms()
-    assert settle(store, retried(claim, max_attempts=3, error=an_error("e3", attempt=3))) is Word.DEAD
+    assert settle(store, retried(claim, max_attempts=3, error=an_error("e3", attempt=3))) is ResultCode.DEAD
     job = read(store, "a")
     assert (job.state, job.reason, job.attempts, job.attempt) == (State.DEAD, "max_attempts", 3, 3)
     assert before <= job.since_ms <= store.now_ms()
@@ -126,7 +126,7 @@ def test_reason_of_the_dead_is_the_cause_of_the_last_attempt(store: Store, cause
     """What spent the last attempt is what the morgue names."""
     enlist(store)
     claim = active(store, "a")
-    assert settle(store, retried(claim, max_attempts=1, cause=cause, max_crashes=3)) is Word.DEAD
+    assert settle(store, retried(claim, max_attempts=1, cause=cause, max_crashes=3)) is ResultCode.DEAD
     assert read(store, "a").reason == reason
     assert totals(store)["dead"] == 1
     assert totals(store)["retried"] == 0
@@ -137,10 +137,10 @@ def test_job_that_crashes_its_workers_is_poison(store: Store, clock: Ground) -> 
     enlist(store)
     claim = active(store, "a")
     for n in (1, 2):
-        assert settle(store, retried(claim, cause="crashed", max_crashes=3, max_attempts=10)) is Word.OK
+        assert settle(store, retried(claim, cause="crashed", max_crashes=3, max_attempts=10)) is ResultCode.OK
         claim = again(store, clock)  # type: ignore[assignment]
         assert (claim.crashes, claim.attempt) == (n, n + 1)
-    assert settle(store, retried(claim, cause="crashed", max_crashes=3, max_attempts=10)) is Word.DEAD
+    assert settle(store, retried(claim, cause="crashed", max_crashes=3, max_attempts=10)) is ResultCode.DEAD
     job = read(store, "a")
     assert (job.reason, job.crashes) == ("poison", 3)
     assert totals(store)["crashed"] == 3
@@ -151,7 +151,7 @@ def test_failures_and_timeouts_are_no_crashes(store: Store, clock: Ground) -> No
     enlist(store)
     claim = active(store, "a")
     for cause in ("failed", "timed_out", "failed", "timed_out", "crashed"):
-        assert settle(store, retried(claim, cause=cause, max_crashes=2, max_attempts=10)) is Word.OK
+        assert settle(store, retried(claim, cause=cause, max_crashes=2, max_attempts=10)) is ResultCode.OK
         claim = again(store, clock)  # type: ignore[assignment]
     assert claim.crashes == 1
     assert {name: totals(store)[name] for name in ("timed_out", "crashed", "retried")} == {
@@ -170,10 +170,10 @@ def test_forgiven_claims_spend_no_attempt(store: Store, clock: Ground) -> None:
     settle(store, Snoozed(claim, 10_000))
     claim = again(store, clock)  # type: ignore[assignment]
     assert (claim.token, claim.forgiven, claim.attempt) == (3, 2, 1)
-    assert settle(store, retried(claim, max_attempts=2)) is Word.OK
+    assert settle(store, retried(claim, max_attempts=2)) is ResultCode.OK
     claim = again(store, clock)  # type: ignore[assignment]
     assert (claim.token, claim.attempt) == (4, 2)
-    assert settle(store, retried(claim, max_attempts=2)) is Word.DEAD
+    assert settle(store, retried(claim, max_attempts=2)) is ResultCode.DEAD
     assert read(store, "a").attempt == 2
 
 
@@ -183,7 +183,7 @@ def test_marked_job_counts_as_cancelled_only(store: Store, cause: str) -> None:
     enlist(store)
     claim = active(store, "a")
     store.cancel(Q, ["a"])
-    assert settle(store, retried(claim, cause=cause)) is Word.CANCELLED
+    assert settle(store, retried(claim, cause=cause)) is ResultCode.CANCELLED
     assert nonzero(store) == {"enqueued": 1, "cancelled": 1}
 
 
@@ -205,7 +205,7 @@ def test_batch_is_judged_job_by_job(store: Store) -> None:
             retried(poison, cause="crashed", max_crashes=1),
         ],
     )
-    assert words == [Word.OK, Word.DEAD, Word.CANCELLED, Word.STALE, Word.DEAD]
+    assert words == [ResultCode.OK, ResultCode.DEAD, ResultCode.CANCELLED, ResultCode.STALE, ResultCode.DEAD]
     assert listed(store, State.DELAYED) == ["delayed"]
     assert sorted(listed(store, State.DEAD)) == ["poison", "spent"]
     assert store.get(Q, "marked") is None
@@ -220,7 +220,7 @@ def test_errors_are_kept_newest_first_and_bounded(store: Store, clock: Ground) -
     enlist(store)
     claim = active(store, "a")
     for n in range(1, ERRORS_KEPT + 4):
-        assert settle(store, retried(claim, max_attempts=99, error=an_error(f"e{n}", attempt=n))) is Word.OK
+        assert settle(store, retried(claim, max_attempts=99, error=an_error(f"e{n}", attempt=n))) is ResultCode.OK
         kept = [error["attempt"] for error in read(store, "a").errors]
         assert kept == list(range(n, max(0, n - ERRORS_KEPT), -1))
         claim = again(store, clock)  # type: ignore[assignment]
@@ -233,8 +233,8 @@ def test_error_text_passes_unchanged(store: Store, clock: Ground, text: str) -> 
     """An error is opaque to the store, over a second one in front of it as well."""
     enlist(store)
     claim = active(store, "a")
-    assert settle(store, retried(claim, error=an_error(text))) is Word.OK
-    assert settle(store, retried(again(store, clock), error=an_error("second"))) is Word.OK  # type: ignore[arg-type]
+    assert settle(store, retried(claim, error=an_error(text))) is ResultCode.OK
+    assert settle(store, retried(again(store, clock), error=an_error("second"))) is ResultCode.OK  # type: ignore[arg-type]
     [newest, oldest] = read(store, "a").errors
     assert newest["error"] == "second"
     assert oldest["error"] == text[:4096]
@@ -243,7 +243,7 @@ def test_error_text_passes_unchanged(store: Store, clock: Ground, text: str) -> 
 def test_retry_without_an_error_adds_no_entry(store: Store) -> None:
     """No error bytes, no entry."""
     enlist(store)
-    assert settle(store, Retried(active(store, "a"), 10_000, 5, b"")) is Word.OK
+    assert settle(store, Retried(active(store, "a"), 10_000, 5, b"")) is ResultCode.OK
     assert read(store, "a").errors == ()
 
 
@@ -253,7 +253,7 @@ def test_retry_pushes_the_next_due_job_of_a_busy_queue(store: Store, clock: Grou
     claim = active(store, "a")
     put(store, a_job("due", delay_ms=10_000))
     clock.advance(20_000)
-    assert settle(store, retried(claim, 60_000)) is Word.OK
+    assert settle(store, retried(claim, 60_000)) is ResultCode.OK
     store.promote(Q)
     assert listed(store, State.PENDING) == ["due"]
     assert totals(store)["promoted"] == 1

@@ -4,8 +4,8 @@ import logging
 
 import pytest
 
-from batchq import App, State, StoreUnavailable, Word
-from batchq.core.schedule import DELETE_MS, INACTIVE_MS, REFRESH_MS, Change
+from batchq import App, ResultCode, State, StoreUnavailable
+from batchq.core.schedule import DELETE_MS, INACTIVE_MS, REFRESH_MS, ScheduleChange
 from batchq.features.schedules.queries import (
     ScheduleError,
     list_schedules,
@@ -44,11 +44,11 @@ def counts(store):
 
 
 def test_a_change_applies_once_with_its_job(store):
-    changes = [Change("s", b"", b"1", a_job("a")), Change("t", b"", b"2", a_job("b", priority=5))]
-    assert store.schedule(Q, changes) == [(Word.OK, b"1"), (Word.OK, b"2")]
-    assert store.schedule(Q, changes) == [(Word.STALE, b"1"), (Word.STALE, b"2")]
+    changes = [ScheduleChange("s", b"", b"1", a_job("a")), ScheduleChange("t", b"", b"2", a_job("b", priority=5))]
+    assert store.schedule(Q, changes) == [(ResultCode.OK, b"1"), (ResultCode.OK, b"2")]
+    assert store.schedule(Q, changes) == [(ResultCode.STALE, b"1"), (ResultCode.STALE, b"2")]
     assert listed(store, State.PENDING) == ["b", "a"]
-    assert store.schedule(Q, [Change("s", b"1", b"")]) == [(Word.OK, b"")]
+    assert store.schedule(Q, [ScheduleChange("s", b"1", b"")]) == [(ResultCode.OK, b"")]
     assert store.schedules(Q) == {"t": b"2"}
     assert store.scheduled_queues() == store.queues() == [Q]
 
@@ -57,7 +57,7 @@ def test_a_change_waits_for_an_unfinished_job(store):
     enlist(store)
     for state in (State.DEAD, State.COMPLETED, State.ACTIVE, State.DELAYED, State.PENDING):
         stand(store, state, state.value)
-        store.schedule(Q, [Change(state.value, b"", b"1", after=state.value)])
+        store.schedule(Q, [ScheduleChange(state.value, b"", b"1", after=state.value)])
     assert set(store.schedules(Q)) == {"dead", "completed"}
 
 
@@ -154,7 +154,7 @@ def test_a_lost_or_damaged_record_is_restored(store, clock):
     run = master(store, every=1)
     good = store.schedules(Q)["s"]
     for n, damage in enumerate([b"", b"{", b"[]", b"1", b"{}", good.replace(b'"runs":0', b'"runs":""')], 1):
-        store.schedule(Q, [Change("s", store.schedules(Q)["s"], damage)])
+        store.schedule(Q, [ScheduleChange("s", store.schedules(Q)["s"], damage)])
         assert list_schedules(store) == []
         tick(clock, run)
         assert counts(store) == (n, 0, 0)

@@ -5,7 +5,7 @@ import logging
 import pytest
 
 from batchq import State
-from batchq.core.schedule import INACTIVE_MS, REFRESH_MS, Change
+from batchq.core.schedule import INACTIVE_MS, REFRESH_MS, ScheduleChange
 from batchq.features.schedules.queries import (
     ScheduleError,
     list_schedules,
@@ -40,7 +40,7 @@ def test_a_tick_keeps_its_job_id_when_the_store_returns_to_a_snapshot(store, clo
     assert len(set(filter(ID.fullmatch, ids))) == len(names)
 
     store.purge(Q, State.PENDING, ids)
-    store.schedule(Q, [Change(name, data, snapshot[name]) for name, data in store.schedules(Q).items()])
+    store.schedule(Q, [ScheduleChange(name, data, snapshot[name]) for name, data in store.schedules(Q).items()])
     tick(clock, run, ms=REFRESH_MS)
     assert sorted(listed(store, State.PENDING)) == sorted(ids)
 
@@ -174,7 +174,7 @@ def test_spread_differs_between_schedules_and_between_installations(store, clock
     master(store, [f"s{n}" for n in range(40)], cron="@daily", spread=4 * 3600)
     first = [one.offset_ms for one in list_schedules(store)]
     assert {offset_ms // HOUR_MS for offset_ms in first} == {0, 1, 2, 3}
-    store.schedule(Q, [Change(name, data, b"") for name, data in store.schedules(Q).items()])
+    store.schedule(Q, [ScheduleChange(name, data, b"") for name, data in store.schedules(Q).items()])
     clock.advance(1)
     master(store, ["s0"], cron="@daily", spread=4 * 3600)
     assert list_schedules(store)[0].offset_ms != first[0]

@@ -3,10 +3,10 @@
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
-from batchq import Word
+from batchq import ResultCode
 from batchq.admin.doctor import _schedules
 from batchq.core.gates import Admission, Gate
-from batchq.core.schedule import DELETE_MS, INACTIVE_MS, Change
+from batchq.core.schedule import DELETE_MS, INACTIVE_MS, ScheduleChange
 from batchq.features.metrics import store_metrics
 from batchq.features.schedules.outcomes import KEPT, record_attempt
 from batchq.features.schedules.queries import (
@@ -154,7 +154,7 @@ def test_outcomes_follow_a_schedule_to_another_queue_and_are_deleted_with_it(sto
 def test_damaged_outcomes_are_replaced_and_the_record_is_left_alone(store, clock, run, damage):
     tick(clock, run, ms=HOUR_MS)
     records = store.schedules(Q)
-    store.schedule(Q, [Change("s", b"", damage, of_outcomes=True)])
+    store.schedule(Q, [ScheduleChange("s", b"", damage, of_outcomes=True)])
     assert schedule(store).outcomes == ()
     end(store, COMPLETE)
     assert (len(schedule(store).outcomes), store.schedules(Q)) == (1, records)
@@ -163,7 +163,7 @@ def test_damaged_outcomes_are_replaced_and_the_record_is_left_alone(store, clock
 def test_the_backlog_has_due_jobs_but_not_limited_or_paused_ones(store, clock):
     put(store, "running", "limited-1", "limited-2", "limited-3")
     admissions = [Admission(claim, (Gate("g", limit=1),)) for claim in take(store, enlist(store), want=4)]
-    assert store.admit(Q, "w1", admissions) == [Word.OK, *[Word.PARKED] * 3]
+    assert store.admit(Q, "w1", admissions) == [ResultCode.OK, *[ResultCode.PARKED] * 3]
     store.trip(Q, "g", HOUR_MS)
     put(store, a_job("due", delay_ms=30_000), a_job("later", delay_ms=DAY_MS))
     clock.advance(90_000)

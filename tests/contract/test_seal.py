@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.job import Completed, Sealed
 from tests.contract.conftest import Ground
@@ -26,12 +26,12 @@ from tests.contract.helpers import (
 def test_seal_answers_the_claims_with_their_rows_and_counters(store: Store, clock: Ground) -> None:
     """The reaper computes delays and budgets from them."""
     enlist(store)
-    assert settle(store, retried(active(store, "a"), cause="crashed")) is Word.OK
+    assert settle(store, retried(active(store, "a"), cause="crashed")) is ResultCode.OK
     clock.advance(20_000)
     put(store, "b")
     claims = take(store, want=5)
     sealed = store.seal(Q, "w1")
-    assert sealed.word is Word.OK
+    assert sealed.word is ResultCode.OK
     # Whoever reaps them looks at gates.
     assert sorted(sealed.claims) == sorted(claim for claim in claims)
     by_id = {claim.id: claim for claim in sealed.claims}
@@ -44,15 +44,15 @@ def test_sealed_worker_is_refused_everywhere(store: Store) -> None:
     enlist(store)
     active(store, "a")
     store.seal(Q, "w1")
-    assert store.renew(Q, ["w1"], LEASE_MS).words == (Word.SEALED,)
-    assert store.claim(Q, "w1", 1, 1).word is Word.SEALED
-    assert store.register(Q, "w1", LEASE_MS) is Word.SEALED
+    assert store.renew(Q, ["w1"], LEASE_MS).words == (ResultCode.SEALED,)
+    assert store.claim(Q, "w1", 1, 1).word is ResultCode.SEALED
+    assert store.register(Q, "w1", LEASE_MS) is ResultCode.SEALED
     assert store.leases(Q).ends == {"w1": 0}
 
 
 def test_unknown_worker_can_t_be_sealed(store: Store) -> None:
     """No lease, no seal, and none is made."""
-    assert store.seal(Q, "nobody") == Sealed(Word.UNKNOWN, ())
+    assert store.seal(Q, "nobody") == Sealed(ResultCode.UNKNOWN, ())
     assert store.leases(Q).ends == {}
 
 
@@ -64,7 +64,7 @@ def test_seal_with_the_lease_end_that_was_seen(store: Store, clock: Ground) -> N
     clock.advance(5_000)
     store.renew(Q, ["w1"], LEASE_MS)
     before = snapshot(store)
-    assert store.seal(Q, "w1", seen) == Sealed(Word.RENEWED, ())
+    assert store.seal(Q, "w1", seen) == Sealed(ResultCode.RENEWED, ())
     assert snapshot(store) == before
     assert store.seal(Q, "w1", store.leases(Q).ends["w1"]).claims == (claim,)
 
@@ -77,11 +77,11 @@ def test_seal_can_be_repeated(store: Store, expected: bool) -> None:
     claims = take(store, want=3)
     seen = store.leases(Q).ends["w1"] if expected else None
     assert len(store.seal(Q, "w1", seen).claims) == 3
-    assert settle(store, Completed(claims[1])) is Word.OK
+    assert settle(store, Completed(claims[1])) is ResultCode.OK
     again = store.seal(Q, "w1", seen)
-    assert again.word is Word.OK
+    assert again.word is ResultCode.OK
     assert sorted(claim.id for claim in again.claims) == ["a", "c"]
-    assert store.seal(Q, "w1", store.leases(Q).ends["w1"]).word is Word.OK
+    assert store.seal(Q, "w1", store.leases(Q).ends["w1"]).word is ResultCode.OK
 
 
 def test_reaped_counts_what_stood_there_at_the_first_seal(store: Store) -> None:
@@ -100,9 +100,9 @@ def test_claims_of_a_sealed_worker_can_be_settled_under_its_id(store: Store, ver
     enlist(store)
     claim = active(store, "a")
     store.seal(Q, "w1")
-    assert settle(store, OUTCOMES[verb](claim)) is Word.OK
+    assert settle(store, OUTCOMES[verb](claim)) is ResultCode.OK
     assert store.seal(Q, "w1").claims == ()
-    assert settle(store, OUTCOMES[verb](claim)) is Word.STALE
+    assert settle(store, OUTCOMES[verb](claim)) is ResultCode.STALE
 
 
 def test_seal_of_one_leaves_the_others(store: Store) -> None:
@@ -113,5 +113,5 @@ def test_seal_of_one_leaves_the_others(store: Store) -> None:
     take(store, "w1")
     [claim] = take(store, "w2")
     store.seal(Q, "w1")
-    assert settle(store, Completed(claim), "w2") is Word.OK
-    assert store.renew(Q, ["w2"], LEASE_MS).words == (Word.OK,)
+    assert settle(store, Completed(claim), "w2") is ResultCode.OK
+    assert store.renew(Q, ["w2"], LEASE_MS).words == (ResultCode.OK,)

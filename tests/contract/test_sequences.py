@@ -5,7 +5,7 @@ import pytest
 from batchq.core.gates import Admission, Gate
 from batchq.core.monitor import Backlog
 from batchq.core.record import pack_row, with_policy
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.errors import QueueFull
 from batchq.job import Buried, Completed, Released, Snoozed
 from tests.contract.helpers import Q, a_job, an_error, enlist, listed, lost, put, read, retried, settle, take
@@ -83,7 +83,7 @@ def test_blocked_job_is_delayed_without_a_due_time(store, clock):
     put(store, step("a0"), step("a1"), step("a2"), step("b0"))
     clock.advance(3_600_000)
     assert store.promote(Q)[:2] == (0, None)
-    assert store.expedite(Q, ["a1"]) == [Word.PARKED]
+    assert store.expedite(Q, ["a1"]) == [ResultCode.PARKED]
     stats, job = store.stats(Q), read(store, "a1")
     assert (stats.counts["pending"], stats.counts["delayed"], stats.blocked) == (2, 2, 2)
     assert (job.state, job.blocked, job.sequence, job.since_ms) == (State.DELAYED, True, "a", began)
@@ -103,23 +103,23 @@ def test_removing_a_waiting_job_keeps_the_others_in_order(store, clock, end, job
     if end == "purge":
         assert store.purge(Q, read(store, job_id).state, [job_id]) == 1
     else:
-        assert getattr(store, end)(Q, [job_id]) in ([Word.OK], [Word.CANCELLED])
+        assert getattr(store, end)(Q, [job_id]) in ([ResultCode.OK], [ResultCode.CANCELLED])
     assert drain(store) == [[name] for name in ("a0", "a1", "a2") if name != job_id]
 
 
 def test_cancelled_running_job_holds_its_place_until_it_stops(store):
     put(store, step("a0"), step("a1"))
     claim = claim_all(store)["a0"]
-    assert store.cancel(Q, ["a0"]) == [Word.MARKED]
+    assert store.cancel(Q, ["a0"]) == [ResultCode.MARKED]
     assert claim_all(store) == {}
-    assert settle(store, retried(claim)) is Word.CANCELLED
+    assert settle(store, retried(claim)) is ResultCode.CANCELLED
     assert drain(store) == [["a1"]]
 
 
 def test_sequence_continues_after_a_death_and_a_requeue_goes_last(store):
     put(store, step("a0"), step("a1"), step("a2"))
     die(store, "a0")
-    assert store.requeue(Q, ["a0"]).codes == [Word.OK]
+    assert store.requeue(Q, ["a0"]).codes == [ResultCode.OK]
     assert drain(store) == [["a1"], ["a2"], ["a0"]]
 
 
@@ -141,7 +141,7 @@ def test_halted_sequence_waits_for_its_dead_job(ground, store, remedy):
 def test_job_that_expires_while_blocked_halts_its_sequence_in_its_place(store, clock):
     put(store, step("a0"), step("a1", {"halt": True, "deadline": store.now_ms() + 1000}), step("a2"))
     clock.advance(1000)
-    assert store.expire(Q, ["a1"]) == [Word.OK]
+    assert store.expire(Q, ["a1"]) == [ResultCode.OK]
     assert drain(store) == [["a0"]]
     store.requeue(Q, ["a1"])
     assert drain(store) == [["a1"], ["a2"]]
@@ -149,7 +149,7 @@ def test_job_that_expires_while_blocked_halts_its_sequence_in_its_place(store, c
 
 def test_duplicate_takes_no_place(store):
     put(store, step("a0", {"key": "send k"}))
-    assert store.enqueue(Q, [step("a1", {"key": "send k"}), step("a0"), step("a2")]).codes[2] is Word.OK
+    assert store.enqueue(Q, [step("a1", {"key": "send k"}), step("a0"), step("a2")]).codes[2] is ResultCode.OK
     assert drain(store) == [["a0"], ["a2"]]
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 
 from batchq.core.clock import MAX_FIRE_MS
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import SNOOZE_MIN_MS, Snoozed
 from tests.contract.conftest import Ground
@@ -17,7 +17,7 @@ def test_snoozed_job_is_delayed_and_forgiven(store: Store, clock: Ground) -> Non
     enlist(store)
     claim = active(store, "a")
     before = store.now_ms()
-    assert store.acknowledge(Q, "w1", [Snoozed(claim, 30_000)]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [Snoozed(claim, 30_000)]) == [ResultCode.OK]
     job = read(store, "a")
     assert (job.state, job.attempts, job.forgiven, job.attempt, job.errors) == (State.DELAYED, 1, 1, 0, ())
     assert before + 30_000 <= job.since_ms <= store.now_ms() + 30_001
@@ -33,14 +33,14 @@ def test_snooze_is_at_least_100_ms(store: Store, delay_ms: int) -> None:
     enlist(store)
     claim = active(store, "a")
     before = store.now_ms()
-    assert settle(store, Snoozed(claim, delay_ms)) is Word.OK
+    assert settle(store, Snoozed(claim, delay_ms)) is ResultCode.OK
     assert before + SNOOZE_MIN_MS <= read(store, "a").since_ms <= store.now_ms() + SNOOZE_MIN_MS + 1
 
 
 def test_snooze_past_the_end_of_time_ends_there(store: Store) -> None:
     """An outcome is never refused for its delay."""
     enlist(store)
-    assert settle(store, Snoozed(active(store, "a"), 10**15)) is Word.OK
+    assert settle(store, Snoozed(active(store, "a"), 10**15)) is ResultCode.OK
     assert read(store, "a").since_ms == MAX_FIRE_MS
 
 
@@ -49,7 +49,7 @@ def test_snoozes_spend_no_budget_ever(store: Store, clock: Ground) -> None:
     enlist(store)
     claim = active(store, "a")
     for n in range(1, 21):
-        assert settle(store, Snoozed(claim, 10_000)) is Word.OK
+        assert settle(store, Snoozed(claim, 10_000)) is ResultCode.OK
         clock.advance(20_000)
         [claim] = take(store)
         assert (claim.token, claim.attempt) == (n + 1, 1)
@@ -61,6 +61,9 @@ def test_marked_job_is_cancelled_instead(store: Store) -> None:
     put(store, "a", "b")
     one, two = take(store, want=2)
     store.cancel(Q, ["a"])
-    assert store.acknowledge(Q, "w1", [Snoozed(one, 10_000), Snoozed(two, 10_000)]) == [Word.CANCELLED, Word.OK]
+    assert store.acknowledge(Q, "w1", [Snoozed(one, 10_000), Snoozed(two, 10_000)]) == [
+        ResultCode.CANCELLED,
+        ResultCode.OK,
+    ]
     assert listed(store, State.DELAYED) == ["b"]
     assert nonzero(store) == {"enqueued": 2, "snoozed": 1, "cancelled": 1}

@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.errors import StoreFull
 from batchq.job import Buried, Completed
 from tests.contract.helpers import Q, a_job, an_error, enlist, lost, put, retried, take
@@ -21,9 +21,9 @@ def test_full_store_takes_accepted_work_and_drains(ground, store):
     ground.set_full(True)
     with pytest.raises(StoreFull):
         put(store, "refused")
-    assert master.enqueue(Q, [a_job("step", batch=WORKFLOW)], accepted=True).codes == [Word.OK]
+    assert master.enqueue(Q, [a_job("step", batch=WORKFLOW)], accepted=True).codes == [ResultCode.OK]
     enlist(store)
-    assert store.acknowledge(Q, "w1", [Completed(claim, b"1") for claim in take(store, want=3)]) == [Word.OK] * 2
+    assert store.acknowledge(Q, "w1", [Completed(claim, b"1") for claim in take(store, want=3)]) == [ResultCode.OK] * 2
     assert outbox(store) == [f"completed {WORKFLOW} step 1"]
 
 
@@ -33,6 +33,12 @@ def test_one_acknowledgement_reports_cancelled_then_dead_then_completed_jobs(sto
     a, b, c, d, e = take(store, want=5)
     store.cancel(Q, ["d"])
     outcomes = [Completed(a, b"7"), Buried(b, "buried", an_error()), lost(c, max_lost=1), retried(d), lost(e)]
-    assert store.acknowledge(Q, "w1", outcomes) == [Word.OK, Word.OK, Word.DEAD, Word.CANCELLED, Word.OK]
+    assert store.acknowledge(Q, "w1", outcomes) == [
+        ResultCode.OK,
+        ResultCode.OK,
+        ResultCode.DEAD,
+        ResultCode.CANCELLED,
+        ResultCode.OK,
+    ]
     ends = [("cancelled", "d "), ("dead", "b "), ("dead", "c "), ("completed", "a 7")]
     assert outbox(store) == [f"{kind} {WORKFLOW} {rest}" for kind, rest in ends]

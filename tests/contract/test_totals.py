@@ -6,7 +6,7 @@ import random
 import threading
 from collections import Counter
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Claim, Completed, Outcome
 from tests.contract.conftest import Ground
@@ -120,8 +120,8 @@ def test_threads_on_one_store_share_the_work_without_a_seam(store: Store) -> Non
             outcomes: list[Outcome] = []
             while True:
                 answer = store.exchange(Q, worker, outcomes, 7, 0)
-                assert set(answer.words) <= {Word.OK}
-                assert answer.claimed.word is Word.OK
+                assert set(answer.words) <= {ResultCode.OK}
+                assert answer.claimed.word is ResultCode.OK
                 if not answer.claimed.claims:
                     return
                 got[worker] += [claim.id for claim in answer.claimed.claims]
@@ -154,7 +154,7 @@ def test_threads_on_one_store_share_the_work_without_a_seam(store: Store) -> Non
 
 def test_threads_enqueue_at_once(store: Store) -> None:
     """Four producers, two of them with the same ids: each job once."""
-    words: list[Word] = []
+    words: list[ResultCode] = []
     lock = threading.Lock()
 
     def produce(name: str) -> None:
@@ -168,5 +168,5 @@ def test_threads_enqueue_at_once(store: Store) -> None:
         thread.start()
     for thread in threads:
         thread.join(60)
-    assert Counter(words) == {Word.OK: 300, Word.KNOWN: 100}
+    assert Counter(words) == {ResultCode.OK: 300, ResultCode.KNOWN: 100}
     assert len(listed(store, State.PENDING)) == 300

@@ -5,8 +5,8 @@ from __future__ import annotations
 import orjson
 import pytest
 
-from batchq.core.states import State, Word
-from batchq.core.store import Limits, Store
+from batchq.core.states import ResultCode, State
+from batchq.core.store import RetentionPeriods, Store
 from batchq.job import Buried, Claim, NewJob, Retried, pack_error
 from batchq.stores.redis.notes import apart
 from tests.contract.conftest import Ground
@@ -38,7 +38,7 @@ def an_error_of(way: int, text: str, *, attempt: int = 1) -> bytes:
 
 def fail(store: Store, claims: list[Claim], errors: list[bytes], *, delay_ms: int = 10_000, most: int = 5) -> None:
     outcomes = [Retried(claim, delay_ms, most, error) for claim, error in zip(claims, errors, strict=True)]
-    assert set(store.acknowledge(Q, "w1", outcomes)) <= {Word.OK, Word.DEAD}
+    assert set(store.acknowledge(Q, "w1", outcomes)) <= {ResultCode.OK, ResultCode.DEAD}
 
 
 def again(store: Store, clock: Ground, ms: int) -> list[Claim]:
@@ -80,7 +80,7 @@ def test_ways_without_number_lose_nothing(store: Store) -> None:
 @pytest.mark.parametrize("most", [1, 3])
 def test_the_dead_keep_theirs(ground: Ground, most: int, end: str) -> None:
     """Of all their attempts, whichever way they died; also when nobody has failed like that for half a year."""
-    store = ground.open(Limits())
+    store = ground.open(RetentionPeriods())
     enlist(store)
     put(store, "a")
     errors = [an_error_of(n, f"try {n}", attempt=n) for n in range(1, most + 1)]
@@ -89,9 +89,9 @@ def test_the_dead_keep_theirs(ground: Ground, most: int, end: str) -> None:
         if error is not errors[-1] or end == "retry":
             fail(store, [claim], [error], most=most)
         elif end == "bury":
-            assert store.acknowledge(Q, "w1", [Buried(claim, "dead", error)]) == [Word.OK]
+            assert store.acknowledge(Q, "w1", [Buried(claim, "dead", error)]) == [ResultCode.OK]
         else:
-            assert store.seal(Q, "w1").word is Word.OK
+            assert store.seal(Q, "w1").word is ResultCode.OK
             assert recover(store, "w1", [lost(claim, max_lost=1, error=error)]) == 0
     assert read(store, "a").state is State.DEAD
     for _ in range(3):

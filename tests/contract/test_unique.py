@@ -6,9 +6,9 @@ from batchq.core.batch import NewBatch
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.core.gates import Admission, Gate
 from batchq.core.record import stamp_row
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.errors import ConfigError, QueueFull
-from batchq.job import Buried, Completed, History, Mark, Released
+from batchq.job import Buried, CarriedCounters, Completed, IdempotencyKey, Released
 from tests.contract.helpers import Q, a_job, an_error, enlist, listed, put, read, retried, settle, take
 from tests.contract.policies import index_size, offer, with_policy
 
@@ -24,7 +24,7 @@ def debounced(job_id, *args, **policy):
 def test_duplicates_get_the_holder_across_chunks(store):
     jobs = [a_job("plain"), *(unique(f"j{n}", n, unique=f"k{n % 2}") for n in range(1002)), a_job("plain")]
     words = store.enqueue(Q, jobs)
-    assert words.codes == [Word.OK] * 3 + [Word.KNOWN] * 1001
+    assert words.codes == [ResultCode.OK] * 3 + [ResultCode.KNOWN] * 1001
     assert words.holders == {f"j{n}": f"j{n % 2}" for n in range(2, 1002)}
     assert listed(store, State.PENDING) == ["plain", "j0", "j1"]
     assert (read(store, "j1").args, read(store, "j1").unique) == ([1], "k1")
@@ -78,10 +78,10 @@ def test_requeue_needs_the_key(store):
         settle(store, Buried(*take(store), "buried", an_error()))
     put(store, unique("new"))
     words = store.requeue(Q, ["a", "plain"])
-    assert (words.codes, words.holders) == ([Word.DUPLICATE, Word.OK], {"a": "new"})
+    assert (words.codes, words.holders) == ([ResultCode.DUPLICATE, ResultCode.OK], {"a": "new"})
     store.cancel(Q, ["new"])
     words = store.requeue(Q, ["a", "b"])
-    assert (words.codes, words.holders) == ([Word.OK, Word.DUPLICATE], {"b": "a"})
+    assert (words.codes, words.holders) == ([ResultCode.OK, ResultCode.DUPLICATE], {"b": "a"})
     assert offer(store, unique("c")) == "a"
 
 
@@ -94,13 +94,13 @@ def test_job_that_is_not_created_takes_no_key(ground, store):
         store.enqueue(Q, [unique("a"), unique("b"), a_job("late", fire_ms=2**41)])
     assert index_size(ground, store) == 0
     words = store.enqueue(Q, [unique("plain"), unique("remembered")._replace(given=True), unique("a")])
-    assert (words.codes, words.holders) == ([Word.KNOWN, Word.KNOWN, Word.OK], {})
+    assert (words.codes, words.holders) == ([ResultCode.KNOWN, ResultCode.KNOWN, ResultCode.OK], {})
 
 
 def test_duplicate_needs_no_room_and_joins_no_batch(store):
     put(store, unique("a"))
     store.begin(Q, NewBatch("batch"))
-    assert store.enqueue(Q, [unique("b")._replace(batch="batch")], max_pending=1).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [unique("b")._replace(batch="batch")], max_pending=1).codes == [ResultCode.KNOWN]
     assert store.batch(Q, "batch").total == 0
 
 
@@ -129,10 +129,10 @@ def test_debounce_waits_at_most_max_wait(store, clock):
 
 def test_resent_call_does_not_restore_old_arguments(store):
     call = [debounced("a", 1), debounced("b", 2)]
-    store.enqueue(Q, call, Mark("lane", 1))
+    store.enqueue(Q, call, IdempotencyKey("lane", 1))
     assert read(store, "a").args == [2]
     offer(store, debounced("c", 3))
-    assert store.enqueue(Q, call, Mark("lane", 1)).codes == [Word.AGAIN] * 2
+    assert store.enqueue(Q, call, IdempotencyKey("lane", 1)).codes == [ResultCode.AGAIN] * 2
     assert read(store, "a").args == [3]
 
 
@@ -140,9 +140,9 @@ def test_job_whose_cancellation_is_requested_holds_no_key(store):
     enlist(store)
     put(store, unique("a"))
     [claim] = take(store)
-    assert store.cancel(Q, ["a"]) == [Word.MARKED]
+    assert store.cancel(Q, ["a"]) == [ResultCode.MARKED]
     assert offer(store, unique("b")) == "b"
-    assert settle(store, retried(claim)) is Word.CANCELLED
+    assert settle(store, retried(claim)) is ResultCode.CANCELLED
     assert offer(store, unique("c")) == "b"
 
 
@@ -159,7 +159,7 @@ def test_overdue_job_holds_its_key_only_if_it_may_be_running(store, clock):
     put(store, *(unique(key, unique=key, ttl_ms=5000) for key in ("active", "released", "parked", "pending")))
     _, released, parked = take(store, want=3)
     store.trip(Q, "g", 60_000)
-    assert store.admit(Q, "w1", [Admission(parked, (Gate("g"),))]) == [Word.PARKED]
+    assert store.admit(Q, "w1", [Admission(parked, (Gate("g"),))]) == [ResultCode.PARKED]
     settle(store, Released(released))
     clock.advance(4999)
     assert offer(store, unique("early", unique="parked")) == "parked"
@@ -180,7 +180,7 @@ def test_migrated_job_keeps_its_history_and_runs_although_its_key_is_taken(store
     put(store, unique("a"))
     then = store.now_ms() - 5000
     checkpoint = b"1 3 w0\n" + pack_checkpoint(then, b"7", None)
-    history = History(attempts=3, forgiven=1, crashes=1, lost=1, errors=an_error("old"), checkpoint=checkpoint)
+    history = CarriedCounters(attempts=3, forgiven=1, crashes=1, lost=1, errors=an_error("old"), checkpoint=checkpoint)
     for job in (unique("b"), unique("c", unique="free")):
         put(store, job._replace(row=stamp_row(job.row, then, None), history=history))
     job = read(store, "b")

@@ -3,7 +3,7 @@
 import pytest
 
 from batchq.core.gates import Admission, Gate
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed
 from tests.contract.helpers import DAY_MS, Q, a_job, an_error, enlist, listed, put, read, settle, take, totals
 from tests.contract.policies import with_policy
@@ -49,7 +49,7 @@ def test_second_waiter_brings_the_limits_of_a_deployment(store, clock):
     clock.advance(RECHECK_MS)
     assert store.promote(Q).moved == 1
     [c] = take(store)
-    assert (c.id, ask(store, [c], ONE._replace(limit=3))) == ("c", [Word.PARKED])
+    assert (c.id, ask(store, [c], ONE._replace(limit=3))) == ("c", [ResultCode.PARKED])
     assert listed(store, State.PENDING) == ["b", "c"]
 
 
@@ -81,7 +81,7 @@ def test_cancelled_job_uses_no_permit(store):
     put(store, "a", "b")
     claims = take(store, want=2)
     store.cancel(Q, ["a"])
-    assert ask(store, claims, RATE) == [Word.CANCELLED, Word.OK]
+    assert ask(store, claims, RATE) == [ResultCode.CANCELLED, ResultCode.OK]
 
 
 @pytest.mark.parametrize(("reason", "next_jobs"), [("expired", ["b"]), ("buried", [])])

@@ -4,7 +4,7 @@ from datetime import date
 
 import pytest
 
-from batchq import ConfigError, Dead, State, Word, current_job
+from batchq import ConfigError, Dead, ResultCode, State, current_job
 from batchq.client.jobs import requeue_edited
 from batchq.errors import JobTooLarge
 from batchq.job import Edit
@@ -23,8 +23,8 @@ def test_an_edited_job_keeps_its_id_errors_options_and_batch(app, divide, jobs):
     with app.batch() as batch:
         ref = divide.options(unique="a {{key}}", group="red", priority=3, expires=60).enqueue(12)
     jobs.run_pending()
-    assert app.requeue(ref.id, kwargs={"by": 4, "padding": "x" * 2000}) is Word.OK
-    assert app.requeue(ref.id, args=[0]) is Word.REFUSED
+    assert app.requeue(ref.id, kwargs={"by": 4, "padding": "x" * 2000}) is ResultCode.OK
+    assert app.requeue(ref.id, args=[0]) is ResultCode.REFUSED
     assert not divide.options(unique="a {{key}}").enqueue(1).created
     jobs.advance(120)
     jobs.run_pending()
@@ -32,7 +32,7 @@ def test_an_edited_job_keeps_its_id_errors_options_and_batch(app, divide, jobs):
     assert (job.result, job.args, job.group, job.priority) == (3, [12], "red", 3)
     assert [error["kind"] for error in job.errors] == ["ZeroDivisionError"]
     assert (batch.progress().completed, batch.progress().dead) == (1, 0)
-    assert app.requeue("unknown", args=[1]) is Word.UNKNOWN
+    assert app.requeue("unknown", args=[1]) is ResultCode.UNKNOWN
 
 
 def test_an_edited_step_continues_its_workflow(app, divide, jobs):
@@ -40,7 +40,7 @@ def test_an_edited_step_continues_its_workflow(app, divide, jobs):
         step = flow.add(divide, flow.add(app.echo, 12))
         last = flow.add(app.echo, step)
     jobs.run_pending()
-    assert app.requeue(step.id, kwargs={"by": 6}) is Word.OK
+    assert app.requeue(step.id, kwargs={"by": 6}) is ResultCode.OK
     jobs.run_pending()
     assert (last.result(timeout=0), flow.progress().state) == (2, "completed")
 

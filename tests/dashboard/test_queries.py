@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq import ConfigError, Selection, State, Word
+from batchq import ConfigError, ResultCode, Selection, State
 from batchq.admin.backlog import count_by
 from batchq.admin.failures import group_failures
 from batchq.client import scan
@@ -12,7 +12,7 @@ from batchq.core.selection import Outline
 from batchq.core.states import COUNTED
 from batchq.dashboard import cache
 from batchq.features.history import samples as history
-from batchq.features.history.samples import DAY, HOUR, Recorder, Sample, combine, read_samples
+from batchq.features.history.samples import DAY, HOUR, QueueSample, QueueSampler, combine, read_samples
 from batchq.job import NewJob
 from tests.contract.helpers import enlist, put, take
 
@@ -104,7 +104,7 @@ def test_a_backlog_is_counted_by_argument_and_one_share_is_cancelled(app, jobs):
     assert counted("arg:value.tenant") == [("acme", 3), ("7", 2), (None, 1)]
     assert count_by(everything, "handler", limit=5)[1:] == (5, True)
     largest = Selection(**count_by(everything, "arg:value.tenant").rows[0].filter)
-    assert apply("cancel", Scan(app.store, ["default"], COUNTED, largest)) == {Word.CANCELLED: 3}
+    assert apply("cancel", Scan(app.store, ["default"], COUNTED, largest)) == {ResultCode.CANCELLED: 3}
     assert counted("arg:value.tenant") == [("7", 2), (None, 1)]
     for invalid in (lambda: counted("tenant"), lambda: counted("arg:"), lambda: Selection(argument="acme")):
         with pytest.raises(ConfigError):
@@ -113,14 +113,14 @@ def test_a_backlog_is_counted_by_argument_and_one_share_is_cancelled(app, jobs):
 
 def test_masters_share_samples_and_overwrite_old_ones(ground):
     store = ground.open()
-    masters = [Recorder(store), Recorder(store)]
+    masters = [QueueSampler(store), QueueSampler(store)]
     for day in (1, 2, 3):
         ground.advance(86_400_000)
         for number, master in enumerate(masters):
             put(store, f"{day}.{number}", queue="mail")
             list(master.sample_all())
     for ring in (HOUR, DAY):
-        assert read_samples(store, "mail", ring.slots) == [Sample(store.now_ms(), 0, 0, 5)]
+        assert read_samples(store, "mail", ring.slots) == [QueueSample(store.now_ms(), 0, 0, 5)]
     store.monitor().save_sample("mail", [HOUR.slot(store.now_ms())], b"damaged")
     history.record(store, "mail")
     assert [one.pending for one in read_samples(store, "mail", HOUR.slots)] == [6]
@@ -128,7 +128,7 @@ def test_masters_share_samples_and_overwrite_old_ones(ground):
 
 def test_charts_bridge_a_missed_sample_but_not_a_reset_or_a_long_gap():
     totals = {0: 0, 1: 100, 3: 500, 4: 0, 12: 10, 13: 20}
-    samples = [Sample(step * 10_000, done, 0, 7) for step, done in totals.items()]
+    samples = [QueueSample(step * 10_000, done, 0, 7) for step, done in totals.items()]
     series = combine([samples, samples[:2]], 10_000, 13, 140_000)
     assert series.throughput == [20, 20, 20, *[None] * 9, 1]
     assert series.backlog[:2] == [14, 7]

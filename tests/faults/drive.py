@@ -10,8 +10,8 @@ from time import monotonic
 
 from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
-from batchq.core.schedule import Change
-from batchq.core.states import State, Word, unaccounted
+from batchq.core.schedule import ScheduleChange
+from batchq.core.states import ResultCode, State, unaccounted
 from batchq.core.store import Store
 from batchq.job import (
     Buried,
@@ -53,7 +53,7 @@ class MiniWorker:
         self.settled: dict[str, list[str]] = {}
 
     def register(self) -> None:
-        assert self.store.register(Q, self.name, LEASE_MS) is Word.OK
+        assert self.store.register(Q, self.name, LEASE_MS) is ResultCode.OK
 
     def turn(self, want: int) -> list[Claim]:
         """One exchange; what the store counts for us and we never saw is given back."""
@@ -61,16 +61,16 @@ class MiniWorker:
         answer = self.store.exchange(Q, self.name, finished, want, 0)
         self.finished = []
         for outcome, word in zip(finished, answer.words, strict=True):
-            assert word in (Word.OK, Word.SETTLED), (outcome, word)
+            assert word in (ResultCode.OK, ResultCode.SETTLED), (outcome, word)
             self.settled.setdefault(outcome.claim.id, []).append(type(outcome).__name__)
-        if answer.claimed.word is Word.HELD:
+        if answer.claimed.word is ResultCode.HELD:
             given_back = [Released(claim) for claim in answer.claimed.claims]
-            assert set(self.store.acknowledge(Q, self.name, given_back)) <= {Word.OK, Word.SETTLED}
+            assert set(self.store.acknowledge(Q, self.name, given_back)) <= {ResultCode.OK, ResultCode.SETTLED}
             return []
-        assert answer.claimed.word in (Word.OK, Word.PAUSED)
+        assert answer.claimed.word in (ResultCode.OK, ResultCode.PAUSED)
         claims = answer.claimed.claims
         words = self.store.admit(Q, self.name, [Admission(claim, (GATE,)) for claim in claims]) if claims else []
-        assert set(words) <= {Word.OK}
+        assert set(words) <= {ResultCode.OK}
         return list(claims)
 
 
@@ -83,10 +83,10 @@ def _work_ahead(worker: MiniWorker, ids: set[str]) -> None:
         worker.finished += [Completed(claim) for claim in held[:-1]]
         if len(held) > 1 and (sent := worker.store.exchange_ahead(Q, worker.name, worker.finished, 2, 1)):
             answer = sent.answer()
-            assert set(answer.words) <= {Word.OK, Word.SETTLED}, answer
+            assert set(answer.words) <= {ResultCode.OK, ResultCode.SETTLED}, answer
             worker.finished = []
             # Of anything but new claims the next turn finds out.
-            claims = [*answer.claimed.claims] if answer.claimed.word is Word.OK else []
+            claims = [*answer.claimed.claims] if answer.claimed.word is ResultCode.OK else []
         worker.finished += [Completed(claim) for claim in held[-1:]]
         left -= {claim.id for claim in held}
         assert monotonic() < deadline, f"{left} never came"
@@ -127,7 +127,7 @@ def drive(store: Store) -> None:
     worker.finished = [Released(claim) for claim in worker.turn(1)]
     worker.turn(0)
     _until_done(worker, {"a", "b", "c", "d", "e"}, doomed="d")
-    assert store.renew(Q, ["w1"], LEASE_MS).words == (Word.OK,)
+    assert store.renew(Q, ["w1"], LEASE_MS).words == (ResultCode.OK,)
     store.promote(Q)
     store.cancel(Q, ["later"])
     store.requeue(Q, ["d"])
@@ -144,13 +144,13 @@ def drive(store: Store) -> None:
         worker.turn(0)
         assert monotonic() < deadline, "f never came"
     for n in (1, 2):
-        assert store.checkpoint(Q, "w2", held[0], n, b'{"cursor":%d}' % n) is Word.OK
-    store.schedule("ticks", [Change("hourly", b"", b"1", _job("tick"))])
+        assert store.checkpoint(Q, "w2", held[0], n, b'{"cursor":%d}' % n) is ResultCode.OK
+    store.schedule("ticks", [ScheduleChange("hourly", b"", b"1", _job("tick"))])
     sealed = store.seal(Q, "w2")
     store.acknowledge(Q, "w2", [Lost(claim, HOUR_MS, 10, ERROR) for claim in sealed.claims], again=True)
     store.reap(Q, "w2")
-    assert store.begin(Q, NewBatch("letters")) in (Word.OK, Word.KNOWN)
-    assert store.conclude(Q, "letters") is Word.OK
+    assert store.begin(Q, NewBatch("letters")) in (ResultCode.OK, ResultCode.KNOWN)
+    assert store.conclude(Q, "letters") is ResultCode.OK
     store.pause(Q)
     store.resume(Q)
     store.trip(Q, GATE.name, HOUR_MS)

@@ -12,7 +12,7 @@ from batchq.features.imports.readers.columns import check_names
 from batchq.features.imports.readers.csv_rows import CsvRows
 from batchq.features.imports.readers.dialect import Dialect, detect_dialect
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Bad, Refused, Row
+from batchq.features.imports.readers.rows import Bad, InputRefused, Row
 
 from .conftest import Reader, split
 
@@ -69,7 +69,7 @@ def test_overrides_win(read: Reader) -> None:
 )
 def test_names_that_can_not_be_told_apart_are_refused(names: list[str]) -> None:
     """Duplicates, blanks, case, look-alike forms."""
-    with pytest.raises(Refused, match="Invalid header"):
+    with pytest.raises(InputRefused, match="Invalid header"):
         check_names(names)
 
 
@@ -197,7 +197,7 @@ def test_a_cell_that_does_not_fit_its_type_is_rejected(read: Reader, kind: str, 
 @pytest.mark.parametrize("types", ["a", "a:", "a:number", "z:int", "a:int,a:str", ""])
 def test_types_that_make_no_sense_are_refused(read: Reader, types: str) -> None:
     """Before the first row."""
-    with pytest.raises(Refused, match="--types"):
+    with pytest.raises(InputRefused, match="--types"):
         read("f.csv", b"a,b\n1,2\n", types=types)
 
 
@@ -223,7 +223,7 @@ def test_no_bytes_at_all_break_the_reader(data: bytes, block: int) -> None:
     """Every line of any input is in a row, blank, or passed by with a reason; nothing is read past its limit."""
     try:
         found = rows_of(b"p,q\n" + data, block=block, limit=40)
-    except Refused:
+    except InputRefused:
         return
     lines = [one.line for one in found]
     assert lines == sorted(lines)

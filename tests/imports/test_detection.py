@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.json_objects import Objects
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Refused, Unreadable
-from batchq.features.imports.readers.source import BLOCK, Source
+from batchq.features.imports.readers.rows import InputRefused, Unreadable
+from batchq.features.imports.readers.source import BLOCK, InputSource
 
 from .conftest import split
 
@@ -154,7 +154,7 @@ def test_warning_about_a_row_of_units(read):
     ["https://a.example/1\nhttps://a.example/2\n", "ann@example.org\n", "1,Ann\n2,Bo\n", "A-100;x;x\nA-101;y;z\n"],
 )
 def test_file_without_a_header_is_refused(read, text):
-    with pytest.raises(Refused, match="--no-header"):
+    with pytest.raises(InputRefused, match="--no-header"):
         read("f.txt", text.encode())
     assert len(read.values("f.txt", text.encode(), header=False)) == text.count("\n")
 
@@ -207,7 +207,7 @@ def test_types_of_json_values(read):
     ]
     assert bad == [(3, "column n: expected a value, found 'null'")]
     assert read.values("f.ndjson", b'["1", "2"]', types="2:int") == [["1", 2]]
-    with pytest.raises(Refused, match="no column 'm'"):
+    with pytest.raises(InputRefused, match="no column 'm'"):
         read("f.ndjson", data, types="m:int")
 
 
@@ -256,7 +256,7 @@ def test_regional_spellings(read, kind, cells, values):
     ],
 )
 def test_ambiguous_values_are_not_guessed(read, kind, cells, option, style, first):
-    with pytest.raises(Refused, match="--" + option.replace("_", "-")):
+    with pytest.raises(InputRefused, match="--" + option.replace("_", "-")):
         column(read, kind, cells)
     assert column(read, kind, cells, **{option: style})[0] == first
 
@@ -265,7 +265,7 @@ def test_evidence_from_outside_the_column(read):
     assert read.values("f.csv", b"a;b\n1.200;2,5\n", types="a:int,b:float") == [{"a": 1200, "b": 2.5}]
     assert read.values("f.csv", b"a,b\n3.142,x\n", types="a:float") == [{"a": 3.142, "b": "x"}]
     for data in (b'a,b\n"1,200",x\n', b"a\n1.200\n"):
-        with pytest.raises(Refused, match="--decimal"):
+        with pytest.raises(InputRefused, match="--decimal"):
             read("f.csv", data, types="a:float")
 
 
@@ -302,7 +302,7 @@ def test_damaged_json_objects(read):
     for data in (b'{"data":[{"a":1}]', b'{\n"a":1}{"a"'):
         with pytest.raises(Unreadable, match="ends in the middle"):
             read("f.json", data)
-    with pytest.raises(Refused, match="no array 'dta'"):
+    with pytest.raises(InputRefused, match="no array 'dta'"):
         read("f.json", b'{"data":[]}', json_key="dta")
 
 
@@ -318,12 +318,12 @@ def test_objects_are_split_at_any_block_size(rows, size):
 
 
 def stream(data, **options):
-    return list(open_rows(Source("-", io.BytesIO(data), None), Wanted(**options)).rows)
+    return list(open_rows(InputSource("-", io.BytesIO(data), None), Wanted(**options)).rows)
 
 
 @given(st.text("a1\"',; \t\n\r#{}[]:\\é\0", max_size=40), st.sampled_from([None, False]))
 def test_detection_only_fails_with_a_message(text, header):
-    with suppress(Refused, Unreadable):
+    with suppress(InputRefused, Unreadable):
         lines = [row.line for row in stream(text.encode("latin-1"), header=header)]
         assert lines == sorted(lines)
 
@@ -333,5 +333,5 @@ def test_detection_only_fails_with_a_message(text, header):
 def test_standard_csv_is_never_misread(rows):
     text = io.StringIO()
     csv.writer(text).writerows([["p", "q"], *rows])
-    with suppress(Refused):
+    with suppress(InputRefused):
         assert [row.value for row in stream(text.getvalue().encode())] == [{"p": p, "q": q} for p, q in rows]

@@ -15,7 +15,7 @@ from arro3.io import write_parquet
 
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Refused
+from batchq.features.imports.readers.rows import InputRefused
 from batchq.features.imports.readers.source import open_source
 
 from .conftest import INPUTS, interrupt, on, split
@@ -211,12 +211,12 @@ def test_parquet_memory_is_bounded_in_bytes(monkeypatch):
         finally:
             tracemalloc.stop()
     monkeypatch.setattr("batchq.features.imports.readers.parquet_rows.MAX_PAGES", 1 << 20)
-    with closing(open_source(str(INPUTS / "repeated.parquet"))) as source, pytest.raises(Refused, match="pages"):
+    with closing(open_source(str(INPUTS / "repeated.parquet"))) as source, pytest.raises(InputRefused, match="pages"):
         open_rows(source, Wanted())
 
 
 def test_panic_of_the_parquet_library_is_not_printed(read, capfd):
-    with pytest.raises(Refused, match="cannot read the Parquet data"):
+    with pytest.raises(InputRefused, match="cannot read the Parquet data"):
         read("f", parquet(["a"]).replace(b"id", b"xy", 1))
     assert capfd.readouterr().err == ""
 
@@ -227,7 +227,7 @@ def test_types_of_parquet_columns(read):
 
 def test_missing_parquet_library_is_named(read, monkeypatch):
     monkeypatch.setitem(sys.modules, "arro3.io", None)
-    with pytest.raises(Refused, match="pip install arro3-io"):
+    with pytest.raises(InputRefused, match="pip install arro3-io"):
         read("f", (INPUTS / "types.parquet").read_bytes())
 
 
@@ -250,5 +250,5 @@ def test_archive_limits_and_damage(read, monkeypatch):
         "styles.xml": edited(book, "xl/styles.xml", b"<fonts", b" " * 50_000 + b"<fonts"),
     }
     for message, data in refusals.items():
-        with pytest.raises(Refused, match=message):
+        with pytest.raises(InputRefused, match=message):
             read("f", data)

@@ -11,7 +11,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from batchq.core.payload import pack_arguments, parse
-from batchq.features.imports.build import Terms, plain
+from batchq.features.imports.build import JobTerms, plain
 from batchq.features.imports.readers.json_rows import Shapes, read_array, read_json, read_ndjson
 from batchq.features.imports.readers.rows import Bad, Row, Unreadable
 
@@ -188,7 +188,7 @@ def test_no_bytes_at_all_break_the_reader(data: bytes, block: int, array: bool) 
 
 def test_one_depth_for_all_entrances() -> None:
     """What is nested as deep as the API takes is a job; one level more is a rejected row."""
-    build = plain(Terms(job="echo", queue="q"))
+    build = plain(JobTerms(job="echo", queue="q"))
     for opening, closing in (("[", "]"), ('{"a":', "}")):
         for depth in range(240, 260):
             text = '{"a":' + opening * depth + "1" + closing * depth + "}"

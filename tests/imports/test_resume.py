@@ -16,7 +16,7 @@ from batchq import App
 from batchq.core.states import State
 from batchq.features.imports.build import Placed
 from batchq.features.imports.readers.rows import Bad, Row
-from batchq.features.imports.run import Counts, Sender, Stopped, run
+from batchq.features.imports.run import ChunkSender, RowCounts, Stopped, run
 from batchq.job import NewJob, new_id, pack_row
 from tests.compat.deployment import V0_1, Deployment, has_commit
 from tests.servers import Server, flavours
@@ -28,7 +28,7 @@ KILLED = """
 import itertools, os, sys
 from batchq.cli import main
 from batchq.features.imports import lane
-from batchq.features.imports.run import Sender
+from batchq.features.imports.run import ChunkSender
 
 lane.WRITE_S = float("inf")
 points = itertools.count()
@@ -40,7 +40,7 @@ def point():
 def between_points(function):
     return lambda *args, **kwargs: (point(), function(*args, **kwargs), point())[1]
 
-Sender.send, os.rename = between_points(Sender.send), between_points(os.rename)
+ChunkSender.send, os.rename = between_points(ChunkSender.send), between_points(os.rename)
 main(sys.argv[2:])
 """
 
@@ -140,9 +140,9 @@ def test_chunk_that_is_on_its_way_is_in_the_sums(place: Place, end: BaseExceptio
     def build(value: list[int]) -> Placed:
         return "default", NewJob(new_id(), pack_row("load", value))
 
-    counts = Counts()
+    counts = RowCounts()
     with App(url=place.url, prefix=place.prefix, fallback=False, enqueue_timeout=30) as app, pytest.raises(type(end)):
-        run(rows(), build, Sender(app.producer, "a-lane", counts, Unheard(), 60, lambda queue: 0), strict=True)
+        run(rows(), build, ChunkSender(app.producer, "a-lane", counts, Unheard(), 60, lambda queue: 0), strict=True)
     assert counts.enqueued == place.store.stats("default").totals["enqueued"] == 960
 
 

@@ -13,7 +13,7 @@ import pytest
 from batchq.cli.import_.progress import Lines
 from batchq.core.batch import NewBatch
 from batchq.core.states import State
-from batchq.features.imports.run import Counts
+from batchq.features.imports.run import RowCounts
 from batchq.job import NewJob, pack_row
 
 from .conftest import Place
@@ -384,10 +384,10 @@ def test_the_time_left_is_by_bytes(capsys: pytest.CaptureFixture[str]) -> None:
     """Half of the bytes took two seconds: two are left. Packed files count as they lie on the disk."""
     lines = Lines()
     lines.begin("rows.csv", 1000)
-    lines._show(Counts(enqueued=90, rejected=10), 500, 2.0)
-    lines._show(Counts(earlier=5), 0, 2.0)
+    lines._show(RowCounts(enqueued=90, rejected=10), 500, 2.0)
+    lines._show(RowCounts(earlier=5), 0, 2.0)
     lines.begin("stdin", None)
-    lines._show(Counts(enqueued=8), 500, 2.0)
+    lines._show(RowCounts(enqueued=8), 500, 2.0)
     assert capsys.readouterr().err == (
         "rows.csv: 100 rows, 10 rejected, 50%, 50 rows/s, 2s left\n"
         "rows.csv: 5 rows, 5 by an earlier run, 0%, 2 rows/s\n"

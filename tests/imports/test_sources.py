@@ -16,7 +16,7 @@ import pytest
 import zstandard
 
 from batchq.features.imports.readers.compression import kind_of, unpacked
-from batchq.features.imports.readers.rows import Refused, Row, Unreadable
+from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable
 
 from .conftest import Place, Reader, on, split
 
@@ -103,7 +103,7 @@ def test_what_unpacks_to_much_comes_out_in_pieces(kind: str) -> None:
 )
 def test_what_is_no_text_is_refused_by_its_name(read: Reader, data: bytes, said: str) -> None:
     """Instead of thousands of rejected lines."""
-    with pytest.raises(Refused) as caught:
+    with pytest.raises(InputRefused) as caught:
         read("f.csv", data)
     assert said in str(caught.value)
 
@@ -192,7 +192,7 @@ def test_utf16_that_was_cut_off(read: Reader) -> None:
 
 def test_an_encoding_that_nobody_knows_is_refused(read: Reader) -> None:
     for name in ("klingon", "base64", "utf-9", ""):
-        with pytest.raises(Refused, match="Unknown encoding"):
+        with pytest.raises(InputRefused, match="Unknown encoding"):
             read("f.csv", b"a\n1\n", encoding=name)
 
 

@@ -13,7 +13,7 @@ import pytest
 from batchq import App
 from batchq.core.clock import SYSTEM, ManualClock
 from batchq.core.states import State
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.drain import DatabaseDrain
 from batchq.stores.fallback.forward import RedisDrain
@@ -57,7 +57,7 @@ def forward(server, prefix, spool, clocks_of=None):
     store = RedisStore(server.url, prefix=prefix, patience_s=30)
     if clocks_of is not None:
         store._clocks = clocks_of._clocks
-    drain = RedisDrain(store, spool, Limits())
+    drain = RedisDrain(store, spool, RetentionPeriods())
     while drain.waiting():
         drain.run()
     return store
@@ -167,10 +167,10 @@ def test_calls_of_one_millisecond_keep_their_order(redis_server, app_on, prefix,
 def store_and_drain(request, store, spool):
     if request.param == "redis":
         drop(spool, [])
-        yield store, RedisDrain(store, spool, Limits())
+        yield store, RedisDrain(store, spool, RetentionPeriods())
     else:
         local = SpoolStore(spool)
-        yield local, DatabaseDrain(local, spool, Limits())
+        yield local, DatabaseDrain(local, spool, RetentionPeriods())
         local.close()
 
 

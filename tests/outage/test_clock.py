@@ -8,13 +8,13 @@ from pathlib import Path
 import pytest
 
 from batchq import backoff
-from batchq.core.attempt import Terms
+from batchq.core.attempt import RetryTerms
 from batchq.core.clock import ManualClock
-from batchq.core.states import Word, unaccounted
+from batchq.core.states import ResultCode, unaccounted
 from batchq.core.store import Store
-from batchq.job import Claim, Completed, Mark, NewJob, pack_row
+from batchq.job import Claim, Completed, IdempotencyKey, NewJob, pack_row
 from batchq.spool import SpoolStore
-from batchq.stores.recovery import LEASE_EXPIRED, LeaseWatch, Policy, reap
+from batchq.stores.recovery import LEASE_EXPIRED, LeaseWatch, RecoverySettings, reap
 from batchq.stores.redis.store import RedisStore
 from tests.servers import Servers, flavours
 
@@ -84,18 +84,18 @@ class Masters:
         if not look_first:
             self.store.renew(Q, alive, LEASE_MS)
         for worker, end in self.watch.expired(Q, self.store.leases(Q), self.at):
-            moved += reap(self.store, Q, worker, LEASE_EXPIRED, Policy(_terms, 10), expected_ms=end)
+            moved += reap(self.store, Q, worker, LEASE_EXPIRED, RecoverySettings(_terms, 10), expected_ms=end)
         if look_first:
             self.store.renew(Q, alive, LEASE_MS)
         return moved
 
 
-def _terms(claim: Claim) -> Terms:
-    return Terms(max_attempts=5, backoff=backoff.fixed(1.0))
+def _terms(claim: Claim) -> RetryTerms:
+    return RetryTerms(max_attempts=5, backoff=backoff.fixed(1.0))
 
 
 def _claimed(store: Store, worker: str) -> Claim:
-    assert store.register(Q, worker, LEASE_MS) is Word.OK
+    assert store.register(Q, worker, LEASE_MS) is ResultCode.OK
     store.enqueue(Q, [NewJob(f"of-{worker}", pack_row("send"))])
     [claim] = store.claim(Q, worker, 1, 0).claims
     return claim
@@ -145,13 +145,15 @@ def test_order_marks_and_ids_hold_over_jumps_of_the_clock(store: Store, jump: Ca
     """First come, first served, whatever the clock said; calls and ids that are known stay so."""
     for n, ms in enumerate((0, -HOUR_MS, 3 * HOUR_MS, -HOUR_MS)):
         jump(ms)
-        assert store.enqueue(Q, [NewJob(f"j{n}", pack_row("send"), given=True)], Mark("lane", n)).codes == [Word.OK]
+        assert store.enqueue(Q, [NewJob(f"j{n}", pack_row("send"), given=True)], IdempotencyKey("lane", n)).codes == [
+            ResultCode.OK
+        ]
     jump(-2 * HOUR_MS)
-    assert store.enqueue(Q, [NewJob("j9", pack_row("send"))], Mark("lane", 3)).codes == [Word.AGAIN]
+    assert store.enqueue(Q, [NewJob("j9", pack_row("send"))], IdempotencyKey("lane", 3)).codes == [ResultCode.AGAIN]
     store.register(Q, "w", LEASE_MS)
     claims = store.claim(Q, "w", 9, 0).claims
     assert [claim.id for claim in claims] == ["j0", "j1", "j2", "j3"]
     jump(HOUR_MS)
-    assert set(store.acknowledge(Q, "w", [Completed(claim) for claim in claims])) == {Word.OK}
+    assert set(store.acknowledge(Q, "w", [Completed(claim) for claim in claims])) == {ResultCode.OK}
     jump(-HOUR_MS)
-    assert store.enqueue(Q, [NewJob("j0", pack_row("send"), given=True)]).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [NewJob("j0", pack_row("send"), given=True)]).codes == [ResultCode.KNOWN]

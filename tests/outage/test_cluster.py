@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from batchq import App, ConfigError
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.errors import QueueUnavailable
 from batchq.spool import inbox
 from batchq.stores.fallback.forward import RedisDrain
@@ -207,7 +207,7 @@ def test_files_for_a_dead_node_do_not_stop_the_others(flavour: str, spool: Path)
         alive = [queue for queue in queues if cluster.owner(f"c:{{{queue}}}:rows") is not dead]
         store.ping()
         dead.kill()
-        drain = RedisDrain(store, spool, Limits())
+        drain = RedisDrain(store, spool, RetentionPeriods())
         assert drain.run() == (2, 2, 0)
         assert [store.stats(queue).counts["pending"] for queue in alive] == [1, 1]
         assert drain.waiting() == 1

@@ -17,7 +17,7 @@ from batchq import App
 from batchq.core.clock import ManualClock
 from batchq.core.config import load
 from batchq.core.states import State
-from batchq.core.store import Concern, Ingested, Limits
+from batchq.core.store import Concern, Ingested, RetentionPeriods
 from batchq.errors import SpoolError, StoreUnavailable
 from batchq.job import NewJob, new_id, pack_row, random_name
 from batchq.spool import drop, inbox
@@ -58,7 +58,7 @@ def valkey() -> Iterator[Callable[..., Server]]:
 
 def forwarder_to(server: Server, spool: Path, confirm: ForwardConfirm, hold_s: float = 0.0) -> RedisDrain:
     return RedisDrain(
-        RedisStore(server.url, prefix="c", patience_s=30), spool, Limits(), confirm=confirm, hold_s=hold_s
+        RedisStore(server.url, prefix="c", patience_s=30), spool, RetentionPeriods(), confirm=confirm, hold_s=hold_s
     )
 
 
@@ -174,7 +174,7 @@ def test_what_comes_while_a_server_syncs_is_forwarded_at_once(valkey: Callable[.
     server = valkey(*UNSYNCED)
     ids = drop_some(spool, "a")
     store = RedisStore(server.url, prefix="c", patience_s=0)
-    forwarder = RedisDrain(store, spool, Limits(), confirm="waitaof", hold_s=0.0)
+    forwarder = RedisDrain(store, spool, RetentionPeriods(), confirm="waitaof", hold_s=0.0)
     forwarder.run()
     for id in ("b", "c"):
         ids += drop_some(spool, id)
@@ -192,7 +192,7 @@ def test_nothing_is_confirmed_before_its_time(
     """Also where the server says at once that it has synced: under everysec there are some that say so too soon."""
     store, clock = RedisStore(valkey(*AOF, *SYNCED).url, prefix="c", patience_s=30), ManualClock()
     drop_some(spool, "a")
-    forwarder = RedisDrain(store, spool, Limits(), confirm=confirm, clock=clock)
+    forwarder = RedisDrain(store, spool, RetentionPeriods(), confirm=confirm, clock=clock)
     forwarder.run()
     clock.advance(stands_ms - 1)
     forwarder.run()
@@ -215,7 +215,7 @@ def test_server_that_is_a_replica_now_confirms_nothing(
     server.client.replicaof("127.0.0.1", free_port())
     server.client.config_set("appendfsync", "always")
     with pytest.raises(StoreUnavailable, match="replica"):
-        RedisDrain(single_attempt(server.url, prefix="c"), spool, Limits(), confirm=confirm, hold_s=0).run()
+        RedisDrain(single_attempt(server.url, prefix="c"), spool, RetentionPeriods(), confirm=confirm, hold_s=0).run()
     assert len(sent(spool)) == 1
     server.client.replicaof("NO", "ONE")
     forward_all(forwarder_to(server, spool, confirm))
@@ -225,9 +225,9 @@ def test_server_that_is_a_replica_now_confirms_nothing(
 def test_what_stands_there_goes_on_when_the_reply_is_enough_again(store: RedisStore, spool: Path) -> None:
     """The setting was changed, or a forwarder by hand has none."""
     drop_some(spool, "a", "b")
-    RedisDrain(store, spool, Limits(), confirm="grace", hold_s=60.0).run()
+    RedisDrain(store, spool, RetentionPeriods(), confirm="grace", hold_s=60.0).run()
     assert work_off(store) == ["a", "b"]
-    plain = RedisDrain(store, spool, Limits())
+    plain = RedisDrain(store, spool, RetentionPeriods())
     assert plain.unconfirmed() == 2
     forward_all(plain)
     assert work_off(store) == []
@@ -255,7 +255,7 @@ def test_server_that_can_not_confirm_is_sent_nothing_and_that_is_told(
     drop_some(spool, "a")
     store = RedisStore(url, prefix="c", patience_s=30)
     with pytest.raises(SpoolError, match=why):
-        RedisDrain(store, spool, Limits(), confirm=confirm).run()
+        RedisDrain(store, spool, RetentionPeriods(), confirm=confirm).run()
     assert store.stats(Q).totals["enqueued"] == 0
     assert inbox.census(spool).files == 1
     flags = {"url": url, "prefix": "c", "spool": str(spool), "forward_confirm": confirm}
@@ -277,7 +277,9 @@ def test_server_far_away_that_can_not_confirm_is_sent_nothing(valkey: Callable[.
     with Proxy(server.port) as proxy:
         proxy.cut = is_late
         with pytest.raises(SpoolError, match="Set appendonly yes"):
-            RedisDrain(RedisStore(proxy.url, prefix="c", patience_s=30), spool, Limits(), confirm="waitaof").run()
+            RedisDrain(
+                RedisStore(proxy.url, prefix="c", patience_s=30), spool, RetentionPeriods(), confirm="waitaof"
+            ).run()
     assert RedisStore(server.url, prefix="c", patience_s=30).stats(Q).totals["enqueued"] == 0
 
 
@@ -289,7 +291,7 @@ def test_full_server_is_waited_for(
     server = valkey(*AOF, "--maxmemory-policy", "noeviction")
     ids = drop_some(spool, "a", "b")
     store = RedisStore(server.url, prefix="c", patience_s=30)
-    patient = RedisDrain(store, spool, Limits(), confirm="grace", hold_s=60.0)
+    patient = RedisDrain(store, spool, RetentionPeriods(), confirm="grace", hold_s=60.0)
     assert patient.run(files=1).files == 1
     server.client.config_set("maxmemory", 1)
     settings = load({"url": server.url, "spool": str(spool), "forward_confirm": confirm}, environ={})
@@ -323,8 +325,8 @@ def test_every_node_of_a_cluster_confirms(spool: Path) -> None:
         hows: tuple[ForwardConfirm, ...] = ("waitaof", "grace")
         for confirm in hows:
             drop(spool, [(queue, a_job(f"{confirm}-{queue}", given=True)) for queue in queues])
-            assert RedisDrain(store, spool, Limits(), confirm=confirm, hold_s=60.0).run() == Ingested(1, 3, 0)
-            forward_all(RedisDrain(store, spool, Limits(), confirm=confirm, hold_s=0.0))
+            assert RedisDrain(store, spool, RetentionPeriods(), confirm=confirm, hold_s=60.0).run() == Ingested(1, 3, 0)
+            forward_all(RedisDrain(store, spool, RetentionPeriods(), confirm=confirm, hold_s=0.0))
             assert sorted(id for queue in queues for id in work_off(store, queue)) == [
                 f"{confirm}-{queue}" for queue in sorted(queues)
             ]
@@ -380,7 +382,7 @@ def test_ordered_spools_nothing_where_nothing_waits_for_this_server(app: App, st
 
     drop(spool, [("default", a_job())], to=address_of("elsewhere.example:6379/0 bq"))
     drop_some(spool, "a")
-    RedisDrain(store, spool, Limits(), confirm="grace").run()
+    RedisDrain(store, spool, RetentionPeriods(), confirm="grace").run()
     assert len(sent(spool)) == 1
     assert not note.enqueue(1).spooled
     assert note.enqueue_many([(2,), (3,)]).spooled == 0
@@ -474,9 +476,9 @@ import sys, time
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.store import RedisStore
 from batchq.errors import StoreUnavailable
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 store = RedisStore(sys.argv[1], prefix="c", patience_s=0.2)
-forwarder = RedisDrain(store, sys.argv[2], Limits(), confirm=sys.argv[3], hold_s=float(sys.argv[4]))
+forwarder = RedisDrain(store, sys.argv[2], RetentionPeriods(), confirm=sys.argv[3], hold_s=float(sys.argv[4]))
 print(flush=True)
 while True:
     try:

@@ -10,7 +10,7 @@ from typing import Any, get_args
 
 import pytest
 
-from batchq.core.store import Limits, Store
+from batchq.core.store import RetentionPeriods, Store
 from batchq.job import Completed, NewJob
 from batchq.spool import SpoolStore, inbox
 from batchq.spool.inbox_format import address_of
@@ -41,9 +41,9 @@ FORWARD = """
 import sys
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.store import RedisStore
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 store = RedisStore(sys.argv[1], prefix=sys.argv[2], patience_s=30)
-forwarder = RedisDrain(store, sys.argv[3], Limits(), confirm=sys.argv[5], hold_s=0.0)
+forwarder = RedisDrain(store, sys.argv[3], RetentionPeriods(), confirm=sys.argv[5], hold_s=0.0)
 while forwarder.waiting() + forwarder.unconfirmed():
     forwarder.run()
 """
@@ -92,7 +92,7 @@ def test_what_a_crash_leaves_is_well_and_goes_on(
     code = {"drop": DROP, "ingest": INGEST}.get(what, FORWARD)
     store: Store = remote
     confirm: Any = what if what in get_args(ForwardConfirm) else "reply"
-    sweep: Callable[[], object] = RedisDrain(remote, path, Limits(), confirm=confirm, hold_s=0.0).run
+    sweep: Callable[[], object] = RedisDrain(remote, path, RetentionPeriods(), confirm=confirm, hold_s=0.0).run
     if what == "ingest":
         local = SpoolStore(path)
         store, sweep = local, lambda: ingest(local)

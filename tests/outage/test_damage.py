@@ -12,7 +12,7 @@ from batchq.cli.status import status
 from batchq.core.attempt import parse_claim
 from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.errors import StoreCorrupt, StoreDenied, StoreVersion
 from batchq.job import Buried, Completed, NewJob, pack_error, pack_row
 from batchq.stores.redis import scripts
@@ -83,7 +83,7 @@ def test_a_damaged_job_does_not_affect_the_others(store, client, key, name, valu
         parse_claim(bad)
     assert [parse_claim(one)["job"] for one in good] == ["send"] * 40
     outcomes = [Buried(bad, "damaged", ERROR), *map(Completed, good)]
-    assert store.exchange(Q, "w", outcomes, 0, 0).words == (Word.OK,) * 41
+    assert store.exchange(Q, "w", outcomes, 0, 0).words == (ResultCode.OK,) * 41
     assert store.get(Q, "0").reason == "damaged"
     assert store.orphans(Q) == []
     if name != "rows":
@@ -95,9 +95,9 @@ def test_a_damaged_job_does_not_affect_the_others(store, client, key, name, valu
 def test_a_damaged_limiter_is_rebuilt_from_its_permits(store, client, key, value):
     put(store, *"abcd")
     admissions = [Admission(one, (Gate("g", limit=3),)) for one in claim(store)]
-    assert store.admit(Q, "w", admissions[:2]) == [Word.OK] * 2
+    assert store.admit(Q, "w", admissions[:2]) == [ResultCode.OK] * 2
     client.hset(key("gates"), "g", value)
-    assert store.admit(Q, "w", admissions[2:]) == [Word.OK, Word.PARKED]
+    assert store.admit(Q, "w", admissions[2:]) == [ResultCode.OK, ResultCode.PARKED]
     assert [(gate.busy, gate.waiting) for gate in store.gates(Q)] == [(3, 1)]
 
 
@@ -160,7 +160,7 @@ def test_restoring_a_job_fences_its_previous_worker(store, client, key):
     [old] = claim(store)
     client.delete(key("leases"))
     assert store.orphans(Q, repair=True) == ["a"]
-    assert store.acknowledge(Q, "w", [Completed(old)]) == [Word.STALE]
+    assert store.acknowledge(Q, "w", [Completed(old)]) == [ResultCode.STALE]
     assert listed(store, State.PENDING) == ["a"]
 
 
@@ -176,7 +176,7 @@ def test_jobs_finish_despite_a_damaged_counter_and_batch(store, client, key, cli
     put(store, "a", "b", batch="letters")
     client.hset(key("meta"), "completed", "x")
     client.hset(key("batches"), "letters", "x")
-    assert store.acknowledge(Q, "w", [Completed(one) for one in claim(store)]) == [Word.OK] * 2
+    assert store.acknowledge(Q, "w", [Completed(one) for one in claim(store)]) == [ResultCode.OK] * 2
     assert findings(cli(doctor, "--json", "--repair")) == [
         ("ok", f"{Q}: repaired damaged counters: 1 (completed)"),
         ("bad", f"{Q}: damaged batch records: 1 (letters)"),
@@ -219,4 +219,4 @@ def test_register_detects_each_missing_permission(client, prefix, key, restricte
                 store.register(Q, "w", DAY_MS)
             assert not client.exists(key("leases"))
             client.execute_command("ACL", "SETUSER", prefix, f"+{command}")
-        assert store.register(Q, "w", DAY_MS) is Word.OK
+        assert store.register(Q, "w", DAY_MS) is ResultCode.OK

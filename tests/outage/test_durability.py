@@ -11,10 +11,10 @@ import pytest
 from batchq import App, ConfigError, StoreUnavailable
 from batchq.admin.doctor import rights_of
 from batchq.core.clock import ManualClock
-from batchq.core.states import Word
-from batchq.core.store import Limits
+from batchq.core.states import ResultCode
+from batchq.core.store import RetentionPeriods
 from batchq.errors import QueueFull, SpoolError, StoreCorrupt, StoreVersion
-from batchq.job import Mark
+from batchq.job import IdempotencyKey
 from batchq.spool import drop
 from batchq.stores.fallback.forward import CALL_JOBS, RedisDrain
 from batchq.stores.redis import durability
@@ -70,7 +70,7 @@ def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool
     primary, clock = serve(*AT_ONCE), ManualClock()
     assert enqueue_in_every_way(app_on(primary)) == 1002
     app = app_on(primary, enqueue_timeout=30)
-    forwarder = RedisDrain(app.store, spool, Limits(), clock=clock)
+    forwarder = RedisDrain(app.store, spool, RetentionPeriods(), clock=clock)
     assert forwarder.run().jobs == 0
     assert forwarder.jobs_waiting() == 1002
     assert "0 of 1 replicas" in str(forwarder.blocked_by)
@@ -114,14 +114,14 @@ def test_ingress_spools_or_refuses_an_unconfirmed_event(serve, app_on, spool):
     server = serve()
     app = app_on(server)
     assert web(app).post("/q/mail/send", content=b"{}").status_code == 202
-    assert RedisDrain(app.store, spool, Limits()).jobs_waiting() == 1
+    assert RedisDrain(app.store, spool, RetentionPeriods()).jobs_waiting() == 1
     assert web(app_on(server, fallback=None)).post("/q/mail/send", content=b"{}").status_code == 503
 
 
 def test_deduplicated_resend_is_not_confirmed_by_a_stalled_replica(serve, app_on, short_wait):
     primary = serve(*AT_ONCE)
     replicate(primary, serve()).client.execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
-    jobs, mark = [a_job()], Mark("stream", 1)
+    jobs, mark = [a_job()], IdempotencyKey("stream", 1)
     app_on(primary, enqueue_confirm="reply", enqueue_timeout=30).store.enqueue("default", jobs, mark)
     with pytest.raises(StoreUnavailable, match="0 of 1 replicas") as caught:
         app_on(primary, fallback=None, enqueue_timeout=30).store.enqueue("default", jobs, mark)
@@ -136,7 +136,7 @@ def test_later_enqueue_does_not_hide_a_lost_one(serve, app_on, short_wait):
     primary.client.flushall()
     store.confirm_enqueues("reply")
     store.enqueue("default", [a_job("later")])
-    assert store.enqueue("default", [a_job("lost")], caught.value.mark).codes == [Word.OK]
+    assert store.enqueue("default", [a_job("lost")], caught.value.mark).codes == [ResultCode.OK]
 
 
 def test_later_enqueue_does_not_hide_a_resend_that_found_the_queue_full(serve, app_on):
@@ -147,7 +147,7 @@ def test_later_enqueue_does_not_hide_a_resend_that_found_the_queue_full(serve, a
     with pytest.raises(QueueFull) as caught:
         store.enqueue("default", [a_job("refused")], max_pending=1)
     store.enqueue("default", [a_job()])
-    assert store.enqueue("default", [a_job("refused")], Mark(*caught.value.mark)).codes == [Word.OK]
+    assert store.enqueue("default", [a_job("refused")], IdempotencyKey(*caught.value.mark)).codes == [ResultCode.OK]
 
 
 def test_write_is_repeated_if_the_connection_ends_before_the_wait(serve, app_on, monkeypatch):
@@ -187,7 +187,7 @@ def test_missing_permission_is_reported_before_anything_is_stored(serve, app_on,
     with pytest.raises(ConfigError, match=r"\+wait permission"):
         app.enqueue("work")
     drop(spool, [("default", a_job())])
-    forwarder = RedisDrain(app.store, spool, Limits())
+    forwarder = RedisDrain(app.store, spool, RetentionPeriods())
     with pytest.raises(SpoolError, match=r"\+wait permission"):
         forwarder.run()
     assert (pending(server), forwarder.waiting()) == ([], 1)
@@ -229,7 +229,7 @@ def test_damaged_queue_keeps_its_files_and_others_are_forwarded(
     for job_id in "abcd":
         drop(spool, [("bad", a_job(job_id))])
     drop(spool, [("good", a_job("e"))])
-    forwarder = RedisDrain(store, spool, Limits(), clock=clock)
+    forwarder = RedisDrain(store, spool, RetentionPeriods(), clock=clock)
     assert forwarder.run(portion) == (1, 1, 0)
     assert pending(redis_server, "good", prefix) == ["e"]
     assert isinstance(forwarder.blocked_by, error)
@@ -246,7 +246,7 @@ def test_later_chunk_of_a_file_does_not_hide_a_failed_one(redis_server, store, p
     key = f"{prefix}:{{mail}}:delayed"
     redis_server.client.set(key, "text")
     drop(spool, [("mail", a_job()._replace(delay_ms=3_600_000)), *(("mail", a_job()) for _ in range(CALL_JOBS))])
-    assert RedisDrain(store, spool, Limits()).run().files == 0
+    assert RedisDrain(store, spool, RetentionPeriods()).run().files == 0
     redis_server.client.delete(key)
-    assert RedisDrain(store, spool, Limits()).run().files == 1
+    assert RedisDrain(store, spool, RetentionPeriods()).run().files == 1
     assert len(pending(redis_server, "mail", prefix)) == CALL_JOBS

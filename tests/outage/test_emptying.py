@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from batchq.core.clock import ManualClock
-from batchq.core.states import State, Word, unaccounted
+from batchq.core.states import ResultCode, State, unaccounted
 from batchq.errors import SpoolError
 from batchq.job import (
     Buried,
@@ -90,7 +90,7 @@ def test_jobs_carry_what_they_have_behind_them(store: RedisStore, path: Path) ->
     # The next claim goes on with the number, and the id is remembered.
     [claim, _] = claim_all(store)
     assert (claim.id, claim.token, claim.attempt, claim.crashes) == ("crashed", 2, 2, 1)
-    assert store.enqueue(Q, [a_job("crashed", given=True)]).codes == [Word.KNOWN]
+    assert store.enqueue(Q, [a_job("crashed", given=True)]).codes == [ResultCode.KNOWN]
     assert store.stats(Q).totals["forwarded"] == 4
     stats = spool.stats(Q)
     assert unaccounted(stats.counts, stats.totals) == 0

@@ -8,7 +8,7 @@ import pytest
 import redis
 
 from batchq import App
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.stores.fallback.forward import RedisDrain
 from tests.process.rig import until
 from tests.topology import Cluster, Replicated
@@ -141,7 +141,7 @@ def test_no_accepted_job_is_lost(topology, failovers, spool):
                     producer.result()
 
     with App(topology.servers.url, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=30) as app:
-        forwarder = RedisDrain(app.store, spool, Limits())
+        forwarder = RedisDrain(app.store, spool, RetentionPeriods())
         until(lambda: not forwarder.run().files and not forwarder.waiting(), "the spool is empty", 120)
 
     stored = [job_id.decode() for job_id in settled_primary(topology).client.lrange(PENDING, 0, -1)]

@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from batchq import App, QueueFull, StoreFull, StoreUnavailable
-from batchq.core.states import Word
-from batchq.core.store import Limits
-from batchq.job import Completed, Mark, NewJob, new_id, pack_row
+from batchq.core.states import ResultCode
+from batchq.core.store import RetentionPeriods
+from batchq.job import Completed, IdempotencyKey, NewJob, new_id, pack_row
 from batchq.spool import inbox
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.fallback.producer import Fallback
@@ -57,7 +57,7 @@ def lines(spool: Path) -> list[dict[str, object]]:
 
 def forward_all(store: RedisStore, spool: Path) -> int:
     """Forwards until nothing is left; answers how many jobs."""
-    forwarder, jobs = RedisDrain(store, spool, Limits(), everything=True), 0
+    forwarder, jobs = RedisDrain(store, spool, RetentionPeriods(), everything=True), 0
     while (took := forwarder.run()).files or took.bad:
         jobs += took.jobs
     return jobs
@@ -190,8 +190,8 @@ def test_call_that_may_have_been_done_says_so_where_there_is_no_fallback(
 def test_copy_of_a_call_keeps_its_mark_also_where_it_was_surely_not_done_again(spool: Path) -> None:
     """Its first sending, which found the queue full, may still come through."""
     store = RedisStore(f"redis://127.0.0.1:{free_port()}/0", patience_s=0.1)
-    fallback = Fallback(store, str(spool), Limits(), ephemeral=True)
-    assert fallback.enqueue(Q, [NewJob(new_id(), pack_row("work"))], Mark("lane", 3), max_pending=1) is None
+    fallback = Fallback(store, str(spool), RetentionPeriods(), ephemeral=True)
+    assert fallback.enqueue(Q, [NewJob(new_id(), pack_row("work"))], IdempotencyKey("lane", 3), max_pending=1) is None
     assert [line["mark"] for line in lines(spool)] == [["lane", 3]]
 
 
@@ -345,7 +345,7 @@ def test_flapping_server_gets_each_job_once(
         for thread in producers:
             thread.start()
         through = RedisStore(proxy.url, prefix=direct.destination.split(" ")[1], patience_s=0.05)
-        forwarder = RedisDrain(through, spool, Limits(), everything=True)
+        forwarder = RedisDrain(through, spool, RetentionPeriods(), everything=True)
         while any(thread.is_alive() for thread in producers):
             try:
                 forwarder.run()
@@ -356,7 +356,7 @@ def test_flapping_server_gets_each_job_once(
         breaker.join()
         proxy.cut_before, proxy.refusing = None, False
         last = RedisStore(proxy.url, prefix=direct.destination.split(" ")[1], patience_s=30)
-        while RedisDrain(last, spool, Limits()).run().files:
+        while RedisDrain(last, spool, RetentionPeriods()).run().files:
             pass
         through.close()
         last.close()
@@ -382,7 +382,7 @@ def test_results_of_spooled_jobs_are_waited_for(
         forward_all(RedisStore(proxy.url, prefix=direct.destination.split(" ")[1], patience_s=30), spool)
         direct.register(Q, "w", 60_000)
         [claim] = direct.claim(Q, "w", 1, 0).claims
-        assert direct.acknowledge(Q, "w", [Completed(claim, b"7", 60_000)]) == [Word.OK]
+        assert direct.acknowledge(Q, "w", [Completed(claim, b"7", 60_000)]) == [ResultCode.OK]
         while True:
             try:
                 assert ref.result(timeout=DEADLINE_S) == 7
@@ -407,7 +407,7 @@ def test_what_a_full_queue_refuses_may_wait_in_the_spool(
     with app.batch(), pytest.raises(QueueFull):
         call.enqueue(9)
     assert len(lines(spool)) == 2
-    forwarder = RedisDrain(direct, spool, Limits(), everything=True, max_pending=lambda queue: 3)
+    forwarder = RedisDrain(direct, spool, RetentionPeriods(), everything=True, max_pending=lambda queue: 3)
     assert forwarder.run().jobs == 0
     direct.register(Q, "w", 60_000)
     done = []

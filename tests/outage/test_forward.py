@@ -10,8 +10,8 @@ import pytest
 
 from batchq.core.clock import ManualClock
 from batchq.core.states import State
-from batchq.core.store import Ingested, Limits
-from batchq.job import Completed, Mark, NewJob, new_id, pack_row, random_name
+from batchq.core.store import Ingested, RetentionPeriods
+from batchq.job import Completed, IdempotencyKey, NewJob, new_id, pack_row, random_name
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.inbox_format import address_of
 from batchq.stores.fallback.forward import RedisDrain
@@ -28,14 +28,14 @@ FORWARD = """
 import sys
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.store import RedisStore
-from batchq.core.store import Limits
-RedisDrain(RedisStore(sys.argv[1], prefix=sys.argv[2], patience_s=30), sys.argv[3], Limits()).run()
+from batchq.core.store import RetentionPeriods
+RedisDrain(RedisStore(sys.argv[1], prefix=sys.argv[2], patience_s=30), sys.argv[3], RetentionPeriods()).run()
 """
 
 
 def drain(store: RedisStore, spool: Path, **options: object) -> Ingested:
     """Forwards until nothing is left; answers the sum."""
-    forwarder = RedisDrain(store, spool, Limits(), **options)  # type: ignore[arg-type]
+    forwarder = RedisDrain(store, spool, RetentionPeriods(), **options)  # type: ignore[arg-type]
     files = jobs = bad = 0
     while (took := forwarder.run()).files or took.bad:
         files, jobs, bad = files + took.files, jobs + took.jobs, bad + took.bad
@@ -58,7 +58,7 @@ def put_three(spool: Path, store: RedisStore) -> list[str]:
     many = [(Q, a_job()) for _ in range(600)]
     drop(spool, [(Q, a_job("a")), ("other", a_job("b"))])
     drop(spool, many)
-    drop(spool, [(Q, a_job("c"))], mark=Mark(random_name(), 4), maybe=True, to=address_of(store.destination))
+    drop(spool, [(Q, a_job("c"))], mark=IdempotencyKey(random_name(), 4), maybe=True, to=address_of(store.destination))
     return ["a", "b", "c", *(job.id for _, job in many)]
 
 
@@ -89,7 +89,7 @@ def test_two_forwarders_at_once_share_the_work(
 
     def run() -> None:
         mine = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
-        forwarder = RedisDrain(mine, spool, Limits())
+        forwarder = RedisDrain(mine, spool, RetentionPeriods())
         while inbox.census(spool).files:
             forwarder.run(20, 20)
 
@@ -116,7 +116,7 @@ def test_forwarder_killed_by_signal_again_and_again_loses_and_doubles_nothing(
 
     def run() -> None:
         mine = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
-        forwarder = RedisDrain(mine, spool, Limits())
+        forwarder = RedisDrain(mine, spool, RetentionPeriods())
         while forwarder.run(7, 7).files:
             pass
 
@@ -177,9 +177,9 @@ def test_delay_counts_from_the_call_and_goes_on_by_the_servers_clock(store: Redi
 def test_copy_of_a_call_that_is_older_than_marks_goes_aside(store: RedisStore, spool: Path) -> None:
     """Nobody knows any more whether the call was done. A plain one may wait as long as it must."""
     clock = ManualClock(store.now_ms() - 8 * DAY_MS)
-    drop(spool, [(Q, a_job("maybe"))], mark=Mark(random_name(), 1), maybe=True, clock=clock)
+    drop(spool, [(Q, a_job("maybe"))], mark=IdempotencyKey(random_name(), 1), maybe=True, clock=clock)
     drop(spool, [(Q, a_job("plain"))], clock=clock)
-    drop(spool, [(Q, a_job("young"))], mark=Mark(random_name(), 1), maybe=True)
+    drop(spool, [(Q, a_job("young"))], mark=IdempotencyKey(random_name(), 1), maybe=True)
     assert drain(store, spool) == Ingested(2, 2, 1)
     assert {job.id for job in store.jobs(Q, State.PENDING).jobs} == {"plain", "young"}
     [why] = (spool / "inbox" / "bad").glob("*.why")
@@ -188,7 +188,7 @@ def test_copy_of_a_call_that_is_older_than_marks_goes_aside(store: RedisStore, s
 
 def test_mark_on_more_lines_than_a_call_can_have_goes_aside(store: RedisStore, spool: Path) -> None:
     """The second step under the same mark would be taken for the first."""
-    drop(spool, [(Q, a_job()) for _ in range(500)], mark=Mark("lane", 1))
+    drop(spool, [(Q, a_job()) for _ in range(500)], mark=IdempotencyKey("lane", 1))
     assert drain(store, spool) == Ingested(0, 0, 1)
     assert store.stats(Q).totals["enqueued"] == 0
 
@@ -250,7 +250,7 @@ def test_nothing_overtakes_what_finds_its_queue_full(store: RedisStore, spool: P
     drop(spool, [(Q, a_job("1")), (Q, a_job("2")), ("other", a_job("x"))])
     drop(spool, [(Q, a_job("3"))])
     drop(spool, [("other", a_job("y"))])
-    forwarder = RedisDrain(store, spool, Limits(), max_pending=lambda queue: 4)
+    forwarder = RedisDrain(store, spool, RetentionPeriods(), max_pending=lambda queue: 4)
     assert forwarder.run() == Ingested(1, 1, 0)
     assert forwarder.run() == Ingested()
     assert work_off(store, "other") == []
@@ -271,7 +271,7 @@ def test_sweep_is_bounded(store: RedisStore, spool: Path) -> None:
     """Fresh work does not wait for a great heap."""
     for _ in range(30):
         drop(spool, [(Q, a_job())])
-    forwarder = RedisDrain(store, spool, Limits())
+    forwarder = RedisDrain(store, spool, RetentionPeriods())
     assert forwarder.run(10, 1000) == Ingested(10, 10, 0)
     assert inbox.census(spool).files == 20
     assert drain(store, spool).files == 20

@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from batchq import App, ConfigError, StoreUnavailable, log
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_BYTES, OutagePolicy
 from batchq.errors import QueueUnavailable
 from batchq.job import Buried, NewJob, pack_row
@@ -138,7 +138,7 @@ def test_scripts_read_few_large_rows_at_a_time(store, monkeypatch):
     assert sorted(store.seal("mail", "w").claims) == sorted(claims)
     assert len(repr(calls)) < MAX_BYTES
     store.acknowledge("mail", "w", [Buried(claim, "buried", b"") for claim in claims])
-    assert store.requeue("mail", ids).codes == [Word.OK] * 6
+    assert store.requeue("mail", ids).codes == [ResultCode.OK] * 6
     assert [name for name, _ in calls].count("requeue") == 3
 
 

@@ -12,7 +12,7 @@ import pytest
 from redis.crc import key_slot
 
 from batchq.core.states import State
-from batchq.core.workflows import Change
+from batchq.core.workflows import WorkflowChange
 from batchq.job import NewJob, pack_row
 from batchq.spool import SpoolStore
 from batchq.stores.fallback.migration import migrate
@@ -68,7 +68,7 @@ def test_every_key_that_a_script_touches_is_declared_and_in_its_queues_slot(
         store.expedite(Q, ["later"])
         store.enqueue(Q, [NewJob("flow.0", pack_row("send"), batch="workflow:other:flow")])
         store.cancel(Q, ["flow.0"])
-        assert store.workflows().commit(Q, "flow", Change(b"", b"1", {"h": b"{}"}, notify=True))
+        assert store.workflows().commit(Q, "flow", WorkflowChange(b"", b"1", {"h": b"{}"}, notify=True))
         assert store.workflows().poll(Q)[:2] == ([(1, b"1 cancelled workflow:other:flow flow.0 ")], ["flow"])
         assert store.workflows().read(Q, "flow", ["h"]) == [b"{}"]
         store.workflows().remove(Q, store.workflows().poll(Q).entries)

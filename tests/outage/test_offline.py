@@ -11,7 +11,7 @@ import psutil
 import pytest
 
 from batchq import App, ConfigError
-from batchq.job import Mark, NewJob, new_id, pack_row
+from batchq.job import IdempotencyKey, NewJob, new_id, pack_row
 from batchq.master.application import describe
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.inbox_format import address_of
@@ -85,7 +85,7 @@ def test_jobs_of_such_handlers_run_meanwhile_and_never_again(away: tuple[Server,
     others.append(app.enqueue("spare", job_id="given").id)
     maybe = NewJob(new_id(), pack_row("spare"))
     to = address_of(f"localhost:{server.port}/0 {rig.prefix}")
-    drop(rig.folder / "fallback", [("default", maybe)], mark=Mark("lane", 1), maybe=True, to=to)
+    drop(rig.folder / "fallback", [("default", maybe)], mark=IdempotencyKey("lane", 1), maybe=True, to=to)
     others.append(maybe.id)
     rig.until(lambda: len(rig.ledger.ends()) == 21, "they have run")
     assert {entry.job for entry in rig.ledger.ends()} >= set(mine)

@@ -16,10 +16,10 @@ import redis
 
 from batchq.admin.doctor import rights_of
 from batchq.core.config import load
-from batchq.core.states import COUNTED, Word
+from batchq.core.states import COUNTED, ResultCode
 from batchq.core.store import ClaimRequest
 from batchq.errors import StoreDenied, StoreError, StoreFull, StoreUnavailable, StoreVersion
-from batchq.job import Claims, Mark, NewJob, Released, new_id, pack_row
+from batchq.job import Claims, IdempotencyKey, NewJob, Released, new_id, pack_row
 from batchq.stores.redis.store import RedisStore
 from tests.faults.drive import Q, check, drive
 from tests.faults.proxy import Proxy
@@ -74,7 +74,7 @@ def test_every_move_but_enqueue_is_done_by_a_full_server(serve: Serve, prefix: s
     class Tight(RedisStore):
         """Has memory while something new comes."""
 
-        def begin(self, *args: Any) -> Word:
+        def begin(self, *args: Any) -> ResultCode:
             return roomy(super().begin, *args)
 
         def schedule(self, queue, changes):
@@ -83,7 +83,7 @@ def test_every_move_but_enqueue_is_done_by_a_full_server(serve: Serve, prefix: s
             assert self.schedules(queue) == {}
             return roomy(super().schedule, queue, changes)
 
-        def enqueue(self, *args: Any, **kwargs: Any) -> list[Word]:
+        def enqueue(self, *args: Any, **kwargs: Any) -> list[ResultCode]:
             return roomy(super().enqueue, *args, **kwargs)
 
     def roomy(call: Callable[..., T], *args: Any, **kwargs: Any) -> T:
@@ -113,7 +113,7 @@ def test_full_server_passes_hints_on(serve: Serve, prefix: str) -> None:
     standing = store.claiming_waiter(Q, lambda: ClaimRequest("unknown", 1, 60_000))
     standing.arm()
     assert select.select([standing], [], [], 10)[0]
-    assert standing.take() == {Q: Claims(Word.UNKNOWN)}
+    assert standing.take() == {Q: Claims(ResultCode.UNKNOWN)}
     assert server.client.llen(wake) == 1
     standing.close()
     store.seal(Q, "w1")
@@ -280,8 +280,8 @@ def test_documented_rights_are_enough_and_each_of_them_is_needed(serve: Serve, p
     store.register("mail", "w9", 60_000)
     store.enqueue("mail", [a_job()])
     [claim] = store.claim("mail", "w9", 1, 0).claims
-    assert store.acknowledge("mail", "w9", [Released(claim)]) == [Word.OK]
-    assert store.cancel("mail", [claim.id]) == [Word.CANCELLED]
+    assert store.acknowledge("mail", "w9", [Released(claim)]) == [ResultCode.OK]
+    assert store.cancel("mail", [claim.id]) == [ResultCode.CANCELLED]
     store.close()
     used = {name.removeprefix("cmdstat_") for name in server.client.info("commandstats")}
     # Hosts that run 0.2.0 need SISMEMBER.
@@ -338,13 +338,13 @@ def test_missing_right_is_named(serve: Serve, taken: str, named: str) -> None:
 @pytest.mark.parametrize("right", ["hincrby", "hset"])
 def test_call_that_a_missing_right_refused_is_not_taken_for_done(serve: Serve, right: str) -> None:
     server = serve()
-    job, mark = [a_job()], Mark("lane", 1)
+    job, mark = [a_job()], IdempotencyKey("lane", 1)
     server.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights(), f"-{right}")
     with closing(RedisStore(url_of(server, "batchq:change-me"), prefix="bq", patience_s=30)) as store:
         with pytest.raises(StoreDenied):
             store.enqueue("mail", job, mark)
         server.client.execute_command("ACL", "SETUSER", "batchq", f"+{right}")
-        assert store.enqueue("mail", job, mark).codes == [Word.OK]
+        assert store.enqueue("mail", job, mark).codes == [ResultCode.OK]
         assert store.stats("mail").counts["pending"] == 1
 
 

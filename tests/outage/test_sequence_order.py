@@ -8,7 +8,7 @@ import pytest
 
 from batchq import App, StoreUnavailable
 from batchq.core.clock import ManualClock
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.errors import StoreFull
 from batchq.job import Completed
 from batchq.spool.inbox import Inbox, drop
@@ -35,7 +35,7 @@ def spool_steps(spool, step, numbers, **options):
 
 
 def run_order(store, spool):
-    drain, order = RedisDrain(store, spool, Limits()), []
+    drain, order = RedisDrain(store, spool, RetentionPeriods()), []
     store.register("default", "w1", 60_000)
     while True:
         drain.run()
@@ -91,7 +91,7 @@ def test_file_is_not_sent_before_the_previous_one_is_stored(store, spool, step, 
 
     monkeypatch.setattr(store, "_announcement", lambda queue: None)
     monkeypatch.setattr(store._redis, "write_each", refuse_first_enqueue)
-    RedisDrain(store, spool, Limits()).run()
+    RedisDrain(store, spool, RetentionPeriods()).run()
     assert run_order(store, spool) == [0, 1, 2]
 
 

@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import ClaimRequest
 from batchq.job import Claims, Completed
 from batchq.stores.redis import waiting
@@ -50,12 +50,12 @@ def test_the_hint_brings_the_claim(store: RedisStore) -> None:
         put(store, name)
         came = answered(standing)
         assert came is not None
-        assert came.word is Word.OK
+        assert came.word is ResultCode.OK
         [claim] = came.claims
         assert claim.id == name
         assert store.jobs(Q, State.ACTIVE).jobs[0].worker == "w1"
         assert not standing.take()
-        assert store.acknowledge(Q, "w1", [Completed(claim)]) == [Word.OK]
+        assert store.acknowledge(Q, "w1", [Completed(claim)]) == [ResultCode.OK]
         standing.arm()
     standing.close()
 
@@ -65,7 +65,7 @@ def test_a_wait_without_a_hint_ends_with_an_empty_claim(store: RedisStore, monke
     monkeypatch.setattr(waiting, "WAIT_S", 0.05)
     monkeypatch.setattr(waiting, "OVERDUE_S", 3600)
     standing = standing_for(store)
-    assert answered(standing) == Claims(Word.OK)
+    assert answered(standing) == Claims(ResultCode.OK)
     standing.close()
 
 
@@ -76,7 +76,7 @@ def test_one_that_comes_while_the_worker_holds_something_takes_nothing(store: Re
     put(store, "b")
     came = answered(standing)
     assert came is not None
-    assert came.word is Word.HELD
+    assert came.word is ResultCode.HELD
     assert [(one.id, one.token) for one in came.claims] == [(claim.id, claim.token)]
     assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["b"]
     standing.close()
@@ -100,7 +100,7 @@ def test_what_nobody_heard_of_is_found_by_the_next_claim(
         standing.arm()
     assert store.is_unsure
     answer = store.claim(Q, "w1", 1, 0)
-    assert answer.word is Word.HELD
+    assert answer.word is ResultCode.HELD
     assert [claim.id for claim in answer.claims] == ["a"]
     standing.close()
 
@@ -143,5 +143,5 @@ def test_claims_that_are_heard_of_late_are_not_begun(store: RedisStore, monkeypa
     assert answered(standing) is None
     assert store.is_unsure
     answer = store.claim(Q, "w1", 1, 0)
-    assert (answer.word, [claim.id for claim in answer.claims]) == (Word.HELD, ["a"])
+    assert (answer.word, [claim.id for claim in answer.claims]) == (ResultCode.HELD, ["a"])
     standing.close()

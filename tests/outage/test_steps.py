@@ -6,7 +6,7 @@ from typing import Any
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed, Page
 from batchq.stores.maintenance import delete_old
 from batchq.stores.redis.store import RedisStore
@@ -28,7 +28,7 @@ def test_what_is_cancelled_or_purged_is_looked_for_in_small_steps(
         return int(redis_server.client.info("commandstats")["cmdstat_evalsha"]["calls"])
 
     before = steps()
-    assert store.cancel(Q, ids[900:]) == [Word.CANCELLED] * 100
+    assert store.cancel(Q, ids[900:]) == [ResultCode.CANCELLED] * 100
     assert steps() - before >= 20
     before = steps()
     assert store.purge(Q, State.PENDING, ids[800:900]) == 100

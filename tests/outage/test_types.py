@@ -10,15 +10,15 @@ import pytest
 from batchq.core import record
 from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
-from batchq.core.states import State, Word, unaccounted
+from batchq.core.states import ResultCode, State, unaccounted
 from batchq.errors import StoreCorrupt
 from batchq.job import (
     Buried,
+    CarriedCounters,
     Claim,
     Completed,
-    History,
+    IdempotencyKey,
     Lost,
-    Mark,
     NewJob,
     Outcome,
     Released,
@@ -62,7 +62,7 @@ def jobs(**options: Any) -> list[NewJob]:
 
 def put(store: RedisStore, **options: Any) -> None:
     store.begin(Q, NewBatch("letters"))
-    store.enqueue(Q, jobs(**options), Mark("before", 1))
+    store.enqueue(Q, jobs(**options), IdempotencyKey("before", 1))
 
 
 def claim_all(store: RedisStore, *, gated: bool = False, **options: Any) -> list[Claim]:
@@ -70,7 +70,7 @@ def claim_all(store: RedisStore, *, gated: bool = False, **options: Any) -> list
     store.register(Q, "w1", LEASE_MS)
     claims = store.claim(Q, "w1", 2, 0).claims
     if gated:
-        assert store.admit(Q, "w1", [Admission(claim, (GATE,)) for claim in claims]) == [Word.OK] * 2
+        assert store.admit(Q, "w1", [Admission(claim, (GATE,)) for claim in claims]) == [ResultCode.OK] * 2
     return list(claims)
 
 
@@ -94,22 +94,25 @@ def enqueuing(**options: Any) -> Case:
 
     def prepare(store: RedisStore) -> Act:
         store.begin(Q, NewBatch("letters"))
-        return lambda again: store.enqueue(Q, jobs(**options), Mark("lane", 1))
+        return lambda again: store.enqueue(Q, jobs(**options), IdempotencyKey("lane", 1))
 
     return prepare
 
 
 def adopting(store: RedisStore) -> Act:
     row = b'{"t":5,"job":"send"}'
-    history = History(2, 1, errors=ERROR, checkpoint=b"1 2 w0\n{}")
-    moved = [NewJob("a", row, 3, given=True, history=history), NewJob("b", row, delay_ms=DAY_MS, history=History())]
-    return lambda again: store.enqueue(Q, moved, Mark("lane", 1))
+    history = CarriedCounters(2, 1, errors=ERROR, checkpoint=b"1 2 w0\n{}")
+    moved = [
+        NewJob("a", row, 3, given=True, history=history),
+        NewJob("b", row, delay_ms=DAY_MS, history=CarriedCounters()),
+    ]
+    return lambda again: store.enqueue(Q, moved, IdempotencyKey("lane", 1))
 
 
 def debouncing(store: RedisStore) -> Act:
     store.enqueue(Q, [with_policy(NewJob("a", pack_row("send")), **DEBOUNCED)])
     calls = [with_policy(NewJob(key, pack_row("send")), **DEBOUNCED | {"unique": key}) for key in ("k", "b")]
-    return lambda again: store.enqueue(Q, calls, Mark("lane", 1))
+    return lambda again: store.enqueue(Q, calls, IdempotencyKey("lane", 1))
 
 
 def expiring(store: RedisStore) -> Act:

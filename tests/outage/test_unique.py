@@ -5,7 +5,7 @@ import pytest
 from batchq import App, State
 from batchq.core import record
 from batchq.core.clock import SYSTEM, ManualClock
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.job import Buried
 from batchq.spool import SpoolStore
 from batchq.spool.inbox import drop
@@ -41,7 +41,7 @@ def test_forwarding_drops_duplicates_and_counts_the_time_in_the_spool(store, spo
     an_hour_ago = ManualClock(SYSTEM.now_us() // 1000 - HOUR_MS)
     for job in jobs:
         drop(str(spool), [(Q, job)], clock=an_hour_ago)
-    assert RedisDrain(store, str(spool), Limits()).run().files == 6
+    assert RedisDrain(store, str(spool), RetentionPeriods()).run().files == 6
     store.expire(Q, store.promote(Q).overdue)
     assert listed(store, State.DEAD) == ["late"]
     assert listed(store, State.PENDING) == ["holder", "timely", "call0"]

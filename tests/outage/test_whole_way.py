@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 
 from batchq import App
-from batchq.job import Mark, NewJob, new_id, pack_row, random_name
+from batchq.job import IdempotencyKey, NewJob, new_id, pack_row, random_name
 from batchq.spool import drop, inbox
 from batchq.spool.inbox_format import address_of
 from batchq.stores.redis.store import RedisStore
@@ -207,7 +207,7 @@ def test_watching_forwarder_waits_for_a_server_and_goes_on_after_a_kill(serve: S
         for _ in range(n):
             job = NewJob(new_id(), pack_row("work"))
             ids.append(job.id)
-            drop(folder, [("default", job)], mark=Mark(random_name(), 1), maybe=True, to=to)
+            drop(folder, [("default", job)], mark=IdempotencyKey(random_name(), 1), maybe=True, to=to)
 
     put(20)
     server.kill()

@@ -15,7 +15,7 @@ vars(_module).update({constants!r})
 def time_limits_after(kind: str) -> str:
     """Return app source that postpones each attempt's timeout until its handler has called `note(kind)`."""
     return f"""
-from batchq.master.health import Limits as _Limits
+from batchq.master.health import LimitWatch as _Limits
 
 _enforce_time = _Limits._enforce_time
 

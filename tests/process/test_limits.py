@@ -6,7 +6,7 @@ import time
 
 import pytest
 
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from tests.process.conftest import on_spool
 from tests.process.rig import Rig
 from tests.process.snippets import time_limits_after
@@ -230,7 +230,7 @@ def test_cancel_ends_waiting_and_running_jobs_and_none_is_retried(rig: Rig) -> N
     rig.until_started(deaf)
     pending, delayed = rig.enqueue("patient"), rig.enqueue("patient", delay_ms=3_600_000)
     words = rig.store.cancel("default", [pending, delayed, running, deaf])
-    assert words == [Word.CANCELLED, Word.CANCELLED, Word.MARKED, Word.MARKED]
+    assert words == [ResultCode.CANCELLED, ResultCode.CANCELLED, ResultCode.MARKED, ResultCode.MARKED]
     stats = rig.until_counts(cancelled=4, active=0)
     assert not any(stats.counts.values())
     assert (stats.totals["retried"], stats.totals["crashed"], stats.totals["dead"]) == (0, 0, 0)

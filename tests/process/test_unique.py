@@ -4,7 +4,7 @@ import json
 import subprocess
 import sys
 
-from batchq import App, State, Word
+from batchq import App, ResultCode, State
 
 APP = """
 @app.job(unique=True, result=True)
@@ -56,7 +56,7 @@ def test_racing_producers_create_one_job_and_the_master_expires_paused_jobs(rig)
         log.touch()
         rig.start(n=1)
         rig.until(log.read_text, "the on_dead hook")
-        assert app.requeue(late.id) is Word.OK
+        assert app.requeue(late.id) is ResultCode.OK
         app.resume("default")
         assert (late.result(60), timely.result(60)) == ("sent", "sent")
     assert rig.job(holder).state is State.COMPLETED

@@ -37,11 +37,11 @@ deaf = lambda: os.getpid() not in _closed
 def stop_after(step: str) -> str:
     """Return app code that omits the watchdog's later steps, so that this one may take any time to work."""
     return f"""
-from batchq.master.health import Step, Watchdog
+from batchq.master.health import Remedy, Watchdog
 _look = Watchdog.check
 
 def look(*args, **kwargs):
-    if Step.{step} not in _taken:
+    if Remedy.{step} not in _taken:
         _taken.append(_look(*args, **kwargs))
         return _taken[-1]
 

@@ -14,7 +14,7 @@ from batchq.job import Claim, NewJob, Retried, new_id, pack_row
 from batchq.stores.memory import MemoryStore
 from batchq.worker.admission import admit, portion
 from batchq.worker.runner import Runner
-from batchq.worker.session import Session
+from batchq.worker.session import WorkerSession
 from tests.contract.helpers import Q, enlist, take
 
 
@@ -45,7 +45,7 @@ def test_jobs_behind_a_refused_one_are_delayed_in_one_call_if_they_share_its_rat
     app = App("memory:")
     call = app.job(name="call", rate="1/h", key=lambda key: key)(lambda key: None)
     call.enqueue_many((key,) for key in "aababa")
-    session = Session(app.store, Runner(app.registry, Settings()), ["default"], 60_000, lambda: "worker")
+    session = WorkerSession(app.store, Runner(app.registry, Settings()), ["default"], 60_000, lambda: "worker")
     session.register()
     waiting = deque(session.runner.prepare_all(session.claim("default", 6))[0])
     assert [names(session.admit("default", portion(waiting), behind=waiting)) for _ in range(2)] == ["a", ""]

@@ -24,10 +24,10 @@ from batchq.app import App
 from batchq.client.refs import JobDead, ResultGone
 from batchq.core.clock import MAX_FIRE_MS, SYSTEM, ManualClock
 from batchq.core.config import Settings
-from batchq.core.states import State, Word, unaccounted
+from batchq.core.states import ResultCode, State, unaccounted
 from batchq.core.store import MAX_BYTES, MAX_JOBS
 from batchq.errors import ConfigError, Dead, InternalError, StoreUnavailable
-from batchq.job import Completed, Mark, NewJob, Results
+from batchq.job import Completed, IdempotencyKey, NewJob, Results
 from batchq.spool import drop
 from batchq.stores.factory import open_store
 from batchq.stores.memory import MemoryStore
@@ -40,9 +40,11 @@ class Recorder(MemoryStore):
         super().__init__(clock=clock)
         self.calls: list[tuple[str, list[NewJob]]] = []
         self.away_after: int | None = None
-        self.word: Word | None = None
+        self.word: ResultCode | None = None
 
-    def enqueue(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None, **options: int) -> Results:
+    def enqueue(
+        self, queue: str, jobs: Sequence[NewJob], mark: IdempotencyKey | None = None, **options: int
+    ) -> Results:
         if self.away_after is not None and len(self.calls) >= self.away_after:
             raise StoreUnavailable("the store is away")
         self.calls.append((queue, list(jobs)))
@@ -85,7 +87,7 @@ def finish(store: MemoryStore, queue: str, *, result: bytes = b"", keep_ms: int 
     """A worker claims and completes one job."""
     store.register(queue, "w", 10**9)
     [claim] = store.claim(queue, "w", 1, 0).claims
-    assert store.acknowledge(queue, "w", [Completed(claim, result, keep_ms)]) == [Word.OK]
+    assert store.acknowledge(queue, "w", [Completed(claim, result, keep_ms)]) == [ResultCode.OK]
 
 
 # -- one ---------------------------------------------------------------------------------------------------------
@@ -264,7 +266,7 @@ def test_a_known_id_changes_nothing_and_says_so(deliver: Any, store: Recorder) -
 
 def test_a_known_generated_id_is_never_silent(deliver: Any, store: Recorder) -> None:
     """Two jobs under one generated id would lose one: a bug of ours, said aloud."""
-    store.word = Word.KNOWN
+    store.word = ResultCode.KNOWN
     with pytest.raises(InternalError, match="generated id"):
         deliver.enqueue("u")
     with pytest.raises(InternalError):
@@ -340,8 +342,10 @@ def test_many_take_constant_memory(app: App) -> None:
     """A hundred times the items do not take more memory: nothing but the step at hand is kept."""
 
     class Swallow(Recorder):
-        def enqueue(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None, **options: int) -> Results:
-            return Results([Word.OK] * len(jobs))
+        def enqueue(
+            self, queue: str, jobs: Sequence[NewJob], mark: IdempotencyKey | None = None, **options: int
+        ) -> Results:
+            return Results([ResultCode.OK] * len(jobs))
 
     app.producer._store = Swallow(ManualClock())
     handler = app.job(name="h")(print)
@@ -617,10 +621,10 @@ def test_get_cancel_and_requeue_find_the_queue(app: App, deliver: Any) -> None:
     assert (job.queue, job.job) == ("default", "other")
     assert app.get(second.id, queue="webhooks") is None
     assert app.get("nothing") is None
-    assert app.cancel(first.id) is Word.CANCELLED
-    assert app.cancel([second.id, "nothing"]) == [Word.CANCELLED, Word.UNKNOWN]
-    assert app.cancel("nothing") is Word.UNKNOWN
-    assert app.requeue("nothing") is Word.UNKNOWN
+    assert app.cancel(first.id) is ResultCode.CANCELLED
+    assert app.cancel([second.id, "nothing"]) == [ResultCode.CANCELLED, ResultCode.UNKNOWN]
+    assert app.cancel("nothing") is ResultCode.UNKNOWN
+    assert app.requeue("nothing") is ResultCode.UNKNOWN
     assert app.requeue([]) == []
 
 
@@ -634,10 +638,10 @@ def test_requeue_sends_the_dead_round_again() -> None:
 
     with app.testing() as jobs:
         ref = fail.enqueue()
-        assert app.requeue(ref.id) is Word.REFUSED
+        assert app.requeue(ref.id) is ResultCode.REFUSED
         jobs.run_pending()
         assert ref.status() is State.DEAD
-        assert app.requeue(ref.id) is Word.OK
+        assert app.requeue(ref.id) is ResultCode.OK
         jobs.run_pending()
         job = app.get(ref.id)
         assert job is not None

@@ -6,7 +6,7 @@ from datetime import UTC, datetime, timedelta
 
 import pytest
 
-from batchq import App, ConfigError, ResultGone, State, Word
+from batchq import App, ConfigError, ResultCode, ResultGone, State
 from batchq.job import Completed
 
 
@@ -62,7 +62,7 @@ def test_async_forms_use_the_store_outside_the_event_loop(app, add, monkeypatch)
         ref = await add.aenqueue(1, 2)
         later = await add.aenqueue_in(60, 1), await add.aenqueue_at(datetime.now(UTC) + timedelta(hours=1), 1)
         assert [await one.astatus() for one in later] == [State.DELAYED] * 2
-        assert await app.acancel([one.id for one in later]) == [Word.CANCELLED] * 2
+        assert await app.acancel([one.id for one in later]) == [ResultCode.CANCELLED] * 2
         async with app.batch() as batch:
             await add.aenqueue_many((n,) for n in range(150))
         with pytest.raises(TimeoutError):
@@ -74,7 +74,7 @@ def test_async_forms_use_the_store_outside_the_event_loop(app, add, monkeypatch)
         assert (result, stats.completed) == (3, 150)
         assert [one.value async for one in batch.aresults()] == [3] * 150
         assert (await (await app.aref(ref.id)).aget()).state is State.COMPLETED
-        assert await app.arequeue(ref.id) is Word.OK
+        assert await app.arequeue(ref.id) is ResultCode.OK
         assert (await app.aenqueue("add", [1], priority=3)).queue == "math"
         assert await app.apurge(state="pending") == 2
 

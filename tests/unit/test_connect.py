@@ -13,7 +13,7 @@ import tenacity
 
 import batchq
 from batchq.core.clock import ManualClock
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.errors import (
     ConfigError,
     InternalError,
@@ -83,7 +83,7 @@ def test_no_job_retry_passes_through_the_policy(
         [claim] = claims
         assert claim.attempt == attempt
         failed = Retried(claim, 0, 3, pack_error("ValueError", "no", attempt=attempt, at_ms=1))
-        assert store.acknowledge("mail", "w", [failed]) == [Word.OK if attempt < 3 else Word.DEAD]
+        assert store.acknowledge("mail", "w", [failed]) == [ResultCode.OK if attempt < 3 else ResultCode.DEAD]
     job = store.get("mail", "j")
     assert job is not None
     assert job.state is State.DEAD
@@ -336,7 +336,7 @@ def test_outcomes_sent_again_after_a_failed_call_are_not_fenced(redis_server: Se
     with pytest.raises(StoreCorrupt, match="WRONGTYPE"):
         store.exchange("mail", "w", outcomes, 0, 0)
     redis_server.client.delete(delayed)
-    assert store.exchange("mail", "w", outcomes, 0, 0).words == (Word.OK, Word.OK)
+    assert store.exchange("mail", "w", outcomes, 0, 0).words == (ResultCode.OK, ResultCode.OK)
     assert store.stats("mail").totals["fenced"] == 0
     store.close()
 
@@ -359,7 +359,7 @@ def test_settling_again_after_an_unknown_outcome_is_not_fenced(redis_server: Ser
         assert held.caught.wait(20)
         proxy.refusing = False
         held.release()
-        assert store.acknowledge("mail", "w", done) == [Word.SETTLED]
-        assert store.acknowledge("mail", "w", done) == [Word.STALE]
+        assert store.acknowledge("mail", "w", done) == [ResultCode.SETTLED]
+        assert store.acknowledge("mail", "w", done) == [ResultCode.STALE]
         assert store.stats("mail").totals["fenced"] == 1
         store.close()

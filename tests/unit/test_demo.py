@@ -16,7 +16,7 @@ import pytest
 
 from batchq.cli.demo import plan as planning
 from batchq.cli.demo import progress, summary, work
-from batchq.cli.demo.pool import Ended
+from batchq.cli.demo.pool import PoolExit
 from batchq.cli.demo.receiver import Receiver, Seen
 from batchq.cli.demo.workspace import Place
 from batchq.core.states import COUNTED, TOTALS
@@ -125,12 +125,12 @@ def test_place_removes_the_spool_that_was_named(tmp_path: Path) -> None:
 # -- the summary ------------------------------------------------------------------------------------------------------
 
 
-def _line(kind: planning.Kind, **totals: int) -> summary.Line:
+def _line(kind: planning.Kind, **totals: int) -> summary.SummaryLine:
     done = {"enqueued": kind.jobs, "completed": kind.jobs - totals.get("dead", 0)}
-    return summary.Line(kind, dict.fromkeys(COUNTED, 0), dict.fromkeys(TOTALS, 0) | done | totals)
+    return summary.SummaryLine(kind, dict.fromkeys(COUNTED, 0), dict.fromkeys(TOTALS, 0) | done | totals)
 
 
-def _run_as_planned(plan: planning.Plan, folder: Path) -> tuple[tuple[summary.Line, ...], Seen]:
+def _run_as_planned(plan: planning.Plan, folder: Path) -> tuple[tuple[summary.SummaryLine, ...], Seen]:
     """Store and outside counters of a run in which every job of the first kinds went well at once."""
     planning.prepare(plan, folder)
     with closing(work.open_table(folder / work.TABLE)) as table:
@@ -200,13 +200,13 @@ def test_a_job_unaccounted_for_is_a_fault() -> None:
 @pytest.mark.parametrize(
     ("ended", "fault"),
     [
-        (Ended(-9, 1.0, ""), "the workers' master ended with exit code -9"),
-        (Ended(None, 180.0, ""), "the workers were not done after 180 s"),
+        (PoolExit(-9, 1.0, ""), "the workers' master ended with exit code -9"),
+        (PoolExit(None, 180.0, ""), "the workers were not done after 180 s"),
     ],
 )
-def test_a_pool_that_did_not_end_well_is_a_fault(ended: Ended, fault: str) -> None:
+def test_a_pool_that_did_not_end_well_is_a_fault(ended: PoolExit, fault: str) -> None:
     """Numbers alone are not enough."""
-    found = summary.Summary(1, (), (), 0, {}, (), ended, 0.1)
+    found = summary.DemoSummary(1, (), (), 0, {}, (), ended, 0.1)
     assert not found.ok
     assert found.faults == [fault]
 
@@ -217,7 +217,7 @@ def test_a_pool_that_did_not_end_well_is_a_fault(ended: Ended, fault: str) -> No
 def test_lines_show_the_kinds_in_their_order(capsys: pytest.CaptureFixture[str]) -> None:
     """Without a terminal: a line on stderr, nothing on stdout."""
     queue = {"totals": {"enqueued": 9, "completed": 3, "dead": 1}}
-    progress.Lines(["import", "cpu", "gone"]).look({"queues": {"cpu": queue, "import": queue}})
+    progress.DemoLines(["import", "cpu", "gone"]).look({"queues": {"cpu": queue, "import": queue}})
     out, err = capsys.readouterr()
     assert err.split("s  ", 1)[1] == "import 4/9  cpu 4/9\n"
     assert out == ""
@@ -225,7 +225,7 @@ def test_lines_show_the_kinds_in_their_order(capsys: pytest.CaptureFixture[str])
 
 def test_lines_end_with_what_was_seen_last(capsys: pytest.CaptureFixture[str]) -> None:
     """The end comes within a second of the line before; it is told once."""
-    lines = progress.Lines(["cpu"])
+    lines = progress.DemoLines(["cpu"])
     for done in (1, 5, 9):
         lines.look({"queues": {"cpu": {"totals": {"enqueued": 9, "completed": done, "dead": 0}}}})
     lines.close()

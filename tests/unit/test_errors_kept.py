@@ -10,7 +10,7 @@ import orjson
 import pytest
 
 from batchq.errors import Retry
-from batchq.job import History, pack_error
+from batchq.job import CarriedCounters, pack_error
 from batchq.stores.redis.notes import apart, pack_note, read_error, read_note, shorten
 from batchq.worker import tracebacks
 from batchq.worker.tracebacks import FRAMES, trace_of
@@ -177,7 +177,7 @@ def test_error_of_a_plain_failure_takes_two_hundred_bytes() -> None:
 @pytest.mark.parametrize("errors", [b"", b"\n", b"[1]", b"\n[1]\n\n[2]\n", b"[1]\n[2]\n\n\n"])
 def test_what_a_spool_noted_stands_before_a_row_without_hiding_it(errors: bytes) -> None:
     """Whatever empty lines somebody's editor left: an empty line is where the row begins."""
-    note = pack_note(History(forgiven=1, errors=errors))
+    note = pack_note(CarriedCounters(forgiven=1, errors=errors))
     row, told = apart(note + b'\n\n{"t":1}', None)
     assert row == b'{"t":1}'
     assert b"".join(read_note(told).errors) == errors.replace(b"\n", b"")

@@ -1,11 +1,11 @@
 """The size of the connection pool."""
 
 from batchq.stores.redis.transport.connect import connector_for
-from batchq.stores.redis.transport.pool import INITIAL_LIMIT, MAX_LINKS, Pool
+from batchq.stores.redis.transport.pool import INITIAL_LIMIT, MAX_LINKS, LinkPool
 
 
 def test_pool_grows_by_one_link_for_each_caller_that_had_to_wait():
-    pool = Pool(connector_for("redis://unused.invalid", socket_timeout_s=1).link)
+    pool = LinkPool(connector_for("redis://unused.invalid", socket_timeout_s=1).link)
     busy = list(iter(pool.take, None))
     for waits in range(MAX_LINKS):
         assert len(busy) == min(INITIAL_LIMIT + waits, MAX_LINKS)

@@ -9,7 +9,7 @@ import pytest
 
 from batchq import Dead, Retry, Snooze, current_job, fixed
 from batchq.app import App
-from batchq.core.states import State, Word, unaccounted
+from batchq.core.states import ResultCode, State, unaccounted
 from batchq.errors import BatchqError
 from batchq.job import Buried, Completed, Job, Retried, Snoozed
 from batchq.testing import Harness
@@ -47,7 +47,7 @@ def test_nothing_runs_before_it_is_told_to(app: App, jobs: Harness) -> None:
     ran = jobs.run_pending()
     assert seen == [("first", None), ("a", {"x": [1]})]
     assert [type(one.outcome) for one in ran] == [Completed, Completed]
-    assert [one.word for one in ran] == [Word.OK, Word.OK]
+    assert [one.word for one in ran] == [ResultCode.OK, ResultCode.OK]
     assert jobs.run_pending() == []
     assert_law(jobs)
 
@@ -90,7 +90,7 @@ def test_a_failed_attempt_runs_again_at_its_backoff(app: App, jobs: Harness) -> 
     assert attempts == [1]
     jobs.run_for(0.001)
     assert attempts == [1, 2]
-    assert [one.word for one in jobs.run_for(60)] == [Word.DEAD]
+    assert [one.word for one in jobs.run_for(60)] == [ResultCode.DEAD]
     assert attempts == [1, 2, 3]
     [job] = dead
     assert (job.id, job.reason, job.errors[0]["error"]) == (ref.id, "max_attempts", "the disk is away")

@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 
-from batchq import App, ConfigError, Word, WorkflowFailed, current_job
+from batchq import App, ConfigError, ResultCode, WorkflowFailed, current_job
 from batchq.cli.export import envelope
 from batchq.core.clock import ManualClock
 from batchq.core.envelope import parse_envelope
@@ -134,7 +134,7 @@ def test_attempt_that_fails_after_the_deadline_is_the_last_until_a_requeue(app, 
     jobs.run_for(60)
     assert (len(attempts), [job.reason for job in dead]) == (1, ["expired"])
     assert [error["kind"] for error in dead[0].errors] == ["Expired", "OSError"]
-    assert app.requeue(ref.id) is Word.OK
+    assert app.requeue(ref.id) is ResultCode.OK
     jobs.run_pending()
     assert (len(attempts), ref.status()) == (2, None)
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from batchq.master.health import Step, Watchdog
+from batchq.master.health import Remedy, Watchdog
 
 
 def drive(dog: Watchdog, start: float, seconds: float, claimed: int = 0, *, idle: bool = True, ready: bool = True):
@@ -18,9 +18,9 @@ def drive(dog: Watchdog, start: float, seconds: float, claimed: int = 0, *, idle
 def test_steps_come_in_order_and_once() -> None:
     """At one, one and a half, and two and a half periods; then nothing more."""
     assert drive(Watchdog(60), 1000, 400) == [
-        (60, Step.RECONNECT),
-        (90, Step.REPLACE),
-        (150, Step.GIVE_UP),
+        (60, Remedy.RECONNECT),
+        (90, Remedy.REPLACE),
+        (150, Remedy.GIVE_UP),
     ]
 
 
@@ -34,8 +34,8 @@ def test_nothing_is_said_without_work_or_without_an_idle_worker() -> None:
 def test_a_claim_begins_it_anew() -> None:
     """Also in the middle of the steps."""
     dog = Watchdog(60)
-    assert [step for _, step in drive(dog, 0, 100)] == [Step.RECONNECT, Step.REPLACE]
-    assert drive(dog, 100, 61, claimed=1)[0] == (60, Step.RECONNECT)
+    assert [step for _, step in drive(dog, 0, 100)] == [Remedy.RECONNECT, Remedy.REPLACE]
+    assert drive(dog, 100, 61, claimed=1)[0] == (60, Remedy.RECONNECT)
 
 
 def test_work_that_comes_and_goes_is_no_stall() -> None:

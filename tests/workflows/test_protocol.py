@@ -6,10 +6,10 @@ from itertools import count
 import pytest
 
 from batchq import StoreError, StoreVersion
-from batchq.core.workflows import Change
+from batchq.core.workflows import WorkflowChange
 from batchq.features.workflows.driver import ABANDONED_MS
 from batchq.features.workflows.forwarder import forward
-from batchq.features.workflows.record import Record
+from batchq.features.workflows.record import WorkflowRecord
 from batchq.job import Completed
 from tests.servers import flavours
 from tests.workflows.conftest import enqueued, states
@@ -105,7 +105,7 @@ def test_unreadable_workflow_is_left_alone_and_others_continue(app, jobs, field,
     for flow in flows:
         with flow:
             flow.add("collect", flow.add("echo", 1))
-    record = Record(store, "first", flows[0].id)
+    record = WorkflowRecord(store, "first", flows[0].id)
     original = record.raw(field)
     record.put(field, value)
     record.commit(0)
@@ -122,8 +122,11 @@ def test_unreadable_workflow_is_left_alone_and_others_continue(app, jobs, field,
 
 def test_commit_compares_the_version_and_can_be_resent(ground):
     storage = ground.open().workflows()
-    first, second = Change(b"", b"1", {"a": b"x", "b": b"y"}), Change(b"1", b"2", {"a": b""}, due_in_ms=5)
-    changes = first, first, second, second, first, Change(b"1", b"", {})
+    first, second = (
+        WorkflowChange(b"", b"1", {"a": b"x", "b": b"y"}),
+        WorkflowChange(b"1", b"2", {"a": b""}, due_in_ms=5),
+    )
+    changes = first, first, second, second, first, WorkflowChange(b"1", b"", {})
     assert [storage.commit("q", "id", change) for change in changes] == [True] * 4 + [False] * 2
     assert storage.read("q", "id", ["a", "b"]) == [b"", b"y"]
     assert (storage.poll("q").due, storage.is_due("q", "id")) == ([], False)

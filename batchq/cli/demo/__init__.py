@@ -16,7 +16,7 @@ from contextlib import closing, contextmanager
 from types import FrameType
 
 from batchq.cli.demo import plan, progress, show, summary
-from batchq.cli.demo.pool import Pool
+from batchq.cli.demo.pool import DemoPool
 from batchq.cli.demo.receiver import Receiver
 from batchq.cli.demo.work import app
 from batchq.cli.demo.workspace import Place
@@ -47,7 +47,7 @@ def run(url: str | None = None, *, seed: int | None = None, keep: bool = False, 
         return 0 if found.ok else 1
 
 
-def _work(planned: plan.Plan, place: Place, watch: progress.Watch) -> summary.Summary:
+def _work(planned: plan.Plan, place: Place, watch: progress.DemoWatch) -> summary.DemoSummary:
     """Enqueues, lets the workers drain, and asks everybody who counted."""
     app.store.info()
     place.used = True
@@ -57,7 +57,7 @@ def _work(planned: plan.Plan, place: Place, watch: progress.Watch) -> summary.Su
         plan.enqueue(planned, place.folder, receiver.url)
         enqueue_s = time.monotonic() - began
         watch.say(f"{planned.jobs} jobs enqueued in {enqueue_s:.1f} s")
-        with Pool(place.folder, workers=WORKERS) as pool:
+        with DemoPool(place.folder, workers=WORKERS) as pool:
             ended = pool.follow(lambda: watch.look(app.stats()), deadline_s=DEADLINE_S)
         return summary.collect(app, planned, place.folder, receiver.seen(), ended, enqueue_s)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from batchq.cli.dashboard import require_extra, serve
 from batchq.cli.demo import ended_by_sigterm, shop
-from batchq.cli.demo.pool import Pool
+from batchq.cli.demo.pool import DemoPool
 from batchq.cli.demo.workspace import Place
 from batchq.cli.endings import say
 from batchq.features.history.samples import record
@@ -23,5 +23,5 @@ def run(url: str | None, *, port: int, keep: bool) -> int:
         shop.update_catalog()
         for queue in app.store.queues():
             record(app.store, queue)
-        with Pool(place.folder, workers=4, burst=False):
+        with DemoPool(place.folder, workers=4, burst=False):
             return serve(Dashboard(app, auth=local_only), "127.0.0.1", port, "?range=10m")

@@ -19,7 +19,7 @@ LOOK_S = 0.2
 STOP_S = 10.0
 
 
-class Ended(NamedTuple):
+class PoolExit(NamedTuple):
     """How the pool ended. `code` None: it did not within the deadline. `log`: its last lines where that is of use."""
 
     code: int | None
@@ -27,7 +27,7 @@ class Ended(NamedTuple):
     log: str
 
 
-class Pool:
+class DemoPool:
     """A context: `batchq start --burst` in the demo's folder, whose pyproject.toml names app and store."""
 
     def __init__(self, folder: Path, *, workers: int, burst: bool = True) -> None:
@@ -45,7 +45,7 @@ class Pool:
                 start_new_session=True,
             )
 
-    def follow(self, look: Callable[[], object], *, deadline_s: float) -> Ended:
+    def follow(self, look: Callable[[], object], *, deadline_s: float) -> PoolExit:
         """Calls `look` again and again until the pool has ended by itself, or the deadline is over."""
         while (code := self._process.poll()) is None and time.monotonic() - self._began < deadline_s:
             look()
@@ -55,7 +55,7 @@ class Pool:
                 continue
         seconds = time.monotonic() - self._began
         look()
-        return Ended(code, seconds, "" if code == 0 else self._tail())
+        return PoolExit(code, seconds, "" if code == 0 else self._tail())
 
     def _tail(self) -> str:
         return "\n".join(self._log.read_text(errors="replace").splitlines()[-15:])

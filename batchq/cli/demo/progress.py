@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 LINE_S = 1.0
 
 
-class Watch(Protocol):
+class DemoWatch(Protocol):
     def say(self, message: str) -> None:
         """One message of its own."""
         ...
@@ -30,12 +30,12 @@ class Watch(Protocol):
         ...
 
 
-def chosen(kinds: Sequence[str]) -> Watch:
+def chosen(kinds: Sequence[str]) -> DemoWatch:
     """Bars where stderr is a person's, else lines."""
-    return Bars(kinds) if sys.stderr is not None and sys.stderr.isatty() else Lines(kinds)
+    return Bars(kinds) if sys.stderr is not None and sys.stderr.isatty() else DemoLines(kinds)
 
 
-def silent() -> Watch:
+def silent() -> DemoWatch:
     return _Silent()
 
 
@@ -50,7 +50,7 @@ class _Silent:
         pass
 
 
-class Lines(_Silent):
+class DemoLines(_Silent):
     """`2.0s  import 1200/5000  webhooks 87/300 ...` each second, and at the end."""
 
     def __init__(self, kinds: Sequence[str]) -> None:

@@ -7,13 +7,13 @@ from collections.abc import Iterator
 from typing import Any
 
 from batchq.cli.demo.plan import NOISY_JOBS
-from batchq.cli.demo.summary import SHOWN, Summary
+from batchq.cli.demo.summary import SHOWN, DemoSummary
 from batchq.cli.demo.workspace import Place
 from batchq.cli.endings import say
-from batchq.cli.output import Column, Table, json_line, write
+from batchq.cli.output import Column, OutputTable, json_line, write
 
 
-def as_json(found: Summary, place: Place) -> None:
+def as_json(found: DemoSummary, place: Place) -> None:
     """One object. `ok` is what the exit code says."""
     json_line(
         {
@@ -43,10 +43,10 @@ def _kind(totals: dict[str, int]) -> dict[str, Any]:
     return {name: totals[name] for name in SHOWN}
 
 
-def for_people(found: Summary, place: Place) -> None:
+def for_people(found: DemoSummary, place: Place) -> None:
     """The table, the checks, and where to look next."""
     write("\n")
-    table = Table(Column("kind"), Column("jobs that"), *(Column(name, right=True) for name in SHOWN))
+    table = OutputTable(Column("kind"), Column("jobs that"), *(Column(name, right=True) for name in SHOWN))
     table.page(
         [
             *((line.kind.name, line.kind.what, *(f"{line.totals[name]:,}" for name in SHOWN)) for line in found.lines),
@@ -66,7 +66,7 @@ def for_people(found: Summary, place: Place) -> None:
     write("\n" + "\n".join(_next(place)) + "\n")
 
 
-def _told(found: Summary) -> Iterator[str]:
+def _told(found: DemoSummary) -> Iterator[str]:
     yield (
         f"{found.ended_jobs:,} jobs in {found.ended.seconds:.1f} s, {found.jobs_per_s:,.0f} per second, including "
         "waits for retries and delays."

@@ -12,7 +12,7 @@ from typing import Any, NamedTuple
 
 from batchq.app import App
 from batchq.cli.demo.plan import NOISY_JOBS, QUIET_TENANTS, Kind, Plan
-from batchq.cli.demo.pool import Ended
+from batchq.cli.demo.pool import PoolExit
 from batchq.cli.demo.receiver import Seen
 from batchq.cli.demo.work import ATTEMPTS, TABLE
 from batchq.core.states import State, unaccounted
@@ -25,7 +25,7 @@ Totals = dict[str, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Line:
+class SummaryLine:
     """One kind in the table, by the store's own count."""
 
     kind: Kind
@@ -67,11 +67,11 @@ class Check(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class DemoSummary:
     """All that the demo found."""
 
     seed: int
-    lines: tuple[Line, ...]
+    lines: tuple[SummaryLine, ...]
     checks: tuple[Check, ...]
     #: How often a webhook was accepted more than once: at least once is promised, once is usual.
     repeated: int
@@ -79,7 +79,7 @@ class Summary:
     reasons: dict[str, int]
     #: How late the delayed jobs were, in ms, sorted.
     late_ms: tuple[int, ...]
-    ended: Ended
+    ended: PoolExit
     enqueue_s: float
     #: How many of the noisy tenant's jobs started before the last job of a quiet tenant, if they all ran.
     noisy_first: int | None = None
@@ -116,12 +116,12 @@ class Summary:
         return statistics.median(self.late_ms) if self.late_ms else None
 
 
-def collect(app: App, plan: Plan, folder: Path, seen: Seen, ended: Ended, enqueue_s: float) -> Summary:
+def collect(app: App, plan: Plan, folder: Path, seen: Seen, ended: PoolExit, enqueue_s: float) -> DemoSummary:
     """Asks everybody who counted. Raises StoreUnavailable."""
     lines = read_lines(app.stats(), plan.kinds)
     dead = list(app.jobs(state=State.DEAD))
     reminded = app.jobs(state=State.COMPLETED, queue="delayed")
-    return Summary(
+    return DemoSummary(
         plan.seed,
         lines,
         (*own_checks(plan, lines, dead), *outside_checks(plan, lines, folder, seen), workflow_check(app, plan)),
@@ -134,15 +134,17 @@ def collect(app: App, plan: Plan, folder: Path, seen: Seen, ended: Ended, enqueu
     )
 
 
-def read_lines(stats: dict[str, Any], kinds: tuple[Kind, ...]) -> tuple[Line, ...]:
+def read_lines(stats: dict[str, Any], kinds: tuple[Kind, ...]) -> tuple[SummaryLine, ...]:
     """A line a kind out of `app.stats()`; a queue that the store does not know has none."""
     queues = stats["queues"]
     return tuple(
-        Line(kind, queues[kind.name]["counts"], queues[kind.name]["totals"]) for kind in kinds if kind.name in queues
+        SummaryLine(kind, queues[kind.name]["counts"], queues[kind.name]["totals"])
+        for kind in kinds
+        if kind.name in queues
     )
 
 
-def own_checks(plan: Plan, lines: tuple[Line, ...], dead: list[Job]) -> list[Check]:
+def own_checks(plan: Plan, lines: tuple[SummaryLine, ...], dead: list[Job]) -> list[Check]:
     """Whether the store agrees with itself and with what was handed to it."""
     totals = {name: sum(line.totals[name] for line in lines) for name in SHOWN}
     return [
@@ -154,7 +156,7 @@ def own_checks(plan: Plan, lines: tuple[Line, ...], dead: list[Job]) -> list[Che
     ]
 
 
-def outside_checks(plan: Plan, lines: tuple[Line, ...], folder: Path, seen: Seen) -> list[Check]:
+def outside_checks(plan: Plan, lines: tuple[SummaryLine, ...], folder: Path, seen: Seen) -> list[Check]:
     """Whether the store agrees with the table, the server, and the log that attempts sign."""
     of = {line.kind.name: line for line in lines}
     rows, cents = _table(folder)

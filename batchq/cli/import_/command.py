@@ -26,9 +26,9 @@ from batchq.errors import ConfigError
 if TYPE_CHECKING:
     from batchq.app import App
     from batchq.cli.import_.progress import Lines
-    from batchq.features.imports.part import Summary
+    from batchq.features.imports.part import InputSummary
     from batchq.features.imports.request import Options
-    from batchq.features.imports.session import Session
+    from batchq.features.imports.session import ImportSession
 
 
 def _names(context: click.Context, parameter: click.Parameter, values: tuple[str, ...]) -> list[str]:
@@ -154,7 +154,7 @@ def import_(
     from batchq.cli.import_.wait import wait as wait_for
     from batchq.features.imports.queries import read_import
     from batchq.features.imports.request import Options
-    from batchq.features.imports.session import Session
+    from batchq.features.imports.session import ImportSession
 
     options = Options(columns=None if columns is None else columns.split(","), **given)
     has_table = failed is not None or results is not None
@@ -179,7 +179,7 @@ def import_(
             check_handled(loaded, options.job, options.queue)
         if isinstance(options.on_complete, str) and options.job is not None and options.job in loaded.registry:
             check_handled(loaded, options.on_complete, options.queue or loaded.registry.get(options.job).queue)
-        session = Session(loaded.producer, options, watch, True if rejects is None else rejects)
+        session = ImportSession(loaded.producer, options, watch, True if rejects is None else rejects)
         summaries = _run_all(session, files, options, watch, as_json=as_json)
         is_clean = all(one.end == "done" and not one.counts.rejected for one in summaries)
         records = [one.record for one in summaries if one.record]
@@ -194,17 +194,19 @@ def import_(
     return DONE if is_clean else FAILED
 
 
-def _run_all(session: Session, files: Sequence[str], options: Options, watch: Lines, *, as_json: bool) -> list[Summary]:
+def _run_all(
+    session: ImportSession, files: Sequence[str], options: Options, watch: Lines, *, as_json: bool
+) -> list[InputSummary]:
     from batchq.cli.import_.progress import sums, tell
     from batchq.cli.import_.report import in_words, print_summary
-    from batchq.features.imports.part import Summary
-    from batchq.features.imports.run import Counts
+    from batchq.features.imports.part import InputSummary
+    from batchq.features.imports.run import RowCounts
 
     for path in files if len(files) > 1 else ():
         session.check(path)
-    summaries, total = [], Counts()
+    summaries, total = [], RowCounts()
     for path in files:
-        summaries.append(summary := Summary())
+        summaries.append(summary := InputSummary())
         try:
             session.run(path, summary)
         finally:
@@ -221,14 +223,14 @@ def _run_all(session: Session, files: Sequence[str], options: Options, watch: Li
 
 def _look_at_all(files: Sequence[str]) -> None:
     """Every path before the first row of the first: a line for each that can't be read, exit 2."""
-    from batchq.features.imports.readers.rows import Refused
+    from batchq.features.imports.readers.rows import InputRefused
     from batchq.features.imports.readers.source import look_at
 
     bad = False
     for path in files:
         try:
             look_at(path)
-        except Refused as error:
+        except InputRefused as error:
             complain(f"{clean(path)} {error}")
             bad = True
     if bad:

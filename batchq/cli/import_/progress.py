@@ -11,9 +11,9 @@ from typing import Any
 from batchq.cli import output
 from batchq.cli.endings import flush, say
 from batchq.cli.output import clean, span
-from batchq.features.imports.part import Watch
+from batchq.features.imports.part import ImportListener
 from batchq.features.imports.queries import ImportStats
-from batchq.features.imports.run import Counts
+from batchq.features.imports.run import RowCounts
 
 #: Between two looks.
 LINE_S = 1.0
@@ -27,7 +27,7 @@ def chosen(*, as_json: bool) -> Lines:
     return Bar() if sys.stderr is not None and sys.stderr.isatty() else Lines()
 
 
-class Lines(Watch):
+class Lines(ImportListener):
     """`orders.csv: 120000 rows (3 rejected), 38%, 61203 rows/s, 5s left` on stderr."""
 
     def __init__(self) -> None:
@@ -40,14 +40,14 @@ class Lines(Watch):
         self._began = time.monotonic()
         self._next = self._began + LINE_S
 
-    def look(self, counts: Counts, read: int, *, waits: bool = False) -> None:
+    def look(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
         now = time.monotonic()
         if now < self._next:
             return
         self._next = now + LINE_S
         self._show(counts, read, now - self._began, waits=waits)
 
-    def _show(self, counts: Counts, read: int, spent_s: float, *, waits: bool = False) -> None:
+    def _show(self, counts: RowCounts, read: int, spent_s: float, *, waits: bool = False) -> None:
         facts = f", {facts}" if (facts := _beside(counts)) else ""
         if waits:
             # How far it is and how long it takes is up to those who make room.
@@ -82,7 +82,7 @@ class Lines(Watch):
 class Events(Lines):
     """`{"event": "progress", ...}` lines on stdout; messages stay on stderr."""
 
-    def _show(self, counts: Counts, read: int, spent_s: float, *, waits: bool = False) -> None:
+    def _show(self, counts: RowCounts, read: int, spent_s: float, *, waits: bool = False) -> None:
         event: dict[str, Any] = {"event": "progress", "file": self._name, **sums(counts), "bytes": read}
         event["total_bytes"] = self._size
         event["rows_per_s"] = round(counts.rows / spent_s)
@@ -122,7 +122,7 @@ class Bar(Lines):
         )
         self._open: Progress | None = None
         self._task: Any = None
-        self._last: tuple[Counts, int, bool] | None = None
+        self._last: tuple[RowCounts, int, bool] | None = None
         self._queues: dict[str, Any] = {}
 
     def begin(self, name: str, size: int | None) -> None:
@@ -137,7 +137,7 @@ class Bar(Lines):
             progress.start()
             self._open = progress
 
-    def look(self, counts: Counts, read: int, *, waits: bool = False) -> None:
+    def look(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
         self._last = counts, read, waits
         now = time.monotonic()
         if now >= self._next:
@@ -189,7 +189,7 @@ def tell(answer: str | dict[str, Any]) -> None:
         os.close(null)
 
 
-def sums(counts: Counts) -> dict[str, int]:
+def sums(counts: RowCounts) -> dict[str, int]:
     """The counts, as programs get them."""
     return {
         "rows": counts.rows,
@@ -200,7 +200,7 @@ def sums(counts: Counts) -> dict[str, int]:
     }
 
 
-def _beside(counts: Counts) -> str:
+def _beside(counts: RowCounts) -> str:
     named = ((counts.earlier, "by an earlier run"), (counts.duplicates, "duplicates"), (counts.rejected, "rejected"))
     return ", ".join(f"{number} {name}" for number, name in named if number)
 

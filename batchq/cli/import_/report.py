@@ -11,13 +11,13 @@ from batchq.cli.import_.progress import sums, tell
 from batchq.cli.output import clean, shorten
 from batchq.core.store import Store
 from batchq.errors import ConfigError
-from batchq.features.imports.part import Summary
+from batchq.features.imports.part import InputSummary
 from batchq.features.imports.queries import ImportStats
-from batchq.features.imports.run import Counts
+from batchq.features.imports.run import RowCounts
 from batchq.features.imports.tables import FAILED_COLUMNS, Table, failed_table, results_table
 
 
-def in_words(counts: Counts, *, dry_run: bool) -> str:
+def in_words(counts: RowCounts, *, dry_run: bool) -> str:
     """`997 jobs enqueued + 0 duplicates + 3 rejected = 1000 rows`"""
     verb = "would be enqueued" if dry_run else "enqueued"
     earlier = f" + {counts.earlier} enqueued by an earlier run" if counts.earlier else ""
@@ -27,7 +27,7 @@ def in_words(counts: Counts, *, dry_run: bool) -> str:
     )
 
 
-def print_summary(summary: Summary, *, dry_run: bool, as_json: bool) -> None:
+def print_summary(summary: InputSummary, *, dry_run: bool, as_json: bool) -> None:
     """Print the counts of one input on stdout, and any advice on stderr."""
     shown, counts = clean(summary.file), summary.counts
     import_id = summary.record and summary.record[1]

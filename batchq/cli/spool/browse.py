@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 import click
 
 from batchq.cli.endings import DONE, FAILED, complain, flush
-from batchq.cli.output import Column, Table, clean, json_line, span, write
+from batchq.cli.output import Column, OutputTable, clean, json_line, span, write
 from batchq.cli.params import STATES, configured, takes_json, takes_spool
 
 if TYPE_CHECKING:
@@ -38,7 +38,7 @@ def ls(place: str, path: str | None, as_json: bool) -> None:
             for name, size, age in entries:
                 json_line({"path": name, "size": size, "age": age}, indent=False)
         else:
-            table = Table(Column("PATH", fold=True), Column("SIZE", right=True), Column("AGE", right=True))
+            table = OutputTable(Column("PATH", fold=True), Column("SIZE", right=True), Column("AGE", right=True))
             page: list[tuple[str, str, str]] = []
             for entry in entries:
                 page.append(entry)

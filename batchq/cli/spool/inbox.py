@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from batchq.cli.endings import DONE, FAILED, flush, say
-from batchq.cli.output import Column, Table, fields, json_line, write
+from batchq.cli.output import Column, OutputTable, fields, json_line, write
 from batchq.cli.params import configured, reach, reaches_store, takes_json, takes_spool
 from batchq.stores.factory import is_redis
 
@@ -49,7 +49,7 @@ def status(path: str | None, as_json: bool) -> None:
     fields(facts)
     if found["moved_aside"]:
         write("\n")
-        table = Table(Column("REJECTED FILE", whole=True), Column("WHY", fold=True))
+        table = OutputTable(Column("REJECTED FILE", whole=True), Column("WHY", fold=True))
         table.page((one["file"], one["why"]) for one in found["moved_aside"])
 
 

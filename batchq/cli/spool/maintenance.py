@@ -10,12 +10,12 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from batchq.cli.endings import DONE, FAILED, complain, flush
-from batchq.cli.output import Column, Table, json_line, write
+from batchq.cli.output import Column, OutputTable, json_line, write
 from batchq.cli.params import configured, takes_json, takes_spool
 from batchq.cli.spool.repair import open_database
 
 if TYPE_CHECKING:
-    from batchq.spool.tools.maintenance import Table as Answer
+    from batchq.spool.tools.maintenance import QueryResult
 
 
 @click.command("accept")
@@ -133,7 +133,7 @@ def _statements(lines: Iterable[str]) -> Iterator[str]:
         yield gathered
 
 
-def _show(answer: Answer, as_json: bool) -> None:
+def _show(answer: QueryResult, as_json: bool) -> None:
     if not answer.columns:
         if not as_json:
             write(f"{answer.changed} rows changed\n")
@@ -142,7 +142,7 @@ def _show(answer: Answer, as_json: bool) -> None:
         for row in answer.rows:
             json_line(dict(zip(answer.columns, map(_plain, row), strict=True)), indent=False)
         return
-    table = Table(*(Column(name, fold=True) for name in answer.columns))
+    table = OutputTable(*(Column(name, fold=True) for name in answer.columns))
     table.page([["" if value is None else str(_plain(value)) for value in row] for row in answer.rows])
 
 

@@ -57,7 +57,7 @@ class ShownWait(NamedTuple):
     can_run_now: bool
 
 
-class Row(NamedTuple):
+class JobListRow(NamedTuple):
     outline: Outline
     #: None if the job is too large for a list.
     job: Job | None
@@ -69,9 +69,9 @@ def waits_of(context: Context, jobs: Sequence[Job]) -> list[ShownWait | None]:
     return [one and ShownWait(one.cause, one.text, one.due_ms, one.can_run_now) for one in waits]
 
 
-def _with_waits(context: Context, matches: Sequence[Match]) -> list[Row]:
+def _with_waits(context: Context, matches: Sequence[Match]) -> list[JobListRow]:
     waits = iter(waits_of(context, [job for _, job in matches if job]))
-    return [Row(outline, job, next(waits) if job else None) for outline, job in matches]
+    return [JobListRow(outline, job, next(waits) if job else None) for outline, job in matches]
 
 
 def jobs(context: Context) -> Values:

@@ -30,7 +30,7 @@ def overview(context: Context) -> Values:
     period = context.choice("range", RANGES, "1h")
     ring, steps = RANGES[period]
 
-    def read_history() -> tuple[dict[str, list[history.Sample]], history.Series]:
+    def read_history() -> tuple[dict[str, list[history.QueueSample]], history.Series]:
         samples = {
             one: context.each_queue(partial(history.read_samples, store, slots=one.slots))
             for one in {history.HOUR, ring}

@@ -11,12 +11,12 @@ from typing import Any, NamedTuple, Self
 from batchq.client.asynchronous import async_form, async_iterator
 from batchq.client.jobs import Listing, check_state, queues_of
 from batchq.client.producer import HasProducer, OpenBatch, Producer, current_batch, producer_of
-from batchq.client.refs import Look, ResultGone
+from batchq.client.refs import ResultGone, ResultPoller
 from batchq.client.scan import Scan
 from batchq.core.batch import BatchStats, NewBatch
 from batchq.core.registry import DEFAULT_QUEUE
 from batchq.core.selection import Selection
-from batchq.core.states import COUNTED, State, Word
+from batchq.core.states import COUNTED, ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import BatchqError, ConfigError, StoreError
 from batchq.handler import Call, call_by_name
@@ -113,7 +113,7 @@ class Batch:
         A `with` block that ends without an error calls this. It is safe to repeat. Raises BatchGone.
         """
         self._begin(self.queue or DEFAULT_QUEUE)
-        if self._producer.store.conclude(self._queue(), self.id) is Word.UNKNOWN:
+        if self._producer.store.conclude(self._queue(), self.id) is ResultCode.UNKNOWN:
             raise self._gone()
         self._producer.run_inline()
 
@@ -152,15 +152,15 @@ class Batch:
         Dead and cancelled jobs count as ended. Raises TimeoutError after `timeout` seconds, BatchGone, or ConfigError
         inside its own `with` block.
         """
-        look = Look(self._producer, timeout, self.queue)
+        look = ResultPoller(self._producer, timeout, self.queue)
         return look.until(lambda: self._poll(look), f"batch {self.id}", ": not finished")
 
     async def await_finished(self, timeout: float | timedelta | None = None) -> BatchStats:
         """The async form of `wait`."""
-        look = Look(self._producer, timeout, self.queue)
+        look = ResultPoller(self._producer, timeout, self.queue)
         return await look.auntil(lambda: self._poll(look), f"batch {self.id}", ": not finished")
 
-    def _poll(self, look: Look) -> list[BatchStats]:
+    def _poll(self, look: ResultPoller) -> list[BatchStats]:
         if self._tokens:
             raise ConfigError(f"batch {self.id}: wait() inside its `with` would never end. Call it after the block.")
         stats = self.progress()
@@ -205,7 +205,7 @@ class Batch:
         store, queue, hit = self._producer.store, self._queue(), 0
         for state in (State.PENDING, State.DELAYED, State.ACTIVE):
             ids = [job.id for job in self.jobs(state)]
-            hit += sum(word in (Word.CANCELLED, Word.MARKED) for word in store.cancel(queue, ids))
+            hit += sum(word in (ResultCode.CANCELLED, ResultCode.MARKED) for word in store.cancel(queue, ids))
         return hit
 
     aclose = async_form(close)

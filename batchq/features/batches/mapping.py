@@ -19,11 +19,11 @@ from typing import Any, TypedDict
 
 from batchq import context, log
 from batchq.client.producer import Producer
-from batchq.client.refs import FIRST_WAIT_S, JobDead, Look, ResultGone
+from batchq.client.refs import FIRST_WAIT_S, JobDead, ResultGone, ResultPoller
 from batchq.core.batch import NewBatch
 from batchq.core.chunks import chunked, row_size
 from batchq.core.registry import Duration
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.errors import ConfigError, QueueFull, StoreError, StoreFull, StoreUnavailable
 from batchq.job import Job, NewJob, random_name
@@ -192,8 +192,8 @@ class Map:
     def _interval_s(self) -> float:
         return min(POLL_S, max(FIRST_WAIT_S, (self._now() - self._started_at) / 20))
 
-    def _look(self) -> Look:
-        look = Look(self.producer, self.timeout, self.queue, first_wait_s=self._interval_s)
+    def _look(self) -> ResultPoller:
+        look = ResultPoller(self.producer, self.timeout, self.queue, first_wait_s=self._interval_s)
         look.state = f"{self._n_read - self._n_ended} are unfinished"
         return look
 
@@ -232,7 +232,7 @@ class Map:
         return int(LEASE_S * 1000) if self.producer.harness is None else 10**13
 
     def _renew(self, store: Store) -> bool:
-        return store.renew_batch(self.queue, self._id, self._lease_ms) is Word.OK
+        return store.renew_batch(self.queue, self._id, self._lease_ms) is ResultCode.OK
 
     def _keep_lease(self, store: Store) -> None:
         while not self._closed.wait(RENEW_S):

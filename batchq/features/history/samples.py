@@ -31,7 +31,7 @@ MAX_GAP = 6
 MANY_QUEUES, IDLE_STEPS = 20, MAX_GAP - 1
 
 
-class Sample(NamedTuple):
+class QueueSample(NamedTuple):
     at_ms: int
     completed: int
     #: Retries and deaths.
@@ -39,45 +39,45 @@ class Sample(NamedTuple):
     pending: int
 
     @classmethod
-    def of(cls, stats: QueueStats, at_ms: int) -> Sample:
+    def of(cls, stats: QueueStats, at_ms: int) -> QueueSample:
         totals = stats.totals
         return cls(at_ms, totals["completed"], totals["retried"] + totals["dead"], stats.counts["pending"])
 
-    def rates_since(self, earlier: Sample) -> tuple[float, float] | None:
+    def rates_since(self, earlier: QueueSample) -> tuple[float, float] | None:
         """Return completions and failures per second, or None if the totals were reset."""
         seconds = (self.at_ms - earlier.at_ms) / 1000
         completed, failed = self.completed - earlier.completed, self.failed - earlier.failed
         return (completed / seconds, failed / seconds) if seconds > 0 and min(completed, failed) >= 0 else None
 
 
-def read_samples(store: Store, queue: str, slots: range) -> list[Sample]:
+def read_samples(store: Store, queue: str, slots: range) -> list[QueueSample]:
     """Return the valid samples, oldest first."""
     samples = []
     for stored in store.monitor().samples(queue, slots):
         with suppress(TypeError, ValueError):
-            samples.append(Sample(*map(int, stored.split()[:4])))
+            samples.append(QueueSample(*map(int, stored.split()[:4])))
     return sorted(samples)
 
 
-def record(store: Store, queue: str) -> Sample:
+def record(store: Store, queue: str) -> QueueSample:
     """Sample a queue, unless another master has already done so in this step. Returns the step's sample."""
     now_ms = store.estimate_now_ms(queue)
     slot, step = HOUR.slot(now_ms), now_ms // HOUR.step_ms
     for sample in read_samples(store, queue, range(slot, slot + 1)):
         if sample.at_ms // HOUR.step_ms == step:
             return sample
-    sample = Sample.of(store.stats(queue), now_ms)
+    sample = QueueSample.of(store.stats(queue), now_ms)
     store.monitor().save_sample(queue, (slot, DAY.slot(now_ms)), b"%d %d %d %d" % sample)
     return sample
 
 
-class Recorder:
+class QueueSampler:
     """Samples every queue, including those that no pool serves."""
 
     def __init__(self, store: Store) -> None:
         self._store = store
         self._step = 0
-        self._last: dict[str, Sample] = {}
+        self._last: dict[str, QueueSample] = {}
         self._idle: set[str] = set()
 
     def sample_all(self, active: Container[str] = ()) -> Iterator[None]:
@@ -116,7 +116,7 @@ class Series:
     backlog: list[float | None]
 
 
-def combine(queues: Iterable[list[Sample]], step_ms: int, steps: int, now_ms: int) -> Series:
+def combine(queues: Iterable[list[QueueSample]], step_ms: int, steps: int, now_ms: int) -> Series:
     # The current step is left out, because only some queues may have been sampled in it.
     first = (now_ms - HOUR.step_ms) // step_ms - steps + 1
     series = Series(first * step_ms, step_ms, [None] * steps, [None] * steps, [None] * steps)

@@ -10,14 +10,14 @@ from typing import Any
 
 from batchq.client.asynchronous import async_form
 from batchq.client.producer import Producer
-from batchq.client.refs import Look
+from batchq.client.refs import ResultPoller
 from batchq.core.options import check_options
 from batchq.errors import BatchqError, ConfigError, milliseconds
 from batchq.features.batches.api import BatchGone
-from batchq.features.imports.part import Summary, Watch
+from batchq.features.imports.part import ImportListener, InputSummary
 from batchq.features.imports.queries import ImportStats, cancel_import, read_import
 from batchq.features.imports.request import Options
-from batchq.features.imports.session import Session
+from batchq.features.imports.session import ImportSession
 from batchq.features.imports.tables import Table, failed_table, results_table
 from batchq.handler import AsyncHandler, BatchHandler, Call, Handler
 
@@ -25,13 +25,13 @@ from batchq.handler import AsyncHandler, BatchHandler, Call, Handler
 class Import:
     """An import, from `app.import_file()` or `app.get_import()`."""
 
-    def __init__(self, producer: Producer, queue: str, id: str, summary: Summary | None = None) -> None:
+    def __init__(self, producer: Producer, queue: str, id: str, summary: InputSummary | None = None) -> None:
         self._producer = producer
         self.queue = queue
         #: Empty for a dry run, which has only a summary.
         self.id = id
         #: What `import_file` did: `counts`, and in a dry run `first_jobs`.
-        self.summary = summary or Summary()
+        self.summary = summary or InputSummary()
 
     def __repr__(self) -> str:
         return f"<Import {self.id} queue={self.queue}>"
@@ -44,7 +44,7 @@ class Import:
 
     def wait(self, timeout: float | timedelta | None = None) -> ImportStats:
         """Wait until the file has been read and all its jobs have ended. Raises TimeoutError or BatchGone."""
-        look = Look(self._producer, timeout, self.queue)
+        look = ResultPoller(self._producer, timeout, self.queue)
 
         def poll() -> list[ImportStats]:
             found = self.progress()
@@ -76,7 +76,7 @@ class ImportStopped(BatchqError):
     imported: Import | None = None
 
 
-class _Warnings(Watch):
+class _Warnings(ImportListener):
     def __init__(self) -> None:
         self.messages: list[str] = []
 
@@ -104,9 +104,9 @@ def import_file(
             given[option] = milliseconds(given.pop(name), name)
     checked = check_options({name: given[name] for name in ("priority", "max_attempts") if given.get(name) is not None})
     options = Options(job=handler, **(given | checked))
-    summary, watch = Summary(), _Warnings()
+    summary, watch = InputSummary(), _Warnings()
     # The command reads "-" as stdin.
-    Session(producer, options, watch).run(os.path.abspath(path), summary)
+    ImportSession(producer, options, watch).run(os.path.abspath(path), summary)
     for message in watch.messages:
         warnings.warn(message, stacklevel=3)
     imported = Import(producer, *(summary.record or ("", "")), summary)

@@ -19,16 +19,16 @@ from batchq.core.batch import NewBatch
 from batchq.core.cells import StoredNumber
 from batchq.core.chunks import chunked
 from batchq.core.json import orjson
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.features.imports.build import Build, Placed
-from batchq.features.imports.queries import LINE_KEY, ImportStats, Record, find_import
+from batchq.features.imports.queries import LINE_KEY, ImportRecord, ImportStats, find_import
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Bad, Opened, Refused, Row, Unreadable, listed
-from batchq.features.imports.readers.source import Source, open_source
-from batchq.features.imports.run import RowJob, Sender
+from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed
+from batchq.features.imports.readers.source import InputSource, open_source
+from batchq.features.imports.run import ChunkSender, RowJob
 from batchq.features.imports.tables import FAILED_COLUMNS, csv_line, from_cell, unprotect
 from batchq.features.imports.tracker import describe
 from batchq.job import ID, Edit, Job, NewJob
@@ -49,7 +49,7 @@ class _Entry:
     key: str
 
 
-def _table_rows(source: Source, resources: ExitStack) -> Iterator[tuple[int, list[str]]] | None:
+def _table_rows(source: InputSource, resources: ExitStack) -> Iterator[tuple[int, list[str]]] | None:
     """Return the lines and cells of a table of failed rows, from its header on, or None for any other input."""
     if source.size is None:
         return None
@@ -70,7 +70,7 @@ def _table_rows(source: Source, resources: ExitStack) -> Iterator[tuple[int, lis
             for row in opened.rows
         )
         _, header = next(rows, (0, []))
-    except (Refused, Unreadable):
+    except (InputRefused, Unreadable):
         if marker:
             raise
         return None
@@ -80,7 +80,7 @@ def _table_rows(source: Source, resources: ExitStack) -> Iterator[tuple[int, lis
 class Correction:
     """A table of failed rows, and the import that it belongs to."""
 
-    def __init__(self, store: Store, found: ImportStats, entries: dict[int, _Entry], copy: Source) -> None:
+    def __init__(self, store: Store, found: ImportStats, entries: dict[int, _Entry], copy: InputSource) -> None:
         self._store = store
         self.found = found
         #: By line in the copy.
@@ -88,25 +88,25 @@ class Correction:
         self.copy = copy
 
     @classmethod
-    def open(cls, source: Source, store: Callable[[], Store], decimal: str | None) -> Correction | None:
+    def open(cls, source: InputSource, store: Callable[[], Store], decimal: str | None) -> Correction | None:
         """Return None if the source is any other input. Raises Refused."""
         if (table := _table_rows(source, source.resources)) is None:
             return None
         _, header = next(table)
         rows = ((line, cells) for line, cells in table if any(cells))
         if (first := next(rows, None)) is None:
-            raise Refused("The table has no failed rows.")
+            raise InputRefused("The table has no failed rows.")
         import_id = "".join(first[1][2:_WIDTH]).partition(" ")[0]
         if (found := find_import(store(), import_id)) is None:
-            raise Refused(
+            raise InputRefused(
                 f"The table belongs to the import {import_id!r:.60}, which has expired or is in another store. To "
                 f"import its rows as new ones, delete the first {_WIDTH} columns."
             )
         if found.state == "reading":
-            raise Refused(f"The import {import_id} is still reading its file. Wait for it to finish.")
+            raise InputRefused(f"The import {import_id} is still reading its file. Wait for it to finish.")
         expected = found.record.columns
         if list(map(unprotect, _trimmed(header[_WIDTH:], 0))) != expected:
-            raise Refused(f"The columns after {FAILED_COLUMNS[-1]} must stay {listed(expected)}, in this order.")
+            raise InputRefused(f"The columns after {FAILED_COLUMNS[-1]} must stay {listed(expected)}, in this order.")
         file = source.resources.enter_context(tempfile.NamedTemporaryFile())  # noqa: SIM115
         entries = _copy(chain([first], rows), found, decimal, file)
         return cls(store(), found, entries, source.resources.enter_context(closing(open_source(file.name))))
@@ -146,7 +146,7 @@ class Correction:
             rows = (row._replace(value=list(dict(row.value).values())) if isinstance(row, Row) else row for row in rows)
         return replace(opened, rows=rows, names=record.columns, positional=record.positional)
 
-    def apply(self, opened: Opened, build: Build, sender: Sender) -> dict[str, tuple[str, list[str]]]:
+    def apply(self, opened: Opened, build: Build, sender: ChunkSender) -> dict[str, tuple[str, list[str]]]:
         """Run the rows that have not been corrected yet. Return the reason and cells of those that are rejected."""
         edited: dict[str, tuple[str, list[str]]] = {}
 
@@ -194,7 +194,7 @@ class Correction:
         return edited
 
     def _enqueue(
-        self, new: dict[int, tuple[_Entry, RowJob]], sender: Sender, reject: Callable[[_Entry, Bad], None]
+        self, new: dict[int, tuple[_Entry, RowJob]], sender: ChunkSender, reject: Callable[[_Entry, Bad], None]
     ) -> None:
         """Enqueue rejected rows, given by number. The import's first batch may have ended, so they join a new one."""
         jobs = [job for _, job in new.values()]
@@ -215,7 +215,7 @@ class Correction:
         if is_real:
             record.save(self._store)
 
-    def _requeue(self, entry: _Entry, new: NewJob, sender: Sender) -> str:
+    def _requeue(self, entry: _Entry, new: NewJob, sender: ChunkSender) -> str:
         """Requeue a job with new arguments if it is still dead. Return the reason if the store refuses that."""
         was_rejected = entry.key.startswith("#")
         job = self._dead_job(job_id := new.id if was_rejected else entry.key)
@@ -228,7 +228,7 @@ class Correction:
             row = orjson.loads(new.row)
             edit = {job_id: Edit(row.get("args", []), row.get("kwargs", {}))}
             [code] = requeue_edited(self._store, job.queue, edit, sender.producer.settings.max_payload_bytes).codes
-            if code is not Word.OK:
+            if code is not ResultCode.OK:
                 return f"its job {job_id} cannot be requeued ({code.value})"
         sender.counts.enqueued += 1
         return ""
@@ -252,7 +252,7 @@ def _copy(
         import_id, _, key = reference.partition(" ")
         number = int(key[1:]) if re.fullmatch(r"#[0-9]{1,9}", key) else None
         if import_id != found.id or not (ID.fullmatch(key) if number is None else number < found.record.stored):
-            raise Refused(
+            raise InputRefused(
                 f"Line {line} is not a row of the import {found.id}. Do not change the column {FAILED_COLUMNS[-1]}, "
                 "and import new rows from a separate file."
             )
@@ -269,7 +269,7 @@ def _copy(
     return entries
 
 
-def _as_input(record: Record, cells: list[str]) -> bytes:
+def _as_input(record: ImportRecord, cells: list[str]) -> bytes:
     cells = _trimmed(cells, len(record.columns))
     if record.kind == "text":
         return csv_line(cells)

@@ -6,9 +6,9 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import Store
-from batchq.features.imports.queries import ImportStats, Record, list_imports
+from batchq.features.imports.queries import ImportRecord, ImportStats, list_imports
 from batchq.job import NewJob, Results
 
 _ADVICE = "Use --id-prefix to keep their ids apart."
@@ -18,7 +18,7 @@ _ADVICE = "Use --id-prefix to keep their ids apart."
 class IdCheck:
     store: Store
     queue: str
-    record: Record
+    record: ImportRecord
     id_prefix: str
     warn: Callable[[str], None]
     #: A correction is never resumed, and its chunks are not those of the record.
@@ -27,12 +27,12 @@ class IdCheck:
 
     def conflicts(self, chunk: int, jobs: list[NewJob], results: Results) -> dict[int, str]:
         """Return the reason to reject each such job, by its position in the chunk."""
-        if results.codes[0] is Word.AGAIN and not self.is_correction:
+        if results.codes[0] is ResultCode.AGAIN and not self.is_correction:
             # The store does not repeat its first reply.
             bits = int(self.record.conflicts.get(str(chunk), "0"), 16)
             owners = {n: "was taken by another handler" for n in range(bits.bit_length()) if bits >> n & 1}
         else:
-            known = (n for n, code in enumerate(results.codes) if code is Word.KNOWN)
+            known = (n for n, code in enumerate(results.codes) if code is ResultCode.KNOWN)
             owners = {n: owner for n in known if jobs[n].id not in results.holders and (owner := self._owner(jobs[n]))}
             if owners and not self.is_correction:
                 self.record.conflicts[str(chunk)] = f"{sum(1 << n for n in owners):x}"

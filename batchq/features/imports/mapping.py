@@ -11,7 +11,7 @@ from typing import Any
 
 from batchq.core.arity import signature_of
 from batchq.core.registry import HandlerSpec
-from batchq.features.imports.readers.rows import Refused, listed
+from batchq.features.imports.readers.rows import InputRefused, listed
 from batchq.features.imports.request import Options
 
 #: The most columns whose parameters are recorded. Each JSON row can have other keys.
@@ -66,7 +66,7 @@ class Mapper:
             for name in () if self._recorded else names:
                 if find_name(name, columns) is None and not (flag == "select" and name in renamed):
                     found = f"only {listed(columns)}" if columns else "because the rows have no names"
-                    raise Refused(f"--{flag}: there is no column {name!r:.60}, {found}")
+                    raise InputRefused(f"--{flag}: there is no column {name!r:.60}, {found}")
         if not is_table:
             with suppress(ValueError):
                 self.plan(tuple(columns))
@@ -75,7 +75,7 @@ class Mapper:
         try:
             plan = self.plan(self._columns)
         except ValueError as error:
-            raise Refused(f"{error}. Use --rename or --drop.") from None
+            raise InputRefused(f"{error}. Use --rename or --drop.") from None
         self.is_needed = bool(self.parameters)
         if problem := self._misfit(plan.values()):
             unmatched = [column for column, name in plan.items() if name not in self._accepted]
@@ -84,7 +84,7 @@ class Mapper:
                 f"Unmatched columns: {listed(unmatched) or 'none'}. Unmatched parameters: {listed(unused) or 'none'}"
             )
             advice = "Use --select or --drop" if self._positional else f"{sides}. Use --rename OLD=NEW or --drop"
-            raise Refused(f"the columns do not match the handler's parameters: {problem}. {advice}.")
+            raise InputRefused(f"the columns do not match the handler's parameters: {problem}. {advice}.")
 
     def __call__(self, value: Any) -> Any:
         """Raises ValueError."""

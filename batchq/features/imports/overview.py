@@ -10,7 +10,7 @@ from typing import Any
 
 from batchq.core.json import orjson
 from batchq.features.imports.queries import ImportStats
-from batchq.features.imports.state import State, import_id
+from batchq.features.imports.state import ImportState, import_id
 
 #: The key "state" describes only the reading of the file, as it did in earlier releases. "status" includes the jobs.
 _STATES = {"reading": "running", "waiting": "finished", "cancelled": "stopped"}
@@ -43,14 +43,14 @@ def overview(stored: Sequence[ImportStats], folder: str) -> list[dict[str, Any]]
     return sorted(entries.values(), key=lambda one: (one["status"] != "reading", -one["updated_ms"]))
 
 
-def _states(folder: str) -> Iterator[tuple[State, bool]]:
+def _states(folder: str) -> Iterator[tuple[ImportState, bool]]:
     """Skip the files that cannot be read. `batchq import` reports those."""
     with suppress(FileNotFoundError):
         for name in os.listdir(folder):
             path = os.path.join(folder, name)
             if name.endswith(".json"):
                 with suppress(OSError, ValueError, TypeError), open(path, "rb") as file:
-                    yield State(**orjson.loads(file.read())), _is_locked(path + ".lock")
+                    yield ImportState(**orjson.loads(file.read())), _is_locked(path + ".lock")
 
 
 def _is_locked(path: str) -> bool:

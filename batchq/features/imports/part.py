@@ -13,23 +13,23 @@ from batchq.core.text import abridge
 from batchq.errors import ConfigError, StoreError
 from batchq.features.imports.build import Build
 from batchq.features.imports.readers.rows import REASON_MAX, Bad, Row, Unreadable
-from batchq.features.imports.readers.source import Source
+from batchq.features.imports.readers.source import InputSource
 from batchq.features.imports.rejects import Rejects
-from batchq.features.imports.run import Counts, Sender, Stopped, run
+from batchq.features.imports.run import ChunkSender, RowCounts, Stopped, run
 from batchq.features.imports.state import Memory
-from batchq.features.imports.tracker import Cancelled, Tracker, describe
+from batchq.features.imports.tracker import Cancelled, ImportTracker, describe
 
 #: The most rejected rows, and warnings of one kind, that are reported.
 MAX_REPORTED = 20
 
 
-class Watch:
+class ImportListener:
     """Receives an import's progress. Messages are not escaped for terminals."""
 
     def begin(self, name: str, size: int | None) -> None:
         """An input begins. The size of a stream is None."""
 
-    def look(self, counts: Counts, read: int, *, waits: bool = False) -> None:
+    def look(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
         """Called often, with the bytes read so far. `waits` means that the queue is full."""
 
     def say(self, message: str) -> None:
@@ -44,11 +44,11 @@ class Watch:
 
 
 @dataclass(slots=True)
-class Summary:
+class InputSummary:
     """The result for one input. It is filled in during the run, so that it is also right after an error."""
 
     file: str = ""
-    counts: Counts = field(default_factory=Counts)
+    counts: RowCounts = field(default_factory=RowCounts)
     #: "" before the first row. Then done, strict, unreadable, changed, cancelled, interrupted or failed.
     end: str = ""
     #: Why the run stopped, for the ends that are not caused by an exception.
@@ -69,22 +69,22 @@ class Summary:
 
 @dataclass(slots=True)
 class Part:
-    """The `Observer` of a `Sender`."""
+    """The `Observer` of a `ChunkSender`."""
 
-    source: Source
+    source: InputSource
     facts: dict[str, object]
-    summary: Summary
-    watch: Watch
+    summary: InputSummary
+    watch: ImportListener
     #: None in a dry run.
     producer: Producer | None
     #: Shared by the inputs of a session: the totals of each queue when its import began.
     baseline: dict[str, dict[str, int]]
-    tracker: Tracker | None = None
+    tracker: ImportTracker | None = None
     memory: Memory | None = None
     rejects: Rejects | None = None
     _has_reported_full: bool = False
 
-    def run(self, rows: Iterator[Row | Bad], build: Build, sender: Sender, queue: str, *, strict: bool) -> None:
+    def run(self, rows: Iterator[Row | Bad], build: Build, sender: ChunkSender, queue: str, *, strict: bool) -> None:
         """Import the rows and fill in the summary. `queue` holds the record of an import without jobs."""
         summary, counts, began = self.summary, self.summary.counts, time.monotonic()
         self.watch.begin(self.source.shown, self.source.size)
@@ -116,7 +116,7 @@ class Part:
                 summary.rejects = self.rejects.path
             summary.bytes, summary.seconds = self.source.read, time.monotonic() - began
 
-    def _run(self, rows: Iterator[Row | Bad], build: Build, sender: Sender, *, strict: bool) -> tuple[str, str]:
+    def _run(self, rows: Iterator[Row | Bad], build: Build, sender: ChunkSender, *, strict: bool) -> tuple[str, str]:
         try:
             run(rows, build, sender, strict=strict)
         except Stopped as stopped:

@@ -1,7 +1,7 @@
 """Follows and cancels imports, from any host.
 
-An import is a batch, and a record with the same id in the same queue. Page 0 of the record is a `Record` as JSON. The
-later pages hold the rejected rows, with one `Rejected` as a JSON list on each line.
+An import is a batch, and a record with the same id in the same queue. Its page 0 is an `ImportRecord` as JSON.
+The later pages hold the rejected rows, with one `RejectedRow` as a JSON list on each line.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ SILENT_MS = 60_000
 
 
 @dataclass(slots=True)
-class Record:
+class ImportRecord:
     """What the importer has read, and what is needed to turn its jobs back into rows."""
 
     source: str
@@ -68,7 +68,7 @@ class Record:
         store.save_import(queue, import_id, 0, orjson.dumps(asdict(self)))
 
 
-class Rejected(NamedTuple):
+class RejectedRow(NamedTuple):
     """A row that did not become a job."""
 
     #: Counts the import's rejected rows from 0. Several JSON rows can share a line.
@@ -104,7 +104,7 @@ class ImportStats:
     began_ms: int
     updated_ms: int
     batches: list[BatchStats] = field(repr=False)
-    record: Record = field(repr=False)
+    record: ImportRecord = field(repr=False)
 
     @property
     def failed(self) -> int:
@@ -119,7 +119,7 @@ def read_import(store: Store, queue: str, import_id: str) -> ImportStats | None:
     """Return an import whose first batch is in this queue. Return None if it is missing, expired or damaged."""
     try:
         stored = orjson.loads(store.import_page(queue, import_id, 0))
-        record = Record(**{one.name: stored[one.name] for one in fields(Record) if one.name in stored})
+        record = ImportRecord(**{one.name: stored[one.name] for one in fields(ImportRecord) if one.name in stored})
         record.batches = [(name, batch_id) for name, batch_id in record.batches]
         corrected = int(record.corrected, 16).bit_count()
     except (ValueError, TypeError):
@@ -171,12 +171,12 @@ def list_imports(store: Store, queues: Sequence[str], limit: int = 100) -> list[
     return sorted(filter(None, found), key=lambda one: -one.began_ms)[:limit]
 
 
-def rejected_rows(store: Store, found: ImportStats) -> Iterator[Rejected]:
+def rejected_rows(store: Store, found: ImportStats) -> Iterator[RejectedRow]:
     """Yield the stored rejected rows that have not been corrected."""
     corrected = int(found.record.corrected, 16)
     for page in range(1, found.record.pages + 1):
         for line in store.import_page(found.queue, found.id, page).splitlines():
-            row = Rejected(*orjson.loads(line))
+            row = RejectedRow(*orjson.loads(line))
             if not corrected >> row.number & 1:
                 yield row
 

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from batchq.errors import ConfigError
 from batchq.features.imports.readers.rows import Bad
-from batchq.features.imports.readers.source import Source
+from batchq.features.imports.readers.source import InputSource
 
 #: What every line of such a file begins with.
 _BEGIN = b'{"file":"'
@@ -45,7 +45,7 @@ class Rejects:
             raise ConfigError(f"--rejects: {self.path} exists and is not a rejects file; move it, or use another path")
         os.unlink(self.path)
 
-    def add(self, source: Source, bad: Bad) -> None:
+    def add(self, source: InputSource, bad: Bad) -> None:
         """Raises ConfigError where it can't be kept."""
         try:
             if self._fd is None:

@@ -13,14 +13,14 @@ from typing import NamedTuple, Protocol, TypeVar
 from batchq.client.producer import Producer
 from batchq.core.chunks import chunked
 from batchq.core.json import orjson
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import Sent
 from batchq.errors import ConfigError, QueueFull, StoreDenied, StoreError, StoreFull, StoreUnavailable
 from batchq.features.imports.build import Build
 from batchq.features.imports.ids import IdCheck
 from batchq.features.imports.queries import FILE_KEY, LINE_KEY
 from batchq.features.imports.readers.rows import Bad, Row, Unreadable, shorten
-from batchq.job import Mark, NewJob, Results
+from batchq.job import IdempotencyKey, NewJob, Results
 
 T = TypeVar("T")
 #: The size of a job, its line in the file, its queue, the job, and the row's text if its id may still be refused.
@@ -35,7 +35,7 @@ LOOK_S = 0.1
 
 
 @dataclass(slots=True)
-class Counts:
+class RowCounts:
     """What became of the rows so far. rows = enqueued + earlier + duplicates + rejected."""
 
     enqueued: int = 0
@@ -50,7 +50,7 @@ class Counts:
     def rows(self) -> int:
         return self.enqueued + self.earlier + self.duplicates + self.rejected
 
-    def add(self, other: Counts) -> None:
+    def add(self, other: RowCounts) -> None:
         self.enqueued += other.enqueued
         self.earlier += other.earlier
         self.duplicates += other.duplicates
@@ -81,18 +81,18 @@ class Observer(Protocol):
 class _InFlight(NamedTuple):
     queue: str
     jobs: list[NewJob]
-    mark: Mark
+    mark: IdempotencyKey
     sent: Sent[Results]
 
 
 @dataclass(slots=True)
-class Sender:
+class ChunkSender:
     """Sends chunks in order. The next chunk is built while one is in flight."""
 
     #: None in a dry run.
     producer: Producer | None
     lane: str
-    counts: Counts
+    counts: RowCounts
     observer: Observer
     patience_s: float
     #: Returns a queue's limit of pending jobs, or 0.
@@ -116,7 +116,7 @@ class Sender:
         self._chunk = chunk
         parts = self._label(chunk)
         self.persist(lambda: self.observer.sending(list(parts)))
-        mark = Mark(self.lane, self.counts.chunks + 1)
+        mark = IdempotencyKey(self.lane, self.counts.chunks + 1)
         if len(parts) == 1:
             [(queue, jobs)] = parts.items()
             if self.producer is not None and not self.max_pending(queue):
@@ -187,18 +187,18 @@ class Sender:
 
     def _count(self, jobs: list[NewJob], results: Results) -> None:
         counts, codes = self.counts, results.codes
-        self._has_stored |= codes[0] is not Word.AGAIN
+        self._has_stored |= codes[0] is not ResultCode.AGAIN
         if self.ids is not None:
             self._conflicts = self.ids.conflicts(counts.chunks + 1, jobs, results)
             codes = [code for n, code in enumerate(codes) if n not in self._conflicts]
-        known = codes.count(Word.KNOWN)
+        known = codes.count(ResultCode.KNOWN)
         if self._has_stored:
             counts.duplicates += known
             counts.enqueued += len(codes) - known
         else:
             counts.earlier += len(codes)
 
-    def _enqueue(self, queue: str, jobs: list[NewJob], mark: Mark, sent: Sent[Results] | None = None) -> None:
+    def _enqueue(self, queue: str, jobs: list[NewJob], mark: IdempotencyKey, sent: Sent[Results] | None = None) -> None:
         producer, limit = self.producer, self.max_pending(queue)
         if producer is None:
             self.counts.enqueued += len(jobs)
@@ -223,7 +223,7 @@ class Sender:
         self.persist(lambda: self._count(jobs, results))
 
 
-def run(rows: Iterator[Row | Bad], build: Build, sender: Sender, *, strict: bool) -> None:
+def run(rows: Iterator[Row | Bad], build: Build, sender: ChunkSender, *, strict: bool) -> None:
     """Send all rows. The counts are right however this ends, apart from a chunk whose reply was lost.
 
     Raises Unreadable after the rows before the damage are sent, and Stopped for a rejected row if `strict`.

@@ -12,7 +12,7 @@ from batchq.core.registry import HandlerSpec
 from batchq.core.store import MAX_JOBS
 from batchq.errors import ConfigError
 from batchq.features.imports.build import Build, Placed
-from batchq.features.imports.readers.rows import Bad, Opened, Refused, Row, Unreadable, listed, shorten
+from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed, shorten
 from batchq.features.imports.readers.source import SAMPLE, failing
 
 MAX_ROWS = 1000
@@ -56,7 +56,7 @@ class Sample:
         rejected = [(line, reason) for line, reason in self._built(build) if isinstance(reason, str)]
         if len(rejected) >= MIN_REJECTED and 2 * len(rejected) > len(self.rows):
             line, reason = rejected[0]
-            raise Refused(
+            raise InputRefused(
                 f"{len(rejected)} of the first {len(self.rows)} rows would be rejected, starting with line {line}: "
                 f"{shorten(reason, 300)}. The file was read as {listed(notes)}. Check the header and the options, or "
                 "use --allow-rejects to import the other rows."

@@ -22,25 +22,25 @@ from batchq.core.policy import Policy
 from batchq.core.registry import DEFAULT_QUEUE, HandlerSpec, Registry, check_name
 from batchq.core.text import utf8
 from batchq.errors import ConfigError
-from batchq.features.imports.build import Build, Terms, column_reader, enveloped, plain, types_of
+from batchq.features.imports.build import Build, JobTerms, column_reader, enveloped, plain, types_of
 from batchq.features.imports.correction import Correction
 from batchq.features.imports.ids import IdCheck
 from batchq.features.imports.legacy import undecorated_arity, without_newer_keys, without_order_keys
 from batchq.features.imports.mapping import Mapper, find_column
-from batchq.features.imports.part import MAX_REPORTED, Part, Summary, Watch
-from batchq.features.imports.queries import Record
+from batchq.features.imports.part import MAX_REPORTED, ImportListener, InputSummary, Part
+from batchq.features.imports.queries import ImportRecord
 from batchq.features.imports.readers.columns import read_types
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Opened, Refused, Unreadable, listed
-from batchq.features.imports.readers.source import Source, failing, open_source
+from batchq.features.imports.readers.rows import InputRefused, Opened, Unreadable, listed
+from batchq.features.imports.readers.source import InputSource, failing, open_source
 from batchq.features.imports.rejects import Rejects
 from batchq.features.imports.request import Options
-from batchq.features.imports.run import Sender
+from batchq.features.imports.run import ChunkSender
 from batchq.features.imports.sample import Sample
-from batchq.features.imports.state import READER, Ledger, Memory, State, default_folder, stream_lane
+from batchq.features.imports.state import READER, ImportState, Memory, StateFile, default_folder, stream_lane
 from batchq.features.imports.tables import FAILED_COLUMNS
-from batchq.features.imports.tracker import Cancelled, Tracker
+from batchq.features.imports.tracker import Cancelled, ImportTracker
 from batchq.handler import call_by_name
 from batchq.job import check_queue, random_name
 
@@ -61,17 +61,19 @@ def _policy_facts(policy: Policy) -> dict[str, object]:
 class _Input:
     """An open input whose columns have been checked."""
 
-    source: Source
+    source: InputSource
     opened: Opened
     sample: Sample
     mapper: Mapper
     correction: Correction | None
 
 
-class Session:
+class ImportSession:
     """Imports files one after the other. Raises ConfigError for a file that is refused before its first row."""
 
-    def __init__(self, producer: Producer, options: Options, watch: Watch, rejects: str | bool = False) -> None:
+    def __init__(
+        self, producer: Producer, options: Options, watch: ImportListener, rejects: str | bool = False
+    ) -> None:
         """`rejects` is the path of one rejects file for all inputs, or True for one beside each."""
         self._producer = producer
         self._options = options
@@ -109,7 +111,7 @@ class Session:
             with self._open(path) as input_:
                 self._terms(input_, SYSTEM.now_us() // 1000)
 
-    def run(self, path: str, summary: Summary) -> None:
+    def run(self, path: str, summary: InputSummary) -> None:
         options, producer = self._options, self._producer
         with self._open(path) as input_, ExitStack() as stack:
             source, opened = input_.source, input_.opened
@@ -118,7 +120,9 @@ class Session:
             part = Part(
                 source, opened.facts, summary, self._watch, None if options.dry_run else producer, self.baseline
             )
-            sender = Sender(part.producer, stream_lane(), summary.counts, part, options.patience_ms / 1000, self._limit)
+            sender = ChunkSender(
+                part.producer, stream_lane(), summary.counts, part, options.patience_ms / 1000, self._limit
+            )
             sender.has_envelopes = options.envelope
             if not options.dry_run and input_.correction is None:
                 sender.lane, part.memory = self._identify(input_, terms)
@@ -152,7 +156,9 @@ class Session:
             part.run(opened.rows, build, sender, terms.queue, strict=options.strict)
         producer.run_inline()
 
-    def _correct(self, correction: Correction, opened: Opened, build: Build, sender: Sender, summary: Summary) -> None:
+    def _correct(
+        self, correction: Correction, opened: Opened, build: Build, sender: ChunkSender, summary: InputSummary
+    ) -> None:
         found = correction.found
         self._watch.say(f"{summary.file}: corrects the failed rows of {found.source} ({found.id})")
         summary.end, summary.can_resume, summary.record = "failed", True, (found.queue, found.id)
@@ -161,7 +167,7 @@ class Session:
         summary.end = "done"
         self._producer.run_inline()
 
-    def _id_check(self, input_: _Input, terms: Terms, record: Record) -> IdCheck | None:
+    def _id_check(self, input_: _Input, terms: JobTerms, record: ImportRecord) -> IdCheck | None:
         if terms.id_column is None or not record.job:
             return None
         correction, warn = input_.correction, self._wanted(input_.source).warn
@@ -177,15 +183,15 @@ class Session:
     def _open(self, path: str) -> Iterator[_Input]:
         try:
             source = open_source(path)
-        except Refused as error:
+        except InputRefused as error:
             raise ConfigError(f"{utf8(path)} {error}") from error
         with closing(source):
             try:
                 yield self._examine(source)
-            except Refused as error:
+            except InputRefused as error:
                 raise ConfigError(f"{source.shown}: {error}") from error
 
-    def _examine(self, source: Source) -> _Input:
+    def _examine(self, source: InputSource) -> _Input:
         options, correction = self._options, None
         self._use(self._producer.registry)
         try:
@@ -196,9 +202,9 @@ class Session:
             opened = Opened(failing(error), [], {})
         if correction is not None and correction.found.job != ("" if options.envelope else options.job):
             flag = f"--job {correction.found.job}" if correction.found.job else "--envelope"
-            raise Refused(f"These rows were imported with {flag}. Use the same option to correct them.")
+            raise InputRefused(f"These rows were imported with {flag}. Use the same option to correct them.")
         if opened.names[: len(FAILED_COLUMNS)] == FAILED_COLUMNS:
-            raise Refused("This is a table of failed rows. Save it as an uncompressed CSV file, and import that.")
+            raise InputRefused("This is a table of failed rows. Save it as an uncompressed CSV file, and import that.")
         sample = Sample(opened, is_stream=source.is_stream)
         # An earlier release rejected the JSON rows that need matching. Accepting them would shift its chunks.
         is_current = opened.facts.get("reader", READER) == READER and not opened.legacy and not options.envelope
@@ -209,7 +215,7 @@ class Session:
             mapper.start(sample.columns, is_table=bool(opened.names))
         return _Input(source, replace(opened, rows=chain(sample.rows, sample.rest)), sample, mapper, correction)
 
-    def _read(self, source: Source) -> Opened:
+    def _read(self, source: InputSource) -> Opened:
         """Open the rows. An import that an earlier release started keeps its rules, so its chunks are the same."""
         wanted = self._wanted(source)
         may_resume = not (source.is_stream or self._options.restart) and self._producer.harness is None
@@ -230,7 +236,7 @@ class Session:
             return replace(opened, legacy=True, notes=[*opened.notes, "read as in 0.1.0, which started this import"])
         return replace(opened, facts=opened.facts | {"reader": (recorded or {}).get("reader", READER)})
 
-    def _wanted(self, source: Source) -> Wanted:
+    def _wanted(self, source: InputSource) -> Wanted:
         # Counted by their first word, so that many warnings of one kind do not hide another kind.
         warnings: Counter[str] = Counter()
 
@@ -250,7 +256,7 @@ class Session:
         try:
             plan = Mapper(self._options, handler, positional=positional).plan(tuple(names))
         except ValueError as error:
-            raise Refused(f"{error}. Use --rename or --drop.") from None
+            raise InputRefused(f"{error}. Use --rename or --drop.") from None
         if given != "handler":
             return {find_column(name, names, plan) or name: kind for name, kind in read_types(given).items()}
         assert handler is not None
@@ -270,16 +276,16 @@ class Session:
         opened, columns = input_.opened, input_.sample.columns
         if not opened.names:
             if opened.positional and (not name.isdecimal() or int(name) < 1):
-                raise Refused(f"{flag}: expected a column number, starting at 1, found {name!r:.60}")
+                raise InputRefused(f"{flag}: expected a column number, starting at 1, found {name!r:.60}")
             return input_.mapper.parameters.get(name, name)
         plan = input_.mapper.plan(tuple(columns))
         if (column := find_column(name, columns, plan)) is None:
-            raise Refused(f"{flag}: there is no column {name!r:.60}, only {listed(columns)}")
+            raise InputRefused(f"{flag}: there is no column {name!r:.60}, only {listed(columns)}")
         if column not in plan:
-            raise Refused(f"{flag}: the column {name!r:.60} is left out, but it must be passed to the handler")
+            raise InputRefused(f"{flag}: the column {name!r:.60} is left out, but it must be passed to the handler")
         return str(list(plan).index(column) + 1) if opened.positional else plan[column]
 
-    def _terms(self, input_: _Input, began_ms: int) -> Terms:
+    def _terms(self, input_: _Input, began_ms: int) -> JobTerms:
         options, handler, is_legacy = self._options, self._handler, input_.opened.legacy
         queue = DEFAULT_QUEUE if handler is None else handler.queue
         order = check_options(options_in({name: getattr(options, name) for name in ORDER_FIELDS}))
@@ -287,7 +293,7 @@ class Session:
             if column is not None:
                 order[name] = column_reader(self._locate(column, input_, f"--{name}-column"), name)
         check_fire(began_ms + options.delay_ms, "--in")
-        return Terms(
+        return JobTerms(
             job=None if options.job is None else check_name(options.job),
             queue=check_queue(queue if options.queue is None else options.queue),
             id_column=None if options.id_column is None else self._locate(options.id_column, input_, "--id"),
@@ -305,7 +311,7 @@ class Session:
             is_queue_given=options.queue is not None,
         )
 
-    def _builder(self, input_: _Input, terms: Terms) -> Build:
+    def _builder(self, input_: _Input, terms: JobTerms) -> Build:
         if not self._options.envelope:
             build, mapper = plain(terms), input_.mapper
             return (lambda value: build(mapper(value))) if mapper.is_needed else build
@@ -315,7 +321,7 @@ class Session:
 
     # -- what is kept of the run
 
-    def _rejects_file(self, source: Source, section: str) -> Rejects | None:
+    def _rejects_file(self, source: InputSource, section: str) -> Rejects | None:
         if isinstance(self._rejects, Rejects):
             path = self._rejects.path
             if os.path.exists(path) and os.path.samestat(os.stat(path), os.fstat(source.file.fileno())):
@@ -326,20 +332,20 @@ class Session:
         suffix = f".{quote_name(section, safe=' ')[:100]}" if section else ""
         return Rejects(f"{'stdin' if source.path == '-' else source.path}{suffix}.rejects.ndjson")
 
-    def _name(self, source: Source, section: str) -> str:
+    def _name(self, source: InputSource, section: str) -> str:
         name = self._options.name
         name = utf8(os.path.realpath(source.path) if name is None else f"name:{name}")
         return f"{name} [{utf8(section)}]" if section else name
 
-    def _ledger(self, source: Source, section: str) -> Ledger:
+    def _ledger(self, source: InputSource, section: str) -> StateFile:
         settings, options = self._producer.settings, self._options
         url = settings.store_url
         # The password is left out, because it may change.
         store = os.path.realpath(settings.own_spool) if url.startswith("spool:") else f"{masked(url)} {settings.prefix}"
         folder = options.state_dir or default_folder(settings)
-        return Ledger(folder, self._name(source, section), options.job or "", utf8(store))
+        return StateFile(folder, self._name(source, section), options.job or "", utf8(store))
 
-    def _identify(self, input_: _Input, terms: Terms) -> tuple[str, Memory | None]:
+    def _identify(self, input_: _Input, terms: JobTerms) -> tuple[str, Memory | None]:
         """Return the stream of idempotency keys, and the locked state. Raises ConfigError if it cannot be resumed."""
         source, section, options = input_.source, input_.opened.section, self._options
         if source.is_stream:
@@ -368,7 +374,7 @@ class Session:
         if self._producer.harness is not None:
             # The store of a test is in memory, so no state may outlive it.
             nonce = random_name() if options.restart else ""
-            return State(self._name(source, section), source.fingerprint(), facts, nonce).lane, None
+            return ImportState(self._name(source, section), source.fingerprint(), facts, nonce).lane, None
         memory = self._ledger(source, section).begin(
             source.fingerprint(),
             facts,
@@ -378,12 +384,12 @@ class Session:
         )
         return memory.state.lane, memory
 
-    def _track(self, input_: _Input, terms: Terms, sender: Sender, memory: Memory | None) -> Tracker:
+    def _track(self, input_: _Input, terms: JobTerms, sender: ChunkSender, memory: Memory | None) -> ImportTracker:
         source, opened, options = input_.source, input_.opened, self._options
         facts: dict[str, Any] = opened.facts
         kind = {"json": "json", "ndjson": "json", "parquet": "parquet"}.get(facts.get("format", ""), "text")
         name = source.shown if source.is_stream else self._name(source, opened.section).removeprefix("name:")
-        record = Record(
+        record = ImportRecord(
             source=name,
             job="" if options.envelope else terms.job or "",
             host=socket.gethostname(),
@@ -402,12 +408,12 @@ class Session:
         def callback(batch_id: str) -> bytes:
             return b"" if was_finished else self._callback(batch_id, sender.file)
 
-        tracker = Tracker(self._producer.store, record, sender.file, callback)
+        tracker = ImportTracker(self._producer.store, record, sender.file, callback)
         queues = None if options.envelope else [terms.queue]
         try:
             sender.persist(lambda: tracker.identify(sender.lane, queues, self._producer.settings.mark_ttl_ms))
         except Cancelled:
-            raise Refused(
+            raise InputRefused(
                 "This import was cancelled. --restart would enqueue every row, including those that have run."
             ) from None
         if memory is not None and memory.state.sent and not tracker.is_resumed:

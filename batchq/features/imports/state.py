@@ -31,7 +31,7 @@ READER = 3
 
 
 @dataclass(slots=True)
-class State:
+class ImportState:
     """What the file holds."""
 
     #: The path, or the name that was given.
@@ -82,7 +82,7 @@ def default_folder(settings: Settings) -> str:
     return f"{settings.own_spool.rstrip('/')}.imports"
 
 
-class Ledger:
+class StateFile:
     """The place of one import's state on this host."""
 
     def __init__(self, folder: str, source: str, job: str, store: str) -> None:
@@ -110,7 +110,7 @@ class Ledger:
         try:
             before = self._read()
             now = SYSTEM.now_us() // 1000
-            fresh = State(self._source, content, options, began_ms=now, updated_ms=now)
+            fresh = ImportState(self._source, content, options, began_ms=now, updated_ms=now)
             if restart:
                 fresh.nonce = random_name(16)
             elif before is not None:
@@ -141,11 +141,11 @@ class Ledger:
         self._tidy()
         return lock
 
-    def _read(self) -> State | None:
+    def _read(self) -> ImportState | None:
         try:
             with open(self._path, "rb") as file:
                 fields: dict[str, Any] = orjson.loads(file.read())
-            return State(**fields)
+            return ImportState(**fields)
         except FileNotFoundError:
             return None
         except (OSError, ValueError, TypeError) as error:
@@ -163,7 +163,7 @@ class Ledger:
                     os.unlink(entry.path)
 
 
-def _goes_on(before: State, now: State, mark_ttl_ms: int, shown: str) -> bool:
+def _goes_on(before: ImportState, now: ImportState, mark_ttl_ms: int, shown: str) -> bool:
     """Return True to resume the earlier import and False to start a new one. Raises ConfigError if neither is safe."""
     same_content = before.content == now.content
     names = sorted(name for name in before.options | now.options if before.options.get(name) != now.options.get(name))
@@ -196,7 +196,7 @@ def _goes_on(before: State, now: State, mark_ttl_ms: int, shown: str) -> bool:
 class Memory:
     """The state of the import under way, kept on the disk. Nobody else has it at this time."""
 
-    def __init__(self, state: State, path: str, lock: int, *, was_finished: bool) -> None:
+    def __init__(self, state: ImportState, path: str, lock: int, *, was_finished: bool) -> None:
         self.state = state
         #: An earlier run had come to the end.
         self.was_finished = was_finished

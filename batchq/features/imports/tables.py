@@ -18,7 +18,7 @@ from batchq.core.selection import Outline, Selection
 from batchq.core.states import State
 from batchq.core.store import Store
 from batchq.core.text import abridge
-from batchq.features.imports.queries import LINE_KEY, ImportStats, Record, rejected_rows
+from batchq.features.imports.queries import LINE_KEY, ImportRecord, ImportStats, rejected_rows
 from batchq.job import Job
 
 #: The first columns of a table of failed rows. `batchq_row` is the import's id, a space, and then a job's id or `#`
@@ -110,7 +110,7 @@ def results_table(store: Store, found: ImportStats) -> Table:
     return _table(found.record, ["batchq_line", *found.record.columns, "batchq_result"], rows)
 
 
-def _table(record: Record, header: list[str], rows: Iterable[_Keyed]) -> Table:
+def _table(record: ImportRecord, header: list[str], rows: Iterable[_Keyed]) -> Table:
     return Table(header, _sorted(rows), ";" if record.delimiter == ";" else ",")
 
 
@@ -134,7 +134,7 @@ def _line(job: Job) -> int:
     return line if type(line := job.metadata.get(LINE_KEY)) is int else 0
 
 
-def _cells(record: Record, job: Job) -> list[str]:
+def _cells(record: ImportRecord, job: Job) -> list[str]:
     """Turn a job's arguments back into the row that they came from. Columns that were left out are empty."""
     if not record.job:
         return [to_cell({"job": job.job, "args": job.args, "kwargs": job.kwargs})]
@@ -152,7 +152,7 @@ def _cells(record: Record, job: Job) -> list[str]:
     return [_cell(record, column, values[column]) if column in values else "" for column in record.columns]
 
 
-def _cell(record: Record, column: str, value: Any) -> str:
+def _cell(record: ImportRecord, column: str, value: Any) -> str:
     if record.types.get(column) in ("json", "json?") and record.kind == "text":
         return orjson.dumps(value).decode()
     return to_cell(value) if record.kind == "parquet" else _text(value)

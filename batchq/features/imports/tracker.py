@@ -14,10 +14,10 @@ from batchq.core.batch import NewBatch
 from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.store import Store
-from batchq.features.imports.queries import Record, Rejected, cancel_import, find_import, read_import
+from batchq.features.imports.queries import ImportRecord, RejectedRow, cancel_import, find_import, read_import
 from batchq.features.imports.readers.dialect import Dialect
 from batchq.features.imports.readers.rows import Bad
-from batchq.features.imports.readers.source import Source
+from batchq.features.imports.readers.source import InputSource
 from batchq.features.imports.state import import_id
 from batchq.features.imports.tables import to_cell
 
@@ -31,7 +31,7 @@ class Cancelled(Exception):
     """The import was cancelled before its last row was read."""
 
 
-def describe(bad: Bad, source: Source, facts: Mapping[str, Any]) -> tuple[str, list[str]]:
+def describe(bad: Bad, source: InputSource, facts: Mapping[str, Any]) -> tuple[str, list[str]]:
     """Return the reason and the cells of a rejected row, as the table of failed rows shows them."""
     entry = orjson.loads(bad.record("", source.encoding, source.errors))
     reason, text = entry["reason"], entry["raw"]
@@ -53,10 +53,10 @@ def describe(bad: Bad, source: Source, facts: Mapping[str, Any]) -> tuple[str, l
     return reason, [cell for place, cell in enumerate(cells) if place not in ignored] + unnamed
 
 
-class Tracker:
+class ImportTracker:
     """The store's side of one run. Nothing is written before the first chunk, and every method can be repeated."""
 
-    def __init__(self, store: Store, record: Record, name: str, callback: Callable[[str], bytes]) -> None:
+    def __init__(self, store: Store, record: ImportRecord, name: str, callback: Callable[[str], bytes]) -> None:
         """`callback` returns the start of the `on_complete` job, given the batch's id."""
         self._store = store
         self._name = name
@@ -91,7 +91,7 @@ class Tracker:
     def reject(self, line: int, describe: Callable[[], tuple[str, list[str]]]) -> None:
         record = self.record
         if not self._is_done and self._stored_bytes < MAX_STORED_BYTES and record.stored < MAX_STORED_ROWS:
-            row = Rejected(record.stored, line, *describe())
+            row = RejectedRow(record.stored, line, *describe())
             self._unsaved.append(orjson.dumps(tuple(row)))
             self._stored_bytes += len(self._unsaved[-1])
             record.stored += 1

@@ -12,12 +12,12 @@ from weakref import WeakKeyDictionary
 from batchq.client.producer import Producer
 
 if TYPE_CHECKING:
-    from batchq.features.outbox.table import Table
+    from batchq.features.outbox.table import OutboxTable
 
 #: The integrations add a function for each app that may have an outbox. Django's reads the settings when it is called.
-sources: WeakKeyDictionary[Producer, Callable[[], Sequence[Table]]] = WeakKeyDictionary()
+sources: WeakKeyDictionary[Producer, Callable[[], Sequence[OutboxTable]]] = WeakKeyDictionary()
 
 
-def tables_of(producer: Producer) -> Sequence[Table]:
+def tables_of(producer: Producer) -> Sequence[OutboxTable]:
     """Return an app's outbox tables, one for each database."""
     return sources[producer]() if producer in sources else ()

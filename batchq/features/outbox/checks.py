@@ -13,7 +13,7 @@ from batchq.core.finding import Finding
 from batchq.core.setting_types import show_duration
 from batchq.features.outbox import tables_of
 from batchq.features.outbox.sender import describe
-from batchq.features.outbox.table import Backlog, Table
+from batchq.features.outbox.table import OutboxBacklog, OutboxTable
 
 #: A running pool would have sent a row of this age.
 STALE_MS = 30_000
@@ -40,9 +40,9 @@ def examine(producer: Producer) -> Iterator[Finding]:
             yield Finding("bad", "outbox", text, advice)
 
 
-def _read(table: Table) -> Backlog | str:
+def _read(table: OutboxTable) -> OutboxBacklog | str:
     """Return the backlog or an error message. The query runs in a thread, because the database may hang."""
-    answers: SimpleQueue[Backlog | str] = SimpleQueue()
+    answers: SimpleQueue[OutboxBacklog | str] = SimpleQueue()
 
     def read() -> None:
         try:

@@ -11,14 +11,14 @@ from weakref import WeakKeyDictionary, ref
 
 from batchq.client.refs import DeferredJob
 from batchq.features.outbox import sender, tables_of
-from batchq.features.outbox.table import Parameters, Table
+from batchq.features.outbox.table import OutboxTable, Parameters
 from batchq.integrations.transactions import after_django_commit, in_last_django_transaction
 
 #: By connection, the entries to send. Django drops an entry's callback on a rollback, and the reference ends with it.
-_unsent: WeakKeyDictionary[Any, list[ref[sender.Entry]]] = WeakKeyDictionary()
+_unsent: WeakKeyDictionary[Any, list[ref[sender.OutboxEntry]]] = WeakKeyDictionary()
 
 
-class DjangoTable(Table):
+class DjangoTable(OutboxTable):
     """Uses the calling thread's connection to the database with that alias."""
 
     @property
@@ -59,7 +59,7 @@ def enqueue_on_commit(job: DeferredJob[Any]) -> None:
         in_last_django_transaction(partial(_write, sender.prepare(job), tables))
 
 
-def _write(entry: sender.Entry, tables: Sequence[DjangoTable], alias: str | None) -> None:
+def _write(entry: sender.OutboxEntry, tables: Sequence[DjangoTable], alias: str | None) -> None:
     """Write the row in that database's transaction, or with None in a transaction of its own."""
     from django.db import transaction
 
@@ -80,6 +80,6 @@ def _write(entry: sender.Entry, tables: Sequence[DjangoTable], alias: str | None
     connection.on_commit(partial(_send, table, entry))
 
 
-def _send(table: DjangoTable, keep_alive: sender.Entry) -> None:
+def _send(table: DjangoTable, keep_alive: sender.OutboxEntry) -> None:
     """The first callback of a transaction sends all its jobs, so that they share their queries."""
     sender.send(table, [entry for one in _unsent.pop(table.connection, []) if (entry := one()) is not None])

@@ -14,17 +14,17 @@ from weakref import WeakKeyDictionary, finalize
 from batchq.client.handle import Simulation
 from batchq.core.config import Settings
 from batchq.features.outbox.relay import Transfer
-from batchq.features.outbox.table import NAME, Parameters, Row, Table
+from batchq.features.outbox.table import NAME, OutboxTable, Parameters, StoredCall
 
 
-class _MemoryTable(Table):
+class _MemoryTable(OutboxTable):
     def __init__(self) -> None:
         import sqlite3
 
         super().__init__("memory")
         self._lock = threading.Lock()
         self._db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
-        self._db.execute(f"CREATE TABLE {NAME} (id INTEGER PRIMARY KEY, error, {', '.join(Row._fields[:-1])})")
+        self._db.execute(f"CREATE TABLE {NAME} (id INTEGER PRIMARY KEY, error, {', '.join(StoredCall._fields[:-1])})")
         finalize(self, self._db.close)
 
     def execute(self, sql: str, parameters: Sequence[Parameters]) -> Sequence[Sequence[Any]]:
@@ -32,10 +32,10 @@ class _MemoryTable(Table):
             return [row for one in parameters for row in self._db.execute(sql, one)]
 
 
-_tables: WeakKeyDictionary[Simulation, Table] = WeakKeyDictionary()
+_tables: WeakKeyDictionary[Simulation, OutboxTable] = WeakKeyDictionary()
 
 
-def table_of(harness: Simulation) -> Table:
+def table_of(harness: Simulation) -> OutboxTable:
     """Return the harness's table. It has no transactions, so rows are inserted after the application's commit."""
     return _tables.get(harness) or _tables.setdefault(harness, _MemoryTable())
 

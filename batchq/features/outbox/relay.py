@@ -24,7 +24,7 @@ from batchq.errors import (
     StoreError,
     StoreUnavailable,
 )
-from batchq.features.outbox.table import Row, Table
+from batchq.features.outbox.table import OutboxTable, StoredCall
 from batchq.job import Results
 
 #: The number of rows that one query reads.
@@ -41,12 +41,12 @@ class Transfer:
     store: Callable[[], Store]
     settings: Settings
     clock: Clock
-    stored: list[Row] = field(default_factory=list)
-    invalid: list[tuple[Row, str]] = field(default_factory=list)
+    stored: list[StoredCall] = field(default_factory=list)
+    invalid: list[tuple[StoredCall, str]] = field(default_factory=list)
     #: The queues that refused a job, with their errors. They get no later rows, which would overtake it.
     blocked: dict[str, BatchqError] = field(default_factory=dict)
 
-    def run(self, table: Table, last_id: int, seconds: float) -> int:
+    def run(self, table: OutboxTable, last_id: int, seconds: float) -> int:
         """Send a table's rows up to an id, for about that long. Return the number that were stored."""
         count, deadline = 0, monotonic() + seconds
         while rows := table.oldest(PAGE_ROWS, last_id=last_id, except_queues=self.blocked):
@@ -62,7 +62,7 @@ class Transfer:
         errors = self.blocked.values()
         return any(isinstance(one, StoreUnavailable) and not isinstance(one, QueueUnavailable) for one in errors)
 
-    def send(self, rows: Sequence[Row]) -> None:
+    def send(self, rows: Sequence[StoredCall]) -> None:
         """Send rows in order within each queue. A member of a batch goes alone, because it may need a second try."""
         by_queue = sorted(rows, key=lambda row: row.queue)
         for (queue, _), group in groupby(by_queue, lambda row: (row.queue, row.batch and row.call_key)):
@@ -72,8 +72,8 @@ class Transfer:
                 except REFUSALS as error:
                     self.blocked[queue] = error
 
-    def _send_together(self, rows: Sequence[Row]) -> None:
-        calls: list[tuple[Row, EnqueueCall]] = []
+    def _send_together(self, rows: Sequence[StoredCall]) -> None:
+        calls: list[tuple[StoredCall, EnqueueCall]] = []
         for row in rows:
             try:
                 calls.append((row, self._call_of(row)))
@@ -93,7 +93,7 @@ class Transfer:
             else:
                 self.invalid.append((row, str(result)))
 
-    def _call_of(self, row: Row) -> EnqueueCall:
+    def _call_of(self, row: StoredCall) -> EnqueueCall:
         from batchq.spool.inbox_format import parse_file
 
         # SQLite returns text if that is how someone corrected the row.
@@ -106,7 +106,7 @@ class Transfer:
         jobs = backdate([line.job._replace(batch=row.batch)], line.called_ms * 1000, self.clock.now_us())
         return EnqueueCall(line.queue, jobs, line.mark, self.settings.pending_limit(line.queue))
 
-    def record(self, table: Table) -> None:
+    def record(self, table: OutboxTable) -> None:
         """Delete the rows that are stored, and set the invalid ones aside."""
         table.delete(self.stored)
         for row, error in self.invalid:

@@ -20,29 +20,29 @@ from batchq.core.record import PolicyRow
 from batchq.errors import BatchqError, JobCancelled, JobTimeout, QueueFull, StoreError, StoreFull
 from batchq.features.outbox import memory
 from batchq.features.outbox.relay import PAGE_ROWS, REFUSALS, Transfer
-from batchq.features.outbox.table import Row, Table
-from batchq.job import Mark, Results, random_name
+from batchq.features.outbox.table import OutboxTable, StoredCall
+from batchq.job import IdempotencyKey, Results, random_name
 
 #: After it finds the store unavailable, a producer leaves its jobs to the pools for this long.
 PAUSE_S = 5.0
 
 #: Idempotency keys that are ready for use. A store remembers the highest call number of each stream for days, so a
 #: stream for every job would fill it. A stream continues once its previous call is stored, and is otherwise abandoned.
-_next_marks: PerProcess[deque[Mark]] = PerProcess(partial(deque, maxlen=1000))
+_next_marks: PerProcess[deque[IdempotencyKey]] = PerProcess(partial(deque, maxlen=1000))
 _paused_until: WeakKeyDictionary[Producer, float] = WeakKeyDictionary()
 _logged = PerProcess(partial(log.Throttle, 60.0))
 
 
 @dataclass(eq=False)
-class Entry:
+class OutboxEntry:
     """A job and its row."""
 
     deferred: DeferredJob[Any]
-    mark: Mark
-    row: Row
+    mark: IdempotencyKey
+    row: StoredCall
 
 
-def prepare(deferred: DeferredJob[Any]) -> Entry:
+def prepare(deferred: DeferredJob[Any]) -> OutboxEntry:
     """Build a job's row. Raises ConfigError, or StoreError if the open batch cannot begin."""
     # Imported here because it loads the spool, which an app without an outbox may not need.
     from batchq.spool.inbox_format import pack_files
@@ -51,11 +51,13 @@ def prepare(deferred: DeferredJob[Any]) -> Entry:
     try:
         mark = _next_marks.get().pop()
     except IndexError:
-        mark = Mark(f"outbox-{random_name(16)}{random_name(16)}", 1)
+        mark = IdempotencyKey(f"outbox-{random_name(16)}{random_name(16)}", 1)
     now_us = producer.clock.now_us()
     [[body]] = pack_files([(queue, deferred.job)], mark, now_us, maybe=False)
     key = f"{mark.lane}:{mark.call}"
-    return Entry(deferred, mark, Row(key, queue, _sequence_key(deferred), _join(deferred), body, now_us // 1000))
+    return OutboxEntry(
+        deferred, mark, StoredCall(key, queue, _sequence_key(deferred), _join(deferred), body, now_us // 1000)
+    )
 
 
 def _sequence_key(deferred: DeferredJob[Any]) -> str | None:
@@ -79,7 +81,9 @@ def warn_of_missing_table(database: str) -> None:
 
 
 def send(
-    table: Table, entries: Sequence[Entry], run: Callable[[Callable[[], None]], object] = lambda call: call()
+    table: OutboxTable,
+    entries: Sequence[OutboxEntry],
+    run: Callable[[Callable[[], None]], object] = lambda call: call(),
 ) -> None:
     """Send one app's committed jobs. Those that the store or the database holds up are left to the pools.
 
@@ -109,13 +113,13 @@ def send_simulated(deferred: DeferredJob[Any]) -> None:
 class _Page:
     """Sends some jobs, each after the rows that precede it in its sequence, whoever wrote them."""
 
-    def __init__(self, table: Table, entries: Sequence[Entry], errors: list[Exception]) -> None:
+    def __init__(self, table: OutboxTable, entries: Sequence[OutboxEntry], errors: list[Exception]) -> None:
         self._table = table
         self._entries = entries
         self._errors = errors
         self._producer = producer = entries[0].deferred.producer
         self._transfer = Transfer(lambda: producer.store, producer.settings, producer.clock)
-        self._rows: list[Row] = []
+        self._rows: list[StoredCall] = []
         #: Whether a job that is not in `_rows` has been sent by another process.
         self._has_all_rows = False
 
@@ -140,7 +144,7 @@ class _Page:
             if deferred.ref.spooled and (batch := current_batch.get()) and batch.producer is self._producer:
                 batch.errors.append(StoreError(f"Job {deferred.ref.id} of the batch still waits in the outbox."))
 
-    def _send_one(self, entry: Entry) -> None:
+    def _send_one(self, entry: OutboxEntry) -> None:
         producer, ref = self._producer, entry.deferred.ref
         keys = [row.call_key for row in self._rows]
         if entry.row.call_key not in keys:
@@ -164,7 +168,7 @@ class _Page:
             _paused_until[producer] = producer.clock.monotonic() + PAUSE_S
         self._log(transfer.blocked.get(ref.queue))
 
-    def _enqueue(self, entry: Entry) -> Results:
+    def _enqueue(self, entry: OutboxEntry) -> Results:
         """As without an outbox, the job's times count from now, and it joins the batch that is open now."""
         deferred, producer, queue = entry.deferred, self._producer, entry.row.queue
         clock, limit, wait_s = producer.clock, producer.settings.pending_limit(queue), FIRST_WAIT_S

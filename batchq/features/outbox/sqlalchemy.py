@@ -11,7 +11,7 @@ import sqlalchemy as sa
 from sqlalchemy.dialects import mysql
 from sqlalchemy.util import greenlet_spawn
 
-from batchq.features.outbox.table import Parameters, Table
+from batchq.features.outbox.table import OutboxTable, Parameters
 
 
 def define_table(metadata: sa.MetaData, name: str) -> sa.Table:
@@ -33,7 +33,7 @@ def define_table(metadata: sa.MetaData, name: str) -> sa.Table:
     )
 
 
-class SessionTable(Table):
+class SessionTable(OutboxTable):
     """The table as a session reaches it: through a connection, or through an engine once it has committed."""
 
     def __init__(self, bind: sa.Engine | sa.Connection, table: sa.Table) -> None:

@@ -14,7 +14,7 @@ NAME = "batchq_outbox"
 Parameters = Mapping[str, object]
 
 
-class Row(NamedTuple):
+class StoredCall(NamedTuple):
     """One enqueue call."""
 
     #: Its idempotency key. Unlike `id`, this is known before the insert and is never reused.
@@ -30,7 +30,7 @@ class Row(NamedTuple):
     id: int = 0
 
 
-class Backlog(NamedTuple):
+class OutboxBacklog(NamedTuple):
     waiting: int
     #: The number of rows that have an error, and are not sent.
     failed: int
@@ -39,7 +39,7 @@ class Backlog(NamedTuple):
     last_id: int
 
 
-class Table(ABC):
+class OutboxTable(ABC):
     """The table in one database. `database` names that in logs and metrics, and `name` is quoted for SQL."""
 
     def __init__(self, database: str, name: str = NAME) -> None:
@@ -56,17 +56,17 @@ class Table(ABC):
     def close(self) -> None:  # noqa: B027
         """Close the connection of a relay or a check. The next statement opens another."""
 
-    def insert(self, rows: Iterable[Row]) -> None:
-        columns = Row._fields[:-1]
+    def insert(self, rows: Iterable[StoredCall]) -> None:
+        columns = StoredCall._fields[:-1]
         sql = f"INSERT INTO {self.name} ({', '.join(columns)}) VALUES (:{', :'.join(columns)})"
         self.execute(sql, [dict(zip(columns, row, strict=False)) for row in rows])
 
-    def oldest(self, limit: int, *, last_id: int, except_queues: Collection[str]) -> list[Row]:
+    def oldest(self, limit: int, *, last_id: int, except_queues: Collection[str]) -> list[StoredCall]:
         queues, parameters = _list("q", except_queues)
         condition = f"id <= :last_id AND queue NOT IN {queues}"
         return self._select(condition, parameters | {"last_id": last_id}, limit)
 
-    def with_sequences(self, rows: Sequence[Row], limit: int) -> list[Row]:
+    def with_sequences(self, rows: Sequence[StoredCall], limit: int) -> list[StoredCall]:
         """Read these rows, and all others of their sequences."""
         calls, parameters = _list("c", [row.call_key for row in rows])
         condition = f"call_key IN {calls}"
@@ -75,26 +75,26 @@ class Table(ABC):
             condition, parameters = f"({condition} OR sequence_key IN {sequences})", parameters | more
         return self._select(condition, parameters, limit)
 
-    def _select(self, condition: str, parameters: Parameters, limit: int) -> list[Row]:
-        sql = f"SELECT {', '.join(Row._fields)} FROM {self.name} WHERE error IS NULL AND {condition} ORDER BY id"
-        return [Row(*values) for values in self.execute(f"{sql} LIMIT {limit}", [parameters])]
+    def _select(self, condition: str, parameters: Parameters, limit: int) -> list[StoredCall]:
+        sql = f"SELECT {', '.join(StoredCall._fields)} FROM {self.name} WHERE error IS NULL AND {condition} ORDER BY id"
+        return [StoredCall(*values) for values in self.execute(f"{sql} LIMIT {limit}", [parameters])]
 
-    def delete(self, rows: Sequence[Row]) -> None:
+    def delete(self, rows: Sequence[StoredCall]) -> None:
         # One statement per row, because MySQL may scan for a list of keys, and then waits for uncommitted rows.
         # The order keeps two senders from deadlocking.
         if keys := sorted(row.call_key for row in rows):
             self.execute(f"DELETE FROM {self.name} WHERE call_key = :key", [{"key": key} for key in keys])
 
-    def set_error(self, row: Row, error: str) -> None:
+    def set_error(self, row: StoredCall, error: str) -> None:
         sql = f"UPDATE {self.name} SET error = :error WHERE call_key = :key"
         self.execute(sql, [{"key": row.call_key, "error": error}])
 
-    def backlog(self) -> Backlog:
+    def backlog(self) -> OutboxBacklog:
         sql = (
             f"SELECT COUNT(*), COUNT(error), MIN(CASE WHEN error IS NULL THEN created_ms END), MAX(id) FROM {self.name}"
         )
         [(total, failed, oldest_ms, last_id)] = self.execute(sql, [{}])
-        return Backlog(total - failed, failed, oldest_ms, last_id or 0)
+        return OutboxBacklog(total - failed, failed, oldest_ms, last_id or 0)
 
 
 def _list(prefix: str, values: Iterable[str]) -> tuple[str, dict[str, object]]:

@@ -20,7 +20,7 @@ from batchq.core.config import Settings
 from batchq.core.json import orjson
 from batchq.core.store import OutagePolicy, Store
 from batchq.features.outbox import tables_of
-from batchq.features.outbox.table import Parameters, Table
+from batchq.features.outbox.table import OutboxTable, Parameters
 from batchq.master import spawn
 from batchq.master.application import Application
 from batchq.master.pool import signal_one
@@ -154,10 +154,10 @@ class OutboxRelay(Task):
         return 1
 
 
-class _TimedTable(Table):
+class _TimedTable(OutboxTable):
     """Ends the process if the database does not answer. Drivers have no common timeout."""
 
-    def __init__(self, table: Table, first_limit_s: int) -> None:
+    def __init__(self, table: OutboxTable, first_limit_s: int) -> None:
         super().__init__(table.database, table.name)
         self._table = table
         self._limit_s = first_limit_s
@@ -175,7 +175,7 @@ class _TimedTable(Table):
             signal.alarm(0)
 
 
-def _passes(table: Table, settings: Settings) -> Iterator[dict[str, Any]]:
+def _passes(table: OutboxTable, settings: Settings) -> Iterator[dict[str, Any]]:
     from batchq.features.outbox.relay import Transfer
     from batchq.features.outbox.sender import describe
 

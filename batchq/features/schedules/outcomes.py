@@ -14,8 +14,8 @@ from typing import NamedTuple
 from batchq import log
 from batchq.core.json import orjson
 from batchq.core.record import MAX_DISPLAY_MS
-from batchq.core.schedule import Change, scheduled_run, tick_job_id
-from batchq.core.states import Word
+from batchq.core.schedule import ScheduleChange, scheduled_run, tick_job_id
+from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.errors import InternalError, StoreError
 from batchq.job import Buried, Completed, Lost, Outcome, Retried
@@ -79,19 +79,19 @@ def copy_outcomes(store: Store, name: str, source: str, target: str) -> None:
     """Keep the outcomes of a schedule that has moved to another queue."""
     with _logging_failure(target):
         # This change does nothing, and its reply contains the record.
-        [(_, data)] = store.schedule(source, [Change(name, b"", b"", of_outcomes=True)])
+        [(_, data)] = store.schedule(source, [ScheduleChange(name, b"", b"", of_outcomes=True)])
         add_outcomes(store, target, name, *parse_outcomes(data))
 
 
 def add_outcomes(store: Store, queue: str, name: str, runs: Sequence[RunOutcome], success_ms: int = 0) -> None:
     """Merge runs into a schedule's outcomes. This is safe to repeat."""
-    word, data = Word.STALE, b""
-    while word is Word.STALE:
+    word, data = ResultCode.STALE, b""
+    while word is ResultCode.STALE:
         merged = parse_outcomes(data).with_runs(runs, success_ms).pack()
-        [(word, data)] = store.schedule(queue, [Change(name, data, merged, of_outcomes=True)])
+        [(word, data)] = store.schedule(queue, [ScheduleChange(name, data, merged, of_outcomes=True)])
 
 
-def record_attempt(store: Store, outcome: Outcome, word: Word, duration_ms: float | None = None) -> None:
+def record_attempt(store: Store, outcome: Outcome, word: ResultCode, duration_ms: float | None = None) -> None:
     """Record an outcome that the store has answered with `word`, if its job is a scheduled run."""
     claim = outcome.claim
     if (run := scheduled_run(claim.row)) and (name := _name_of(outcome, word)):
@@ -102,12 +102,12 @@ def record_attempt(store: Store, outcome: Outcome, word: Word, duration_ms: floa
             add_outcomes(store, claim.queue, schedule, [ended])
 
 
-def _name_of(outcome: Outcome, word: Word) -> str | None:
-    if word in (Word.DEAD, Word.CANCELLED):
+def _name_of(outcome: Outcome, word: ResultCode) -> str | None:
+    if word in (ResultCode.DEAD, ResultCode.CANCELLED):
         return word.value
-    if word not in (Word.OK, Word.SETTLED):
+    if word not in (ResultCode.OK, ResultCode.SETTLED):
         return None
-    if isinstance(outcome, Retried) and outcome.is_last and word is Word.SETTLED:
+    if isinstance(outcome, Retried) and outcome.is_last and word is ResultCode.SETTLED:
         return "dead"
     return {Completed: "completed", Buried: "dead", Retried: "retried", Lost: "retried"}.get(type(outcome))
 

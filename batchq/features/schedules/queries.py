@@ -7,8 +7,8 @@ from contextlib import suppress
 from dataclasses import asdict, dataclass
 from typing import Any, Literal
 
-from batchq.core.schedule import INACTIVE_MS, Change, Record, parse_record, spread_offset_ms
-from batchq.core.states import State, Word
+from batchq.core.schedule import INACTIVE_MS, ScheduleChange, ScheduleRecord, parse_record, spread_offset_ms
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import BatchqError, StoreCorrupt
 from batchq.features.schedules.outcomes import Outcomes, RunOutcome, parse_outcomes
@@ -74,14 +74,14 @@ class ScheduleInfo:
 
 
 def list_schedules(
-    store: Store, queue: str | None = None, *, by_name: dict[str, dict[str, Record]] | None = None
+    store: Store, queue: str | None = None, *, by_name: dict[str, dict[str, ScheduleRecord]] | None = None
 ) -> list[ScheduleInfo]:
     """Return the schedules that masters have declared, sorted by queue and name. One that has moved is listed once.
 
     To list several queues in turn, pass the result of `records_by_name`.
     """
     now_ms, by_name = store.now_ms(), records_by_name(store) if by_name is None else by_name
-    by_queue: dict[str, dict[str, Record]] = {}
+    by_queue: dict[str, dict[str, ScheduleRecord]] = {}
     for where, name, _, record in _records(store, queue):
         if not record.is_replaced_by(other for there, other in by_name.get(name, {}).items() if there != where):
             by_queue.setdefault(where, {})[name] = record
@@ -107,7 +107,7 @@ def run_schedule(store: Store, name: str, queue: str | None = None) -> str:
             raise _overlap_error(name, work)
         change = record._replace(manual_job=job_id).run(name, data, store.now_ms(), job_id)
         [(word, data)] = store.schedule(queue, [change])
-        if word is Word.REFUSED:
+        if word is ResultCode.REFUSED:
             raise _overlap_error(name, f"job {record.last_job}")
         record = _require(name, data)
     return job_id
@@ -117,13 +117,16 @@ def delete_schedule(store: Store, name: str, queue: str | None = None) -> None:
     """Delete the state of a schedule that the app no longer declares. Raises ScheduleError."""
     found, cutoff_ms = _find(store, name, queue), store.now_ms() - INACTIVE_MS
     for where, data, record in found:
-        if record.seen_ms >= cutoff_ms or store.schedule(where, [Change(name, data, b"")])[0].word is not Word.OK:
+        if (
+            record.seen_ms >= cutoff_ms
+            or store.schedule(where, [ScheduleChange(name, data, b"")])[0].word is not ResultCode.OK
+        ):
             raise ScheduleError(
                 f"A master has declared schedule {name!r} on queue {where} within the last {INACTIVE_MS // 1000} "
                 "seconds. Remove it from the app first, or pause it."
             )
         outcomes = store.schedules(where, outcomes=True).get(name, b"")
-        store.schedule(where, [Change(name, outcomes, b"", of_outcomes=True)])
+        store.schedule(where, [ScheduleChange(name, outcomes, b"", of_outcomes=True)])
 
 
 def _overlap_error(name: str, work: str) -> ScheduleError:
@@ -142,27 +145,27 @@ def _set_paused(store: Store, name: str, queue: str | None, *, paused: bool) -> 
             record = _require(name, data)
 
 
-def _require(name: str, data: bytes) -> Record:
+def _require(name: str, data: bytes) -> ScheduleRecord:
     if (record := parse_record(data)) is None:
         raise ScheduleError(f"Schedule {name!r} no longer exists.")
     return record
 
 
-def _records(store: Store, queue: str | None) -> Iterator[tuple[str, str, bytes, Record]]:
+def _records(store: Store, queue: str | None) -> Iterator[tuple[str, str, bytes, ScheduleRecord]]:
     for where in store.scheduled_queues() if queue is None else [check_queue(queue)]:
         for name, data in sorted(store.schedules(where).items()):
             if (record := parse_record(data)) is not None:
                 yield where, name, data, record
 
 
-def _find(store: Store, name: str, queue: str | None) -> list[tuple[str, bytes, Record]]:
+def _find(store: Store, name: str, queue: str | None) -> list[tuple[str, bytes, ScheduleRecord]]:
     found = [(where, data, record) for where, other, data, record in _records(store, queue) if other == name]
     if not found:
         raise ScheduleError(f"No schedule is named {name!r:.100}. Schedules appear once a master has loaded them.")
     return found
 
 
-def _find_one(store: Store, name: str, queue: str | None) -> tuple[str, bytes, Record]:
+def _find_one(store: Store, name: str, queue: str | None) -> tuple[str, bytes, ScheduleRecord]:
     found = _find(store, name, queue)
     # A schedule that moved to another queue leaves a record behind.
     found = [
@@ -174,7 +177,7 @@ def _find_one(store: Store, name: str, queue: str | None) -> tuple[str, bytes, R
     return found[0]
 
 
-def _describe_all(store: Store, queue: str, records: dict[str, Record], now_ms: int) -> Iterator[ScheduleInfo]:
+def _describe_all(store: Store, queue: str, records: dict[str, ScheduleRecord], now_ms: int) -> Iterator[ScheduleInfo]:
     stored: dict[str, bytes] = {}
     jobs: dict[str, Job] = {}
     lag_ms = 0
@@ -189,7 +192,7 @@ def _describe_all(store: Store, queue: str, records: dict[str, Record], now_ms: 
         yield _describe(name, queue, record, outcomes, jobs.get(record.last_job), lag_ms, now_ms)
 
 
-def _pending_ms(name: str, record: Record, outcomes: Outcomes, job: Job, lag_ms: int, now_ms: int) -> int:
+def _pending_ms(name: str, record: ScheduleRecord, outcomes: Outcomes, job: Job, lag_ms: int, now_ms: int) -> int:
     """Estimate how long the oldest pending run has waited, given the newest one and the lag of their queue."""
     ended_ms = max((run.ended_ms for run in outcomes.runs), default=record.since_ms)
     first_ms = record.next_run_ms(name, ended_ms) or now_ms
@@ -197,7 +200,7 @@ def _pending_ms(name: str, record: Record, outcomes: Outcomes, job: Job, lag_ms:
 
 
 def _describe(
-    name: str, queue: str, record: Record, outcomes: Outcomes, job: Job | None, lag_ms: int, now_ms: int
+    name: str, queue: str, record: ScheduleRecord, outcomes: Outcomes, job: Job | None, lag_ms: int, now_ms: int
 ) -> ScheduleInfo:
     is_declared = record.seen_ms >= now_ms - INACTIVE_MS
     due_ms = None if record.paused else record.next_run_ms(name, max(record.through_ms, record.since_ms))

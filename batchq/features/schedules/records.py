@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections import defaultdict
 from contextlib import suppress
 
-from batchq.core.schedule import Change, Record, parse_record
-from batchq.core.states import State, Word
+from batchq.core.schedule import ScheduleChange, ScheduleRecord, parse_record
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.core.workflows import is_running
 from batchq.errors import StoreCorrupt, StoreError, StoreVersion
@@ -15,16 +15,16 @@ from batchq.errors import StoreCorrupt, StoreError, StoreVersion
 MAX_WORKFLOWS = 100
 
 
-def read_record(store: Store, queue: str, name: str) -> tuple[bytes, Record | None]:
+def read_record(store: Store, queue: str, name: str) -> tuple[bytes, ScheduleRecord | None]:
     """Return one record, as stored and parsed."""
     # This change does nothing, and its reply contains the record.
-    [(_, data)] = store.schedule(queue, [Change(name, b"", b"")])
+    [(_, data)] = store.schedule(queue, [ScheduleChange(name, b"", b"")])
     return data, parse_record(data)
 
 
-def records_by_name(store: Store, skip: type[StoreError] = StoreCorrupt) -> dict[str, dict[str, Record]]:
+def records_by_name(store: Store, skip: type[StoreError] = StoreCorrupt) -> dict[str, dict[str, ScheduleRecord]]:
     """Return all readable records by name and queue. A queue that is damaged or raises `skip` is left out."""
-    found: dict[str, dict[str, Record]] = defaultdict(dict)
+    found: dict[str, dict[str, ScheduleRecord]] = defaultdict(dict)
     for queue in store.scheduled_queues():
         with suppress(StoreCorrupt, StoreVersion, skip):
             for name, data in store.schedules(queue).items():
@@ -40,10 +40,10 @@ def track_workflow(store: Store, queue: str, name: str, workflow_queue: str, wor
     while record is not None and not record.overlap and workflow not in record.workflows:
         tracked = record._replace(workflows=(*record.workflows, workflow)[-MAX_WORKFLOWS:])
         [(word, data)] = store.schedule(queue, [tracked.change(name, data)])
-        record = None if word is Word.OK else parse_record(data)
+        record = None if word is ResultCode.OK else parse_record(data)
 
 
-def unfinished_work(store: Store, queue: str, name: str, record: Record) -> str | None:
+def unfinished_work(store: Store, queue: str, name: str, record: ScheduleRecord) -> str | None:
     """Describe what is left of the last run, or return None if the next run may start.
 
     Usually the run is just its job, which `Store.schedule` checks atomically. This function then reads nothing.
@@ -56,7 +56,7 @@ def unfinished_work(store: Store, queue: str, name: str, record: Record) -> str 
     return None
 
 
-def _find_unfinished_work(store: Store, queue: str, name: str, record: Record) -> str | None:
+def _find_unfinished_work(store: Store, queue: str, name: str, record: ScheduleRecord) -> str | None:
     # Check the job first: once it has ended, it submits no more workflows.
     job = store.get(record.last_queue or queue, record.last_job)
     is_unfinished = job is not None and job.state not in (State.COMPLETED, State.DEAD)

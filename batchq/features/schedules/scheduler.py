@@ -17,15 +17,15 @@ from batchq.core.schedule import (
     DELETE_MS,
     INACTIVE_MS,
     REFRESH_MS,
-    Change,
     Changed,
-    Record,
     Schedule,
+    ScheduleChange,
+    ScheduleRecord,
     parse_record,
     spread_offset_ms,
     tick_job_id,
 )
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.features.schedules.outcomes import copy_outcomes
@@ -40,7 +40,7 @@ CONFLICT_LOG_MS = 3_600_000
 
 
 class _Proposal(NamedTuple):
-    change: Change
+    change: ScheduleChange
     tick_ms: int = 0
     missed: int = 0
     overlapped: bool = False
@@ -55,7 +55,7 @@ class _Entry:
         self._log_fields: dict[str, Any] = {"queue": schedule.queue, "schedule": schedule.name}
         self._refresh_ms = refresh_ms
         self._stored = b""
-        self._record = Record()
+        self._record = ScheduleRecord()
         #: Kept here because masters with different timings overwrite the stored value during a deployment.
         self._since_ms = 0
         self._offset_ms = 0
@@ -69,7 +69,7 @@ class _Entry:
         #: Ticks of an earlier timing that were missed, and are counted with the first proposal.
         self._missed_before = 0
 
-    def start(self, records: Mapping[str, Record], now_ms: int) -> None:
+    def start(self, records: Mapping[str, ScheduleRecord], now_ms: int) -> None:
         """Take over the state that is stored under this name, from another queue if the schedule has moved."""
         others = {queue: record for queue, record in records.items() if queue != self.schedule.queue}
         self._other_queues = [queue for queue, record in others.items() if record.seen_ms >= now_ms - INACTIVE_MS]
@@ -80,7 +80,7 @@ class _Entry:
         self._stored, current = read_record(self._store, self.schedule.queue, self.schedule.name)
         if current != own:
             # Another master has just moved it.
-            self._record = current or Record()
+            self._record = current or ScheduleRecord()
             return
         queue, newest = max(others.items(), key=lambda item: item[1].seen_ms)
         last_queue = newest.last_queue or (queue if newest.last_job else "")
@@ -171,14 +171,14 @@ class _Entry:
         return _Proposal(record.run(schedule.name, self._stored, tick_ms, job_id), tick_ms, missed)
 
     def receive(self, proposal: _Proposal, reply: Changed) -> None:
-        self._is_blocked = reply.word is Word.REFUSED
+        self._is_blocked = reply.word is ResultCode.REFUSED
         self._stored = reply.record
         # If the store lost or damaged the record, the next proposal restores it from this copy.
         if (record := parse_record(reply.record)) is not None:
-            if self._is_declared and reply.word is Word.STALE and record.seen_ms >= self._record.seen_ms:
+            if self._is_declared and reply.word is ResultCode.STALE and record.seen_ms >= self._record.seen_ms:
                 self._compare_definitions(record)
             self._record = record
-        if reply.word is not Word.OK:
+        if reply.word is not ResultCode.OK:
             return
         self._is_declared, self._missed_before = True, 0
         if proposal.missed:
@@ -188,7 +188,7 @@ class _Entry:
         if (job := proposal.change.job) is not None:
             log.event("debug", "scheduled", **self._log_fields, job=job.id, tick_ms=proposal.tick_ms)
 
-    def _compare_definitions(self, record: Record) -> None:
+    def _compare_definitions(self, record: ScheduleRecord) -> None:
         """Warn if another master has written a different definition since this one declared its own."""
         schedule, differences = self.schedule, []
         if record.timing != schedule.timing:
@@ -279,10 +279,10 @@ def delete_abandoned(store: Store, queue: str) -> None:
     """Delete the records that are damaged, or that no master has declared for DELETE_MS, with their outcomes."""
     cutoff_ms = store.now_ms() - DELETE_MS
     outcomes, records = store.schedules(queue, outcomes=True), store.schedules(queue)
-    kept = {name for name, data in records.items() if (parse_record(data) or Record()).seen_ms >= cutoff_ms}
+    kept = {name for name, data in records.items() if (parse_record(data) or ScheduleRecord()).seen_ms >= cutoff_ms}
     changes = [
-        *(Change(name, data, b"") for name, data in records.items() if name not in kept),
-        *(Change(name, data, b"", of_outcomes=True) for name, data in outcomes.items() if name not in kept),
+        *(ScheduleChange(name, data, b"") for name, data in records.items() if name not in kept),
+        *(ScheduleChange(name, data, b"", of_outcomes=True) for name, data in outcomes.items() if name not in kept),
     ]
     if changes:
         store.schedule(queue, changes)

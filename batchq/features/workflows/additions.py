@@ -8,7 +8,16 @@ from collections.abc import Sequence
 from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.workflows import FAN_OUT
-from batchq.features.workflows.record import NewStep, Node, Record, Shape, Status, Template, indexes_in, map_shape
+from batchq.features.workflows.record import (
+    NewStep,
+    Shape,
+    Status,
+    StepNode,
+    Template,
+    WorkflowRecord,
+    indexes_in,
+    map_shape,
+)
 
 #: The approximate size of a step's index in a node.
 _INDEX_BYTES = 7
@@ -24,7 +33,7 @@ class Addition:
             for parent in step.after:
                 self._dependants[parent].append(index)
 
-    def store_chunk(self, record: Record, start: int, base: int = 0) -> range:
+    def store_chunk(self, record: WorkflowRecord, start: int, base: int = 0) -> range:
         """Write the chunk that begins at `start`, and return its indexes. The first step gets the index `base`."""
         chunk = next(chunked(range(start, len(self.steps)), self._size))
         for index in chunk:
@@ -34,7 +43,7 @@ class Addition:
                 template = template._replace(inputs=inputs)
             parents, dependants = ([base + one for one in ones] for ones in (after, self._dependants.get(index, ())))
             waiter = self._store_origin(record, index, base)
-            record.put(f"n{base + index}", Node(job, queue, parents, dependants, waiter, len(template.row)))
+            record.put(f"n{base + index}", StepNode(job, queue, parents, dependants, waiter, len(template.row)))
             record.put(f"j{base + index}", template)
             record.put(f"s{base + index}", Status("waiting", len(after), 0, allows_failure))
         return range(start, start + len(chunk))
@@ -43,7 +52,7 @@ class Addition:
         step = self.steps[index]
         return len(step.template.row) + _INDEX_BYTES * (2 * len(step.after) + len(self._dependants.get(index, ())))
 
-    def _store_origin(self, record: Record, index: int, base: int) -> int | None:
+    def _store_origin(self, record: WorkflowRecord, index: int, base: int) -> int | None:
         """Return the step that waits for this one directly."""
         return None
 
@@ -62,7 +71,7 @@ class FanOut(Addition):
         self.awaited = set(range(len(self.steps))).difference(self._dependants)
         self.awaited.update(() if isinstance(self.returned, str) else indexes_in(self.returned))
 
-    def _store_origin(self, record: Record, index: int, base: int) -> int | None:
+    def _store_origin(self, record: WorkflowRecord, index: int, base: int) -> int | None:
         # An interrupted fan-out may have left this field, so it is always written.
         record.put(f"a{base + index}", b"" if index in self.awaited else self.added_by)
         return self.added_by if index in self.awaited else None

@@ -10,10 +10,10 @@ from batchq.core.workflows import STEP_BATCH
 from batchq.errors import StoreError
 from batchq.features.workflows import keys
 from batchq.features.workflows.additions import FanOut
-from batchq.features.workflows.events import Event, events_for
+from batchq.features.workflows.events import WorkflowEvent, events_for
 from batchq.features.workflows.graph import Graph, Operation
-from batchq.features.workflows.record import Conflict, Header, NewStep, Record
-from batchq.job import Mark, NewJob
+from batchq.features.workflows.record import Conflict, NewStep, WorkflowHeader, WorkflowRecord
+from batchq.job import IdempotencyKey, NewJob
 
 #: A submission that has made no progress for this long is deleted.
 ABANDONED_MS = 600_000
@@ -36,8 +36,8 @@ def submit(
     """
     if key is not None and (holder_id := _resolve_key(store, queue, key)) is not None:
         return holder_id
-    record = Record(store, queue, workflow_id)
-    graph = Graph(record, Header(name, keep_ms, store.now_ms()))
+    record = WorkflowRecord(store, queue, workflow_id)
+    graph = Graph(record, WorkflowHeader(name, keep_ms, store.now_ms()))
     try:
         for _ in graph.add(steps):
             _commit_chunk(graph)
@@ -51,7 +51,7 @@ def submit(
         _start(graph)
     except Conflict:
         # A resent last commit conflicts if a master has already advanced the workflow.
-        header = Record(store, queue, workflow_id).header()
+        header = WorkflowRecord(store, queue, workflow_id).header()
         if header is None or header.state == "submitting":
             raise StoreError(f"Workflow {workflow_id} was lost during its submission. Submit it again.") from None
     return workflow_id
@@ -100,14 +100,14 @@ def advance(
     queue: str,
     workflow_id: str,
     *,
-    events: Sequence[Event] = (),
+    events: Sequence[WorkflowEvent] = (),
     request: Callable[[Graph], object] | None = None,
     is_due: bool = False,
 ) -> Iterator[None]:
     """Apply events or a user's request, and continue until the workflow has to wait. Yields between calls."""
     parsed: dict[tuple[int, int], FanOut] = {}
     while True:
-        record = Record(store, queue, workflow_id)
+        record = WorkflowRecord(store, queue, workflow_id)
         try:
             yield from record.fetch("sn", (event.step for event in events), "h", "x", "o")
             if (header := record.header()) is None:
@@ -160,7 +160,7 @@ def run(store: Store, queue: str, workflow_id: str, request: Callable[[Graph], o
 
 def catch_up(store: Store, queue: str, workflow_id: str) -> None:
     """Apply the workflow's events that are still in the outboxes of its queues."""
-    header = Record(store, queue, workflow_id).header()
+    header = WorkflowRecord(store, queue, workflow_id).header()
     for name in header.queues if header else ():
         for events in events_for(store.workflows(), name, f"{STEP_BATCH}{queue}:{workflow_id}"):
             _finish(advance(store, queue, workflow_id, events=events))
@@ -193,7 +193,7 @@ def _perform(graph: Graph) -> Iterator[None]:
                 NewJob(job_id, row.encode(), priority, delay_ms, fire_ms, batch=graph.batch)
                 for job_id, row, priority, delay_ms, fire_ms in jobs
             ]
-            record.store.enqueue(queue, new_jobs, Mark(f"workflow-{record.id}", call), accepted=True)
+            record.store.enqueue(queue, new_jobs, IdempotencyKey(f"workflow-{record.id}", call), accepted=True)
         else:
             record.store.cancel(queue, jobs)
         yield

@@ -5,12 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from batchq.core.workflows import POLL_LIMIT, Entry, WorkflowStore
+from batchq.core.workflows import POLL_LIMIT, EventEntry, WorkflowStore
 from batchq.errors import StoreCorrupt
 
 
-class Event(NamedTuple):
-    """The parts of an `Entry`."""
+class WorkflowEvent(NamedTuple):
+    """The parts of an `EventEntry`."""
 
     seq: int
     kind: str
@@ -23,15 +23,15 @@ class Event(NamedTuple):
         return int(self.job_id.rpartition(".")[2])
 
 
-def decode(entry: Entry) -> Event:
+def decode(entry: EventEntry) -> WorkflowEvent:
     try:
         _, kind, target, job_id, data = entry.text.split(b" ", 4)
-        return Event(entry.seq, kind.decode(), target.decode(), job_id.decode(), data)
+        return WorkflowEvent(entry.seq, kind.decode(), target.decode(), job_id.decode(), data)
     except ValueError:
         raise StoreCorrupt(f"Outbox entry {entry.seq} is damaged. Delete it from the queue's outbox.") from None
 
 
-def events_for(storage: WorkflowStore, queue: str, target: str) -> Iterator[list[Event]]:
+def events_for(storage: WorkflowStore, queue: str, target: str) -> Iterator[list[WorkflowEvent]]:
     """Yield one workflow's events from a queue's outbox, a list for each poll, without removing them."""
     after, wanted = 0, [target.encode()]
     while True:

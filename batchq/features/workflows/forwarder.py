@@ -8,11 +8,11 @@ from collections.abc import Generator, Iterator, Sequence
 
 from batchq.core.clock import monotonic
 from batchq.core.store import Store
-from batchq.core.workflows import Entry, workflow_of
+from batchq.core.workflows import EventEntry, workflow_of
 from batchq.errors import BatchqError, QueueUnavailable, StoreError, StoreUnavailable
 from batchq.features.workflows.driver import advance
 from batchq.features.workflows.events import decode
-from batchq.job import Mark, NewJob
+from batchq.job import IdempotencyKey, NewJob
 
 #: How long a master forwards for one queue before it returns to its other tasks.
 SLICE_S = 0.05
@@ -41,11 +41,11 @@ def forward(store: Store, queue: str, *, shuffle: bool = False) -> Iterator[None
         return True
 
     while any(poll := storage.poll(queue, after, skip)):
-        by_target: dict[tuple[bytes, ...], list[Entry]] = defaultdict(list)
+        by_target: dict[tuple[bytes, ...], list[EventEntry]] = defaultdict(list)
         for entry in poll.entries:
             by_target[tuple(entry.text.split(b" ", 3)[2:3])].append(entry)
             after = entry.seq
-        done: list[Entry] = []
+        done: list[EventEntry] = []
         groups = list(by_target.values())
         if shuffle:
             random.SystemRandom().shuffle(groups)
@@ -63,14 +63,14 @@ def forward(store: Store, queue: str, *, shuffle: bool = False) -> Iterator[None
         raise StoreError(f"Cannot continue a workflow or batch: {errors[0]}") from errors[0]
 
 
-def _deliver(store: Store, entries: Sequence[Entry]) -> Iterator[None]:
+def _deliver(store: Store, entries: Sequence[EventEntry]) -> Iterator[None]:
     events = list(map(decode, entries))
     if workflow := workflow_of(events[0].target):
         yield from advance(store, *workflow, events=events)
         return
     for event in events:
         job = NewJob(event.job_id, event.data)
-        store.enqueue(event.target, [job], Mark(f"callback-{job.id}", 1), accepted=True)
+        store.enqueue(event.target, [job], IdempotencyKey(f"callback-{job.id}", 1), accepted=True)
         yield
 
 

@@ -15,16 +15,16 @@ from batchq.core.json import orjson
 from batchq.core.store import MAX_BYTES, MAX_JOBS
 from batchq.core.workflows import FAN_OUT, STEP_BATCH
 from batchq.features.workflows.additions import Addition, FanOut
-from batchq.features.workflows.events import Event, decode, events_for
+from batchq.features.workflows.events import WorkflowEvent, decode, events_for
 from batchq.features.workflows.inputs import TooLarge, build_row, gather
 from batchq.features.workflows.record import (
     MAX_STEPS,
-    Header,
+    FanOutProgress,
     NewStep,
-    Progress,
-    Record,
     Status,
     StepState,
+    WorkflowHeader,
+    WorkflowRecord,
     indexes_in,
     map_shape,
 )
@@ -38,7 +38,7 @@ _BROKEN = ("failed", "blocked")
 _MAX_NEW_TASKS = 40_000
 
 
-class Task(NamedTuple):
+class PendingAction(NamedTuple):
     action: Action
     step: int
     #: Changes to the counters of the step's Status.
@@ -57,12 +57,12 @@ class Operation(NamedTuple):
 
 
 class Graph:
-    def __init__(self, record: Record, header: Header) -> None:
+    def __init__(self, record: WorkflowRecord, header: WorkflowHeader) -> None:
         self.record, self.header = record, header
         self.batch = f"{STEP_BATCH}{record.queue}:{record.id}"
         self.operations: list[Operation] = []
         #: The end of the task list, which is not stored yet.
-        self._tasks: list[Task] = []
+        self._tasks: list[PendingAction] = []
 
     @property
     def has_tasks(self) -> bool:
@@ -76,7 +76,7 @@ class Graph:
         return self.record.is_full or len(self._tasks) >= _MAX_NEW_TASKS
 
     def schedule(self, action: Action, steps: Iterable[int]) -> None:
-        self._tasks += (Task(action, step) for step in steps)
+        self._tasks += (PendingAction(action, step) for step in steps)
 
     def store_tasks(self) -> None:
         for start in range(0, len(self._tasks), MAX_JOBS):
@@ -100,7 +100,7 @@ class Graph:
         self.schedule("update", (index for index, step in enumerate(steps, header.total) if not step.after))
         header.counts["waiting"] += len(steps)
 
-    def apply(self, events: Sequence[Event], parsed: dict[tuple[int, int], FanOut]) -> Sequence[Event]:
+    def apply(self, events: Sequence[WorkflowEvent], parsed: dict[tuple[int, int], FanOut]) -> Sequence[WorkflowEvent]:
         """Record what happened to jobs, and return the events that must wait for the next commit.
 
         Repeated and outdated events change nothing. `parsed` caches fan-outs, by step and entry, across commits.
@@ -124,14 +124,14 @@ class Graph:
                 self._apply_state(event)
         return ()
 
-    def _apply_state(self, event: Event) -> None:
+    def _apply_state(self, event: WorkflowEvent) -> None:
         """Record that a job died, was cancelled or was requeued."""
         status = self.record.status(event.step)
         if event.seq > status.seq and not status.has_run:
             state: StepState = "enqueued" if event.kind == "requeued" else "failed"
             self._move(event.step, status._replace(seq=event.seq), state, event.kind if state == "failed" else "")
 
-    def _fan_out(self, event: Event, parsed: dict[tuple[int, int], FanOut]) -> bool:
+    def _fan_out(self, event: WorkflowEvent, parsed: dict[tuple[int, int], FanOut]) -> bool:
         """Store the next chunk of the steps that a step added. Return whether the event is now applied.
 
         A fan-out in progress is finished first, or two processes could overwrite each other's steps forever.
@@ -139,7 +139,7 @@ class Graph:
         record, base = self.record, self.header.total
         progress = record.progress()
         if progress is None or progress.base != base or not self._parse(progress, event, parsed):
-            progress = Progress(event.step, event.seq, base, 0)
+            progress = FanOutProgress(event.step, event.seq, base, 0)
             self._parse(progress, event, parsed)
         index, added = progress.step, parsed[progress[:2]]
         status = record.status(index)._replace(
@@ -158,7 +158,7 @@ class Graph:
         record.put("x", b"")
         return index == event.step
 
-    def _parse(self, progress: Progress, event: Event, parsed: dict[tuple[int, int], FanOut]) -> bool:
+    def _parse(self, progress: FanOutProgress, event: WorkflowEvent, parsed: dict[tuple[int, int], FanOut]) -> bool:
         """Add the fan-out of `progress` to `parsed`. Return False if it is outdated or its outbox entry is gone."""
         step, seq = key = progress[:2]
         if self.record.status(step).has_run:
@@ -181,9 +181,9 @@ class Graph:
         changes = -(state == "completed"), (state in _BROKEN) - (status.state in _BROKEN)
         if any(changes) and self.header.state != "cancelled":
             node = self.record.node(index)
-            self._tasks += (Task("update", dependant, *changes) for dependant in node.dependants)
+            self._tasks += (PendingAction("update", dependant, *changes) for dependant in node.dependants)
             if node.added_by is not None:
-                self._tasks.append(Task("update_added", node.added_by, *changes))
+                self._tasks.append(PendingAction("update_added", node.added_by, *changes))
 
     def work(self) -> Iterator[None]:
         """Do the first page of tasks. All earlier operations must be done, or an audit would miss their jobs."""
@@ -192,7 +192,7 @@ class Graph:
             yield from self._cancel_page()
             return
         if header.first_page < header.next_page:
-            tasks = record.get(f"t{header.first_page}", lambda page: list(map(Task._make, page)))
+            tasks = record.get(f"t{header.first_page}", lambda page: list(map(PendingAction._make, page)))
             record.put(f"t{header.first_page}", b"")
             header.first_page += 1
         else:
@@ -202,10 +202,10 @@ class Graph:
         ready = yield from self._update([task for task in tasks if task.action in ("update", "update_added")])
         yield from self._start(ready)
 
-    def _update(self, tasks: Sequence[Task]) -> Generator[None, None, list[int]]:
+    def _update(self, tasks: Sequence[PendingAction]) -> Generator[None, None, list[int]]:
         """Update the steps' counters, and return the steps that can start."""
         record, ready, ending, unblocked = self.record, [], [], []
-        by_step: dict[int, list[Task]] = defaultdict(list)
+        by_step: dict[int, list[PendingAction]] = defaultdict(list)
         for task in tasks:
             by_step[task.step].append(task)
         for index, updates in by_step.items():
@@ -300,7 +300,7 @@ class Graph:
             queues[self.record.node(index).queue].append(index)
         return queues
 
-    def _audit(self, tasks: Sequence[Task]) -> Iterator[None]:
+    def _audit(self, tasks: Sequence[PendingAction]) -> Iterator[None]:
         """Find changes that left no event: a purged dead job, lost data, or anything that a 0.1.0 process did."""
         record = self.record
         resumed = {task.step for task in tasks if task.action == "resume"}

@@ -7,14 +7,14 @@ from collections.abc import Generator
 from batchq.core.json import orjson
 from batchq.core.payload import TYPED_RESULT
 from batchq.core.store import MAX_JOBS
-from batchq.features.workflows.record import MAX_DATA_BYTES, Record, Shape, Template, indexes_in, map_shape
+from batchq.features.workflows.record import MAX_DATA_BYTES, Shape, Template, WorkflowRecord, indexes_in, map_shape
 
 
 class TooLarge(Exception):
     """The results exceed MAX_DATA_BYTES."""
 
 
-def gather(record: Record, shape: Shape, used_bytes: int = 0) -> Generator[None, None, bytes]:
+def gather(record: WorkflowRecord, shape: Shape, used_bytes: int = 0) -> Generator[None, None, bytes]:
     """Return the results of the steps in `shape` as one result. A step without a result gives null."""
     indexes, is_typed = indexes_in(shape), False
     for position, index in enumerate(indexes):
@@ -29,7 +29,7 @@ def gather(record: Record, shape: Shape, used_bytes: int = 0) -> Generator[None,
     return (TYPED_RESULT if is_typed else b"") + orjson.dumps(value)
 
 
-def build_row(record: Record, template: Template) -> Generator[None, None, str]:
+def build_row(record: WorkflowRecord, template: Template) -> Generator[None, None, str]:
     if not template.inputs:
         return template.row
     row, used_bytes = orjson.loads(template.row), 0

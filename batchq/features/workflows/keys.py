@@ -11,37 +11,37 @@ from hashlib import sha256
 from typing import Final
 
 from batchq.core.store import Store
-from batchq.features.workflows.record import Header, Record
+from batchq.features.workflows.record import WorkflowHeader, WorkflowRecord
 
 _PREFIX: Final = "~"
 #: Whether a key's workflow still exists is checked at most this often.
 _MIN_CHECK_MS: Final = 3_600_000
 
 
-def key_record(store: Store, queue: str, key: str) -> Record:
-    return Record(store, queue, _PREFIX + sha256(key.encode(errors="replace")).hexdigest()[:32])
+def key_record(store: Store, queue: str, key: str) -> WorkflowRecord:
+    return WorkflowRecord(store, queue, _PREFIX + sha256(key.encode(errors="replace")).hexdigest()[:32])
 
 
-def is_key(record: Record) -> bool:
+def is_key(record: WorkflowRecord) -> bool:
     return record.id.startswith(_PREFIX)
 
 
-def holder_of(key: Record) -> Record | None:
+def holder_of(key: WorkflowRecord) -> WorkflowRecord | None:
     """Return the record of the workflow that holds the key, or None if the key is free."""
     if not key.raw("w"):
         return None
-    holder = Record(key.store, key.queue, key.get("w", str))
+    holder = WorkflowRecord(key.store, key.queue, key.get("w", str))
     return None if holder.header() is None else holder
 
 
-def assign(key: Record, workflow_id: str, workflow: Header) -> None:
+def assign(key: WorkflowRecord, workflow_id: str, workflow: WorkflowHeader) -> None:
     """Give the key to a workflow. Raises Conflict if it has changed since `holder_of`."""
     key.put("w", workflow_id)
-    key.put("h", Header("", workflow.keep_ms, workflow.created_ms, state="completed"))
+    key.put("h", WorkflowHeader("", workflow.keep_ms, workflow.created_ms, state="completed"))
     key.commit(max(workflow.keep_ms, _MIN_CHECK_MS), is_new=True)
 
 
-def delete_if_free(key: Record, header: Header) -> Iterator[None]:
+def delete_if_free(key: WorkflowRecord, header: WorkflowHeader) -> Iterator[None]:
     if holder_of(key) is None:
         yield from key.delete()
     else:

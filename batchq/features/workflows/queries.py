@@ -17,7 +17,14 @@ from batchq.core.store import MAX_JOBS, Store
 from batchq.core.workflows import STEP_BATCH
 from batchq.features.workflows import driver, keys
 from batchq.features.workflows.graph import Graph
-from batchq.features.workflows.record import MAX_DATA_BYTES, MAX_STEPS, Record, StepState, WorkflowState, map_shape
+from batchq.features.workflows.record import (
+    MAX_DATA_BYTES,
+    MAX_STEPS,
+    StepState,
+    WorkflowRecord,
+    WorkflowState,
+    map_shape,
+)
 from batchq.job import ID, Job
 
 _EXPLANATIONS = {
@@ -81,7 +88,7 @@ class StepInfo:
 def find_workflow(store: Store, workflow_id: str, queue: str | None = None) -> WorkflowStats | None:
     """Return the workflow, or None. Without a queue, search all queues."""
     for name in queues_of(store, queue) if ID.fullmatch(workflow_id) else ():
-        if (one := Record(store, name, workflow_id).header()) is not None:
+        if (one := WorkflowRecord(store, name, workflow_id).header()) is not None:
             return WorkflowStats(
                 workflow_id, name, one.name, one.state, one.total, one.counts, one.created_ms, one.ended_ms
             )
@@ -124,7 +131,7 @@ def list_steps(store: Store, stats: WorkflowStats, *, state: str | None = None, 
 def read_graph(store: Store, stats: WorkflowStats, state: str | None = None, start: int = 0) -> Iterator[StepInfo]:
     """Yield steps without reading their jobs, and so without `job_state` and `error`."""
     for first in range(max(0, start), stats.total, MAX_JOBS):
-        record = Record(store, stats.queue, stats.id, consistent=False)
+        record = WorkflowRecord(store, stats.queue, stats.id, consistent=False)
         page = range(first, min(first + MAX_JOBS, stats.total))
         record.load("s", page)
         chosen = [index for index in page if record.version and state in (None, record.status(index).state)]
@@ -141,7 +148,7 @@ def read_graph(store: Store, stats: WorkflowStats, state: str | None = None, sta
 
 def step_jobs(store: Store, stats: WorkflowStats, steps: Sequence[StepInfo]) -> Iterator[Job]:
     """Rebuild the steps' jobs from the workflow's record, which keeps arguments and results after a job is deleted."""
-    record = Record(store, stats.queue, stats.id, consistent=False)
+    record = WorkflowRecord(store, stats.queue, stats.id, consistent=False)
     record.load("jrf", [step.index for step in steps])
     for step in steps:
         row, inputs = None, []

@@ -24,7 +24,7 @@ from typing import Any, Final, Literal, NamedTuple, TypeAlias, TypeVar
 
 from batchq.core.json import orjson
 from batchq.core.store import MAX_BYTES, MAX_JOBS, Store
-from batchq.core.workflows import VERSION, Change
+from batchq.core.workflows import VERSION, WorkflowChange
 from batchq.errors import StoreCorrupt, StoreVersion
 from batchq.job import new_id
 
@@ -59,7 +59,7 @@ def indexes_in(shape: Shape) -> list[int]:
 
 
 @dataclass(slots=True)
-class Header:
+class WorkflowHeader:
     name: str
     keep_ms: int
     created_ms: int
@@ -84,7 +84,7 @@ class Header:
         return sum(self.counts.values())
 
 
-class Node(NamedTuple):
+class StepNode(NamedTuple):
     job: str
     queue: str
     after: list[int]
@@ -126,7 +126,7 @@ class NewStep(NamedTuple):
     template: Template
 
 
-class Progress(NamedTuple):
+class FanOutProgress(NamedTuple):
     """How much of a fan-out is stored. Its steps lie beyond the header's total, so nothing reads them yet."""
 
     step: int
@@ -141,7 +141,7 @@ class Conflict(Exception):
     """Another process changed the record. Read it again."""
 
 
-class Record:
+class WorkflowRecord:
     """One version of a workflow's record, with uncommitted changes. Fields are read on demand.
 
     With `consistent=False`, later reads may see newer versions instead of raising Conflict.
@@ -199,22 +199,22 @@ class Record:
     def damaged(self, what: str) -> StoreCorrupt:
         return StoreCorrupt(f"Workflow {self.id} in queue {self.queue} is damaged: cannot read {what}.")
 
-    def header(self) -> Header | None:
+    def header(self) -> WorkflowHeader | None:
         """Return None if the workflow does not exist, or is being deleted."""
         header = self._stored_header()
         return None if header is None or header.cancelled_up_to > header.total else header
 
-    def _stored_header(self) -> Header | None:
+    def _stored_header(self) -> WorkflowHeader | None:
         if not self.raw("h") and not self.version:
             return None
         if (found := self.get("h", lambda fields: int(fields["format"]))) > FORMAT:
             raise StoreVersion(
                 f"Workflow {self.id} has format {found}, but this version supports format {FORMAT}. Upgrade batchq."
             )
-        return self.get("h", lambda fields: Header(**fields))
+        return self.get("h", lambda fields: WorkflowHeader(**fields))
 
-    def node(self, index: int) -> Node:
-        return self.get(f"n{index}", Node._make)
+    def node(self, index: int) -> StepNode:
+        return self.get(f"n{index}", StepNode._make)
 
     def added_by(self, index: int) -> int | None:
         return self.get(f"a{index}", int) if self.raw(f"a{index}") else self.node(index).added_by
@@ -225,8 +225,8 @@ class Record:
     def template(self, index: int) -> Template:
         return self.get(f"j{index}", Template._make)
 
-    def progress(self) -> Progress | None:
-        return self.get("x", Progress._make) if self.raw("x") else None
+    def progress(self) -> FanOutProgress | None:
+        return self.get("x", FanOutProgress._make) if self.raw("x") else None
 
     def put(self, name: str, value: object) -> None:
         """Set a field to bytes, or to any other value as JSON. Empty bytes delete it."""
@@ -237,7 +237,9 @@ class Record:
         self._changed_bytes += len(value)
 
     def commit(self, due_in_ms: int, *, notify: bool = False, is_new: bool = False, sync: bool = False) -> None:
-        self._apply(Change(self.version or b"", new_id().encode(), self.changed, due_in_ms, notify, is_new, sync))
+        self._apply(
+            WorkflowChange(self.version or b"", new_id().encode(), self.changed, due_in_ms, notify, is_new, sync)
+        )
 
     def delete(self) -> Iterator[None]:
         """Delete the record, a large one in several commits. Yields between them. Any process can finish it."""
@@ -247,12 +249,14 @@ class Record:
                 left = max(left, progress.base + progress.stored)
             while (left := left - MAX_JOBS) > 0:
                 self.changed = {f"{kind}{index}": b"" for index in range(left, left + MAX_JOBS) for kind in "njsafr"}
-                self.put("h", Header(header.name, 0, header.created_ms, state="cancelled", cancelled_up_to=left))
+                self.put(
+                    "h", WorkflowHeader(header.name, 0, header.created_ms, state="cancelled", cancelled_up_to=left)
+                )
                 self.commit(0)
                 yield
-        self._apply(Change(self.version or b"", b"", {}))
+        self._apply(WorkflowChange(self.version or b"", b"", {}))
 
-    def _apply(self, change: Change) -> None:
+    def _apply(self, change: WorkflowChange) -> None:
         if not self.storage.commit(self.queue, self.id, change):
             raise Conflict
         self.version, self.changed, self._changed_bytes, self._cache = change.version, {}, 0, {}

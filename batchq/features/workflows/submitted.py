@@ -12,7 +12,7 @@ from batchq.core.json import orjson
 from batchq.core.payload import TYPED_RESULT
 from batchq.errors import BatchqError, ConfigError
 from batchq.features.workflows.queries import StepInfo, WorkflowStats, find_workflow, list_steps, refresh_workflow
-from batchq.features.workflows.record import Record
+from batchq.features.workflows.record import WorkflowRecord
 
 
 class WorkflowGone(BatchqError):
@@ -58,7 +58,7 @@ class Submitted:
 
     def poll_result(self, index: int, handler: str, refreshed: WorkflowStats | None = None) -> list[Any]:
         store, registry = self.producer.store, self.producer.registry
-        record = Record(store, self.queue, self.id)
+        record = WorkflowRecord(store, self.queue, self.id)
         record.load("srf", [index], "h")
         if (header := record.header()) is None:
             raise self._gone()
@@ -85,6 +85,6 @@ class Submitted:
         return WorkflowGone(f"Workflow {self.id} is not in queue {self.queue}. Its retention time may have passed.")
 
 
-def _returned_steps(record: Record, index: int) -> bool:
+def _returned_steps(record: WorkflowRecord, index: int) -> bool:
     """If so, the handler's return annotation describes the steps, not their results."""
     return record.raw(f"f{index}")[:1] not in (b"", b'"')

@@ -8,9 +8,9 @@ from collections.abc import Callable, Sequence
 from batchq import log
 from batchq.core.chunks import chunked, row_size
 from batchq.core.clock import SYSTEM, Clock
-from batchq.core.store import Concern, EnqueueCall, Ingested, Limits
+from batchq.core.store import Concern, EnqueueCall, Ingested, RetentionPeriods
 from batchq.errors import BatchqError, ConfigError, QueueFull, SpoolError, StoreError, StoreFull
-from batchq.job import Mark, Results
+from batchq.job import IdempotencyKey, Results
 from batchq.spool.disk import fs
 from batchq.spool.disk.layout import prepare
 from batchq.spool.drain import Drain, JobGroups
@@ -39,7 +39,7 @@ class RedisDrain(Drain):
         self,
         store: RedisStore,
         path: str | os.PathLike[str],
-        limits: Limits,
+        limits: RetentionPeriods,
         *,
         everything: bool = False,
         max_pending: Callable[[str], int] = lambda queue: 0,
@@ -113,7 +113,9 @@ class RedisDrain(Drain):
                     f"mark: a mark must belong to a single enqueue call, but was found on {len(jobs)} jobs"
                 )
             for chunk in chunks:
-                calls.append(EnqueueCall(queue, chunk, mark or Mark(file_id, len(calls) + 1), self._max_pending(queue)))
+                calls.append(
+                    EnqueueCall(queue, chunk, mark or IdempotencyKey(file_id, len(calls) + 1), self._max_pending(queue))
+                )
         return calls
 
     def _enqueue(self, calls: Sequence[EnqueueCall]) -> Sequence[Results | BatchqError]:

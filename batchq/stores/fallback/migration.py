@@ -10,26 +10,26 @@ from collections.abc import Iterator
 from hashlib import sha256
 
 from batchq.backoff import DEFAULT
-from batchq.core.attempt import Terms
+from batchq.core.attempt import RetryTerms
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.states import State
-from batchq.core.store import EnqueueCall, Limits
+from batchq.core.store import EnqueueCall, RetentionPeriods
 from batchq.errors import BatchqError, SpoolError
-from batchq.job import History, Mark, NewJob
+from batchq.job import CarriedCounters, IdempotencyKey, NewJob
 from batchq.spool import SpoolStore
 from batchq.spool.disk import fs
 from batchq.spool.drain import DatabaseDrain
-from batchq.stores.recovery import LEASE_EXPIRED, Policy, reap
+from batchq.stores.recovery import LEASE_EXPIRED, RecoverySettings, reap
 from batchq.stores.redis.store import RedisStore
 
 #: The number of jobs in one round trip.
 CHUNK_JOBS = 100
 #: The limits for the jobs of lost workers, because the application's own are not known here.
-_TERMS, _MAX_LOST = Terms(max_attempts=5, backoff=DEFAULT), 10
+_TERMS, _MAX_LOST = RetryTerms(max_attempts=5, backoff=DEFAULT), 10
 
 
 def migrate(
-    spool: SpoolStore, store: RedisStore, limits: Limits | None = None, *, clock: Clock = SYSTEM
+    spool: SpoolStore, store: RedisStore, limits: RetentionPeriods | None = None, *, clock: Clock = SYSTEM
 ) -> Iterator[int]:
     """Move the jobs in chunks, and yield the size of each. This is safe to interrupt and repeat.
 
@@ -40,7 +40,7 @@ def migrate(
             f"spool: {spool.path}: still in use by a master ({masters[0].get('id', 'unknown')}); stop the pools that "
             "serve it, then forward again"
         )
-    drain = DatabaseDrain(spool, spool.path, limits or Limits(), clock=clock)
+    drain = DatabaseDrain(spool, spool.path, limits or RetentionPeriods(), clock=clock)
     while any(drain.run()):
         pass
     for queue in spool.queues():
@@ -74,11 +74,11 @@ def _next_calls(spool: SpoolStore, queue: str, clock: Clock) -> list[EnqueueCall
     calls = []
     for job, checkpoint in zip(exported, spool.checkpoints(queue, [job.id for job in exported]), strict=True):
         delay_ms = 0 if pending else job.at_ms - clock.now_us() // 1000
-        history = History(job.attempts, job.forgiven, job.crashes, job.lost, job.errors, checkpoint)
+        history = CarriedCounters(job.attempts, job.forgiven, job.crashes, job.lost, job.errors, checkpoint)
         new_job = NewJob(job.id, job.row, job.priority, delay_ms, given=job.given, history=history)
         # The row has the enqueue time, so a later job with the same id gets another key.
         identity = b"\0".join((queue.encode(), job.id.encode(), b"%d" % job.attempts, job.row))
-        calls.append(EnqueueCall(queue, [new_job], Mark(f"ledger-{sha256(identity).hexdigest()[:32]}", 1)))
+        calls.append(EnqueueCall(queue, [new_job], IdempotencyKey(f"ledger-{sha256(identity).hexdigest()[:32]}", 1)))
     return calls
 
 
@@ -86,4 +86,11 @@ def _reap_lost_workers(spool: SpoolStore, queue: str) -> None:
     leases = spool.leases(queue)
     for worker, end_ms in leases.ends.items():
         if end_ms <= leases.now_ms:
-            reap(spool, queue, worker, LEASE_EXPIRED, Policy(lambda claim: _TERMS, _MAX_LOST), expected_ms=end_ms)
+            reap(
+                spool,
+                queue,
+                worker,
+                LEASE_EXPIRED,
+                RecoverySettings(lambda claim: _TERMS, _MAX_LOST),
+                expected_ms=end_ms,
+            )

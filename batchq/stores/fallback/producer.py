@@ -20,9 +20,9 @@ from batchq.core.clock import SYSTEM, monotonic
 from batchq.core.envelope import backdate
 from batchq.core.forks import PerProcess, Stage, on_fork
 from batchq.core.record import has_sequence
-from batchq.core.store import Limits, OutagePolicy, Sent
+from batchq.core.store import OutagePolicy, RetentionPeriods, Sent
 from batchq.errors import BatchqError, QueueFull, StoreFull, StoreUnavailable
-from batchq.job import Mark, NewJob, Results
+from batchq.job import IdempotencyKey, NewJob, Results
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.outage import Outage
 
@@ -67,7 +67,7 @@ class Fallback:
         self,
         store: RedisStore,
         path: str,
-        limits: Limits,
+        limits: RetentionPeriods,
         *,
         ephemeral: bool = False,
         max_pending: Callable[[str], int] = lambda queue: 0,
@@ -105,7 +105,7 @@ class Fallback:
         self,
         queue: str,
         jobs: Sequence[NewJob],
-        mark: Mark | None = None,
+        mark: IdempotencyKey | None = None,
         *,
         max_pending: int = 0,
         sent: Sent[Results] | None = None,
@@ -174,18 +174,18 @@ class Fallback:
         jobs: Sequence[NewJob],
         error: StoreUnavailable | QueueFull,
         called_us: int,
-        mark: Mark | None = None,
+        mark: IdempotencyKey | None = None,
     ) -> None:
         """Spool the jobs of a call that failed with `error`. `mark` is the key of an earlier attempt, if any."""
         self.reason = str(error)
         if self._fault:
             raise _extended(error, f"and there is no fallback: {self._fault}") from error
         try:
-            self._drop(queue, jobs, mark if error.mark is None else Mark(*error.mark), called_us)
+            self._drop(queue, jobs, mark if error.mark is None else IdempotencyKey(*error.mark), called_us)
         except BatchqError as spool_error:
             raise _extended(error, f"and the fallback spool also failed: {spool_error}") from spool_error
 
-    def _drop(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None, called_us: int) -> None:
+    def _drop(self, queue: str, jobs: Sequence[NewJob], mark: IdempotencyKey | None, called_us: int) -> None:
         from batchq.spool.inbox import drop
         from batchq.spool.inbox_format import address_of
 

@@ -9,8 +9,8 @@ from collections.abc import Callable, Sequence
 from batchq.core.clock import SYSTEM
 from batchq.core.json import orjson
 from batchq.core.record import has_policy
-from batchq.core.store import Limits, OutagePolicy, Store
-from batchq.job import Mark, NewJob
+from batchq.core.store import OutagePolicy, RetentionPeriods, Store
+from batchq.job import IdempotencyKey, NewJob
 from batchq.stores.redis import codec
 from batchq.stores.redis.clock import ServerClock
 from batchq.stores.redis.executor import Command, Executor
@@ -47,13 +47,13 @@ class RedisBase(Store):
         url: str,
         *,
         prefix: str = "bq",
-        limits: Limits | None = None,
+        limits: RetentionPeriods | None = None,
         socket_timeout_s: float = 5.0,
         patience_s: float | None = 1.0,
         clock_offset: bool = False,
     ) -> None:
         self._keys = Keys(prefix)
-        self._limits = limits or Limits()
+        self._limits = limits or RetentionPeriods()
         self._redis = Executor(
             url, self._keys, socket_timeout_s=socket_timeout_s, patience_s=patience_s, clock_offset=clock_offset
         )
@@ -111,7 +111,7 @@ class RedisBase(Store):
         *,
         forwarded: bool = False,
         accepted: bool = False,
-    ) -> Callable[[Mark], Command]:
+    ) -> Callable[[IdempotencyKey], Command]:
         """Return a function that builds the script call for an idempotency key. The jobs' times count from now."""
         call: dict[str, int | str] = {}
         if (job_args := _batch_args(jobs)) is not None:

@@ -15,17 +15,17 @@ from batchq.core.chunks import chunked
 from batchq.core.gates import OPEN, Gate, GateState
 from batchq.core.history import Chunk
 from batchq.core.json import orjson
-from batchq.core.record import MAX_DISPLAY_MS, Summary, has_policy, with_arguments
-from batchq.core.states import Word
+from batchq.core.record import MAX_DISPLAY_MS, JobSummary, has_policy, with_arguments
+from batchq.core.states import ResultCode
 from batchq.core.store import MAX_BYTES, MAX_JOBS
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import (
     Buried,
+    CarriedCounters,
     Claim,
     Claims,
     Completed,
     Edit,
-    History,
     Lost,
     NewJob,
     Outcome,
@@ -48,7 +48,7 @@ _NEW_CLAIM = tuple(Claim._field_defaults.values())
 _NO_OPTIONS = NewJob("", b"")[2:]
 
 #: Result codes, by their spelling in script replies.
-WORDS = {word.value.encode(): word for word in Word}
+WORDS = {word.value.encode(): word for word in ResultCode}
 
 
 def job_args(jobs: Sequence[NewJob]) -> list[Arg]:
@@ -63,7 +63,13 @@ def job_args(jobs: Sequence[NewJob]) -> list[Arg]:
 
 @lru_cache(maxsize=64)
 def _job_options(
-    priority: int, delay_ms: int, fire_ms: int | None, given: bool, batch: str, history: History | None, policy: bool
+    priority: int,
+    delay_ms: int,
+    fire_ms: int | None,
+    given: bool,
+    batch: str,
+    history: CarriedCounters | None,
+    policy: bool,
 ) -> bytes:
     options: dict[str, Any] = {"priority": priority, "given": given, "batch": batch, "policy": policy}
     # A time that JSON cannot hold is refused like any other that is too late.
@@ -158,7 +164,7 @@ def raise_refusal(queue: str, jobs: Sequence[NewJob], reply: Reply, max_pending:
 def read_enqueued(queue: str, jobs: Sequence[NewJob], reply: Reply, max_pending: int = 0) -> Results:
     """Decode the reply of lua/enqueue.lua. Raises what `raise_refusal` does."""
     if reply == [b"ok"]:
-        return Results([Word.OK] * len(jobs), {})
+        return Results([ResultCode.OK] * len(jobs), {})
     if reply[0] != b"ok":
         raise_refusal(queue, jobs, reply, max_pending)
     code, known, duplicates = reply
@@ -168,7 +174,7 @@ def read_enqueued(queue: str, jobs: Sequence[NewJob], reply: Reply, max_pending:
         results.holders = {jobs[position - 1].id: text(holder) for position, holder in pairs if position <= len(jobs)}
     if code == b"ok":
         for position in known + duplicates[::2]:
-            results.codes[position - 1] = Word.KNOWN
+            results.codes[position - 1] = ResultCode.KNOWN
     return results
 
 
@@ -183,7 +189,7 @@ def requeue_args(job_id: str, stored: bytes | None, edit: Edit | None) -> tuple[
 
 def read_requeued(ids: Sequence[str], reply: Reply) -> Results:
     return Results(
-        [Word.DUPLICATE if isinstance(code, list) else WORDS[code] for code in reply],
+        [ResultCode.DUPLICATE if isinstance(code, list) else WORDS[code] for code in reply],
         {job_id: text(code[0]) for job_id, code in zip(ids, reply, strict=True) if isinstance(code, list)},
     )
 
@@ -191,7 +197,7 @@ def read_requeued(ids: Sequence[str], reply: Reply) -> Results:
 def read_claimed(queue: str, reply: Reply) -> Claims:
     """Decode the reply of lua/claim.lua."""
     word, dead_calls, flat = WORDS[reply[0]], bool(reply[1]), reply[2:]
-    if word is Word.OK:
+    if word is ResultCode.OK:
         return Claims(word, read_claims(queue, flat), dead_calls)
     held = (Claim(queue, job_id.decode(), token, b"") for job_id, token in zip(flat[::2], flat[1::2], strict=True))
     return Claims(word, tuple(held), dead_calls)
@@ -240,11 +246,11 @@ def read_gate(name: str, words: list[str], waiting: int) -> GateState:
     return GateState(name, busy, waiting, words[0], failures, ends if words[0] == OPEN else 0, limit, count, period)
 
 
-def read_words(reply: Reply) -> list[Word]:
+def read_words(reply: Reply) -> list[ResultCode]:
     return [WORDS[word] for word in reply]
 
 
-def ready_ms(job: Summary, since_ms: int) -> int:
+def ready_ms(job: JobSummary, since_ms: int) -> int:
     """Return when the job became ready: the latest of its enqueue, scheduled and retry times."""
     return max(job.ready_ms, min(since_ms, MAX_DISPLAY_MS))
 

@@ -9,7 +9,7 @@ from typing import NoReturn, TypeVar
 from batchq.core.clock import monotonic
 from batchq.core.store import OutagePolicy
 from batchq.errors import InternalError, QueueFull, StoreCorrupt, StoreFull, StoreUnavailable, StoreVersion
-from batchq.job import Mark
+from batchq.job import IdempotencyKey
 from batchq.stores.redis.durability import Confirmation, PersistenceProbe
 from batchq.stores.redis.scripts import COMMAND, Arg, Keys, Script, load, shipped, type_probes
 from batchq.stores.redis.transport.ahead import SentAhead
@@ -136,14 +136,18 @@ class Executor:
         return self._links.run(send)
 
     def enqueue(
-        self, build: Callable[[Mark], Command], read: Callable[[Reply], _T], mark: Mark | None, announce: Command | None
+        self,
+        build: Callable[[IdempotencyKey], Command],
+        read: Callable[[Reply], _T],
+        mark: IdempotencyKey | None,
+        announce: Command | None,
     ) -> tuple[_T, bool]:
         """Run an enqueue under an idempotency key: `mark`, or the connection's next one.
 
         `announce` is sent first, and its failure does not fail the enqueue. Returns the decoded reply and whether
         `announce` succeeded. If the jobs may have been stored, the exception carries the key.
         """
-        used: Mark | None = None
+        used: IdempotencyKey | None = None
         tries = 0
         announced = False
 
@@ -152,7 +156,7 @@ class Executor:
             # A resent call keeps its key, even on another connection.
             if used is None:
                 link.calls += 1
-                used = mark or Mark(link.lane, link.calls)
+                used = mark or IdempotencyKey(link.lane, link.calls)
             tries += 1
             if again:
                 # If the queue is full, the caller reuses this key later. A higher number would make it look done.
@@ -195,14 +199,14 @@ class Executor:
             link.until += reserved_s
 
     def enqueue_ahead(
-        self, build: Callable[[Mark], Command], read: Callable[[Reply], _T], mark: Mark | None
+        self, build: Callable[[IdempotencyKey], Command], read: Callable[[Reply], _T], mark: IdempotencyKey | None
     ) -> SentAhead[_T] | None:
         """Send an enqueue without waiting for its reply. Returns None if the caller must use `enqueue` instead."""
         link = self._links.lend() if self._confirmation is None else None
         if link is None:
             return None
         link.calls += 1
-        used = mark or Mark(link.lane, link.calls)
+        used = mark or IdempotencyKey(link.lane, link.calls)
 
         def resend() -> _T:
             try:

@@ -15,7 +15,7 @@ from typing import Any, NamedTuple
 from batchq.core.json import orjson
 from batchq.core.record import enqueued_ms
 from batchq.errors import Retry
-from batchq.job import History
+from batchq.job import CarriedCounters
 
 _HEAD = "Traceback (most recent call last):\n"
 _FRAME = "  File "
@@ -80,7 +80,7 @@ def read_note(note: bytes) -> Note:
     )
 
 
-def pack_note(history: History) -> bytes:
+def pack_note(history: CarriedCounters) -> bytes:
     """Return the note of a job from another store, or b"" if it needs none."""
     if not (history.forgiven or history.crashes or history.lost or history.errors):
         return b""

@@ -5,15 +5,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from batchq.core.chunks import chunked
-from batchq.core.schedule import Change, Changed
-from batchq.core.states import Word
+from batchq.core.schedule import Changed, ScheduleChange
+from batchq.core.states import ResultCode
 from batchq.stores.redis import codec
 from batchq.stores.redis.reads import RedisReads
 from batchq.stores.redis.scripts import Arg
 
 
 class RedisSchedules(RedisReads):
-    def schedule(self, queue: str, changes: Sequence[Change]) -> list[Changed]:
+    def schedule(self, queue: str, changes: Sequence[ScheduleChange]) -> list[Changed]:
         # These sets are in other Cluster slots, so the script cannot write them.
         self._redis.announce(("SADD", self._keys.top("scheduled"), queue))
         if any(change.job for change in changes):
@@ -25,8 +25,8 @@ class RedisSchedules(RedisReads):
             codec.raise_refusal(queue, [change.job for change in chunk if change.job], reply)
             flat = reply[1]
             for change, word, stored in zip(chunk, codec.read_words(flat[::2]), flat[1::2], strict=True):
-                if word is not Word.STALE:
-                    stored = change.record if word is Word.OK else change.expected
+                if word is not ResultCode.STALE:
+                    stored = change.record if word is ResultCode.OK else change.expected
                 results.append(Changed(word, stored))
         return results
 
@@ -38,10 +38,10 @@ class RedisSchedules(RedisReads):
         return sorted(map(codec.text, self._redis.run(("SMEMBERS", self._keys.top("scheduled")))[0]))
 
 
-def _size(change: Change) -> int:
+def _size(change: ScheduleChange) -> int:
     return len(change.expected) + len(change.record) + (len(change.job.row) if change.job else 0)
 
 
-def _arguments(change: Change) -> tuple[Arg, ...]:
+def _arguments(change: ScheduleChange) -> tuple[Arg, ...]:
     name, expected, record, job, after, of_outcomes = change
     return name, expected, record, after, *(codec.job_args([job]) if job else ("", "", "")), int(of_outcomes)

@@ -14,7 +14,7 @@ from batchq.core.gates import Admission
 from batchq.core.history import Chunk
 from batchq.core.json import orjson
 from batchq.core.policy import RECHECK_MS, expired_error, gave_up_error
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_BYTES, PROMOTE_LIMIT, ClaimRequest, Traits, Waiter
 from batchq.core.workflows import WorkflowStore
 from batchq.errors import InternalError, StoreError, StoreFull
@@ -25,7 +25,7 @@ from batchq.job import (
     Edit,
     Exchange,
     Heartbeat,
-    Mark,
+    IdempotencyKey,
     NewJob,
     Outcome,
     Promoted,
@@ -87,7 +87,9 @@ class _ExchangeCall:
     def read(self, replies: Sequence[Reply]) -> Exchange:
         acknowledged = replies[: len(self._chunks)][:: self._step]
         words = tuple([codec.WORDS[code] for reply in acknowledged for code in reply])
-        return Exchange(words, Claims(Word.OK) if self._claim is None else codec.read_claimed(self.queue, replies[-1]))
+        return Exchange(
+            words, Claims(ResultCode.OK) if self._claim is None else codec.read_claimed(self.queue, replies[-1])
+        )
 
 
 class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, RedisDiagnostics):
@@ -101,7 +103,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         self,
         queue: str,
         jobs: Sequence[NewJob],
-        mark: Mark | None = None,
+        mark: IdempotencyKey | None = None,
         *,
         max_pending: int = 0,
         accepted: bool = False,
@@ -112,7 +114,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         return Results.join([self._enqueue(queue, chunk, mark, max_pending, accepted=accepted) for chunk in chunks])
 
     def _enqueue(
-        self, queue: str, jobs: Sequence[NewJob], mark: Mark | None, max_pending: int, *, accepted: bool
+        self, queue: str, jobs: Sequence[NewJob], mark: IdempotencyKey | None, max_pending: int, *, accepted: bool
     ) -> Results:
         announce = self._announcement(queue)
         results, announced = self._redis.enqueue(
@@ -125,14 +127,16 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
             self._announced[queue] = time.monotonic()
         return results
 
-    def send_ahead(self, queue: str, jobs: Sequence[NewJob], mark: Mark | None = None) -> SentAhead[Results] | None:
+    def send_ahead(
+        self, queue: str, jobs: Sequence[NewJob], mark: IdempotencyKey | None = None
+    ) -> SentAhead[Results] | None:
         if self._announcement(queue):
             return None
         return self._redis.enqueue_ahead(
             self._enqueue_call(queue, jobs), lambda reply: codec.read_enqueued(queue, jobs, reply), mark
         )
 
-    def register(self, queue: str, worker: str, lease_ms: int) -> Word:
+    def register(self, queue: str, worker: str, lease_ms: int) -> ResultCode:
         """Start a lease. Raises StoreDenied if the user may not run a command that the scripts need."""
         word, *lacks = self._redis.run_script("register", queue, [worker, lease_ms, *commands()])
         if lacks:
@@ -169,9 +173,9 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         self._unsure.discard((queue, worker))
         return replies
 
-    def _count_fenced(self, queue: str, words: Sequence[Word]) -> None:
+    def _count_fenced(self, queue: str, words: Sequence[ResultCode]) -> None:
         """Count stale outcomes. A script cannot, because it also rejects harmless duplicates of a resent call."""
-        stale = words.count(Word.STALE)
+        stale = words.count(ResultCode.STALE)
         if stale:
             # This fails at maxmemory or if the counter is damaged. The worker logs the event anyway.
             with suppress(StoreError, InternalError):
@@ -203,7 +207,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         result = self._read_exchange(
             call, self._run_settling(queue, worker, call.commands, again) if outcomes or want > 0 else []
         )
-        if result.claimed.word is Word.HELD and outcomes:
+        if result.claimed.word is ResultCode.HELD and outcomes:
             # The script cache was flushed, so the claim ran before the outcomes were recorded.
             result = result._replace(claimed=self.claim(queue, worker, want, held))
         return result
@@ -245,11 +249,11 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         next_in_ms = int(next_ms) - int(now_us) / 1000 if next_ms else None
         return Promoted(moved, next_in_ms, tuple(map(codec.text, overdue)), tuple(map(codec.text, abandoned)))
 
-    def expedite(self, queue: str, ids: Sequence[str]) -> list[Word]:
+    def expedite(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
         replies = (self._redis.run_script("expedite", queue, part) for part in self._chunks(queue, ids))
         return [word for reply in replies for word in codec.read_words(reply)]
 
-    def expire(self, queue: str, ids: Sequence[str], *, on_dead: bool = False) -> list[Word]:
+    def expire(self, queue: str, ids: Sequence[str], *, on_dead: bool = False) -> list[ResultCode]:
         now_ms = SYSTEM.now_us() // 1000
         argv = (expired_error(now_ms), RECHECK_MS, WALK, int(on_dead), gave_up_error(now_ms))
         return [
@@ -270,8 +274,10 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def reap(self, queue: str, worker: str) -> int:
         return int(self._redis.run_script("reap", queue, [worker], worker))
 
-    def admit(self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False) -> list[Word]:
-        words: list[Word] = []
+    def admit(
+        self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False
+    ) -> list[ResultCode]:
+        words: list[ResultCode] = []
         for chunk in chunked(admissions, lambda one: len(codec.pack_gates(one.gates))):
             argv = [arg for claim, gates in chunk for arg in (claim.id, claim.token, codec.pack_gates(gates))]
 
@@ -281,7 +287,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
             words += codec.read_words(self._run_settling(queue, worker, build, again)[0])
         return words
 
-    def checkpoint(self, queue: str, worker: str, claim: Claim, sequence: int, data: bytes) -> Word:
+    def checkpoint(self, queue: str, worker: str, claim: Claim, sequence: int, data: bytes) -> ResultCode:
         reply = self._redis.run_script("checkpoint", queue, [claim.id, claim.token, worker, sequence, data], worker)
         return codec.WORDS[reply]
 
@@ -301,7 +307,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
             for at in range(0, len(chunk), most):
                 yield chunk[at : at + most]
 
-    def cancel(self, queue: str, ids: Sequence[str]) -> list[Word]:
+    def cancel(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
         return [
             word
             for part in self._walks(queue, ids)
@@ -331,18 +337,18 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def resume(self, queue: str) -> None:
         self._command("pause", queue, 0)
 
-    def begin(self, queue: str, batch: NewBatch) -> Word:
+    def begin(self, queue: str, batch: NewBatch) -> ResultCode:
         argv: list[Arg] = [batch.id, orjson.dumps(batch.name), batch.on_complete, batch.on_success, batch.lease_ms]
         self._announce(queue)
         return codec.WORDS[self._redis.run_script("begin", queue, argv)]
 
-    def conclude(self, queue: str, batch_id: str) -> Word:
+    def conclude(self, queue: str, batch_id: str) -> ResultCode:
         reply = self._redis.run_script("conclude", queue, [batch_id])
         if reply == b"damaged":
             raise self._damaged_batch(queue, batch_id)
         return codec.WORDS[reply]
 
-    def renew_batch(self, queue: str, batch_id: str, lease_ms: int) -> Word:
+    def renew_batch(self, queue: str, batch_id: str, lease_ms: int) -> ResultCode:
         return codec.WORDS[self._redis.run_script("renew_batch", queue, [batch_id, lease_ms])]
 
     def abandon(self, queue: str, batch_id: str) -> list[str]:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 from batchq.core.chunks import chunked
 from batchq.core.store import MAX_BYTES, MAX_JOBS
-from batchq.core.workflows import POLL_LIMIT, Change, Entry, Poll
+from batchq.core.workflows import POLL_LIMIT, EventEntry, Poll, WorkflowChange
 from batchq.stores.redis import codec
 from batchq.stores.redis.executor import Executor, Reply
 from batchq.stores.redis.scripts import Arg, Keys
@@ -28,10 +28,10 @@ class RedisWorkflows:
 
     def poll(self, queue: str, after: int = 0, skip: int = 0) -> Poll:
         flat, due, is_cut = self.redis.run_script("workflow/poll", queue, [after, skip, POLL_LIMIT, MAX_BYTES])
-        entries = list(map(Entry, map(codec.score_ms, flat[1::2]), flat[::2]))
+        entries = list(map(EventEntry, map(codec.score_ms, flat[1::2]), flat[::2]))
         return Poll(entries, list(map(codec.text, due)), bool(is_cut))
 
-    def remove(self, queue: str, entries: Sequence[Entry]) -> None:
+    def remove(self, queue: str, entries: Sequence[EventEntry]) -> None:
         argv: list[Arg] = []
         for entry in entries:
             argv += (entry.seq, entry.text[:_ENTRY_START])
@@ -44,7 +44,7 @@ class RedisWorkflows:
             [values] = self.redis.run(("HMGET", self.keys.of(queue, "workflow", workflow_id), *names[:2]))
         return [value or b"" for value in values]
 
-    def commit(self, queue: str, workflow_id: str, change: Change) -> bool:
+    def commit(self, queue: str, workflow_id: str, change: WorkflowChange) -> bool:
         argv: list[Arg] = [workflow_id, change.expected, change.version, change.due_in_ms]
         argv += (int(change.notify), int(change.is_new))
         names = sorted(change.fields, key=lambda name: not change.fields[name])

@@ -8,11 +8,11 @@ from batchq.core.batch import NewBatch
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.core.gates import Admission, Gate
 from batchq.core.record import callback_start, features_of, pack_row, parse_row
-from batchq.core.schedule import Change
+from batchq.core.schedule import ScheduleChange
 from batchq.core.states import COUNTED, State
-from batchq.core.store import Limits
+from batchq.core.store import RetentionPeriods
 from batchq.errors import ConfigError, QueueFull, StoreFull
-from batchq.job import Buried, Claim, Completed, Edit, Lost, Mark, Released, Retried, Snoozed, pack_error
+from batchq.job import Buried, Claim, Completed, Edit, IdempotencyKey, Lost, Released, Retried, Snoozed, pack_error
 from batchq.stores.maintenance import sweep
 from tests.contract.helpers import DAY_MS, LEASE_MS, Q, chunk_of, listed, pages
 from tests.contract.machine.calls import DRAWN_LIMITERS, MIXED_KEY, PADDINGS, Call, draw_bias, draw_call
@@ -23,7 +23,7 @@ from tests.contract.machine.model import Batch, Model
 
 #: Short, so that ids and the order of calls are forgotten during a run.
 REMEMBER_MS = 900_000
-LIMITS = Limits(remember_ms=REMEMBER_MS)
+LIMITS = RetentionPeriods(remember_ms=REMEMBER_MS)
 BATCH_LEASE_MS = 60_000
 WORKERS = [f"w{n}" for n in range(6)]
 WORKFLOW = f"workflow:{Q}:w"
@@ -168,7 +168,7 @@ class Simulation:
         # A store describes a key's job once per call, which matters only if the call's jobs use the key differently.
         if when_full or sum(call.key == MIXED_KEY for call in calls) > 1:
             del calls[1:]
-        mark, may_spool = Mark(f"lane{calls[0].number}", 1), not batch_id
+        mark, may_spool = IdempotencyKey(f"lane{calls[0].number}", 1), not batch_id
 
         def request(again):
             return self.enqueue(calls, mark, max_pending=MAX_PENDING if when_full else 0)
@@ -231,12 +231,12 @@ class Simulation:
 
     def add_step(self):
         call = self.draw(use="step", batch=WORKFLOW)
-        self.send(lambda again: self.enqueue([call], Mark(f"lane{call.number}", 1), accepted=True))
+        self.send(lambda again: self.enqueue([call], IdempotencyKey(f"lane{call.number}", 1), accepted=True))
 
     def tick(self):
         call = self.draw(use="schedule")
         after = "".join(self.some_ids("active", "dead")[:1]) if self.chance(0.4) else ""
-        change = Change("s", self.schedule_record, b"%d" % call.number, call.job, after)
+        change = ScheduleChange("s", self.schedule_record, b"%d" % call.number, call.job, after)
 
         def request(again):
             previous = self.model.jobs.get(change.after)
@@ -251,7 +251,7 @@ class Simulation:
             assert changed.word == expected
             if expected == "ok":
                 self.schedule_record = change.record
-                self.accept([call], Mark(f"tick{call.number}", 1))
+                self.accept([call], IdempotencyKey(f"tick{call.number}", 1))
 
         self.send(request, may_be_late=False)
 
@@ -629,7 +629,7 @@ class Simulation:
         """Delete what users keep on purpose. Everything else must disappear with time."""
         for state in (State.DEAD, State.COMPLETED):
             self.purge_jobs(state, [job.id for job in self.model.in_state(state)])
-        self.store.schedule(Q, [Change("s", self.schedule_record, b"")])
+        self.store.schedule(Q, [ScheduleChange("s", self.schedule_record, b"")])
         for worker in WORKERS:
             self.store.seal(Q, worker)
             self.store.reap(Q, worker)

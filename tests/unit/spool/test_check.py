@@ -16,7 +16,7 @@ from batchq.core.clock import SYSTEM
 from batchq.core.states import State
 from batchq.core.store import Ingested
 from batchq.errors import ConfigError, SpoolError, StoreCorrupt, StoreError, StoreFull, StoreUnavailable
-from batchq.job import Buried, Completed, Mark, pack_error, pack_row
+from batchq.job import Buried, Completed, IdempotencyKey, pack_error, pack_row
 from batchq.spool import SpoolStore, drop
 from batchq.spool.disk import fs
 from batchq.spool.disk.database import FileDatabase
@@ -36,7 +36,9 @@ def path(tmp_path: Path) -> Path:
     claims = {claim.id: claim for claim in claim_all(store, "w1")}
     store.acknowledge(Q, "w1", [Buried(claims["dead"], "bad", pack_error("E", "boom", attempt=1, at_ms=1))])
     store.acknowledge(Q, "w1", [Completed(claims["kept"], b'{"a":1.5}', 3_600_000), Completed(claims["gone"])])
-    store.enqueue(Q, [a_job("p1", batch="b"), a_job("p2", priority=7), a_job("late", delay_ms=3_600_000)], Mark("l", 3))
+    store.enqueue(
+        Q, [a_job("p1", batch="b"), a_job("p2", priority=7), a_job("late", delay_ms=3_600_000)], IdempotencyKey("l", 3)
+    )
     store.enqueue("other", [a_job("elsewhere")])
     store.pause("other")
     store.close()

@@ -8,7 +8,7 @@ import pytest
 
 from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed, Released
 from batchq.spool import SpoolStore
 from tests.unit.spool.helpers import Q, a_job, check_books, claim_all
@@ -50,7 +50,7 @@ def test_pending_job_with_an_invalid_column_is_buried_and_can_be_requeued(store,
     assert (dead["reason"], dead["args"]) == ("unreadable", ["x"])
     assert f" {assignment.split('=')[0]}=" in dead["error"]
     assert store.batch(Q, "b").dead == 1
-    assert store.requeue(Q, [dead["id"]]).codes == [Word.OK]
+    assert store.requeue(Q, [dead["id"]]).codes == [ResultCode.OK]
     assert [claim.attempt for claim in claim_all(store, "w2")] == [1]
 
 
@@ -64,14 +64,14 @@ def test_pending_job_with_an_invalid_state_is_buried(store):
 def test_damaged_active_job_does_not_block_other_outcomes(store):
     claims = claim_all(store, "w")
     damage(store, "rank='x'")
-    assert store.acknowledge(Q, "w", list(map(Released, claims))) == [Word.OK, Word.STALE, Word.OK]
+    assert store.acknowledge(Q, "w", list(map(Released, claims))) == [ResultCode.OK, ResultCode.STALE, ResultCode.OK]
     assert store.get(Q, "bad").reason == "unreadable"
 
 
 def test_damaged_active_job_can_complete(store):
     claims = claim_all(store, "w")
     damage(store, "rank='x'")
-    assert store.acknowledge(Q, "w", list(map(Completed, claims))) == [Word.OK] * 3
+    assert store.acknowledge(Q, "w", list(map(Completed, claims))) == [ResultCode.OK] * 3
     assert store.batch(Q, "b").completed == 3
 
 
@@ -79,13 +79,13 @@ def test_damaged_active_job_can_complete(store):
 def test_damaged_limiter_record_does_not_leak_a_slot(store, assignment):
     first, second, _ = claim_all(store, "w")
     gates = (Gate("g", limit=1),)
-    assert store.admit(Q, "w", [Admission(first, gates)]) == [Word.OK]
+    assert store.admit(Q, "w", [Admission(first, gates)]) == [ResultCode.OK]
     with closing(sqlite3.connect(f"{store.path}/queue.db")) as db, db:
         db.execute(f"UPDATE {assignment}")
-    assert store.admit(Q, "w", [Admission(second, gates)]) == [Word.PARKED]
+    assert store.admit(Q, "w", [Admission(second, gates)]) == [ResultCode.PARKED]
     store.acknowledge(Q, "w", [Completed(first)])
     [woken] = claim_all(store, "w2")
-    assert store.admit(Q, "w2", [Admission(woken, gates)]) == [Word.OK]
+    assert store.admit(Q, "w2", [Admission(woken, gates)]) == [ResultCode.OK]
 
 
 def test_damaged_active_job_does_not_block_recovery(store):
@@ -97,9 +97,9 @@ def test_damaged_active_job_does_not_block_recovery(store):
 def test_damaged_active_job_releases_its_concurrency_permit(store):
     first, bad, _ = claim_all(store, "w")
     gates = (Gate("g", limit=1),)
-    assert store.admit(Q, "w", [Admission(bad, gates)]) == [Word.OK]
+    assert store.admit(Q, "w", [Admission(bad, gates)]) == [ResultCode.OK]
     damage(store, "attempts='x'")
-    assert store.admit(Q, "w", [Admission(first, gates)]) == [Word.OK]
+    assert store.admit(Q, "w", [Admission(first, gates)]) == [ResultCode.OK]
 
 
 def test_delayed_job_with_an_invalid_due_time_is_buried(store):

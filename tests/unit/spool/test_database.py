@@ -13,9 +13,9 @@ from pathlib import Path
 import pytest
 
 from batchq.core.gates import Admission, Gate
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.errors import ConfigError, QueueFull, StoreError, StoreFull, StoreUnavailable
-from batchq.job import Completed, Mark, Retried
+from batchq.job import Completed, IdempotencyKey, Retried
 from batchq.spool import SpoolStore
 from batchq.spool.disk import database, fs, opening, wal, writelock
 from tests.unit.spool.helpers import LEASE_MS, Q, a_job, check_books, claim_all, fork, run, wait, wait_for
@@ -113,8 +113,8 @@ def test_failed_flush_is_an_error_and_never_tried_again(
     with monkeypatch.context() as patch:
         patch.setattr(fs, "flush", flush)
         with pytest.raises(StoreError, match="could not be flushed"):
-            store.enqueue(Q, [a_job("a")], Mark("lane", 1))
-    assert store.enqueue(Q, [a_job("a")], Mark("lane", 1)).codes == [Word.AGAIN]
+            store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1))
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.AGAIN]
     check_books(path)
 
 
@@ -210,7 +210,7 @@ def test_log_that_can_not_be_flushed_is_not_moved(
     with monkeypatch.context() as patch:
         patch.setattr(fs, "flush", flush)
         words = [store.enqueue(Q, [a_job()]).codes for _ in range(wal.CHECK_COMMITS)]
-    assert words == [[Word.OK]] * wal.CHECK_COMMITS
+    assert words == [[ResultCode.OK]] * wal.CHECK_COMMITS
     assert "flush_failed" in caplog.text
     assert not moved
     assert store.stats(Q).counts["pending"] == wal.CHECK_COMMITS
@@ -234,7 +234,7 @@ def test_full_disk_refuses_enqueue_and_lets_claims_go_on(
     with pytest.raises(QueueFull):
         store.enqueue(Q, [a_job("b")])
     [claim] = claim_all(store, "w1")
-    assert store.acknowledge(Q, "w1", [Completed(claim)]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [Completed(claim)]) == [ResultCode.OK]
     store.close()
     check_books(path)
 
@@ -250,7 +250,7 @@ def test_ledger_without_room_says_full_and_keeps_its_books(store: SpoolStore, pa
         store.enqueue(Q, [large])
     check_books(path)
     for claim in claim_all(store, "w1"):
-        assert store.acknowledge(Q, "w1", [Completed(claim)]) == [Word.OK]
+        assert store.acknowledge(Q, "w1", [Completed(claim)]) == [ResultCode.OK]
     check_books(path)
 
 
@@ -284,7 +284,7 @@ def test_foreign_lock_is_waited_for_and_then_named(path: Path, monkeypatch: pyte
         store.enqueue(Q, [a_job("a")])
     shell.execute("ROLLBACK")
     shell.close()
-    assert store.enqueue(Q, [a_job("a")]).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("a")]).codes == [ResultCode.OK]
     store.close()
 
 
@@ -301,7 +301,7 @@ def test_call_from_inside_a_transaction_is_refused(
                 store.enqueue(Q, [a_job("inner")])
 
     monkeypatch.setattr(fs, "passed", passed)
-    assert store.enqueue(Q, [a_job("outer")]).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("outer")]).codes == [ResultCode.OK]
     assert tried
     assert store.get(Q, "inner") is None
     check_books(path)
@@ -321,7 +321,7 @@ def test_exception_inside_a_transaction_undoes_it_and_frees_the_gate(
         with pytest.raises(KeyboardInterrupt):
             store.enqueue(Q, [a_job("a")])
     other = SpoolStore(path)
-    assert other.enqueue(Q, [a_job("b")]).codes == [Word.OK]
+    assert other.enqueue(Q, [a_job("b")]).codes == [ResultCode.OK]
     assert other.get(Q, "a") is None
     other.close()
     check_books(path)
@@ -334,18 +334,18 @@ def test_killed_writer_leaves_a_whole_transaction_or_none(path: Path, point: str
     import sys, os
     from batchq.spool import SpoolStore
     from batchq.spool.disk import fs
-    from batchq.job import NewJob, Mark
+    from batchq.job import NewJob, IdempotencyKey
     store = SpoolStore(sys.argv[1])
     store.enqueue("mail", [NewJob("a", b'{"job":"x"}')])
     fs.passed = lambda here: os.kill(os.getpid(), 9) if here == sys.argv[2] else None
-    store.enqueue("mail", [NewJob(f"b{i}", b'{"job":"x"}') for i in range(300)], Mark("lane", 1))
+    store.enqueue("mail", [NewJob(f"b{i}", b'{"job":"x"}') for i in range(300)], IdempotencyKey("lane", 1))
     """
     assert run(code, str(path), point).returncode == -9
     check_books(path)
     store = SpoolStore(path)
     assert store.stats(Q).counts["pending"] == (1 if point == "T3" else 301)
-    words = store.enqueue(Q, [a_job(f"b{i}") for i in range(300)], Mark("lane", 1)).codes
-    assert set(words) == {Word.OK if point == "T3" else Word.AGAIN}
+    words = store.enqueue(Q, [a_job(f"b{i}") for i in range(300)], IdempotencyKey("lane", 1)).codes
+    assert set(words) == {ResultCode.OK if point == "T3" else ResultCode.AGAIN}
     assert store.stats(Q).counts["pending"] == 301
     store.close()
 
@@ -358,16 +358,16 @@ def test_stopped_worker_can_not_finish_a_later_life_of_its_id(store: SpoolStore,
     store.enqueue(Q, [a_job("a")])
     [late] = claim_all(store, "sleeper")
     [held] = store.seal(Q, "sleeper").claims
-    assert store.acknowledge(Q, "sleeper", [_released(held)]) == [Word.OK]
+    assert store.acknowledge(Q, "sleeper", [_released(held)]) == [ResultCode.OK]
     assert store.reap(Q, "sleeper") == 0
     [second] = claim_all(store, "other")
-    assert store.acknowledge(Q, "other", [Completed(second)]) == [Word.OK]
+    assert store.acknowledge(Q, "other", [Completed(second)]) == [ResultCode.OK]
     store.enqueue(Q, [a_job("a")])
     [newer] = store.claim(Q, "other", 1, 0).claims
     assert newer.token == late.token == 1
-    assert store.acknowledge(Q, "sleeper", [Completed(late)]) == [Word.STALE]
+    assert store.acknowledge(Q, "sleeper", [Completed(late)]) == [ResultCode.STALE]
     assert store.stats(Q).totals["fenced"] == 1
-    assert store.acknowledge(Q, "other", [Completed(newer)]) == [Word.OK]
+    assert store.acknowledge(Q, "other", [Completed(newer)]) == [ResultCode.OK]
     check_books(path)
 
 
@@ -399,13 +399,13 @@ def test_completed_jobs_leave_nothing_behind(store: SpoolStore, path: Path) -> N
     store.acknowledge(Q, "w1", [Retried(a, 0, 9, b'{"error":"boom"}')])
     limit = Gate("one", limit=1)
     words = store.admit(Q, "w1", [Admission(claim, (limit,)) for claim in (b, c)])
-    assert words == [Word.OK, Word.PARKED]
-    assert store.acknowledge(Q, "w1", [Completed(b), Completed(d)]) == [Word.OK] * 2
+    assert words == [ResultCode.OK, ResultCode.PARKED]
+    assert store.acknowledge(Q, "w1", [Completed(b), Completed(d)]) == [ResultCode.OK] * 2
     # Taken by workers whose code has the gate no more.
     store.promote(Q)
     done = []
     while claims := store.claim(Q, "w1", 1, 0).claims:
-        assert store.acknowledge(Q, "w1", [Completed(claims[0])]) == [Word.OK]
+        assert store.acknowledge(Q, "w1", [Completed(claims[0])]) == [ResultCode.OK]
         done.append(claims[0].id)
     assert sorted(done) == ["a", "c"]
     db = sqlite3.connect(path / "queue.db")
@@ -423,7 +423,7 @@ def test_fork_with_an_open_store(store: SpoolStore, path: Path) -> None:
 
     def produce(name: str) -> None:
         for i in range(200):
-            assert store.enqueue(Q, [a_job(f"{name}-{i}")]).codes == [Word.OK]
+            assert store.enqueue(Q, [a_job(f"{name}-{i}")]).codes == [ResultCode.OK]
 
     children = [fork(lambda n=n: produce(f"child{n}")) for n in range(3)]
     produce("parent")
@@ -450,10 +450,10 @@ def test_child_forked_inside_a_transaction_is_refused(
             assert wait(children[0]) == 0
 
     monkeypatch.setattr(fs, "passed", passed)
-    assert store.enqueue(Q, [a_job("parent")]).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("parent")]).codes == [ResultCode.OK]
     assert children
     other = SpoolStore(path)
-    assert other.enqueue(Q, [a_job("other")]).codes == [Word.OK]
+    assert other.enqueue(Q, [a_job("other")]).codes == [ResultCode.OK]
     other.close()
     assert store.stats(Q).counts["pending"] == 2
     check_books(path)
@@ -491,7 +491,7 @@ def test_before_fork_leaves_nothing_open(store: SpoolStore, path: Path) -> None:
     def child() -> None:
         open_files = [os.readlink(f"/proc/self/fd/{fd}") for fd in os.listdir("/proc/self/fd") if _is_link(fd)]
         assert not [name for name in open_files if "queue.db" in name or name.endswith("gate")]
-        assert store.register(Q, "w1", LEASE_MS) is Word.OK
+        assert store.register(Q, "w1", LEASE_MS) is ResultCode.OK
         assert len(store.claim(Q, "w1", 1, 0).claims) == 1
 
     if not os.path.isdir("/proc/self/fd"):
@@ -548,17 +548,17 @@ def test_process_that_forgets_to_close_leaves_no_log_behind(path: Path) -> None:
 def test_sweep_forgets_marks_and_ids_that_are_over(path: Path) -> None:
     """They do not gather for ever; those that are not over stay."""
     from batchq.core.clock import ManualClock
-    from batchq.core.store import Limits
+    from batchq.core.store import RetentionPeriods
 
     clock = ManualClock()
-    limits = Limits(mark_ttl_ms=10_000, remember_ms=10_000)
+    limits = RetentionPeriods(mark_ttl_ms=10_000, remember_ms=10_000)
     store = SpoolStore(path, clock=clock, limits=limits, durability="process")
     for n in range(2500):
-        store.enqueue(Q, [a_job(f"old{n}", given=True)], Mark(f"old{n}", 1))
+        store.enqueue(Q, [a_job(f"old{n}", given=True)], IdempotencyKey(f"old{n}", 1))
     while claims := claim_all(store, "w1"):
         store.acknowledge(Q, "w1", [Completed(claim) for claim in claims])
     clock.advance(9_000)
-    store.enqueue(Q, [a_job("new", given=True)], Mark("new", 1))
+    store.enqueue(Q, [a_job("new", given=True)], IdempotencyKey("new", 1))
     store.acknowledge(Q, "w1", [Completed(claim) for claim in store.claim(Q, "w1", 1, 0).claims])
     clock.advance(2_000)
     for _ in range(6):
@@ -573,7 +573,7 @@ def test_sweep_forgets_marks_and_ids_that_are_over(path: Path) -> None:
 def test_large_call_without_a_mark_is_split(store: SpoolStore, path: Path) -> None:
     """Any number of jobs in one call; order is kept over the steps."""
     ids = [f"j{n:05d}" for n in range(3210)]
-    assert store.enqueue(Q, [a_job(id) for id in ids]).codes == [Word.OK] * len(ids)
+    assert store.enqueue(Q, [a_job(id) for id in ids]).codes == [ResultCode.OK] * len(ids)
     got: list[str] = []
     store.register(Q, "w1", LEASE_MS)
     while claims := store.claim(Q, "w1", 480, len(got)).claims:
@@ -597,7 +597,7 @@ def test_known_ids_inside_a_large_batch_are_told_apart(store: SpoolStore, path: 
         a_job("y"),
     ]
     words = store.enqueue(Q, batch).codes
-    assert [word is Word.OK for word in words] == [True, False, True, False, False, False, True]
+    assert [word is ResultCode.OK for word in words] == [True, False, True, False, False, False, True]
     assert store.stats(Q).counts["delayed"] == 1
     assert [claim.id for claim in store.claim(Q, "w1", 9, 0).claims] == ["stands", "x", "y"]
     check_books(path)

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 
 from batchq.core.clock import MAX_FIRE_MS, ManualClock
-from batchq.core.states import State, Word
-from batchq.core.store import Ingested, Limits
+from batchq.core.states import ResultCode, State
+from batchq.core.store import Ingested, RetentionPeriods
 from batchq.errors import ConfigError, StoreFull
-from batchq.job import Completed, Mark, NewJob, pack_row
+from batchq.job import Completed, IdempotencyKey, NewJob, pack_row
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.disk import fs
 from batchq.spool.drain import DatabaseDrain
@@ -160,7 +160,7 @@ def test_id_in_a_file_is_remembered_like_one_that_a_caller_gave(store: SpoolStor
         put(path, name, json.dumps({"job": "send", "queue": Q} | line))
     ingest(store)
     store.acknowledge(Q, "w1", [Completed(claim) for claim in claim_all(store, "w1")])
-    assert store.enqueue(Q, [a_job("a", given=True), a_job("b", given=True)]).codes == [Word.KNOWN, Word.OK]
+    assert store.enqueue(Q, [a_job("a", given=True), a_job("b", given=True)]).codes == [ResultCode.KNOWN, ResultCode.OK]
 
 
 def test_what_drop_writes_is_what_sweep_reads(store: SpoolStore, path: Path, clock: ManualClock) -> None:
@@ -182,7 +182,10 @@ def test_what_drop_writes_is_what_sweep_reads(store: SpoolStore, path: Path, clo
     [first, plain] = claim_all(store, "w1")
     assert json.loads(plain.row) == {"t": store.now_ms()} | json.loads(row)
     store.acknowledge(Q, "w1", [Completed(first), Completed(plain)])
-    assert store.enqueue(Q, [a_job("plain", given=True), a_job("first", given=True)]).codes == [Word.OK, Word.KNOWN]
+    assert store.enqueue(Q, [a_job("plain", given=True), a_job("first", given=True)]).codes == [
+        ResultCode.OK,
+        ResultCode.KNOWN,
+    ]
 
 
 def test_many_jobs_are_several_parcels(store: SpoolStore, path: Path) -> None:
@@ -198,14 +201,14 @@ def test_many_jobs_are_several_parcels(store: SpoolStore, path: Path) -> None:
 
 def test_copy_of_a_call_that_may_have_been_done_runs_once(store: SpoolStore, path: Path) -> None:
     """A line under the mark of an enqueue call: if that call came through after all, the copy adds nothing."""
-    done, lost = Mark("lane", 1), Mark("lane", 2)
+    done, lost = IdempotencyKey("lane", 1), IdempotencyKey("lane", 2)
     store.enqueue(Q, [a_job("a")], done)
     store.acknowledge(Q, "w1", [Completed(claim) for claim in claim_all(store, "w1")])
     drop(path, [(Q, a_job("a"))], mark=done, maybe=True)
     drop(path, [(Q, a_job("b"))], mark=lost, maybe=True)
     assert ingest(store) == Ingested(2, 2, 0)
     assert record(store) == ["b"]
-    assert store.enqueue(Q, [a_job("b")], lost).codes == [Word.AGAIN]
+    assert store.enqueue(Q, [a_job("b")], lost).codes == [ResultCode.AGAIN]
 
 
 def test_same_file_dropped_twice_is_two_parcels(store: SpoolStore, path: Path) -> None:
@@ -516,7 +519,7 @@ def test_marks_of_parcels_do_not_gather(store: SpoolStore, path: Path) -> None:
 
 def test_parcel_whose_mark_may_be_forgotten_is_moved_aside(path: Path, clock: ManualClock) -> None:
     """It stood under work/ for longer than marks are kept: nobody knows whether its jobs are in. A person decides."""
-    store = SpoolStore(path, clock=clock, limits=Limits(mark_ttl_ms=HOUR_MS))
+    store = SpoolStore(path, clock=clock, limits=RetentionPeriods(mark_ttl_ms=HOUR_MS))
     put(path, "a.json", '{"job":"send","queue":"mail"}')
     inbox.Inbox(path, clock).take(10, bool)
     clock.advance(HOUR_MS)
@@ -569,7 +572,7 @@ def test_sweep_is_bounded(store: SpoolStore, path: Path) -> None:
 def test_every_limit_of_a_run_leaves_the_rest_for_later(store, path, clock, limit, files):
     for _ in range(3):
         drop(path, [(Q, a_job()) for _ in range(1000)])
-    drain = DatabaseDrain(store, path, Limits(), clock=clock)
+    drain = DatabaseDrain(store, path, RetentionPeriods(), clock=clock)
     assert drain.run(**limit).files == files
     assert drain.run().files == 3 - files
 
@@ -587,7 +590,9 @@ def test_file_that_the_store_refuses_does_not_stop_the_others(store, path, clock
     put(path, "b.json", json.dumps({"job": "send", "queue": Q, "since": 0, "delay_ms": 2**41 - 2}))
     put(path, "c.json", json.dumps({"job": "send", "queue": Q, "id": "c"}))
     # The store's clock is ahead of the drain's, so the second job is due later than it can represent.
-    assert DatabaseDrain(store, path, Limits(), clock=ManualClock(store.now_ms() - 1000)).run() == Ingested(2, 2, 1)
+    assert DatabaseDrain(store, path, RetentionPeriods(), clock=ManualClock(store.now_ms() - 1000)).run() == Ingested(
+        2, 2, 1
+    )
     assert record(store) == ["a", "c"]
     assert "the latest possible" in reasons(path)["b.json"]
 

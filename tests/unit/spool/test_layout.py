@@ -12,7 +12,7 @@ import psutil
 import pytest
 
 from batchq.core.batch import NewBatch
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.errors import ConfigError, StoreCorrupt, StoreError, StoreFull, StoreUnavailable, StoreVersion
 from batchq.spool import SpoolStore, drop
 from batchq.spool.disk import database, fs, opening
@@ -197,7 +197,7 @@ def test_older_schema_is_brought_up_to_date(tmp_path: Path, monkeypatch: pytest.
     with monkeypatch.context() as patch:
         _add_a_step(patch, "ALTER TABLE job ADD COLUMN colour TEXT NOT NULL DEFAULT 'blue'")
         new = SpoolStore(tmp_path / "s")
-        assert new.enqueue(Q, [a_job("b")]).codes == [Word.OK]
+        assert new.enqueue(Q, [a_job("b")]).codes == [ResultCode.OK]
         assert new._database.query("SELECT id, colour FROM job") == [("a", "blue"), ("b", "blue")]
         new.close()
     with pytest.raises(StoreVersion, match=f"has schema {NEWEST_VERSION + 1}, this batchq writes schema 4"):
@@ -240,7 +240,7 @@ def test_step_that_fails_leaves_the_older_schema(tmp_path: Path, monkeypatch: py
         with pytest.raises(StoreError, match="no such table: no_such"):
             SpoolStore(tmp_path / "s")
     store = SpoolStore(tmp_path / "s")
-    assert store.enqueue(Q, [a_job("a")]).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("a")]).codes == [ResultCode.OK]
     store.close()
 
 

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from batchq.core.clock import ManualClock
-from batchq.core.states import State, Word
+from batchq.core.states import ResultCode, State
 from batchq.core.store import Ingested, OutagePolicy
 from batchq.errors import StoreFull, StoreUnavailable
 from batchq.job import Completed, Outcome, Retried, pack_error
@@ -30,7 +30,7 @@ def finish_all(store: SpoolStore, worker: str) -> int:
         for n, claim in enumerate(store.claim(Q, worker, 16, 0).claims):
             fails = claim.token == 1 and not n % 10
             outcomes.append(Retried(claim, 0, 9, error) if fails else Completed(claim))
-        assert set(store.exchange(Q, worker, outcomes, 0, 0).words) <= {Word.OK}
+        assert set(store.exchange(Q, worker, outcomes, 0, 0).words) <= {ResultCode.OK}
         done += sum(isinstance(one, Completed) for one in outcomes)
     return done
 
@@ -71,7 +71,7 @@ def test_pool_starts_on_a_full_disk(tmp_path: Path) -> None:
         clock.advance(3_600_000)
         assert ingest(store) == Ingested(0, 0, 0)
         assert reserve.missing(layout) == 0
-        assert store.enqueue(Q, [a_job()]).codes == [Word.OK]
+        assert store.enqueue(Q, [a_job()]).codes == [ResultCode.OK]
         store.close()
         check_books(disk / "s")
 
@@ -106,7 +106,7 @@ def test_worker_waits_for_room_where_not_even_the_ballast_helps(
     with pytest.raises(StoreFull):
         store.acknowledge(Q, "w1", [Completed(claims[0])])
     store.set_outage_policy(OutagePolicy(retry_until=give_up))
-    assert store.acknowledge(Q, "w1", [Completed(claims[0])]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [Completed(claims[0])]) == [ResultCode.OK]
     assert looked == 3
     assert not db.in_transaction
     store.close()
@@ -210,7 +210,7 @@ def test_clock_that_jumps_loses_nothing_and_runs_nothing_early(tmp_path: Path) -
     # A lease from before the jump would stand for an hour more.
     store.renew(Q, ["w1"], LEASE_MS)
     assert store.leases(Q).ends["w1"] <= store.now_ms() + LEASE_MS
-    assert store.acknowledge(Q, "w1", [Completed(claim)]) == [Word.OK]
+    assert store.acknowledge(Q, "w1", [Completed(claim)]) == [ResultCode.OK]
     clock.jump(due - 1 - store.now_ms())
     assert store.promote(Q).moved == 0
     clock.jump(86_400_000)

@@ -17,7 +17,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.job import Completed, NewJob, pack_row
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.disk.database import Durability
@@ -64,7 +64,7 @@ def produce(spool: Path, notes: Path, name: str, durability: Durability) -> None
             drop(spool, [(Q, job) for job in jobs])
             Note(notes / "dropped")(ids)
         else:
-            assert set(store.enqueue(Q, jobs).codes) == {Word.OK}
+            assert set(store.enqueue(Q, jobs).codes) == {ResultCode.OK}
             accepted(ids)
 
 
@@ -77,7 +77,7 @@ def consume(spool: Path, notes: Path, durability: Durability) -> None:
         ingest(store)
         claims = store.claim(Q, "w", 16, 0).claims
         started([claim.id for claim in claims])
-        assert set(store.acknowledge(Q, "w", [Completed(claim) for claim in claims])) <= {Word.OK}
+        assert set(store.acknowledge(Q, "w", [Completed(claim) for claim in claims])) <= {ResultCode.OK}
         completed([claim.id for claim in claims])
         time.sleep(0.005)
 

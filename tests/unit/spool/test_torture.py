@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 
 from batchq.core.clock import SYSTEM
-from batchq.core.states import State, Word
-from batchq.job import Claim, Completed, Lost, Mark, NewJob, Outcome, Released, Retried, pack_error, pack_row
+from batchq.core.states import ResultCode, State
+from batchq.job import Claim, Completed, IdempotencyKey, Lost, NewJob, Outcome, Released, Retried, pack_error, pack_row
 from batchq.spool import SpoolStore, drop
 from tests.unit.spool.helpers import check_books, fork, ingest, wait_for
 
@@ -44,10 +44,10 @@ def producer(folder: Path, name: str) -> None:
         if n % 5 == 0:
             drop(folder / "s", [(QUEUE, job) for job in jobs])
         else:
-            words = store.enqueue(QUEUE, jobs, Mark(name, n)).codes
-            assert set(words) == {Word.OK}, words
+            words = store.enqueue(QUEUE, jobs, IdempotencyKey(name, n)).codes
+            assert set(words) == {ResultCode.OK}, words
             if n % 3 == 0:
-                assert set(store.enqueue(QUEUE, jobs, Mark(name, n)).codes) == {Word.AGAIN}
+                assert set(store.enqueue(QUEUE, jobs, IdempotencyKey(name, n)).codes) == {ResultCode.AGAIN}
         note.lines(names)
         time.sleep(rng.random() * 0.002)
 
@@ -62,8 +62,8 @@ def worker(folder: Path, name: str) -> None:
     outcomes: list[Outcome] = []
     while True:
         answer = store.exchange(QUEUE, name, outcomes, size, 0)
-        assert set(answer.words) <= {Word.OK}, answer.words
-        assert answer.claimed.word is Word.OK, answer
+        assert set(answer.words) <= {ResultCode.OK}, answer.words
+        assert answer.claimed.word is ResultCode.OK, answer
         outcomes = [_outcome(claim, rng) for claim in answer.claimed.claims]
         note.lines([out.claim.id for out in outcomes if isinstance(out, Completed)])
         if not outcomes:
@@ -90,7 +90,7 @@ def sweeper(folder: Path, name: str) -> None:
 def reap(store: SpoolStore, name: str, rng: random.Random) -> None:
     """What a master does for a dead worker: the first claim may have run, the others are given back."""
     sealed = store.seal(QUEUE, name)
-    if sealed.word is Word.UNKNOWN:
+    if sealed.word is ResultCode.UNKNOWN:
         return
     if sealed.claims and rng.random() < 0.5:
         first, *rest = sealed.claims

@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.core.states import Word
+from batchq.core.states import ResultCode
 from batchq.errors import StoreFull, StoreUnavailable
 from batchq.spool import SpoolStore
 from batchq.spool.disk import wal, writelock
@@ -68,7 +68,7 @@ def test_stopped_holder_is_named_to_those_who_wait(
     store = SpoolStore(path)
     process = subprocess.Popen([sys.executable, "-c", STOPS_INSIDE, str(path)])
     assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
-    words: list[Word] = []
+    words: list[ResultCode] = []
     writer = threading.Thread(target=lambda: words.extend(store.enqueue(Q, [a_job("waits")]).codes))
     writer.start()
     try:
@@ -82,7 +82,7 @@ def test_stopped_holder_is_named_to_those_who_wait(
         process.send_signal(signal.SIGCONT)
         assert process.wait(20) == 0
         writer.join(20)
-    assert words == [Word.OK]
+    assert words == [ResultCode.OK]
     assert "gate_free" in caplog.text
     store.close()
     check_books(path)
@@ -113,7 +113,7 @@ def test_after_the_holder_goes_on_all_is_well(path: Path, monkeypatch: pytest.Mo
     assert process.wait(20) == 0
     monkeypatch.undo()
     store = SpoolStore(path)
-    assert store.enqueue(Q, [a_job("after")]).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job("after")]).codes == [ResultCode.OK]
     assert store.stats(Q).counts["pending"] == 2
     store.close()
     check_books(path)
@@ -135,7 +135,7 @@ def test_no_thread_is_running_at_a_fork(path: Path, monkeypatch: pytest.MonkeyPa
     def child() -> None:
         assert writelock._watcher.get().thread is None
         assert threading.active_count() == 1
-        assert store.enqueue(Q, [a_job()]).codes == [Word.OK]
+        assert store.enqueue(Q, [a_job()]).codes == [ResultCode.OK]
 
     assert wait(fork(child)) == 0
     assert writelock._watcher.get().thread is None
@@ -197,7 +197,7 @@ def test_long_reader_is_named_and_the_log_stays_bounded(
     for _ in range(40):
         store.pause(Q)
         store.resume(Q)
-    assert store.enqueue(Q, [a_job()]).codes == [Word.OK]
+    assert store.enqueue(Q, [a_job()]).codes == [ResultCode.OK]
     assert (path / "queue.db-wal").stat().st_size <= 17 << 20
     store.close()
     check_books(path)

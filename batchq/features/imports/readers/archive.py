@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import PurePosixPath
 from typing import BinaryIO
 
-from batchq.features.imports.readers.rows import Refused, Unreadable, listed, shorten
+from batchq.features.imports.readers.rows import InputRefused, Unreadable, listed, shorten
 
 MAX_DIRECTORY = 1 << 20
 MAX_UNPACKED = 16 << 30
@@ -26,7 +26,9 @@ class _BoundedFile(io.FileIO):
 
     def read(self, size: int | None = -1, /) -> bytes:
         if size is not None and size > MAX_DIRECTORY:
-            raise Refused("The archive's list of files exceeds the limit of 1 MiB. Unpack the table and import it.")
+            raise InputRefused(
+                "The archive's list of files exceeds the limit of 1 MiB. Unpack the table and import it."
+            )
         return super().read(size)
 
 
@@ -35,27 +37,27 @@ def open_archive(file: BinaryIO, size: int) -> zipfile.ZipFile:
     try:
         archive = zipfile.ZipFile(_BoundedFile(file.fileno(), closefd=False))
     except _ERRORS as error:
-        raise Refused(f"The zip or xlsx file is damaged or incomplete ({shorten(str(error))}).") from error
+        raise InputRefused(f"The zip or xlsx file is damaged or incomplete ({shorten(str(error))}).") from error
     members = archive.infolist()
     # zipfile never returns more than the declared size.
     unpacked = sum(member.file_size for member in members)
     if unpacked > min(MAX_UNPACKED, max(SMALL, MAX_RATIO * size)):
-        raise Refused(
+        raise InputRefused(
             f"The archive unpacks to {unpacked:,} bytes. The limits are {MAX_UNPACKED >> 30} GiB and {MAX_RATIO} times "
             "its size. Unpack it, or save it as CSV."
         )
     if any(member.flag_bits & 1 for member in members):
-        raise Refused("The archive is encrypted. Unpack it first.")
+        raise InputRefused("The archive is encrypted. Unpack it first.")
     # zipfile does not bound its memory with the other methods.
     if any(member.compress_type not in (zipfile.ZIP_STORED, zipfile.ZIP_DEFLATED) for member in members):
-        raise Refused("The archive uses a compression method other than Deflate. Unpack it first.")
+        raise InputRefused("The archive uses a compression method other than Deflate. Unpack it first.")
     return archive
 
 
 def only_table(archive: zipfile.ZipFile) -> zipfile.ZipInfo:
     """Return the only data file, ignoring hidden files and documentation. Raises Refused."""
     if "mimetype" in archive.namelist():
-        raise Refused("OpenDocument files are not supported. Save the sheet as xlsx or CSV.")
+        raise InputRefused("OpenDocument files are not supported. Save the sheet as xlsx or CSV.")
     files = [
         member
         for member in archive.infolist()
@@ -64,7 +66,7 @@ def only_table(archive: zipfile.ZipFile) -> zipfile.ZipInfo:
     tables = [member for member in files if member.filename.lower().endswith(_TABLES)] or files
     if len(tables) != 1:
         names = listed(member.filename for member in tables) or "no files"
-        raise Refused(f"A zip archive must contain one table, but this one has {names}. Unpack it first.")
+        raise InputRefused(f"A zip archive must contain one table, but this one has {names}. Unpack it first.")
     return tables[0]
 
 

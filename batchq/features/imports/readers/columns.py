@@ -8,7 +8,7 @@ from typing import Any
 
 from batchq.core.cells import KINDS, STANDARD, Cell, Dates, Regional, converter, is_null
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Refused, listed, shorten
+from batchq.features.imports.readers.rows import InputRefused, listed, shorten
 
 
 def check_names(names: Sequence[str], ignored: Container[int] = ()) -> list[str]:
@@ -25,7 +25,7 @@ def check_names(names: Sequence[str], ignored: Container[int] = ()) -> list[str]
             exact = len({names[place] for place in same}) == 1
             faults.append(f"{shown} have the same name" if exact else f"{shown} differ only in spacing, case or form")
     if faults:
-        raise Refused(
+        raise InputRefused(
             f"Invalid header: {shorten('; '.join(faults), 500)}. Name the columns with --header --columns A,B,..., "
             "use --skip-lines if the header is further down, or --no-header if there is none."
         )
@@ -42,11 +42,11 @@ def read_types(text: str) -> dict[str, str]:
         if not colon or kind.removesuffix("?") not in KINDS:
             pending += part + ","
         elif name in out:
-            raise Refused(f"--types: column {shorten(name)!r} is listed twice.")
+            raise InputRefused(f"--types: column {shorten(name)!r} is listed twice.")
         else:
             out[name], pending = kind, ""
     if pending:
-        raise Refused(
+        raise InputRefused(
             f"--types: invalid entry {shorten(pending[:-1])!r}. Use COLUMN:TYPE with {', '.join(KINDS)}. Add ? to "
             "a type to read empty cells as null."
         )
@@ -76,7 +76,7 @@ class Converters:
         kinds = {name: kind.removesuffix("?") for name, kind in types.items()}
         for name, kind in kinds.items():
             if name not in names:
-                raise Refused(f"--types: there is no column {shorten(name)!r}. The columns are {listed(names)}.")
+                raise InputRefused(f"--types: there is no column {shorten(name)!r}. The columns are {listed(names)}.")
             if types[name] == "str" and not converts_str:
                 continue
             style = wanted.spellings.get(name)
@@ -154,8 +154,10 @@ def _decide(columns: dict[str, Regional], cells: dict[str, list[str]], defaults:
             raise _ambiguous(name, column, f"{shorten(example)!r} can be read in more than one way")
 
 
-def _ambiguous(name: str, column: Regional, reason: str) -> Refused:
+def _ambiguous(name: str, column: Regional, reason: str) -> InputRefused:
     what, choices = (
         ("date order", "dmy, mdy or ymd") if isinstance(column, Dates) else ("decimal mark", "point or comma")
     )
-    return Refused(f"Cannot detect the {what} of column {shorten(name)!r}: {reason}. Specify {column.flag} {choices}.")
+    return InputRefused(
+        f"Cannot detect the {what} of column {shorten(name)!r}: {reason}. Specify {column.flag} {choices}."
+    )

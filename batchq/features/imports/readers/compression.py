@@ -10,7 +10,7 @@ import zlib
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
-from batchq.features.imports.readers.rows import Refused, Unreadable
+from batchq.features.imports.readers.rows import InputRefused, Unreadable
 
 #: The most that one step unpacks.
 PIECE = 256 << 10
@@ -52,9 +52,9 @@ def kind_of(head: bytes) -> str:
     """gzip, bzip2, xz, zstd, or "" for plain. Raises Refused for what is no text at all."""
     for magic, name in _FOREIGN.items():
         if head.startswith(magic):
-            raise Refused(f"Cannot import {name}. Unpack it, or export it as CSV or NDJSON.")
+            raise InputRefused(f"Cannot import {name}. Unpack it, or export it as CSV or NDJSON.")
     if head[257:265] in (b"ustar\x0000", b"ustar  \0"):
-        raise Refused("Cannot import a tar archive. Unpack it first.")
+        raise InputRefused("Cannot import a tar archive. Unpack it first.")
     for magic, name in _MAGIC.items():
         if head.startswith(magic):
             # A CSV may begin with the letters BZh: the next byte is a digit, then a block's or the end's mark.
@@ -195,7 +195,7 @@ def _zstd() -> Callable[[], Decoder]:
     try:
         library = import_module("zstandard")
     except ImportError:
-        raise Refused("Reading zstd requires another package: pip install zstandard") from None
+        raise InputRefused("Reading zstd requires another package: pip install zstandard") from None
     return lambda: _Zstd(lambda: library.ZstdDecompressor(max_window_size=1 << 27).decompressobj())
 
 

@@ -16,9 +16,9 @@ from batchq.features.imports.readers.json_rows import too_long
 from batchq.features.imports.readers.layout import check_one_column
 from batchq.features.imports.readers.lines import Long, split_lines
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import RAW_MAX, Bad, Opened, Refused, Row
-from batchq.features.imports.readers.source import Source
-from batchq.features.imports.readers.table import EMPTY, Table
+from batchq.features.imports.readers.rows import RAW_MAX, Bad, InputRefused, Opened, Row
+from batchq.features.imports.readers.source import InputSource
+from batchq.features.imports.readers.table import EMPTY, InputTable
 
 #: The most lines of the sample that are parsed.
 _SAMPLE_LINES = 5000
@@ -33,7 +33,7 @@ _EQUALS = ord("=")
 _TEXT_FORMULA = re.compile(r'="([^"]*)"')
 
 
-def open_csv(source: Source, wanted: Wanted, default_delimiter: str) -> Opened:
+def open_csv(source: InputSource, wanted: Wanted, default_delimiter: str) -> Opened:
     """Decide the dialect and the columns. Raises Refused."""
     # The limit is global. Longer records are caught before the csv module sees them.
     csv.field_size_limit(max(csv.field_size_limit(), 2 * wanted.limit))
@@ -85,13 +85,15 @@ def _without_formulas(cells: list[str]) -> list[str]:
     return [found[1] if (found := _TEXT_FORMULA.fullmatch(cell)) else cell for cell in cells]
 
 
-def _sample_lines(source: Source, skip: int) -> list[str]:
+def _sample_lines(source: InputSource, skip: int) -> list[str]:
     lines = source.head.splitlines(True)
     if source.peek(len(source.head) + 1) != source.head:
         # The last line is incomplete.
         lines = lines[:-1] or lines
         if skip >= len(lines):
-            raise Refused(f"--skip-lines: the table must start in the first {len(source.head) >> 10} KiB of the file.")
+            raise InputRefused(
+                f"--skip-lines: the table must start in the first {len(source.head) >> 10} KiB of the file."
+            )
     return [line.decode(source.encoding, "replace") for line in lines[: skip + _SAMPLE_LINES]]
 
 
@@ -181,7 +183,7 @@ class CsvRows:
         if wanted.short_rows:
             width = len(wanted.columns or header) or max(map(len, sample), default=0)
             sample = [row + [""] * (width - len(row)) for row in sample]
-        self.table = Table(
+        self.table = InputTable(
             _without_formulas(header) if wanted.is_current else header, sample, wanted, dialect.delimiter
         )
 
@@ -193,13 +195,13 @@ class CsvRows:
             except StopIteration:
                 return []
             except _TooMuch:
-                raise Refused(
+                raise InputRefused(
                     f"The header is longer than {self._limit} bytes. Check --delimiter, or use --no-header."
                 ) from None
             except csv.Error as error:
-                raise Refused(f"Invalid header: {_words(error)}. Check --quote and --skip-lines.") from error
+                raise InputRefused(f"Invalid header: {_words(error)}. Check --quote and --skip-lines.") from error
             if self._feed.fault:
-                raise Refused(f"Invalid header: {self._feed.fault}. Check --encoding.")
+                raise InputRefused(f"Invalid header: {self._feed.fault}. Check --encoding.")
             if any(cell.strip() for cell in cells) or len(cells) > 1:
                 return cells
 

@@ -10,9 +10,16 @@ from dataclasses import dataclass, replace
 from functools import partial
 from typing import NamedTuple
 
-from batchq.features.imports.readers.header import Record, extent, find_header, first_records, header_line, is_numeric
+from batchq.features.imports.readers.header import (
+    SampleRow,
+    extent,
+    find_header,
+    first_records,
+    header_line,
+    is_numeric,
+)
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Refused
+from batchq.features.imports.readers.rows import InputRefused
 
 #: The delimiters that are detected, with their names.
 DELIMITERS = {",": "comma", "\t": "tab", ";": "semicolon", "|": "bar"}
@@ -55,7 +62,7 @@ class Dialect:
             strict=True,
         )
 
-    def records(self, lines: Sequence[str]) -> Iterator[Record]:
+    def records(self, lines: Sequence[str]) -> Iterator[SampleRow]:
         """Yield the non-empty records of a sample. A record that cannot be parsed is one cell."""
         last = self.skip_lines
 
@@ -75,7 +82,7 @@ class Dialect:
                 if first < self.skip_lines + 20:
                     last, reader = first + 1, self.reader(feed())
             if "".join(cells).strip():
-                yield Record(first + 1, last, cells)
+                yield SampleRow(first + 1, last, cells)
 
     def count_errors(self, lines: Sequence[str]) -> tuple[int, int]:
         """Count the records of a sample that cannot be parsed, and the others that have an unusual width."""
@@ -99,7 +106,7 @@ def check_character(text: str, flag: str) -> str:
     named = {name: character for character, name in DELIMITERS.items()} | {"\\t": "\t", "pipe": "|", "space": " "}
     character = named.get(text, text)
     if len(character) != 1 or character in "\r\n\0" or not character.isascii():
-        raise Refused(f"{flag}: expected one ASCII character (or tab), found {text!r:.40}")
+        raise InputRefused(f"{flag}: expected one ASCII character (or tab), found {text!r:.40}")
     return character
 
 
@@ -115,7 +122,7 @@ def detect_dialect(lines: Sequence[str], wanted: Wanted, default: str) -> Dialec
         quote = "'"
     delimiters = [one for one in ([delimiter] if delimiter else dict.fromkeys([default, *DELIMITERS])) if one != quote]
     if not delimiters:
-        raise Refused("--delimiter and --quote must be different characters.")
+        raise InputRefused("--delimiter and --quote must be different characters.")
     dialects = [Dialect(one, quote, skip_lines=skip, escape=wanted.escape == "backslash") for one in delimiters]
     chosen = _choose([_try(lines, _repaired(lines, one, wanted), wanted) for one in dialects], wanted)
     if wanted.finds_header and chosen.records:
@@ -142,7 +149,7 @@ class _Reading(NamedTuple):
     """The sample as one delimiter splits it."""
 
     dialect: Dialect
-    records: list[Record]
+    records: list[SampleRow]
     #: The rows, from the header on, that are as wide as the header. Empty if the header is one cell.
     rows: list[list[str]]
     #: Whether the header is certain and nearly all rows below it have its width.
@@ -171,7 +178,7 @@ def _try(lines: Sequence[str], dialect: Dialect, wanted: Wanted) -> _Reading:
     return _Reading(dialect, records, rows, is_certain and len(rows) >= 0.9 * (len(records) - position))
 
 
-def _is_padded(records: list[Record], trimmed: list[Record], dialect: Dialect) -> bool:
+def _is_padded(records: list[SampleRow], trimmed: list[SampleRow], dialect: Dialect) -> bool:
     """Whether spaces after delimiters are padding: every cell has one, or they precede quoted cells."""
     cells = [cell for record in records for cell in record.cells[1:] if cell]
     if sum(len(record.cells) == 1 for record in trimmed) > sum(len(record.cells) == 1 for record in records):
@@ -204,7 +211,7 @@ def _choose(readings: list[_Reading], wanted: Wanted) -> _Reading:
     tied = [one for one in tables if one.score == best]
     if len(tied) > 1:
         flags = " or ".join(f"--delimiter {DELIMITERS[one.dialect.delimiter]}" for one in tied)
-        raise Refused(f"More than one delimiter fits this file. Specify {flags}.")
+        raise InputRefused(f"More than one delimiter fits this file. Specify {flags}.")
     return tied[0]
 
 
@@ -213,7 +220,7 @@ def _has_decimal_commas(rows: list[list[str]]) -> bool:
     return bool(cells) and all(cell.count(",") == 1 and is_numeric(cell) for cell in cells)
 
 
-def check_quotes(lines: Sequence[str], records: Iterable[Record], dialect: Dialect) -> None:
+def check_quotes(lines: Sequence[str], records: Iterable[SampleRow], dialect: Dialect) -> None:
     """Raise Refused if a quoted cell of the sample is probably several rows between two stray quotes."""
     for first, last, cells in records:
         if last == first or not dialect.look_like_rows(inside := lines[first - 1 : last], len(cells)):
@@ -221,7 +228,7 @@ def check_quotes(lines: Sequence[str], records: Iterable[Record], dialect: Diale
         # A few lines of prose can have the right number of commas by chance.
         is_numbered = all(line.partition(dialect.delimiter)[0].isdigit() for line in inside)
         if len(inside) >= 10 or dialect.delimiter == "\t" or is_numbered:
-            raise Refused(
+            raise InputRefused(
                 f"Quotes join lines {first} to {last} into one row, but they look like separate rows. Use --quote none "
                 f"to read quotes as text, or --quote {dialect.quote!r} to keep the lines together."
             )

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
-from batchq.features.imports.readers.rows import Refused, Unreadable, shorten
+from batchq.features.imports.readers.rows import InputRefused, Unreadable, shorten
 
 #: Replaces an invalid character in converted text. It is not valid UTF-8, so its row is rejected.
 DAMAGED = b"\xff"
@@ -44,7 +44,7 @@ def check_encoding(name: str) -> str:
         known = codecs.lookup(name)
         "a".encode(name, "ignore")
     except (LookupError, ValueError, TypeError):
-        raise Refused(f"Unknown encoding {name!r:.40}. Use a name such as utf-8, utf-16 or cp1252.") from None
+        raise InputRefused(f"Unknown encoding {name!r:.40}. Use a name such as utf-8, utf-16 or cp1252.") from None
     return "utf-8" if known.name == "utf-8-sig" else known.name
 
 
@@ -57,7 +57,7 @@ def detect_encoding(head: bytes, blocks: Iterable[bytes], warn: Callable[[str], 
     if (even + odd) * 4 > len(head[:256]):
         if min(even, odd) * 10 < max(even, odd):
             return "utf-16-le" if odd > even else "utf-16-be"
-        raise Refused("The file does not look like text. If it is UTF-16 or UTF-32, specify --encoding.")
+        raise InputRefused("The file does not look like text. If it is UTF-16 or UTF-32, specify --encoding.")
     valid, invalid = _non_ascii_cells(blocks)
     text = b"\n".join(invalid)
     if valid >= len(invalid) or text.translate(None, b"\xfe\xff").isascii():
@@ -81,7 +81,7 @@ def _check_western(cells: list[bytes], warn: Callable[[str], None], *, is_exclud
     western, other = (shorten((differing or cells)[0].decode(name, "replace"), 30) for name in ("cp1252", guess))
     readings = f"{western!r} would be {other!r} with --encoding {guess}" if differing else repr(western)
     if is_excluded or (len(differing) > 1 and scores[guess] > 1.5 * scores.get("cp1252", 0)):
-        raise Refused(
+        raise InputRefused(
             f"The text is not UTF-8 and does not look like Windows-1252: {readings}. Specify --encoding, for example "
             "cp1252, cp1250 or shift_jis. With --encoding utf-8, the invalid rows are rejected."
         )

@@ -14,8 +14,8 @@ from batchq.features.imports.readers.json_objects import WHOLE, Objects, check_s
 from batchq.features.imports.readers.json_rows import Shapes, read_array, read_ndjson
 from batchq.features.imports.readers.options import Wanted
 from batchq.features.imports.readers.records import convert_records
-from batchq.features.imports.readers.rows import Opened, Refused, listed
-from batchq.features.imports.readers.source import Source
+from batchq.features.imports.readers.rows import InputRefused, Opened, listed
+from batchq.features.imports.readers.source import InputSource
 
 _BY_NAME = {"csv": "csv", "tsv": "tsv", "tab": "tsv", "ndjson": "ndjson", "jsonl": "ndjson", "json": "json"}
 _PACKED = re.compile(r"\.(gz|gzip|bz2|xz|zst|zstd)$", re.IGNORECASE)
@@ -37,19 +37,21 @@ _OPTIONS = {
 }
 
 
-def open_rows(source: Source, wanted: Wanted) -> Opened:
+def open_rows(source: InputSource, wanted: Wanted) -> Opened:
     """Decide how to read a source. Raises Refused if it is ambiguous or does not match the options."""
     source.begin(None if wanted.encoding is None else check_encoding(wanted.encoding), wanted.warn)
     format_ = source.binary_format or wanted.format or _format_of(source, wanted)
     if wanted.format not in (None, format_) or (format_ in ("xlsx", "parquet") and not source.binary_format):
-        raise Refused(f"The file is {source.binary_format or 'text'}, not {wanted.format}. Remove --format.")
+        raise InputRefused(f"The file is {source.binary_format or 'text'}, not {wanted.format}. Remove --format.")
     for name in (*_CSV_OPTIONS, "sheet", "json_key"):
         if getattr(wanted, name) is not None and name not in _OPTIONS[format_]:
-            raise Refused(f"--{name.replace('_', '-')} does not apply to {format_}. Remove it, or specify --format.")
+            raise InputRefused(
+                f"--{name.replace('_', '-')} does not apply to {format_}. Remove it, or specify --format."
+            )
     if format_ in ("json", "ndjson"):
         format_, opened = _open_json(source, wanted, format_)
     elif wanted.envelope:
-        raise Refused(f"--envelope requires JSON or NDJSON, but the file is {format_}.")
+        raise InputRefused(f"--envelope requires JSON or NDJSON, but the file is {format_}.")
     elif format_ == "xlsx":
         from batchq.features.imports.readers.xlsx_rows import open_xlsx
 
@@ -70,25 +72,27 @@ def open_rows(source: Source, wanted: Wanted) -> Opened:
     return replace(opened, notes=[note for note in notes if note], facts=facts)
 
 
-def _named_format(source: Source) -> str | None:
+def _named_format(source: InputSource) -> str | None:
     suffix = _SUFFIX.search(_PACKED.sub("", source.member or source.path))
     return _BY_NAME.get(suffix[1].lower()) if suffix else None
 
 
-def _format_of(source: Source, wanted: Wanted) -> str:
+def _format_of(source: InputSource, wanted: Wanted) -> str:
     named, text = _named_format(source), source.head.lstrip()
     if _MARKUP.match(text) or _ELEMENT.match(text):
-        raise Refused("The file is HTML or XML. Save it as CSV or xlsx, or specify --format if it is not markup.")
+        raise InputRefused("The file is HTML or XML. Save it as CSV or xlsx, or specify --format if it is not markup.")
     if named in ("csv", "tsv"):
         if re.match(rb'(\[\s*)?\{\s*"[^"]*"\s*:', text):
-            raise Refused(f"The file is named .{named} but contains JSON. Specify --format json or --format {named}.")
+            raise InputRefused(
+                f"The file is named .{named} but contains JSON. Specify --format json or --format {named}."
+            )
         return named
     if named == "ndjson":
         first, *more = text.rstrip().splitlines() or [b""]
         if first.strip() in (b"[", b"{", b"[{") and re.match(rb'[\s\[]*\{\s*"', text):
             return "json"
         if re.match(rb"\[\s*\{", first) and not (wanted.positional or (more and _is_json(first))):
-            raise Refused(
+            raise InputRefused(
                 "The file is named like NDJSON but contains one array of objects. Use --format json for a job per "
                 "object, or --format ndjson for a job per line."
             )
@@ -98,12 +102,14 @@ def _format_of(source: Source, wanted: Wanted) -> str:
     if named is None and wanted.types is not None and not re.match(rb'[\[\s]*\{\s*"', text):
         return "csv"
     if text.startswith(b"[") and len(lines := text.rstrip().splitlines()) > 1 and all(map(_is_json, lines[:2])):
-        raise Refused("The file has an array on each line. Use --format ndjson to make each array a job's arguments.")
+        raise InputRefused(
+            "The file has an array on each line. Use --format ndjson to make each array a job's arguments."
+        )
     if text.startswith((b"[", b"{")):
         return "json"
     if named == "json" and text:
         found = text[:20].decode(source.encoding, "replace")
-        raise Refused(f"JSON must start with [ or {{, found {found!r}. Specify --format if the file is not JSON.")
+        raise InputRefused(f"JSON must start with [ or {{, found {found!r}. Specify --format if the file is not JSON.")
     return named or ("csv" if text else "ndjson")
 
 
@@ -115,13 +121,13 @@ def _is_json(text: bytes) -> bool:
     return True
 
 
-def _open_json(source: Source, wanted: Wanted, format_: str) -> tuple[str, Opened]:
+def _open_json(source: InputSource, wanted: Wanted, format_: str) -> tuple[str, Opened]:
     kind = dict if wanted.envelope or wanted.positional is False else list if wanted.positional else None
     facts: dict[str, object] = {"shape": None if kind is None else kind.__name__}
     shapes = Shapes(kind, source.encoding, source.written_in, allows_scalars=kind is list and wanted.is_current)
     if not source.head.lstrip().startswith(b"{"):
         if wanted.json_key not in (None, WHOLE):
-            raise Refused("--json-key: the file does not start with an object. Remove the option.")
+            raise InputRefused("--json-key: the file does not start with an object. Remove the option.")
     elif format_ == "json" or wanted.json_key is not None:
         key, is_default = _json_key(source, wanted)
         if key != WHOLE or not _is_line_delimited(source.head):
@@ -135,7 +141,7 @@ def _open_json(source: Source, wanted: Wanted, format_: str) -> tuple[str, Opene
     return format_, Opened(read_array(source.blocks(), shapes, wanted.limit), [], facts)
 
 
-def _json_key(source: Source, wanted: Wanted) -> tuple[str, bool]:
+def _json_key(source: InputSource, wanted: Wanted) -> tuple[str, bool]:
     """Return the path of the rows, and whether it is the one that is chosen without --json-key."""
     first = outline(source.head)
     if first.started == 1:
@@ -148,10 +154,10 @@ def _json_key(source: Source, wanted: Wanted) -> tuple[str, bool]:
         is_envelope = wanted.envelope and {"job", "args", "kwargs"} & set(first.keys)
         return WHOLE if is_envelope or _has_object_lines(source.head) else find_key(first), True
     if key != WHOLE and first.ended and key not in first.arrays:
-        raise Refused(
+        raise InputRefused(
             f"--json-key: there is no array {key!r:.60}. Arrays in the file: {listed(first.arrays) or 'none'}."
         )
-    with suppress(Refused):
+    with suppress(InputRefused):
         return key, key == find_key(first)
     return key, False
 

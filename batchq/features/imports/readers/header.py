@@ -8,7 +8,7 @@ from collections.abc import Iterable, Sequence
 from itertools import islice
 from typing import NamedTuple
 
-from batchq.features.imports.readers.rows import Refused, shorten
+from batchq.features.imports.readers.rows import InputRefused, shorten
 
 #: The number of records that the header and the delimiter are detected from.
 RECORDS = 200
@@ -17,7 +17,7 @@ _NUMERIC = re.compile(r"\s*[-+$€£]?\d[-\d.,:/ ]*%?")
 _DATA = re.compile(r"[\d@]")
 
 
-class Record(NamedTuple):
+class SampleRow(NamedTuple):
     """A row of the sample, with its first and last physical line."""
 
     line: int
@@ -41,7 +41,7 @@ def is_numeric(cell: str) -> bool:
     return bool(_NUMERIC.fullmatch(cell))
 
 
-def first_records(records: Iterable[Record]) -> list[Record]:
+def first_records(records: Iterable[SampleRow]) -> list[SampleRow]:
     """Return the records for detection. Leading comments do not count towards their number."""
     rest, found = iter(records), []
     for record in rest:
@@ -53,16 +53,16 @@ def first_records(records: Iterable[Record]) -> list[Record]:
 
 def starts_with_labels(rows: Sequence[list[str]]) -> bool:
     """Whether the first row of data looks like units or a second header."""
-    records = [Record(0, 0, cells) for cells in rows[:RECORDS]]
+    records = [SampleRow(0, 0, cells) for cells in rows[:RECORDS]]
     return len(rows) > 2 and any(map(is_numeric, rows[1])) and _names_data(records, 0)
 
 
-def header_line(records: Sequence[Record]) -> int:
+def header_line(records: Sequence[SampleRow]) -> int:
     """Return the line of the header. Raises Refused if two rows are plausible."""
     position, is_certain = find_header(records)
     first, found = records[0], records[position]
     if not is_certain:
-        raise Refused(
+        raise InputRefused(
             f"Cannot tell whether line {first.line} ({shorten(' '.join(first.cells))!r}) is a title or the header. "
             f"Use --skip-lines {first.line - 1} if it is the header, or --skip-lines {found.line - 1} if line "
             f"{found.line} is. Use --no-header if there is none."
@@ -70,7 +70,7 @@ def header_line(records: Sequence[Record]) -> int:
     return found.line
 
 
-def find_header(records: Sequence[Record]) -> Header:
+def find_header(records: Sequence[SampleRow]) -> Header:
     """Choose among non-empty records. The first one is the header unless there is evidence against it."""
     start = next((at for at, record in enumerate(records) if not _is_comment(record)), 0)
     used = _used_columns(records[start:])
@@ -101,19 +101,19 @@ def find_header(records: Sequence[Record]) -> Header:
     return Header(start)
 
 
-def _are_equally_wide(comment: Record, row: Record) -> bool:
+def _are_equally_wide(comment: SampleRow, row: SampleRow) -> bool:
     return len(comment.cells) == len(row.cells) or 1 < extent(comment.cells) == extent(row.cells)
 
 
-def _is_comment(record: Record) -> bool:
+def _is_comment(record: SampleRow) -> bool:
     return record.cells[0].startswith(("#", "//"))
 
 
-def _filled(record: Record) -> set[int]:
+def _filled(record: SampleRow) -> set[int]:
     return {place for place, cell in enumerate(record.cells) if cell.strip()}
 
 
-def _used_columns(records: Sequence[Record]) -> set[int]:
+def _used_columns(records: Sequence[SampleRow]) -> set[int]:
     """Return the columns that a header must name. The first one can be an unnamed index."""
     extents = Counter(extent(record.cells) for record in records)
     repeated = [width for width, count in extents.items() if count > 1]
@@ -122,7 +122,7 @@ def _used_columns(records: Sequence[Record]) -> set[int]:
     return {place for place, count in counts.items() if place and 2 * count > extents[width]}
 
 
-def _names_data(records: Sequence[Record], at: int) -> bool:
+def _names_data(records: Sequence[SampleRow], at: int) -> bool:
     """Whether a record is all text, above a column of numbers, codes or addresses."""
     cells = records[at].cells
     below = [record.cells for record in records[at + 1 :] if len(record.cells) >= len(cells)]
@@ -136,7 +136,7 @@ def _names_data(records: Sequence[Record], at: int) -> bool:
     )
 
 
-def _follows_gap(records: Sequence[Record], at: int) -> bool:
+def _follows_gap(records: Sequence[SampleRow], at: int) -> bool:
     """Whether a record has an empty line above it and a record directly below it."""
     return (
         at + 1 < len(records)

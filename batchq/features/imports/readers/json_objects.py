@@ -8,7 +8,7 @@ from contextlib import suppress
 
 from batchq.core.json import orjson
 from batchq.features.imports.readers.json_rows import TOKEN, Element, Splitter, whole_escapes
-from batchq.features.imports.readers.rows import Refused, Unreadable, listed
+from batchq.features.imports.readers.rows import InputRefused, Unreadable, listed
 
 #: The value of --json-key that makes each top-level object a row.
 WHOLE = "."
@@ -134,7 +134,7 @@ def find_key(first: Objects) -> str:
     is_alone = all(f"{path}.".startswith(f"{key}.") or _PAGING.fullmatch(key) for key in first.keys)
     if not others and (is_alone or (arrays and path in _WRAPPERS and "id" not in first.keys)):
         return path
-    raise Refused(
+    raise InputRefused(
         f"The file is one object with an array at {listed(candidates)}. Use --json-key KEY to import the elements of "
         f"an array, or --json-key {WHOLE} to import the object as one job."
     )
@@ -154,7 +154,7 @@ def check_single_object(text: bytes, warn: Callable[[str], None]) -> None:
         if 2 * len(shared) <= min(map(len, values)) or (len(values) == 1 and not is_numbered):
             return
         if len(values) > 3 or (is_numbered and len(values) > 1):
-            raise Refused(
+            raise InputRefused(
                 "The file is one object that seems to hold a table. Convert it to an array of rows, with "
                 f"""jq '[.[]]' or pandas' to_json(orient="records"), or use {as_one}."""
             )

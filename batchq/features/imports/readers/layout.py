@@ -9,9 +9,9 @@ from itertools import pairwise, takewhile
 
 from batchq.core.cells import is_null
 from batchq.features.imports.readers.dialect import DELIMITERS
-from batchq.features.imports.readers.header import RECORDS, Record
+from batchq.features.imports.readers.header import RECORDS, SampleRow
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Refused, listed, shorten
+from batchq.features.imports.readers.rows import InputRefused, listed, shorten
 
 #: Values that are rarely column names. The first pattern that matches is a cell's shape.
 _SHAPES = re.compile(
@@ -57,7 +57,7 @@ def check_header(header: list[str], sample: Sequence[list[str]], wanted: Wanted)
             is_certain |= not is_year and (shape != "number" or (place == 0 and not _counts_up(header)))
     advice = "Use --no-header or --columns A,B,... if the file has no header, or --header if it has."
     if is_certain:
-        raise Refused(f"The first row ({listed(header, 80)}) looks like data, not like a header. {advice}")
+        raise InputRefused(f"The first row ({listed(header, 80)}) looks like data, not like a header. {advice}")
     if is_possible:
         wanted.warn(f"header ({listed(header, 80)}) may be a row of data. {advice}")
 
@@ -75,13 +75,13 @@ def check_widths(least: int, most: int, sample: Sequence[list[str]]) -> None:
                 if width < least
                 else "Check --delimiter and --columns"
             )
-            raise Refused(
+            raise InputRefused(
                 f"Most rows have {width} cells instead of {least}. {remedy}. If the first line is a title, "
                 "use --skip-lines. With --allow-rejects, these rows are rejected."
             )
 
 
-def check_one_column(header: str, sample: Sequence[Record], wanted: Wanted) -> None:
+def check_one_column(header: str, sample: Sequence[SampleRow], wanted: Wanted) -> None:
     """Raise Refused if a table of one column is probably a wider one that was not recognized."""
     lines = [",".join(record.cells) for record in sample]
     for mark in (*DELIMITERS, *_OTHER_DELIMITERS) if lines else ():
@@ -94,7 +94,7 @@ def check_one_column(header: str, sample: Sequence[Record], wanted: Wanted) -> N
                 if mark in DELIMITERS
                 else f"Use --delimiter {mark!r} to split it"
             )
-            raise Refused(
+            raise InputRefused(
                 f"The file has one column, named {shorten(header)!r}. {remedy}, or use --delimiter comma to keep one "
                 "column."
             )
@@ -102,7 +102,7 @@ def check_one_column(header: str, sample: Sequence[Record], wanted: Wanted) -> N
         is_late = len(lines) - len(table) >= RECORDS - 1 and wanted.skip_lines is None
         if mark in DELIMITERS and counts[-1] and len(table) > 2 and is_late and not any(counts[: -len(table)][-20:]):
             line = sample[-len(table)].line
-            raise Refused(
+            raise InputRefused(
                 f"A table seems to start at line {line}. Use --skip-lines {line - 1} if the lines above it are titles, "
                 "or --skip-lines 0 if they are rows."
             )

@@ -22,8 +22,8 @@ from uuid import UUID
 from batchq.core.json import orjson
 from batchq.features.imports.readers.options import Wanted
 from batchq.features.imports.readers.parquet_footer import Footer, is_decodable, read_footer
-from batchq.features.imports.readers.rows import Bad, Opened, Refused, Row, Unreadable, listed, shorten
-from batchq.features.imports.readers.source import Source
+from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed, shorten
+from batchq.features.imports.readers.source import InputSource
 
 #: The number of rows that are decoded at once is limited so that one column of them takes about BATCH_BYTES.
 BATCH_BYTES = 16 << 20
@@ -73,13 +73,13 @@ def _without_panic_message() -> Iterator[None]:
         stderr.write(held.read())
 
 
-def open_parquet(source: Source, wanted: Wanted) -> Opened:
+def open_parquet(source: InputSource, wanted: Wanted) -> Opened:
     """Read the schema. Raises Refused."""
     try:
         from arro3.core import DataType
         from arro3.io import read_parquet
     except ImportError:
-        raise Refused("Reading Parquet requires another package: pip install arro3-io") from None
+        raise InputRefused("Reading Parquet requires another package: pip install arro3-io") from None
     thread = source.resources.enter_context(ThreadPoolExecutor(1))
 
     def call(function: Callable[[], Any]) -> Any:
@@ -95,17 +95,17 @@ def open_parquet(source: Source, wanted: Wanted) -> Opened:
         if not wanted.is_current:
             footer = footer._replace(kinds=[], offset=source.size or 0, patched=b"", pages_size=0)
         if footer.pages_size > MAX_PAGES:
-            raise Refused(f"The file's pages need over {MAX_PAGES >> 20} MiB. Export it with smaller row groups.")
+            raise InputRefused(f"The file's pages need over {MAX_PAGES >> 20} MiB. Export it with smaller row groups.")
         file = _File(source.file.fileno(), footer.offset, footer.patched)
         size = min(MAX_BATCH, BATCH_BYTES // (footer.value_size + 1) or 1)
         with _without_panic_message():
             reader = call(lambda: read_parquet(file, batch_size=size))
     except Unreadable as error:
-        raise Refused(f"{error}. Export the file again.") from error
+        raise InputRefused(f"{error}. Export the file again.") from error
     # pandas stores an unnamed index as a column.
     names = [name for name in reader.schema.names if not name.startswith("__index_level_")]
     if len(set(names)) < len(names):
-        raise Refused(f"The column names are not unique: {listed(names)}. Export the file with other names.")
+        raise InputRefused(f"The column names are not unique: {listed(names)}. Export the file with other names.")
     ignored = [f"ignoring {name}" for name in reader.schema.names if name not in names]
     batches = iter(reader)
     decoders = dict.fromkeys(names, _base64)

@@ -14,7 +14,7 @@ from batchq.core.cells import StoredNumber
 from batchq.core.json import orjson
 from batchq.features.imports.readers.columns import Converters, read_types
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Bad, Opened, Refused, Row, Unreadable, shorten
+from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, shorten
 from batchq.features.imports.readers.source import STREAM_SAMPLE, failing
 
 #: A float is written with up to 17 digits and a point.
@@ -26,7 +26,7 @@ def convert_records(opened: Opened, wanted: Wanted, *, is_json: bool) -> Opened:
     if wanted.types is None:
         return replace(opened, rows=_rows(opened.rows, None, wanted.warn, is_json=True)) if is_json else opened
     if wanted.envelope:
-        raise Refused("--types does not apply to envelopes. Remove it.")
+        raise InputRefused("--types does not apply to envelopes. Remove it.")
     sample, rows = _sample(opened.rows)
     is_positional = any(type(row.value) is list for row in sample)
     numbers = (str(place + 1) for place in range(max((len(row.value) for row in sample), default=0)))

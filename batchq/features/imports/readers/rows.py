@@ -21,7 +21,7 @@ class Unreadable(Exception):
     """The input ends here for us: what stands behind this place can't be read. What came before is good."""
 
 
-class Refused(Exception):
+class InputRefused(Exception):
     """The input as a whole is not what was said, or can't be understood. Found before its first row."""
 
 

@@ -21,7 +21,7 @@ from batchq.features.imports.readers.encoding import (
     transcoded,
     without_partial_character,
 )
-from batchq.features.imports.readers.rows import Refused, Unreadable
+from batchq.features.imports.readers.rows import InputRefused, Unreadable
 
 if TYPE_CHECKING:
     from zipfile import ZipFile
@@ -34,7 +34,7 @@ STREAM_SAMPLE = 64 << 10
 
 
 @dataclass(slots=True)
-class Source:
+class InputSource:
     """An open input."""
 
     #: As it was given on the command line.
@@ -95,7 +95,9 @@ class Source:
         self._rest, self._buffer = self._unpacked(self.blocks()), b""
         start = self.peek(size)
         if inner := kind_of(start):
-            raise Refused(f"The file is compressed twice ({self.compression or 'zip'} around {inner}). Unpack it once.")
+            raise InputRefused(
+                f"The file is compressed twice ({self.compression or 'zip'} around {inner}). Unpack it once."
+            )
         if encoding is None and self.is_stream:
             encoding = detect_encoding(start, [start if len(start) < size else without_partial_character(start)], warn)
         elif encoding is None:
@@ -115,7 +117,7 @@ class Source:
         from batchq.features.imports.readers.archive import only_table, open_archive
 
         if self.size is None:
-            raise Refused("Cannot read zip, xlsx or Parquet from a stream. Save it to a file and import that.")
+            raise InputRefused("Cannot read zip, xlsx or Parquet from a stream. Save it to a file and import that.")
         if magic.startswith(b"PAR1"):
             self.binary_format = "parquet"
             return
@@ -189,25 +191,25 @@ class Source:
             self.resources.close()
 
 
-def open_source(path: str) -> Source:
+def open_source(path: str) -> InputSource:
     """Opens one input; `-` is stdin. Raises Refused for what can't be read."""
     try:
         if path == "-":
             if sys.stdin is None:
-                raise Refused("stdin is closed; give a file")
+                raise InputRefused("stdin is closed; give a file")
             # Unbuffered: a pipe's rows are taken as they come.
             file: BinaryIO = os.fdopen(os.dup(sys.stdin.fileno()), "rb", buffering=0)
         else:
             file = open(path, "rb", buffering=0)  # noqa: SIM115 - the source keeps it
     except OSError as error:
-        raise Refused(_os_words(error)) from error
+        raise InputRefused(_os_words(error)) from error
     facts = os.fstat(file.fileno())
     if stat.S_ISDIR(facts.st_mode):
         file.close()
-        raise Refused("is a directory; name the files in it")
+        raise InputRefused("is a directory; name the files in it")
     if not stat.S_ISREG(facts.st_mode) or path == "-":
-        return Source(path, file, None)
-    return Source(path, file, facts.st_size, facts.st_mtime_ns)
+        return InputSource(path, file, None)
+    return InputSource(path, file, facts.st_size, facts.st_mtime_ns)
 
 
 def look_at(path: str) -> None:
@@ -217,13 +219,13 @@ def look_at(path: str) -> None:
     try:
         mode = os.stat(path).st_mode
     except (OSError, ValueError) as error:
-        raise Refused(_os_words(error) if isinstance(error, OSError) else "is not a valid path") from error
+        raise InputRefused(_os_words(error) if isinstance(error, OSError) else "is not a valid path") from error
     if stat.S_ISDIR(mode):
-        raise Refused("is a directory; name the files in it")
+        raise InputRefused("is a directory; name the files in it")
     if stat.S_ISSOCK(mode):
-        raise Refused("is a socket; pipe its output into batchq import -")
+        raise InputRefused("is a socket; pipe its output into batchq import -")
     if not os.access(path, os.R_OK):
-        raise Refused("can't be read by this user (Permission denied)")
+        raise InputRefused("can't be read by this user (Permission denied)")
 
 
 def _os_words(error: OSError) -> str:

@@ -10,7 +10,7 @@ from batchq.features.imports.readers.columns import Converters, check_names, rea
 from batchq.features.imports.readers.header import extent, starts_with_labels
 from batchq.features.imports.readers.layout import check_header, check_widths
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Bad, Refused, Row, listed
+from batchq.features.imports.readers.rows import Bad, InputRefused, Row, listed
 
 #: The reason for rejecting a row that has only delimiters.
 EMPTY = "all cells are empty"
@@ -20,12 +20,12 @@ _TOTALS = frozenset(form for word in _TOTAL_WORDS.split(",") for form in (word, 
 _RULER = re.compile(r"[ :]*[-=_]+[ :]*")
 
 
-class Table:
+class InputTable:
     """The columns of one input, decided from its header and a sample of its rows. Raises Refused."""
 
     def __init__(self, header: list[str], sample: Sequence[list[str]], wanted: Wanted, delimiter: str = "") -> None:
         if wanted.positional is False and wanted.columns is None and not wanted.has_header:
-            raise Refused("--kwargs: the columns have no names. Use --columns A,B,... or --header.")
+            raise InputRefused("--kwargs: the columns have no names. Use --columns A,B,... or --header.")
         self._header = header
         self._wanted = wanted
         self._delimiter = delimiter
@@ -44,7 +44,7 @@ class Table:
                 check_header(header, sample, wanted)
         labels = list(header if wanted.columns is None else wanted.columns)
         if header and not extent(header) <= len(labels) <= len(header):
-            raise Refused(f"--columns: {len(labels)} names for {len(header)} columns")
+            raise InputRefused(f"--columns: {len(labels)} names for {len(header)} columns")
         if labels and not wanted.legacy:
             self._handle_unnamed(labels, sample)
         #: The number of cells in a row; 0 until the first row if there are no names.

@@ -21,8 +21,8 @@ from openpyxl.utils.cell import range_boundaries
 from openpyxl.utils.datetime import MAC_EPOCH, WINDOWS_EPOCH
 
 from batchq.features.imports.readers.archive import member_blocks
-from batchq.features.imports.readers.rows import Refused, Unreadable, shorten
-from batchq.features.imports.readers.source import Source
+from batchq.features.imports.readers.rows import InputRefused, Unreadable, shorten
+from batchq.features.imports.readers.source import InputSource
 
 #: The maximum size of a row, a string, or a part that is parsed whole, such as the styles.
 MAX_XML = 8 << 20
@@ -48,7 +48,7 @@ def parsing() -> Iterator[None]:
     """A damaged workbook can cause many kinds of error."""
     try:
         yield
-    except (Refused, Unreadable):
+    except (InputRefused, Unreadable):
         raise
     except Exception as error:
         raise Unreadable(f"cannot read the workbook ({shorten(str(error), 120)})") from error
@@ -63,7 +63,7 @@ def string_of(element: Element) -> str:
 class Workbook:
     """Without `is_current`, it knows only the number formats that 0.2.0 did."""
 
-    def __init__(self, source: Source, *, is_current: bool) -> None:
+    def __init__(self, source: InputSource, *, is_current: bool) -> None:
         assert source.archive is not None
         self._source, self._archive = source, source.archive
         self._paths = {name.lower(): name for name in self._archive.namelist()}
@@ -176,7 +176,7 @@ class _Strings:
 
     _ENTRY = struct.Struct("QQ")
 
-    def __init__(self, source: Source, elements: Iterator[Element]) -> None:
+    def __init__(self, source: InputSource, elements: Iterator[Element]) -> None:
         self._elements = elements
         self._texts = source.resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         self._index = source.resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115

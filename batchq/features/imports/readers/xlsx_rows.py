@@ -18,11 +18,11 @@ from openpyxl.utils.cell import column_index_from_string
 from openpyxl.utils.datetime import from_excel, from_ISO8601
 
 from batchq.core.cells import StoredNumber
-from batchq.features.imports.readers.header import Record, extent, first_records, header_line
+from batchq.features.imports.readers.header import SampleRow, extent, first_records, header_line
 from batchq.features.imports.readers.options import Wanted
-from batchq.features.imports.readers.rows import Bad, Opened, Refused, Row, Unreadable, listed, shorten
-from batchq.features.imports.readers.source import SAMPLE, Source
-from batchq.features.imports.readers.table import Table
+from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed, shorten
+from batchq.features.imports.readers.source import SAMPLE, InputSource
+from batchq.features.imports.readers.table import InputTable
 from batchq.features.imports.readers.workbook import MAX_XML, Range, Workbook, parsing, string_of
 
 #: How Excel writes control characters, and an underscore that would otherwise start such an escape.
@@ -36,7 +36,7 @@ class _Invalid(str):
     """An error value, or a formula whose result is not stored in the file."""
 
 
-def open_xlsx(source: Source, wanted: Wanted) -> Opened:
+def open_xlsx(source: InputSource, wanted: Wanted) -> Opened:
     """Choose the sheet and its header. Raises Refused."""
     try:
         with parsing():
@@ -44,11 +44,13 @@ def open_xlsx(source: Source, wanted: Wanted) -> Opened:
         visible = [name for name in workbook.visible if next(_records(workbook, name, wanted), None)]
         name = wanted.sheet
         if name is None and len(visible) > 1:
-            raise Refused(f"The workbook has several sheets: {listed(visible)}. Choose one with --sheet.")
+            raise InputRefused(f"The workbook has several sheets: {listed(visible)}. Choose one with --sheet.")
         if name is None:
             name = [*visible, *workbook.visible, ""][0]
         if name not in workbook.sheets:
-            raise Refused(f"--sheet: there is no sheet {shorten(name)!r}. The sheets are {listed(workbook.sheets)}.")
+            raise InputRefused(
+                f"--sheet: there is no sheet {shorten(name)!r}. The sheets are {listed(workbook.sheets)}."
+            )
         with parsing():
             merged, totals = (workbook.merged_down(name), workbook.totals(name)) if wanted.is_current else ([], [])
         skip = wanted.skip_lines or 0
@@ -56,7 +58,7 @@ def open_xlsx(source: Source, wanted: Wanted) -> Opened:
         records = dropwhile(lambda record: record.line <= skip, records)
         sample = list(_sample(records))
     except Unreadable as error:
-        raise Refused(f"{error}. Save it again as xlsx or CSV.") from error
+        raise InputRefused(f"{error}. Save it again as xlsx or CSV.") from error
     width = max((len(record.cells) for record in sample), default=0)
     first = sample[0].line if sample else 1
     if wanted.finds_header and sample:
@@ -64,7 +66,7 @@ def open_xlsx(source: Source, wanted: Wanted) -> Opened:
         sample = [record for record in sample if record.line >= first]
     header = [str(cell) for cell in sample.pop(0).cells] if wanted.has_header and sample else []
     width = len(wanted.columns or header) or width
-    table = Table(header and _padded(header, width), [_padded(record.cells, width) for record in sample], wanted)
+    table = InputTable(header and _padded(header, width), [_padded(record.cells, width) for record in sample], wanted)
     if top := min((one.top for one in merged if one.bottom > first), default=0):
         wanted.warn(f"merged cells, from row {top} on, give their value to each row that they span.")
     notes = [f"sheet {name}", *([f"starting at row {first}"] if first > 1 else [])]
@@ -78,7 +80,7 @@ def open_xlsx(source: Source, wanted: Wanted) -> Opened:
     )
 
 
-def _sample(records: Iterator[Record]) -> Iterator[Record]:
+def _sample(records: Iterator[SampleRow]) -> Iterator[SampleRow]:
     size = widest = 0
     for count, record in enumerate(records, 1):
         yield record
@@ -91,7 +93,7 @@ def _padded(cells: list[str], width: int) -> list[str]:
     return cells + [""] * (width - len(cells))
 
 
-def _rows(records: Iterator[Record], table: Table) -> Iterator[Row | Bad]:
+def _rows(records: Iterator[SampleRow], table: InputTable) -> Iterator[Row | Bad]:
     text = io.StringIO()
     writer = csv.writer(text)
     for line, _, filled in records:
@@ -107,7 +109,7 @@ def _rows(records: Iterator[Record], table: Table) -> Iterator[Row | Bad]:
             yield row
 
 
-def _filled_down(records: Iterator[Record], merged: list[Range]) -> Iterator[Record]:
+def _filled_down(records: Iterator[SampleRow], merged: list[Range]) -> Iterator[SampleRow]:
     """Copy the value of a merged cell to the other rows that it spans."""
     waiting = sorted(merged, key=lambda one: -one.top)
     # The last row and the value of the merged cell in each column.
@@ -125,7 +127,7 @@ def _filled_down(records: Iterator[Record], merged: list[Range]) -> Iterator[Rec
         yield record
 
 
-def _without_totals(records: Iterator[Record], totals: list[Range]) -> Iterator[Record]:
+def _without_totals(records: Iterator[SampleRow], totals: list[Range]) -> Iterator[SampleRow]:
     """Leave out the rows that hold nothing but a table's totals."""
     rows = {one.top: one for one in totals}
     for record in records:
@@ -134,7 +136,7 @@ def _without_totals(records: Iterator[Record], totals: list[Range]) -> Iterator[
             yield record
 
 
-def _records(workbook: Workbook, sheet: str, wanted: Wanted) -> Iterator[Record]:
+def _records(workbook: Workbook, sheet: str, wanted: Wanted) -> Iterator[SampleRow]:
     """Yield the non-empty rows, without their trailing empty cells."""
     line, is_current = 0, wanted.is_current
     with parsing():
@@ -151,7 +153,7 @@ def _records(workbook: Workbook, sheet: str, wanted: Wanted) -> Iterator[Record]
                     cells += [""] * (column - len(cells))
                     cells[column - 1] = text
             if width := extent(cells):
-                yield Record(line, line, cells[:width])
+                yield SampleRow(line, line, cells[:width])
 
 
 def _cell(node: Element, workbook: Workbook, *, is_current: bool) -> str:

@@ -15,7 +15,7 @@ from batchq.errors import QueueUnavailable, StoreDenied, StoreUnavailable
 from batchq.stores.redis.transport.connector import Connector
 from batchq.stores.redis.transport.link import FOR_EVER, Link
 from batchq.stores.redis.transport.outage import Outage, PartOutages
-from batchq.stores.redis.transport.pool import Pool
+from batchq.stores.redis.transport.pool import LinkPool
 from batchq.stores.redis.transport.replies import ErrorReply, Reply, Unreached, raise_for
 from batchq.stores.redis.transport.sentinel import SentinelConnector
 from batchq.stores.redis.transport.topology import ClusterConnector
@@ -44,11 +44,11 @@ class Links:
     def __init__(self, connector: Connector, *, patience_s: float | None) -> None:
         self._connector = connector
 
-        def discard(inherited: Pool) -> None:
+        def discard(inherited: LinkPool) -> None:
             inherited.close()
             connector.close()
 
-        self._pool = PerProcess(lambda: Pool(connector.link), discard)
+        self._pool = PerProcess(lambda: LinkPool(connector.link), discard)
         on_fork(Stage.DATABASE, in_child=self._pool.get)
         self.max_block_s = connector.max_block_s
         #: How long a call retries. None means no limit, and 0 a single attempt.

@@ -23,7 +23,7 @@ _RECHECK_S = 0.1
 _RECHECKS_PER_S = 200
 
 
-class Pool:
+class LinkPool:
     def __init__(self, create: Callable[[], Link]) -> None:
         self.pid = os.getpid()
         self._create = create
