@@ -1,6 +1,6 @@
 # `make help` lists the targets. They run in .venv, which `make setup` creates.
 .DEFAULT_GOAL := help
-.PHONY: help setup check lint types test docs cases chaos bench bench-peers demo dist clean
+.PHONY: help setup check lint types test test-all docs chaos bench bench-peers demo dist clean
 
 PY := .venv/bin/python
 SECONDS ?= 60
@@ -30,8 +30,8 @@ types: ## Run mypy for Linux and macOS
 test: ## Run the default tests
 	.venv/bin/pytest
 
-cases: ## Run the failure scenarios in tests/cases, including slow ones
-	.venv/bin/pytest -m "slow or not slow" tests/cases
+test-all: ## Run every test, including those that start processes and the slow ones
+	.venv/bin/pytest -m "slow or not slow"
 
 chaos: ## Run long tests that kill processes: make chaos SECONDS=60 SEED=7 STORE=spool
 	CHAOS_SECONDS=$(SECONDS) CHAOS_SEED=$(SEED) .venv/bin/pytest -n 0 --timeout 1200 -m "slow or not slow" tests/chaos -s $(if $(STORE),-k $(STORE))

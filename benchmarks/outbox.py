@@ -34,8 +34,8 @@ from typing import Any, NamedTuple
 import rig
 
 sys.path.append(str(rig.HERE.parent))
-from tests.apps import postgres
-from tests.servers import die_with_parent
+from tests.support import postgres
+from tests.support.servers import die_with_parent
 
 ENDPOINTS, PRODUCERS, POOLS = 20, 4, 2
 #: The endpoints with these numbers are down and slow.

@@ -5,7 +5,7 @@ from zoneinfo import ZoneInfo
 
 import pytest
 
-from tests.apps.conftest import require
+from tests.support.dependencies import require
 
 require("celery")
 

@@ -5,11 +5,11 @@ import sys
 
 import pytest
 
-from tests.apps.conftest import require
-from tests.apps.program import Program
-from tests.process.rig import die_with_pytest, until
+from tests.support.dependencies import require
+from tests.support.program import Program
+from tests.support.rig import die_with_pytest, until
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.process
 
 DJANGO = {
     "settings.py": """

@@ -7,15 +7,15 @@ import signal
 import pytest
 
 from batchq import App
-from tests.apps.conftest import require
-from tests.process.rig import kill
-from tests.process.snippets import override
+from tests.support.dependencies import require
+from tests.support.rig import kill
+from tests.support.snippets import override
 
 require("celery")
 
 from celery import exceptions  # noqa: E402
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.process
 
 
 def append(site, source):

@@ -7,14 +7,14 @@ from decimal import Decimal
 import pytest
 
 from batchq import ConfigError
-from tests.apps.conftest import require
-from tests.process.rig import until
+from tests.support.dependencies import require
+from tests.support.rig import until
 
 require("celery")
 
 from celery import Task, chord, exceptions  # noqa: E402
 
-pytestmark = pytest.mark.extended
+pytestmark = pytest.mark.process
 WAIT = 60
 NODE = f"celery@{socket.gethostname()}"
 

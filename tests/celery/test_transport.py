@@ -5,8 +5,8 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from batchq import App, ConfigError
-from tests.apps.conftest import require
-from tests.servers import free_port
+from tests.support.dependencies import require
+from tests.support.servers import free_port
 
 require("celery")
 

@@ -7,10 +7,6 @@ import random
 
 import pytest
 
-from tests.process.conftest import pytest_itemcollected, redis_rig, rig
-
-__all__ = ["pytest_itemcollected", "redis_rig", "rig"]
-
 
 @pytest.fixture
 def rng() -> random.Random:

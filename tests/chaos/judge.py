@@ -13,10 +13,10 @@ from collections.abc import Sequence
 from itertools import pairwise
 from typing import TYPE_CHECKING, NamedTuple
 
-from tests.process.ledger import Entry, Ledger
+from tests.support.ledger import Entry, Ledger
 
 if TYPE_CHECKING:
-    from tests.process.rig import Pool
+    from tests.support.rig import Pool
 
 #: A worker holds at most two prefetches that it has not acknowledged.
 MAX_UNACKNOWLEDGED = 2 * 128

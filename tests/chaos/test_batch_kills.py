@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from batchq import App, Batch
-from tests.process.conftest import STORES, url_of
-from tests.process.rig import Rig, opened
-from tests.servers import Servers
+from tests.support.pools import STORES, url_of
+from tests.support.rig import Rig, opened
+from tests.support.servers import Servers
 
 APP = """
 _told = os.open("told", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)

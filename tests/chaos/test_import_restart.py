@@ -10,8 +10,8 @@ from collections import Counter
 import pytest
 
 from batchq import App
-from tests.process.rig import until
-from tests.servers import Server, die_with_parent, flavours
+from tests.support.rig import until
+from tests.support.servers import Server, die_with_parent, flavours
 
 TASKS = """
 import functools, os, time
@@ -36,7 +36,7 @@ def load(number, note):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "rows", [pytest.param(10_000, marks=pytest.mark.extended), pytest.param(1_000_000, marks=pytest.mark.slow)]
+    "rows", [pytest.param(10_000, marks=pytest.mark.process), pytest.param(1_000_000, marks=pytest.mark.slow)]
 )
 def test_every_row_is_accounted_for(rows, tmp_path):
     (tmp_path / "tasks.py").write_text(TASKS)

@@ -9,8 +9,8 @@ import signal
 import pytest
 
 from tests.chaos.judge import runs_of
-from tests.process.conftest import on_redis
-from tests.process.rig import Rig, let_pass
+from tests.support.pools import on_redis
+from tests.support.rig import Rig, let_pass
 
 APP = """
 @app.job(backoff=fixed(0.05), max_attempts=1)

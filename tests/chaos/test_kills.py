@@ -13,9 +13,9 @@ import pytest
 from batchq.core.states import State
 from batchq.job import Job
 from tests.chaos.judge import Charge, Kill, extra_starts, kill_one, runs_of, unseen_starts
-from tests.process.conftest import on_redis
-from tests.process.rig import Rig
-from tests.process.snippets import FULL_PREFETCH
+from tests.support.pools import on_redis
+from tests.support.rig import Rig
+from tests.support.snippets import FULL_PREFETCH
 
 
 class Size(NamedTuple):
@@ -71,7 +71,6 @@ def kill_while_it_works(rig: Rig, rng: random.Random, size: Size) -> list[Kill]:
     return kills
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize("size", SIZES)
 def test_no_job_is_lost_or_repeated_without_a_kill(rig: Rig, rng: random.Random, size: Size) -> None:
     """A tenth of the jobs fails once, a hundredth always: exactly these are dead, all others have an end."""

@@ -14,7 +14,7 @@ import pytest
 import redis
 
 from tests.chaos.judge import runs_of
-from tests.process.rig import DEADLINE_S, Pool, Rig, die_with_pytest, is_running
+from tests.support.rig import DEADLINE_S, Pool, Rig, die_with_pytest, is_running
 
 APP = """
 @app.job(backoff=fixed(0.05), max_attempts=1000)

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import pytest
 
-from tests.cases.helpers import call
 from tests.chaos.judge import runs_of
-from tests.process.conftest import url_of
-from tests.process.rig import Pool, Rig, check_spool, die_with_pytest, is_running, opened
-from tests.servers import Servers
+from tests.support.pool_commands import call
+from tests.support.pools import url_of
+from tests.support.rig import Pool, Rig, check_spool, die_with_pytest, is_running, opened
+from tests.support.servers import Servers
 
 APP = """
 @app.job(backoff=fixed(0.05), max_attempts=1000)

@@ -8,11 +8,11 @@ from functools import partial
 import pytest
 
 from batchq import App
-from tests.outage.test_cluster import queues_apart
-from tests.process.conftest import url_of
-from tests.process.rig import let_pass, opened
-from tests.servers import flavours
-from tests.topology import Cluster
+from tests.support.cluster import queues_apart
+from tests.support.pools import url_of
+from tests.support.rig import let_pass, opened
+from tests.support.servers import flavours
+from tests.support.topology import Cluster
 
 APP = """
 @app.job(max_attempts=1000, backoff=fixed(0.02))

@@ -6,18 +6,8 @@ from pathlib import Path
 
 import pytest
 
-from .conftest import Run
-
-APP = """
-from batchq import App, exponential
-app = App()
-
-@app.job(max_attempts=3, backoff=exponential(2.0, cap=60, jitter=0))
-def deliver(): ...
-
-@app.job
-def plain(): ...
-"""
+from tests.cli.apps import APP
+from tests.support.commands import Run
 
 
 @pytest.fixture

@@ -8,7 +8,7 @@ from batchq.core.batch import NewBatch
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.job import Buried, Completed, NewJob, pack_error, pack_row
-from tests.cli.conftest import Run, Scene
+from tests.support.commands import Run, Scene
 
 
 def add(store: Store, batch: str, *ids: str, queue: str = "default") -> None:

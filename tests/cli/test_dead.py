@@ -8,10 +8,9 @@ from pathlib import Path
 import pytest
 
 from batchq.job import Retried, pack_error
-from tests.process.rig import until
-
-from .conftest import BATCHQ, Run, Scene, environment
-from .terminal import Terminal
+from tests.support.commands import BATCHQ, Run, Scene, environment
+from tests.support.rig import until
+from tests.support.terminal import Terminal
 
 OnTerminal = Callable[..., Terminal]
 

@@ -10,10 +10,9 @@ import redis
 
 from batchq.job import NewJob
 from batchq.spool import drop
-from tests.servers import Servers, flavours
-
-from .conftest import Run, Scene
-from .test_backoff import APP
+from tests.cli.apps import APP
+from tests.support.commands import Run, Scene
+from tests.support.servers import Servers, flavours
 
 
 def of(findings: list[Any], about: str) -> list[Any]:

@@ -8,8 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from batchq.core.states import State
-
-from .conftest import Run, Scene
+from tests.support.commands import Run, Scene
 
 
 def test_prints_the_id_alone(run: Run) -> None:

@@ -15,8 +15,7 @@ from batchq import __version__
 from batchq.cli.group import COMMANDS, RARE, cli
 from batchq.cli.spool import SpoolGroup
 from batchq.core.config import Settings, rules
-
-from .conftest import Run, environment
+from tests.support.commands import Run, environment
 
 
 def test_help_imports_nothing_heavy(run: Run) -> None:
@@ -192,7 +191,7 @@ def test_a_reader_that_left_is_no_failure(url: str, args: tuple[str, ...]) -> No
     assert (done.returncode, done.stderr) == (0, "")
 
 
-@pytest.mark.extended
+@pytest.mark.process
 def test_an_error_of_something_else_is_not_stdout_s(url: str, tmp_path: Path) -> None:
     """Where no more files can be opened, wherever that is met: nobody is to look at the output for it."""
     (tmp_path / "shop.py").write_text("from batchq import App\n\napp = App()\n")

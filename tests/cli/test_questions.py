@@ -9,8 +9,7 @@ from pathlib import Path
 import pytest
 
 from batchq.job import NewJob, Retried, pack_error, pack_row
-
-from .conftest import Run, Scene
+from tests.support.commands import Run, Scene
 
 
 @pytest.fixture

@@ -7,9 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from tests.unit.spool.helpers import ingest
-
-from .conftest import Run, Scene
+from tests.support.commands import Run, Scene
+from tests.support.spools import ingest
 
 
 @pytest.fixture

@@ -14,10 +14,9 @@ from batchq.admin import snapshot
 from batchq.core.clock import ManualClock
 from batchq.core.config import Settings
 from batchq.stores.factory import open_store
-from tests.servers import Server, flavours
-
-from .conftest import BATCHQ, Run, Scene, environment
-from .terminal import Terminal
+from tests.support.commands import BATCHQ, Run, Scene, environment
+from tests.support.servers import Server, flavours
+from tests.support.terminal import Terminal
 
 ON, OFF = b"\x1b[?1049h", b"\x1b[?1049l"
 
@@ -111,7 +110,7 @@ def own_server() -> Iterator[Server]:
     server.stop()
 
 
-@pytest.mark.extended
+@pytest.mark.process
 def test_the_server_goes_and_comes(own_server: Server, here: Path) -> None:
     """While it is away that is said at once, keys work, and it goes on by itself."""
     store = open_store(own_server.url, Settings())

@@ -9,9 +9,8 @@ import pytest
 from rich.cells import cell_len
 
 from batchq.cli.output import Column, fit
-
-from .conftest import BATCHQ, Scene, environment
-from .terminal import Terminal
+from tests.support.commands import BATCHQ, Scene, environment
+from tests.support.terminal import Terminal
 
 NAME = "a-queue-with-quite-a-long-name.of-many-parts_and_more.63-chars"
 HANDLER = "a_handler_whose_name_is_long_as_well_for_no_reason_at_all"
@@ -45,7 +44,7 @@ def test_who_gives_room(needs: tuple[int, ...], room: int, widths: list[int]) ->
 
 
 @pytest.mark.parametrize("columns", [80, 160])
-@pytest.mark.extended
+@pytest.mark.process
 def test_no_row_of_a_table_wraps(scene: Scene, url: str, here: Path, columns: int) -> None:
     """Long names, errors of wide characters: no line is wider than the terminal, and a job is one; ids are whole."""
     for number in range(4):

@@ -1,7 +1,7 @@
 import pytest
 
 from batchq import App
-from tests.servers import flavours
+from tests.support.servers import flavours
 
 from .deployment import V0_2, Deployment, has_commit
 

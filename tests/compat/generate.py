@@ -9,7 +9,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.servers import Server
+from tests.support.servers import Server
 
 from . import snapshot
 from .deployment import HERE, RELEASES, Deployment

@@ -6,8 +6,8 @@ import sys
 
 import pytest
 
-from tests.imports.conftest import spool  # noqa: F401
-from tests.imports.test_formats import xlsx
+from tests.support.imports import spool  # noqa: F401
+from tests.support.workbooks import xlsx
 
 from .deployment import V0_2, Deployment, has_commit
 

@@ -7,7 +7,7 @@ import pytest
 
 import batchq
 from batchq.features.workflows.keys import key_record
-from tests.servers import flavours
+from tests.support.servers import flavours
 
 from .deployment import wait_for
 

@@ -6,7 +6,7 @@ from batchq.core.checkpoint import pack_checkpoint
 from batchq.features.schedules.queries import list_schedules, run_schedule
 from batchq.features.schedules.scheduler import schedulers
 from batchq.job import Released
-from tests.contract.helpers import enlist, take
+from tests.support.operations import enlist, take
 
 from .deployment import V0_1, has_commit
 

@@ -3,7 +3,7 @@
 from batchq.core import record
 from batchq.core.policy import Ambient, Policy
 from batchq.spool.engine.store import SqlStore
-from tests.contract.helpers import Q
+from tests.support.operations import Q
 
 
 def with_policy(job, **options):

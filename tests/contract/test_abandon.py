@@ -7,7 +7,7 @@ from batchq.core.states import ResultCode
 from batchq.errors import ConfigError
 from batchq.job import Completed
 from batchq.stores.maintenance import sweep
-from tests.contract.helpers import DAY_MS, OUTCOMES, Q, a_job, enlist, put, settle, take
+from tests.support.operations import DAY_MS, OUTCOMES, Q, a_job, enlist, put, settle, take
 
 LEASE_MS = 600_000
 

@@ -5,13 +5,12 @@ from __future__ import annotations
 import orjson
 import pytest
 
-from batchq.core.batch import BatchStats, NewBatch
+from batchq.core.batch import NewBatch
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import IdempotencyKey
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     DAY_MS,
     DRIFT_MS,
     OUTCOMES,
@@ -21,16 +20,12 @@ from tests.contract.helpers import (
     listed,
     put,
     read,
+    seen,
     settle,
     snapshot,
     take,
 )
-
-
-def seen(store: Store, id: str = "b") -> BatchStats:
-    batch = store.batch(Q, id)
-    assert batch is not None, f"{id} is gone"
-    return batch
+from tests.support.stores import Ground
 
 
 def test_a_new_batch_counts_nothing_and_is_open(store: Store) -> None:

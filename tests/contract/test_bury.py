@@ -7,8 +7,7 @@ import pytest
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Buried
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     DAY_MS,
     Q,
     active,
@@ -22,6 +21,7 @@ from tests.contract.helpers import (
     settle,
     take,
 )
+from tests.support.stores import Ground
 
 
 @pytest.mark.parametrize("reason", ["buried", "no_handler", "a-word.of_its:own"])

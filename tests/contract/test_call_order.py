@@ -7,7 +7,8 @@ from batchq.core.gates import Admission, Gate
 from batchq.core.states import ResultCode, State
 from batchq.core.store import RetentionPeriods
 from batchq.job import Buried, Completed
-from tests.contract.helpers import (
+from tests.contract.policies import offer, with_policy
+from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
@@ -22,7 +23,6 @@ from tests.contract.helpers import (
     take,
     totals,
 )
-from tests.contract.policies import offer, with_policy
 
 pytestmark = pytest.mark.usefixtures("host_clock")
 

@@ -7,8 +7,7 @@ import pytest
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
@@ -24,6 +23,7 @@ from tests.contract.helpers import (
     take,
     totals,
 )
+from tests.support.stores import Ground
 
 
 @pytest.mark.parametrize("state", [State.PENDING, State.DELAYED])

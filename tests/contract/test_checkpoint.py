@@ -3,12 +3,7 @@
 from batchq import Progress, ResultCode, State
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.job import Completed, NewJob
-from tests.contract.helpers import OUTCOMES, Q, active, enlist, lost, read, recover, settle, take
-
-
-def save(store, claim, cursor, sequence=1, worker="w1"):
-    data = pack_checkpoint(read(store, claim.id).enqueued_ms, b"%d" % cursor, Progress(cursor, 1000))
-    return store.checkpoint(Q, worker, claim, sequence, data)
+from tests.support.operations import OUTCOMES, Q, active, enlist, lost, read, recover, save, settle, take
 
 
 def test_a_stale_worker_cannot_move_the_cursor(store, clock):

@@ -7,8 +7,7 @@ import pytest
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Claims, Completed, Released, pack_row
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     Q,
     a_job,
     active,
@@ -24,6 +23,7 @@ from tests.contract.helpers import (
     take,
     totals,
 )
+from tests.support.stores import Ground
 
 
 def test_claim_hands_out_the_job_under_its_first_token(store: Store) -> None:

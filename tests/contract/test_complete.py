@@ -7,8 +7,7 @@ import pytest
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Claim, Completed, Released
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     DRIFT_MS,
     OUTCOMES,
     Q,
@@ -26,6 +25,7 @@ from tests.contract.helpers import (
     take,
     totals,
 )
+from tests.support.stores import Ground
 
 
 def test_completed_job_leaves_only_its_count(store: Store) -> None:

@@ -10,8 +10,7 @@ from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Buried, Claim, Completed, Lost, Released, pack_row
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
@@ -25,11 +24,12 @@ from tests.contract.helpers import (
     read,
     recover,
     retried,
+    seen,
     settle,
     snapshot,
     take,
 )
-from tests.contract.test_begin import seen
+from tests.support.stores import Ground
 
 
 def batch(store: Store, *ids: str, id: str = "b", name: str = "nightly", conclude: bool = True) -> list[Claim]:

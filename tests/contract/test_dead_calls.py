@@ -4,8 +4,8 @@ import pytest
 
 from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Claims, Completed, DeadCall
-from tests.contract.helpers import Q, a_job, active, an_error, enlist, hinted, lost, put, retried, take
 from tests.contract.policies import with_policy
+from tests.support.operations import Q, a_job, active, an_error, enlist, hinted, lost, put, retried, take
 
 
 @pytest.fixture(autouse=True)

@@ -2,7 +2,7 @@
 
 from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Edit, NewJob, pack_row
-from tests.contract.helpers import Q, an_error, enlist, put, take
+from tests.support.operations import Q, an_error, enlist, put, take
 
 
 def test_each_job_gets_its_own_edit_and_a_damaged_one_is_refused(store):

@@ -12,8 +12,7 @@ from batchq.core.states import ResultCode, State
 from batchq.core.store import RetentionPeriods, Store
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Completed, IdempotencyKey, new_id, pack_row
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     DAY_MS,
     DRIFT_MS,
     OUTCOMES,
@@ -35,6 +34,7 @@ from tests.contract.helpers import (
     totals,
     wait_for,
 )
+from tests.support.stores import Ground
 
 
 def test_new_job_is_pending_and_reads_back_as_it_was_sent(store: Store) -> None:

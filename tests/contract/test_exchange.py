@@ -5,7 +5,7 @@ from __future__ import annotations
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Buried, Claims, Completed, Exchange, Outcome, Released, Snoozed
-from tests.contract.helpers import (
+from tests.support.operations import (
     OUTCOMES,
     Q,
     an_error,

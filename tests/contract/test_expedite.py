@@ -2,7 +2,7 @@
 
 from batchq import ResultCode, State
 from batchq.core.gates import Admission, Gate
-from tests.contract.helpers import Q, a_job, active, enlist, listed, put, read, retried, settle, take
+from tests.support.operations import Q, a_job, active, enlist, listed, put, read, retried, settle, take
 
 
 def test_scheduled_jobs_and_retries_join_the_end_of_their_priority(store, clock):

@@ -4,8 +4,8 @@ from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
 from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed
-from tests.contract.helpers import Q, a_job, enlist, listed, put, read, retried, settle, take, totals
 from tests.contract.policies import index_size, offer, with_policy
+from tests.support.operations import Q, a_job, enlist, listed, put, read, retried, settle, take, totals
 
 
 def expiring(job_id, *args, **options):

@@ -10,7 +10,7 @@ from batchq.core.record import with_policy
 from batchq.core.states import ResultCode, State
 from batchq.errors import QueueFull
 from batchq.job import Buried, Completed, Released
-from tests.contract.helpers import Q, a_job, an_error, enlist, listed, put, read, retried, settle, take
+from tests.support.operations import Q, a_job, an_error, enlist, listed, put, read, retried, settle, take
 
 
 def grouped(job_id, group=None, weight=1, **options):

@@ -9,9 +9,9 @@ from batchq.features.history import handlers
 from batchq.features.history.queries import RunFilter, find
 from batchq.job import Buried, Claim, Completed, Snoozed
 from batchq.stores.redis.store import RedisStore
-from batchq.system.meters import Meters
-from tests.contract.helpers import DAY_MS, Q, active, an_error, chunk_of, enlist, put, retried, take, take_all
-from tests.servers import FLAVOURS
+from tests.support.operations import DAY_MS, Q, active, an_error, chunk_of, enlist, put, retried, take, take_all
+from tests.support.runs import report
+from tests.support.servers import FLAVOURS
 
 LIMIT = 64 << 10
 
@@ -115,15 +115,6 @@ def test_damaged_history_does_not_keep_a_job_from_finishing(redis_server, prefix
     assert acknowledge(store, [Completed(active(store, "a"))]) == [ResultCode.OK]
     assert store.stats(Q).totals["completed"] == 1
     store.close()
-
-
-def report(store, release, duration_ms, outcome):
-    meters = Meters(1, places=1)
-    meters.of(0).add(Q, "send", [outcome] * 100, [duration_ms * 10**6] * 100, [5 * 10**6], 10**9)
-    writer = handlers.Writer(store, meters, release)
-    for _ in range(2):
-        for _, write in writer.changes():
-            write()
 
 
 def test_statistics_add_up_over_masters_and_compare_releases(ground, store, clock):

@@ -2,7 +2,7 @@
 
 from batchq.core.batch import NewBatch
 from batchq.core.store import RetentionPeriods
-from tests.contract.helpers import Q, a_job
+from tests.support.operations import Q, a_job
 
 
 def test_record_is_kept_as_long_as_its_batch(store, clock):

@@ -7,8 +7,7 @@ import pytest
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_BYTES, MAX_JOBS, Store
 from batchq.job import Completed, IdempotencyKey, pack_row
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
@@ -21,6 +20,7 @@ from tests.contract.helpers import (
     take_all,
     totals,
 )
+from tests.support.stores import Ground
 
 LARGE = 900 * 1024
 

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from batchq.core.gates import Gate
 from batchq.core.store import Store
-from tests.contract.helpers import Q, enlist, put
-from tests.contract.test_admit import gate, ids, passing
+from tests.contract.admissions import gate, ids, passing
+from tests.support.operations import Q, enlist, put
 
 HOST = Gate("host")
 

@@ -4,8 +4,8 @@ from batchq.core.gates import GIVE_UP_RECHECK_MS, Gate
 from batchq.core.states import ResultCode, State
 from batchq.job import Completed
 from batchq.stores.maintenance import sweep
-from tests.contract.helpers import Q, enlist, put, read
-from tests.contract.test_admit import end, failed, gate, ids, passing
+from tests.contract.admissions import end, failed, gate, ids, passing
+from tests.support.operations import Q, enlist, put, read
 
 ENDPOINT = Gate("endpoint", limit=2, keeps_turn=True)
 CIRCUIT = Gate("circuit", threshold=1, reset_ms=1000, give_up_ms=10_000)

@@ -12,9 +12,9 @@ from batchq.core.states import ResultCode, State, unaccounted
 from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, NewJob, Outcome, Released, Retried, Snoozed, pack_error
 from batchq.stores.redis.notes import part
-from tests.contract.conftest import Ground
-from tests.contract.helpers import Q, enlist, lost, put, read, recover, settle, take_all
-from tests.contract.test_traces import an_error_of, fail, stored
+from tests.contract.failures import an_error_of, fail, stored
+from tests.support.operations import Q, enlist, lost, put, read, recover, settle, take_all
+from tests.support.stores import Ground
 
 #: Bytes of a row: small with the notes that are usual, small without, never small.
 SIZES = [100, 900, 3000]

@@ -5,8 +5,8 @@ from __future__ import annotations
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed
-from tests.contract.conftest import Ground
-from tests.contract.helpers import OUTCOMES, Q, a_job, enlist, listed, put, settle, take
+from tests.support.operations import OUTCOMES, Q, a_job, enlist, listed, put, settle, take
+from tests.support.stores import Ground
 
 
 def test_pause_stops_claims_and_nothing_else(store: Store, clock: Ground) -> None:

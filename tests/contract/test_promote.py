@@ -5,8 +5,21 @@ from __future__ import annotations
 from batchq.core.states import State
 from batchq.core.store import RetentionPeriods, Store
 from batchq.job import Completed, Promoted
-from tests.contract.conftest import Ground
-from tests.contract.helpers import DRIFT_MS, Q, a_job, active, enlist, listed, put, retried, settle, stand, take, totals
+from tests.support.operations import (
+    DRIFT_MS,
+    Q,
+    a_job,
+    active,
+    enlist,
+    listed,
+    put,
+    retried,
+    settle,
+    stand,
+    take,
+    totals,
+)
+from tests.support.stores import Ground
 
 
 def test_due_jobs_move_in_the_order_of_their_fire_times(store: Store, clock: Ground) -> None:

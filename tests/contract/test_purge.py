@@ -7,7 +7,7 @@ import pytest
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed
-from tests.contract.helpers import (
+from tests.support.operations import (
     Q,
     a_job,
     active,

@@ -8,8 +8,7 @@ from batchq.core.states import COUNTED, TOTALS, ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.job import Completed, Page, Released
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     DRIFT_MS,
     OUTCOMES,
     Q,
@@ -26,6 +25,7 @@ from tests.contract.helpers import (
     take,
     wait_for,
 )
+from tests.support.stores import Ground
 
 
 def filled(store: Store, state: State, count: int) -> list[str]:

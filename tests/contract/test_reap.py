@@ -5,8 +5,7 @@ from __future__ import annotations
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed, Released
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     Q,
     a_job,
     active,
@@ -22,6 +21,7 @@ from tests.contract.helpers import (
     take,
     totals,
 )
+from tests.support.stores import Ground
 
 
 def test_lost_claim_is_delayed_and_spends_no_attempt(store: Store, clock: Ground) -> None:

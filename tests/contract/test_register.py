@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
-from tests.contract.conftest import Ground
-from tests.contract.helpers import DRIFT_MS, LEASE_MS, Q, active, enlist, lost, put, recover
+from tests.support.operations import DRIFT_MS, LEASE_MS, Q, active, enlist, lost, put, recover
+from tests.support.stores import Ground
 
 
 def test_lease_begins_at_the_store_s_now(store: Store) -> None:

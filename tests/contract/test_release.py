@@ -5,7 +5,7 @@ from __future__ import annotations
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed, Released
-from tests.contract.helpers import (
+from tests.support.operations import (
     Q,
     a_job,
     active,

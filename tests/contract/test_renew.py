@@ -5,8 +5,8 @@ from __future__ import annotations
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.job import Completed, Renewal
-from tests.contract.conftest import Ground
-from tests.contract.helpers import DRIFT_MS, LEASE_MS, Q, active, enlist, put, settle, take
+from tests.support.operations import DRIFT_MS, LEASE_MS, Q, active, enlist, put, settle, take
+from tests.support.stores import Ground
 
 
 def test_lease_ends_one_lease_from_now(store: Store, clock: Ground) -> None:

@@ -7,8 +7,7 @@ import pytest
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
@@ -29,6 +28,7 @@ from tests.contract.helpers import (
     take,
     totals,
 )
+from tests.support.stores import Ground
 
 
 def test_dead_job_is_pending_with_fresh_budgets(store: Store, clock: Ground) -> None:

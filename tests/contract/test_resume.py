@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from batchq.core.states import State
 from batchq.core.store import Store
-from tests.contract.helpers import Q, a_job, enlist, hinted, listed, put, take
+from tests.support.operations import Q, a_job, enlist, hinted, listed, put, take
 
 
 def test_claims_go_on_in_order(store: Store) -> None:

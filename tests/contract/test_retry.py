@@ -8,8 +8,7 @@ from batchq.core.clock import MAX_FIRE_MS
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import ERRORS_KEPT, Released, Retried, Snoozed
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     Q,
     a_job,
     active,
@@ -24,6 +23,7 @@ from tests.contract.helpers import (
     take,
     totals,
 )
+from tests.support.stores import Ground
 
 
 def again(store: Store, clock: Ground, id: str = "a") -> object:

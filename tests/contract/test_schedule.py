@@ -4,7 +4,7 @@ import logging
 
 import pytest
 
-from batchq import App, ResultCode, State, StoreUnavailable
+from batchq import ResultCode, State, StoreUnavailable
 from batchq.core.schedule import DELETE_MS, INACTIVE_MS, REFRESH_MS, ScheduleChange
 from batchq.features.schedules.queries import (
     ScheduleError,
@@ -13,34 +13,9 @@ from batchq.features.schedules.queries import (
     resume_schedule,
     run_schedule,
 )
-from batchq.features.schedules.scheduler import Scheduler, delete_abandoned
-from tests.contract.helpers import DAY_MS, OUTCOMES, Q, a_job, enlist, listed, pages, settle, stand, take
-
-
-def master(store, names=("s",), queue=Q, **options):
-    """Start a scheduler. Returns a function that lets it do everything that is due."""
-    app = App("memory:")
-    for name in names:
-        app.schedule(app.call("send").options(queue=queue), name=name, **options)
-    scheduler = Scheduler(store, queue, app.registry.schedules.values())
-
-    def run():
-        assert any(scheduler.run() for _ in range(50))
-
-    run()
-    return run
-
-
-def tick(clock, *masters, ms=1000):
-    clock.advance(ms)
-    for run in masters:
-        run()
-
-
-def counts(store):
-    [one] = list_schedules(store)
-    assert one.runs == store.stats(Q).totals["enqueued"]
-    return one.runs, one.missed, one.overlapped
+from batchq.features.schedules.scheduler import delete_abandoned
+from tests.support.operations import DAY_MS, OUTCOMES, Q, a_job, enlist, listed, pages, settle, stand, take
+from tests.support.schedules import counts, master, tick
 
 
 def test_a_change_applies_once_with_its_job(store):

@@ -7,8 +7,7 @@ import pytest
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.job import Completed, Sealed
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     LEASE_MS,
     OUTCOMES,
     Q,
@@ -21,6 +20,7 @@ from tests.contract.helpers import (
     take,
     totals,
 )
+from tests.support.stores import Ground
 
 
 def test_seal_answers_the_claims_with_their_rows_and_counters(store: Store, clock: Ground) -> None:

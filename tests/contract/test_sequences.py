@@ -8,7 +8,7 @@ from batchq.core.record import pack_row, with_policy
 from batchq.core.states import ResultCode, State
 from batchq.errors import QueueFull
 from batchq.job import Buried, Completed, Released, Snoozed
-from tests.contract.helpers import Q, a_job, an_error, enlist, listed, lost, put, read, retried, settle, take
+from tests.support.operations import Q, a_job, an_error, enlist, listed, lost, put, read, retried, settle, take
 
 
 def step(job_id, policy=(), **options):

@@ -8,8 +8,8 @@ from batchq.core.clock import MAX_FIRE_MS
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import SNOOZE_MIN_MS, Snoozed
-from tests.contract.conftest import Ground
-from tests.contract.helpers import Q, active, enlist, listed, nonzero, put, read, settle, take
+from tests.support.operations import Q, active, enlist, listed, nonzero, put, read, settle, take
+from tests.support.stores import Ground
 
 
 def test_snoozed_job_is_delayed_and_forgiven(store: Store, clock: Ground) -> None:

@@ -5,7 +5,7 @@ import pytest
 from batchq.core.states import ResultCode
 from batchq.errors import StoreFull
 from batchq.job import Buried, Completed
-from tests.contract.helpers import Q, a_job, an_error, enlist, lost, put, retried, take
+from tests.support.operations import Q, a_job, an_error, enlist, lost, put, retried, take
 
 WORKFLOW = f"workflow:{Q}:w"
 

@@ -9,8 +9,7 @@ from collections import Counter
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Claim, Completed, Outcome
-from tests.contract.conftest import Ground
-from tests.contract.helpers import (
+from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
@@ -26,6 +25,7 @@ from tests.contract.helpers import (
     take,
     totals,
 )
+from tests.support.stores import Ground
 
 
 def test_each_total_counts_its_move(store: Store, clock: Ground) -> None:

@@ -7,38 +7,13 @@ import pytest
 
 from batchq.core.states import ResultCode, State
 from batchq.core.store import RetentionPeriods, Store
-from batchq.job import Buried, Claim, NewJob, Retried, pack_error
+from batchq.job import Buried, Claim, NewJob, pack_error
 from batchq.stores.redis.notes import apart
-from tests.contract.conftest import Ground
-from tests.contract.helpers import Q, a_job, enlist, lost, put, read, recover, take_all
-from tests.servers import FLAVOURS
+from tests.contract.failures import a_trace, an_error_of, fail, stored
+from tests.support.operations import Q, a_job, enlist, lost, put, read, recover, take_all
+from tests.support.stores import Ground
 
 DAY_MS = 24 * 3600 * 1000
-
-
-def a_trace(way: int = 0, frames: int = 12) -> str:
-    """As long as they are where a handler calls a library."""
-    lines = (
-        f'  File "/srv/app/lib/part_{n}.py", line {way * 100 + n}, in step\n    return self.next("{way}", *args)\n'
-        for n in range(frames)
-    )
-    return "Traceback (most recent call last):\n" + "".join(lines)
-
-
-def an_error_of(way: int, text: str, *, attempt: int = 1) -> bytes:
-    return pack_error(
-        "OSError",
-        text,
-        attempt=attempt,
-        at_ms=1_767_225_600_500,
-        worker="web-1.1.1.x",
-        trace=f"{a_trace(way)}OSError: {text}\n",
-    )
-
-
-def fail(store: Store, claims: list[Claim], errors: list[bytes], *, delay_ms: int = 10_000, most: int = 5) -> None:
-    outcomes = [Retried(claim, delay_ms, most, error) for claim, error in zip(claims, errors, strict=True)]
-    assert set(store.acknowledge(Q, "w1", outcomes)) <= {ResultCode.OK, ResultCode.DEAD}
 
 
 def again(store: Store, clock: Ground, ms: int) -> list[Claim]:
@@ -107,13 +82,6 @@ def test_a_retry_in_a_year_knows_why(store: Store, clock: Ground) -> None:
     clock.advance(200 * DAY_MS)
     store.promote(Q)
     assert read(store, "a").errors == (orjson.loads(an_error_of(0, "slow")),)
-
-
-def stored(ground: Ground, store: Store, name: str) -> dict[bytes, bytes]:
-    if ground.kind not in FLAVOURS:
-        pytest.skip("a spool keeps them on disk, each beside its job")
-    client = ground._servers.get(ground.kind).client
-    return dict(client.hgetall(f"{ground.opened[store]}:{{{Q}}}:{name}"))
 
 
 def notes(ground: Ground, store: Store) -> list[bytes]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from batchq.core.gates import Gate
 from batchq.core.states import State
 from batchq.core.store import Store
-from tests.contract.conftest import Ground
-from tests.contract.helpers import Q, enlist, put, read
-from tests.contract.test_admit import gate, ids, passing
+from tests.contract.admissions import gate, ids, passing
+from tests.support.operations import Q, enlist, put, read
+from tests.support.stores import Ground
 
 HOST = Gate("host")
 

@@ -9,8 +9,8 @@ from batchq.core.record import stamp_row
 from batchq.core.states import ResultCode, State
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Buried, CarriedCounters, Completed, IdempotencyKey, Released
-from tests.contract.helpers import Q, a_job, an_error, enlist, listed, put, read, retried, settle, take
 from tests.contract.policies import index_size, offer, with_policy
+from tests.support.operations import Q, a_job, an_error, enlist, listed, put, read, retried, settle, take
 
 
 def unique(job_id, *args, **policy):

@@ -9,8 +9,8 @@ import pytest
 
 from batchq.core.store import Store, Waiter
 from batchq.job import Completed
-from tests.contract.conftest import Ground
-from tests.contract.helpers import DEADLINE_S, OUTCOMES, Q, a_job, active, enlist, hinted, put, settle, take
+from tests.support.operations import DEADLINE_S, OUTCOMES, Q, a_job, active, enlist, hinted, put, settle, take
+from tests.support.stores import Ground
 
 
 def drained(waiter: Waiter) -> Waiter:

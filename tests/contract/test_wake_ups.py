@@ -5,9 +5,9 @@ import pytest
 from batchq.core.gates import Admission, Gate
 from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed
-from tests.contract.helpers import DAY_MS, Q, a_job, an_error, enlist, listed, put, read, settle, take, totals
+from tests.contract.admissions import ask, ids, passing
 from tests.contract.policies import with_policy
-from tests.contract.test_admit import ask, ids, passing
+from tests.support.operations import DAY_MS, Q, a_job, an_error, enlist, listed, put, read, settle, take, totals
 
 ONE = Gate("one", limit=1)
 RATE = Gate("rate", rate=1, period_ms=60_000)

@@ -1,51 +1,12 @@
 """A dashboard over the test harness, on every store."""
 
-import html
-import re
+from __future__ import annotations
 
 import pytest
-from starlette.testclient import TestClient
 
 from batchq import App, Dead, current_job, fixed
-from batchq.dashboard import Dashboard
 from batchq.worker import recorder
-from tests.workflows.conftest import ground, jobs
-
-__all__ = ["ground", "jobs"]
-
-OWN_PAGE = {"X-Batchq-Action": "1", "Origin": "http://localhost"}
-HTML = "\"'><img src=x onerror=alert(1)>{{7*7}}"
-
-
-class Client(TestClient):
-    def __init__(self, web):
-        super().__init__(web, base_url="http://localhost")
-
-    def html(self, url):
-        response = self.get(url)
-        assert response.status_code == 200, response.text
-        return response.text
-
-    def text(self, url):
-        return html.unescape(" ".join(re.sub(r"<[^>]*>", " ", self.html(url)).split()))
-
-    def ask(self, url, **params):
-        response = self.post(url + "".join(f"&{name}={value}" for name, value in params.items()), headers=OWN_PAGE)
-        assert response.status_code == 200, response.text
-        return response.json()
-
-    def submit(self, url, **fields):
-        return self.post(url, data=fields, headers=OWN_PAGE)
-
-    def press(self, page, label):
-        """Press the first button with this label, confirm, and return the message."""
-        url = html.unescape(re.search(rf'data-action="\.([^"]*)">{label}<', self.html(page))[1])
-        reply = self.ask(url)
-        return (self.ask(url, **reply["params"]) if "question" in reply else reply)["message"]
-
-
-def connect(app, **options):
-    return Client(Dashboard(app, **{"auth": lambda request: "operator"} | options))
+from tests.support.dashboard import connect
 
 
 @pytest.fixture

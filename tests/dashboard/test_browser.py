@@ -16,11 +16,11 @@ from starlette.routing import Mount
 
 from batchq import App
 from batchq.dashboard import Dashboard, local_only
-from tests.apps.conftest import require, unavailable
-from tests.dashboard.conftest import HTML
-from tests.servers import Server, flavours
+from tests.support.dashboard import HTML
+from tests.support.dependencies import require, unavailable
+from tests.support.servers import Server, flavours
 
-pytestmark = [pytest.mark.extended, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
 OFFLINE = [f"--disable-{name}" for name in ("gpu", "quic", "background-networking", "component-update", "sync")]
 

@@ -11,8 +11,8 @@ from batchq.cli import main
 from batchq.dashboard import Dashboard, basic_auth, local_only
 from batchq.dashboard.actions import ACTIONS
 from batchq.dashboard.rendering import shorten
-from tests.apps.conftest import require
-from tests.dashboard.conftest import OWN_PAGE, Client, connect
+from tests.support.dashboard import OWN_PAGE, Client, connect
+from tests.support.dependencies import require
 
 PAUSE = "/actions/pause?queue=default"
 
@@ -115,7 +115,7 @@ def test_passwords_are_masked_before_text_is_cut():
     assert shorten("http://host:80/@name", 99) == "http://host:80/@name"
 
 
-@pytest.mark.extended
+@pytest.mark.process
 def test_mounted_in_fastapi(app):
     require("fastapi")
     from fastapi import FastAPI
@@ -160,6 +160,6 @@ assert [job.args for job in app.jobs()] == [[1]]
 """
 
 
-@pytest.mark.extended
+@pytest.mark.process
 def test_mounted_in_django():
     subprocess.run([sys.executable, "-c", DJANGO], check=True)

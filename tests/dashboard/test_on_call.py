@@ -7,9 +7,9 @@ import pytest
 from batchq import App, Dead, State, current_job
 from batchq.cli import main
 from batchq.job import Completed
-from tests.contract.helpers import Q
-from tests.contract.test_history import report
-from tests.dashboard.conftest import HTML, connect
+from tests.support.dashboard import HTML, connect
+from tests.support.operations import Q
+from tests.support.runs import report
 
 
 @pytest.fixture

@@ -11,8 +11,8 @@ from batchq import App, State
 from batchq.admin.overview import list_limiters
 from batchq.dashboard.graph import lay_out
 from batchq.features.history.samples import record
-from tests.contract.helpers import enlist, take
-from tests.dashboard.conftest import HTML, connect
+from tests.support.dashboard import HTML, connect
+from tests.support.operations import enlist, take
 
 
 def counts(app):

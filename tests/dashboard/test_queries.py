@@ -14,7 +14,7 @@ from batchq.dashboard import cache
 from batchq.features.history import samples as history
 from batchq.features.history.samples import DAY, HOUR, QueueSample, QueueSampler, combine, read_samples
 from batchq.job import NewJob
-from tests.contract.helpers import enlist, put, take
+from tests.support.operations import enlist, put, take
 
 
 def test_scans_agree_with_full_reads(app, jobs):

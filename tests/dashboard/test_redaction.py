@@ -9,7 +9,7 @@ import pytest
 from batchq import Dead, current_job, fixed
 from batchq.admin.overview import list_limiters
 from batchq.dashboard.pages import PAGES
-from tests.dashboard.conftest import connect
+from tests.support.dashboard import connect
 
 SECRET, OTHER = "cardQRSTUV", "cardABCDEF"
 

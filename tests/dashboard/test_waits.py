@@ -7,7 +7,7 @@ from batchq.admin.search import find_named
 from batchq.admin.waits import explain_waits
 from batchq.client.scan import Scan
 from batchq.core.gates import Admission, Gate
-from tests.contract.helpers import enlist, take
+from tests.support.operations import enlist, take
 
 
 def serve(app, *queues):

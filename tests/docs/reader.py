@@ -18,11 +18,10 @@ from typing import Any, NamedTuple, Self
 
 import httpx
 
-from tests.cli.conftest import environment
-from tests.cli.terminal import Terminal
-from tests.process.rig import until
-
-from .pages import ROOT, Block, commands
+from tests.docs.pages import ROOT, Block, commands
+from tests.support.commands import environment
+from tests.support.rig import until
+from tests.support.terminal import Terminal
 
 #: A command that takes longer hangs.
 DEADLINE_S = 60

@@ -21,17 +21,13 @@ import batchq
 from batchq.cli.group import cli
 from batchq.core import config
 from batchq.core.states import TOTALS
-from tests.apps.conftest import require
-from tests.cli.conftest import Run
-from tests.cli.conftest import here as here
-from tests.cli.conftest import run as run
-from tests.cli.conftest import url as url
-from tests.process.rig import until
-from tests.servers import Servers, flavours, free_port
-from tests.webhooks.receiver import Receiver
-
-from .pages import DOCS, PAGES, ROOT, blocks, commands
-from .reader import Page, Reader, untouched
+from tests.docs.pages import DOCS, PAGES, ROOT, blocks, commands
+from tests.docs.reader import Page, Reader, untouched
+from tests.support.commands import Run
+from tests.support.dependencies import require
+from tests.support.receiver import Receiver
+from tests.support.rig import until
+from tests.support.servers import Servers, flavours, free_port
 
 ROWS = "number,paid,note\n1,true,x\n2,false,\n3,true,z\n"
 APP = """
@@ -90,7 +86,7 @@ def server(servers: Servers) -> Iterator[str]:
         client.flushdb()
 
 
-@pytest.mark.extended
+@pytest.mark.process
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("page", LIVE, ids=name_of)
 def test_a_page_does_what_it_says(page: Path, tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch) -> None:

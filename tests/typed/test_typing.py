@@ -16,7 +16,7 @@ OPTIONS = {
 
 
 @pytest.mark.timeout(300)
-@pytest.mark.extended
+@pytest.mark.process
 @pytest.mark.parametrize("checker", OPTIONS)
 def test_right_calls_pass_and_wrong_ones_are_found(tmp_path, checker):
     pytest.importorskip(checker, reason=f"{checker} is in the extra `dev`")

@@ -6,7 +6,6 @@ import asyncio
 import ipaddress
 import json
 import re
-from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
 from email.utils import format_datetime
 
@@ -18,18 +17,11 @@ from batchq.ingress.signatures import verify_standard
 from batchq.webhooks import Blocked, host_of, register
 from batchq.webhooks.guard import Guard, check_url, is_public
 from batchq.webhooks.handler import retry_after_s
-from tests.apps.conftest import require
-from tests.servers import free_port
-from tests.webhooks.receiver import Receiver
-
-SECRET = "whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"
-
-
-@pytest.fixture
-def receiver() -> Iterator[Receiver]:
-    made = Receiver()
-    yield made
-    made.close()
+from tests.support.dependencies import require
+from tests.support.receiver import Receiver
+from tests.support.servers import free_port
+from tests.webhooks.deliveries import SECRET, attempt
+from tests.webhooks.deliveries import receiver as receiver
 
 
 def test_delivery_is_signed_and_names_its_job(receiver: Receiver) -> None:
@@ -193,16 +185,6 @@ def test_url_that_can_not_be_read_is_dead_at_once() -> None:
 def test_key_of_a_url() -> None:
     """Host and port, however it is written."""
     assert host_of("https://Example.org/a?b") == host_of("https://example.org:443/", {"body": 1}) == "example.org:443"
-
-
-def attempt(url, headers=None, **options):
-    """Run one attempt. Return the job, or None if it completed."""
-    app = App("memory:")
-    deliver = register(app, **({"private": True} | options))
-    with app.testing() as jobs:
-        ref = deliver.options(job_id="a.ok").enqueue(url, {}, headers=headers)
-        jobs.run_pending()
-        return ref.get()
 
 
 @pytest.mark.parametrize("after", [0, 1])

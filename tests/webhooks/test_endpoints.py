@@ -15,9 +15,9 @@ from batchq.errors import ConfigError
 from batchq.ingress.signatures import verify_standard
 from batchq.webhooks import endpoint_of, host_of, register, resend_failed
 from batchq.webhooks.guard import Guard
-from tests.servers import free_port
-from tests.webhooks.test_delivery import SECRET, attempt
-from tests.webhooks.test_delivery import receiver as receiver
+from tests.support.servers import free_port
+from tests.webhooks.deliveries import SECRET, attempt
+from tests.webhooks.deliveries import receiver as receiver
 
 OTHER_SECRET = "whsec_b3RoZXItc2VjcmV0"
 

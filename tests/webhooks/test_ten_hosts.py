@@ -9,10 +9,10 @@ from pathlib import Path
 import pytest
 
 from batchq.core.states import State
-from tests.process.conftest import url_of
-from tests.process.rig import Rig, opened
-from tests.servers import Servers, flavours, free_port
-from tests.webhooks.receiver import Receiver
+from tests.support.pools import url_of
+from tests.support.receiver import Receiver
+from tests.support.rig import Rig, opened
+from tests.support.servers import Servers, flavours, free_port
 
 APP = """
 from batchq import webhooks
@@ -35,7 +35,7 @@ def receivers() -> Iterator[list[Receiver]]:
 KINDS = pytest.mark.parametrize("kind", [flavours()[0], "spool"])
 
 
-@pytest.mark.extended
+@pytest.mark.process
 @KINDS
 def test_dead_and_slow_host_delay_nobody(
     tmp_path: Path, prefix: str, servers: Servers, receivers: list[Receiver], kind: str

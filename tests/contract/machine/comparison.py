@@ -3,9 +3,9 @@
 from collections import Counter
 
 from batchq.core.states import COUNTED, TOTALS, unaccounted
-from tests.contract.helpers import Q, pages
 from tests.contract.machine.limiters import IDLE
 from tests.contract.machine.turns import lines_of
+from tests.support.operations import Q, pages
 
 
 def compare(store, model):

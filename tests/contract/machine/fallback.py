@@ -8,7 +8,7 @@ from batchq.spool.disk.layout import Layout
 from batchq.spool.drain import DatabaseDrain
 from batchq.spool.inbox import drop
 from batchq.stores.fallback.forward import RedisDrain
-from tests.contract.helpers import Q
+from tests.support.operations import Q
 
 
 class FallbackSpool:

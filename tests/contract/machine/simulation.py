@@ -14,12 +14,12 @@ from batchq.core.store import RetentionPeriods
 from batchq.errors import ConfigError, QueueFull, StoreFull
 from batchq.job import Buried, Claim, Completed, Edit, IdempotencyKey, Lost, Released, Retried, Snoozed, pack_error
 from batchq.stores.maintenance import sweep
-from tests.contract.helpers import DAY_MS, LEASE_MS, Q, chunk_of, listed, pages
 from tests.contract.machine.calls import DRAWN_LIMITERS, MIXED_KEY, PADDINGS, Call, draw_bias, draw_call
 from tests.contract.machine.comparison import compare
 from tests.contract.machine.fallback import FallbackSpool
 from tests.contract.machine.guarantees import Guarantees
 from tests.contract.machine.model import Batch, Model
+from tests.support.operations import DAY_MS, LEASE_MS, Q, chunk_of, listed, pages
 
 #: Short, so that ids and the order of calls are forgotten during a run.
 REMEMBER_MS = 900_000

@@ -1,0 +1,91 @@
+"""Producers in event loops: the loop turns whatever the store does, and each call's job runs once."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import signal
+import threading
+from collections.abc import Callable
+from pathlib import Path
+
+from batchq import App
+from batchq.client.bridge import Bridge
+from batchq.job import NewJob
+from tests.support.rig import freeze
+from tests.support.servers import Server
+from tests.support.timeouts import HOUR_S, set_timeout
+
+Serve = Callable[..., Server]
+
+
+def test_loop_turns_while_the_server_hangs_and_nothing_is_lost(serve: Serve, tmp_path: Path) -> None:
+    server = serve()
+    app = App(server.url, spool=str(tmp_path / "spool"), fallback_ephemeral=True, enqueue_timeout=HOUR_S)
+
+    @app.job
+    async def deliver(number: int) -> None: ...
+
+    async def count_spooled() -> int:
+        calls = [deliver.aenqueue_many((number,) for number in range(50)), *map(deliver.aenqueue, range(300))]
+        return sum(result.spooled for result in await asyncio.gather(*calls))
+
+    async def main() -> None:
+        assert await count_spooled() == 0
+        # Only the loop can resume the server, so a call that blocked the loop would never return.
+        freeze(server.pid)
+        asyncio.get_running_loop().call_later(0.3, os.kill, server.pid, signal.SIGCONT)
+        assert await count_spooled() == 0
+        freeze(server.pid)
+        set_timeout(app, 0.3)
+        assert await count_spooled() == 350
+
+    try:
+        asyncio.run(main())
+    finally:
+        os.kill(server.pid, signal.SIGCONT)
+        app.close()
+
+
+def test_wrong_call_fails_alone(serve: Serve, tmp_path: Path) -> None:
+    """What is gathered in one step is refused one by one."""
+    app = App(serve().url, spool=str(tmp_path / "spool"), fallback_ephemeral=True, enqueue_timeout=30)
+
+    @app.job
+    async def deliver(number: int) -> None: ...
+
+    async def main() -> list[object]:
+        calls = [deliver.aenqueue(1), deliver.aenqueue({1, 2}), deliver.aenqueue(3)]  # type: ignore[arg-type]
+        return list(await asyncio.gather(*calls, return_exceptions=True))
+
+    one, two, three = asyncio.run(main())
+    assert isinstance(two, TypeError)
+    assert "args[0]" in str(two)
+    assert not isinstance(one, Exception)
+    assert not isinstance(three, Exception)
+    assert app.stats()["queues"]["default"]["counts"]["pending"] == 2
+    app.close()
+
+
+def test_cancelled_calls_and_closed_loops_do_not_affect_other_calls() -> None:
+    sending, proceed = threading.Event(), threading.Event()
+
+    def send(queue, jobs):
+        sending.set()
+        proceed.wait()
+        return [job.id for job in jobs], [True] * len(jobs), False
+
+    bridge = Bridge(send)
+
+    async def abandon():
+        bridge.send("q", NewJob("abandoned", b"{}"))
+        sending.wait()
+
+    async def main():
+        cancelled, kept = (bridge.send("q", NewJob(name, b"{}")) for name in ("cancelled", "kept"))
+        cancelled.cancel()
+        proceed.set()
+        return await kept
+
+    asyncio.run(abandon())
+    assert asyncio.run(main()) == ("kept", True, False)

@@ -1,0 +1,267 @@
+"""Arguments and results arrive as their annotations say."""
+
+import enum
+import math
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import UTC, date, datetime, time, timedelta
+from decimal import Decimal
+from pathlib import Path
+from typing import Annotated, Any, NamedTuple, TypedDict
+from uuid import UUID, uuid4
+from zoneinfo import ZoneInfo
+
+import pytest
+from django.utils.safestring import mark_safe
+from pydantic import BaseModel, Field, SecretStr
+
+from batchq import App, State
+from batchq.core.envelope import parse_envelope
+from batchq.core.options import JobOptions
+from tests.support.handler_kinds import every_kind, register
+
+DAY = date(2030, 1, 31)
+Color = enum.Enum("Color", "RED")
+Size = enum.StrEnum("Size", "BIG")
+
+
+class Order(BaseModel):
+    id: int = Field(alias="orderId")
+    day: date = DAY
+    weight: float = 0.0
+
+
+class Login(BaseModel):
+    password: SecretStr
+
+
+@dataclass
+class Cart:
+    orders: list[Order]
+    size: Size = Size.BIG
+
+
+class SpecialCart(Cart):
+    pass
+
+
+class Pair(NamedTuple):
+    day: date
+    n: int
+
+
+ORDER = Order(orderId=7)
+VALUES = [
+    *((type(one), one) for one in (UUID(int=7), DAY, time(1, 2), timedelta(-1, 2, 3), Decimal("1.10"), b"\xff")),
+    *((type(one), one) for one in (Color.RED, Path("a/b"), Pair(DAY, 1), ORDER, Cart([ORDER]), (), {1})),
+    (datetime, datetime(2030, 1, 1, 0, 0, 0, 1)),
+    (datetime | None, datetime(2030, 1, 1, tzinfo=UTC)),
+    (tuple[int, tuple[date, ...]], (1, (DAY,))),
+    (dict[int, frozenset[UUID]], {1: frozenset({UUID(int=1)})}),
+    (list[Login | Order], [ORDER]),
+    ("list[Cart]", [Cart([])]),
+]
+
+
+@pytest.fixture
+def app():
+    app = App("memory:")
+    with app.testing(inline=True):
+        yield app
+
+
+def echo(app, annotation, kind="sync", **options):
+    seen = []
+
+    def work(value: annotation) -> annotation:
+        seen.append(value)
+        return value
+
+    return register(app, kind, work, **options), seen
+
+
+@pytest.mark.parametrize(("annotation", "value"), VALUES)
+def test_value_and_result_arrive_as_annotated(app, annotation, value):
+    work, seen = echo(app, annotation)
+    results = [work.enqueue(value).result(0), app.enqueue("work", kwargs={"value": value}).result(0)]
+    assert [repr(one) for one in seen + results] == [repr(value)] * 4
+
+
+@every_kind
+def test_every_kind_of_handler_converts_and_validates(app, kind):
+    work, seen = echo(app, Cart, kind, validate=True)
+    with app.batch() as batch:
+        work.enqueue_many([(Cart([ORDER]),), ({"orders": [{"orderId": "7"}], "size": "big"},)])
+    job = work.enqueue(value={"orders": [{"orderId": "secret"}]}).get()
+    assert seen == [value for _, value in batch.results(0)] == [Cart([ORDER])] * 2
+    assert (job.state, job.reason, job.attempts) == (State.DEAD, "bad_arguments", 1)
+    assert job.errors[0]["error"].startswith("kwargs.value.orders[0].orderId: ")
+    assert "secret" not in str(job.errors)
+
+
+@pytest.mark.parametrize(
+    ("annotation", "sent", "plain", "validated"),
+    [
+        (date, "2030-01-31", "2030-01-31", DAY),
+        (int, "7", "7", 7),
+        (tuple, [1], [1], (1,)),
+        (Size, "big", "big", Size.BIG),
+        (str, mark_safe("<b>"), "<b>", "<b>"),
+        (Sequence[date], (DAY,), [DAY], [DAY]),
+    ],
+)
+@pytest.mark.parametrize("validate", [False, True])
+def test_plain_json_is_converted_only_with_validate(app, annotation, sent, plain, validated, validate):
+    work, seen = echo(app, annotation, validate=validate)
+    expected = validated if validate else plain
+    assert work.enqueue(sent).result(0) == expected
+    assert [(type(one), one) for one in seen] == [(type(expected), expected)]
+
+
+def test_pydantic_constraints_are_validated(app):
+    work, _ = echo(app, Annotated[int, Field(gt=0)], validate=True)
+    assert [work.enqueue(n).status() for n in (0, 1)] == [State.DEAD, State.COMPLETED]
+
+
+def test_ambiguous_local_time_keeps_its_instant(app):
+    times = [datetime(2030, 10, 27, 2, 30, fold=fold, tzinfo=ZoneInfo("Europe/Berlin")) for fold in (0, 1)]
+    result = echo(app, list[datetime])[0].enqueue(times).result(0)
+    assert [one.isoformat() for one in result] == ["2030-10-27T02:30:00+02:00", "2030-10-27T02:30:00+01:00"]
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value", "path"),
+    [
+        (tuple[float], (math.nan,), "[0]"),
+        (Decimal, Decimal("NaN"), ""),
+        (Decimal, Decimal("sNaN"), ""),
+        (Order, Order(orderId=1, weight=math.inf), ".weight"),
+        (Login, Login(password="x"), ".password"),
+        (Cart, SpecialCart([]), ""),
+        (date, datetime(2030, 1, 1), ""),
+        (str, DAY, ""),
+        (Any, DAY, ""),
+        (UUID | str, UUID(int=1), ""),
+        (dict[str, Any], {"day": DAY}, ".day"),
+        (dict, {1: 2}, ""),
+        (set[int], {2**70}, "[0]"),
+        (complex, 1j, ""),
+    ],
+)
+def test_value_that_would_change_is_refused(app, annotation, value, path):
+    with pytest.raises((TypeError, ValueError), match=re.escape(f"args[0]{path}: ")):
+        echo(app, annotation)[0].enqueue(value)
+    assert list(app.jobs()) == []
+
+
+def test_cyclic_value_is_refused(app):
+    cart = Cart([])
+    cart.orders.append(cart)
+    with pytest.raises(ValueError, match="cyclic"):
+        echo(app, Cart)[0].enqueue(cart)
+
+
+def test_variadic_parameters_beside_an_unresolvable_annotation(app):
+    @app.job(result=True, limit=1, key=lambda first, day, **ids: day.year)
+    def work(first: "Missing", *days: date, **ids: UUID):  # noqa: F821
+        return [first, days[0].year, ids["user"].int]
+
+    assert work.enqueue(1, DAY, user=UUID(int=2)).result(0) == [1, 2030, 2]
+    with pytest.raises(TypeError, match="Cannot resolve the annotation of 'first'"):
+        work.enqueue(DAY)
+
+
+@every_kind
+@pytest.mark.parametrize("result", [Decimal(1), math.nan, ["x" * 70_000]])
+def test_handler_runs_once_if_its_result_cannot_be_stored(app, kind, result):
+    job = register(app, kind, lambda: result).enqueue().get()
+    assert (job.state, job.reason, job.attempts) == (State.DEAD, "bad_result", 1)
+
+
+def test_exported_job_keeps_its_types_and_waits_for_an_annotated_handler(app):
+    work, seen = echo(app, date)
+    app.job(name="old")(lambda value: seen.append(value))
+    exported = work.enqueue(DAY).get().as_dict() | {"metadata": {"tenant": 1}}
+    for name in "work", "old":
+        queue, job = parse_envelope(exported | {"id": name, "job": name}, JobOptions(), now_ms=0, max_payload=999)
+        app.producer.send(queue, [job])
+    assert seen == [DAY, DAY]
+    assert (app.get("old").state, app.get("old").metadata) == (State.DELAYED, {"tenant": 1})
+
+
+Level = enum.IntEnum("Level", "LOW")
+
+
+class Plan(TypedDict):
+    size: Size
+
+
+def round_trip(annotation, value):
+    """Return what a handler with this annotation receives, and the result that its caller gets."""
+    app, seen = App("memory:"), []
+
+    def echo(value):
+        seen.append(value)
+        return value
+
+    echo.__annotations__ = {"value": annotation, "return": annotation}
+    with app.testing(raises=True):
+        result = app.job(result=True)(echo).enqueue(value).result()
+    return seen[0], result
+
+
+@pytest.mark.parametrize(
+    ("annotation", "value"),
+    [
+        (Size, Size.BIG),
+        (Level | None, Level.LOW),
+        (dict[str, list[Level]], {"a": [Level.LOW]}),
+        (Annotated[Size, "note"], Size.BIG),
+        (Plan, {"size": Size.BIG}),
+        (Size, "big"),
+    ],
+)
+def test_members_of_int_and_str_enums_keep_their_type(annotation, value):
+    assert repr(round_trip(annotation, value)) == repr((value, value))
+
+
+@pytest.mark.parametrize("annotation", [str, Any, Level, Size | str, "Missing"])
+def test_a_member_that_its_annotation_does_not_describe_arrives_as_its_value(annotation):
+    assert repr(round_trip(annotation, Size.BIG)) == repr(("big", "big"))
+
+
+class Patch(BaseModel, frozen=True):
+    name: str | None = None
+    email: str | None = None
+    key: UUID = Field(default_factory=uuid4)
+    parent: "Patch | None" = None
+
+
+@dataclass
+class Patches:
+    by_name: dict[str, list[Patch]]
+
+
+def test_unset_fields_of_pydantic_models_stay_unset():
+    sent = Patch(name="x", parent=Patch(email=None))
+    alone, _ = round_trip(Patch, sent)
+    nested, _ = round_trip(Patches, Patches({"a:b": [Patch(), sent]}))
+    in_set, _ = round_trip(frozenset[Patch], frozenset([sent]))
+    assert nested.by_name["a:b"][0].model_fields_set == set()
+    for patch in alone, nested.by_name["a:b"][1], *in_set:
+        assert patch.model_dump(exclude_unset=True) == {"name": "x", "parent": {"email": None}}
+        assert patch.key == sent.key
+
+
+def test_unset_fields_survive_in_a_workflow_step():
+    app = App("memory:")
+
+    @app.job
+    def update(day: date, patch: Patch):
+        return sorted(patch.model_fields_set)
+
+    with app.testing(raises=True):
+        with app.workflow() as flow:
+            step = flow.add(update, DAY, patch=Patch(name="x"))
+        assert step.result() == ["name"]

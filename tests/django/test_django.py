@@ -1,0 +1,99 @@
+"""The Django integration: settings, the management command, the task backend and the example project."""
+
+import json
+import re
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+
+import django
+import pytest
+
+from tests.support.dependencies import require
+from tests.support.program import Program
+from tests.support.rig import until
+from tests.support.servers import flavours
+
+HERE = Path(__file__).parent
+MANAGE = ("-m", "django")
+
+
+@pytest.fixture
+def site(tmp_path, prefix):
+    if django.VERSION < (6,):
+        require("django_tasks")
+    shutil.copytree(HERE / "django_site", tmp_path / "django_site")
+    url = f"spool:{tmp_path / 'jobs'}"
+    return Program(tmp_path, {}, DJANGO_SETTINGS_MODULE="django_site.settings", SITE_URL=url, SITE_PREFIX=prefix)
+
+
+def test_the_backend_and_on_commit_under_djangos_test_runner(site):
+    assert re.search(r"Ran \d\d tests", site.run(*MANAGE, "test", "django_site.checks").stderr)
+
+
+ENQUEUE = """
+import django
+django.setup()
+from django_site import elsewhere, tasks
+tasks.parse.enqueue("{"), tasks.hang.enqueue(), tasks.crash.enqueue()
+print(tasks.add.using(queue_name="reports").enqueue(1, 2).id, elsewhere.outside.enqueue().id)
+"""
+READ = """
+import django, sys
+django.setup()
+from batchq.django.tasks_api import task_backends
+print(*(task_backends["default"].get_result(one).return_value for one in sys.argv[1:]))
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize("store", ["spool", "redis"])
+def test_a_pool_runs_tasks_and_follows_djangos_settings(site, store, servers):
+    if store == "redis":
+        site.env |= {"SITE_URL": servers.get(flavours()[0]).url, "BATCHQ_ENQUEUE_TIMEOUT": "30s"}
+    ids = site.run("-c", ENQUEUE).stdout.split()
+    (site.folder / "notes.ndjson").touch()
+    start = (*MANAGE, "batchq", "start") if store == "spool" else ("-m", "batchq", "start", "batchq.django.worker")
+    with subprocess.Popen([sys.executable, *start, "-n", "1"], cwd=site.folder, env=site.env) as pool:
+        try:
+            until(lambda: len({name for name, *_ in site.notes()}) == 5, "all tasks have finished", 60)
+            if store == "spool":
+                site.run(*MANAGE, "batchq", "reload")
+            site.run(*MANAGE, "batchq", "stop", "--wait", "0", "--settings", "django_site.settings")
+            assert pool.wait(60) == 0
+        finally:
+            pool.kill()
+    assert {name: rest for name, *rest in site.notes()} == {
+        "add": ["SUCCESSFUL", []],
+        "outside": ["SUCCESSFUL", []],
+        "parse": ["FAILED", ["json.decoder.JSONDecodeError"]],
+        "hang": ["FAILED", ["batchq.errors.JobTimeout"]],
+        "crash": ["FAILED", ["builtins.Exception"]],
+    }
+    assert site.run("-c", READ, *ids).stdout == "3 found\n"
+    status = json.loads(site.run(*MANAGE, "batchq", "status", "--json").stdout)
+    assert status["queues"]["default"]["counts"]["dead"] == 3
+
+
+ORDER = """
+from django.core.management import call_command
+from django.test import Client
+call_command("migrate", run_syncdb=True)
+client = Client(HTTP_HOST="127.0.0.1")
+assert client.post("/orders", {"email": "ada@example.org"}).status_code == 201
+assert client.post("/orders", {"email": "ada"}).status_code == 400
+"""
+
+
+@pytest.mark.process
+def test_the_example_project_without_preloading(tmp_path):
+    shutil.copytree(HERE.parents[1] / "examples" / "django_project", tmp_path, dirs_exist_ok=True)
+    program = Program(tmp_path, {})
+    program.run("manage.py", "shell", "-c", ORDER)
+    with (tmp_path / "shop" / "models.py").open("a") as models:
+        models.write("import os\nimported_by = os.getpid()\n")
+    with (tmp_path / "shop" / "tasks.py").open("a") as tasks:
+        tasks.write("from .models import imported_by, os\nassert imported_by == os.getpid()\n")
+    done = program.run("manage.py", "batchq", "start", "-n", "1", "--burst", "--no-preload")
+    assert done.stdout == "receipt to ada@example.org\n"

@@ -1,0 +1,29 @@
+import pytest
+
+from tests.support import mariadb
+from tests.support.dependencies import require, unavailable
+
+
+@pytest.fixture(scope="session")
+def mariadb_port():
+    require("pymysql")
+    if (program := mariadb.find_program()) is None:
+        unavailable("mariadbd is neither on PATH nor in /usr/sbin")
+    with mariadb.serve(program) as port:
+        yield port
+
+
+@pytest.fixture(params=["sqlite", "postgresql", "mysql"])
+def database_url(request, tmp_path, prefix):
+    """The SQLAlchemy URL of a new, empty database."""
+    require("sqlalchemy")
+    if request.param == "sqlite":
+        return f"sqlite:///{tmp_path}/shop.db"
+    if request.param == "postgresql":
+        return request.getfixturevalue("postgres").url
+    port = request.getfixturevalue("mariadb_port")
+    import pymysql
+
+    with pymysql.connect(host="127.0.0.1", port=port, user="root") as connection:
+        connection.query(f"create database {prefix}")
+    return f"mysql+pymysql://root@127.0.0.1:{port}/{prefix}"

@@ -1,0 +1,260 @@
+"""The control socket, and the commands that use it: for the master of this host, also while its store is away."""
+
+from __future__ import annotations
+
+import json
+import os
+import socket
+import subprocess
+import sys
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from batchq.errors import BatchqError
+from batchq.master.control import MAX_CLIENTS, ask
+from batchq.system.pidfile import PidFile
+from tests.support.commands import Ran
+from tests.support.pool_commands import call
+from tests.support.rig import DEADLINE_S, Pool, Rig, opened
+from tests.support.servers import Server, flavours
+from tests.support.snippets import HELD
+
+APP = """
+@app.job
+def run(seconds):
+    note("S")
+    time.sleep(seconds)
+    note("E")
+
+
+@app.job
+def short():
+    note("S")
+    note("E")
+"""
+
+
+def start(rig: Rig, *args: str, n: int = 2) -> tuple[Pool, str]:
+    rig.app(APP + HELD)
+    pid_file = str(rig.folder / "pool.pid")
+    return rig.start("--pid-file", pid_file, *args, n=n), pid_file
+
+
+def batchq(rig: Rig, *args: str) -> Ran:
+    return call(rig, *args, BATCHQ_PID_FILE=str(rig.folder / "pool.pid"), BATCHQ_ENQUEUE_TIMEOUT="100ms")
+
+
+def test_socket_answers_and_obeys(redis_rig: Rig) -> None:
+    """Status, size, quiet, reload and stop, for this user only; it goes with the master."""
+    pool, pid_file = start(redis_rig)
+    path = f"{pid_file}.sock"
+    assert os.stat(path).st_mode & 0o777 == 0o600
+    job = redis_rig.enqueue("held")
+    worker = redis_rig.until_started(job)
+    status = ask(path, {"do": "status"})
+    assert (status["pid"], status["state"], status["processes"]) == (pool.pid, "running", 2)
+    [busy] = [told for told in ask(path, {"do": "workers"})["workers"] if told["job"] == job]
+    assert (busy["pid"], busy["state"]) == (worker, "busy")
+    redis_rig.release()
+    ask(path, {"do": "resize", "processes": 3})
+    pool.wait_ready(3)
+    for wrong in ({"do": "resize", "processes": 0}, {"do": "resize"}, {"do": "dance"}, {}):
+        with pytest.raises(BatchqError, match="expected"):
+            ask(path, wrong)
+    ask(path, {"do": "quiet"})
+    assert ask(path, {"do": "status"})["state"] == "quiet"
+    ask(path, {"do": "resume"})
+    ask(path, {"do": "reload"})
+    redis_rig.until(lambda: ask(path, {"do": "status"}, DEADLINE_S)["reloads"] == 1, "it has reloaded")
+    redis_rig.until(lambda: ask(path, {"do": "status"})["state"] == "running", "it is over")
+    assert ask(path, {"do": "status"})["pid"] == pool.pid
+    redis_rig.until_counts(done=1)
+    ask(path, {"do": "stop"})
+    assert pool.wait() == 0
+    assert not list(redis_rig.folder.glob("pool.pid*"))
+
+
+def test_bad_clients_do_not_hurt(redis_rig: Rig) -> None:
+    """Rubbish, floods, half a request, a crowd, one that never reads: jobs run on, and a good client is answered."""
+    pool, pid_file = start(redis_rig)
+    path = f"{pid_file}.sock"
+    talks = []
+
+    def talk(data: bytes) -> socket.socket:
+        made = socket.socket(socket.AF_UNIX)
+        made.connect(path)
+        made.settimeout(DEADLINE_S)
+        made.sendall(data)
+        talks.append(made)
+        return made
+
+    assert b'"ok":false' in talk(b"\xff\x00{[\n").recv(1000)
+    assert b'"ok":false' in talk(b"[" * 3000 + b"\n").recv(1000)
+    assert b'"ok":false' in talk(b"[1]\n").recv(1000)
+    assert b"exceeds 4096 bytes" in talk(b"x" * 4097).recv(1000)
+    many = talk(b'{"do":"quiet"}\n{"do":"resume"}\n' * 20)
+    answers = b""
+    while answers.count(b"\n") < 40:
+        answers += many.recv(100_000)
+    talk(b'{"do":')
+    talk(b'{"do":"status"}\n').close()
+
+    def flood() -> None:
+        deaf = socket.socket(socket.AF_UNIX)
+        deaf.connect(path)
+        deaf.settimeout(0.5)
+        talks.append(deaf)
+        try:
+            for _ in range(100_000):
+                deaf.sendall(b'{"do":"status"}\n')
+        except OSError:
+            pass  # Nobody listens any more.
+
+    flooding = threading.Thread(target=flood)
+    flooding.start()
+    for _ in range(3 * MAX_CLIENTS):
+        talk(b"")
+    jobs = redis_rig.enqueue_many("short", [()] * 50)
+    redis_rig.until_counts(done=50)
+    assert ask(path, {"do": "status"})["state"] == "running"
+    flooding.join()
+    for made in talks:
+        made.close()
+    assert len(redis_rig.ledger.ends()) == len(jobs)
+    assert pool.process.poll() is None
+    assert not pool.lines("control_failed")
+    assert pool.stop() == 0
+
+
+def test_commands_steer_the_master(redis_rig: Rig) -> None:
+    """quiet, unquiet, reload (refused and done) and stop, each with its exit code and one line."""
+    pool, _ = start(redis_rig)
+    assert batchq(redis_rig, "quiet").code == 0
+    assert pool.lines("quiet")
+    assert batchq(redis_rig, "unquiet").code == 0
+    assert pool.lines("going_on")
+    good = (redis_rig.folder / "app.py").read_text()
+    (redis_rig.folder / "app.py").write_text("from batchq import *\nraise OSError('no such volume')\n")
+    done = batchq(redis_rig, "reload")
+    assert done.code == 1
+    assert "no such volume" in done.err
+    (redis_rig.folder / "app.py").write_text(good + "# mended\n")
+    done = batchq(redis_rig, "reload")
+    assert (done.code, done.out) == (0, ""), done.err
+    assert f"reloaded, pid {pool.pid}" in done.err
+    job = redis_rig.enqueue("run", 3600)
+    redis_rig.until_started(job)
+    done = batchq(redis_rig, "stop", "--wait", "300ms")
+    assert done.code == 1
+    assert "still" in done.err
+    assert batchq(redis_rig, "stop", "--now").code == 0
+    assert pool.wait() == 0
+    assert redis_rig.job(job).attempt == 0
+    for command in ("stop", "reload", "quiet", "unquiet"):
+        done = batchq(redis_rig, command)
+        assert done.code == 1
+        assert "no master is running" in done.err
+        assert done.err.count("\n") == 1
+
+
+def test_commands_work_without_the_socket(redis_rig: Rig) -> None:
+    """Somebody deleted it: the lock of the pid file leads to the process, and signals do the same."""
+    pool, pid_file = start(redis_rig)
+    os.unlink(f"{pid_file}.sock")
+    assert PidFile(pid_file).holder() == pool.pid
+    assert batchq(redis_rig, "quiet").code == 0
+    redis_rig.until(lambda: pool.lines("quiet"), "it is quiet")
+    assert batchq(redis_rig, "stop").code == 0
+    assert pool.wait() == 0
+    assert PidFile(pid_file).holder() is None
+
+
+def test_pid_of_a_stranger_is_signalled_by_nobody(redis_rig: Rig) -> None:
+    """The pid file of a killed master names a process that is another's by now: nobody holds its lock."""
+    stranger = subprocess.Popen(["sleep", "3600"])
+    try:
+        (redis_rig.folder / "pool.pid").write_text(f"{stranger.pid}\n")
+        assert batchq(redis_rig, "stop", "--now").code == 1
+        assert stranger.poll() is None
+    finally:
+        stranger.kill()
+        stranger.wait()
+
+
+def test_a_long_path_has_a_socket_too(redis_rig: Rig) -> None:
+    """Longer than the address of a Unix socket can be."""
+    redis_rig.app(APP)
+    folder = redis_rig.folder / ("d" * 120)
+    folder.mkdir()
+    pool = redis_rig.start("--pid-file", str(folder / "pool.pid"))
+    assert ask(str(folder / "pool.pid.sock"), {"do": "status"})["pid"] == pool.pid
+    assert pool.stop() == 0
+    assert not list(folder.iterdir())
+
+
+@pytest.fixture
+def away(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
+    server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
+    try:
+        with opened(tmp_path, server.flavour, server.url, prefix) as rig:
+            yield rig, server
+    finally:
+        server.stop()
+
+
+def test_commands_work_while_the_store_is_away(away: tuple[Rig, Server]) -> None:
+    """`workers` and `status` fall back to the socket, status still ends with 4; quiet, unquiet, reload and stop are
+    obeyed. A reload keeps the old workers until new ones can work."""
+    rig, server = away
+    pool, pid_file = start(rig)
+    job = rig.enqueue("run", 3600)
+    rig.until_started(job)
+    status = {"do": "workers"}
+    rig.until(lambda: "idle" in {one["state"] for one in ask(f"{pid_file}.sock", status)["workers"]}, "one is idle")
+    server.kill()
+    done = batchq(rig, "workers", "--json")
+    assert done.code == 0, done.err
+    told = [json.loads(line) for line in done.out.splitlines()]
+    assert sorted(worker["pid"] for worker in told) == pool.workers()
+    assert [worker["job"] for worker in told if worker["job"]] == [job]
+    assert "control socket" in done.err
+    done = batchq(rig, "status", "--json")
+    assert done.code == 4
+    assert len(json.loads(done.out)["workers"]) == 2
+    done = batchq(rig, "status")
+    assert "1 busy, 1 idle" in done.out
+    for command, line in (("quiet", "quiet"), ("unquiet", "going_on")):
+        assert batchq(rig, command).code == 0
+        assert len(pool.lines(line)) == 1
+    done = batchq(rig, "reload")
+    assert (done.code, "waiting for the store" in done.err) == (0, True), done
+    rig.until(lambda: pool.lines("took_over"), "the next image is there")
+    old = {worker["pid"] for worker in told}
+    rig.until(lambda: set(pool.workers()) > old, "new ones come, and no old one goes before one can work")
+    assert batchq(rig, "stop", "--now").code == 0
+    # What could not be given back.
+    assert pool.wait() == 1
+    server.start()
+
+
+def test_commands_find_the_master_without_a_pid_file(redis_rig: Rig) -> None:
+    """They use its report in the store, but only from the directory of its project."""
+
+    def command(*args: str, cwd: Path = redis_rig.folder) -> subprocess.CompletedProcess[str]:
+        line = [sys.executable, "-m", "batchq", *args]
+        return subprocess.run(line, cwd=cwd, env=redis_rig.env(), capture_output=True, text=True, check=False)
+
+    redis_rig.app(APP)
+    pool = redis_rig.start()
+    redis_rig.until(redis_rig.store.masters, "the master has reported")
+    (other := redis_rig.folder / "other").mkdir()
+    assert "no master is running" in command("stop", cwd=other).stderr
+    redis_rig.app(f"{APP}\n@app.job\ndef added(): pass\n")
+    assert f"reloaded, pid {pool.pid}" in command("reload").stderr
+    redis_rig.enqueue("added")
+    redis_rig.until_counts(done=1)
+    assert f"stopped, pid {pool.pid}" in command("stop").stderr
+    assert pool.wait() == 0

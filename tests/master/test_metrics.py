@@ -1,0 +1,186 @@
+"""Metrics and health of a pool: the numbers are those of the store, and of what its handlers did."""
+
+from __future__ import annotations
+
+import json
+import re
+import signal
+import subprocess
+import sys
+import urllib.error
+import urllib.request
+from pathlib import Path
+
+import pytest
+import yaml
+
+from batchq.features.schedules.queries import list_schedules
+from batchq.system.meters import BOUNDS_S
+from tests.support.metrics import address, get, of, scrape
+from tests.support.pools import on_redis, on_spool
+from tests.support.rig import Rig
+from tests.support.servers import free_port
+
+APP = """
+@app.job(queue="mail", max_attempts=2, backoff=fixed(0))
+def send(n):
+    if n % 3 == 0:
+        raise ValueError("no")
+    if n % 3 == 1:
+        raise Dead("never")
+
+@app.job(queue="slow", result=True)
+async def wait():
+    import asyncio
+    await asyncio.sleep(0.06)
+
+@app.job(queue="slow")
+def stay(path):
+    note("S")
+    while not os.path.exists(path):
+        time.sleep(0.01)
+"""
+
+
+@pytest.fixture
+def ports(rig: Rig) -> Rig:
+    rig.app(APP)
+    return rig
+
+
+def test_the_numbers_agree_with_the_store(ports: Rig) -> None:
+    """Counts and totals as `status` has them; attempts by outcome and histograms as the handlers ended."""
+    rig = ports
+    rig.enqueue_many("send", [(n,) for n in range(30)], queue="mail")
+    for _ in range(4):
+        rig.enqueue("wait", queue="slow")
+    pool = rig.start("--metrics-port", "0", "-q", "mail,slow", n=2, queue="mail")
+    url = address(rig, pool)
+    rig.until_counts("mail", done=10, dead=20)
+    rig.until_counts("slow", done=4)
+    samples = scrape(url)
+    for queue in ("mail", "slow"):
+        stats = rig.stats(queue)
+        for state, count in stats.counts.items():
+            assert of(samples, "batchq_jobs", queue=queue, state=state) == count
+        for event, total in stats.totals.items():
+            assert of(samples, "batchq_queue_events_total", queue=queue, event=event) == total
+    for outcome, count in {"completed": 10, "failed": 20, "buried": 10, "released": 0, "timed_out": 0}.items():
+        assert of(samples, "batchq_attempts_total", queue="mail", handler="send", outcome=outcome) == count
+    assert of(samples, "batchq_run_seconds_count", queue="mail", handler="send") == 40
+    # Waits are those of first claims: one that was given back unstarted is none.
+    assert 0 < of(samples, "batchq_wait_seconds_count", queue="mail", handler="send") <= 30
+    assert of(samples, "batchq_run_seconds_bucket", queue="slow", handler="wait", le="0.05") == 0
+    assert of(samples, "batchq_run_seconds_bucket", queue="slow", handler="wait", le="+Inf") == 4
+    assert 0.24 <= of(samples, "batchq_run_seconds_sum", queue="slow", handler="wait") < 60
+    parts = [of(samples, "batchq_run_seconds_bucket", queue="mail", handler="send", le=f"{le:g}") for le in BOUNDS_S]
+    assert parts == sorted(parts)
+    assert of(samples, "batchq_store_up") == 1
+    assert of(samples, "batchq_workers_wanted") == 2
+    assert sum(of(samples, "batchq_workers", state=state) for state in ("booting", "idle", "busy")) == 2
+
+
+@on_spool
+def test_counts_outlive_their_worker(ports: Rig) -> None:
+    """A worker that is replaced takes nothing with it."""
+    rig = ports
+    rig.enqueue_many("send", [(2,)] * 10, queue="mail")
+    pool = rig.start("--metrics-port", "0", "-q", "mail", "--max-jobs", "5", queue="mail")
+    url = address(rig, pool)
+    rig.until(lambda: pool.lines("recycled"), "the worker was replaced")
+    rig.enqueue_many("send", [(2,)] * 20, queue="mail")
+    rig.until_counts("mail", done=30)
+    assert of(scrape(url), "batchq_attempts_total", queue="mail", handler="send", outcome="completed") == 30
+
+
+@on_spool
+def test_health(ports: Rig) -> None:
+    """Alive while the loop answers, ready while jobs are taken; other paths and methods are refused."""
+    rig = ports
+    pool = rig.start("--metrics-port", "0", "-q", "slow", "--pid-file", str(rig.folder / "pid"), queue="slow")
+    url = address(rig, pool)
+    assert get(f"{url}/healthz") == (200, "running\n")
+    assert rig.until(lambda: get(f"{url}/readyz") == (200, "ready\n"), "it is ready")
+    assert get(f"{url}/nowhere")[0] == 404
+    with pytest.raises(urllib.error.HTTPError, match="405"):
+        urllib.request.urlopen(f"{url}/metrics", data=b"x", timeout=10)
+    job = rig.enqueue("stay", str(rig.folder / "go"), queue="slow")
+    rig.until_started(job)
+    rig.until(lambda: of(scrape(url), "batchq_workers", state="busy") == 1, "it is seen")
+    pool.process.terminate()
+    rig.until(lambda: get(f"{url}/readyz") == (503, "stopping\n"), "it is not ready")
+    assert get(f"{url}/healthz")[0] == 200
+    (rig.folder / "go").touch()
+    assert pool.wait() == 0
+
+
+@on_spool
+def test_a_port_that_is_taken(ports: Rig) -> None:
+    """The start ends with what to do."""
+    rig = ports
+    first = rig.start("--metrics-port", "0", "-q", "mail", queue="mail")
+    port = address(rig, first).rpartition(":")[2]
+    second = rig.start("--metrics-port", port, "-q", "mail", ready=False)
+    assert second.wait() == 2
+    assert f"metrics_port: 127.0.0.1:{port} is not available for listening" in second.log()
+
+
+def test_what_the_documents_name_is_there(redis_rig: Rig) -> None:
+    """Each metric in alert rules, dashboard and reference is one that a pool shows; the reference has all."""
+    rig = redis_rig
+    rig.app(APP + "\napp.schedule(send, every=0.5, args=[2])")
+    pool = rig.start("--metrics-port", "0", "-q", "mail", queue="mail")
+    url = address(rig, pool)
+    rig.until(lambda: any(one.last_success_ms for one in list_schedules(rig.store)), "the schedule has run")
+    there = {sample for sample, _ in scrape(url)}
+    families = {re.sub(r"_(bucket|sum|count|created)$", "", sample) for sample in there}
+    for name in ("alerts.yml", "grafana.json", "metrics.md"):
+        text = (Path(__file__).parents[2] / "docs" / name).read_text()
+        named = set(re.findall(r"\bbatchq_[a-z_]+[a-z]\b", text))
+        # Only a pool with an outbox has these.
+        named = {metric for metric in named if not metric.startswith("batchq_outbox_")}
+        assert named, name
+        assert named <= there | families, name
+        if name == "metrics.md":
+            assert families <= named
+        if name == "grafana.json":
+            json.loads(text)
+
+
+def test_a_reload_serves_the_same_port(redis_rig: Rig) -> None:
+    """The next image listens where the one before did; what handlers did is counted anew, the queues' totals go on."""
+    rig = redis_rig
+    rig.app(APP)
+    port = free_port()
+    rig.enqueue("send", 2, queue="mail")
+    pool = rig.start("--metrics-port", str(port), "-q", "mail", queue="mail")
+    url = address(rig, pool)
+    rig.until_counts("mail", done=1)
+    pool.send(signal.SIGHUP)
+    rig.until(lambda: pool.lines("reloaded"), "it is reloaded")
+    rig.until(lambda: len(pool.workers()) == 1, "the old worker has exited")
+    rig.enqueue("send", 2, queue="mail")
+    rig.until_counts("mail", done=2)
+    samples = scrape(url)
+    assert of(samples, "batchq_reloads_total") == 1
+    assert of(samples, "batchq_queue_events_total", queue="mail", event="completed") == 2
+    assert of(samples, "batchq_attempts_total", queue="mail", handler="send", outcome="completed") == 1
+
+
+@on_redis
+def test_the_keda_manifest_reads_a_backlog_while_no_pool_runs(rig):
+    scaled, deployment, _ = yaml.safe_load_all((Path(__file__).parents[2] / "deploy" / "keda.yaml").read_text())
+    [trigger], [container] = scaled["spec"]["triggers"], deployment["spec"]["template"]["spec"]["containers"]
+    arguments = [*container["command"][1:], "--host", "127.0.0.1", "--port", "0"]
+    command = [sys.executable, "-m", "batchq", *arguments]
+    with subprocess.Popen(command, env=rig.env(), cwd=rig.folder, stderr=subprocess.PIPE, text=True) as server:
+        try:
+            url = server.stderr.readline().split()[-1]
+            location = trigger["metadata"]["valueLocation"]
+            assert f"\n{location} 0.0\n" in get(url)[1]
+            rig.enqueue_many("send", [(1,), (2,)], delay_ms=1)
+            rig.until(lambda: f"\n{location} 2.0\n" in get(url)[1], "the due jobs are counted")
+            assert get(url.replace("/metrics", "/healthz"))[0] == 200
+        finally:
+            server.terminate()
+    assert server.returncode == 0

@@ -1,0 +1,157 @@
+"""Enqueueing when a SQLAlchemy session commits, and the FastAPI example."""
+
+import asyncio
+import threading
+from pathlib import Path
+
+import pytest
+
+from batchq import App, QueueFull
+from tests.support.dependencies import require
+from tests.support.program import Program
+
+
+@pytest.fixture
+def app():
+    with App("memory:", max_pending="full:1") as app:
+        yield app
+
+
+@pytest.fixture
+def later(app):
+    require("sqlalchemy")
+    from batchq.sqlalchemy import enqueue_on_commit
+
+    handler = app.job(name="record")(lambda value: None)
+    return lambda session, *args, **options: enqueue_on_commit(session, handler.options(**options), *args)
+
+
+@pytest.fixture(params=["plain", "scoped"])
+def session(request, later):
+    from sqlalchemy import create_engine, orm
+
+    engine = create_engine("sqlite://")
+    factory = orm.sessionmaker(engine)
+    session = factory() if request.param == "plain" else orm.scoped_session(factory)
+    yield session
+    session.close()
+    engine.dispose()
+
+
+def enqueued(app):
+    return [job.args[0] for job in app.jobs(queue="default")]
+
+
+def test_a_job_is_serialized_at_once_and_sent_by_the_commit(app, later, session):
+    value = [1]
+    ref = later(session, value)
+    value.append(2)
+    with pytest.raises(TypeError, match="missing"):
+        later(session)
+    assert (enqueued(app), ref.created) == ([], False)
+    session.commit()
+    session.commit()
+    assert (enqueued(app), ref.created, ref.get().args) == ([[1]], True, [[1]])
+
+
+@pytest.mark.parametrize("end", ["rollback", "close"])
+def test_an_abandoned_transaction_discards_its_jobs(app, later, session, end):
+    with session.begin_nested():
+        later(session, "discarded")
+    getattr(session, end)()
+    later(session, "kept")
+    session.commit()
+    assert enqueued(app) == ["kept"]
+
+
+def test_jobs_follow_their_savepoints(app, later, session):
+    later(session, "outer")
+    with session.begin_nested():
+        later(session, "released")
+    savepoint = session.begin_nested()
+    with session.begin_nested():
+        later(session, "rolled back")
+    savepoint.rollback()
+    session.begin_nested()
+    later(session, "still open")
+    assert enqueued(app) == []
+    session.commit()
+    assert enqueued(app) == ["outer", "released", "still open"]
+
+
+def test_a_failed_commit_sends_nothing(app, later, session):
+    from sqlalchemy import exc, text
+
+    session.execute(text("pragma foreign_keys = on"))
+    session.execute(text("create table t (id int primary key, parent references t deferrable initially deferred)"))
+    session.execute(text("insert into t values (1, 2)"))
+    later(session, "discarded")
+    with pytest.raises(exc.IntegrityError):
+        session.commit()
+    session.rollback()
+    session.commit()
+    assert enqueued(app) == []
+
+
+def test_a_refused_job_raises_but_spares_the_others_and_the_session(app, later, session):
+    app.enqueue("record", [0], queue="full")
+    with pytest.raises(QueueFull, match="was committed, but 1 of 2"), session.begin():
+        _ = later(session, "refused", queue="full"), later(session, "kept")
+    later(session, "next")
+    session.commit()
+    assert enqueued(app) == ["kept", "next"]
+
+
+@pytest.mark.parametrize("as_in_an_event", [False, True])
+def test_an_async_commit_enqueues_outside_the_event_loop(app, later, monkeypatch, as_in_an_event):
+    from sqlalchemy.ext.asyncio import AsyncSession
+
+    threads, send = [], app.producer.send
+    monkeypatch.setattr(app.producer, "send", lambda *args: threads.append(threading.get_ident()) or send(*args))
+
+    async def request():
+        async with AsyncSession() as session, session.begin():
+            later(session.sync_session if as_in_an_event else session, "kept")
+        assert enqueued(app) == ["kept"]
+
+    asyncio.run(request())
+    assert len(threads) == 1
+    assert threads != [threading.get_ident()]
+
+
+REQUEST = """
+import os
+from fastapi.testclient import TestClient
+from fastapi_sqlalchemy import web
+
+assert not os.path.exists("shop.db")
+with TestClient(web) as client:
+    assert client.post("/orders", json={"email": "ada@example.org"}).status_code == 201
+"""
+
+
+@pytest.mark.process
+def test_the_fastapi_example(tmp_path):
+    require("fastapi", "sqlalchemy", "aiosqlite")
+    program = Program(tmp_path, {}, PYTHONPATH=str(Path(__file__).parents[2] / "examples"))
+    program.run("-c", REQUEST)
+    assert program.burst("-c", "10", app="fastapi_sqlalchemy:app").stdout == "receipt to ada@example.org\n"
+
+
+def test_a_commit_after_the_batch_has_closed_warns(app, later, session):
+    with app.batch():
+        later(session, 1)
+    with pytest.warns(RuntimeWarning, match="does not wait"):
+        session.commit()
+    assert enqueued(app) == [1]
+
+
+@pytest.mark.parametrize("target", ["class", "instance"])
+def test_a_call_from_after_commit_sends_the_job(app, later, target):
+    from sqlalchemy import event, orm
+
+    factory = orm.sessionmaker()
+    session = factory()
+    event.listen(factory if target == "class" else session, "after_commit", lambda session: later(session, "late"))
+    session.commit()
+    assert enqueued(app) == ["late"]

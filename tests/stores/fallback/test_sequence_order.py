@@ -1,0 +1,129 @@
+"""One producer's sequence keeps its order through the fallback spool, without the `ordered` setting."""
+
+import asyncio
+import os
+from contextlib import suppress
+
+import pytest
+
+from batchq import App, StoreUnavailable
+from batchq.core.clock import ManualClock
+from batchq.core.store import RetentionPeriods
+from batchq.errors import StoreFull
+from batchq.job import Completed
+from batchq.spool.inbox import Inbox, drop
+from batchq.stores.fallback import producer
+from batchq.stores.fallback.forward import RedisDrain
+from tests.support.proxy import Proxy
+from tests.support.rig import until
+
+
+@pytest.fixture
+def app(redis_server, spool, prefix):
+    with App(redis_server.url, spool=spool, prefix=prefix, fallback_ephemeral=True, enqueue_timeout=30) as app:
+        yield app
+
+
+@pytest.fixture
+def step(app):
+    return app.call("step").options(sequence="s")
+
+
+def spool_steps(spool, step, numbers, **options):
+    for number in numbers:
+        drop(spool, [("default", step._new_job((number,), {}, None))], **options)
+
+
+def run_order(store, spool):
+    drain, order = RedisDrain(store, spool, RetentionPeriods()), []
+    store.register("default", "w1", 60_000)
+    while True:
+        drain.run()
+        if not (claims := store.claim("default", "w1", 10, 0).claims):
+            return order
+        order += [store.get("default", claim.id).args[0] for claim in claims]
+        store.acknowledge("default", "w1", list(map(Completed, claims)))
+
+
+WAYS = {
+    "one": lambda step: step.enqueue(2).spooled,
+    "bulk": lambda step: step.enqueue_many([(2,)]).spooled,
+    "async": lambda step: asyncio.run(step.aenqueue(2)).spooled,
+}
+
+
+@pytest.mark.parametrize("way", WAYS)
+def test_call_with_a_sequence_waits_behind_spooled_jobs(app, store, spool, step, way):
+    spool_steps(spool, step, [0, 1])
+    # Another process is forwarding.
+    with Inbox(spool).locked():
+        assert WAYS[way](step)
+        assert not app.call("step").options(queue="other", group="g").enqueue().spooled
+    assert run_order(store, spool) == [0, 1, 2]
+
+
+def test_call_does_not_overtake_one_that_found_its_queue_full(app, store, spool, step):
+    app.configure(max_pending=1)
+    first = step.enqueue("cancelled")
+    assert step.options(when_full="spool").enqueue(0).spooled
+    app.cancel(first.id)
+    step.options(when_full="spool").enqueue(1)
+    assert run_order(store, spool) == [0, 1]
+
+
+def test_job_in_a_batch_empties_the_spool_first_or_is_refused(app, store, spool, step, monkeypatch):
+    spool_steps(spool, step, range(40))
+    with app.batch():
+        with Inbox(spool).locked(), monkeypatch.context() as patch:
+            patch.setattr(producer, "_FLUSH_TIMEOUT_S", 0)
+            with pytest.raises(StoreUnavailable, match="must not overtake"):
+                step.enqueue("refused")
+        step.enqueue(40)
+    assert run_order(store, spool) == list(range(41))
+
+
+def test_file_is_not_sent_before_the_previous_one_is_stored(store, spool, step, monkeypatch):
+    spool_steps(spool, step, range(3))
+    write_each, refusals = store._redis.write_each, [StoreFull("out of memory")]
+
+    def refuse_first_enqueue(commands):
+        return [refusals.pop(), *write_each(commands[1:])] if refusals else write_each(commands)
+
+    monkeypatch.setattr(store, "_announcement", lambda queue: None)
+    monkeypatch.setattr(store._redis, "write_each", refuse_first_enqueue)
+    RedisDrain(store, spool, RetentionPeriods()).run()
+    assert run_order(store, spool) == [0, 1, 2]
+
+
+def test_files_keep_their_order_when_the_clock_goes_back(store, spool, step):
+    spool_steps(spool, step, [0])
+    spool_steps(spool, step, [1], clock=ManualClock(1_700_000_000_000))
+    assert run_order(store, spool) == [0, 1]
+
+
+def test_file_that_a_listing_missed_is_not_overtaken(spool, step, monkeypatch):
+    spool_steps(spool, step, range(3))
+    inbox = Inbox(spool)
+    names = sorted(os.listdir(inbox.layout.new))
+    listings = iter([[names[0], names[2]], names])
+    monkeypatch.setattr(inbox, "_new_names", lambda: next(listings))
+    assert [name.partition("-")[2] for name in inbox.take(9, bool)] == names[:1]
+
+
+def test_end_of_an_outage_counts_the_jobs_that_waited_behind_the_first(redis_server, spool, prefix, caplog):
+    with (
+        Proxy(redis_server.port) as proxy,
+        App(proxy.url, spool=spool, prefix=prefix, fallback_ephemeral=True, enqueue_timeout=0.2) as app,
+    ):
+        proxy.refusing = True
+        proxy.cut_all()
+        assert all(app.enqueue("step", [n], sequence="s").spooled for n in range(5))
+        proxy.refusing = False
+
+        def is_back():
+            with suppress(StoreUnavailable):
+                app.store.ping()
+                return True
+
+        until(is_back, "Redis answers")
+    assert " spooled=5 " in next(message for message in caplog.messages if message.startswith("store_back"))

@@ -1,0 +1,151 @@
+"""With enqueue_confirm, every accepted job survives failovers, planned and by kill, on Sentinel and Cluster."""
+
+import threading
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+
+import pytest
+import redis
+
+from batchq import App
+from batchq.core.store import RetentionPeriods
+from batchq.stores.fallback.forward import RedisDrain
+from tests.support.rig import until
+from tests.support.topology import Cluster, Replicated
+
+PENDING = "bq:{default}:pending"
+
+
+def eventually(condition, what):
+    def attempt():
+        # Servers disconnect their clients and refuse commands while they change roles.
+        with suppress(redis.RedisError):
+            return condition()
+
+    return until(attempt, what, 90)
+
+
+def primary_of(nodes):
+    """Return the primary if all the other nodes are in sync with it."""
+    infos = {node: node.client.info("replication") for node in nodes}
+    for node, info in infos.items():
+        following = [i for i in infos.values() if i.get("master_port") == node.port and i["master_link_status"] == "up"]
+        if info["role"] == "master" and len(following) == len(nodes) - 1:
+            return node
+    return None
+
+
+class OnSentinel:
+    """Has two replicas, so the one that is not promoted could confirm writes to the old primary."""
+
+    def __init__(self, flavour):
+        self.servers = Replicated(flavour, replicas=2)
+        self.nodes = self.servers.nodes
+
+    def is_settled(self, primary):
+        return self.servers.sentinels_agree_on(primary)
+
+    def switch(self, replica):
+        # Producers ask the first sentinel, which hears of this failover late.
+        return self.servers.sentinels[-1].client.execute_command("SENTINEL", "FAILOVER", "main")
+
+    def restart(self, node, primary):
+        node.start("--replicaof", "127.0.0.1", str(primary.port))
+
+
+class OnCluster:
+    def __init__(self, flavour):
+        self.servers = Cluster(flavour, replicas=1)
+        self.nodes = self.servers.nodes[self.servers.nodes.index(self.servers.owner(PENDING)) :: 3]
+
+    def is_settled(self, primary):
+        replica = f"slave {self.servers.id_of(primary)}".encode()
+        views = [node.client.execute_command("CLUSTER", "NODES") for node in self.servers.nodes]
+        return all(replica in view and b"fail" not in view for view in views)
+
+    def switch(self, replica):
+        return replica.client.execute_command("CLUSTER", "FAILOVER")
+
+    def restart(self, node, primary):
+        node.start()
+
+
+@pytest.fixture(params=[OnSentinel, OnCluster])
+def topology(request, flavour):
+    made = request.param(flavour)
+    yield made
+    made.servers.stop()
+
+
+def settled_primary(topology):
+    return eventually(lambda: (p := primary_of(topology.nodes)) and topology.is_settled(p) and p, "one primary")
+
+
+def fail_over(topology, refs, *, kill):
+    settled_primary(topology)
+    before = len(refs)
+    until(lambda: sum(not ref.spooled for ref in refs[before:]) >= 20, "enqueues are confirmed")
+    old = settled_primary(topology)
+    others = [node for node in topology.nodes if node is not old]
+
+    def promoted():
+        return next((node for node in others if node.client.info("replication")["role"] == "master"), None)
+
+    if kill:
+        # Replication over loopback has almost no lag. Cut it, so that the primary dies with writes of its own.
+        old.client.execute_command("ACL", "SETUSER", "default", "-psync", "-sync")
+        old.client.execute_command("CLIENT", "KILL", "TYPE", "replica")
+        before = len(refs)
+        until(lambda: len(refs) >= before + 5, "more jobs are accepted")
+        old.kill()
+        topology.restart(old, eventually(promoted, "a replica is promoted"))
+    else:
+        eventually(lambda: promoted() or topology.switch(others[0]), "the failover starts")
+        eventually(promoted, "a replica is promoted")
+
+
+@pytest.mark.process
+def test_replica_that_is_down_is_not_waited_for(flavour, request):
+    topology = OnSentinel(flavour)
+    request.addfinalizer(topology.servers.stop)
+    settled_primary(topology)
+    topology.nodes[-1].kill()
+    sentinel = topology.servers.sentinels[0].client
+    until(lambda: any(one["is_sdown"] for one in sentinel.sentinel_slaves("main")), "the replica is seen as down")
+    with App(topology.servers.url, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=30) as app:
+        app.enqueue("work")
+    assert topology.nodes[1].client.llen(PENDING) == 1
+
+
+@pytest.mark.timeout(900)
+@pytest.mark.parametrize(
+    "failovers", [pytest.param(2, marks=pytest.mark.process), pytest.param(20, marks=pytest.mark.slow)]
+)
+def test_no_accepted_job_is_lost(topology, failovers, spool):
+    refs, stop = [], threading.Event()
+    with App(topology.servers.url, spool=spool, fallback_ephemeral=True, enqueue_confirm="replicas:1") as app:
+
+        def produce():
+            while not stop.wait(0.03):
+                refs.append(app.enqueue("work"))
+
+        with ThreadPoolExecutor() as threads:
+            producers = [threads.submit(produce) for _ in range(2)]
+            try:
+                for number in range(failovers):
+                    fail_over(topology, refs, kill=number % 2 == 1)
+                settled_primary(topology)
+            finally:
+                stop.set()
+                for producer in producers:
+                    producer.result()
+
+    with App(topology.servers.url, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=30) as app:
+        forwarder = RedisDrain(app.store, spool, RetentionPeriods())
+        until(lambda: not forwarder.run().files and not forwarder.waiting(), "the spool is empty", 120)
+
+    stored = [job_id.decode() for job_id in settled_primary(topology).client.lrange(PENDING, 0, -1)]
+    accepted = {ref.id for ref in refs}
+    print(f"accepted={len(refs)} spooled={sum(ref.spooled for ref in refs)} lost={len(accepted - set(stored))}")
+    assert not accepted - set(stored)
+    assert len(stored) == len(refs)

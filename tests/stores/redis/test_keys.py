@@ -1,0 +1,96 @@
+"""What a script touches is what it declares, and all of it is in one slot: for Cluster, Dragonfly and ACLs."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+from redis.crc import key_slot
+
+from batchq.core.states import State
+from batchq.core.workflows import WorkflowChange
+from batchq.job import NewJob, pack_row
+from batchq.spool import SpoolStore
+from batchq.stores.fallback.migration import migrate
+from batchq.stores.redis.scripts import Keys, load
+from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport.connect import connector_for
+from tests.stores.redis.keys import NAMES
+from tests.support.drive import Q, drive
+from tests.support.servers import Server
+
+_WORD = re.compile(r'"((?:[^"\\]|\\.)*)"')
+
+
+@contextmanager
+def monitored(server: Server) -> Iterator[list[tuple[bool, list[str]]]]:
+    """Every command that the server executes meanwhile, and whether a script made it."""
+    seen: list[tuple[bool, list[str]]] = []
+    listener = connector_for(server.url, socket_timeout_s=10).link()
+    assert listener.ask([("MONITOR",)]) == [b"OK"]
+    yield seen
+    server.client.echo("monitored-to-here")
+    while "monitored-to-here" not in (line := listener.receive().decode()):
+        head, words = line.split("] ", 1)
+        seen.append((head.endswith(" lua"), _WORD.findall(words)))
+    listener.close()
+
+
+def test_every_key_that_a_script_touches_is_declared_and_in_its_queues_slot(
+    redis_server: Server, prefix: str, tmp_path: Path
+) -> None:
+    """All scripts, as a server sees them: each command inside is compared with the keys of its EVALSHA."""
+    store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+    spool = SpoolStore(tmp_path / "spool")
+    spool.enqueue("other", [NewJob("adopted", pack_row("send"))])
+    with monitored(redis_server) as seen:
+        drive(store)
+        list(migrate(spool, store))
+        store.stats(Q)
+        store.renew_batch(Q, "unknown", 1000)
+        store.abandon(Q, "unknown")
+        store.save_import(Q, "import-1", 0, b"{}")
+        store.monitor().trim_runs(Q)
+        store.monitor().replace_sample(Q, 1000, b"", b"[]")
+        store.monitor().backlogs(Q, "group", "", 10)
+        store.next_dead_call(Q, "w1")
+        store.enqueue(Q, [NewJob("later", pack_row("send"), delay_ms=3_600_000)])
+        store.monitor().outlines(Q, State.DELAYED, "", 10)
+        store.expedite(Q, ["later"])
+        store.enqueue(Q, [NewJob("flow.0", pack_row("send"), batch="workflow:other:flow")])
+        store.cancel(Q, ["flow.0"])
+        assert store.workflows().commit(Q, "flow", WorkflowChange(b"", b"1", {"h": b"{}"}, notify=True))
+        assert store.workflows().poll(Q)[:2] == ([(1, b"1 cancelled workflow:other:flow flow.0 ")], ["flow"])
+        assert store.workflows().read(Q, "flow", ["h"]) == [b"{}"]
+        store.workflows().remove(Q, store.workflows().poll(Q).entries)
+        redis_server.client.hset(f"{prefix}:{{{Q}}}:rows", "orphan", b'{"t":1,"job":"send"}')
+        assert store.orphans(Q, repair=True) == ["orphan"]
+    spool.close()
+    shas = {load(name).sha: name for name in NAMES} | {load("enqueue:plain").sha: "enqueue"}
+    script, declared, met, wrong = "", set[str](), set[str](), []
+    for is_inside, words in seen:
+        if words[0].upper() == "EVALSHA":
+            script = shas.get(words[1], "")
+            declared = set(words[3 : 3 + int(words[2])])
+            if any(prefix in key for key in declared):
+                met.add(script)
+                assert len({key_slot(key.encode()) for key in declared}) == 1, (script, declared)
+        elif is_inside:
+            # Whatever looks like a key of ours is one.
+            touched = {word for word in words if word.startswith(f"{prefix}:")}
+            wrong += [(script, words, key) for key in touched - declared]
+            assert words[0].upper() == "TIME" or words[1] in declared, (script, words)
+    assert not wrong, wrong
+    assert met == set(NAMES), set(NAMES) - met
+    store.close()
+
+
+def test_the_keys_of_a_thousand_busy_queues_stay_cached() -> None:
+    keys, scripts = Keys("bq"), [load(name) for name in ("claim", "acknowledge", "admit")]
+    calls = [(script, f"q{n}") for n in range(1000) for script in scripts]
+    first = [keys.call(script, queue, (), "w1") for script, queue in calls]
+    second = [keys.call(script, queue, (), "w2") for script, queue in calls]
+    assert all(one[3] is other[3] for one, other in zip(first, second, strict=True))
+    assert "bq:{q999}:active:w2" in second[-1]

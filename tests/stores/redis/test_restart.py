@@ -1,0 +1,187 @@
+"""The server is killed and comes back: with its data, without, loading, or under a script of somebody else's."""
+
+from __future__ import annotations
+
+import os
+import signal
+import threading
+from collections.abc import Callable
+from contextlib import closing
+
+import pytest
+import redis
+
+from batchq.errors import StoreUnavailable
+from batchq.job import NewJob, new_id, pack_row
+from batchq.stores.redis.store import RedisStore
+from tests.support.outages import DURABLE
+from tests.support.rig import Rig, freeze
+from tests.support.servers import Server, free_port
+from tests.support.timeouts import start_without_timeouts
+
+Serve = Callable[..., Server]
+RigOn = Callable[[Server], Rig]
+
+
+def one_line_each(rig: Rig) -> None:
+    """The outage was told once, and its end once, whatever the number of workers."""
+    [pool] = rig.pools
+    rig.until(lambda: pool.lines("store_back"), "the end of the outage is told")
+    assert len(pool.lines("store_unavailable")) == len(pool.lines("store_back")) == 1, pool.log()
+    assert not pool.lines("worker_died"), pool.log()
+    assert not pool.lines("fenced"), pool.log()
+
+
+def test_server_killed_under_load_comes_back_and_each_job_runs_once(serve: Serve, rig_on: RigOn) -> None:
+    """What ended while it was away is settled when it is back, not run again."""
+    server = serve(*DURABLE)
+    rig = rig_on(server)
+    ids = rig.enqueue_many("work", [(0.002,)] * 300)
+    rig.start(n=2, ready=False)
+    for done in (50, 150):
+        rig.until(lambda done=done: len(rig.ledger.ends()) >= done, f"{done} jobs ran")
+        server.kill()
+        server.start()
+    rig.until_counts(done=300, pending=0, active=0)
+    assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(ids)
+    stats = rig.stats()
+    assert (stats.totals["fenced"], stats.totals["dead"], stats.totals["lost"]) == (0, 0, 0)
+    assert not rig.pools[0].lines("worker_died")
+
+
+def test_job_that_ends_while_the_server_is_away_is_settled_when_it_is_back(serve: Serve, rig_on: RigOn) -> None:
+    """The worker keeps the outcome; the outage costs one line at its beginning and one at its end."""
+    server = serve(*DURABLE)
+    rig = rig_on(server)
+    start_without_timeouts(rig, n=3)
+    job = rig.enqueue("held")
+    rig.until_started(job)
+    server.kill()
+    rig.until(lambda: rig.pools[0].lines("store_unavailable"), "the outage is seen")
+    rig.release()
+    rig.until(lambda: rig.ledger.ends(job), "the job has ended")
+    server.start()
+    rig.until_counts(done=1, active=0)
+    assert len(rig.ledger.starts(job)) == 1
+    one_line_each(rig)
+
+
+def test_flush_under_a_busy_pool_leaves_nobody_stuck(serve: Serve, rig_on: RigOn) -> None:
+    """FLUSHALL while jobs run: their outcomes have no place any more, new jobs are worked off at once."""
+    server = serve()
+    rig = rig_on(server)
+    pool = rig.start(n=2)
+    for job in [rig.enqueue("held") for _ in range(2)]:
+        rig.until_started(job)
+    server.client.flushall()
+    rig.release()
+    ids = rig.enqueue_many("work", [()] * 20)
+    rig.until_counts(done=20, active=0)
+    assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
+    assert not pool.lines("worker_died")
+
+
+def test_master_that_becomes_a_replica_is_an_outage_until_it_is_none(
+    serve: Serve, rig_on: RigOn, single_attempt: Callable[..., RedisStore]
+) -> None:
+    """READONLY: reads are answered all the while, and still it is one outage, with one line for its end."""
+    server = serve()
+    rig = rig_on(server)
+    pool = start_without_timeouts(rig, n=2)
+    job = rig.enqueue("held")
+    rig.until_started(job)
+    server.client.replicaof("127.0.0.1", free_port())
+    rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
+    producer = single_attempt(server.url, prefix=rig.prefix)
+    with closing(producer), pytest.raises(StoreUnavailable, match="READONLY"):
+        producer.enqueue("default", [NewJob(new_id(), pack_row("work"))])
+    rig.release()
+    rig.until(lambda: rig.ledger.ends(job), "the job has ended")
+    server.client.replicaof("NO", "ONE")
+    rig.until_counts(done=1, active=0)
+    later = rig.enqueue("work")
+    rig.until_counts(done=2, active=0)
+    assert len(rig.ledger.starts(job)) == len(rig.ledger.starts(later)) == 1
+    one_line_each(rig)
+
+
+def test_server_that_loads_for_a_while_is_waited_for(serve: Serve, rig_on: RigOn) -> None:
+    """LOADING is an answer, and no reason to give up."""
+    server = serve(*DURABLE)
+    rig = rig_on(server)
+    start_without_timeouts(rig, n=2)
+    rig.enqueue_many("work", [(0.001,)] * 100)
+    rig.until_counts(done=100)
+    # A server that loads looks at its clients every 1024 commands.
+    with server.client.pipeline(transaction=False) as pipe:
+        for n in range(8000):
+            pipe.set(f"ballast:{n}", "")
+        pipe.execute()
+    ids = rig.enqueue_many("work", [()] * 5, delay_ms=10)
+    server.kill()
+    rig.until(lambda: rig.pools[0].lines("store_unavailable"), "the outage is logged")
+    server.start("--key-load-delay", "100")
+    rig.until_counts(done=105, active=0)
+    assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
+    met = server.client.info("errorstats").get("errorstat_LOADING")
+    assert met, "nobody met the server while it loaded"
+    one_line_each(rig)
+
+
+def test_server_that_is_busy_with_a_script_is_waited_for(serve: Serve, rig_on: RigOn) -> None:
+    """BUSY: the pool stands until the script is killed, and nothing is lost meanwhile."""
+    server = serve("--busy-reply-threshold", "50")
+    rig = rig_on(server)
+    pool = start_without_timeouts(rig, n=2)
+    job = rig.enqueue("held")
+    rig.until_started(job)
+
+    def loop() -> None:
+        with pytest.raises(redis.ResponseError):
+            redis.Redis.from_url(server.url, socket_timeout=None).eval("while true do end", 0)
+
+    script = threading.Thread(target=loop)
+    script.start()
+    rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
+    rig.release()
+    rig.until(lambda: rig.ledger.ends(job), "the job has ended")
+    server.client.script_kill()
+    script.join(10)
+    rig.until_counts(done=1, active=0)
+    assert len(rig.ledger.starts(job)) == 1
+    one_line_each(rig)
+
+
+def test_server_that_hangs_is_noticed_and_its_late_work_doubles_nothing(serve: Serve, rig_on: RigOn) -> None:
+    """SIGSTOP: requests pile up in its sockets, and it does them all when it goes on, long after their senders."""
+    server = serve()
+    rig = rig_on(server)
+    pool = rig.start("--socket-timeout", "300ms", n=3)
+    ids = rig.enqueue_many("work", [(0.01,)] * 100)
+    rig.until(lambda: len(rig.ledger.ends()) >= 20, "20 jobs ran")
+    freeze(server.pid)
+    try:
+        rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
+        producer = RedisStore(server.url, prefix=rig.prefix, patience_s=0.3)
+        with pytest.raises(StoreUnavailable) as away:
+            producer.enqueue("default", [NewJob(new_id(), pack_row("work"))])
+        assert away.value.maybe is False, "the connection was not even made"
+        producer.close()
+    finally:
+        os.kill(server.pid, signal.SIGCONT)
+    rig.until_counts(done=100, active=0, pending=0)
+    assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(ids)
+    assert rig.stats().totals["fenced"] == 0
+    rig.until(lambda: pool.lines("store_back"), "the end of the outage is logged")
+    assert not pool.lines("worker_died")
+
+
+def test_pool_that_never_reached_its_store_stops_at_once(serve, rig_on):
+    server = serve()
+    rig = rig_on(server)
+    server.kill()
+    pool = rig.start("--shutdown-timeout", "1h", n=2, ready=False)
+    rig.until(lambda: len(pool.workers()) == 2, "the workers are forked")
+    assert pool.stop() == 0
+    assert not pool.lines("not_given_back")
+    server.start()

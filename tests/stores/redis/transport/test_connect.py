@@ -1,0 +1,365 @@
+"""The policy of connections: what is tried again, how long, and by whom."""
+
+from __future__ import annotations
+
+import logging
+import re
+import time
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+import tenacity
+
+import batchq
+from batchq.core.clock import ManualClock
+from batchq.core.states import ResultCode, State
+from batchq.errors import (
+    ConfigError,
+    InternalError,
+    StoreCorrupt,
+    StoreDenied,
+    StoreFull,
+    StoreUnavailable,
+)
+from batchq.job import Claim, Completed, NewJob, Retried, pack_error, pack_row
+from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport import connect
+from batchq.stores.redis.transport.connect import Links, connector_for
+from batchq.stores.redis.transport.link import Link, Reply
+from batchq.stores.redis.transport.outage import Outage
+from batchq.stores.redis.transport.replies import ErrorReply, Unreached, raise_for
+from tests.support.proxy import Proxy
+from tests.support.servers import Server, free_port
+
+SOURCES = Path(connect.__file__).parent
+PING = [("PING",)]
+
+
+def ping(link: Link, again: bool) -> list[Reply]:
+    return link.ask(PING)
+
+
+@pytest.fixture
+def nowhere() -> str:
+    """A url at which nobody listens."""
+    return f"redis://127.0.0.1:{free_port()}/0"
+
+
+def links_to(url: str, patience_s: float | None, socket_timeout_s: float = 5.0) -> Links:
+    return Links(connector_for(url, socket_timeout_s=socket_timeout_s), patience_s=patience_s)
+
+
+# -- one policy ------------------------------------------------------------------------------------------------------
+
+
+def test_waits_between_tries_are_made_in_one_module() -> None:
+    """tenacity is imported here and nowhere else, and redis-py only in the Redis store."""
+    users = [path.name for path in SOURCES.rglob("*.py") if re.search(r"\btenacity\b", path.read_text())]
+    assert users == ["connect.py"]
+    sources = Path(batchq.__file__).parent.rglob("*.py")
+    assert {path.parent for path in sources if re.search(r"^ *(import|from) redis\b", path.read_text(), re.M)} == {
+        SOURCES
+    }
+
+
+def test_no_job_retry_passes_through_the_policy(
+    redis_server: Server, prefix: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A job that fails until it is dead is moved by the delayed set alone: the connection is never tried again."""
+
+    def insist(*args: object, **kwargs: object) -> list[Reply]:
+        raise AssertionError("the policy of connections was asked")
+
+    monkeypatch.setattr(Links, "_retry", insist)
+    store = RedisStore(redis_server.url, prefix=prefix, patience_s=60)
+    store.register("mail", "w", 15_000)
+    store.enqueue("mail", [NewJob("j", pack_row("send"))])
+    for attempt in range(1, 4):
+        claims: tuple[Claim, ...] = ()
+        while not claims:
+            # Due in the next millisecond.
+            claims = store.claim("mail", "w", 1, 0).claims
+        [claim] = claims
+        assert claim.attempt == attempt
+        failed = Retried(claim, 0, 3, pack_error("ValueError", "no", attempt=attempt, at_ms=1))
+        assert store.acknowledge("mail", "w", [failed]) == [ResultCode.OK if attempt < 3 else ResultCode.DEAD]
+    job = store.get("mail", "j")
+    assert job is not None
+    assert job.state is State.DEAD
+    store.close()
+
+
+def test_calls_wait_for_a_server_that_is_away_until_they_are_told_not_to(nowhere: str) -> None:
+    """Workers: for ever, in growing steps, and no longer than they are wanted."""
+    links = links_to(nowhere, None)
+    tries = 0
+    links.give_up = lambda: tries == 5
+
+    def exchange(link: Link, again: bool) -> list[Reply]:
+        nonlocal tries
+        assert again is (tries > 0)
+        tries += 1
+        return ping(link, again)
+
+    with pytest.raises(
+        StoreUnavailable, match=r"^redis at [\d.:]+: Connection refused; check the url and that the server"
+    ):
+        links.run(exchange)
+    assert tries == 5
+
+
+@pytest.fixture
+def clock(monkeypatch):
+    """Replace the retry policy's clock with one that only its sleeps advance. Sockets never reach their deadline."""
+    clock = ManualClock()
+    clock.advance((time.monotonic() + 3600) * 1000)
+    monkeypatch.setattr(connect, "monotonic", clock.monotonic)
+    monkeypatch.setattr(connect, "sleep", lambda seconds: clock.advance(seconds * 1000 + 0.001))
+    return clock
+
+
+@pytest.mark.parametrize("patience_s", [5, 20])
+def test_retries_end_at_the_deadline(nowhere, clock, patience_s):
+    began = clock.monotonic()
+    with pytest.raises(StoreUnavailable) as failure:
+        links_to(nowhere, patience_s).run(ping)
+    assert 0 < clock.monotonic() - began < patience_s + 0.01
+    assert failure.value.maybe is False
+
+
+@pytest.mark.parametrize("opened", [False, True])
+def test_patience_bounds_a_call_to_a_server_that_is_silent(redis_server: Server, opened: bool) -> None:
+    """Less than the socket's own time-out; what was sent may have been done."""
+    with Proxy(redis_server.port) as proxy:
+        links = links_to(proxy.url, None, socket_timeout_s=3600)
+        if opened:
+            links.run(ping)
+        links.patience_s = 0.3
+        proxy.silent = True
+        began = time.monotonic()
+        with pytest.raises(StoreUnavailable) as away:
+            links.run(ping)
+        assert time.monotonic() - began > 0.25
+        # The handshake of a new connection says nothing about the call.
+        assert away.value.maybe is opened
+        links.forget()
+
+
+def test_late_timeout_does_not_hide_the_earlier_error(nowhere, clock, monkeypatch):
+    monkeypatch.setattr(connect, "PAUSES", tenacity.wait_fixed(0.05))
+    began = clock.monotonic()
+
+    def exchange(link, again):
+        if clock.monotonic() > began + 1.1:
+            raise Unreached("Timeout", sent=True, timed_out=True)
+        return ping(link, again)
+
+    with pytest.raises(StoreUnavailable, match="Connection refused") as failure:
+        links_to(nowhere, 2.0).run(exchange)
+    assert failure.value.maybe
+
+
+def test_brisk_call_is_tried_once_but_for_a_connection_that_was_old(redis_server: Server, nowhere: str, clock) -> None:
+    """A master: no waits; that the server has closed an idle connection is no outage."""
+    links = links_to(nowhere, 0)
+    began = clock.monotonic()
+    with pytest.raises(StoreUnavailable):
+        links.run(ping)
+    assert clock.monotonic() == began
+    with Proxy(redis_server.port) as proxy:
+        links = links_to(proxy.url, 0)
+        links.run(ping)
+        proxy.cut_all()
+        assert links.run(ping) == [b"PONG"]
+        assert links.outage.count == 0
+        links.forget()
+
+
+def test_call_whose_outcome_is_unknown_ends_its_lane(redis_server: Server) -> None:
+    """What comes after it must not be taken for it, nor it for what comes after."""
+    with Proxy(redis_server.port) as proxy:
+        links = links_to(proxy.url, None)
+        lanes: list[str] = []
+
+        def exchange(link: Link, again: bool) -> list[Reply]:
+            lanes.append(link.lane)
+            return link.ask(PING)
+
+        links.run(exchange)
+        links.run(exchange)
+        assert lanes[0] == lanes[1], "a lane is kept while all goes well: each costs a key"
+        proxy.silent, links.patience_s = True, 0.2
+        with pytest.raises(StoreUnavailable):
+            links.run(exchange)
+        proxy.silent, links.patience_s = False, None
+        links.run(exchange)
+        assert set(lanes[:-1]) == {lanes[0]}
+        assert lanes[-1] != lanes[0]
+        links.forget()
+
+
+def test_process_may_open_any_number_of_links_in_its_life(redis_server: Server) -> None:
+    """One after the other: none of them is counted, or kept."""
+    links = links_to(redis_server.url, None)
+    for _ in range(300):
+        links.run(ping)
+        links.forget()
+
+
+# -- the circuit -----------------------------------------------------------------------------------------------------
+
+
+def test_fail_fast_contacts_the_server_once_per_probe_interval(redis_server, clock):
+    with Proxy(redis_server.port) as proxy:
+        links = links_to(proxy.url, 0.4)
+        links.fails_fast = proxy.refusing = True
+        with pytest.raises(StoreUnavailable):
+            links.run(ping)
+        proxy.refusing = False
+        failed_at = clock.monotonic()
+        for _ in range(10):
+            with pytest.raises(StoreUnavailable):
+                links.run(ping)
+        assert clock.monotonic() == failed_at
+        clock.advance(connect.PROBE_EVERY_S * 1000 + 1)
+        assert links.run(ping) == [b"PONG"]
+        assert (links.outage.since, links.outage.count) == (None, 1)
+        links.forget()
+
+
+# -- what is said ----------------------------------------------------------------------------------------------------
+
+
+def test_outage_is_a_line_when_it_begins_and_one_when_it_ends(
+    nowhere: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """However many calls fail; the end tells how long it was and what was spooled."""
+    monkeypatch.setattr(logging.getLogger("batchq"), "propagate", True)
+    links = links_to(nowhere, 0.05)
+    for _ in range(5):
+        with pytest.raises(StoreUnavailable):
+            links.run(ping)
+    links.outage.spooled += 3
+    links.outage.end()
+    links.outage.end()
+    lines = [record.getMessage() for record in caplog.records]
+    assert len(lines) == 2
+    assert lines[0].startswith("store_unavailable error=")
+    assert re.fullmatch(r"store_back store=127\.0\.0\.1:\d+ after_ms=\d+ spooled=3 outages=1", lines[1])
+
+
+def test_outage_events_with_obscure_names_say_why(caplog: pytest.LogCaptureFixture) -> None:
+    outage = Outage("here", ("forwarding_stands", "store_takes"))
+    outage.begin(Unreached("OOM"))
+    outage.end()
+    assert [record.batchq["why"] for record in caplog.records] == [
+        "spooled jobs wait until the store has room",
+        "the store accepts jobs again",
+    ]
+
+
+def test_read_does_not_end_an_outage_of_writes() -> None:
+    """READONLY: the server answers, and takes nothing."""
+    outage = Outage("here")
+    outage.quiet = True
+    outage.begin(Unreached("READONLY", refused=True))
+    assert outage.refused
+    outage.end()
+    outage.begin(Unreached("refused"))
+    assert not outage.refused
+    assert outage.count == 2
+
+
+@pytest.mark.parametrize(
+    ("code", "way_out"),
+    [
+        ("READONLY You can't write against a read only replica.", "point the url at the primary"),
+        ("BUSY Redis is busy running a script.", "SCRIPT KILL"),
+        ("MISCONF Errors writing to the AOF file", "disk"),
+        ("NOREPLICAS Not enough good replicas to write.", "min-replicas-to-write"),
+        ("CLUSTERDOWN The cluster is down", "CLUSTER INFO"),
+    ],
+)
+def test_server_that_is_there_and_says_no_is_not_asked_whether_it_is_up(code: str, way_out: str, nowhere: str) -> None:
+    """What the producer reads names what a person can do about it."""
+    links = links_to(nowhere, 0)
+
+    def refused(link: Link, again: bool) -> list[Reply]:
+        raise_for(ErrorReply(code), "here:6379")
+
+    with pytest.raises(
+        StoreUnavailable, match=f"redis at here:6379: {re.escape(code)}; .*{re.escape(way_out)}"
+    ) as told:
+        links.run(refused)
+    assert "check the url and that the server" not in str(told.value)
+
+
+@pytest.mark.parametrize(
+    ("text", "kind", "said"),
+    [
+        ("LOADING Redis is loading the dataset in memory", Unreached, "LOADING"),
+        ("READONLY You can't write against a read only replica.", Unreached, "READONLY"),
+        ("BUSY Redis is busy running a script.", Unreached, "BUSY"),
+        ("MISCONF Errors writing to the AOF file", Unreached, "MISCONF"),
+        ("OOM command not allowed when used memory > 'maxmemory'.", StoreFull, "maxmemory"),
+        ("NOAUTH Authentication required.", Unreached, "user and password"),
+        ("NOPERM User x has no permissions to run the 'evalsha' command", StoreDenied, "evalsha"),
+        ("WRONGTYPE Operation against a key", StoreCorrupt, "WRONGTYPE"),
+        ("ERR unknown command 'EVALSHA', with args beginning with:", StoreDenied, "has renamed it"),
+        ("ERR user_script:3: attempt to index a nil value", InternalError, "nil value"),
+        ("ERR max requests limit exceeded", Unreached, "limit exceeded"),
+    ],
+)
+def test_error_replies_say_what_to_do(text: str, kind: type[Exception], said: str) -> None:
+    """Each class of reply has one meaning."""
+    with pytest.raises(kind, match=re.escape(said)):
+        raise_for(ErrorReply(text), "here:6379")
+
+
+def test_database_that_the_server_does_not_have_is_a_wrong_url(redis_server: Server, prefix: str) -> None:
+    """No bug, and nothing to wait for."""
+    store = RedisStore(redis_server.url.removesuffix("/0") + "/9999", prefix=prefix)
+    with pytest.raises(ConfigError, match=r"expected a database.*found 9999"):
+        store.now_ms()
+
+
+def test_outcomes_sent_again_after_a_failed_call_are_not_fenced(redis_server: Server, prefix: str) -> None:
+    store = RedisStore(redis_server.url, prefix=prefix, patience_s=60)
+    store.register("mail", "w", 15_000)
+    store.enqueue("mail", [NewJob("a", pack_row("send")), NewJob("b", pack_row("send"))])
+    first, second = store.claim("mail", "w", 2, 0).claims
+    error = pack_error("ValueError", "no", attempt=1, at_ms=1)
+    outcomes = [Retried(first, 60_000, 5, error), Completed(second)]
+    delayed = f"{prefix}:{{mail}}:delayed"
+    redis_server.client.set(delayed, "not ours")
+    with pytest.raises(StoreCorrupt, match="WRONGTYPE"):
+        store.exchange("mail", "w", outcomes, 0, 0)
+    redis_server.client.delete(delayed)
+    assert store.exchange("mail", "w", outcomes, 0, 0).words == (ResultCode.OK, ResultCode.OK)
+    assert store.stats("mail").totals["fenced"] == 0
+    store.close()
+
+
+def test_settling_again_after_an_unknown_outcome_is_not_fenced(redis_server: Server, prefix: str) -> None:
+    """A call that was given up may have been done: the next one of that worker says so."""
+    with Proxy(redis_server.port) as proxy:
+        store = RedisStore(proxy.url, prefix=prefix, patience_s=60)
+        store.register("mail", "w", 15_000)
+        store.enqueue("mail", [NewJob("first", pack_row("send")), NewJob("j", pack_row("send"))])
+        [first, claim] = store.claim("mail", "w", 2, 0).claims
+        # The script is loaded now: what is held is done when it arrives.
+        store.acknowledge("mail", "w", [Completed(first)])
+        held = proxy.hold(lambda frame, number: b"EVALSHA" in frame)
+        # Nothing would hold a second attempt, for which there may be a moment left.
+        proxy.refusing = True
+        done = [Completed(claim)]
+        with patch.object(Links, "call_s", 0.2), pytest.raises(StoreUnavailable):
+            store.acknowledge("mail", "w", done)
+        assert held.caught.wait(20)
+        proxy.refusing = False
+        held.release()
+        assert store.acknowledge("mail", "w", done) == [ResultCode.SETTLED]
+        assert store.acknowledge("mail", "w", done) == [ResultCode.STALE]
+        assert store.stats("mail").totals["fenced"] == 1
+        store.close()

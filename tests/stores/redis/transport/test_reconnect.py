@@ -1,0 +1,116 @@
+"""Clients find the primary again after a hung host, over a slow network, and after a planned failover."""
+
+import signal
+from contextlib import ExitStack, closing, contextmanager, suppress
+
+import pytest
+import redis
+
+from batchq import App
+from batchq.stores.redis.transport.connect import PROBE_WAIT_S
+from batchq.stores.redis.transport.connector import DISCOVERY_TIMEOUT_S
+from tests.support.outages import APP
+from tests.support.rig import freeze, opened, until
+from tests.support.servers import free_port
+from tests.support.tls_proxy import CA_PEM, tls_in_front_of
+from tests.support.topology import Cluster, Watched
+
+pytestmark = pytest.mark.process
+
+
+@contextmanager
+def frozen(server):
+    """The port stays open, but nothing answers."""
+    freeze(server.pid)
+    try:
+        yield
+    finally:
+        server.process.send_signal(signal.SIGCONT)
+
+
+def until_direct(app, queue="default"):
+    until(lambda: not app.enqueue("work", queue=queue).spooled, "an enqueue reaches Redis", 60)
+
+
+@pytest.fixture
+def producer(spool, prefix):
+    with ExitStack() as stack:
+        yield lambda url, **settings: stack.enter_context(
+            closing(App(url, prefix=prefix, spool=spool, fallback_ephemeral=True, **settings))
+        )
+
+
+@pytest.fixture
+def watched(flavour):
+    watched = Watched(flavour)
+    yield watched
+    watched.stop()
+
+
+def test_producer_recovers_when_primary_and_first_sentinel_hang(watched, producer):
+    app = producer(watched.url)
+    until_direct(app)
+    watched.detect_failures()
+    with frozen(watched.primary), frozen(watched.sentinels[0]):
+        assert app.enqueue("work").spooled
+        until_direct(app)
+
+
+def test_producer_recovers_when_the_first_cluster_primary_hangs(flavour, producer, prefix, request):
+    cluster = Cluster(flavour, replicas=1)
+    request.addfinalizer(cluster.stop)
+    first = cluster.nodes[0]
+    queue = next(name for name in "abcdef" if cluster.owner(f"{prefix}:{{{name}}}") is first)
+    app = producer(cluster.url)
+    until_direct(app, queue)
+    with frozen(first):
+        assert app.enqueue("work", queue=queue).spooled
+        until_direct(app, queue)
+
+
+def test_producer_recovers_when_connecting_takes_longer_than_the_first_probe(serve, producer):
+    server = serve()
+    with tls_in_front_of(server, delay_s=PROBE_WAIT_S) as port:
+        app = producer(f"rediss://127.0.0.1:{port}?ssl_ca_certs={CA_PEM}")
+        until_direct(app)
+        with frozen(server):
+            assert app.enqueue("work").spooled
+        until_direct(app)
+
+
+def test_only_seed_node_may_use_the_whole_timeout(serve, producer):
+    node = serve("--cluster-enabled", "yes", "--cluster-port", str(free_port()))
+    node.client.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
+    with tls_in_front_of(node, delay_s=DISCOVERY_TIMEOUT_S) as port:
+        node.client.config_set("cluster-announce-port", port)
+        app = producer(f"rediss+cluster://127.0.0.1:{port}?ssl_ca_certs={CA_PEM}", enqueue_timeout=10)
+        assert app.store.now_ms()
+
+
+def test_all_clients_follow_a_planned_failover(watched, producer, prefix, tmp_path):
+    """The old primary cannot be demoted here, so only the sentinels can tell clients to leave it."""
+    watched.primary.client.execute_command("ACL", "SETUSER", "default", "-slaveof", "-replicaof", "-failover")
+    for sentinel in watched.sentinels:
+        # With the fixture's short period, the other sentinels can undo the promotion before they hear of it.
+        sentinel.client.execute_command("SENTINEL", "DEBUG", "publish-period", 2000)
+
+    def fail_over():
+        with suppress(redis.ResponseError):
+            return watched.sentinels[0].client.execute_command("SENTINEL", "FAILOVER", "main")
+
+    def has_left():
+        app.enqueue("work")
+        return not any(client["name"] == "shop" for client in watched.primary.client.client_list())
+
+    url = f"{watched.url}?client_name=shop"
+    with opened(tmp_path, "redis", watched.url, prefix) as rig:
+        rig.app(APP)
+        pool = rig.start(n=1, BATCHQ_URL=url)
+        app = producer(url, enqueue_timeout=30)
+        assert not has_left()
+        until(fail_over, "the failover starts")
+        watched.until_promoted()
+        until(has_left, "the producer, the worker and the master have left the old primary")
+        rig.until_started(app.enqueue("work", delay=0.05).id)
+        assert watched.primary.client.role()[0] == b"master"
+        assert not pool.lines("worker_died")

@@ -1,0 +1,147 @@
+"""Connections that are there and carry nothing, and calls that arrive when their senders have gone on."""
+
+from __future__ import annotations
+
+import signal
+from collections.abc import Callable
+
+import pytest
+
+from batchq.job import NewJob, new_id, pack_row
+from batchq.stores.redis.scripts import load
+from tests.support.outages import APP
+from tests.support.proxy import Proxy
+from tests.support.rig import Rig
+from tests.support.servers import Server
+from tests.support.snippets import FAST_STATUS, override
+
+Serve = Callable[..., Server]
+RigOn = Callable[[Server], Rig]
+
+
+def slip_in(server: Server, prefix: str, queue: str = "default") -> str:
+    """A pending job without a hint: no worker is roused for it. One step, as an enqueue is."""
+    job = new_id()
+    with server.client.pipeline() as pipe:
+        pipe.hset(f"{prefix}:{{{queue}}}:rows", job, b'{"t":1,' + pack_row("work")[1:])
+        pipe.rpush(f"{prefix}:{{{queue}}}:pending", job)
+        pipe.hincrby(f"{prefix}:{{{queue}}}:meta", "enqueued", 1)
+        pipe.execute()
+    return job
+
+
+def test_job_claimed_by_a_late_copy_is_found_before_the_lease_ends(serve: Serve, rig_on: RigOn) -> None:
+    """The claim arrives when its worker has claimed again, found nothing and sleeps: nobody knows of what it takes."""
+    server = serve()
+    rig = rig_on(server)
+    rig.app(APP + FAST_STATUS)
+    claim = load("claim").sha.encode()
+    with Proxy(server.port) as proxy:
+        pool = rig.start("--socket-timeout", "300ms", "--lease", "1h", n=1, BATCHQ_URL=proxy.url)
+        held = proxy.hold(lambda frame, number: claim in frame)
+        rig.enqueue("work")
+        rig.until_counts(done=1)
+        rig.until(held.caught.is_set, "the claim is on its way")
+        # The worker must not take the job with a claim of its own first.
+        pool.send(signal.SIGTSTP)
+        rig.until(lambda: [one["state"] for one in rig.store.masters()[0]["workers"]] == ["quiet"], "it is quiet")
+        rig.until(lambda: server.client.info("clients")["blocked_clients"] <= 1, "only the master waits")
+        frozen = pool.freeze()
+        job = slip_in(server, rig.prefix)
+        held.release()
+        rig.until_counts(active=1)
+        pool.thaw(frozen)
+        rig.until_counts(done=2, active=0)
+        assert [entry.job for entry in rig.ledger.ends(job)] == [job]
+        assert pool.lines("unknown_claims")
+        assert rig.stats().totals["fenced"] == 0
+        pool.stop()
+
+
+CHAIN = """
+@app.job(queue="busy")
+def chain():
+    note("S")
+    time.sleep(0.02)
+    if not os.path.exists("release"):
+        chain.enqueue()
+"""
+
+
+@pytest.mark.parametrize(
+    ("busy", "places"),
+    [("one long job", ()), ("many short ones", ()), ("two long jobs", ("--concurrency", "2", "--threads"))],
+    ids=["one long job", "many short ones", "every place taken"],
+)
+def test_job_claimed_by_a_late_copy_is_released_by_a_busy_worker(
+    serve: Serve, rig_on: RigOn, busy: str, places: tuple[str, ...]
+) -> None:
+    """The claim arrives on a queue that its worker does not ask meanwhile: it works off another one."""
+    server = serve()
+    rig = rig_on(server)
+    rig.app(APP + CHAIN)
+    claim = load("claim").sha.encode()
+    first = f"{rig.prefix}:{{default}}:pending".encode()
+    with Proxy(server.port) as proxy:
+        args = ("-q", "busy", "-q", "default", "--strict-order", "--lease", "1h")
+        pool = rig.start(*args, *places, n=1, BATCHQ_URL=proxy.url, BATCHQ_ENQUEUE_TIMEOUT="30s")
+        held = proxy.hold(lambda frame, number: claim in frame and first in frame, hang_up=True)
+        # It has asked both queues once more, and waits.
+        rig.enqueue("work", queue="busy")
+        rig.until_counts("busy", done=1)
+        rig.until(held.caught.is_set, "the claim is on its way")
+        handler, count = {"one long job": ("held", 1), "two long jobs": ("held", 2), "many short ones": ("chain", 1)}[
+            busy
+        ]
+        for job in rig.enqueue_many(handler, [()] * count, queue="busy"):
+            rig.until_started(job)
+        job = slip_in(server, rig.prefix)
+        held.release()
+        rig.until(lambda: pool.lines("unknown_claims"), "the late claim is found")
+        rig.until_counts(pending=1, active=0)
+        rig.release()
+        rig.until(lambda: rig.ledger.ends(job), "it runs in its turn")
+        assert rig.stats().totals["fenced"] == rig.stats("busy").totals["fenced"] == 0
+        pool.stop()
+
+
+def test_waits_on_dead_connections_end_within_a_bound(serve: Serve, rig_on: RigOn) -> None:
+    """Half-open: no byte comes any more on what stands. Workers and the master's timer notice by themselves."""
+    server = serve()
+    rig = rig_on(server)
+    rig.app(APP + override("batchq.stores.redis.waiting", WAIT_S=1))
+    with Proxy(server.port) as proxy:
+        pool = rig.start("--socket-timeout", "500ms", n=1, BATCHQ_URL=proxy.url)
+        rig.enqueue("work")
+        rig.until_counts(done=1)
+
+        def waits() -> set[str]:
+            """Those that the server gives hints to."""
+            return {one["id"] for one in server.client.client_list() if "b" in one["flags"]}
+
+        # The worker's and the master's timer.
+        before = rig.until(lambda: len(found := waits()) == 2 and found, "all wait")
+        proxy.forget_all()
+        rig.enqueue("work")
+        rig.until_counts(done=2)
+        rig.until(lambda: not before & waits(), "the server has ended the old waits, which nobody hears")
+        rig.until(lambda: len(waits() - before) == 2, "both wait on new connections")
+        rig.enqueue("work", delay_ms=50)
+        rig.until_counts(done=3)
+        pool.stop()
+
+
+def test_silent_server_is_noticed_by_an_idle_pool(serve: Serve, rig_on: RigOn) -> None:
+    """Nothing is refused and nothing answered: the outage is told, and its end."""
+    server = serve()
+    rig = rig_on(server)
+    with Proxy(server.port) as proxy:
+        pool = rig.start(n=2, BATCHQ_URL=proxy.url)
+        proxy.silent = True
+        rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
+        proxy.silent = False
+        rig.until(lambda: pool.lines("store_back"), "the end is seen")
+        rig.store.enqueue("default", [NewJob(new_id(), pack_row("work"))])
+        rig.until_counts(done=1)
+        assert len(pool.lines("store_unavailable")) == 1
+        pool.stop()

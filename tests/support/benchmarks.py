@@ -1,0 +1,32 @@
+"""Runs a benchmark with --smoke."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+from tests.support.servers import flavours
+
+BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
+
+
+#: Only detects a hang. The largest smoke runs need about 25 s of CPU.
+DEADLINE_S = 300
+
+
+def smoke(name: str, tmp: Path, *options: str) -> list[str]:
+    """The lines that it prints."""
+    done = subprocess.run(
+        [sys.executable, str(BENCHMARKS / f"{name}.py"), "--smoke", "--server", flavours()[0], *options],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        # A setting of the user's must not reach into what is measured: this url leads nowhere.
+        env=os.environ | {"TMPDIR": str(tmp), "BATCHQ_URL": "redis://127.0.0.1:1/0"},
+        check=False,
+    )
+    assert done.returncode == 0, done
+    assert list(tmp.iterdir()) == [], "it leaves something behind"
+    return done.stdout.splitlines()

@@ -1,0 +1,173 @@
+"""Fixtures for imports. Commands run in this process unless they need stdin, signals or an app."""
+
+from __future__ import annotations
+
+import io
+import os
+import shutil
+import subprocess
+import sys
+from collections.abc import Callable, Iterator
+from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from batchq.cli import main
+from batchq.core.config import load
+from batchq.core.states import State
+from batchq.core.store import Store
+from batchq.features.imports.part import Part
+from batchq.features.imports.readers.formats import open_rows
+from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.rows import Bad, Row
+from batchq.features.imports.readers.source import open_source
+from batchq.job import Job
+from batchq.stores.factory import open_store
+from tests.support import ROOT
+from tests.support.commands import Ran, environment
+from tests.support.pools import STORES, url_of
+from tests.support.servers import Servers
+
+INPUTS = ROOT / "tests/features/imports/inputs"
+DEADLINE_S = 60
+
+
+@dataclass(frozen=True, slots=True)
+class Place:
+    """A folder with files to import, and a store."""
+
+    folder: Path
+    url: str
+    prefix: str
+    store: Store
+
+    def env(self, **more: str) -> dict[str, str]:
+        mine = {"BATCHQ_URL": self.url, "BATCHQ_PREFIX": self.prefix, "BATCHQ_SPOOL": str(self.folder / "fallback")}
+        return environment(**(mine | {"BATCHQ_ENQUEUE_TIMEOUT": "30s"} | more))
+
+    def command(self, *args: str) -> list[str]:
+        return [sys.executable, "-m", "batchq", *args]
+
+    def run(self, *args: str, stdin: bytes = b"", **env: str) -> Ran:
+        """Calls `batchq ARGS...` in the folder."""
+        if {"-", "/dev/stdin", "--app", "start"}.isdisjoint(args):
+            out, err = (io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True) for _ in range(2))
+            environ = patch.dict(os.environ, self.env(**env), clear=True)
+            with environ, chdir(self.folder), redirect_stdout(out), redirect_stderr(err):
+                code = main(args)
+            return Ran(code, out.buffer.getvalue().decode(), err.buffer.getvalue().decode())
+        done = subprocess.run(
+            self.command(*args),
+            input=stdin,
+            capture_output=True,
+            timeout=DEADLINE_S,
+            cwd=self.folder,
+            env=self.env(**env),
+            check=False,
+        )
+        return Ran(done.returncode, done.stdout.decode(), done.stderr.decode())
+
+    def imported(self, *args: str, stdin: bytes = b"") -> dict[str, Any]:
+        """`batchq import ARGS --json`: its last line, with the exit code as `code` and stderr as `err`."""
+        done = self.run("import", *args, "--json", stdin=stdin)
+        assert done.err.count("Traceback") <= done.err.count(" error died "), done
+        summary: dict[str, Any] = done.lines[-1]
+        known = summary["enqueued"] + summary["earlier"] + summary["duplicates"] + summary["rejected"]
+        assert summary["rows"] == known, done
+        return summary | {"code": done.code, "err": done.err}
+
+    def write(self, name: str, data: bytes | str) -> str:
+        (self.folder / name).write_bytes(data if isinstance(data, bytes) else data.encode())
+        return name
+
+    def take(self, name: str) -> str:
+        """One of the stored inputs, copied here."""
+        shutil.copy(INPUTS / name, self.folder / name)
+        return name
+
+    def jobs(self, queue: str = "default", state: State = State.PENDING) -> list[Job]:
+        """All jobs of that state, in their order."""
+        found: list[Job] = []
+        cursor = ""
+        while True:
+            page = self.store.jobs(queue, state, cursor=cursor, limit=1000)
+            found += page.jobs
+            cursor = page.cursor
+            if not cursor:
+                return found
+
+
+@pytest.fixture(params=STORES)
+def place(request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers) -> Iterator[Place]:
+    """On every store."""
+    yield from _place(request.param, tmp_path, prefix, servers)
+
+
+@pytest.fixture
+def spool(tmp_path: Path, prefix: str, servers: Servers) -> Iterator[Place]:
+    """On the spool, for what no store has a part in."""
+    yield from _place("spool", tmp_path, prefix, servers)
+
+
+def _place(kind: str, folder: Path, prefix: str, servers: Servers) -> Iterator[Place]:
+    url = url_of(kind, folder, servers)
+    settings = load({"url": url, "prefix": prefix, "spool": str(folder / "fallback")}, environ={})
+    store = open_store(url, replace(settings, enqueue_timeout_ms=30_000))
+    yield Place(folder, url, prefix, store)
+    store.close()
+
+
+@contextmanager
+def on(event: str, action: Callable[[], object], *, once: bool = True) -> Iterator[None]:
+    """Run `action` inside an import, after it reports `event`: moved (a chunk is enqueued), full or waiting."""
+    original, calls = getattr(Part, event), []
+
+    def hook(*args: Any) -> None:
+        original(*args)
+        if not (once and calls):
+            calls.append(args)
+            action()
+
+    with patch.object(Part, event, hook):
+        yield
+    assert calls, f"the import never reported {event}"
+
+
+def interrupt() -> None:
+    raise KeyboardInterrupt
+
+
+@dataclass(frozen=True, slots=True)
+class Reader:
+    """Reads bytes as a file of that name would be read, in this process."""
+
+    folder: Path
+
+    def __call__(self, name: str, data: bytes, **wanted: Any) -> list[Row | Bad]:
+        (self.folder / name).write_bytes(data)
+        source = open_source(str(self.folder / name))
+        try:
+            return list(open_rows(source, Wanted(**wanted)).rows)
+        finally:
+            source.close()
+
+    def values(self, name: str, data: bytes, **wanted: Any) -> list[Any]:
+        """The values of rows that are all good."""
+        found = self(name, data, **wanted)
+        assert all(isinstance(one, Row) for one in found), found
+        return [one.value for one in found if isinstance(one, Row)]
+
+
+@pytest.fixture
+def read(tmp_path: Path) -> Reader:
+    return Reader(tmp_path)
+
+
+def split(found: list[Row | Bad]) -> tuple[list[Any], list[tuple[int, str]]]:
+    """(values of the good rows, (line, reason) of the others)."""
+    good = [one.value for one in found if isinstance(one, Row)]
+    return good, [(one.line, one.reason) for one in found if isinstance(one, Bad)]

@@ -1,0 +1,13 @@
+"""Serves the ingress in the test's process."""
+
+from __future__ import annotations
+
+from starlette.testclient import TestClient
+
+from batchq import App
+from batchq.ingress.sources import make_source
+from batchq.ingress.web import make_web
+
+
+def web(app: App, **source: object) -> TestClient:
+    return TestClient(make_web(app, [make_source(source, {"TOKEN": "t0ken"}, "a test")]))

@@ -1,0 +1,29 @@
+"""Restores the logging configuration that a test changes."""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+from collections.abc import Iterator
+
+import pytest
+
+from batchq import log
+
+
+@pytest.fixture(autouse=True)
+def as_before() -> Iterator[None]:
+    logger = log.logger
+    before = logger.handlers[:], logger.level, logger.propagate
+    yield
+    logger.handlers[:], logger.level, logger.propagate = before
+
+
+@contextlib.contextmanager
+def bare_root() -> Iterator[logging.Logger]:
+    """The root logger without handlers, as in a program that has set up none; pytest's own come back."""
+    root = logging.getLogger()
+    before = root.handlers[:], root.level
+    root.handlers[:] = []
+    yield root
+    root.handlers[:], root.level = before[0], before[1]

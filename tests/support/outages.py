@@ -1,0 +1,117 @@
+"""Pools on a server of their own, which a test may kill, stop, fill and start again."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from batchq.job import Completed, random_name
+from batchq.stores.redis.durability import Confirmation
+from batchq.stores.redis.store import RedisStore
+from batchq.stores.redis.transport import connect
+from tests.support.rig import Rig, opened
+from tests.support.servers import Server, flavours
+from tests.support.snippets import HELD
+from tests.support.timeouts import HOUR_S
+
+APP = (
+    HELD
+    + """
+@app.job
+def work(seconds=0.0):
+    note("S")
+    time.sleep(seconds)
+    note("E")
+
+
+@app.job(max_attempts=3, backoff=fixed(0.1))
+def fails():
+    note("S")
+    raise ValueError("no")
+"""
+)
+
+#: What was acknowledged is on disk when the process is killed.
+DURABLE = ("--appendonly", "yes", "--appendfsync", "always")
+
+_DOCS = Path(__file__).parents[2] / "docs" / "redis.md"
+
+
+def documented_rights() -> list[str]:
+    """The rules of the ACL example in the docs, as ACL SETUSER takes them."""
+    [block] = re.findall(r"^user batchq (.*?)^```", _DOCS.read_text(), re.DOTALL | re.MULTILINE)
+    return str(block).split()
+
+
+@pytest.fixture(params=flavours())
+def flavour(request: pytest.FixtureRequest) -> str:
+    return str(request.param)
+
+
+@pytest.fixture
+def serve(flavour: str, starts_processes: None) -> Iterator[Callable[..., Server]]:
+    """Starts a server with these options; it ends with the test."""
+    running: list[Server] = []
+
+    def start(*options: str) -> Server:
+        running.append(Server(flavour, *options))
+        return running[-1]
+
+    yield start
+    for server in running:
+        server.stop()
+
+
+@pytest.fixture
+def rig_on(tmp_path: Path, flavour: str, prefix: str, starts_processes: None) -> Iterator[Callable[..., Rig]]:
+    """A rig on a server; the pools may be given another url."""
+    made: list[object] = []
+
+    def make(server: Server) -> Rig:
+        entered = opened(tmp_path, flavour, server.url, prefix)
+        made.append(entered)
+        rig = entered.__enter__()
+        rig.app(APP)
+        return rig
+
+    yield make
+    for entered in made:
+        entered.__exit__(None, None, None)  # type: ignore[attr-defined]
+
+
+@pytest.fixture
+def single_attempt(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RedisStore]:
+    """Opens a store that does not retry, and waits for a reply however long it takes."""
+    monkeypatch.setattr(connect, "BRISK_S", HOUR_S)
+    return partial(RedisStore, patience_s=0, socket_timeout_s=HOUR_S)
+
+
+@pytest.fixture
+def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The server gives up on a confirmation after 50 ms, so `enqueue_timeout` can be long enough for its reply."""
+    commands = Confirmation._commands
+    monkeypatch.setattr(Confirmation, "_commands", lambda self, replicas, ms: commands(self, replicas, min(ms, 50)))
+
+
+Q = "mail"
+
+
+def work_off(store: RedisStore, queue: str = Q) -> list[str]:
+    """Claims and completes all that is pending, so that no trace of it is left."""
+    worker = random_name()
+    store.register(queue, worker, 60_000)
+    done: list[str] = []
+    while claims := store.claim(queue, worker, 100, 0).claims:
+        store.acknowledge(queue, worker, [Completed(claim) for claim in claims])
+        done += [claim.id for claim in claims]
+    return done
+
+
+@pytest.fixture
+def spool(tmp_path: Path) -> Path:
+    """Where this host's spool is, or will be."""
+    return tmp_path / "spool"

@@ -1,0 +1,40 @@
+"""Fixtures that give each test its own folder and key prefix, on the spool and on every Redis flavour."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from tests.support.rig import Rig, opened
+from tests.support.servers import Servers, flavours
+
+STORES = (*flavours(), "spool")
+
+#: These limit `rig` to one store, for behaviour that does not depend on it. Pools start faster on the spool.
+on_spool = pytest.mark.parametrize("rig", ["spool"], indirect=True)
+on_redis = pytest.mark.parametrize("rig", flavours()[:1], indirect=True)
+
+
+def url_of(kind: str, folder: Path, servers: Servers) -> str:
+    """Where the store of that kind is, for one test."""
+    return f"spool:{folder / 'spool'}" if kind == "spool" else servers.get(kind).url
+
+
+@pytest.fixture(params=STORES)
+def rig(
+    request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers, starts_processes: None
+) -> Iterator[Rig]:
+    """On every store."""
+    with opened(tmp_path, request.param, url_of(request.param, tmp_path, servers), prefix) as made:
+        yield made
+
+
+@pytest.fixture(params=flavours())
+def redis_rig(
+    request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers, starts_processes: None
+) -> Iterator[Rig]:
+    """On Redis and its kin only."""
+    with opened(tmp_path, request.param, servers.get(request.param).url, prefix) as made:
+        yield made

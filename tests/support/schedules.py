@@ -1,0 +1,56 @@
+"""Runs schedulers as masters do, and ends their jobs."""
+
+from __future__ import annotations
+
+from batchq import App
+from batchq.features.schedules.outcomes import record_attempt
+from batchq.features.schedules.queries import (
+    list_schedules,
+)
+from batchq.features.schedules.scheduler import Scheduler
+from batchq.job import Buried, Completed
+from tests.support.operations import Q, enlist, take
+
+
+def master(store, names=("s",), queue=Q, **options):
+    """Start a scheduler. Returns a function that lets it do everything that is due."""
+    app = App("memory:")
+    for name in names:
+        app.schedule(app.call("send").options(queue=queue), name=name, **options)
+    scheduler = Scheduler(store, queue, app.registry.schedules.values())
+
+    def run():
+        assert any(scheduler.run() for _ in range(50))
+
+    run()
+    return run
+
+
+def tick(clock, *masters, ms=1000):
+    clock.advance(ms)
+    for run in masters:
+        run()
+
+
+def counts(store):
+    [one] = list_schedules(store)
+    assert one.runs == store.stats(Q).totals["enqueued"]
+    return one.runs, one.missed, one.overlapped
+
+
+ERROR = b'{"kind":"ValueError","error":"no","attempt":1,"at_ms":1}'
+
+
+COMPLETE = Completed
+
+
+BURY = lambda claim: Buried(claim, "buried", ERROR)  # noqa: E731
+
+
+def end(store, outcome_of, duration_ms=250):
+    """Run the next job as a worker would."""
+    [claim] = take(store, enlist(store))
+    outcome = outcome_of(claim)
+    [word] = store.acknowledge(Q, "w1", [outcome])
+    record_attempt(store, outcome, word, duration_ms)
+    return claim.id

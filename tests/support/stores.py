@@ -1,0 +1,159 @@
+"""One suite for all stores: each test of this folder runs on memory, on the spool and on every Redis flavour."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from batchq.core.clock import ManualClock
+from batchq.core.store import RetentionPeriods, Store
+from batchq.errors import StoreFull
+from batchq.spool import SpoolStore
+from batchq.spool.engine.store import SqlStore
+from batchq.stores.memory import MemoryStore
+from batchq.stores.redis.store import RedisStore
+from tests.support.operations import check_law
+from tests.support.rig import check_spool
+from tests.support.servers import FLAVOURS, Servers, flavours
+
+STORES = ("memory", "spool", *flavours())
+
+
+class Ground:
+    """Opens stores of one kind for a test, all on one clock that the test moves."""
+
+    def __init__(self, kind: str, folder: Path, prefix: str, servers: Servers) -> None:
+        self.kind = kind
+        self._folder = folder
+        self._prefix = prefix
+        self._servers = servers
+        self._clock = ManualClock()
+        self._made = 0
+        self.is_full = False
+        #: Open stores -> the name of their data, and further handles on the same.
+        self.opened: dict[Store, str] = {}
+        self._handles: list[Store] = []
+
+    def open(self, limits: RetentionPeriods = RetentionPeriods()) -> Store:  # noqa: B008 - a frozen value
+        """A store of its own: nothing is in it."""
+        self._made += 1
+        name = f"{self._prefix}-{self._made}"
+        store = self._open(limits, name)
+        self.opened[store] = name
+        return store
+
+    def another(self, store: Store) -> Store:
+        """A second handle on the same data, as another process would have; in memory there is only the one."""
+        if self.kind == "memory":
+            return store
+        self._handles.append(self._open(RetentionPeriods(), self.opened[store]))
+        return self._handles[-1]
+
+    def _open(self, limits: RetentionPeriods, name: str) -> Store:
+        if self.kind == "memory":
+            return MemoryStore(limits=limits, clock=self._clock)
+        if self.kind == "spool":
+            return SpoolStore(self._folder / name, limits=limits, clock=self._clock)
+        server = self._servers.get(self.kind)
+        server.client.set(f"{name}:clock-frozen", self._clock.now_us(), nx=True)
+        return RedisStore(server.url, prefix=name, limits=limits, clock_offset=True, patience_s=60)
+
+    def advance(self, ms: float) -> None:
+        """Move the clock of every store in this test. No clock moves otherwise."""
+        self._clock.advance(ms)
+        if self.kind in FLAVOURS:
+            was_full = self.is_full
+            self.set_full(False)
+            # The scripts add this key to the frozen time, in microseconds.
+            for name in self.opened.values():
+                self._servers.get(self.kind).client.incrby(f"{name}:clock-offset", int(ms * 1000))
+            self.set_full(was_full)
+
+    def set_full(self, is_full: bool) -> None:
+        """Put Redis over its memory limit, or make the SQL engine's check for free space fail."""
+        if is_full == self.is_full:
+            return
+        self.is_full = is_full
+        if self.kind in FLAVOURS:
+            self._servers.get(self.kind).client.config_set("maxmemory", int(is_full))
+            return
+        for store in self.opened:
+            if is_full:
+                store._database.check_room = Mock(side_effect=StoreFull("The disk is full."))
+            else:
+                del store._database.check_room
+
+    def stored(self, store: Store) -> set[str]:
+        """Return the names of the store's non-empty tables, or of its keys that do not expire."""
+        if isinstance(store, SqlStore):
+            with store._database.read() as db:
+                tables = [name for (name,) in db.execute("SELECT name FROM sqlite_master WHERE type='table'")]
+                return {name for name in tables if db.execute(f"SELECT 1 FROM {name}").fetchone()}
+        client = self._servers.get(self.kind).client
+        keys = client.keys(f"{self.opened[store]}:{{*")
+        return {key.decode().partition("}:")[2] for key in keys if client.pttl(key) == -1}
+
+    def lose_row(self, store: Store, queue: str, id: str) -> None:
+        """Damage from outside: the id stands in its list, its row is gone."""
+        if self.kind in FLAVOURS:
+            assert self._servers.get(self.kind).client.hdel(f"{self.opened[store]}:{{{queue}}}:rows", id) == 1
+        else:
+            pytest.skip("a job of the SQL engine is its row: there is no list that could name it without")
+
+    def at_gates(self, store: Store, queue: str) -> int:
+        """How much the store keeps about gates."""
+        if isinstance(store, SqlStore):
+            with store._database.read() as db:
+                tables = ("gate", "guest", "waiter", "visit", "passed")
+                return sum(db.execute(f"SELECT count(*) FROM {table}").fetchone()[0] for table in tables)
+        keys = (f"{self.opened[store]}:{{{queue}}}:{key}" for key in ("gates", "passes", "waiters", "visits", "passed"))
+        return sum(map(self._servers.get(self.kind).client.exists, keys))
+
+    def discard(self, store: Store) -> None:
+        """Done with this one before the end of the test: the law holds, then it is closed."""
+        try:
+            check_law(store)
+        finally:
+            del self.opened[store]
+            store.close()
+
+    def close(self) -> None:
+        self.set_full(False)
+        for store in (*self._handles, *self.opened):
+            store.close()
+            if isinstance(store, SpoolStore):
+                check_spool(store.path)
+
+
+@pytest.fixture(params=STORES)
+def ground(request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers) -> Iterator[Ground]:
+    """Where the stores of this test stand. Whatever the test did, the law of the totals holds at its end."""
+    made = Ground(request.param, tmp_path, prefix, servers)
+    yield made
+    try:
+        for store in made.opened:
+            check_law(store)
+    finally:
+        made.close()
+
+
+@pytest.fixture
+def store(ground: Ground) -> Store:
+    """An empty store."""
+    return ground.open()
+
+
+@pytest.fixture
+def clock(ground: Ground) -> Ground:
+    """The clock of the test's stores: `advance(ms)`. What it says is `store.now_ms()`."""
+    return ground
+
+
+@pytest.fixture
+def host_clock(ground: Ground, monkeypatch: pytest.MonkeyPatch) -> ManualClock:
+    """The producer's clock, which moves with the store's, so that the time of a delayed call is exact."""
+    monkeypatch.setattr("batchq.stores.redis.base.SYSTEM", ground._clock)
+    return ground._clock

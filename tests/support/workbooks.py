@@ -1,0 +1,20 @@
+"""Writes xlsx workbooks."""
+
+from __future__ import annotations
+
+import io
+
+import xlsxwriter
+
+
+def xlsx(**sheets):
+    """A cell is a value, or a pair of a value and a number format."""
+    file = io.BytesIO()
+    with xlsxwriter.Workbook(file, {"in_memory": True}) as book:
+        for name, rows in sheets.items():
+            sheet = book.add_worksheet(name)
+            for y, row in enumerate(rows):
+                for x, cell in enumerate(row):
+                    args = (cell[0], book.add_format({"num_format": cell[1]})) if type(cell) is tuple else (cell,)
+                    sheet.write(y, x, *args)
+    return file.getvalue()

@@ -1,0 +1,46 @@
+"""The pytest fixture, in a project of its own."""
+
+import tomllib
+from pathlib import Path
+
+from tests.support.program import Program
+
+TASKS = """
+from batchq import App
+app = App()
+
+@app.job
+def divide(by):
+    1 / by
+
+app.schedule(divide, every=1, args=[1])
+"""
+TESTS = """
+from datetime import UTC, datetime, timedelta
+import pytest
+from tasks import divide
+
+pytestmark = pytest.mark.batchq(raises=True)
+
+@pytest.fixture(autouse=True)
+def enqueues_early():
+    divide.enqueue(1)
+
+def test_defaults(batchq_jobs):
+    divide.enqueue_at(datetime.now(UTC) + timedelta(hours=1), 1)
+    assert len(batchq_jobs.run_for(3600)) == 2
+
+@pytest.mark.batchq(inline=True)
+def test_markers_add_up_and_need_no_argument():
+    with pytest.raises(ZeroDivisionError):
+        divide.enqueue(0)
+"""
+
+
+def test_the_fixture_finds_the_app_and_follows_markers(tmp_path):
+    project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
+    [plugin] = project["entry-points"]["pytest11"].values()
+    files = {"tasks.py": TASKS, "test_tasks.py": TESTS, "pyproject.toml": '[tool.batchq]\napp = "tasks"\n'}
+    program = Program(tmp_path, files, PYTEST_DISABLE_PLUGIN_AUTOLOAD="1")
+    assert "2 passed" in program.run("-m", "pytest", "-p", plugin, "--strict-markers", "-W", "error").stdout
+    assert not (tmp_path / "spool").exists()

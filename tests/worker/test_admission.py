@@ -1,0 +1,93 @@
+"""How many jobs with a rate are asked for at once, before they begin."""
+
+from __future__ import annotations
+
+from collections import deque
+
+import pytest
+
+from batchq import App
+from batchq.core.attempt import Prepared
+from batchq.core.config import Settings
+from batchq.core.record import stamp_row
+from batchq.job import Claim, NewJob, Retried, new_id, pack_row
+from batchq.stores.memory import MemoryStore
+from batchq.worker.admission import admit, portion
+from batchq.worker.runner import Runner
+from batchq.worker.session import WorkerSession
+from tests.support.operations import Q, enlist, take
+
+
+def ready_for(rate: str, keys: str) -> list[Prepared]:
+    """A job a key, as a worker has read them."""
+    app = App("memory:")
+    app.job(name="call", rate=rate, key=lambda key: key)(print)
+    claims = [Claim(Q, f"{n}", 1, stamp_row(pack_row("call", [key]), 0, None)) for n, key in enumerate(keys)]
+    return Runner(app.registry, Settings()).prepare_all(claims)[0]
+
+
+def names(some: list[Prepared]) -> str:
+    return "".join(one.args[0] for one in some)
+
+
+@pytest.mark.parametrize(
+    ("rate", "portions"),
+    [("20/s", ["a", "a", "b", "a"]), ("80/s", ["aa", "ba"]), ("5000/s", ["aaba"]), ("10/h", ["a", "a", "b", "a"])],
+)
+def test_portion_is_what_the_rate_lets_through_in_a_moment(rate: str, portions: list[str]) -> None:
+    """Of a 40th of a second; one at least."""
+    rated = deque(ready_for(rate, "aaba"))
+    assert [names(portion(rated)) for _ in portions] == portions
+    assert not rated
+
+
+def test_jobs_behind_a_refused_one_are_delayed_in_one_call_if_they_share_its_rate():
+    app = App("memory:")
+    call = app.job(name="call", rate="1/h", key=lambda key: key)(lambda key: None)
+    call.enqueue_many((key,) for key in "aababa")
+    session = WorkerSession(app.store, Runner(app.registry, Settings()), ["default"], 60_000, lambda: "worker")
+    session.register()
+    waiting = deque(session.runner.prepare_all(session.claim("default", 6))[0])
+    assert [names(session.admit("default", portion(waiting), behind=waiting)) for _ in range(2)] == ["a", ""]
+    assert names(waiting) == "bb"
+    assert app.store.stats("default").counts["delayed"] == 3
+
+
+def test_whoever_runs_one_after_the_other_asks_when_its_turn_comes() -> None:
+    """Of a batch those without a rate are admitted at once; the others keep their gates, and have taken no place."""
+    app = App("memory:")
+    app.job(name="call", rate="1000/s")(print)
+    app.job(name="plain", limit=5)(print)
+    store = MemoryStore()
+    enlist(store)
+    for name in ("call", "plain", "call"):
+        store.enqueue(Q, [NewJob(new_id(), pack_row(name))])
+    ready = Runner(app.registry, Settings()).prepare_all(take(store, want=3))[0]
+    first, second, third = admit(store, Q, "w1", ready, rated=False)
+    assert [one.name for one in first.gates + third.gates] == ["call", "call"]
+    assert [gate.name for gate in store.gates(Q)] == ["plain"]
+    [first] = admit(store, Q, "w1", [first])
+    assert (first.gates, first.admitted_ns > 0, second.admitted_ns) == ((), True, 0)
+    assert [gate.busy for gate in store.gates(Q)] == [1, 1]
+
+
+def leave(*_: object) -> str:
+    raise SystemExit("away")
+
+
+def test_a_key_that_wants_to_leave_is_a_failed_attempt() -> None:
+    """And not the end of each worker that reads the job, one after the other."""
+    app = App("memory:")
+    app.job(name="call", limit=1, key=leave)(print)
+    [ended] = Runner(app.registry, Settings()).prepare_all([Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))])[1]
+    assert isinstance(ended, Retried)
+    assert b"away" in ended.error
+
+
+def test_a_policy_that_wants_to_leave_costs_nothing_but_itself() -> None:
+    app = App("memory:")
+    app.job(name="call", backoff=leave)(lambda: 1 / 0)
+    runner = Runner(app.registry, Settings())
+    ended = runner.call(runner.prepare(Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))))
+    assert isinstance(ended, Retried)
+    assert b"ZeroDivisionError" in ended.error

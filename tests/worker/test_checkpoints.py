@@ -1,0 +1,178 @@
+"""Checkpoints and progress, as handlers and callers see them."""
+
+import asyncio
+import pickle
+from datetime import date
+from http import HTTPStatus
+from unittest.mock import Mock
+
+import pytest
+from click.testing import CliRunner
+
+from batchq import App, Progress, State, current_job, fixed
+from batchq.admin.snapshot import Poller
+from batchq.cli.show import show
+from batchq.cli.top.draw import View, screen
+from batchq.spool import SpoolStore
+from batchq.stores.fallback.migration import migrate
+from batchq.stores.redis.store import RedisStore
+from batchq.worker import checkpoints
+from tests.support.operations import OUTCOMES, Q, active, enlist, lost, save, settle
+from tests.support.rig import until
+
+
+@pytest.fixture
+def app():
+    return App("memory:")
+
+
+def result_of(app, function, **options):
+    with app.testing():
+        return app.job(result=True, **{"max_attempts": 1} | options)(function).enqueue().result()
+
+
+def test_a_retry_reads_the_cursor_and_progress_alone_keeps_it(app):
+    def work():
+        job = current_job()
+        if job.attempt == 1:
+            job.checkpoint({"page": [500]})
+        elif job.attempt == 2:
+            job.progress(7)
+        else:
+            job.cursor["page"].clear()
+            return [job.cursor, app.get(job.id).progress.done]
+        raise ValueError
+
+    assert result_of(app, work, max_attempts=3, backoff=fixed(0.1)) == [{"page": [500]}, 7]
+
+
+def test_invalid_values_are_refused_and_the_cursor_stays(app):
+    def work():
+        job = current_job()
+        job.checkpoint(1)
+        for cursor in (date(2030, 1, 1), (1, 2), {1: 2}, [HTTPStatus.OK], float("nan"), "x" * 20_000):
+            with pytest.raises((TypeError, ValueError), match="cursor"):
+                job.checkpoint(cursor)
+        for args in [("1",), (-1,), (1, float("nan")), (2**64,), (1, 2, None)]:
+            with pytest.raises((TypeError, ValueError), match="progress"):
+                job.progress(*args)
+        return [job.cursor, app.get(job.id).cursor]
+
+    assert result_of(app, work) == [1, 1]
+
+
+def test_current_job_is_still_a_picklable_tuple(app):
+    def work():
+        job = current_job()
+        job.progress(1)
+        return [len(job), pickle.loads(pickle.dumps(job)) == job]
+
+    assert result_of(app, work) == [8, True]
+
+
+@pytest.mark.parametrize("kind", ["plain", "awaited", "grouped"])
+def test_ten_stops_cost_no_attempt_and_skip_no_item(app, kind):
+    items = []
+
+    def plain():
+        job = current_job()
+        for n in range(job.cursor or 0, 10):
+            items.append(n)
+            job.progress(n + 1, 10)
+            job.checkpoint(n + 1)
+
+    async def awaited():
+        job = current_job()
+        for n in range(await job.acursor() or 0, 10):
+            items.append(n)
+            await job.aprogress(n + 1, 10)
+            await job.acheckpoint(n + 1)
+
+    async def grouped():
+        async with asyncio.TaskGroup() as group:
+            group.create_task(awaited())
+
+    with app.testing() as harness:
+        harness.yield_at_checkpoints = True
+        ref = app.job(max_attempts=1, result=True)(locals()[kind]).enqueue()
+        assert ref.progress() is None
+        assert len(harness.run_pending()) == 11
+        job = ref.get()
+        assert (items, job.state, job.attempt, job.errors) == (list(range(10)), State.COMPLETED, 1, ())
+        assert asyncio.run(ref.aprogress()) == Progress(10, 10)
+
+
+def test_a_stale_handler_is_stopped_and_counted_as_fenced(app):
+    continued = []
+
+    @app.job
+    def work():
+        job = current_job()
+        if job.token == 1:
+            job.checkpoint(500)
+            worker = ref.get().worker
+            app.store.acknowledge(job.queue, worker, [lost(one, 0) for one in app.store.seal(job.queue, worker).claims])
+            app.store.reap(job.queue, worker)
+            harness.run_for(1)
+        value = 501 if job.token == 1 else job.cursor + 400
+        job.progress(value)
+        job.checkpoint(value)
+        continued.append(value)
+
+    with app.testing() as harness:
+        ref = work.options(result=True).enqueue()
+        harness.run_pending()
+        assert (continued, ref.get().cursor, ref.progress().done) == ([900], 900, 900)
+        assert app.store.stats("default").totals["fenced"] == 1
+
+
+@pytest.mark.parametrize("reports", [1000, pytest.param(1_000_000, marks=pytest.mark.process)])
+def test_reports_within_one_interval_are_one_write(app, monkeypatch, reports):
+    monkeypatch.setattr(checkpoints, "PROGRESS_S", 3600)
+
+    @app.job(result=True)
+    def work():
+        job = current_job()
+        for n in range(reports):
+            job.progress(n)
+        job.progress(reports, reports, "\ud800" + "x" * 500)
+
+    with app.testing(inline=True) as harness:
+        harness.store.checkpoint = Mock(wraps=harness.store.checkpoint)
+        assert work.enqueue().progress() == Progress(reports, reports, "?" + "x" * 199)
+        assert harness.store.checkpoint.call_count == 1
+
+
+def test_progress_is_written_while_the_handler_is_busy(app, monkeypatch):
+    monkeypatch.setattr(checkpoints, "PROGRESS_S", 0.001)
+
+    def work():
+        job = current_job()
+        for n in (1, 29):
+            job.progress(n, 100, "rows")
+            until(lambda n=n: app.get(job.id).progress == (n, 100, "rows"), "the write")
+        return str(app.get(job.id).progress)
+
+    assert result_of(app, work) == "29% (29/100) rows"
+
+
+def test_show_and_top_display_progress(tmp_path):
+    with App(url := f"spool:{tmp_path / 'spool'}") as app:
+        save(app.store, active(app.store, "a", enlist(app.store)), 250)
+        assert "25% (250/1000)" in CliRunner().invoke(show, ["a", "--url", url]).output
+        worker = {"id": "w1", "host": "h", "pid": 1, "state": "busy", "job": "a", "queue": Q, "running_ms": 5000}
+        app.store.publish("m", {"id": "m", "workers": [worker]}, 3_600_000)
+        poller = Poller(app.store, url, 1, lambda: None)
+        poller.poll()
+        assert any("25% a" in line.plain for line in screen(poller.snapshot, View(), 100, 30, 0))
+
+
+def test_a_job_keeps_its_cursor_when_it_moves_to_redis(tmp_path, redis_server, prefix):
+    spool, redis = SpoolStore(tmp_path / "spool"), RedisStore(redis_server.url, prefix=prefix, patience_s=60)
+    claim = active(spool, "a", enlist(spool))
+    save(spool, claim, 500)
+    settle(spool, OUTCOMES["release"](claim))
+    assert sum(migrate(spool, redis)) == 1
+    assert (redis.get(Q, "a").cursor, spool.checkpoints(Q, ["a"])) == (500, [b""])
+    spool.close()
+    redis.close()

@@ -1,0 +1,216 @@
+"""Limits, rates and circuits over two masters, counted by what the handlers themselves have noted."""
+
+from __future__ import annotations
+
+import itertools
+
+from batchq.core.states import State
+from tests.support.pools import on_redis, on_spool
+from tests.support.rig import Rig
+from tests.support.snippets import override
+
+APP = """
+import asyncio
+
+
+@app.job(limit=3, key=lambda host, *_: host)
+async def calls(host, seconds):
+    note("S")
+    while not os.path.exists("release"):
+        await asyncio.sleep(0.02)
+    await asyncio.sleep(seconds)
+    note("E")
+
+
+async def sleeps(seconds):
+    note("S")
+    while not os.path.exists("release"):
+        await asyncio.sleep(0.02)
+    await asyncio.sleep(seconds)
+    note("E")
+
+
+app.job(name="whole", limit=2)(sleeps)
+app.limit_queue("narrow", limit=3)
+app.job(name="left", queue="narrow")(sleeps)
+app.job(name="right", queue="narrow")(sleeps)
+
+
+@app.job(rate="20/h")
+async def rated():
+    note("S")
+
+
+@app.job(rate="1000/s")
+async def in_turn():
+    note("S")
+
+
+@app.job(concurrency=2)
+async def narrow():
+    note("S")
+    await asyncio.sleep(0.05)
+    note("E")
+
+
+@app.job(key=lambda host: host, breaker=Breaker(failures=3, reset=0.4), backoff=fixed(0.1), max_attempts=5)
+async def posts(host):
+    note("S")
+    if host == "dead" and not os.path.exists("mended"):
+        raise OSError("no route")
+    note("E")
+
+
+@app.job(limit=2)
+def plain():
+    note("S")
+    time.sleep(0.01)
+    note("E")
+
+
+@app.job(limit=1, key=lambda: 1 / 0, max_attempts=1)
+async def no_key():
+    note("S")
+"""
+
+#: A handler that blocks the event loop from before the worker's first admission call until 0.3 s after it.
+BLOCKS = """
+from batchq.worker.session import Session
+
+_admit, admitted = Session.admit, threading.Event()
+Session.admit = lambda *args, **keys: (_admit(*args, **keys), admitted.set())[0]
+
+
+@app.job
+async def blocks():
+    # An eagerly started task must first let the worker make the call.
+    await asyncio.sleep(0)
+    admitted.wait()
+    time.sleep(0.3)
+"""
+
+
+def most_at_once(rig: Rig, jobs: set[str]) -> int:
+    steps = [(s.at_ns, 1) for s in rig.ledger.starts() if s.job in jobs]
+    steps += [(e.at_ns, -1) for e in rig.ledger.ends() if e.job in jobs]
+    return max(itertools.accumulate(step for _, step in sorted(steps)))
+
+
+def test_never_more_at_once_than_the_limit_over_two_masters(rig: Rig) -> None:
+    """Limits per key, per handler and per queue are reached and never exceeded."""
+    rig.app(APP)
+    hosts = {host: rig.enqueue_many("calls", [(host, 0.05)] * 24) for host in ("one", "two", "three")}
+    whole = rig.enqueue_many("whole", [(0.02,)] * 20)
+    narrow = [
+        job for _ in range(10) for name in ("left", "right") for job in rig.enqueue_many(name, [(0.02,)], "narrow")
+    ]
+    rig.store.pause("default")
+    rig.store.pause("narrow")
+    # Fourteen may run at once: more than one of them has places for.
+    pools = [rig.start("-c", "8", "--threads") for _ in range(2)]
+    rig.store.resume("default")
+    rig.store.resume("narrow")
+    rig.until(lambda: len(rig.ledger.starts()) >= 14, "every limit is reached")
+    rig.release()
+    rig.until_counts(done=92)
+    rig.until_counts("narrow", done=20)
+    for host, jobs in hosts.items():
+        assert most_at_once(rig, set(jobs)) == 3, host
+    assert most_at_once(rig, set(whole)) == 2
+    assert most_at_once(rig, set(narrow)) == 3
+    assert {entry.attempt for entry in rig.ledger.starts()} == {1}
+    assert rig.store.gates("default") == rig.store.gates("narrow") == []
+    assert [pool.stop() for pool in pools] == [0, 0]
+
+
+@on_redis
+def test_two_masters_share_one_rate_limit(rig: Rig) -> None:
+    """The period is an hour, so exactly one period's worth of jobs runs. The contract tests cover later periods."""
+    rig.app(APP + override("batchq.worker.concurrent", LATE_MS=3_600_000))
+    for _ in range(2):
+        rig.start("-c", "5", "--threads")
+    rig.enqueue_many("rated", [()] * 60)
+    rig.until_counts(done=20, delayed=40)
+    assert len(rig.ledger.starts()) == 20
+
+
+@on_spool
+def test_who_comes_late_to_its_turn_at_a_rate_asks_again(rig: Rig) -> None:
+    """Something has blocked the loop between the admission and the handler: run now, these would be too many in the
+    next window. But one in four goes all the same: no worker may be late for ever."""
+    rig.app(APP + BLOCKS)
+    rig.enqueue("blocks")
+    jobs = rig.enqueue_many("in_turn", [()] * 6)
+    pool = rig.start("-c", "10", "--threads")
+    stats = rig.until_counts(done=7)
+    assert stats.totals["released"] >= 5
+    assert pool.lines("rate_late")
+    assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(jobs)
+    assert {entry.attempt for entry in rig.ledger.starts()} == {1}
+
+
+@on_spool
+def test_limits_hold_in_workers_of_one_job_too(rig: Rig) -> None:
+    """Four workers, a limit of two; and one that is counted in each worker."""
+    rig.app(APP)
+    plain = set(rig.enqueue_many("plain", [()] * 30))
+    rig.start(n=4)
+    rig.until_counts(done=30)
+    assert most_at_once(rig, plain) <= 2
+    narrow = set(rig.enqueue_many("narrow", [()] * 20))
+    rig.start("-c", "10", "--threads")
+    rig.until_counts(done=50)
+    per_worker: dict[int, set[str]] = {}
+    for entry in rig.ledger.starts():
+        if entry.job in narrow:
+            per_worker.setdefault(entry.pid, set()).add(entry.job)
+    assert all(most_at_once(rig, jobs) <= 2 for jobs in per_worker.values())
+
+
+def test_dead_host_burns_nothing_and_delays_nobody(rig: Rig) -> None:
+    """Only what opened the circuit has spent an attempt; the others run; when the host is back all are delivered."""
+    rig.app(APP)
+    dead = rig.enqueue_many("posts", [("dead",)] * 40)
+    alive = rig.enqueue_many("posts", [("alive",)] * 40)
+    pool = rig.start("-c", "10", "--threads")
+    rig.until_counts(done=40)
+    assert {entry.job for entry in rig.ledger.ends()} == set(alive)
+    probes = len(rig.ledger.starts())
+    rig.until(lambda: len(rig.ledger.starts()) >= probes + 2, "it is probed")
+    assert sum(job.attempt for job in map(rig.job, dead) if job.state is State.DELAYED) <= 3
+    [host] = [gate for gate in rig.store.gates("default") if gate.name == "posts:dead"]
+    assert host.phase in ("open", "probing")
+    (rig.folder / "mended").touch()
+    rig.until_counts(done=80, dead=0)
+    assert rig.store.gates("default") == []
+    assert pool.stop() == 0
+
+
+@on_spool
+def test_key_that_can_not_be_told_is_a_failed_attempt(rig: Rig) -> None:
+    """With the function's own error; the job never ran."""
+    rig.app(APP)
+    job = rig.enqueue("no_key")
+    rig.run_burst("-c", "5", "--threads")
+    assert (rig.job(job).state, rig.job(job).errors[0]["kind"]) == (State.DEAD, "ZeroDivisionError")
+    assert rig.ledger.starts() == []
+
+
+@on_spool
+def test_places_of_a_killed_worker_come_free(rig: Rig) -> None:
+    """Its jobs are reaped, and the others go on with all places."""
+    rig.app(APP)
+    jobs = rig.enqueue_many("calls", [("one", 600)] * 3)
+    pool = rig.start("-c", "5", "--threads", "--shutdown-timeout", "0s")
+    for job in jobs:
+        rig.until_started(job)
+    rig.store.pause("default")
+    pool.stop()
+    for job in jobs:
+        rig.store.cancel("default", [job])
+    assert rig.store.gates("default") == []
+    rig.release()
+    rig.store.resume("default")
+    rig.enqueue_many("calls", [("one", 0.01)] * 9)
+    rig.start("-c", "5", "--threads")
+    rig.until_counts(done=9, active=0)

@@ -1,0 +1,100 @@
+"""Several queues in one pool: weights, strict order, and handlers that nobody has."""
+
+from __future__ import annotations
+
+import pytest
+
+from batchq.core.states import State
+from tests.support.pools import on_redis, on_spool
+from tests.support.rig import Rig
+from tests.support.snippets import FULL_PREFETCH, override
+
+APP = """
+@app.job
+def tick():
+    note("S")
+
+
+@app.job
+def late_handler():
+    note("S")
+    note("E")
+"""
+
+
+#: How jobs are claimed -> the jobs per queue, the pool's flags and the app.
+WAYS = {
+    "one by one": (150, (), APP + override("batchq.worker.prefetch", MAX_PREFETCH=1)),
+    "in batches": (900, (), APP + FULL_PREFETCH + override("batchq.worker.prefetch", MAX_PREFETCH=10)),
+    "many at once": (600, ("--concurrency", "4", "--threads"), APP),
+}
+
+
+@on_spool
+@pytest.mark.parametrize("way", WAYS)
+def test_queues_share_by_weight_under_saturation(rig: Rig, way: str) -> None:
+    jobs, flags, app = WAYS[way]
+    rig.app(app)
+    rig.enqueue_many("tick", [()] * jobs, "high")
+    low = set(rig.enqueue_many("tick", [()] * jobs, "low"))
+    rig.run_burst("-q", "high:3", "-q", "low:1", *flags)
+    # Neither queue is empty during these starts.
+    assert sum(entry.job in low for entry in rig.ledger.starts()[:jobs]) == pytest.approx(jobs / 4, rel=0.1)
+
+
+@on_redis
+def test_strict_order_serves_the_first_queue_first(rig: Rig) -> None:
+    """With --strict-order nothing of the second queue begins while the first has something."""
+    rig.app(APP)
+    low = set(rig.enqueue_many("tick", [()] * 200, "low"))
+    high = set(rig.enqueue_many("tick", [()] * 200, "high"))
+    pool = rig.start("--strict-order", "-q", "high", "-q", "low", "--burst", ready=False)
+    assert pool.wait() == 0
+    order = [entry.job for entry in rig.ledger.starts()]
+    assert len(order) == 400
+    assert set(order[:200]) == high
+    assert set(order[200:]) == low
+
+
+@on_redis
+def test_unknown_handler_is_parked_and_runs_when_the_code_comes(rig: Rig) -> None:
+    """A rolling deploy: a pool without the handler snoozes the job, no attempt; a newer one runs it as attempt 1."""
+    rig.app("@app.job\ndef other(): pass\n" + override("batchq.worker.runner", PARK_MS=100))
+    job = rig.enqueue("late_handler")
+    old = rig.start()
+    rig.until(lambda: old.lines("parked"), "the job is parked")
+    assert old.stop() == 0
+    assert rig.job(job).attempt == 0
+    rig.app(APP)
+    rig.run_burst()
+    assert [entry.attempt for entry in rig.ledger.starts(job)] == [1]
+    assert rig.stats().totals["snoozed"] >= 1
+
+
+@on_spool
+def test_unknown_handler_is_dead_after_its_grace(rig: Rig) -> None:
+    """Parked again and again, no attempt spent, then dead with reason no_handler."""
+    rig.app("@app.job\ndef other(): pass\n")
+    job = rig.enqueue("late_handler")
+    rig.run_burst("--unknown-grace", "500ms")
+    dead = rig.job(job)
+    assert (dead.state, dead.reason) == (State.DEAD, "no_handler")
+    assert "late_handler" in dead.errors[0]["error"]
+    assert "other" in dead.errors[0]["error"]
+    assert dead.forgiven >= 5
+
+
+@on_spool
+def test_burst_says_what_it_waits_for_and_skips_unknown_handlers(rig: Rig) -> None:
+    rig.app('@app.job(queue="mail")\ndef send(): pass\n')
+    unknown, later = rig.enqueue("late_handler"), rig.enqueue("send", queue="mail", delay_ms=3_600_000)
+    pool = rig.start("--burst", "-q", "default,mail,mial", ready=False)
+    rig.until(lambda: pool.lines("burst_waiting"), "it says what it waits for")
+    assert "--burst=ready" in pool.lines("burst_waiting")[0]
+    [warning] = pool.lines("unused_queue")
+    assert "queue=mial" in warning
+    assert "Did you mean mail?" in warning
+    rig.store.cancel("mail", [later])
+    assert pool.wait() == 0
+    assert "handlers=late_handler" in pool.lines("burst_skipped")[0]
+    assert rig.job(unknown).state is not State.DEAD
