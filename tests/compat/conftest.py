@@ -3,7 +3,8 @@ import pytest
 from batchq import App
 from tests.support.servers import flavours
 
-from .deployment import V0_2, Deployment, has_commit
+from .deployment import RELEASES, V0_2, Deployment, has_commit, releases_since
+from .snapshot import restore
 
 
 @pytest.fixture(params=["spool", *flavours()])
@@ -19,14 +20,20 @@ def deployment(tmp_path, server, prefix):
     return deployment
 
 
-@pytest.fixture
-def previous(tmp_path, deployment):
-    """Another host that runs 0.2.0 on the same store."""
-    if not has_commit(V0_2):
-        pytest.skip(f"needs git and a history that contains commit {V0_2}")
+@pytest.fixture(params=RELEASES)
+def released(request, deployment, server):
+    """Restore the data that a release wrote, and return that release's description of it."""
+    return restore(f"{request.param}-{'redis' if server else 'spool'}", deployment, server and server.client)
+
+
+@pytest.fixture(params=releases_since(V0_2))
+def previous(request, tmp_path, deployment):
+    """Another host that runs a release on the same store."""
+    if not has_commit(request.param):
+        pytest.skip(f"needs git and a history that contains commit {request.param}")
     host = Deployment(tmp_path / "previous", deployment.url, deployment.prefix)
     host.env["BATCHQ_ENQUEUE_TIMEOUT"] = "30s"
-    host.install_commit(V0_2)
+    host.install_commit(request.param)
     return host
 
 

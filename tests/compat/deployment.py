@@ -15,7 +15,13 @@ import psutil
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 #: The commits of the releases, oldest first.
-RELEASES = V0_1, V0_2 = "1680c62", "304bdf9"
+RELEASES = V0_1, V0_2, V0_3 = "1680c62", "304bdf9", "8499bda"
+#: The application modules that each deployment gets.
+APPS = ("tasks.py", "scheduled.py", "tasks_0_3.py", "outbox_tasks.py", "celery_tasks.py", "webhook_tasks.py")
+
+
+def releases_since(commit):
+    return RELEASES[RELEASES.index(commit) :]
 
 
 def has_commit(commit):
@@ -30,8 +36,13 @@ def wait_for(condition):
         time.sleep(0.02)
 
 
+def enqueue(app, handler, label, *args, **options):
+    """Enqueue a job whose id and first argument are the label."""
+    return app.enqueue(handler, [label, *args], job_id=label, **options)
+
+
 class Deployment:
-    """Uses the current code until another version is installed, and the spool unless given a URL."""
+    """One host. It runs the current code until another version is installed, and uses the spool unless given a URL."""
 
     def __init__(self, folder, url=None, prefix="bq"):
         self.folder = folder.resolve()
@@ -46,7 +57,7 @@ class Deployment:
             "BATCHQ_SPOOL": str(self.spool),
         }
         self.folder.mkdir(exist_ok=True)
-        for module in ("tasks.py", "scheduled.py"):
+        for module in APPS:
             shutil.copy(HERE / module, folder)
 
     def install(self, package):
@@ -88,6 +99,6 @@ class Deployment:
                             action(member)
 
     def runs(self):
-        """The labels of the jobs that have run, in order."""
+        """Return the labels of the jobs that have run, in order."""
         log = self.folder / "runs.log"
         return log.read_text().splitlines() if log.exists() else []

@@ -1,6 +1,6 @@
 """Write the files in `data/` by running old versions: `python -m tests.compat.generate [NAME...]`.
 
-Needs the git history and Redis 7.0 on PATH. Without names, it writes the missing files.
+Needs the git history, the `test-apps` extra and Redis 7.0 on PATH. Without names, it writes the missing files.
 """
 
 import contextlib
@@ -13,12 +13,15 @@ from tests.support.servers import Server
 
 from . import snapshot
 from .deployment import HERE, RELEASES, Deployment
+from .surface import LIBRARIES
 
 SNAPSHOTS = (
     "8dbd542-spool",
     "6ee6bc2-spool",
     *(f"{commit}-{kind}" for commit in RELEASES for kind in ("spool", "redis", "surface")),
 )
+#: Worker ids, imports and Celery messages contain the host name.
+HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"
 
 
 def generate(name):
@@ -31,10 +34,9 @@ def generate(name):
             deployment.env["BATCHQ_FALLBACK_EPHEMERAL"] = "true"
         deployment.install_commit(commit)
         (deployment.site / "compat").symlink_to(HERE)
-        # Worker ids contain the host name.
-        (deployment.site / "sitecustomize.py").write_text("import platform\nplatform.node = lambda: 'example'\n")
+        (deployment.site / "sitecustomize.py").write_text(HIDE_HOST)
         if kind == "surface":
-            (snapshot.DATA / f"{name}.txt").write_text(deployment.python("-m", "compat.surface"))
+            (snapshot.DATA / f"{name}.txt").write_text(deployment.python("-m", "compat.surface", *LIBRARIES))
             return
         deployment.python("-m", "compat.scenario", str(server.pid if server else 0))
         expected = json.loads((deployment.folder / "expected.json").read_text())

@@ -1,49 +1,22 @@
-"""The work that `generate` makes an old version do. Here, `batchq` is that version."""
+"""Write the data of a snapshot. `generate` runs this under an old version, so use only names that exist there."""
 
 import contextlib
-import dataclasses
 import json
 import os
 import signal
 import sys
 from decimal import Decimal
 from pathlib import Path
+from unittest.mock import patch
 
-from .deployment import Deployment, wait_for
+from . import scenario_0_3
+from .deployment import Deployment, enqueue, wait_for
+from .report import describe
 
 DAY = 86_400
 VALUE = {"text": "Grüße, 世界 'a' \"b\"\n", "numbers": [2**63 - 1, -0.5, None, True]}
 ROWS = [f"row-{number}" for number in range(500)]
 IMPORT = ("import", "rows.csv", "--name", "rows", "--job", "record", "-q", "rows")
-
-
-def describe(app):
-    """What the public API reports about the stored data."""
-    queues = app.stats()["queues"]
-    found = {
-        "jobs": {job.id: dataclasses.asdict(job) for job in app.jobs()},
-        "queues": {name: {k: v for k, v in queue.items() if not k.endswith("_ms")} for name, queue in queues.items()},
-    }
-    if hasattr(app, "gates"):
-        found["batches"] = {batch.name: dataclasses.asdict(batch) for batch in app.batches()}
-        found["gates"] = {gate.name: [gate.busy, gate.waiting, gate.limit, gate.rate] for gate in app.gates("limits")}
-    if hasattr(app, "workflow"):
-        from batchq.admin.schedules import list_schedules
-        from batchq.admin.workflows import list_steps, list_workflows
-
-        found["workflows"] = {
-            flow.name: flow.as_dict() | {"steps": {step.id: step.as_dict() for step in list_steps(app.store, flow)}}
-            for flow in list_workflows(app.store)
-        }
-        found["schedules"] = {
-            info.name: {k: v for k, v in info.as_dict().items() if k not in ("state", "next_ms")}
-            for info in list_schedules(app.store)
-        }
-    return json.loads(json.dumps(found, default=str))
-
-
-def enqueue(app, handler, label, *args, **options):
-    return app.enqueue(handler, [label, *args], job_id=label, **options)
 
 
 def drain(deployment, queue):
@@ -102,7 +75,9 @@ def write_import(app, deployment):
     Path("rows.csv").write_text("\n".join(["label", *ROWS, ""]))
     with deployment.running(*IMPORT, "--max-pending", "480"):
         wait_for(lambda: len(list(app.jobs(queue="rows"))) == 480)
-    drain(deployment, "rows")
+    # Their runs would double the size of the snapshot.
+    with patch.dict(deployment.env, {"BATCHQ_HISTORY": "off"} if hasattr(app, "runs") else {}):
+        drain(deployment, "rows")
 
 
 def write_policies(app, deployment):
@@ -120,7 +95,7 @@ def write_policies(app, deployment):
 
 
 def write_workflows(app, deployment):
-    """Leave a failed workflow, and a running one with added steps and a result that is still in the outbox."""
+    """Leave a failed workflow, and a running one with added steps and a result that no master has forwarded."""
 
     def step(handler):
         return app.call(handler).options(queue="steps")
@@ -150,12 +125,15 @@ def write_schedules(app, deployment):
 def write_inbox(app, deployment):
     line = {"job": "record", "id": "file-1", "queue": "files", "args": ["file-1", VALUE], "keep": DAY * 1000}
     (deployment.spool / "inbox/new/dropped.json").write_text(json.dumps(line))
-    # The release has no public function that writes an inbox file for a spool. This is the one its fallback uses.
+    # The release has no public function that writes an inbox file for a spool. Its fallback uses this one.
     from batchq.job import NewJob
     from batchq.spool.inbox import drop
 
     jobs = [NewJob(f"file-{n}", b'{"job":"record","args":["file-%d"]}' % n) for n in (2, 3)]
     drop(str(deployment.spool), [("files", job) for job in jobs])
+    if hasattr(app, "runs"):
+        line = {"job": "record", "queue": "sequences", "args": ["ledger-4"], "sequence": "ledger"}
+        (deployment.spool / "inbox/new/ledger.json").write_text(json.dumps(line))
 
 
 def write_fallback(app, server_pid):
@@ -166,6 +144,8 @@ def write_fallback(app, server_pid):
         assert app.enqueue("record", ["file-0"], queue="late").spooled
         assert enqueue(app, "record", "file-1", VALUE, queue="files", result=DAY).spooled
         assert app.call("record").options(queue="files", delay=600).enqueue_many([("file-2",), ("file-3",)]).spooled
+        if hasattr(app, "runs"):
+            assert enqueue(app, "record", "ledger-4", queue="sequences", sequence="ledger").spooled
     finally:
         os.kill(server_pid, signal.SIGCONT)
     app.close()
@@ -181,6 +161,8 @@ def main(server_pid):
         write_policies(app, deployment)
         write_workflows(app, deployment)
         write_schedules(app, deployment)
+    if hasattr(app, "runs"):
+        scenario_0_3.write_all(app, deployment)
     if hasattr(app, "gates"):
         write_batches(app, deployment)
         write_limits(app, deployment)
@@ -192,7 +174,7 @@ def main(server_pid):
             assert "file-0" in deployment.runs()
         else:
             write_inbox(app, deployment)
-    Path("expected.json").write_text(json.dumps(describe(app)))
+    Path("expected.json").write_text(json.dumps(describe(app, deployment)))
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""Save a deployment's Redis keys, spool database and files as JSON, and restore them without using batchq.
+"""Save a deployment's Redis keys, databases and files as JSON, and restore them without using batchq.
 
 Restoring changes only what depends on time and place:
 
-- All timestamps move by the same amount, so the data is always one hour old and never expires.
+- All timestamps move by the same amount, so the data is always about an hour old and never expires.
 - Redis keys get the test's prefix.
 - File names that contain a hash of the store's address get the hash of the test's store.
 """
@@ -21,12 +21,14 @@ DATA = HERE / "data"
 AGE_MS = 3_600_000
 #: A number within this distance of the time of saving is a timestamp.
 WINDOW_MS = 60 * 86_400_000
-#: Units per millisecond: milliseconds, microseconds, and scores of Redis's delayed set.
-SCALES = (1, 1000, 4096)
+#: Timestamps move by a multiple of this, because the handlers' statistics are stored in steps of 10 minutes.
+STEP_MS = 600_000
+#: Units per millisecond: milliseconds, microseconds, scores of Redis's delayed set, and nanoseconds.
+SCALES = (1, 1000, 4096, 1_000_000)
 
 
 def store_hashes(deployment):
-    """The hashes in file names, computed as the release does. Later versions must find files under these names."""
+    """Compute the hashes in file names as the releases do. Later versions must find files under these names."""
     url = deployment.url
     store = str(deployment.spool) if url.startswith("spool:") else f"{url} {deployment.prefix}"
     import_key = json.dumps(["name:rows", "record", store], separators=(",", ":"), ensure_ascii=False)
@@ -38,7 +40,7 @@ def store_hashes(deployment):
 
 
 def dump_key(client, key):
-    """The command that recreates a key. Unlike an RDB file, it works on every server version."""
+    """Return the command that recreates a key. Unlike an RDB file, it works on every server version."""
     match client.type(key):
         case b"string":
             return ["SET", client.get(key)]
@@ -55,7 +57,7 @@ def dump_key(client, key):
 
 
 def dump_database(path):
-    """SQL statements that recreate the database, with blobs as text so that their timestamps can be moved."""
+    """Return SQL statements that recreate the database. Blobs are text, so that their timestamps can be moved."""
 
     def readable(blob):
         text = bytes.fromhex(blob[1]).decode().replace("'", "''")
@@ -81,6 +83,8 @@ def save(name, deployment, client, expected):
         }
     else:
         data["sql"] = dump_database(deployment.spool / "queue.db")
+    if (folder / "shop.db").exists():
+        data["outbox_sql"] = dump_database(folder / "shop.db")
     text = json.dumps(data, indent=1, default=bytes.decode).replace(str(folder), "/app")
     for placeholder, value in store_hashes(deployment).items():
         text = text.replace(value, placeholder)
@@ -90,6 +94,7 @@ def save(name, deployment, client, expected):
 def move_timestamps(text):
     saved_ms = json.loads(text)["saved_ms"]
     shift_ms = time.time_ns() // 1_000_000 - AGE_MS - saved_ms
+    shift_ms -= shift_ms % STEP_MS
 
     def move(match):
         for scale in SCALES:
@@ -97,6 +102,8 @@ def move_timestamps(text):
                 return str(int(match[0]) + shift_ms * scale)
         return match[0]
 
+    # The name of an inbox file in `work/` starts with the time at which it was picked up, in hexadecimal.
+    text = re.sub(r"(?<=inbox/work/)[0-9a-f]{12}", lambda match: f"{int(match[0], 16) + shift_ms:012x}", text)
     return re.sub(r"[1-9]\d{12,}", move, text)
 
 
@@ -115,8 +122,9 @@ def restore(name, deployment, client=None):
         client.execute_command(command, deployment.prefix + key, *args)
         if ttl_ms > 0:
             client.pexpire(deployment.prefix + key, ttl_ms - AGE_MS)
-    if "sql" in data:
-        (deployment.spool / "queue.db").touch(mode=0o600)
-        with closing(sqlite3.connect(deployment.spool / "queue.db")) as db:
-            db.executescript("\n".join(data["sql"]))
+    for key, path in (("sql", deployment.spool / "queue.db"), ("outbox_sql", deployment.folder / "shop.db")):
+        if key in data:
+            path.touch(mode=0o600)
+            with closing(sqlite3.connect(path)) as db:
+                db.executescript("\n".join(data[key]))
     return data["expected"]

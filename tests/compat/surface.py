@@ -1,11 +1,16 @@
-"""Print the public interface of the importable batchq, one fact per line."""
+"""Print the public interface of the importable batchq, one fact per line: `python surface.py [LIBRARY...]`.
+
+The paths that need one of `LIBRARIES` are included only if it is named. Every release must be able to run this file.
+"""
 
 import inspect
 import json
 import pkgutil
 import re
+import sys
 
 import click
+import django.conf
 from click.testing import CliRunner
 
 import batchq
@@ -44,13 +49,32 @@ DOCUMENTED_SINCE_0_2 = {
     "dashboard.django": "mount",
     "dashboard.security": "basic_auth local_only",
     "dashboard.web": "Dashboard",
-    "django": "autodiscover",
+    "django": "app autodiscover",
+    "django.backend": "BatchqBackend",
+    "django.worker": "app",
     "execution.middleware": "Invocation Middleware OutgoingJob",
     "ingress.sources": "read_sources",
     "sqlalchemy": "enqueue_on_commit",
     "steps": "Step StepBuilder",
     "workflow": "Workflow",
 }
+DOCUMENTED_SINCE_0_3 = {
+    "admin.import_tables": "Table",
+    "admin.imports": "ImportStats",
+    "celery": "Transport",
+    "dashboard": "basic_auth",
+    "errors": "QueueUnavailable",
+    "handler": "BoundCall",
+    "importing.handle": "Import ImportStopped",
+    "lifecycle": "ResultCode",
+    "runs": "OUTCOMES Run",
+    "sqlalchemy": "use_outbox",
+    "testing.harness": "Harness",
+    "webhooks": "host_of resend_failed",
+    "webhooks.resend": "resend_failed",
+}
+#: Libraries that the `test` extra lacks, and the modules that import them.
+LIBRARIES = {"celery": "batchq.celery", "django_tasks": "batchq.django.backend", "sqlalchemy": "batchq.sqlalchemy"}
 #: Members that the API reference hides.
 HIDDEN = re.compile(r"_|a?send|(registry|arun|is_bounded|delay_ms|pause_s|max_payload|is_of)$")
 #: Classes that applications instantiate.
@@ -82,13 +106,28 @@ def members(path, value):
                 yield from members(f"{path}.{name}", getattr(value, name))
 
 
-def python_api():
-    paths = [f"batchq:{name}" for name in batchq.__all__]
-    documented = [*DOCUMENTED.items(), *(DOCUMENTED_SINCE_0_2.items() if batchq.__version__ != "0.1.0" else ())]
-    paths += [f"batchq.{module}:{name}" for module, names in documented for name in names.split()]
-    for path in paths:
-        yield path
-        yield from members(path.partition(":")[2], pkgutil.resolve_name(path))
+def documented_paths():
+    """Yield the paths, as `module:name`, that the docs of the importable version and of earlier ones name."""
+    version = tuple(map(int, batchq.__version__.split(".")[:2]))
+    for since, documented in (((0, 1), DOCUMENTED), ((0, 2), DOCUMENTED_SINCE_0_2), ((0, 3), DOCUMENTED_SINCE_0_3)):
+        if since <= version:
+            yield from (f"batchq.{module}:{name}" for module, names in documented.items() for name in names.split())
+
+
+def library_of(fact):
+    """Return the entry of `LIBRARIES` that a fact about a path or its members needs, or None."""
+    for library, module in LIBRARIES.items():
+        names = [path.partition(":")[2] for path in documented_paths() if path.startswith(f"{module}:")]
+        if fact.startswith(f"{module}:") or re.match(r"\w+", fact)[0] in names:
+            return library
+    return None
+
+
+def python_api(libraries):
+    for path in (*(f"batchq:{name}" for name in batchq.__all__), *documented_paths()):
+        if library_of(path) in (None, *libraries):
+            yield path
+            yield from members(path.partition(":")[2], pkgutil.resolve_name(path))
 
 
 def command_line(path, command):
@@ -108,4 +147,6 @@ def settings():
 
 
 if __name__ == "__main__":
-    print(*sorted({*python_api(), *command_line("batchq", cli), *settings()}), sep="\n")
+    # Importing `batchq.django.worker` sets up Django.
+    django.conf.settings.configure()
+    print(*sorted({*python_api(sys.argv[1:]), *command_line("batchq", cli), *settings()}), sep="\n")

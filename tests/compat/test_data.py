@@ -9,21 +9,16 @@ import pytest
 from batchq import App, State, Word
 from batchq.features.schedules.queries import list_schedules, resume_schedule
 
-from .deployment import RELEASES, V0_1, wait_for
-from .scenario import IMPORT, ROWS, VALUE, describe
+from .deployment import V0_2, releases_since, wait_for
+from .report import describe
+from .scenario import IMPORT, ROWS, VALUE
 from .snapshot import restore
 
 START = ("start", "tasks:app", "-n", "1", "--sweep", "50ms")
 #: A master watches an expired lease for a third of its own lease before it recovers the jobs.
 RECOVER = (*START, "--lease", "3s")
 
-
-since_0_2 = pytest.mark.parametrize("released", [one for one in RELEASES if one != V0_1], indirect=True)
-
-
-@pytest.fixture(params=RELEASES)
-def released(request, deployment, server):
-    return restore(f"{request.param}-{'redis' if server else 'spool'}", deployment, server and server.client)
+since_0_2 = pytest.mark.parametrize("released", releases_since(V0_2), indirect=True)
 
 
 def without_new_fields(found, expected):
@@ -32,8 +27,8 @@ def without_new_fields(found, expected):
     return found
 
 
-def assert_unchanged(app, expected):
-    found = describe(app)
+def assert_unchanged(app, deployment, expected):
+    found = describe(app, deployment)
     assert {job["state"] for job in expected["jobs"].values()} == {"pending", "delayed", "active", "dead", "completed"}
     assert found["jobs"].keys() == expected["jobs"].keys()
     assert without_new_fields(found, expected) == expected
@@ -57,8 +52,8 @@ def assert_jobs_finish(app, deployment):
         deployment.cli("spool", "check")
 
 
-def test_data_reads_as_it_did_in_the_release(released, app):
-    assert_unchanged(app, released)
+def test_data_reads_as_it_did_in_the_release(released, app, deployment):
+    assert_unchanged(app, deployment, released)
 
 
 @pytest.mark.extended
@@ -162,7 +157,7 @@ def test_schedules_keep_their_pause_and_their_unfinished_run(released, app, depl
 
 
 def read_schema(path):
-    """The schema version, and the columns of each table and index."""
+    """Return the schema version, and the columns of each table and index."""
     with closing(sqlite3.connect(path)) as db:
         objects = db.execute("SELECT type, name FROM sqlite_master").fetchall()
         columns = {name: db.execute(f"PRAGMA {kind}_info({name})").fetchall() for kind, name in objects}
@@ -173,7 +168,7 @@ def read_schema(path):
 @pytest.mark.parametrize("server", ["spool"], indirect=True)
 @pytest.mark.parametrize(("commit", "version"), [("8dbd542", 1), ("6ee6bc2", 2)])
 def test_old_spool_schema_is_migrated(app, deployment, tmp_path, commit, version):
-    assert_unchanged(app, restore(f"{commit}-spool", deployment))
+    assert_unchanged(app, deployment, restore(f"{commit}-spool", deployment))
     assert_jobs_finish(app, deployment)
     with App(f"spool:{tmp_path}/fresh") as fresh:
         fresh.enqueue("record")

@@ -12,18 +12,25 @@ from batchq.spool.drain import DatabaseDrain
 from batchq.spool.inbox import Census, census, drop
 from batchq.stores.fallback.forward import RedisDrain
 
-from .deployment import RELEASES, V0_1, has_commit
+from .deployment import RELEASES, has_commit
 
 pytestmark = pytest.mark.extended
 
-#: Runs a release's command, and exits when its store has the jobs of a file that it has not deleted.
+#: Runs under a release, and exits after storing the jobs of a file but before deleting the file.
 CRASH = """
 import os, sys
 from batchq import App
 from batchq.spool import inbox
 inbox.fs.passed = lambda point: os._exit(0) if point in ("I4", "W3") else None
 if os.environ["BATCHQ_URL"].startswith("spool:"):
-    App().store.sweep_inbox()
+    store = App().store
+    if hasattr(store, "sweep_inbox"):  # Before 0.3.0
+        store.sweep_inbox()
+    else:
+        from pathlib import Path
+        from batchq.core.store import Limits
+        from batchq.spool.drain import DatabaseDrain
+        DatabaseDrain(store, Path(os.environ["BATCHQ_SPOOL"]), Limits()).run()
 else:
     import runpy
     sys.argv[1:] = ["spool", "forward"]
@@ -45,7 +52,7 @@ def finish_jobs(store, worker):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_half_stored_files_are_finished_without_duplicates(deployment, app, release):
-    if not has_commit(V0_1):
+    if not has_commit(release):
         pytest.skip("needs git and the history of the releases")
     deployment.install_commit(release)
     store = app.store

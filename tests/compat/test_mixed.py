@@ -1,4 +1,4 @@
-"""Pools and producers of 0.2.0 and of the current code share one Redis."""
+"""Pools and producers of a release (0.2.0 or later) and of the current code share one Redis."""
 
 import json
 from pathlib import Path
@@ -9,7 +9,7 @@ import batchq
 from batchq.features.workflows.keys import key_record
 from tests.support.servers import flavours
 
-from .deployment import wait_for
+from .deployment import V0_2, V0_3, releases_since, wait_for
 
 pytestmark = [pytest.mark.extended, pytest.mark.parametrize("server", flavours(), indirect=True)]
 
@@ -31,10 +31,19 @@ with app.workflow(name) as flow:
     flow.add(record, f"{name}-last", added)
 print(flow.id)
 """
+#: For each number, enqueues a job in each of two groups and one in a sequence, where priorities must not matter.
+PRODUCE_ORDERED = """
+import sys
+from tasks import record
+for group in "ab":
+    record.options(group=group).enqueue_many((f"{group}-{number}",) for number in sys.argv[1:])
+for number in sys.argv[1:]:
+    record.options(sequence="ledger", priority=int(number)).enqueue(f"entry-{number}")
+"""
 
 
 def labels(name):
-    """The jobs of a round, except the unique and debounced ones."""
+    """Return the jobs of a round, except the unique and debounced ones."""
     numbered = [f"{kind}-{number}" for kind in ("plain", "limited", "batch") for number in range(10)]
     steps = ["first", "added-0", "added-1", "added-2", "last"]
     return [f"{name}: 10 of 10", *(f"{name}-{label}" for label in numbered + steps)]
@@ -72,6 +81,28 @@ def test_both_versions_produce_and_run_every_kind_of_job(deployment, previous, a
         assert sum(queue["totals"]["completed"] for queue in queues) == len(expected) + len(flows)
 
 
+@pytest.mark.parametrize("previous", releases_since(V0_3), indirect=True)
+def test_both_versions_share_groups_sequences_and_the_history(deployment, previous, app):
+    for pool, other in ((previous, deployment), (deployment, previous)):
+        other.python("-c", PRODUCE_ORDERED, "1", "2")
+        pool.python("-c", PRODUCE_ORDERED, "3", "4")
+        pool.cli(*START, "--burst")
+        assert [label for label in pool.runs() if "entry" in label] == ["entry-1", "entry-2", "entry-3", "entry-4"]
+        assert [label for label in pool.runs() if "entry" not in label] == [
+            "a-1",
+            "b-1",
+            "a-2",
+            "b-2",
+            "a-3",
+            "b-3",
+            "a-4",
+            "b-4",
+        ]
+    assert list(app.jobs()) == []
+    for host in (previous, deployment):
+        assert sorted(run["args"][0] for run in host.json("runs")) == sorted(previous.runs() + deployment.runs())
+
+
 def test_both_versions_offer_the_same_schedules(deployment, previous, app, server):
     def ticks():
         return [job for job in app.jobs(queue="ticks") if job.args == ["paused"]]
@@ -89,7 +120,10 @@ def test_both_versions_offer_the_same_schedules(deployment, previous, app, serve
     assert len({json.loads(row)["tick"] for row in rows}) == len(rows)
 
 
-def test_previous_pool_finishes_a_workflow_with_a_key_and_deletes_the_key(previous, app):
+@pytest.mark.parametrize(
+    ("previous", "knows_keys"), [(V0_2, False), *((one, True) for one in releases_since(V0_3))], indirect=["previous"]
+)
+def test_previous_pool_finishes_a_workflow_with_a_key_and_deletes_only_unknown_keys(previous, app, knows_keys):
     def submit():
         with app.workflow(idempotency_key="once") as flow:
             flow.add("record", "last", flow.add("spread", "added", 2))
@@ -102,7 +136,10 @@ def test_previous_pool_finishes_a_workflow_with_a_key_and_deletes_the_key(previo
     key.commit(due_in_ms=0)
     previous.cli(*START, "--burst")
     assert flow.step(1).result(0) == [0, 1]
-    assert key_record(app.store, "default", "once").header() is None
+    if knows_keys:
+        assert submit().id == flow.id
+    else:
+        assert key_record(app.store, "default", "once").header() is None
 
 
 def test_previous_master_refuses_to_reload_into_the_current_code(previous, app):
