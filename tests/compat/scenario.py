@@ -81,7 +81,7 @@ def write_import(app, deployment):
 
 
 def write_policies(app, deployment):
-    """Unique, debounced and expiring jobs, a checkpoint and typed arguments."""
+    """Leave unique, debounced and expiring jobs, a checkpoint and typed arguments."""
     enqueue(app, "pages", "pages", 4, queue="policies")
     drain(deployment, "policies")
     enqueue(app, "record", "unique", queue="policies", unique="until-end")
@@ -137,7 +137,7 @@ def write_inbox(app, deployment):
 
 
 def write_fallback(app, server_pid):
-    """Enqueue while Redis is frozen. The first call reaches it late, so that job is in Redis and in a file."""
+    """Enqueue while Redis is frozen. The first call arrives late, so its job is both in Redis and in a file."""
     enqueue(app, "record", "warm-up", queue="late")
     os.kill(server_pid, signal.SIGSTOP)
     try:

@@ -1,4 +1,7 @@
-"""The application that old and current versions both run. Handlers append their label to `runs.log`."""
+"""The application that old and current versions both run. Use only names that each version has.
+
+Handlers append their label to `runs.log`.
+"""
 
 import time
 from decimal import Decimal

@@ -15,7 +15,7 @@ from .scenario import IMPORT, ROWS, VALUE
 from .snapshot import restore
 
 START = ("start", "tasks:app", "-n", "1", "--sweep", "50ms")
-#: A master watches an expired lease for a third of its own lease before it recovers the jobs.
+#: A master waits for a third of its `lease` setting before it recovers the jobs of an expired lease.
 RECOVER = (*START, "--lease", "3s")
 
 since_0_2 = pytest.mark.parametrize("released", releases_since(V0_2), indirect=True)

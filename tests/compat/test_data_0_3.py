@@ -10,7 +10,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 import pytest
 
 from batchq import State, Word
-from tests.apps.conftest import require
+from tests.support.dependencies import require
 
 from .deployment import V0_3, releases_since, wait_for
 from .scenario import IMPORT

@@ -1,4 +1,4 @@
-"""0.2.0 beside groups and sequences."""
+"""0.2.0 refuses groups and sequences, and its imports resume without them."""
 
 import json
 import subprocess
@@ -16,7 +16,7 @@ pytestmark = [
 ]
 
 
-def test_released_pool_stops_at_the_first_job_with_a_sequence(deployment, app):
+def test_0_2_pool_stops_at_the_first_job_with_a_sequence(deployment, app):
     deployment.install_commit(V0_2)
     with deployment.running("start", "tasks:app", "-n", "1") as master:
         app.enqueue("record", ["plain"], result=True).result(60)
@@ -32,7 +32,7 @@ def test_released_pool_stops_at_the_first_job_with_a_sequence(deployment, app):
 
 
 @pytest.mark.parametrize("server", ["spool"], indirect=True)
-def test_released_import_resumes_with_its_policy_and_its_envelope_keys(deployment, app):
+def test_0_2_import_resumes_with_its_policy_and_its_envelope_keys(deployment, app):
     (deployment.folder / "keyed.py").write_text(
         "from batchq import App\napp = App()\napp.job(name='load', unique=lambda n: n)(lambda n: None)\n"
     )

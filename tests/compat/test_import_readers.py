@@ -11,7 +11,7 @@ from tests.support.workbooks import xlsx
 
 from .deployment import V0_2, Deployment, has_commit
 
-#: Runs several imports, and interrupts each after its first chunk.
+#: Runs several imports under 0.2.0, and interrupts each after its first chunk.
 INTERRUPTED = """
 import json, sys
 from batchq.cli import main
@@ -42,7 +42,7 @@ FILES = {
 
 @pytest.mark.extended
 @pytest.mark.skipif(not has_commit(V0_2), reason=f"needs git and a history that contains commit {V0_2}")
-def test_interrupted_import_has_no_doubles_or_gaps(spool):  # noqa: F811
+def test_interrupted_import_has_no_duplicates_or_gaps(spool):  # noqa: F811
     previous = Deployment(spool.folder)
     previous.install_commit(V0_2)
     commands = [

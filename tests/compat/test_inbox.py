@@ -1,4 +1,4 @@
-"""The current code finishes the inbox files that a release had half stored when it was killed."""
+"""The current code finishes the inbox files that a release had partly stored when it was killed."""
 
 import json
 import os
@@ -51,7 +51,7 @@ def finish_jobs(store, worker):
 
 
 @pytest.mark.parametrize("release", RELEASES)
-def test_half_stored_files_are_finished_without_duplicates(deployment, app, release):
+def test_partly_stored_files_are_finished_without_duplicates(deployment, app, release):
     if not has_commit(release):
         pytest.skip("needs git and the history of the releases")
     deployment.install_commit(release)

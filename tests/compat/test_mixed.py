@@ -56,7 +56,7 @@ def test_both_versions_produce_and_run_every_kind_of_job(deployment, previous, a
     def runs():
         return deployment.runs() + previous.runs()
 
-    # Each version alone finishes what both have enqueued. The first unique call and the last debounced one count.
+    # Each version alone runs the jobs of both. Only the first unique call and the last debounced call run.
     expected, flows = [], []
     for pool, other, first, second in ((previous, deployment, "a", "b"), (deployment, previous, "c", "d")):
         flows += [produce(other, first, first), produce(pool, second, first)]
@@ -77,7 +77,7 @@ def test_both_versions_produce_and_run_every_kind_of_job(deployment, previous, a
     assert not any(gate.busy or gate.waiting for gate in app.gates("default"))
     for host in (previous, deployment):
         queues = json.loads(host.cli("status", "--json"))["queues"].values()
-        # The steps that only add steps leave no label.
+        # A step that only adds steps records no label.
         assert sum(queue["totals"]["completed"] for queue in queues) == len(expected) + len(flows)
 
 
@@ -103,7 +103,7 @@ def test_both_versions_share_groups_sequences_and_the_history(deployment, previo
         assert sorted(run["args"][0] for run in host.json("runs")) == sorted(previous.runs() + deployment.runs())
 
 
-def test_both_versions_offer_the_same_schedules(deployment, previous, app, server):
+def test_both_versions_run_the_same_schedules(deployment, previous, app, server):
     def ticks():
         return [job for job in app.jobs(queue="ticks") if job.args == ["paused"]]
 

@@ -1,4 +1,4 @@
-"""0.1.0 workers beside schedules and checkpoints."""
+"""0.1.0 workers run jobs that have a schedule or a checkpoint."""
 
 import pytest
 

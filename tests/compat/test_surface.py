@@ -5,7 +5,7 @@ import json
 import django
 import pytest
 
-from tests.apps.conftest import require
+from tests.support.dependencies import require
 
 from .deployment import HERE, RELEASES, Deployment
 from .snapshot import DATA

@@ -1,4 +1,4 @@
-"""0.1.0 workers beside producers that use unique keys and deadlines."""
+"""0.1.0 workers share a store with producers that use unique keys and deadlines."""
 
 import shutil
 
@@ -15,14 +15,14 @@ pytestmark = [
 ]
 
 
-# The released workers cannot start on Redis 8.6.2 or later.
+# 0.1.0 workers cannot start on Redis 8.6.2 or later.
 @pytest.mark.parametrize("server", ["spool", "valkey"], indirect=True)
 def test_released_worker_frees_keys_and_leaves_deadlines_to_newer_workers(deployment, app):
     deployment.install_commit(V0_1)
     deployment.env["BATCHQ_FALLBACK_EPHEMERAL"] = "true"
     timely = app.enqueue("record", ["timely"], expires=3600, result=True)
     unique = app.enqueue("record", ["unique"], unique="k", result=True)
-    # The released master takes this one from the inbox.
+    # The released master takes this job from the inbox.
     late = app.call("record").options(expires=3600)._new_job(("late",), {}, None)
     drop(str(deployment.spool), [("default", late)], clock=ManualClock(SYSTEM.now_us() // 1000 - 7_200_000))
 
