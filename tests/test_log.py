@@ -17,8 +17,8 @@ from batchq import context, log
 from batchq.core.attempt import Prepared
 from batchq.core.registry import HandlerSpec
 from batchq.job import Claim
-from tests.support.logs import as_before as as_before
 from tests.support.logs import bare_root
+from tests.support.logs import restore_logging as restore_logging
 
 
 def lines_of(format: str, level: str, /, *events: tuple[Any, ...], **keys: Any) -> list[str]:

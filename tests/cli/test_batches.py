@@ -8,7 +8,7 @@ from batchq.core.batch import NewBatch
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.job import Buried, Completed, NewJob, pack_error, pack_row
-from tests.support.commands import Run, Scene
+from tests.support.commands import JobFactory, Run
 
 
 def add(store: Store, batch: str, *ids: str, queue: str = "default") -> None:
@@ -26,7 +26,7 @@ def end(store: Store, *, dead: int, queue: str = "default") -> None:
 
 
 @pytest.fixture
-def store(scene: Scene) -> Store:
+def store(scene: JobFactory) -> Store:
     return scene.store
 
 

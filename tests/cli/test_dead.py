@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from batchq.job import Retried, pack_error
-from tests.support.commands import BATCHQ, Run, Scene, environment
+from tests.support.commands import BATCHQ, JobFactory, Run, environment
 from tests.support.rig import until
 from tests.support.terminal import Terminal
 
@@ -22,7 +22,7 @@ def on_terminal(here: Path, url: str) -> OnTerminal:
 
 
 @pytest.fixture
-def morgue(scene: Scene) -> Scene:
+def morgue(scene: JobFactory) -> JobFactory:
     """Six that failed of three things, on two queues, and one that is still tried."""
     for number in range(3):
         scene.dead(f"t{number}", error=f"timed out after {number}.5 s at 0x7f{number}a")
@@ -35,7 +35,7 @@ def morgue(scene: Scene) -> Scene:
     return scene
 
 
-def test_the_dead_in_groups(run: Run, morgue: Scene) -> None:
+def test_the_dead_in_groups(run: Run, morgue: JobFactory) -> None:
     """Errors that differ in numbers only are one group; the greatest comes first."""
     groups = run("dead", "--json").ended(0).lines
     assert [(one["count"], one["job"], one["queue"]) for one in groups[:1]] == [(3, "deliver", "default")]
@@ -48,7 +48,7 @@ def test_the_dead_in_groups(run: Run, morgue: Scene) -> None:
     assert table[1].split()[-1] == groups[0]["id"]
 
 
-def test_a_group_is_moved_by_its_name(run: Run, morgue: Scene) -> None:
+def test_a_group_is_moved_by_its_name(run: Run, morgue: JobFactory) -> None:
     """What `dead` names, `jobs`, `requeue`, `export` and `purge` choose."""
     group = run("dead", "--json").lines[0]["id"]
     assert {job["id"] for job in run("jobs", "--group", group, "--json").lines} == {"t0", "t1", "t2"}
@@ -59,7 +59,7 @@ def test_a_group_is_moved_by_its_name(run: Run, morgue: Scene) -> None:
     assert {job["id"] for job in run("jobs", "-s", "dead", "--json").lines} == {"u", "i"}
 
 
-def test_the_dead_by_host_job_and_queue(run: Run, morgue: Scene) -> None:
+def test_the_dead_by_host_job_and_queue(run: Run, morgue: JobFactory) -> None:
     """Other ways to put them together; with those that are still tried."""
     assert [(one["count"], one["host"]) for one in run("dead", "--by", "host", "--json").lines] == [(6, "host")]
     assert [(one["count"], one["job"]) for one in run("dead", "--by", "job", "--json").lines] == [
@@ -74,7 +74,7 @@ def test_the_dead_by_host_job_and_queue(run: Run, morgue: Scene) -> None:
     assert [(one["count"], one["dead"]) for one in tried] == [(2, 1)]
 
 
-def test_no_dead(run: Run, scene: Scene) -> None:
+def test_no_dead(run: Run, scene: JobFactory) -> None:
     """An empty morgue is an answer."""
     scene.pending("p")
     assert run("dead").ended(0, "no dead job in all queues").out == ""
@@ -96,12 +96,12 @@ def test_no_dead(run: Run, scene: Scene) -> None:
         (("--group", "00000000"), set()),
     ],
 )
-def test_filters(run: Run, morgue: Scene, args: tuple[str, ...], ids: set[str]) -> None:
+def test_filters(run: Run, morgue: JobFactory, args: tuple[str, ...], ids: set[str]) -> None:
     """By error, host, age and fire-time."""
     assert {job["id"] for job in run("jobs", *args, "--json").ended(0).lines} == ids
 
 
-def test_moves_by_filter(run: Run, morgue: Scene) -> None:
+def test_moves_by_filter(run: Run, morgue: JobFactory) -> None:
     """requeue and cancel move all that is chosen, and nothing else; the sum is printed."""
     assert run("requeue", "--error", "no such user").ended(0).out == "requeued 1\n"
     assert run("cancel", "--state", "pending", "--job", "deliver").ended(0).out == "cancelled 1\n"
@@ -112,13 +112,13 @@ def test_moves_by_filter(run: Run, morgue: Scene) -> None:
 
 
 @pytest.mark.parametrize("verb", ["requeue", "cancel"])
-def test_all_is_never_meant_by_accident(run: Run, morgue: Scene, verb: str) -> None:
+def test_all_is_never_meant_by_accident(run: Run, morgue: JobFactory, verb: str) -> None:
     """Neither ids nor a filter, or both, are wrong usage."""
     for args in ((), ("t0", "--all"), ("t0", "--error", "x")):
         run(verb, *args).refused(2, "--all")
 
 
-def test_a_person_is_asked(on_terminal: OnTerminal, morgue: Scene) -> None:
+def test_a_person_is_asked(on_terminal: OnTerminal, morgue: JobFactory) -> None:
     """On a terminal more than one job is moved after a yes only; the question says how many."""
     with on_terminal("requeue", "--error", "timed out", columns=200) as asked:
         asked.until("Requeue 5 dead jobs with error 'timed out' in all queues? [y/N]")
@@ -135,7 +135,7 @@ def test_a_person_is_asked(on_terminal: OnTerminal, morgue: Scene) -> None:
 
 @pytest.mark.parametrize("args", [("requeue", "u"), ("requeue", "--error", "user"), ("requeue", "--all", "--yes")])
 def test_nobody_is_asked_for_one_job_nor_with_yes(
-    on_terminal: OnTerminal, morgue: Scene, args: tuple[str, ...]
+    on_terminal: OnTerminal, morgue: JobFactory, args: tuple[str, ...]
 ) -> None:
     """One job by id or filter, and --yes: it is done."""
     with on_terminal(*args) as asked:
@@ -144,7 +144,7 @@ def test_nobody_is_asked_for_one_job_nor_with_yes(
         assert "requeued" in asked.text
 
 
-def test_show_tells_the_history(run: Run, scene: Scene) -> None:
+def test_show_tells_the_history(run: Run, scene: JobFactory) -> None:
     """A line an attempt that failed: when, for how long, where, what was next; the newest error in full."""
     worker, claim = scene.active("j")
     for attempt in range(1, 8):

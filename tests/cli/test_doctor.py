@@ -11,7 +11,7 @@ import redis
 from batchq.job import NewJob
 from batchq.spool import drop
 from tests.cli.apps import APP
-from tests.support.commands import Run, Scene
+from tests.support.commands import JobFactory, Run
 from tests.support.servers import Servers, flavours
 
 
@@ -34,7 +34,7 @@ def server(request: pytest.FixtureRequest, servers: Servers) -> str:
     return url
 
 
-def test_a_sound_spool(run: Run, app: str, scene: Scene) -> None:
+def test_a_sound_spool(run: Run, app: str, scene: JobFactory) -> None:
     """Nothing is bad; handlers without limit are named; exit 0."""
     scene.completed("c")
     done = run("doctor", app, "--json").ended(0)
@@ -110,7 +110,7 @@ def test_a_store_that_is_away(run: Run, app: str) -> None:
     assert of(done.lines, "app")
 
 
-def test_an_app_that_cant_be_imported(run: Run, here: Path, scene: Scene) -> None:
+def test_an_app_that_cant_be_imported(run: Run, here: Path, scene: JobFactory) -> None:
     """Bad, and the store is looked at all the same."""
     (here / "shop.py").write_text("import nothing_of_that_name")
     done = run("doctor", "shop:app", "--json").ended(1)
@@ -144,7 +144,7 @@ def test_settings_that_are_wrong(run: Run) -> None:
     assert "BATCHQ_LEASE" in done.lines[0]["text"]
 
 
-def test_what_nobody_looks_after(run: Run, app: str, scene: Scene, tmp_path: Path) -> None:
+def test_what_nobody_looks_after(run: Run, app: str, scene: JobFactory, tmp_path: Path) -> None:
     """Queues that no master serves, paused ones, leases of workers that are gone, files that were dropped."""
     scene.pending("p", "mail")
     scene.store.pause("mail")
@@ -162,7 +162,7 @@ def test_what_nobody_looks_after(run: Run, app: str, scene: Scene, tmp_path: Pat
     assert all(one["advice"] for one in lines if one["level"] != "ok")
 
 
-def test_a_spool_that_all_may_write_to(run: Run, app: str, scene: Scene, tmp_path: Path) -> None:
+def test_a_spool_that_all_may_write_to(run: Run, app: str, scene: JobFactory, tmp_path: Path) -> None:
     """Whoever owns the directory owns the jobs."""
     scene.pending("p")
     (tmp_path / "spool").chmod(0o777)

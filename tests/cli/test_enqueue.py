@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from batchq.core.states import State
-from tests.support.commands import Run, Scene
+from tests.support.commands import JobFactory, Run
 
 
 def test_prints_the_id_alone(run: Run) -> None:
@@ -19,7 +19,7 @@ def test_prints_the_id_alone(run: Run) -> None:
     assert (shown["id"], shown["queue"], shown["state"], shown["priority"]) == (job_id, "default", "pending", 0)
 
 
-def test_options_arrive(run: Run, scene: Scene) -> None:
+def test_options_arrive(run: Run, scene: JobFactory) -> None:
     """Queue, id, priority, attempts and delay are those of the call."""
     call = "enqueue deliver -q mail --id order-7 --priority -5 --max-attempts 1 --in 1h --json"
     assert run(*call.split()).ended(0).json == {"id": "order-7", "created": True, "queue": "mail", "spooled": False}

@@ -14,7 +14,7 @@ import pytest
 from batchq.cli import output
 from batchq.cli.endings import flush
 from batchq.core.states import TOTALS, unaccounted
-from tests.support.commands import BATCHQ, DEADLINE_S, Run, Scene, environment
+from tests.support.commands import BATCHQ, DEADLINE_S, JobFactory, Run, environment
 from tests.support.spools import ingest
 
 
@@ -40,7 +40,7 @@ def test_looking_makes_no_spool(run: Run, tmp_path: Path, command: tuple[str, ..
     assert not (tmp_path / "spool").exists()
 
 
-def test_status_counts_each_state(run: Run, scene: Scene) -> None:
+def test_status_counts_each_state(run: Run, scene: JobFactory) -> None:
     """Counts are jobs in that state now, totals obey the law."""
     scene.dead("d")
     scene.completed("c")
@@ -66,7 +66,7 @@ def test_status_counts_each_state(run: Run, scene: Scene) -> None:
     }
 
 
-def test_status_watches_until_it_is_interrupted(here: Path, url: str, scene: Scene) -> None:
+def test_status_watches_until_it_is_interrupted(here: Path, url: str, scene: JobFactory) -> None:
     """--watch answers again and again; Ctrl-C ends it with 130 and without a traceback."""
     scene.pending("p")
     with subprocess.Popen(
@@ -119,7 +119,7 @@ def test_watch_ends_when_its_reader_leaves(here: Path, url: str) -> None:
         (("--job", "none"), set()),
     ],
 )
-def test_jobs_filters(run: Run, scene: Scene, args: tuple[str, ...], ids: set[str]) -> None:
+def test_jobs_filters(run: Run, scene: JobFactory, args: tuple[str, ...], ids: set[str]) -> None:
     """By state, queue and handler; as a table and as JSON lines."""
     scene.dead("d")
     scene.dead("d2", job="import")
@@ -136,7 +136,7 @@ def test_jobs_filters(run: Run, scene: Scene, args: tuple[str, ...], ids: set[st
         run("jobs", *args).ended(0, "batchq: no ", " job")
 
 
-def test_dead_jobs_say_why(run: Run, scene: Scene) -> None:
+def test_dead_jobs_say_why(run: Run, scene: JobFactory) -> None:
     """The keys that programs rely on for the dead."""
     scene.dead("d", error="boom \x1b[31m")
     [job] = run("jobs", "--state", "dead", "--json").ended(0).lines
@@ -147,7 +147,7 @@ def test_dead_jobs_say_why(run: Run, scene: Scene) -> None:
     assert "\x1b" not in run("jobs").out
 
 
-def test_jobs_says_that_there_are_more(run: Run, scene: Scene) -> None:
+def test_jobs_says_that_there_are_more(run: Run, scene: JobFactory) -> None:
     """The limit cuts, and says so; 0 lists all."""
     for number in range(105):
         scene.pending(f"p{number}")
@@ -161,7 +161,7 @@ def test_jobs_says_that_there_are_more(run: Run, scene: Scene) -> None:
 
 
 @pytest.mark.process
-def test_the_first_line_of_many(here: Path, url: str, scene: Scene) -> None:
+def test_the_first_line_of_many(here: Path, url: str, scene: JobFactory) -> None:
     """A reader that takes one line of many ends it, without a word."""
     for number in range(3000):
         scene.pending(f"p{number}", text="x" * 100)
@@ -194,13 +194,13 @@ def test_jobs_refuses(run: Run, args: tuple[str, ...], said: str) -> None:
     run("jobs", *args).refused(2, said)
 
 
-def test_a_queue_that_was_never_used_is_said(run: Run, scene: Scene) -> None:
+def test_a_queue_that_was_never_used_is_said(run: Run, scene: JobFactory) -> None:
     """An empty list of a queue that nobody knows is most likely a slip."""
     scene.pending("p")
     run("jobs", "-q", "defualt").ended(0, "nothing was ever enqueued to queue defualt; known queues: default")
 
 
-def test_show_says_all(run: Run, scene: Scene) -> None:
+def test_show_says_all(run: Run, scene: JobFactory) -> None:
     """State, arguments and errors, with their traces."""
     scene.dead("d", error="boom")
     out = run("show", "d").ended(0).out
@@ -214,21 +214,21 @@ def test_show_says_all(run: Run, scene: Scene) -> None:
 
 @pytest.mark.parametrize("job_id", ["nope", "", "a b", "x" * 5000, "\x1b[31m", "a\nb", "*"])
 @pytest.mark.parametrize("more", [(), ("--json",)])
-def test_show_of_an_unknown_job(run: Run, scene: Scene, job_id: str, more: tuple[str, ...]) -> None:
+def test_show_of_an_unknown_job(run: Run, scene: JobFactory, job_id: str, more: tuple[str, ...]) -> None:
     """Exit 1, and which."""
     scene.pending("p")
     done = run("show", job_id, *more).refused(1, "not in any queue")
     assert "\x1b" not in done.err
 
 
-def test_show_in_one_queue(run: Run, scene: Scene) -> None:
+def test_show_in_one_queue(run: Run, scene: JobFactory) -> None:
     """-q looks there only."""
     scene.pending("p", "mail")
     run("show", "p", "-q", "mail").ended(0)
     run("show", "p", "-q", "default").ended(1, "not in queue default")
 
 
-def test_workers(run: Run, scene: Scene) -> None:
+def test_workers(run: Run, scene: JobFactory) -> None:
     """What masters published; none is an answer."""
     run("workers").ended(0, "no master is running")
     assert run("workers", "--json").ended(0).out == ""
@@ -252,7 +252,7 @@ def test_workers(run: Run, scene: Scene) -> None:
     assert "2 on 1 host: 1 busy, 1 idle" in run("status").ended(0).out
 
 
-def test_spool_status(run: Run, scene: Scene, tmp_path: Path) -> None:
+def test_spool_status(run: Run, scene: JobFactory, tmp_path: Path) -> None:
     """Files of the inbox, what was moved aside and why; without a spool it says so and makes none."""
     spool = tmp_path / "spool"
     (spool / "inbox" / "new" / "a.json").write_text('{"job":"deliver"}\n')
@@ -272,7 +272,7 @@ def test_spool_status(run: Run, scene: Scene, tmp_path: Path) -> None:
     assert not nowhere.exists()
 
 
-def test_no_colour_and_no_tables_in_a_pipe(run: Run, scene: Scene) -> None:
+def test_no_colour_and_no_tables_in_a_pipe(run: Run, scene: JobFactory) -> None:
     """What is not a terminal gets aligned columns without a single escape."""
     scene.dead("d")
     for args in (("status",), ("jobs",), ("show", "d"), ("workers",)):
@@ -282,7 +282,7 @@ def test_no_colour_and_no_tables_in_a_pipe(run: Run, scene: Scene) -> None:
 
 @pytest.mark.parametrize("more", [{}, {"NO_COLOR": "1"}])
 @pytest.mark.parametrize("columns", ["1", "200"])
-def test_tables_on_a_terminal(here: Path, url: str, scene: Scene, more: dict[str, str], columns: str) -> None:
+def test_tables_on_a_terminal(here: Path, url: str, scene: JobFactory, more: dict[str, str], columns: str) -> None:
     """A terminal of any width gets a table, in colour unless NO_COLOR is set; payloads move no cursor."""
     scene.dead("d", error="boom \x1b[2J [red]x[/red]")
     primary, secondary = os.openpty()
@@ -305,7 +305,7 @@ def test_tables_on_a_terminal(here: Path, url: str, scene: Scene, more: dict[str
         assert b"boom \\x1b[2J [red]x[/red]" in shown
 
 
-def test_text_that_the_locale_can_not_show(run: Run, scene: Scene) -> None:
+def test_text_that_the_locale_can_not_show(run: Run, scene: JobFactory) -> None:
     """An ASCII terminal gets escapes, JSON is UTF-8 all the same."""
     scene.pending("p", text="🙂")
     ascii_only = {"LC_ALL": "C", "PYTHONIOENCODING": "ascii", "PYTHONUTF8": "0", "PYTHONCOERCECLOCALE": "0"}

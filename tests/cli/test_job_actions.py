@@ -6,7 +6,7 @@ import pytest
 
 from batchq.core.states import ResultCode, State
 from tests.contract.policies import with_policy
-from tests.support.commands import Run, Scene
+from tests.support.commands import JobFactory, Run
 from tests.support.operations import a_job
 
 
@@ -16,7 +16,7 @@ def url(any_url: str) -> str:
     return any_url
 
 
-def states(scene: Scene, queue: str = "default") -> dict[str, int]:
+def states(scene: JobFactory, queue: str = "default") -> dict[str, int]:
     return {state: count for state, count in scene.store.stats(queue).counts.items() if count}
 
 
@@ -30,7 +30,7 @@ def test_requeue_names_the_holder_of_a_unique_key(run, scene):
     assert run("requeue", "--all").ended(0).out == "requeued 1, duplicates 1\n"
 
 
-def test_requeue_by_id(run: Run, scene: Scene) -> None:
+def test_requeue_by_id(run: Run, scene: JobFactory) -> None:
     """Dead and kept completed jobs go back; each is named."""
     scene.dead("d")
     scene.completed("c")
@@ -39,7 +39,7 @@ def test_requeue_by_id(run: Run, scene: Scene) -> None:
     assert states(scene) == {"pending": 2}
 
 
-def test_requeue_does_what_it_can(run: Run, scene: Scene) -> None:
+def test_requeue_does_what_it_can(run: Run, scene: JobFactory) -> None:
     """One that can't be requeued does not stop the others; exit 1, and which."""
     scene.dead("d")
     scene.pending("p")
@@ -49,7 +49,7 @@ def test_requeue_does_what_it_can(run: Run, scene: Scene) -> None:
     assert states(scene) == {"pending": 2}
 
 
-def test_requeue_all(run: Run, scene: Scene) -> None:
+def test_requeue_all(run: Run, scene: JobFactory) -> None:
     """All dead jobs, or those of one queue."""
     for number in range(7):
         scene.dead(f"d{number}")
@@ -62,14 +62,14 @@ def test_requeue_all(run: Run, scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("args", [(), ("d", "--all")])
-def test_requeue_wants_ids_or_all(run: Run, scene: Scene, args: tuple[str, ...]) -> None:
+def test_requeue_wants_ids_or_all(run: Run, scene: JobFactory, args: tuple[str, ...]) -> None:
     """Neither and both are wrong usage: all is never meant by accident."""
     scene.dead("d")
     assert run("requeue", *args).refused(2, "--all").err.count("--help") == 1
     assert states(scene) == {"dead": 1}
 
 
-def test_cancel(run: Run, scene: Scene) -> None:
+def test_cancel(run: Run, scene: JobFactory) -> None:
     """Waiting jobs end, a running one is marked, what has ended or is unknown is said."""
     scene.dead("d")
     worker, claim = scene.active("a")
@@ -85,7 +85,7 @@ def test_cancel(run: Run, scene: Scene) -> None:
     assert scene.store.renew("default", [worker], 60_000).marks == ((worker, "a", claim.token),)
 
 
-def test_cancel_for_programs(run: Run, scene: Scene) -> None:
+def test_cancel_for_programs(run: Run, scene: JobFactory) -> None:
     """--json answers a line an id, with the store's word; an id given twice is one."""
     scene.pending("p")
     done = run("cancel", "p", "p", "nope", "--json").ended(1)
@@ -96,7 +96,7 @@ def test_cancel_for_programs(run: Run, scene: Scene) -> None:
     run("cancel").refused(2, "ID")
 
 
-def test_many_ids_at_once(run: Run, scene: Scene) -> None:
+def test_many_ids_at_once(run: Run, scene: JobFactory) -> None:
     """More ids than one step carries."""
     ids = [scene.pending(f"p{number}") for number in range(1100)]
     assert len(run("cancel", *ids).ended(0).out.splitlines()) == 1100
@@ -104,7 +104,7 @@ def test_many_ids_at_once(run: Run, scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("state", ["dead", "completed", "pending", "delayed"])
-def test_purge(run: Run, scene: Scene, state: str) -> None:
+def test_purge(run: Run, scene: JobFactory, state: str) -> None:
     """The jobs of that state go, the others stay."""
     scene.dead("d")
     scene.completed("c")
@@ -117,7 +117,7 @@ def test_purge(run: Run, scene: Scene, state: str) -> None:
     assert run("purge", "--state", state, "--json").ended(0).json == {"purged": 0}
 
 
-def test_purge_filters(run: Run, scene: Scene) -> None:
+def test_purge_filters(run: Run, scene: JobFactory) -> None:
     """By age, handler and queue."""
     scene.dead("d1")
     scene.dead("d2", job="import")
@@ -145,14 +145,14 @@ def test_purge_filters(run: Run, scene: Scene) -> None:
         (("--state", "dead", "stray"), "stray"),
     ],
 )
-def test_purge_refuses(run: Run, scene: Scene, args: tuple[str, ...], said: str) -> None:
+def test_purge_refuses(run: Run, scene: JobFactory, args: tuple[str, ...], said: str) -> None:
     """A filter that can't be read removes nothing."""
     scene.dead("d")
     run("purge", *args).refused(2, said)
     assert states(scene) == {"dead": 1}
 
 
-def test_pause_and_resume(run: Run, scene: Scene) -> None:
+def test_pause_and_resume(run: Run, scene: JobFactory) -> None:
     """A paused queue is not claimed from until it is resumed; status says so."""
     scene.pending("p")
     assert run("pause", "default").ended(0).out == "default  paused\n"
@@ -166,7 +166,7 @@ def test_pause_and_resume(run: Run, scene: Scene) -> None:
 
 
 @pytest.mark.parametrize("command", ["pause", "resume"])
-def test_pause_of_a_queue_that_was_never_used(run: Run, scene: Scene, command: str) -> None:
+def test_pause_of_a_queue_that_was_never_used(run: Run, scene: JobFactory, command: str) -> None:
     """It is done, before the first job comes; a slip is told."""
     scene.pending("p")
     run(command, "defualt").ended(0, "nothing was ever enqueued to queue defualt; known queues: default")

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from batchq.job import NewJob, Retried, pack_error, pack_row
-from tests.support.commands import Run, Scene
+from tests.support.commands import JobFactory, Run
 
 
 @pytest.fixture
@@ -23,7 +23,7 @@ def commands_of(text: str) -> dict[str, str]:
     return dict(re.findall(r"^ *(\w[\w ]+\?)\s+batchq ([^,(\n]+)", text, re.MULTILINE))
 
 
-def test_eight_questions(run: Run, scene: Scene, here: Path) -> None:
+def test_eight_questions(run: Run, scene: JobFactory, here: Path) -> None:
     """Each is answered by one command, which the help names, on either store."""
     # Else imports of other runs on this host would be listed too.
     run = partial(run, env={"BATCHQ_SPOOL": str(here / "inbox")})

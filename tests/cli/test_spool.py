@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.support.commands import Run, Scene
+from tests.support.commands import JobFactory, Run
 from tests.support.spools import ingest
 
 
@@ -21,7 +21,7 @@ def drop(path: Path, name: str, text: str) -> None:
     (path / "inbox" / "tmp" / name).rename(path / "inbox" / "new" / name)
 
 
-def test_check_of_a_well_spool(run: Run, scene: Scene) -> None:
+def test_check_of_a_well_spool(run: Run, scene: JobFactory) -> None:
     scene.dead("d")
     scene.active("a")
     assert "no problems remain" in run("spool", "check").ended(0).out
@@ -30,7 +30,7 @@ def test_check_of_a_well_spool(run: Run, scene: Scene) -> None:
     assert {one["level"] for one in found["findings"]} <= {"note"}
 
 
-def test_check_says_what_repair_would_mend(run: Run, scene: Scene) -> None:
+def test_check_says_what_repair_would_mend(run: Run, scene: JobFactory) -> None:
     """1 while something is to be done, 0 once it is."""
     scene.pending("p")
     run("spool", "sql", "--write", "UPDATE tally SET n_pending=5").ended(0)
@@ -47,7 +47,7 @@ def test_check_where_there_is_no_spool(run: Run, tmp_path: Path) -> None:
     assert not (tmp_path / "none").exists()
 
 
-def test_dump_and_load_move_a_spool(run: Run, scene: Scene, tmp_path: Path) -> None:
+def test_dump_and_load_move_a_spool(run: Run, scene: JobFactory, tmp_path: Path) -> None:
     """Through a pipe, with a line changed on its way."""
     scene.dead("d")
     scene.pending("p")
@@ -66,7 +66,7 @@ def test_dump_and_load_move_a_spool(run: Run, scene: Scene, tmp_path: Path) -> N
     )
 
 
-def test_people_can_look_inside(run: Run, scene: Scene, path: Path) -> None:
+def test_people_can_look_inside(run: Run, scene: JobFactory, path: Path) -> None:
     """As into a directory of files."""
     scene.pending("p", queue="mail", job="send", n=1)
     scene.dead("d")
@@ -97,7 +97,7 @@ def test_people_can_look_inside(run: Run, scene: Scene, path: Path) -> None:
     run("spool", "cat", "inbox/../queue.db").refused(1, "expected inbox/<folder>/<file>")
 
 
-def test_file_that_was_moved_aside_is_mended_and_accepted(run: Run, scene: Scene, path: Path) -> None:
+def test_file_that_was_moved_aside_is_mended_and_accepted(run: Run, scene: JobFactory, path: Path) -> None:
     drop(path, "order.json", '{"job":')
     ingest(scene.store)
     assert "accept" in run("spool", "check").ended(1).out
@@ -109,7 +109,7 @@ def test_file_that_was_moved_aside_is_mended_and_accepted(run: Run, scene: Scene
     assert ingest(scene.store).jobs == 1
 
 
-def test_sql_of_several_lines(run: Run, scene: Scene) -> None:
+def test_sql_of_several_lines(run: Run, scene: JobFactory) -> None:
     """A shell by its stdin: each statement is run when its semicolon has come."""
     scene.pending("p")
     text = "SELECT id\n  FROM job;\nSELECT n_pending, paused FROM tally;"
@@ -118,7 +118,7 @@ def test_sql_of_several_lines(run: Run, scene: Scene) -> None:
     assert run("spool", "sql", "SELECT id, owner FROM job").ended(0).out.split() == ["id", "owner", "p"]
 
 
-def test_salvage_and_vacuum(run: Run, scene: Scene, tmp_path: Path) -> None:
+def test_salvage_and_vacuum(run: Run, scene: JobFactory, tmp_path: Path) -> None:
     scene.pending("p")
     scene.store.close()
     assert "1 jobs saved" in run("spool", "salvage", str(tmp_path / "new")).ended(0).out
@@ -127,7 +127,7 @@ def test_salvage_and_vacuum(run: Run, scene: Scene, tmp_path: Path) -> None:
     assert done["after"] <= done["before"]
 
 
-def test_share_and_back(run: Run, scene: Scene, path: Path) -> None:
+def test_share_and_back(run: Run, scene: JobFactory, path: Path) -> None:
     """With a group that this process is in; `check` finds that in order."""
     group = str(os.getgid())
     assert f"members of {group} may drop files" in run("spool", "share", group).ended(0).out

@@ -14,7 +14,7 @@ from batchq.admin import snapshot
 from batchq.core.clock import ManualClock
 from batchq.core.config import Settings
 from batchq.stores.factory import open_store
-from tests.support.commands import BATCHQ, Run, Scene, environment
+from tests.support.commands import BATCHQ, JobFactory, Run, environment
 from tests.support.servers import Server, flavours
 from tests.support.terminal import Terminal
 
@@ -35,7 +35,7 @@ def top(url: str, here: Path, *args: str, columns: int = 80, rows: int = 24, **e
 
 
 @pytest.mark.parametrize("size", [(80, 24), (160, 50)])
-def test_it_shows_pauses_and_quits(scene: Scene, url: str, here: Path, size: tuple[int, int]) -> None:
+def test_it_shows_pauses_and_quits(scene: JobFactory, url: str, here: Path, size: tuple[int, int]) -> None:
     """Counts as the store has them; `p` pauses and resumes; `q` quits, and the terminal is as before."""
     scene.dead("d", "mail")
     for number in range(12):
@@ -55,7 +55,7 @@ def test_it_shows_pauses_and_quits(scene: Scene, url: str, here: Path, size: tup
         assert shown.raw.rstrip().endswith((OFF, OFF + b"\x1b[?25h"))
 
 
-def test_it_requeues_a_group(scene: Scene, url: str, here: Path) -> None:
+def test_it_requeues_a_group(scene: JobFactory, url: str, here: Path) -> None:
     """`d` opens the dead, enter the error, `r` and a yes send the group back."""
     for number in range(3):
         scene.dead(f"d{number}", "mail", error=f"no user {number}")
@@ -75,7 +75,7 @@ def test_it_requeues_a_group(scene: Scene, url: str, here: Path) -> None:
         assert OFF in shown.raw
 
 
-def test_another_size_is_drawn_anew(scene: Scene, url: str, here: Path) -> None:
+def test_another_size_is_drawn_anew(scene: JobFactory, url: str, here: Path) -> None:
     """A window that grows shows more columns."""
     scene.pending("p")
     with top(url, here) as shown:
@@ -87,7 +87,7 @@ def test_another_size_is_drawn_anew(scene: Scene, url: str, here: Path) -> None:
         assert shown.wait() == 0
 
 
-def test_no_colour(scene: Scene, url: str, here: Path) -> None:
+def test_no_colour(scene: JobFactory, url: str, here: Path) -> None:
     """NO_COLOR is kept."""
     scene.dead("d")
     with top(url, here, NO_COLOR="1") as shown:
@@ -114,7 +114,7 @@ def own_server() -> Iterator[Server]:
 def test_the_server_goes_and_comes(own_server: Server, here: Path) -> None:
     """While it is away that is said at once, keys work, and it goes on by itself."""
     store = open_store(own_server.url, Settings())
-    Scene(store).pending("p")
+    JobFactory(store).pending("p")
     with top(own_server.url, here) as shown:
         shown.until("pending 1 ")
         own_server.kill()
@@ -133,7 +133,7 @@ def test_polling_stays_within_the_command_budget(own_server: Server, monkeypatch
     monkeypatch.setattr(snapshot, "SYSTEM", clock)
     with closing(open_store(own_server.url, Settings())) as store, redis.Redis.from_url(own_server.url) as client:
         for number in range(50):
-            Scene(store).delayed(f"p{number}", f"q{number}")
+            JobFactory(store).delayed(f"p{number}", f"q{number}")
         poller = snapshot.Poller(store, own_server.url, 0.5, lambda: None)
         with client.monitor() as monitor:
             start = clock.monotonic()

@@ -9,7 +9,7 @@ import pytest
 from rich.cells import cell_len
 
 from batchq.cli.output import Column, fit
-from tests.support.commands import BATCHQ, Scene, environment
+from tests.support.commands import BATCHQ, JobFactory, environment
 from tests.support.terminal import Terminal
 
 NAME = "a-queue-with-quite-a-long-name.of-many-parts_and_more.63-chars"
@@ -45,7 +45,7 @@ def test_who_gives_room(needs: tuple[int, ...], room: int, widths: list[int]) ->
 
 @pytest.mark.parametrize("columns", [80, 160])
 @pytest.mark.process
-def test_no_row_of_a_table_wraps(scene: Scene, url: str, here: Path, columns: int) -> None:
+def test_no_row_of_a_table_wraps(scene: JobFactory, url: str, here: Path, columns: int) -> None:
     """Long names, errors of wide characters: no line is wider than the terminal, and a job is one; ids are whole."""
     for number in range(4):
         scene.dead(f"01m8ngny1h00{number}7rxkcqrr56kxd", NAME, HANDLER, ERROR)
@@ -75,7 +75,7 @@ def test_no_row_of_a_table_wraps(scene: Scene, url: str, here: Path, columns: in
     assert len([line for line in told["dead"] if line]) == 2
 
 
-def test_a_watch_draws_whole_frames(scene: Scene, url: str, here: Path) -> None:
+def test_a_watch_draws_whole_frames(scene: JobFactory, url: str, here: Path) -> None:
     """`status --watch`: each frame comes at once behind its clearing, fits the screen, and shows the counts of now."""
     scene.pending("p")
     for number in range(30):

@@ -6,7 +6,7 @@ from batchq.core.checkpoint import pack_checkpoint
 from batchq.features.schedules.queries import list_schedules, run_schedule
 from batchq.features.schedules.scheduler import schedulers
 from batchq.job import Released
-from tests.support.operations import enlist, take
+from tests.support.operations import register_worker, take
 
 from .deployment import V0_1, has_commit
 
@@ -19,7 +19,7 @@ def test_a_released_worker_completes_a_scheduled_job_that_has_a_checkpoint(deplo
     app.schedule(app.call("record"), cron="@yearly", args=["tick"], overlap=False)
     schedulers(store, app.registry.schedules.values())[0].run()
     job_id = run_schedule(store, "record")
-    [claim] = take(store, enlist(store, queue=queue), queue=queue)
+    [claim] = take(store, register_worker(store, queue=queue), queue=queue)
     store.checkpoint(queue, "w1", claim, 1, pack_checkpoint(app.get(job_id).enqueued_ms, b"500", None))
     store.acknowledge(queue, "w1", [Released(claim)])
     assert app.get(job_id).cursor == 500

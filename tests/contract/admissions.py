@@ -8,7 +8,7 @@ from batchq.core.gates import Admission, Gate, GateState
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Claim, Outcome, Retried
-from tests.support.operations import Q, an_error, settle
+from tests.support.operations import Q, acknowledge_one, an_error
 
 
 def ask(
@@ -34,7 +34,7 @@ def gate(store: Store, name: str) -> GateState | None:
 
 
 def end(store: Store, outcome: Outcome, worker: str = "w1") -> ResultCode:
-    return settle(store, outcome, worker)
+    return acknowledge_one(store, outcome, worker)
 
 
 def failed(claim: Claim, most: int = 9, cause: str = "failed") -> Retried:

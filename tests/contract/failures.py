@@ -9,7 +9,7 @@ from batchq.core.store import Store
 from batchq.job import Claim, Retried, pack_error
 from tests.support.operations import Q
 from tests.support.servers import FLAVOURS
-from tests.support.stores import Ground
+from tests.support.stores import Backend
 
 
 def a_trace(way: int = 0, frames: int = 12) -> str:
@@ -37,8 +37,8 @@ def fail(store: Store, claims: list[Claim], errors: list[bytes], *, delay_ms: in
     assert set(store.acknowledge(Q, "w1", outcomes)) <= {ResultCode.OK, ResultCode.DEAD}
 
 
-def stored(ground: Ground, store: Store, name: str) -> dict[bytes, bytes]:
-    if ground.kind not in FLAVOURS:
+def stored(backend: Backend, store: Store, name: str) -> dict[bytes, bytes]:
+    if backend.kind not in FLAVOURS:
         pytest.skip("a spool keeps them on disk, each beside its job")
-    client = ground._servers.get(ground.kind).client
-    return dict(client.hgetall(f"{ground.opened[store]}:{{{Q}}}:{name}"))
+    client = backend._servers.get(backend.kind).client
+    return dict(client.hgetall(f"{backend.opened[store]}:{{{Q}}}:{name}"))

@@ -20,8 +20,8 @@ def offer(store, job):
     return store.enqueue(Q, [job]).holders.get(job.id, job.id)
 
 
-def index_size(ground, store):
+def index_size(backend, store):
     if isinstance(store, SqlStore):
         return len(store._database.query("SELECT id FROM unique_key UNION ALL SELECT id FROM deadline"))
-    client, prefix = ground._servers.get(ground.kind).client, f"{ground.opened[store]}:{{{Q}}}"
+    client, prefix = backend._servers.get(backend.kind).client, f"{backend.opened[store]}:{{{Q}}}"
     return client.hlen(f"{prefix}:unique") + client.zcard(f"{prefix}:deadlines")

@@ -7,7 +7,7 @@ from batchq.core.states import ResultCode
 from batchq.errors import ConfigError
 from batchq.job import Completed
 from batchq.stores.maintenance import sweep
-from tests.support.operations import DAY_MS, OUTCOMES, Q, a_job, enlist, put, settle, take
+from tests.support.operations import DAY_MS, OUTCOMES, Q, a_job, acknowledge_one, put, register_worker, take
 
 LEASE_MS = 600_000
 
@@ -35,17 +35,17 @@ def test_sweep_deletes_jobs_in_every_state_and_then_the_batch(store, clock):
     store.begin(Q, NewBatch("b2", lease_ms=DAY_MS))
     put(store, *(a_job(f"b.{n}", batch="b") for n in range(4)), a_job("b.4", batch="b", delay_ms=DAY_MS))
     put(store, "b.other", a_job("b2.0", batch="b2"))
-    enlist(store)
+    register_worker(store)
     completed, dead, running = take(store, want=3)
-    settle(store, Completed(completed, b"1", DAY_MS))
-    settle(store, OUTCOMES["bury"](dead))
+    acknowledge_one(store, Completed(completed, b"1", DAY_MS))
+    acknowledge_one(store, OUTCOMES["bury"](dead))
     clock.advance(LEASE_MS)
 
     sweep(store, Q, on_dead=False)
     assert store.abandon(Q, "b") == [running.id]
     assert store.get(Q, running.id).cancel
 
-    settle(store, Completed(running, b"1", DAY_MS))
+    acknowledge_one(store, Completed(running, b"1", DAY_MS))
     sweep(store, Q, on_dead=False)
     assert store.stats(Q).counts == {"pending": 2, "delayed": 0, "active": 0, "completed": 0, "dead": 0}
     assert [batch.id for batch in store.batches(Q)] == ["b2"]

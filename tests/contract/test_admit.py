@@ -9,8 +9,8 @@ from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, Lost, Released, Snoozed
 from tests.contract.admissions import ask, end, failed, gate, ids, passing
-from tests.support.operations import Q, an_error, enlist, expire, nonzero, put, read, recover, take
-from tests.support.stores import Ground
+from tests.support.operations import Q, an_error, expire, nonzero, put, read, recover, register_worker, take
+from tests.support.stores import Backend
 
 TWO = Gate("two", limit=2)
 #: How long a limiter waits for a job that it has woken, and how long it remembers failures.
@@ -19,7 +19,7 @@ WOKEN_MS, FORGET_MS = 5_000, 86_400_000
 
 def test_never_more_at_once_than_the_limit_and_in_order(store: Store) -> None:
     """The surplus is delayed, forgiven, and called one by one, the first first, as places become free."""
-    enlist(store)
+    register_worker(store)
     put(store, *"abcdef")
     run = passing(store, TWO)
     assert ids(run) == ["a", "b"]
@@ -41,7 +41,7 @@ def test_never_more_at_once_than_the_limit_and_in_order(store: Store) -> None:
 @pytest.mark.parametrize("verb", ["complete", "retry", "bury", "snooze", "release"])
 def test_every_end_of_a_run_leaves_its_place(store: Store, verb: str) -> None:
     """The next is called, whatever became of the one before."""
-    enlist(store)
+    register_worker(store)
     put(store, *"abc")
     one, _ = passing(store, TWO)
     ends = {
@@ -62,8 +62,8 @@ def test_every_end_of_a_run_leaves_its_place(store: Store, verb: str) -> None:
 
 def test_places_of_a_dead_worker_come_free(store: Store) -> None:
     """By reaping, of what ran and of what is lost."""
-    enlist(store)
-    enlist(store, "w2")
+    register_worker(store)
+    register_worker(store, "w2")
     put(store, *"abcd")
     passing(store, TWO)
     a, b = store.seal(Q, "w1").claims
@@ -77,7 +77,7 @@ def test_places_of_a_dead_worker_come_free(store: Store) -> None:
 
 def test_repeated_call_passes_once(store: Store) -> None:
     """A lost answer: the same claim holds one place, however often it asks; and it leaves once."""
-    enlist(store)
+    register_worker(store)
     put(store, "a")
     claims = take(store)
     assert ask(store, claims, TWO) == [ResultCode.OK]
@@ -93,8 +93,8 @@ def test_repeated_call_passes_once(store: Store) -> None:
 
 def test_stale_claim_passes_nothing(store: Store) -> None:
     """Neither of another worker nor of another token; and one that is marked as cancelled ends there."""
-    enlist(store)
-    enlist(store, "w2")
+    register_worker(store)
+    register_worker(store, "w2")
     put(store, "a", "b", "c")
     a, b, c = take(store, want=3)
     assert ask(store, [a], TWO, worker="w2") == [ResultCode.STALE]
@@ -107,7 +107,7 @@ def test_stale_claim_passes_nothing(store: Store) -> None:
 
 def test_keys_do_not_hinder_each_other(store: Store) -> None:
     """A job waits at its own gate alone; one with several passes all or none."""
-    enlist(store)
+    register_worker(store)
     put(store, *"abcd")
     claims = take(store, want=4)
     one, other, both = Gate("k:one", limit=1), Gate("k:two", limit=1), Gate("all", limit=3)
@@ -120,7 +120,7 @@ def test_keys_do_not_hinder_each_other(store: Store) -> None:
 
 def test_newcomer_does_not_pass_those_that_wait(store: Store) -> None:
     """Also where a place is free, because the one that was called has not come yet."""
-    enlist(store)
+    register_worker(store)
     one = Gate("one", limit=1)
     put(store, *"abc")
     [a] = passing(store, one)
@@ -137,7 +137,7 @@ def test_newcomer_does_not_pass_those_that_wait(store: Store) -> None:
 
 def test_one_that_is_gone_is_not_waited_for(store: Store) -> None:
     """Cancelled or purged while it waits, or after it was called: the next goes."""
-    enlist(store)
+    register_worker(store)
     one = Gate("one", limit=1)
     put(store, *"abcde")
     [a] = passing(store, one)
@@ -149,7 +149,7 @@ def test_one_that_is_gone_is_not_waited_for(store: Store) -> None:
 
 def called(store: Store, gate: Gate) -> Claim:
     """The claim of `b`, which the gate has called when `a` ended, and which has not asked yet; `c` and `d` wait."""
-    enlist(store)
+    register_worker(store)
     put(store, *"abcd")
     [a] = passing(store, gate)
     assert end(store, Completed(a)) is ResultCode.OK
@@ -179,7 +179,7 @@ def test_id_that_comes_again_has_no_place_of_its_former_life(store: Store, verb:
     assert ask(store, [b, c], one) == [ResultCode.PARKED, ResultCode.OK]
 
 
-def test_kept_job_leaves_its_place_when_its_time_is_over(store: Store, clock: Ground) -> None:
+def test_kept_job_leaves_its_place_when_its_time_is_over(store: Store, clock: Backend) -> None:
     """It was called, went well without having asked, and was kept for a while."""
     one = Gate("one", limit=1)
     b = called(store, one)
@@ -194,7 +194,7 @@ def test_kept_job_leaves_its_place_when_its_time_is_over(store: Store, clock: Gr
 
 
 def test_cancelled_woken_job_passes_its_turn_on_at_once(store: Store) -> None:
-    enlist(store)
+    register_worker(store)
     one = Gate("one", limit=1)
     put(store, *"abc")
     [a] = passing(store, one)
@@ -203,9 +203,9 @@ def test_cancelled_woken_job_passes_its_turn_on_at_once(store: Store) -> None:
     assert ids(passing(store, one)) == ["c"]
 
 
-def test_rate_is_kept_in_every_window(store: Store, clock: Ground) -> None:
+def test_rate_is_kept_in_every_window(store: Store, clock: Backend) -> None:
     """Three a minute: three pass, the next when the first is over, each after its own, in order."""
-    enlist(store)
+    register_worker(store)
     gate_of_three = Gate("rate", rate=3, period_ms=60_000)
     put(store, *"abcdefgh")
     run = passing(store, gate_of_three)
@@ -224,9 +224,9 @@ def test_rate_is_kept_in_every_window(store: Store, clock: Ground) -> None:
     assert {read(store, id).attempt for id in "def"} == {1}
 
 
-def test_circuit_opens_forgives_probes_and_closes(store: Store, clock: Ground) -> None:
+def test_circuit_opens_forgives_probes_and_closes(store: Store, clock: Backend) -> None:
     """Three failures in a row open it; what fails from then on is forgiven; one probe goes, and closes it."""
-    enlist(store)
+    register_worker(store)
     host = Gate("host", threshold=3, reset_ms=30_000)
     put(store, *"abcdef")
     run = passing(store, host, want=5)
@@ -264,7 +264,7 @@ def test_circuit_opens_forgives_probes_and_closes(store: Store, clock: Ground) -
 
 def test_success_in_between_keeps_it_closed(store: Store) -> None:
     """Failures in a row count; an answer that no retry mends is an answer; a crash of our own is none."""
-    enlist(store)
+    register_worker(store)
     host = Gate("host", threshold=2, reset_ms=30_000)
     put(store, *"abcdef")
     a, b, c, d, e, f = passing(store, host)
@@ -276,9 +276,9 @@ def test_success_in_between_keeps_it_closed(store: Store) -> None:
     assert (found.phase, found.failures) == ("closed", 1)
 
 
-def test_probe_that_is_cut_off_makes_room_for_the_next(store: Store, clock: Ground) -> None:
+def test_probe_that_is_cut_off_makes_room_for_the_next(store: Store, clock: Backend) -> None:
     """Released or snoozed: it said nothing about the other side."""
-    enlist(store)
+    register_worker(store)
     host = Gate("host", threshold=1, reset_ms=1)
     put(store, *"ab")
     [a] = passing(store, host, want=1)
@@ -294,7 +294,7 @@ def test_probe_that_is_cut_off_makes_room_for_the_next(store: Store, clock: Grou
 
 def test_place_that_was_given_back_unknowingly_is_free(store: Store) -> None:
     """An answer was lost, and who released the claim did not know that it had passed."""
-    enlist(store)
+    register_worker(store)
     put(store, *"ab")
     [a] = take(store)
     assert ask(store, [a], TWO) == [ResultCode.OK]
@@ -305,9 +305,9 @@ def test_place_that_was_given_back_unknowingly_is_free(store: Store) -> None:
     assert found.busy == 2
 
 
-def test_nothing_is_kept_of_keys_that_are_not_used(store: Store, clock: Ground) -> None:
+def test_nothing_is_kept_of_keys_that_are_not_used(store: Store, clock: Backend) -> None:
     """Limits may have millions of keys: what is known of each goes with its window, of its failures after a day."""
-    enlist(store)
+    register_worker(store)
     keys = [f"key {n}" for n in range(30)]
     put(store, *keys)
     claims = take(store, want=30)
@@ -328,12 +328,12 @@ def test_nothing_is_kept_of_keys_that_are_not_used(store: Store, clock: Ground) 
     assert store.gates(Q) == []
     clock.advance(2_000)
     store.promote(Q)
-    assert clock.at_gates(store, Q) == 0
+    assert clock.limiter_entries(store, Q) == 0
 
 
-def test_nothing_is_kept_of_jobs_that_are_gone(store: Store, clock: Ground) -> None:
+def test_nothing_is_kept_of_jobs_that_are_gone(store: Store, clock: Backend) -> None:
     """Cancelled or purged while they wait, or cancelled while they ask."""
-    enlist(store)
+    register_worker(store)
     one = Gate("one", limit=1)
     put(store, *"abcdef")
     [a] = passing(store, one)
@@ -351,12 +351,12 @@ def test_nothing_is_kept_of_jobs_that_are_gone(store: Store, clock: Ground) -> N
     assert end(store, Completed(f)) is ResultCode.OK
     clock.advance(WOKEN_MS + 100)
     store.promote(Q)
-    assert clock.at_gates(store, Q) == 0
+    assert clock.limiter_entries(store, Q) == 0
 
 
-def test_next_is_called_when_the_first_has_been_in_vain(store: Store, clock: Ground) -> None:
+def test_next_is_called_when_the_first_has_been_in_vain(store: Store, clock: Backend) -> None:
     """Within seconds: after a call that nobody followed, and at a gate that was waiting for a time."""
-    enlist(store)
+    register_worker(store)
     one, host = Gate("one", limit=1), Gate("host", threshold=1, reset_ms=30_000)
     put(store, *"abc")
     [a] = passing(store, one)
@@ -378,7 +378,7 @@ def test_next_is_called_when_the_first_has_been_in_vain(store: Store, clock: Gro
 
 def test_limits_that_are_taken_away_let_all_go(store: Store) -> None:
     """Whoever knows of no gate any more passes, and calls those that wait there: a hundred at most are on their way."""
-    enlist(store)
+    register_worker(store)
     put(store, *(f"{n:03d}" for n in range(250)))
     [first] = passing(store, Gate("one", limit=1, threshold=1, reset_ms=60_000), want=250)
     assert end(store, Completed(first)) is ResultCode.OK
@@ -393,9 +393,9 @@ def test_limits_that_are_taken_away_let_all_go(store: Store) -> None:
     assert store.gates(Q) == []
 
 
-def test_sweep_calls_no_more_at_once_than_a_server_bears(store: Store, clock: Ground) -> None:
+def test_sweep_calls_no_more_at_once_than_a_server_bears(store: Store, clock: Backend) -> None:
     """A thousand or so; the next sweep goes on with the other gates."""
-    enlist(store)
+    register_worker(store)
     doors = [Gate(f"g{n:02d}", rate=100, period_ms=60_000) for n in range(12)]
     for door in doors:
         put(store, *(f"{door.name} {n}" for n in range(200)))
@@ -412,7 +412,7 @@ def test_sweep_calls_no_more_at_once_than_a_server_bears(store: Store, clock: Gr
 
 def test_cancelled_job_says_nothing_about_the_other_side(store: Store) -> None:
     """Whoever cancels what runs there opens no circuit."""
-    enlist(store)
+    register_worker(store)
     host = Gate("host", threshold=1, reset_ms=30_000)
     put(store, *"ab")
     a, b = passing(store, host)

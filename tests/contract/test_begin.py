@@ -16,23 +16,23 @@ from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
-    enlist,
+    acknowledge_one,
+    batch_stats,
     listed,
     put,
     read,
-    seen,
-    settle,
+    register_worker,
     snapshot,
     take,
 )
-from tests.support.stores import Ground
+from tests.support.stores import Backend
 
 
 def test_a_new_batch_counts_nothing_and_is_open(store: Store) -> None:
     """It stands from its beginning on, by the store's clock, and makes its queue known."""
     before = store.now_ms()
     assert store.begin(Q, NewBatch("b", 'night"ly\n\u00e9')) is ResultCode.OK
-    batch = seen(store)
+    batch = batch_stats(store)
     assert (batch.total, batch.pending, batch.closed, batch.finished) == (0, 0, False, False)
     assert batch.name == 'night"ly\n\u00e9'
     assert before <= batch.began_ms <= before + DRIFT_MS
@@ -47,7 +47,7 @@ def test_a_batch_that_stands_is_left_as_it_is(store: Store) -> None:
     store.begin(Q, NewBatch("b", "first"))
     put(store, a_job("a", batch="b"))
     assert store.begin(Q, NewBatch("b", "second")) is ResultCode.KNOWN
-    assert (seen(store).name, seen(store).total) == ("first", 1)
+    assert (batch_stats(store).name, batch_stats(store).total) == ("first", 1)
 
 
 def test_only_new_jobs_join(store: Store) -> None:
@@ -62,7 +62,7 @@ def test_only_new_jobs_join(store: Store) -> None:
         ResultCode.OK,
     ]
     assert store.enqueue(Q, jobs, IdempotencyKey("lane", 1)).codes == [ResultCode.AGAIN] * 4
-    assert (seen(store).total, seen(store).pending) == (2, 2)
+    assert (batch_stats(store).total, batch_stats(store).pending) == (2, 2)
     assert [read(store, id).batch for id in ("a", "c", "d")] == ["", "b", "b"]
     assert read(store, "c").as_dict()["batch"] == "b"
     assert "batch" not in read(store, "a").as_dict()
@@ -78,14 +78,14 @@ def test_a_batch_that_is_not_there_refuses_the_call(store: Store) -> None:
     assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.OK]
 
 
-def test_batches_are_forgotten_some_days_after_their_end(store: Store, clock: Ground) -> None:
+def test_batches_are_forgotten_some_days_after_their_end(store: Store, clock: Backend) -> None:
     """Those in which something is pending stay; a dead job of a forgotten one can still be sent round."""
     for id in ("empty", "waits", "dead"):
         store.begin(Q, NewBatch(id))
     put(store, a_job("a", batch="dead"), a_job("c", batch="waits", delay_ms=30 * DAY_MS))
-    enlist(store)
+    register_worker(store)
     [claim] = take(store)
-    settle(store, OUTCOMES["bury"](claim))
+    acknowledge_one(store, OUTCOMES["bury"](claim))
     clock.advance(6.9 * DAY_MS)
     store.promote(Q)
     assert len(store.batches(Q)) == 3
@@ -97,7 +97,7 @@ def test_batches_are_forgotten_some_days_after_their_end(store: Store, clock: Gr
     assert store.batch(Q, "dead") is None
 
 
-def test_batches_are_listed_with_those_under_way_first(store: Store, clock: Ground) -> None:
+def test_batches_are_listed_with_those_under_way_first(store: Store, clock: Backend) -> None:
     """Then by their end, the latest first; a part of them on request."""
     for n, id in enumerate(("b1", "b2", "b3", "b4")):
         clock.advance(5_000)
@@ -115,4 +115,4 @@ def test_many_jobs_of_many_batches_join_in_one_call(store: Store) -> None:
     put(store, *(a_job(f"a{n}", batch=f"b{n % 7}") for n in range(480)))
     counts = {batch.id: batch.total for batch in store.batches(Q)}
     assert counts == {f"b{n}": 480 // 7 + (n < 480 % 7) for n in range(7)}
-    assert orjson.loads(orjson.dumps(seen(store, "b0").as_dict()))["pending"] == 69
+    assert orjson.loads(orjson.dumps(batch_stats(store, "b0").as_dict()))["pending"] == 69

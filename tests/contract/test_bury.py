@@ -10,24 +10,24 @@ from batchq.job import Buried
 from tests.support.operations import (
     DAY_MS,
     Q,
+    acknowledge_one,
     active,
     an_error,
-    enlist,
     listed,
     nonzero,
     put,
     read,
+    register_worker,
     retried,
-    settle,
     take,
 )
-from tests.support.stores import Ground
+from tests.support.stores import Backend
 
 
 @pytest.mark.parametrize("reason", ["buried", "no_handler", "a-word.of_its:own"])
 def test_buried_job_is_dead_at_once_with_its_reason(store: Store, reason: str) -> None:
     """No budget is asked; the morgue keeps reason and error."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "a")
     before = store.now_ms()
     assert store.acknowledge(Q, "w1", [Buried(claim, reason, an_error("no mending"))]) == [ResultCode.OK]
@@ -40,30 +40,30 @@ def test_buried_job_is_dead_at_once_with_its_reason(store: Store, reason: str) -
     assert nonzero(store) == {"enqueued": 1, "dead": 1}
 
 
-def test_error_of_the_burial_stands_before_those_of_the_retries(store: Store, clock: Ground) -> None:
+def test_error_of_the_burial_stands_before_those_of_the_retries(store: Store, clock: Backend) -> None:
     """The newest error is the one that ended it."""
-    enlist(store)
-    settle(store, retried(active(store, "a"), error=an_error("first")))
+    register_worker(store)
+    acknowledge_one(store, retried(active(store, "a"), error=an_error("first")))
     clock.advance(20_000)
     [claim] = take(store)
-    assert settle(store, Buried(claim, "buried", an_error("second"))) is ResultCode.OK
+    assert acknowledge_one(store, Buried(claim, "buried", an_error("second"))) is ResultCode.OK
     assert [error["error"] for error in read(store, "a").errors] == ["second", "first"]
 
 
-def test_dead_are_listed_by_their_time_of_death(store: Store, clock: Ground) -> None:
+def test_dead_are_listed_by_their_time_of_death(store: Store, clock: Backend) -> None:
     """Whoever died first is first, however the id reads."""
-    enlist(store)
+    register_worker(store)
     put(store, "c", "a", "b")
     for claim in take(store, want=3):
-        assert settle(store, Buried(claim, "buried", an_error())) is ResultCode.OK
+        assert acknowledge_one(store, Buried(claim, "buried", an_error())) is ResultCode.OK
         clock.advance(10_000)
     assert listed(store, State.DEAD) == ["c", "a", "b"]
 
 
-def test_dead_stay_until_somebody_acts(store: Store, clock: Ground) -> None:
+def test_dead_stay_until_somebody_acts(store: Store, clock: Backend) -> None:
     """No sweep brings them back or removes them."""
-    enlist(store)
-    settle(store, Buried(active(store, "a"), "buried", an_error()))
+    register_worker(store)
+    acknowledge_one(store, Buried(active(store, "a"), "buried", an_error()))
     clock.advance(60 * DAY_MS)
     store.promote(Q)
     assert take(store, want=5) == []
@@ -72,9 +72,9 @@ def test_dead_stay_until_somebody_acts(store: Store, clock: Ground) -> None:
 
 def test_marked_job_is_cancelled_instead(store: Store) -> None:
     """A cancel mark ends it without a place in the morgue."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "a")
     store.cancel(Q, ["a"])
-    assert settle(store, Buried(claim, "buried", an_error())) is ResultCode.CANCELLED
+    assert acknowledge_one(store, Buried(claim, "buried", an_error())) is ResultCode.CANCELLED
     assert store.get(Q, "a") is None
     assert nonzero(store) == {"enqueued": 1, "cancelled": 1}

@@ -12,14 +12,14 @@ from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
+    acknowledge_one,
     an_error,
-    enlist,
     listed,
     lost,
     put,
     read,
+    register_worker,
     retried,
-    settle,
     take,
     totals,
 )
@@ -31,9 +31,9 @@ ONE_AT_A_TIME = Gate("debounce k", limit=1)
 
 
 @pytest.fixture
-def store(ground):
-    store = ground.open(RetentionPeriods(remember_ms=60_000))
-    enlist(store)
+def store(backend):
+    store = backend.open(RetentionPeriods(remember_ms=60_000))
+    register_worker(store)
     return store
 
 
@@ -94,7 +94,7 @@ def test_older_call_is_dropped_once_a_newer_one_is_claimed(store):
 
 
 def test_started_call_is_remembered_for_a_time(store, clock):
-    settle(store, Completed(started(store, "a")))
+    acknowledge_one(store, Completed(started(store, "a")))
     older = made_earlier(store, debounced("older"), 1)
     clock.advance(59_999)
     store.promote(Q)
@@ -126,7 +126,7 @@ def test_waiting_job_that_has_made_progress_keeps_its_arguments(store, clock, pr
     claim = started(store, "a")
     if progress == "checkpoint":
         store.checkpoint(Q, "w1", claim, 1, pack_checkpoint(store.now_ms(), b"1", None))
-    settle(store, OUTCOMES["retry" if progress == "attempt" else "snooze"](claim))
+    acknowledge_one(store, OUTCOMES["retry" if progress == "attempt" else "snooze"](claim))
     clock.advance(10_000)
     store.trip(Q, ONE_AT_A_TIME.name, 500)
     assert admit(store, *take(store)) is ResultCode.PARKED
@@ -138,7 +138,7 @@ def test_waiting_job_that_has_made_progress_keeps_its_arguments(store, clock, pr
 def test_older_call_does_not_wait_for_another_attempt(store, outcome):
     claim = started(store, "a")
     put(store, debounced("b"))
-    assert settle(store, outcome(claim)) is ResultCode.SUPERSEDED
+    assert acknowledge_one(store, outcome(claim)) is ResultCode.SUPERSEDED
     assert (store.get(Q, "a"), totals(store)["cancelled"]) == (None, 1)
     assert offer(store, debounced("c")) == "b"
 
@@ -154,7 +154,7 @@ def test_older_call_does_not_wait_for_a_limiter(store):
 def test_older_call_without_attempts_left_is_dead(store):
     claim = started(store, "a")
     put(store, debounced("b"))
-    assert settle(store, retried(claim, max_attempts=1)) is ResultCode.DEAD
+    assert acknowledge_one(store, retried(claim, max_attempts=1)) is ResultCode.DEAD
 
 
 def test_claimed_call_starts_while_the_newer_one_waits(store, clock):
@@ -170,18 +170,18 @@ def test_claimed_call_does_not_start_after_a_newer_one(store, clock, has_ended):
     clock.advance(1)
     newer = started(store, "b")
     if has_ended:
-        settle(store, Completed(newer))
+        acknowledge_one(store, Completed(newer))
     assert admit(store, older) is ResultCode.SUPERSEDED
     assert listed(store, State.DELAYED) == []
 
 
 def test_requeue_does_not_run_an_older_call(store, clock):
-    settle(store, Buried(started(store, "a"), "buried", an_error()))
+    acknowledge_one(store, Buried(started(store, "a"), "buried", an_error()))
     clock.advance(1)
     newer = started(store, "b")
     results = store.requeue(Q, ["a"])
     assert (results.codes, results.holders) == ([ResultCode.DUPLICATE], {"a": "b"})
-    settle(store, Buried(newer, "buried", an_error()))
+    acknowledge_one(store, Buried(newer, "buried", an_error()))
     assert store.requeue(Q, ["a", "b"]).codes == [ResultCode.SUPERSEDED, ResultCode.OK]
     assert admit(store, *take(store)) is ResultCode.OK
 
@@ -200,5 +200,5 @@ def test_older_call_does_not_start_after_the_key_was_freed_by_a_cancellation(sto
     store.cancel(Q, ["b"])
     put(store, made_earlier(store, immediate("older"), 1))
     assert admit(store, claim) is ResultCode.OK
-    settle(store, Completed(claim))
+    acknowledge_one(store, Completed(claim))
     assert admit(store, *take(store)) is ResultCode.SUPERSEDED

@@ -3,16 +3,27 @@
 from batchq import Progress, ResultCode, State
 from batchq.core.checkpoint import pack_checkpoint
 from batchq.job import Completed, NewJob
-from tests.support.operations import OUTCOMES, Q, active, enlist, lost, read, recover, save, settle, take
+from tests.support.operations import (
+    OUTCOMES,
+    Q,
+    acknowledge_one,
+    active,
+    lost,
+    read,
+    recover,
+    register_worker,
+    save,
+    take,
+)
 
 
 def test_a_stale_worker_cannot_move_the_cursor(store, clock):
-    first = active(store, "a", enlist(store))
+    first = active(store, "a", register_worker(store))
     assert save(store, first, 500, sequence=7) is ResultCode.OK
     recover(store, "w1", [lost(claim, 1000) for claim in store.seal(Q, "w1").claims])
     assert save(store, first, 501, sequence=8) is ResultCode.STALE
     clock.advance(2000)
-    [second] = take(store, enlist(store, "w2"))
+    [second] = take(store, register_worker(store, "w2"))
     assert read(store, "a").cursor == 500
     assert save(store, second, 900, worker="w2") is ResultCode.OK
     for claim, worker in [(first, "w1"), (first, "w2"), (second, "w1")]:
@@ -21,17 +32,17 @@ def test_a_stale_worker_cannot_move_the_cursor(store, clock):
 
 
 def test_a_delayed_duplicate_does_not_undo_a_later_save(store):
-    claim = active(store, "a", enlist(store))
+    claim = active(store, "a", register_worker(store))
     assert [save(store, claim, n, sequence=n) for n in (9, 10, 9)] == [ResultCode.OK] * 3
     assert read(store, "a").cursor == 10
 
 
 def test_a_checkpoint_is_deleted_with_its_job(store):
-    enlist(store)
+    register_worker(store)
     claims = {verb: active(store, verb) for verb in OUTCOMES}
     for verb, claim in claims.items():
         save(store, claim, 500)
-        settle(store, OUTCOMES[verb](claim))
+        acknowledge_one(store, OUTCOMES[verb](claim))
     assert [bool(one) for one in store.checkpoints(Q, list(claims))] == [verb != "complete" for verb in claims]
     store.cancel(Q, ["retry", "release"])
     store.purge(Q, State.DELAYED, ["snooze"])
@@ -41,7 +52,7 @@ def test_a_checkpoint_is_deleted_with_its_job(store):
 
 def test_a_checkpoint_is_deleted_when_a_worker_completes_all_its_jobs(store):
     """The SQL engine has a fast path for this, which needs generated ids."""
-    enlist(store)
+    register_worker(store)
     store.enqueue(Q, [NewJob(name, b'{"job":"work"}') for name in "ab"])
     claims = take(store, "w1", 2)
     assert [save(store, claim, 500) for claim in claims] == [ResultCode.OK] * 2
@@ -50,16 +61,16 @@ def test_a_checkpoint_is_deleted_when_a_worker_completes_all_its_jobs(store):
 
 
 def test_requeue_resumes_a_dead_job_and_restarts_a_completed_one(store):
-    dead, done = active(store, "dead", enlist(store)), active(store, "done")
+    dead, done = active(store, "dead", register_worker(store)), active(store, "done")
     for outcome in (OUTCOMES["bury"](dead), Completed(done, b"1", 60_000)):
         save(store, outcome.claim, 500)
-        settle(store, outcome)
+        acknowledge_one(store, outcome)
     store.requeue(Q, ["dead", "done"])
     assert (read(store, "dead").cursor, read(store, "done").cursor) == (500, None)
 
 
 def test_a_damaged_record_or_that_of_an_earlier_job_is_ignored(store):
-    claim = active(store, "a", enlist(store))
+    claim = active(store, "a", register_worker(store))
     earlier = pack_checkpoint(store.now_ms() - 1, b"5", Progress(5))
     for n, data in enumerate([earlier, b"{", b"[]", b'{"t":%d,"progress":["x"]}' % store.now_ms()], 1):
         store.checkpoint(Q, "w1", claim, n, data)

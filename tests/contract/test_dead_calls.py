@@ -5,13 +5,13 @@ import pytest
 from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Claims, Completed, DeadCall
 from tests.contract.policies import with_policy
-from tests.support.operations import Q, a_job, active, an_error, enlist, hinted, lost, put, retried, take
+from tests.support.operations import Q, a_job, active, an_error, is_notified, lost, put, register_worker, retried, take
 
 
 @pytest.fixture(autouse=True)
 def workers(store):
-    enlist(store, "w1")
-    enlist(store, "w2")
+    register_worker(store, "w1")
+    register_worker(store, "w2")
 
 
 def bury(store, claim, *, on_dead=True):
@@ -90,10 +90,10 @@ def test_death_and_reaping_notify_a_worker(store):
 
     def notifies(action):
         waiter.arm()
-        while hinted(waiter, 0.05):
+        while is_notified(waiter, 0.05):
             waiter.arm()
         action()
-        return hinted(waiter)
+        return is_notified(waiter)
 
     try:
         assert notifies(lambda: bury(store, claim))

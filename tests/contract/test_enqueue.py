@@ -18,23 +18,23 @@ from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
+    acknowledge_one,
     active,
-    enlist,
     expire,
     listed,
     nonzero,
     put,
+    put_in_state,
     read,
-    settle,
+    register_worker,
     snapshot,
-    stand,
     state_of,
     take,
     take_all,
     totals,
     wait_for,
 )
-from tests.support.stores import Ground
+from tests.support.stores import Backend
 
 
 def test_new_job_is_pending_and_reads_back_as_it_was_sent(store: Store) -> None:
@@ -73,8 +73,8 @@ def test_id_that_stands_twice_in_a_batch_is_known_the_second_time(store: Store) 
 @pytest.mark.parametrize("state", [State.PENDING, State.DELAYED, State.ACTIVE, State.COMPLETED, State.DEAD])
 def test_known_id_changes_nothing(store: Store, state: State) -> None:
     """Wherever the job stands, a second one of its id is refused and leaves no trace."""
-    enlist(store)
-    stand(store, state)
+    register_worker(store)
+    put_in_state(store, state)
     before = snapshot(store)
     assert store.enqueue(Q, [a_job("a", "other", priority=9, delay_ms=5)], IdempotencyKey("lane", 1)).codes == [
         ResultCode.KNOWN
@@ -106,7 +106,7 @@ def test_higher_priority_runs_first_and_equals_by_arrival(store: Store) -> None:
     put(store, a_job("p100", priority=100), a_job("m100", priority=-100), a_job("p9b", priority=9), a_job("p0c"))
     order = ["p100", "p9", "p9b", "p0a", "p0b", "p0c", "m5", "m100"]
     assert listed(store, State.PENDING) == order
-    enlist(store)
+    register_worker(store)
     assert [claim.id for claim in take(store, want=20)] == order
 
 
@@ -124,7 +124,7 @@ def test_delayed_job_fires_at_the_store_s_now_plus_its_delay(store: Store) -> No
 
 
 @pytest.mark.parametrize("delay_ms", [0, -1, -86_400_000])
-def test_delay_of_nothing_or_less_is_pending_at_once(store: Store, clock: Ground, delay_ms: int) -> None:
+def test_delay_of_nothing_or_less_is_pending_at_once(store: Store, clock: Backend, delay_ms: int) -> None:
     """A negative delay means now."""
     put(store, a_job("a", delay_ms=delay_ms))
     assert state_of(store, "a") is State.PENDING
@@ -153,21 +153,21 @@ def test_absolute_fire_time_is_kept_to_the_millisecond(store: Store) -> None:
     assert read(store, "a").since_ms == fire
 
 
-def test_row_carries_the_store_s_times(store: Store, clock: Ground) -> None:
+def test_row_carries_the_store_s_times(store: Store, clock: Backend) -> None:
     """The store puts its now in front of the row, and the fire-time of a delayed job."""
     before = store.now_ms()
     fire = before + 50_000
     put(store, a_job("later", fire_ms=fire), a_job("now"))
     clock.advance(60_000)
     store.promote(Q)
-    enlist(store)
+    register_worker(store)
     rows = {claim.id: orjson.loads(claim.row) for claim in take(store, want=2)}
     assert rows["later"]["at"] == fire
     assert "at" not in rows["now"]
     assert before <= rows["now"]["t"] == rows["later"]["t"] < before + DRIFT_MS
 
 
-def test_jobs_of_one_millisecond_keep_the_order_of_their_arrival(store: Store, clock: Ground) -> None:
+def test_jobs_of_one_millisecond_keep_the_order_of_their_arrival(store: Store, clock: Backend) -> None:
     """Not by id: z comes before a where it arrived before."""
     fire = store.now_ms() + 50_000
     ids = [f"{chr(122 - n % 26)}{n}" for n in range(60)]
@@ -252,19 +252,19 @@ def test_mark_is_set_where_all_ids_were_known(store: Store) -> None:
 
 def test_call_sent_again_after_its_job_is_done_and_gone_runs_nothing(store: Store) -> None:
     """The mark outlives the job: a generated id is not remembered, the call is."""
-    enlist(store)
+    register_worker(store)
     assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.OK]
     [claim] = take(store)
-    assert settle(store, Completed(claim)) is ResultCode.OK
+    assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
     assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.AGAIN]
     assert state_of(store, "a") is None
 
 
-def test_mark_is_forgotten_after_its_time(ground: Ground) -> None:
+def test_mark_is_forgotten_after_its_time(backend: Backend) -> None:
     """Marks are kept for mark_ttl, not for ever."""
-    store = ground.open(RetentionPeriods(mark_ttl_ms=50))
+    store = backend.open(RetentionPeriods(mark_ttl_ms=50))
     assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.OK]
-    ground.advance(60_000)
+    backend.advance(60_000)
     wait_for(
         lambda: store.enqueue(Q, [a_job("b")], IdempotencyKey("lane", 1)).codes != [ResultCode.AGAIN],
         "the mark is forgotten",
@@ -277,15 +277,15 @@ def test_mark_is_forgotten_after_its_time(ground: Ground) -> None:
 
 def test_generated_id_is_forgotten_with_its_job(store: Store) -> None:
     """The next life of such an id is a new job: its token begins at 1."""
-    enlist(store)
+    register_worker(store)
     for _ in range(2):
         claim = active(store, "a")
         assert (claim.token, claim.attempt) == (1, 1)
-        assert settle(store, Completed(claim)) is ResultCode.OK
+        assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
 
 
 def end_by_completion(store: Store) -> None:
-    assert settle(store, Completed(active(store, "a", given=True))) is ResultCode.OK
+    assert acknowledge_one(store, Completed(active(store, "a", given=True))) is ResultCode.OK
 
 
 def end_by_cancel_of_pending(store: Store) -> None:
@@ -301,7 +301,7 @@ def end_by_cancel_of_delayed(store: Store) -> None:
 def end_by_mark(store: Store) -> None:
     claim = active(store, "a", given=True)
     assert store.cancel(Q, ["a"]) == [ResultCode.MARKED]
-    assert settle(store, OUTCOMES["release"](claim)) is ResultCode.CANCELLED
+    assert acknowledge_one(store, OUTCOMES["release"](claim)) is ResultCode.CANCELLED
 
 
 def end_by_purge_of_pending(store: Store) -> None:
@@ -310,12 +310,12 @@ def end_by_purge_of_pending(store: Store) -> None:
 
 
 def end_by_purge_of_dead(store: Store) -> None:
-    stand(store, State.DEAD, "a", given=True)
+    put_in_state(store, State.DEAD, "a", given=True)
     assert store.purge(Q, State.DEAD, ["a"]) == 1
 
 
 def end_by_purge_of_completed(store: Store) -> None:
-    stand(store, State.COMPLETED, "a", given=True)
+    put_in_state(store, State.COMPLETED, "a", given=True)
     assert store.purge(Q, State.COMPLETED, ["a"]) == 1
 
 
@@ -331,9 +331,9 @@ def end_by_purge_of_completed(store: Store) -> None:
         end_by_purge_of_completed,
     ],
 )
-def test_given_id_is_remembered_for_a_day_after_the_end(store: Store, clock: Ground, end) -> None:  # type: ignore[no-untyped-def]
+def test_given_id_is_remembered_for_a_day_after_the_end(store: Store, clock: Backend, end) -> None:  # type: ignore[no-untyped-def]
     """A caller who sends the same id again within `remember` gets no second run, however the first one ended."""
-    enlist(store)
+    register_worker(store)
     end(store)
     assert state_of(store, "a") is None
     clock.advance(DAY_MS - 60_000)
@@ -346,43 +346,43 @@ def test_given_id_is_remembered_for_a_day_after_the_end(store: Store, clock: Gro
     assert store.enqueue(Q, [a_job("a", given=True)], IdempotencyKey("lane", 2)).codes == [ResultCode.OK]
 
 
-def test_remember_is_a_limit_of_the_store(ground: Ground) -> None:
+def test_remember_is_a_limit_of_the_store(backend: Backend) -> None:
     """`remember` is what the store was told, counted from the end of the job, not from its enqueue."""
-    store = ground.open(RetentionPeriods(remember_ms=600_000))
-    enlist(store)
+    store = backend.open(RetentionPeriods(remember_ms=600_000))
+    register_worker(store)
     claim = active(store, "a", given=True)
-    ground.advance(3_600_000)
-    assert settle(store, Completed(claim)) is ResultCode.OK
-    ground.advance(540_000)
+    backend.advance(3_600_000)
+    assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
+    backend.advance(540_000)
     assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.KNOWN]
-    ground.advance(120_000)
+    backend.advance(120_000)
     store.promote(Q)
     assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.OK]
 
 
-def test_given_id_of_a_dead_job_is_known_as_long_as_it_stands(store: Store, clock: Ground) -> None:
+def test_given_id_of_a_dead_job_is_known_as_long_as_it_stands(store: Store, clock: Backend) -> None:
     """A dead job's row names its id long after `remember`; purged, the id is forgotten after its time."""
-    enlist(store)
-    stand(store, State.DEAD, "a", given=True)
+    register_worker(store)
+    put_in_state(store, State.DEAD, "a", given=True)
     clock.advance(3 * DAY_MS)
     store.promote(Q)
     assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.KNOWN]
 
 
 def end_dead(store: Store) -> State:
-    stand(store, State.DEAD, "a", given=True)
+    put_in_state(store, State.DEAD, "a", given=True)
     return State.DEAD
 
 
 def end_completed(store: Store) -> State:
-    assert settle(store, Completed(active(store, "a", given=True), b"1", 3 * DAY_MS)) is ResultCode.OK
+    assert acknowledge_one(store, Completed(active(store, "a", given=True), b"1", 3 * DAY_MS)) is ResultCode.OK
     return State.COMPLETED
 
 
 @pytest.mark.parametrize("end", [end_dead, end_completed])
-def test_given_id_outlives_the_row_of_a_finished_job(store: Store, clock: Ground, end) -> None:  # type: ignore[no-untyped-def]
+def test_given_id_outlives_the_row_of_a_finished_job(store: Store, clock: Backend, end) -> None:  # type: ignore[no-untyped-def]
     """Purged within a day of its end it is known for the rest of that day at least, and not for ever."""
-    enlist(store)
+    register_worker(store)
     state = end(store)
     clock.advance(DAY_MS - 120_000)
     assert store.purge(Q, state, ["a"]) == 1
@@ -394,10 +394,10 @@ def test_given_id_outlives_the_row_of_a_finished_job(store: Store, clock: Ground
     assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.OK]
 
 
-def test_given_id_is_remembered_past_a_shorter_retention(store: Store, clock: Ground) -> None:
+def test_given_id_is_remembered_past_a_shorter_retention(store: Store, clock: Backend) -> None:
     """The result is gone after an hour, the id is known for a day."""
-    enlist(store)
-    assert settle(store, Completed(active(store, "a", given=True), b"1", 3_600_000)) is ResultCode.OK
+    register_worker(store)
+    assert acknowledge_one(store, Completed(active(store, "a", given=True), b"1", 3_600_000)) is ResultCode.OK
     clock.advance(7_200_000)
     expire(store)
     assert state_of(store, "a") is None
@@ -405,16 +405,16 @@ def test_given_id_is_remembered_past_a_shorter_retention(store: Store, clock: Gr
 
 
 @pytest.mark.parametrize("end", [end_dead, end_completed])
-def test_given_id_requeued_after_days_is_remembered_from_its_new_end(store: Store, clock: Ground, end) -> None:  # type: ignore[no-untyped-def]
+def test_given_id_requeued_after_days_is_remembered_from_its_new_end(store: Store, clock: Backend, end) -> None:  # type: ignore[no-untyped-def]
     """The sweeps in between forget nothing that still stands."""
-    enlist(store)
+    register_worker(store)
     end(store)
     clock.advance(2 * DAY_MS)
     store.promote(Q)
     assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     store.promote(Q)
     [claim] = take(store)
-    assert settle(store, Completed(claim)) is ResultCode.OK
+    assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
     store.promote(Q)
     assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.KNOWN]
     clock.advance(DAY_MS + 60_000)
@@ -424,11 +424,11 @@ def test_given_id_requeued_after_days_is_remembered_from_its_new_end(store: Stor
 
 def test_given_id_lives_again_by_requeue(store: Store) -> None:
     """A requeued job's id is remembered from its new end."""
-    enlist(store)
-    stand(store, State.DEAD, "a", given=True)
+    register_worker(store)
+    put_in_state(store, State.DEAD, "a", given=True)
     assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     [claim] = take(store)
-    assert settle(store, Completed(claim)) is ResultCode.OK
+    assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
     assert store.enqueue(Q, [a_job("a", given=True)]).codes == [ResultCode.KNOWN]
 
 
@@ -447,9 +447,9 @@ OPAQUE = [
 
 @pytest.mark.parametrize("row", OPAQUE, ids=["numbers", "empty", "unicode", "bytes", "spaces", "lines", "quotes"])
 @pytest.mark.parametrize("delay_ms", [0, 50_000])
-def test_row_passes_unchanged(store: Store, clock: Ground, row: bytes, delay_ms: int) -> None:
+def test_row_passes_unchanged(store: Store, clock: Backend, row: bytes, delay_ms: int) -> None:
     """No store reads a row: what it hands out is what it got, but for the times in front."""
-    enlist(store)
+    register_worker(store)
     put(store, a_job("a", row=row, delay_ms=delay_ms))
     clock.advance(60_000)
     store.promote(Q)
@@ -457,10 +457,10 @@ def test_row_passes_unchanged(store: Store, clock: Ground, row: bytes, delay_ms:
     assert claim.row.endswith(row[1:])
     stamp = claim.row[: -len(row) + 1]
     assert set(orjson.loads(stamp[:-1] + b"}")) == ({"t", "at"} if delay_ms else {"t"})
-    assert settle(store, OUTCOMES["release"](claim)) is ResultCode.OK
+    assert acknowledge_one(store, OUTCOMES["release"](claim)) is ResultCode.OK
     [again] = take_all(store)
     assert again.row == claim.row
-    assert settle(store, Completed(again)) is ResultCode.OK
+    assert acknowledge_one(store, Completed(again)) is ResultCode.OK
 
 
 # -- a full queue ----------------------------------------------------------------------------------------------------
@@ -500,7 +500,7 @@ def test_only_what_is_ready_needs_room(store: Store) -> None:
     ]
     with pytest.raises(QueueFull):
         store.enqueue(Q, [a_job("c")], IdempotencyKey("x", 2), max_pending=2)
-    enlist(store)
+    register_worker(store)
     take(store)
     assert store.enqueue(Q, [a_job("c")], IdempotencyKey("x", 2), max_pending=2).codes == [ResultCode.OK]
 
@@ -511,14 +511,14 @@ def test_a_call_larger_than_the_limit_waits_for_an_empty_queue(store: Store) -> 
     jobs = [a_job(f"b{n}") for n in range(5)]
     with pytest.raises(QueueFull):
         store.enqueue(Q, jobs, IdempotencyKey("x", 1), max_pending=3)
-    enlist(store)
+    register_worker(store)
     take(store)
     assert store.enqueue(Q, jobs, IdempotencyKey("x", 1), max_pending=3).codes == [ResultCode.OK] * 5
 
 
-def test_two_producers_do_not_pass_the_limit_together(ground: Ground, store: Store) -> None:
+def test_two_producers_do_not_pass_the_limit_together(backend: Backend, store: Store) -> None:
     """The look and the enqueue are one step."""
-    handles = [store, ground.another(store)]
+    handles = [store, backend.another(store)]
     refused = []
 
     def produce(handle: Store, name: str) -> None:

@@ -9,10 +9,10 @@ from tests.support.operations import (
     OUTCOMES,
     Q,
     an_error,
-    enlist,
     listed,
     nonzero,
     put,
+    register_worker,
     retried,
     snapshot,
     state_of,
@@ -23,7 +23,7 @@ from tests.support.operations import (
 
 def test_settles_and_claims_in_one_call(store: Store) -> None:
     """`held` counts after the settling; the new claims are those behind."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b", "c", "d")
     claims = take(store, want=2)
     answer = store.exchange(Q, "w1", [Completed(claim) for claim in claims], 5, 0)
@@ -35,7 +35,7 @@ def test_settles_and_claims_in_one_call(store: Store) -> None:
 
 def test_outcomes_of_all_kinds_settle_in_one_call(store: Store) -> None:
     """A batch of mixed ends is the usual one; words come in its order."""
-    enlist(store)
+    register_worker(store)
     put(store, "ok", "failed", "spent", "bad", "later", "back", "marked", "gone", "ok2", "behind")
     claims = {claim.id: claim for claim in take(store, want=9)}
     store.cancel(Q, ["marked"])
@@ -72,7 +72,7 @@ def test_outcomes_of_all_kinds_settle_in_one_call(store: Store) -> None:
 
 def test_released_jobs_can_be_claimed_by_the_same_call(store: Store) -> None:
     """The settling is done before the claim, the batch keeps its order."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b", "c")
     a, b = take(store, want=2)
     answer = store.exchange(Q, "w1", [Released(a), Released(b)], 3, 0)
@@ -81,7 +81,7 @@ def test_released_jobs_can_be_claimed_by_the_same_call(store: Store) -> None:
 
 def test_nothing_wanted_claims_nothing(store: Store) -> None:
     """want = 0 settles only, and asks neither lease nor count."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b")
     [claim] = take(store)
     assert store.exchange(Q, "w1", [Completed(claim)], 0, 7) == Exchange((ResultCode.OK,), Claims(ResultCode.OK))
@@ -90,7 +90,7 @@ def test_nothing_wanted_claims_nothing(store: Store) -> None:
 
 def test_nothing_to_settle_only_claims(store: Store) -> None:
     """An idle worker's exchange is a claim."""
-    enlist(store)
+    register_worker(store)
     put(store, "a")
     answer = store.exchange(Q, "w1", [], 5, 0)
     assert answer.words == ()
@@ -99,7 +99,7 @@ def test_nothing_to_settle_only_claims(store: Store) -> None:
 
 def test_settles_where_nothing_can_be_claimed(store: Store) -> None:
     """A pause or a seal stops the claim, not the settling."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b", "c")
     one, two = take(store, want=2)
     store.pause(Q)
@@ -112,7 +112,7 @@ def test_settles_where_nothing_can_be_claimed(store: Store) -> None:
 
 def test_unregistered_worker_is_told_so(store: Store) -> None:
     """Its outcomes are stale, its claim unknown."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b")
     [claim] = take(store)
     answer = store.exchange(Q, "nobody", [Completed(claim)], 5, 0)
@@ -121,7 +121,7 @@ def test_unregistered_worker_is_told_so(store: Store) -> None:
 
 def test_difference_in_held_settles_and_lists(store: Store) -> None:
     """The outcomes are done; then both sides compare what is left."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b", "c", "d")
     claims = take(store, want=3)
     answer = store.exchange(Q, "w1", [Completed(claims[0])], 5, 0)
@@ -133,7 +133,7 @@ def test_difference_in_held_settles_and_lists(store: Store) -> None:
 
 def test_exchange_sent_again_settles_nothing_twice(store: Store) -> None:
     """After a lost answer: `settled`, nothing counted, and the claims of the first sending are listed by `held`."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b", "c", "d", "e", "f", "g")
     outcomes = [make(claim) for make, claim in zip(OUTCOMES.values(), take(store, want=5), strict=True)]
     first = store.exchange(Q, "w1", outcomes, 1, 0)
@@ -149,7 +149,7 @@ def test_exchange_sent_again_settles_nothing_twice(store: Store) -> None:
 
 def test_large_exchange_is_one_call_for_the_caller(store: Store) -> None:
     """More outcomes than one step carries, of three kinds, and more claims than one step answers."""
-    enlist(store)
+    register_worker(store)
     ids = [f"a{n}" for n in range(1200)]
     for start in range(0, 1200, 480):
         put(store, *ids[start : start + 480])

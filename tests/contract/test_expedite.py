@@ -2,11 +2,22 @@
 
 from batchq import ResultCode, State
 from batchq.core.gates import Admission, Gate
-from tests.support.operations import Q, a_job, active, enlist, listed, put, read, retried, settle, take
+from tests.support.operations import (
+    Q,
+    a_job,
+    acknowledge_one,
+    active,
+    listed,
+    put,
+    read,
+    register_worker,
+    retried,
+    take,
+)
 
 
 def test_scheduled_jobs_and_retries_join_the_end_of_their_priority(store, clock):
-    settle(store, retried(active(store, "retry", enlist(store)), 60_000))
+    acknowledge_one(store, retried(active(store, "retry", register_worker(store)), 60_000))
     put(store, "ready", a_job("later", "x" * 2000, delay_ms=60_000), a_job("urgent", delay_ms=60_000, priority=5))
     clock.advance(1000)
     words = store.expedite(Q, ["later", "retry", "urgent", "later", "ready", "missing"])
@@ -19,7 +30,7 @@ def test_scheduled_jobs_and_retries_join_the_end_of_their_priority(store, clock)
 
 
 def test_a_job_that_waits_for_a_limiter_keeps_its_place(store):
-    enlist(store)
+    register_worker(store)
     store.admit(Q, "w1", [Admission(active(store, name), (Gate("api", limit=1),)) for name in "abc"])
     assert store.expedite(Q, ["a", "c"]) == [ResultCode.REFUSED, ResultCode.PARKED]
     assert store.monitor().waiting(Q, "api", 10) == ["b", "c"]

@@ -5,7 +5,18 @@ from batchq.core.gates import Admission, Gate
 from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed
 from tests.contract.policies import index_size, offer, with_policy
-from tests.support.operations import Q, a_job, enlist, listed, put, read, retried, settle, take, totals
+from tests.support.operations import (
+    Q,
+    a_job,
+    acknowledge_one,
+    listed,
+    put,
+    read,
+    register_worker,
+    retried,
+    take,
+    totals,
+)
 
 
 def expiring(job_id, *args, **options):
@@ -17,7 +28,7 @@ def sweep(store):
     return [job_id for job_id, word in zip(overdue, store.expire(Q, overdue), strict=True) if word is ResultCode.OK]
 
 
-def test_waiting_jobs_expire_in_a_paused_queue(ground, store, clock):
+def test_waiting_jobs_expire_in_a_paused_queue(backend, store, clock):
     put(store, "plain", expiring("a"), expiring("b", priority=5), expiring("c", delay_ms=9000))
     store.pause(Q)
     clock.advance(4999)
@@ -28,42 +39,42 @@ def test_waiting_jobs_expire_in_a_paused_queue(ground, store, clock):
     job = read(store, "a")
     assert (job.job, job.state, job.reason, job.deadline_ms) == ("send", State.DEAD, "expired", store.now_ms())
     assert store.expire(Q, ["a"]) == [ResultCode.REFUSED]
-    assert (totals(store)["dead"], index_size(ground, store)) == (3, 0)
+    assert (totals(store)["dead"], index_size(backend, store)) == (3, 0)
 
 
 def test_running_job_may_complete_but_is_not_retried(store, clock):
-    enlist(store)
+    register_worker(store)
     put(store, expiring("a"), expiring("b"))
     a, b = take(store, want=2)
     clock.advance(5000)
     assert sweep(store) == []
     assert store.promote(Q).overdue == ()
-    assert settle(store, Completed(a)) is settle(store, retried(b)) is ResultCode.OK
+    assert acknowledge_one(store, Completed(a)) is acknowledge_one(store, retried(b)) is ResultCode.OK
     clock.advance(1000)
     assert sweep(store) == ["b"]
     assert [error["kind"] for error in read(store, "b").errors] == ["Expired", "ValueError"]
 
 
 def test_expired_job_leaves_its_limiter(store, clock):
-    enlist(store)
+    register_worker(store)
     put(store, "first", expiring("a"), "last")
     claims = take(store, want=3)
     store.admit(Q, "w1", [Admission(claim, (Gate("g", limit=1),)) for claim in claims])
     clock.advance(5000)
     assert sweep(store) == ["a"]
     assert store.gates(Q)[0].waiting == 1
-    settle(store, Completed(claims[0]))
+    acknowledge_one(store, Completed(claims[0]))
     assert [claim.id for claim in take(store)] == ["last"]
 
 
 def test_expired_probe_does_not_close_a_circuit(store, clock):
-    enlist(store)
+    register_worker(store)
     store.trip(Q, "g", 1000)
     clock.advance(1001)
     put(store, expiring("a"))
     [claim] = take(store)
     assert store.admit(Q, "w1", [Admission(claim, (Gate("g", threshold=1, reset_ms=1000),))]) == [ResultCode.OK]
-    settle(store, Buried(claim, "expired", b""))
+    acknowledge_one(store, Buried(claim, "expired", b""))
     assert [gate.phase for gate in store.gates(Q)] == ["open"]
 
 
@@ -108,9 +119,9 @@ def test_jobs_deep_in_a_backlog_expire_over_several_sweeps(store, clock, monkeyp
 
 
 def test_requeue_lifts_the_deadline_of_a_job_that_the_first_release_forwarded(store):
-    enlist(store)
+    register_worker(store)
     put(store, a_job("a", row=b'{"job":"send!expires","policy":{"ttl":5,"since":1}}'))
     assert read(store, "a").deadline_ms == 6
-    settle(store, Buried(*take(store), "expired", b""))
+    acknowledge_one(store, Buried(*take(store), "expired", b""))
     store.requeue(Q, ["a"])
     assert read(store, "a").deadline_ms is None

@@ -10,7 +10,18 @@ from batchq.core.record import with_policy
 from batchq.core.states import ResultCode, State
 from batchq.errors import QueueFull
 from batchq.job import Buried, Completed, Released
-from tests.support.operations import Q, a_job, an_error, enlist, listed, put, read, retried, settle, take
+from tests.support.operations import (
+    Q,
+    a_job,
+    acknowledge_one,
+    an_error,
+    listed,
+    put,
+    read,
+    register_worker,
+    retried,
+    take,
+)
 
 
 def grouped(job_id, group=None, weight=1, **options):
@@ -34,7 +45,7 @@ def run(store, count, want=1):
 
 @pytest.fixture(autouse=True)
 def _worker(store):
-    enlist(store)
+    register_worker(store)
 
 
 @pytest.mark.parametrize("want", [1, 2, 3, 100])
@@ -96,8 +107,8 @@ def test_cancelling_most_of_a_backlog_costs_its_group_no_turn(store):
 def test_retried_delayed_and_requeued_jobs_rejoin_their_group(store, clock):
     put(store, grouped("b-retry"), grouped("b-dead"), grouped("b-later", delay_ms=2000))
     failed, dead = take(store, want=2)
-    settle(store, retried(failed, 1000))
-    settle(store, Buried(dead, "buried", an_error()))
+    acknowledge_one(store, retried(failed, 1000))
+    acknowledge_one(store, Buried(dead, "buried", an_error()))
     put(store, *many("a", 10))
     clock.advance(2000)
     store.promote(Q)
@@ -128,7 +139,7 @@ def test_job_woken_by_a_limiter_runs_in_the_next_turn_of_its_group(store):
         ResultCode.PARKED,
     ]
     put(store, *many("b", 3), grouped("a2"))
-    settle(store, Completed(claims[0]))
+    acknowledge_one(store, Completed(claims[0]))
     assert run(store, 3) == "b0 a1 b1"
 
 
@@ -155,12 +166,12 @@ def test_any_text_can_name_a_group(store, name):
     assert run(store, 9) == "a0 b0 a1"
 
 
-def test_empty_groups_leave_nothing(ground, store):
+def test_empty_groups_leave_nothing(backend, store):
     put(store, "plain", *many("a", 2), *many("b", 2), grouped("c0", priority=-5), grouped("d0", delay_ms=9000))
     assert run(store, 2) == "a0 b0"
     assert store.cancel(Q, ["a1", "d0"]) == [ResultCode.CANCELLED] * 2
     assert store.purge(Q, State.PENDING, ["b1", "c0"]) == 2
-    assert not [name for name in ground.stored(store) if "group" in name or name == "turns"]
+    assert not [name for name in backend.stored(store) if "group" in name or name == "turns"]
     assert run(store, 9) == "plain"
 
 
@@ -185,13 +196,13 @@ def test_group_that_waited_for_a_circuit_does_not_starve_the_others(store):
         [claim] = take(store)
         order += claim.id[0]
         assert store.admit(Q, "w1", [Admission(claim, (gate,) if order[-1] == "a" else ())]) == [ResultCode.OK]
-        settle(store, Completed(claim))
+        acknowledge_one(store, Completed(claim))
     assert order == "ababab"
 
 
-def test_groups_drain_from_a_full_store(ground, store):
+def test_groups_drain_from_a_full_store(backend, store):
     put(store, *many("a", 2), "plain")
-    ground.set_full(True)
+    backend.set_full(True)
     assert run(store, 3) == "a0 plain a1"
 
 

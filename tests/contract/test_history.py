@@ -9,7 +9,18 @@ from batchq.features.history import handlers
 from batchq.features.history.queries import RunFilter, find
 from batchq.job import Buried, Claim, Completed, Snoozed
 from batchq.stores.redis.store import RedisStore
-from tests.support.operations import DAY_MS, Q, active, an_error, chunk_of, enlist, put, retried, take, take_all
+from tests.support.operations import (
+    DAY_MS,
+    Q,
+    active,
+    an_error,
+    chunk_of,
+    put,
+    register_worker,
+    retried,
+    take,
+    take_all,
+)
 from tests.support.runs import report
 from tests.support.servers import FLAVOURS
 
@@ -17,9 +28,9 @@ LIMIT = 64 << 10
 
 
 @pytest.fixture
-def store(ground):
-    store = ground.open(RetentionPeriods(history_bytes=LIMIT))
-    enlist(store)
+def store(backend):
+    store = backend.open(RetentionPeriods(history_bytes=LIMIT))
+    register_worker(store)
     return store
 
 
@@ -64,9 +75,9 @@ def test_resent_acknowledgement_leaves_one_run(store):
     assert [run.outcome for run in find(store, RunFilter())] == ["completed"]
 
 
-def test_acknowledgement_too_large_for_one_call_keeps_every_run(ground):
-    store = ground.open()
-    enlist(store)
+def test_acknowledgement_too_large_for_one_call_keeps_every_run(backend):
+    store = backend.open()
+    register_worker(store)
     put(store, *(f"j{n}" for n in range(400)))
     put(store, *(f"k{n}" for n in range(200)))
     *claims, last = take_all(store)
@@ -85,7 +96,7 @@ def test_flood_stays_within_the_limit_and_spares_rare_runs(store, clock):
     assert {rare, "failed", *newest} <= outcomes_by_id(store).keys()
 
 
-def test_old_runs_are_deleted_and_nothing_is_left(ground, store, clock):
+def test_old_runs_are_deleted_and_nothing_is_left(backend, store, clock):
     run_jobs(store, 2)
     clock.advance(4 * DAY_MS)
     newer = run_jobs(store, 1)
@@ -94,35 +105,35 @@ def test_old_runs_are_deleted_and_nothing_is_left(ground, store, clock):
     assert list(outcomes_by_id(store)) == newer
     clock.advance(4 * DAY_MS)
     assert not store.monitor().trim_runs(Q)
-    assert not [name for name in ground.stored(store) if name.startswith("run")]
+    assert not [name for name in backend.stored(store) if name.startswith("run")]
 
 
-def test_full_store_drains_without_growing_its_history(ground, store):
+def test_full_store_drains_without_growing_its_history(backend, store):
     run_jobs(store, 2)
     before = stored_bytes(store)
     claim = active(store, "a")
-    ground.set_full(True)
+    backend.set_full(True)
     assert acknowledge(store, [Completed(claim)]) == [ResultCode.OK]
     # Redis also gives the memory back.
-    assert stored_bytes(store) == (0 if ground.kind in FLAVOURS else before)
+    assert stored_bytes(store) == (0 if backend.kind in FLAVOURS else before)
 
 
 @pytest.mark.parametrize("key", ["runs", "run_names", "run_sizes"])
 def test_damaged_history_does_not_keep_a_job_from_finishing(redis_server, prefix, key):
     store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
-    enlist(store)
+    register_worker(store)
     redis_server.client.set(f"{prefix}:{{{Q}}}:{key}", "not ours")
     assert acknowledge(store, [Completed(active(store, "a"))]) == [ResultCode.OK]
     assert store.stats(Q).totals["completed"] == 1
     store.close()
 
 
-def test_statistics_add_up_over_masters_and_compare_releases(ground, store, clock):
+def test_statistics_add_up_over_masters_and_compare_releases(backend, store, clock):
     claim = active(store, "a")
     report(store, "v1", 120, Completed(claim))
     report(store, "v1", 120, retried(claim))
     clock.advance(180_000)
-    report(ground.another(store), "v2", 400, Completed(claim))
+    report(backend.another(store), "v2", 400, Completed(claim))
     for period_ms in (3_600_000, DAY_MS, 7 * DAY_MS):
         found = handlers.summaries(store, [Q], period_ms)
         [send] = found.handlers

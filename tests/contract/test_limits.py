@@ -11,16 +11,16 @@ from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
-    enlist,
     listed,
     put,
     read,
+    register_worker,
     retried,
     snapshot,
     take_all,
     totals,
 )
-from tests.support.stores import Ground
+from tests.support.stores import Backend
 
 LARGE = 900 * 1024
 
@@ -28,7 +28,7 @@ LARGE = 900 * 1024
 @pytest.mark.parametrize("count", [1, MAX_JOBS, MAX_JOBS + 1, 2 * MAX_JOBS, 1501])
 def test_batch_of_any_size_goes_in_and_out_in_order(store: Store, count: int) -> None:
     """One call for the caller, enqueued, claimed and completed."""
-    enlist(store)
+    register_worker(store)
     ids = [f"j{n}" for n in range(count)]
     assert store.enqueue(Q, [a_job(id) for id in ids]).codes == [ResultCode.OK] * count
     assert listed(store, State.PENDING) == ids
@@ -41,7 +41,7 @@ def test_batch_of_any_size_goes_in_and_out_in_order(store: Store, count: int) ->
 @pytest.mark.parametrize("verb", OUTCOMES)
 def test_large_batch_of_every_outcome_is_settled_whole(store: Store, verb: str) -> None:
     """More than twice what one step carries, with a stale one in the second half."""
-    enlist(store)
+    register_worker(store)
     ids = [f"j{n}" for n in range(1001)]
     store.enqueue(Q, [a_job(id) for id in ids])
     claims = take_all(store)
@@ -75,9 +75,9 @@ def test_mark_covers_max_bytes_of_rows_or_one_larger_job(store: Store) -> None:
     assert len(read(store, "a").args[0]) == MAX_BYTES * 3 // 2
 
 
-def test_rows_beyond_one_step_go_in_and_out(store: Store, clock: Ground) -> None:
+def test_rows_beyond_one_step_go_in_and_out(store: Store, clock: Backend) -> None:
     """Six rows of 900 KiB in one call: enqueued in order, claimed in as many answers as it takes, retried, listed."""
-    enlist(store)
+    register_worker(store)
     ids = [f"j{n}" for n in range(6)]
     jobs = [a_job(id, row=pack_row("send", [id * (LARGE // 2)])) for id in ids]
     assert store.enqueue(Q, jobs).codes == [ResultCode.OK] * 6
@@ -94,7 +94,7 @@ def test_rows_beyond_one_step_go_in_and_out(store: Store, clock: Ground) -> None
 
 def test_large_results_are_kept_whole(store: Store) -> None:
     """Several results of 900 KiB in one batch."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b", "c")
     claims = take_all(store)
     outcomes = [Completed(claim, b'"' + claim.id.encode() * LARGE + b'"', 600_000) for claim in claims]
@@ -103,9 +103,9 @@ def test_large_results_are_kept_whole(store: Store) -> None:
         assert read(store, id).result == id * LARGE
 
 
-def test_more_workers_than_one_step_carries_are_renewed(store: Store, clock: Ground) -> None:
+def test_more_workers_than_one_step_carries_are_renewed(store: Store, clock: Backend) -> None:
     """A large pool is renewed by one call, and its marks come back."""
-    workers = [enlist(store, f"w{n}") for n in range(600)]
+    workers = [register_worker(store, f"w{n}") for n in range(600)]
     put(store, "a")
     [claim] = store.claim(Q, "w577", 1, 0).claims
     store.cancel(Q, ["a"])
@@ -117,7 +117,7 @@ def test_more_workers_than_one_step_carries_are_renewed(store: Store, clock: Gro
 
 def test_an_answer_carries_no_more_than_a_step(store: Store) -> None:
     """Or one larger job; the others stay the next, each at its priority."""
-    enlist(store)
+    register_worker(store)
     given = {
         "p1": (5, 600),
         "p2": (5, 300),

@@ -5,14 +5,14 @@ from __future__ import annotations
 from batchq.core.gates import Gate
 from batchq.core.store import Store
 from tests.contract.admissions import gate, ids, passing
-from tests.support.operations import Q, enlist, put
+from tests.support.operations import Q, put, register_worker
 
 HOST = Gate("host")
 
 
 def test_those_that_wait_are_called_in_order(store: Store) -> None:
     """At once, and nothing is left of the gate."""
-    enlist(store)
+    register_worker(store)
     put(store, *"abc")
     store.trip(Q, "host", 60_000)
     assert passing(store, HOST) == []

@@ -5,20 +5,20 @@ from batchq.core.states import ResultCode, State
 from batchq.job import Completed
 from batchq.stores.maintenance import sweep
 from tests.contract.admissions import end, failed, gate, ids, passing
-from tests.support.operations import Q, enlist, put, read
+from tests.support.operations import Q, put, read, register_worker
 
 ENDPOINT = Gate("endpoint", limit=2, keeps_turn=True)
 CIRCUIT = Gate("circuit", threshold=1, reset_ms=1000, give_up_ms=10_000)
 
 
-def advance(ground, store, ms):
-    ground.advance(ms)
+def advance(backend, store, ms):
+    backend.advance(ms)
     return sweep(store, Q, on_dead=True).expired
 
 
-def test_line_stays_at_the_first_limiter_while_the_second_is_full(ground, store):
+def test_line_stays_at_the_first_limiter_while_the_second_is_full(backend, store):
     host = Gate("host", rate=2, period_ms=1000)
-    enlist(store)
+    register_worker(store)
     put(store, *"abcdefgh")
     started = []
     for _ in range(4):
@@ -28,48 +28,48 @@ def test_line_stays_at_the_first_limiter_while_the_second_is_full(ground, store)
             end(store, Completed(claim))
         assert passing(store, ENDPOINT, host) == []
         assert store.stats(Q).counts["pending"] == 0
-        advance(ground, store, 1100)
+        advance(backend, store, 1100)
     assert started == ["ab", "cd", "ef", "gh"]
 
 
-def test_spared_limiter_sees_a_success(ground, store):
+def test_spared_limiter_sees_a_success(backend, store):
     host = CIRCUIT._replace(name="host")
-    enlist(store)
+    register_worker(store)
     put(store, "a")
     store.trip(Q, "host", 1)
-    ground.advance(1)
+    backend.advance(1)
     [probe] = passing(store, CIRCUIT, host)
     end(store, failed(probe)._replace(spared=(1,)))
     assert (gate(store, "circuit").phase, gate(store, "host"), read(store, "a").attempt) == ("open", None, 1)
 
 
-def test_job_gives_up_only_behind_a_failed_probe_and_starts_again_when_requeued(ground, store):
-    enlist(store)
+def test_job_gives_up_only_behind_a_failed_probe_and_starts_again_when_requeued(backend, store):
+    register_worker(store)
     store.trip(Q, "circuit", 20_000)
     put(store, "a", "b")
     assert passing(store, CIRCUIT) == []
-    assert advance(ground, store, 20_000) == 0
+    assert advance(backend, store, 20_000) == 0
     put(store, "new")
     [probe] = passing(store, CIRCUIT)
     end(store, failed(probe))
-    ground.advance(999)
-    assert advance(ground, store, 0) == 0
+    backend.advance(999)
+    assert advance(backend, store, 0) == 0
     # The first in line is woken as the next probe.
-    assert advance(ground, store, 1) == 1
+    assert advance(backend, store, 1) == 1
     job = read(store, "a")
     assert (job.state, job.reason, job.errors[0]["kind"]) == (State.DEAD, "circuit_open", "CircuitOpen")
     end(store, failed(*passing(store, CIRCUIT)))
     assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     assert passing(store, CIRCUIT) == []
-    assert advance(ground, store, 1000) == 1
+    assert advance(backend, store, 1000) == 1
     assert [job.id for job in store.jobs(Q, State.DEAD).jobs] == ["b"]
 
 
-def test_job_that_waits_only_for_room_does_not_give_up(ground, store):
+def test_job_that_waits_only_for_room_does_not_give_up(backend, store):
     limited = CIRCUIT._replace(limit=1)
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b")
     [first] = passing(store, limited)
-    assert advance(ground, store, GIVE_UP_RECHECK_MS) == 0
+    assert advance(backend, store, GIVE_UP_RECHECK_MS) == 0
     end(store, Completed(first))
     assert ids(passing(store, limited)) == ["b"]

@@ -13,8 +13,8 @@ from batchq.core.store import Store
 from batchq.job import Buried, Claim, Completed, NewJob, Outcome, Released, Retried, Snoozed, pack_error
 from batchq.stores.redis.notes import part
 from tests.contract.failures import an_error_of, fail, stored
-from tests.support.operations import Q, enlist, lost, put, read, recover, settle, take_all
-from tests.support.stores import Ground
+from tests.support.operations import Q, acknowledge_one, lost, put, read, recover, register_worker, take_all
+from tests.support.stores import Backend
 
 #: Bytes of a row: small with the notes that are usual, small without, never small.
 SIZES = [100, 900, 3000]
@@ -26,9 +26,9 @@ def a_row(size: int) -> bytes:
 
 @pytest.mark.parametrize("size", SIZES)
 @pytest.mark.parametrize("off_ms", [-86_400_000, -1, 0, 1, 700, 86_400_000])
-def test_times_of_errors_are_what_they_were(store: Store, clock: Ground, size: int, off_ms: int) -> None:
+def test_times_of_errors_are_what_they_were(store: Store, clock: Backend, size: int, off_ms: int) -> None:
     """A worker's clock may go before the store's, or behind it; after any way out of a claim."""
-    enlist(store)
+    register_worker(store)
     put(store, NewJob("a", a_row(size)))
     at_ms = read(store, "a").enqueued_ms + off_ms
     error = pack_error("OSError", "no", attempt=1, at_ms=at_ms, started_ms=at_ms - 1, delay_ms=0, worker="web-1.1.1.x")
@@ -40,16 +40,16 @@ def test_times_of_errors_are_what_they_were(store: Store, clock: Ground, size: i
     ]
     for end, known in zip(ends, (1, 2, 2, 3), strict=True):
         [claim] = take_all(store)
-        assert settle(store, end(claim)) is ResultCode.OK
+        assert acknowledge_one(store, end(claim)) is ResultCode.OK
         assert read(store, "a").errors == (orjson.loads(error),) * known
         clock.advance(5_000)
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_a_whole_life(store: Store, clock: Ground, size: int) -> None:
+def test_a_whole_life(store: Store, clock: Backend, size: int) -> None:
     """Each claim hands out the row as it came, and nothing is forgotten on the way: failures, the death of a worker, a
     cancel mark, a kept end, a second life."""
-    enlist(store)
+    register_worker(store)
     put(store, NewJob("a", a_row(size)))
     errors: list[bytes] = []
 
@@ -77,7 +77,7 @@ def test_a_whole_life(store: Store, clock: Ground, size: int) -> None:
     assert held.row.endswith(a_row(size)[1:])
     assert recover(store, "w1", [lost(held, error=failed(3))]) == 0
     assert known() == errors
-    enlist(store, "w2")
+    register_worker(store, "w2")
     clock.advance(20_000)
     [claim] = store.claim(Q, "w2", 9, 0).claims
     assert (claim.token, claim.forgiven, claim.lost) == (4, 1, 1)
@@ -98,47 +98,47 @@ def test_a_whole_life(store: Store, clock: Ground, size: int) -> None:
     assert store.purge(Q, State.DEAD, ["a"]) == 1
 
 
-def home(ground: Ground, store: Store, id: str) -> str:
+def home(backend: Backend, store: Store, id: str) -> str:
     """Where the note of a job stands on a server: with its row, or apart; nowhere, where there is none."""
-    row, note = (stored(ground, store, name).get(id.encode()) for name in ("rows", "notes"))
+    row, note = (stored(backend, store, name).get(id.encode()) for name in ("rows", "notes"))
     with_row = row is not None and not row.startswith(b"{")
     assert not (with_row and note), "one place is right"
     return "row" if with_row else "apart" if note else ""
 
 
-def test_a_note_stands_once(ground: Ground) -> None:
+def test_a_note_stands_once(backend: Backend) -> None:
     """With a small row, as long as the two are small; apart where the row is large, and with a cancel mark."""
-    store = ground.open()
-    assert home(ground, store, "a") == ""
-    enlist(store)
+    store = backend.open()
+    assert home(backend, store, "a") == ""
+    register_worker(store)
     put(store, *(NewJob(id, a_row(size)) for id, size in (("a", 100), ("b", 900), ("c", 3000))))
     fail(store, take_all(store), [an_error_of(1, "x")] * 3)
-    assert [home(ground, store, id) for id in "abc"] == ["row", "row", "apart"]
-    ground.advance(20_000)
+    assert [home(backend, store, id) for id in "abc"] == ["row", "row", "apart"]
+    backend.advance(20_000)
     claims = take_all(store)
     fail(store, claims, [an_error_of(1, "x" * 200, attempt=2)] * 3)
-    assert [home(ground, store, id) for id in "abc"] == ["row", "apart", "apart"]
-    ground.advance(20_000)
+    assert [home(backend, store, id) for id in "abc"] == ["row", "apart", "apart"]
+    backend.advance(20_000)
     claims = take_all(store)
     assert store.cancel(Q, ["a"]) == [ResultCode.MARKED]
-    assert [home(ground, store, id) for id in "abc"] == ["apart"] * 3
+    assert [home(backend, store, id) for id in "abc"] == ["apart"] * 3
     assert store.acknowledge(Q, "w1", [Completed(claim) for claim in claims]) == [ResultCode.OK] * 3
-    assert [home(ground, store, id) for id in "abc"] == [""] * 3
+    assert [home(backend, store, id) for id in "abc"] == [""] * 3
 
 
-def test_errors_whose_ends_are_gone_are_told_without(ground: Ground) -> None:
+def test_errors_whose_ends_are_gone_are_told_without(backend: Backend) -> None:
     """Somebody deletes what jobs share: of the worker and the way nothing is known, of the rest all; and it goes on."""
-    store = ground.open()
-    assert stored(ground, store, "traces") == {}
-    enlist(store)
+    store = backend.open()
+    assert stored(backend, store, "traces") == {}
+    register_worker(store)
     put(store, "a", "b")
     fail(store, take_all(store), [an_error_of(1, "why a"), pack_error("Odd", "why b", attempt=1, at_ms=5, worker="w1")])
-    client = ground._servers.get(ground.kind).client
-    client.delete(f"{ground.opened[store]}:{{{Q}}}:traces")
+    client = backend._servers.get(backend.kind).client
+    client.delete(f"{backend.opened[store]}:{{{Q}}}:traces")
     left = {"attempt": 1, "at_ms": 1_767_225_600_500}
     assert read(store, "a").errors == ({"kind": "Error", "error": "why a", **left},)
     assert read(store, "b").errors == ({"kind": "Odd", "error": "why b", "attempt": 1, "at_ms": 5},)
-    ground.advance(20_000)
+    backend.advance(20_000)
     fail(store, take_all(store), [an_error_of(1, f"again {id}", attempt=2) for id in "ab"], most=2)
     assert read(store, "a").state is State.DEAD
     assert [error["error"] for error in read(store, "a").errors] == ["again a", "why a"]
@@ -146,14 +146,14 @@ def test_errors_whose_ends_are_gone_are_told_without(ground: Ground) -> None:
 
 
 @pytest.mark.parametrize("which", [0, 1])
-def test_a_ref_that_another_has_is_left_to_it(ground: Ground, which: int) -> None:
+def test_a_ref_that_another_has_is_left_to_it(backend: Backend, which: int) -> None:
     """They are short. What is told of a job is its own."""
-    store = ground.open()
-    assert stored(ground, store, "traces") == {}
-    enlist(store)
+    store = backend.open()
+    assert stored(backend, store, "traces") == {}
+    register_worker(store)
     put(store, "a")
     fail(store, take_all(store), [an_error_of(1, "x")])
-    client, key = ground._servers.get(ground.kind).client, f"{ground.opened[store]}:{{{Q}}}:traces"
+    client, key = backend._servers.get(backend.kind).client, f"{backend.opened[store]}:{{{Q}}}:traces"
     ref = sorted(client.hgetall(key), key=lambda ref: len(client.hget(key, ref)))[which]
     client.hset(key, ref, b'"another"]')
     put(store, "b")
@@ -161,11 +161,11 @@ def test_a_ref_that_another_has_is_left_to_it(ground: Ground, which: int) -> Non
     assert read(store, "b").errors == (orjson.loads(an_error_of(1, "y")),)
 
 
-def test_two_ends_of_one_call_with_the_same_ref_are_told_apart(ground: Ground) -> None:
+def test_two_ends_of_one_call_with_the_same_ref_are_told_apart(backend: Backend) -> None:
     """Refs have 32 bits: of some tens of thousands of tracebacks two have the same."""
-    store = ground.open()
-    assert stored(ground, store, "traces") == {}
-    enlist(store)
+    store = backend.open()
+    assert stored(backend, store, "traces") == {}
+    register_worker(store)
     put(store, "a", "b")
     claims = take_all(store)
     seen: dict[bytes, bytes] = {}
@@ -197,13 +197,13 @@ SLIPS = [
 
 @pytest.mark.parametrize("slip", SLIPS)
 @pytest.mark.parametrize("end", ["retry", "release", "reap", "complete"])
-def test_a_row_that_is_none_harms_no_other(ground: Ground, slip: bytes, end: str) -> None:
+def test_a_row_that_is_none_harms_no_other(backend: Backend, slip: bytes, end: str) -> None:
     """It is handed out as it is, for the worker to bury; what is settled with it goes its way."""
-    store = ground.open()
-    assert stored(ground, store, "traces") == {}
-    enlist(store)
+    store = backend.open()
+    assert stored(backend, store, "traces") == {}
+    register_worker(store)
     put(store, "a", "b")
-    client, key = ground._servers.get(ground.kind).client, f"{ground.opened[store]}:{{{Q}}}"
+    client, key = backend._servers.get(backend.kind).client, f"{backend.opened[store]}:{{{Q}}}"
     client.hset(f"{key}:rows", "a", slip)
     claims = take_all(store)
     assert [claim.id for claim in claims] == ["a", "b"]
@@ -217,8 +217,8 @@ def test_a_row_that_is_none_harms_no_other(ground: Ground, slip: bytes, end: str
         ends = [
             Retried(claim, 1_000, 5, an_error_of(1, "x")) if end == "retry" else Released(claim) for claim in claims
         ]
-        assert [settle(store, one) for one in ends] == [ResultCode.OK] * 2
-        ground.advance(20_000)
+        assert [acknowledge_one(store, one) for one in ends] == [ResultCode.OK] * 2
+        backend.advance(20_000)
         claims = take_all(store)
         assert {claim.id for claim in claims} == {"a", "b"}
         assert (

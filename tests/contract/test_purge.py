@@ -10,14 +10,14 @@ from batchq.job import Completed
 from tests.support.operations import (
     Q,
     a_job,
+    acknowledge_one,
     active,
-    enlist,
     listed,
     nonzero,
     put,
-    settle,
+    put_in_state,
+    register_worker,
     snapshot,
-    stand,
     take,
     totals,
 )
@@ -28,8 +28,8 @@ STATES = [State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD]
 @pytest.mark.parametrize("state", STATES)
 def test_purged_job_leaves_only_its_count(store: Store, state: State) -> None:
     """`purged` counts unfinished jobs only: a finished one is counted where it ended."""
-    enlist(store)
-    stand(store, state)
+    register_worker(store)
+    put_in_state(store, state)
     before = totals(store)
     assert store.purge(Q, state, ["a"]) == 1
     assert store.get(Q, "a") is None
@@ -45,8 +45,8 @@ def test_only_jobs_of_the_named_state_are_purged(store: Store, state: State, nam
     """A job that moved on meanwhile is not caught by an old list."""
     if named is state:
         named = State.CANCELLED
-    enlist(store)
-    stand(store, state)
+    register_worker(store)
+    put_in_state(store, state)
     before = snapshot(store)
     assert store.purge(Q, named, ["a"]) == 0
     assert snapshot(store) == before
@@ -54,13 +54,13 @@ def test_only_jobs_of_the_named_state_are_purged(store: Store, state: State, nam
 
 def test_active_jobs_are_never_purged(store: Store) -> None:
     """They are their holder's: cancel them."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "a")
     before = snapshot(store)
     for state in (*STATES, State.ACTIVE):
         assert store.purge(Q, state, ["a"]) == 0
     assert snapshot(store) == before
-    assert settle(store, Completed(claim)) is ResultCode.OK
+    assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
 
 
 def test_purge_counts_what_it_removed(store: Store) -> None:
@@ -74,8 +74,8 @@ def test_purge_counts_what_it_removed(store: Store) -> None:
 
 def test_purged_id_is_as_new(store: Store) -> None:
     """A generated id enqueued again is a new job: its token begins at 1, its budgets are whole, no error is left."""
-    enlist(store)
-    stand(store, State.DEAD)
+    register_worker(store)
+    put_in_state(store, State.DEAD)
     assert store.purge(Q, State.DEAD, ["a"]) == 1
     claim = active(store, "a")
     assert (claim.token, claim.forgiven, claim.attempt) == (1, 0, 1)
@@ -102,7 +102,7 @@ def test_more_ids_than_one_step_carries(store: Store) -> None:
 
 def test_purge_of_nothing(store: Store) -> None:
     """No ids, nothing to count."""
-    enlist(store)
+    register_worker(store)
     assert store.purge(Q, State.DEAD, []) == 0
     assert take(store) == []
     assert nonzero(store) == {}

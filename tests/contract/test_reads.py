@@ -13,19 +13,19 @@ from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
+    acknowledge_one,
     active,
-    enlist,
     listed,
     pages,
     put,
+    put_in_state,
     read,
-    settle,
-    stand,
+    register_worker,
     state_of,
     take,
     wait_for,
 )
-from tests.support.stores import Ground
+from tests.support.stores import Backend
 
 
 def filled(store: Store, state: State, count: int) -> list[str]:
@@ -41,9 +41,9 @@ def filled(store: Store, state: State, count: int) -> list[str]:
     claims = {claim.id: claim for claim in take(store, want=count)}
     for n, id in enumerate(order):
         if state is State.DEAD:
-            settle(store, OUTCOMES["bury"](claims[id]))
+            acknowledge_one(store, OUTCOMES["bury"](claims[id]))
         elif state is State.COMPLETED:
-            settle(store, Completed(claims[id], b"1", 600_000 + 1000 * n))
+            acknowledge_one(store, Completed(claims[id], b"1", 600_000 + 1000 * n))
     return order
 
 
@@ -51,7 +51,7 @@ def filled(store: Store, state: State, count: int) -> list[str]:
 @pytest.mark.parametrize("limit", [1, 2, 7, 19, 20, 100])
 def test_pages_hold_every_job_once(store: Store, state: State, limit: int) -> None:
     """Whatever the size of a page: no job twice, none missed, the order of the list, "" at the end."""
-    enlist(store)
+    register_worker(store)
     ids = filled(store, state, 20)
     seen = [job.id for job in pages(store, state, limit=limit)]
     if state in (State.ACTIVE, State.DEAD):  # No order is promised within a worker, or within one millisecond.
@@ -69,9 +69,9 @@ def test_empty_list_is_one_empty_page(store: Store, state: State) -> None:
     assert store.jobs("unseen", state) == Page((), "")
 
 
-def test_jobs_that_stay_are_seen_while_others_move(store: Store, clock: Ground) -> None:
+def test_jobs_that_stay_are_seen_while_others_move(store: Store, clock: Backend) -> None:
     """Between the pages jobs are claimed, released, cancelled and enqueued: none of those that stay is missed."""
-    enlist(store)
+    register_worker(store)
     put(store, *(a_job(f"j{n:02}", priority=(n % 3) - 1) for n in range(40)))
     order = listed(store, State.PENDING)
     gone: list[str] = []
@@ -87,7 +87,7 @@ def test_jobs_that_stay_are_seen_while_others_move(store: Store, clock: Ground) 
     assert set(order) - set(gone) <= set(seen)
 
 
-def test_delayed_that_stay_are_seen_while_others_are_promoted(store: Store, clock: Ground) -> None:
+def test_delayed_that_stay_are_seen_while_others_are_promoted(store: Store, clock: Backend) -> None:
     """The head of the list is worked off under the reader's eyes."""
     now = store.now_ms()
     put(store, *(a_job(f"j{n:02}", fire_ms=now + 1_000_000 + n * 100_000) for n in range(30)))
@@ -105,7 +105,7 @@ def test_delayed_that_stay_are_seen_while_others_are_promoted(store: Store, cloc
 
 def test_dead_that_stay_are_seen_while_others_are_requeued(store: Store) -> None:
     """A requeue of what was read so far does not make the reader skip."""
-    enlist(store)
+    register_worker(store)
     filled(store, State.DEAD, 30)
     read_so_far: list[str] = []
     cursor, rounds = "", 0
@@ -125,7 +125,7 @@ def test_dead_that_stay_are_seen_while_others_are_requeued(store: Store) -> None
 @pytest.mark.parametrize("cursor", ["nonsense", "☃", "{}", "[1,2"])
 def test_foreign_cursor_is_refused(store: Store, state: State, cursor: str) -> None:
     """A cursor is the store's own word, taken from the last page."""
-    enlist(store)
+    register_worker(store)
     filled(store, state, 3)
     with pytest.raises(ConfigError):
         store.jobs(Q, state, cursor=cursor)
@@ -134,7 +134,7 @@ def test_foreign_cursor_is_refused(store: Store, state: State, cursor: str) -> N
 def test_active_jobs_name_their_worker(store: Store) -> None:
     """Who holds what, with its token; listed by worker."""
     for worker in ("w2", "w1", "w3"):
-        enlist(store, worker)
+        register_worker(store, worker)
     put(store, *(f"a{n}" for n in range(6)))
     for worker in ("w2", "w1", "w3"):
         take(store, worker, 2)
@@ -148,8 +148,8 @@ def test_active_jobs_name_their_worker(store: Store) -> None:
 @pytest.mark.parametrize("state", COUNTED)
 def test_get_and_jobs_say_the_same(store: Store, state: State) -> None:
     """One reading of a job, by id or by list."""
-    enlist(store)
-    stand(store, state)
+    register_worker(store)
+    put_in_state(store, state)
     [job] = store.jobs(Q, state).jobs
     assert store.get(Q, "a") == job
     assert job.as_dict()["state"] == state.value
@@ -165,13 +165,13 @@ def test_unknown_job_is_none(store: Store) -> None:
 def test_queues_are_those_ever_enqueued_to(store: Store) -> None:
     """Sorted; registering, pausing or reading makes none; an empty queue stays."""
     assert store.queues() == []
-    enlist(store, queue="only-a-worker")
+    register_worker(store, queue="only-a-worker")
     store.stats("only-read")
     for queue in ("b", "a-1", "A", "b"):
         store.enqueue(queue, [a_job()])
     assert store.queues() == ["A", "a-1", "b"]
-    enlist(store, queue="A")
-    settle(store, Completed(take(store, queue="A")[0]), queue="A")
+    register_worker(store, queue="A")
+    acknowledge_one(store, Completed(take(store, queue="A")[0]), queue="A")
     assert store.queues() == ["A", "a-1", "b"]
 
 
@@ -186,17 +186,17 @@ def test_stats_of_an_unseen_queue_are_zero(store: Store) -> None:
 
 def test_counts_follow_the_jobs(store: Store) -> None:
     """Jobs in each state now, priorities included."""
-    enlist(store)
-    stand(store, State.DEAD, "dead")
-    stand(store, State.COMPLETED, "completed")
-    stand(store, State.ACTIVE, "active")
+    register_worker(store)
+    put_in_state(store, State.DEAD, "dead")
+    put_in_state(store, State.COMPLETED, "completed")
+    put_in_state(store, State.ACTIVE, "active")
     put(store, "p0", a_job("p5", priority=5), a_job("m5", priority=-5), a_job("d", delay_ms=60_000))
     assert store.stats(Q).counts == {"pending": 3, "delayed": 1, "active": 1, "completed": 1, "dead": 1}
 
 
-def test_age_of_the_oldest_pending_job_grows(store: Store, clock: Ground) -> None:
+def test_age_of_the_oldest_pending_job_grows(store: Store, clock: Backend) -> None:
     """How far the queue lags: 0 when nothing waits."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", a_job("later", delay_ms=900_000))
     clock.advance(30_000)
     put(store, "b")
@@ -207,17 +207,17 @@ def test_age_of_the_oldest_pending_job_grows(store: Store, clock: Ground) -> Non
     store.acknowledge(Q, "w1", [Completed(claim) for claim in claims])
 
 
-def test_age_counts_from_when_a_job_was_first_ready(store: Store, clock: Ground) -> None:
+def test_age_counts_from_when_a_job_was_first_ready(store: Store, clock: Backend) -> None:
     """Given back it is as old as before, also after a while in a worker's hands; a delayed one counts from its time."""
-    enlist(store, lease_ms=900_000)
+    register_worker(store, lease_ms=900_000)
     put(store, "a")
     clock.advance(30_000)
     [claim] = take(store)
     clock.advance(60_000)
-    assert settle(store, Released(claim)) is ResultCode.OK
+    assert acknowledge_one(store, Released(claim)) is ResultCode.OK
     assert 90_000 <= store.stats(Q).oldest_pending_age_ms < 90_000 + DRIFT_MS
     [claim] = take(store)
-    settle(store, Completed(claim))
+    acknowledge_one(store, Completed(claim))
     put(store, a_job("b", delay_ms=10_000))
     clock.advance(30_000)
     store.promote(Q, 10)
@@ -225,7 +225,7 @@ def test_age_counts_from_when_a_job_was_first_ready(store: Store, clock: Ground)
     store.acknowledge(Q, "w1", [Completed(one) for one in take(store)])
 
 
-def test_age_is_that_of_the_oldest_of_any_priority(store: Store, clock: Ground) -> None:
+def test_age_is_that_of_the_oldest_of_any_priority(store: Store, clock: Backend) -> None:
     """Young jobs that go first do not hide an old one that they keep waiting."""
     for place, priority in enumerate((-3, -2, 0, 4)):
         put(store, a_job(f"old{place}", priority=priority))
@@ -235,7 +235,7 @@ def test_age_is_that_of_the_oldest_of_any_priority(store: Store, clock: Ground) 
         store.purge(Q, State.PENDING, [job.id for job in store.jobs(Q, State.PENDING).jobs])
 
 
-def test_clock_is_the_store_s(store: Store, clock: Ground) -> None:
+def test_clock_is_the_store_s(store: Store, clock: Backend) -> None:
     """It moves on, never back by itself, and enqueue stamps with it."""
     before = store.now_ms()
     clock.advance(3_600_000)
@@ -246,19 +246,19 @@ def test_clock_is_the_store_s(store: Store, clock: Ground) -> None:
     assert abs(store.leases(Q).now_ms - store.now_ms()) < 2_000
 
 
-def test_info_names_the_store_without_a_password(store: Store, ground: Ground) -> None:
+def test_info_names_the_store_without_a_password(store: Store, backend: Backend) -> None:
     """For status and logs."""
     info = store.info()
     assert info.kind == store.traits.kind
-    assert info.url.startswith({"memory": "memory:", "spool": "spool:"}.get(ground.kind, "redis://"))
+    assert info.url.startswith({"memory": "memory:", "spool": "spool:"}.get(backend.kind, "redis://"))
     assert info.version
 
 
-def test_traits_tell_where_stores_differ(store: Store, ground: Ground) -> None:
+def test_traits_tell_where_stores_differ(store: Store, backend: Backend) -> None:
     """The differences are declared, not found out."""
     expected = {"memory": ("memory", False, False), "spool": ("spool", True, True)}
     assert (store.traits.kind, store.traits.shared, store.traits.durable) == expected.get(
-        ground.kind, ("redis", True, store.traits.durable)
+        backend.kind, ("redis", True, store.traits.durable)
     )
     assert 0 < store.traits.idle_wait_s <= 60
 
@@ -285,7 +285,7 @@ def test_empty_status_takes_a_master_back(store: Store) -> None:
     assert len(store.masters()) == 2
 
 
-def test_silent_master_is_forgotten(store: Store, clock: Ground) -> None:
+def test_silent_master_is_forgotten(store: Store, clock: Backend) -> None:
     """Without a new word within its ttl a master is gone; the others stay."""
     store.publish("silent", {"pid": 1}, 50)
     store.publish("alive", {"pid": 2}, 3_600_000)
@@ -295,10 +295,10 @@ def test_silent_master_is_forgotten(store: Store, clock: Ground) -> None:
 
 def test_fork_hooks_leave_the_store_usable(store: Store) -> None:
     """What a fork needs let go is opened again by itself."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "a")
     store.before_fork()
-    assert settle(store, Completed(claim)) is ResultCode.OK
+    assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
     store.before_fork()
     put(store, "b")
     assert listed(store, State.PENDING) == ["b"]

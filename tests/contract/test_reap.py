@@ -8,26 +8,26 @@ from batchq.job import Completed, Released
 from tests.support.operations import (
     Q,
     a_job,
+    acknowledge_one,
     active,
-    enlist,
     listed,
     lost,
     nonzero,
     put,
     read,
     recover,
-    settle,
+    register_worker,
     snapshot,
     take,
     totals,
 )
-from tests.support.stores import Ground
+from tests.support.stores import Backend
 
 
-def test_lost_claim_is_delayed_and_spends_no_attempt(store: Store, clock: Ground) -> None:
+def test_lost_claim_is_delayed_and_spends_no_attempt(store: Store, clock: Backend) -> None:
     """Nobody knows whether it ran: it runs again, as the same attempt, and the loss is counted."""
-    enlist(store, "w1")
-    enlist(store, "w2")
+    register_worker(store, "w1")
+    register_worker(store, "w2")
     claim = active(store, "a")
     before = store.now_ms()
     store.seal(Q, "w1")
@@ -44,14 +44,14 @@ def test_lost_claim_is_delayed_and_spends_no_attempt(store: Store, clock: Ground
 
 def test_lease_entry_goes_with_the_last_claim(store: Store) -> None:
     """As long as something is left, the sealed entry stays for the next sweep to find."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b", "c")
     claims = take(store, want=3)
     store.seal(Q, "w1")
     assert recover(store, "w1", [lost(claims[0])]) == 2
     assert store.leases(Q).ends == {"w1": 0}
     assert store.reap(Q, "w1") == 2
-    assert settle(store, Released(claims[1])) is ResultCode.OK
+    assert acknowledge_one(store, Released(claims[1])) is ResultCode.OK
     assert store.leases(Q).ends == {"w1": 0}
     assert recover(store, "w1", [lost(claims[2])]) == 0
     assert store.leases(Q).ends == {}
@@ -59,8 +59,8 @@ def test_lease_entry_goes_with_the_last_claim(store: Store) -> None:
 
 def test_empty_worker_leaves_by_an_empty_reap(store: Store) -> None:
     """A worker that ends well is sealed and leaves no entry."""
-    enlist(store)
-    assert settle(store, Completed(active(store, "a"))) is ResultCode.OK
+    register_worker(store)
+    assert acknowledge_one(store, Completed(active(store, "a"))) is ResultCode.OK
     store.seal(Q, "w1")
     assert store.reap(Q, "w1") == 0
     assert store.leases(Q).ends == {}
@@ -68,7 +68,7 @@ def test_empty_worker_leaves_by_an_empty_reap(store: Store) -> None:
 
 def test_worker_that_is_not_sealed_is_not_reaped(store: Store) -> None:
     """First the seal, then the claims: otherwise the worker could renew in between."""
-    enlist(store)
+    register_worker(store)
     active(store, "a")
     before = snapshot(store)
     assert store.reap(Q, "w1") == -1
@@ -78,7 +78,7 @@ def test_worker_that_is_not_sealed_is_not_reaped(store: Store) -> None:
 
 def test_reap_repeated_moves_nothing_twice(store: Store) -> None:
     """Two reapers, or one that lost its answer: a claim is moved once."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b")
     one, two = take(store, want=2)
     store.seal(Q, "w1")
@@ -93,24 +93,24 @@ def test_reap_repeated_moves_nothing_twice(store: Store) -> None:
 
 def test_reap_leaves_what_is_held_under_another_token_or_worker(store: Store) -> None:
     """The reaper's list may be old: only current claims are moved."""
-    enlist(store, "w1")
-    enlist(store, "w2")
+    register_worker(store, "w1")
+    register_worker(store, "w2")
     old = active(store, "a", "w1")
-    assert settle(store, Released(old)) is ResultCode.OK
+    assert acknowledge_one(store, Released(old)) is ResultCode.OK
     [newer] = take(store, "w1")
     put(store, "b")
     [other] = take(store, "w2")
     store.seal(Q, "w1")
     assert recover(store, "w1", [lost(old), lost(other)]) == 1
     assert sorted(listed(store, State.ACTIVE)) == ["a", "b"]
-    assert settle(store, Completed(newer), "w1") is ResultCode.OK
+    assert acknowledge_one(store, Completed(newer), "w1") is ResultCode.OK
 
 
-def test_job_lost_too_often_is_poison(store: Store, clock: Ground) -> None:
+def test_job_lost_too_often_is_poison(store: Store, clock: Backend) -> None:
     """max_lost losses end it, also where no attempt was ever spent."""
     put(store, "a")
     for n in (1, 2, 3):
-        enlist(store, f"w{n}")
+        register_worker(store, f"w{n}")
         [claim] = take(store, f"w{n}")
         assert (claim.lost, claim.attempt) == (n - 1, 1)
         store.seal(Q, f"w{n}")
@@ -124,7 +124,7 @@ def test_job_lost_too_often_is_poison(store: Store, clock: Ground) -> None:
 
 def test_marked_job_is_cancelled_instead(store: Store) -> None:
     """A cancel mark ends it: it is not delayed."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b")
     claims = take(store, want=2)
     store.cancel(Q, ["a"])
@@ -135,10 +135,10 @@ def test_marked_job_is_cancelled_instead(store: Store) -> None:
     assert nonzero(store) == {"enqueued": 2, "reaped": 2, "lost": 1, "cancelled": 1}
 
 
-def test_lost_jobs_keep_priority_and_order(store: Store, clock: Ground) -> None:
+def test_lost_jobs_keep_priority_and_order(store: Store, clock: Backend) -> None:
     """They come back as they stood, each at its level."""
-    enlist(store, "w1")
-    enlist(store, "w2")
+    register_worker(store, "w1")
+    register_worker(store, "w2")
     put(store, *(a_job(f"a{n}", priority=n % 2) for n in range(6)))
     claims = take(store, want=6)
     store.seal(Q, "w1")
@@ -149,7 +149,7 @@ def test_lost_jobs_keep_priority_and_order(store: Store, clock: Ground) -> None:
 
 def test_worker_of_many_claims_is_reaped_whole(store: Store) -> None:
     """More claims than one step carries."""
-    enlist(store)
+    register_worker(store)
     ids = [f"a{n}" for n in range(600)]
     put(store, *ids[:480])
     put(store, *ids[480:])

@@ -8,14 +8,14 @@ from batchq.job import Completed, Released
 from tests.support.operations import (
     Q,
     a_job,
+    acknowledge_one,
     active,
     an_error,
-    enlist,
     listed,
     nonzero,
     put,
     read,
-    settle,
+    register_worker,
     take,
     take_all,
 )
@@ -23,7 +23,7 @@ from tests.support.operations import (
 
 def test_released_job_is_pending_and_forgiven(store: Store) -> None:
     """It comes back as the same attempt, under a new token."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "a")
     assert store.acknowledge(Q, "w1", [Released(claim)]) == [ResultCode.OK]
     job = read(store, "a")
@@ -35,7 +35,7 @@ def test_released_job_is_pending_and_forgiven(store: Store) -> None:
 
 def test_released_batch_goes_to_the_head_in_its_order(store: Store) -> None:
     """Nobody loses the place in the queue to a planned stop."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b", "c", "d", "e")
     a, b, c = take(store, want=3)
     assert store.acknowledge(Q, "w1", [Released(a), Released(b), Released(c)]) == [ResultCode.OK] * 3
@@ -45,7 +45,7 @@ def test_released_batch_goes_to_the_head_in_its_order(store: Store) -> None:
 
 def test_later_release_goes_before_an_earlier_one(store: Store) -> None:
     """The head is the head."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b", "c", "d")
     a, b, c = take(store, want=3)
     store.acknowledge(Q, "w1", [Released(c)])
@@ -55,7 +55,7 @@ def test_later_release_goes_before_an_earlier_one(store: Store) -> None:
 
 def test_each_goes_to_the_head_of_its_own_priority(store: Store) -> None:
     """A released job never overtakes a higher priority, nor waits behind its own."""
-    enlist(store)
+    register_worker(store)
     levels = {"p5": 5, "p5b": 5, "p0": 0, "p0b": 0, "m5": -5, "m5b": -5}
     put(store, *(a_job(id, priority=level) for id, level in levels.items()))
     claims = {claim.id: claim for claim in take(store, want=6)}
@@ -68,7 +68,7 @@ def test_each_goes_to_the_head_of_its_own_priority(store: Store) -> None:
 
 def test_batch_of_more_than_one_step_keeps_its_order(store: Store) -> None:
     """A release of 1100 claims is split by the store, and nobody sees it in the order."""
-    enlist(store)
+    register_worker(store)
     ids = [f"a{n}" for n in range(1150)]
     for start in range(0, 1150, 480):
         put(store, *ids[start : start + 480])
@@ -82,7 +82,7 @@ def test_batch_of_more_than_one_step_keeps_its_order(store: Store) -> None:
 
 def test_interrupted_run_leaves_a_note(store: Store) -> None:
     """A run cut off by a planned stop can be read from the job; one that never started leaves nothing."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b")
     ran, waited = take(store, want=2)
     store.acknowledge(Q, "w1", [Released(ran, an_error("interrupted by a stop")), Released(waited)])
@@ -92,7 +92,7 @@ def test_interrupted_run_leaves_a_note(store: Store) -> None:
 
 def test_marked_job_is_cancelled_instead(store: Store) -> None:
     """A cancel mark ends it: it does not go back to the queue."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b", "c")
     claims = take(store, want=3)
     store.cancel(Q, ["b"])
@@ -107,8 +107,8 @@ def test_marked_job_is_cancelled_instead(store: Store) -> None:
 
 def test_paused_queue_takes_releases(store: Store) -> None:
     """A pause stops claims and nothing else."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "a")
     store.pause(Q)
-    assert settle(store, Released(claim)) is ResultCode.OK
+    assert acknowledge_one(store, Released(claim)) is ResultCode.OK
     assert listed(store, State.PENDING) == ["a"]

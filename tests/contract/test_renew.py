@@ -5,14 +5,14 @@ from __future__ import annotations
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.job import Completed, Renewal
-from tests.support.operations import DRIFT_MS, LEASE_MS, Q, active, enlist, put, settle, take
-from tests.support.stores import Ground
+from tests.support.operations import DRIFT_MS, LEASE_MS, Q, acknowledge_one, active, put, register_worker, take
+from tests.support.stores import Backend
 
 
-def test_lease_ends_one_lease_from_now(store: Store, clock: Ground) -> None:
+def test_lease_ends_one_lease_from_now(store: Store, clock: Backend) -> None:
     """Each worker of the call gets the same new end; the others keep theirs."""
     for worker in ("w1", "w2", "w3"):
-        enlist(store, worker)
+        register_worker(store, worker)
     old = store.leases(Q).ends["w3"]
     clock.advance(10_000)
     before = store.now_ms()
@@ -25,8 +25,8 @@ def test_lease_ends_one_lease_from_now(store: Store, clock: Ground) -> None:
 
 def test_words_come_in_the_order_of_the_workers(store: Store) -> None:
     """A sealed or unknown worker is said to be so, and gets no lease by it."""
-    enlist(store, "w1")
-    enlist(store, "gone")
+    register_worker(store, "w1")
+    register_worker(store, "gone")
     active(store, "a", "gone")
     store.seal(Q, "gone")
     assert store.renew(Q, ["gone", "w1", "nobody"], LEASE_MS).words == (
@@ -43,19 +43,19 @@ def test_nobody_to_renew_gets_no_words(store: Store) -> None:
     assert store.renew(Q, [], LEASE_MS) == Renewal((), ())
 
 
-def test_expired_lease_can_be_renewed_until_it_is_sealed(store: Store, clock: Ground) -> None:
+def test_expired_lease_can_be_renewed_until_it_is_sealed(store: Store, clock: Backend) -> None:
     """No clock decides alone: a late renewal in time before the seal keeps the claims."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "a")
     clock.advance(10 * LEASE_MS)
     assert store.renew(Q, ["w1"], LEASE_MS).words == (ResultCode.OK,)
-    assert settle(store, Completed(claim)) is ResultCode.OK
+    assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
 
 
 def test_cancel_marks_come_back_with_the_renewal(store: Store) -> None:
     """The master learns which of its workers' claims were cancelled: those and no others, until they end."""
     for worker in ("w1", "w2"):
-        enlist(store, worker)
+        register_worker(store, worker)
     put(store, "a", "b", "c")
     one, two = take(store, "w1", 2)
     [three] = take(store, "w2", 1)
@@ -63,17 +63,17 @@ def test_cancel_marks_come_back_with_the_renewal(store: Store) -> None:
     assert store.cancel(Q, ["b", "c"]) == [ResultCode.MARKED, ResultCode.MARKED]
     assert store.renew(Q, ["w1"], LEASE_MS).marks == (("w1", "b", 1),)
     assert set(store.renew(Q, ["w1", "w2"], LEASE_MS).marks) == {("w1", "b", 1), ("w2", "c", 1)}
-    assert settle(store, Completed(two)) is ResultCode.OK
+    assert acknowledge_one(store, Completed(two)) is ResultCode.OK
     assert store.renew(Q, ["w1", "w2"], LEASE_MS).marks == (("w2", "c", 1),)
     store.acknowledge(Q, "w2", [Completed(three)])
     store.acknowledge(Q, "w1", [Completed(one)])
     assert store.renew(Q, ["w1", "w2"], LEASE_MS).marks == ()
 
 
-def test_lease_from_before_the_clock_went_back_is_cut(store: Store, clock: Ground) -> None:
+def test_lease_from_before_the_clock_went_back_is_cut(store: Store, clock: Backend) -> None:
     """A lease end further away than one lease would keep a dead worker's claims for as long as the clock jumped."""
-    enlist(store, "w1")
-    enlist(store, "gone")
+    register_worker(store, "w1")
+    register_worker(store, "gone")
     clock.advance(-3_600_000)
     assert store.leases(Q).ends["gone"] > store.now_ms() + 3_000_000
     store.renew(Q, ["w1"], LEASE_MS)
@@ -84,8 +84,8 @@ def test_lease_from_before_the_clock_went_back_is_cut(store: Store, clock: Groun
 
 def test_longer_lease_of_another_worker_is_not_cut(store: Store) -> None:
     """What is too far away is measured by the longest lease in use, not by the caller's."""
-    enlist(store, "long", lease_ms=120_000)
-    enlist(store, "w1")
+    register_worker(store, "long", lease_ms=120_000)
+    register_worker(store, "w1")
     end = store.leases(Q).ends["long"]
     store.renew(Q, ["w1"], LEASE_MS)
     assert store.leases(Q).ends["long"] == end

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from batchq.core.states import State
 from batchq.core.store import Store
-from tests.support.operations import Q, a_job, enlist, hinted, listed, put, take
+from tests.support.operations import Q, a_job, is_notified, listed, put, register_worker, take
 
 
 def test_claims_go_on_in_order(store: Store) -> None:
     """Nothing was lost or reordered while it stood."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", a_job("top", priority=1))
     store.pause(Q)
     put(store, "b", a_job("top2", priority=1))
@@ -25,10 +25,10 @@ def test_resume_wakes_idle_workers(store: Store) -> None:
     waiter = store.wake_waiter([Q])
     try:
         waiter.arm()
-        while hinted(waiter, 0.05):  # Hints from before the pause.
+        while is_notified(waiter, 0.05):  # Hints from before the pause.
             waiter.arm()
         store.resume(Q)
-        assert hinted(waiter)
+        assert is_notified(waiter)
     finally:
         waiter.close()
 

@@ -14,7 +14,18 @@ from batchq.features.schedules.queries import (
     run_schedule,
 )
 from batchq.features.schedules.scheduler import delete_abandoned
-from tests.support.operations import DAY_MS, OUTCOMES, Q, a_job, enlist, listed, pages, settle, stand, take
+from tests.support.operations import (
+    DAY_MS,
+    OUTCOMES,
+    Q,
+    a_job,
+    acknowledge_one,
+    listed,
+    pages,
+    put_in_state,
+    register_worker,
+    take,
+)
 from tests.support.schedules import counts, master, tick
 
 
@@ -29,9 +40,9 @@ def test_a_change_applies_once_with_its_job(store):
 
 
 def test_a_change_waits_for_an_unfinished_job(store):
-    enlist(store)
+    register_worker(store)
     for state in (State.DEAD, State.COMPLETED, State.ACTIVE, State.DELAYED, State.PENDING):
-        stand(store, state, state.value)
+        put_in_state(store, state, state.value)
         store.schedule(Q, [ScheduleChange(state.value, b"", b"1", after=state.value)])
     assert set(store.schedules(Q)) == {"dead", "completed"}
 
@@ -78,7 +89,7 @@ def test_a_deployment_changes_one_schedule_and_removes_another(store, clock):
 
 
 def test_without_overlap_ticks_are_skipped_until_the_run_ends(store, clock):
-    enlist(store)
+    register_worker(store)
     masters = [master(store, every=1, overlap=False) for _ in range(2)]
     tick(clock, *masters)
     [claim] = take(store)
@@ -87,9 +98,9 @@ def test_without_overlap_ticks_are_skipped_until_the_run_ends(store, clock):
     assert counts(store) == (1, 0, 3)
     with pytest.raises(ScheduleError, match=f"job {claim.id} is unfinished"):
         run_schedule(store, "s")
-    settle(store, OUTCOMES["complete"](claim))
+    acknowledge_one(store, OUTCOMES["complete"](claim))
     tick(clock, *masters)
-    settle(store, OUTCOMES["bury"](*take(store)))
+    acknowledge_one(store, OUTCOMES["bury"](*take(store)))
     tick(clock, *masters)
     assert store.purge(Q, State.PENDING, listed(store, State.PENDING)) == 1
     tick(clock, *masters)

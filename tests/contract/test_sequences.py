@@ -8,7 +8,19 @@ from batchq.core.record import pack_row, with_policy
 from batchq.core.states import ResultCode, State
 from batchq.errors import QueueFull
 from batchq.job import Buried, Completed, Released, Snoozed
-from tests.support.operations import Q, a_job, an_error, enlist, listed, lost, put, read, retried, settle, take
+from tests.support.operations import (
+    Q,
+    a_job,
+    acknowledge_one,
+    an_error,
+    listed,
+    lost,
+    put,
+    read,
+    register_worker,
+    retried,
+    take,
+)
 
 
 def step(job_id, policy=(), **options):
@@ -36,25 +48,25 @@ def drain(store):
 
 
 def die(store, job_id):
-    settle(store, Buried(claim_all(store)[job_id], "buried", an_error()))
+    acknowledge_one(store, Buried(claim_all(store)[job_id], "buried", an_error()))
 
 
 @pytest.fixture(autouse=True)
 def _worker(store):
-    enlist(store)
+    register_worker(store)
 
 
-def test_each_sequence_runs_one_job_at_a_time_in_order(ground, store):
+def test_each_sequence_runs_one_job_at_a_time_in_order(backend, store):
     put(store, step("a0"), step("a1", priority=9), step("b0"), "plain")
     put(store, step("b1"), step("a2"))
     assert drain(store) == [["a0", "b0", "plain"], ["a1", "b1"], ["a2"]]
-    assert not [name for name in ground.stored(store) if "sequence" in name or name == "halted"]
+    assert not [name for name in backend.stored(store) if "sequence" in name or name == "halted"]
 
 
 @pytest.mark.parametrize("outcome", [retried, lost, Released, lambda claim: Snoozed(claim, 10_000)])
 def test_job_keeps_its_place_until_it_ends(store, clock, outcome):
     put(store, step("a0"), step("a1"))
-    settle(store, outcome(claim_all(store)["a0"]))
+    acknowledge_one(store, outcome(claim_all(store)["a0"]))
     put(store, step("a2"))
     clock.advance(10_000)
     assert drain(store) == [["a0"], ["a1"], ["a2"]]
@@ -65,7 +77,7 @@ def test_job_keeps_its_place_while_it_waits_for_a_limiter(store):
     claims = claim_all(store)
     store.admit(Q, "w1", [Admission(claim, (Gate("one", limit=1),)) for claim in claims.values()])
     assert claim_all(store) == {}
-    settle(store, Completed(claims["other"]))
+    acknowledge_one(store, Completed(claims["other"]))
     assert drain(store) == [["a0"], ["a1"]]
 
 
@@ -112,7 +124,7 @@ def test_cancelled_running_job_holds_its_place_until_it_stops(store):
     claim = claim_all(store)["a0"]
     assert store.cancel(Q, ["a0"]) == [ResultCode.MARKED]
     assert claim_all(store) == {}
-    assert settle(store, retried(claim)) is ResultCode.CANCELLED
+    assert acknowledge_one(store, retried(claim)) is ResultCode.CANCELLED
     assert drain(store) == [["a1"]]
 
 
@@ -124,7 +136,7 @@ def test_sequence_continues_after_a_death_and_a_requeue_goes_last(store):
 
 
 @pytest.mark.parametrize("remedy", ["requeue", "purge"])
-def test_halted_sequence_waits_for_its_dead_job(ground, store, remedy):
+def test_halted_sequence_waits_for_its_dead_job(backend, store, remedy):
     put(store, halting("a0"), halting("a1"))
     die(store, "a0")
     put(store, step("a2"), step("b0"))
@@ -135,7 +147,7 @@ def test_halted_sequence_waits_for_its_dead_job(ground, store, remedy):
     else:
         store.purge(Q, State.DEAD, ["a0"])
     assert drain(store) == [["a0"]] * (remedy == "requeue") + [["a1"], ["a2"]]
-    assert not [name for name in ground.stored(store) if "sequence" in name or name == "halted"]
+    assert not [name for name in backend.stored(store) if "sequence" in name or name == "halted"]
 
 
 def test_job_that_expires_while_blocked_halts_its_sequence_in_its_place(store, clock):
@@ -156,7 +168,7 @@ def test_duplicate_takes_no_place(store):
 def test_next_job_of_a_sequence_joins_its_group(store):
     put(store, step("a0", {"group": "small"}), step("a1", {"group": "small"}))
     put(store, *(step(f"{n}", {"group": "large"}) for n in range(9)))
-    settle(store, Completed(*take(store)))
+    acknowledge_one(store, Completed(*take(store)))
     assert [claim.id for claim in take(store, want=3)] == ["0", "a1", "1"]
 
 

@@ -8,13 +8,13 @@ from batchq.core.clock import MAX_FIRE_MS
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import SNOOZE_MIN_MS, Snoozed
-from tests.support.operations import Q, active, enlist, listed, nonzero, put, read, settle, take
-from tests.support.stores import Ground
+from tests.support.operations import Q, acknowledge_one, active, listed, nonzero, put, read, register_worker, take
+from tests.support.stores import Backend
 
 
-def test_snoozed_job_is_delayed_and_forgiven(store: Store, clock: Ground) -> None:
+def test_snoozed_job_is_delayed_and_forgiven(store: Store, clock: Backend) -> None:
     """It comes back as the same attempt, under a new token."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "a")
     before = store.now_ms()
     assert store.acknowledge(Q, "w1", [Snoozed(claim, 30_000)]) == [ResultCode.OK]
@@ -30,26 +30,26 @@ def test_snoozed_job_is_delayed_and_forgiven(store: Store, clock: Ground) -> Non
 @pytest.mark.parametrize("delay_ms", [0, 1, 99, -5])
 def test_snooze_is_at_least_100_ms(store: Store, delay_ms: int) -> None:
     """A handler that snoozes for nothing does not spin."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "a")
     before = store.now_ms()
-    assert settle(store, Snoozed(claim, delay_ms)) is ResultCode.OK
+    assert acknowledge_one(store, Snoozed(claim, delay_ms)) is ResultCode.OK
     assert before + SNOOZE_MIN_MS <= read(store, "a").since_ms <= store.now_ms() + SNOOZE_MIN_MS + 1
 
 
 def test_snooze_past_the_end_of_time_ends_there(store: Store) -> None:
     """An outcome is never refused for its delay."""
-    enlist(store)
-    assert settle(store, Snoozed(active(store, "a"), 10**15)) is ResultCode.OK
+    register_worker(store)
+    assert acknowledge_one(store, Snoozed(active(store, "a"), 10**15)) is ResultCode.OK
     assert read(store, "a").since_ms == MAX_FIRE_MS
 
 
-def test_snoozes_spend_no_budget_ever(store: Store, clock: Ground) -> None:
+def test_snoozes_spend_no_budget_ever(store: Store, clock: Backend) -> None:
     """However often: the attempt stays the first."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "a")
     for n in range(1, 21):
-        assert settle(store, Snoozed(claim, 10_000)) is ResultCode.OK
+        assert acknowledge_one(store, Snoozed(claim, 10_000)) is ResultCode.OK
         clock.advance(20_000)
         [claim] = take(store)
         assert (claim.token, claim.attempt) == (n + 1, 1)
@@ -57,7 +57,7 @@ def test_snoozes_spend_no_budget_ever(store: Store, clock: Ground) -> None:
 
 def test_marked_job_is_cancelled_instead(store: Store) -> None:
     """A cancel mark ends it."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b")
     one, two = take(store, want=2)
     store.cancel(Q, ["a"])

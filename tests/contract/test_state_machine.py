@@ -36,10 +36,10 @@ def test_every_option_that_reaches_the_store_is_drawn():
 
 
 @pytest.mark.timeout(0 if ASKED_SEEDS else 300)
-def test_store_agrees_with_the_model_and_keeps_its_guarantees(ground, host_clock, tmp_path):
+def test_store_agrees_with_the_model_and_keeps_its_guarantees(backend, host_clock, tmp_path):
     seen = Counter()
     for seed in range(int(FIRST), int(LAST or FIRST) + 1):
-        simulation = Simulation(ground, host_clock, tmp_path / "fallback", seed)
+        simulation = Simulation(backend, host_clock, tmp_path / "fallback", seed)
         try:
             simulation.run(STEPS)
         except Exception as error:

@@ -13,40 +13,40 @@ from tests.support.operations import (
     OUTCOMES,
     Q,
     a_job,
-    check_law,
-    enlist,
+    acknowledge_one,
+    check_totals,
     listed,
     lost,
     nonzero,
     put,
     recover,
+    register_worker,
     retried,
-    settle,
     take,
     totals,
 )
-from tests.support.stores import Ground
+from tests.support.stores import Backend
 
 
-def test_each_total_counts_its_move(store: Store, clock: Ground) -> None:
+def test_each_total_counts_its_move(store: Store, clock: Backend) -> None:
     """One job through each move: the totals name them all."""
-    enlist(store, "w1")
-    enlist(store, "w2")
+    register_worker(store, "w1")
+    register_worker(store, "w2")
     names = ["completed", "retried", "spent", "crashed", "timed", "buried", "snoozed", "released", "marked", "lost"]
     put(store, *names)
     claims = {claim.id: claim for claim in take(store, want=9)}
     [held_by_other] = take(store, "w2")
     store.cancel(Q, ["marked"])
-    settle(store, Completed(claims["completed"]))
-    settle(store, retried(claims["retried"]))
-    settle(store, retried(claims["spent"], max_attempts=1))
-    settle(store, retried(claims["crashed"], cause="crashed"))
-    settle(store, retried(claims["timed"], cause="timed_out", max_attempts=1))
-    settle(store, OUTCOMES["bury"](claims["buried"]))
-    settle(store, OUTCOMES["snooze"](claims["snoozed"]))
-    settle(store, OUTCOMES["release"](claims["released"]))
-    settle(store, OUTCOMES["release"](claims["marked"]))
-    settle(store, Completed(claims["completed"]))
+    acknowledge_one(store, Completed(claims["completed"]))
+    acknowledge_one(store, retried(claims["retried"]))
+    acknowledge_one(store, retried(claims["spent"], max_attempts=1))
+    acknowledge_one(store, retried(claims["crashed"], cause="crashed"))
+    acknowledge_one(store, retried(claims["timed"], cause="timed_out", max_attempts=1))
+    acknowledge_one(store, OUTCOMES["bury"](claims["buried"]))
+    acknowledge_one(store, OUTCOMES["snooze"](claims["snoozed"]))
+    acknowledge_one(store, OUTCOMES["release"](claims["released"]))
+    acknowledge_one(store, OUTCOMES["release"](claims["marked"]))
+    acknowledge_one(store, Completed(claims["completed"]))
     store.seal(Q, "w2")
     recover(store, "w2", [lost(held_by_other)])
     put(store, "cancelled", a_job("purged", delay_ms=60_000))
@@ -75,10 +75,10 @@ def test_each_total_counts_its_move(store: Store, clock: Ground) -> None:
     assert store.stats(Q).counts == {"pending": 6, "delayed": 0, "active": 0, "completed": 0, "dead": 2}
 
 
-def test_law_holds_after_every_step_of_a_random_life(store: Store, clock: Ground) -> None:
+def test_law_holds_after_every_step_of_a_random_life(store: Store, clock: Backend) -> None:
     """Hundreds of moves drawn from a fixed seed, on jobs that may or may not be there."""
     rng = random.Random(20260101)
-    workers = [enlist(store, f"w{n}") for n in range(3)]
+    workers = [register_worker(store, f"w{n}") for n in range(3)]
     claims: list[tuple[str, Claim]] = []
     for step in range(250):
         ids = [f"j{rng.randrange(40)}" for _ in range(rng.randrange(1, 6))]
@@ -92,7 +92,7 @@ def test_law_holds_after_every_step_of_a_random_life(store: Store, clock: Ground
                 claims += [(worker, claim) for claim in take(store, worker, 4)]
             case 4 | 5 if claims:
                 holder, claim = rng.choice(claims)
-                settle(store, rng.choice(list(OUTCOMES.values()))(claim), holder, again=rng.random() < 0.2)
+                acknowledge_one(store, rng.choice(list(OUTCOMES.values()))(claim), holder, again=rng.random() < 0.2)
             case 6:
                 store.cancel(Q, ids)
             case 7:
@@ -102,7 +102,7 @@ def test_law_holds_after_every_step_of_a_random_life(store: Store, clock: Ground
             case _:
                 clock.advance(5_000)
         if step % 10 == 0:
-            check_law(store)
+            check_totals(store)
     assert totals(store)["enqueued"] > 20
 
 
@@ -110,7 +110,7 @@ def test_threads_on_one_store_share_the_work_without_a_seam(store: Store) -> Non
     """Four threads claim and settle at once: every job once, and the law holds in every look from a fifth."""
     ids = [f"j{n}" for n in range(400)]
     store.enqueue(Q, [a_job(id) for id in ids])
-    workers = [enlist(store, f"w{n}") for n in range(4)]
+    workers = [register_worker(store, f"w{n}") for n in range(4)]
     got: dict[str, list[str]] = {worker: [] for worker in workers}
     failures: list[BaseException] = []
     done = threading.Event()

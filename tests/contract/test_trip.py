@@ -6,15 +6,15 @@ from batchq.core.gates import Gate
 from batchq.core.states import State
 from batchq.core.store import Store
 from tests.contract.admissions import gate, ids, passing
-from tests.support.operations import Q, enlist, put, read
-from tests.support.stores import Ground
+from tests.support.operations import Q, put, read, register_worker
+from tests.support.stores import Backend
 
 HOST = Gate("host")
 
 
-def test_nobody_passes_until_its_time_is_over(store: Store, clock: Ground) -> None:
+def test_nobody_passes_until_its_time_is_over(store: Store, clock: Backend) -> None:
     """Then one as a probe. No attempt is spent meanwhile."""
-    enlist(store)
+    register_worker(store)
     put(store, "a", "b")
     store.trip(Q, "host", 60_000)
     found = gate(store, "host")
@@ -30,7 +30,7 @@ def test_nobody_passes_until_its_time_is_over(store: Store, clock: Ground) -> No
 
 def test_open_ones_can_be_asked_for_alone(store: Store) -> None:
     """What is looked at again and again reads nothing of the thousands that are closed."""
-    enlist(store)
+    register_worker(store)
     put(store, "a")
     assert ids(passing(store, Gate("busy", limit=1))) == ["a"]
     store.trip(Q, "host", 60_000)

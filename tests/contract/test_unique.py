@@ -10,7 +10,18 @@ from batchq.core.states import ResultCode, State
 from batchq.errors import ConfigError, QueueFull
 from batchq.job import Buried, CarriedCounters, Completed, IdempotencyKey, Released
 from tests.contract.policies import index_size, offer, with_policy
-from tests.support.operations import Q, a_job, an_error, enlist, listed, put, read, retried, settle, take
+from tests.support.operations import (
+    Q,
+    a_job,
+    acknowledge_one,
+    an_error,
+    listed,
+    put,
+    read,
+    register_worker,
+    retried,
+    take,
+)
 
 
 def unique(job_id, *args, **policy):
@@ -30,13 +41,13 @@ def test_duplicates_get_the_holder_across_chunks(store):
     assert (read(store, "j1").args, read(store, "j1").unique) == ([1], "k1")
 
 
-def test_every_end_frees_the_key_and_leaves_nothing(ground, store):
-    enlist(store)
+def test_every_end_frees_the_key_and_leaves_nothing(backend, store):
+    register_worker(store)
     ends = {
-        "completed": lambda: settle(store, Completed(*take(store))),
-        "kept": lambda: settle(store, Completed(*take(store), b"1", 60_000)),
-        "buried": lambda: settle(store, Buried(*take(store), "buried", an_error())),
-        "failed": lambda: settle(store, retried(*take(store), max_attempts=1)),
+        "completed": lambda: acknowledge_one(store, Completed(*take(store))),
+        "kept": lambda: acknowledge_one(store, Completed(*take(store), b"1", 60_000)),
+        "buried": lambda: acknowledge_one(store, Buried(*take(store), "buried", an_error())),
+        "failed": lambda: acknowledge_one(store, retried(*take(store), max_attempts=1)),
         "cancelled": lambda: store.cancel(Q, ["cancelled"]),
         "purged": lambda: store.purge(Q, State.PENDING, ["purged"]),
     }
@@ -44,38 +55,38 @@ def test_every_end_frees_the_key_and_leaves_nothing(ground, store):
         put(store, unique(name, ttl_ms=60_000))
         assert offer(store, unique("other")) == name
         end()
-        assert index_size(ground, store) == 0, name
+        assert index_size(backend, store) == 0, name
 
 
 def test_key_is_held_while_running_and_between_attempts(store, clock):
-    enlist(store)
+    register_worker(store)
     put(store, unique("a"))
     [claim] = take(store)
     assert offer(store, unique("b")) == "a"
-    settle(store, retried(claim, 1000))
+    acknowledge_one(store, retried(claim, 1000))
     assert offer(store, unique("b")) == "a"
     clock.advance(1000)
     assert [claim.id for claim in take(store, want=5)] == ["a"]
 
 
 def test_key_until_start_passes_to_the_next_job(store, clock):
-    enlist(store)
+    register_worker(store)
     put(store, unique("a", until_start=True))
     [claim] = take(store)
     put(store, unique("b", until_start=True)._replace(delay_ms=2000))
-    settle(store, retried(claim, 1000))
+    acknowledge_one(store, retried(claim, 1000))
     clock.advance(1000)
-    settle(store, Completed(*take(store)))
+    acknowledge_one(store, Completed(*take(store)))
     assert offer(store, unique("c")) == "b"
     clock.advance(1000)
     assert [claim.id for claim in take(store)] == ["b"]
 
 
 def test_requeue_needs_the_key(store):
-    enlist(store)
+    register_worker(store)
     for job in (unique("a"), unique("b"), a_job("plain")):
         put(store, job)
-        settle(store, Buried(*take(store), "buried", an_error()))
+        acknowledge_one(store, Buried(*take(store), "buried", an_error()))
     put(store, unique("new"))
     words = store.requeue(Q, ["a", "plain"])
     assert (words.codes, words.holders) == ([ResultCode.DUPLICATE, ResultCode.OK], {"a": "new"})
@@ -85,14 +96,14 @@ def test_requeue_needs_the_key(store):
     assert offer(store, unique("c")) == "a"
 
 
-def test_job_that_is_not_created_takes_no_key(ground, store):
+def test_job_that_is_not_created_takes_no_key(backend, store):
     put(store, "plain", a_job("remembered", given=True))
     store.cancel(Q, ["remembered"])
     with pytest.raises(QueueFull):
         store.enqueue(Q, [unique("a", ttl_ms=5)], max_pending=1)
     with pytest.raises(ConfigError, match="job late"):
         store.enqueue(Q, [unique("a"), unique("b"), a_job("late", fire_ms=2**41)])
-    assert index_size(ground, store) == 0
+    assert index_size(backend, store) == 0
     words = store.enqueue(Q, [unique("plain"), unique("remembered")._replace(given=True), unique("a")])
     assert (words.codes, words.holders) == ([ResultCode.KNOWN, ResultCode.KNOWN, ResultCode.OK], {})
 
@@ -105,7 +116,7 @@ def test_duplicate_needs_no_room_and_joins_no_batch(store):
 
 
 def test_debounce_runs_the_last_call_after_a_pause(store, clock):
-    enlist(store)
+    register_worker(store)
     for n in range(10):
         assert offer(store, debounced(f"j{n}", n)) == "j0"
         clock.advance(100)
@@ -137,30 +148,30 @@ def test_resent_call_does_not_restore_old_arguments(store):
 
 
 def test_job_whose_cancellation_is_requested_holds_no_key(store):
-    enlist(store)
+    register_worker(store)
     put(store, unique("a"))
     [claim] = take(store)
     assert store.cancel(Q, ["a"]) == [ResultCode.MARKED]
     assert offer(store, unique("b")) == "b"
-    assert settle(store, retried(claim)) is ResultCode.CANCELLED
+    assert acknowledge_one(store, retried(claim)) is ResultCode.CANCELLED
     assert offer(store, unique("c")) == "b"
 
 
 @pytest.mark.parametrize(("retry_ms", "holder"), [(4999, "a"), (5000, "b")])
 def test_job_that_will_expire_before_its_retry_holds_no_key(store, retry_ms, holder):
-    enlist(store)
+    register_worker(store)
     put(store, unique("a", ttl_ms=5000))
-    settle(store, retried(*take(store), retry_ms))
+    acknowledge_one(store, retried(*take(store), retry_ms))
     assert offer(store, unique("b")) == holder
 
 
 def test_overdue_job_holds_its_key_only_if_it_may_be_running(store, clock):
-    enlist(store)
+    register_worker(store)
     put(store, *(unique(key, unique=key, ttl_ms=5000) for key in ("active", "released", "parked", "pending")))
     _, released, parked = take(store, want=3)
     store.trip(Q, "g", 60_000)
     assert store.admit(Q, "w1", [Admission(parked, (Gate("g"),))]) == [ResultCode.PARKED]
-    settle(store, Released(released))
+    acknowledge_one(store, Released(released))
     clock.advance(4999)
     assert offer(store, unique("early", unique="parked")) == "parked"
     clock.advance(1)
@@ -176,7 +187,7 @@ def test_job_that_will_expire_before_it_is_due_takes_no_key_and_is_no_duplicate(
 
 
 def test_migrated_job_keeps_its_history_and_runs_although_its_key_is_taken(store):
-    enlist(store)
+    register_worker(store)
     put(store, unique("a"))
     then = store.now_ms() - 5000
     checkpoint = b"1 3 w0\n" + pack_checkpoint(then, b"7", None)

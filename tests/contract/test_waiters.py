@@ -9,14 +9,25 @@ import pytest
 
 from batchq.core.store import Store, Waiter
 from batchq.job import Completed
-from tests.support.operations import DEADLINE_S, OUTCOMES, Q, a_job, active, enlist, hinted, put, settle, take
-from tests.support.stores import Ground
+from tests.support.operations import (
+    DEADLINE_S,
+    OUTCOMES,
+    Q,
+    a_job,
+    acknowledge_one,
+    active,
+    is_notified,
+    put,
+    register_worker,
+    take,
+)
+from tests.support.stores import Backend
 
 
 def drained(waiter: Waiter) -> Waiter:
     """Armed, and no hint from before is left to be taken."""
     waiter.arm()
-    while hinted(waiter, 0.05):
+    while is_notified(waiter, 0.05):
         waiter.arm()
     return waiter
 
@@ -39,22 +50,22 @@ def test_enqueue_wakes(store: Store, wake: Waiter) -> None:
     """New work is hinted to whoever waits."""
     drained(wake)
     put(store, "a")
-    assert hinted(wake)
+    assert is_notified(wake)
 
 
 def test_hint_between_the_look_and_the_wait_is_not_lost(store: Store, wake: Waiter) -> None:
     """Armed, then looked, then waited: what comes after the look ends the wait at once."""
-    enlist(store)
+    register_worker(store)
     wake.arm()
     assert take(store) == []
     put(store, "a")
-    assert hinted(wake)
+    assert is_notified(wake)
 
 
 @pytest.mark.parametrize("move", ["promote", "release", "requeue", "resume"])
-def test_every_move_that_makes_work_ready_wakes(store: Store, clock: Ground, wake: Waiter, move: str) -> None:
+def test_every_move_that_makes_work_ready_wakes(store: Store, clock: Backend, wake: Waiter, move: str) -> None:
     """Not only enqueues do."""
-    enlist(store)
+    register_worker(store)
     if move == "promote":
         put(store, a_job("a", delay_ms=10_000))
         clock.advance(20_000)
@@ -63,9 +74,9 @@ def test_every_move_that_makes_work_ready_wakes(store: Store, clock: Ground, wak
     elif move == "release":
         claim = active(store, "a")
         drained(wake)
-        settle(store, OUTCOMES["release"](claim))
+        acknowledge_one(store, OUTCOMES["release"](claim))
     elif move == "requeue":
-        settle(store, OUTCOMES["bury"](active(store, "a")))
+        acknowledge_one(store, OUTCOMES["bury"](active(store, "a")))
         drained(wake)
         store.requeue(Q, ["a"])
     else:
@@ -73,17 +84,17 @@ def test_every_move_that_makes_work_ready_wakes(store: Store, clock: Ground, wak
         store.pause(Q)
         drained(wake)
         store.resume(Q)
-    assert hinted(wake)
+    assert is_notified(wake)
 
 
 def test_claim_that_leaves_something_wakes_the_next(store: Store, wake: Waiter) -> None:
     """Wake-ups chain: one hint for a batch is enough to bring up all workers."""
-    enlist(store)
+    register_worker(store)
     put(store, *(f"a{n}" for n in range(5)))
     for _ in range(2):
         drained(wake)
         take(store, want=2)
-        assert hinted(wake)
+        assert is_notified(wake)
 
 
 def test_sweep_repairs_a_lost_hint(store: Store, wake: Waiter) -> None:
@@ -91,7 +102,7 @@ def test_sweep_repairs_a_lost_hint(store: Store, wake: Waiter) -> None:
     put(store, "a")
     drained(wake)
     store.promote(Q)
-    assert hinted(wake)
+    assert is_notified(wake)
 
 
 def test_waiter_hears_all_its_queues(store: Store) -> None:
@@ -101,31 +112,31 @@ def test_waiter_hears_all_its_queues(store: Store) -> None:
         drained(waiter)
         for queue in ("reports", "mail", "images"):
             put(store, f"in-{queue}", queue=queue)
-            assert hinted(waiter), queue
+            assert is_notified(waiter), queue
             drained(waiter)
     finally:
         waiter.close()
 
 
-def test_new_earliest_fire_time_rings_the_timer(store: Store, clock: Ground, timer: Waiter) -> None:
+def test_new_earliest_fire_time_rings_the_timer(store: Store, clock: Backend, timer: Waiter) -> None:
     """The master sleeps to the next fire-time; a job or a retry due before it ends the sleep."""
-    enlist(store)
+    register_worker(store)
     claim = active(store, "r")
     snoozed = active(store, "s")
     reaped = active(store, "l")
     drained(timer)
     put(store, a_job("a", delay_ms=900_000))
-    assert hinted(timer)
+    assert is_notified(timer)
     drained(timer)
     put(store, a_job("b", delay_ms=600_000))
-    assert hinted(timer)
+    assert is_notified(timer)
     drained(timer)
-    settle(store, OUTCOMES["retry"](claim)._replace(delay_ms=300_000))  # type: ignore[call-arg]
-    assert hinted(timer)
+    acknowledge_one(store, OUTCOMES["retry"](claim)._replace(delay_ms=300_000))  # type: ignore[call-arg]
+    assert is_notified(timer)
     drained(timer)
-    settle(store, OUTCOMES["snooze"](snoozed)._replace(delay_ms=100_000))  # type: ignore[call-arg]
-    assert hinted(timer)
-    settle(store, Completed(reaped))
+    acknowledge_one(store, OUTCOMES["snooze"](snoozed)._replace(delay_ms=100_000))  # type: ignore[call-arg]
+    assert is_notified(timer)
+    acknowledge_one(store, Completed(reaped))
 
 
 def test_timer_hint_between_the_look_and_the_wait_is_not_lost(store: Store, timer: Waiter) -> None:
@@ -133,7 +144,7 @@ def test_timer_hint_between_the_look_and_the_wait_is_not_lost(store: Store, time
     timer.arm()
     assert store.promote(Q).next_in_ms is None
     put(store, a_job("a", delay_ms=60_000))
-    assert hinted(timer)
+    assert is_notified(timer)
 
 
 def test_timer_hears_all_its_queues(store: Store) -> None:
@@ -143,7 +154,7 @@ def test_timer_hears_all_its_queues(store: Store) -> None:
         drained(waiter)
         for queue in ("images", "mail"):
             put(store, a_job("a", delay_ms=60_000), queue=queue)
-            assert hinted(waiter), queue
+            assert is_notified(waiter), queue
             drained(waiter)
     finally:
         waiter.close()
@@ -156,7 +167,7 @@ def test_arm_does_nothing_while_armed(store: Store, wake: Waiter) -> None:
     wake.arm()
     assert wake.fileno() == number
     put(store, "a")
-    assert hinted(wake)
+    assert is_notified(wake)
 
 
 def test_hint_from_another_thread_ends_the_wait(store: Store, wake: Waiter) -> None:
@@ -172,25 +183,25 @@ def test_hint_from_another_thread_ends_the_wait(store: Store, wake: Waiter) -> N
     producer.start()
     try:
         ready.set()
-        assert hinted(wake)
+        assert is_notified(wake)
     finally:
         producer.join()
 
 
-def test_idle_workers_are_woken_by_a_chain(store: Store, ground: Ground) -> None:
+def test_idle_workers_are_woken_by_a_chain(store: Store, backend: Backend) -> None:
     """Four idle workers, one enqueue of four: as each takes one, the next is woken; nobody is left asleep."""
-    handles = [ground.another(store) for _ in range(4)]
+    handles = [backend.another(store) for _ in range(4)]
     waiters = [handle.wake_waiter([Q]) for handle in handles]
     got: list[str] = []
 
     def serve(number: int) -> None:
-        if hinted(waiters[number]):
+        if is_notified(waiters[number]):
             got.extend(claim.id for claim in take(handles[number], f"w{number}"))
 
     threads = [threading.Thread(target=serve, args=(number,)) for number in range(4)]
     try:
         for number, waiter in enumerate(waiters):
-            enlist(store, f"w{number}")
+            register_worker(store, f"w{number}")
             drained(waiter)
         for thread in threads:
             thread.start()
@@ -211,6 +222,6 @@ def test_closed_waiter_leaves_the_store_as_it_is(store: Store) -> None:
     waiter.close()
     drained(other)
     put(store, "a")
-    assert hinted(other)
+    assert is_notified(other)
     other.close()
     put(store, "b")

@@ -7,7 +7,19 @@ from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed
 from tests.contract.admissions import ask, ids, passing
 from tests.contract.policies import with_policy
-from tests.support.operations import DAY_MS, Q, a_job, an_error, enlist, listed, put, read, settle, take, totals
+from tests.support.operations import (
+    DAY_MS,
+    Q,
+    a_job,
+    acknowledge_one,
+    an_error,
+    listed,
+    put,
+    read,
+    register_worker,
+    take,
+    totals,
+)
 
 ONE = Gate("one", limit=1)
 RATE = Gate("rate", rate=1, period_ms=60_000)
@@ -17,7 +29,7 @@ RECHECK_MS = 300_000
 @pytest.fixture(autouse=True)
 def worker(store, clock):
     """Register a worker, long enough ago that it does not look like a deployment."""
-    enlist(store)
+    register_worker(store)
     clock.advance(2 * RECHECK_MS + 1)
 
 
@@ -38,14 +50,14 @@ def test_waiting_jobs_are_not_claimed_until_they_can_run(store, clock):
         clock.advance(RECHECK_MS)
         assert store.promote(Q).moved == 0
     assert [read(store, job_id).attempts for job_id in "bc"] == [1, 1]
-    settle(store, Completed(a))
+    acknowledge_one(store, Completed(a))
     assert ids(passing(store, ONE)) == ["b"]
 
 
 def test_second_waiter_brings_the_limits_of_a_deployment(store, clock):
     put(store, *"abcd")
     passing(store, ONE)
-    enlist(store, "deployed")
+    register_worker(store, "deployed")
     clock.advance(RECHECK_MS)
     assert store.promote(Q).moved == 1
     [c] = take(store)
@@ -65,13 +77,13 @@ def test_limiters_wake_in_the_order_of_their_names(store):
 @pytest.mark.parametrize("end", ["cancel", "purge", "expire", "bury"])
 def test_woken_job_that_ends_passes_its_turn_on_at_once(store, clock, end):
     put(store, "a", with_policy(a_job("b"), ttl_ms=10), "c")
-    settle(store, Completed(*passing(store, ONE)))
+    acknowledge_one(store, Completed(*passing(store, ONE)))
     clock.advance(10)
     ends = {
         "cancel": lambda: store.cancel(Q, ["b"]),
         "purge": lambda: store.purge(Q, State.PENDING, ["b"]),
         "expire": lambda: store.expire(Q, ["b"]),
-        "bury": lambda: settle(store, Buried(*take(store), "expired", an_error())),
+        "bury": lambda: acknowledge_one(store, Buried(*take(store), "expired", an_error())),
     }
     ends[end]()
     assert listed(store, State.PENDING) == ["c"]
@@ -89,14 +101,14 @@ def test_job_that_expires_after_its_admission_gives_its_rate_permit_back(store, 
     put(store, "a", "b")
     [a] = passing(store, RATE)
     clock.advance(10)
-    settle(store, Buried(a, reason, an_error()))
+    acknowledge_one(store, Buried(a, reason, an_error()))
     assert ids(passing(store, RATE)) == next_jobs
 
 
-def test_rate_history_is_deleted_after_an_operator_has_opened_the_circuit(ground, store, clock):
+def test_rate_history_is_deleted_after_an_operator_has_opened_the_circuit(backend, store, clock):
     put(store, "a")
-    settle(store, Completed(*passing(store, RATE)))
+    acknowledge_one(store, Completed(*passing(store, RATE)))
     store.trip(Q, RATE.name, 1000)
     clock.advance(2 * DAY_MS)
     store.promote(Q)
-    assert ground.at_gates(store, Q) == 0
+    assert backend.limiter_entries(store, Q) == 0

@@ -11,8 +11,8 @@ from batchq import App, Dead, log
 from batchq.core import failures
 from batchq.job import Buried, Claim, pack_error
 from tests.support.dependencies import require
-from tests.support.logs import as_before as as_before
 from tests.support.logs import bare_root
+from tests.support.logs import restore_logging as restore_logging
 from tests.support.program import Program
 
 

@@ -12,7 +12,7 @@ from batchq.admin.overview import list_limiters
 from batchq.dashboard.graph import lay_out
 from batchq.features.history.samples import record
 from tests.support.dashboard import HTML, connect
-from tests.support.operations import enlist, take
+from tests.support.operations import register_worker, take
 
 
 def counts(app):
@@ -51,11 +51,11 @@ def test_a_job_shows_its_progress_and_why_it_died(app, jobs, client):
     assert "The handler failed it permanently. Reason: buried" in client.text(f"job?id={dead.id}")
 
 
-def test_overview_shows_rates_drain_time_and_spools(app, jobs, ground, client):
+def test_overview_shows_rates_drain_time_and_spools(app, jobs, backend, client):
     refs = [app.echo.enqueue(number) for number in range(8)]
     record(app.store, "default")
     app.cancel([ref.id for ref in refs[:2]])
-    ground.advance(10_000)
+    backend.advance(10_000)
     app.store.publish("master", {"host": "web-1", "spooled": 1200}, 3_600_000)
     assert "default no workers 6 0 0 0 0 0 0 10s 30s" in client.text("/")
     assert "1,200 jobs waiting in the spool on web-1" in client.text("/")
@@ -78,13 +78,13 @@ def test_job_actions(app, jobs, client):
     assert "It was cancelled or purged after its last recorded run" in client.text(page)
 
 
-def test_bulk_actions_change_only_what_was_confirmed(app, jobs, ground, client):
+def test_bulk_actions_change_only_what_was_confirmed(app, jobs, backend, client):
     app.die.enqueue_many([("order 1",), ("order 22",), ("disk full",), ("disk full",), ("disk full",)])
     jobs.run_pending()
     url = "/actions/purge?state=dead&error=ORDER"
     reply = client.ask(url)
     assert (reply["question"], counts(app)) == ("Purge 2 dead jobs?", {"dead": 5})
-    ground.advance(5)
+    backend.advance(5)
     late = app.die.enqueue("order 3")
     jobs.run_pending()
     assert client.ask(url, **reply["params"])["message"] == "Purged 2 dead jobs."
@@ -97,7 +97,7 @@ def test_a_bulk_action_misses_nothing_while_workers_claim(app, jobs, client, mon
     app.echo.enqueue_many((number,) for number in range(8))
     reply = client.ask("/actions/purge?state=pending")
     monitor = type(app.store.monitor())
-    outlines, workers = monitor.outlines, [enlist(app.store, queue="default")]
+    outlines, workers = monitor.outlines, [register_worker(app.store, queue="default")]
 
     def read_and_claim(self, queue, state, cursor, limit, **options):
         page = outlines(self, queue, state, cursor, 3, **options)

@@ -14,7 +14,7 @@ from batchq.dashboard import cache
 from batchq.features.history import samples as history
 from batchq.features.history.samples import DAY, HOUR, QueueSample, QueueSampler, combine, read_samples
 from batchq.job import NewJob
-from tests.support.operations import enlist, put, take
+from tests.support.operations import put, register_worker, take
 
 
 def test_scans_agree_with_full_reads(app, jobs):
@@ -27,7 +27,7 @@ def test_scans_agree_with_full_reads(app, jobs):
     app.echo.enqueue(1)
     jobs.run_pending()
     put(store, "claimed", NewJob("reordered", b'{"args":[1],"job":"echo"}'), NewJob("damaged", b"{"), queue="default")
-    take(store, enlist(store, queue="default"), queue="default")
+    take(store, register_worker(store, queue="default"), queue="default")
     for state in COUNTED:
         expected = [Outline.of(job, 0) for job in store.jobs("default", state).jobs]
         assert expected
@@ -41,7 +41,7 @@ def test_scans_agree_with_full_reads(app, jobs):
     assert all(len(one.hosts) == 1 for one in groups)
 
 
-def test_pages_return_every_match_once(app, jobs, ground, monkeypatch):
+def test_pages_return_every_match_once(app, jobs, backend, monkeypatch):
     monkeypatch.setattr(scan, "SEARCH_LIMIT", 5)
     monkeypatch.setattr(scan, "MAX_JOBS", 4)
     ids = [app.die.options(queue=queue).enqueue("rest" if n % 3 else "third").id for queue in "ab" for n in range(9)]
@@ -64,7 +64,7 @@ def test_pages_return_every_match_once(app, jobs, ground, monkeypatch):
 
     later = []
     for queue in "abbab":
-        ground.advance(1000)
+        backend.advance(1000)
         later.append(app.die.options(queue=queue).enqueue("later").id)
         jobs.run_pending()
     assert found(State.DEAD)[:5] == later[::-1]
@@ -111,11 +111,11 @@ def test_a_backlog_is_counted_by_argument_and_one_share_is_cancelled(app, jobs):
             invalid()
 
 
-def test_masters_share_samples_and_overwrite_old_ones(ground):
-    store = ground.open()
+def test_masters_share_samples_and_overwrite_old_ones(backend):
+    store = backend.open()
     masters = [QueueSampler(store), QueueSampler(store)]
     for day in (1, 2, 3):
-        ground.advance(86_400_000)
+        backend.advance(86_400_000)
         for number, master in enumerate(masters):
             put(store, f"{day}.{number}", queue="mail")
             list(master.sample_all())

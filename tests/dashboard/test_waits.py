@@ -7,7 +7,7 @@ from batchq.admin.search import find_named
 from batchq.admin.waits import explain_waits
 from batchq.client.scan import Scan
 from batchq.core.gates import Admission, Gate
-from tests.support.operations import enlist, take
+from tests.support.operations import register_worker, take
 
 
 def serve(app, *queues):
@@ -62,7 +62,7 @@ def test_each_cause_has_its_sentence_and_only_true_due_times(app, jobs):
 def test_a_concurrency_limit_is_named(app, jobs):
     serve(app, "default")
     refs = [app.echo.enqueue() for _ in range(3)]
-    worker = enlist(app.store, queue="default")
+    worker = register_worker(app.store, queue="default")
     claims = take(app.store, worker, 3, queue="default")
     app.store.admit("default", worker, [Admission(claim, (Gate("db", limit=1),)) for claim in claims])
     assert explain(app, refs[2])[:2] == ("concurrency", "Waits for a concurrency limit of 1 (2 jobs in line).")
@@ -86,16 +86,16 @@ def test_jobs_that_need_a_deployment_are_failures_until_it_comes(app, jobs):
     assert explain(app, unknown).cause == "delay"
 
 
-def test_jobs_behind_a_limit_have_their_own_count_and_age(app, jobs, ground):
+def test_jobs_behind_a_limit_have_their_own_count_and_age(app, jobs, backend):
     app.limited.enqueue_many([("z",)] * 3)
     app.echo.options(delay=7200).enqueue()
     jobs.run_pending()
-    ground.advance(120_000)
+    backend.advance(120_000)
     app.trip("limited:a", "default", 3000)
     app.limited.enqueue("a")
     for _ in range(2):
         jobs.run_pending()
-        ground.advance(180_000)
+        backend.advance(180_000)
         app.store.promote("default")
     health = queue_health(app.store, "default", [], [], app.store.now_ms())
     stats = health.stats

@@ -16,7 +16,7 @@ import pytest
 from batchq.errors import BatchqError
 from batchq.master.control import MAX_CLIENTS, ask
 from batchq.system.pidfile import PidFile
-from tests.support.commands import Ran
+from tests.support.commands import CommandResult
 from tests.support.pool_commands import call
 from tests.support.rig import DEADLINE_S, Pool, Rig, opened
 from tests.support.servers import Server, flavours
@@ -43,7 +43,7 @@ def start(rig: Rig, *args: str, n: int = 2) -> tuple[Pool, str]:
     return rig.start("--pid-file", pid_file, *args, n=n), pid_file
 
 
-def batchq(rig: Rig, *args: str) -> Ran:
+def batchq(rig: Rig, *args: str) -> CommandResult:
     return call(rig, *args, BATCHQ_PID_FILE=str(rig.folder / "pool.pid"), BATCHQ_ENQUEUE_TIMEOUT="100ms")
 
 

@@ -11,7 +11,7 @@ from batchq.core.gates import Admission, Gate
 from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed, Released
 from batchq.spool import SpoolStore
-from tests.support.spools import Q, a_job, check_books, claim_all
+from tests.support.spools import Q, a_job, check_counters, claim_all
 
 COLUMNS = ("rank", "place", "at", "attempts", "forgiven", "crashes", "lost", "cancel", "given", "noted")
 
@@ -22,7 +22,7 @@ def store(tmp_path):
         store.begin(Q, NewBatch("b", "", b"", b""))
         store.enqueue(Q, [a_job(id, batch="b") for id in ("a", "bad", "c")])
         yield store
-    check_books(tmp_path / "s")
+    check_counters(tmp_path / "s")
 
 
 def damage(store, assignment, table="job", id="bad"):

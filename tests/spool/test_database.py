@@ -18,7 +18,7 @@ from batchq.errors import ConfigError, QueueFull, StoreError, StoreFull, StoreUn
 from batchq.job import Completed, IdempotencyKey, Retried
 from batchq.spool import SpoolStore
 from batchq.spool.disk import database, fs, opening, wal, writelock
-from tests.support.spools import LEASE_MS, Q, a_job, check_books, claim_all, fork, run, wait, wait_for
+from tests.support.spools import LEASE_MS, Q, a_job, check_counters, claim_all, fork, run, wait, wait_for
 
 
 @pytest.fixture
@@ -115,7 +115,7 @@ def test_failed_flush_is_an_error_and_never_tried_again(
         with pytest.raises(StoreError, match="could not be flushed"):
             store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1))
     assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.AGAIN]
-    check_books(path)
+    check_counters(path)
 
 
 def test_log_does_not_grow_for_ever(store: SpoolStore, path: Path) -> None:
@@ -152,7 +152,7 @@ def test_log_is_moved_when_it_is_long_again_and_is_flushed_before_anybody_waits(
     assert free == [True] * len(moved)
     gate.close()
     store.close()
-    check_books(path)
+    check_counters(path)
 
 
 def test_log_is_moved_by_one_process_unless_that_is_stopped(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -176,7 +176,7 @@ def test_log_is_moved_by_one_process_unless_that_is_stopped(path: Path, monkeypa
     assert moved
     other.close()
     store.close()
-    check_books(path)
+    check_counters(path)
 
 
 def test_the_current_log_is_synced_after_reconnecting(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -215,7 +215,7 @@ def test_log_that_can_not_be_flushed_is_not_moved(
     assert not moved
     assert store.stats(Q).counts["pending"] == wal.CHECK_COMMITS
     store.close()
-    check_books(path)
+    check_counters(path)
 
 
 # -- errors --------------------------------------------------------------------------------------------------------
@@ -236,7 +236,7 @@ def test_full_disk_refuses_enqueue_and_lets_claims_go_on(
     [claim] = claim_all(store, "w1")
     assert store.acknowledge(Q, "w1", [Completed(claim)]) == [ResultCode.OK]
     store.close()
-    check_books(path)
+    check_counters(path)
 
 
 def test_ledger_without_room_says_full_and_keeps_its_books(store: SpoolStore, path: Path) -> None:
@@ -248,10 +248,10 @@ def test_ledger_without_room_says_full_and_keeps_its_books(store: SpoolStore, pa
     large = a_job()._replace(row=b'{"job":"x","args":["' + b"y" * 90_000 + b'"]}')
     with pytest.raises(StoreFull, match="the disk is full"):
         store.enqueue(Q, [large])
-    check_books(path)
+    check_counters(path)
     for claim in claim_all(store, "w1"):
         assert store.acknowledge(Q, "w1", [Completed(claim)]) == [ResultCode.OK]
-    check_books(path)
+    check_counters(path)
 
 
 def test_full_ledger_does_not_wait_for_readers(store: SpoolStore, path: Path) -> None:
@@ -271,7 +271,7 @@ def test_full_ledger_does_not_wait_for_readers(store: SpoolStore, path: Path) ->
     reader.close()
     assert len(claim_all(store, "w1")) == 2
     store.close()
-    check_books(path)
+    check_counters(path)
 
 
 def test_foreign_lock_is_waited_for_and_then_named(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -304,7 +304,7 @@ def test_call_from_inside_a_transaction_is_refused(
     assert store.enqueue(Q, [a_job("outer")]).codes == [ResultCode.OK]
     assert tried
     assert store.get(Q, "inner") is None
-    check_books(path)
+    check_counters(path)
 
 
 def test_exception_inside_a_transaction_undoes_it_and_frees_the_gate(
@@ -324,7 +324,7 @@ def test_exception_inside_a_transaction_undoes_it_and_frees_the_gate(
     assert other.enqueue(Q, [a_job("b")]).codes == [ResultCode.OK]
     assert other.get(Q, "a") is None
     other.close()
-    check_books(path)
+    check_counters(path)
 
 
 @pytest.mark.parametrize("point", ["T3", "T4"])
@@ -341,7 +341,7 @@ def test_killed_writer_leaves_a_whole_transaction_or_none(path: Path, point: str
     store.enqueue("mail", [NewJob(f"b{i}", b'{"job":"x"}') for i in range(300)], IdempotencyKey("lane", 1))
     """
     assert run(code, str(path), point).returncode == -9
-    check_books(path)
+    check_counters(path)
     store = SpoolStore(path)
     assert store.stats(Q).counts["pending"] == (1 if point == "T3" else 301)
     words = store.enqueue(Q, [a_job(f"b{i}") for i in range(300)], IdempotencyKey("lane", 1)).codes
@@ -368,7 +368,7 @@ def test_stopped_worker_can_not_finish_a_later_life_of_its_id(store: SpoolStore,
     assert store.acknowledge(Q, "sleeper", [Completed(late)]) == [ResultCode.STALE]
     assert store.stats(Q).totals["fenced"] == 1
     assert store.acknowledge(Q, "other", [Completed(newer)]) == [ResultCode.OK]
-    check_books(path)
+    check_counters(path)
 
 
 def _released(claim: object) -> object:
@@ -429,7 +429,7 @@ def test_fork_with_an_open_store(store: SpoolStore, path: Path) -> None:
     produce("parent")
     assert [wait(child) for child in children] == [0, 0, 0]
     assert store.stats(Q).counts["pending"] == 801
-    check_books(path)
+    check_counters(path)
 
 
 def test_child_forked_inside_a_transaction_is_refused(
@@ -456,7 +456,7 @@ def test_child_forked_inside_a_transaction_is_refused(
     assert other.enqueue(Q, [a_job("other")]).codes == [ResultCode.OK]
     other.close()
     assert store.stats(Q).counts["pending"] == 2
-    check_books(path)
+    check_counters(path)
 
 
 def test_fork_waits_for_the_transaction_of_another_thread(store: SpoolStore, path: Path) -> None:
@@ -480,7 +480,7 @@ def test_fork_waits_for_the_transaction_of_another_thread(store: SpoolStore, pat
         for thread in threads:
             thread.join(20)
     assert store.stats(Q).counts["pending"] == sum(counts) + 10
-    check_books(path)
+    check_counters(path)
 
 
 def test_before_fork_leaves_nothing_open(store: SpoolStore, path: Path) -> None:
@@ -498,7 +498,7 @@ def test_before_fork_leaves_nothing_open(store: SpoolStore, path: Path) -> None:
         pytest.skip("no /proc here")
     assert wait(fork(child)) == 0
     assert store.stats(Q).counts["active"] == 1
-    check_books(path)
+    check_counters(path)
 
 
 def _is_link(fd: str) -> bool:
@@ -525,7 +525,7 @@ def test_child_that_ends_like_a_program_leaves_the_parent_alone(path: Path) -> N
     """
     done = run(code, str(path))
     assert done.returncode == 0, done.stderr
-    check_books(path)
+    check_counters(path)
 
 
 def test_process_that_forgets_to_close_leaves_no_log_behind(path: Path) -> None:
@@ -539,7 +539,7 @@ def test_process_that_forgets_to_close_leaves_no_log_behind(path: Path) -> None:
     """
     assert run(code, str(path)).returncode == 0
     assert not (path / "queue.db-wal").exists()
-    check_books(path)
+    check_counters(path)
 
 
 # -- limits --------------------------------------------------------------------------------------------------------
@@ -567,7 +567,7 @@ def test_sweep_forgets_marks_and_ids_that_are_over(path: Path) -> None:
     assert look("SELECT lane FROM mark") == [("new",)]
     assert look("SELECT id FROM gone") == [("new",)]
     store.close()
-    check_books(path)
+    check_counters(path)
 
 
 def test_large_call_without_a_mark_is_split(store: SpoolStore, path: Path) -> None:
@@ -579,7 +579,7 @@ def test_large_call_without_a_mark_is_split(store: SpoolStore, path: Path) -> No
     while claims := store.claim(Q, "w1", 480, len(got)).claims:
         got += [claim.id for claim in claims]
     assert got == ids
-    check_books(path)
+    check_counters(path)
 
 
 def test_known_ids_inside_a_large_batch_are_told_apart(store: SpoolStore, path: Path) -> None:
@@ -600,4 +600,4 @@ def test_known_ids_inside_a_large_batch_are_told_apart(store: SpoolStore, path: 
     assert [word is ResultCode.OK for word in words] == [True, False, True, False, False, False, True]
     assert store.stats(Q).counts["delayed"] == 1
     assert [claim.id for claim in store.claim(Q, "w1", 9, 0).claims] == ["stands", "x", "y"]
-    check_books(path)
+    check_counters(path)

@@ -16,7 +16,7 @@ from batchq.spool import SpoolStore, drop
 from batchq.spool.disk import fs, reserve
 from batchq.spool.disk.layout import Layout
 from tests.support.mounts import fill, remount, small, use_up_inodes
-from tests.support.spools import LEASE_MS, Q, a_job, check_books, claim_all, ingest, run
+from tests.support.spools import LEASE_MS, Q, a_job, check_counters, claim_all, ingest, run
 
 
 def finish_all(store: SpoolStore, worker: str) -> int:
@@ -51,7 +51,7 @@ def test_full_disk_refuses_enqueue_and_all_that_stands_is_finished(tmp_path: Pat
         assert finish_all(store, "w1") == 3000
         assert store.stats(Q).totals["completed"] == 3000
         store.close()
-        check_books(disk / "s")
+        check_counters(disk / "s")
 
 
 def test_pool_starts_on_a_full_disk(tmp_path: Path) -> None:
@@ -73,7 +73,7 @@ def test_pool_starts_on_a_full_disk(tmp_path: Path) -> None:
         assert reserve.missing(layout) == 0
         assert store.enqueue(Q, [a_job()]).codes == [ResultCode.OK]
         store.close()
-        check_books(disk / "s")
+        check_counters(disk / "s")
 
 
 def test_worker_waits_for_room_where_not_even_the_ballast_helps(
@@ -110,7 +110,7 @@ def test_worker_waits_for_room_where_not_even_the_ballast_helps(
     assert looked == 3
     assert not db.in_transaction
     store.close()
-    check_books(tmp_path / "s")
+    check_counters(tmp_path / "s")
 
 
 def test_without_inodes_work_goes_on(tmp_path: Path) -> None:
@@ -129,7 +129,7 @@ def test_without_inodes_work_goes_on(tmp_path: Path) -> None:
         assert finish_all(store, "w1") == 50
         waiter.close()
         store.close()
-        check_books(disk / "s")
+        check_counters(disk / "s")
 
 
 def test_read_only_disk_is_said_to_be_so(tmp_path: Path) -> None:
@@ -190,7 +190,7 @@ def test_too_few_descriptors_are_an_error_that_passes(tmp_path: Path) -> None:
     pending, descriptors = map(int, done.stdout.split())
     assert pending >= 4
     assert descriptors < 15, "descriptors leak on the way of an error"
-    check_books(tmp_path / "s")
+    check_counters(tmp_path / "s")
 
 
 def test_clock_that_jumps_loses_nothing_and_runs_nothing_early(tmp_path: Path) -> None:
@@ -218,4 +218,4 @@ def test_clock_that_jumps_loses_nothing_and_runs_nothing_early(tmp_path: Path) -
     assert [one.id for one in store.claim(Q, "w1", 9, 2).claims] == ["later"]
     assert store.stats(Q).counts["active"] == 3
     store.close()
-    check_books(tmp_path / "s")
+    check_counters(tmp_path / "s")

@@ -19,7 +19,7 @@ from batchq.job import Completed, IdempotencyKey, NewJob, pack_row
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.disk import fs
 from batchq.spool.drain import DatabaseDrain
-from tests.support.spools import Q, a_job, check_books, claim_all, end_at, fork, ingest, wait
+from tests.support.spools import Q, a_job, check_counters, claim_all, end_at, fork, ingest, wait
 
 HOUR_MS = 3_600_000
 
@@ -39,7 +39,7 @@ def store(path: Path, clock: ManualClock) -> Iterator[SpoolStore]:
     opened = SpoolStore(path, clock=clock)
     yield opened
     opened.close()
-    check_books(path)
+    check_counters(path)
 
 
 def put(path: Path, name: str, data: bytes | str) -> None:
@@ -444,7 +444,7 @@ def test_sweeper_that_dies_takes_each_job_exactly_once(path: Path, point: str) -
     ran += _drain(path)
     assert sorted(ran) == sorted(f"{n}.{m}" for n in (0, 1, 2) for m in range(20))
     assert leftovers(path) == []
-    check_books(path)
+    check_counters(path)
 
 
 @pytest.mark.parametrize("point", ["P1", "P2", "P3", "P4", "P5", "P6"])
@@ -467,7 +467,7 @@ def test_producer_that_dies_leaves_a_whole_parcel_or_none(path: Path, point: str
     ingest(store)
     assert leftovers(path) == []
     store.close()
-    check_books(path)
+    check_counters(path)
 
 
 def _now_ms() -> int:
@@ -557,7 +557,7 @@ def test_many_sweepers_and_many_producers(path: Path) -> None:
     assert store.stats(Q).totals["enqueued"] == len(set(record(store))) == 600
     store.close()
     assert leftovers(path) == []
-    check_books(path)
+    check_counters(path)
 
 
 def test_sweep_is_bounded(store: SpoolStore, path: Path) -> None:

@@ -18,7 +18,7 @@ from batchq.spool import SpoolStore, drop
 from batchq.spool.disk import database, fs, opening
 from batchq.spool.engine.schema import APPLICATION_ID, MIGRATIONS, NEWEST_VERSION, USER_VERSION
 from batchq.spool.tools.check import check
-from tests.support.spools import Q, a_job, check_books, claim_all, run
+from tests.support.spools import Q, a_job, check_counters, claim_all, run
 
 
 @pytest.mark.parametrize("umask", [0o000, 0o077, 0o777])
@@ -211,7 +211,7 @@ def test_older_schema_is_brought_up_to_date(tmp_path: Path, monkeypatch: pytest.
     before = SpoolStore(tmp_path / "s")
     assert [job.id for job in before.jobs(Q, State.PENDING).jobs] == ["a"]
     before.close()
-    check_books(tmp_path / "s")
+    check_counters(tmp_path / "s")
 
 
 def test_ledger_is_not_brought_up_to_date_without_room_for_its_copy(

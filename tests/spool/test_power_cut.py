@@ -24,7 +24,7 @@ from batchq.spool.disk.database import Durability
 from batchq.spool.tools.check import Level, check
 from tests.support.mounts import mounted
 from tests.support.rig import freeze
-from tests.support.spools import Q, check_books, fork, ingest, wait_for
+from tests.support.spools import Q, check_counters, fork, ingest, wait_for
 
 MIB = 96
 
@@ -115,7 +115,7 @@ def test_power_cut_takes_no_more_than_the_mode_says(tmp_path: Path, durability: 
         spool = place / "s"
         found = [one for one in check(str(spool)) if one.level is not Level.NOTE]
         assert not found
-        check_books(spool)
+        check_counters(spool)
         store = SpoolStore(spool)
         while inbox.census(spool).files:
             ingest(store)
@@ -131,4 +131,4 @@ def test_power_cut_takes_no_more_than_the_mode_says(tmp_path: Path, durability: 
             assert not again
         assert os.listdir(spool / "inbox" / "bad") == []
         store.close()
-        check_books(spool)
+        check_counters(spool)

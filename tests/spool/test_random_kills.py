@@ -15,7 +15,7 @@ from batchq.core.clock import SYSTEM
 from batchq.core.states import ResultCode, State
 from batchq.job import Claim, Completed, IdempotencyKey, Lost, NewJob, Outcome, Released, Retried, pack_error, pack_row
 from batchq.spool import SpoolStore, drop
-from tests.support.spools import check_books, fork, ingest, wait_for
+from tests.support.spools import check_counters, fork, ingest, wait_for
 
 QUEUE = "torture"
 #: One file for each thing that a process promises or does, a line a job.
@@ -168,7 +168,7 @@ def test_killed_processes_lose_nothing_and_finish_nothing_twice(tmp_path: Path, 
     SpoolStore(tmp_path / "s").close()
     torture(tmp_path, kills, seed=random.randrange(10**6))
     finish(tmp_path)
-    check_books(tmp_path / "s")
+    check_counters(tmp_path / "s")
     store = SpoolStore(tmp_path / "s")
     stats = store.stats(QUEUE)
     assert stats.counts == dict.fromkeys(stats.counts, 0)

@@ -24,7 +24,7 @@ from batchq.spool.tools import dump, maintenance
 from batchq.spool.tools.check import Finding, Level, check, is_well
 from batchq.spool.tools.salvage import salvage
 from tests.support.rig import check_spool
-from tests.support.spools import LEASE_MS, Q, a_job, check_books, claim_all, ingest
+from tests.support.spools import LEASE_MS, Q, a_job, check_counters, claim_all, ingest
 
 
 @pytest.fixture
@@ -124,7 +124,7 @@ def test_broken_ledger_is_found_and_mended(path: Path, name: str) -> None:
     else:
         assert is_well(found), found
     assert levels(check(str(path))) <= {Level.NOTE}
-    check_books(path)
+    check_counters(path)
     store = SpoolStore(path)
     assert store.claim("other", "w", 1, 0).word is not None
     store.close()
@@ -285,7 +285,7 @@ def test_dump_may_be_edited(path: Path, tmp_path: Path) -> None:
     store = SpoolStore(tmp_path / "new")
     assert store.stats(Q).counts == {"pending": 2, "delayed": 1, "active": 1, "completed": 1, "dead": 0}
     store.close()
-    check_books(tmp_path / "new")
+    check_counters(tmp_path / "new")
 
 
 WRONG = {
@@ -356,7 +356,7 @@ def test_damaged_pages_cost_what_stood_on_them_and_no_more(tmp_path: Path) -> No
     assert not stand & {id for _, id in saved.lost}
     store.close()
     assert levels(check(str(tmp_path / "new"))) <= {Level.NOTE}
-    check_books(tmp_path / "new")
+    check_counters(tmp_path / "new")
 
 
 # The interior pages of the job table are at about 90% of this file. Without them no row can be reached.
@@ -384,7 +384,7 @@ def test_a_ledger_that_lost_its_end_is_read_up_to_there(tmp_path: Path, part: fl
     assert len(known) > 8000 * part * 0.8
     assert stand or part < 0.5
     check_spool(str(tmp_path / "new"))  # A partly written row may have been rejected.
-    check_books(tmp_path / "new")
+    check_counters(tmp_path / "new")
 
 
 @pytest.mark.parametrize("seed", range(6))
@@ -408,7 +408,7 @@ def test_any_damage_ends_in_an_error_or_a_well_spool(tmp_path: Path, seed: int) 
         return
     found = [one for one in check(str(tmp_path / "new")) if one.level is not Level.NOTE]
     assert all("files were rejected" in one.text for one in found), found
-    check_books(tmp_path / "new")
+    check_counters(tmp_path / "new")
 
 
 def test_text_that_is_none_is_damage(path: Path, tmp_path: Path) -> None:
@@ -426,7 +426,7 @@ def test_text_that_is_none_is_damage(path: Path, tmp_path: Path) -> None:
     store = SpoolStore(tmp_path / "new")
     assert sorted(claim.id for claim in claim_all(store, "w2")) == ["p2", "p\ufffd"]
     store.close()
-    check_books(tmp_path / "new")
+    check_counters(tmp_path / "new")
 
 
 def test_salvage_takes_the_inbox_along(path: Path, tmp_path: Path) -> None:
@@ -498,7 +498,7 @@ def test_vacuum_gives_room_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
     database.close()
     assert [claim.id for claim in claim_all(store, "w2")] == ["left"]
     store.close()
-    check_books(tmp_path / "s")
+    check_counters(tmp_path / "s")
 
 
 def test_sql_reads_and_writes_only_when_told(path: Path) -> None:
@@ -513,4 +513,4 @@ def test_sql_reads_and_writes_only_when_told(path: Path) -> None:
     assert maintenance.ask(database, "UPDATE tally SET paused=0 WHERE queue='other'", write=True).changed == 1
     database.close()
     assert orjson.loads(dumped(path)[2])["paused"] == 0
-    check_books(path)
+    check_counters(path)

@@ -19,7 +19,7 @@ from batchq.errors import StoreFull, StoreUnavailable
 from batchq.spool import SpoolStore
 from batchq.spool.disk import wal, writelock
 from batchq.spool.tools.check import Level, check
-from tests.support.spools import Q, a_job, check_books, fork, wait, wait_for
+from tests.support.spools import Q, a_job, check_counters, fork, wait, wait_for
 
 #: Begins a transaction and stops itself inside the gate, as a debugger or SIGSTOP would.
 STOPS_INSIDE = """
@@ -85,7 +85,7 @@ def test_stopped_holder_is_named_to_those_who_wait(
     assert words == [ResultCode.OK]
     assert "gate_free" in caplog.text
     store.close()
-    check_books(path)
+    check_counters(path)
 
 
 @linux
@@ -116,7 +116,7 @@ def test_after_the_holder_goes_on_all_is_well(path: Path, monkeypatch: pytest.Mo
     assert store.enqueue(Q, [a_job("after")]).codes == [ResultCode.OK]
     assert store.stats(Q).counts["pending"] == 2
     store.close()
-    check_books(path)
+    check_counters(path)
 
 
 def test_no_thread_is_running_at_a_fork(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -200,4 +200,4 @@ def test_long_reader_is_named_and_the_log_stays_bounded(
     assert store.enqueue(Q, [a_job()]).codes == [ResultCode.OK]
     assert (path / "queue.db-wal").stat().st_size <= 17 << 20
     store.close()
-    check_books(path)
+    check_counters(path)

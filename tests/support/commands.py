@@ -28,7 +28,7 @@ BATCHQ = (sys.executable, "-m", "batchq")
 
 
 @dataclass(frozen=True, slots=True)
-class Ran:
+class CommandResult:
     """How a call ended."""
 
     code: int
@@ -44,7 +44,7 @@ class Ran:
         """One JSON value a line."""
         return [json.loads(line) for line in self.out.splitlines()]
 
-    def ended(self, code: int, *said: str) -> Ran:
+    def ended(self, code: int, *said: str) -> CommandResult:
         """Checks the exit code, that stderr says all of this, and that no traceback is shown. Answers itself."""
         assert self.code == code, self
         assert (self.out + self.err).count("Traceback") <= self.err.count(" error died "), self
@@ -52,7 +52,7 @@ class Ran:
             assert text in self.err, self
         return self
 
-    def refused(self, code: int, *said: str) -> Ran:
+    def refused(self, code: int, *said: str) -> CommandResult:
         """Checks that nothing is on stdout, and one line of an error on stderr."""
         self.ended(code, *said)
         assert self.err.startswith("batchq: error: "), self
@@ -67,7 +67,7 @@ def environment(**more: str) -> dict[str, str]:
     return kept | {"LC_ALL": "C.UTF-8"} | more
 
 
-Run = Callable[..., Ran]
+Run = Callable[..., CommandResult]
 
 
 @pytest.fixture
@@ -102,13 +102,13 @@ def run(here: Path, url: str, starts_processes: None) -> Run:
 
     def call(
         *args: str, stdin: str | bytes = "", env: dict[str, str] | None = None, python: tuple[str, ...] = ()
-    ) -> Ran:
+    ) -> CommandResult:
         data = stdin.encode() if isinstance(stdin, str) else stdin
         variables = environment(**(defaults | (env or {})))
         # A master re-executes its interpreter, and other variables may affect how the interpreter starts.
         if not python and not {"start", "demo"} & set(args) and all(name.startswith("BATCHQ_") for name in env or {}):
             code, out, err = run_forked(args, data, here, variables, DEADLINE_S)
-            return Ran(code, out.decode(), err.decode())
+            return CommandResult(code, out.decode(), err.decode())
         done = subprocess.run(
             [sys.executable, *python, "-m", "batchq", *args],
             input=data,
@@ -118,12 +118,12 @@ def run(here: Path, url: str, starts_processes: None) -> Run:
             env=variables,
             check=False,
         )
-        return Ran(done.returncode, done.stdout.decode(), done.stderr.decode())
+        return CommandResult(done.returncode, done.stdout.decode(), done.stderr.decode())
 
     return call
 
 
-class Scene:
+class JobFactory:
     """Brings jobs into the states that commands act on, by the store itself."""
 
     def __init__(self, store: Store) -> None:
@@ -163,7 +163,7 @@ class Scene:
 
 
 @pytest.fixture
-def scene(url: str) -> Iterator[Scene]:
+def scene(url: str) -> Iterator[JobFactory]:
     store = open_store(url, Settings(enqueue_timeout_ms=30_000))
-    yield Scene(store)
+    yield JobFactory(store)
     store.close()

@@ -6,12 +6,12 @@ import pytest
 
 
 @pytest.fixture
-def jobs(app, ground, monkeypatch):
-    clock = SimpleNamespace(advance=ground.advance, now_us=ground._clock.now_us, monotonic=ground._clock.monotonic)
-    store = ground.open()
+def jobs(app, backend, monkeypatch):
+    clock = SimpleNamespace(advance=backend.advance, now_us=backend._clock.now_us, monotonic=backend._clock.monotonic)
+    store = backend.open()
     clock.close = lambda: None
     monkeypatch.setattr("batchq.testing.block.HarnessClock", lambda start, patch_time: clock)
-    monkeypatch.setattr("batchq.testing.harness.HarnessStore", lambda limits, clock: ground.another(store))
+    monkeypatch.setattr("batchq.testing.harness.HarnessStore", lambda limits, clock: backend.another(store))
     with app.testing() as harness:
         yield harness
 

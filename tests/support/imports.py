@@ -28,7 +28,7 @@ from batchq.features.imports.readers.source import open_source
 from batchq.job import Job
 from batchq.stores.factory import open_store
 from tests.support import ROOT
-from tests.support.commands import Ran, environment
+from tests.support.commands import CommandResult, environment
 from tests.support.pools import STORES, url_of
 from tests.support.servers import Servers
 
@@ -37,7 +37,7 @@ DEADLINE_S = 60
 
 
 @dataclass(frozen=True, slots=True)
-class Place:
+class ImportFolder:
     """A folder with files to import, and a store."""
 
     folder: Path
@@ -52,14 +52,14 @@ class Place:
     def command(self, *args: str) -> list[str]:
         return [sys.executable, "-m", "batchq", *args]
 
-    def run(self, *args: str, stdin: bytes = b"", **env: str) -> Ran:
+    def run(self, *args: str, stdin: bytes = b"", **env: str) -> CommandResult:
         """Calls `batchq ARGS...` in the folder."""
         if {"-", "/dev/stdin", "--app", "start"}.isdisjoint(args):
             out, err = (io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True) for _ in range(2))
             environ = patch.dict(os.environ, self.env(**env), clear=True)
             with environ, chdir(self.folder), redirect_stdout(out), redirect_stderr(err):
                 code = main(args)
-            return Ran(code, out.buffer.getvalue().decode(), err.buffer.getvalue().decode())
+            return CommandResult(code, out.buffer.getvalue().decode(), err.buffer.getvalue().decode())
         done = subprocess.run(
             self.command(*args),
             input=stdin,
@@ -69,7 +69,7 @@ class Place:
             env=self.env(**env),
             check=False,
         )
-        return Ran(done.returncode, done.stdout.decode(), done.stderr.decode())
+        return CommandResult(done.returncode, done.stdout.decode(), done.stderr.decode())
 
     def imported(self, *args: str, stdin: bytes = b"") -> dict[str, Any]:
         """`batchq import ARGS --json`: its last line, with the exit code as `code` and stderr as `err`."""
@@ -102,22 +102,22 @@ class Place:
 
 
 @pytest.fixture(params=STORES)
-def place(request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers) -> Iterator[Place]:
+def place(request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers) -> Iterator[ImportFolder]:
     """On every store."""
     yield from _place(request.param, tmp_path, prefix, servers)
 
 
 @pytest.fixture
-def spool(tmp_path: Path, prefix: str, servers: Servers) -> Iterator[Place]:
+def spool(tmp_path: Path, prefix: str, servers: Servers) -> Iterator[ImportFolder]:
     """On the spool, for what no store has a part in."""
     yield from _place("spool", tmp_path, prefix, servers)
 
 
-def _place(kind: str, folder: Path, prefix: str, servers: Servers) -> Iterator[Place]:
+def _place(kind: str, folder: Path, prefix: str, servers: Servers) -> Iterator[ImportFolder]:
     url = url_of(kind, folder, servers)
     settings = load({"url": url, "prefix": prefix, "spool": str(folder / "fallback")}, environ={})
     store = open_store(url, replace(settings, enqueue_timeout_ms=30_000))
-    yield Place(folder, url, prefix, store)
+    yield ImportFolder(folder, url, prefix, store)
     store.close()
 
 

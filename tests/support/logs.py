@@ -12,7 +12,7 @@ from batchq import log
 
 
 @pytest.fixture(autouse=True)
-def as_before() -> Iterator[None]:
+def restore_logging() -> Iterator[None]:
     logger = log.logger
     before = logger.handlers[:], logger.level, logger.propagate
     yield

@@ -54,7 +54,7 @@ def put(store: Store, *jobs: NewJob | str, queue: str = Q) -> list[str]:
     return [job.id for job in batch]
 
 
-def enlist(store: Store, worker: str = "w1", *, queue: str = Q, lease_ms: int = LEASE_MS) -> str:
+def register_worker(store: Store, worker: str = "w1", *, queue: str = Q, lease_ms: int = LEASE_MS) -> str:
     """Registers a worker."""
     assert store.register(queue, worker, lease_ms) is ResultCode.OK
     return worker
@@ -139,7 +139,7 @@ def snapshot(store: Store, *, queue: str = Q) -> dict[str, Any]:
     }
 
 
-def check_law(store: Store) -> None:
+def check_totals(store: Store) -> None:
     """On every queue nothing is missing, and what is counted is what is listed."""
     for queue in store.queues():
         stats = store.stats(queue)
@@ -168,7 +168,9 @@ def lost(claim: Claim, delay_ms: int = 10_000, *, max_lost: int = 10, error: byt
     return Lost(claim, delay_ms, max_lost, an_error("lease expired") if error is None else error)
 
 
-def settle(store: Store, outcome: Outcome, worker: str = "w1", *, again: bool = False, queue: str = Q) -> ResultCode:
+def acknowledge_one(
+    store: Store, outcome: Outcome, worker: str = "w1", *, again: bool = False, queue: str = Q
+) -> ResultCode:
     """Acknowledge one outcome."""
     [word] = store.acknowledge(queue, worker, [outcome], again=again)
     return word
@@ -184,7 +186,7 @@ OUTCOMES: dict[str, Callable[[Claim], Outcome]] = {
 }
 
 
-def stand(store: Store, state: State, id: str = "a", worker: str = "w1", *, given: bool = False) -> None:
+def put_in_state(store: Store, state: State, id: str = "a", worker: str = "w1", *, given: bool = False) -> None:
     """Brings a new job into a state; the worker is registered, and nothing else is pending."""
     if state is State.PENDING:
         put(store, a_job(id, given=given))
@@ -193,9 +195,9 @@ def stand(store: Store, state: State, id: str = "a", worker: str = "w1", *, give
     else:
         claim = active(store, id, worker, given=given)
         if state is State.DEAD:
-            assert settle(store, Buried(claim, "buried", an_error()), worker) is ResultCode.OK
+            assert acknowledge_one(store, Buried(claim, "buried", an_error()), worker) is ResultCode.OK
         elif state is State.COMPLETED:
-            assert settle(store, Completed(claim, b'"done"', 3_600_000), worker) is ResultCode.OK
+            assert acknowledge_one(store, Completed(claim, b'"done"', 3_600_000), worker) is ResultCode.OK
     assert state_of(store, id) is state
 
 
@@ -207,7 +209,7 @@ def wait_for(condition: Callable[[], object], what: str) -> None:
         time.sleep(0.005)
 
 
-def hinted(waiter: Waiter, timeout_s: float = DEADLINE_S) -> bool:
+def is_notified(waiter: Waiter, timeout_s: float = DEADLINE_S) -> bool:
     """An armed waiter gets a hint in time. Takes it; a wait that ended without one begins anew."""
     deadline = time.monotonic() + timeout_s
     while (left := deadline - time.monotonic()) > 0:
@@ -234,7 +236,7 @@ def chunk_of(outcomes, now_ms, handler="send"):
     return history.pack(handler, columns, rows, is_completed=isinstance(outcomes[0], Completed), at_ms=now_ms)
 
 
-def seen(store: Store, id: str = "b") -> BatchStats:
+def batch_stats(store: Store, id: str = "b") -> BatchStats:
     batch = store.batch(Q, id)
     assert batch is not None, f"{id} is gone"
     return batch

@@ -100,7 +100,7 @@ def short_wait(monkeypatch: pytest.MonkeyPatch) -> None:
 Q = "mail"
 
 
-def work_off(store: RedisStore, queue: str = Q) -> list[str]:
+def complete_all(store: RedisStore, queue: str = Q) -> list[str]:
     """Claims and completes all that is pending, so that no trace of it is left."""
     worker = random_name()
     store.register(queue, worker, 60_000)

@@ -20,7 +20,7 @@ from batchq.cli import main
 from batchq.cli.group import cli
 from batchq.core.states import State
 from batchq.job import Job
-from tests.support.commands import Ran
+from tests.support.commands import CommandResult
 from tests.support.ledger import Entry
 from tests.support.rig import DEADLINE_S, Rig
 from tests.support.spools import fork
@@ -34,7 +34,7 @@ def app_on(rig: Rig, **settings: Any) -> App:
     return App(rig.url, prefix=rig.prefix, spool=str(rig.folder / "fallback"), **{"enqueue_timeout": 30, **settings})
 
 
-def call(rig: Rig, *args: str, stdin: str | bytes = "", **env: str) -> Ran:
+def call(rig: Rig, *args: str, stdin: str | bytes = "", **env: str) -> CommandResult:
     """Run `batchq ARGS...` in the rig's folder and on its store.
 
     The command runs in a fork of this process, which saves the imports. It gets a new interpreter if it loads the app
@@ -66,7 +66,7 @@ def call(rig: Rig, *args: str, stdin: str | bytes = "", **env: str) -> Ran:
         code = os.waitstatus_to_exitcode(os.waitpid(fork(run), 0)[1])
         out.seek(0)
         err.seek(0)
-        ran = Ran(code, out.read().decode(errors="replace"), err.read().decode(errors="replace"))
+        ran = CommandResult(code, out.read().decode(errors="replace"), err.read().decode(errors="replace"))
     assert ran.err.count("Traceback") <= ran.err.count(" error died "), ran
     return ran
 

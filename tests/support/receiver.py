@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import Any, NamedTuple
 
 
-class Got(NamedTuple):
+class ReceivedRequest(NamedTuple):
     """One request."""
 
     path: str
@@ -29,7 +29,7 @@ class Receiver:
     """
 
     def __init__(self) -> None:
-        self.got: list[Got] = []
+        self.got: list[ReceivedRequest] = []
         self._lock = threading.Lock()
         self._under_way: dict[str, int] = {}
         self._closed = threading.Event()
@@ -58,7 +58,7 @@ class Receiver:
         body = request.rfile.read(int(request.headers["content-length"]))
         headers = {name.lower(): value for name, value in request.headers.items()}
         with self._lock:
-            self.got.append(Got(path, headers, body, time.monotonic(), now, request.client_address[1]))
+            self.got.append(ReceivedRequest(path, headers, body, time.monotonic(), now, request.client_address[1]))
         kind, _, value = path[1:].partition("/")
         if kind == "slow" and self._closed.wait(float(value)):
             request.close_connection = True

@@ -9,7 +9,7 @@ from batchq.features.schedules.queries import (
 )
 from batchq.features.schedules.scheduler import Scheduler
 from batchq.job import Buried, Completed
-from tests.support.operations import Q, enlist, take
+from tests.support.operations import Q, register_worker, take
 
 
 def master(store, names=("s",), queue=Q, **options):
@@ -49,7 +49,7 @@ BURY = lambda claim: Buried(claim, "buried", ERROR)  # noqa: E731
 
 def end(store, outcome_of, duration_ms=250):
     """Run the next job as a worker would."""
-    [claim] = take(store, enlist(store))
+    [claim] = take(store, register_worker(store))
     outcome = outcome_of(claim)
     [word] = store.acknowledge(Q, "w1", [outcome])
     record_attempt(store, outcome, word, duration_ms)

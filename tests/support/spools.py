@@ -101,7 +101,7 @@ def wait_for(condition: Callable[[], object], what: str, timeout_s: float = 20.0
         time.sleep(0.002)
 
 
-def check_books(path: Path) -> None:
+def check_counters(path: Path) -> None:
     """SQLite finds nothing wrong, the tally is what a recount gives, and the law of the totals holds."""
     store = SpoolStore(path)
     db = sqlite3.connect(path / "queue.db")

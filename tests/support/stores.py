@@ -15,14 +15,14 @@ from batchq.spool import SpoolStore
 from batchq.spool.engine.store import SqlStore
 from batchq.stores.memory import MemoryStore
 from batchq.stores.redis.store import RedisStore
-from tests.support.operations import check_law
+from tests.support.operations import check_totals
 from tests.support.rig import check_spool
 from tests.support.servers import FLAVOURS, Servers, flavours
 
 STORES = ("memory", "spool", *flavours())
 
 
-class Ground:
+class Backend:
     """Opens stores of one kind for a test, all on one clock that the test moves."""
 
     def __init__(self, kind: str, folder: Path, prefix: str, servers: Servers) -> None:
@@ -103,7 +103,7 @@ class Ground:
         else:
             pytest.skip("a job of the SQL engine is its row: there is no list that could name it without")
 
-    def at_gates(self, store: Store, queue: str) -> int:
+    def limiter_entries(self, store: Store, queue: str) -> int:
         """How much the store keeps about gates."""
         if isinstance(store, SqlStore):
             with store._database.read() as db:
@@ -115,7 +115,7 @@ class Ground:
     def discard(self, store: Store) -> None:
         """Done with this one before the end of the test: the law holds, then it is closed."""
         try:
-            check_law(store)
+            check_totals(store)
         finally:
             del self.opened[store]
             store.close()
@@ -129,31 +129,31 @@ class Ground:
 
 
 @pytest.fixture(params=STORES)
-def ground(request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers) -> Iterator[Ground]:
+def backend(request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers) -> Iterator[Backend]:
     """Where the stores of this test stand. Whatever the test did, the law of the totals holds at its end."""
-    made = Ground(request.param, tmp_path, prefix, servers)
+    made = Backend(request.param, tmp_path, prefix, servers)
     yield made
     try:
         for store in made.opened:
-            check_law(store)
+            check_totals(store)
     finally:
         made.close()
 
 
 @pytest.fixture
-def store(ground: Ground) -> Store:
+def store(backend: Backend) -> Store:
     """An empty store."""
-    return ground.open()
+    return backend.open()
 
 
 @pytest.fixture
-def clock(ground: Ground) -> Ground:
+def clock(backend: Backend) -> Backend:
     """The clock of the test's stores: `advance(ms)`. What it says is `store.now_ms()`."""
-    return ground
+    return backend
 
 
 @pytest.fixture
-def host_clock(ground: Ground, monkeypatch: pytest.MonkeyPatch) -> ManualClock:
+def host_clock(backend: Backend, monkeypatch: pytest.MonkeyPatch) -> ManualClock:
     """The producer's clock, which moves with the store's, so that the time of a delayed call is exact."""
-    monkeypatch.setattr("batchq.stores.redis.base.SYSTEM", ground._clock)
-    return ground._clock
+    monkeypatch.setattr("batchq.stores.redis.base.SYSTEM", backend._clock)
+    return backend._clock

@@ -15,7 +15,7 @@ from batchq.stores.memory import MemoryStore
 from batchq.worker.admission import admit, portion
 from batchq.worker.runner import Runner
 from batchq.worker.session import WorkerSession
-from tests.support.operations import Q, enlist, take
+from tests.support.operations import Q, register_worker, take
 
 
 def ready_for(rate: str, keys: str) -> list[Prepared]:
@@ -59,7 +59,7 @@ def test_whoever_runs_one_after_the_other_asks_when_its_turn_comes() -> None:
     app.job(name="call", rate="1000/s")(print)
     app.job(name="plain", limit=5)(print)
     store = MemoryStore()
-    enlist(store)
+    register_worker(store)
     for name in ("call", "plain", "call"):
         store.enqueue(Q, [NewJob(new_id(), pack_row(name))])
     ready = Runner(app.registry, Settings()).prepare_all(take(store, want=3))[0]

@@ -12,14 +12,14 @@ from batchq.core.store import ClaimRequest
 from batchq.job import Claims, Completed
 from batchq.stores.redis import waiting
 from batchq.stores.redis.store import RedisStore
-from tests.support.operations import DEADLINE_S, LEASE_MS, Q, active, enlist, put, take
+from tests.support.operations import DEADLINE_S, LEASE_MS, Q, active, put, register_worker, take
 from tests.support.servers import Server
 
 
 @pytest.fixture
 def store(redis_server: Server, prefix: str) -> Iterator[RedisStore]:
     handle = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
-    enlist(handle)
+    register_worker(handle)
     # As a worker does before it waits: the server knows the script from then on.
     assert take(handle) == []
     yield handle

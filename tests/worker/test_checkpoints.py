@@ -17,7 +17,7 @@ from batchq.spool import SpoolStore
 from batchq.stores.fallback.migration import migrate
 from batchq.stores.redis.store import RedisStore
 from batchq.worker import checkpoints
-from tests.support.operations import OUTCOMES, Q, active, enlist, lost, save, settle
+from tests.support.operations import OUTCOMES, Q, acknowledge_one, active, lost, register_worker, save
 from tests.support.rig import until
 
 
@@ -158,7 +158,7 @@ def test_progress_is_written_while_the_handler_is_busy(app, monkeypatch):
 
 def test_show_and_top_display_progress(tmp_path):
     with App(url := f"spool:{tmp_path / 'spool'}") as app:
-        save(app.store, active(app.store, "a", enlist(app.store)), 250)
+        save(app.store, active(app.store, "a", register_worker(app.store)), 250)
         assert "25% (250/1000)" in CliRunner().invoke(show, ["a", "--url", url]).output
         worker = {"id": "w1", "host": "h", "pid": 1, "state": "busy", "job": "a", "queue": Q, "running_ms": 5000}
         app.store.publish("m", {"id": "m", "workers": [worker]}, 3_600_000)
@@ -169,9 +169,9 @@ def test_show_and_top_display_progress(tmp_path):
 
 def test_a_job_keeps_its_cursor_when_it_moves_to_redis(tmp_path, redis_server, prefix):
     spool, redis = SpoolStore(tmp_path / "spool"), RedisStore(redis_server.url, prefix=prefix, patience_s=60)
-    claim = active(spool, "a", enlist(spool))
+    claim = active(spool, "a", register_worker(spool))
     save(spool, claim, 500)
-    settle(spool, OUTCOMES["release"](claim))
+    acknowledge_one(spool, OUTCOMES["release"](claim))
     assert sum(migrate(spool, redis)) == 1
     assert (redis.get(Q, "a").cursor, spool.checkpoints(Q, ["a"])) == (500, [b""])
     spool.close()

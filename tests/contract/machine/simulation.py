@@ -60,13 +60,13 @@ class Attempt:
 
 
 class Simulation:
-    def __init__(self, ground, clock, folder, seed):
-        self.ground, self.rng = ground, random.Random(seed)
-        self.store = ground.open(LIMITS)
+    def __init__(self, backend, clock, folder, seed):
+        self.backend, self.rng = backend, random.Random(seed)
+        self.store = backend.open(LIMITS)
         for worker in WORKERS:
             self.store.register(Q, worker, LEASE_MS)
         # For ten minutes after a registration, limiters let a waiting job through to learn new limits.
-        ground.advance(600_001)
+        backend.advance(600_001)
         self.model = Model(self.store.now_ms(), WORKERS, REMEMBER_MS)
         self.guarantees = Guarantees(REMEMBER_MS)
         # Each run has its own mix of moves and options, so that rare sequences are common in some runs.
@@ -195,10 +195,10 @@ class Simulation:
         except (QueueFull, ConfigError) as error:
             refusal = {StoreFull: "store full", QueueFull: "queue full", ConfigError: "batch over"}[type(error)]
             self.note("enqueue", [job.id for job in jobs], [refusal])
-            assert refusal in expected or (refusal == "store full" and self.ground.is_full and not accepted)
+            assert refusal in expected or (refusal == "store full" and self.backend.is_full and not accepted)
             return refusal
         assert not expected
-        assert is_repeat or accepted or not self.ground.is_full
+        assert is_repeat or accepted or not self.backend.is_full
         decisions = self.accept(calls, mark)
         if is_repeat:
             assert results.codes == ["again"] * len(calls)
@@ -225,7 +225,7 @@ class Simulation:
         if self.spool.files:
             stored = self.spool.forward(self.rng)
             self.note("forward", "", ["ok" if stored else "store full"])
-            assert stored or self.ground.is_full
+            assert stored or self.backend.is_full
             if stored:
                 self.accept(*stored)
 
@@ -245,7 +245,7 @@ class Simulation:
             try:
                 [changed] = self.store.schedule(Q, [change])
             except StoreFull:
-                assert self.ground.is_full
+                assert self.backend.is_full
                 return
             self.note("schedule", call.job.id, [changed.word])
             assert changed.word == expected
@@ -259,7 +259,7 @@ class Simulation:
         open_ids = [batch_id for batch_id, batch in self.model.batches.items() if batch.is_open]
         if open_ids and self.chance(0.5):
             self.conclude(self.rng.choice(open_ids))
-        elif not self.ground.is_full:
+        elif not self.backend.is_full:
             batch_id = f"b{len(self.model.batches)}"
             callback = callback_start(pack_row("send"), batch_id, "")
             lease_ms = self.rng.choice([0, 0, BATCH_LEASE_MS])
@@ -321,11 +321,11 @@ class Simulation:
     def request_exchange(self, worker, outcomes, want, held, again, runs=()):
         model, fenced = self.model, self.model.totals["fenced"]
         reply = self.store.exchange(Q, worker, outcomes, want, held, again=again, on_dead=self.has_hooks, runs=runs)
-        if runs and not self.ground.is_full and "ok" in reply.words:
+        if runs and not self.backend.is_full and "ok" in reply.words:
             self.check_runs(runs[0].name, reply.words)
         self.note("acknowledge", (worker, [(one.claim.id, type(one).__name__) for one in outcomes]), reply.words)
         assert list(reply.words) == model.acknowledge(worker, outcomes, again, self.has_hooks)
-        if self.ground.is_full and model.totals["fenced"] > fenced:
+        if self.backend.is_full and model.totals["fenced"] > fenced:
             # A full Redis cannot count stale outcomes.
             model.totals["fenced"] = self.store.stats(Q).totals["fenced"]
         for outcome, code in zip(outcomes, reply.words, strict=True):
@@ -434,7 +434,7 @@ class Simulation:
     # -- the master
 
     def advance(self, ms):
-        self.ground.advance(ms)
+        self.backend.advance(ms)
         self.model.now_ms += ms
 
     def pass_time(self):
@@ -507,8 +507,8 @@ class Simulation:
         )
 
     def toggle_full(self):
-        self.ground.set_full(not self.ground.is_full and self.chance(0.5))
-        self.note("full", self.ground.is_full)
+        self.backend.set_full(not self.backend.is_full and self.chance(0.5))
+        self.note("full", self.backend.is_full)
 
     # -- the operator
 
@@ -589,7 +589,7 @@ class Simulation:
         self.note("drain", "")
         self.set_paused(False)
         self.finish_jobs()
-        self.ground.set_full(False)
+        self.backend.set_full(False)
         while self.spool.files:
             self.forward()
         for batch_id in list(self.model.batches):
@@ -638,5 +638,5 @@ class Simulation:
             sweep(self.store, Q, on_dead=False)
         while self.store.monitor().trim_runs(Q):
             pass
-        assert self.ground.stored(self.store) - PERMANENT == set()
-        self.ground.discard(self.store)
+        assert self.backend.stored(self.store) - PERMANENT == set()
+        self.backend.discard(self.store)

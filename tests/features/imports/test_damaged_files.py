@@ -8,7 +8,7 @@ from collections.abc import Callable
 
 import pytest
 
-from tests.support.imports import Place, spool
+from tests.support.imports import ImportFolder, spool
 
 __all__ = ["spool"]
 
@@ -35,7 +35,7 @@ ARCHIVES: dict[str, tuple[str, Callable[[bytes], bytes], int, int, int]] = {
 
 
 @pytest.mark.parametrize("kind", ARCHIVES)
-def test_an_archive_is_read_whole_or_said_to_be_damaged(spool: Place, kind: str) -> None:
+def test_an_archive_is_read_whole_or_said_to_be_damaged(spool: ImportFolder, kind: str) -> None:
     """Every member; what is cut off or damaged is exit 1 with the number of jobs that are in; names mean nothing."""
     name, make, least, most, code = ARCHIVES[kind]
     done = spool.imported(spool.write(name, make(gzip.compress(ROWS))), "--job", "echo")
@@ -50,7 +50,7 @@ def test_an_archive_is_read_whole_or_said_to_be_damaged(spool: Place, kind: str)
         assert any(word in done["err"] for word in ("cut off", "damaged", "unexpected bytes")), done["err"]
 
 
-def test_nothing_in_it_is_no_failure_and_nothing_usable_is_one(spool: Place) -> None:
+def test_nothing_in_it_is_no_failure_and_nothing_usable_is_one(spool: ImportFolder) -> None:
     """`0 jobs` and exit 0 from files, a device and a pipe; exit 1 where there were rows and none was good."""
     empty = {"empty.ndjson": b"", "mark.ndjson": b"\xef\xbb\xbf", "newline.csv": b"\n", "header.csv": b"a,b"}
     for name, data in empty.items():

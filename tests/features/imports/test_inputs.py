@@ -8,7 +8,7 @@ import stat
 import pytest
 
 from batchq.core.states import State
-from tests.support.imports import Place
+from tests.support.imports import ImportFolder
 
 #: file -> jobs, lines that are reported, exit code.
 EXPECTED: dict[str, tuple[int, list[int], int]] = {
@@ -29,12 +29,12 @@ EXPECTED: dict[str, tuple[int, list[int], int]] = {
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_each_input_has_its_outcome(spool: Place, name: str) -> None:
+def test_each_input_has_its_outcome(spool: ImportFolder, name: str) -> None:
     """Jobs, reported lines and exit code are those of the table; what is rejected is kept with its line."""
     check(spool, name)
 
 
-def test_some_inputs_on_every_store(place: Place) -> None:
+def test_some_inputs_on_every_store(place: ImportFolder) -> None:
     """What is read does not depend on where it goes: two are enough to see that it goes there."""
     check(place, "ragged.csv")
     for job in place.jobs():
@@ -42,7 +42,7 @@ def test_some_inputs_on_every_store(place: Place) -> None:
     check(place, "broken_middle.ndjson")
 
 
-def check(place: Place, name: str) -> None:
+def check(place: ImportFolder, name: str) -> None:
     """One row of the table."""
     enqueued, reported, code = EXPECTED[name]
     done = place.imported(place.take(name), "--job", "echo")
@@ -57,14 +57,14 @@ def check(place: Place, name: str) -> None:
         assert stat.S_IMODE(rejects.stat().st_mode) == 0o600
 
 
-def test_a_header_that_can_not_be_used_is_refused_before_the_first_row(spool: Place) -> None:
+def test_a_header_that_can_not_be_used_is_refused_before_the_first_row(spool: ImportFolder) -> None:
     """Same, blank and nearly same names, a reserved one twice: exit 2, all of them named, nothing in the store."""
     done = spool.run("import", spool.take("dup_header.csv"), "--job", "echo")
     done.refused(2, "column 7 has no name", "'queue' (column 2)", "'n' (column 3)", "' note' (column 6)")
     assert spool.store.queues() == []
 
 
-def test_big_integers_arrive_as_they_are(place: Place) -> None:
+def test_big_integers_arrive_as_they_are(place: ImportFolder) -> None:
     """Up to 64 bits an integer is that integer and no float; what is longer is reported."""
     place.imported(place.take("bigints.ndjson"), "--job", "echo")
     values = [job.kwargs["payload"]["big"] for job in place.jobs()]
@@ -72,7 +72,7 @@ def test_big_integers_arrive_as_they_are(place: Place) -> None:
     assert all(type(value) is int for value in values)
 
 
-def test_cells_are_exact_from_files_and_pipes(spool: Place) -> None:
+def test_cells_are_exact_from_files_and_pipes(spool: ImportFolder) -> None:
     """Line ends inside quotes, blanks, doubled quotes and a mark in the middle come through byte by byte."""
     notes = [
         "two\nlines with LF",
@@ -112,7 +112,7 @@ def test_cells_are_exact_from_files_and_pipes(spool: Place) -> None:
         ("blank", b" \n\t\n"),
     ],
 )
-def test_nothing_in_it_is_no_failure(spool: Place, name: str, data: bytes) -> None:
+def test_nothing_in_it_is_no_failure(spool: ImportFolder, name: str, data: bytes) -> None:
     """Exit 0 and a visible `0 jobs`, from a file and from a pipe."""
     done = spool.run("import", spool.write(name, data), "--job", "echo", "--dry-run").ended(0)
     assert "0 jobs would be enqueued" in done.out

@@ -19,7 +19,7 @@ from batchq.features.imports.readers.rows import Bad, Row
 from batchq.features.imports.run import ChunkSender, RowCounts, Stopped, run
 from batchq.job import NewJob, new_id, pack_row
 from tests.compat.deployment import V0_1, Deployment, has_commit
-from tests.support.imports import Place, on
+from tests.support.imports import ImportFolder, on
 from tests.support.servers import Server, flavours
 
 #: Runs the command line and kills it at the Nth of the points before and after each write of a chunk or of the state.
@@ -124,7 +124,7 @@ class Unheard:
 
 
 @pytest.mark.parametrize("end", [KeyboardInterrupt(), Stopped()])
-def test_chunk_that_is_on_its_way_is_in_the_sums(place: Place, end: BaseException) -> None:
+def test_chunk_that_is_on_its_way_is_in_the_sums(place: ImportFolder, end: BaseException) -> None:
     """The next one is made meanwhile: whatever ends that, the sums are those of the store."""
 
     def rows() -> Iterator[Row | Bad]:
@@ -145,14 +145,14 @@ def test_chunk_that_is_on_its_way_is_in_the_sums(place: Place, end: BaseExceptio
     assert counts.enqueued == place.store.stats("default").totals["enqueued"] == 960
 
 
-def interrupted(place: Place, name: str = "rows.csv", *more: str) -> None:
+def interrupted(place: ImportFolder, name: str = "rows.csv", *more: str) -> None:
     """Leaves the import of a file of 1,000 rows behind its first chunk: the header's column may be an int once."""
     place.write(name, "n\n" + "".join(f"{n}\n" for n in range(500)) + "x\n" + "".join(f"{n}\n" for n in range(500)))
     done = place.imported(name, "--job", "echo", "--strict", "--types", "n:int", *more)
     assert (done["end"], done["enqueued"], done["code"]) == ("strict", 480, 1)
 
 
-def test_a_changed_file_is_refused(place: Place) -> None:
+def test_a_changed_file_is_refused(place: ImportFolder) -> None:
     """After an interruption nobody could tell its rows apart; --restart is the way to have them all again."""
     interrupted(place)
     path = place.folder / "rows.csv"
@@ -166,7 +166,7 @@ def test_a_changed_file_is_refused(place: Place) -> None:
     assert place.imported(*args, "--restart")["enqueued"] == 1001
 
 
-def test_the_advice_for_a_truncated_file_imports_each_row_once(spool: Place) -> None:
+def test_the_advice_for_a_truncated_file_imports_each_row_once(spool: ImportFolder) -> None:
     rows = [f'{{"n": {n}}}\n' for n in range(1000)]
     whole = gzip.compress("".join(rows).encode())
     args = (spool.write("rows.ndjson.gz", whole[: len(whole) // 2]), "--job", "echo")
@@ -180,7 +180,7 @@ def test_the_advice_for_a_truncated_file_imports_each_row_once(spool: Place) -> 
     assert sorted(job.kwargs["n"] for job in spool.jobs()) == list(range(1000))
 
 
-def test_a_change_anywhere_in_a_file_is_seen(spool: Place) -> None:
+def test_a_change_anywhere_in_a_file_is_seen(spool: ImportFolder) -> None:
     """Also in the middle of a large one, whose size and both ends are what they were."""
     header, rows = "n\n", [f"{n:<300}\n" for n in range(2000)]
     path = spool.folder / "large.csv"
@@ -198,7 +198,7 @@ def test_a_change_anywhere_in_a_file_is_seen(spool: Place) -> None:
     assert spool.imported(*args)["enqueued"] == 2001
 
 
-def test_changed_options_are_refused(spool: Place) -> None:
+def test_changed_options_are_refused(spool: ImportFolder) -> None:
     """They would make other jobs of the same rows, and a lane of their own."""
     interrupted(spool)
     done = spool.run("import", "rows.csv", "--job", "echo", "--priority", "5", "--types", "n:int")
@@ -207,7 +207,7 @@ def test_changed_options_are_refused(spool: Place) -> None:
     assert spool.imported("rows.csv", "--job", "other")["enqueued"] == 1001
 
 
-def test_a_second_run_adds_nothing_and_says_so(place: Place) -> None:
+def test_a_second_run_adds_nothing_and_says_so(place: ImportFolder) -> None:
     """Also when the rows are worked off: the marks know."""
     name = place.write("rows.csv", "n\n" + "1\n" * 700)
     assert place.imported(name, "--job", "echo")["enqueued"] == 700
@@ -219,7 +219,7 @@ def test_a_second_run_adds_nothing_and_says_so(place: Place) -> None:
     assert place.jobs() == []
 
 
-def test_new_data_under_an_old_name_is_new(spool: Place) -> None:
+def test_new_data_under_an_old_name_is_new(spool: ImportFolder) -> None:
     """After an import that went well; one that rejected rows may have been mended in spool, so that is asked."""
     name = spool.write("daily.csv", "n\n1\n2\n")
     spool.imported(name, "--job", "echo")
@@ -230,7 +230,7 @@ def test_new_data_under_an_old_name_is_new(spool: Place) -> None:
     assert [job.kwargs["n"] for job in spool.jobs()] == ["1", "2", "3"]
 
 
-def test_a_name_lets_the_file_move(spool: Place) -> None:
+def test_a_name_lets_the_file_move(spool: ImportFolder) -> None:
     """--name instead of the path: what is in is known at the new spool."""
     interrupted(spool, "rows.csv", "--name", "orders")
     (spool.folder / "rows.csv").rename(spool.folder / "moved.csv")
@@ -238,7 +238,7 @@ def test_a_name_lets_the_file_move(spool: Place) -> None:
     assert (done["earlier"], done["enqueued"], done["rejected"]) == (480, 520, 1)
 
 
-def test_two_importers_of_one_file(spool: Place) -> None:
+def test_two_importers_of_one_file(spool: ImportFolder) -> None:
     args, second = numbered(spool, 500), []
     with on("moved", lambda: second.append(spool.run("import", *args))):
         spool.imported(*args)
@@ -246,7 +246,7 @@ def test_two_importers_of_one_file(spool: Place) -> None:
     assert numbers(spool) == list(range(500))
 
 
-def test_marks_that_may_be_forgotten_are_not_trusted(spool: Place) -> None:
+def test_marks_that_may_be_forgotten_are_not_trusted(spool: ImportFolder) -> None:
     """Longer ago than mark_ttl: refused, not guessed, whether it had come to its end or not."""
     interrupted(spool)
     _age(spool, 8 * 86_400_000)
@@ -258,7 +258,7 @@ def test_marks_that_may_be_forgotten_are_not_trusted(spool: Place) -> None:
     spool.run("import", done, "--job", "echo").refused(2, "mark_ttl", "--restart")
 
 
-def _age(place: Place, ms: int) -> None:
+def _age(place: ImportFolder, ms: int) -> None:
     spool = place.url.removeprefix("spool:") if place.url.startswith("spool:") else str(place.folder / "fallback")
     for path in Path(f"{spool}.imports").glob("*.json"):
         state = json.loads(path.read_bytes())
@@ -266,7 +266,7 @@ def _age(place: Place, ms: int) -> None:
         path.write_text(json.dumps(state))
 
 
-def test_a_place_that_can_not_be_written_is_said(spool: Place) -> None:
+def test_a_place_that_can_not_be_written_is_said(spool: ImportFolder) -> None:
     """Before the first row: an import that could not go on is none."""
     name = spool.write("rows.csv", "n\n1\n")
     spool.write("file", "")

@@ -15,7 +15,7 @@ from batchq.core.batch import NewBatch
 from batchq.core.states import State
 from batchq.features.imports.run import RowCounts
 from batchq.job import NewJob, pack_row
-from tests.support.imports import Place
+from tests.support.imports import ImportFolder
 
 APP = """
 import os
@@ -36,7 +36,7 @@ def anything(*args, **kwargs) -> None:
 """
 
 
-def test_every_row_is_accounted_for(place: Place) -> None:
+def test_every_row_is_accounted_for(place: ImportFolder) -> None:
     """Good rows go on past rejected ones, known ids are duplicates, the sums add up, and 1 is the exit code."""
     name = place.write("rows.csv", "id,n\na,1\nb,2\na,3\nno id,4\nc\nd,5\n")
     args = (name, "--job", "echo", "--id", "id")
@@ -52,7 +52,7 @@ def test_every_row_is_accounted_for(place: Place) -> None:
     assert text.out == "rows.csv: 0 jobs enqueued + 4 duplicates + 2 rejected = 6 rows\n"
 
 
-def test_terms_of_the_jobs(spool: Place) -> None:
+def test_terms_of_the_jobs(spool: ImportFolder) -> None:
     """--priority, --max-attempts, --in and --queue are every row's."""
     name = spool.write("rows.ndjson", '{"n":1}\n{"n":2}\n')
     before = spool.store.now_ms()
@@ -65,7 +65,7 @@ def test_terms_of_the_jobs(spool: Place) -> None:
     assert before <= jobs[0].since_ms - 3_600_000 <= spool.store.now_ms() + 1
 
 
-def test_strict_stops_at_the_first(place: Place) -> None:
+def test_strict_stops_at_the_first(place: ImportFolder) -> None:
     """What was sent is said, and no more than that is in the store."""
     rows = "n\n" + "".join(f"{n}\n" for n in range(600)) + "1,2\n" + "7\n" * 600
     done = place.imported(place.write("rows.csv", rows), "--job", "echo", "--strict")
@@ -79,7 +79,7 @@ def test_strict_stops_at_the_first(place: Place) -> None:
     assert place.imported("small.csv", "--job", "echo", "--strict", "-q", "small")["code"] == 0
 
 
-def test_a_dry_run_changes_nothing(place: Place) -> None:
+def test_a_dry_run_changes_nothing(place: ImportFolder) -> None:
     """It counts and reports as the real one would; neither store nor folder nor state know of it."""
     name = place.take("broken_middle.ndjson")
     before = sorted(path.name for path in place.folder.iterdir())
@@ -91,7 +91,7 @@ def test_a_dry_run_changes_nothing(place: Place) -> None:
     assert place.imported(name, "--job", "echo", "--dry-run", "--rejects", "r.ndjson")["rejects"] == "r.ndjson"
 
 
-def test_rejected_rows_can_be_mended_and_imported(spool: Place) -> None:
+def test_rejected_rows_can_be_mended_and_imported(spool: ImportFolder) -> None:
     """As the documentation says: the raw text with --columns."""
     name = spool.write("rows.csv", "a,b\n1,2\n3\n")
     spool.imported(name, "--job", "echo")
@@ -102,7 +102,7 @@ def test_rejected_rows_can_be_mended_and_imported(spool: Place) -> None:
 
 
 @pytest.mark.parametrize("encoding", ["cp1251", "koi8-r", "utf-16", "shift_jis"])
-def test_a_rejected_row_can_be_read_whatever_it_was_written_in(spool: Place, encoding: str) -> None:
+def test_a_rejected_row_can_be_read_whatever_it_was_written_in(spool: ImportFolder, encoding: str) -> None:
     """Else nobody could mend it, and the mended rows would be other text."""
     name = spool.write("rows.csv", "имя,b\nЮля\n".encode(encoding))
     spool.imported(name, "--job", "echo", "--encoding", encoding)
@@ -115,7 +115,7 @@ def test_a_rejected_row_can_be_read_whatever_it_was_written_in(spool: Place, enc
     }
 
 
-def test_a_rejected_row_that_is_no_text_keeps_its_bytes(spool: Place) -> None:
+def test_a_rejected_row_that_is_no_text_keeps_its_bytes(spool: ImportFolder) -> None:
     """Of a text that had to be transcoded these are not at hand. A cut costs no more than the character it is in."""
     long = "é" * 40_000
     spool.write("bytes.csv", b"a,b\n1,\xff\n")
@@ -133,7 +133,7 @@ def test_a_rejected_row_that_is_no_text_keeps_its_bytes(spool: Place) -> None:
     ]
 
 
-def test_nobody_s_file_is_overwritten(spool: Place) -> None:
+def test_nobody_s_file_is_overwritten(spool: ImportFolder) -> None:
     """A rejects path that holds something else is refused; a link is not followed."""
     name = spool.write("rows.csv", "a\n1\n1,2\n")
     spool.write("mine.txt", "mine\n")
@@ -147,7 +147,7 @@ def test_nobody_s_file_is_overwritten(spool: Place) -> None:
     assert spool.store.queues() == []
 
 
-def test_several_files(spool: Place) -> None:
+def test_several_files(spool: ImportFolder) -> None:
     """Each has its sums, all of them a total; one --rejects path takes the rejected rows of all."""
     names = [spool.write(f"{n}.csv", f"a\n{n}\n1,2\n") for n in range(3)]
     done = spool.run("import", *names, "--job", "echo", "--rejects", "all.ndjson", "--json").ended(1)
@@ -159,7 +159,7 @@ def test_several_files(spool: Place) -> None:
 
 
 @pytest.mark.process
-def test_a_reader_that_leaves_does_not_end_the_import(spool: Place) -> None:
+def test_a_reader_that_leaves_does_not_end_the_import(spool: ImportFolder) -> None:
     """`batchq import ... | head`: the rows are in, and the exit code says how that went."""
     name = spool.write("rows.csv", "a\n1\n1,2\n")
     reading, writing = os.pipe()
@@ -204,7 +204,9 @@ def test_a_reader_that_leaves_does_not_end_the_import(spool: Place) -> None:
         (("--job", "x", "--in", "5000d"), "2039"),
     ],
 )
-def test_wrong_options_are_refused_before_the_first_row(spool: Place, args: tuple[str, ...], said: str | None) -> None:
+def test_wrong_options_are_refused_before_the_first_row(
+    spool: ImportFolder, args: tuple[str, ...], said: str | None
+) -> None:
     """One line, exit 2, nothing in the store."""
     name = spool.write("rows.csv", "n\n1\n")
     done = spool.run("import", name, *args)
@@ -216,7 +218,7 @@ def test_wrong_options_are_refused_before_the_first_row(spool: Place, args: tupl
 
 
 @pytest.mark.process
-def test_types_by_the_handler(spool: Place) -> None:
+def test_types_by_the_handler(spool: ImportFolder) -> None:
     """Annotations say what cells are, the handler where they go, and its signature which columns it takes."""
     spool.write("tasks.py", APP)
     name = spool.write("rows.csv", 'n,paid,price,tags,note\n007,yes,,"[""a""]",1\n8,no,2.5,[],\nx,no,1,[],\n')
@@ -236,7 +238,7 @@ def test_types_by_the_handler(spool: Place) -> None:
     spool.run("import", name, "--job", "nobody", "--types", "handler", "--app", "tasks:app").ended(1, "nobody")
 
 
-def test_positional_rows(spool: Place) -> None:
+def test_positional_rows(spool: ImportFolder) -> None:
     """--args, rows without names, lists; ids by name or by number."""
     spool.imported(spool.write("a.csv", "a,b\n1,2\n"), "--job", "echo", "--args", "--id", "b")
     spool.imported(spool.write("b.csv", "3,4\n"), "--job", "echo", "--no-header", "--id", "1", "--types", "2:int")
@@ -251,7 +253,7 @@ def lines(*rows: dict[str, Any]) -> str:
     return "".join(json.dumps(row) + "\n" for row in rows)
 
 
-def test_envelopes_say_what_they_are(place: Place) -> None:
+def test_envelopes_say_what_they_are(place: ImportFolder) -> None:
     """Each line its own handler, queue, arguments, id, time; --job and --queue for lines that say nothing."""
     name = place.write(
         "rows.ndjson",
@@ -286,7 +288,7 @@ def test_envelopes_say_what_they_are(place: Place) -> None:
     assert place.imported(name, "--envelope", "--job", "other", "-q", "rest")["earlier"] == 5
 
 
-def test_an_object_with_a_job_in_it_is_no_envelope_by_itself(spool: Place) -> None:
+def test_an_object_with_a_job_in_it_is_no_envelope_by_itself(spool: ImportFolder) -> None:
     """Nothing is guessed: without --envelope it is arguments."""
     spool.imported(spool.write("rows.ndjson", lines({"job": "clerk", "args": [1]})), "--job", "hire")
     [job] = spool.jobs()
@@ -294,7 +296,7 @@ def test_an_object_with_a_job_in_it_is_no_envelope_by_itself(spool: Place) -> No
 
 
 @pytest.mark.process
-def test_export_is_what_import_takes(place: Place) -> None:
+def test_export_is_what_import_takes(place: ImportFolder) -> None:
     """The dead go out with their errors and come in again: known under their ids, new with --new-ids."""
     place.write("tasks.py", APP)
     rows = lines(*({"n": n, "paid": True, "price": 1.0, "tags": [], "note": "é"} for n in (13, 1, 13)))
@@ -321,7 +323,7 @@ def test_export_is_what_import_takes(place: Place) -> None:
     assert place.run("export", "-s", "pending", "--limit", "1").ended(0).out.count("\n") == 1
 
 
-def test_a_job_s_own_terms_come_with_it(place: Place) -> None:
+def test_a_job_s_own_terms_come_with_it(place: ImportFolder) -> None:
     """Its attempts, time limit and the retention of its result; it joins the new import's batch."""
     place.store.begin("default", NewBatch("b"))
     row = pack_row("load", [1], max_attempts=2, timeout_ms=7000, keep_ms=60_000)
@@ -337,7 +339,7 @@ def test_a_job_s_own_terms_come_with_it(place: Place) -> None:
 
 
 @pytest.mark.process
-def test_wait_sees_the_last_row_settled(place: Place) -> None:
+def test_wait_sees_the_last_row_settled(place: ImportFolder) -> None:
     """It ends when nothing stands in the queue; a job that died makes the exit code 1, and what is counted is said."""
     place.write("tasks.py", APP)
     rows = lines(*({"n": n, "paid": True, "price": 1.0, "tags": [], "note": ""} for n in range(600)))

@@ -14,7 +14,7 @@ from batchq.features.schedules.queries import (
     run_schedule,
 )
 from batchq.job import ID
-from tests.support.operations import DAY_MS, OUTCOMES, Q, enlist, listed, settle, take
+from tests.support.operations import DAY_MS, OUTCOMES, Q, acknowledge_one, listed, register_worker, take
 from tests.support.schedules import counts, master, tick
 
 HOUR_MS = 3_600_000
@@ -86,9 +86,9 @@ def test_a_run_in_the_previous_queue_counts_while_that_queue_has_workers(store, 
 
 def test_a_run_that_ends_in_the_previous_queue_frees_the_schedule(store, clock):
     tick(clock, master(store, every=1, overlap=False))
-    [claim] = take(store, enlist(store))
+    [claim] = take(store, register_worker(store))
     moved = master(store, queue="other", every=1, overlap=False)
-    settle(store, OUTCOMES["complete"](claim))
+    acknowledge_one(store, OUTCOMES["complete"](claim))
     tick(clock, moved)
     assert len(listed(store, State.PENDING, queue="other")) == 1
 

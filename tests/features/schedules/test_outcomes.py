@@ -18,7 +18,7 @@ from batchq.features.schedules.queries import (
 )
 from batchq.features.schedules.scheduler import delete_abandoned
 from batchq.job import Retried, Snoozed
-from tests.support.operations import DAY_MS, Q, a_job, enlist, put, take
+from tests.support.operations import DAY_MS, Q, a_job, put, register_worker, take
 from tests.support.schedules import BURY, COMPLETE, ERROR, end, master, tick
 
 HOUR_MS = 3_600_000
@@ -85,7 +85,7 @@ def test_a_run_has_the_outcome_of_its_latest_attempt(store, clock, run):
 
 def test_a_death_that_no_worker_recorded_is_shown(store, clock, run):
     tick(clock, run, ms=HOUR_MS)
-    store.acknowledge(Q, "w1", list(map(BURY, take(store, enlist(store)))))
+    store.acknowledge(Q, "w1", list(map(BURY, take(store, register_worker(store)))))
     assert schedule(store).marks == ["failing"]
 
 
@@ -150,7 +150,7 @@ def test_damaged_outcomes_are_replaced_and_the_record_is_left_alone(store, clock
 
 def test_the_backlog_has_due_jobs_but_not_limited_or_paused_ones(store, clock):
     put(store, "running", "limited-1", "limited-2", "limited-3")
-    admissions = [Admission(claim, (Gate("g", limit=1),)) for claim in take(store, enlist(store), want=4)]
+    admissions = [Admission(claim, (Gate("g", limit=1),)) for claim in take(store, register_worker(store), want=4)]
     assert store.admit(Q, "w1", admissions) == [ResultCode.OK, *[ResultCode.PARKED] * 3]
     store.trip(Q, "g", HOUR_MS)
     put(store, a_job("due", delay_ms=30_000), a_job("later", delay_ms=DAY_MS))

@@ -20,9 +20,9 @@ def size_of(value):
 
 
 @pytest.fixture
-def calls(ground, monkeypatch):
+def calls(backend, monkeypatch):
     """The commands that were sent to Redis, with their replies."""
-    if ground.open().traits.kind != "redis":
+    if backend.open().traits.kind != "redis":
         pytest.skip("measures Redis calls")
     seen, ask = [], Link.ask
 

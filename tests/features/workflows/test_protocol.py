@@ -17,7 +17,7 @@ from tests.support.servers import flavours
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("ground", ["memory", flavours()[0]], indirect=True)
+@pytest.mark.parametrize("backend", ["memory", flavours()[0]], indirect=True)
 @pytest.mark.parametrize("fault", ["killed", "overtaken"])
 def test_fault_before_every_write(app, jobs, monkeypatch, fault):
     for number in count(1):
@@ -94,8 +94,8 @@ def test_unreadable_workflow_is_left_alone_and_others_continue(app, jobs, field,
     assert flows[0].wait(5).state == "completed"
 
 
-def test_commit_compares_the_version_and_can_be_resent(ground):
-    storage = ground.open().workflows()
+def test_commit_compares_the_version_and_can_be_resent(backend):
+    storage = backend.open().workflows()
     first, second = (
         WorkflowChange(b"", b"1", {"a": b"x", "b": b"y"}),
         WorkflowChange(b"1", b"2", {"a": b""}, due_in_ms=5),
@@ -104,5 +104,5 @@ def test_commit_compares_the_version_and_can_be_resent(ground):
     assert [storage.commit("q", "id", change) for change in changes] == [True] * 4 + [False] * 2
     assert storage.read("q", "id", ["a", "b"]) == [b"", b"y"]
     assert (storage.poll("q").due, storage.is_due("q", "id")) == ([], False)
-    ground.advance(5)
+    backend.advance(5)
     assert (storage.poll("q").due, storage.is_due("q", "id")) == (["id"], True)

@@ -28,7 +28,7 @@ from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.durability import ForwardConfirm
 from batchq.stores.redis.store import RedisStore
 from tests.support.cluster import queues_apart
-from tests.support.outages import work_off
+from tests.support.outages import complete_all
 from tests.support.proxy import Proxy
 from tests.support.rig import let_pass
 from tests.support.servers import Server, free_port
@@ -109,7 +109,7 @@ def test_what_a_server_lost_between_its_reply_and_its_disk_is_sent_again(
     cut_power(server, before)
     assert store.stats(Q).counts["pending"] == 0
     forward_all(forwarder_to(server, spool, confirm))
-    assert sorted(work_off(store)) == ([] if confirm == "reply" else ids)
+    assert sorted(complete_all(store)) == ([] if confirm == "reply" else ids)
     assert inbox.census(spool) == inbox.Census(0, 0, 0)
 
 
@@ -140,12 +140,12 @@ def test_what_a_restart_did_not_lose_is_not_run_again(
     ids = drop_some(spool, "a", "b")
     forwarder_to(server, spool, confirm, hold_s=60.0).run()
     store = RedisStore(server.url, prefix="c", patience_s=30)
-    assert sorted(work_off(store)) == ids
+    assert sorted(complete_all(store)) == ids
     server.kill()
     server.start(*SYNCED)
     forward_all(forwarder_to(server, spool, confirm))
     assert "forwarding_again files=2" in caplog.text
-    assert work_off(store) == []
+    assert complete_all(store) == []
     assert store.stats(Q).totals["enqueued"] == 2
 
 
@@ -165,7 +165,7 @@ def test_another_connection_that_wrote_nothing_confirms_nothing(valkey: Callable
     assert other.unconfirmed() == len(sent(spool)) == 1
     server.client.config_set("appendfsync", "always")
     forward_all(forwarder_to(server, spool, "waitaof"))
-    assert work_off(store) == ["a"]
+    assert complete_all(store) == ["a"]
 
 
 def test_what_comes_while_a_server_syncs_is_forwarded_at_once(valkey: Callable[..., Server], spool: Path) -> None:
@@ -181,7 +181,7 @@ def test_what_comes_while_a_server_syncs_is_forwarded_at_once(valkey: Callable[.
     assert forwarder.unconfirmed() == 3
     server.client.config_set("appendfsync", "always")
     forward_all(forwarder)
-    assert work_off(store) == ids
+    assert complete_all(store) == ids
 
 
 @pytest.mark.parametrize(("confirm", "stands_ms"), [("waitaof", 2000), ("grace", 5000)])
@@ -200,7 +200,7 @@ def test_nothing_is_confirmed_before_its_time(
     clock.advance(1)
     forward_all(forwarder)
     assert forwarder.unconfirmed() == 0
-    assert work_off(store) == ["a"]
+    assert complete_all(store) == ["a"]
 
 
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
@@ -218,18 +218,18 @@ def test_server_that_is_a_replica_now_confirms_nothing(
     assert len(sent(spool)) == 1
     server.client.replicaof("NO", "ONE")
     forward_all(forwarder_to(server, spool, confirm))
-    assert work_off(RedisStore(server.url, prefix="c", patience_s=30)) == ["a"]
+    assert complete_all(RedisStore(server.url, prefix="c", patience_s=30)) == ["a"]
 
 
 def test_what_stands_there_goes_on_when_the_reply_is_enough_again(store: RedisStore, spool: Path) -> None:
     """The setting was changed, or a forwarder by hand has none."""
     drop_some(spool, "a", "b")
     RedisDrain(store, spool, RetentionPeriods(), confirm="grace", hold_s=60.0).run()
-    assert work_off(store) == ["a", "b"]
+    assert complete_all(store) == ["a", "b"]
     plain = RedisDrain(store, spool, RetentionPeriods())
     assert plain.unconfirmed() == 2
     forward_all(plain)
-    assert work_off(store) == []
+    assert complete_all(store) == []
     assert inbox.census(spool) == inbox.Census(0, 0, 0)
 
 
@@ -303,7 +303,7 @@ def test_full_server_is_waited_for(
     assert caplog.text.count("forwarding_stands") == caplog.text.count(" unconfirmed ") == 1
     server.client.config_set("maxmemory", 0)
     forward_all(forwarder)
-    assert work_off(store) == ids
+    assert complete_all(store) == ids
 
 
 def test_server_that_never_syncs_is_told_of(valkey: Callable[..., Server]) -> None:
@@ -326,7 +326,7 @@ def test_every_node_of_a_cluster_confirms(spool: Path) -> None:
             drop(spool, [(queue, a_job(f"{confirm}-{queue}", given=True)) for queue in queues])
             assert RedisDrain(store, spool, RetentionPeriods(), confirm=confirm, hold_s=60.0).run() == Ingested(1, 3, 0)
             forward_all(RedisDrain(store, spool, RetentionPeriods(), confirm=confirm, hold_s=0.0))
-            assert sorted(id for queue in queues for id in work_off(store, queue)) == [
+            assert sorted(id for queue in queues for id in complete_all(store, queue)) == [
                 f"{confirm}-{queue}" for queue in sorted(queues)
             ]
     finally:
@@ -536,5 +536,5 @@ def test_servers_and_forwarders_that_are_killed_at_random_lose_and_double_nothin
         server.start()
     server.client.config_set("appendfsync", "always")
     forward_all(forwarder_to(server, spool, confirm))
-    assert sorted(work_off(RedisStore(server.url, prefix="c", patience_s=30))) == sorted(ids)
+    assert sorted(complete_all(RedisStore(server.url, prefix="c", patience_s=30))) == sorted(ids)
     assert inbox.census(spool) == inbox.Census(0, 0, 0)

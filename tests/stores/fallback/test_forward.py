@@ -17,7 +17,7 @@ from batchq.spool.inbox_format import address_of
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.store import RedisStore
 from tests.support.crashes import crash_at
-from tests.support.outages import Q, work_off
+from tests.support.outages import Q, complete_all
 from tests.support.servers import Server
 from tests.support.spools import a_job, fork, ingest, wait
 
@@ -59,10 +59,10 @@ def test_forwarder_killed_at_any_point_forwards_each_job_once(
     """The next one goes on; also where what was forwarded has been run and forgotten by then."""
     ids = put_three(spool, store)
     crash_at(point, FORWARD, redis_server.url, prefix, str(spool))
-    done = [*work_off(store), *work_off(store, "other")] if meanwhile == "is gone" else []
+    done = [*complete_all(store), *complete_all(store, "other")] if meanwhile == "is gone" else []
     drain(store, spool)
     assert inbox.census(spool) == inbox.Census(0, 0, 0)
-    assert sorted([*done, *work_off(store), *work_off(store, "other")]) == sorted(ids)
+    assert sorted([*done, *complete_all(store), *complete_all(store, "other")]) == sorted(ids)
     totals = [store.stats(queue).totals for queue in (Q, "other")]
     assert sum(one["forwarded"] for one in totals) == sum(one["enqueued"] for one in totals) == len(ids)
 
@@ -84,7 +84,7 @@ def test_two_forwarders_at_once_share_the_work(
     children = [fork(run) for _ in range(3)]
     assert [wait(pid) for pid in children] == [0, 0, 0]
     assert store.stats(Q).totals["forwarded"] == 100
-    assert set(work_off(store)) == ids
+    assert set(complete_all(store)) == ids
 
 
 def test_forwarder_killed_by_signal_again_and_again_loses_and_doubles_nothing(
@@ -114,9 +114,9 @@ def test_forwarder_killed_by_signal_again_and_again_loses_and_doubles_nothing(
         time.sleep(dice.uniform(0.005, 0.05))
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
-        done += work_off(store)
+        done += complete_all(store)
     drain(store, spool)
-    done += work_off(store)
+    done += complete_all(store)
     assert sorted(done) == sorted(ids)
 
 
@@ -240,11 +240,11 @@ def test_nothing_overtakes_what_finds_its_queue_full(store: RedisStore, spool: P
     forwarder = RedisDrain(store, spool, RetentionPeriods(), max_pending=lambda queue: 4)
     assert forwarder.run() == Ingested(1, 1, 0)
     assert forwarder.run() == Ingested()
-    assert work_off(store, "other") == []
-    assert len(work_off(store)) == 3
+    assert complete_all(store, "other") == []
+    assert len(complete_all(store)) == 3
     assert forwarder.run() == Ingested(3, 5, 0)
-    assert work_off(store) == ["1", "2", "3"]
-    assert work_off(store, "other") == ["x", "y"]
+    assert complete_all(store) == ["1", "2", "3"]
+    assert complete_all(store, "other") == ["x", "y"]
     assert inbox.census(spool) == inbox.Census(0, 0, 0)
 
 

@@ -18,7 +18,7 @@ from batchq.job import IdempotencyKey, NewJob, new_id, pack_row, random_name
 from batchq.spool import drop, inbox
 from batchq.spool.inbox_format import address_of
 from batchq.stores.redis.store import RedisStore
-from tests.support.commands import Ran
+from tests.support.commands import CommandResult
 from tests.support.outages import DURABLE
 from tests.support.pool_commands import call
 from tests.support.rig import Rig, until
@@ -161,7 +161,7 @@ def test_pool_without_fallback_leaves_the_spool_alone(serve: Serve, rig_on: RigO
 # -- the command line ------------------------------------------------------------------------------------------------
 
 
-def batchq(rig: Rig, *args: str, url: str) -> Ran:
+def batchq(rig: Rig, *args: str, url: str) -> CommandResult:
     timeout = "30s" if url == rig.url else "100ms"
     return call(rig, *args, BATCHQ_URL=url, BATCHQ_FALLBACK_EPHEMERAL="yes", BATCHQ_ENQUEUE_TIMEOUT=timeout)
 

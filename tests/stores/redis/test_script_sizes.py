@@ -10,7 +10,7 @@ from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed, Page
 from batchq.stores.maintenance import delete_old
 from batchq.stores.redis.store import RedisStore
-from tests.support.operations import DAY_MS, Q, a_job, active, enlist, listed, nonzero
+from tests.support.operations import DAY_MS, Q, a_job, active, listed, nonzero, register_worker
 from tests.support.servers import Server
 
 
@@ -60,7 +60,7 @@ class Reads(RedisStore):
 
 def test_retention_does_not_load_jobs(redis_server: Server, prefix: str) -> None:
     store = Reads(redis_server.url, prefix=prefix, patience_s=30)
-    enlist(store)
+    register_worker(store)
     for n in range(20):
         store.acknowledge(Q, "w1", [Buried(active(store, f"dead-{n}"), "buried", b"")])
         store.acknowledge(Q, "w1", [Completed(active(store, f"done-{n}"), b"1", DAY_MS)])

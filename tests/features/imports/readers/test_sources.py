@@ -17,7 +17,7 @@ import zstandard
 
 from batchq.features.imports.readers.compression import kind_of, unpacked
 from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable
-from tests.support.imports import Place, Reader, on, split
+from tests.support.imports import ImportFolder, Reader, on, split
 
 LINES = b"".join(b'{"n":%d,"r":"%064x"}\n' % (n, n * 7919) for n in range(2000))
 
@@ -195,7 +195,7 @@ def test_an_encoding_that_nobody_knows_is_refused(read: Reader) -> None:
             read("f.csv", b"a\n1\n", encoding=name)
 
 
-def test_a_damaged_archive_says_how_far_it_came(spool: Place) -> None:
+def test_a_damaged_archive_says_how_far_it_came(spool: ImportFolder) -> None:
     """Exit 1, the number that is in, no traceback, no row of the cut end; the header may be lost as well."""
     rows = b"a,b\n" + b"".join(b"%d,%d\n" % (n, zlib.crc32(b"%d" % n)) for n in range(5000))
     data = gzip.compress(rows)
@@ -213,7 +213,7 @@ def test_a_damaged_archive_says_how_far_it_came(spool: Place) -> None:
 # -- paths ------------------------------------------------------------------------------------------------------------
 
 
-def test_every_bad_path_is_named_before_the_first_row(spool: Place) -> None:
+def test_every_bad_path_is_named_before_the_first_row(spool: ImportFolder) -> None:
     """Missing, a directory, a loop of links: a line each, exit 2, and the good one is not begun."""
     good = spool.write("good.csv", "a\n1\n")
     (spool.folder / "folder").mkdir()
@@ -223,7 +223,7 @@ def test_every_bad_path_is_named_before_the_first_row(spool: Place) -> None:
     assert spool.store.queues() == []
 
 
-def test_a_name_may_be_any_bytes(spool: Place) -> None:
+def test_a_name_may_be_any_bytes(spool: ImportFolder) -> None:
     """What is no UTF-8 is shown, kept and told to programs as escapes; so is a spool's path with such bytes."""
     name = os.fsdecode(b"caf\xe9.csv")
     (spool.folder / name).write_text("a,b\n1,2\n3\n")
@@ -238,7 +238,7 @@ def test_a_name_may_be_any_bytes(spool: Place) -> None:
     assert json.loads(spool.run("imports", "--json", BATCHQ_URL="", BATCHQ_SPOOL=other).ended(0).out)["rows"] == 2
 
 
-def test_a_bad_header_is_found_before_the_first_file_begins(spool: Place) -> None:
+def test_a_bad_header_is_found_before_the_first_file_begins(spool: ImportFolder) -> None:
     """Of several files the heads are looked at before the first row."""
     good, bad = spool.write("good.csv", "a\n1\n"), spool.write("bad.csv", "a,a\n1,2\n")
     spool.run("import", good, bad, "--job", "echo").refused(2, "bad.csv", "same name")
@@ -246,14 +246,14 @@ def test_a_bad_header_is_found_before_the_first_file_begins(spool: Place) -> Non
 
 
 @pytest.mark.skipif(os.geteuid() == 0, reason="root may read everything")
-def test_an_unreadable_file_is_named(spool: Place) -> None:
+def test_an_unreadable_file_is_named(spool: ImportFolder) -> None:
     name = spool.write("secret.csv", "a\n1\n")
     (spool.folder / name).chmod(0)
     spool.run("import", name, "--job", "echo").refused(2, "Permission denied")
 
 
 @pytest.mark.process
-def test_stdin_fifo_and_device(spool: Place) -> None:
+def test_stdin_fifo_and_device(spool: ImportFolder) -> None:
     """A pipe as -, as /dev/stdin and by a FIFO's name: its rows are in, and it is said that it can't go on."""
     data = b"a,b\n" + b"".join(b"%d,x\n" % n for n in range(1000))
     for path in ("-", "/dev/stdin"):
@@ -277,7 +277,7 @@ def test_stdin_fifo_and_device(spool: Place) -> None:
 
 
 @pytest.mark.parametrize("grows", [True, False])
-def test_a_file_that_changes_while_it_is_read_is_said_to(spool: Place, grows: bool) -> None:
+def test_a_file_that_changes_while_it_is_read_is_said_to(spool: ImportFolder, grows: bool) -> None:
     """It grows, or is cut: the rows that came are in; whether they are all is not known: exit 1."""
     name = spool.write("log.csv", b"a\n" + b"1\n" * 1000)
     with on("moved", lambda: spool.write(name, b"a\n" + b"1\n" * (1001 if grows else 900))):
@@ -287,7 +287,7 @@ def test_a_file_that_changes_while_it_is_read_is_said_to(spool: Place, grows: bo
 
 
 @pytest.mark.process
-def test_the_whole_of_a_row_is_never_in_memory(spool: Place) -> None:
+def test_the_whole_of_a_row_is_never_in_memory(spool: ImportFolder) -> None:
     """Cells of 131071 to 131073 bytes and 1 MB are jobs; 20 MB, with and without quotes, are reported."""
     sizes = [131_071, 131_072, 131_073, 1_000_000, 20_000_000, 1]
     rows = b"a,b\n" + b"".join(b'%d,%b\n%d,"%b"\n' % (s, b"x" * s, s, b"y" * (s - 1) + b"\n") for s in sizes)
@@ -300,7 +300,7 @@ def test_the_whole_of_a_row_is_never_in_memory(spool: Place) -> None:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 @pytest.mark.process
-def test_constant_memory(spool: Place) -> None:
+def test_constant_memory(spool: ImportFolder) -> None:
     """A file of 60 MB, one long record in it and a packed line of 150 MB: the importer stays below 120 MB."""
     line = b'{"n":1,"t":"' + b"x" * 2000 + b'"}\n'
     spool.write("many.ndjson", line * 5000 + b'{"t":"' + b"y" * 50_000_000 + b'"}\n' + line)
