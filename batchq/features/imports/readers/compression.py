@@ -6,9 +6,10 @@ that came out whole was handed on. A block that unpacks to gigabytes comes out i
 
 from __future__ import annotations
 
+import sys
 import zlib
 from collections.abc import Callable, Iterator
-from typing import Any, Protocol
+from typing import Protocol
 
 from batchq.features.imports.readers.rows import InputRefused, Unreadable
 
@@ -66,8 +67,7 @@ def kind_of(head: bytes) -> str:
 
 def unpacked(blocks: Iterator[bytes], kind: str) -> Iterator[bytes]:
     """The plain bytes. Raises Unreadable where the input is damaged or ends too soon, Refused without the library."""
-    make = _makers(kind)
-    errors: tuple[type[Exception], ...] = (zlib.error, OSError, EOFError, ValueError, *_errors(kind))
+    make, library_error = _library(kind)
     decoder: Decoder | None = None
     members = 0
     fresh = False
@@ -83,7 +83,7 @@ def unpacked(blocks: Iterator[bytes], kind: str) -> Iterator[bytes]:
                 fresh = True
             try:
                 out = decoder.decompress(data, PIECE)
-            except errors as error:
+            except (library_error, OSError, EOFError, ValueError) as error:
                 if members > 1 and fresh:
                     raise Unreadable(f"unexpected bytes follow the {kind} data") from error
                 raise Unreadable(f"the {kind} data is damaged ({_words(error)})") from error
@@ -132,87 +132,26 @@ class _Gzip:
         return out
 
 
-class _Zstd:
-    """The decompressobj of `zstandard`, which knows no limit: it is fed in small bites."""
-
-    #: A bite unpacks to at most 32 MiB: a block of four bytes holds 128 KiB.
-    BITE = 1 << 10
-
-    def __init__(self, make: Callable[[], Any]) -> None:
-        self._inner = make()
-        self._left = b""
-
-    @property
-    def eof(self) -> bool:
-        return bool(self._inner.eof)
-
-    @property
-    def unused_data(self) -> bytes:
-        return bytes(self._inner.unused_data) + self._left
-
-    @property
-    def needs_input(self) -> bool:
-        return not self._left
-
-    def decompress(self, data: bytes, max_length: int = -1, /) -> bytes:
-        data = self._left + data
-        out = []
-        size = place = 0
-        while place < len(data) and size < max_length and not self._inner.eof:
-            piece = self._inner.decompress(data[place : place + self.BITE])
-            place += self.BITE
-            size += len(piece)
-            out.append(piece)
-        self._left = data[place:]
-        return b"".join(out)
-
-
-def _makers(kind: str) -> Callable[[], Decoder]:
+def _library(kind: str) -> tuple[Callable[[], Decoder], type[Exception]]:
+    """Import the library for a compression format. Return its decoder class and its exception."""
     match kind:
         case "gzip":
-            return _Gzip
+            return _Gzip, zlib.error
         case "bzip2":
             import bz2
 
-            return bz2.BZ2Decompressor
+            return bz2.BZ2Decompressor, OSError
         case "xz":
             import lzma
 
-            return lzma.LZMADecompressor
+            return lzma.LZMADecompressor, lzma.LZMAError
         case _:
-            return _zstd()
-
-
-def _zstd() -> Callable[[], Decoder]:
-    from importlib import import_module
-
-    try:
-        # Python 3.14 and newer.
-        made: Callable[[], Decoder] = import_module("compression.zstd").ZstdDecompressor
-        return made
-    except ImportError:
-        pass
-    try:
-        library = import_module("zstandard")
-    except ImportError:
-        raise InputRefused("Reading zstd requires another package: pip install zstandard") from None
-    return lambda: _Zstd(lambda: library.ZstdDecompressor(max_window_size=1 << 27).decompressobj())
-
-
-def _errors(kind: str) -> tuple[type[Exception], ...]:
-    """What the libraries raise that is none of Python's own errors."""
-    if kind == "xz":
-        import lzma
-
-        return (lzma.LZMAError,)
-    if kind == "zstd":
-        from importlib import import_module
-
-        found = []
-        for module, name in (("compression.zstd", "ZstdError"), ("zstandard", "ZstdError")):
             try:
-                found.append(getattr(import_module(module), name))
-            except ImportError:
-                continue
-        return tuple(found)
-    return ()
+                if sys.version_info >= (3, 14):
+                    from compression import zstd
+                else:
+                    from backports import zstd
+            except ImportError as error:
+                # Python 3.14 can be built without the module.
+                raise InputRefused(f"This Python cannot read zstd ({error}). Unpack the file first.") from error
+            return zstd.ZstdDecompressor, zstd.ZstdError

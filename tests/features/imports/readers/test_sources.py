@@ -81,11 +81,11 @@ def test_a_wrong_checksum_is_an_error(kind: str) -> None:
 @pytest.mark.parametrize("kind", PACKERS)
 @pytest.mark.process
 def test_what_unpacks_to_much_comes_out_in_pieces(kind: str) -> None:
-    """48 MiB of zeros in a few bytes: no piece is larger than 32 MiB, most are far smaller."""
+    """48 MiB of zeros in a few bytes: no piece is larger than 256 KiB."""
     data = PACKERS[kind](bytes(48 << 20))
     sizes = [len(piece) for piece in unpacked(iter([data]), kind)]
     assert sum(sizes) == 48 << 20
-    assert max(sizes) <= (33 << 20 if kind == "zstd" else 256 << 10)
+    assert max(sizes) <= 256 << 10
 
 
 @pytest.mark.parametrize(
