@@ -1,4 +1,7 @@
-"""Objects that a release has pickled, for example in an application's cache, load in the current code."""
+"""Objects that a release has pickled, for example in an application's cache, load in the current code.
+
+An instance has only the fields that its class had in that release.
+"""
 
 import pytest
 
@@ -11,8 +14,8 @@ from pathlib import Path
 import batchq
 from batchq.selection import Selection
 values = [
-    batchq.Limit(rate="5/s", limit=2), batchq.Breaker(failures=3), batchq.State.DEAD, batchq.Word.OK,
-    batchq.exponential(2, cap=60), Selection, batchq.JobDead, batchq.BatchStats, batchq.current_job,
+    batchq.Limit(rate="5/s", limit=2), batchq.Breaker(failures=3), batchq.exponential(2, cap=60),
+    batchq.State.DEAD, batchq.Word.OK, Selection, batchq.JobDead, batchq.BatchStats, batchq.current_job,
 ]
 """
 DUMP = """
@@ -24,9 +27,9 @@ Path("objects").write_bytes(pickle.dumps([values, job, list(app.batches()), batc
 LOAD = """
 loaded, job, [batch], error = pickle.loads(Path("objects").read_bytes())
 assert list(map(type, loaded)) == list(map(type, values))
-limit, breaker, *others = loaded
-assert (limit.rate, limit.limit, breaker.failures) == ("5/s", 2, 3)
-assert others == values[2:]
+limit, breaker, backoff, *others = loaded
+assert (limit.rate, limit.limit, breaker.failures, backoff.cap_ms) == ("5/s", 2, 3, 60_000)
+assert others == values[3:]
 assert (type(job), job.id, job.state, list(job.args)) == (batchq.Job, "one", batchq.State.PENDING, ["a"])
 assert (type(batch), batch.name, batch.total) == (batchq.BatchStats, "nightly", 1)
 assert (type(error), str(error)) == (batchq.ResultGone, "expired")
