@@ -1,4 +1,4 @@
-"""The stored inputs, each with what must come of it, on every store."""
+"""Importing the sample files in `inputs/`, and empty files."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 from batchq.core.states import State
 from tests.support.imports import ImportFolder
 
-#: file -> jobs, lines that are reported, exit code.
+#: File name -> (number of jobs, rejected lines, exit code).
 EXPECTED: dict[str, tuple[int, list[int], int]] = {
     "bigints.ndjson": (5, [6, 7, 8], 1),
     "dupkeys.ndjson": (2, [2, 3, 4, 5], 1),
@@ -29,21 +29,20 @@ EXPECTED: dict[str, tuple[int, list[int], int]] = {
 
 
 @pytest.mark.parametrize("name", EXPECTED)
-def test_each_input_has_its_outcome(spool: ImportFolder, name: str) -> None:
-    """Jobs, reported lines and exit code are those of the table; what is rejected is kept with its line."""
-    check(spool, name)
+def test_sample_file_gives_the_expected_jobs_rejects_and_exit_code(spool: ImportFolder, name: str) -> None:
+    check_sample(spool, name)
 
 
-def test_some_inputs_on_every_store(place: ImportFolder) -> None:
-    """What is read does not depend on where it goes: two are enough to see that it goes there."""
-    check(place, "ragged.csv")
+def test_sample_files_are_imported_into_every_store(place: ImportFolder) -> None:
+    """Parsing does not depend on the store, so two files are enough."""
+    check_sample(place, "ragged.csv")
     for job in place.jobs():
         assert place.store.purge("default", State.PENDING, [job.id]) == 1
-    check(place, "broken_middle.ndjson")
+    check_sample(place, "broken_middle.ndjson")
 
 
-def check(place: ImportFolder, name: str) -> None:
-    """One row of the table."""
+def check_sample(place: ImportFolder, name: str) -> None:
+    """Import a sample file and compare the outcome with its entry in EXPECTED."""
     enqueued, reported, code = EXPECTED[name]
     done = place.imported(place.take(name), "--job", "echo")
     assert (done["enqueued"], done["rejected"], done["code"]) == (enqueued, len(reported), code), done
@@ -57,23 +56,20 @@ def check(place: ImportFolder, name: str) -> None:
         assert stat.S_IMODE(rejects.stat().st_mode) == 0o600
 
 
-def test_a_header_that_can_not_be_used_is_refused_before_the_first_row(spool: ImportFolder) -> None:
-    """Same, blank and nearly same names, a reserved one twice: exit 2, all of them named, nothing in the store."""
+def test_invalid_header_is_refused_with_every_bad_column_listed(spool: ImportFolder) -> None:
     done = spool.run("import", spool.take("dup_header.csv"), "--job", "echo")
     done.refused(2, "column 7 has no name", "'queue' (column 2)", "'n' (column 3)", "' note' (column 6)")
     assert spool.store.queues() == []
 
 
-def test_big_integers_arrive_as_they_are(place: ImportFolder) -> None:
-    """Up to 64 bits an integer is that integer and no float; what is longer is reported."""
+def test_integers_up_to_64_bits_are_imported_exactly(place: ImportFolder) -> None:
     place.imported(place.take("bigints.ndjson"), "--job", "echo")
     values = [job.kwargs["payload"]["big"] for job in place.jobs()]
     assert values == [2**53 - 1, 2**53 + 1, 2**63 - 1, 2**63, 2**64 - 1]
     assert all(type(value) is int for value in values)
 
 
-def test_cells_are_exact_from_files_and_pipes(spool: ImportFolder) -> None:
-    """Line ends inside quotes, blanks, doubled quotes and a mark in the middle come through byte by byte."""
+def test_cell_text_is_preserved_from_files_and_pipes(spool: ImportFolder) -> None:
     notes = [
         "two\nlines with LF",
         "two\r\nlines with CRLF",
@@ -103,7 +99,7 @@ def test_cells_are_exact_from_files_and_pipes(spool: ImportFolder) -> None:
     ("name", "data"),
     [
         ("nothing.ndjson", b""),
-        ("mark.csv", b"\xef\xbb\xbf"),
+        ("bom.csv", b"\xef\xbb\xbf"),
         ("newline.csv", b"\n"),
         ("header.csv", b"a,b"),
         ("array.json", b"[]"),
@@ -112,9 +108,8 @@ def test_cells_are_exact_from_files_and_pipes(spool: ImportFolder) -> None:
         ("blank", b" \n\t\n"),
     ],
 )
-def test_nothing_in_it_is_no_failure(spool: ImportFolder, name: str, data: bytes) -> None:
-    """Exit 0 and a visible `0 jobs`, from a file and from a pipe."""
+def test_empty_input_succeeds_with_zero_jobs(spool: ImportFolder, name: str, data: bytes) -> None:
     done = spool.run("import", spool.write(name, data), "--job", "echo", "--dry-run").ended(0)
     assert "0 jobs would be enqueued" in done.out
-    if name == "mark.csv":
+    if name == "bom.csv":
         assert spool.run("import", "-", "--job", "echo", stdin=data).ended(0).out.startswith("stdin: 0 jobs enqueued")

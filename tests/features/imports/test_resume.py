@@ -1,4 +1,4 @@
-"""Exactly once over interruptions: kills at any moment, Ctrl-C, changed files, changed options, second importers."""
+"""Resuming an interrupted import enqueues each row exactly once."""
 
 from __future__ import annotations
 
@@ -23,13 +23,17 @@ from tests.support.imports import ImportFolder, on
 from tests.support.servers import Server, flavours
 
 #: Runs the command line and kills it at the Nth of the points before and after each write of a chunk or of the state.
-KILLED = """
+KILL_SCRIPT = """
 import itertools, os, sys
 from batchq.cli import main
-from batchq.features.imports import lane
-from batchq.features.imports.run import ChunkSender
+try:
+    from batchq.features.imports import state
+    from batchq.features.imports.run import ChunkSender
+except ModuleNotFoundError:  # Version 0.1.0
+    from batchq.importing import lane as state
+    from batchq.importing.run import Sender as ChunkSender
 
-lane.WRITE_S = float("inf")
+state.WRITE_S = float("inf")
 points = itertools.count()
 
 def point():
@@ -44,11 +48,11 @@ main(sys.argv[2:])
 """
 
 
-def numbered(place, count):
+def write_numbered_rows(place, count):
     return place.write("rows.csv", "n\n" + "".join(f"{n}\n" for n in range(count))), "--job", "echo"
 
 
-def numbers(place):
+def enqueued_numbers(place):
     return [int(job.kwargs["n"]) for job in place.jobs()]
 
 
@@ -57,33 +61,33 @@ def numbers(place):
 def test_killed_import_enqueues_each_row_once(place, points):
     """The jobs are removed after each kill, so only the idempotency keys can prevent duplicates."""
     count = 240 * (points[-1] + 4)
-    args, seen = numbered(place, count), []
+    args, seen = write_numbered_rows(place, count), []
     for point in points:
-        command = [sys.executable, "-c", KILLED, str(point), "import", *args]
+        command = [sys.executable, "-c", KILL_SCRIPT, str(point), "import", *args]
         assert subprocess.run(command, cwd=place.folder, env=place.env()).returncode == -signal.SIGKILL
-        seen += numbers(place)
+        seen += enqueued_numbers(place)
         if ids := [job.id for job in place.jobs()]:
             assert place.store.purge("default", State.PENDING, ids) == len(ids)
     done = place.imported(*args)
     assert 0 < done["earlier"] < done["rows"] == count
-    assert seen + numbers(place) == list(range(count))
+    assert seen + enqueued_numbers(place) == list(range(count))
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_signal_reports_true_counts_and_how_to_resume(place, number):
-    args = numbered(place, 1000)
+def test_signal_reports_accurate_counts_and_how_to_resume(place, number):
+    args = write_numbered_rows(place, 1000)
     with on("moved", lambda: signal.raise_signal(number)):
         first = place.imported(*args)
     assert (first["code"], first["end"], first["enqueued"]) == (130, "interrupted", 480)
     assert "run the same command to resume" in first["err"]
     assert place.imported(*args)["earlier"] == 480
-    assert numbers(place) == list(range(1000))
+    assert enqueued_numbers(place) == list(range(1000))
 
 
 @pytest.mark.process
 @pytest.mark.skipif(not has_commit(V0_1), reason=f"needs git and a history that contains commit {V0_1}")
-def test_import_interrupted_in_the_release_resumes_with_its_rules(spool):
-    """Today's rules accept other rows of the first chunk, which would shift every chunk boundary."""
+def test_import_interrupted_in_0_1_resumes_with_the_parsing_rules_of_0_1(spool):
+    """The current rules accept other rows of the first chunk, which would shift every chunk boundary."""
     deployment = Deployment(spool.folder)
     deployment.install_commit(V0_1)
     rows = b"".join(b"%d,x\n" % n for n in range(1000))
@@ -106,7 +110,7 @@ def test_import_interrupted_in_the_release_resumes_with_its_rules(spool):
     ):
         name = Path(file).stem
         args = (file, "--job", "echo", "-q", name, *options)
-        command = [sys.executable, "-c", KILLED, "3", "import", *args]
+        command = [sys.executable, "-c", KILL_SCRIPT, "3", "import", *args]
         subprocess.run(command, cwd=spool.folder, env=spool.env(PYTHONPATH=str(deployment.site)))
         # A clean file keeps its idempotency keys, so it resumes even without the state file.
         state = ("--state-dir", "new") if name == "clean" else ()
@@ -115,8 +119,8 @@ def test_import_interrupted_in_the_release_resumes_with_its_rules(spool):
     assert spool.imported("messy.csv", "--job", "echo", "--types", "n:int", "--restart")["enqueued"] == 1002
 
 
-class Unheard:
-    """An observer of an import that nobody watches."""
+class NullObserver:
+    """An import observer that ignores every event."""
 
     def rejected(self, bad: Bad) -> None: ...
     def sending(self, queues: list[str]) -> None: ...
@@ -124,8 +128,8 @@ class Unheard:
 
 
 @pytest.mark.parametrize("end", [KeyboardInterrupt(), Stopped()])
-def test_chunk_that_is_on_its_way_is_in_the_sums(place: ImportFolder, end: BaseException) -> None:
-    """The next one is made meanwhile: whatever ends that, the sums are those of the store."""
+def test_chunk_in_flight_is_counted_when_the_import_stops(place: ImportFolder, end: BaseException) -> None:
+    """The next chunk is built while the previous one is sent, so the import can stop during a send."""
 
     def rows() -> Iterator[Row | Bad]:
         for n in range(1, 1200):
@@ -141,20 +145,24 @@ def test_chunk_that_is_on_its_way_is_in_the_sums(place: ImportFolder, end: BaseE
 
     counts = RowCounts()
     with App(url=place.url, prefix=place.prefix, fallback=False, enqueue_timeout=30) as app, pytest.raises(type(end)):
-        run(rows(), build, ChunkSender(app.producer, "a-lane", counts, Unheard(), 60, lambda queue: 0), strict=True)
+        run(
+            rows(),
+            build,
+            ChunkSender(app.producer, "stream-id", counts, NullObserver(), 60, lambda queue: 0),
+            strict=True,
+        )
     assert counts.enqueued == place.store.stats("default").totals["enqueued"] == 960
 
 
-def interrupted(place: ImportFolder, name: str = "rows.csv", *more: str) -> None:
-    """Leaves the import of a file of 1,000 rows behind its first chunk: the header's column may be an int once."""
+def stop_after_first_chunk(place: ImportFolder, name: str = "rows.csv", *more: str) -> None:
+    """Start a strict import of 1,001 rows that stops at an invalid row after the first chunk."""
     place.write(name, "n\n" + "".join(f"{n}\n" for n in range(500)) + "x\n" + "".join(f"{n}\n" for n in range(500)))
     done = place.imported(name, "--job", "echo", "--strict", "--types", "n:int", *more)
     assert (done["end"], done["enqueued"], done["code"]) == ("strict", 480, 1)
 
 
-def test_a_changed_file_is_refused(place: ImportFolder) -> None:
-    """After an interruption nobody could tell its rows apart; --restart is the way to have them all again."""
-    interrupted(place)
+def test_file_changed_after_an_interruption_is_refused_without_restart(place: ImportFolder) -> None:
+    stop_after_first_chunk(place)
     path = place.folder / "rows.csv"
     path.write_text(path.read_text().replace("x\n", "7\n"))
     args = ("rows.csv", "--job", "echo", "--types", "n:int")
@@ -166,7 +174,7 @@ def test_a_changed_file_is_refused(place: ImportFolder) -> None:
     assert place.imported(*args, "--restart")["enqueued"] == 1001
 
 
-def test_the_advice_for_a_truncated_file_imports_each_row_once(spool: ImportFolder) -> None:
+def test_following_the_advice_for_a_truncated_file_imports_each_row_once(spool: ImportFolder) -> None:
     rows = [f'{{"n": {n}}}\n' for n in range(1000)]
     whole = gzip.compress("".join(rows).encode())
     args = (spool.write("rows.ndjson.gz", whole[: len(whole) // 2]), "--job", "echo")
@@ -180,8 +188,8 @@ def test_the_advice_for_a_truncated_file_imports_each_row_once(spool: ImportFold
     assert sorted(job.kwargs["n"] for job in spool.jobs()) == list(range(1000))
 
 
-def test_a_change_anywhere_in_a_file_is_seen(spool: ImportFolder) -> None:
-    """Also in the middle of a large one, whose size and both ends are what they were."""
+def test_change_in_the_middle_of_a_large_file_is_detected(spool: ImportFolder) -> None:
+    """The size and both ends of the file stay the same."""
     header, rows = "n\n", [f"{n:<300}\n" for n in range(2000)]
     path = spool.folder / "large.csv"
 
@@ -198,17 +206,16 @@ def test_a_change_anywhere_in_a_file_is_seen(spool: ImportFolder) -> None:
     assert spool.imported(*args)["enqueued"] == 2001
 
 
-def test_changed_options_are_refused(spool: ImportFolder) -> None:
-    """They would make other jobs of the same rows, and a lane of their own."""
-    interrupted(spool)
+def test_resuming_with_changed_options_is_refused(spool: ImportFolder) -> None:
+    """Other options would build different jobs from the same rows, with new idempotency keys."""
+    stop_after_first_chunk(spool)
     done = spool.run("import", "rows.csv", "--job", "echo", "--priority", "5", "--types", "n:int")
     done.refused(2, "priority", "--restart")
-    # Another handler, or another queue under another name, is another import.
+    # A different handler makes it a separate import.
     assert spool.imported("rows.csv", "--job", "other")["enqueued"] == 1001
 
 
-def test_a_second_run_adds_nothing_and_says_so(place: ImportFolder) -> None:
-    """Also when the rows are worked off: the marks know."""
+def test_second_run_enqueues_nothing_even_after_the_jobs_are_gone(place: ImportFolder) -> None:
     name = place.write("rows.csv", "n\n" + "1\n" * 700)
     assert place.imported(name, "--job", "echo")["enqueued"] == 700
     ids = [job.id for job in place.jobs()]
@@ -219,8 +226,8 @@ def test_a_second_run_adds_nothing_and_says_so(place: ImportFolder) -> None:
     assert place.jobs() == []
 
 
-def test_new_data_under_an_old_name_is_new(spool: ImportFolder) -> None:
-    """After an import that went well; one that rejected rows may have been mended in spool, so that is asked."""
+def test_rewritten_file_is_a_new_import_unless_the_last_one_rejected_rows(spool: ImportFolder) -> None:
+    """After rejected rows, the file may have been corrected in place, so the user must decide."""
     name = spool.write("daily.csv", "n\n1\n2\n")
     spool.imported(name, "--job", "echo")
     spool.write("daily.csv", "n\n3\n4,4\n")
@@ -230,35 +237,34 @@ def test_new_data_under_an_old_name_is_new(spool: ImportFolder) -> None:
     assert [job.kwargs["n"] for job in spool.jobs()] == ["1", "2", "3"]
 
 
-def test_a_name_lets_the_file_move(spool: ImportFolder) -> None:
-    """--name instead of the path: what is in is known at the new spool."""
-    interrupted(spool, "rows.csv", "--name", "orders")
+def test_named_import_resumes_after_the_file_is_moved(spool: ImportFolder) -> None:
+    stop_after_first_chunk(spool, "rows.csv", "--name", "orders")
     (spool.folder / "rows.csv").rename(spool.folder / "moved.csv")
     done = spool.imported("moved.csv", "--job", "echo", "--types", "n:int", "--name", "orders")
     assert (done["earlier"], done["enqueued"], done["rejected"]) == (480, 520, 1)
 
 
-def test_two_importers_of_one_file(spool: ImportFolder) -> None:
-    args, second = numbered(spool, 500), []
+def test_second_concurrent_importer_of_a_file_is_refused(spool: ImportFolder) -> None:
+    args, second = write_numbered_rows(spool, 500), []
     with on("moved", lambda: second.append(spool.run("import", *args))):
         spool.imported(*args)
     second[0].refused(2, "another process")
-    assert numbers(spool) == list(range(500))
+    assert enqueued_numbers(spool) == list(range(500))
 
 
-def test_marks_that_may_be_forgotten_are_not_trusted(spool: ImportFolder) -> None:
-    """Longer ago than mark_ttl: refused, not guessed, whether it had come to its end or not."""
-    interrupted(spool)
-    _age(spool, 8 * 86_400_000)
+def test_import_older_than_mark_ttl_is_refused(spool: ImportFolder) -> None:
+    """Its idempotency keys may have expired, whether or not it had finished."""
+    stop_after_first_chunk(spool)
+    backdate_state_files(spool, 8 * 86_400_000)
     args = ("rows.csv", "--job", "echo", "--types", "n:int")
     spool.run("import", *args).refused(2, "mark_ttl", "--restart")
     done = spool.write("done.csv", "n\n1\n")
     spool.imported(done, "--job", "echo")
-    _age(spool, 8 * 86_400_000)
+    backdate_state_files(spool, 8 * 86_400_000)
     spool.run("import", done, "--job", "echo").refused(2, "mark_ttl", "--restart")
 
 
-def _age(place: ImportFolder, ms: int) -> None:
+def backdate_state_files(place: ImportFolder, ms: int) -> None:
     spool = place.url.removeprefix("spool:") if place.url.startswith("spool:") else str(place.folder / "fallback")
     for path in Path(f"{spool}.imports").glob("*.json"):
         state = json.loads(path.read_bytes())
@@ -266,8 +272,7 @@ def _age(place: ImportFolder, ms: int) -> None:
         path.write_text(json.dumps(state))
 
 
-def test_a_place_that_can_not_be_written_is_said(spool: ImportFolder) -> None:
-    """Before the first row: an import that could not go on is none."""
+def test_unwritable_state_directory_is_refused_before_the_first_row(spool: ImportFolder) -> None:
     name = spool.write("rows.csv", "n\n1\n")
     spool.write("file", "")
     spool.run("import", name, "--job", "echo", "--state-dir", "file/below").refused(2, "--state-dir", "Not a directory")
@@ -277,7 +282,7 @@ def test_a_place_that_can_not_be_written_is_said(spool: ImportFolder) -> None:
 @pytest.mark.process
 def test_store_outage_ends_or_pauses_the_import(spool, monkeypatch):
     server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
-    args = (*numbered(spool, 1500), "--url", server.url)
+    args = (*write_numbered_rows(spool, 1500), "--url", server.url)
 
     def kill():
         server.kill()

@@ -66,11 +66,11 @@ def counts(found):
 
 
 @pytest.mark.parametrize("ids", [{}, {"id_column": "id"}])
-def test_failed_rows_are_one_table_that_is_read_back(app, ids):
+def test_failed_rows_form_one_table_that_can_be_corrected_and_imported(app, ids):
     options = {"types": "handler", "drop": ["notes"], "encoding": "cp1252", "skip_lines": 1, **ids}
     imported = app.import_file(write("c.csv", CUSTOMERS, "cp1252"), "load", on_complete="report", **options)
     assert counts(imported.wait()) == ("finished", 5, 2, 2, 1)
-    assert [(one["id"], one["name"], one["dead"]) for one in app.reports] == [(imported.id, "c.csv", 1)]
+    assert [(report["id"], report["name"], report["dead"]) for report in app.reports] == [(imported.id, "c.csv", 1)]
     text = as_text(imported.failed())
     header, *rows = csv.reader(io.StringIO(text), delimiter=";")
     assert header == ["batchq_line", "batchq_reason", "batchq_row", "ID", "Full Name", "Balance", "Joined", "Notes"]
@@ -125,7 +125,7 @@ def test_correction_restores_the_arguments(app, name, text, options, expected):
     assert (app.loaded, imported.progress().dead) == (expected, 0)
 
 
-def test_parquet_rows_keep_their_types_and_workbooks_are_read_back(app):
+def test_parquet_rows_keep_their_types_when_corrected_in_a_workbook(app):
     core, arrow_io = pytest.importorskip("arro3.core"), pytest.importorskip("arro3.io")
     openpyxl = pytest.importorskip("openpyxl")
     strings, numbers = core.DataType.string(), core.DataType.int64()
@@ -140,7 +140,7 @@ def test_parquet_rows_keep_their_types_and_workbooks_are_read_back(app):
     assert app.loaded == [{"z": "good", "zip": "12", "n": 12}]
 
 
-def test_a_changed_table_is_refused(app):
+def test_correction_table_that_does_not_match_its_import_is_refused(app):
     text = as_text(app.import_file(write("a.csv", "a,b\nbad,1\n"), "keep").failed())
     for changed, handler, message in (
         (text + ",,,new,2\r\n", "keep", "Line 3 is not a row of the import"),
@@ -189,7 +189,8 @@ def test_stored_rejected_rows_are_bounded(app, monkeypatch):
     assert (imported.progress().rejected, len(list(imported.failed().rows))) == (9, 2)
 
 
-def settle(place, dead):
+def finish_jobs(place, dead):
+    """Complete the pending jobs, except that those whose serialized form contains `dead` die."""
     place.store.register("default", "w", 60_000)
     for claim in place.store.claim("default", "w", 100, 0).claims:
         error = pack_error("ValueError", "refused", attempt=1, at_ms=1)
@@ -201,7 +202,7 @@ def test_another_host_follows_and_corrects_an_import(place):
     args = ("--job", "load", "--types", "n:int", "--id", "n")
     import_id = place.imported(place.write("a.csv", "n,s\n1,ok\nx,ok\n3,bad\n"), *args)["import"]
     assert place.jobs()[1].metadata == {"import_file": "a.csv", "import_line": 4}
-    settle(place, b"bad")
+    finish_jobs(place, b"bad")
     place.store.enqueue("default", [NewJob("other", pack_row("other"), delay_ms=10**7)])
     listed = place.run("imports", "--json", "--state-dir", "elsewhere").json
     assert [listed[key] for key in ("id", "rejected", "waiting", "completed", "dead")] == [import_id, 1, 0, 1, 1]
@@ -213,7 +214,7 @@ def test_another_host_follows_and_corrects_an_import(place):
     assert place.jobs() == []
     assert place.imported("failed.csv", *args)["enqueued"] == 2
     assert {job.id: job.kwargs["s"] for job in place.jobs()} == {"2": "ok", "3": "good"}
-    settle(place, b"bad")
+    finish_jobs(place, b"bad")
     done = place.run("import", "failed.csv", *args, "--follow", "--failed", "failed.csv").ended(0, "wrote 0 failed")
     assert done.out.endswith("a.csv: 3 completed, 0 dead, 0 rejected, 0 waiting\n")
     assert place.jobs(state=State.DEAD) == []
@@ -240,7 +241,7 @@ def test_resumed_import_is_one_batch_and_lists_each_rejected_row_once(place):
     assert (shown["status"], shown["waiting"], shown["rejected"], shown["skipped"]) == ("waiting", 1200, 3, 0)
 
 
-def test_file_and_line_do_not_move_the_chunk_boundaries(place):
+def test_file_and_line_metadata_does_not_change_chunk_boundaries(place):
     """Imports of earlier releases would otherwise resume at another row."""
     size = len(pack_row("load", kwargs={"s": "x" * 2500}))
     with on("moved", interrupt):

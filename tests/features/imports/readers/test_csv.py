@@ -1,4 +1,4 @@
-"""CSV and TSV: dialects, names, types, and every way in which a row can be broken."""
+"""Reading CSV and TSV: dialects, headers, types and malformed rows."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.imports import Reader, split
 
 
 def rows_of(data: bytes, *, limit: int = 1000, block: int = 0, delimiter: str = ",") -> list[Row | Bad]:
-    """Reads the bytes, in blocks of that size."""
+    """Parse the bytes in blocks of the given size."""
     step = block or len(data) or 1
     blocks = (data[at : at + step] for at in range(0, len(data), step))
     return list(CsvRows(blocks, Dialect(delimiter), Wanted(max_payload=limit // 4)))
@@ -36,13 +36,11 @@ def rows_of(data: bytes, *, limit: int = 1000, block: int = 0, delimiter: str = 
         ('a,b\n"never closed\n', ","),
     ],
 )
-def test_the_delimiter_is_found(head: str, delimiter: str) -> None:
-    """By the header's number of cells, not by which character is frequent."""
+def test_delimiter_is_detected_from_the_cell_count_of_the_header(head: str, delimiter: str) -> None:
     assert detect_dialect(head.splitlines(True), Wanted(), ",").delimiter == delimiter
 
 
-def test_overrides_win(read: Reader) -> None:
-    """--delimiter, --quote, --columns, --header and --no-header say how it is read."""
+def test_explicit_options_override_detection(read: Reader) -> None:
     data = b"a,b;c\n'x;y';z\n"
     assert read.values("f.csv", data, delimiter=";", quote="'") == [{"a,b": "x;y", "c": "z"}]
     assert read.values("f.csv", b"1,2\n3,4\n", header=False) == [["1", "2"], ["3", "4"]]
@@ -66,28 +64,24 @@ def test_overrides_win(read: Reader) -> None:
         ["a b", "a  b"],
     ],
 )
-def test_names_that_can_not_be_told_apart_are_refused(names: list[str]) -> None:
-    """Duplicates, blanks, case, look-alike forms."""
+def test_duplicate_blank_or_similar_column_names_are_refused(names: list[str]) -> None:
     with pytest.raises(InputRefused, match="Invalid header"):
         check_names(names)
 
 
-def test_names_lose_the_blanks_around_them() -> None:
-    """`a, b, c` is how people write headers."""
+def test_column_names_are_stripped() -> None:
     assert check_names(["a", " b", "c d "]) == ["a", "b", "c d"]
 
 
 @pytest.mark.parametrize("block", [0, 1, 7])
-def test_line_numbers_are_physical(block: int) -> None:
-    """Lines inside quotes, blank ones and every kind of line end count."""
+def test_line_numbers_count_blank_lines_and_newlines_inside_quotes(block: int) -> None:
     data = b'a,b\r\n1,"x\r\ny"\r\n\n2\n3,"z\nz"\r4,4\n5\n'
     good, bad = split(rows_of(data, block=block))
     assert [row["b"] for row in good] == ["x\r\ny", "z\nz", "4"]
     assert [line for line, _ in bad] == [5, 9]
 
 
-def test_a_stray_quote_costs_its_own_row() -> None:
-    """The lines behind it are whole rows by themselves: only the first one is passed by, whatever shows the fault."""
+def test_stray_quote_rejects_only_its_own_row() -> None:
     at_end = b'a,b\n1,2\n3,"4\n5,6\n7,8\n'
     good, bad = split(rows_of(at_end))
     assert [row["a"] for row in good] == ["1", "5", "7"]
@@ -98,33 +92,30 @@ def test_a_stray_quote_costs_its_own_row() -> None:
     assert [line for line, _ in bad] == [3]
 
 
-def test_no_row_is_made_from_what_may_be_quoted_text() -> None:
-    """Lines behind a broken quote that are no rows by themselves are passed by with it, and all of them are kept."""
+def test_lines_that_may_belong_to_an_unclosed_quote_are_rejected_together() -> None:
     data = b'a,b\n1,"a letter, in\nseveral lines\n2,3\n'
     found = rows_of(data)
-    assert [type(one) for one in found] == [Bad]
+    assert [type(item) for item in found] == [Bad]
     [bad] = found
     assert isinstance(bad, Bad)
     assert (bad.line, bad.last, b"".join(bad.raw)) == (2, 4, data[4:])
 
 
-def test_one_column_never_mends() -> None:
-    """Any text is a row of one cell: nothing tells rows from the lines of a field."""
+def test_unclosed_quote_in_a_single_column_rejects_all_following_lines() -> None:
+    """With one column, every line is a valid row, so rows cannot be distinguished from the lines of a cell."""
     [bad] = rows_of(b'a\n"x\ny\nz\n')
     assert isinstance(bad, Bad)
     assert (bad.line, bad.last) == (2, 4)
 
 
-def test_quotes_inside_quotes_are_no_guess() -> None:
-    """A quote that is not doubled is an error of that row."""
+def test_unescaped_quote_inside_a_quoted_cell_rejects_the_row() -> None:
     good, bad = split(rows_of(b'a,b\n1,"say "no""\n2,3\n'))
     assert [row["a"] for row in good] == ["2"]
     assert bad == [(2, "a closing quote is followed by more text; a quote inside a quoted cell is written twice")]
 
 
 @pytest.mark.parametrize("block", [0, 1, 100])
-def test_what_is_too_long_is_passed_by(block: int) -> None:
-    """One cell of one line, one over many lines, and one that never ends: the rows behind it go on."""
+def test_oversized_rows_are_rejected_and_reading_continues(block: int) -> None:
     long = b"x" * 1500
     lines = b"line, line, line\n" * 100
     data = b'a,b\n1,2\n3,"' + long + b'"\n4,5\n6,"' + lines + b'"\n7,8\n9,"' + long + b"\n10,11\n"
@@ -136,24 +127,21 @@ def test_what_is_too_long_is_passed_by(block: int) -> None:
     assert "not closed before the end" in bad[2][1]
 
 
-def test_a_stray_quote_before_many_rows_is_mended_in_bounded_memory() -> None:
-    """More rows than a record may be long stand behind it: they are rows all the same."""
+def test_rows_after_a_stray_quote_are_recovered_beyond_the_size_limit() -> None:
     data = b'a,b\n0,"\n' + b"".join(b"%d,x\n" % n for n in range(1, 1001))
     good, bad = split(rows_of(data))
     assert [line for line, _ in bad] == [2]
     assert [row["a"] for row in good] == [str(n) for n in range(1, 1001)]
 
 
-def test_bytes_that_are_no_text_cost_their_row() -> None:
-    """A wrong character or a NUL is named with its place; the rows around it are good."""
+def test_invalid_utf8_or_nul_byte_rejects_only_its_row() -> None:
     good, bad = split(rows_of(b"a,b\n1,\xff\n2,3\n4,\0\n5,6\n"))
     assert [row["a"] for row in good] == ["2", "5"]
     assert bad[0] == (2, "invalid utf-8 at byte 2 of line 2")
     assert bad[1] == (4, "a NUL byte in line 4")
 
 
-def test_types_are_what_was_said(read: Reader) -> None:
-    """Cells stay strings unless a type is given; one that does not fit is that row's fault."""
+def test_only_columns_with_a_declared_type_are_converted(read: Reader) -> None:
     data = b'i,f,b,j,d,s\n007,1.50,yes,"[1,{""a"":2}]",2030-01-31,007\n,,,,,\nx,1,no,1,2030-01-31,s\n'
     types = "i:int,f:float,b:bool,j:json,d:date"
     good, bad = split(read("f.csv", data, types=types))
@@ -186,16 +174,14 @@ def test_types_are_what_was_said(read: Reader) -> None:
         ("date", "31.02.2030"),
     ],
 )
-def test_a_cell_that_does_not_fit_its_type_is_rejected(read: Reader, kind: str, cell: str) -> None:
-    """Nothing is rounded, cut or read with good will."""
+def test_cell_that_does_not_match_its_type_is_rejected(read: Reader, kind: str, cell: str) -> None:
     good, bad = split(read("f.csv", f'a,b\n"{cell}",1\n'.encode(), types=f"a:{kind}"))
     assert good == []
     assert bad[0][1].startswith("column a: ")
 
 
 @pytest.mark.parametrize("types", ["a", "a:", "a:number", "z:int", "a:int,a:str", ""])
-def test_types_that_make_no_sense_are_refused(read: Reader, types: str) -> None:
-    """Before the first row."""
+def test_invalid_types_option_is_refused(read: Reader, types: str) -> None:
     with pytest.raises(InputRefused, match="--types"):
         read("f.csv", b"a,b\n1,2\n", types=types)
 
@@ -204,8 +190,9 @@ _cells = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"
 
 
 @given(st.lists(st.lists(_cells, min_size=2, max_size=2), max_size=12), st.integers(1, 40), st.sampled_from(",;\t|"))
-def test_what_the_library_writes_is_read_as_it_was(table: list[list[str]], block: int, delimiter: str) -> None:
-    """Whatever the cells hold and wherever blocks end: the same cells, and no row is lost or doubled."""
+def test_output_of_the_csv_module_is_read_back_at_any_block_size(
+    table: list[list[str]], block: int, delimiter: str
+) -> None:
     import csv
     import io
 
@@ -213,18 +200,17 @@ def test_what_the_library_writes_is_read_as_it_was(table: list[list[str]], block
     csv.writer(text, delimiter=delimiter, quoting=csv.QUOTE_ALL).writerows([["p", "q"], *table])
     found = rows_of(text.getvalue().encode(), block=block, delimiter=delimiter, limit=100_000)
     expected = [row for row in table if any(row) and row != ["p", "q"]]
-    assert [list(one.value.values()) for one in found if isinstance(one, Row)] == expected  # type: ignore[union-attr]
+    assert [list(item.value.values()) for item in found if isinstance(item, Row)] == expected  # type: ignore[union-attr]
     assert len(found) == max((at for at, row in enumerate(table, 1) if any(row)), default=0)
 
 
 @given(st.binary(max_size=200), st.integers(1, 20))
-def test_no_bytes_at_all_break_the_reader(data: bytes, block: int) -> None:
-    """Every line of any input is in a row, blank, or passed by with a reason; nothing is read past its limit."""
+def test_arbitrary_bytes_give_the_same_rows_at_any_block_size(data: bytes, block: int) -> None:
     try:
         found = rows_of(b"p,q\n" + data, block=block, limit=40)
     except InputRefused:
         return
-    lines = [one.line for one in found]
+    lines = [item.line for item in found]
     assert lines == sorted(lines)
     assert len(set(lines)) == len(lines)
     whole = rows_of(b"p,q\n" + data, limit=40)
@@ -232,8 +218,8 @@ def test_no_bytes_at_all_break_the_reader(data: bytes, block: int) -> None:
 
 
 @pytest.mark.process
-def test_a_quote_that_swallows_many_lines_costs_little_memory() -> None:
-    """They are rows, each by itself. Their text is held up to the limit, but not the cells of all of them as well."""
+def test_recovery_from_an_unclosed_quote_uses_bounded_memory() -> None:
+    """The reader may buffer the text of the lines up to the size limit, but not their parsed cells too."""
     limit = 40_000
     data = b'a,b\n1,"\n' + b"x,y\n" * (limit // 2)
     tracemalloc.start()
@@ -244,7 +230,7 @@ def test_a_quote_that_swallows_many_lines_costs_little_memory() -> None:
             Wanted(max_payload=limit // 4),
         )
         assert sum(isinstance(row, Row) for row in found) == limit // 2
-        # A line of four bytes takes some 40 as an object, and twice as much again as a list of cells.
+        # A line of four bytes takes about 40 as an object, and another 80 as a list of cells.
         assert tracemalloc.get_traced_memory()[1] < 33 * limit
     finally:
         tracemalloc.stop()

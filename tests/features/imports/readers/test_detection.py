@@ -1,4 +1,4 @@
-"""Files as people and spreadsheets save them are read correctly, or refused with the option that resolves them."""
+"""Detecting the layout, encoding and value formats of a file, and refusing ambiguous files."""
 
 import csv
 import gzip
@@ -46,7 +46,7 @@ TABLE = "id,name\n1,Ann\n2,Bo\n"
         "'id','name'\n'1','Ann'\n'2','Bo'\n",
     ],
 )
-def test_table_layouts(read, text):
+def test_table_is_read_from_common_layouts(read, text):
     for delimiter, encoding, end in [(",", "utf-8", "\n"), (";", "utf-8-sig", "\r\n"), ("\t", "utf-16", "\r")]:
         for name in ("f.csv", "f.tsv"):
             assert read.values(name, text.replace(",", delimiter).replace("\n", end).encode(encoding)) == PEOPLE
@@ -77,12 +77,12 @@ def test_data_is_not_mistaken_for_layout(read, text, first):
     assert read.values("f.csv", text.encode())[0] == first
 
 
-def test_decimal_commas_without_a_header(read):
+def test_decimal_commas_are_not_mistaken_for_delimiters(read):
     assert read.values("f.csv", b"Tea;1,50\nJam;2,75\n", columns=("a", "b"))[0] == {"a": "Tea", "b": "1,50"}
     assert read.values("f.csv", b"a;b, c\nx;1,5\n", types="b, c:float") == [{"a": "x", "b, c": 1.5}]
 
 
-def test_joined_header_and_unnamed_value_are_rejected(read):
+def test_repeated_header_and_unnamed_value_are_rejected(read):
     good, bad = split(read("f.csv", '\ufeff"id",name\n1,Ann,\n\ufeff"id",name\n2,Bo,\n3,Cy,\n4,Di,x\n'.encode()))
     assert [row["id"] for row in good] == ["1", "2", "3"]
     assert bad == [(3, "the header is repeated"), (6, "column 3 has a value but no name")]
@@ -173,7 +173,7 @@ def test_file_without_a_header_is_refused(read, text):
 def test_weak_evidence_gives_a_warning(read, text, warning):
     warnings = []
     assert read.values("f", text.encode("latin-1"), warn=warnings.append)
-    assert [warning in one for one in warnings] == [True]
+    assert [warning in message for message in warnings] == [True]
 
 
 @pytest.mark.parametrize("text", ["a,b,,\nx,y,,\nv,w,,\n", ",0,1,2\n0,5,6,7\n1,8,9,9\n", "land,2024\nPeru,3\n"])
@@ -192,7 +192,7 @@ def test_json_scalars_are_single_arguments(read):
     assert split(read("f.json", b"[[1], 2]", positional=True)) == ([[1]], [(1, "expected a list, found a number")])
 
 
-def test_types_of_json_values(read):
+def test_declared_types_convert_json_values(read):
     data = b"""{"n": "1.200", "sum": 1234.123456789012345678, "zip": 501, "tags": [1], "day": "31.01.2026"}
         {"n": 3.0, "sum": "2,5", "zip": "007", "tags": "[2]", "day": null}
         {"n": null}
@@ -239,7 +239,7 @@ def column(read, kind, cells, **options):
         ("date", ["2026/8/1", "1 Aug 2026", "August 1st, 2026", "01-Aug-26"], ["2026-08-01"] * 4),
     ],
 )
-def test_regional_spellings(read, kind, cells, values):
+def test_regional_formats_are_converted(read, kind, cells, values):
     assert repr(column(read, kind, cells)) == repr(values)
 
 
@@ -260,7 +260,7 @@ def test_ambiguous_values_are_not_guessed(read, kind, cells, option, style, firs
     assert column(read, kind, cells, **{option: style})[0] == first
 
 
-def test_evidence_from_outside_the_column(read):
+def test_decimal_mark_is_inferred_from_the_rest_of_the_file(read):
     assert read.values("f.csv", b"a;b\n1.200;2,5\n", types="a:int,b:float") == [{"a": 1200, "b": 2.5}]
     assert read.values("f.csv", b"a,b\n3.142,x\n", types="a:float") == [{"a": 3.142, "b": "x"}]
     for data in (b'a,b\n"1,200",x\n', b"a\n1.200\n"):
@@ -278,7 +278,7 @@ def test_column_keeps_one_decimal_mark_after_the_sample(read):
 
 
 @pytest.mark.parametrize("indent", [None, 0, 2])
-def test_wrapped_json_and_object_streams(read, indent):
+def test_wrapped_arrays_and_object_streams_are_read(read, indent):
     for value in ({"v": [1], "data": PEOPLE, "next": None}, {"count": 2, "users": PEOPLE}, {"a": {"b": PEOPLE}}):
         assert read.values("f.json", json.dumps(value, indent=indent).encode()) == PEOPLE
     assert read.values("f.json", json.dumps({"data": []}, indent=indent).encode()) == []
@@ -290,7 +290,7 @@ def test_wrapped_json_and_object_streams(read, indent):
         assert read.values("f.json", data, json_key="data") == PEOPLE * 2
 
 
-def test_damaged_json_objects(read):
+def test_damaged_json_objects_are_rejected_or_reported(read):
     for data in (
         b'{\n"a":1}\n{"a":}\n{\n"a":2}',
         b'{"data":[\n{"a":1},\n{"a":},\n{"a":2}]}',

@@ -1,4 +1,4 @@
-"""xlsx, Parquet and zip files, and resuming every format."""
+"""Reading xlsx, Parquet and zip files, and resuming each format."""
 
 import io
 import json
@@ -45,16 +45,16 @@ def parquet(ids):
 
 
 WRITERS = {
-    "f.xlsx": lambda ids: xlsx(One=[["id"], *([one] for one in ids)]),
+    "f.xlsx": lambda ids: xlsx(One=[["id"], *([row_id] for row_id in ids)]),
     "f.parquet": parquet,
     "f.zip": lambda ids: zipped({"a/f.csv": "\n".join(["id", *ids]), "README.txt": "x", "__MACOSX/._f.csv": "x"}),
-    "wrapped.json": lambda ids: json.dumps({"data": [{"id": one} for one in ids]}),
-    "stream.json": lambda ids: "".join(json.dumps({"id": one}, indent=1) for one in ids),
+    "wrapped.json": lambda ids: json.dumps({"data": [{"id": row_id} for row_id in ids]}),
+    "stream.json": lambda ids: "".join(json.dumps({"id": row_id}, indent=1) for row_id in ids),
 }
 
 
 @pytest.mark.parametrize("name", WRITERS)
-def test_resume_progress_and_rejects(spool, name):
+def test_format_supports_resuming_progress_and_rejects(spool, name):
     ids = [f"r{n}" for n in range(600)]
     data = WRITERS[name]([*ids, "not an id"])
     args = (spool.write(name, data), "--job", "echo", "--id", "id")
@@ -62,7 +62,7 @@ def test_resume_progress_and_rejects(spool, name):
         assert 0 < spool.imported(*args)["bytes"] <= len(data)
     done = spool.imported(*args)
     assert (done["earlier"], done["enqueued"], done["duplicates"], done["rejected"]) == (480, 120, 0, 1)
-    assert [job.kwargs for job in spool.jobs()] == [{"id": one} for one in ids]
+    assert [job.kwargs for job in spool.jobs()] == [{"id": row_id} for row_id in ids]
     assert "not an id" in json.loads((spool.folder / done["rejects"]).read_text())["raw"]
 
 
@@ -109,7 +109,7 @@ def test_xlsx_numbers_are_read_as_they_are_shown(read):
     assert [row["v"] for row in read.values("f.xlsx", data)] == list(cells)
 
 
-def test_merged_cells_errors_and_totals(read):
+def test_xlsx_fills_merged_cells_rejects_errors_and_skips_totals(read):
     file, warnings = io.BytesIO(), []
     with xlsxwriter.Workbook(file, {"in_memory": True}) as book:
         sheet = book.add_worksheet()
@@ -124,7 +124,7 @@ def test_merged_cells_errors_and_totals(read):
     assert warnings == ["merged cells, from row 3 on, give their value to each row that they span."]
 
 
-def test_workbooks_of_other_programs(read):
+def test_workbooks_written_by_other_programs_are_read(read):
     data = xlsx(One=[["day"], [(date(2026, 1, 31), "dd/mm/yyyy")]])
     with zipfile.ZipFile(io.BytesIO(data)) as archive:
         files = {name: archive.read(name) for name in archive.namelist()}
@@ -154,7 +154,7 @@ def test_naming_the_only_sheet_does_not_import_it_again(spool):
     assert [job.kwargs for job in spool.jobs()] == [{"n": "1.5"}]
 
 
-def test_parquet_types(read):
+def test_parquet_values_are_converted_to_json(read):
     """The file was written by pyarrow. Its second row is all null, and its third has a NaN."""
     row = {
         "int": 2**63 - 1,
@@ -172,7 +172,7 @@ def test_parquet_types(read):
     assert bad == [(3, "nan is not a valid JSON number")]
 
 
-def test_spark_timestamps_and_uuids(read):
+def test_spark_timestamps_and_uuids_are_converted(read):
     """pyarrow wrote the file with INT96 timestamps and without an Arrow schema."""
     rows = read.values("f", (INPUTS / "spark.parquet").read_bytes())
     end = "9999-12-31T00:00:00"
@@ -208,7 +208,7 @@ def test_panic_of_the_parquet_library_is_not_printed(read, capfd):
     assert capfd.readouterr().err == ""
 
 
-def test_types_of_parquet_columns(read):
+def test_declared_types_convert_parquet_columns(read):
     assert read.values("f", parquet(["7", "NULL"]), types="id:int?") == [{"id": 7}, {"id": None}]
 
 
@@ -218,7 +218,7 @@ def test_missing_parquet_library_is_named(read, monkeypatch):
         read("f", (INPUTS / "types.parquet").read_bytes())
 
 
-def test_archive_limits_and_damage(read, monkeypatch):
+def test_oversized_damaged_or_unsupported_archives_are_refused(read, monkeypatch):
     monkeypatch.setattr("batchq.features.imports.readers.archive.SMALL", 1 << 20)
     monkeypatch.setattr("batchq.features.imports.readers.workbook.MAX_XML", 50_000)
     book = xlsx(One=[["a"], [1]])

@@ -1,4 +1,4 @@
-"""NDJSON and JSON arrays: exact values, physical lines, and broken records that cost nobody else."""
+"""Reading NDJSON and JSON arrays: exact values, line numbers and malformed records."""
 
 from __future__ import annotations
 
@@ -25,8 +25,8 @@ def rows_of(
     return list((read_array if array else read_ndjson)(blocks, Shapes(kind, "utf-8", "utf-8"), limit))
 
 
-def until_broken(rows: Iterator[Row | Bad]) -> tuple[list[Row | Bad], bool]:
-    """What was handed on, and whether the input broke behind it."""
+def read_until_error(rows: Iterator[Row | Bad]) -> tuple[list[Row | Bad], bool]:
+    """Return the rows that were read, and whether reading ended with Unreadable."""
     found: list[Row | Bad] = []
     try:
         found.extend(rows)
@@ -35,8 +35,7 @@ def until_broken(rows: Iterator[Row | Bad]) -> tuple[list[Row | Bad], bool]:
     return found, False
 
 
-def test_one_kind_of_row_an_input(read: Reader) -> None:
-    """The first row says whether rows are objects or lists; --args and --kwargs say it before."""
+def test_objects_and_lists_cannot_be_mixed_in_one_file(read: Reader) -> None:
     good, bad = split(read("f.ndjson", b'[1]\n{"a":1}\n[2]\n'))
     assert good == [[1], [2]]
     assert bad == [(2, "expected a list as in line 1, found an object")]
@@ -57,12 +56,13 @@ def test_one_kind_of_row_an_input(read: Reader) -> None:
         ("f.txt", b'\n  {"a":1}\n', [{"a": 1}]),
     ],
 )
-def test_name_and_first_character_tell_the_format(read: Reader, name: str, data: bytes, rows: list[Any]) -> None:
-    """.ndjson is lines; .json and unnamed ones begin with [ for an array, with { for lines."""
+def test_format_is_detected_from_the_suffix_and_first_character(
+    read: Reader, name: str, data: bytes, rows: list[Any]
+) -> None:
     assert read.values(name, data) == rows
 
 
-HOSTILE = [
+INVALID_LINES = [
     '{"a":1,"a":2}',
     '{"a":{"b":1,"b":2}}',
     '{"a" :1,"a"\t:2}',
@@ -84,9 +84,8 @@ HOSTILE = [
 ]
 
 
-@pytest.mark.parametrize("text", HOSTILE, ids=range(len(HOSTILE)))
-def test_what_json_would_change_is_rejected(text: str) -> None:
-    """Doubled keys, NaN, numbers out of range, lone surrogates, deep nesting: that line alone, with its reason."""
+@pytest.mark.parametrize("text", INVALID_LINES, ids=range(len(INVALID_LINES)))
+def test_invalid_or_lossy_json_rejects_only_its_line(text: str) -> None:
     good, bad = split(rows_of(b'{"ok":1}\n' + text.encode() + b'\n{"ok":2}\n', array=False, limit=10**6))
     assert good == [{"ok": 1}, {"ok": 2}]
     assert [line for line, _ in bad] == [2]
@@ -107,27 +106,24 @@ _json = st.recursive(
 
 
 @given(_json, st.booleans(), st.sampled_from([None, (",", ":"), (" , ", " : ")]))
-def test_the_quick_way_reads_what_the_strict_one_reads(value: Any, ascii_only: bool, marks: Any) -> None:
-    """Exactly the same value, of the same types, however it is written."""
-    text = json.dumps(value, ensure_ascii=ascii_only, separators=marks).encode()
-    quick, strict = read_json(text), parse(text)
-    assert repr(quick) == repr(strict)
+def test_fast_parser_agrees_with_the_strict_parser(value: Any, ascii_only: bool, separators: Any) -> None:
+    text = json.dumps(value, ensure_ascii=ascii_only, separators=separators).encode()
+    fast, strict = read_json(text), parse(text)
+    assert repr(fast) == repr(strict)
 
 
 @given(st.lists(_json, max_size=6), st.integers(1, 30), st.sampled_from([None, 1]))
-def test_an_array_is_split_where_its_elements_end(values: list[Any], block: int, indent: int | None) -> None:
-    """Whatever stands in strings, and wherever blocks end."""
+def test_array_is_split_into_its_elements_at_any_block_size(values: list[Any], block: int, indent: int | None) -> None:
     text = json.dumps(values, indent=indent, ensure_ascii=False).encode()
     found = rows_of(text, array=True, block=block)
-    shaped = [one for one in found if isinstance(one, Row) or "expected" in one.reason]
+    shaped = [item for item in found if isinstance(item, Row) or "expected" in item.reason]
     assert len(found) == len(values) == len(shaped)
     kind = next((type(value) for value in values if type(value) in (dict, list)), None)
-    assert [one.value for one in found if isinstance(one, Row)] == [value for value in values if type(value) is kind]
+    assert [item.value for item in found if isinstance(item, Row)] == [value for value in values if type(value) is kind]
 
 
 @pytest.mark.parametrize("block", [0, 1, 5])
-def test_a_broken_element_costs_nobody_else(block: int) -> None:
-    """It is named with the lines on which it stands."""
+def test_malformed_element_is_rejected_with_its_lines_and_reading_continues(block: int) -> None:
     data = b'[\n{"a":1},\n{"a":},\n{"a":\n1,"a":2},\n{"a":3}\n]'
     found = rows_of(data, array=True, block=block)
     good, bad = split(found)
@@ -138,8 +134,7 @@ def test_a_broken_element_costs_nobody_else(block: int) -> None:
 
 
 @pytest.mark.parametrize("block", [0, 1, 64])
-def test_an_element_that_is_too_long_is_passed_by(block: int) -> None:
-    """Its size is said, its beginning kept, and lines go on counting."""
+def test_oversized_element_is_rejected_with_its_size_and_reading_continues(block: int) -> None:
     data = b'[{"a":1},\n{"a":"' + b"[x,\\n\n" * 500 + b'"},\n{"a":2}\n,3]'
     found = rows_of(data, array=True, block=block, limit=1000)
     good, bad = split(found)
@@ -163,30 +158,29 @@ def test_an_element_that_is_too_long_is_passed_by(block: int) -> None:
     ],
 )
 @pytest.mark.parametrize("block", [0, 1])
-def test_an_array_that_breaks_ends_the_input(data: bytes, rows: int, block: int) -> None:
-    """What came before is handed on; the end is no silent one."""
+def test_malformed_array_yields_the_earlier_rows_and_then_raises(data: bytes, rows: int, block: int) -> None:
     step = block or len(data)
     blocks = iter([data[at : at + step] for at in range(0, len(data), step)])
-    found, broke = until_broken(read_array(blocks, Shapes(None, "utf-8", "utf-8"), 1000))
-    assert broke
-    assert sum(isinstance(one, Row) for one in found) == rows
+    found, unreadable = read_until_error(read_array(blocks, Shapes(None, "utf-8", "utf-8"), 1000))
+    assert unreadable
+    assert sum(isinstance(item, Row) for item in found) == rows
 
 
 @given(st.binary(max_size=120), st.integers(1, 20), st.booleans())
-def test_no_bytes_at_all_break_the_reader(data: bytes, block: int, array: bool) -> None:
-    """Blocks change nothing, and the only ends are the input's and Unreadable."""
+def test_arbitrary_bytes_give_the_same_rows_at_any_block_size(data: bytes, block: int, array: bool) -> None:
 
     def outcome(size: int) -> tuple[list[tuple[type, int]], bool]:
         step = size or len(data) or 1
         blocks = iter([data[at : at + step] for at in range(0, len(data), step)])
-        found, broke = until_broken((read_array if array else read_ndjson)(blocks, Shapes(None, "utf-8", "utf-8"), 40))
-        return [(type(one), one.line) for one in found], broke
+        found, unreadable = read_until_error(
+            (read_array if array else read_ndjson)(blocks, Shapes(None, "utf-8", "utf-8"), 40)
+        )
+        return [(type(item), item.line) for item in found], unreadable
 
     assert outcome(block) == outcome(0)
 
 
-def test_one_depth_for_all_entrances() -> None:
-    """What is nested as deep as the API takes is a job; one level more is a rejected row."""
+def test_import_and_enqueue_have_the_same_nesting_limit() -> None:
     build = plain(JobTerms(job="echo", queue="q"))
     for opening, closing in (("[", "]"), ('{"a":', "}")):
         for depth in range(240, 260):

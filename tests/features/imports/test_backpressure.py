@@ -6,7 +6,7 @@ from tests.support.imports import interrupt, on
 ROWS = "n\n" + "".join(f"{n}\n" for n in range(1500))
 
 
-def work(store, queue):
+def complete_chunk(store, queue):
     """Complete up to one chunk of jobs and return their number."""
     store.register(queue, "w1", 600_000)
     claims = store.claim(queue, "w1", 480, 0).claims
@@ -18,7 +18,7 @@ def test_import_stays_below_max_pending(place):
     pending = []
     with (
         on("moved", lambda: pending.append(place.store.stats("default").counts["pending"]), once=False),
-        on("full", lambda: work(place.store, "default"), once=False),
+        on("full", lambda: complete_chunk(place.store, "default"), once=False),
     ):
         done = place.imported(place.write("rows.csv", ROWS), "--job", "load", "--max-pending", "700")
     assert (done["code"], done["enqueued"], done["chunks"]) == (0, 1500, 4)
@@ -42,7 +42,7 @@ def test_other_jobs_run_between_chunks(place):
 
     def probe():
         place.store.enqueue("probe", [NewJob(new_id(), pack_row("probe"))])
-        seen.append((work(place.store, "probe"), place.store.stats("default").totals["enqueued"]))
+        seen.append((complete_chunk(place.store, "probe"), place.store.stats("default").totals["enqueued"]))
 
     with on("moved", probe, once=False):
         place.imported(place.write("rows.csv", ROWS), "--job", "load")

@@ -1,0 +1,83 @@
+"""Detecting and decoding text encodings."""
+
+from __future__ import annotations
+
+import json
+
+import pytest
+
+from batchq.features.imports.readers.rows import InputRefused
+from tests.support.imports import Reader, split
+
+
+@pytest.mark.parametrize(
+    ("encoding", "declared"),
+    [
+        ("utf-8-sig", None),
+        ("utf-16", None),
+        ("utf-32", None),
+        ("utf-16-le", "utf-16-le"),
+        ("utf-16-le", None),
+        ("utf-16-be", None),
+        ("cp1252", None),
+        ("cp1252", "cp1252"),
+        ("shift_jis", "shift_jis"),
+        ("iso2022_jp", "iso2022_jp"),
+        ("cp037", "cp037"),
+    ],
+)
+@pytest.mark.parametrize("kind", ["csv", "ndjson", "json"])
+def test_detected_or_declared_encoding_is_decoded(read: Reader, encoding: str, declared: str | None, kind: str) -> None:
+    text = (
+        "Größe"
+        if encoding in ("cp1252", "cp037")
+        else "値段"
+        if "jp" in encoding or "jis" in encoding
+        else "Größe 値段"
+    )
+    row = {"a": text, "b": "2"}
+    written = {
+        "csv": f"a,b\r\n{text},2\r\n",
+        "ndjson": f'{{"a":"{text}","b":"2"}}\n',
+        "json": f'[{{"a":"{text}",\n"b":"2"}}]\n',
+    }[kind]
+    assert read.values(f"f.{kind}", written.encode(encoding), encoding=declared) == [row]
+
+
+@pytest.mark.parametrize("encoding", ["shift_jis", "cp932", "gbk", "gb18030", "big5", "johab", "iso2022_jp", "utf-16"])
+def test_bracket_and_backslash_bytes_inside_multibyte_characters_are_not_json_syntax(
+    read: Reader, encoding: str
+) -> None:
+    rows = [{"a": text.encode(encoding, "ignore").decode(encoding)} for text in ("表ソ能", "俓乗侺", "許功蓋", "갂갛")]
+    written = json.dumps(rows, ensure_ascii=False).encode(encoding)
+    assert read.values("f.json", written, encoding=encoding) == rows
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-32", "shift_jis", "cp1252"])
+@pytest.mark.parametrize("kind", ["csv", "ndjson", "json"])
+def test_invalid_character_rejects_only_its_row(read: Reader, encoding: str, kind: str) -> None:
+    wrong = {"utf-16": b"\x00\xd8", "utf-32": b"\x00\xd8\x00\x00", "shift_jis": b"\x85", "cp1252": b"\x81"}[encoding]
+    lines = {
+        "csv": ["a\n", "1\n", "x<", ">\n", "3\n"],
+        "ndjson": ['{"a":"1"}\n', '{"a":"<', '>"}\n', '{"a":"3"}'],
+        "json": ['[{"a":"1"},{"a":"<', '>"},', '{"a":"3"}]'],
+    }[kind]
+    before, after = "".join(lines).split("<>")
+    # Keep only the first byte order mark.
+    bom_size = len("".encode(encoding))
+    data = before.encode(encoding) + wrong + after.encode(encoding)[bom_size:]
+    good, bad = split(read(f"f.{kind}", data, encoding=encoding))
+    assert [row["a"] for row in good] == ["1", "3"]
+    assert [f"invalid {encoding}" in reason for _, reason in bad] == [True]
+
+
+def test_truncated_utf16_rejects_only_the_last_row(read: Reader) -> None:
+    good, bad = split(read("f.csv", "a,b\n1,2\n3,4\n".encode("utf-16")[:-1]))
+    assert good == [{"a": "1", "b": "2"}]
+    assert bad == [(3, "invalid utf-16 at line 3")]
+
+
+def test_unknown_encoding_is_refused(read: Reader) -> None:
+    for name in ("klingon", "base64", "utf-9", ""):
+        with pytest.raises(InputRefused, match="Unknown encoding"):
+            read("f.csv", b"a\n1\n", encoding=name)
