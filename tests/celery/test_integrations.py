@@ -71,7 +71,7 @@ for row in TaskResult.objects.all():
 }
 
 
-def test_django_results_and_beat(tmp_path):
+def test_django_celery_results_and_beat_work_with_a_pool(tmp_path):
     require("celery", "django_celery_results", "django_celery_beat")
     from batchq import App
 

@@ -23,7 +23,7 @@ def append(site, source):
         file.write(source)
 
 
-def test_signals_priorities_and_refused_messages(site):
+def test_pool_sends_signals_follows_priorities_and_refuses_disallowed_content(site):
     append(site, "app.conf.accept_content = ['json']")
     for priority in (9, 0, 5):
         site.task("record").apply_async([priority, "order"], priority=priority)
@@ -39,7 +39,7 @@ def test_signals_priorities_and_refused_messages(site):
 
 
 @pytest.mark.parametrize("flags", [("--no-preload",), ("--threads", "-c", "4")], ids=" ".join)
-def test_other_kinds_of_pool(site, flags):
+def test_tasks_run_without_preloading_and_in_threads(site, flags):
     result = site.task("count_up").delay(0, 2)
     with site.pool("-n", "1", *flags):
         assert result.get(60) == 2

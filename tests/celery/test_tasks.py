@@ -23,7 +23,7 @@ def failure(result):
     return result.get(WAIT, propagate=False)
 
 
-def test_canvas(live):
+def test_chains_chords_and_replaced_tasks_return_their_results(live):
     add, total = live.task("add"), live.task("total")
     assert (add.s(1, 2) | chord([add.s(10), add.s(20)], total.s()) | add.s(1)).delay().get(WAIT) == 37
     assert live.task("replaced").delay().get(WAIT) == 42
@@ -48,13 +48,13 @@ def test_arguments_arrive_unchanged(live, value, options):
     assert received.replace("zoneinfo.ZoneInfo(key='UTC')", "datetime.timezone.utc") == repr((value,))
 
 
-def test_headers_and_request(live):
+def test_request_has_the_headers_hostname_and_id(live):
     result = live.task("request").apply_async(["headers", "hostname", "id"], headers={"price": Decimal(3)})
     headers, hostname, task_id = result.get(WAIT)
     assert (headers["price"], hostname, task_id) == (Decimal(3), NODE, result.id)
 
 
-def test_routes(live):
+def test_tasks_follow_routes_and_topic_exchanges(live):
     assert live.task("routed").delay().get(WAIT) == "media_hd"
     by_topic = live.task("request").apply_async(["delivery_info"], exchange="media", routing_key="video.cut")
     assert by_topic.get(WAIT)[0]["routing_key"] == "video.cut"
@@ -102,7 +102,7 @@ def test_retries_are_attempts_of_one_job(live):
 
 
 @pytest.mark.parametrize("kwargs", [{"padding": "x" * 20_000}, {"queue": "media:hd"}, {"throw": False}], ids=list)
-def test_retry_that_needs_a_new_job(live, kwargs):
+def test_retry_in_a_new_job_keeps_its_retry_count(live, kwargs):
     result = live.task("count_up").delay(0, 2, **kwargs)
     assert live.until_noted(result.id, 3) == [[0, 0], [1, 1], [2, 2]]
 
@@ -128,7 +128,7 @@ def test_long_retry_waits_in_the_store_and_can_be_revoked(live):
     assert result.id in live.app.control.inspect().revoked()[NODE]
 
 
-def test_reject(live):
+def test_reject_requeues_or_fails_the_task(live):
     assert live.task("reject").delay(True).get(WAIT) == "redelivered"
     assert live.job(live.task("reject").delay(False), "dead").errors[0]["kind"] == "Reject"
 
@@ -139,7 +139,7 @@ def test_expired_task_is_revoked(live):
     assert live.notes(result.id) == []
 
 
-def test_rate_limit(live):
+def test_rate_limit_delays_the_next_task(live):
     assert live.task("hourly").delay().get(WAIT) == "ran"
     assert live.job(live.task("hourly").delay(), "delayed").attempt == 0
 
@@ -186,7 +186,7 @@ def test_crash_repeats_the_task_if_celery_would(live):
 
 
 @pytest.mark.skipif(not hasattr(Task, "retry_on_worker_lost"), reason="needs a newer Celery")
-def test_retry_on_worker_lost(live):
+def test_retry_on_worker_lost_retries_a_crashed_task(live):
     assert live.task("crash_retry").delay().get(WAIT) == "survived"
 
 
@@ -215,7 +215,7 @@ def test_task_on_a_worker_that_the_pool_has_not_reported_yet_is_active(live, mon
     assert result.get(WAIT) == "released"
 
 
-def test_terminate(live):
+def test_revoke_with_terminate_stops_a_running_task(live):
     result = live.task("blocked").delay()
     live.until_noted(result.id)
     result.revoke(terminate=True)
@@ -224,7 +224,7 @@ def test_terminate(live):
     assert live.notes(f"signal {result.id}")[-1] == "task_revoked"
 
 
-def test_revoke_a_task_before_it_is_sent(live):
+def test_task_revoked_before_it_is_sent_does_not_run(live):
     live.task("add").delay(1, 1).get(WAIT)
     by_id, by_stamp = live.task("record").si(), live.task("record").si()
     by_stamp.stamp(order="o-1")
@@ -237,7 +237,7 @@ def test_revoke_a_task_before_it_is_sent(live):
         assert (result.state, live.notes(result.id)) == ("REVOKED", [])
 
 
-def test_ping_and_inspect(live):
+def test_ping_and_inspect_report_the_pool(live):
     assert live.app.control.ping() == [{NODE: {"ok": "pong"}}]
     assert live.app.control.ping(destination=["celery@elsewhere"]) == []
     assert "add" in live.app.control.inspect().registered()[NODE]

@@ -57,12 +57,12 @@ def test_reused_task_id_is_enqueued_twice(site, task_id):
     assert [job.args[0] for job in site.jobs.jobs(state="pending")] == [0, 1]
 
 
-def test_names_that_batchq_does_not_allow(site):
+def test_unsupported_task_and_queue_names_are_sanitized(site):
     job = site.jobs.get(site.app.send_task("send mail!", queue="{eu}:mail").id)
     assert (job.job, job.queue[8:]) == ("send_mail_", "-_eu__mail")
 
 
-def test_unique_task(site):
+def test_duplicate_of_a_unique_task_is_revoked(site):
     first, second = (site.task("sync").delay("acme", reason=reason) for reason in "ab")
     other = site.task("sync").apply_async(["acme"], batchq={"unique": False})
     assert [job.id for job in site.jobs.jobs(state="pending")] == [first.id, other.id]
@@ -79,7 +79,7 @@ def test_unique_task(site):
         ({"queue": "everyone"}, "does not support broadcast"),
     ],
 )
-def test_call_is_refused(site, options, message):
+def test_call_with_unsupported_options_is_refused(site, options, message):
     site.app.amqp.queues.add(Broadcast("everyone"))
     with pytest.raises(ConfigError, match=message):
         site.task("add").apply_async([1, 2], **options)
@@ -93,7 +93,7 @@ def test_purge_leaves_native_jobs(site):
     assert [job.id for job in site.jobs.jobs()] == [native.id]
 
 
-def test_control_without_a_pool(site):
+def test_ping_without_a_pool_is_empty_and_shutdown_is_refused(site):
     assert site.app.control.ping() == []
     with pytest.raises(ConfigError, match="control command shutdown"):
         site.app.control.shutdown()

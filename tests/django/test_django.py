@@ -28,7 +28,7 @@ def site(tmp_path, prefix):
     return Program(tmp_path, {}, DJANGO_SETTINGS_MODULE="django_site.settings", SITE_URL=url, SITE_PREFIX=prefix)
 
 
-def test_the_backend_and_on_commit_under_djangos_test_runner(site):
+def test_backend_checks_pass_under_djangos_test_runner(site):
     assert re.search(r"Ran \d\d tests", site.run(*MANAGE, "test", "django_site.checks").stderr)
 
 
@@ -87,7 +87,7 @@ assert client.post("/orders", {"email": "ada"}).status_code == 400
 
 
 @pytest.mark.process
-def test_the_example_project_without_preloading(tmp_path):
+def test_example_project_runs_without_preloading(tmp_path):
     shutil.copytree(HERE.parents[1] / "examples" / "django_project", tmp_path, dirs_exist_ok=True)
     program = Program(tmp_path, {})
     program.run("manage.py", "shell", "-c", ORDER)

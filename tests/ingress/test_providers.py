@@ -59,7 +59,7 @@ def sign(provider, event_id, body):
 
 
 @pytest.mark.parametrize("provider", ["standard", "svix", "slack", "stripe", "shopify", "github"])
-def test_provider_id_decides_deduplication(app, provider):
+def test_events_are_deduplicated_by_the_providers_event_id(app, provider):
     client = client_for(app, signature=provider)
 
     def send(event_id, key, suffix=""):
@@ -108,7 +108,7 @@ async def averify(*arguments):
 
 
 @pytest.mark.parametrize("name", ["verify", "averify"])
-def test_own_verifier_must_accept_explicitly(app, name):
+def test_custom_verifier_must_accept_explicitly(app, name):
     client = client_for(app, verifier=f"{__name__}:{name}")
     assert client.post(PATH, content="id").json()["id"] == "event:default:e1"
     bodies = ["true", "false", "none", "empty", "raises"]

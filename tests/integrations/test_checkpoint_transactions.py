@@ -48,7 +48,7 @@ def cursor_after(handler):
 
 @pytest.mark.parametrize("end", ["commit", "rollback", "close"])
 @pytest.mark.parametrize("kind", ["unflushed", "flushed", "core", "text"])
-def test_a_cursor_follows_its_transaction(engine, kind, end):
+def test_cursor_is_saved_only_if_its_transaction_commits(engine, kind, end):
     def handler(job):
         job.checkpoint("before")
         with orm.Session(engine) if "flushed" in kind else engine.connect() as database:

@@ -1,4 +1,4 @@
-"""Spans: a handler's call stands below the span in which its job was enqueued, with its error."""
+"""OpenTelemetry spans and context propagation from the enqueue to the handler."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ _EXPORTED = InMemorySpanExporter()
 
 @pytest.fixture
 def spans() -> InMemorySpanExporter:
-    """What is exported. A process has one provider, for ever."""
+    """Return the exporter, emptied. The tracer provider can be set only once per process."""
     if not isinstance(trace.get_tracer_provider(), TracerProvider):
         provider = TracerProvider()
         provider.add_span_processor(SimpleSpanProcessor(_EXPORTED))
@@ -30,8 +30,7 @@ def spans() -> InMemorySpanExporter:
     return _EXPORTED
 
 
-def test_a_call_is_a_span_below_its_enqueue(spans: InMemorySpanExporter) -> None:
-    """The same trace; retries too, each with its attempt; what the handler does itself stands below."""
+def test_each_attempt_is_a_child_span_of_the_enqueueing_span(spans: InMemorySpanExporter) -> None:
     app = App()
     tracer = trace.get_tracer("test")
 
@@ -65,8 +64,7 @@ def test_a_call_is_a_span_below_its_enqueue(spans: InMemorySpanExporter) -> None
     assert not trace.get_current_span().get_span_context().is_valid
 
 
-def test_without_a_span_a_job_begins_a_trace(spans: InMemorySpanExporter) -> None:
-    """Its row says nothing; putting a job off is no error; a coroutine has its span too."""
+def test_job_enqueued_without_a_span_starts_a_trace_and_retry_is_not_an_error(spans: InMemorySpanExporter) -> None:
     app = App()
 
     @app.job
@@ -83,8 +81,7 @@ def test_without_a_span_a_job_begins_a_trace(spans: InMemorySpanExporter) -> Non
     assert span.status.status_code.name == "UNSET"
 
 
-def test_who_does_not_trace_loads_nothing() -> None:
-    """A program without OpenTelemetry pays for none of it."""
+def test_opentelemetry_is_not_imported_unless_the_program_uses_it() -> None:
     code = (
         "import sys; from batchq import App; app = App()\n"
         "@app.job\n"
@@ -96,8 +93,7 @@ def test_who_does_not_trace_loads_nothing() -> None:
     assert done.stdout == "[]\n"
 
 
-def test_where_no_provider_is_set_no_span_is_made() -> None:
-    """The API alone, loaded by another library, costs a job nothing; a provider that is set later is found."""
+def test_no_span_is_created_until_a_provider_is_set() -> None:
     code = (
         "from opentelemetry import trace\n"
         "from opentelemetry.sdk.trace import TracerProvider\n"

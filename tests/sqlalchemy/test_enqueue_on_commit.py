@@ -93,7 +93,7 @@ def test_a_failed_commit_sends_nothing(app, later, session):
     assert enqueued(app) == []
 
 
-def test_a_refused_job_raises_but_spares_the_others_and_the_session(app, later, session):
+def test_refused_job_raises_without_affecting_other_jobs_or_the_session(app, later, session):
     app.enqueue("record", [0], queue="full")
     with pytest.raises(QueueFull, match="was committed, but 1 of 2"), session.begin():
         _ = later(session, "refused", queue="full"), later(session, "kept")
@@ -131,7 +131,7 @@ with TestClient(web) as client:
 
 
 @pytest.mark.process
-def test_the_fastapi_example(tmp_path):
+def test_fastapi_example_enqueues_and_runs_its_job(tmp_path):
     require("fastapi", "sqlalchemy", "aiosqlite")
     program = Program(tmp_path, {}, PYTHONPATH=str(Path(__file__).parents[2] / "examples"))
     program.run("-c", REQUEST)

@@ -1,4 +1,4 @@
-"""The ready handler: what it sends, what each answer means for its job, and where it does not go."""
+"""The webhook handler: its requests, its handling of responses, and the addresses that it refuses."""
 
 from __future__ import annotations
 
@@ -24,8 +24,7 @@ from tests.webhooks.deliveries import SECRET, attempt
 from tests.webhooks.deliveries import receiver as receiver
 
 
-def test_delivery_is_signed_and_names_its_job(receiver: Receiver) -> None:
-    """Body as JSON, headers of Standard Webhooks, the job's id as message id and idempotency key; result kept."""
+def test_delivery_is_signed_and_carries_the_job_id(receiver: Receiver) -> None:
     app = App("memory:")
     deliver = register(app, secrets=[SECRET], private=True, result=True)
     with app.testing() as jobs:
@@ -48,8 +47,9 @@ def test_delivery_is_signed_and_names_its_job(receiver: Receiver) -> None:
         *((status, State.DELAYED) for status in (408, 425, 429, 500, 503)),
     ],
 )
-def test_answer_decides(receiver: Receiver, status: int, state: State | None) -> None:
-    """What no retry can mend goes to the morgue, with the beginning of the answer; the rest is tried again."""
+def test_response_status_completes_retries_or_fails_the_job(
+    receiver: Receiver, status: int, state: State | None
+) -> None:
     app = App("memory:")
     deliver = register(app, private=True)
     with app.testing() as jobs:
@@ -64,7 +64,6 @@ def test_answer_decides(receiver: Receiver, status: int, state: State | None) ->
 
 
 def test_retry_after_sets_the_delay(receiver: Receiver) -> None:
-    """Seconds or a date, instead of the backoff's delay."""
     app = App("memory:")
     deliver = register(app, private=True)
     with app.testing() as jobs:
@@ -81,7 +80,6 @@ def test_retry_after_sets_the_delay(receiver: Receiver) -> None:
 
 
 def test_connections_are_reused(receiver: Receiver) -> None:
-    """One after the other to the same host over one connection."""
     app = App("memory:")
     deliver = register(app, private=True)
     with app.testing() as jobs:
@@ -92,8 +90,8 @@ def test_connections_are_reused(receiver: Receiver) -> None:
     assert len({got.connection for got in receiver.got}) == 1
 
 
-def test_cookies_of_one_answer_do_not_go_to_another(receiver: Receiver) -> None:
-    """Receivers on one host may be different people's."""
+def test_response_cookies_are_not_sent_with_later_deliveries(receiver: Receiver) -> None:
+    """Endpoints on one host may belong to different customers."""
     app = App("memory:")
     deliver = register(app, private=True)
     with app.testing() as jobs:
@@ -103,8 +101,8 @@ def test_cookies_of_one_answer_do_not_go_to_another(receiver: Receiver) -> None:
     assert [got.headers.get("cookie") for got in receiver.got] == [None, None]
 
 
-def test_packed_answer_is_not_unpacked(receiver: Receiver) -> None:
-    """None is asked for, and what another side sends all the same, broken or huge, does not undo a delivery."""
+def test_compressed_response_is_not_decompressed(receiver: Receiver) -> None:
+    """A corrupt or huge response body must not fail a delivery that succeeded."""
     app = App("memory:")
     deliver = register(app, private=True, result=True)
     with app.testing() as jobs:
@@ -122,12 +120,11 @@ def test_timeout_and_refused_connection_are_retried(receiver):
 
 
 @pytest.mark.parametrize("host", ["127.0.0.1", "localhost", "[::1]", "[::ffff:127.0.0.1]", "0.0.0.0", "2130706433"])
-def test_private_address_is_refused_after_the_look_up(receiver: Receiver, host: str) -> None:
-    """Whatever spelling leads there: dead, and nothing is sent. Where its network is allowed, it is."""
+def test_private_address_is_refused_in_any_spelling_unless_allowed(receiver: Receiver, host: str) -> None:
     port = receiver.url.rsplit(":", 1)[1]
     app = App("memory:")
     deliver = register(app)
-    open_one = register(app, name="open", allow=["127.0.0.0/8"])
+    deliver_to_loopback = register(app, name="open", allow=["127.0.0.0/8"])
     with app.testing() as jobs:
         ref = deliver.enqueue(f"http://{host}:{port}/hook", {})
         jobs.run_pending()
@@ -136,12 +133,12 @@ def test_private_address_is_refused_after_the_look_up(receiver: Receiver, host: 
         assert (job.state, job.reason) == (State.DEAD, "buried")
         assert re.search("not public|not a canonical", job.errors[0]["error"])
         assert receiver.got == []
-        open_one.enqueue(f"{receiver.url}/hook", {})
+        deliver_to_loopback.enqueue(f"{receiver.url}/hook", {})
         jobs.run_pending()
         assert len(receiver.got) == 1
 
 
-def test_name_that_has_one_private_address_is_refused(monkeypatch):
+def test_host_with_any_private_address_is_refused(monkeypatch):
     addresses = ["93.184.216.34"]
     monkeypatch.setattr("socket.getaddrinfo", lambda *_: [(2, 1, 6, "", (address, 9)) for address in addresses])
     assert [found["host"] for found in asyncio.run(Guard(private=False).resolve("example.org"))] == addresses
@@ -150,10 +147,9 @@ def test_name_that_has_one_private_address_is_refused(monkeypatch):
         asyncio.run(Guard(private=False).resolve("example.org"))
 
 
-def test_addresses() -> None:
-    """What carries a private IPv4 address inside is private."""
+def test_private_addresses_and_their_ipv6_embeddings_are_not_public() -> None:
     private = ["10.0.0.1", "169.254.169.254", "100.64.0.1", "224.0.0.1", "fe80::1", "fc00::1", "64:ff9b::a00:1"]
-    # IPv4 addresses inside, that a translator or a tunnel of this network may lead to; and sites of old.
+    # Embedded IPv4 addresses that NAT64 or a tunnel could reach, and the deprecated site-local range.
     private += ["64:ff9b:1::a00:1", "::a00:1", "::ffff:0:a00:1", "fec0::1"]
     private += ["2002:a00:1::1", "::ffff:10.0.0.1", "0.0.0.0", "::", "192.168.1.1", "172.16.0.1"]
     assert [text for text in private if is_public(ipaddress.ip_address(text))] == []
@@ -165,14 +161,12 @@ def test_addresses() -> None:
 @pytest.mark.parametrize(
     "url", ["ftp://example.org/", "https:///x", "https://user:pw@example.org/", "file:///etc/passwd"]
 )
-def test_urls_of_another_kind_are_refused(url: str) -> None:
-    """Only http and https, with a host and without a password."""
+def test_url_needs_an_http_scheme_a_host_and_no_password(url: str) -> None:
     with pytest.raises(Blocked, match="url"):
         check_url(url)
 
 
-def test_url_that_can_not_be_read_is_dead_at_once() -> None:
-    """It has no host that a limit could be for; no retry can mend it."""
+def test_unparsable_url_fails_without_a_retry() -> None:
     app = App("memory:")
     deliver = register(app)
     with app.testing() as jobs:
@@ -182,8 +176,7 @@ def test_url_that_can_not_be_read_is_dead_at_once() -> None:
         assert [(job.state, job.reason) for job in found if job is not None] == [(State.DEAD, "buried")] * 3
 
 
-def test_key_of_a_url() -> None:
-    """Host and port, however it is written."""
+def test_host_key_is_the_normalized_host_and_port() -> None:
     assert host_of("https://Example.org/a?b") == host_of("https://example.org:443/", {"body": 1}) == "example.org:443"
 
 

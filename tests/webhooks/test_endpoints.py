@@ -41,7 +41,7 @@ def run_hours(jobs, hours):
 
 
 def open_circuits(app):
-    return [gate.name for gate in app.store.gates("webhooks") if gate.phase != "closed"]
+    return [limiter.name for limiter in app.store.gates("webhooks") if limiter.phase != "closed"]
 
 
 @pytest.mark.parametrize("path", ["/status/503", "/status/429?Retry-After=9"])
@@ -64,7 +64,7 @@ def test_connection_failures_open_the_circuit_of_the_host(app, jobs):
 
 
 @pytest.mark.parametrize(("limits", "name"), [(None, "deliver"), ([Limit(limit=50)], "deliver/1")])
-def test_gate_of_a_host_keeps_its_name(app, jobs, receiver, limits, name):
+def test_host_circuit_keeps_its_name_with_and_without_limits(app, jobs, receiver, limits, name):
     deliver = register(app, private=True, limits=limits)
     app.trip(f"{name}:{host_of(receiver.url)}", "webhooks", 7200)
     deliver.options(max_attempts=2).enqueue(receiver.url, {})
@@ -75,7 +75,7 @@ def test_gate_of_a_host_keeps_its_name(app, jobs, receiver, limits, name):
     assert len(receiver.got) == 1
 
 
-def test_key_can_be_chosen(app, jobs, receiver):
+def test_endpoint_key_can_be_customized(app, jobs, receiver):
     deliver = register(app, private=True, key=lambda url, body, **_: body["tenant"], breaker=Breaker(failures=1))
     deliver.enqueue(f"{receiver.url}/status/500", {"tenant": "acme"})
     jobs.run_pending()
@@ -207,7 +207,7 @@ def fake_dns(monkeypatch):
     released.set()
 
 
-def test_slow_names_do_not_delay_another_name(fake_dns):
+def test_slow_dns_lookups_do_not_delay_another_host(fake_dns):
     async def main():
         guard = Guard(private=True)
         slow = [asyncio.create_task(guard.resolve(f"{n}.dead.test")) for n in range(40)]
@@ -219,7 +219,7 @@ def test_slow_names_do_not_delay_another_name(fake_dns):
     asyncio.run(main())
 
 
-def test_slow_name_counts_against_its_host_and_its_error_is_masked(app, jobs, fake_dns):
+def test_dns_timeout_opens_the_host_circuit_and_its_error_is_masked(app, jobs, fake_dns):
     deliver = register(app, private=True, timeout=0.5, breaker=Breaker(failures=1))
     ref = deliver.enqueue("http://one.dead.test/hook?token=abc", {})
     jobs.run_pending()
@@ -227,7 +227,7 @@ def test_slow_name_counts_against_its_host_and_its_error_is_masked(app, jobs, fa
     assert "abc" not in str(ref.get().errors)
 
 
-def test_name_is_delivered_to_its_address(receiver, fake_dns):
+def test_request_goes_to_the_resolved_address_with_the_original_host_header(receiver, fake_dns):
     assert attempt(receiver.url.replace("127.0.0.1", "healthy.test"), private=False, allow=["127.0.0.1/32"]) is None
     assert receiver.got[0].headers["host"].startswith("healthy.test:")
 
@@ -278,7 +278,7 @@ def test_masked_url_is_refused_as_an_endpoint(app, jobs):
 
 
 @pytest.mark.parametrize("is_absolute", [False, True])
-def test_deliveries_are_sent_again(app, jobs, receiver, is_absolute):
+def test_failed_and_completed_deliveries_can_be_resent(app, jobs, receiver, is_absolute):
     deliver = register(app, private=True, result=86_400, ordered=True)
     url = f"{receiver.url}/status/410"
     deliver.enqueue(url, "too old")

@@ -1,4 +1,4 @@
-"""Signatures: the published examples, and what must be refused."""
+"""Signing and verifying webhooks."""
 
 from __future__ import annotations
 
@@ -24,22 +24,19 @@ def headers_of(style: str, body: bytes, secret: str, now: int = int(NOW)) -> dic
     return {"stripe-signature": f"t={now},v1={'0' * 64},v1={mac},v0=zz"}
 
 
-def test_published_example_of_standard_webhooks() -> None:
-    """The specification's own secret, message and signature."""
+def test_signature_matches_the_standard_webhooks_example() -> None:
     headers = sign_standard("msg_p5jXN8AQM9LWM0D4loKWxJek", 1614265330, b'{"test": 2432232314}', [SECRET])
     assert headers["webhook-signature"] == "v1,g0hM9SsE+OTPJTGt/tmIKtSyZlE3uFJELVlNIOLJ1OE="
 
 
-def test_published_example_of_github() -> None:
-    """GitHub's documentation: Hello, World! under It's a Secret to Everybody."""
+def test_signature_from_the_github_documentation_is_accepted() -> None:
     signature = "757107ea0eb2509fc211221cce984b8a37570b6d7586c22c46f4379c8b043e17"
     headers = {"x-hub-signature-256": f"sha256={signature}"}
     PROVIDERS["github"].verify(headers, b"Hello, World!", ["It's a Secret to Everybody"], NOW)
 
 
 @pytest.mark.parametrize("style", ["standard", "github", "stripe"])
-def test_right_ones_pass_and_wrong_ones_do_not(style: str) -> None:
-    """Any of several secrets; no other body, secret, or missing header."""
+def test_valid_signature_is_accepted_and_invalid_ones_are_refused(style: str) -> None:
     other = "whsec_" + "A" * 32
     headers = headers_of(style, b"body", SECRET)
     check = PROVIDERS[style].verify
@@ -56,15 +53,13 @@ def test_right_ones_pass_and_wrong_ones_do_not(style: str) -> None:
 
 
 @pytest.mark.parametrize("style", ["standard", "stripe"])
-@pytest.mark.parametrize("off", [-301, 301])
-def test_old_event_is_refused(style: str, off: int) -> None:
-    """Five minutes each way."""
+@pytest.mark.parametrize("offset_s", [-301, 301])
+def test_timestamp_more_than_five_minutes_off_is_refused(style: str, offset_s: int) -> None:
     with pytest.raises(BadSignature, match="timestamp"):
-        PROVIDERS[style].verify(headers_of(style, b"b", SECRET, int(NOW) + off), b"b", [SECRET], NOW)
+        PROVIDERS[style].verify(headers_of(style, b"b", SECRET, int(NOW) + offset_s), b"b", [SECRET], NOW)
 
 
-def test_every_secret_signs() -> None:
-    """A receiver that knows one of two takes it."""
+def test_message_signed_with_two_secrets_verifies_with_either() -> None:
     new = "whsec_" + "B" * 32
     for known in (SECRET, new):
         verify_standard(sign_standard("m", int(NOW), b"b", [new, SECRET]), b"b", [known], NOW)

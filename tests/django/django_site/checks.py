@@ -1,4 +1,4 @@
-"""Run by Django's test runner, as a project's own tests would be."""
+"""Tests of the task backend and on-commit enqueueing, run by Django's test runner."""
 
 import json
 from contextlib import ExitStack
@@ -69,14 +69,14 @@ class Backend(TestCase):
         result.refresh()
         return result
 
-    def test_success(self):
+    def test_successful_task_reports_its_result_and_signals(self):
         result = tasks.echo.enqueue((1, b"text", mark_safe("<b>")))
         assert (result.status, result.attempts, result.started_at) == ("READY", 0, None)
         assert self.finish(result).return_value == [1, "text", "<b>"]
         assert result.started_at == result.last_attempted_at <= result.finished_at
         assert (result.worker_ids, self.seen) == (["testing-0"], ["READY", "RUNNING", "SUCCESSFUL"])
 
-    def test_async(self):
+    def test_async_task_returns_its_result(self):
         assert self.finish(async_to_sync(tasks.add.aenqueue)(1, b=2)).return_value == 3
         assert self.seen == ["READY", "RUNNING", "SUCCESSFUL"]
 
@@ -92,7 +92,7 @@ class Backend(TestCase):
         assert "json.loads(text)" in error.traceback
         assert self.seen == ["READY", "RUNNING", "FAILED"]
 
-    def test_retries_and_context(self):
+    def test_retried_task_sees_its_attempt_in_the_context(self):
         result = self.finish(tasks.flaky.using(priority=7).enqueue())
         assert (result.return_value, result.attempts) == ([2, result.id, 7], 2)
         assert [error.exception_class for error in result.errors] == [KeyError]
@@ -116,7 +116,7 @@ class Backend(TestCase):
             result = task.enqueue({1: (2,)})
             assert task.get_result(result.id) == result
 
-    def test_priority_and_deferral(self):
+    def test_tasks_follow_priority_and_run_after(self):
         later = self.jobs.clock.now_us() / 1e6 + 60
         aware = tasks.echo.using(run_after=datetime.fromtimestamp(later, timezone.get_fixed_timezone(90))).enqueue(0)
         with self.settings(USE_TZ=False):
@@ -129,14 +129,14 @@ class Backend(TestCase):
         self.connect(tasks.signals.task_finished, lambda **kwargs: 1 / 0)
         assert self.finish(tasks.echo.enqueue(1)).return_value == 1
 
-    def test_unknown_results(self):
+    def test_unknown_or_mismatched_result_id_raises(self):
         for result_id in "missing", "", "a b", None, tasks.native.enqueue(1).id:
             with pytest.raises(exceptions.TaskResultDoesNotExist):
                 tasks.echo.get_result(result_id)
         with pytest.raises(exceptions.TaskResultMismatch):
             tasks.add.get_result(tasks.echo.enqueue(1).id)
 
-    def test_unknown_option(self):
+    def test_unknown_backend_option_is_refused(self):
         with pytest.raises(ImproperlyConfigured, match="Unknown option URL"):
             BatchqBackend("default", {"OPTIONS": {"URL": "memory:"}})
 
@@ -167,7 +167,7 @@ class AsyncTests(TestCase):
             await result.arefresh()
             assert result.return_value == 1
 
-    async def test_blocking_calls_use_it_too(self):
+    async def test_blocking_calls_use_the_connection_of_the_test(self):
         await tasks.count_rows()
         with app.testing(raises=True):
             for handler in tasks.plain_query, tasks.async_query, tasks.wrapped_query, tasks.bridged_query:
@@ -193,14 +193,14 @@ class Checkpoints(TransactionTestCase):
     def rows(self):
         return [number for [number] in connection.cursor().execute("select * from items").fetchall()]
 
-    def test_a_rollback_takes_its_checkpoints_along(self):
+    def test_rollback_discards_its_checkpoints(self):
         ref = tasks.backfill.enqueue(per_transaction=2, fail_at=3)
         self.jobs.run_pending()
         assert (ref.get().cursor, self.rows()) == (2, [0, 1])
         self.jobs.run_for(60)
         assert self.rows() == [0, 1, 2, 3]
 
-    def test_stops_lose_no_rows(self):
+    def test_stopping_at_checkpoints_loses_no_rows(self):
         self.jobs.yield_at_checkpoints = True
         for per_transaction, attempts in (1, 4), (4, 1):
             connection.cursor().execute("delete from items")

@@ -1,3 +1,5 @@
+"""A task outside tasks.py, which a pool finds only through the IMPORTS setting."""
+
 from .tasks import api
 
 

@@ -1,3 +1,5 @@
+"""Settings of the test project."""
+
 import os
 from pathlib import Path
 

@@ -1,3 +1,5 @@
+"""Tasks and handlers of the test project."""
+
 import asyncio
 import json
 import os

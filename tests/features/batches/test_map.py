@@ -1,13 +1,18 @@
-"""`handler.map` and `amap`, under the test harness and in eager mode."""
+"""`handler.map` and `amap`, under the test harness, in eager mode and with real pools."""
 
 import asyncio
 import itertools
+import subprocess
+import sys
+import threading
 from dataclasses import dataclass
 
 import pytest
 
 from batchq import App, ConfigError, Dead, JobDead, ResultGone, Snooze, StoreUnavailable, current_job
 from batchq.features.batches import mapping
+from tests.support.pools import on_spool
+from tests.support.rig import until
 
 
 @dataclass
@@ -33,15 +38,15 @@ def double(app):
     return double
 
 
-def left_over(app):
+def count_leftovers(app):
     return sum(app.store.stats("default").counts.values()) + len(app.store.batches("default"))
 
 
-def test_results_come_in_order_and_nothing_stays(app, double):
+def test_results_are_in_order_and_no_jobs_are_left_behind(app, double):
     assert list(double.map(range(300))) == list(range(0, 600, 2))
     assert list(double.map([])) == []
     assert list(double.options(result=False).map([double.bind(1, factor=5), 1])) == [5, 2]
-    assert left_over(app) == 0
+    assert count_leftovers(app) == 0
 
 
 def test_results_are_converted_and_tuples_stay_whole(app):
@@ -53,7 +58,7 @@ def test_results_are_converted_and_tuples_stay_whole(app):
 
 
 @pytest.mark.parametrize(("ordered", "expected"), [(True, [0, 1, 2]), (False, [1, 2, 0])])
-def test_order_with_a_retry_that_takes_longer_than_the_lease(app, ordered, expected):
+def test_result_order_is_correct_when_a_retry_outlasts_the_lease(app, ordered, expected):
     @app.job(backoff=[2 * mapping.LEASE_S])
     def flaky(n):
         assert n or current_job().attempt > 1
@@ -67,7 +72,7 @@ def test_dead_job_raises_after_the_earlier_results(app, double):
     assert next(results) == 2
     with pytest.raises(JobDead, match="negative"):
         next(results)
-    assert left_over(app) == 0
+    assert count_leftovers(app) == 0
 
 
 def test_errors_of_dead_and_cancelled_jobs_can_be_returned(app):
@@ -80,7 +85,7 @@ def test_errors_of_dead_and_cancelled_jobs_can_be_returned(app):
 
     dead, one, cancelled = work.map(range(3), return_exceptions=True)
     assert (type(dead), list(dead.job.args), one, type(cancelled)) == (JobDead, [0], 1, ResultGone)
-    assert left_over(app) == 0
+    assert count_leftovers(app) == 0
 
 
 def test_invalid_item_raises_after_the_earlier_results(app, double):
@@ -89,7 +94,7 @@ def test_invalid_item_raises_after_the_earlier_results(app, double):
         seen.extend(double.map([1, object(), 3]))
     assert seen == [2]
     assert "double.map: item 1 (from 0)" in caught.value.__notes__
-    assert left_over(app) == 0
+    assert count_leftovers(app) == 0
 
 
 def test_input_is_read_lazily_and_leaving_cancels_the_rest(app):
@@ -100,10 +105,10 @@ def test_input_is_read_lazily_and_leaving_cancels_the_rest(app):
 
     numbers = itertools.count()
     for _ in only_first.map(numbers):
-        assert left_over(app) > 1
+        assert count_leftovers(app) > 1
         break
     assert next(numbers) == mapping.JOBS_PER_SLOT
-    assert left_over(app) == 0
+    assert count_leftovers(app) == 0
 
 
 def test_window_grows_with_the_pools_and_is_bounded_in_bytes(app, double, monkeypatch):
@@ -116,7 +121,7 @@ def test_window_grows_with_the_pools_and_is_bounded_in_bytes(app, double, monkey
         numbers = itertools.count()
         with pytest.raises(TimeoutError, match=f"double.map: no job ended within 1 s; {expected} are unfinished"):
             next(double.map(numbers, timeout=1))
-        assert (next(numbers), left_over(app)) == (expected, 0)
+        assert (next(numbers), count_leftovers(app)) == (expected, 0)
 
 
 def test_slow_job_holds_back_a_bounded_number_of_results(app, monkeypatch):
@@ -140,7 +145,7 @@ def test_map_waits_for_room_in_a_full_queue():
     assert (len(counts), max(counts)) == (20, 1)
 
 
-def test_ended_lease_is_an_error_even_with_return_exceptions(app, double):
+def test_expired_lease_is_an_error_even_with_return_exceptions(app, double):
     results = double.map(itertools.count(), return_exceptions=True)
     next(results)
     [batch] = app.store.batches("default")
@@ -186,7 +191,7 @@ def test_outage_raises_at_the_start_or_after_the_lease(app, double, monkeypatch,
         {"sequence": "s", "halt_on_dead": True},
     ],
 )
-def test_refused_options(double, options):
+def test_unsupported_options_are_refused(double, options):
     with pytest.raises(ConfigError, match="a map"):
         double.options(**options).map([1])
 
@@ -229,7 +234,7 @@ def test_progress_goes_to_stderr(double, capsys):
     assert (out, "double" in err, "7/7" in err) == ("", True, True)
 
 
-def test_amap_reads_both_kinds_of_iterables(app, double):
+def test_amap_reads_sync_and_async_iterables(app, double):
     async def numbers():
         yield 1
         yield 2
@@ -245,10 +250,10 @@ def test_amap_reads_both_kinds_of_iterables(app, double):
             break
 
     asyncio.run(main())
-    assert left_over(app) == 0
+    assert count_leftovers(app) == 0
 
 
-def test_eager_mode():
+def test_map_and_amap_work_in_eager_mode():
     app = App("memory:", eager=True)
 
     @app.job(max_attempts=2, backoff=[3600])
@@ -260,5 +265,79 @@ def test_eager_mode():
 
     half, error = invert.map([2, 0], return_exceptions=True)
     assert (half, type(error), asyncio.run(collect())) == (0.5, JobDead, [1, 0.5])
-    assert left_over(app) == 0
+    assert count_leftovers(app) == 0
+    app.close()
+
+
+APP = """
+@app.job(max_attempts=1, batch_claim=False)
+def work(n):
+    if n == "hold":
+        hold()
+    return 100 // n
+"""
+
+
+def make_caller(rig):
+    app = App(rig.url, prefix=rig.prefix, spool=str(rig.folder / "fallback"), enqueue_timeout="30s")
+    return app, app.job(name="work")(lambda n: None)
+
+
+def is_empty(rig):
+    return not any(rig.stats().counts.values()) and not rig.store.batches("default")
+
+
+def test_pool_runs_a_map_and_leaves_no_jobs_behind(rig):
+    rig.app(APP)
+    rig.start(n=2)
+    app, work = make_caller(rig)
+    assert list(work.map(range(1, 501))) == [100 // n for n in range(1, 501)]
+    assert is_empty(rig)
+
+    with pytest.raises(JobDead, match="by zero"):
+        list(work.map([1, 0, "hold", "hold", "hold"]))
+    rig.until(lambda: is_empty(rig), "the running jobs are cancelled")
+
+    async def cancel_while_waiting():
+        results = work.amap(["hold", 4, "hold"], ordered=False)
+        assert await anext(results) == 25
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(anext(results), 0.05)
+
+    asyncio.run(cancel_while_waiting())
+    rig.until(lambda: is_empty(rig), "the running jobs are cancelled")
+    app.close()
+
+
+def test_master_deletes_the_jobs_of_a_killed_caller(rig):
+    rig.app(APP)
+    source = "import app, itertools; list(app.work.map(itertools.chain([1, 0], itertools.repeat('hold'))))"
+    with subprocess.Popen([sys.executable, "-c", source], cwd=rig.folder, env=rig.env()) as process:
+        try:
+            rig.until_counts(pending=mapping.JOBS_PER_SLOT)
+        finally:
+            process.kill()
+    rig.start()
+    rig.until_counts(completed=1, dead=1, active=1, pending=1)
+    [batch] = rig.store.batches("default")
+    assert rig.store.renew_batch("default", batch.id, 1) == "ok"
+    rig.until(lambda: is_empty(rig), "the lease has ended and the jobs are deleted")
+
+
+@on_spool
+def test_lease_is_renewed_while_the_caller_is_busy_and_a_missing_pool_is_reported(rig, monkeypatch):
+    monkeypatch.setattr(mapping, "RENEW_S", 0.01)
+    monkeypatch.setattr(mapping, "POLL_S", 0)
+    app, work = make_caller(rig)
+    renewed, renew = threading.Event(), app.store.renew_batch
+    monkeypatch.setattr(app.store, "renew_batch", lambda *args: renewed.set() or renew(*args))
+
+    def items():
+        yield 1
+        until(renewed.is_set, "the lease is renewed")
+
+    with pytest.raises(TimeoutError, match="No pool serves queue default"):
+        next(work.map(items(), timeout=0.05))
+    assert renewed.is_set()
+    assert is_empty(rig)
     app.close()

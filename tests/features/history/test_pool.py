@@ -31,7 +31,7 @@ def crashes(name):
 
 
 @pytest.mark.parametrize("concurrency", ["1", "8"])
-def test_runs_have_their_own_log_lines_and_handlers_their_counts(rig, concurrency):
+def test_pool_records_logs_per_run_and_counts_per_handler(rig, concurrency):
     rig.app(APP)
     for name in "ab":
         rig.enqueue("plain", name)
@@ -82,7 +82,7 @@ def test_release_changes_with_the_source(rig):
 
 @on_spool
 @pytest.mark.parametrize("concurrency", ["1", "8"])
-def test_unfinished_and_long_lines(rig, concurrency):
+def test_unterminated_log_lines_are_kept_and_long_lines_are_truncated(rig, concurrency):
     rig.app(
         """
 import asyncio

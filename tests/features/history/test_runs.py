@@ -28,7 +28,7 @@ def make_app(**settings):
     return app, bill
 
 
-def test_each_attempt_leaves_a_run():
+def test_each_attempt_is_recorded_as_a_run():
     app, bill = make_app()
     with app.testing() as harness:
         start_ms = app.store.now_ms()
@@ -46,7 +46,7 @@ def test_each_attempt_leaves_a_run():
     assert (second.details, second.enqueued_ms) == ({"invoice": "inv-4711"}, start_ms)
 
 
-def test_filters():
+def test_runs_can_be_searched_and_filtered():
     app, bill = make_app()
     with app.testing() as harness:
         first = bill.enqueue(1, note='Straße "7" {x}').id
@@ -54,8 +54,8 @@ def test_filters():
         second = bill.options(group="a{b}").enqueue(2, fails=2).id
         harness.run_for(100)
 
-        def ids(*search, **wanted):
-            return [run.job_id for run in app.runs(*search, **wanted)]
+        def ids(*search, **filters):
+            return [run.job_id for run in app.runs(*search, **filters)]
 
         assert ids() == ids(handler="bill") == ids("SHOP.b") == ids("testing-0") == [second, second, first]
         assert ids("STRASSE") == ids('"7" {x}') == ids("inv-1") == ids(first[2:]) == [first]
@@ -69,7 +69,7 @@ def test_filters():
                 app.runs(**wrong)
 
 
-def test_search_does_not_find_what_the_reader_may_not_see():
+def test_search_does_not_match_fields_hidden_from_the_reader():
     app, bill = make_app()
     with app.testing() as harness:
         bill.enqueue(1, note="secret")
@@ -222,7 +222,7 @@ def test_credentials_are_masked_before_they_are_stored():
         assert b"hunter2" not in b"".join(monitor.run_chunks("default", monitor.run_names("default")))
 
 
-def test_run_of_a_job_whose_arguments_do_not_fit_has_the_error():
+def test_run_records_the_error_of_mismatched_arguments():
     app, _ = make_app()
     with app.testing() as harness:
         app.store.enqueue("default", [NewJob("old", pack_row("shop.bill", [], {"client": 1}))])

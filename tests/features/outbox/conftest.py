@@ -1,3 +1,5 @@
+"""Database fixtures for the outbox tests."""
+
 import pytest
 
 from tests.support import mariadb

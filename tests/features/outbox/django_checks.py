@@ -44,7 +44,8 @@ def relay():
     return sum(Transfer(lambda: app.store, app.settings, SYSTEM).run(table, 2**62, inf) for table in tables)
 
 
-def dying():
+def skip_sending():
+    """Simulate a process that dies between the commit and the send."""
     return mock.patch.object(sender, "send")
 
 
@@ -70,8 +71,8 @@ class Transactions(TransactionTestCase):
         assert (rows(), stored()) == ([0, 0], ["first \N{PILE OF POO} 100%", "last"])
         assert (first.created, first.spooled, dropped.created) == (True, False, False)
 
-    def test_a_job_outside_a_transaction_does_not_overtake_a_leftover(self):
-        with dying(), transaction.atomic():
+    def test_job_outside_a_transaction_does_not_overtake_an_unsent_row(self):
+        with skip_sending(), transaction.atomic():
             record.options(sequence="a").enqueue_on_commit(1)
         record.options(sequence="a").enqueue_on_commit(2)
         assert (rows(), stored()) == ([0, 0], [1, 2])
@@ -90,7 +91,7 @@ class Transactions(TransactionTestCase):
         assert stored() == [1, 2]
 
     def test_the_row_is_in_the_database_that_commits_last(self):
-        with dying():
+        with skip_sending():
             with transaction.atomic("orders"), transaction.atomic():
                 record.enqueue_on_commit("orders")
             assert rows() == [0, 1]

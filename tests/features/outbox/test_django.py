@@ -22,7 +22,7 @@ BATCHQ = {"URL": "memory:", "OUTBOX": True}
 """
 
 
-def test_the_outbox_under_djangos_test_runner(database_url, tmp_path):
+def test_outbox_checks_pass_under_djangos_test_runner(database_url, tmp_path):
     from sqlalchemy import make_url
 
     url = make_url(database_url)

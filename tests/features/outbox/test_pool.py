@@ -112,7 +112,7 @@ with transaction.atomic():
 """
 
 
-def test_doctor_shows_and_a_burst_runs_what_a_django_process_left(tmp_path):
+def test_unsent_django_job_is_reported_by_doctor_and_run_by_a_burst(tmp_path):
     site = Program(tmp_path, {"settings.py": SETTINGS, "tasks.py": TASKS}, DJANGO_SETTINGS_MODULE="settings")
     site.run("-c", PRODUCER, code=9)
     findings = map(json.loads, site.run("-m", "django", "batchq", "doctor", "--json").stdout.splitlines())

@@ -128,7 +128,7 @@ def test_jobs_share_their_idempotency_keys_in_redis(shop, servers, prefix):
     assert shop.run_jobs() == list(range(30))
 
 
-def test_a_later_transaction_first_sends_what_its_sequence_left_behind(shop):
+def test_later_transaction_first_sends_the_unsent_rows_of_its_sequence(shop):
     shop.commit_and_die(1, 2, sequence="a")
     shop.commit_and_die("other", sequence="A")
     [ref] = shop.commit(3, sequence="a")
@@ -286,7 +286,7 @@ def test_around_enqueue_wraps_each_send_and_its_error_loses_no_job(shop):
 
 
 @on_sqlite
-def test_a_batch_counts_its_jobs_and_stays_open_for_those_that_wait(new_shop):
+def test_batch_stays_open_for_jobs_that_wait_in_the_outbox(new_shop):
     shop = new_shop(max_pending=1)
     with pytest.raises(StoreError, match="waits in the outbox"), shop.app.batch() as batch:
         shop.commit(1, 2)
@@ -328,7 +328,7 @@ def test_rows_are_written_in_the_transaction_from_any_event_or_open_savepoint(sh
 
 @on_servers
 @pytest.mark.parametrize("end", ["commit", "rollback"])
-def test_a_session_that_joined_a_transaction_follows_that(shop, end):
+def test_session_that_joined_an_outer_transaction_follows_its_outcome(shop, end):
     with shop.engine.connect() as connection:
         connection.begin()
         with orm.Session(connection) as session, session.begin():
@@ -389,7 +389,7 @@ def test_an_async_session_and_a_relay_on_an_async_engine(shop, database_url):
 
 @on_sqlite
 @pytest.mark.parametrize("inline", [False, True])
-def test_the_harness_has_an_outbox_of_its_own(new_shop, inline):
+def test_harness_uses_a_separate_outbox(new_shop, inline):
     shop, ran = new_shop(max_pending=1), []
     shop.commit_and_die("real", sequence="a")
     note = shop.app.job(name="note")(lambda value: ran.append(value))

@@ -1,17 +1,13 @@
-"""Cron arithmetic, load-time errors, the test harness and the command."""
+"""Declaring schedules, computing their ticks, and running them in the test harness."""
 
-import json
 import pickle
 from datetime import UTC, datetime, timedelta
 from zoneinfo import ZoneInfo
 
 import pytest
-from click.testing import CliRunner
 
 from batchq import App, ConfigError, current_job, fixed
-from batchq.cli.schedules import schedules
 from batchq.core.timing import MAX_COUNTED, Timing
-from batchq.features.schedules.scheduler import schedulers
 
 
 def ms(text):
@@ -36,7 +32,7 @@ def test_ticks_are_the_same_from_any_starting_time(cron, zone, ticks):
         assert timing.newest(ticks[0], now) == (due[-1], len(due) - 1)
 
 
-def test_the_newest_tick_after_years_of_downtime():
+def test_newest_tick_is_found_after_years_of_downtime():
     newest = Timing("* 9 * * *").newest(ms("2020-01-01T09:00Z"), ms("2027-05-05T08:00Z"))
     assert newest == (ms("2027-05-04T09:59Z"), MAX_COUNTED)
 
@@ -66,7 +62,7 @@ def test_the_newest_tick_after_years_of_downtime():
         ({"every": 5, "spread": -1}, "spread"),
     ],
 )
-def test_an_invalid_schedule_is_named(options, message):
+def test_invalid_schedule_is_refused_with_its_name(options, message):
     app = App("memory:")
     report = app.job(name="report")(lambda kind=None: None)
     app.schedule(report, every=1, name="taken")
@@ -104,29 +100,6 @@ def test_the_harness_runs_each_tick_and_a_retry_keeps_its_tick():
         report.enqueue("plain")
         harness.run_for(timedelta(days=2))
     assert seen[4:] == [("plain", None, None)]
-
-
-def test_the_command(tmp_path):
-    url = f"spool:{tmp_path / 'spool'}"
-
-    def run(*args, code=0):
-        result = CliRunner().invoke(schedules, [*args, "--url", url], catch_exceptions=False)
-        assert result.exit_code == code, result.output
-        return result.output
-
-    assert "no schedules" in run()
-    with App(url) as app:
-        app.schedule(app.call("report"), cron="@yearly", args=[1])
-        app.schedule(app.call("poll"), every=90)
-        app.schedule(app.call("sync"), cron="@monthly", spread=timedelta(days=20))
-        schedulers(app.store, app.registry.schedules.values())[0].run()
-        assert all(text in run() for text in ("@yearly UTC", "@monthly UTC +", "every 1m30s", "active"))
-        assert "paused" in run("pause", "report")
-        job_id = run("run", "report").strip()
-        assert app.get(job_id).args == [1]
-        shown = json.loads(run("resume", "report", "--json"))
-        assert (shown["state"], shown["runs"], shown["last_job"]) == ("active", 1, job_id)
-        assert "Missing schedule name" in run("pause", code=2)
 
 
 def test_runs_can_expire_but_cannot_be_unique():

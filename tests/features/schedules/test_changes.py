@@ -64,14 +64,14 @@ def test_a_pause_and_the_counts_follow_a_schedule_to_another_queue_and_back(stor
     assert [store.stats(queue).totals["enqueued"] for queue in (Q, "other")] == [2, 2]
 
 
-def test_a_moved_schedule_makes_up_the_tick_that_the_deployment_missed(store, clock):
+def test_moved_schedule_runs_the_tick_missed_during_the_deployment(store, clock):
     tick(clock, master(store, cron="@hourly"), ms=HOUR_MS)
     clock.advance(HOUR_MS + 60_000)
     master(store, queue="other", cron="@hourly")
     assert summary(store) == [("other", "active", 2)]
 
 
-def test_a_run_in_the_previous_queue_counts_while_that_queue_has_workers(store, clock):
+def test_run_in_the_previous_queue_prevents_overlap_while_that_queue_has_workers(store, clock):
     tick(clock, master(store, every=1, overlap=False))
     store.register(Q, "w1", 2500)
     take(store)
@@ -84,7 +84,7 @@ def test_a_run_in_the_previous_queue_counts_while_that_queue_has_workers(store, 
         assert summary(store) == [("other", "active", runs)]
 
 
-def test_a_run_that_ends_in_the_previous_queue_frees_the_schedule(store, clock):
+def test_next_run_starts_after_the_run_in_the_previous_queue_ends(store, clock):
     tick(clock, master(store, every=1, overlap=False))
     [claim] = take(store, register_worker(store))
     moved = master(store, queue="other", every=1, overlap=False)
@@ -97,7 +97,7 @@ def test_a_run_that_ends_in_the_previous_queue_frees_the_schedule(store, clock):
     ("cron", "expected"),
     [("0 2,14 * * *", (1, 0, 0)), ("15 2 * * *", (1, 0, 0)), ("0 3 * * *", (0, 1, 0)), ("0 1 * * *", (0, 1, 0))],
 )
-def test_an_edited_schedule_runs_or_counts_the_tick_that_no_master_offered(store, clock, cron, expected):
+def test_edited_schedule_runs_or_counts_a_tick_missed_during_downtime(store, clock, cron, expected):
     master(store, cron="0 2 * * *")
     clock.advance(2 * HOUR_MS + 30 * 60_000)
     for _ in range(2):
@@ -106,7 +106,7 @@ def test_an_edited_schedule_runs_or_counts_the_tick_that_no_master_offered(store
 
 
 @pytest.mark.parametrize("paused", [False, True])
-def test_an_edited_schedule_that_owed_nothing_starts_with_its_next_tick(store, clock, paused):
+def test_edited_schedule_without_missed_ticks_starts_at_its_next_tick(store, clock, paused):
     master(store, cron="0 1 * * *" if paused else "0 3 * * *")
     if paused:
         pause_schedule(store, "s")
@@ -124,7 +124,7 @@ def test_an_edited_schedule_that_owed_nothing_starts_with_its_next_tick(store, c
         ({"every": 1, "spread": 0.001}, "spread"),
     ],
 )
-def test_masters_that_disagree_say_so_once(store, clock, conflicts, other, difference):
+def test_conflicting_definitions_are_logged_once_per_master(store, clock, conflicts, other, difference):
     masters = [master(store, every=1), master(store, **other)]
     for _ in range(6):
         tick(clock, *masters)
@@ -133,7 +133,7 @@ def test_masters_that_disagree_say_so_once(store, clock, conflicts, other, diffe
     assert "secret" not in str(conflicts())
 
 
-def test_masters_that_agree_or_follow_each_other_report_no_conflict(store, clock, conflicts):
+def test_identical_or_successive_definitions_log_no_conflict(store, clock, conflicts):
     master(store, queue="other", every=5, args=[1])
     master(store, every=2, args=[2])
     masters = [master(store, every=1) for _ in range(2)]
@@ -143,7 +143,7 @@ def test_masters_that_agree_or_follow_each_other_report_no_conflict(store, clock
     assert conflicts() == []
 
 
-def test_a_name_on_two_queues_runs_on_both_with_a_warning(store, clock, conflicts):
+def test_schedule_name_on_two_queues_runs_on_both_with_a_warning(store, clock, conflicts):
     masters = [master(store, queue=queue, every=30) for queue in (Q, "other")]
     for _ in range(INACTIVE_MS // 30_000 + 2):
         tick(clock, *masters, ms=30_000)

@@ -1,13 +1,19 @@
-"""Schedules' outcomes on the command line, in `doctor` and in `metrics`, while no pool runs."""
+"""The `schedules` command, and schedules in `doctor` and `metrics`, while no pool runs."""
+
+import json
+from datetime import timedelta
+
+from click.testing import CliRunner
 
 from batchq import App
+from batchq.cli.schedules import schedules
 from batchq.features.schedules.queries import run_schedule
 from batchq.features.schedules.scheduler import schedulers
 from tests.support.operations import Q
 from tests.support.schedules import BURY, COMPLETE, end
 
 
-def test_a_failing_schedule_is_reported_everywhere(run, url):
+def test_failing_schedule_is_reported_by_schedules_doctor_and_metrics(run, url):
     with App(url, fallback=False, enqueue_timeout=30) as app:
         app.schedule(app.call("send").options(queue=Q), name="report", cron="@yearly")
         schedulers(app.store, app.registry.schedules.values())[0].run()
@@ -28,3 +34,26 @@ def test_a_failing_schedule_is_reported_everywhere(run, url):
     assert f'batchq_schedule_failing{{queue="{Q}",schedule="report"}} 1.0' in run("metrics").out
     assert "Remove it from the app first" in run("schedules", "delete", "report").err
     assert "No schedule is named 'other'" in run("schedules", "show", "other").err
+
+
+def test_command_lists_pauses_runs_and_resumes_schedules(tmp_path):
+    url = f"spool:{tmp_path / 'spool'}"
+
+    def run(*args, code=0):
+        result = CliRunner().invoke(schedules, [*args, "--url", url], catch_exceptions=False)
+        assert result.exit_code == code, result.output
+        return result.output
+
+    assert "no schedules" in run()
+    with App(url) as app:
+        app.schedule(app.call("report"), cron="@yearly", args=[1])
+        app.schedule(app.call("poll"), every=90)
+        app.schedule(app.call("sync"), cron="@monthly", spread=timedelta(days=20))
+        schedulers(app.store, app.registry.schedules.values())[0].run()
+        assert all(text in run() for text in ("@yearly UTC", "@monthly UTC +", "every 1m30s", "active"))
+        assert "paused" in run("pause", "report")
+        job_id = run("run", "report").strip()
+        assert app.get(job_id).args == [1]
+        shown = json.loads(run("resume", "report", "--json"))
+        assert (shown["state"], shown["runs"], shown["last_job"]) == ("active", 1, job_id)
+        assert "Missing schedule name" in run("pause", code=2)

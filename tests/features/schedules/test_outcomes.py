@@ -1,4 +1,4 @@
-"""What schedules remember of their runs, their marks, and the metrics that need no pool."""
+"""Recorded outcomes of scheduled runs, the failing and overdue flags, and their metrics."""
 
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
@@ -24,14 +24,14 @@ from tests.support.schedules import BURY, COMPLETE, ERROR, end, master, tick
 HOUR_MS = 3_600_000
 
 
-def past_a_tick(store, clock):
+def advance_past_the_hour(store, clock):
     """Set the clock to just after a full hour, so that no tick of an hourly schedule falls due by itself."""
     clock.advance(HOUR_MS - store.now_ms() % HOUR_MS + 1000)
 
 
 @pytest.fixture
 def run(store, clock):
-    past_a_tick(store, clock)
+    advance_past_the_hour(store, clock)
     return master(store, every=3600)
 
 
@@ -83,7 +83,7 @@ def test_a_run_has_the_outcome_of_its_latest_attempt(store, clock, run):
         assert ([one.outcome for one in schedule(store).outcomes], schedule(store).failing) == ([expected], True)
 
 
-def test_a_death_that_no_worker_recorded_is_shown(store, clock, run):
+def test_schedule_is_failing_when_its_job_died_without_a_recorded_outcome(store, clock, run):
     tick(clock, run, ms=HOUR_MS)
     store.acknowledge(Q, "w1", list(map(BURY, take(store, register_worker(store)))))
     assert schedule(store).marks == ["failing"]

@@ -63,7 +63,7 @@ def test_ticks_are_missed_during_an_outage(rig, servers):
 
 
 @on_spool
-def test_burst_offers_no_ticks_and_a_reload_without_preload_replaces_the_definition(rig):
+def test_burst_runs_no_schedules_and_a_reload_without_preload_replaces_the_definition(rig):
     rig.app(APP)
     rig.run_burst()
     assert list_schedules(rig.store) == []
@@ -95,11 +95,11 @@ app.schedule(slow.options(queue="full", expires=0.1), name="expiring", every=0.2
     rig.store.pause("full")
     rig.start("--history", "off", "-q", "default", "-q", "full")
 
-    def settled():
+    def schedules_with_two_outcomes():
         found = {one.name: one for one in list_schedules(rig.store)}
         return len(found) == 3 and all(len(one.outcomes) >= 2 for one in found.values()) and found
 
-    found = rig.until(settled, "two outcomes of each schedule")
+    found = rig.until(schedules_with_two_outcomes, "two outcomes of each schedule")
     assert {name: (one.outcomes[-1].outcome, one.failing) for name, one in found.items()} == {
         "slow": ("completed", False),
         "crash": ("dead", True),

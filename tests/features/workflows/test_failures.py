@@ -163,7 +163,7 @@ def test_cancel_stops_waiting_and_running_steps(app, jobs):
     assert enqueued(jobs.store) == 2
 
 
-def test_audit_finds_a_job_that_ended_without_an_entry(app, jobs):
+def test_audit_finds_a_job_that_ended_without_a_workflow_event(app, jobs):
     with app.workflow() as flow:
         lost = flow.add("echo", 1)
         last = flow.add("collect", lost, flow.add("flaky", 2))

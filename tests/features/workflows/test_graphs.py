@@ -100,13 +100,13 @@ def test_checkpoint_cannot_skip_added_steps(app):
         assert app.get(step.id).cursor == 1
 
 
-def test_returned_steps_become_their_results(app, jobs):
+def test_steps_returned_by_a_handler_are_replaced_by_their_results(app, jobs):
     with app.workflow() as flow:
         joined = flow.add("collect", flow.add("spread", [1, [2, [], [3]], 4]))
     assert joined.result(10) == [[1, [2, [], [3]], 4]]
 
 
-def test_jobs_larger_than_one_store_call(app, jobs):
+def test_steps_larger_than_one_store_call_are_enqueued(app, jobs):
     with app.workflow() as flow:
         text = flow.add("echo", "é" * 30_000)
         for _ in range(3):
@@ -135,7 +135,7 @@ def test_finished_workflows_are_deleted_after_their_retention(app, jobs):
     assert jobs.store.workflows().poll("first")[:2] == ([], [])
 
 
-def test_batch_callback_on_another_queue(app, jobs):
+def test_batch_callbacks_can_run_on_another_queue(app, jobs):
     with app.batch("a b", on_complete="collect", on_success=app.call("echo").options(queue="reports")) as batch:
         app.enqueue("echo", [1])
     ran = {one.id: one.claim.queue for one in jobs.run_pending()}
@@ -143,7 +143,7 @@ def test_batch_callback_on_another_queue(app, jobs):
     assert app.ran == [1, {"id": batch.id, "name": "a b", "total": 1, "completed": 1, "dead": 0, "cancelled": 0}]
 
 
-def test_async_and_inline_use(app):
+def test_workflows_work_with_the_async_api_and_inline(app):
     @app.job
     async def split(n):
         return app.current_workflow().add("echo", n)

@@ -29,7 +29,7 @@ async def is_ordered(parts):
 
 @pytest.mark.process
 @on_redis
-def test_join_of_ten_thousand(rig):
+def test_pool_joins_ten_thousand_steps_in_order(rig):
     rig.app(APP)
     rig.release("fixed")
     with App(rig.url, prefix=rig.prefix, fallback=None, enqueue_timeout=60) as app:

@@ -1,4 +1,4 @@
-"""What counts as the unfinished run of a schedule without overlap."""
+"""Schedules with `overlap=False` whose runs submit workflows or cannot start."""
 
 import asyncio
 
@@ -46,7 +46,7 @@ def test_a_retried_run_submits_its_workflow_once(app, nightly, jobs):
 
 
 @pytest.mark.parametrize("end", ["fails", "is cancelled"])
-def test_a_workflow_that_cannot_continue_frees_the_schedule(app, nightly, jobs, end):
+def test_failed_or_cancelled_workflow_does_not_block_the_next_run(app, nightly, jobs, end):
     jobs.run_for(15)
     [stats] = app.workflows()
     assert app.cancel(f"{stats.id}.0") if end == "fails" else app.get_workflow(stats.id).cancel()
@@ -54,7 +54,7 @@ def test_a_workflow_that_cannot_continue_frees_the_schedule(app, nightly, jobs, 
     assert counts(app) == (2, 0)
 
 
-def test_an_async_handlers_workflow_counts_only_without_overlap(app):
+def test_workflow_of_an_async_handler_blocks_the_next_run_only_without_overlap(app):
     @app.job
     async def start():
         await asyncio.sleep(0)

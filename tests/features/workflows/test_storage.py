@@ -24,7 +24,7 @@ def start_chain(app):
     return flow
 
 
-def test_workflow_waits_for_a_newer_queue_but_not_for_a_full_server(serve):
+def test_workflow_stops_at_a_newer_queue_version_but_continues_on_a_full_server(serve):
     server = serve()
     client = server.client
     client.execute_command("ACL", "SETUSER", "batchq", *documented_rights())

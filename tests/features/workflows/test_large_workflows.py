@@ -65,7 +65,7 @@ def run_ready(jobs):
         pass
 
 
-def test_calls_are_limited_in_bytes(app, jobs, calls):
+def test_redis_calls_are_limited_in_bytes(app, jobs, calls):
     with app.workflow() as flow:
         last = [flow.add("count", flow.add("text", 60_000)) for _ in range(100)][-1]
     run_ready(jobs)

@@ -19,7 +19,7 @@ from tests.support.servers import flavours
 @pytest.mark.process
 @pytest.mark.parametrize("backend", ["memory", flavours()[0]], indirect=True)
 @pytest.mark.parametrize("fault", ["killed", "overtaken"])
-def test_fault_before_every_write(app, jobs, monkeypatch, fault):
+def test_each_step_is_enqueued_once_after_a_fault_before_any_write(app, jobs, monkeypatch, fault):
     for number in count(1):
         before = enqueued(jobs.store)
         with app.batch(on_success=app.call("collect").options(queue="second")):

@@ -19,7 +19,7 @@ def submit(app, key, value=1, **options):
     return flow, last
 
 
-def test_a_key_is_submitted_once_and_finds_its_workflow(app, jobs):
+def test_workflow_is_submitted_once_per_key_and_found_by_it(app, jobs):
     first, _ = submit(app, "order 5/é")
     again, last = submit(app, "order 5/é", "ignored")
     other, _ = submit(app, "order 6", 2)

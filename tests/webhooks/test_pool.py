@@ -1,4 +1,4 @@
-"""Deliveries to ten hosts of which one is dead and one is slow: the other eight take no notice."""
+"""Real pools deliver webhooks to ten hosts, of which one is down and one is slow."""
 
 from __future__ import annotations
 
@@ -25,53 +25,54 @@ deliver = webhooks.register(
 
 @pytest.fixture
 def receivers() -> Iterator[list[Receiver]]:
-    made = [Receiver() for _ in range(9)]
-    yield made
-    for one in made:
+    started = [Receiver() for _ in range(9)]
+    yield started
+    for receiver in started:
         with contextlib.suppress(OSError):
-            one.close()
+            receiver.close()
 
 
-KINDS = pytest.mark.parametrize("kind", [flavours()[0], "spool"])
+on_redis_and_spool = pytest.mark.parametrize("kind", [flavours()[0], "spool"])
 
 
 @pytest.mark.process
-@KINDS
-def test_dead_and_slow_host_delay_nobody(
+@on_redis_and_spool
+def test_down_and_slow_hosts_do_not_delay_the_others(
     tmp_path: Path, prefix: str, servers: Servers, receivers: list[Receiver], kind: str
 ) -> None:
-    """All eight are served while the slow one has hardly begun; the dead one's jobs have used few attempts."""
     with opened(tmp_path, kind, url_of(kind, tmp_path, servers), prefix) as rig:
-        _deliver(rig, receivers)
+        check_host_isolation(rig, receivers)
 
 
-def _deliver(rig: Rig, receivers: list[Receiver]) -> None:
+def check_host_isolation(rig: Rig, receivers: list[Receiver]) -> None:
     rig.app(APP)
     *good, slow = receivers
     dead_url = f"http://127.0.0.1:{free_port()}/hook"
     jobs = []
     for _ in range(10):
-        # The dead and the slow one in front, each time.
+        # In each round, the deliveries to the down host and the slow host come first.
         dead = rig.enqueue("deliver", dead_url, {}, queue="webhooks")
         jobs.append(dead)
         rig.enqueue("deliver", f"{slow.url}/slow/600", {}, queue="webhooks")
         rig.enqueue("deliver", f"{slow.url}/healthy", {}, queue="webhooks")
-        for one in good:
-            rig.enqueue("deliver", f"{one.url}/hook", {}, queue="webhooks")
+        for receiver in good:
+            rig.enqueue("deliver", f"{receiver.url}/hook", {}, queue="webhooks")
     pools = [rig.start("-c", "10", queue="webhooks") for _ in range(2)]
-    rig.until(lambda: all(len(one.got) == 10 for one in good), "the eight are served", 60)
-    rig.until(lambda: any(gate.phase == "open" for gate in rig.store.gates("webhooks")), "the circuit opens")
-    rig.until(lambda: sum(got.path == "/healthy" for got in slow.got) == 10, "the slow one's neighbour is served")
-    rig.until(lambda: any(got.path != "/healthy" for got in slow.got), "the slow one has a request")
+    rig.until(
+        lambda: all(len(receiver.got) == 10 for receiver in good), "the healthy hosts have all their deliveries", 60
+    )
+    rig.until(lambda: any(limiter.phase == "open" for limiter in rig.store.gates("webhooks")), "the circuit opens")
+    rig.until(lambda: sum(got.path == "/healthy" for got in slow.got) == 10, "the slow host's other endpoint is served")
+    rig.until(lambda: any(got.path != "/healthy" for got in slow.got), "the slow endpoint has a request")
     assert max(got.at_once for got in slow.got) <= 2
     assert rig.store.get("webhooks", jobs[0]) is not None
     states = [rig.job(job, "webhooks") for job in jobs]
     assert {job.state for job in states} <= {State.DELAYED, State.PENDING, State.ACTIVE}
     # Three failures open the circuit, and three more attempts may have been admitted by then.
     assert sum(len(job.errors) for job in states) <= 6
-    [circuit] = [gate for gate in rig.store.gates("webhooks") if gate.phase != "closed"]
+    [circuit] = [limiter for limiter in rig.store.gates("webhooks") if limiter.phase != "closed"]
     assert circuit.name.endswith(dead_url.split("/")[2])
-    assert all(got.headers["webhook-id"] for one in good for got in one.got)
+    assert all(got.headers["webhook-id"] for receiver in good for got in receiver.got)
     for pool in pools:
         pool.send(3)
     for pool in pools:
