@@ -1,4 +1,4 @@
-"""cancel: ends a waiting job; marks an active one."""
+"""Cancelling waiting jobs, and requesting the cancellation of active ones."""
 
 from __future__ import annotations
 
@@ -28,8 +28,9 @@ from tests.support.stores import Backend
 
 @pytest.mark.parametrize("state", [State.PENDING, State.DELAYED])
 @pytest.mark.parametrize("priority", [0, 7])
-def test_waiting_job_is_gone_but_for_its_count(store: Store, clock: Backend, state: State, priority: int) -> None:
-    """It leaves no row, is never claimed, and its neighbours keep their order."""
+def test_cancelled_waiting_job_is_deleted_and_counted(
+    store: Store, clock: Backend, state: State, priority: int
+) -> None:
     delay = 60_000 if state is State.DELAYED else 0
     put(store, *(a_job(id, priority=priority, delay_ms=delay) for id in ("a", "b", "c")))
     assert store.cancel(Q, ["b"]) == [ResultCode.CANCELLED]
@@ -41,8 +42,7 @@ def test_waiting_job_is_gone_but_for_its_count(store: Store, clock: Backend, sta
     assert totals(store)["cancelled"] == 1
 
 
-def test_active_job_is_marked_and_goes_on(store: Store) -> None:
-    """Its worker is not robbed of it: the mark can be read and waits for the end of the attempt."""
+def test_cancelling_an_active_job_only_records_a_request(store: Store) -> None:
     register_worker(store)
     claim = active(store, "a")
     assert store.cancel(Q, ["a"]) == [ResultCode.MARKED]
@@ -53,21 +53,19 @@ def test_active_job_is_marked_and_goes_on(store: Store) -> None:
     assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
 
 
-@pytest.mark.parametrize("verb", [verb for verb in OUTCOMES if verb != "complete"])
-def test_every_move_out_of_active_but_complete_ends_marked_jobs(store: Store, verb: str) -> None:
-    """Whatever its attempt came to: not retried, not buried, not given back."""
+@pytest.mark.parametrize("outcome_name", [outcome_name for outcome_name in OUTCOMES if outcome_name != "complete"])
+def test_every_outcome_except_completion_honours_a_cancellation_request(store: Store, outcome_name: str) -> None:
     register_worker(store)
     claim = active(store, "a")
     store.cancel(Q, ["a"])
-    assert acknowledge_one(store, OUTCOMES[verb](claim)) is ResultCode.CANCELLED
+    assert acknowledge_one(store, OUTCOMES[outcome_name](claim)) is ResultCode.CANCELLED
     assert store.get(Q, "a") is None
     assert not any(store.stats(Q).counts.values())
     assert nonzero(store) == {"enqueued": 1, "cancelled": 1}
-    assert acknowledge_one(store, OUTCOMES[verb](claim)) is ResultCode.STALE
+    assert acknowledge_one(store, OUTCOMES[outcome_name](claim)) is ResultCode.STALE
 
 
-def test_mark_is_of_one_life(store: Store) -> None:
-    """The next job of that id is not marked."""
+def test_cancellation_request_does_not_apply_to_a_later_job_with_the_same_id(store: Store) -> None:
     register_worker(store)
     claim = active(store, "a")
     store.cancel(Q, ["a"])
@@ -78,8 +76,7 @@ def test_mark_is_of_one_life(store: Store) -> None:
 
 
 @pytest.mark.parametrize("state", [State.DEAD, State.COMPLETED])
-def test_finished_job_can_t_be_cancelled(store: Store, state: State) -> None:
-    """It ended already; nothing is changed."""
+def test_finished_job_cannot_be_cancelled(store: Store, state: State) -> None:
     register_worker(store)
     put_in_state(store, state)
     before = snapshot(store)
@@ -87,23 +84,21 @@ def test_finished_job_can_t_be_cancelled(store: Store, state: State) -> None:
     assert snapshot(store) == before
 
 
-def test_job_that_never_was_is_unknown(store: Store) -> None:
-    """On this queue: another queue's job of that id is another's."""
+def test_job_that_is_not_in_the_queue_is_unknown(store: Store) -> None:
     put(store, "a", queue="images")
     assert store.cancel(Q, ["a", "b"]) == [ResultCode.UNKNOWN, ResultCode.UNKNOWN]
     assert listed(store, State.PENDING, queue="images") == ["a"]
 
 
-def test_words_of_a_batch_come_in_its_order(store: Store) -> None:
-    """All states in one call, one id twice."""
+def test_result_codes_follow_the_order_of_the_ids(store: Store) -> None:
     register_worker(store)
     put_in_state(store, State.DEAD, "dead")
     put_in_state(store, State.COMPLETED, "completed")
     put_in_state(store, State.ACTIVE, "active")
     put(store, "pending", a_job("delayed", delay_ms=60_000))
-    words = store.cancel(Q, ["delayed", "active", "nobody", "pending", "dead", "completed", "pending"])
+    codes = store.cancel(Q, ["delayed", "active", "nobody", "pending", "dead", "completed", "pending"])
     cancelled = ResultCode.CANCELLED
-    assert words == [
+    assert codes == [
         cancelled,
         ResultCode.MARKED,
         ResultCode.UNKNOWN,
@@ -115,14 +110,12 @@ def test_words_of_a_batch_come_in_its_order(store: Store) -> None:
     assert totals(store)["cancelled"] == 2
 
 
-def test_more_ids_than_one_step_carries(store: Store) -> None:
-    """A caller may name any number."""
+def test_cancel_accepts_more_ids_than_fit_one_store_call(store: Store) -> None:
     ids = [f"a{n}" for n in range(1100)]
     store.enqueue(Q, [a_job(id) for id in ids])
     assert store.cancel(Q, ids) == [ResultCode.CANCELLED] * 1100
     assert totals(store)["cancelled"] == 1100
 
 
-def test_cancel_of_nothing(store: Store) -> None:
-    """No ids, no words."""
+def test_cancel_without_ids_returns_no_codes(store: Store) -> None:
     assert store.cancel(Q, []) == []

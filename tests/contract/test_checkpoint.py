@@ -39,11 +39,13 @@ def test_a_delayed_duplicate_does_not_undo_a_later_save(store):
 
 def test_a_checkpoint_is_deleted_with_its_job(store):
     register_worker(store)
-    claims = {verb: active(store, verb) for verb in OUTCOMES}
-    for verb, claim in claims.items():
+    claims = {outcome_name: active(store, outcome_name) for outcome_name in OUTCOMES}
+    for outcome_name, claim in claims.items():
         save(store, claim, 500)
-        acknowledge_one(store, OUTCOMES[verb](claim))
-    assert [bool(one) for one in store.checkpoints(Q, list(claims))] == [verb != "complete" for verb in claims]
+        acknowledge_one(store, OUTCOMES[outcome_name](claim))
+    assert [bool(one) for one in store.checkpoints(Q, list(claims))] == [
+        outcome_name != "complete" for outcome_name in claims
+    ]
     store.cancel(Q, ["retry", "release"])
     store.purge(Q, State.DELAYED, ["snooze"])
     store.purge(Q, State.DEAD, ["bury"])

@@ -1,4 +1,4 @@
-"""claim: pending -> active. It mints the token."""
+"""Claiming pending jobs, and the fencing token of each claim."""
 
 from __future__ import annotations
 
@@ -26,14 +26,13 @@ from tests.support.operations import (
 from tests.support.stores import Backend
 
 
-def test_claim_hands_out_the_job_under_its_first_token(store: Store) -> None:
-    """The claim names the job, its row and its token; the job stands among the worker's."""
+def test_first_claim_returns_the_job_with_token_one(store: Store) -> None:
     register_worker(store)
     row = pack_row("send", [1])
     put(store, a_job("a", row=row))
-    answer = store.claim(Q, "w1", 1, 0)
-    assert answer.word is ResultCode.OK
-    [claim] = answer.claims
+    reply = store.claim(Q, "w1", 1, 0)
+    assert reply.word is ResultCode.OK
+    [claim] = reply.claims
     assert (claim.queue, claim.id, claim.token, claim.attempt) == (Q, "a", 1, 1)
     assert (claim.forgiven, claim.crashes, claim.lost) == (0, 0, 0)
     assert claim.row.endswith(row[1:])
@@ -42,7 +41,6 @@ def test_claim_hands_out_the_job_under_its_first_token(store: Store) -> None:
 
 
 def test_unregistered_worker_gets_nothing(store: Store) -> None:
-    """A claim needs a lease."""
     put(store, "a")
     before = snapshot(store)
     assert store.claim(Q, "nobody", 1, 0) == Claims(ResultCode.UNKNOWN)
@@ -50,7 +48,6 @@ def test_unregistered_worker_gets_nothing(store: Store) -> None:
 
 
 def test_sealed_worker_gets_nothing(store: Store) -> None:
-    """A worker that was declared gone finds out by its next claim."""
     register_worker(store)
     put(store, "a")
     store.seal(Q, "w1")
@@ -59,8 +56,7 @@ def test_sealed_worker_gets_nothing(store: Store) -> None:
     assert snapshot(store) == before
 
 
-def test_claim_takes_no_more_than_wanted_and_no_more_than_there_is(store: Store) -> None:
-    """`want` is a limit."""
+def test_claim_returns_at_most_the_requested_number_of_jobs(store: Store) -> None:
     register_worker(store)
     ids = put(store, *(f"a{n}" for n in range(7)))
     assert [claim.id for claim in take(store, want=3)] == ids[:3]
@@ -68,14 +64,12 @@ def test_claim_takes_no_more_than_wanted_and_no_more_than_there_is(store: Store)
     assert take(store, want=10) == []
 
 
-def test_claim_from_an_empty_or_unseen_queue_answers_ok(store: Store) -> None:
-    """Nothing there is no failure."""
+def test_claim_from_an_unknown_queue_succeeds_with_no_jobs(store: Store) -> None:
     register_worker(store, queue="unseen")
     assert store.claim("unseen", "w1", 5, 0) == Claims(ResultCode.OK)
 
 
 def test_claims_of_two_workers_share_no_job(store: Store) -> None:
-    """A job is in one hand."""
     register_worker(store, "w1")
     register_worker(store, "w2")
     ids = put(store, *(f"a{n}" for n in range(10)))
@@ -83,8 +77,7 @@ def test_claims_of_two_workers_share_no_job(store: Store) -> None:
     assert [claim.id for claim in (*one, *two)] == ids[:8]
 
 
-def test_priorities_are_claimed_across_calls(store: Store) -> None:
-    """What came later with a higher priority goes first."""
+def test_higher_priority_is_claimed_first_even_if_enqueued_later(store: Store) -> None:
     register_worker(store)
     put(store, a_job("low", priority=-1), a_job("plain"), a_job("high", priority=1))
     assert [claim.id for claim in take(store, want=2)] == ["high", "plain"]
@@ -93,7 +86,6 @@ def test_priorities_are_claimed_across_calls(store: Store) -> None:
 
 
 def test_token_grows_by_one_with_each_claim(store: Store, clock: Backend) -> None:
-    """The token is how often the job was claimed, over all that can happen between two claims."""
     register_worker(store)
     claim = active(store, "a")
     for token in range(2, 6):
@@ -107,44 +99,38 @@ def test_token_grows_by_one_with_each_claim(store: Store, clock: Backend) -> Non
         assert (claim.token, claim.attempt) == (attempt + 4, attempt)
 
 
-# -- held: what both sides believe ---------------------------------------------------------------------------------
-
-
 @pytest.mark.parametrize("held", [0, 1, 3, 480])
-def test_worker_that_counts_otherwise_is_told_what_it_holds(store: Store, held: int) -> None:
-    """After a lost answer the store's list decides: (id, token) without rows, and no new jobs."""
+def test_wrong_held_count_returns_the_held_claims_and_no_new_jobs(store: Store, held: int) -> None:
+    """This is how a worker recovers from a lost reply."""
     register_worker(store, "w1")
     register_worker(store, "w2")
     put(store, "a", "b", "c", "d")
     mine = take(store, "w1", 2)
     take(store, "w2", 1)
     before = snapshot(store)
-    answer = store.claim(Q, "w1", 5, held)
-    assert answer.word is ResultCode.HELD
-    assert {(claim.id, claim.token, claim.row) for claim in answer.claims} == {(c.id, c.token, b"") for c in mine}
+    reply = store.claim(Q, "w1", 5, held)
+    assert reply.word is ResultCode.HELD
+    assert {(claim.id, claim.token, claim.row) for claim in reply.claims} == {(c.id, c.token, b"") for c in mine}
     assert snapshot(store) == before
     assert [claim.id for claim in store.claim(Q, "w1", 5, 2).claims] == ["d"]
 
 
-def test_worker_that_lost_its_claims_is_told_that_it_holds_none(store: Store) -> None:
-    """The list may be empty: then the worker drops what it believes to hold."""
+def test_worker_that_lost_its_claims_gets_an_empty_held_list(store: Store) -> None:
     register_worker(store)
     put(store, "a")
     assert store.claim(Q, "w1", 1, 2) == Claims(ResultCode.HELD)
 
 
-def test_listed_claim_can_be_released(store: Store) -> None:
-    """The worker releases what it does not know, by the tokens of the list."""
+def test_claims_from_the_held_list_can_be_released(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b")
     take(store, want=2)
-    answer = store.claim(Q, "w1", 1, 0)
-    assert store.acknowledge(Q, "w1", [Released(claim) for claim in answer.claims]) == [ResultCode.OK, ResultCode.OK]
+    reply = store.claim(Q, "w1", 1, 0)
+    assert store.acknowledge(Q, "w1", [Released(claim) for claim in reply.claims]) == [ResultCode.OK, ResultCode.OK]
     assert sorted(claim.id for claim in take(store, want=2)) == ["a", "b"]
 
 
-def test_settled_claims_are_held_no_more(store: Store) -> None:
-    """`held` goes down with every claim that is settled."""
+def test_acknowledged_claims_no_longer_count_as_held(store: Store) -> None:
     register_worker(store)
     put(store, *(f"a{n}" for n in range(6)))
     claims = take(store, want=3)
@@ -153,8 +139,7 @@ def test_settled_claims_are_held_no_more(store: Store) -> None:
 
 
 @pytest.mark.parametrize("priority", [0, 3])
-def test_claim_never_invents_a_job(store: Store, backend: Backend, priority: int) -> None:
-    """An id whose row is gone is dropped and counted; the next ones are handed out in its place."""
+def test_id_without_job_data_is_dropped_and_counted(store: Store, backend: Backend, priority: int) -> None:
     register_worker(store)
     put(store, *(a_job(id, priority=priority) for id in ("a", "b", "c")))
     backend.lose_row(store, Q, "b")
@@ -166,11 +151,7 @@ def test_claim_never_invents_a_job(store: Store, backend: Backend, priority: int
     assert [claim.token for claim in take(store)] == [1]
 
 
-# -- pauses and time -----------------------------------------------------------------------------------------------
-
-
-def test_paused_queue_gives_nothing(store: Store) -> None:
-    """The word says why there is nothing."""
+def test_claim_from_a_paused_queue_returns_paused(store: Store) -> None:
     register_worker(store)
     put(store, "a")
     store.pause(Q)
@@ -179,8 +160,7 @@ def test_paused_queue_gives_nothing(store: Store) -> None:
     assert snapshot(store) == before
 
 
-def test_due_jobs_are_promoted_on_the_way(store: Store, clock: Backend) -> None:
-    """A busy queue promotes itself: what is due is claimed without a sweep, behind what was ready before."""
+def test_claim_promotes_due_jobs_behind_those_already_pending(store: Store, clock: Backend) -> None:
     register_worker(store)
     put(store, a_job("later", delay_ms=30_000), a_job("first", delay_ms=10_000))
     put(store, "ready")
@@ -190,21 +170,19 @@ def test_due_jobs_are_promoted_on_the_way(store: Store, clock: Backend) -> None:
 
 
 def test_delayed_job_is_not_claimed_early(store: Store, clock: Backend) -> None:
-    """Nobody gets a job before its fire-time by the store's clock."""
     register_worker(store)
     put(store, a_job("a", delay_ms=30_000))
     clock.advance(20_000)
     assert take(store, want=5) == []
-    fire = read(store, "a").since_ms
+    due_ms = read(store, "a").since_ms
     clock.advance(20_000)
     [claim] = take(store, want=5)
     assert claim.id == "a"
-    assert store.now_ms() >= fire
+    assert store.now_ms() >= due_ms
 
 
 @pytest.mark.parametrize("state", [State.DELAYED, State.ACTIVE, State.COMPLETED, State.DEAD])
 def test_only_pending_jobs_are_claimed(store: Store, state: State) -> None:
-    """No other state gives a job away."""
     register_worker(store, "w1")
     register_worker(store, "w2")
     put_in_state(store, state, worker="w1")

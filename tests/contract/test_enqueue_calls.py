@@ -1,4 +1,4 @@
-"""enqueue_calls: several enqueues from a spool, each under its own idempotency key."""
+"""Several enqueue calls forwarded from a spool at once, each with its own idempotency key."""
 
 from batchq.core.clock import MAX_FIRE_MS
 from batchq.core.states import ResultCode, State

@@ -1,4 +1,4 @@
-"""exchange: settles a batch and claims the next one in one round trip."""
+"""Acknowledging outcomes and claiming the next jobs in one round trip."""
 
 from __future__ import annotations
 
@@ -21,20 +21,18 @@ from tests.support.operations import (
 )
 
 
-def test_settles_and_claims_in_one_call(store: Store) -> None:
-    """`held` counts after the settling; the new claims are those behind."""
+def test_acknowledges_and_claims_in_one_call(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b", "c", "d")
     claims = take(store, want=2)
-    answer = store.exchange(Q, "w1", [Completed(claim) for claim in claims], 5, 0)
-    assert answer.words == (ResultCode.OK, ResultCode.OK)
-    assert answer.claimed.word is ResultCode.OK
-    assert [(claim.id, claim.token) for claim in answer.claimed.claims] == [("c", 1), ("d", 1)]
+    reply = store.exchange(Q, "w1", [Completed(claim) for claim in claims], 5, 0)
+    assert reply.words == (ResultCode.OK, ResultCode.OK)
+    assert reply.claimed.word is ResultCode.OK
+    assert [(claim.id, claim.token) for claim in reply.claimed.claims] == [("c", 1), ("d", 1)]
     assert listed(store, State.ACTIVE) == ["c", "d"]
 
 
-def test_outcomes_of_all_kinds_settle_in_one_call(store: Store) -> None:
-    """A batch of mixed ends is the usual one; words come in its order."""
+def test_mixed_outcomes_are_acknowledged_in_one_call(store: Store) -> None:
     register_worker(store)
     put(store, "ok", "failed", "spent", "bad", "later", "back", "marked", "gone", "ok2", "behind")
     claims = {claim.id: claim for claim in take(store, want=9)}
@@ -51,10 +49,10 @@ def test_outcomes_of_all_kinds_settle_in_one_call(store: Store) -> None:
         Completed(claims["gone"]),
         Completed(claims["ok2"]),
     ]
-    answer = store.exchange(Q, "w1", outcomes, 0, 0)
+    reply = store.exchange(Q, "w1", outcomes, 0, 0)
     ok, stale = ResultCode.OK, ResultCode.STALE
-    assert answer.words == (ok, ok, ResultCode.DEAD, ok, ok, ok, ResultCode.CANCELLED, stale, ok)
-    assert answer.claimed == Claims(ResultCode.OK)
+    assert reply.words == (ok, ok, ResultCode.DEAD, ok, ok, ok, ResultCode.CANCELLED, stale, ok)
+    assert reply.claimed == Claims(ResultCode.OK)
     assert listed(store, State.PENDING) == ["back", "behind"]
     assert listed(store, State.DELAYED) == ["later", "failed"]
     assert sorted(listed(store, State.DEAD)) == ["bad", "spent"]
@@ -71,16 +69,14 @@ def test_outcomes_of_all_kinds_settle_in_one_call(store: Store) -> None:
 
 
 def test_released_jobs_can_be_claimed_by_the_same_call(store: Store) -> None:
-    """The settling is done before the claim, the batch keeps its order."""
     register_worker(store)
     put(store, "a", "b", "c")
     a, b = take(store, want=2)
-    answer = store.exchange(Q, "w1", [Released(a), Released(b)], 3, 0)
-    assert [(claim.id, claim.token) for claim in answer.claimed.claims] == [("a", 2), ("b", 2), ("c", 1)]
+    reply = store.exchange(Q, "w1", [Released(a), Released(b)], 3, 0)
+    assert [(claim.id, claim.token) for claim in reply.claimed.claims] == [("a", 2), ("b", 2), ("c", 1)]
 
 
-def test_nothing_wanted_claims_nothing(store: Store) -> None:
-    """want = 0 settles only, and asks neither lease nor count."""
+def test_exchange_that_wants_no_jobs_only_acknowledges(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b")
     [claim] = take(store)
@@ -88,17 +84,15 @@ def test_nothing_wanted_claims_nothing(store: Store) -> None:
     assert state_of(store, "b") is State.PENDING
 
 
-def test_nothing_to_settle_only_claims(store: Store) -> None:
-    """An idle worker's exchange is a claim."""
+def test_exchange_without_outcomes_only_claims(store: Store) -> None:
     register_worker(store)
     put(store, "a")
-    answer = store.exchange(Q, "w1", [], 5, 0)
-    assert answer.words == ()
-    assert [claim.id for claim in answer.claimed.claims] == ["a"]
+    reply = store.exchange(Q, "w1", [], 5, 0)
+    assert reply.words == ()
+    assert [claim.id for claim in reply.claimed.claims] == ["a"]
 
 
-def test_settles_where_nothing_can_be_claimed(store: Store) -> None:
-    """A pause or a seal stops the claim, not the settling."""
+def test_paused_queue_or_sealed_worker_still_acknowledges(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b", "c")
     one, two = take(store, want=2)
@@ -110,29 +104,26 @@ def test_settles_where_nothing_can_be_claimed(store: Store) -> None:
     assert listed(store, State.PENDING) == ["c"]
 
 
-def test_unregistered_worker_is_told_so(store: Store) -> None:
-    """Its outcomes are stale, its claim unknown."""
+def test_unregistered_worker_can_neither_acknowledge_nor_claim(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b")
     [claim] = take(store)
-    answer = store.exchange(Q, "nobody", [Completed(claim)], 5, 0)
-    assert answer == Exchange((ResultCode.STALE,), Claims(ResultCode.UNKNOWN))
+    reply = store.exchange(Q, "nobody", [Completed(claim)], 5, 0)
+    assert reply == Exchange((ResultCode.STALE,), Claims(ResultCode.UNKNOWN))
 
 
-def test_difference_in_held_settles_and_lists(store: Store) -> None:
-    """The outcomes are done; then both sides compare what is left."""
+def test_wrong_held_count_still_acknowledges_and_returns_the_held_claims(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b", "c", "d")
     claims = take(store, want=3)
-    answer = store.exchange(Q, "w1", [Completed(claims[0])], 5, 0)
-    assert answer.words == (ResultCode.OK,)
-    assert answer.claimed.word is ResultCode.HELD
-    assert {(claim.id, claim.token) for claim in answer.claimed.claims} == {("b", 1), ("c", 1)}
+    reply = store.exchange(Q, "w1", [Completed(claims[0])], 5, 0)
+    assert reply.words == (ResultCode.OK,)
+    assert reply.claimed.word is ResultCode.HELD
+    assert {(claim.id, claim.token) for claim in reply.claimed.claims} == {("b", 1), ("c", 1)}
     assert state_of(store, "d") is State.PENDING
 
 
-def test_exchange_sent_again_settles_nothing_twice(store: Store) -> None:
-    """After a lost answer: `settled`, nothing counted, and the claims of the first sending are listed by `held`."""
+def test_resent_exchange_changes_nothing_and_returns_the_earlier_claims(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b", "c", "d", "e", "f", "g")
     outcomes = [make(claim) for make, claim in zip(OUTCOMES.values(), take(store, want=5), strict=True)]
@@ -147,8 +138,7 @@ def test_exchange_sent_again_settles_nothing_twice(store: Store) -> None:
     assert totals(store)["fenced"] == 0
 
 
-def test_large_exchange_is_one_call_for_the_caller(store: Store) -> None:
-    """More outcomes than one step carries, of three kinds, and more claims than one step answers."""
+def test_exchange_accepts_more_outcomes_than_fit_one_store_call(store: Store) -> None:
     register_worker(store)
     ids = [f"a{n}" for n in range(1200)]
     for start in range(0, 1200, 480):
@@ -158,7 +148,7 @@ def test_large_exchange_is_one_call_for_the_caller(store: Store) -> None:
     done = claims[:700]
     kinds = [OUTCOMES[name] for name in ("complete", "retry", "release")]
     outcomes = [kinds[n % 3](claim) for n, claim in enumerate(done)]
-    answer = store.exchange(Q, "w1", outcomes, 10, len(claims) - 700)
-    assert answer.words == (ResultCode.OK,) * 700
-    assert [claim.id for claim in answer.claimed.claims] == [claim.id for claim in done[2::3]][:10]
-    assert [claim.id for claim in answer.claimed.claims] == ids[2:30:3]
+    reply = store.exchange(Q, "w1", outcomes, 10, len(claims) - 700)
+    assert reply.words == (ResultCode.OK,) * 700
+    assert [claim.id for claim in reply.claimed.claims] == [claim.id for claim in done[2::3]][:10]
+    assert [claim.id for claim in reply.claimed.claims] == ids[2:30:3]

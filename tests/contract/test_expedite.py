@@ -20,8 +20,8 @@ def test_scheduled_jobs_and_retries_join_the_end_of_their_priority(store, clock)
     acknowledge_one(store, retried(active(store, "retry", register_worker(store)), 60_000))
     put(store, "ready", a_job("later", "x" * 2000, delay_ms=60_000), a_job("urgent", delay_ms=60_000, priority=5))
     clock.advance(1000)
-    words = store.expedite(Q, ["later", "retry", "urgent", "later", "ready", "missing"])
-    assert words == [ResultCode.OK] * 3 + [ResultCode.REFUSED] * 2 + [ResultCode.UNKNOWN]
+    codes = store.expedite(Q, ["later", "retry", "urgent", "later", "ready", "missing"])
+    assert codes == [ResultCode.OK] * 3 + [ResultCode.REFUSED] * 2 + [ResultCode.UNKNOWN]
     assert listed(store, State.PENDING) == ["urgent", "ready", "later", "retry"]
     assert {read(store, name).since_ms for name in ("later", "retry", "urgent")} == {store.now_ms()}
     assert read(store, "later").args == ["x" * 2000]

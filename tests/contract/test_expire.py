@@ -25,7 +25,7 @@ def expiring(job_id, *args, **options):
 
 def sweep(store):
     overdue = store.promote(Q).overdue
-    return [job_id for job_id, word in zip(overdue, store.expire(Q, overdue), strict=True) if word is ResultCode.OK]
+    return [job_id for job_id, code in zip(overdue, store.expire(Q, overdue), strict=True) if code is ResultCode.OK]
 
 
 def test_waiting_jobs_expire_in_a_paused_queue(backend, store, clock):

@@ -85,7 +85,7 @@ def test_acknowledgement_too_large_for_one_call_keeps_every_run(backend):
     assert outcomes_by_id(store) == {claim.id: "retried" for claim in claims} | {last.id: "dead"}
 
 
-def test_flood_stays_within_the_limit_and_spares_rare_runs(store, clock):
+def test_many_runs_stay_within_the_size_limit_without_evicting_rare_ones(store, clock):
     [rare] = run_jobs(store, 1, "rare")
     acknowledge(store, [Buried(active(store, "failed"), "buried", an_error())], "flood")
     for _ in range(60):

@@ -1,10 +1,10 @@
-"""Jobs that pass two limiters, as a delivery passes its endpoint's and its host's, and jobs that give up waiting."""
+"""Jobs that need two limiters, such as an endpoint's and its host's, and jobs that give up waiting."""
 
 from batchq.core.gates import GIVE_UP_RECHECK_MS, Gate
 from batchq.core.states import ResultCode, State
 from batchq.job import Completed
 from batchq.stores.maintenance import sweep
-from tests.contract.admissions import end, failed, gate, ids, passing
+from tests.contract.admissions import acknowledge, claim_and_admit, failed, ids, limiter_state
 from tests.support.operations import Q, put, read, register_worker
 
 ENDPOINT = Gate("endpoint", limit=2, keeps_turn=True)
@@ -16,51 +16,55 @@ def advance(backend, store, ms):
     return sweep(store, Q, on_dead=True).expired
 
 
-def test_line_stays_at_the_first_limiter_while_the_second_is_full(backend, store):
+def test_jobs_keep_their_order_at_the_first_limiter_while_the_second_is_full(backend, store):
     host = Gate("host", rate=2, period_ms=1000)
     register_worker(store)
     put(store, *"abcdefgh")
     started = []
     for _ in range(4):
-        claims = passing(store, ENDPOINT, host)
+        claims = claim_and_admit(store, ENDPOINT, host)
         started.append("".join(sorted(ids(claims))))
         for claim in claims:
-            end(store, Completed(claim))
-        assert passing(store, ENDPOINT, host) == []
+            acknowledge(store, Completed(claim))
+        assert claim_and_admit(store, ENDPOINT, host) == []
         assert store.stats(Q).counts["pending"] == 0
         advance(backend, store, 1100)
     assert started == ["ab", "cd", "ef", "gh"]
 
 
-def test_spared_limiter_sees_a_success(backend, store):
+def test_limiter_exempt_from_a_failure_counts_it_as_a_success(backend, store):
     host = CIRCUIT._replace(name="host")
     register_worker(store)
     put(store, "a")
     store.trip(Q, "host", 1)
     backend.advance(1)
-    [probe] = passing(store, CIRCUIT, host)
-    end(store, failed(probe)._replace(spared=(1,)))
-    assert (gate(store, "circuit").phase, gate(store, "host"), read(store, "a").attempt) == ("open", None, 1)
+    [probe] = claim_and_admit(store, CIRCUIT, host)
+    acknowledge(store, failed(probe)._replace(spared=(1,)))
+    assert (limiter_state(store, "circuit").phase, limiter_state(store, "host"), read(store, "a").attempt) == (
+        "open",
+        None,
+        1,
+    )
 
 
 def test_job_gives_up_only_behind_a_failed_probe_and_starts_again_when_requeued(backend, store):
     register_worker(store)
     store.trip(Q, "circuit", 20_000)
     put(store, "a", "b")
-    assert passing(store, CIRCUIT) == []
+    assert claim_and_admit(store, CIRCUIT) == []
     assert advance(backend, store, 20_000) == 0
     put(store, "new")
-    [probe] = passing(store, CIRCUIT)
-    end(store, failed(probe))
+    [probe] = claim_and_admit(store, CIRCUIT)
+    acknowledge(store, failed(probe))
     backend.advance(999)
     assert advance(backend, store, 0) == 0
     # The first in line is woken as the next probe.
     assert advance(backend, store, 1) == 1
     job = read(store, "a")
     assert (job.state, job.reason, job.errors[0]["kind"]) == (State.DEAD, "circuit_open", "CircuitOpen")
-    end(store, failed(*passing(store, CIRCUIT)))
+    acknowledge(store, failed(*claim_and_admit(store, CIRCUIT)))
     assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
-    assert passing(store, CIRCUIT) == []
+    assert claim_and_admit(store, CIRCUIT) == []
     assert advance(backend, store, 1000) == 1
     assert [job.id for job in store.jobs(Q, State.DEAD).jobs] == ["b"]
 
@@ -69,7 +73,7 @@ def test_job_that_waits_only_for_room_does_not_give_up(backend, store):
     limited = CIRCUIT._replace(limit=1)
     register_worker(store)
     put(store, "a", "b")
-    [first] = passing(store, limited)
+    [first] = claim_and_admit(store, limited)
     assert advance(backend, store, GIVE_UP_RECHECK_MS) == 0
-    end(store, Completed(first))
-    assert ids(passing(store, limited)) == ["b"]
+    acknowledge(store, Completed(first))
+    assert ids(claim_and_admit(store, limited)) == ["b"]

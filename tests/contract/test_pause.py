@@ -1,16 +1,25 @@
-"""pause: no claims from this queue."""
+"""Pausing and resuming a queue."""
 
 from __future__ import annotations
 
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed
-from tests.support.operations import OUTCOMES, Q, a_job, acknowledge_one, listed, put, register_worker, take
+from tests.support.operations import (
+    OUTCOMES,
+    Q,
+    a_job,
+    acknowledge_one,
+    is_notified,
+    listed,
+    put,
+    register_worker,
+    take,
+)
 from tests.support.stores import Backend
 
 
 def test_pause_stops_claims_and_nothing_else(store: Store, clock: Backend) -> None:
-    """Enqueues, settling, promotion and cancel go on."""
     register_worker(store)
     put(store, "a", "b", "c", "d", "e", "f")
     claims = take(store, want=5)
@@ -26,8 +35,7 @@ def test_pause_stops_claims_and_nothing_else(store: Store, clock: Backend) -> No
     assert store.claim(Q, "w1", 5, 0).word is ResultCode.PAUSED
 
 
-def test_pause_can_be_repeated(store: Store) -> None:
-    """Twice paused is paused; one resume ends it."""
+def test_one_resume_ends_a_repeated_pause(store: Store) -> None:
     register_worker(store)
     put(store, "a")
     store.pause(Q)
@@ -37,8 +45,7 @@ def test_pause_can_be_repeated(store: Store) -> None:
     assert store.claim(Q, "w1", 1, 0).word is ResultCode.OK
 
 
-def test_pause_is_of_one_queue(store: Store) -> None:
-    """The others go on."""
+def test_pause_affects_only_its_queue(store: Store) -> None:
     for queue in ("mail", "images"):
         register_worker(store, queue=queue)
         put(store, "a", queue=queue)
@@ -49,10 +56,41 @@ def test_pause_is_of_one_queue(store: Store) -> None:
 
 
 def test_queue_can_be_paused_before_its_first_job(store: Store) -> None:
-    """A deploy pauses first and enqueues then. A pause makes no queue."""
     store.pause(Q)
     assert store.queues() == []
     register_worker(store)
     put(store, "a")
     assert store.claim(Q, "w1", 1, 0).word is ResultCode.PAUSED
     assert store.stats(Q).paused is True
+
+
+def test_claims_continue_in_order_after_resume(store: Store) -> None:
+    register_worker(store)
+    put(store, "a", a_job("top", priority=1))
+    store.pause(Q)
+    put(store, "b", a_job("top2", priority=1))
+    store.resume(Q)
+    assert store.stats(Q).paused is False
+    assert [claim.id for claim in take(store, want=5)] == ["top", "top2", "a", "b"]
+
+
+def test_resume_wakes_idle_workers(store: Store) -> None:
+    put(store, "a")
+    store.pause(Q)
+    waiter = store.wake_waiter([Q])
+    try:
+        waiter.arm()
+        while is_notified(waiter, 0.05):  # Discard notifications from before the pause.
+            waiter.arm()
+        store.resume(Q)
+        assert is_notified(waiter)
+    finally:
+        waiter.close()
+
+
+def test_resume_of_a_running_queue_changes_nothing(store: Store) -> None:
+    store.resume(Q)
+    put(store, "a")
+    store.resume(Q)
+    assert listed(store, State.PENDING) == ["a"]
+    assert store.stats(Q).paused is False

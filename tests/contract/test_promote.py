@@ -1,4 +1,4 @@
-"""promote: delayed -> pending, what is due, in the order of fire-times."""
+"""Promoting delayed jobs to pending when they are due."""
 
 from __future__ import annotations
 
@@ -22,8 +22,7 @@ from tests.support.operations import (
 from tests.support.stores import Backend
 
 
-def test_due_jobs_move_in_the_order_of_their_fire_times(store: Store, clock: Backend) -> None:
-    """Not in the order of arrival; what is not due stays."""
+def test_due_jobs_are_promoted_in_order_of_due_time(store: Store, clock: Backend) -> None:
     put(store, a_job("c", delay_ms=30_000), a_job("a", delay_ms=10_000), a_job("b", delay_ms=20_000))
     put(store, a_job("later", delay_ms=500_000), "ready")
     clock.advance(60_000)
@@ -34,7 +33,6 @@ def test_due_jobs_move_in_the_order_of_their_fire_times(store: Store, clock: Bac
 
 
 def test_nothing_is_promoted_early(store: Store, clock: Backend) -> None:
-    """Before the fire-time by the store's own clock nothing moves."""
     put(store, a_job("a", delay_ms=30_000))
     for _ in range(2):
         clock.advance(10_000)
@@ -43,8 +41,7 @@ def test_nothing_is_promoted_early(store: Store, clock: Backend) -> None:
     assert store.promote(Q).moved == 1
 
 
-def test_answer_tells_when_the_next_one_is_due(store: Store, clock: Backend) -> None:
-    """The master sleeps to that, and for ever where none stands there."""
+def test_promote_returns_the_time_until_the_next_due_job(store: Store, clock: Backend) -> None:
     assert store.promote(Q) == Promoted(0, None)
     put(store, a_job("a", delay_ms=30_000), a_job("b", delay_ms=90_000))
     next_in_ms = store.promote(Q).next_in_ms
@@ -59,20 +56,18 @@ def test_answer_tells_when_the_next_one_is_due(store: Store, clock: Backend) -> 
     assert store.promote(Q) == Promoted(1, None)
 
 
-def test_limit_moves_the_earliest_and_says_that_more_are_due(store: Store, clock: Backend) -> None:
-    """A sweep is bounded; full, it is repeated at once."""
+def test_limit_promotes_the_earliest_jobs_and_reports_that_more_are_due(store: Store, clock: Backend) -> None:
     now = store.now_ms()
     put(store, *(a_job(f"a{n}", fire_ms=now + 10_000 + n) for n in range(25)))
     clock.advance(60_000)
     for moved in (10, 10, 5):
-        answer = store.promote(Q, 10)
-        assert answer.moved == moved
-        assert answer.next_in_ms is None or answer.next_in_ms <= 0
+        reply = store.promote(Q, 10)
+        assert reply.moved == moved
+        assert reply.next_in_ms is None or reply.next_in_ms <= 0
     assert listed(store, State.PENDING) == [f"a{n}" for n in range(25)]
 
 
 def test_promoted_jobs_go_to_the_tail_of_their_priority(store: Store, clock: Backend) -> None:
-    """Behind what was ready before, each at its own level, also where the limit cuts between them."""
     now = store.now_ms()
     levels = [0, 5, -5, 5, 0, -5, 0, 5]
     put(store, *(a_job(f"d{n}", priority=p, fire_ms=now + 10_000 + n) for n, p in enumerate(levels)))
@@ -84,7 +79,6 @@ def test_promoted_jobs_go_to_the_tail_of_their_priority(store: Store, clock: Bac
 
 
 def test_default_limit_is_a_thousand(store: Store, clock: Backend) -> None:
-    """More than one script's worth is moved by repeating the call, none lost, none twice."""
     ids = [f"a{n}" for n in range(1300)]
     for start in range(0, 1300, 480):
         put(store, *(a_job(id, delay_ms=10_000) for id in ids[start : start + 480]))
@@ -94,15 +88,13 @@ def test_default_limit_is_a_thousand(store: Store, clock: Backend) -> None:
 
 
 def test_paused_queue_is_promoted(store: Store, clock: Backend) -> None:
-    """A pause stops claims only: what is due becomes ready."""
     put(store, a_job("a", delay_ms=10_000))
     store.pause(Q)
     clock.advance(20_000)
     assert store.promote(Q).moved == 1
 
 
-def test_retries_and_schedules_are_promoted_alike(store: Store, clock: Backend) -> None:
-    """Nothing distinguishes the two."""
+def test_retries_and_delayed_jobs_are_promoted_in_one_order(store: Store, clock: Backend) -> None:
     register_worker(store)
     settled = [active(store, id) for id in ("r1", "r2")]
     store.acknowledge(Q, "w1", [retried(settled[0], 10_000)])
@@ -113,8 +105,7 @@ def test_retries_and_schedules_are_promoted_alike(store: Store, clock: Backend) 
     assert listed(store, State.PENDING) == ["r1", "s1", "r2"]
 
 
-def test_promote_forgets_given_ids_whose_time_is_over(backend: Backend) -> None:
-    """The sweep keeps the memory of ids bounded: afterwards the id is as new."""
+def test_promote_forgets_custom_ids_after_the_remember_period(backend: Backend) -> None:
     store = backend.open(RetentionPeriods(remember_ms=60_000))
     register_worker(store)
     put_in_state(store, State.PENDING, "a", given=True)
@@ -124,8 +115,7 @@ def test_promote_forgets_given_ids_whose_time_is_over(backend: Backend) -> None:
     put(store, a_job("a", given=True))
 
 
-def test_other_queues_are_left_alone(store: Store, clock: Backend) -> None:
-    """A sweep is of one queue."""
+def test_promote_affects_only_its_queue(store: Store, clock: Backend) -> None:
     put(store, a_job("a", delay_ms=10_000), queue="mail")
     put(store, a_job("a", delay_ms=10_000), queue="images")
     clock.advance(20_000)

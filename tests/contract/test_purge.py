@@ -1,4 +1,4 @@
-"""purge: removes rows of a state, counted."""
+"""Deleting jobs by state and id."""
 
 from __future__ import annotations
 
@@ -26,8 +26,7 @@ STATES = [State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD]
 
 
 @pytest.mark.parametrize("state", STATES)
-def test_purged_job_leaves_only_its_count(store: Store, state: State) -> None:
-    """`purged` counts unfinished jobs only: a finished one is counted where it ended."""
+def test_purge_deletes_the_job_and_counts_it_only_if_unfinished(store: Store, state: State) -> None:
     register_worker(store)
     put_in_state(store, state)
     before = totals(store)
@@ -42,7 +41,6 @@ def test_purged_job_leaves_only_its_count(store: Store, state: State) -> None:
     "named", [State.PENDING, State.DELAYED, State.ACTIVE, State.COMPLETED, State.DEAD, State.CANCELLED]
 )
 def test_only_jobs_of_the_named_state_are_purged(store: Store, state: State, named: State) -> None:
-    """A job that moved on meanwhile is not caught by an old list."""
     if named is state:
         named = State.CANCELLED
     register_worker(store)
@@ -53,7 +51,6 @@ def test_only_jobs_of_the_named_state_are_purged(store: Store, state: State, nam
 
 
 def test_active_jobs_are_never_purged(store: Store) -> None:
-    """They are their holder's: cancel them."""
     register_worker(store)
     claim = active(store, "a")
     before = snapshot(store)
@@ -63,8 +60,7 @@ def test_active_jobs_are_never_purged(store: Store) -> None:
     assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
 
 
-def test_purge_counts_what_it_removed(store: Store) -> None:
-    """Unknown ids and those named twice count once or not at all; the others keep their order."""
+def test_purge_does_not_count_unknown_or_repeated_ids(store: Store) -> None:
     put(store, *(a_job(f"a{n}", priority=n % 3) for n in range(9)))
     left = [id for id in listed(store, State.PENDING) if id not in ("a1", "a3", "a8")]
     assert store.purge(Q, State.PENDING, ["a3", "nobody", "a1", "a3", "a8"]) == 3
@@ -72,8 +68,7 @@ def test_purge_counts_what_it_removed(store: Store) -> None:
     assert totals(store)["purged"] == 3
 
 
-def test_purged_id_is_as_new(store: Store) -> None:
-    """A generated id enqueued again is a new job: its token begins at 1, its budgets are whole, no error is left."""
+def test_reused_id_of_a_purged_job_starts_without_attempts_or_errors(store: Store) -> None:
     register_worker(store)
     put_in_state(store, State.DEAD)
     assert store.purge(Q, State.DEAD, ["a"]) == 1
@@ -84,24 +79,21 @@ def test_purged_id_is_as_new(store: Store) -> None:
     assert (job.errors, job.priority) == ((), 0)
 
 
-def test_purged_priority_does_not_pass_on(store: Store) -> None:
-    """Nor does the place of the old life."""
+def test_reused_id_of_a_purged_job_does_not_inherit_its_priority(store: Store) -> None:
     put(store, a_job("a", priority=9), "b")
     store.purge(Q, State.PENDING, ["a"])
     put(store, "a")
     assert listed(store, State.PENDING) == ["b", "a"]
 
 
-def test_more_ids_than_one_step_carries(store: Store) -> None:
-    """A caller may name any number."""
+def test_purge_accepts_more_ids_than_fit_one_store_call(store: Store) -> None:
     ids = [f"a{n}" for n in range(1100)]
     store.enqueue(Q, [a_job(id) for id in ids])
     assert store.purge(Q, State.PENDING, ids[:1050]) == 1050
     assert listed(store, State.PENDING) == ids[1050:]
 
 
-def test_purge_of_nothing(store: Store) -> None:
-    """No ids, nothing to count."""
+def test_purge_without_ids_changes_nothing(store: Store) -> None:
     register_worker(store)
     assert store.purge(Q, State.DEAD, []) == 0
     assert take(store) == []

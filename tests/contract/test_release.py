@@ -1,4 +1,4 @@
-"""release: active -> pending, at the head of its priority. Not the job's fault: the attempt is forgiven."""
+"""Releasing claimed jobs to the front of the queue without using an attempt."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ from tests.support.operations import (
 )
 
 
-def test_released_job_is_pending_and_forgiven(store: Store) -> None:
-    """It comes back as the same attempt, under a new token."""
+def test_released_job_is_pending_and_uses_no_attempt(store: Store) -> None:
     register_worker(store)
     claim = active(store, "a")
     assert store.acknowledge(Q, "w1", [Released(claim)]) == [ResultCode.OK]
@@ -33,8 +32,7 @@ def test_released_job_is_pending_and_forgiven(store: Store) -> None:
     assert nonzero(store) == {"enqueued": 1, "released": 1}
 
 
-def test_released_batch_goes_to_the_head_in_its_order(store: Store) -> None:
-    """Nobody loses the place in the queue to a planned stop."""
+def test_released_jobs_go_to_the_front_in_their_order(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b", "c", "d", "e")
     a, b, c = take(store, want=3)
@@ -44,7 +42,6 @@ def test_released_batch_goes_to_the_head_in_its_order(store: Store) -> None:
 
 
 def test_later_release_goes_before_an_earlier_one(store: Store) -> None:
-    """The head is the head."""
     register_worker(store)
     put(store, "a", "b", "c", "d")
     a, b, c = take(store, want=3)
@@ -53,8 +50,7 @@ def test_later_release_goes_before_an_earlier_one(store: Store) -> None:
     assert listed(store, State.PENDING) == ["a", "b", "c", "d"]
 
 
-def test_each_goes_to_the_head_of_its_own_priority(store: Store) -> None:
-    """A released job never overtakes a higher priority, nor waits behind its own."""
+def test_released_job_goes_to_the_front_of_its_own_priority(store: Store) -> None:
     register_worker(store)
     levels = {"p5": 5, "p5b": 5, "p0": 0, "p0b": 0, "m5": -5, "m5b": -5}
     put(store, *(a_job(id, priority=level) for id, level in levels.items()))
@@ -66,8 +62,7 @@ def test_each_goes_to_the_head_of_its_own_priority(store: Store) -> None:
     assert [claim.id for claim in take(store, want=20)] == ["p5", "p5b", "p5c", "p0", "p0b", "p0c", "m5", "m5b", "m5c"]
 
 
-def test_batch_of_more_than_one_step_keeps_its_order(store: Store) -> None:
-    """A release of 1100 claims is split by the store, and nobody sees it in the order."""
+def test_release_larger_than_one_store_call_keeps_its_order(store: Store) -> None:
     register_worker(store)
     ids = [f"a{n}" for n in range(1150)]
     for start in range(0, 1150, 480):
@@ -80,8 +75,7 @@ def test_batch_of_more_than_one_step_keeps_its_order(store: Store) -> None:
     assert [claim.id for claim in take_all(store)] == ids[:1100]
 
 
-def test_interrupted_run_leaves_a_note(store: Store) -> None:
-    """A run cut off by a planned stop can be read from the job; one that never started leaves nothing."""
+def test_release_records_an_error_only_for_an_interrupted_run(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b")
     ran, waited = take(store, want=2)
@@ -90,8 +84,7 @@ def test_interrupted_run_leaves_a_note(store: Store) -> None:
     assert read(store, "b").errors == ()
 
 
-def test_marked_job_is_cancelled_instead(store: Store) -> None:
-    """A cancel mark ends it: it does not go back to the queue."""
+def test_released_job_with_a_cancellation_request_is_cancelled(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b", "c")
     claims = take(store, want=3)
@@ -105,8 +98,7 @@ def test_marked_job_is_cancelled_instead(store: Store) -> None:
     assert nonzero(store) == {"enqueued": 3, "released": 2, "cancelled": 1}
 
 
-def test_paused_queue_takes_releases(store: Store) -> None:
-    """A pause stops claims and nothing else."""
+def test_paused_queue_accepts_releases(store: Store) -> None:
     register_worker(store)
     claim = active(store, "a")
     store.pause(Q)

@@ -1,4 +1,4 @@
-"""requeue: dead, or completed and kept -> pending. Budgets start afresh, the token keeps counting."""
+"""Requeuing dead and completed jobs, optionally with new arguments."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ import pytest
 
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
-from batchq.job import Completed
+from batchq.job import Buried, Completed, Edit, NewJob, pack_row
 from tests.support.operations import (
     OUTCOMES,
     Q,
@@ -31,8 +31,7 @@ from tests.support.operations import (
 from tests.support.stores import Backend
 
 
-def test_dead_job_is_pending_with_fresh_budgets(store: Store, clock: Backend) -> None:
-    """Its attempts, crashes and losses are forgiven, its errors kept, its token grows on."""
+def test_requeue_resets_attempts_but_keeps_errors_and_the_token(store: Store, clock: Backend) -> None:
     register_worker(store, "w1")
     register_worker(store, "w2")
     claim = active(store, "a")
@@ -41,8 +40,8 @@ def test_dead_job_is_pending_with_fresh_budgets(store: Store, clock: Backend) ->
     for n in (1, 2):
         clock.advance(20_000)
         [claim] = take(store, "w2")
-        word = acknowledge_one(store, retried(claim, cause="crashed", max_attempts=2, error=an_error(f"e{n}")), "w2")
-    assert word is ResultCode.DEAD
+        code = acknowledge_one(store, retried(claim, cause="crashed", max_attempts=2, error=an_error(f"e{n}")), "w2")
+    assert code is ResultCode.DEAD
     assert (read(store, "a").lost, read(store, "a").crashes) == (1, 2)
     assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     job = read(store, "a")
@@ -55,7 +54,6 @@ def test_dead_job_is_pending_with_fresh_budgets(store: Store, clock: Backend) ->
 
 
 def test_old_claims_of_a_requeued_job_are_stale(store: Store) -> None:
-    """The token never goes back."""
     register_worker(store, "w1")
     claim = active(store, "a")
     assert acknowledge_one(store, OUTCOMES["bury"](claim)) is ResultCode.OK
@@ -66,7 +64,6 @@ def test_old_claims_of_a_requeued_job_are_stale(store: Store) -> None:
 
 
 def test_kept_completed_job_runs_again_without_its_old_result(store: Store) -> None:
-    """The result of the last run is not the result of the next."""
     register_worker(store)
     put_in_state(store, State.COMPLETED)
     assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
@@ -80,7 +77,6 @@ def test_kept_completed_job_runs_again_without_its_old_result(store: Store) -> N
 
 
 def test_requeued_jobs_go_to_the_tail_of_their_priority(store: Store) -> None:
-    """They came last, in the order of the call."""
     register_worker(store)
     put(store, a_job("d5", priority=5), a_job("d0"), a_job("e0"))
     for claim in take(store, want=3):
@@ -93,7 +89,6 @@ def test_requeued_jobs_go_to_the_tail_of_their_priority(store: Store) -> None:
 
 @pytest.mark.parametrize("state", [State.PENDING, State.DELAYED, State.ACTIVE])
 def test_unfinished_job_is_refused(store: Store, state: State) -> None:
-    """It has not ended: nothing is changed."""
     register_worker(store)
     put_in_state(store, state)
     before = snapshot(store)
@@ -101,20 +96,18 @@ def test_unfinished_job_is_refused(store: Store, state: State) -> None:
     assert snapshot(store) == before
 
 
-def test_words_of_a_batch_come_in_its_order(store: Store) -> None:
-    """Some go, some don't; an id named twice goes once."""
+def test_result_codes_follow_the_order_of_the_ids(store: Store) -> None:
     register_worker(store)
     put_in_state(store, State.DEAD, "dead")
     put_in_state(store, State.COMPLETED, "completed")
     put_in_state(store, State.ACTIVE, "active")
-    words = store.requeue(Q, ["nobody", "dead", "active", "completed", "dead"]).codes
-    assert words == [ResultCode.UNKNOWN, ResultCode.OK, ResultCode.REFUSED, ResultCode.OK, ResultCode.REFUSED]
+    codes = store.requeue(Q, ["nobody", "dead", "active", "completed", "dead"]).codes
+    assert codes == [ResultCode.UNKNOWN, ResultCode.OK, ResultCode.REFUSED, ResultCode.OK, ResultCode.REFUSED]
     assert listed(store, State.PENDING) == ["dead", "completed"]
     assert totals(store)["requeued"] == 2
 
 
-def test_job_can_die_and_be_requeued_for_ever(store: Store) -> None:
-    """Totals count each death and each return; the law holds."""
+def test_job_can_die_and_be_requeued_repeatedly(store: Store) -> None:
     register_worker(store)
     claim = active(store, "a")
     for n in range(1, 6):
@@ -125,8 +118,7 @@ def test_job_can_die_and_be_requeued_for_ever(store: Store) -> None:
     assert nonzero(store) == {"enqueued": 1, "requeued": 5, "dead": 5}
 
 
-def test_expired_result_can_t_be_requeued(store: Store, clock: Backend) -> None:
-    """What is over is gone."""
+def test_job_whose_result_expired_cannot_be_requeued(store: Store, clock: Backend) -> None:
     register_worker(store)
     acknowledge_one(store, Completed(active(store, "a"), b"1", 60_000))
     clock.advance(120_000)
@@ -134,21 +126,19 @@ def test_expired_result_can_t_be_requeued(store: Store, clock: Backend) -> None:
     assert store.requeue(Q, ["a"]).codes == [ResultCode.UNKNOWN]
 
 
-def test_more_ids_than_one_step_carries(store: Store) -> None:
-    """The whole morgue, in its order."""
+def test_requeue_accepts_more_ids_than_fit_one_store_call(store: Store) -> None:
     register_worker(store)
     ids = [f"a{n}" for n in range(1000)]
     store.enqueue(Q, [a_job(id) for id in ids])
-    held: list = []  # type: ignore[type-arg]
+    held: list = []
     while got := store.claim(Q, "w1", 480, len(held)).claims:
         held += got
-    assert store.acknowledge(Q, "w1", [OUTCOMES["bury"](claim) for claim in held]) == [ResultCode.OK] * 1000  # type: ignore[misc]
+    assert store.acknowledge(Q, "w1", [OUTCOMES["bury"](claim) for claim in held]) == [ResultCode.OK] * 1000
     assert store.requeue(Q, ids).codes == [ResultCode.OK] * 1000
     assert listed(store, State.PENDING) == ids
 
 
-def test_dead_job_whose_row_is_gone_leaves_nothing_behind(backend: Backend) -> None:
-    """Its id is free after a while, and a new job of that id has none of its priority."""
+def test_dead_job_with_missing_data_leaves_nothing_behind(backend: Backend) -> None:
     store = backend.open()
     register_worker(store)
     claim = active(store, "a", given=True, priority=5)
@@ -159,3 +149,22 @@ def test_dead_job_whose_row_is_gone_leaves_nothing_behind(backend: Backend) -> N
     store.promote(Q)
     put(store, a_job("a", given=True))
     assert read(store, "a").priority == 0
+
+
+def test_each_job_gets_its_own_new_arguments_and_a_damaged_job_is_refused(store):
+    row, large = pack_row("send", [1], {"to": "old"}, max_attempts=3), "x" * 700_000
+    ids = ["args", "kwargs", "plain", "damaged"]
+    put(store, *(NewJob(job_id, b'{"job":7}' if job_id == "damaged" else row) for job_id in ids))
+    worker = register_worker(store)
+    store.acknowledge(Q, worker, [Buried(claim, "buried", an_error()) for claim in take(store, worker, 4)])
+    edits = {"args": Edit([large]), "kwargs": Edit(kwargs={"é": large}), "damaged": Edit([]), "missing": Edit([])}
+    assert store.requeue(Q, [*ids, "missing"], edits).codes == [ResultCode.OK] * 3 + [
+        ResultCode.REFUSED,
+        ResultCode.UNKNOWN,
+    ]
+    assert [(job.args, job.kwargs, job.max_attempts, len(job.errors)) for job in store.jobs(Q, State.PENDING).jobs] == [
+        ([large], {"to": "old"}, 3, 1),
+        ([1], {"é": large}, 3, 1),
+        ([1], {"to": "old"}, 3, 1),
+    ]
+    assert store.purge(Q, State.DEAD, ["damaged"]) == 1

@@ -146,14 +146,14 @@ def test_a_lost_or_damaged_record_is_restored(store, clock):
         assert counts(store) == (n, 0, 0)
 
 
-def test_a_clock_that_is_set_back(store, clock):
+def test_clock_set_back_neither_repeats_ticks_nor_stalls_the_schedule(store, clock):
     run = master(store, every=1)
     for step_ms, runs in [(1000, 1), (-5000, 1), (5000, 1), (1000, 2), (-DAY_MS, 2), (1000, 3)]:
         tick(clock, run, ms=step_ms)
         assert counts(store) == (runs, 0, 0)
 
 
-def test_more_schedules_than_fit_one_call(store, clock):
+def test_all_schedules_run_when_they_exceed_one_store_call(store, clock):
     tick(clock, master(store, [f"s{n}" for n in range(260)], every=1))
     assert [one.runs for one in list_schedules(store)] == [1] * 260
 

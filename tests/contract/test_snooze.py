@@ -1,4 +1,4 @@
-"""snooze: active -> delayed. Not a failure: the attempt is forgiven."""
+"""Snoozing jobs, which delays them without using an attempt."""
 
 from __future__ import annotations
 
@@ -12,8 +12,7 @@ from tests.support.operations import Q, acknowledge_one, active, listed, nonzero
 from tests.support.stores import Backend
 
 
-def test_snoozed_job_is_delayed_and_forgiven(store: Store, clock: Backend) -> None:
-    """It comes back as the same attempt, under a new token."""
+def test_snoozed_job_is_delayed_and_uses_no_attempt(store: Store, clock: Backend) -> None:
     register_worker(store)
     claim = active(store, "a")
     before = store.now_ms()
@@ -29,7 +28,6 @@ def test_snoozed_job_is_delayed_and_forgiven(store: Store, clock: Backend) -> No
 
 @pytest.mark.parametrize("delay_ms", [0, 1, 99, -5])
 def test_snooze_is_at_least_100_ms(store: Store, delay_ms: int) -> None:
-    """A handler that snoozes for nothing does not spin."""
     register_worker(store)
     claim = active(store, "a")
     before = store.now_ms()
@@ -37,15 +35,13 @@ def test_snooze_is_at_least_100_ms(store: Store, delay_ms: int) -> None:
     assert before + SNOOZE_MIN_MS <= read(store, "a").since_ms <= store.now_ms() + SNOOZE_MIN_MS + 1
 
 
-def test_snooze_past_the_end_of_time_ends_there(store: Store) -> None:
-    """An outcome is never refused for its delay."""
+def test_snooze_is_capped_at_the_maximum_due_time(store: Store) -> None:
     register_worker(store)
     assert acknowledge_one(store, Snoozed(active(store, "a"), 10**15)) is ResultCode.OK
     assert read(store, "a").since_ms == MAX_FIRE_MS
 
 
-def test_snoozes_spend_no_budget_ever(store: Store, clock: Backend) -> None:
-    """However often: the attempt stays the first."""
+def test_repeated_snoozes_never_use_an_attempt(store: Store, clock: Backend) -> None:
     register_worker(store)
     claim = active(store, "a")
     for n in range(1, 21):
@@ -55,8 +51,7 @@ def test_snoozes_spend_no_budget_ever(store: Store, clock: Backend) -> None:
         assert (claim.token, claim.attempt) == (n + 1, 1)
 
 
-def test_marked_job_is_cancelled_instead(store: Store) -> None:
-    """A cancel mark ends it."""
+def test_snoozed_job_with_a_cancellation_request_is_cancelled(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b")
     one, two = take(store, want=2)

@@ -1,4 +1,4 @@
-"""The law of the totals, over a long life and under threads."""
+"""A queue's totals, which account for every job, also under concurrent use."""
 
 from __future__ import annotations
 
@@ -28,8 +28,7 @@ from tests.support.operations import (
 from tests.support.stores import Backend
 
 
-def test_each_total_counts_its_move(store: Store, clock: Backend) -> None:
-    """One job through each move: the totals name them all."""
+def test_each_operation_increments_its_total(store: Store, clock: Backend) -> None:
     register_worker(store, "w1")
     register_worker(store, "w2")
     names = ["completed", "retried", "spent", "crashed", "timed", "buried", "snoozed", "released", "marked", "lost"]
@@ -75,8 +74,7 @@ def test_each_total_counts_its_move(store: Store, clock: Backend) -> None:
     assert store.stats(Q).counts == {"pending": 6, "delayed": 0, "active": 0, "completed": 0, "dead": 2}
 
 
-def test_law_holds_after_every_step_of_a_random_life(store: Store, clock: Backend) -> None:
-    """Hundreds of moves drawn from a fixed seed, on jobs that may or may not be there."""
+def test_totals_account_for_every_job_during_random_operations(store: Store, clock: Backend) -> None:
     rng = random.Random(20260101)
     workers = [register_worker(store, f"w{n}") for n in range(3)]
     claims: list[tuple[str, Claim]] = []
@@ -106,8 +104,7 @@ def test_law_holds_after_every_step_of_a_random_life(store: Store, clock: Backen
     assert totals(store)["enqueued"] > 20
 
 
-def test_threads_on_one_store_share_the_work_without_a_seam(store: Store) -> None:
-    """Four threads claim and settle at once: every job once, and the law holds in every look from a fifth."""
+def test_concurrent_workers_run_each_job_once_and_totals_stay_consistent(store: Store) -> None:
     ids = [f"j{n}" for n in range(400)]
     store.enqueue(Q, [a_job(id) for id in ids])
     workers = [register_worker(store, f"w{n}") for n in range(4)]
@@ -119,54 +116,53 @@ def test_threads_on_one_store_share_the_work_without_a_seam(store: Store) -> Non
         try:
             outcomes: list[Outcome] = []
             while True:
-                answer = store.exchange(Q, worker, outcomes, 7, 0)
-                assert set(answer.words) <= {ResultCode.OK}
-                assert answer.claimed.word is ResultCode.OK
-                if not answer.claimed.claims:
+                reply = store.exchange(Q, worker, outcomes, 7, 0)
+                assert set(reply.words) <= {ResultCode.OK}
+                assert reply.claimed.word is ResultCode.OK
+                if not reply.claimed.claims:
                     return
-                got[worker] += [claim.id for claim in answer.claimed.claims]
-                outcomes = [Completed(claim) for claim in answer.claimed.claims]
-        except BaseException as error:  # noqa: BLE001 - a thread's failure is the test's
+                got[worker] += [claim.id for claim in reply.claimed.claims]
+                outcomes = [Completed(claim) for claim in reply.claimed.claims]
+        except BaseException as error:  # noqa: BLE001 - the main thread asserts on it
             failures.append(error)
 
-    def look() -> None:
+    def check_stats() -> None:
         try:
             while not done.is_set():
                 stats = store.stats(Q)
-                stand = stats.counts["pending"] + stats.counts["active"] + stats.totals["completed"]
-                assert stand == stats.totals["enqueued"], stats
-        except BaseException as error:  # noqa: BLE001 - a thread's failure is the test's
+                accounted = stats.counts["pending"] + stats.counts["active"] + stats.totals["completed"]
+                assert accounted == stats.totals["enqueued"], stats
+        except BaseException as error:  # noqa: BLE001 - the main thread asserts on it
             failures.append(error)
 
-    looker = threading.Thread(target=look)
-    looker.start()
+    checker = threading.Thread(target=check_stats)
+    checker.start()
     threads = [threading.Thread(target=work, args=(worker,)) for worker in workers]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(60)
     done.set()
-    looker.join(10)
+    checker.join(10)
     assert failures == []
     assert Counter(id for taken in got.values() for id in taken) == Counter(ids)
     assert totals(store)["completed"] == 400
 
 
-def test_threads_enqueue_at_once(store: Store) -> None:
-    """Four producers, two of them with the same ids: each job once."""
-    words: list[ResultCode] = []
+def test_concurrent_producers_store_each_id_once(store: Store) -> None:
+    codes: list[ResultCode] = []
     lock = threading.Lock()
 
     def produce(name: str) -> None:
         for n in range(50):
-            answer = store.enqueue(Q, [a_job(f"{name}{n}"), a_job(f"{name}{n}-b", priority=n % 3)]).codes
+            reply = store.enqueue(Q, [a_job(f"{name}{n}"), a_job(f"{name}{n}-b", priority=n % 3)]).codes
             with lock:
-                words.extend(answer)
+                codes.extend(reply)
 
     threads = [threading.Thread(target=produce, args=(name,)) for name in ("a", "b", "same", "same")]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join(60)
-    assert Counter(words) == {ResultCode.OK: 300, ResultCode.KNOWN: 100}
+    assert Counter(codes) == {ResultCode.OK: 300, ResultCode.KNOWN: 100}
     assert len(listed(store, State.PENDING)) == 300

@@ -32,11 +32,11 @@ def debounced(job_id, *args, **policy):
     return unique(job_id, *args, debounce_ms=1000, max_wait_ms=3000, **policy)
 
 
-def test_duplicates_get_the_holder_across_chunks(store):
+def test_duplicates_return_the_id_of_the_key_holder_across_chunks(store):
     jobs = [a_job("plain"), *(unique(f"j{n}", n, unique=f"k{n % 2}") for n in range(1002)), a_job("plain")]
-    words = store.enqueue(Q, jobs)
-    assert words.codes == [ResultCode.OK] * 3 + [ResultCode.KNOWN] * 1001
-    assert words.holders == {f"j{n}": f"j{n % 2}" for n in range(2, 1002)}
+    results = store.enqueue(Q, jobs)
+    assert results.codes == [ResultCode.OK] * 3 + [ResultCode.KNOWN] * 1001
+    assert results.holders == {f"j{n}": f"j{n % 2}" for n in range(2, 1002)}
     assert listed(store, State.PENDING) == ["plain", "j0", "j1"]
     assert (read(store, "j1").args, read(store, "j1").unique) == ([1], "k1")
 
@@ -88,11 +88,11 @@ def test_requeue_needs_the_key(store):
         put(store, job)
         acknowledge_one(store, Buried(*take(store), "buried", an_error()))
     put(store, unique("new"))
-    words = store.requeue(Q, ["a", "plain"])
-    assert (words.codes, words.holders) == ([ResultCode.DUPLICATE, ResultCode.OK], {"a": "new"})
+    results = store.requeue(Q, ["a", "plain"])
+    assert (results.codes, results.holders) == ([ResultCode.DUPLICATE, ResultCode.OK], {"a": "new"})
     store.cancel(Q, ["new"])
-    words = store.requeue(Q, ["a", "b"])
-    assert (words.codes, words.holders) == ([ResultCode.OK, ResultCode.DUPLICATE], {"b": "a"})
+    results = store.requeue(Q, ["a", "b"])
+    assert (results.codes, results.holders) == ([ResultCode.OK, ResultCode.DUPLICATE], {"b": "a"})
     assert offer(store, unique("c")) == "a"
 
 
@@ -104,8 +104,8 @@ def test_job_that_is_not_created_takes_no_key(backend, store):
     with pytest.raises(ConfigError, match="job late"):
         store.enqueue(Q, [unique("a"), unique("b"), a_job("late", fire_ms=2**41)])
     assert index_size(backend, store) == 0
-    words = store.enqueue(Q, [unique("plain"), unique("remembered")._replace(given=True), unique("a")])
-    assert (words.codes, words.holders) == ([ResultCode.KNOWN, ResultCode.KNOWN, ResultCode.OK], {})
+    results = store.enqueue(Q, [unique("plain"), unique("remembered")._replace(given=True), unique("a")])
+    assert (results.codes, results.holders) == ([ResultCode.KNOWN, ResultCode.KNOWN, ResultCode.OK], {})
 
 
 def test_duplicate_needs_no_room_and_joins_no_batch(store):
@@ -140,10 +140,10 @@ def test_debounce_waits_at_most_max_wait(store, clock):
 
 def test_resent_call_does_not_restore_old_arguments(store):
     call = [debounced("a", 1), debounced("b", 2)]
-    store.enqueue(Q, call, IdempotencyKey("lane", 1))
+    store.enqueue(Q, call, IdempotencyKey("stream", 1))
     assert read(store, "a").args == [2]
     offer(store, debounced("c", 3))
-    assert store.enqueue(Q, call, IdempotencyKey("lane", 1)).codes == [ResultCode.AGAIN] * 2
+    assert store.enqueue(Q, call, IdempotencyKey("stream", 1)).codes == [ResultCode.AGAIN] * 2
     assert read(store, "a").args == [3]
 
 

@@ -16,7 +16,7 @@ DEBOUNCED_KEY, EXCLUSIVE_KEY, MIXED_KEY = "debounced", "exclusive", "mixed"
 
 @dataclass(frozen=True)
 class FromNow:
-    """Stands for the datetime that is this long after the call."""
+    """A datetime that is this long after the call."""
 
     seconds: int
 
@@ -61,7 +61,7 @@ NOT_STORED = {
     *("validate", "signature", "batch", "linger", "bisect"),
 }
 
-#: Redis stores a note inside a small row, and moves it out when the two grow.
+#: Redis stores attempt metadata inline with a small job, and separately when the two grow.
 PADDINGS = ["", "", "x" * 700, "x" * 2000]
 
 

@@ -9,16 +9,18 @@ from tests.support.operations import Q, pages
 
 
 def compare(store, model):
-    """Also empties the outbox."""
+    """Assert that the store matches the model, and consume its workflow events."""
     stats = store.stats(Q)
     assert unaccounted(stats.counts, stats.totals) == 0
     assert stats.totals | {"forwarded": 0} == {name: model.totals[name] for name in TOTALS}
     assert stats.counts == {state: len(model.in_state(state)) for state in COUNTED}
     assert (stats.paused, stats.dead_calls) == (model.is_paused, len(model.dead_calls) + len(model.dead_callers))
     assert {worker: "ok" if end else "sealed" for worker, end in store.leases(Q).ends.items()} == model.leases
-    gates = {gate.name: (gate.busy, gate.waiting, gate.phase, gate.failures) for gate in store.gates(Q)}
-    assert {name: state for name, state in gates.items() if state != IDLE} == model.limiters.states()
-    assert stats.limited == sum(waiting for _, waiting, _, _ in gates.values())
+    limiters = {
+        limiter.name: (limiter.busy, limiter.waiting, limiter.phase, limiter.failures) for limiter in store.gates(Q)
+    }
+    assert {name: state for name, state in limiters.items() if state != IDLE} == model.limiters.states()
+    assert stats.limited == sum(waiting for _, waiting, _, _ in limiters.values())
     jobs = {job.id: job for state in COUNTED if stats.counts[state] for job in pages(store, state)}
     assert jobs.keys() == model.jobs.keys()
     for job_id, job in jobs.items():
@@ -35,10 +37,10 @@ def compare(store, model):
         assert (counts, found.closed) == (batch.counts, batch.is_closed)
         assert (found.ended_ms is None) == (batch.unfinished > 0)
     entries = store.workflows().poll(Q).entries
-    assert [entry.text.decode().partition(" ")[2] for entry in entries] == model.outbox
+    assert [entry.text.decode().partition(" ")[2] for entry in entries] == model.workflow_events
     if entries:
         store.workflows().remove(Q, entries)
-        model.outbox.clear()
+        model.workflow_events.clear()
 
 
 def stored_facts(job):

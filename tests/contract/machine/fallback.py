@@ -12,19 +12,19 @@ from tests.support.operations import Q
 
 
 class FallbackSpool:
-    def __init__(self, store, limits, folder, clock):
+    def __init__(self, store, retention, folder, clock):
         self._folder, self._clock = folder, clock
         self._new = Path(Layout(str(folder)).new)
         self._drain = (RedisDrain if store.traits.kind == "redis" else DatabaseDrain)(
-            store, folder, limits, clock=clock
+            store, folder, retention, clock=clock
         )
         #: The calls, idempotency key, name and content of each file. Only the first may be in the inbox.
         self.files = []
         self._is_first_in_inbox = False
 
-    def add(self, calls, mark):
-        [name] = drop(self._folder, [(Q, call.job) for call in calls], mark=mark, maybe=True, clock=self._clock)
-        self.files.append((calls, mark, name, (self._new / name).read_bytes()))
+    def add(self, calls, key):
+        [name] = drop(self._folder, [(Q, call.job) for call in calls], mark=key, maybe=True, clock=self._clock)
+        self.files.append((calls, key, name, (self._new / name).read_bytes()))
         (self._new / name).unlink()
 
     def forward(self, rng):

@@ -63,7 +63,7 @@ class Guarantees:
         name = call.options.get("sequence")
         return Work(call, self._sequences[name] if name else [], "halt_on_dead" in call.options)
 
-    def started(self, job_id, call, gates, admitted_ms, now_ms):
+    def started(self, job_id, call, limiters, admitted_ms, now_ms):
         work = self._works.get(job_id)
         if work is None:
             return
@@ -71,12 +71,12 @@ class Guarantees:
         assert work.sequence[0] is work, "a job started before an earlier one of its sequence had ended"
         is_scheduled = call.options.keys() & {"delay", "at"} and not work.is_expedited
         assert not is_scheduled or call.due_ms <= now_ms, "a job started before its time"
-        for gate in gates:
-            running = sum(gate in other for _, other in self._running.values())
-            assert not gate.limit or running < gate.limit, f"{gate} is exceeded"
-            times = self._admitted_ms[gate.name] = sorted([*self._admitted_ms[gate.name], admitted_ms])
-            pairs = zip(times, times[gate.rate :], strict=False)
-            assert all(last - first >= gate.period_ms for first, last in pairs), f"{gate} is exceeded"
+        for limiter in limiters:
+            running = sum(limiter in other for _, other in self._running.values())
+            assert not limiter.limit or running < limiter.limit, f"{limiter} is exceeded"
+            times = self._admitted_ms[limiter.name] = sorted([*self._admitted_ms[limiter.name], admitted_ms])
+            pairs = zip(times, times[limiter.rate :], strict=False)
+            assert all(last - first >= limiter.period_ms for first, last in pairs), f"{limiter} is exceeded"
         if call.key == DEBOUNCED_KEY and not work.is_forced:
             is_forgotten = now_ms - self._newest_started_ms >= self._remember_ms
             assert is_forgotten or call.made_ms >= self._newest_started_ms, "an older call started after a newer one"
@@ -85,7 +85,7 @@ class Guarantees:
             same = [work, *(other for other, _ in self._running.values() if other.call.key == call.key)]
             assert sum(not (one.is_cancel_requested or one.is_forced) for one in same) <= 1, "a unique job runs twice"
         self._started.add(call)
-        self._running[job_id] = work, gates
+        self._running[job_id] = work, limiters
 
     def stopped(self, job_id):
         self._running.pop(job_id, None)

@@ -1,4 +1,4 @@
-"""The model of limiters. It predicts every admission. A store chooses when to wake jobs, and the model judges that."""
+"""The model of limiters. It predicts every admission. A store chooses when to wake jobs, and the model checks that."""
 
 import itertools
 import math
@@ -147,7 +147,7 @@ class Limiters:
             limiter.woken |= set(woken)
             limiter.woke_ms = now_ms
 
-    def check_nobody_waits_needlessly(self, promoted_ms):
+    def check_no_job_waits_needlessly(self, promoted_ms):
         """A limiter that had room at the last `promote` must have woken a job."""
         for name, limiter in self.by_name.items():
             if limiter.waiting and limiter.room(promoted_ms) > 0:

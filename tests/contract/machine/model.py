@@ -1,4 +1,4 @@
-"""A model of one queue, in plain lists and dicts. It predicts each result code, job, total and outbox entry."""
+"""A model of one queue, in plain lists and dicts. It predicts each result code, job, total and workflow event."""
 
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field
@@ -94,7 +94,7 @@ class Model:
         self.leases = dict.fromkeys(workers, "ok")
         self.is_paused = False
         self.totals = Counter()
-        self.used_marks = set()
+        self.used_keys = set()
         #: When each job with an id from its caller was deleted.
         self.deleted_ms = {}
         #: By key: the unfinished job that took it last, and when the newest debounced call that has started was made.
@@ -104,7 +104,7 @@ class Model:
         #: The jobs that hold a place in each sequence.
         self.sequences = defaultdict(list)
         self.batches = {}
-        self.outbox = []
+        self.workflow_events = []
         #: `on_dead` calls by job id: the time of death of those that wait, and the worker and tries of the others.
         self.dead_calls, self.dead_callers = {}, {}
 
@@ -193,7 +193,7 @@ class Model:
         return reasons
 
     def enqueue(self, calls):
-        """Return what `decide` says of each call."""
+        """Apply the calls, and return the result of `decide` for each."""
         decisions, postponed = [], []
         for call in calls:
             decisions.append(self.decide(call))
@@ -256,24 +256,24 @@ class Model:
 
     def admit(self, worker, admissions, again):
         codes, refused = [], []
-        for claim, gates in admissions:
+        for claim, limiters in admissions:
             job = self.current(worker, claim)
             codes.append("ok" if job else "settled" if again else "stale")
             if job is None or job.permits:
                 continue
             if job.is_cancelled or self._may_not_start(job):
                 refused.append((len(codes) - 1, job, "superseded"))
-            elif not self._pass_limiters(job, gates):
+            elif not self._pass_limiters(job, limiters):
                 refused.append((len(codes) - 1, job, "parked"))
             elif job.has_taken_key and job.call.is_debounced:
                 self.started_ms[job.call.key] = job.call.made_ms
         self._apply(refused, codes, on_dead=False)
         return ["parked" if code == "ok" and n in {n for n, *_ in refused} else code for n, code in enumerate(codes)]
 
-    def _pass_limiters(self, job, gates):
-        if give_up_ms := min((gate.give_up_ms for gate in gates if gate.give_up_ms), default=0):
+    def _pass_limiters(self, job, limiters):
+        if give_up_ms := min((gate.give_up_ms for gate in limiters if gate.give_up_ms), default=0):
             job.report_ms = job.report_ms or self.now_ms + give_up_ms
-        return self.limiters.admit(job, gates, self.now_ms)
+        return self.limiters.admit(job, limiters, self.now_ms)
 
     def acknowledge(self, worker, outcomes, again, on_dead):
         codes, current = [], []
@@ -529,12 +529,12 @@ class Model:
         return {name for name, one in leased.items() if one.lease_ends_ms <= self.now_ms and not one.is_deleted}
 
     def _report(self, jobs, kind, change):
-        """Tell the jobs' workflows and batches."""
+        """Update the jobs' workflows and batches."""
         for job in jobs:
             if job.batch in self.batches:
                 self.batches[job.batch].counts.update(change)
             elif job.batch:
-                self.outbox.append(f"{kind} {job.batch} {job.id} {job.result if kind == 'completed' else ''}")
+                self.workflow_events.append(f"{kind} {job.batch} {job.id} {job.result if kind == 'completed' else ''}")
         for batch_id in dict.fromkeys(job.batch for job in jobs if job.batch in self.batches):
             self._enqueue_callbacks(batch_id)
 

@@ -23,7 +23,7 @@ from tests.support.operations import DAY_MS, LEASE_MS, Q, chunk_of, listed, page
 
 #: Short, so that ids and the order of calls are forgotten during a run.
 REMEMBER_MS = 900_000
-LIMITS = RetentionPeriods(remember_ms=REMEMBER_MS)
+RETENTION = RetentionPeriods(remember_ms=REMEMBER_MS)
 BATCH_LEASE_MS = 60_000
 WORKERS = [f"w{n}" for n in range(6)]
 WORKFLOW = f"workflow:{Q}:w"
@@ -36,7 +36,7 @@ TRACES = ["", 'File "a.py", line 1, in f\n' * 4, 'File "b.py", line 2, in g\n' *
 PERMANENT = {"meta", "version", "wake", "timer", "tally", "turn", "registration", "blocked"}
 
 #: The methods of `Simulation` that make one step, and their weights.
-MOVES = {
+OPERATIONS = {
     "call": 16, "forward": 3, "add_step": 2, "tick": 1, "change_batch": 2, "renew_batch": 1, "abandon": 1,
     "exchange": 22, "admit": 14, "start": 14, "checkpoint": 2, "run_hooks": 5,
     "pass_time": 7, "promote": 6, "renew": 1, "crash": 1, "recover": 3, "deliver_late": 4, "toggle_full": 1,
@@ -52,7 +52,7 @@ class Attempt:
     claim: Claim
     row: dict
     call: Call | None
-    gates: tuple[Gate, ...]
+    limiters: tuple[Gate, ...]
     deadline_ms: int | None
     admitted_ms: int | None
     has_started: bool = False
@@ -62,21 +62,21 @@ class Attempt:
 class Simulation:
     def __init__(self, backend, clock, folder, seed):
         self.backend, self.rng = backend, random.Random(seed)
-        self.store = backend.open(LIMITS)
+        self.store = backend.open(RETENTION)
         for worker in WORKERS:
             self.store.register(Q, worker, LEASE_MS)
         # For ten minutes after a registration, limiters let a waiting job through to learn new limits.
         backend.advance(600_001)
         self.model = Model(self.store.now_ms(), WORKERS, REMEMBER_MS)
         self.guarantees = Guarantees(REMEMBER_MS)
-        # Each run has its own mix of moves and options, so that rare sequences are common in some runs.
-        self.weights = [weight * self.rng.choice([0.3, 1, 1, 3]) for weight in MOVES.values()]
+        # Each run has its own mix of operations and options, so that rare sequences are common in some runs.
+        self.weights = [weight * self.rng.choice([0.3, 1, 1, 3]) for weight in OPERATIONS.values()]
         self.bias = draw_bias(self.rng)
         self.has_hooks = self.rng.random() < 0.9
         self.calls, self.attempts = [], {}
         #: Copies of requests that are still on their way, and when they were sent.
         self.late = []
-        self.spool = FallbackSpool(self.store, LIMITS, folder, clock)
+        self.spool = FallbackSpool(self.store, RETENTION, folder, clock)
         #: By worker: the job of its `on_dead` call, and whether the hooks have run.
         self.hooks = {}
         self.schedule_record = b""
@@ -86,9 +86,9 @@ class Simulation:
 
     def run(self, steps):
         for step in range(steps):
-            [move] = self.rng.choices(list(MOVES), self.weights)
+            [operation] = self.rng.choices(list(OPERATIONS), self.weights)
             logged = len(self.log)
-            getattr(self, move)()
+            getattr(self, operation)()
             if len(self.log) > logged and step % 5 == 0:
                 compare(self.store, self.model)
         self.drain()
@@ -103,9 +103,9 @@ class Simulation:
     def chance(self, probability):
         return self.rng.random() < probability
 
-    def some(self, items, most=3):
+    def some(self, items, max_count=3):
         items = list(items)
-        return self.rng.sample(items, min(len(items), self.rng.randint(1, most)))
+        return self.rng.sample(items, min(len(items), self.rng.randint(1, max_count)))
 
     def some_ids(self, *states):
         """Return ids of jobs that are mostly in these states."""
@@ -118,7 +118,7 @@ class Simulation:
     def attempts_of(self, worker):
         return [attempt for attempt in self.attempts.values() if attempt.worker == worker]
 
-    def note(self, name, details, codes=()):
+    def record(self, name, details, codes=()):
         self.log.append(f"{self.now_ms % DAY_MS} {name} {details} {' '.join(codes)}")
         self.seen.update(f"{name} {code}" for code in codes)
 
@@ -134,7 +134,7 @@ class Simulation:
     def deliver_late(self):
         self.late = [(sent_ms, request) for sent_ms, request in self.late if self.now_ms - sent_ms < REMEMBER_MS]
         if self.late:
-            self.note("late", "")
+            self.record("late", "")
             self.late.pop(self.rng.randrange(len(self.late)))[1](False)
 
     def error(self):
@@ -143,11 +143,11 @@ class Simulation:
         return pack_error("OSError", f"e{self.errors}", attempt=1, at_ms=self.now_ms, worker=worker, trace=trace)
 
     def check_wake_ups(self, claimed=()):
-        """Judge the jobs that a call has woken. `claimed` are those that it took from the front of the queue."""
+        """Check the jobs that a call has woken. `claimed` are those that it took from the front of the queue."""
         if not any(limiter.waiting for limiter in self.model.limiters.by_name.values()):
             return
         self.model.wake([claim.id for claim in claimed] + listed(self.store, State.PENDING))
-        self.model.limiters.check_nobody_waits_needlessly(self.promoted_ms)
+        self.model.limiters.check_no_job_waits_needlessly(self.promoted_ms)
 
     # -- producers
 
@@ -168,38 +168,38 @@ class Simulation:
         # A store describes a key's job once per call, which matters only if the call's jobs use the key differently.
         if when_full or sum(call.key == MIXED_KEY for call in calls) > 1:
             del calls[1:]
-        mark, may_spool = IdempotencyKey(f"lane{calls[0].number}", 1), not batch_id
+        key, may_spool = IdempotencyKey(f"stream{calls[0].number}", 1), not batch_id
 
         def request(again):
-            return self.enqueue(calls, mark, max_pending=MAX_PENDING if when_full else 0)
+            return self.enqueue(calls, key, max_pending=MAX_PENDING if when_full else 0)
 
         if may_spool and self.chance(0.2):
             # The store does not answer. The call may have arrived, or may still arrive.
             if self.chance(0.2):
-                self.enqueue(calls, mark)
+                self.enqueue(calls, key)
             elif self.chance(0.3):
-                self.late.append((self.now_ms, lambda again: self.enqueue(calls, mark)))
-            self.spool.add(calls, mark)
+                self.late.append((self.now_ms, lambda again: self.enqueue(calls, key)))
+            self.spool.add(calls, key)
         elif (refusal := self.send(request)) and may_spool and (refusal == "store full" or when_full == "spool"):
-            self.spool.add(calls, mark)
+            self.spool.add(calls, key)
 
-    def enqueue(self, calls, mark, *, max_pending=0, accepted=False):
+    def enqueue(self, calls, key, *, max_pending=0, accepted=False):
         """Return why the store refused the calls, or None."""
         jobs = [
             call.job.backdated(call.made_ms, self.now_ms) if call.made_ms < self.now_ms else call.job for call in calls
         ]
-        is_repeat = mark in self.model.used_marks
+        is_repeat = key in self.model.used_keys
         expected = set() if is_repeat else self.model.refusals(calls, max_pending)
         try:
-            results = self.store.enqueue(Q, jobs, mark, max_pending=max_pending, accepted=accepted)
+            results = self.store.enqueue(Q, jobs, key, max_pending=max_pending, accepted=accepted)
         except (QueueFull, ConfigError) as error:
             refusal = {StoreFull: "store full", QueueFull: "queue full", ConfigError: "batch over"}[type(error)]
-            self.note("enqueue", [job.id for job in jobs], [refusal])
+            self.record("enqueue", [job.id for job in jobs], [refusal])
             assert refusal in expected or (refusal == "store full" and self.backend.is_full and not accepted)
             return refusal
         assert not expected
         assert is_repeat or accepted or not self.backend.is_full
-        decisions = self.accept(calls, mark)
+        decisions = self.accept(calls, key)
         if is_repeat:
             assert results.codes == ["again"] * len(calls)
         else:
@@ -207,16 +207,16 @@ class Simulation:
             assert results.holders == {job.id: one for job, (_, one) in zip(jobs, decisions, strict=True) if one}
         return None
 
-    def accept(self, calls, mark):
+    def accept(self, calls, key):
         """Apply calls that the store has accepted to the model and the guarantees."""
-        if mark in self.model.used_marks:
-            self.note("enqueue", mark, ["again"])
+        if key in self.model.used_keys:
+            self.record("enqueue", key, ["again"])
             return []
-        self.model.used_marks.add(mark)
+        self.model.used_keys.add(key)
         decisions = self.model.enqueue(calls)
         for call, (kind, holder) in zip(calls, decisions, strict=True):
             details = call.job.id, call.number, call.made_ms % DAY_MS, call.options, call.job.batch, holder
-            self.note("enqueue", details, [kind])
+            self.record("enqueue", details, [kind])
             self.guarantees.accepted(call, kind, holder and self.store.get(Q, holder), self.now_ms)
         self.check_wake_ups()
         return decisions
@@ -224,14 +224,14 @@ class Simulation:
     def forward(self):
         if self.spool.files:
             stored = self.spool.forward(self.rng)
-            self.note("forward", "", ["ok" if stored else "store full"])
+            self.record("forward", "", ["ok" if stored else "store full"])
             assert stored or self.backend.is_full
             if stored:
                 self.accept(*stored)
 
     def add_step(self):
         call = self.draw(use="step", batch=WORKFLOW)
-        self.send(lambda again: self.enqueue([call], IdempotencyKey(f"lane{call.number}", 1), accepted=True))
+        self.send(lambda again: self.enqueue([call], IdempotencyKey(f"stream{call.number}", 1), accepted=True))
 
     def tick(self):
         call = self.draw(use="schedule")
@@ -247,7 +247,7 @@ class Simulation:
             except StoreFull:
                 assert self.backend.is_full
                 return
-            self.note("schedule", call.job.id, [changed.word])
+            self.record("schedule", call.job.id, [changed.word])
             assert changed.word == expected
             if expected == "ok":
                 self.schedule_record = change.record
@@ -269,18 +269,18 @@ class Simulation:
     def renew_batch(self):
         for batch_id in list(self.model.batches)[-2:]:
             code = self.store.renew_batch(Q, batch_id, BATCH_LEASE_MS)
-            self.note("renew_batch", batch_id, [code])
+            self.record("renew_batch", batch_id, [code])
             assert code == self.model.renew_batch(batch_id, BATCH_LEASE_MS)
 
     def abandon(self):
         for batch_id in self.some(self.model.batches):
             ids = self.store.abandon(Q, batch_id)
-            self.note("abandon", (batch_id, ids))
+            self.record("abandon", (batch_id, ids))
             assert ids == self.model.abandon(batch_id)
 
     def conclude(self, batch_id):
         def request(again):
-            self.note("conclude", batch_id)
+            self.record("conclude", batch_id)
             assert self.store.conclude(Q, batch_id) == self.model.conclude(batch_id)
             self.check_wake_ups()
 
@@ -303,27 +303,30 @@ class Simulation:
         claim, delay_ms = attempt.claim, self.rng.choice(DELAYS_MS)
         if not attempt.has_started:
             return self.rng.choice([Released(claim), Released(claim), Snoozed(claim, delay_ms, self.error())])
-        error, most = self.error(), attempt.row.get("max", MAX_ATTEMPTS)
+        error, max_attempts = self.error(), attempt.row.get("max", MAX_ATTEMPTS)
         cause = self.rng.choice(["failed", "failed", "timed_out"])
-        spared = tuple(n for n in range(len(attempt.gates)) if self.chance(0.2))
-        choices = [self.completed(attempt), Retried(claim, delay_ms, most, error, cause, MAX_CRASHES, spared)] * 4
+        spared = tuple(n for n in range(len(attempt.limiters)) if self.chance(0.2))
+        choices = [
+            self.completed(attempt),
+            Retried(claim, delay_ms, max_attempts, error, cause, MAX_CRASHES, spared),
+        ] * 4
         choices += [Buried(claim, "buried", error), Snoozed(claim, delay_ms), Released(claim, error)]
         return self.rng.choice(choices)
 
     def completed(self, attempt):
         return Completed(attempt.claim, b"%d" % attempt.claim.token, attempt.row.get("keep", 0))
 
-    def check_runs(self, name, words):
+    def check_runs(self, name, codes):
         """The history has the result codes of the call that recorded the outcomes."""
         [data] = self.store.monitor().run_chunks(Q, [name])
-        assert (data.partition(b"\n")[0].decode().split() or ["ok"] * len(words)) == list(words)
+        assert (data.partition(b"\n")[0].decode().split() or ["ok"] * len(codes)) == list(codes)
 
     def request_exchange(self, worker, outcomes, want, held, again, runs=()):
         model, fenced = self.model, self.model.totals["fenced"]
         reply = self.store.exchange(Q, worker, outcomes, want, held, again=again, on_dead=self.has_hooks, runs=runs)
         if runs and not self.backend.is_full and "ok" in reply.words:
             self.check_runs(runs[0].name, reply.words)
-        self.note("acknowledge", (worker, [(one.claim.id, type(one).__name__) for one in outcomes]), reply.words)
+        self.record("acknowledge", (worker, [(one.claim.id, type(one).__name__) for one in outcomes]), reply.words)
         assert list(reply.words) == model.acknowledge(worker, outcomes, again, self.has_hooks)
         if self.backend.is_full and model.totals["fenced"] > fenced:
             # A full Redis cannot count stale outcomes.
@@ -335,7 +338,7 @@ class Simulation:
         if not want:
             self.check_wake_ups()
             return
-        self.note("claim", (worker, [claim.id for claim in claimed.claims]), [claimed.word])
+        self.record("claim", (worker, [claim.id for claim in claimed.claims]), [claimed.word])
         assert claimed.word == model.claim_code(worker, held)
         assert claimed.dead_calls == (model.leases.get(worker) == "ok" and bool(model.dead_calls or model.dead_callers))
         self.check_wake_ups(claimed.claims if claimed.word == "ok" else ())
@@ -352,11 +355,11 @@ class Simulation:
         row = parse_row(claim.row)
         features, number = features_of(row), row["args"][0]
         call = self.calls[number] if isinstance(number, int) else None
-        gates = call.limiters if call else ()
+        limiters = call.limiters if call else ()
         if features and features.debounce_key:
-            gates += (Gate(f"debounce {features.debounce_key}", limit=1),)
+            limiters += (Gate(f"debounce {features.debounce_key}", limit=1),)
         deadline_ms = features and features.deadline_ms
-        return Attempt(worker, claim, row, call, gates, deadline_ms, None if gates else self.now_ms)
+        return Attempt(worker, claim, row, call, limiters, deadline_ms, None if limiters else self.now_ms)
 
     def left_worker(self, claim, result):
         if result in ("stale", "settled"):
@@ -379,11 +382,13 @@ class Simulation:
         attempts = self.unstarted(worker := worker or self.rng.choice(self.live_workers()[:2]), admitted=False)
         if not (attempts := attempts if self.chance(0.6) else self.some(attempts)):
             return
-        admissions = [Admission(attempt.claim, attempt.gates) for attempt in attempts]
+        admissions = [Admission(attempt.claim, attempt.limiters) for attempt in attempts]
 
         def request(again):
             codes = self.store.admit(Q, worker, admissions, again=again)
-            self.note("admit", [(claim.id, [gate.name for gate in gates]) for claim, gates in admissions], codes)
+            self.record(
+                "admit", [(claim.id, [gate.name for gate in limiters]) for claim, limiters in admissions], codes
+            )
             assert codes == self.model.admit(worker, admissions, again)
             for attempt, code in zip(attempts, codes, strict=True):
                 if code == "ok":
@@ -397,8 +402,8 @@ class Simulation:
     def start(self, worker=None):
         for attempt in self.unstarted(worker or self.rng.choice(self.live_workers()[:2]), admitted=True):
             attempt.has_started = True
-            self.note("start", attempt.claim.id)
-            self.guarantees.started(attempt.claim.id, attempt.call, attempt.gates, attempt.admitted_ms, self.now_ms)
+            self.record("start", attempt.claim.id)
+            self.guarantees.started(attempt.claim.id, attempt.call, attempt.limiters, attempt.admitted_ms, self.now_ms)
 
     def checkpoint(self):
         if not (started := [one for one in self.attempts.values() if one.has_started]):
@@ -409,7 +414,7 @@ class Simulation:
         def request(again):
             data = pack_checkpoint(attempt.row["t"], b"%d" % cursor, None)
             code = self.store.checkpoint(Q, attempt.worker, attempt.claim, sequence, data)
-            self.note("checkpoint", attempt.claim.id, [code])
+            self.record("checkpoint", attempt.claim.id, [code])
             assert code == self.model.checkpoint(attempt.worker, attempt.claim, sequence, cursor)
 
         self.send(request)
@@ -425,7 +430,7 @@ class Simulation:
 
         def request(again):
             call = self.store.next_dead_call(Q, worker, done)
-            self.note("on_dead", (worker, done, call), [f"try {min(call.tries, 2)}"] if call else [])
+            self.record("on_dead", (worker, done, call), [f"try {min(call.tries, 2)}"] if call else [])
             assert call == self.model.next_dead_call(worker, done)
             self.hooks[worker] = (call.job_id, False) if call else ("", True)
 
@@ -446,7 +451,7 @@ class Simulation:
         """Return the time until the next job is due."""
         before, promoted = self.model.totals["promoted"], self.store.promote(Q)
         self.promoted_ms = self.now_ms
-        self.note("promote", promoted)
+        self.record("promote", promoted)
         assert set(promoted.overdue) == self.model.promote()
         assert set(promoted.abandoned) == self.model.abandoned()
         self.check_wake_ups()
@@ -457,7 +462,7 @@ class Simulation:
 
         def request(again):
             codes = self.store.expire(Q, ids, on_dead=self.has_hooks)
-            self.note("expire", ids, codes)
+            self.record("expire", ids, codes)
             assert codes == self.model.expire(ids, self.has_hooks)
             for job_id, code in zip(ids, codes, strict=True):
                 if code == "ok":
@@ -471,8 +476,8 @@ class Simulation:
     def renew(self):
         renewal, live = self.store.renew(Q, WORKERS, LEASE_MS), self.live_workers()
         assert list(renewal.words) == [self.model.leases.get(worker, "unknown") for worker in WORKERS]
-        marked = {(job.worker, job.id, job.token) for job in self.model.jobs.values() if job.is_cancelled}
-        assert {mark for mark in renewal.marks if mark[0] in live} == {mark for mark in marked if mark[0] in live}
+        requested = {(job.worker, job.id, job.token) for job in self.model.jobs.values() if job.is_cancelled}
+        assert {one for one in renewal.marks if one[0] in live} == {one for one in requested if one[0] in live}
 
     def crash(self):
         if len(self.live_workers()) > 2:
@@ -480,7 +485,7 @@ class Simulation:
 
     def seal(self, worker):
         sealed = self.store.seal(Q, worker)
-        self.note("seal", worker)
+        self.record("seal", worker)
         assert sealed.word == self.model.seal(worker)
         assert {claim[1:3] for claim in sealed.claims} == {(job.id, job.token) for job in self.model.held(worker)}
 
@@ -497,25 +502,25 @@ class Simulation:
             )
 
     def draw_recovery(self, attempt):
-        claim, delay_ms, most = attempt.claim, self.rng.choice(DELAYS_MS), attempt.row.get("max", MAX_ATTEMPTS)
+        claim, delay_ms, max_attempts = attempt.claim, self.rng.choice(DELAYS_MS), attempt.row.get("max", MAX_ATTEMPTS)
         if self.chance(0.5):
             return Lost(claim, delay_ms, MAX_LOST, self.error())
         return (
-            Retried(claim, delay_ms, most, self.error(), "crashed", MAX_CRASHES)
+            Retried(claim, delay_ms, max_attempts, self.error(), "crashed", MAX_CRASHES)
             if attempt.has_started
             else Released(claim)
         )
 
     def toggle_full(self):
         self.backend.set_full(not self.backend.is_full and self.chance(0.5))
-        self.note("full", self.backend.is_full)
+        self.record("full", self.backend.is_full)
 
     # -- the operator
 
     def cancel(self):
         ids = self.some_ids("pending", "delayed", "active")
         codes = self.store.cancel(Q, ids)
-        self.note("cancel", ids, codes)
+        self.record("cancel", ids, codes)
         assert codes == self.model.cancel(ids)
         for job_id, code in zip(ids, codes, strict=True):
             if code in ("marked", "cancelled"):
@@ -531,7 +536,7 @@ class Simulation:
     def requeue_jobs(self, ids):
         edits = {job_id: Edit(kwargs={"edit": self.rng.choice(PADDINGS)}) for job_id in ids if self.chance(0.3)}
         results = self.store.requeue(Q, ids, edits)
-        self.note("requeue", ids, results.codes)
+        self.record("requeue", ids, results.codes)
         assert (results.codes, results.holders) == self.model.requeue(ids, edits)
         for job_id, code in zip(ids, results.codes, strict=True):
             if code == "ok":
@@ -547,7 +552,7 @@ class Simulation:
 
     def purge_jobs(self, state, ids):
         jobs = self.model.purge(state, ids)
-        self.note("purge", (state, ids))
+        self.record("purge", (state, ids))
         assert self.store.purge(Q, state, ids) == len(jobs)
         for job in jobs:
             self.guarantees.ended(job.id, "purged")
@@ -559,7 +564,7 @@ class Simulation:
             if job and job.state == "delayed" and not job.is_blocked:
                 self.guarantees.expedited(job_id, is_forced=0 < (job.deadline_ms or 0) <= job.due_ms)
             codes = self.store.expedite(Q, [job_id])
-            self.note("expedite", job_id, codes)
+            self.record("expedite", job_id, codes)
             assert codes == [self.model.expedite(job_id)]
             self.check_wake_ups()
 
@@ -571,7 +576,7 @@ class Simulation:
         self.model.is_paused = is_paused
 
     def switch_circuit(self):
-        gate = self.rng.choice([gate for _, gates in DRAWN_LIMITERS.values() for gate in gates])
+        gate = self.rng.choice([gate for _, limiters in DRAWN_LIMITERS.values() for gate in limiters])
         limiter = self.model.limiters.get(gate)
         if self.chance(0.5):
             self.store.trip(Q, gate.name, 10_000)
@@ -579,14 +584,14 @@ class Simulation:
         else:
             self.store.mend(Q, gate.name)
             limiter.set_phase("closed")
-        self.note("circuit", (gate.name, limiter.phase))
+        self.record("circuit", (gate.name, limiter.phase))
         self.check_wake_ups()
 
     # -- the end of a run
 
     def drain(self):
         """Let every job complete. A full store stays full until it has drained."""
-        self.note("drain", "")
+        self.record("drain", "")
         self.set_paused(False)
         self.finish_jobs()
         self.backend.set_full(False)

@@ -1,4 +1,4 @@
-"""Judges the order of claims. Within a priority, each group is a line, and so are the jobs without a group."""
+"""Checks the order of claims. Within a priority, each group is a line, and so are the jobs without a group."""
 
 from collections import defaultdict
 

@@ -1,16 +1,76 @@
-"""renew: the master prolongs its workers' leases and learns of cancel marks."""
+"""Registering workers and renewing their leases."""
 
 from __future__ import annotations
 
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.job import Completed, Renewal
-from tests.support.operations import DRIFT_MS, LEASE_MS, Q, acknowledge_one, active, put, register_worker, take
+from tests.support.operations import (
+    DRIFT_MS,
+    LEASE_MS,
+    Q,
+    acknowledge_one,
+    active,
+    lost,
+    put,
+    recover,
+    register_worker,
+    take,
+)
 from tests.support.stores import Backend
 
 
-def test_lease_ends_one_lease_from_now(store: Store, clock: Backend) -> None:
-    """Each worker of the call gets the same new end; the others keep theirs."""
+def test_lease_counts_from_the_store_clock(store: Store) -> None:
+    before = store.now_ms()
+    assert store.register(Q, "w1", LEASE_MS) is ResultCode.OK
+    leases = store.leases(Q)
+    assert set(leases.ends) == {"w1"}
+    assert before + LEASE_MS <= leases.ends["w1"] <= leases.now_ms + LEASE_MS + 1
+
+
+def test_registering_again_restarts_the_lease(store: Store, clock: Backend) -> None:
+    register_worker(store)
+    clock.advance(10_000)
+    assert store.register(Q, "w1", LEASE_MS) is ResultCode.OK
+    leases = store.leases(Q)
+    assert abs(leases.ends["w1"] - leases.now_ms - LEASE_MS) < DRIFT_MS
+
+
+def test_sealed_worker_cannot_register_again(store: Store) -> None:
+    register_worker(store)
+    active(store, "a")
+    assert store.seal(Q, "w1").word is ResultCode.OK
+    assert store.register(Q, "w1", LEASE_MS) is ResultCode.SEALED
+    assert store.leases(Q).ends == {"w1": 0}
+
+
+def test_leases_are_separate_for_each_queue(store: Store) -> None:
+    register_worker(store, queue="mail")
+    put(store, "a", queue="images")
+    assert store.claim("images", "w1", 1, 0).word is ResultCode.UNKNOWN
+    register_worker(store, queue="images")
+    store.seal("mail", "w1")
+    assert store.claim("images", "w1", 1, 0).word is ResultCode.OK
+
+
+def test_registering_and_leaving_changes_no_total(store: Store) -> None:
+    register_worker(store)
+    assert not any(store.stats(Q).totals.values())
+    assert store.seal(Q, "w1").claims == ()
+    assert store.reap(Q, "w1") == 0
+    assert not any(store.stats(Q).totals.values())
+    assert store.leases(Q).ends == {}
+
+
+def test_new_worker_can_register_after_another_was_reaped(store: Store) -> None:
+    register_worker(store)
+    claim = active(store, "a")
+    store.seal(Q, "w1")
+    assert recover(store, "w1", [lost(claim)]) == 0
+    assert store.register(Q, "w2", LEASE_MS) is ResultCode.OK
+
+
+def test_renew_extends_only_the_listed_workers(store: Store, clock: Backend) -> None:
     for worker in ("w1", "w2", "w3"):
         register_worker(store, worker)
     old = store.leases(Q).ends["w3"]
@@ -23,8 +83,7 @@ def test_lease_ends_one_lease_from_now(store: Store, clock: Backend) -> None:
     assert leases.ends["w3"] == old
 
 
-def test_words_come_in_the_order_of_the_workers(store: Store) -> None:
-    """A sealed or unknown worker is said to be so, and gets no lease by it."""
+def test_renew_reports_sealed_and_unknown_workers_in_order(store: Store) -> None:
     register_worker(store, "w1")
     register_worker(store, "gone")
     active(store, "a", "gone")
@@ -38,13 +97,11 @@ def test_words_come_in_the_order_of_the_workers(store: Store) -> None:
     assert "nobody" not in store.leases(Q).ends
 
 
-def test_nobody_to_renew_gets_no_words(store: Store) -> None:
-    """An empty call is answered by an empty one."""
+def test_renew_without_workers_returns_no_codes(store: Store) -> None:
     assert store.renew(Q, [], LEASE_MS) == Renewal((), ())
 
 
 def test_expired_lease_can_be_renewed_until_it_is_sealed(store: Store, clock: Backend) -> None:
-    """No clock decides alone: a late renewal in time before the seal keeps the claims."""
     register_worker(store)
     claim = active(store, "a")
     clock.advance(10 * LEASE_MS)
@@ -52,8 +109,7 @@ def test_expired_lease_can_be_renewed_until_it_is_sealed(store: Store, clock: Ba
     assert acknowledge_one(store, Completed(claim)) is ResultCode.OK
 
 
-def test_cancel_marks_come_back_with_the_renewal(store: Store) -> None:
-    """The master learns which of its workers' claims were cancelled: those and no others, until they end."""
+def test_renew_returns_cancellation_requests_until_their_jobs_end(store: Store) -> None:
     for worker in ("w1", "w2"):
         register_worker(store, worker)
     put(store, "a", "b", "c")
@@ -70,8 +126,8 @@ def test_cancel_marks_come_back_with_the_renewal(store: Store) -> None:
     assert store.renew(Q, ["w1", "w2"], LEASE_MS).marks == ()
 
 
-def test_lease_from_before_the_clock_went_back_is_cut(store: Store, clock: Backend) -> None:
-    """A lease end further away than one lease would keep a dead worker's claims for as long as the clock jumped."""
+def test_leases_are_shortened_after_the_clock_goes_back(store: Store, clock: Backend) -> None:
+    """Otherwise a dead worker would keep its claims for as long as the clock had jumped."""
     register_worker(store, "w1")
     register_worker(store, "gone")
     clock.advance(-3_600_000)
@@ -82,8 +138,7 @@ def test_lease_from_before_the_clock_went_back_is_cut(store: Store, clock: Backe
     assert abs(leases.ends["w1"] - leases.now_ms - LEASE_MS) < DRIFT_MS
 
 
-def test_longer_lease_of_another_worker_is_not_cut(store: Store) -> None:
-    """What is too far away is measured by the longest lease in use, not by the caller's."""
+def test_longer_lease_of_another_worker_is_not_shortened(store: Store) -> None:
     register_worker(store, "long", lease_ms=120_000)
     register_worker(store, "w1")
     end = store.leases(Q).ends["long"]

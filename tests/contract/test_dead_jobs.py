@@ -1,4 +1,4 @@
-"""bury: active -> dead. An error that no retry can mend."""
+"""Jobs that fail permanently and become dead without a retry."""
 
 from __future__ import annotations
 
@@ -24,24 +24,22 @@ from tests.support.operations import (
 from tests.support.stores import Backend
 
 
-@pytest.mark.parametrize("reason", ["buried", "no_handler", "a-word.of_its:own"])
-def test_buried_job_is_dead_at_once_with_its_reason(store: Store, reason: str) -> None:
-    """No budget is asked; the morgue keeps reason and error."""
+@pytest.mark.parametrize("reason", ["buried", "no_handler", "a-custom.reason_with:signs"])
+def test_permanent_failure_makes_the_job_dead_at_once_with_its_reason(store: Store, reason: str) -> None:
     register_worker(store)
     claim = active(store, "a")
     before = store.now_ms()
-    assert store.acknowledge(Q, "w1", [Buried(claim, reason, an_error("no mending"))]) == [ResultCode.OK]
+    assert store.acknowledge(Q, "w1", [Buried(claim, reason, an_error("permanent error"))]) == [ResultCode.OK]
     job = read(store, "a")
     assert (job.state, job.reason, job.attempts, job.worker) == (State.DEAD, reason, 1, "")
-    assert [error["error"] for error in job.errors] == ["no mending"]
+    assert [error["error"] for error in job.errors] == ["permanent error"]
     assert before <= job.since_ms <= store.now_ms()
     shown = job.as_dict()
-    assert (shown["error"], shown["reason"], shown["died_ms"]) == ("no mending", reason, job.since_ms)
+    assert (shown["error"], shown["reason"], shown["died_ms"]) == ("permanent error", reason, job.since_ms)
     assert nonzero(store) == {"enqueued": 1, "dead": 1}
 
 
-def test_error_of_the_burial_stands_before_those_of_the_retries(store: Store, clock: Backend) -> None:
-    """The newest error is the one that ended it."""
+def test_final_error_is_listed_before_earlier_ones(store: Store, clock: Backend) -> None:
     register_worker(store)
     acknowledge_one(store, retried(active(store, "a"), error=an_error("first")))
     clock.advance(20_000)
@@ -50,8 +48,7 @@ def test_error_of_the_burial_stands_before_those_of_the_retries(store: Store, cl
     assert [error["error"] for error in read(store, "a").errors] == ["second", "first"]
 
 
-def test_dead_are_listed_by_their_time_of_death(store: Store, clock: Backend) -> None:
-    """Whoever died first is first, however the id reads."""
+def test_dead_jobs_are_listed_by_time_of_death(store: Store, clock: Backend) -> None:
     register_worker(store)
     put(store, "c", "a", "b")
     for claim in take(store, want=3):
@@ -60,8 +57,7 @@ def test_dead_are_listed_by_their_time_of_death(store: Store, clock: Backend) ->
     assert listed(store, State.DEAD) == ["c", "a", "b"]
 
 
-def test_dead_stay_until_somebody_acts(store: Store, clock: Backend) -> None:
-    """No sweep brings them back or removes them."""
+def test_promote_neither_runs_nor_deletes_dead_jobs(store: Store, clock: Backend) -> None:
     register_worker(store)
     acknowledge_one(store, Buried(active(store, "a"), "buried", an_error()))
     clock.advance(60 * DAY_MS)
@@ -70,8 +66,7 @@ def test_dead_stay_until_somebody_acts(store: Store, clock: Backend) -> None:
     assert listed(store, State.DEAD) == ["a"]
 
 
-def test_marked_job_is_cancelled_instead(store: Store) -> None:
-    """A cancel mark ends it without a place in the morgue."""
+def test_permanent_failure_cancels_a_job_with_a_cancellation_request(store: Store) -> None:
     register_worker(store)
     claim = active(store, "a")
     store.cancel(Q, ["a"])

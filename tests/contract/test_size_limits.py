@@ -1,4 +1,4 @@
-"""Sizes: what is more than one step can carry is split by the store, or refused before anything is written."""
+"""Requests too large for one store call, which are split or refused before anything is written."""
 
 from __future__ import annotations
 
@@ -26,8 +26,7 @@ LARGE = 900 * 1024
 
 
 @pytest.mark.parametrize("count", [1, MAX_JOBS, MAX_JOBS + 1, 2 * MAX_JOBS, 1501])
-def test_batch_of_any_size_goes_in_and_out_in_order(store: Store, count: int) -> None:
-    """One call for the caller, enqueued, claimed and completed."""
+def test_any_number_of_jobs_is_enqueued_claimed_and_completed_in_order(store: Store, count: int) -> None:
     register_worker(store)
     ids = [f"j{n}" for n in range(count)]
     assert store.enqueue(Q, [a_job(id) for id in ids]).codes == [ResultCode.OK] * count
@@ -38,45 +37,41 @@ def test_batch_of_any_size_goes_in_and_out_in_order(store: Store, count: int) ->
     assert totals(store)["completed"] == count
 
 
-@pytest.mark.parametrize("verb", OUTCOMES)
-def test_large_batch_of_every_outcome_is_settled_whole(store: Store, verb: str) -> None:
-    """More than twice what one step carries, with a stale one in the second half."""
+@pytest.mark.parametrize("outcome_name", OUTCOMES)
+def test_large_acknowledgement_returns_a_code_for_every_outcome(store: Store, outcome_name: str) -> None:
     register_worker(store)
     ids = [f"j{n}" for n in range(1001)]
     store.enqueue(Q, [a_job(id) for id in ids])
     claims = take_all(store)
     store.acknowledge(Q, "w1", [Completed(claims[700])])
-    words = store.acknowledge(Q, "w1", [OUTCOMES[verb](claim) for claim in claims])
-    assert words == [ResultCode.OK] * 700 + [ResultCode.STALE] + [ResultCode.OK] * 300
+    codes = store.acknowledge(Q, "w1", [OUTCOMES[outcome_name](claim) for claim in claims])
+    assert codes == [ResultCode.OK] * 700 + [ResultCode.STALE] + [ResultCode.OK] * 300
     assert listed(store, State.ACTIVE) == []
 
 
-def test_mark_covers_exactly_one_step(store: Store) -> None:
-    """MAX_JOBS fit a mark, one more is refused before anything is written."""
+def test_call_with_an_idempotency_key_is_limited_to_max_jobs(store: Store) -> None:
     assert (
-        store.enqueue(Q, [a_job(f"j{n}") for n in range(MAX_JOBS)], IdempotencyKey("lane", 1)).codes
+        store.enqueue(Q, [a_job(f"j{n}") for n in range(MAX_JOBS)], IdempotencyKey("stream", 1)).codes
         == [ResultCode.OK] * MAX_JOBS
     )
     before = snapshot(store)
     with pytest.raises(ValueError, match="exceed the limit for one store call"):
-        store.enqueue(Q, [a_job(f"k{n}") for n in range(MAX_JOBS + 1)], IdempotencyKey("lane", 2))
+        store.enqueue(Q, [a_job(f"k{n}") for n in range(MAX_JOBS + 1)], IdempotencyKey("stream", 2))
     assert snapshot(store) == before
-    assert store.enqueue(Q, [a_job("k0")], IdempotencyKey("lane", 2)).codes == [ResultCode.OK]
+    assert store.enqueue(Q, [a_job("k0")], IdempotencyKey("stream", 2)).codes == [ResultCode.OK]
 
 
-def test_mark_covers_max_bytes_of_rows_or_one_larger_job(store: Store) -> None:
-    """Two rows of 900 KiB are more than one step carries; one of 1.5 MiB is one larger job."""
+def test_call_with_an_idempotency_key_is_limited_to_max_bytes_or_one_job(store: Store) -> None:
     row = pack_row("send", ["x" * LARGE])
     with pytest.raises(ValueError, match="exceed the limit for one store call"):
-        store.enqueue(Q, [a_job("a", row=row), a_job("b", row=row)], IdempotencyKey("lane", 1))
+        store.enqueue(Q, [a_job("a", row=row), a_job("b", row=row)], IdempotencyKey("stream", 1))
     assert listed(store, State.PENDING) == []
     larger = pack_row("send", ["x" * (MAX_BYTES * 3 // 2)])
-    assert store.enqueue(Q, [a_job("a", row=larger)], IdempotencyKey("lane", 1)).codes == [ResultCode.OK]
+    assert store.enqueue(Q, [a_job("a", row=larger)], IdempotencyKey("stream", 1)).codes == [ResultCode.OK]
     assert len(read(store, "a").args[0]) == MAX_BYTES * 3 // 2
 
 
-def test_rows_beyond_one_step_go_in_and_out(store: Store, clock: Backend) -> None:
-    """Six rows of 900 KiB in one call: enqueued in order, claimed in as many answers as it takes, retried, listed."""
+def test_jobs_exceeding_max_bytes_together_are_enqueued_claimed_and_retried(store: Store, clock: Backend) -> None:
     register_worker(store)
     ids = [f"j{n}" for n in range(6)]
     jobs = [a_job(id, row=pack_row("send", [id * (LARGE // 2)])) for id in ids]
@@ -93,7 +88,6 @@ def test_rows_beyond_one_step_go_in_and_out(store: Store, clock: Backend) -> Non
 
 
 def test_large_results_are_kept_whole(store: Store) -> None:
-    """Several results of 900 KiB in one batch."""
     register_worker(store)
     put(store, "a", "b", "c")
     claims = take_all(store)
@@ -103,8 +97,7 @@ def test_large_results_are_kept_whole(store: Store) -> None:
         assert read(store, id).result == id * LARGE
 
 
-def test_more_workers_than_one_step_carries_are_renewed(store: Store, clock: Backend) -> None:
-    """A large pool is renewed by one call, and its marks come back."""
+def test_renew_accepts_more_workers_than_fit_one_store_call(store: Store, clock: Backend) -> None:
     workers = [register_worker(store, f"w{n}") for n in range(600)]
     put(store, "a")
     [claim] = store.claim(Q, "w577", 1, 0).claims
@@ -115,8 +108,7 @@ def test_more_workers_than_one_step_carries_are_renewed(store: Store, clock: Bac
     assert renewal.marks == (("w577", "a", claim.token),)
 
 
-def test_an_answer_carries_no_more_than_a_step(store: Store) -> None:
-    """Or one larger job; the others stay the next, each at its priority."""
+def test_claim_returns_at_most_max_bytes_or_one_job(store: Store) -> None:
     register_worker(store)
     given = {
         "p1": (5, 600),
@@ -130,9 +122,9 @@ def test_an_answer_carries_no_more_than_a_step(store: Store) -> None:
     for id, (priority, kib) in given.items():
         put(store, a_job(id, row=pack_row("send", ["x" * (kib << 10)]), priority=priority))
     assert listed(store, State.PENDING) == list(given)
-    answers: list[list[str]] = []
-    while claims := store.claim(Q, "w1", MAX_JOBS, sum(map(len, answers))).claims:
+    replies: list[list[str]] = []
+    while claims := store.claim(Q, "w1", MAX_JOBS, sum(map(len, replies))).claims:
         assert len(claims) == 1 or sum(len(claim.row) for claim in claims) <= MAX_BYTES
-        answers.append([claim.id for claim in claims])
-        assert listed(store, State.PENDING) == list(given)[sum(map(len, answers)) :]
-    assert answers == [["p1", "p2"], ["p3"], ["n1"], ["n2", "l1", "l2"]]
+        replies.append([claim.id for claim in claims])
+        assert listed(store, State.PENDING) == list(given)[sum(map(len, replies)) :]
+    assert replies == [["p1", "p2"], ["p3"], ["n1"], ["n2", "l1", "l2"]]

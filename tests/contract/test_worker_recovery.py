@@ -1,11 +1,15 @@
-"""reap: what a lost worker held is delayed, no attempt spent; its lease entry goes."""
+"""Recovering a lost worker's jobs: `seal` revokes its lease, and `reap` deletes the lease afterwards."""
 
 from __future__ import annotations
 
+import pytest
+
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
-from batchq.job import Completed, Released
+from batchq.job import Completed, Released, Sealed
 from tests.support.operations import (
+    LEASE_MS,
+    OUTCOMES,
     Q,
     a_job,
     acknowledge_one,
@@ -17,6 +21,7 @@ from tests.support.operations import (
     read,
     recover,
     register_worker,
+    retried,
     snapshot,
     take,
     totals,
@@ -24,8 +29,92 @@ from tests.support.operations import (
 from tests.support.stores import Backend
 
 
+def test_seal_returns_the_claims_with_their_data_and_counters(store: Store, clock: Backend) -> None:
+    register_worker(store)
+    assert acknowledge_one(store, retried(active(store, "a"), cause="crashed")) is ResultCode.OK
+    clock.advance(20_000)
+    put(store, "b")
+    claims = take(store, want=5)
+    sealed = store.seal(Q, "w1")
+    assert sealed.word is ResultCode.OK
+    assert sorted(sealed.claims) == sorted(claim for claim in claims)
+    by_id = {claim.id: claim for claim in sealed.claims}
+    assert (by_id["a"].token, by_id["a"].crashes, by_id["b"].token) == (2, 1, 1)
+    assert store.leases(Q).ends == {"w1": 0}
+
+
+def test_sealed_worker_cannot_renew_claim_or_register(store: Store) -> None:
+    register_worker(store)
+    active(store, "a")
+    store.seal(Q, "w1")
+    assert store.renew(Q, ["w1"], LEASE_MS).words == (ResultCode.SEALED,)
+    assert store.claim(Q, "w1", 1, 1).word is ResultCode.SEALED
+    assert store.register(Q, "w1", LEASE_MS) is ResultCode.SEALED
+    assert store.leases(Q).ends == {"w1": 0}
+
+
+def test_unknown_worker_cannot_be_sealed(store: Store) -> None:
+    assert store.seal(Q, "nobody") == Sealed(ResultCode.UNKNOWN, ())
+    assert store.leases(Q).ends == {}
+
+
+def test_seal_is_refused_if_the_lease_was_renewed_since_it_was_read(store: Store, clock: Backend) -> None:
+    register_worker(store)
+    claim = active(store, "a")
+    seen = store.leases(Q).ends["w1"]
+    clock.advance(5_000)
+    store.renew(Q, ["w1"], LEASE_MS)
+    before = snapshot(store)
+    assert store.seal(Q, "w1", seen) == Sealed(ResultCode.RENEWED, ())
+    assert snapshot(store) == before
+    assert store.seal(Q, "w1", store.leases(Q).ends["w1"]).claims == (claim,)
+
+
+@pytest.mark.parametrize("checks_lease_end", [True, False])
+def test_repeated_seal_returns_the_claims_still_held(store: Store, checks_lease_end: bool) -> None:
+    register_worker(store)
+    put(store, "a", "b", "c")
+    claims = take(store, want=3)
+    seen = store.leases(Q).ends["w1"] if checks_lease_end else None
+    assert len(store.seal(Q, "w1", seen).claims) == 3
+    assert acknowledge_one(store, Completed(claims[1])) is ResultCode.OK
+    again = store.seal(Q, "w1", seen)
+    assert again.word is ResultCode.OK
+    assert sorted(claim.id for claim in again.claims) == ["a", "c"]
+    assert store.seal(Q, "w1", store.leases(Q).ends["w1"]).word is ResultCode.OK
+
+
+def test_repeated_seal_counts_reaped_jobs_once(store: Store) -> None:
+    register_worker(store)
+    put(store, "a", "b")
+    take(store, want=2)
+    for _ in range(3):
+        store.seal(Q, "w1")
+    assert totals(store)["reaped"] == 2
+
+
+@pytest.mark.parametrize("outcome_name", OUTCOMES)
+def test_claims_of_a_sealed_worker_can_be_acknowledged(store: Store, outcome_name: str) -> None:
+    register_worker(store)
+    claim = active(store, "a")
+    store.seal(Q, "w1")
+    assert acknowledge_one(store, OUTCOMES[outcome_name](claim)) is ResultCode.OK
+    assert store.seal(Q, "w1").claims == ()
+    assert acknowledge_one(store, OUTCOMES[outcome_name](claim)) is ResultCode.STALE
+
+
+def test_seal_does_not_affect_other_workers(store: Store) -> None:
+    register_worker(store, "w1")
+    register_worker(store, "w2")
+    put(store, "a", "b")
+    take(store, "w1")
+    [claim] = take(store, "w2")
+    store.seal(Q, "w1")
+    assert acknowledge_one(store, Completed(claim), "w2") is ResultCode.OK
+    assert store.renew(Q, ["w2"], LEASE_MS).words == (ResultCode.OK,)
+
+
 def test_lost_claim_is_delayed_and_spends_no_attempt(store: Store, clock: Backend) -> None:
-    """Nobody knows whether it ran: it runs again, as the same attempt, and the loss is counted."""
     register_worker(store, "w1")
     register_worker(store, "w2")
     claim = active(store, "a")
@@ -42,8 +131,7 @@ def test_lost_claim_is_delayed_and_spends_no_attempt(store: Store, clock: Backen
     assert nonzero(store) == {"enqueued": 1, "reaped": 1, "lost": 1, "promoted": 1}
 
 
-def test_lease_entry_goes_with_the_last_claim(store: Store) -> None:
-    """As long as something is left, the sealed entry stays for the next sweep to find."""
+def test_lease_is_deleted_only_when_no_claim_is_left(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b", "c")
     claims = take(store, want=3)
@@ -57,8 +145,7 @@ def test_lease_entry_goes_with_the_last_claim(store: Store) -> None:
     assert store.leases(Q).ends == {}
 
 
-def test_empty_worker_leaves_by_an_empty_reap(store: Store) -> None:
-    """A worker that ends well is sealed and leaves no entry."""
+def test_reaping_a_worker_without_claims_deletes_its_lease(store: Store) -> None:
     register_worker(store)
     assert acknowledge_one(store, Completed(active(store, "a"))) is ResultCode.OK
     store.seal(Q, "w1")
@@ -67,7 +154,7 @@ def test_empty_worker_leaves_by_an_empty_reap(store: Store) -> None:
 
 
 def test_worker_that_is_not_sealed_is_not_reaped(store: Store) -> None:
-    """First the seal, then the claims: otherwise the worker could renew in between."""
+    """Otherwise the worker could renew its lease during the recovery."""
     register_worker(store)
     active(store, "a")
     before = snapshot(store)
@@ -76,8 +163,7 @@ def test_worker_that_is_not_sealed_is_not_reaped(store: Store) -> None:
     assert snapshot(store) == before
 
 
-def test_reap_repeated_moves_nothing_twice(store: Store) -> None:
-    """Two reapers, or one that lost its answer: a claim is moved once."""
+def test_repeated_recovery_counts_each_loss_once(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b")
     one, two = take(store, want=2)
@@ -91,8 +177,7 @@ def test_reap_repeated_moves_nothing_twice(store: Store) -> None:
     assert [read(store, id).lost for id in ("a", "b")] == [1, 1]
 
 
-def test_reap_leaves_what_is_held_under_another_token_or_worker(store: Store) -> None:
-    """The reaper's list may be old: only current claims are moved."""
+def test_recovery_ignores_claims_held_under_another_token_or_worker(store: Store) -> None:
     register_worker(store, "w1")
     register_worker(store, "w2")
     old = active(store, "a", "w1")
@@ -106,8 +191,7 @@ def test_reap_leaves_what_is_held_under_another_token_or_worker(store: Store) ->
     assert acknowledge_one(store, Completed(newer), "w1") is ResultCode.OK
 
 
-def test_job_lost_too_often_is_poison(store: Store, clock: Backend) -> None:
-    """max_lost losses end it, also where no attempt was ever spent."""
+def test_job_lost_too_often_dies_as_poison(store: Store, clock: Backend) -> None:
     put(store, "a")
     for n in (1, 2, 3):
         register_worker(store, f"w{n}")
@@ -122,8 +206,7 @@ def test_job_lost_too_often_is_poison(store: Store, clock: Backend) -> None:
     assert nonzero(store) == {"enqueued": 1, "reaped": 3, "lost": 3, "promoted": 2, "dead": 1}
 
 
-def test_marked_job_is_cancelled_instead(store: Store) -> None:
-    """A cancel mark ends it: it is not delayed."""
+def test_lost_job_with_a_cancellation_request_is_cancelled(store: Store) -> None:
     register_worker(store)
     put(store, "a", "b")
     claims = take(store, want=2)
@@ -136,7 +219,6 @@ def test_marked_job_is_cancelled_instead(store: Store) -> None:
 
 
 def test_lost_jobs_keep_priority_and_order(store: Store, clock: Backend) -> None:
-    """They come back as they stood, each at its level."""
     register_worker(store, "w1")
     register_worker(store, "w2")
     put(store, *(a_job(f"a{n}", priority=n % 2) for n in range(6)))
@@ -147,8 +229,7 @@ def test_lost_jobs_keep_priority_and_order(store: Store, clock: Backend) -> None
     assert [claim.id for claim in take(store, "w2", 6)] == ["a1", "a3", "a5", "a0", "a2", "a4"]
 
 
-def test_worker_of_many_claims_is_reaped_whole(store: Store) -> None:
-    """More claims than one step carries."""
+def test_worker_with_more_claims_than_fit_one_store_call_is_recovered(store: Store) -> None:
     register_worker(store)
     ids = [f"a{n}" for n in range(600)]
     put(store, *ids[:480])

@@ -1,4 +1,4 @@
-"""begin: a batch, and the jobs that join it."""
+"""Creating, listing and deleting batches, and the leases of batches that are still being filled."""
 
 from __future__ import annotations
 
@@ -9,7 +9,8 @@ from batchq.core.batch import NewBatch
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.errors import ConfigError
-from batchq.job import IdempotencyKey
+from batchq.job import Completed, IdempotencyKey
+from batchq.stores.maintenance import sweep
 from tests.support.operations import (
     DAY_MS,
     DRIFT_MS,
@@ -27,9 +28,52 @@ from tests.support.operations import (
 )
 from tests.support.stores import Backend
 
+LEASE_MS = 600_000
 
-def test_a_new_batch_counts_nothing_and_is_open(store: Store) -> None:
-    """It stands from its beginning on, by the store's clock, and makes its queue known."""
+
+def test_lease_can_be_renewed_until_it_ends(store, clock):
+    store.begin(Q, NewBatch("b", lease_ms=LEASE_MS))
+    for _ in range(2):
+        clock.advance(0.7 * LEASE_MS)
+        assert store.promote(Q).abandoned == ()
+        assert store.renew_batch(Q, "b", LEASE_MS) is ResultCode.OK
+    clock.advance(LEASE_MS)
+    assert store.renew_batch(Q, "b", LEASE_MS) is ResultCode.UNKNOWN
+    assert store.promote(Q).abandoned == ("b",)
+
+
+def test_batch_without_a_lease_is_not_abandoned(store):
+    store.begin(Q, NewBatch("b"))
+    assert store.renew_batch(Q, "b", LEASE_MS) is ResultCode.UNKNOWN
+    assert store.abandon(Q, "b") == []
+    assert store.batch(Q, "b") is not None
+
+
+def test_sweep_deletes_jobs_in_every_state_and_then_the_batch(store, clock):
+    store.begin(Q, NewBatch("b", lease_ms=LEASE_MS))
+    store.begin(Q, NewBatch("b2", lease_ms=DAY_MS))
+    put(store, *(a_job(f"b.{n}", batch="b") for n in range(4)), a_job("b.4", batch="b", delay_ms=DAY_MS))
+    put(store, "b.other", a_job("b2.0", batch="b2"))
+    register_worker(store)
+    completed, dead, running = take(store, want=3)
+    acknowledge_one(store, Completed(completed, b"1", DAY_MS))
+    acknowledge_one(store, OUTCOMES["bury"](dead))
+    clock.advance(LEASE_MS)
+
+    sweep(store, Q, on_dead=False)
+    assert store.abandon(Q, "b") == [running.id]
+    assert store.get(Q, running.id).cancel
+
+    acknowledge_one(store, Completed(running, b"1", DAY_MS))
+    sweep(store, Q, on_dead=False)
+    assert store.stats(Q).counts == {"pending": 2, "delayed": 0, "active": 0, "completed": 0, "dead": 0}
+    assert [batch.id for batch in store.batches(Q)] == ["b2"]
+    assert store.promote(Q).abandoned == ()
+    with pytest.raises(ConfigError, match="not open"):
+        store.enqueue(Q, [a_job("b.5", batch="b")])
+
+
+def test_new_batch_is_open_and_empty(store: Store) -> None:
     before = store.now_ms()
     assert store.begin(Q, NewBatch("b", 'night"ly\n\u00e9')) is ResultCode.OK
     batch = batch_stats(store)
@@ -42,44 +86,42 @@ def test_a_new_batch_counts_nothing_and_is_open(store: Store) -> None:
     assert store.queues() == [Q]
 
 
-def test_a_batch_that_stands_is_left_as_it_is(store: Store) -> None:
-    """A call that is repeated changes nothing, whatever it says."""
+def test_beginning_an_existing_batch_changes_nothing(store: Store) -> None:
     store.begin(Q, NewBatch("b", "first"))
     put(store, a_job("a", batch="b"))
     assert store.begin(Q, NewBatch("b", "second")) is ResultCode.KNOWN
     assert (batch_stats(store).name, batch_stats(store).total) == ("first", 1)
 
 
-def test_only_new_jobs_join(store: Store) -> None:
-    """A known id, a call that was done before and the second of a call are not counted."""
+def test_only_newly_created_jobs_join_a_batch(store: Store) -> None:
     store.begin(Q, NewBatch("b"))
     put(store, "a")
     jobs = [a_job("a", batch="b"), a_job("c", batch="b"), a_job("c", batch="b"), a_job("d", batch="b", delay_ms=60_000)]
-    assert store.enqueue(Q, jobs, IdempotencyKey("lane", 1)).codes == [
+    assert store.enqueue(Q, jobs, IdempotencyKey("stream", 1)).codes == [
         ResultCode.KNOWN,
         ResultCode.OK,
         ResultCode.KNOWN,
         ResultCode.OK,
     ]
-    assert store.enqueue(Q, jobs, IdempotencyKey("lane", 1)).codes == [ResultCode.AGAIN] * 4
+    assert store.enqueue(Q, jobs, IdempotencyKey("stream", 1)).codes == [ResultCode.AGAIN] * 4
     assert (batch_stats(store).total, batch_stats(store).pending) == (2, 2)
     assert [read(store, id).batch for id in ("a", "c", "d")] == ["", "b", "b"]
     assert read(store, "c").as_dict()["batch"] == "b"
     assert "batch" not in read(store, "a").as_dict()
 
 
-def test_a_batch_that_is_not_there_refuses_the_call(store: Store) -> None:
-    """Nothing of it is written: not the other jobs, not the mark."""
+def test_enqueue_into_an_unknown_batch_writes_nothing(store: Store) -> None:
+    """The other jobs of the call are not stored, and its idempotency key stays unused."""
     store.begin("other", NewBatch("b"))
     before = snapshot(store)
     with pytest.raises(ConfigError, match=f"batch b: not open in queue {Q}"):
-        store.enqueue(Q, [a_job("a"), a_job("c", batch="b")], IdempotencyKey("lane", 1))
+        store.enqueue(Q, [a_job("a"), a_job("c", batch="b")], IdempotencyKey("stream", 1))
     assert snapshot(store) == before
-    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("lane", 1)).codes == [ResultCode.OK]
+    assert store.enqueue(Q, [a_job("a")], IdempotencyKey("stream", 1)).codes == [ResultCode.OK]
 
 
-def test_batches_are_forgotten_some_days_after_their_end(store: Store, clock: Backend) -> None:
-    """Those in which something is pending stay; a dead job of a forgotten one can still be sent round."""
+def test_ended_batches_are_deleted_after_a_week(store: Store, clock: Backend) -> None:
+    """A dead job of a deleted batch can still be requeued."""
     for id in ("empty", "waits", "dead"):
         store.begin(Q, NewBatch(id))
     put(store, a_job("a", batch="dead"), a_job("c", batch="waits", delay_ms=30 * DAY_MS))
@@ -97,8 +139,7 @@ def test_batches_are_forgotten_some_days_after_their_end(store: Store, clock: Ba
     assert store.batch(Q, "dead") is None
 
 
-def test_batches_are_listed_with_those_under_way_first(store: Store, clock: Backend) -> None:
-    """Then by their end, the latest first; a part of them on request."""
+def test_unfinished_batches_are_listed_first_then_the_most_recently_ended(store: Store, clock: Backend) -> None:
     for n, id in enumerate(("b1", "b2", "b3", "b4")):
         clock.advance(5_000)
         store.begin(Q, NewBatch(id))
@@ -108,8 +149,7 @@ def test_batches_are_listed_with_those_under_way_first(store: Store, clock: Back
     assert [batch.id for batch in store.batches(Q, skip=1, limit=2)] == ["b2", "b3"]
 
 
-def test_many_jobs_of_many_batches_join_in_one_call(store: Store) -> None:
-    """A full step, each job in another batch than its neighbour."""
+def test_one_enqueue_can_add_jobs_to_many_batches(store: Store) -> None:
     for n in range(7):
         store.begin(Q, NewBatch(f"b{n}"))
     put(store, *(a_job(f"a{n}", batch=f"b{n % 7}") for n in range(480)))

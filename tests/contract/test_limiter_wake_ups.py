@@ -5,7 +5,7 @@ import pytest
 from batchq.core.gates import Admission, Gate
 from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed
-from tests.contract.admissions import ask, ids, passing
+from tests.contract.admissions import claim_and_admit, ids, request_admission
 from tests.contract.policies import with_policy
 from tests.support.operations import (
     DAY_MS,
@@ -21,7 +21,7 @@ from tests.support.operations import (
     totals,
 )
 
-ONE = Gate("one", limit=1)
+LIMIT_ONE = Gate("one", limit=1)
 RATE = Gate("rate", rate=1, period_ms=60_000)
 RECHECK_MS = 300_000
 
@@ -33,9 +33,9 @@ def worker(store, clock):
     clock.advance(2 * RECHECK_MS + 1)
 
 
-def test_only_the_first_waiter_has_an_exact_time(store):
+def test_only_the_first_waiting_job_has_an_exact_due_time(store):
     put(store, *"abcd")
-    passing(store, RATE)
+    claim_and_admit(store, RATE)
     assert [read(store, job_id).since_ms - store.now_ms() for job_id in "bcd"] == [60_100, RECHECK_MS, RECHECK_MS]
     store.cancel(Q, ["b"])
     assert read(store, "c").since_ms - store.now_ms() == 60_100
@@ -43,7 +43,7 @@ def test_only_the_first_waiter_has_an_exact_time(store):
 
 def test_waiting_jobs_are_not_claimed_until_they_can_run(store, clock):
     put(store, *"abc")
-    [a] = passing(store, ONE)
+    [a] = claim_and_admit(store, LIMIT_ONE)
     for _ in range(3):
         clock.advance(RECHECK_MS)
         assert take(store) == []
@@ -51,17 +51,17 @@ def test_waiting_jobs_are_not_claimed_until_they_can_run(store, clock):
         assert store.promote(Q).moved == 0
     assert [read(store, job_id).attempts for job_id in "bc"] == [1, 1]
     acknowledge_one(store, Completed(a))
-    assert ids(passing(store, ONE)) == ["b"]
+    assert ids(claim_and_admit(store, LIMIT_ONE)) == ["b"]
 
 
-def test_second_waiter_brings_the_limits_of_a_deployment(store, clock):
+def test_second_waiting_job_is_woken_to_pick_up_new_limits_after_a_deployment(store, clock):
     put(store, *"abcd")
-    passing(store, ONE)
+    claim_and_admit(store, LIMIT_ONE)
     register_worker(store, "deployed")
     clock.advance(RECHECK_MS)
     assert store.promote(Q).moved == 1
     [c] = take(store)
-    assert (c.id, ask(store, [c], ONE._replace(limit=3))) == ("c", [ResultCode.PARKED])
+    assert (c.id, request_admission(store, [c], LIMIT_ONE._replace(limit=3))) == ("c", [ResultCode.PARKED])
     assert listed(store, State.PENDING) == ["b", "c"]
 
 
@@ -77,7 +77,7 @@ def test_limiters_wake_in_the_order_of_their_names(store):
 @pytest.mark.parametrize("end", ["cancel", "purge", "expire", "bury"])
 def test_woken_job_that_ends_passes_its_turn_on_at_once(store, clock, end):
     put(store, "a", with_policy(a_job("b"), ttl_ms=10), "c")
-    acknowledge_one(store, Completed(*passing(store, ONE)))
+    acknowledge_one(store, Completed(*claim_and_admit(store, LIMIT_ONE)))
     clock.advance(10)
     ends = {
         "cancel": lambda: store.cancel(Q, ["b"]),
@@ -93,21 +93,21 @@ def test_cancelled_job_uses_no_permit(store):
     put(store, "a", "b")
     claims = take(store, want=2)
     store.cancel(Q, ["a"])
-    assert ask(store, claims, RATE) == [ResultCode.CANCELLED, ResultCode.OK]
+    assert request_admission(store, claims, RATE) == [ResultCode.CANCELLED, ResultCode.OK]
 
 
 @pytest.mark.parametrize(("reason", "next_jobs"), [("expired", ["b"]), ("buried", [])])
 def test_job_that_expires_after_its_admission_gives_its_rate_permit_back(store, clock, reason, next_jobs):
     put(store, "a", "b")
-    [a] = passing(store, RATE)
+    [a] = claim_and_admit(store, RATE)
     clock.advance(10)
     acknowledge_one(store, Buried(a, reason, an_error()))
-    assert ids(passing(store, RATE)) == next_jobs
+    assert ids(claim_and_admit(store, RATE)) == next_jobs
 
 
 def test_rate_history_is_deleted_after_an_operator_has_opened_the_circuit(backend, store, clock):
     put(store, "a")
-    acknowledge_one(store, Completed(*passing(store, RATE)))
+    acknowledge_one(store, Completed(*claim_and_admit(store, RATE)))
     store.trip(Q, RATE.name, 1000)
     clock.advance(2 * DAY_MS)
     store.promote(Q)

@@ -1,4 +1,4 @@
-"""Waiters: hints without polling. A hint too many costs an empty look, one too few costs idle_wait_s."""
+"""Notifications that wake idle workers and masters without polling."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ from tests.support.stores import Backend
 
 
 def drained(waiter: Waiter) -> Waiter:
-    """Armed, and no hint from before is left to be taken."""
+    """Arm the waiter, and discard earlier notifications."""
     waiter.arm()
     while is_notified(waiter, 0.05):
         waiter.arm()
@@ -46,15 +46,13 @@ def timer(store: Store) -> Iterator[Waiter]:
     waiter.close()
 
 
-def test_enqueue_wakes(store: Store, wake: Waiter) -> None:
-    """New work is hinted to whoever waits."""
+def test_enqueue_notifies_a_waiter(store: Store, wake: Waiter) -> None:
     drained(wake)
     put(store, "a")
     assert is_notified(wake)
 
 
-def test_hint_between_the_look_and_the_wait_is_not_lost(store: Store, wake: Waiter) -> None:
-    """Armed, then looked, then waited: what comes after the look ends the wait at once."""
+def test_notification_between_claim_and_wait_is_not_lost(store: Store, wake: Waiter) -> None:
     register_worker(store)
     wake.arm()
     assert take(store) == []
@@ -62,20 +60,21 @@ def test_hint_between_the_look_and_the_wait_is_not_lost(store: Store, wake: Wait
     assert is_notified(wake)
 
 
-@pytest.mark.parametrize("move", ["promote", "release", "requeue", "resume"])
-def test_every_move_that_makes_work_ready_wakes(store: Store, clock: Backend, wake: Waiter, move: str) -> None:
-    """Not only enqueues do."""
+@pytest.mark.parametrize("operation", ["promote", "release", "requeue", "resume"])
+def test_every_operation_that_makes_a_job_pending_notifies(
+    store: Store, clock: Backend, wake: Waiter, operation: str
+) -> None:
     register_worker(store)
-    if move == "promote":
+    if operation == "promote":
         put(store, a_job("a", delay_ms=10_000))
         clock.advance(20_000)
         drained(wake)
         assert store.promote(Q).moved == 1
-    elif move == "release":
+    elif operation == "release":
         claim = active(store, "a")
         drained(wake)
         acknowledge_one(store, OUTCOMES["release"](claim))
-    elif move == "requeue":
+    elif operation == "requeue":
         acknowledge_one(store, OUTCOMES["bury"](active(store, "a")))
         drained(wake)
         store.requeue(Q, ["a"])
@@ -87,8 +86,7 @@ def test_every_move_that_makes_work_ready_wakes(store: Store, clock: Backend, wa
     assert is_notified(wake)
 
 
-def test_claim_that_leaves_something_wakes_the_next(store: Store, wake: Waiter) -> None:
-    """Wake-ups chain: one hint for a batch is enough to bring up all workers."""
+def test_claim_that_leaves_pending_jobs_notifies_the_next_worker(store: Store, wake: Waiter) -> None:
     register_worker(store)
     put(store, *(f"a{n}" for n in range(5)))
     for _ in range(2):
@@ -97,16 +95,14 @@ def test_claim_that_leaves_something_wakes_the_next(store: Store, wake: Waiter) 
         assert is_notified(wake)
 
 
-def test_sweep_repairs_a_lost_hint(store: Store, wake: Waiter) -> None:
-    """Work is ready and no hint is under way: the sweep pushes one."""
+def test_promote_repeats_a_lost_notification(store: Store, wake: Waiter) -> None:
     put(store, "a")
     drained(wake)
     store.promote(Q)
     assert is_notified(wake)
 
 
-def test_waiter_hears_all_its_queues(store: Store) -> None:
-    """One wait spans the queues of a worker."""
+def test_waiter_is_notified_for_all_its_queues(store: Store) -> None:
     waiter = store.wake_waiter(["mail", "images", "reports"])
     try:
         drained(waiter)
@@ -118,8 +114,7 @@ def test_waiter_hears_all_its_queues(store: Store) -> None:
         waiter.close()
 
 
-def test_new_earliest_fire_time_rings_the_timer(store: Store, clock: Backend, timer: Waiter) -> None:
-    """The master sleeps to the next fire-time; a job or a retry due before it ends the sleep."""
+def test_new_earliest_due_time_notifies_the_timer(store: Store, clock: Backend, timer: Waiter) -> None:
     register_worker(store)
     claim = active(store, "r")
     snoozed = active(store, "s")
@@ -131,24 +126,22 @@ def test_new_earliest_fire_time_rings_the_timer(store: Store, clock: Backend, ti
     put(store, a_job("b", delay_ms=600_000))
     assert is_notified(timer)
     drained(timer)
-    acknowledge_one(store, OUTCOMES["retry"](claim)._replace(delay_ms=300_000))  # type: ignore[call-arg]
+    acknowledge_one(store, OUTCOMES["retry"](claim)._replace(delay_ms=300_000))
     assert is_notified(timer)
     drained(timer)
-    acknowledge_one(store, OUTCOMES["snooze"](snoozed)._replace(delay_ms=100_000))  # type: ignore[call-arg]
+    acknowledge_one(store, OUTCOMES["snooze"](snoozed)._replace(delay_ms=100_000))
     assert is_notified(timer)
     acknowledge_one(store, Completed(reaped))
 
 
-def test_timer_hint_between_the_look_and_the_wait_is_not_lost(store: Store, timer: Waiter) -> None:
-    """The master arms it, sweeps, and sleeps: a job scheduled after the sweep ends the sleep."""
+def test_timer_notification_between_promote_and_wait_is_not_lost(store: Store, timer: Waiter) -> None:
     timer.arm()
     assert store.promote(Q).next_in_ms is None
     put(store, a_job("a", delay_ms=60_000))
     assert is_notified(timer)
 
 
-def test_timer_hears_all_its_queues(store: Store) -> None:
-    """One wait spans the queues of a master."""
+def test_timer_is_notified_for_all_its_queues(store: Store) -> None:
     waiter = store.timer_waiter(["mail", "images"])
     try:
         drained(waiter)
@@ -160,8 +153,7 @@ def test_timer_hears_all_its_queues(store: Store) -> None:
         waiter.close()
 
 
-def test_arm_does_nothing_while_armed(store: Store, wake: Waiter) -> None:
-    """Its descriptor stays in the selector: armed twice, it waits once."""
+def test_arming_twice_keeps_the_same_file_descriptor(store: Store, wake: Waiter) -> None:
     drained(wake)
     number = wake.fileno()
     wake.arm()
@@ -170,8 +162,7 @@ def test_arm_does_nothing_while_armed(store: Store, wake: Waiter) -> None:
     assert is_notified(wake)
 
 
-def test_hint_from_another_thread_ends_the_wait(store: Store, wake: Waiter) -> None:
-    """A waiter sleeps in a selector until somebody else enqueues."""
+def test_enqueue_from_another_thread_ends_the_wait(store: Store, wake: Waiter) -> None:
     drained(wake)
     ready = threading.Event()
 
@@ -188,8 +179,7 @@ def test_hint_from_another_thread_ends_the_wait(store: Store, wake: Waiter) -> N
         producer.join()
 
 
-def test_idle_workers_are_woken_by_a_chain(store: Store, backend: Backend) -> None:
-    """Four idle workers, one enqueue of four: as each takes one, the next is woken; nobody is left asleep."""
+def test_one_enqueue_of_several_jobs_wakes_every_idle_worker(store: Store, backend: Backend) -> None:
     handles = [backend.another(store) for _ in range(4)]
     waiters = [handle.wake_waiter([Q]) for handle in handles]
     got: list[str] = []
@@ -214,8 +204,7 @@ def test_idle_workers_are_woken_by_a_chain(store: Store, backend: Backend) -> No
             waiter.close()
 
 
-def test_closed_waiter_leaves_the_store_as_it_is(store: Store) -> None:
-    """A worker that ends while it waits hinders nobody; closing twice is once."""
+def test_closed_waiter_does_not_affect_other_waiters(store: Store) -> None:
     waiter, other = store.wake_waiter([Q]), store.wake_waiter([Q])
     waiter.arm()
     waiter.close()

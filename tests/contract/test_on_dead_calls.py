@@ -1,4 +1,4 @@
-"""Pending `on_dead` calls."""
+"""The stored `on_dead` calls that wait for a worker."""
 
 import pytest
 
@@ -25,7 +25,7 @@ def drain(store, worker="w1"):
     return calls
 
 
-def test_every_kind_of_death_is_called_once_and_oldest_first(store, clock):
+def test_every_kind_of_death_gets_one_call_oldest_first(store, clock):
     put(store, "d", "c", "b", "retried", "completed", with_policy(a_job("a"), ttl_ms=1))
     d, c, b, again, completed = take(store, want=5)
     for outcome in (Buried(d, "buried", an_error()), retried(c, max_attempts=1), lost(b, max_lost=1)):
@@ -55,7 +55,7 @@ def test_call_belongs_to_its_worker_until_it_is_done(store):
 
 
 @pytest.mark.parametrize("is_reaped", [False, True])
-def test_call_of_a_gone_worker_goes_first_and_counts_tries(store, clock, is_reaped):
+def test_call_of_a_lost_worker_is_retried_first_and_counts_tries(store, clock, is_reaped):
     bury(store, active(store, "b"))
     clock.advance(1)
     bury(store, active(store, "a"))

@@ -1,4 +1,4 @@
-"""Workflow steps: a full store accepts them, and the outbox reports how they end."""
+"""Workflow steps, which a full store still accepts and whose ends are reported as workflow events."""
 
 import pytest
 
@@ -10,7 +10,7 @@ from tests.support.operations import Q, a_job, an_error, lost, put, register_wor
 WORKFLOW = f"workflow:{Q}:w"
 
 
-def outbox(store):
+def workflow_events(store):
     return [entry.text.decode().split(" ", 1)[1] for entry in store.workflows().poll(Q).entries]
 
 
@@ -24,7 +24,7 @@ def test_full_store_takes_accepted_work_and_drains(backend, store):
     assert master.enqueue(Q, [a_job("step", batch=WORKFLOW)], accepted=True).codes == [ResultCode.OK]
     register_worker(store)
     assert store.acknowledge(Q, "w1", [Completed(claim, b"1") for claim in take(store, want=3)]) == [ResultCode.OK] * 2
-    assert outbox(store) == [f"completed {WORKFLOW} step 1"]
+    assert workflow_events(store) == [f"completed {WORKFLOW} step 1"]
 
 
 def test_one_acknowledgement_reports_cancelled_then_dead_then_completed_jobs(store):
@@ -41,4 +41,4 @@ def test_one_acknowledgement_reports_cancelled_then_dead_then_completed_jobs(sto
         ResultCode.OK,
     ]
     ends = [("cancelled", "d "), ("dead", "b "), ("dead", "c "), ("completed", "a 7")]
-    assert outbox(store) == [f"{kind} {WORKFLOW} {rest}" for kind, rest in ends]
+    assert workflow_events(store) == [f"{kind} {WORKFLOW} {rest}" for kind, rest in ends]

@@ -1,4 +1,4 @@
-"""A call's times and its order among debounced calls count from when it was made, not from when it arrived."""
+"""The times and order of debounced calls, which count from when a call was made and not from its arrival."""
 
 import pytest
 

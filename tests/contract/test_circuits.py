@@ -1,0 +1,136 @@
+"""Circuit breakers, opened and closed by job outcomes or by an operator."""
+
+from __future__ import annotations
+
+from batchq.core.gates import Gate
+from batchq.core.states import ResultCode, State
+from batchq.core.store import Store
+from batchq.job import Buried, Completed, Released
+from tests.contract.admissions import acknowledge, claim_and_admit, failed, ids, limiter_state
+from tests.support.operations import Q, an_error, put, read, register_worker
+from tests.support.stores import Backend
+
+HOST = Gate("host")
+
+
+def test_circuit_opens_after_failures_and_closes_after_a_successful_probe(store: Store, clock: Backend) -> None:
+    register_worker(store)
+    host = Gate("host", threshold=3, reset_ms=30_000)
+    put(store, *"abcdef")
+    running = claim_and_admit(store, host, want=5)
+    for claim in running[:3]:
+        assert acknowledge(store, failed(claim)) is ResultCode.OK
+    assert [read(store, id).attempt for id in "abc"] == [1, 1, 1]
+    found = limiter_state(store, "host")
+    assert found is not None
+    assert (found.phase, found.busy) == ("open", 2)
+    # d was running when the circuit opened, so its failure does not count, even on its last attempt.
+    assert acknowledge(store, failed(running[3], max_attempts=1)) is ResultCode.OK
+    assert (read(store, "d").state, read(store, "d").attempt) == (State.DELAYED, 0)
+    assert acknowledge(store, Completed(running[4])) is ResultCode.OK
+    # f never ran, and waits without using an attempt.
+    assert claim_and_admit(store, host) == []
+    assert read(store, "f").attempt == 0
+    clock.advance(32_000)
+    store.promote(Q)
+    [probe] = claim_and_admit(store, host)
+    found = limiter_state(store, "host")
+    assert found is not None
+    assert found.phase == "probing"
+    assert acknowledge(store, failed(probe, max_attempts=1)) is ResultCode.OK
+    assert read(store, probe.id).attempt == 0
+    found = limiter_state(store, "host")
+    assert found is not None
+    assert found.phase == "open"
+    clock.advance(32_000)
+    store.promote(Q)
+    [other] = claim_and_admit(store, host)
+    assert other.id != probe.id
+    assert acknowledge(store, Completed(other)) is ResultCode.OK
+    assert ids(claim_and_admit(store, host))[:1] == [probe.id]
+
+
+def test_only_consecutive_failures_count_towards_the_threshold(store: Store) -> None:
+    """A success or a permanent error resets the count. A worker crash leaves it unchanged."""
+    register_worker(store)
+    host = Gate("host", threshold=2, reset_ms=30_000)
+    put(store, *"abcdef")
+    a, b, c, d, e, f = claim_and_admit(store, host)
+    for outcome in (failed(a), Completed(b), failed(c), Buried(d, "buried", an_error("x")), failed(e)):
+        assert acknowledge(store, outcome) is ResultCode.OK
+    assert acknowledge(store, failed(f, cause="crashed")) is ResultCode.OK
+    found = limiter_state(store, "host")
+    assert found is not None
+    assert (found.phase, found.failures) == ("closed", 1)
+
+
+def test_released_probe_allows_another_probe(store: Store, clock: Backend) -> None:
+    register_worker(store)
+    host = Gate("host", threshold=1, reset_ms=1)
+    put(store, *"ab")
+    [a] = claim_and_admit(store, host, want=1)
+    assert acknowledge(store, failed(a)) is ResultCode.OK
+    clock.advance(10)
+    [b] = claim_and_admit(store, host)
+    found = limiter_state(store, "host")
+    assert found is not None
+    assert found.phase == "probing"
+    assert acknowledge(store, Released(b)) is ResultCode.OK
+    assert ids(claim_and_admit(store, host)) == ["b"]
+
+
+def test_failure_of_a_cancelled_job_does_not_open_the_circuit(store: Store) -> None:
+    register_worker(store)
+    host = Gate("host", threshold=1, reset_ms=30_000)
+    put(store, *"ab")
+    a, b = claim_and_admit(store, host)
+    assert store.cancel(Q, ["a"]) == [ResultCode.MARKED]
+    assert acknowledge(store, failed(a)) is ResultCode.CANCELLED
+    found = limiter_state(store, "host")
+    assert found is not None
+    assert (found.busy, found.phase, found.failures) == (1, "closed", 0)
+    assert acknowledge(store, Completed(b)) is ResultCode.OK
+    assert store.gates(Q) == []
+
+
+def test_manually_opened_circuit_admits_nothing_until_its_time_ends_then_one_probe(
+    store: Store, clock: Backend
+) -> None:
+    register_worker(store)
+    put(store, "a", "b")
+    store.trip(Q, "host", 60_000)
+    found = limiter_state(store, "host")
+    assert found is not None
+    assert (found.phase, 58_000 < found.until_ms - store.now_ms() <= 60_000) == ("open", True)
+    assert claim_and_admit(store, HOST) == []
+    assert {read(store, id).state for id in "ab"} == {State.DELAYED}
+    clock.advance(62_000)
+    store.promote(Q)
+    assert ids(claim_and_admit(store, HOST)) == ["a"]
+    assert read(store, "b").attempt == 0
+
+
+def test_listing_can_leave_out_closed_circuits(store: Store) -> None:
+    register_worker(store)
+    put(store, "a")
+    assert ids(claim_and_admit(store, Gate("busy", limit=1))) == ["a"]
+    store.trip(Q, "host", 60_000)
+    assert [state.name for state in store.gates(Q)] == ["busy", "host"]
+    assert [state.name for state in store.gates(Q, closed=False)] == ["host"]
+
+
+def test_closing_a_circuit_manually_wakes_waiting_jobs_in_order(store: Store) -> None:
+    register_worker(store)
+    put(store, *"abc")
+    store.trip(Q, "host", 60_000)
+    assert claim_and_admit(store, HOST) == []
+    store.mend(Q, "host")
+    assert ids(claim_and_admit(store, HOST)) == ["a", "b", "c"]
+    found = limiter_state(store, "host")
+    assert found is not None
+    assert (found.phase, found.busy, found.waiting) == ("closed", 3, 0)
+
+
+def test_closing_an_unknown_circuit_does_nothing(store: Store) -> None:
+    store.mend(Q, "nowhere")
+    assert store.gates(Q) == []
