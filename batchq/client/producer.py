@@ -173,32 +173,55 @@ class Producer(StoreHandle):
             batch_id = batch.join(queue)
             # A batch cannot count jobs that wait in a spool.
             jobs, may_spool = [job._replace(batch=batch_id) for job in jobs], False
-        limit, wait_s = self.settings.pending_limit(queue), FIRST_WAIT_S
-        deadline = self.clock.monotonic() + (when_full / 1000 if isinstance(when_full, int) else 0)
-        mark: IdempotencyKey | None = None
-        original, called_us = jobs, self.clock.now_us()
+        limit, called_us = self.settings.pending_limit(queue), self.clock.now_us()
+        key: IdempotencyKey | None = None
+
+        def write() -> Results | None:
+            current = backdate(jobs, called_us, self.clock.now_us())
+            return self.write(queue, current, key, max_pending=limit, may_spool=may_spool)
+
+        def keep_key(full: QueueFull) -> None:
+            nonlocal key
+            if full.mark is not None:
+                # A delayed copy of this call may still arrive, so the next attempt reuses its idempotency key.
+                key = IdempotencyKey(*full.mark)
+
+        try:
+            return self.retry_while_full(write, when_full, keep_key)
+        except QueueFull as full:
+            if isinstance(full, StoreFull) or when_full != "spool" or not may_spool:
+                raise
+            if self._fallback is None:
+                raise ConfigError(
+                    f"when_full: spool requires Redis with a fallback spool (fallback = true); {full}"
+                ) from full
+            self._fallback.spool(queue, jobs, full, called_us)
+            return None
+
+    def retry_while_full(
+        self,
+        write: Callable[[], T],
+        when_full: str | float,
+        on_full: Callable[[QueueFull], None] = lambda full: None,
+        pauses_s: tuple[float, float] = (FIRST_WAIT_S, LAST_WAIT_S),
+    ) -> T:
+        """Call `write` until its queue has room. Raises QueueFull if the time runs out, and StoreFull at once.
+
+        `when_full` is the milliseconds to wait; "raise" and "spool" do not wait. `on_full` is called before each pause.
+        The pause grows from the first value of `pauses_s` to the second.
+        """
+        deadline = self.clock.monotonic() + (0 if isinstance(when_full, str) else when_full / 1000)
+        pause_s, max_pause_s = pauses_s
         while True:
             try:
-                return self.write(queue, jobs, mark, max_pending=limit, may_spool=may_spool)
-            except StoreFull:
-                raise
+                return write()
             except QueueFull as full:
-                if when_full == "spool" and may_spool:
-                    if self._fallback is None:
-                        raise ConfigError(
-                            f"when_full: spool requires Redis with a fallback spool (fallback = true); {full}"
-                        ) from full
-                    self._fallback.spool(queue, original, full, called_us)
-                    return None
-                if full.mark is not None:
-                    # A delayed copy of this call may still arrive, so the next attempt reuses its idempotency key.
-                    mark = IdempotencyKey(*full.mark)
-                left = deadline - self.clock.monotonic()
-                if left <= 0:
+                left_s = deadline - self.clock.monotonic()
+                if isinstance(full, StoreFull) or left_s <= 0:
                     raise
-            self.sleep(min(wait_s, left))
-            wait_s = min(wait_s * 1.5, LAST_WAIT_S)
-            jobs = backdate(original, called_us, self.clock.now_us())
+                on_full(full)
+            self.sleep(min(pause_s, left_s))
+            pause_s = min(pause_s * 1.5, max_pause_s)
 
     def result_of(self, queue: str, jobs: Sequence[NewJob], results: Results | None) -> SendResult:
         """Interpret the store's reply, which is None for spooled jobs. In inline mode, also run the jobs."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 import time
 from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
@@ -15,7 +16,7 @@ from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.states import ResultCode
 from batchq.core.store import Sent
-from batchq.errors import ConfigError, QueueFull, StoreDenied, StoreError, StoreFull, StoreUnavailable
+from batchq.errors import ConfigError, StoreDenied, StoreError, StoreFull, StoreUnavailable
 from batchq.features.imports.build import Build
 from batchq.features.imports.ids import IdCheck
 from batchq.features.imports.queries import FILE_KEY, LINE_KEY
@@ -31,7 +32,7 @@ MAX_KEPT_TEXT = 64 << 10
 #: The pause between attempts to reach a store that is unavailable or full.
 PAUSE_S = 0.5
 #: The pause between attempts to enqueue into a full queue.
-LOOK_S = 0.1
+FULL_PAUSE_S = 0.1
 
 
 @dataclass(slots=True)
@@ -210,15 +211,12 @@ class ChunkSender:
             # The input file is already a durable copy, so an import waits for the store instead of spooling.
             return producer.write(queue, jobs, mark, max_pending=limit, sent=reply, may_spool=False)
 
-        while True:
-            try:
-                results = self.persist(write)
-                break
-            except StoreFull:
-                raise
-            except QueueFull:
-                self.observer.full(queue, limit)
-                producer.sleep(LOOK_S)
+        results = producer.retry_while_full(
+            lambda: self.persist(write),
+            when_full=math.inf,
+            on_full=lambda full: self.observer.full(queue, limit),
+            pauses_s=(FULL_PAUSE_S, FULL_PAUSE_S),
+        )
         assert results is not None
         self.persist(lambda: self._count(jobs, results))
 

@@ -12,12 +12,12 @@ from typing import Any
 from weakref import WeakKeyDictionary
 
 from batchq import log
-from batchq.client.producer import FIRST_WAIT_S, LAST_WAIT_S, Producer, current_batch
+from batchq.client.producer import Producer, current_batch
 from batchq.client.refs import DeferredJob
 from batchq.core.envelope import backdate
 from batchq.core.forks import PerProcess
 from batchq.core.record import PolicyRow
-from batchq.errors import BatchqError, JobCancelled, JobTimeout, QueueFull, StoreError, StoreFull
+from batchq.errors import BatchqError, JobCancelled, JobTimeout, StoreError
 from batchq.features.outbox import memory
 from batchq.features.outbox.relay import PAGE_ROWS, REFUSALS, Transfer
 from batchq.features.outbox.table import OutboxTable, StoredCall
@@ -171,19 +171,15 @@ class _Page:
     def _enqueue(self, entry: OutboxEntry) -> Results:
         """As without an outbox, the job's times count from now, and it joins the batch that is open now."""
         deferred, producer, queue = entry.deferred, self._producer, entry.row.queue
-        clock, limit, wait_s = producer.clock, producer.settings.pending_limit(queue), FIRST_WAIT_S
+        clock, limit = producer.clock, producer.settings.pending_limit(queue)
         when_full = producer.settings.when_full if deferred.when_full is None else deferred.when_full
-        deadline = clock.monotonic() + (when_full / 1000 if isinstance(when_full, int) else 0)
         jobs, called_us = [deferred.job._replace(batch=_join(deferred))], clock.now_us()
-        while True:
-            try:
-                current = backdate(jobs, called_us, clock.now_us())
-                return producer.store.enqueue(queue, current, entry.mark, max_pending=limit)
-            except QueueFull as full:
-                if isinstance(full, StoreFull) or (left_s := deadline - clock.monotonic()) <= 0:
-                    raise
-            producer.sleep(min(wait_s, left_s))
-            wait_s = min(wait_s * 1.5, LAST_WAIT_S)
+
+        def write() -> Results:
+            current = backdate(jobs, called_us, clock.now_us())
+            return producer.store.enqueue(queue, current, entry.mark, max_pending=limit)
+
+        return producer.retry_while_full(write, when_full)
 
     def finish(self) -> None:
         stored = {row.call_key for row in self._transfer.stored}
