@@ -9,7 +9,7 @@ HOUR_S = 3600
 
 def set_timeout(app: App, seconds: float) -> None:
     """Change `enqueue_timeout` on an open app."""
-    links = app.store._redis._links
+    links = app.store._links
     assert links.patience_s
     links.patience_s = seconds
 

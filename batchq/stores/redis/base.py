@@ -57,6 +57,10 @@ class RedisBase(Store):
         self._redis = Executor(
             url, self._keys, socket_timeout_s=socket_timeout_s, patience_s=patience_s, clock_offset=clock_offset
         )
+        self._links = self._redis.links
+        #: The current or most recent outage.
+        self.outage = self._links.outage
+        self.destination = self._redis.destination
         self._announced: dict[str, float] = {}
         #: By queue in a cluster, whose nodes have their own clocks.
         self._clocks: dict[str, ServerClock] = {}
@@ -68,19 +72,11 @@ class RedisBase(Store):
 
     @property
     def is_unsure(self) -> bool:
-        return self._redis.is_unsure
-
-    @property
-    def outage(self) -> Outage:
-        return self._redis.outage
+        return self._links.is_unsure
 
     def outage_of(self, error: BaseException) -> Outage | None:
         """Return the outage in progress that caused an error: that of the store, or of one cluster node or slot."""
-        return self._redis.outage_of(error)
-
-    @property
-    def destination(self) -> str:
-        return self._redis.destination
+        return self._links.outage_of(error)
 
     def ping(self) -> None:
         """Raise StoreUnavailable if the server cannot be reached."""
@@ -98,7 +94,7 @@ class RedisBase(Store):
 
         if self._redis.has_clock_offset:
             return read()
-        name = queue if self._redis.is_cluster else ""
+        name = queue if self._links.is_cluster else ""
         if name not in self._clocks:
             self._clocks[name] = ServerClock()
         return self._clocks[name].at(host_us, read)

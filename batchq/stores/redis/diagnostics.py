@@ -16,15 +16,15 @@ class RedisDiagnostics(RedisBase):
         fields = self._fields("server")
         if fields is None:
             self.ping()
-            return StoreInfo(f"{self._redis.scheme}://{self._redis.where}", "redis", "unknown")
+            return StoreInfo(f"{self._redis.scheme}://{self._links.where}", "redis", "unknown")
         version = fields.get("redis_version", "0")
         if tuple(int(part) for part in version.split(".")[:2]) < OLDEST:
             raise StoreVersion(
-                f"redis at {self._redis.where}: expected version 7.0 or newer, found {version}; upgrade the server, "
+                f"redis at {self._links.where}: expected version 7.0 or newer, found {version}; upgrade the server, "
                 "or use another one"
             )
         name = f"valkey {fields['valkey_version']}" if "valkey_version" in fields else f"redis {version}"
-        return StoreInfo(f"{self._redis.scheme}://{self._redis.where}", "redis", name)
+        return StoreInfo(f"{self._redis.scheme}://{self._links.where}", "redis", name)
 
     def check_enqueue_confirm(self) -> None:
         """Raise ConfigError if the server does not support the `enqueue_confirm` setting."""

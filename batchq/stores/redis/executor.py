@@ -15,7 +15,6 @@ from batchq.stores.redis.scripts import COMMAND, Arg, Keys, Script, load, shippe
 from batchq.stores.redis.transport.ahead import SentAhead
 from batchq.stores.redis.transport.connect import Links, connector_for
 from batchq.stores.redis.transport.link import Link
-from batchq.stores.redis.transport.outage import Outage
 from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached, raise_for
 from batchq.stores.redis.version import check_refusal
 
@@ -45,42 +44,18 @@ class Executor:
     ) -> None:
         self._keys = keys
         self._connector = connector_for(url, socket_timeout_s=socket_timeout_s)
-        self._links = Links(self._connector, patience_s=patience_s)
+        self.links = Links(self._connector, patience_s=patience_s)
         self._patience_s = patience_s
         self._replaced = {"time": _TIME_WITH_OFFSET.format(keys.top("clock"))} if clock_offset else {}
         self._scripts: dict[str, Script] = {}
         self._confirmation: Confirmation | None = None
         self.has_clock_offset = clock_offset
         self.scheme = self._connector.scheme
-
-    @property
-    def is_cluster(self) -> bool:
-        return self._links.is_cluster
-
-    @property
-    def where(self) -> str:
-        """The server's address, for messages."""
-        return self._links.where
-
-    @property
-    def is_unsure(self) -> bool:
-        return self._links.is_unsure
-
-    @property
-    def outage(self) -> Outage:
-        """The current or most recent outage."""
-        return self._links.outage
-
-    def outage_of(self, error: BaseException) -> Outage | None:
-        return self._links.outage_of(error)
-
-    @property
-    def destination(self) -> str:
-        """Identifies the store by server, database and prefix. Contains no password."""
-        return f"{self._connector.place}/{self._connector.db} {self._keys.prefix}"
+        #: Identifies the store by server, database and prefix. Contains no password.
+        self.destination = f"{self._connector.place}/{self._connector.db} {keys.prefix}"
 
     def set_outage_policy(self, policy: OutagePolicy) -> None:
-        links = self._links
+        links = self.links
         links.patience_s = None if policy.retry_until else self._patience_s if policy.retry else 0
         links.give_up = policy.retry_until or (lambda: False)
         links.fails_fast = policy.fail_fast
@@ -100,7 +75,7 @@ class Executor:
                 self._confirmation.check_support(link)
             return []
 
-        self._links.run(check, writes=False)
+        self.links.run(check, writes=False)
 
     def script_call(
         self, name: str, queue: str, argv: Iterable[Arg], owner: str = "", workers: Sequence[str] = ()
@@ -109,17 +84,17 @@ class Executor:
 
     def run(self, *commands: Command) -> list[Reply]:
         """Run commands that are safe to resend and change no job."""
-        return self._links.run(lambda link, again: self._ask(link, commands), writes=False)
+        return self.links.run(lambda link, again: self._ask(link, commands), writes=False)
 
     def run_script(
         self, name: str, queue: str, argv: Sequence[Arg], owner: str = "", workers: Sequence[str] = ()
     ) -> Reply:
         command = self.script_call(name, queue, argv, owner, workers)
-        return self._links.run(lambda link, again: self._ask(link, [command]), writes="/" not in name)[0]
+        return self.links.run(lambda link, again: self._ask(link, [command]), writes="/" not in name)[0]
 
     def write(self, build: Callable[[bool], Sequence[Command]]) -> list[Reply]:
         """Run the commands from `build(again)`. `again` is true if an earlier try may have been executed."""
-        return self._links.run(lambda link, again: self._ask(link, build(again)))
+        return self.links.run(lambda link, again: self._ask(link, build(again)))
 
     def write_each(self, commands: Sequence[Command]) -> list[Reply]:
         """Run and confirm idempotent enqueues. The reply to a refused one is its exception."""
@@ -133,7 +108,7 @@ class Executor:
             self._confirmation.wait(link, ran)
             return replies
 
-        return self._links.run(send)
+        return self.links.run(send)
 
     def enqueue(
         self,
@@ -169,11 +144,11 @@ class Executor:
             [reply] = self._ask(link, [command])
             if self._confirmation is not None and reply[0] in (b"ok", b"again"):
                 # An exception ends the link's sequence, so no later call can hide the loss of this one.
-                self._confirmation.wait(link, [command], fail_fast=self._links.fails_fast)
+                self._confirmation.wait(link, [command], fail_fast=self.links.fails_fast)
             return reply
 
         try:
-            return read(self._links.run(send)), announced
+            return read(self.links.run(send)), announced
         except StoreUnavailable as error:
             error.mark = used if error.maybe else None
             raise
@@ -183,11 +158,11 @@ class Executor:
 
     def announce(self, command: Command) -> bool:
         """Add a queue to the registry, and return whether that succeeded."""
-        return bool(self._links.run(lambda link, again: [self._announce(link, command)], writes=False)[0])
+        return bool(self.links.run(lambda link, again: [self._announce(link, command)], writes=False)[0])
 
     def _announce(self, link: Link, command: Command) -> bool:
         """The registry may be on another cluster node than the queue, which must not depend on that node."""
-        reserved_s = min(link.until - monotonic(), self._links.call_s) / 2 if self.is_cluster else 0
+        reserved_s = min(link.until - monotonic(), self.links.call_s) / 2 if self.links.is_cluster else 0
         link.until -= reserved_s
         try:
             return not isinstance(link.ask([command])[0], ErrorReply)
@@ -202,7 +177,7 @@ class Executor:
         self, build: Callable[[IdempotencyKey], Command], read: Callable[[Reply], _T], mark: IdempotencyKey | None
     ) -> SentAhead[_T] | None:
         """Send an enqueue without waiting for its reply. Returns None if the caller must use `enqueue` instead."""
-        link = self._links.lend() if self._confirmation is None else None
+        link = self.links.lend() if self._confirmation is None else None
         if link is None:
             return None
         link.calls += 1
@@ -216,34 +191,29 @@ class Executor:
                 error.maybe, error.mark = True, used
                 raise
 
-        return SentAhead(self._links, link, [build(used)], lambda replies: read(replies[0]), resend)
+        return SentAhead(self.links, link, [build(used)], lambda replies: read(replies[0]), resend)
 
     def write_ahead(
         self, commands: Sequence[Command], read: Callable[[list[Reply]], _T], again: Callable[[], _T]
     ) -> SentAhead[_T] | None:
         """Send commands without waiting; `again` is called if they fail. Returns None if no connection is ready."""
-        link = self._links.lend()
+        link = self.links.lend()
         if link is None:
             return None
 
         def resend() -> _T:
             # The first try may still reach the server.
-            self._links.doubt()
+            self.links.doubt()
             return again()
 
-        return SentAhead(self._links, link, commands, read, resend)
-
-    @property
-    def links(self) -> Links:
-        """For waiters, which keep their own connections."""
-        return self._links
+        return SentAhead(self.links, link, commands, read, resend)
 
     def persistence_probe(self) -> PersistenceProbe:
         confirmation = Confirmation("aof", self._keys, self._connector, setting="forward_confirm")
-        return PersistenceProbe(self._links, self._ask, confirmation)
+        return PersistenceProbe(self.links, self._ask, confirmation)
 
     def close(self) -> None:
-        self._links.forget()
+        self.links.forget()
 
     def _script(self, name: str) -> Script:
         script = self._scripts.get(name)
@@ -295,7 +265,7 @@ class Executor:
         check_refusal(text)
         try:
             key = self._wrong_type_key(link, command) if "WRONGTYPE" in text else ""
-            raise_for(reply, self._links.where, self._met_by(text, command), key)
+            raise_for(reply, self.links.where, self._met_by(text, command), key)
         except Unreached as error:
             if not error.keeps_connection:
                 link.close()

@@ -85,7 +85,7 @@ class RedisForwarding(RedisBase):
 
     def probe_keys(self, queues: Sequence[str] = ()) -> list[str]:
         """Return a key for a probe to write on each node that has jobs, or will get those of `queues`."""
-        names = sorted({*queues, *self.queues()}) if self._redis.is_cluster else queues[:1]
+        names = sorted({*queues, *self.queues()}) if self._links.is_cluster else queues[:1]
         return [self._keys.of(queue, "mark", random_name()) for queue in names or ["default"]]
 
     def check_confirm(self, confirm: ForwardConfirm, *, syncs: bool = False) -> None:
@@ -99,7 +99,7 @@ class RedisForwarding(RedisBase):
             probe.write(self.probe_keys())
             if confirm == "waitaof" and not probe.is_synced(SYNC_TIMEOUT_MS if syncs else 1) and syncs:
                 raise SpoolError(
-                    f"forward_confirm: waitaof: the server at {self._redis.where} did not sync within "
+                    f"forward_confirm: waitaof: the server at {self._links.where} did not sync within "
                     f"{SYNC_TIMEOUT_MS / 1000:g} s; set appendfsync everysec or always there"
                 )
 

@@ -15,7 +15,7 @@ from batchq.core.history import Chunk
 from batchq.core.json import orjson
 from batchq.core.policy import RECHECK_MS, expired_error, gave_up_error
 from batchq.core.states import ResultCode, State
-from batchq.core.store import MAX_BYTES, PROMOTE_LIMIT, ClaimRequest, Traits, Waiter
+from batchq.core.store import MAX_BYTES, PROMOTE_LIMIT, ClaimRequest, RetentionPeriods, Traits, Waiter
 from batchq.core.workflows import WorkflowStore
 from batchq.errors import InternalError, StoreError, StoreFull
 from batchq.job import (
@@ -59,19 +59,19 @@ class _ExchangeCall:
     def __init__(
         self,
         redis: Executor,
+        limits: RetentionPeriods,
         queue: str,
         worker: str,
         outcomes: Sequence[Outcome],
         want: int,
         held: int,
-        *,
-        on_dead: bool,
         runs: Sequence[Chunk],
-        history_bytes: int,
+        *,
+        on_dead: bool = False,
     ) -> None:
         self._redis, self.queue, self._worker, self._on_dead = redis, queue, worker, int(on_dead)
         self._claim = codec.claim_args(worker, want, held) if want > 0 else None
-        self._chunks = codec.acknowledge_args(outcomes, runs, history_bytes)
+        self._chunks = codec.acknowledge_args(outcomes, runs, limits.history_bytes)
         # Released jobs go to the front of the queue, so sending the last chunk first keeps their order.
         self._step = -1 if len(self._chunks) > 1 and any(isinstance(one, Released) for one in outcomes) else 1
 
@@ -141,7 +141,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         word, *lacks = self._redis.run_script("register", queue, [worker, lease_ms, *commands()])
         if lacks:
             raise denied(
-                self._redis.where, f"this user has no permissions to run the '{lacks[0].decode().lower()}' command"
+                self._links.where, f"this user has no permissions to run the '{lacks[0].decode().lower()}' command"
             )
         return codec.WORDS[word]
 
@@ -193,17 +193,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         on_dead: bool = False,
         runs: Sequence[Chunk] = (),
     ) -> Exchange:
-        call = _ExchangeCall(
-            self._redis,
-            queue,
-            worker,
-            outcomes,
-            want,
-            held,
-            on_dead=on_dead,
-            runs=runs,
-            history_bytes=self._limits.history_bytes,
-        )
+        call = _ExchangeCall(self._redis, self._limits, queue, worker, outcomes, want, held, runs, on_dead=on_dead)
         result = self._read_exchange(
             call, self._run_settling(queue, worker, call.commands, again) if outcomes or want > 0 else []
         )
@@ -217,17 +207,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     ) -> SentAhead[Exchange] | None:
         if (queue, worker) in self._unsure:
             return None
-        call = _ExchangeCall(
-            self._redis,
-            queue,
-            worker,
-            outcomes,
-            want,
-            held,
-            on_dead=False,
-            runs=runs,
-            history_bytes=self._limits.history_bytes,
-        )
+        call = _ExchangeCall(self._redis, self._limits, queue, worker, outcomes, want, held, runs)
         return self._redis.write_ahead(
             call.commands(0),
             lambda replies: self._read_exchange(call, replies),
@@ -378,7 +358,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         # Ask about large groups first, because most queues are usually empty. A command cannot span cluster slots.
         found = list(queues)
         for size in (512, 32, 1):
-            if size == 1 or (len(found) > 32 and not self._redis.is_cluster and self._can_span_queues):
+            if size == 1 or (len(found) > 32 and not self._links.is_cluster and self._can_span_queues):
                 groups = [found[at : at + size] for at in range(0, len(found), size)]
                 keys = ([self._keys.of(queue, name) for queue in group for name in _WORK_KEYS] for group in groups)
                 try:
@@ -395,7 +375,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         self._redis.run(("RPUSH", self._keys.of(queue, "wake"), 1))
 
     def wake_waiter(self, queues: Sequence[str]) -> Waiter:
-        return RedisWaiter(self._redis.links, {self._keys.of(queue, "wake"): queue for queue in queues})
+        return RedisWaiter(self._links, {self._keys.of(queue, "wake"): queue for queue in queues})
 
     def claiming_waiter(self, queue: str, request: Callable[[], ClaimRequest]) -> Waiter:
         def command(claim: ClaimRequest, fresh_ms: int) -> Command:
@@ -405,10 +385,10 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         def read(reply: Reply) -> Claims | None:
             return None if reply[0] == b"asleep" else codec.read_claimed(queue, reply)
 
-        return ClaimingWaiter(self._redis.links, {self._keys.of(queue, "wake"): queue}, request, command, read)
+        return ClaimingWaiter(self._links, {self._keys.of(queue, "wake"): queue}, request, command, read)
 
     def timer_waiter(self, queues: Sequence[str]) -> Waiter:
-        return RedisWaiter(self._redis.links, {self._keys.of(queue, "timer"): queue for queue in queues})
+        return RedisWaiter(self._links, {self._keys.of(queue, "timer"): queue for queue in queues})
 
     def forget(self, queue: str) -> None:
         """Delete the keys of a temporary queue whose jobs have all finished."""

@@ -144,7 +144,7 @@ def test_resolver_that_does_not_answer_takes_no_more_than_the_patience(
         assert away.value.maybe is False
     assert len(set(threading.enumerate()) - before) == 1
     resolver.set()
-    store._redis._links.patience_s = 30
+    store._links.patience_s = 30
     store.enqueue("mail", [NewJob(new_id(), pack_row("work"))])
     assert store.stats("mail").counts["pending"] == 1
     store.close()
