@@ -22,7 +22,7 @@ from batchq.core.states import State
 from batchq.core.store import Store
 from batchq.features.imports.part import Part
 from batchq.features.imports.readers.formats import open_rows
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import Bad, Row
 from batchq.features.imports.readers.source import open_source
 from batchq.job import Job
@@ -151,7 +151,7 @@ class Reader:
         (self.folder / name).write_bytes(data)
         source = open_source(str(self.folder / name))
         try:
-            return list(open_rows(source, Wanted(**wanted)).rows)
+            return list(open_rows(source, ReaderOptions(**wanted)).rows)
         finally:
             source.close()
 

@@ -25,7 +25,7 @@ from batchq.errors import ConfigError
 from batchq.features.imports.build import Build, Placed
 from batchq.features.imports.queries import LINE_KEY, ImportRecord, ImportStats, find_import
 from batchq.features.imports.readers.formats import open_rows
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed
 from batchq.features.imports.readers.source import InputSource, open_source
 from batchq.features.imports.run import ChunkSender, RowJob
@@ -57,7 +57,7 @@ def _table_rows(source: InputSource, resources: ExitStack) -> Iterator[tuple[int
     # Dropping the zero bytes makes UTF-16 look like ASCII.
     before, marker, after = start.replace(b"\0", b"").partition(FAILED_COLUMNS[0].encode())
     delimiter = after.lstrip(b'"')[:1].decode("latin-1")
-    wanted = Wanted(header=False, skip_lines=0, positional=True, allow_rejects=True)
+    wanted = ReaderOptions(header=False, skip_lines=0, positional=True, allow_rejects=True)
     if marker and len(before) <= 4 and delimiter in (",", ";", "\t"):
         wanted = replace(wanted, format="csv", delimiter=delimiter, quote='"', escape="none")
     elif not start.startswith(b"PK") or source.size > _MAX_WORKBOOK:
@@ -111,7 +111,7 @@ class Correction:
         entries = _copy(chain([first], rows), found, decimal, file)
         return cls(store(), found, entries, source.resources.enter_context(closing(open_source(file.name))))
 
-    def read(self, given: Wanted) -> Opened:
+    def read(self, given: ReaderOptions) -> Opened:
         """Open the copy. The options that describe the original file's layout do not apply to it."""
         record = self.found.record
 
@@ -123,7 +123,7 @@ class Correction:
             kept = record.parameters if record.kind != "json" and record.parameters else names
             return {column: kind for column, kind in types.items() if column in kept}
 
-        wanted = Wanted(
+        wanted = ReaderOptions(
             format="ndjson",
             encoding="utf-8",
             types="recorded" if record.types or given.types else None,

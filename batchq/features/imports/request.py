@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from batchq.errors import ConfigError
 from batchq.features.imports.readers.dialect import check_character
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import FormatOptions, ReaderOptions
 
 if TYPE_CHECKING:
     from batchq.handler import Call
@@ -23,30 +23,14 @@ CHOICES = {
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
-    """The options of `batchq import`. Those that `Wanted` also has are passed to the readers. Raises ConfigError."""
+class Options(FormatOptions):
+    """The options of `batchq import`. The inherited ones are passed to the readers. Raises ConfigError."""
 
     job: str | None = None
     queue: str | None = None
-    format: str | None = None
-    encoding: str | None = None
-    delimiter: str | None = None
-    quote: str | None = None
-    escape: str | None = None
-    short_rows: bool = False
-    header: bool | None = None
-    columns: Sequence[str] | None = None
-    types: str | None = None
-    skip_lines: int | None = None
-    decimal: str | None = None
-    date_order: str | None = None
-    sheet: str | None = None
-    json_key: str | None = None
     select: Sequence[str] = ()
     drop: Sequence[str] = ()
     rename: Mapping[str, str] = field(default_factory=dict)
-    positional: bool | None = None
-    envelope: bool = False
     new_ids: bool = False
     id_column: str | None = None
     id_prefix: str = ""
@@ -61,7 +45,6 @@ class Options:
     halt_on_dead: bool | None = None
     on_complete: Call[..., Any] | str | None = None
     strict: bool = False
-    allow_rejects: bool = False
     dry_run: bool = False
     name: str | None = None
     restart: bool = False
@@ -96,13 +79,13 @@ class Options:
     def maps_columns(self) -> bool:
         return bool(self.select or self.drop or self.rename)
 
-    def wanted(self, max_payload: int, warn: Callable[[str], None]) -> Wanted:
+    def for_readers(self, max_payload: int, warn: Callable[[str], None]) -> ReaderOptions:
         """Return the options for the readers."""
-        given = {one.name: getattr(self, one.name) for one in fields(Wanted) if hasattr(self, one.name)}
+        given = {one.name: getattr(self, one.name) for one in fields(FormatOptions)}
         if self.quote is not None:
             given["quote"] = "" if self.quote in ("none", "") else check_character(self.quote, "--quote")
         if self.delimiter is not None:
             given["delimiter"] = check_character(self.delimiter, "--delimiter")
         if self.columns is not None:
             given["columns"] = tuple(self.columns)
-        return Wanted(**given, max_payload=max_payload, warn=warn)
+        return ReaderOptions(**given, max_payload=max_payload, warn=warn)

@@ -31,7 +31,7 @@ from batchq.features.imports.part import MAX_REPORTED, ImportListener, InputSumm
 from batchq.features.imports.queries import ImportRecord
 from batchq.features.imports.readers.columns import read_types
 from batchq.features.imports.readers.formats import open_rows
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused, Opened, Unreadable, listed
 from batchq.features.imports.readers.source import InputSource, failing, open_source
 from batchq.features.imports.rejects import Rejects
@@ -236,7 +236,7 @@ class ImportSession:
             return replace(opened, legacy=True, notes=[*opened.notes, "read as in 0.1.0, which started this import"])
         return replace(opened, facts=opened.facts | {"reader": (recorded or {}).get("reader", READER)})
 
-    def _wanted(self, source: InputSource) -> Wanted:
+    def _wanted(self, source: InputSource) -> ReaderOptions:
         # Counted by their first word, so that many warnings of one kind do not hide another kind.
         warnings: Counter[str] = Counter()
 
@@ -247,7 +247,7 @@ class ImportSession:
                 last = " Further warnings like this are not shown." if warnings[kind] == MAX_REPORTED else ""
                 self._watch.warn(f"{source.shown}: {message}{last}")
 
-        wanted = self._options.wanted(self._producer.settings.max_payload_bytes, warn)
+        wanted = self._options.for_readers(self._producer.settings.max_payload_bytes, warn)
         return wanted if wanted.types is None else replace(wanted, handler_types=self._types)
 
     def _types(self, names: Sequence[str], positional: bool) -> dict[str, str]:

@@ -7,7 +7,7 @@ from collections.abc import Container, Iterable, Sequence
 from typing import Any
 
 from batchq.core.cells import KINDS, STANDARD, Cell, Dates, Regional, converter, is_null
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused, listed, shorten
 
 
@@ -61,7 +61,7 @@ class Converters:
         types: dict[str, str],
         names: list[str],
         sample: Sequence[list[str]],
-        wanted: Wanted,
+        wanted: ReaderOptions,
         delimiter: str,
         *,
         converts_str: bool = False,

@@ -15,7 +15,7 @@ from batchq.features.imports.readers.dialect import DELIMITERS, Dialect, check_q
 from batchq.features.imports.readers.json_rows import too_long
 from batchq.features.imports.readers.layout import check_one_column
 from batchq.features.imports.readers.lines import Long, split_lines
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import RAW_MAX, Bad, InputRefused, Opened, Row
 from batchq.features.imports.readers.source import InputSource
 from batchq.features.imports.readers.table import EMPTY, InputTable
@@ -33,7 +33,7 @@ _EQUALS = ord("=")
 _TEXT_FORMULA = re.compile(r'="([^"]*)"')
 
 
-def open_csv(source: InputSource, wanted: Wanted, default_delimiter: str) -> Opened:
+def open_csv(source: InputSource, wanted: ReaderOptions, default_delimiter: str) -> Opened:
     """Decide the dialect and the columns. Raises Refused."""
     # The limit is global. Longer records are caught before the csv module sees them.
     csv.field_size_limit(max(csv.field_size_limit(), 2 * wanted.limit))
@@ -68,7 +68,7 @@ def open_csv(source: InputSource, wanted: Wanted, default_delimiter: str) -> Ope
     return Opened(iter(rows), notes + table.notes, facts, table.names, table.positional)
 
 
-def _recorded_dialect(wanted: Wanted) -> Dialect:
+def _recorded_dialect(wanted: ReaderOptions) -> Dialect:
     """Return the dialect that 0.2.0 chose for the import that is resumed."""
     recorded = wanted.recorded or {}
     return Dialect(
@@ -166,7 +166,7 @@ class CsvRows:
         self,
         blocks: Iterator[bytes],
         dialect: Dialect,
-        wanted: Wanted,
+        wanted: ReaderOptions,
         sample: Sequence[list[str]] = (),
         encoding: str = "utf-8",
         written_in: str = "utf-8",

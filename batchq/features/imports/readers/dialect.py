@@ -18,7 +18,7 @@ from batchq.features.imports.readers.header import (
     header_line,
     is_numeric,
 )
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused
 
 #: The delimiters that are detected, with their names.
@@ -110,7 +110,7 @@ def check_character(text: str, flag: str) -> str:
     return character
 
 
-def detect_dialect(lines: Sequence[str], wanted: Wanted, default: str) -> Dialect:
+def detect_dialect(lines: Sequence[str], wanted: ReaderOptions, default: str) -> Dialect:
     """Decide what the options leave open. `default` is the delimiter that the file name suggests. Raises Refused."""
     delimiter, skip = wanted.delimiter, wanted.skip_lines or 0
     if lines and (declared := _SEP_LINE.fullmatch(lines[0])):
@@ -130,7 +130,7 @@ def detect_dialect(lines: Sequence[str], wanted: Wanted, default: str) -> Dialec
     return chosen.dialect
 
 
-def _repaired(lines: Sequence[str], dialect: Dialect, wanted: Wanted) -> Dialect:
+def _repaired(lines: Sequence[str], dialect: Dialect, wanted: ReaderOptions) -> Dialect:
     """Allow a departure from standard quoting if it explains nearly all errors in the sample."""
     text, quote = "".join(lines), dialect.quote
     candidates = []
@@ -160,7 +160,7 @@ class _Reading(NamedTuple):
         return len(self.rows) / len(self.records), len(self.rows[0])
 
 
-def _try(lines: Sequence[str], dialect: Dialect, wanted: Wanted) -> _Reading:
+def _try(lines: Sequence[str], dialect: Dialect, wanted: ReaderOptions) -> _Reading:
     records = first_records(dialect.records(lines))
     if not records:
         return _Reading(dialect, [], [])
@@ -190,7 +190,7 @@ def _is_padded(records: list[SampleRow], trimmed: list[SampleRow], dialect: Dial
     return bool(quote) and after < sum(cell.lstrip().startswith(quote) for cell in cells)
 
 
-def _choose(readings: list[_Reading], wanted: Wanted) -> _Reading:
+def _choose(readings: list[_Reading], wanted: ReaderOptions) -> _Reading:
     """Return the reading in which most rows match the header. The first reading is the default."""
     default = readings[0]
     tables = [one for one in readings if one.rows]

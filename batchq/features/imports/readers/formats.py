@@ -12,7 +12,7 @@ from batchq.features.imports.readers.csv_rows import open_csv
 from batchq.features.imports.readers.encoding import check_encoding
 from batchq.features.imports.readers.json_objects import WHOLE, Objects, check_single_object, find_key, outline
 from batchq.features.imports.readers.json_rows import Shapes, read_array, read_ndjson
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.records import convert_records
 from batchq.features.imports.readers.rows import InputRefused, Opened, listed
 from batchq.features.imports.readers.source import InputSource
@@ -37,7 +37,7 @@ _OPTIONS = {
 }
 
 
-def open_rows(source: InputSource, wanted: Wanted) -> Opened:
+def open_rows(source: InputSource, wanted: ReaderOptions) -> Opened:
     """Decide how to read a source. Raises Refused if it is ambiguous or does not match the options."""
     source.begin(None if wanted.encoding is None else check_encoding(wanted.encoding), wanted.warn)
     format_ = source.binary_format or wanted.format or _format_of(source, wanted)
@@ -77,7 +77,7 @@ def _named_format(source: InputSource) -> str | None:
     return _BY_NAME.get(suffix[1].lower()) if suffix else None
 
 
-def _format_of(source: InputSource, wanted: Wanted) -> str:
+def _format_of(source: InputSource, wanted: ReaderOptions) -> str:
     named, text = _named_format(source), source.head.lstrip()
     if _MARKUP.match(text) or _ELEMENT.match(text):
         raise InputRefused("The file is HTML or XML. Save it as CSV or xlsx, or specify --format if it is not markup.")
@@ -121,7 +121,7 @@ def _is_json(text: bytes) -> bool:
     return True
 
 
-def _open_json(source: InputSource, wanted: Wanted, format_: str) -> tuple[str, Opened]:
+def _open_json(source: InputSource, wanted: ReaderOptions, format_: str) -> tuple[str, Opened]:
     kind = dict if wanted.envelope or wanted.positional is False else list if wanted.positional else None
     facts: dict[str, object] = {"shape": None if kind is None else kind.__name__}
     shapes = Shapes(kind, source.encoding, source.written_in, allows_scalars=kind is list and wanted.is_current)
@@ -141,7 +141,7 @@ def _open_json(source: InputSource, wanted: Wanted, format_: str) -> tuple[str, 
     return format_, Opened(read_array(source.blocks(), shapes, wanted.limit), [], facts)
 
 
-def _json_key(source: InputSource, wanted: Wanted) -> tuple[str, bool]:
+def _json_key(source: InputSource, wanted: ReaderOptions) -> tuple[str, bool]:
     """Return the path of the rows, and whether it is the one that is chosen without --json-key."""
     first = outline(source.head)
     if first.started == 1:

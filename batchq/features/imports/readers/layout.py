@@ -10,7 +10,7 @@ from itertools import pairwise, takewhile
 from batchq.core.cells import is_null
 from batchq.features.imports.readers.dialect import DELIMITERS
 from batchq.features.imports.readers.header import RECORDS, SampleRow
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused, listed, shorten
 
 #: Values that are rarely column names. The first pattern that matches is a cell's shape.
@@ -30,7 +30,7 @@ def _shape(cell: str) -> str | None:
     return found.lastgroup if found else None
 
 
-def check_header(header: list[str], sample: Sequence[list[str]], wanted: Wanted) -> None:
+def check_header(header: list[str], sample: Sequence[list[str]], wanted: ReaderOptions) -> None:
     """Raise Refused if the header looks like the rows below it, and warn if it may be one of them."""
     # pandas numbers unnamed columns from 0.
     if any(len(names) > 2 and names == list(map(str, range(len(names)))) for names in (header, header[1:])):
@@ -81,7 +81,7 @@ def check_widths(least: int, most: int, sample: Sequence[list[str]]) -> None:
             )
 
 
-def check_one_column(header: str, sample: Sequence[SampleRow], wanted: Wanted) -> None:
+def check_one_column(header: str, sample: Sequence[SampleRow], wanted: ReaderOptions) -> None:
     """Raise Refused if a table of one column is probably a wider one that was not recognized."""
     lines = [",".join(record.cells) for record in sample]
     for mark in (*DELIMITERS, *_OTHER_DELIMITERS) if lines else ():

@@ -10,8 +10,8 @@ from batchq.features.imports.readers.rows import TEXT_FACTOR
 
 
 @dataclass(frozen=True, slots=True)
-class Wanted:
-    """How to read an input. An option that is None is detected."""
+class FormatOptions:
+    """The options with which a user describes an input. An option that is None is detected."""
 
     format: str | None = None
     encoding: str | None = None
@@ -21,17 +21,23 @@ class Wanted:
     short_rows: bool = False
     allow_rejects: bool = False
     header: bool | None = None
-    columns: tuple[str, ...] | None = None
+    columns: Sequence[str] | None = None
     types: str | None = None
     skip_lines: int | None = None
     decimal: str | None = None
     date_order: str | None = None
-    #: The decimal mark or date order of single columns, as in `Opened.facts`. The two options above override it.
-    spellings: Mapping[str, str | None] = field(default_factory=dict)
     sheet: str | None = None
     json_key: str | None = None
     positional: bool | None = None
     envelope: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class ReaderOptions(FormatOptions):
+    """How to read an input: the user's options, and the values that the import adds, which a user cannot set."""
+
+    #: The decimal mark or date order of single columns, as in `Opened.facts`. `decimal` and `date_order` override it.
+    spellings: Mapping[str, str | None] = field(default_factory=dict)
     max_payload: int = 1 << 20
     #: For `--types handler`: returns the types, given the column names and whether they are positional.
     handler_types: Callable[[Sequence[str], bool], dict[str, str]] | None = None
@@ -63,7 +69,7 @@ class Wanted:
     def finds_header(self) -> bool:
         return self.has_header and self.skip_lines is None
 
-    def resuming(self, recorded: dict[str, Any]) -> Wanted:
+    def resuming(self, recorded: dict[str, Any]) -> ReaderOptions:
         """Return the options that continue an import. An earlier release's decisions replace detection."""
         newer = (self.skip_lines, self.decimal, self.date_order, self.json_key)
         if recorded.get("reader", 1) > 2 or ("reader" not in recorded and newer != (None,) * 4):

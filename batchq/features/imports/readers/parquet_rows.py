@@ -20,7 +20,7 @@ from typing import Any
 from uuid import UUID
 
 from batchq.core.json import orjson
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.parquet_footer import Footer, is_decodable, read_footer
 from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed, shorten
 from batchq.features.imports.readers.source import InputSource
@@ -73,7 +73,7 @@ def _without_panic_message() -> Iterator[None]:
         stderr.write(held.read())
 
 
-def open_parquet(source: InputSource, wanted: Wanted) -> Opened:
+def open_parquet(source: InputSource, wanted: ReaderOptions) -> Opened:
     """Read the schema. Raises Refused."""
     try:
         from arro3.core import DataType

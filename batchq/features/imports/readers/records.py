@@ -13,7 +13,7 @@ from typing import Any
 from batchq.core.cells import StoredNumber
 from batchq.core.json import orjson
 from batchq.features.imports.readers.columns import Converters, read_types
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, shorten
 from batchq.features.imports.readers.source import STREAM_SAMPLE, failing
 
@@ -21,7 +21,7 @@ from batchq.features.imports.readers.source import STREAM_SAMPLE, failing
 _MANY_DIGITS = re.compile(rb"[1-9][\d.]{18}")
 
 
-def convert_records(opened: Opened, wanted: Wanted, *, is_json: bool) -> Opened:
+def convert_records(opened: Opened, wanted: ReaderOptions, *, is_json: bool) -> Opened:
     """Decide the conversion from the first rows. Raises Refused."""
     if wanted.types is None:
         return replace(opened, rows=_rows(opened.rows, None, wanted.warn, is_json=True)) if is_json else opened

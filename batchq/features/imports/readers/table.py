@@ -9,7 +9,7 @@ from typing import Any
 from batchq.features.imports.readers.columns import Converters, check_names, read_types
 from batchq.features.imports.readers.header import extent, starts_with_labels
 from batchq.features.imports.readers.layout import check_header, check_widths
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import Bad, InputRefused, Row, listed
 
 #: The reason for rejecting a row that has only delimiters.
@@ -23,7 +23,9 @@ _RULER = re.compile(r"[ :]*[-=_]+[ :]*")
 class InputTable:
     """The columns of one input, decided from its header and a sample of its rows. Raises Refused."""
 
-    def __init__(self, header: list[str], sample: Sequence[list[str]], wanted: Wanted, delimiter: str = "") -> None:
+    def __init__(
+        self, header: list[str], sample: Sequence[list[str]], wanted: ReaderOptions, delimiter: str = ""
+    ) -> None:
         if wanted.positional is False and wanted.columns is None and not wanted.has_header:
             raise InputRefused("--kwargs: the columns have no names. Use --columns A,B,... or --header.")
         self._header = header

@@ -19,7 +19,7 @@ from openpyxl.utils.datetime import from_excel, from_ISO8601
 
 from batchq.core.cells import StoredNumber
 from batchq.features.imports.readers.header import SampleRow, extent, first_records, header_line
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed, shorten
 from batchq.features.imports.readers.source import SAMPLE, InputSource
 from batchq.features.imports.readers.table import InputTable
@@ -36,7 +36,7 @@ class _Invalid(str):
     """An error value, or a formula whose result is not stored in the file."""
 
 
-def open_xlsx(source: InputSource, wanted: Wanted) -> Opened:
+def open_xlsx(source: InputSource, wanted: ReaderOptions) -> Opened:
     """Choose the sheet and its header. Raises Refused."""
     try:
         with parsing():
@@ -136,7 +136,7 @@ def _without_totals(records: Iterator[SampleRow], totals: list[Range]) -> Iterat
             yield record
 
 
-def _records(workbook: Workbook, sheet: str, wanted: Wanted) -> Iterator[SampleRow]:
+def _records(workbook: Workbook, sheet: str, wanted: ReaderOptions) -> Iterator[SampleRow]:
     """Yield the non-empty rows, without their trailing empty cells."""
     line, is_current = 0, wanted.is_current
     with parsing():

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from batchq.features.imports.readers.columns import check_names
 from batchq.features.imports.readers.csv_rows import CsvRows
 from batchq.features.imports.readers.dialect import Dialect, detect_dialect
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import Bad, InputRefused, Row
 from tests.support.imports import Reader, split
 
@@ -20,7 +20,7 @@ def rows_of(data: bytes, *, limit: int = 1000, block: int = 0, delimiter: str = 
     """Parse the bytes in blocks of the given size."""
     step = block or len(data) or 1
     blocks = (data[at : at + step] for at in range(0, len(data), step))
-    return list(CsvRows(blocks, Dialect(delimiter), Wanted(max_payload=limit // 4)))
+    return list(CsvRows(blocks, Dialect(delimiter), ReaderOptions(max_payload=limit // 4)))
 
 
 @pytest.mark.parametrize(
@@ -37,7 +37,7 @@ def rows_of(data: bytes, *, limit: int = 1000, block: int = 0, delimiter: str = 
     ],
 )
 def test_delimiter_is_detected_from_the_cell_count_of_the_header(head: str, delimiter: str) -> None:
-    assert detect_dialect(head.splitlines(True), Wanted(), ",").delimiter == delimiter
+    assert detect_dialect(head.splitlines(True), ReaderOptions(), ",").delimiter == delimiter
 
 
 def test_explicit_options_override_detection(read: Reader) -> None:
@@ -227,7 +227,7 @@ def test_recovery_from_an_unclosed_quote_uses_bounded_memory() -> None:
         found = CsvRows(
             (data[at : at + 4096] for at in range(0, len(data), 4096)),
             Dialect(),
-            Wanted(max_payload=limit // 4),
+            ReaderOptions(max_payload=limit // 4),
         )
         assert sum(isinstance(row, Row) for row in found) == limit // 2
         # A line of four bytes takes about 40 as an object, and another 80 as a list of cells.

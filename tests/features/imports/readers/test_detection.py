@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.json_objects import Objects
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused, Unreadable
 from batchq.features.imports.readers.source import BLOCK, InputSource
 from tests.support.imports import split
@@ -317,7 +317,7 @@ def test_objects_are_split_at_any_block_size(rows, size):
 
 
 def stream(data, **options):
-    return list(open_rows(InputSource("-", io.BytesIO(data), None), Wanted(**options)).rows)
+    return list(open_rows(InputSource("-", io.BytesIO(data), None), ReaderOptions(**options)).rows)
 
 
 @given(st.text("a1\"',; \t\n\r#{}[]:\\é\0", max_size=40), st.sampled_from([None, False]))

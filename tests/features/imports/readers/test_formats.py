@@ -14,7 +14,7 @@ from arro3.core import Array, DataType, Table
 from arro3.io import write_parquet
 
 from batchq.features.imports.readers.formats import open_rows
-from batchq.features.imports.readers.options import Wanted
+from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused
 from batchq.features.imports.readers.source import open_source
 from tests.support.imports import INPUTS, interrupt, on, split
@@ -190,7 +190,7 @@ def test_spark_timestamps_and_uuids_are_converted(read):
 def test_parquet_memory_is_bounded_in_bytes(monkeypatch):
     """The file has 520 rows with the same string of 1.5 MiB."""
     with closing(open_source(str(INPUTS / "repeated.parquet"))) as source:
-        rows = open_rows(source, Wanted()).rows
+        rows = open_rows(source, ReaderOptions()).rows
         tracemalloc.start()
         try:
             assert len(next(rows).value["v"]) == 3 << 19
@@ -199,7 +199,7 @@ def test_parquet_memory_is_bounded_in_bytes(monkeypatch):
             tracemalloc.stop()
     monkeypatch.setattr("batchq.features.imports.readers.parquet_rows.MAX_PAGES", 1 << 20)
     with closing(open_source(str(INPUTS / "repeated.parquet"))) as source, pytest.raises(InputRefused, match="pages"):
-        open_rows(source, Wanted())
+        open_rows(source, ReaderOptions())
 
 
 def test_panic_of_the_parquet_library_is_not_printed(read, capfd):
