@@ -29,7 +29,7 @@ SKEWS = pytest.mark.parametrize("skew_ms", [0, 7_200_000.4, -7_200_000.4])
 
 @pytest.fixture
 def move_clock(monkeypatch):
-    """Moves this process's wall clock by some milliseconds. The server's stays."""
+    """Return a function that shifts this process's wall clock, but not the server's, by some milliseconds."""
     real, offsets_ns = time.time_ns, []
     monkeypatch.setattr(time, "time_ns", lambda: real() + sum(offsets_ns))
     return lambda ms: offsets_ns.append(int(ms * 1e6))
@@ -125,7 +125,7 @@ def test_delay_and_deadline_include_the_wait_for_redis(
     assert job.deadline_ms - job.since_ms == pytest.approx(HOUR_MS, abs=STALL_MS / 2)
 
 
-def test_async_call_counts_its_wait_behind_another(redis_server, app_on, store, move_clock, monkeypatch):
+def test_delay_includes_the_wait_behind_another_async_call(redis_server, app_on, store, move_clock, monkeypatch):
     app = app_on(redis_server)
     send = app.job(name="send")(lambda: None)
     enqueue, is_stalled, may_continue = app.store.enqueue, threading.Event(), threading.Event()
@@ -151,7 +151,9 @@ def test_async_call_counts_its_wait_behind_another(redis_server, app_on, store, 
 
 
 @SKEWS
-def test_calls_of_one_millisecond_keep_their_order(redis_server, app_on, prefix, spool, move_clock, skew_ms):
+def test_debounced_calls_in_the_same_millisecond_keep_their_order(
+    redis_server, app_on, prefix, spool, move_clock, skew_ms
+):
     move_clock(skew_ms)
     call = app_on(redis_server).call("reindex")
     clock = ManualClock(SYSTEM.now_us() // 1000 - 1000)
@@ -175,7 +177,7 @@ def store_and_drain(request, store, spool):
 
 
 @pytest.mark.parametrize("has_since", [False, True])
-def test_times_in_another_programs_file_count_from_its_drop(store_and_drain, spool, move_clock, has_since):
+def test_times_in_an_external_inbox_file_count_from_its_arrival(store_and_drain, spool, move_clock, has_since):
     store, drain = store_and_drain
     line = {"job": "send", "delay": 3600, "expires": 7200}
     if has_since:

@@ -1,4 +1,4 @@
-"""Producers in event loops: the loop turns whatever the store does, and each call's job runs once."""
+"""Enqueueing from asyncio event loops."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.timeouts import HOUR_S, set_timeout
 Serve = Callable[..., Server]
 
 
-def test_loop_turns_while_the_server_hangs_and_nothing_is_lost(serve: Serve, tmp_path: Path) -> None:
+def test_aenqueue_does_not_block_the_loop_while_redis_hangs(serve: Serve, tmp_path: Path) -> None:
     server = serve()
     app = App(server.url, spool=str(tmp_path / "spool"), fallback_ephemeral=True, enqueue_timeout=HOUR_S)
 
@@ -47,8 +47,7 @@ def test_loop_turns_while_the_server_hangs_and_nothing_is_lost(serve: Serve, tmp
         app.close()
 
 
-def test_wrong_call_fails_alone(serve: Serve, tmp_path: Path) -> None:
-    """What is gathered in one step is refused one by one."""
+def test_invalid_aenqueue_does_not_fail_concurrent_calls(serve: Serve, tmp_path: Path) -> None:
     app = App(serve().url, spool=str(tmp_path / "spool"), fallback_ephemeral=True, enqueue_timeout=30)
 
     @app.job

@@ -124,7 +124,7 @@ def stored_ids():
 
 
 @pytest.mark.parametrize("state", ["up", "down"])
-def test_fork_without_hooks_renews_ids_locks_and_threads(server, state):
+def test_fork_without_hooks_resets_ids_locks_and_threads(server, state):
     with redis_is(state, server):
         subprocess.run([sys.executable, "-c", RAW_FORK], check=True)
     assert len(stored_ids()) == 4 * 4

@@ -13,8 +13,8 @@ from tests.support.servers import Server
 
 @pytest.fixture
 def store(redis_server: Server, prefix: str) -> Iterator[RedisStore]:
-    """A store by a way that no test breaks; whatever the test did, the law of the totals holds at its end."""
-    made = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
-    yield made
-    check_totals(made)
-    made.close()
+    """A store with a direct connection. Teardown checks that its totals account for every job."""
+    store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+    yield store
+    check_totals(store)
+    store.close()

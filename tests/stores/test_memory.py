@@ -1,4 +1,4 @@
-"""What the memory store adds to the SQL engine. The contract suite covers its operations."""
+"""Behaviour of the memory store that the contract suite does not cover."""
 
 from concurrent.futures import ThreadPoolExecutor
 

@@ -1,5 +1,4 @@
-"""The crash tables of FORMAT.md: a process ends at each named point of taking and forwarding a parcel, and of dropping
-one. What is left is well by `batchq spool check`, and the next one does the rest, each job once."""
+"""Recovery from a crash at each point that FORMAT.md names for writing, ingesting and forwarding an inbox file."""
 
 from __future__ import annotations
 
@@ -49,16 +48,16 @@ while forwarder.waiting() + forwarder.unconfirmed():
 """
 
 POINTS = [
-    *(("drop", point, "stands") for point in ("P1", "P2", "P3", "P4", "P5", "P6")),
-    *(("ingest", point, "is gone") for point in ("I1", "I2", "T3", "T4", "I4", "I5")),
-    *(("reply", point, "is gone") for point in ("I1", "W1", "W2", "W3", "W5")),
-    *((how, point, "is gone") for how in ("waitaof", "grace") for point in ("W1", "W2", "W3", "W4", "W5")),
+    *(("drop", point, "left pending") for point in ("P1", "P2", "P3", "P4", "P5", "P6")),
+    *(("ingest", point, "completed") for point in ("I1", "I2", "T3", "T4", "I4", "I5")),
+    *(("reply", point, "completed") for point in ("I1", "W1", "W2", "W3", "W5")),
+    *((confirm, point, "completed") for confirm in ("waitaof", "grace") for point in ("W1", "W2", "W3", "W4", "W5")),
 ]
 
 
 @pytest.fixture(scope="module")
 def syncing_server() -> Iterator[Server]:
-    """One that can say what is on its disk, whatever the others are."""
+    """A server that supports WAITAOF, whichever server the other tests use."""
     server = Server("valkey", "--appendonly", "yes", "--appendfsync", "always")
     yield server
     server.stop()
@@ -69,8 +68,8 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "s"
 
 
-def work_off(store: Store) -> list[str]:
-    """Runs what is pending and forgets it."""
+def complete_pending(store: Store) -> list[str]:
+    """Complete all pending jobs and return their ids."""
     worker = f"w-{os.urandom(4).hex()}"
     store.register(Q, worker, 60_000)
     ran = []
@@ -80,24 +79,23 @@ def work_off(store: Store) -> list[str]:
     return ran
 
 
-@pytest.mark.parametrize(("what", "point", "meanwhile"), POINTS)
-def test_what_a_crash_leaves_is_well_and_goes_on(
-    redis_server: Server, syncing_server: Server, prefix: str, path: Path, what: str, point: str, meanwhile: str
+@pytest.mark.parametrize(("operation", "point", "meanwhile"), POINTS)
+def test_spool_is_consistent_and_recovers_after_two_crashes(
+    redis_server: Server, syncing_server: Server, prefix: str, path: Path, operation: str, point: str, meanwhile: str
 ) -> None:
-    """Twice at the same point; `is gone`: what came through is run and forgotten before the next one goes on."""
-    server = syncing_server if what == "waitaof" else redis_server
+    server = syncing_server if operation == "waitaof" else redis_server
     remote = RedisStore(server.url, prefix=prefix, patience_s=30)
-    address = "" if what == "ingest" else address_of(remote.destination)
-    args = (server.url, prefix, str(path), address, what)
-    code = {"drop": DROP, "ingest": INGEST}.get(what, FORWARD)
+    address = "" if operation == "ingest" else address_of(remote.destination)
+    args = (server.url, prefix, str(path), address, operation)
+    code = {"drop": DROP, "ingest": INGEST}.get(operation, FORWARD)
     store: Store = remote
-    confirm: Any = what if what in get_args(ForwardConfirm) else "reply"
+    confirm: Any = operation if operation in get_args(ForwardConfirm) else "reply"
     sweep: Callable[[], object] = RedisDrain(remote, path, RetentionPeriods(), confirm=confirm, hold_s=0.0).run
-    if what == "ingest":
+    if operation == "ingest":
         local = SpoolStore(path)
         store, sweep = local, lambda: ingest(local)
-    if what != "drop":
-        # Three files: there is one left at each point.
+    if operation != "drop":
+        # Use three files, so that the second crash still has one to process.
         for part in range(3):
             inbox.drop(path, [(Q, one) for one in _jobs()[part::3]], to=address)
     ran: list[str] = []
@@ -105,17 +103,19 @@ def test_what_a_crash_leaves_is_well_and_goes_on(
         crash_at(point, code, *args)
         found = check(str(path))
         assert is_well(found), found
-        if meanwhile == "is gone":
-            ran += work_off(store)
-    wait_for(lambda: (sweep(), inbox.census(path))[1][:2] == (0, 0) and not inbox.census(path).sent, "all is taken")
-    ran += work_off(store)
+        if meanwhile == "completed":
+            ran += complete_pending(store)
+    wait_for(
+        lambda: (sweep(), inbox.census(path))[1][:2] == (0, 0) and not inbox.census(path).sent, "the inbox is empty"
+    )
+    ran += complete_pending(store)
     found = check(str(path), repair=True)
     assert {one.level for one in found} <= {Level.NOTE, Level.MENDED}, found
-    arrived = what != "drop" or point in ("P5", "P6")
+    arrived = operation != "drop" or point in ("P5", "P6")
     expected = [f"a{n}" for n in range(N)] if arrived else []
-    # Repeated under the same ids, a drop that came through adds nothing while those are known.
+    # A repeated drop uses the same ids, so it adds no new ones.
     assert sorted(set(ran)) == sorted(expected)
-    if what != "drop":
+    if operation != "drop":
         assert len(ran) == len(expected)
     assert inbox.census(path) == inbox.Census(0, 0, 0)
     store.close()

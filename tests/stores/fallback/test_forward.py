@@ -1,4 +1,4 @@
-"""From a spool to Redis, each parcel exactly once: kills at every step, two at once, clocks, other people's files."""
+"""Forwarding spooled jobs to Redis exactly once."""
 
 from __future__ import annotations
 
@@ -34,16 +34,16 @@ RedisDrain(RedisStore(sys.argv[1], prefix=sys.argv[2], patience_s=30), sys.argv[
 
 
 def drain(store: RedisStore, spool: Path, **options: object) -> Ingested:
-    """Forwards until nothing is left; answers the sum."""
+    """Forward until the spool is empty, and return the totals."""
     forwarder = RedisDrain(store, spool, RetentionPeriods(), **options)  # type: ignore[arg-type]
     files = jobs = bad = 0
-    while (took := forwarder.run()).files or took.bad:
-        files, jobs, bad = files + took.files, jobs + took.jobs, bad + took.bad
+    while (result := forwarder.run()).files or result.bad:
+        files, jobs, bad = files + result.files, jobs + result.jobs, bad + result.bad
     return Ingested(files, jobs, bad)
 
 
-def put_three(spool: Path, store: RedisStore) -> list[str]:
-    """Three parcels: a plain one, a large one of several calls, and one that may have been done (and was not)."""
+def spool_three_files(spool: Path, store: RedisStore) -> list[str]:
+    """Spool a small file, a file that needs several calls, and a file whose outcome is unknown."""
     many = [(Q, a_job()) for _ in range(600)]
     drop(spool, [(Q, a_job("a")), ("other", a_job("b"))])
     drop(spool, many)
@@ -52,14 +52,13 @@ def put_three(spool: Path, store: RedisStore) -> list[str]:
 
 
 @pytest.mark.parametrize("point", ["I1", "W1", "W2", "W3", "W5"])
-@pytest.mark.parametrize("meanwhile", ["stands", "is gone"])
+@pytest.mark.parametrize("meanwhile", ["left pending", "completed"])
 def test_forwarder_killed_at_any_point_forwards_each_job_once(
     redis_server: Server, prefix: str, store: RedisStore, spool: Path, point: str, meanwhile: str
 ) -> None:
-    """The next one goes on; also where what was forwarded has been run and forgotten by then."""
-    ids = put_three(spool, store)
+    ids = spool_three_files(spool, store)
     crash_at(point, FORWARD, redis_server.url, prefix, str(spool))
-    done = [*complete_all(store), *complete_all(store, "other")] if meanwhile == "is gone" else []
+    done = [*complete_all(store), *complete_all(store, "other")] if meanwhile == "completed" else []
     drain(store, spool)
     assert inbox.census(spool) == inbox.Census(0, 0, 0)
     assert sorted([*done, *complete_all(store), *complete_all(store, "other")]) == sorted(ids)
@@ -67,17 +66,16 @@ def test_forwarder_killed_at_any_point_forwards_each_job_once(
     assert sum(one["forwarded"] for one in totals) == sum(one["enqueued"] for one in totals) == len(ids)
 
 
-def test_two_forwarders_at_once_share_the_work(
+def test_concurrent_forwarders_forward_each_job_once(
     redis_server: Server, prefix: str, store: RedisStore, spool: Path
 ) -> None:
-    """Masters of one host, and a producer: one at a time is at it, and none waits for another."""
     ids = {new_id() for _ in range(100)}
     for id in ids:
         drop(spool, [(Q, a_job(id))])
 
     def run() -> None:
-        mine = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
-        forwarder = RedisDrain(mine, spool, RetentionPeriods())
+        child_store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+        forwarder = RedisDrain(child_store, spool, RetentionPeriods())
         while inbox.census(spool).files:
             forwarder.run(20, 20)
 
@@ -87,10 +85,9 @@ def test_two_forwarders_at_once_share_the_work(
     assert set(complete_all(store)) == ids
 
 
-def test_forwarder_killed_by_signal_again_and_again_loses_and_doubles_nothing(
+def test_repeatedly_killed_forwarder_loses_and_duplicates_no_job(
     redis_server: Server, prefix: str, store: RedisStore, spool: Path
 ) -> None:
-    """kill -9 at instants that nobody chose."""
     import random
     import signal
     import time
@@ -100,18 +97,18 @@ def test_forwarder_killed_by_signal_again_and_again_loses_and_doubles_nothing(
         job = a_job()
         drop(spool, [(Q, job)])
         ids.append(job.id)
-    dice = random.Random(7)
+    rng = random.Random(7)
 
     def run() -> None:
-        mine = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
-        forwarder = RedisDrain(mine, spool, RetentionPeriods())
+        child_store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+        forwarder = RedisDrain(child_store, spool, RetentionPeriods())
         while forwarder.run(7, 7).files:
             pass
 
     done: list[str] = []
     for _ in range(15):
         pid = fork(run)
-        time.sleep(dice.uniform(0.005, 0.05))
+        time.sleep(rng.uniform(0.005, 0.05))
         os.kill(pid, signal.SIGKILL)
         os.waitpid(pid, 0)
         done += complete_all(store)
@@ -120,8 +117,7 @@ def test_forwarder_killed_by_signal_again_and_again_loses_and_doubles_nothing(
     assert sorted(done) == sorted(ids)
 
 
-def test_every_option_of_a_job_survives_the_way(store: RedisStore, spool: Path) -> None:
-    """Priority, delays, dates, given ids; what is known already is not doubled."""
+def test_forwarding_keeps_job_options_and_skips_known_ids(store: RedisStore, spool: Path) -> None:
     row = pack_row("send", ["ä"], {"k": None}, max_attempts=9, timeout_ms=77, keep_ms=5)
     now = store.now_ms()
     store.enqueue(Q, [a_job("known", given=True)])
@@ -147,22 +143,21 @@ def test_every_option_of_a_job_survives_the_way(store: RedisStore, spool: Path) 
     assert store.stats(Q).totals["forwarded"] == 4
 
 
-def test_delay_counts_from_the_call_and_goes_on_by_the_servers_clock(store: RedisStore, spool: Path) -> None:
-    """This host's clock is two hours ahead of the server's. A delay does not care, a date is the server's."""
+def test_forwarded_delay_counts_from_the_call_despite_clock_skew(store: RedisStore, spool: Path) -> None:
     host = ManualClock(store.now_ms() + 2 * HOUR_MS)
     now = store.now_ms()
     drop(spool, [(Q, a_job("in-an-hour", delay_ms=HOUR_MS)), (Q, a_job("dated", fire_ms=now + HOUR_MS))], clock=host)
     drop(spool, [(Q, a_job("in-ten", delay_ms=600_000))], clock=host)
     host.advance(1_800_000)
     drain(store, spool, clock=host)
-    fires = {job.id: job.since_ms - now for job in store.jobs(Q, State.DELAYED).jobs}
-    assert fires["in-an-hour"] == pytest.approx(HOUR_MS - 1_800_000, abs=store.now_ms() - now + 2)
-    assert fires["dated"] == HOUR_MS
-    assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["in-ten"], "its time passed while it waited"
+    due_in_ms = {job.id: job.since_ms - now for job in store.jobs(Q, State.DELAYED).jobs}
+    assert due_in_ms["in-an-hour"] == pytest.approx(HOUR_MS - 1_800_000, abs=store.now_ms() - now + 2)
+    assert due_in_ms["dated"] == HOUR_MS
+    assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["in-ten"], "its delay ended while it was spooled"
 
 
-def test_copy_of_a_call_that_is_older_than_marks_goes_aside(store: RedisStore, spool: Path) -> None:
-    """Nobody knows any more whether the call was done. A plain one may wait as long as it must."""
+def test_file_with_an_unknown_outcome_is_rejected_after_mark_ttl(store: RedisStore, spool: Path) -> None:
+    """Redis has forgotten the idempotency key, so it could not detect a duplicate."""
     clock = ManualClock(store.now_ms() - 8 * DAY_MS)
     drop(spool, [(Q, a_job("maybe"))], mark=IdempotencyKey(random_name(), 1), maybe=True, clock=clock)
     drop(spool, [(Q, a_job("plain"))], clock=clock)
@@ -173,15 +168,14 @@ def test_copy_of_a_call_that_is_older_than_marks_goes_aside(store: RedisStore, s
     assert "older than mark_ttl" in why.read_text()
 
 
-def test_mark_on_more_lines_than_a_call_can_have_goes_aside(store: RedisStore, spool: Path) -> None:
-    """The second step under the same mark would be taken for the first."""
-    drop(spool, [(Q, a_job()) for _ in range(500)], mark=IdempotencyKey("lane", 1))
+def test_idempotency_key_on_more_jobs_than_one_call_holds_is_rejected(store: RedisStore, spool: Path) -> None:
+    """Redis would treat the second chunk as a duplicate of the first."""
+    drop(spool, [(Q, a_job()) for _ in range(500)], mark=IdempotencyKey("stream", 1))
     assert drain(store, spool) == Ingested(0, 0, 1)
     assert store.stats(Q).totals["enqueued"] == 0
 
 
-def test_files_that_are_no_parcels_stop_nobody(store: RedisStore, spool: Path) -> None:
-    """Moved aside with their reason, as in any spool."""
+def test_invalid_files_are_rejected_and_the_rest_is_forwarded(store: RedisStore, spool: Path) -> None:
     drop(spool, [(Q, a_job("a"))])
     for name, text in (("x.json", "{"), ("y.json", '{"args":[]}')):
         path = spool / "inbox" / "new" / name
@@ -191,8 +185,7 @@ def test_files_that_are_no_parcels_stop_nobody(store: RedisStore, spool: Path) -
     assert inbox.census(spool).bad == 2
 
 
-def test_hand_made_file_is_forwarded(store: RedisStore, spool: Path) -> None:
-    """Any program can enqueue by a file, whatever the store of this host."""
+def test_file_written_by_another_program_is_forwarded(store: RedisStore, spool: Path) -> None:
     drop(spool, [(Q, a_job())])
     line = {"job": "send", "queue": Q, "args": [1], "delay_ms": HOUR_MS}
     (spool / "inbox" / "new" / "job.json").write_text(json.dumps(line))
@@ -201,10 +194,9 @@ def test_hand_made_file_is_forwarded(store: RedisStore, spool: Path) -> None:
     assert job.args == [1]
 
 
-def test_parcels_for_another_server_or_prefix_are_left_alone(
+def test_files_for_another_server_or_prefix_are_forwarded_only_on_request(
     redis_server: Server, store: RedisStore, spool: Path, prefix: str
 ) -> None:
-    """Two programs that fall back to one spool: neither's jobs come to the other's server; by hand all can."""
     other = RedisStore(redis_server.url, prefix=f"{prefix}-other", patience_s=30)
     drop(spool, [(Q, a_job("mine"))], to=address_of(store.destination))
     drop(spool, [(Q, a_job("theirs"))], to=address_of(other.destination))
@@ -217,21 +209,19 @@ def test_parcels_for_another_server_or_prefix_are_left_alone(
     other.close()
 
 
-def test_spool_that_is_a_store_keeps_what_was_dropped_for_it(store: RedisStore, spool: Path) -> None:
-    """One directory is the store of one program and the fallback of another."""
-    ledger = SpoolStore(spool)
-    ledger.enqueue(Q, [a_job("in-the-ledger")])
-    drop(spool, [(Q, a_job("for-the-ledger"))])
+def test_spool_can_be_a_store_and_a_fallback_at_once(store: RedisStore, spool: Path) -> None:
+    spool_store = SpoolStore(spool)
+    spool_store.enqueue(Q, [a_job("in-the-database")])
+    drop(spool, [(Q, a_job("for-the-database"))])
     drop(spool, [(Q, a_job("for-redis"))], to=address_of(store.destination))
     assert drain(store, spool) == Ingested(1, 1, 0)
-    assert ingest(ledger) == Ingested(1, 1, 0)
+    assert ingest(spool_store) == Ingested(1, 1, 0)
     assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["for-redis"]
-    assert {job.id for job in ledger.jobs(Q, State.PENDING).jobs} == {"in-the-ledger", "for-the-ledger"}
-    ledger.close()
+    assert {job.id for job in spool_store.jobs(Q, State.PENDING).jobs} == {"in-the-database", "for-the-database"}
+    spool_store.close()
 
 
-def test_nothing_overtakes_what_finds_its_queue_full(store: RedisStore, spool: Path) -> None:
-    """Neither what would fit, nor what is for another queue; nor the rest of the same file."""
+def test_file_for_a_full_queue_holds_back_all_later_jobs(store: RedisStore, spool: Path) -> None:
     store.enqueue(Q, [a_job(f"there-{n}") for n in range(3)])
     drop(spool, [("first", a_job("0"))])
     drop(spool, [(Q, a_job("1")), (Q, a_job("2")), ("other", a_job("x"))])
@@ -248,14 +238,12 @@ def test_nothing_overtakes_what_finds_its_queue_full(store: RedisStore, spool: P
     assert inbox.census(spool) == inbox.Census(0, 0, 0)
 
 
-def test_empty_or_missing_spool_is_left_as_it_is(store: RedisStore, spool: Path) -> None:
-    """A master looks each second: it makes no directory that nobody needs."""
+def test_forwarding_does_not_create_a_missing_spool(store: RedisStore, spool: Path) -> None:
     assert drain(store, spool) == Ingested()
     assert not spool.exists()
 
 
-def test_sweep_is_bounded(store: RedisStore, spool: Path) -> None:
-    """Fresh work does not wait for a great heap."""
+def test_one_run_forwards_at_most_the_given_number_of_files(store: RedisStore, spool: Path) -> None:
     for _ in range(30):
         drop(spool, [(Q, a_job())])
     forwarder = RedisDrain(store, spool, RetentionPeriods())

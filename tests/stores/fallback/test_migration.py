@@ -1,4 +1,4 @@
-"""A spool that was the store before: its ledger is emptied into Redis, each job once, with all that is behind it."""
+"""Migrating jobs from a spool's database to Redis."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ from tests.support.spools import a_job
 Q = "mail"
 HOUR_MS = 3_600_000
 
-EMPTY = """
+MIGRATE = """
 import sys
 from batchq.stores.fallback.migration import migrate
 from batchq.stores.redis.store import RedisStore
@@ -58,8 +58,7 @@ def error(attempt: int) -> bytes:
     return pack_error("ValueError", f"no {attempt}", attempt=attempt, at_ms=1)
 
 
-def test_jobs_carry_what_they_have_behind_them(store: RedisStore, path: Path) -> None:
-    """Attempts, forgiven claims, crashes, errors, priority, given ids, delays and the time of the first enqueue."""
+def test_migrated_jobs_keep_their_counters_errors_and_options(store: RedisStore, path: Path) -> None:
     clock = ManualClock(store.now_ms() - 2 * HOUR_MS)
     spool = SpoolStore(path, clock=clock)
     spool.register(Q, "w", 60_000)
@@ -86,7 +85,7 @@ def test_jobs_carry_what_they_have_behind_them(store: RedisStore, path: Path) ->
     assert (snoozed.id, snoozed.priority, snoozed.attempts, snoozed.forgiven) == ("snoozed", 7, 1, 1)
     assert snoozed.since_ms - now == pytest.approx(HOUR_MS / 2, abs=store.now_ms() - now + 1002)
     assert later.since_ms - now == pytest.approx(2.5 * HOUR_MS, abs=store.now_ms() - now + 1002)
-    # The next claim goes on with the number, and the id is remembered.
+    # The attempt count continues, and the custom id is still known.
     [claim, _] = claim_all(store)
     assert (claim.id, claim.token, claim.attempt, claim.crashes) == ("crashed", 2, 2, 1)
     assert store.enqueue(Q, [a_job("crashed", given=True)]).codes == [ResultCode.KNOWN]
@@ -96,19 +95,18 @@ def test_jobs_carry_what_they_have_behind_them(store: RedisStore, path: Path) ->
     spool.close()
 
 
-@pytest.mark.parametrize("meanwhile", ["stands", "is gone"])
-def test_end_between_the_two_stores_doubles_nothing(
+@pytest.mark.parametrize("meanwhile", ["left pending", "completed"])
+def test_crash_between_copy_and_purge_duplicates_no_job(
     redis_server: Server, prefix: str, store: RedisStore, path: Path, meanwhile: str
 ) -> None:
-    """Adopted there and not yet purged here; also where it has run there by then, and left no trace."""
     spool = SpoolStore(path)
     ids = [new_id() for _ in range(150)]
     spool.enqueue(Q, [a_job(id) for id in ids[:100]])
     spool.enqueue(Q, [a_job(id, delay_ms=HOUR_MS) for id in ids[100:]])
     spool.close()
-    crash_at("A1", EMPTY, redis_server.url, prefix, str(path))
+    crash_at("A1", MIGRATE, redis_server.url, prefix, str(path))
     done: list[str] = []
-    if meanwhile == "is gone":
+    if meanwhile == "completed":
         worker = random_name()
         store.register(Q, worker, 60_000)
         claims = store.claim(Q, worker, 480, 0).claims
@@ -119,13 +117,12 @@ def test_end_between_the_two_stores_doubles_nothing(
     assert sum(migrate(spool, store)) == 150
     assert remaining(spool) == (0, 0)
     spool.close()
-    standing = [job.id for state in (State.PENDING, State.DELAYED) for job in store.jobs(Q, state, limit=500).jobs]
-    assert sorted([*done, *standing]) == sorted(ids)
+    stored = [job.id for state in (State.PENDING, State.DELAYED) for job in store.jobs(Q, state, limit=500).jobs]
+    assert sorted([*done, *stored]) == sorted(ids)
     assert store.stats(Q).totals["enqueued"] == 150
 
 
-def test_what_a_lost_worker_held_comes_along(store: RedisStore, path: Path) -> None:
-    """Nobody serves that spool any more: a claim whose lease is over counts as lost, one that runs is left."""
+def test_job_with_an_expired_lease_is_migrated_and_a_running_job_stays(store: RedisStore, path: Path) -> None:
     clock = ManualClock(store.now_ms())
     spool = SpoolStore(path, clock=clock)
     spool.enqueue(Q, [a_job("gone"), a_job("runs")])
@@ -142,8 +139,7 @@ def test_what_a_lost_worker_held_comes_along(store: RedisStore, path: Path) -> N
     spool.close()
 
 
-def test_spool_that_is_served_is_not_emptied(store: RedisStore, path: Path) -> None:
-    """Its workers would run what moves."""
+def test_spool_in_use_by_a_master_is_not_migrated(store: RedisStore, path: Path) -> None:
     spool = SpoolStore(path)
     spool.enqueue(Q, [a_job()])
     spool.publish("host.1", {"id": "host.1"}, 60_000)
@@ -153,23 +149,21 @@ def test_spool_that_is_served_is_not_emptied(store: RedisStore, path: Path) -> N
     spool.close()
 
 
-def test_full_server_takes_what_it_can_and_the_rest_stays(store: RedisStore, path: Path, redis_server: Server) -> None:
-    """A second run goes on where the first stopped: here it has room from the beginning."""
+def test_interrupted_migration_resumes(store: RedisStore, path: Path, redis_server: Server) -> None:
     spool = SpoolStore(path)
     spool.enqueue(Q, [a_job() for _ in range(250)])
-    moves = migrate(spool, store)
-    assert next(moves) == 100
-    moves.close()
+    migration = migrate(spool, store)
+    assert next(migration) == 100
+    migration.close()
     assert spool.stats(Q).counts["pending"] == 150
     assert sum(migrate(spool, store)) == 150
     assert store.stats(Q).totals["enqueued"] == 250
     spool.close()
 
 
-def test_command_line_moves_a_ledger(
+def test_forward_command_migrates_the_database_or_reports_that_there_is_none(
     redis_server: Server, prefix: str, store: RedisStore, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """`batchq spool forward --ledger`, and what it says of a directory that has none."""
     monkeypatch.setenv("BATCHQ_ENQUEUE_TIMEOUT", "30s")
     spool = SpoolStore(path)
     spool.enqueue(Q, [a_job() for _ in range(5)])

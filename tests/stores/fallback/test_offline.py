@@ -1,4 +1,4 @@
-"""Handlers that run while the server is away: from the fallback spool, each job once; the rest goes to the server."""
+"""Handlers with `offline=True` run from the fallback spool while Redis is unavailable."""
 
 from __future__ import annotations
 
@@ -28,14 +28,14 @@ RigOn = Callable[[Server], Rig]
 
 APP = """
 @app.job(offline=True, backoff=fixed(0.1))
-def spare(seconds=0.0):
+def runs_offline(seconds=0.0):
     note("S")
     time.sleep(seconds)
     note("E")
 
 
 @app.job(offline=True, max_attempts=9, backoff=fixed(600))
-def stumbles():
+def fails():
     note("S")
     raise ValueError("no")
 
@@ -55,7 +55,7 @@ def online():
 
 
 @pytest.fixture
-def away(serve: Serve, rig_on: RigOn) -> Iterator[tuple[Server, Rig, Pool, App]]:
+def outage(serve: Serve, rig_on: RigOn) -> Iterator[tuple[Server, Rig, Pool, App]]:
     """A pool whose server was killed, and a producer."""
     server = serve(*DURABLE)
     rig = rig_on(server)
@@ -73,82 +73,80 @@ def release_during_the_stop(rig: Rig, pool: Pool) -> None:
     """Let the held jobs finish once the offline pool has told its workers to stop."""
     rig.until(lambda: pool.lines("stopping"), "the offline pool is stopping")
     os.kill(int(pool.lines("offline")[0].split("pid=")[1].split()[0]), signal.SIGUSR1)
-    rig.until(lambda: pool.lines("scoreboard"), "it has handled a later signal")
+    rig.until(lambda: pool.lines("scoreboard"), "the offline pool has handled a later signal")
     rig.release()
 
 
-def test_jobs_of_such_handlers_run_meanwhile_and_never_again(away: tuple[Server, Rig, Pool, App]) -> None:
-    """All others wait: other handlers, ids of callers, and what may have reached the server."""
-    server, rig, pool, app = away
-    mine = [app.enqueue("spare").id for _ in range(20)]
+def test_offline_jobs_run_once_during_an_outage_and_other_jobs_wait(outage: tuple[Server, Rig, Pool, App]) -> None:
+    """Jobs wait if their handler is not offline, they have a custom id, or they may have reached Redis."""
+    server, rig, pool, app = outage
+    offline_ids = [app.enqueue("runs_offline").id for _ in range(20)]
     others = [app.enqueue("online").id for _ in range(3)]
-    others.append(app.enqueue("spare", job_id="given").id)
-    maybe = NewJob(new_id(), pack_row("spare"))
+    others.append(app.enqueue("runs_offline", job_id="given").id)
+    maybe = NewJob(new_id(), pack_row("runs_offline"))
     to = address_of(f"localhost:{server.port}/0 {rig.prefix}")
     drop(rig.folder / "fallback", [("default", maybe)], mark=IdempotencyKey("lane", 1), maybe=True, to=to)
     others.append(maybe.id)
-    rig.until(lambda: len(rig.ledger.ends()) == 21, "they have run")
-    assert {entry.job for entry in rig.ledger.ends()} >= set(mine)
+    rig.until(lambda: len(rig.ledger.ends()) == 21, "the offline jobs have run")
+    assert {entry.job for entry in rig.ledger.ends()} >= set(offline_ids)
     assert inbox.census(rig.folder / "fallback").files == 5
     server.start()
     rig.until_counts(done=6, pending=0, active=0, delayed=0)
     starts = sorted(entry.job for entry in rig.ledger.starts())
     assert len(starts) == len(set(starts)) == 26
-    assert set(starts) >= {*mine, *others}
+    assert set(starts) >= {*offline_ids, *others}
     assert rig.stats().totals["forwarded"] == 5
-    rig.until(lambda: len(psutil.Process(pool.pid).children()) == 2, "the second pool has ended")
+    rig.until(lambda: len(psutil.Process(pool.pid).children()) == 2, "the offline pool has exited")
     assert pool.stop() == 0
 
 
-def test_what_has_not_ended_there_goes_to_the_server_with_what_is_behind_it(
-    away: tuple[Server, Rig, Pool, App],
+def test_unfinished_offline_jobs_move_to_redis_with_their_attempts(
+    outage: tuple[Server, Rig, Pool, App],
 ) -> None:
-    """An attempt that failed is one of the budget; a job that was not begun is as new; one that runs may end."""
-    server, rig, pool, app = away
-    failed = app.enqueue("stumbles").id
+    server, rig, pool, app = outage
+    failed = app.enqueue("fails").id
     rig.until_started(failed)
-    # Both places are taken until the server is back, and that is noticed.
+    # Keep both workers busy until the pool notices that Redis is back.
     long = [app.enqueue("held").id for _ in range(2)]
     for job in long:
         rig.until_started(job)
-    waiting = [app.enqueue("spare", args=[0.01]).id for _ in range(10)]
+    waiting = [app.enqueue("runs_offline", args=[0.01]).id for _ in range(10)]
     server.start()
     release_during_the_stop(rig, pool)
     rig.until_counts(done=11, pending=0, active=0, delayed=1)
     job = rig.job(failed)
     assert (job.attempts, job.attempt, job.errors[0]["error"]) == (1, 1, "no")
     starts = [entry.job for entry in rig.ledger.starts()]
-    assert sorted(starts) == sorted(set(starts)), "one ran twice"
+    assert sorted(starts) == sorted(set(starts)), "a job ran twice"
     assert set(starts) >= {*waiting, *long}
 
 
-def test_second_pool_that_is_killed_loses_nothing(away: tuple[Server, Rig, Pool, App]) -> None:
-    """kill -9 of its master: only what ran runs again, there or at the server."""
-    server, rig, pool, app = away
-    jobs = [app.enqueue("spare", args=[0.3]).id for _ in range(12)]
-    rig.until(lambda: len(rig.ledger.starts()) >= 5, "some run")
+def test_killing_the_offline_pool_loses_no_job(outage: tuple[Server, Rig, Pool, App]) -> None:
+    server, rig, pool, app = outage
+    jobs = [app.enqueue("runs_offline", args=[0.3]).id for _ in range(12)]
+    rig.until(lambda: len(rig.ledger.starts()) >= 5, "five jobs have started")
     [line] = rig.until(lambda: pool.lines("offline"), "the offline pool is logged")
     os.kill(int(line.split("pid=")[1].split()[0]), signal.SIGKILL)
     running = len(rig.ledger.starts()) - len(rig.ledger.ends())
     server.start()
-    rig.until(lambda: {e.job for e in rig.ledger.ends()} >= set(jobs), "all have run")
+    rig.until(lambda: {e.job for e in rig.ledger.ends()} >= set(jobs), "all jobs have run")
     starts = [entry.job for entry in rig.ledger.starts()]
     assert len(starts) - len(set(starts)) <= running + 2
     rig.until_counts(pending=0, active=0, delayed=0)
 
 
-def test_what_the_server_may_have_taken_does_not_run_here_again(serve: Serve, rig_on: RigOn) -> None:
-    """It is away once more before it has answered what it was given back: that waits for it, and runs once."""
+def test_job_that_may_have_moved_to_redis_does_not_run_offline(serve: Serve, rig_on: RigOn) -> None:
+    """A second outage begins before Redis replies to the migration of the offline jobs."""
     server = serve(*DURABLE)
     rig = rig_on(server)
     rig.app(APP)
-    given_back: list[bytes] = []
+    migration_requests: list[bytes] = []
 
-    def sees(request: bytes, _: int) -> bool:
-        given_back.extend([request] * (b"ledger-" in request))
+    def record_migration(request: bytes, _: int) -> bool:
+        migration_requests.extend([request] * (b"ledger-" in request))
         return False
 
-    def away(reply: bytes) -> bool:
+    def start_outage(reply: bytes) -> bool:
         proxy.refusing = True
         return True
 
@@ -158,24 +156,26 @@ def test_what_the_server_may_have_taken_does_not_run_here_again(serve: Serve, ri
         App(proxy.url, prefix=rig.prefix, spool=spool, fallback_ephemeral=True, enqueue_timeout=0.2) as app,
     ):
         pool = rig.start("--lease", "2s", n=2, BATCHQ_URL=proxy.url)
-        proxy.cut = away
-        rig.until(lambda: pool.lines("store_unavailable"), "the pool knows that its store is away")
-        # What comes after this one was surely not sent.
+        proxy.cut = start_outage
+        rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
+        # Only this first call has an unknown outcome. Later calls are never sent.
         online = app.enqueue("online").id
-        # Both places are taken until the server is back, and that is noticed.
+        # Keep both workers busy until the pool notices that Redis is back.
         long = [app.enqueue("held").id for _ in range(2)]
         for job in long:
             rig.until_started(job)
-        waiting = [app.enqueue("spare").id for _ in range(10)]
-        rig.until(lambda: inbox.census(spool).files == 1, "they are moved to where they may run")
-        proxy.hold(sees)
+        waiting = [app.enqueue("runs_offline").id for _ in range(10)]
+        rig.until(lambda: inbox.census(spool).files == 1, "the jobs are in the offline spool")
+        proxy.hold(record_migration)
         enqueued = b"*1\r\n$2\r\nok\r\n"
-        proxy.cut = lambda reply: proxy.refusing or (bool(given_back) and reply.endswith(enqueued) and away(reply))
+        proxy.cut = lambda reply: (
+            proxy.refusing or (bool(migration_requests) and reply.endswith(enqueued) and start_outage(reply))
+        )
         proxy.refusing = False
         release_during_the_stop(rig, pool)
-        rig.until(lambda: proxy.refusing, "they are given back, and nobody hears that it was done")
-        rig.until(lambda: len(pool.lines("offline")) == 2, "the spool is served again")
-        # Long enough for them to run there, if they would.
+        rig.until(lambda: proxy.refusing, "the reply to the migration is lost")
+        rig.until(lambda: len(pool.lines("offline")) == 2, "the offline pool has restarted")
+        # Give the offline pool time to run the jobs by mistake.
         let_pass(1.5)
         proxy.cut, proxy.refusing = None, False
         rig.until_counts(done=11, pending=0, active=0, delayed=0)
@@ -183,24 +183,23 @@ def test_what_the_server_may_have_taken_does_not_run_here_again(serve: Serve, ri
         assert sorted(starts) == sorted([online, *long, *waiting])
         rig.until(lambda: pool.lines("offline_returned"), "the spool is emptied")
         outages = len(pool.lines("store_unavailable"))
-        proxy.cut = away
-        rig.until(lambda: len(pool.lines("store_unavailable")) > outages, "it knows")
+        proxy.cut = start_outage
+        rig.until(lambda: len(pool.lines("store_unavailable")) > outages, "the next outage is logged")
         app.enqueue("online")
-        rig.until_started(app.enqueue("spare").id)
+        rig.until_started(app.enqueue("runs_offline").id)
 
 
-def test_only_whole_parcels_of_this_server_and_pool_are_taken(
+def test_file_moves_offline_only_if_all_its_jobs_can_run_in_this_pool(
     redis_server: Server, prefix: str, tmp_path: Path
 ) -> None:
-    """One line that may not run here keeps the file where it is; other servers' and hand-made files stay too."""
     store = RedisStore(redis_server.url, prefix=prefix)
     app = App("memory:")
-    app.job(name="spare", offline=True)(lambda: None)
+    app.job(name="runs_offline", offline=True)(lambda: None)
     app.job(name="online")(lambda: None)
     path, to = tmp_path / "spool", address_of(store.destination)
-    shelf = OfflineSpool(str(path), store, describe(app).offline_handlers, ["default"])
+    offline_spool = OfflineSpool(str(path), store, describe(app).offline_handlers, ["default"])
 
-    def a_job(name: str = "spare", **row: object) -> NewJob:
+    def a_job(name: str = "runs_offline", **row: object) -> NewJob:
         return NewJob(new_id(), pack_row(name, **row))  # type: ignore[arg-type]
 
     drop(path, [("default", a_job()), ("default", a_job("online"))], to=to)
@@ -208,19 +207,18 @@ def test_only_whole_parcels_of_this_server_and_pool_are_taken(
     drop(path, [("default", a_job(keep_ms=1000))], to=to)
     drop(path, [("default", a_job())], to=address_of("elsewhere"))
     drop(path, [("default", a_job())])
-    assert shelf.fill() == 0
-    assert not shelf.exists
+    assert offline_spool.fill() == 0
+    assert not offline_spool.exists
     drop(path, [("default", a_job()), ("default", a_job())], to=to)
-    assert shelf.fill() == 1
+    assert offline_spool.fill() == 1
     assert inbox.census(path).files == 5
-    assert inbox.census(shelf.path) == inbox.Census(1, 2, 0)
-    spool = SpoolStore(shelf.path)
+    assert inbox.census(offline_spool.path) == inbox.Census(1, 2, 0)
+    spool = SpoolStore(offline_spool.path)
     assert ingest(spool).jobs == 2
     spool.close()
     store.close()
 
 
-def test_result_can_not_be_kept_of_a_job_that_runs_elsewhere() -> None:
-    """Callers look for it at the server."""
+def test_offline_handler_cannot_store_a_result() -> None:
     with pytest.raises(ConfigError, match="offline: results can only be stored on the server"):
-        App("memory:").job(name="spare", offline=True, result=True)(lambda: None)
+        App("memory:").job(name="runs_offline", offline=True, result=True)(lambda: None)

@@ -1,4 +1,4 @@
-"""Producers, a spool, a pool and the command line together: a server that comes and goes loses and doubles nothing."""
+"""Producers, pools and commands that share a fallback spool during Redis outages."""
 
 from __future__ import annotations
 
@@ -46,47 +46,42 @@ def last():
 """
 
 
-def app_of(rig: Rig, url: str, **settings: object) -> App:
-    """A producer on this host."""
+def producer_app(rig: Rig, url: str, **settings: object) -> App:
+    """Return an app that shares the rig's fallback spool."""
     base = {"prefix": rig.prefix, "spool": str(rig.folder / "fallback"), "fallback_ephemeral": True}
     return App(url, **base, enqueue_timeout=0.2, **settings)
 
 
-@pytest.mark.parametrize("is_sure", [False, True], ids=["replied", "confirmed"])
-def test_each_job_of_a_producer_runs_once_while_the_server_comes_and_goes(
-    serve: Serve, rig_on: RigOn, is_sure: bool
-) -> None:
-    """No enqueue fails; the master forwards what was spooled, beside fresh work. `confirmed`: what was
-    forwarded stands there until it is on the server's disk, and what is enqueued comes behind what waits."""
+@pytest.mark.parametrize("confirmed", [False, True], ids=["replied", "confirmed"])
+def test_each_job_runs_once_across_server_restarts(serve: Serve, rig_on: RigOn, confirmed: bool) -> None:
     server = serve(*DURABLE)
     rig = rig_on(server)
-    confirm = ("waitaof" if server.flavour == "valkey" else "grace") if is_sure else "reply"
+    confirm = ("waitaof" if server.flavour == "valkey" else "grace") if confirmed else "reply"
     rig.start(n=2, BATCHQ_FORWARD_CONFIRM=confirm)
     accepted: list[str] = []
-    with app_of(rig, server.url, forward_confirm=confirm, ordered=is_sure) as app:
+    with producer_app(rig, server.url, forward_confirm=confirm, ordered=confirmed) as app:
 
         def produce() -> None:
             accepted.extend(app.enqueue("work").id for _ in range(20))
 
         for change in (server.kill, server.start) * 2:
             produce()
-            # The server goes or comes while more jobs are enqueued.
+            # The server stops or starts while more jobs are enqueued.
             producer = threading.Thread(target=produce)
             producer.start()
             change()
             producer.join()
-    rig.until(lambda: len(rig.ledger.ends()) >= 160, "all have run")
+    rig.until(lambda: len(rig.ledger.ends()) >= 160, "all jobs have run")
     rig.until_counts(done=160, active=0, pending=0)
     assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(accepted)
     stats = rig.stats()
     assert stats.totals["forwarded"] > 0
     assert (stats.totals["enqueued"], stats.totals["fenced"]) == (160, 0)
-    # A file is removed after its jobs are in, so they may have run before.
+    # A file is removed after its jobs are stored, so the jobs may finish first.
     rig.until(lambda: inbox.census(rig.folder / "fallback") == inbox.Census(0, 0, 0), "the spool is empty")
 
 
-def test_outage_is_one_line_a_pool_when_it_begins_and_one_when_it_ends(serve: Serve, rig_on: RigOn) -> None:
-    """Also where the handlers of all workers enqueue meanwhile; the end tells what waits here, and is counted."""
+def test_pool_logs_an_outage_once_while_its_handlers_enqueue(serve: Serve, rig_on: RigOn) -> None:
     server = serve(*DURABLE)
     rig = rig_on(server)
     rig.app(ENQUEUEING + FAST_STATUS)
@@ -107,14 +102,13 @@ def test_outage_is_one_line_a_pool_when_it_begins_and_one_when_it_ends(serve: Se
     rig.until(lambda: [one["outages"] for one in rig.store.masters()] == [1], "the counter is published")
 
 
-def test_pool_that_starts_before_its_server_stands_ready(serve: Serve, rig_on: RigOn) -> None:
-    """With a fallback jobs come in all the same: they run when the server is there."""
+def test_pool_started_during_an_outage_runs_spooled_jobs_afterwards(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
     server.kill()
     pool = rig.start(n=1, ready=False)
-    rig.until(lambda: pool.lines("store_unavailable"), "the master says that its store is away")
-    with app_of(rig, server.url) as app:
+    rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
+    with producer_app(rig, server.url) as app:
         ref = app.enqueue("work")
     assert ref.spooled
     server.start()
@@ -124,15 +118,15 @@ def test_pool_that_starts_before_its_server_stands_ready(serve: Serve, rig_on: R
     assert pool.lines("ingested")
 
 
-def test_master_does_not_let_fresh_work_wait_for_what_is_forwarded(serve: Serve, rig_on: RigOn) -> None:
-    """The master forwards a backlog in portions, so that it can do its other tasks in between."""
+def test_master_forwards_a_backlog_in_chunks(serve: Serve, rig_on: RigOn) -> None:
+    """This lets the master do its other tasks between the chunks."""
     server = serve()
     rig = rig_on(server)
     folder = rig.folder / "fallback"
     [name] = drop(folder, [("default", NewJob(new_id(), pack_row("work")))])
     first = folder / "inbox" / "new" / name
     for n in range(1200):
-        # Made by hand, for speed: thousands of flushes are not what this is about.
+        # Write the files directly, to avoid thousands of fsync calls.
         (folder / "inbox" / "new" / f"{name[:16]}-1-{n}.1.ndjson").write_text(
             json.dumps({"job": "work", "id": f"old-{n}", "queue": "other"})
         )
@@ -140,14 +134,13 @@ def test_master_does_not_let_fresh_work_wait_for_what_is_forwarded(serve: Serve,
     pool = rig.start("-q", "default", n=1)
     job = rig.enqueue("work")
     rig.until_started(job)
-    rig.until(lambda: inbox.census(folder).files == 0, "all are forwarded")
+    rig.until(lambda: inbox.census(folder).files == 0, "all files are forwarded")
     assert rig.store.stats("other").totals["forwarded"] == 1200
     assert pool.stop() == 0
     assert len(pool.lines("ingested")) > 1
 
 
-def test_pool_without_fallback_leaves_the_spool_alone(serve: Serve, rig_on: RigOn) -> None:
-    """--no-fallback."""
+def test_pool_without_fallback_does_not_forward(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
     folder = rig.folder / "fallback"
@@ -166,25 +159,24 @@ def batchq(rig: Rig, *args: str, url: str) -> CommandResult:
     return call(rig, *args, BATCHQ_URL=url, BATCHQ_FALLBACK_EPHEMERAL="yes", BATCHQ_ENQUEUE_TIMEOUT=timeout)
 
 
-def test_command_line_spools_and_forwards(serve: Serve, rig_on: RigOn) -> None:
-    """`batchq enqueue` says where the job waits, `batchq spool forward` sends it; codes and JSON for programs."""
+def test_enqueue_command_spools_and_forward_command_forwards(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
-    nowhere = f"redis://127.0.0.1:{free_port()}/0"
-    strict = batchq(rig, "enqueue", "work", "--no-fallback", url=nowhere)
+    unreachable_url = f"redis://127.0.0.1:{free_port()}/0"
+    strict = batchq(rig, "enqueue", "work", "--no-fallback", url=unreachable_url)
     assert strict.code == 4
-    away = batchq(rig, "enqueue", "work", "--json", url=nowhere)
-    assert away.code == 0
-    assert "waits in this host's spool" in away.err
-    told = json.loads(away.out)
-    assert told["spooled"] is True
-    assert batchq(rig, "spool", "forward", url=nowhere).code == 4
-    # It waits for the server that could not be reached, not for any.
+    spooled = batchq(rig, "enqueue", "work", "--json", url=unreachable_url)
+    assert spooled.code == 0
+    assert "waits in this host's spool" in spooled.err
+    output = json.loads(spooled.out)
+    assert output["spooled"] is True
+    assert batchq(rig, "spool", "forward", url=unreachable_url).code == 4
+    # The file is addressed to the unreachable server, so forwarding it elsewhere needs --all.
     assert json.loads(batchq(rig, "spool", "forward", "--json", url=server.url).out)["jobs"] == 0
     sent = batchq(rig, "spool", "forward", "--all", "--json", url=server.url)
     assert sent.code == 0, sent.err
     assert {"files": 1, "jobs": 1, "bad": 0}.items() <= json.loads(sent.out).items()
-    assert rig.store.get("default", told["id"]) is not None
+    assert rig.store.get("default", output["id"]) is not None
     (rig.folder / "fallback" / "inbox" / "new" / "bad.json").write_text("{")
     bad = batchq(rig, "spool", "forward", url=server.url)
     assert bad.code == 1
@@ -193,8 +185,7 @@ def test_command_line_spools_and_forwards(serve: Serve, rig_on: RigOn) -> None:
     assert wrong.code == 2
 
 
-def test_watching_forwarder_waits_for_a_server_and_goes_on_after_a_kill(serve: Serve, rig_on: RigOn) -> None:
-    """For hosts without a master; kill -9 leaves what another one finishes."""
+def test_forward_watch_waits_for_redis_and_resumes_after_a_kill(serve: Serve, rig_on: RigOn) -> None:
     server = serve(*DURABLE)
     rig = rig_on(server)
     folder: Path = rig.folder / "fallback"
@@ -202,13 +193,13 @@ def test_watching_forwarder_waits_for_a_server_and_goes_on_after_a_kill(serve: S
     to = address_of(store.destination)
     ids = []
 
-    def put(n: int) -> None:
+    def spool_jobs(n: int) -> None:
         for _ in range(n):
             job = NewJob(new_id(), pack_row("work"))
             ids.append(job.id)
             drop(folder, [("default", job)], mark=IdempotencyKey(random_name(), 1), maybe=True, to=to)
 
-    put(20)
+    spool_jobs(20)
     server.kill()
     watch = [sys.executable, "-m", "batchq", "spool", "forward", "--watch"]
     env = rig.env(BATCHQ_URL=server.url, BATCHQ_ENQUEUE_TIMEOUT="1s")
@@ -216,17 +207,17 @@ def test_watching_forwarder_waits_for_a_server_and_goes_on_after_a_kill(serve: S
     assert first.stderr is not None
     assert b"check the url" in first.stderr.readline()
     server.start()
-    until(lambda: inbox.census(folder).files == 0, "all are forwarded")
-    put(50)
-    until(lambda: inbox.census(folder).files < 50, "some are forwarded")
+    until(lambda: inbox.census(folder).files == 0, "all files are forwarded")
+    spool_jobs(50)
+    until(lambda: inbox.census(folder).files < 50, "some files are forwarded")
     first.kill()
     first.wait()
     first.stderr.close()
     second = subprocess.Popen(watch, env=env, cwd=rig.folder, stdout=subprocess.DEVNULL)
     try:
-        # The first one may have sent all: these are for the second, which is up when they are gone.
-        put(10)
-        until(lambda: inbox.census(folder).files == 0, "all are forwarded")
+        # The first forwarder may have sent everything. These files show when the second one has started.
+        spool_jobs(10)
+        until(lambda: inbox.census(folder).files == 0, "all files are forwarded")
         os.kill(second.pid, signal.SIGINT)
         assert second.wait(10) == 130
     finally:
@@ -238,15 +229,14 @@ def test_watching_forwarder_waits_for_a_server_and_goes_on_after_a_kill(serve: S
     store.close()
 
 
-def test_spool_that_can_not_be_used_is_told_once_and_stops_nothing(serve: Serve, rig_on: RigOn) -> None:
-    """Everybody may write there: nothing of it is trusted, and the pool goes on."""
+def test_world_writable_spool_is_logged_once_and_the_pool_keeps_working(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
     folder = rig.folder / "fallback"
     drop(folder, [("default", NewJob(new_id(), pack_row("work")))])
     folder.chmod(0o777)
     pool = start_without_timeouts(rig, "--sweep", "50ms", n=1)
-    rig.until(lambda: pool.lines("spool_unusable"), "it is told")
+    rig.until(lambda: pool.lines("spool_unusable"), "the unusable spool is logged")
     for n in range(1, 4):
         rig.enqueue("work", 0.1)
         rig.until_counts(done=n)

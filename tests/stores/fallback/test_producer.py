@@ -1,4 +1,4 @@
-"""Producers while Redis is away: bounded waits, a spool on disk, and each job run once when it is back."""
+"""Producers spool their jobs while Redis is unavailable, and forward them when it is back."""
 
 from __future__ import annotations
 
@@ -30,65 +30,61 @@ Q = "default"
 
 @pytest.fixture
 def app_on(prefix: str, spool: Path) -> Iterator[Callable[..., App]]:
-    """An app at that url, with the test's spool."""
-    made: list[App] = []
+    """Return a function that opens an app on a URL, with the test's spool."""
+    apps: list[App] = []
 
     def make(url: str, **settings: object) -> App:
         base = {"prefix": prefix, "spool": str(spool), "fallback_ephemeral": True, "enqueue_timeout": 0.3}
-        made.append(App(url, **(base | settings)))
-        return made[-1]
+        apps.append(App(url, **(base | settings)))
+        return apps[-1]
 
     yield make
-    for app in made:
+    for app in apps:
         app.close()
 
 
 @pytest.fixture
 def direct(store: RedisStore) -> RedisStore:
-    """Beside those stores that go through a proxy."""
+    """A store that bypasses the proxy."""
     return store
 
 
-def lines(spool: Path) -> list[dict[str, object]]:
-    """All lines that wait there."""
+def spooled_lines(spool: Path) -> list[dict[str, object]]:
+    """Return the parsed lines of all files in the inbox."""
     files = sorted((spool / "inbox" / "new").glob("*.ndjson"))
     return [json.loads(line) for file in files for line in file.read_text().splitlines()]
 
 
 def forward_all(store: RedisStore, spool: Path) -> int:
-    """Forwards until nothing is left; answers how many jobs."""
+    """Forward until the spool is empty, and return the number of jobs."""
     forwarder, jobs = RedisDrain(store, spool, RetentionPeriods(), everything=True), 0
-    while (took := forwarder.run()).files or took.bad:
-        jobs += took.jobs
+    while (result := forwarder.run()).files or result.bad:
+        jobs += result.jobs
     return jobs
 
 
-def names(store: RedisStore) -> set[str]:
+def pending_ids(store: RedisStore) -> set[str]:
     from batchq.core.states import State
 
     return {job.id for job in store.jobs(Q, State.PENDING, limit=5000).jobs}
 
 
-# -- the first failure, and those after it ---------------------------------------------------------------------------
+# -- during an outage -------------------------------------------------------------------------------------------------
 
 
-def test_enqueue_takes_its_patience_once_and_no_time_while_the_outage_lasts(
-    app_on: Callable[..., App], spool: Path
-) -> None:
-    """Refused: the first call waits as long as it may, the others go to the disk at once."""
+def test_refused_connection_delays_only_the_first_enqueue(app_on: Callable[..., App], spool: Path) -> None:
     app = app_on(f"redis://127.0.0.1:{free_port()}/0")
     for n in range(20):
         ref = app.enqueue("work", args=[n])
         assert (ref.spooled, ref.created) == (True, True)
         set_timeout(app, HOUR_S)
-    assert [line["args"] for line in lines(spool)] == [[n] for n in range(20)]
-    assert not any(line.get("maybe") for line in lines(spool)), "nothing was ever sent"
+    assert [line["args"] for line in spooled_lines(spool)] == [[n] for n in range(20)]
+    assert not any(line.get("maybe") for line in spooled_lines(spool)), "nothing was ever sent"
 
 
-def test_silent_server_delays_only_the_first_call(
+def test_unresponsive_server_delays_only_the_first_enqueue(
     redis_server: Server, app_on: Callable[..., App], spool: Path
 ) -> None:
-    """A network that swallows all: the enqueue that was on its way may have been done, and says so."""
     with Proxy(redis_server.port) as proxy:
         app = app_on(proxy.url, enqueue_timeout=30)
         assert not app.enqueue("work").spooled
@@ -100,29 +96,29 @@ def test_silent_server_delays_only_the_first_call(
         set_timeout(app, HOUR_S)
         for _ in range(10):
             assert app.enqueue("work").spooled
-        first, *rest = lines(spool)
+        first, *rest = spooled_lines(spool)
         assert first["maybe"] is True
         assert isinstance(first["mark"], list)
         assert not any("mark" in line for line in rest)
         proxy.silent = False
 
 
-def test_bulk_goes_on_in_the_spool(app_on: Callable[..., App], spool: Path) -> None:
-    """enqueue_many with a server that is away from the beginning: one wait, and all items are kept."""
+def test_enqueue_many_spools_every_job_during_an_outage(app_on: Callable[..., App], spool: Path) -> None:
     app = app_on(f"redis://127.0.0.1:{free_port()}/0")
 
     @app.job
     def work(n: int) -> None: ...
 
-    sums = work.enqueue_many(((n,) for n in range(2000)), ids=True)
-    assert (sums.created, sums.known, sums.spooled) == (2000, 0, 2000)
-    assert sums.ids is not None
-    assert [line["id"] for line in lines(spool)] == list(sums.ids)
+    summary = work.enqueue_many(((n,) for n in range(2000)), ids=True)
+    assert (summary.created, summary.known, summary.spooled) == (2000, 0, 2000)
+    assert summary.ids is not None
+    assert [line["id"] for line in spooled_lines(spool)] == list(summary.ids)
 
 
 @pytest.mark.parametrize("off", [None, False])
-def test_without_a_fallback_the_caller_is_told(app_on: Callable[..., App], spool: Path, off: object) -> None:
-    """StoreUnavailable, within the patience; nothing is written."""
+def test_enqueue_without_a_fallback_raises_store_unavailable(
+    app_on: Callable[..., App], spool: Path, off: object
+) -> None:
     app = app_on(f"redis://127.0.0.1:{free_port()}/0", fallback=off)
     for _ in range(2):
         with pytest.raises(StoreUnavailable, match="check the url and that the server"):
@@ -130,10 +126,9 @@ def test_without_a_fallback_the_caller_is_told(app_on: Callable[..., App], spool
     assert not spool.exists()
 
 
-def test_spool_that_may_be_gone_tomorrow_is_no_fallback(
+def test_spool_on_tmpfs_is_refused_unless_fallback_ephemeral_is_set(
     app_on: Callable[..., App], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """tmpfs: refused with one warning at the start, unless it is allowed."""
     folder = Path(f"/dev/shm/batchq-test-{os.getpid()}")
     if not Path("/dev/shm").is_dir():
         pytest.skip("no tmpfs on this system")
@@ -153,8 +148,7 @@ def test_spool_that_may_be_gone_tomorrow_is_no_fallback(
         shutil.rmtree(folder, ignore_errors=True)
 
 
-def test_spool_that_can_not_be_written_is_told_with_both_reasons(app_on: Callable[..., App], spool: Path) -> None:
-    """A directory of something else's stands at its place."""
+def test_error_names_both_causes_when_redis_and_the_spool_fail(app_on: Callable[..., App], spool: Path) -> None:
     spool.mkdir(mode=0o700)
     (spool / "letters.txt").write_text("not a spool")
     app = app_on(f"redis://127.0.0.1:{free_port()}/0")
@@ -162,41 +156,39 @@ def test_spool_that_can_not_be_written_is_told_with_both_reasons(app_on: Callabl
         app.enqueue("work")
 
 
-def test_call_that_may_have_been_done_says_so_where_there_is_no_fallback(
+def test_error_reports_an_unknown_outcome_when_the_spool_is_unusable(
     app_on: Callable[..., App], redis_server: Server, spool: Path
 ) -> None:
-    """The directory is used by something else, so that the caller has to know what to send again, and as what."""
     spool.mkdir(mode=0o700)
     (spool / "letters.txt").write_text("not a spool")
     with Proxy(redis_server.port) as proxy:
         app = app_on(proxy.url)
         proxy.refusing = True
-        with pytest.raises(StoreUnavailable) as surely_not:
+        with pytest.raises(StoreUnavailable) as not_sent:
             app.enqueue("work")
         proxy.refusing = False
         app = app_on(proxy.url, enqueue_timeout=30)
         app.enqueue("work")
         proxy.cut = lambda reply: True
         set_timeout(app, 0.3)
-        with pytest.raises(StoreUnavailable) as perhaps:
+        with pytest.raises(StoreUnavailable) as reply_lost:
             app.enqueue("work")
-    assert (surely_not.value.maybe, surely_not.value.mark) == (False, None)
-    assert perhaps.value.maybe
-    assert perhaps.value.mark is not None
+    assert (not_sent.value.maybe, not_sent.value.mark) == (False, None)
+    assert reply_lost.value.maybe
+    assert reply_lost.value.mark is not None
 
 
-def test_copy_of_a_call_keeps_its_mark_also_where_it_was_surely_not_done_again(spool: Path) -> None:
-    """Its first sending, which found the queue full, may still come through."""
+def test_resent_call_is_spooled_with_its_idempotency_key(spool: Path) -> None:
+    """The original request may still reach Redis, even though the resend did not."""
     store = RedisStore(f"redis://127.0.0.1:{free_port()}/0", patience_s=0.1)
     fallback = Fallback(store, str(spool), RetentionPeriods(), ephemeral=True)
-    assert fallback.enqueue(Q, [NewJob(new_id(), pack_row("work"))], IdempotencyKey("lane", 3), max_pending=1) is None
-    assert [line["mark"] for line in lines(spool)] == [["lane", 3]]
+    assert fallback.enqueue(Q, [NewJob(new_id(), pack_row("work"))], IdempotencyKey("stream", 3), max_pending=1) is None
+    assert [line["mark"] for line in spooled_lines(spool)] == [["stream", 3]]
 
 
-def test_full_server_spools_and_takes_them_when_it_has_room(
+def test_jobs_are_spooled_at_maxmemory_and_forwarded_when_memory_is_free(
     app_on: Callable[..., App], spool: Path, flavour: str, prefix: str
 ) -> None:
-    """maxmemory: no outage, for the server answers; what waits is not lost while there is no room."""
     server = Server(flavour, "--maxmemory-policy", "noeviction")
     try:
         app = app_on(server.url, enqueue_timeout=30)
@@ -212,20 +204,19 @@ def test_full_server_spools_and_takes_them_when_it_has_room(
             strict.enqueue("work")
         server.client.config_set("maxmemory", 0)
         assert forward_all(store, spool) == 5
-        assert {ref.id for ref in refs} <= names(store)
+        assert {ref.id for ref in refs} <= pending_ids(store)
         assert store.stats(Q).totals["forwarded"] == 5
         store.close()
     finally:
         server.stop()
 
 
-# -- back again ------------------------------------------------------------------------------------------------------
+# -- after an outage --------------------------------------------------------------------------------------------------
 
 
-def test_producer_forwards_by_its_next_call_that_goes_well(
+def test_producer_forwards_spooled_jobs_on_later_successful_enqueues(
     redis_server: Server, app_on: Callable[..., App], direct: RedisStore, spool: Path
 ) -> None:
-    """The circuit asks once a second; then what waits goes out in portions, with the calls that follow."""
     with Proxy(redis_server.port) as proxy:
         app = app_on(proxy.url)
         proxy.refusing = True
@@ -238,15 +229,14 @@ def test_producer_forwards_by_its_next_call_that_goes_well(
             (spooled if ref.spooled else sent).add(ref.id)
             time.sleep(0.01)
         assert sent
-        assert names(direct) == spooled | sent
+        assert pending_ids(direct) == spooled | sent
         totals = direct.stats(Q).totals
         assert (totals["enqueued"], totals["forwarded"]) == (len(spooled | sent), len(spooled))
 
 
-def test_next_process_forwards_what_one_before_it_spooled(
+def test_new_producer_forwards_jobs_spooled_by_an_earlier_one(
     redis_server: Server, app_on: Callable[..., App], direct: RedisStore, spool: Path
 ) -> None:
-    """Short-lived producers: nothing waits for a master that this host does not have."""
     with Proxy(redis_server.port) as proxy:
         first = app_on(proxy.url)
         proxy.refusing = True
@@ -254,16 +244,15 @@ def test_next_process_forwards_what_one_before_it_spooled(
         proxy.refusing = False
         other = app_on(proxy.url, enqueue_timeout=30)
         other.enqueue("work")
-        assert ref.id in names(direct)
+        assert ref.id in pending_ids(direct)
 
 
-def test_outage_is_told_with_what_was_spooled(
+def test_outage_is_logged_with_the_number_of_spooled_jobs(
     redis_server: Server,
     app_on: Callable[..., App],
     caplog: pytest.LogCaptureFixture,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    """Two lines, whatever the number of calls."""
     monkeypatch.setattr(logging.getLogger("batchq"), "propagate", True)
     with Proxy(redis_server.port) as proxy:
         app = app_on(proxy.url)
@@ -273,17 +262,16 @@ def test_outage_is_told_with_what_was_spooled(
         proxy.refusing = False
         set_timeout(app, 30)
         until(lambda: not app.enqueue("work").spooled, "a job reaches Redis")
-    told = [r.getMessage() for r in caplog.records if "store_" in r.getMessage()]
-    assert len(told) == 2
-    assert int(told[1].split("spooled=")[1].split(" ")[0]) >= 30
+    messages = [r.getMessage() for r in caplog.records if "store_" in r.getMessage()]
+    assert len(messages) == 2
+    assert int(messages[1].split("spooled=")[1].split(" ")[0]) >= 30
 
 
-@pytest.mark.parametrize("done", [True, False], ids=["was done", "was not done"])
-@pytest.mark.parametrize("finished", [True, False], ids=["and is gone", "and stands"])
-def test_call_that_may_have_been_done_runs_once(
+@pytest.mark.parametrize("done", [True, False], ids=["stored", "not stored"])
+@pytest.mark.parametrize("finished", [True, False], ids=["completed", "left pending"])
+def test_enqueue_with_an_unknown_outcome_runs_once(
     redis_server: Server, app_on: Callable[..., App], direct: RedisStore, spool: Path, done: bool, finished: bool
 ) -> None:
-    """Executed and spooled, or spooled alone; also where the job has run and left no trace before it is forwarded."""
     with Proxy(redis_server.port) as proxy:
         app = app_on(proxy.url, enqueue_timeout=30)
         app.enqueue("warm")
@@ -291,7 +279,7 @@ def test_call_that_may_have_been_done_runs_once(
         [warm] = direct.claim(Q, "w", 1, 0).claims
         direct.acknowledge(Q, "w", [Completed(warm)])
         held = proxy.hold(lambda frame, number: b"EVALSHA" in frame)
-        # Nothing would hold the second attempt, for which there may be time left.
+        # Refuse new connections, because a last-moment retry would not be held.
         proxy.refusing = True
         set_timeout(app, 0.3)
         ref = app.enqueue("work")
@@ -306,7 +294,7 @@ def test_call_that_may_have_been_done_runs_once(
             assert claim.id == ref.id
             direct.acknowledge(Q, "w", [Completed(claim)])
         forward_all(direct, spool)
-        # Late, after all that.
+        # If the original request is still held, it reaches Redis only now.
         held.release()
         forward_all(direct, spool)
         assert inbox.census(spool).files == 0
@@ -319,7 +307,6 @@ def test_call_that_may_have_been_done_runs_once(
 def test_flapping_server_gets_each_job_once(
     redis_server: Server, app_on: Callable[..., App], direct: RedisStore, spool: Path
 ) -> None:
-    """Connections end at random replies while several threads enqueue and a forwarder works: each id comes once."""
     accepted: list[str] = []
     stop = threading.Event()
     with Proxy(redis_server.port) as proxy:
@@ -328,20 +315,20 @@ def test_flapping_server_gets_each_job_once(
         def produce() -> None:
             accepted.extend(app.enqueue("work").id for _ in range(150))
 
-        def break_things() -> None:
+        def cut_connections() -> None:
             while not stop.wait(0.003):
                 proxy.cut_before = proxy.replies + 3
                 if proxy.replies % 7 == 0:
                     proxy.refusing = not proxy.refusing
                     proxy.cut_all()
 
-        breaker = threading.Thread(target=break_things)
+        breaker = threading.Thread(target=cut_connections)
         breaker.start()
         producers = [threading.Thread(target=produce) for _ in range(3)]
         for thread in producers:
             thread.start()
-        through = RedisStore(proxy.url, prefix=direct.destination.split(" ")[1], patience_s=0.05)
-        forwarder = RedisDrain(through, spool, RetentionPeriods(), everything=True)
+        proxied = RedisStore(proxy.url, prefix=direct.destination.split(" ")[1], patience_s=0.05)
+        forwarder = RedisDrain(proxied, spool, RetentionPeriods(), everything=True)
         while any(thread.is_alive() for thread in producers):
             try:
                 forwarder.run()
@@ -354,17 +341,16 @@ def test_flapping_server_gets_each_job_once(
         last = RedisStore(proxy.url, prefix=direct.destination.split(" ")[1], patience_s=30)
         while RedisDrain(last, spool, RetentionPeriods()).run().files:
             pass
-        through.close()
+        proxied.close()
         last.close()
     assert len(accepted) == len(set(accepted)) == 450
     assert direct.stats(Q).totals["enqueued"] == 450
-    assert names(direct) == set(accepted)
+    assert pending_ids(direct) == set(accepted)
 
 
-def test_results_of_spooled_jobs_are_waited_for(
+def test_result_of_a_spooled_job_is_available_after_forwarding(
     redis_server: Server, app_on: Callable[..., App], direct: RedisStore, spool: Path
 ) -> None:
-    """A ref of a spooled job finds the job once it is forwarded."""
     with Proxy(redis_server.port) as proxy:
         app = app_on(proxy.url)
 
@@ -384,17 +370,16 @@ def test_results_of_spooled_jobs_are_waited_for(
                 assert ref.result(timeout=DEADLINE_S) == 7
                 break
             except StoreUnavailable:
-                # The circuit asks once a second.
+                # The circuit breaker probes Redis once a second.
                 time.sleep(0.05)
 
 
 # -- a full queue ------------------------------------------------------------------------------------------------------
 
 
-def test_what_a_full_queue_refuses_may_wait_in_the_spool(
+def test_when_full_spool_forwards_jobs_in_order_within_max_pending(
     app_on: Callable[..., App], redis_server: Server, direct: RedisStore, spool: Path
 ) -> None:
-    """It is forwarded as there is room, never beyond the limit, each job once; batches do not go that way."""
     app = app_on(redis_server.url, enqueue_timeout=30, max_pending=3, when_full="spool")
     call = app.call("work")
     assert [call.enqueue(n).spooled for n in range(5)] == [False] * 3 + [True] * 2
@@ -402,7 +387,7 @@ def test_what_a_full_queue_refuses_may_wait_in_the_spool(
         call.options(when_full="raise").enqueue(9)
     with app.batch(), pytest.raises(QueueFull):
         call.enqueue(9)
-    assert len(lines(spool)) == 2
+    assert len(spooled_lines(spool)) == 2
     forwarder = RedisDrain(direct, spool, RetentionPeriods(), everything=True, max_pending=lambda queue: 3)
     assert forwarder.run().jobs == 0
     direct.register(Q, "w", 60_000)
@@ -414,4 +399,4 @@ def test_what_a_full_queue_refuses_may_wait_in_the_spool(
         done.append(json.loads(claim.row)["args"][0])
         forwarder.run()
     assert done == [0, 1, 2, 3, 4]
-    assert lines(spool) == []
+    assert spooled_lines(spool) == []

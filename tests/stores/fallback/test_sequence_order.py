@@ -45,19 +45,19 @@ def run_order(store, spool):
         store.acknowledge("default", "w1", list(map(Completed, claims)))
 
 
-WAYS = {
+ENQUEUE_METHODS = {
     "one": lambda step: step.enqueue(2).spooled,
     "bulk": lambda step: step.enqueue_many([(2,)]).spooled,
     "async": lambda step: asyncio.run(step.aenqueue(2)).spooled,
 }
 
 
-@pytest.mark.parametrize("way", WAYS)
-def test_call_with_a_sequence_waits_behind_spooled_jobs(app, store, spool, step, way):
+@pytest.mark.parametrize("method", ENQUEUE_METHODS)
+def test_call_with_a_sequence_waits_behind_spooled_jobs(app, store, spool, step, method):
     spool_steps(spool, step, [0, 1])
     # Another process is forwarding.
     with Inbox(spool).locked():
-        assert WAYS[way](step)
+        assert ENQUEUE_METHODS[method](step)
         assert not app.call("step").options(queue="other", group="g").enqueue().spooled
     assert run_order(store, spool) == [0, 1, 2]
 
@@ -110,7 +110,7 @@ def test_file_that_a_listing_missed_is_not_overtaken(spool, step, monkeypatch):
     assert [name.partition("-")[2] for name in inbox.take(9, bool)] == names[:1]
 
 
-def test_end_of_an_outage_counts_the_jobs_that_waited_behind_the_first(redis_server, spool, prefix, caplog):
+def test_recovery_event_counts_every_spooled_job_of_a_sequence(redis_server, spool, prefix, caplog):
     with (
         Proxy(redis_server.port) as proxy,
         App(proxy.url, spool=spool, prefix=prefix, fallback_ephemeral=True, enqueue_timeout=0.2) as app,

@@ -1,4 +1,4 @@
-"""Redis Cluster: every move, wake-ups, slots that move and nodes that fail while a pool works."""
+"""Stores, pools and features on Redis Cluster."""
 
 from __future__ import annotations
 
@@ -31,16 +31,16 @@ RigOn = Callable[[Cluster], Rig]
 
 @pytest.fixture(scope="module")
 def clusters() -> Iterator[dict[str, Cluster]]:
-    """One a flavour, made when it is first asked for."""
-    made: dict[str, Cluster] = {}
-    yield made
-    for cluster in made.values():
+    """One cluster per server flavour, started on first use."""
+    started: dict[str, Cluster] = {}
+    yield started
+    for cluster in started.values():
         cluster.stop()
 
 
 @pytest.fixture
 def cluster(clusters: dict[str, Cluster], flavour: str) -> Cluster:
-    """Shared: its nodes stay up."""
+    """A shared cluster. Tests must not stop its nodes."""
     if flavour not in clusters:
         clusters[flavour] = Cluster(flavour)
     return clusters[flavour]
@@ -55,7 +55,7 @@ def pool_on(cluster: Cluster, folder: Path, prefix: str) -> Iterator[Rig]:
 
 @contextmanager
 def producing(rig: Rig, url: str) -> Iterator[list[str]]:
-    """A producer at work meanwhile; the ids that it was given."""
+    """Enqueue jobs in a thread while the block runs, and yield the list of their ids."""
     ids: list[str] = []
     done = threading.Event()
 
@@ -65,7 +65,7 @@ def producing(rig: Rig, url: str) -> Iterator[list[str]]:
             while not done.is_set():
                 ids.append(app.enqueue("work").id)
                 time.sleep(0.02)
-            # What was spooled is forwarded by the calls that follow, and by the pool.
+            # Later calls and the pool forward any spooled jobs.
 
     producer = threading.Thread(target=produce)
     producer.start()
@@ -76,8 +76,7 @@ def producing(rig: Rig, url: str) -> Iterator[list[str]]:
         producer.join(30)
 
 
-def test_every_move_is_done_on_a_cluster(cluster: Cluster, prefix: str) -> None:
-    """All that a queue has is in one slot; the registries are elsewhere."""
+def test_every_store_operation_works_on_a_cluster(cluster: Cluster, prefix: str) -> None:
     store = RedisStore(cluster.url, prefix=prefix, patience_s=None)
     drive(store)
     check(store, "a cluster")
@@ -88,20 +87,19 @@ def test_every_move_is_done_on_a_cluster(cluster: Cluster, prefix: str) -> None:
     store.close()
 
 
-def test_documented_rights_are_enough_on_a_cluster(cluster: Cluster) -> None:
-    """Those for one server, and the two that the docs name for a cluster."""
+def test_documented_acl_is_sufficient_on_a_cluster(cluster: Cluster) -> None:
     for node in cluster.nodes:
         node.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights(), "+cluster|slots", "+asking")
     store = RedisStore(cluster.url.replace("://", "://batchq:change-me@"), prefix="bq", patience_s=30)
     drive(store)
-    check(store, "a cluster with the least rights")
+    check(store, "a cluster with minimal permissions")
     store.close()
     for node in cluster.nodes:
         node.client.flushall()
 
 
-def test_idle_pool_is_roused_by_any_of_its_queues(cluster: Cluster, tmp_path: Path, prefix: str) -> None:
-    """No blocking call spans the nodes: a job on each of three is begun at once, a delayed one on time."""
+def test_idle_pool_wakes_for_queues_on_every_node(cluster: Cluster, tmp_path: Path, prefix: str) -> None:
+    """A single blocking command cannot wait on several nodes."""
     queues = queues_apart(cluster, prefix)
     with pool_on(cluster, tmp_path, prefix) as rig:
         rig.app(APP + NO_POLLING)
@@ -113,40 +111,38 @@ def test_idle_pool_is_roused_by_any_of_its_queues(cluster: Cluster, tmp_path: Pa
 
 
 def until_refused(cluster: Cluster) -> None:
-    """Until a call has met the slot on its way."""
+    """Wait until a call gets TRYAGAIN from the migrating slot."""
 
     def refusals() -> int:
         found = [node.client.info("errorstats").get("errorstat_TRYAGAIN", {"count": 0}) for node in cluster.nodes]
         return sum(one["count"] for one in found)
 
     before = refusals()
-    until(lambda: refusals() > before, "a call was refused while keys stand on two nodes")
+    until(lambda: refusals() > before, "a call gets TRYAGAIN")
 
 
-def test_slot_that_moves_under_load_loses_and_doubles_nothing(cluster: Cluster, tmp_path: Path, prefix: str) -> None:
-    """MOVED, ASK and TRYAGAIN while keys stand on both nodes; there and back again."""
+def test_slot_migration_under_load_loses_and_duplicates_no_job(cluster: Cluster, tmp_path: Path, prefix: str) -> None:
     key = f"{prefix}:{{default}}:rows"
     with pool_on(cluster, tmp_path, prefix) as rig:
         pool = rig.start(n=2)
-        home = cluster.owner(key)
-        other = next(node for node in cluster.nodes if node is not home)
+        owner = cluster.owner(key)
+        other = next(node for node in cluster.nodes if node is not owner)
         with producing(rig, cluster.url) as ids:
-            for to in (other, home):
+            for to in (other, owner):
                 seen = len(ids) + 30
                 rig.until(lambda seen=seen: len(ids) >= seen, "jobs are enqueued")
                 cluster.move(key, to, lambda: until_refused(cluster))
-        rig.until(lambda: len(rig.ledger.ends()) >= len(ids), "all have run")
+        rig.until(lambda: len(rig.ledger.ends()) >= len(ids), "all jobs have run")
         rig.until_counts(done=len(ids), pending=0, active=0)
         assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(ids)
         assert rig.stats().totals["fenced"] == 0
         assert not pool.lines("worker_died")
-        met = {name for node in cluster.nodes for name in node.client.info("errorstats")}
-        assert {"errorstat_MOVED", "errorstat_ASK", "errorstat_TRYAGAIN"} <= met, met
+        errors = {name for node in cluster.nodes for name in node.client.info("errorstats")}
+        assert {"errorstat_MOVED", "errorstat_ASK", "errorstat_TRYAGAIN"} <= errors, errors
 
 
 @pytest.mark.slow
-def test_node_that_fails_under_load_is_followed_to_its_replica(flavour: str, tmp_path: Path, prefix: str) -> None:
-    """kill -9 of the primary of the pool's queue: nobody hangs, and the work goes on at its replica."""
+def test_pool_follows_a_cluster_failover_under_load(flavour: str, tmp_path: Path, prefix: str) -> None:
     cluster = Cluster(flavour, replicas=1)
     try:
         with pool_on(cluster, tmp_path, prefix) as rig:
@@ -154,18 +150,18 @@ def test_node_that_fails_under_load_is_followed_to_its_replica(flavour: str, tmp
             with producing(rig, cluster.url) as ids:
                 rig.until(lambda: len(rig.ledger.ends()) >= 50, "jobs ran")
                 cluster.owner(f"{prefix}:{{default}}:rows").kill()
-                rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
-                rig.until(lambda: pool.lines("store_back"), "it is over")
+                rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
+                rig.until(lambda: pool.lines("store_back"), "the recovery is logged")
             rig.until(lambda: inbox_is_empty(rig), "the spool is empty")
             last = rig.enqueue("work")
             rig.until(lambda: rig.ledger.ends(last), "new jobs run")
             rig.until_counts(pending=0, active=0, delayed=0)
             starts = [entry.job for entry in rig.ledger.starts()]
             lost = set(ids) - set(starts)
-            again = len(starts) - len(set(starts))
-            # Replication is asynchronous: what was acknowledged in the last instants may be gone or run again.
+            duplicates = len(starts) - len(set(starts))
+            # Replication is asynchronous, so the last jobs before the kill may be lost or run twice.
             assert len(lost) <= 10, lost
-            assert again <= 10
+            assert duplicates <= 10
             assert len(pool.lines("store_unavailable")) == len(pool.lines("store_back"))
     finally:
         cluster.stop()
@@ -175,8 +171,7 @@ def inbox_is_empty(rig: Rig) -> bool:
     return inbox.census(rig.folder / "fallback").files == 0
 
 
-def test_node_that_is_gone_is_passed_by(cluster: Cluster, prefix: str) -> None:
-    """A node of the url that does not answer: the next one says who has which slot."""
+def test_unreachable_seed_node_is_skipped(cluster: Cluster, prefix: str) -> None:
     store = RedisStore(
         f"redis+cluster://127.0.0.1:{free_port()},127.0.0.1:{cluster.nodes[0].port}", prefix=prefix, patience_s=30
     )
@@ -207,17 +202,16 @@ def test_files_for_a_dead_node_do_not_stop_the_others(flavour: str, spool: Path)
         cluster.stop()
 
 
-def test_wrong_urls_of_clusters_are_refused() -> None:
-    """A cluster has one database; a host must be there."""
+def test_invalid_cluster_urls_are_rejected() -> None:
     for url in ("redis+cluster://h:1/3", "redis+cluster://", "redis+cluster://h:port"):
         with pytest.raises(ConfigError, match="url: expected"):
             connector_for(url, socket_timeout_s=1)
 
 
 def test_plain_url_follows_redirects(cluster: Cluster, prefix: str) -> None:
-    """The spool's address of the store must not change when it turns out to be a cluster."""
-    for place, node in enumerate(cluster.nodes):
-        store = RedisStore(node.url, prefix=f"{prefix}{place}", patience_s=30)
+    """The destination of spooled files must not change when the server turns out to be a cluster."""
+    for index, node in enumerate(cluster.nodes):
+        store = RedisStore(node.url, prefix=f"{prefix}{index}", patience_s=30)
         destination = store.destination
         drive(store)
         check(store, "a cluster behind a plain URL")

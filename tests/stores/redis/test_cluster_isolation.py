@@ -69,7 +69,7 @@ def test_failure_affects_only_its_queue(cluster, queues, prefix, events, failure
         assert store.stats(good).counts["pending"] == 20
 
 
-def test_migration_costs_no_connections_or_idempotency_keys(cluster, queues, prefix):
+def test_slot_migration_does_not_use_up_connections_or_idempotency_keys(cluster, queues, prefix):
     def connections():
         return sum(node.client.info("stats")["total_connections_received"] for node in cluster.nodes)
 

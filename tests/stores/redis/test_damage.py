@@ -145,9 +145,9 @@ def test_doctor_restores_jobs_to_their_states(store, client, key, cli):
     put(store, "pending")
     assert findings(cli(doctor, "--json")) == []
     client.delete(*map(key, ("dead", "completed", "delayed", "pending")))
-    what = "jobs in no state: 4 (completed, dead, delayed, pending)"
-    assert findings(cli(doctor, "--json")) == [("bad", f"{Q}: {what}")]
-    assert findings(cli(doctor, "--json", "--repair")) == [("ok", f"{Q}: repaired {what}")]
+    problem = "jobs in no state: 4 (completed, dead, delayed, pending)"
+    assert findings(cli(doctor, "--json")) == [("bad", f"{Q}: {problem}")]
+    assert findings(cli(doctor, "--json", "--repair")) == [("ok", f"{Q}: repaired {problem}")]
     assert findings(cli(doctor, "--json", "--repair")) == []
     for name in ("dead", "completed", "delayed", "pending", "active"):
         assert listed(store, State(name)) == [name]

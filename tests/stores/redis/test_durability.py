@@ -1,4 +1,4 @@
-"""enqueue_confirm on a primary with one replica, and forwarding past a queue that cannot take jobs."""
+"""enqueue_confirm waits for replicas or the AOF before it reports a job as stored."""
 
 import asyncio
 import os
@@ -13,11 +13,12 @@ from batchq.admin.doctor import rights_of
 from batchq.core.clock import ManualClock
 from batchq.core.states import ResultCode
 from batchq.core.store import RetentionPeriods
-from batchq.errors import QueueFull, SpoolError, StoreCorrupt, StoreVersion
+from batchq.errors import QueueFull, SpoolError
 from batchq.job import IdempotencyKey
 from batchq.spool import drop
-from batchq.stores.fallback.forward import CALL_JOBS, RedisDrain
+from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis import durability
+from tests.stores.redis.keys import pending
 from tests.support.ingress import web
 from tests.support.outages import DURABLE
 from tests.support.rig import until
@@ -41,11 +42,7 @@ def replicate(primary, replica):
     return replica
 
 
-def pending(server, queue="default", prefix="bq"):
-    return [job_id.decode() for job_id in server.client.lrange(f"{prefix}:{{{queue}}}:pending", 0, -1)]
-
-
-def enqueue_in_every_way(app):
+def enqueue_with_every_method(app):
     """Enqueue 1,002 jobs and return how many were spooled."""
 
     @app.job(name="work")
@@ -59,7 +56,7 @@ def enqueue_in_every_way(app):
 def test_confirmed_jobs_are_on_the_replica(serve, app_on):
     primary = serve(*AT_ONCE)
     replica = replicate(primary, serve())
-    assert enqueue_in_every_way(app_on(primary, enqueue_timeout=30)) == 0
+    assert enqueue_with_every_method(app_on(primary, enqueue_timeout=30)) == 0
     assert len(pending(replica)) == 1002
 
 
@@ -67,7 +64,7 @@ def test_confirmed_jobs_are_on_the_replica(serve, app_on):
 @pytest.mark.parametrize("lost", [False, True])
 def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool, short_wait, monkeypatch, lost):
     primary, clock = serve(*AT_ONCE), ManualClock()
-    assert enqueue_in_every_way(app_on(primary)) == 1002
+    assert enqueue_with_every_method(app_on(primary)) == 1002
     app = app_on(primary, enqueue_timeout=30)
     forwarder = RedisDrain(app.store, spool, RetentionPeriods(), clock=clock)
     assert forwarder.run().jobs == 0
@@ -100,7 +97,7 @@ def test_doctor_blames_the_replicas_and_not_the_permissions(serve, app_on, short
     assert "ACL" not in str(finding)
 
 
-def test_enqueue_command_says_why_it_spooled(serve, spool):
+def test_enqueue_command_reports_why_it_spooled(serve, spool):
     url = serve().url.replace("//", "//user:wrong@")
     env = os.environ | {"BATCHQ_URL": url, "BATCHQ_SPOOL": str(spool), "BATCHQ_FALLBACK_EPHEMERAL": "true"}
     command = [sys.executable, "-m", "batchq", "enqueue", "work"]
@@ -216,36 +213,3 @@ def test_import_fails_until_its_rows_are_confirmed(serve, tmp_path):
     replica = replicate(primary, serve())
     assert run_import("30s").returncode == 0
     assert len(pending(replica)) == 1000
-
-
-@pytest.mark.parametrize("portion", [2, 500])
-@pytest.mark.parametrize(("name", "error"), [("rows", StoreCorrupt), ("version", StoreVersion)])
-def test_damaged_queue_keeps_its_files_and_others_are_forwarded(
-    redis_server, store, prefix, spool, portion, name, error
-):
-    key, clock = f"{prefix}:{{bad}}:{name}", ManualClock()
-    redis_server.client.set(key, 99)
-    for job_id in "abcd":
-        drop(spool, [("bad", a_job(job_id))])
-    drop(spool, [("good", a_job("e"))])
-    forwarder = RedisDrain(store, spool, RetentionPeriods(), clock=clock)
-    assert forwarder.run(portion) == (1, 1, 0)
-    assert pending(redis_server, "good", prefix) == ["e"]
-    assert isinstance(forwarder.blocked_by, error)
-    assert forwarder.waiting() == 4
-
-    redis_server.client.delete(key)
-    clock.advance(5000)
-    assert forwarder.run() == (4, 4, 0)
-    assert sorted(pending(redis_server, "bad", prefix)) == list("abcd")
-    assert forwarder.blocked_by is None
-
-
-def test_later_chunk_of_a_file_does_not_hide_a_failed_one(redis_server, store, prefix, spool):
-    key = f"{prefix}:{{mail}}:delayed"
-    redis_server.client.set(key, "text")
-    drop(spool, [("mail", a_job()._replace(delay_ms=3_600_000)), *(("mail", a_job()) for _ in range(CALL_JOBS))])
-    assert RedisDrain(store, spool, RetentionPeriods()).run().files == 0
-    redis_server.client.delete(key)
-    assert RedisDrain(store, spool, RetentionPeriods()).run().files == 1
-    assert len(pending(redis_server, "mail", prefix)) == CALL_JOBS

@@ -16,13 +16,13 @@ from tests.support.topology import Cluster, Replicated
 PENDING = "bq:{default}:pending"
 
 
-def eventually(condition, what):
+def eventually(condition, description):
     def attempt():
         # Servers disconnect their clients and refuse commands while they change roles.
         with suppress(redis.RedisError):
             return condition()
 
-    return until(attempt, what, 90)
+    return until(attempt, description, 90)
 
 
 def primary_of(nodes):
@@ -42,11 +42,11 @@ class OnSentinel:
         self.servers = Replicated(flavour, replicas=2)
         self.nodes = self.servers.nodes
 
-    def is_settled(self, primary):
+    def is_stable(self, primary):
         return self.servers.sentinels_agree_on(primary)
 
     def switch(self, replica):
-        # Producers ask the first sentinel, which hears of this failover late.
+        # Producers ask the first sentinel, which learns of this failover late.
         return self.servers.sentinels[-1].client.execute_command("SENTINEL", "FAILOVER", "main")
 
     def restart(self, node, primary):
@@ -58,7 +58,7 @@ class OnCluster:
         self.servers = Cluster(flavour, replicas=1)
         self.nodes = self.servers.nodes[self.servers.nodes.index(self.servers.owner(PENDING)) :: 3]
 
-    def is_settled(self, primary):
+    def is_stable(self, primary):
         replica = f"slave {self.servers.id_of(primary)}".encode()
         views = [node.client.execute_command("CLUSTER", "NODES") for node in self.servers.nodes]
         return all(replica in view and b"fail" not in view for view in views)
@@ -77,15 +77,15 @@ def topology(request, flavour):
     made.servers.stop()
 
 
-def settled_primary(topology):
-    return eventually(lambda: (p := primary_of(topology.nodes)) and topology.is_settled(p) and p, "one primary")
+def stable_primary(topology):
+    return eventually(lambda: (p := primary_of(topology.nodes)) and topology.is_stable(p) and p, "one primary")
 
 
 def fail_over(topology, refs, *, kill):
-    settled_primary(topology)
+    stable_primary(topology)
     before = len(refs)
     until(lambda: sum(not ref.spooled for ref in refs[before:]) >= 20, "enqueues are confirmed")
-    old = settled_primary(topology)
+    old = stable_primary(topology)
     others = [node for node in topology.nodes if node is not old]
 
     def promoted():
@@ -108,7 +108,7 @@ def fail_over(topology, refs, *, kill):
 def test_replica_that_is_down_is_not_waited_for(flavour, request):
     topology = OnSentinel(flavour)
     request.addfinalizer(topology.servers.stop)
-    settled_primary(topology)
+    stable_primary(topology)
     topology.nodes[-1].kill()
     sentinel = topology.servers.sentinels[0].client
     until(lambda: any(one["is_sdown"] for one in sentinel.sentinel_slaves("main")), "the replica is seen as down")
@@ -134,7 +134,7 @@ def test_no_accepted_job_is_lost(topology, failovers, spool):
             try:
                 for number in range(failovers):
                     fail_over(topology, refs, kill=number % 2 == 1)
-                settled_primary(topology)
+                stable_primary(topology)
             finally:
                 stop.set()
                 for producer in producers:
@@ -144,7 +144,7 @@ def test_no_accepted_job_is_lost(topology, failovers, spool):
         forwarder = RedisDrain(app.store, spool, RetentionPeriods())
         until(lambda: not forwarder.run().files and not forwarder.waiting(), "the spool is empty", 120)
 
-    stored = [job_id.decode() for job_id in settled_primary(topology).client.lrange(PENDING, 0, -1)]
+    stored = [job_id.decode() for job_id in stable_primary(topology).client.lrange(PENDING, 0, -1)]
     accepted = {ref.id for ref in refs}
     print(f"accepted={len(refs)} spooled={sum(ref.spooled for ref in refs)} lost={len(accepted - set(stored))}")
     assert not accepted - set(stored)

@@ -1,4 +1,4 @@
-"""What stands in Redis, looked at by a client that knows nothing of batchq: INCR-minted attempts, one delayed set."""
+"""The layout of queues in Redis, inspected with a plain client."""
 
 from __future__ import annotations
 
@@ -26,13 +26,13 @@ def fails_twice():
     note("S")
     if current_job().attempt < 3:
         raise ValueError("no")
-    while not os.path.exists("gate"):
+    while not os.path.exists("proceed"):
         time.sleep(0.01)
 """
 
 
-def raw(rig: Rig) -> Any:
-    """A plain client; untyped, as redis-py is."""
+def raw_client(rig: Rig) -> Any:
+    """Return a redis-py client that decodes replies."""
     return redis.Redis.from_url(rig.url, decode_responses=True)
 
 
@@ -40,12 +40,11 @@ def key(rig: Rig, name: str) -> str:
     return f"{rig.prefix}:{{default}}:{name}"
 
 
-def test_attempts_are_minted_by_the_server(redis_rig: Rig) -> None:
-    """The hash field appears with the first claim and counts claims; it is the token that the handler sees."""
+def test_attempts_hash_counts_claims_and_provides_the_fencing_token(redis_rig: Rig) -> None:
     rig = redis_rig
     rig.app(APP)
     job = rig.enqueue("fails_twice")
-    client = raw(rig)
+    client = raw_client(rig)
     assert client.hget(key(rig, "attempts"), job) is None
     pool = rig.start()
     rig.until_started(job, times=3)
@@ -53,17 +52,16 @@ def test_attempts_are_minted_by_the_server(redis_rig: Rig) -> None:
     assert [entry.token for entry in rig.ledger.starts(job)] == [1, 2, 3]
     [worker] = [name.decode() if isinstance(name, bytes) else name for name in client.zrange(key(rig, "leases"), 0, -1)]
     assert client.smembers(key(rig, f"active:{worker}")) == {job}
-    (rig.folder / "gate").touch()
+    (rig.folder / "proceed").touch()
     rig.until_counts(done=1)
     assert client.hget(key(rig, "attempts"), job) is None
     assert pool.stop() == 0
 
 
-def test_retry_is_a_delayed_job_like_any_other(redis_rig: Rig) -> None:
-    """A retry and a job scheduled for the first time stand in one sorted set, under one formula."""
+def test_retries_and_delayed_jobs_share_one_sorted_set(redis_rig: Rig) -> None:
     rig = redis_rig
     rig.app(APP)
-    client = raw(rig)
+    client = raw_client(rig)
     scheduled = rig.enqueue("fails", delay_ms=3_600_000)
     job = rig.enqueue("fails")
     before_ms = rig.store.now_ms()
@@ -94,16 +92,15 @@ def members_of(client: Any, name: str) -> set[str]:
             return set(client.lrange(name, 0, -1))
 
 
-def test_promote_moves_at_most_a_thousand_in_order(redis_rig: Rig) -> None:
-    """3000 jobs due at once: three sweeps of a thousand, in the order in which they became due."""
+def test_promote_moves_at_most_a_thousand_jobs_in_due_order(redis_rig: Rig) -> None:
     rig = redis_rig
-    client = raw(rig)
+    client = raw_client(rig)
     ids = []
     for number in range(30):
         ids += rig.enqueue_many("fails", [()] * 100, delay_ms=300 + number)
     assert client.zcard(key(rig, "delayed")) == 3000
     [(_, last)] = client.zrange(key(rig, "delayed"), -1, -1, withscores=True)
-    rig.until(lambda: rig.store.now_ms() > int(last) // 4096, "all are due")
+    rig.until(lambda: rig.store.now_ms() > int(last) // 4096, "all jobs are due")
     for sweep in range(3):
         assert rig.store.promote("default").moved == 1000
         assert client.llen(key(rig, "pending")) == (sweep + 1) * 1000
@@ -113,8 +110,8 @@ def test_promote_moves_at_most_a_thousand_in_order(redis_rig: Rig) -> None:
     assert client.lrange(key(rig, "pending"), 0, -1) == ids
 
 
-def test_what_a_large_batch_holds_is_kept_in_tables(redis_server: Server, prefix: str) -> None:
-    """Redis walks a packed list at each look-up. What makes it a table leaves nothing behind."""
+def test_large_claim_switches_its_keys_to_hashtable_encoding(redis_server: Server, prefix: str) -> None:
+    """Redis scans a listpack on every lookup. Forcing the encoding must leave no extra entries."""
     store, client = RedisStore(redis_server.url, prefix=prefix), redis_server.client
     attempts, active = (f"{prefix}:{{default}}:{name}" for name in ("attempts", "active:one"))
     store.register("default", "one", 3_600_000)
@@ -129,16 +126,15 @@ def test_what_a_large_batch_holds_is_kept_in_tables(redis_server: Server, prefix
     store.close()
 
 
-def test_jobs_without_a_batch_touch_nothing_of_batches(redis_rig: Rig) -> None:
-    """Their scripts only ask whether there are batches. Those of a batch write its record once per call."""
-    store, client = redis_rig.store, raw(redis_rig)
+def test_only_batched_jobs_use_the_batch_keys(redis_rig: Rig) -> None:
+    store, client = redis_rig.store, raw_client(redis_rig)
     store.register("default", "w", 3_600_000)
-    # Scripts are loaded once: what is sent before a script is known is not looked at.
-    assert len(touched(redis_rig, client, live, "")) > 20
-    assert [command for command in touched(redis_rig, client, live, "") if _uses_batches(command)] == []
+    # The first run loads the scripts, so only the second is checked.
+    assert len(script_commands(redis_rig, client, run_two_jobs, "")) > 20
+    assert [command for command in script_commands(redis_rig, client, run_two_jobs, "") if _uses_batches(command)] == []
     store.begin("default", NewBatch("b"))
-    batched = [command for command in touched(redis_rig, client, live, "b") if _uses_batches(command)]
-    # Two jobs: joined in one call, one completed, one dead.
+    batched = [command for command in script_commands(redis_rig, client, run_two_jobs, "b") if _uses_batches(command)]
+    # One write each for the enqueue of both jobs, the completion and the failure.
     assert len([command for command in batched if "HSET" in command and ":batches" in command]) == 3
     # The enqueue, each acknowledgement and the purge check the types of the four batch keys before they write.
     assert len(batched) <= 15 + 4 * 4, batched
@@ -148,8 +144,8 @@ def _uses_batches(command: str) -> bool:
     return ":batch" in command and not command.startswith("EXISTS")
 
 
-def live(rig: Rig, batch: str) -> None:
-    """Two jobs from their enqueue to their ends."""
+def run_two_jobs(rig: Rig, batch: str) -> None:
+    """Enqueue two jobs, complete the first, and fail and purge the second."""
     jobs = [NewJob(new_id(), pack_row("fails"), batch=batch) for _ in range(2)]
     rig.store.enqueue("default", jobs)
     good, bad = rig.store.claim("default", "w", 2, 0).claims
@@ -159,8 +155,8 @@ def live(rig: Rig, batch: str) -> None:
     rig.store.purge("default", State.DEAD, [bad.id])
 
 
-def touched(rig: Rig, client: Any, act: Callable[[Rig, str], None], batch: str) -> list[str]:
-    """The commands that scripts of this rig have sent meanwhile."""
+def script_commands(rig: Rig, client: Any, act: Callable[[Rig, str], None], batch: str) -> list[str]:
+    """Return the commands that this rig's scripts issue during `act`."""
     with client.monitor() as monitor:
         act(rig, batch)
         client.echo(f"end of {rig.prefix}")

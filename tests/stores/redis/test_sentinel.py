@@ -1,4 +1,4 @@
-"""Sentinel: the primary fails while a pool works, also to a replica that is behind; and urls of several sentinels."""
+"""Redis Sentinel failovers and URLs."""
 
 from __future__ import annotations
 
@@ -30,16 +30,15 @@ def rig(watched: Watched, tmp_path: object, prefix: str) -> Iterator[Rig]:
         yield made
 
 
-def jobs_for(rig: Rig, count: int, seconds: float) -> list[str]:
+def enqueue_work(rig: Rig, count: int, seconds: float) -> list[str]:
     return rig.enqueue_many("work", [(seconds,)] * count)
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_primary_that_fails_under_load_is_followed(watched: Watched, rig: Rig) -> None:
-    """kill -9 with a replica that is in step: the pool goes on there, and each job runs."""
+def test_pool_follows_a_sentinel_failover_under_load(watched: Watched, rig: Rig) -> None:
     pool = rig.start("--lease", "5s", n=3)
-    ids = jobs_for(rig, 300, 0.01)
+    ids = enqueue_work(rig, 300, 0.01)
     rig.until(lambda: len(rig.ledger.ends()) >= 50, "50 jobs ran")
     watched.primary.kill()
     watched.detect_failures()
@@ -47,10 +46,10 @@ def test_primary_that_fails_under_load_is_followed(watched: Watched, rig: Rig) -
     rig.until(lambda: pool.lines("store_back"), "the pool is at the new primary")
     rig.until_counts(pending=0, active=0, delayed=0)
     starts = [entry.job for entry in rig.ledger.starts()]
-    lost, again = len(set(ids) - set(starts)), len(starts) - len(set(starts))
-    # What was acknowledged in the last instants and not yet copied may be gone or run again.
-    assert lost == 0, "they were all enqueued long before"
-    assert again <= 3 * 2, again
+    lost, duplicates = len(set(ids) - set(starts)), len(starts) - len(set(starts))
+    # Jobs whose last acknowledgements were not replicated may run again.
+    assert lost == 0, "every enqueue was replicated long before the kill"
+    assert duplicates <= 3 * 2, duplicates
     assert len(pool.lines("store_unavailable")) == len(pool.lines("store_back")) == 1
     assert not pool.lines("worker_died")
     later = rig.enqueue("work")
@@ -59,31 +58,30 @@ def test_primary_that_fails_under_load_is_followed(watched: Watched, rig: Rig) -
 
 @pytest.mark.slow
 @pytest.mark.timeout(120)
-def test_failover_to_a_replica_that_is_behind_loses_what_redis_lost_and_no_more(watched: Watched, rig: Rig) -> None:
-    """100 enqueues and some hundred outcomes were acknowledged and not copied: the first are gone, the others run
-    again; nobody hangs, and no claim of the new primary is taken for a stale one."""
+def test_failover_to_a_lagging_replica_loses_only_unreplicated_writes(watched: Watched, rig: Rig) -> None:
+    """Jobs whose enqueue was not replicated are lost. Jobs whose acknowledgement was not replicated run again."""
     pool = rig.start("--lease", "5s", n=3)
-    kept = jobs_for(rig, 200, 0.005)
+    kept = enqueue_work(rig, 200, 0.005)
     rig.until(lambda: len(rig.ledger.ends()) >= 20, "20 jobs ran")
     watched.cut_replica()
-    gone = jobs_for(rig, 100, 0.0)
-    rig.until(lambda: set(gone) <= {entry.job for entry in rig.ledger.ends()}, "all have run once")
+    unreplicated = enqueue_work(rig, 100, 0.0)
+    rig.until(lambda: set(unreplicated) <= {entry.job for entry in rig.ledger.ends()}, "the unreplicated jobs have run")
     behind = len(rig.ledger.ends())
-    more = jobs_for(rig, 100, 0.2)
-    rig.until(lambda: {entry.job for entry in rig.ledger.starts()} & set(more), "one of them runs")
+    more = enqueue_work(rig, 100, 0.2)
+    rig.until(lambda: {entry.job for entry in rig.ledger.starts()} & set(more), "one of the last jobs has started")
     watched.primary.kill()
     watched.detect_failures()
     watched.until_promoted()
     rig.until(lambda: pool.lines("store_back"), "the pool is at the new primary")
     rig.until_counts(pending=0, active=0, delayed=0)
     starts = [entry.job for entry in rig.ledger.starts()]
-    lost, again = set(kept + gone + more) - set(starts), len(starts) - len(set(starts))
-    print(f"behind {behind}: lost {len(lost)}, run again {again}")
-    # Of those that were enqueued before the cut none is lost; the others are known to nobody.
+    lost, duplicates = set(kept + unreplicated + more) - set(starts), len(starts) - len(set(starts))
+    print(f"behind {behind}: lost {len(lost)}, run again {duplicates}")
+    # Only jobs that were enqueued after replication stopped can be lost.
     assert lost <= set(more)
     assert len(lost) > 50
-    assert 0 < again <= 200
-    # Refused are only outcomes of claims that the new primary never heard of: at most one batch a worker.
+    assert 0 < duplicates <= 200
+    # Only claims that the new primary never saw are fenced: at most one prefetch per worker.
     assert len(pool.lines("fenced")) <= 3
     assert not pool.lines("worker_died")
     later = rig.enqueue("work")
@@ -91,10 +89,9 @@ def test_failover_to_a_replica_that_is_behind_loses_what_redis_lost_and_no_more(
     assert len(pool.workers()) == 3
 
 
-def test_sentinels_that_are_gone_are_passed_by_and_a_demoted_primary_is_not_used(
+def test_unreachable_sentinel_is_skipped_and_a_demoted_primary_is_refused(
     watched: Watched, single_attempt: Callable[..., RedisStore], prefix: str
 ) -> None:
-    """The first sentinel of the url does not answer; a server that is called the primary and is none is refused."""
     alive = ",".join(f"127.0.0.1:{one.port}" for one in watched.sentinels)
     store = single_attempt(f"redis+sentinel://127.0.0.1:{free_port()},{alive}/main", prefix=prefix)
     store.enqueue("mail", [NewJob(new_id(), pack_row("work"))])
@@ -110,16 +107,14 @@ def test_sentinels_that_are_gone_are_passed_by_and_a_demoted_primary_is_not_used
 
 
 @pytest.mark.parametrize("url", ["redis+sentinel://h:1", "redis+sentinel://h:1,/main", "redis+sentinel://h/main/x"])
-def test_wrong_urls_of_sentinels_are_refused(url: str) -> None:
-    """The name of the primary is a part of them."""
+def test_invalid_sentinel_urls_are_rejected(url: str) -> None:
     with pytest.raises(ConfigError, match="url: expected"):
         connector_for(url, socket_timeout_s=1)
 
 
-def test_same_sentinels_are_one_place_in_whatever_order() -> None:
-    """Spooled jobs wait for a place: it must not depend on who wrote the url."""
-    places = {
+def test_order_of_sentinels_does_not_change_the_fallback_address() -> None:
+    addresses = {
         connector_for(f"redis+sentinel://u:secret@{hosts}/main/2", socket_timeout_s=1).place
         for hosts in ("a:1,b:2,c:26379", "c,b:2,a:1")
     }
-    assert places == {"a:1,b:2,c:26379/main"}
+    assert addresses == {"a:1,b:2,c:26379/main"}

@@ -9,7 +9,7 @@ SECOND = 1_000_000
 
 
 class Host:
-    """Stands in for `time`, and for a server whose clock is `skew_us` ahead."""
+    """Replaces the `time` module, and simulates a server whose clock is `skew_us` ahead."""
 
     def __init__(self, skew_us):
         self.wall_us, self.monotonic_us, self.skew_us = 1_800_000_000 * SECOND, 100 * SECOND, skew_us

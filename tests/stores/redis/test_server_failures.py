@@ -43,32 +43,31 @@ def fails_first():
 
 
 @app.job
-def stands():
+def blocks():
     note("S")
-    while not os.path.exists("gate"):
+    while not os.path.exists("proceed"):
         time.sleep(0.01)
     note("E")
 """
 
 
-def all_ended(rig: Rig, ids: list[str]) -> None:
-    """Each of them has run to its end, once."""
-    rig.until(lambda: {entry.job for entry in rig.ledger.ends()} >= set(ids), "all have run")
+def check_each_ran_once(rig: Rig, ids: list[str]) -> None:
+    """Wait for these jobs to finish, and check that each started once."""
+    rig.until(lambda: {entry.job for entry in rig.ledger.ends()} >= set(ids), "all jobs have run")
     assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(ids)
 
 
 # -- eviction ----------------------------------------------------------------------------------------------------------
 
 
-def test_every_policy_that_evicts_is_warned_of(serve: Serve, rig_on: RigOn) -> None:
-    """The warning names the policy. A pool that may not read it logs that and still starts."""
+def test_every_eviction_policy_causes_a_warning(serve: Serve, rig_on: RigOn) -> None:
     server = serve(*DURABLE, "--maxmemory", "64mb")
     rig = rig_on(server)
     for policy in ("allkeys-lru", "volatile-lru", "volatile-ttl", "noeviction"):
         server.client.config_set("maxmemory-policy", policy)
         assert (f"maxmemory-policy is {policy}" in "".join(rig.store.warnings())) == (policy != "noeviction")
-    rights = [rule.replace("~bq:", f"~{rig.prefix}:") for rule in documented_rights()]
-    server.client.execute_command("ACL", "SETUSER", "batchq", *rights, "-info")
+    rules = [rule.replace("~bq:", f"~{rig.prefix}:") for rule in documented_rights()]
+    server.client.execute_command("ACL", "SETUSER", "batchq", *rules, "-info")
     pool = rig.start(BATCHQ_URL=url_of(server, "batchq:change-me"))
     rig.until_started(rig.enqueue("work"))
     assert "INFO is forbidden" in "".join(pool.lines("store_warning"))
@@ -76,8 +75,7 @@ def test_every_policy_that_evicts_is_warned_of(serve: Serve, rig_on: RigOn) -> N
 
 
 @pytest.mark.parametrize("size", [1000, pytest.param(20_000, marks=pytest.mark.slow)])
-def test_eviction_of_what_has_a_lifetime_costs_no_job(serve: Serve, rig_on: RigOn, size: int) -> None:
-    """The server is full and evicts all the while, by volatile-lru: no key that a job needs has a lifetime."""
+def test_volatile_lru_eviction_loses_no_job(serve: Serve, rig_on: RigOn, size: int) -> None:
     server = serve("--maxmemory-policy", "volatile-lru")
     rig = rig_on(server)
     rig.app(APP + ALWAYS_SHORT)
@@ -87,7 +85,7 @@ def test_eviction_of_what_has_a_lifetime_costs_no_job(serve: Serve, rig_on: RigO
     filler = "x" * 50_000
 
     def fill() -> None:
-        """Somebody else's keys, which may go."""
+        """Write another application's keys, which Redis may evict."""
         for n in range(100):
             client.set(f"other-{n}-{time.monotonic_ns()}", filler, ex=1000)
 
@@ -102,19 +100,19 @@ def test_eviction_of_what_has_a_lifetime_costs_no_job(serve: Serve, rig_on: RigO
         fill()
         return rig.stats().totals["completed"] == len(ids)
 
-    rig.until(done, "all are done, while others' keys come and go", within=90)
+    rig.until(done, "all jobs complete while other keys are evicted", within=90)
     while client.info("stats")["evicted_keys"] < 100:
         fill()
     rig.until_started(rig.enqueue("work"))
     rig.until_counts(done=len(ids) + 1, pending=0, delayed=0, active=0, dead=0)
     assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
-    mine = [name.decode().removeprefix(f"{rig.prefix}:") for name in client.scan_iter(f"{rig.prefix}:*")]
-    mortal = [name for name in mine if client.pttl(f"{rig.prefix}:{name}") >= 0]
-    assert all(":mark:" in name or name.startswith("master:") for name in mortal), mortal
+    keys = [name.decode().removeprefix(f"{rig.prefix}:") for name in client.scan_iter(f"{rig.prefix}:*")]
+    expiring = [name for name in keys if client.pttl(f"{rig.prefix}:{name}") >= 0]
+    assert all(":mark:" in name or name.startswith("master:") for name in expiring), expiring
     assert pool.stop() == 0
 
 
-# -- it goes, and comes back -------------------------------------------------------------------------------------------
+# -- disconnects, flushed scripts and replicas ------------------------------------------------------------------------
 
 
 def _killed(server: Server, proxy: Proxy, pool: Pool) -> None:
@@ -144,9 +142,7 @@ def _unreachable(server: Server, proxy: Proxy, pool: Pool) -> None:
 
 
 @pytest.mark.parametrize("rounds", [1, pytest.param(7, marks=pytest.mark.slow)])
-def test_a_pool_takes_jobs_again_however_its_server_went(serve: Serve, rig_on: RigOn, rounds: int) -> None:
-    """Killed, shut down, connections ended, unreachable, one after the other: no restart, no job lost or run twice, no
-    connection left over, two lines an outage."""
+def test_pool_recovers_from_each_kind_of_disconnect_without_a_restart(serve: Serve, rig_on: RigOn, rounds: int) -> None:
     server = serve(*DURABLE)
     rig = rig_on(server)
     rig.app(APP)
@@ -155,25 +151,24 @@ def test_a_pool_takes_jobs_again_however_its_server_went(serve: Serve, rig_on: R
         rig.until_started(rig.enqueue("work"))
         ids = [entry.job for entry in rig.ledger.starts()]
         workers = pool.workers()
-        ways = (_killed, _shut_down, _clients_killed, _unreachable) * rounds
-        for way in ways:
+        failures = (_killed, _shut_down, _clients_killed, _unreachable) * rounds
+        for failure in failures:
             ids += rig.enqueue_many("work", [(0.005,)] * 40)
-            rig.until(lambda: len(rig.ledger.ends()) > len(ids) - 38, "they run")  # noqa: B023
-            way(server, proxy, pool)
+            rig.until(lambda: len(rig.ledger.ends()) > len(ids) - 38, "the jobs are running")  # noqa: B023
+            failure(server, proxy, pool)
             ids.append(rig.enqueue("work"))
             rig.until_started(ids[-1])
-        all_ended(rig, ids)
+        check_each_ran_once(rig, ids)
         stats = rig.until_counts(done=len(ids), active=0, pending=0, delayed=0)
         assert (stats.totals["fenced"], stats.totals["lost"], stats.totals["dead"]) == (0, 0, 0)
         assert (pool.workers(), pool.process.poll()) == (workers, None)
         # Two connections for each of the pool's three processes, and two of this test.
         rig.until(lambda: len(server.client.client_list()) <= 8, "no connection is left over")
-        assert len(pool.log().splitlines()) < 10 + 4 * len(ways)
+        assert len(pool.log().splitlines()) < 10 + 4 * len(failures)
         assert pool.stop() == 0
 
 
-def test_a_script_cache_that_is_emptied_all_the_while_costs_speed_alone(serve: Serve, rig_on: RigOn) -> None:
-    """Under a pool and under a bulk import at once: no error, no second attempt, no line."""
+def test_repeated_script_flushes_do_not_affect_a_pool_or_an_import(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
     rig.app(APP + ALWAYS_SHORT)
@@ -202,22 +197,19 @@ def test_a_script_cache_that_is_emptied_all_the_while_costs_speed_alone(serve: S
     assert pool.stop() == 0
 
 
-def test_scripts_that_are_flushed_between_their_loading_and_the_call_are_loaded_once_more(
-    serve: Serve, rig_on: RigOn
-) -> None:
-    """Both are on their way when somebody flushes: the call is done all the same, once."""
+def test_script_flushed_between_load_and_call_is_reloaded(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
     with Proxy(server.port) as proxy, App(proxy.url, prefix=rig.prefix, fallback=None, enqueue_timeout=20) as app:
         server.client.script_flush()
         loaded = False
 
-        def is_behind_a_load(frame: bytes, n: int) -> bool:
+        def follows_script_load(frame: bytes, n: int) -> bool:
             nonlocal loaded
             loaded = loaded or b"LOAD" in frame
             return loaded and b"EVALSHA" in frame
 
-        held = proxy.hold(is_behind_a_load)
+        held = proxy.hold(follows_script_load)
 
         def flush() -> None:
             assert held.caught.wait(20)
@@ -232,57 +224,54 @@ def test_scripts_that_are_flushed_between_their_loading_and_the_call_are_loaded_
     assert rig.stats().counts["pending"] == 1
 
 
-def test_what_a_replica_refuses_waits_in_the_spool(serve: Serve, rig_on: RigOn) -> None:
-    """READONLY for a while, under producers and a pool: nothing is lost, nobody is restarted."""
+def test_jobs_refused_by_a_read_only_replica_are_spooled_and_run_later(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
     rig.app(APP)
-    terms = {"BATCHQ_FALLBACK_EPHEMERAL": "1", "BATCHQ_ENQUEUE_TIMEOUT": "200ms"}
-    pool = rig.start(n=2, **terms)
+    env = {"BATCHQ_FALLBACK_EPHEMERAL": "1", "BATCHQ_ENQUEUE_TIMEOUT": "200ms"}
+    pool = rig.start(n=2, **env)
     with app_on(rig, fallback_ephemeral=True, enqueue_timeout=0.2) as app:
         refs = [app.enqueue("work") for _ in range(10)]
         server.client.replicaof("127.0.0.1", 1)
         while not refs[-1].spooled:
             refs.append(app.enqueue("work"))
-        spooled = call(rig, "enqueue", "work", **terms).ended(0).out.strip()
-        rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
+        spooled = call(rig, "enqueue", "work", **env).ended(0).out.strip()
+        rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
         server.client.replicaof("NO", "ONE")
-        all_ended(rig, [*(ref.id for ref in refs), spooled])
+        check_each_ran_once(rig, [*(ref.id for ref in refs), spooled])
     rig.until_counts(done=len(refs) + 1, active=0, pending=0)
     rig.until(lambda: pool.lines("store_back"), "the end of the outage is logged")
     assert len(pool.lines("store_unavailable")) == len(pool.lines("store_back")) == 1
     assert pool.stop() == 0
 
 
-# -- it hangs, and its clock jumps -------------------------------------------------------------------------------------
+# -- hangs and clock jumps --------------------------------------------------------------------------------------------
 
 
-def test_jobs_that_end_while_the_server_hangs_past_their_lease_end_once(serve: Serve, rig_on: RigOn) -> None:
-    """It stands still for longer than a lease; whoever ran what meanwhile, each job has one end, and none is active."""
+def test_jobs_complete_once_when_redis_hangs_for_longer_than_a_lease(serve: Serve, rig_on: RigOn) -> None:
     server = serve("--enable-debug-command", "local")
     rig = rig_on(server)
     rig.app(APP)
     pool = rig.start("--lease", "400ms", "--socket-timeout", "300ms", "--fallback-ephemeral", n=4)
     ids = rig.enqueue_many("work", [(0.2,)] * 28)
-    rig.until(lambda: len(rig.ledger.ends()) >= 4, "some have ended")
+    rig.until(lambda: len(rig.ledger.ends()) >= 4, "four jobs have finished")
     freeze(server.pid)
     stopped = time.monotonic()
-    # A producer is not held up for long: its job waits on this host's disk.
-    waits = (
+    # The producer times out and spools its job.
+    spooled = (
         call(rig, "enqueue", "work", BATCHQ_FALLBACK_EPHEMERAL="1", BATCHQ_ENQUEUE_TIMEOUT="200ms").ended(0).out.strip()
     )
     rig.until(lambda: time.monotonic() > stopped + 1.2, "three leases have passed")
     os.kill(server.pid, signal.SIGCONT)
-    rig.until(lambda: len(rig.ledger.ends()) >= 14, "it goes on")
+    rig.until(lambda: len(rig.ledger.ends()) >= 14, "the pool has resumed")
     server.client.execute_command("DEBUG", "SLEEP", "0.9")
     stats = rig.until_counts(done=len(ids) + 1, active=0, pending=0, delayed=0)
     assert stats.totals["dead"] == 0
-    assert {entry.job for entry in rig.ledger.ends()} == {*ids, waits}
+    assert {entry.job for entry in rig.ledger.ends()} == {*ids, spooled}
     assert pool.stop() == 0
 
 
-def test_jumps_of_the_stores_clock_take_no_job_from_the_living(rig: Rig) -> None:
-    """Ten minutes back and forth under a pool: delayed jobs come once, what runs is not run again nor refused."""
+def test_clock_jumps_under_a_pool_do_not_reap_running_jobs(rig: Rig) -> None:
     rig.app((SERVERS_CLOCK if rig.kind != "spool" else "") + APP)
     clock = WallClock(rig.folder)
     pool = rig.start("--lease", "500ms", n=3, **clock.env())
@@ -293,23 +282,27 @@ def test_jumps_of_the_stores_clock_take_no_job_from_the_living(rig: Rig) -> None
         else:
             server_of(rig).set(f"{rig.prefix}:clock-offset", seconds * 1_000_000)
 
-    held = [rig.enqueue("stands") for _ in range(2)]
+    held = [rig.enqueue("blocks") for _ in range(2)]
     for job in held:
         rig.until_started(job)
     delayed = rig.enqueue_many("work", [()] * 30, delay_ms=500_000)
     for seconds in (-600, 0):
         jump_to(seconds)
-        stays(lambda: rig.stats().totals["lost"] == 0 and len(rig.ledger.starts()) == 2, "both keep their jobs", 0.6)
+        stays(
+            lambda: rig.stats().totals["lost"] == 0 and len(rig.ledger.starts()) == 2,
+            "both workers keep their jobs",
+            0.6,
+        )
     jump_to(600)
-    rig.until(lambda: len(rig.ledger.ends()) == len(delayed), "what is due by that clock has run")
-    stays(lambda: rig.stats().totals["lost"] == 0, "both keep their jobs", 0.6)
+    rig.until(lambda: len(rig.ledger.ends()) == len(delayed), "the delayed jobs have run")
+    stays(lambda: rig.stats().totals["lost"] == 0, "both workers keep their jobs", 0.6)
     jump_to(0)
-    stays(lambda: rig.stats().totals["lost"] == 0, "both keep their jobs", 0.6)
-    (rig.folder / "gate").touch()
+    stays(lambda: rig.stats().totals["lost"] == 0, "both workers keep their jobs", 0.6)
+    (rig.folder / "proceed").touch()
     stats = rig.until_counts(done=len(delayed) + 2, active=0, pending=0, delayed=0)
     assert (stats.totals["lost"], stats.totals["fenced"], stats.totals["dead"]) == (0, 0, 0)
     assert sorted(entry.job for entry in rig.ledger.starts()) == sorted([*held, *delayed])
-    # It looks at the leases as often as before: no storm.
+    # Delayed jobs still run after the jumps.
     rig.until_started(rig.enqueue("work", delay_ms=200))
     assert rig.store.jobs("default", State.DEAD).jobs == ()
     assert pool.stop() == 0

@@ -1,4 +1,4 @@
-"""Keys of another type, somebody's slip: what a script was about to do is done whole once that is mended, or was."""
+"""A script that meets a key of the wrong type leaves the queue consistent, and can be repeated after the repair."""
 
 from __future__ import annotations
 
@@ -33,19 +33,19 @@ from tests.contract.policies import with_policy
 from tests.support.operations import LEASE_MS, Q, listed
 from tests.support.servers import Server
 
-GATE = Gate("all", limit=9, rate=99, period_ms=3_600_000, threshold=9, reset_ms=3_600_000)
+LIMITER = Gate("all", limit=9, rate=99, period_ms=3_600_000, threshold=9, reset_ms=3_600_000)
 TRACE = f'Traceback (most recent call last):\n  File "/srv/app.py", line 1, in f\n    {"x" * 99}\nOSError: no\n'
 ERROR = pack_error("OSError", "no", attempt=1, at_ms=1_767_225_600_000, trace=TRACE)
 DAY_MS = 86_400_000
 DEBOUNCED = {"unique": "k", "debounce_ms": DAY_MS, "ttl_ms": 2 * DAY_MS}
 
-#: What is done with a store that a case has made ready; True: a second time.
+#: Runs the operation on a prepared store. The argument is True when the call is a retry.
 Act = Callable[[bool], Any]
 Case = Callable[[RedisStore], Act]
 
 
 def jobs(**options: Any) -> list[NewJob]:
-    """One with all there is, one with little."""
+    """Return a job with a custom id and a batch plus a plain job, or three jobs in sequences."""
     if options.pop("ordered", False):
         policy = {"group": "g", "sequence": "a", "halt": True}
         rows = [record.with_policy(pack_row("send"), policy | {"sequence": name}) for name in "aba"]
@@ -63,19 +63,19 @@ def put(store: RedisStore, **options: Any) -> None:
     store.enqueue(Q, jobs(**options), IdempotencyKey("before", 1))
 
 
-def claim_all(store: RedisStore, *, gated: bool = False, **options: Any) -> list[Claim]:
+def claim_all(store: RedisStore, *, limited: bool = False, **options: Any) -> list[Claim]:
     put(store, **options)
     store.register(Q, "w1", LEASE_MS)
     claims = store.claim(Q, "w1", 2, 0).claims
-    if gated:
-        assert store.admit(Q, "w1", [Admission(claim, (GATE,)) for claim in claims]) == [ResultCode.OK] * 2
+    if limited:
+        assert store.admit(Q, "w1", [Admission(claim, (LIMITER,)) for claim in claims]) == [ResultCode.OK] * 2
     return list(claims)
 
 
-def settling(make: Callable[[Claim], Outcome], *, marked: bool = False, **options: Any) -> Case:
+def acknowledging(make: Callable[[Claim], Outcome], *, cancelled: bool = False, **options: Any) -> Case:
     def prepare(store: RedisStore) -> Act:
         claims = claim_all(store, **options)
-        if marked:
+        if cancelled:
             store.cancel(Q, ["a"])
         return lambda again: store.acknowledge(Q, "w1", list(map(make, claims)), again=again, on_dead=True)
 
@@ -83,34 +83,34 @@ def settling(make: Callable[[Claim], Outcome], *, marked: bool = False, **option
 
 
 def admitting(store: RedisStore) -> Act:
-    asked = [Admission(claim, (Gate("one", limit=1),)) for claim in claim_all(store)]
-    return lambda again: store.admit(Q, "w1", asked, again=again)
+    admissions = [Admission(claim, (Gate("one", limit=1),)) for claim in claim_all(store)]
+    return lambda again: store.admit(Q, "w1", admissions, again=again)
 
 
 def enqueuing(**options: Any) -> Case:
-    """The second time as the first: under the same mark."""
+    """The retry uses the same idempotency key as the first call."""
 
     def prepare(store: RedisStore) -> Act:
         store.begin(Q, NewBatch("letters"))
-        return lambda again: store.enqueue(Q, jobs(**options), IdempotencyKey("lane", 1))
+        return lambda again: store.enqueue(Q, jobs(**options), IdempotencyKey("stream", 1))
 
     return prepare
 
 
-def adopting(store: RedisStore) -> Act:
+def migrating(store: RedisStore) -> Act:
     row = b'{"t":5,"job":"send"}'
     history = CarriedCounters(2, 1, errors=ERROR, checkpoint=b"1 2 w0\n{}")
     moved = [
         NewJob("a", row, 3, given=True, history=history),
         NewJob("b", row, delay_ms=DAY_MS, history=CarriedCounters()),
     ]
-    return lambda again: store.enqueue(Q, moved, IdempotencyKey("lane", 1))
+    return lambda again: store.enqueue(Q, moved, IdempotencyKey("stream", 1))
 
 
 def debouncing(store: RedisStore) -> Act:
     store.enqueue(Q, [with_policy(NewJob("a", pack_row("send")), **DEBOUNCED)])
     calls = [with_policy(NewJob(key, pack_row("send")), **DEBOUNCED | {"unique": key}) for key in ("k", "b")]
-    return lambda again: store.enqueue(Q, calls, IdempotencyKey("lane", 1))
+    return lambda again: store.enqueue(Q, calls, IdempotencyKey("stream", 1))
 
 
 def expiring(store: RedisStore) -> Act:
@@ -126,7 +126,7 @@ def promoting(store: RedisStore) -> Act:
     return lambda again: store.promote(Q)
 
 
-def moving(verb: str, state: State, **options: Any) -> Case:
+def changing_state(verb: str, state: State, **options: Any) -> Case:
     def prepare(store: RedisStore) -> Act:
         if state in (State.PENDING, State.DELAYED):
             put(store, **options)
@@ -163,13 +163,13 @@ OUTCOMES: dict[str, Callable[[Claim], Outcome]] = {
     "release": lambda claim: Released(claim, ERROR),
     "lose": lambda claim: Lost(claim, DAY_MS, 10, ERROR),
 }
-#: Name -> the script, and the case.
+#: Maps a test id to its script and its case.
 CASES: dict[str, tuple[str, Case]] = {
     "enqueue": ("enqueue", enqueuing()),
     "enqueue by priority": ("enqueue", enqueuing(priority=3)),
     "enqueue for later": ("enqueue", enqueuing(delay_ms=DAY_MS)),
     "enqueue in order": ("enqueue", enqueuing(ordered=True)),
-    "enqueue with history": ("enqueue", adopting),
+    "enqueue with history": ("enqueue", migrating),
     "enqueue with a debounce": ("enqueue", debouncing),
     "abandon": ("abandon", abandoning),
     "admit": ("admit", admitting),
@@ -179,53 +179,55 @@ CASES: dict[str, tuple[str, Case]] = {
 }
 for name, make in OUTCOMES.items():
     CASES |= {
-        name: ("acknowledge", settling(make)),
-        f"{name} by priority": ("acknowledge", settling(make, priority=3)),
-        f"{name} in order": ("acknowledge", settling(make, ordered=True)),
-        f"{name} of a marked one": ("acknowledge", settling(make, marked=True)),
-        f"{name} at gates": ("acknowledge", settling(make, gated=True, policy={"unique": "k", "ttl_ms": DAY_MS})),
+        name: ("acknowledge", acknowledging(make)),
+        f"{name} by priority": ("acknowledge", acknowledging(make, priority=3)),
+        f"{name} in order": ("acknowledge", acknowledging(make, ordered=True)),
+        f"{name} with a cancellation request": ("acknowledge", acknowledging(make, cancelled=True)),
+        f"{name} with limiters": (
+            "acknowledge",
+            acknowledging(make, limited=True, policy={"unique": "k", "ttl_ms": DAY_MS}),
+        ),
     }
 for state in (State.PENDING, State.DELAYED, State.DEAD, State.COMPLETED):
     options = {"delay_ms": DAY_MS} if state is State.DELAYED else {}
-    CASES[f"purge {state}"] = ("purge", moving("purge", state, **options))
+    CASES[f"purge {state}"] = ("purge", changing_state("purge", state, **options))
     for verb in ("purge", "cancel", "requeue"):
-        CASES[f"{verb} {state} in order"] = (verb, moving(verb, state, ordered=True, **options))
-    CASES[f"cancel {state}"] = ("cancel", moving("cancel", state, **options))
-    CASES[f"requeue {state}"] = ("requeue", moving("requeue", state, **options))
-CASES["cancel active"] = ("cancel", moving("cancel", State.ACTIVE))
-CASES["cancel by priority"] = ("cancel", moving("cancel", State.PENDING, priority=3))
-CASES["requeue by priority"] = ("requeue", moving("requeue", State.DEAD, priority=3))
+        CASES[f"{verb} {state} in order"] = (verb, changing_state(verb, state, ordered=True, **options))
+    CASES[f"cancel {state}"] = ("cancel", changing_state("cancel", state, **options))
+    CASES[f"requeue {state}"] = ("requeue", changing_state("requeue", state, **options))
+CASES["cancel active"] = ("cancel", changing_state("cancel", State.ACTIVE))
+CASES["cancel by priority"] = ("cancel", changing_state("cancel", State.PENDING, priority=3))
+CASES["requeue by priority"] = ("requeue", changing_state("requeue", State.DEAD, priority=3))
 
 
 @pytest.mark.parametrize("name", CASES)
-def test_no_move_is_half_done(redis_server: Server, prefix: str, name: str) -> None:
-    """One key after the other, all that the script declares. Each job stands in one list, and the law holds."""
+def test_key_of_the_wrong_type_leaves_no_operation_half_done(redis_server: Server, prefix: str, name: str) -> None:
     script, case = CASES[name]
     client = redis_server.client
     for n, key in enumerate(load(script).keys):
         if key in ("mark", "duplicates"):
-            continue  # What stands there is overwritten.
+            continue  # Scripts overwrite these keys, whatever their type.
         store = RedisStore(redis_server.url, prefix=f"{prefix}-{n}", patience_s=30)
         act = case(store)
-        mine = f"{prefix}-{n}:{{{Q}}}:{key}" + (":w1" if key == "active" else "")
-        had = bool(client.exists(mine))
-        if had:
-            client.rename(mine, f"{mine}-kept")
-        client.set(mine, "not ours")
-        told = ""
+        full_key = f"{prefix}-{n}:{{{Q}}}:{key}" + (":w1" if key == "active" else "")
+        existed = bool(client.exists(full_key))
+        if existed:
+            client.rename(full_key, f"{full_key}-kept")
+        client.set(full_key, "not ours")
+        message = ""
         try:
             act(False)
         except StoreCorrupt as error:
-            told = str(error)
-        client.delete(mine)
-        if had:
-            client.rename(f"{mine}-kept", mine)
-        assert not told or mine in told
+            message = str(error)
+        client.delete(full_key)
+        if existed:
+            client.rename(f"{full_key}-kept", full_key)
+        assert not message or full_key in message
         act(True)
         stats = store.stats(Q)
-        stand = [id for state in State if state is not State.CANCELLED for id in listed(store, state)]
-        assert client.hlen(f"{prefix}-{n}:{{{Q}}}:rows") == len(stand) == len(set(stand)), (key, stand)
+        stored = [id for state in State if state is not State.CANCELLED for id in listed(store, state)]
+        assert client.hlen(f"{prefix}-{n}:{{{Q}}}:rows") == len(stored) == len(set(stored)), (key, stored)
         assert unaccounted(stats.counts, stats.totals) == 0, (key, stats)
         if script == "enqueue":
-            assert sorted(stand)[:2] == ["a", "b"], key
+            assert sorted(stored)[:2] == ["a", "b"], key
         store.close()

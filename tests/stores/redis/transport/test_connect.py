@@ -1,4 +1,4 @@
-"""The policy of connections: what is tried again, how long, and by whom."""
+"""Connection retries, timeouts, the circuit breaker and the classification of error replies."""
 
 from __future__ import annotations
 
@@ -41,8 +41,8 @@ def ping(link: Link, again: bool) -> list[Reply]:
 
 
 @pytest.fixture
-def nowhere() -> str:
-    """A url at which nobody listens."""
+def unreachable_url() -> str:
+    """A URL whose port has no listener."""
     return f"redis://127.0.0.1:{free_port()}/0"
 
 
@@ -50,11 +50,10 @@ def links_to(url: str, patience_s: float | None, socket_timeout_s: float = 5.0) 
     return Links(connector_for(url, socket_timeout_s=socket_timeout_s), patience_s=patience_s)
 
 
-# -- one policy ------------------------------------------------------------------------------------------------------
+# -- retries ----------------------------------------------------------------------------------------------------------
 
 
-def test_waits_between_tries_are_made_in_one_module() -> None:
-    """tenacity is imported here and nowhere else, and redis-py only in the Redis store."""
+def test_tenacity_and_redis_are_imported_only_by_the_transport() -> None:
     users = [path.name for path in SOURCES.rglob("*.py") if re.search(r"\btenacity\b", path.read_text())]
     assert users == ["connect.py"]
     sources = Path(batchq.__file__).parent.rglob("*.py")
@@ -63,15 +62,13 @@ def test_waits_between_tries_are_made_in_one_module() -> None:
     }
 
 
-def test_no_job_retry_passes_through_the_policy(
+def test_job_retries_do_not_use_connection_retries(
     redis_server: Server, prefix: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A job that fails until it is dead is moved by the delayed set alone: the connection is never tried again."""
+    def fail_on_retry(*args: object, **kwargs: object) -> list[Reply]:
+        raise AssertionError("the connection was retried")
 
-    def insist(*args: object, **kwargs: object) -> list[Reply]:
-        raise AssertionError("the policy of connections was asked")
-
-    monkeypatch.setattr(Links, "_retry", insist)
+    monkeypatch.setattr(Links, "_retry", fail_on_retry)
     store = RedisStore(redis_server.url, prefix=prefix, patience_s=60)
     store.register("mail", "w", 15_000)
     store.enqueue("mail", [NewJob("j", pack_row("send"))])
@@ -90,9 +87,8 @@ def test_no_job_retry_passes_through_the_policy(
     store.close()
 
 
-def test_calls_wait_for_a_server_that_is_away_until_they_are_told_not_to(nowhere: str) -> None:
-    """Workers: for ever, in growing steps, and no longer than they are wanted."""
-    links = links_to(nowhere, None)
+def test_call_without_a_timeout_retries_until_give_up_returns_true(unreachable_url: str) -> None:
+    links = links_to(unreachable_url, None)
     tries = 0
     links.give_up = lambda: tries == 5
 
@@ -120,17 +116,16 @@ def clock(monkeypatch):
 
 
 @pytest.mark.parametrize("patience_s", [5, 20])
-def test_retries_end_at_the_deadline(nowhere, clock, patience_s):
+def test_retries_end_at_the_deadline(unreachable_url, clock, patience_s):
     began = clock.monotonic()
     with pytest.raises(StoreUnavailable) as failure:
-        links_to(nowhere, patience_s).run(ping)
+        links_to(unreachable_url, patience_s).run(ping)
     assert 0 < clock.monotonic() - began < patience_s + 0.01
     assert failure.value.maybe is False
 
 
 @pytest.mark.parametrize("opened", [False, True])
-def test_patience_bounds_a_call_to_a_server_that_is_silent(redis_server: Server, opened: bool) -> None:
-    """Less than the socket's own time-out; what was sent may have been done."""
+def test_call_to_an_unresponsive_server_times_out_before_the_socket_timeout(redis_server: Server, opened: bool) -> None:
     with Proxy(redis_server.port) as proxy:
         links = links_to(proxy.url, None, socket_timeout_s=3600)
         if opened:
@@ -138,15 +133,15 @@ def test_patience_bounds_a_call_to_a_server_that_is_silent(redis_server: Server,
         links.patience_s = 0.3
         proxy.silent = True
         began = time.monotonic()
-        with pytest.raises(StoreUnavailable) as away:
+        with pytest.raises(StoreUnavailable) as caught:
             links.run(ping)
         assert time.monotonic() - began > 0.25
-        # The handshake of a new connection says nothing about the call.
-        assert away.value.maybe is opened
+        # A new connection times out in the handshake, so the command was never sent.
+        assert caught.value.maybe is opened
         links.forget()
 
 
-def test_late_timeout_does_not_hide_the_earlier_error(nowhere, clock, monkeypatch):
+def test_late_timeout_does_not_hide_the_earlier_error(unreachable_url, clock, monkeypatch):
     monkeypatch.setattr(connect, "PAUSES", tenacity.wait_fixed(0.05))
     began = clock.monotonic()
 
@@ -156,13 +151,14 @@ def test_late_timeout_does_not_hide_the_earlier_error(nowhere, clock, monkeypatc
         return ping(link, again)
 
     with pytest.raises(StoreUnavailable, match="Connection refused") as failure:
-        links_to(nowhere, 2.0).run(exchange)
+        links_to(unreachable_url, 2.0).run(exchange)
     assert failure.value.maybe
 
 
-def test_brisk_call_is_tried_once_but_for_a_connection_that_was_old(redis_server: Server, nowhere: str, clock) -> None:
-    """A master: no waits; that the server has closed an idle connection is no outage."""
-    links = links_to(nowhere, 0)
+def test_single_attempt_call_retries_only_on_a_stale_connection(
+    redis_server: Server, unreachable_url: str, clock
+) -> None:
+    links = links_to(unreachable_url, 0)
     began = clock.monotonic()
     with pytest.raises(StoreUnavailable):
         links.run(ping)
@@ -176,38 +172,37 @@ def test_brisk_call_is_tried_once_but_for_a_connection_that_was_old(redis_server
         links.forget()
 
 
-def test_call_whose_outcome_is_unknown_ends_its_lane(redis_server: Server) -> None:
-    """What comes after it must not be taken for it, nor it for what comes after."""
+def test_unknown_outcome_starts_a_new_idempotency_stream(redis_server: Server) -> None:
+    """Otherwise Redis could mistake one of the calls for a duplicate of the other."""
     with Proxy(redis_server.port) as proxy:
         links = links_to(proxy.url, None)
-        lanes: list[str] = []
+        stream_ids: list[str] = []
 
         def exchange(link: Link, again: bool) -> list[Reply]:
-            lanes.append(link.lane)
+            stream_ids.append(link.lane)
             return link.ask(PING)
 
         links.run(exchange)
         links.run(exchange)
-        assert lanes[0] == lanes[1], "a lane is kept while all goes well: each costs a key"
+        assert stream_ids[0] == stream_ids[1], "successful calls share a stream, because each costs a key"
         proxy.silent, links.patience_s = True, 0.2
         with pytest.raises(StoreUnavailable):
             links.run(exchange)
         proxy.silent, links.patience_s = False, None
         links.run(exchange)
-        assert set(lanes[:-1]) == {lanes[0]}
-        assert lanes[-1] != lanes[0]
+        assert set(stream_ids[:-1]) == {stream_ids[0]}
+        assert stream_ids[-1] != stream_ids[0]
         links.forget()
 
 
-def test_process_may_open_any_number_of_links_in_its_life(redis_server: Server) -> None:
-    """One after the other: none of them is counted, or kept."""
+def test_closed_connections_do_not_count_against_the_pool_limit(redis_server: Server) -> None:
     links = links_to(redis_server.url, None)
     for _ in range(300):
         links.run(ping)
         links.forget()
 
 
-# -- the circuit -----------------------------------------------------------------------------------------------------
+# -- the circuit breaker ----------------------------------------------------------------------------------------------
 
 
 def test_fail_fast_contacts_the_server_once_per_probe_interval(redis_server, clock):
@@ -228,15 +223,14 @@ def test_fail_fast_contacts_the_server_once_per_probe_interval(redis_server, clo
         links.forget()
 
 
-# -- what is said ----------------------------------------------------------------------------------------------------
+# -- log events and errors --------------------------------------------------------------------------------------------
 
 
-def test_outage_is_a_line_when_it_begins_and_one_when_it_ends(
-    nowhere: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
+def test_outage_is_logged_once_at_its_start_and_once_at_its_end(
+    unreachable_url: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However many calls fail; the end tells how long it was and what was spooled."""
     monkeypatch.setattr(logging.getLogger("batchq"), "propagate", True)
-    links = links_to(nowhere, 0.05)
+    links = links_to(unreachable_url, 0.05)
     for _ in range(5):
         with pytest.raises(StoreUnavailable):
             links.run(ping)
@@ -249,7 +243,7 @@ def test_outage_is_a_line_when_it_begins_and_one_when_it_ends(
     assert re.fullmatch(r"store_back store=127\.0\.0\.1:\d+ after_ms=\d+ spooled=3 outages=1", lines[1])
 
 
-def test_outage_events_with_obscure_names_say_why(caplog: pytest.LogCaptureFixture) -> None:
+def test_outage_events_include_an_explanation(caplog: pytest.LogCaptureFixture) -> None:
     outage = Outage("here", ("forwarding_stands", "store_takes"))
     outage.begin(Unreached("OOM"))
     outage.end()
@@ -259,8 +253,7 @@ def test_outage_events_with_obscure_names_say_why(caplog: pytest.LogCaptureFixtu
     ]
 
 
-def test_read_does_not_end_an_outage_of_writes() -> None:
-    """READONLY: the server answers, and takes nothing."""
+def test_outage_records_whether_the_server_refused_the_call() -> None:
     outage = Outage("here")
     outage.quiet = True
     outage.begin(Unreached("READONLY", refused=True))
@@ -272,7 +265,7 @@ def test_read_does_not_end_an_outage_of_writes() -> None:
 
 
 @pytest.mark.parametrize(
-    ("code", "way_out"),
+    ("code", "remedy"),
     [
         ("READONLY You can't write against a read only replica.", "point the url at the primary"),
         ("BUSY Redis is busy running a script.", "SCRIPT KILL"),
@@ -281,22 +274,23 @@ def test_read_does_not_end_an_outage_of_writes() -> None:
         ("CLUSTERDOWN The cluster is down", "CLUSTER INFO"),
     ],
 )
-def test_server_that_is_there_and_says_no_is_not_asked_whether_it_is_up(code: str, way_out: str, nowhere: str) -> None:
-    """What the producer reads names what a person can do about it."""
-    links = links_to(nowhere, 0)
+def test_refusal_names_its_remedy_instead_of_suggesting_the_server_is_down(
+    code: str, remedy: str, unreachable_url: str
+) -> None:
+    links = links_to(unreachable_url, 0)
 
     def refused(link: Link, again: bool) -> list[Reply]:
         raise_for(ErrorReply(code), "here:6379")
 
     with pytest.raises(
-        StoreUnavailable, match=f"redis at here:6379: {re.escape(code)}; .*{re.escape(way_out)}"
-    ) as told:
+        StoreUnavailable, match=f"redis at here:6379: {re.escape(code)}; .*{re.escape(remedy)}"
+    ) as caught:
         links.run(refused)
-    assert "check the url and that the server" not in str(told.value)
+    assert "check the url and that the server" not in str(caught.value)
 
 
 @pytest.mark.parametrize(
-    ("text", "kind", "said"),
+    ("text", "kind", "message"),
     [
         ("LOADING Redis is loading the dataset in memory", Unreached, "LOADING"),
         ("READONLY You can't write against a read only replica.", Unreached, "READONLY"),
@@ -311,14 +305,12 @@ def test_server_that_is_there_and_says_no_is_not_asked_whether_it_is_up(code: st
         ("ERR max requests limit exceeded", Unreached, "limit exceeded"),
     ],
 )
-def test_error_replies_say_what_to_do(text: str, kind: type[Exception], said: str) -> None:
-    """Each class of reply has one meaning."""
-    with pytest.raises(kind, match=re.escape(said)):
+def test_error_reply_maps_to_an_exception_and_message(text: str, kind: type[Exception], message: str) -> None:
+    with pytest.raises(kind, match=re.escape(message)):
         raise_for(ErrorReply(text), "here:6379")
 
 
-def test_database_that_the_server_does_not_have_is_a_wrong_url(redis_server: Server, prefix: str) -> None:
-    """No bug, and nothing to wait for."""
+def test_unknown_database_number_is_a_config_error(redis_server: Server, prefix: str) -> None:
     store = RedisStore(redis_server.url.removesuffix("/0") + "/9999", prefix=prefix)
     with pytest.raises(ConfigError, match=r"expected a database.*found 9999"):
         store.now_ms()
@@ -341,17 +333,16 @@ def test_outcomes_sent_again_after_a_failed_call_are_not_fenced(redis_server: Se
     store.close()
 
 
-def test_settling_again_after_an_unknown_outcome_is_not_fenced(redis_server: Server, prefix: str) -> None:
-    """A call that was given up may have been done: the next one of that worker says so."""
+def test_acknowledgement_repeated_after_an_unknown_outcome_is_not_fenced(redis_server: Server, prefix: str) -> None:
     with Proxy(redis_server.port) as proxy:
         store = RedisStore(proxy.url, prefix=prefix, patience_s=60)
         store.register("mail", "w", 15_000)
         store.enqueue("mail", [NewJob("first", pack_row("send")), NewJob("j", pack_row("send"))])
         [first, claim] = store.claim("mail", "w", 2, 0).claims
-        # The script is loaded now: what is held is done when it arrives.
+        # Load the script, so that the held request runs when it arrives.
         store.acknowledge("mail", "w", [Completed(first)])
         held = proxy.hold(lambda frame, number: b"EVALSHA" in frame)
-        # Nothing would hold a second attempt, for which there may be a moment left.
+        # Refuse new connections, because a last-moment retry would not be held.
         proxy.refusing = True
         done = [Completed(claim)]
         with patch.object(Links, "call_s", 0.2), pytest.raises(StoreUnavailable):

@@ -122,7 +122,7 @@ def test_pool_reports_a_changed_password_and_recovers(server, rig_on):
     rig = rig_on(server)
     pool = start_without_timeouts(rig, n=1, BATCHQ_URL=url_of(server, "app:first"))
     set_password(server, "second")
-    rig.until(lambda: len(pool.lines("store_denied")) >= 2, "the master and the worker report it")
+    rig.until(lambda: len(pool.lines("store_denied")) >= 2, "the master and the worker log the denial")
     assert not pool.lines("store_unavailable")
     set_password(server, "first")
     rig.until_started(rig.enqueue("work"))

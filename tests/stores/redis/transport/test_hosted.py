@@ -148,7 +148,9 @@ def test_credential_provider_does_not_use_up_the_timeout(redis_server, monkeypat
 
     delays_s = []
     for module in ("connect", "connection", "connector", "link"):
-        monkeypatch.setattr(f"batchq.stores.redis.{module}.monotonic", lambda: time.monotonic() + sum(delays_s))
+        monkeypatch.setattr(
+            f"batchq.stores.redis.transport.{module}.monotonic", lambda: time.monotonic() + sum(delays_s)
+        )
     monkeypatch.setitem(globals(), "slow_token", slow_token)
     with closing(RedisStore(f"{redis_server.url}?credential_provider={__name__}:slow_token", patience_s=30)) as store:
         assert store.now_ms() > 0

@@ -1,4 +1,4 @@
-"""Connections that are there and carry nothing, and calls that arrive when their senders have gone on."""
+"""Pools with half-open connections, an unresponsive server, or claims that reach Redis late."""
 
 from __future__ import annotations
 
@@ -19,8 +19,8 @@ Serve = Callable[..., Server]
 RigOn = Callable[[Server], Rig]
 
 
-def slip_in(server: Server, prefix: str, queue: str = "default") -> str:
-    """A pending job without a hint: no worker is roused for it. One step, as an enqueue is."""
+def enqueue_without_wakeup(server: Server, prefix: str, queue: str = "default") -> str:
+    """Add a pending job atomically, without notifying any worker."""
     job = new_id()
     with server.client.pipeline() as pipe:
         pipe.hset(f"{prefix}:{{{queue}}}:rows", job, b'{"t":1,' + pack_row("work")[1:])
@@ -30,8 +30,8 @@ def slip_in(server: Server, prefix: str, queue: str = "default") -> str:
     return job
 
 
-def test_job_claimed_by_a_late_copy_is_found_before_the_lease_ends(serve: Serve, rig_on: RigOn) -> None:
-    """The claim arrives when its worker has claimed again, found nothing and sleeps: nobody knows of what it takes."""
+def test_job_taken_by_a_late_claim_runs_before_the_lease_ends(serve: Serve, rig_on: RigOn) -> None:
+    """The claim arrives after the worker has retried and gone idle, so no worker knows about the job."""
     server = serve()
     rig = rig_on(server)
     rig.app(APP + FAST_STATUS)
@@ -41,13 +41,15 @@ def test_job_claimed_by_a_late_copy_is_found_before_the_lease_ends(serve: Serve,
         held = proxy.hold(lambda frame, number: claim in frame)
         rig.enqueue("work")
         rig.until_counts(done=1)
-        rig.until(held.caught.is_set, "the claim is on its way")
+        rig.until(held.caught.is_set, "the proxy holds the claim")
         # The worker must not take the job with a claim of its own first.
         pool.send(signal.SIGTSTP)
-        rig.until(lambda: [one["state"] for one in rig.store.masters()[0]["workers"]] == ["quiet"], "it is quiet")
+        rig.until(
+            lambda: [one["state"] for one in rig.store.masters()[0]["workers"]] == ["quiet"], "the worker is quiet"
+        )
         rig.until(lambda: server.client.info("clients")["blocked_clients"] <= 1, "only the master waits")
         frozen = pool.freeze()
-        job = slip_in(server, rig.prefix)
+        job = enqueue_without_wakeup(server, rig.prefix)
         held.release()
         rig.until_counts(active=1)
         pool.thaw(frozen)
@@ -69,14 +71,14 @@ def chain():
 
 
 @pytest.mark.parametrize(
-    ("busy", "places"),
+    ("busy", "flags"),
     [("one long job", ()), ("many short ones", ()), ("two long jobs", ("--concurrency", "2", "--threads"))],
-    ids=["one long job", "many short ones", "every place taken"],
+    ids=["one long job", "many short ones", "every slot busy"],
 )
-def test_job_claimed_by_a_late_copy_is_released_by_a_busy_worker(
-    serve: Serve, rig_on: RigOn, busy: str, places: tuple[str, ...]
+def test_job_taken_by_a_late_claim_is_released_by_a_busy_worker(
+    serve: Serve, rig_on: RigOn, busy: str, flags: tuple[str, ...]
 ) -> None:
-    """The claim arrives on a queue that its worker does not ask meanwhile: it works off another one."""
+    """The worker is busy with another queue, so it sends no new claim to the affected one."""
     server = serve()
     rig = rig_on(server)
     rig.app(APP + CHAIN)
@@ -84,29 +86,28 @@ def test_job_claimed_by_a_late_copy_is_released_by_a_busy_worker(
     first = f"{rig.prefix}:{{default}}:pending".encode()
     with Proxy(server.port) as proxy:
         args = ("-q", "busy", "-q", "default", "--strict-order", "--lease", "1h")
-        pool = rig.start(*args, *places, n=1, BATCHQ_URL=proxy.url, BATCHQ_ENQUEUE_TIMEOUT="30s")
+        pool = rig.start(*args, *flags, n=1, BATCHQ_URL=proxy.url, BATCHQ_ENQUEUE_TIMEOUT="30s")
         held = proxy.hold(lambda frame, number: claim in frame and first in frame, hang_up=True)
-        # It has asked both queues once more, and waits.
+        # After this job the worker claims from both queues again, then waits.
         rig.enqueue("work", queue="busy")
         rig.until_counts("busy", done=1)
-        rig.until(held.caught.is_set, "the claim is on its way")
+        rig.until(held.caught.is_set, "the proxy holds the claim")
         handler, count = {"one long job": ("held", 1), "two long jobs": ("held", 2), "many short ones": ("chain", 1)}[
             busy
         ]
         for job in rig.enqueue_many(handler, [()] * count, queue="busy"):
             rig.until_started(job)
-        job = slip_in(server, rig.prefix)
+        job = enqueue_without_wakeup(server, rig.prefix)
         held.release()
         rig.until(lambda: pool.lines("unknown_claims"), "the late claim is found")
         rig.until_counts(pending=1, active=0)
         rig.release()
-        rig.until(lambda: rig.ledger.ends(job), "it runs in its turn")
+        rig.until(lambda: rig.ledger.ends(job), "the released job runs")
         assert rig.stats().totals["fenced"] == rig.stats("busy").totals["fenced"] == 0
         pool.stop()
 
 
-def test_waits_on_dead_connections_end_within_a_bound(serve: Serve, rig_on: RigOn) -> None:
-    """Half-open: no byte comes any more on what stands. Workers and the master's timer notice by themselves."""
+def test_blocking_waits_on_half_open_connections_are_replaced(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
     rig.app(APP + override("batchq.stores.redis.waiting", WAIT_S=1))
@@ -115,32 +116,33 @@ def test_waits_on_dead_connections_end_within_a_bound(serve: Serve, rig_on: RigO
         rig.enqueue("work")
         rig.until_counts(done=1)
 
-        def waits() -> set[str]:
-            """Those that the server gives hints to."""
+        def blocked_clients() -> set[str]:
+            """Return the ids of the clients that are blocked waiting for a notification."""
             return {one["id"] for one in server.client.client_list() if "b" in one["flags"]}
 
-        # The worker's and the master's timer.
-        before = rig.until(lambda: len(found := waits()) == 2 and found, "all wait")
+        # One wait belongs to the worker, the other to the master's timer.
+        before = rig.until(
+            lambda: len(found := blocked_clients()) == 2 and found, "the worker and the master are blocked"
+        )
         proxy.forget_all()
         rig.enqueue("work")
         rig.until_counts(done=2)
-        rig.until(lambda: not before & waits(), "the server has ended the old waits, which nobody hears")
-        rig.until(lambda: len(waits() - before) == 2, "both wait on new connections")
+        rig.until(lambda: not before & blocked_clients(), "the old waits have timed out on the server")
+        rig.until(lambda: len(blocked_clients() - before) == 2, "both wait on new connections")
         rig.enqueue("work", delay_ms=50)
         rig.until_counts(done=3)
         pool.stop()
 
 
-def test_silent_server_is_noticed_by_an_idle_pool(serve: Serve, rig_on: RigOn) -> None:
-    """Nothing is refused and nothing answered: the outage is told, and its end."""
+def test_idle_pool_logs_the_outage_of_an_unresponsive_server(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
     with Proxy(server.port) as proxy:
         pool = rig.start(n=2, BATCHQ_URL=proxy.url)
         proxy.silent = True
-        rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
+        rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
         proxy.silent = False
-        rig.until(lambda: pool.lines("store_back"), "the end is seen")
+        rig.until(lambda: pool.lines("store_back"), "the recovery is logged")
         rig.store.enqueue("default", [NewJob(new_id(), pack_row("work"))])
         rig.until_counts(done=1)
         assert len(pool.lines("store_unavailable")) == 1

@@ -1,4 +1,4 @@
-"""The ways to a server: TLS with a CA of one's own, a Unix socket, and names that nobody resolves in time."""
+"""Connecting to Redis: TLS, Unix sockets and name resolution."""
 
 from __future__ import annotations
 
@@ -31,8 +31,7 @@ def tls_url(request: pytest.FixtureRequest, redis_server: Server) -> Iterator[st
         yield f"rediss://{request.param}:{port}/0?ssl_ca_certs={CA_PEM}"
 
 
-def test_every_move_is_done_under_tls(tls_url: str, prefix: str) -> None:
-    """The server shows a certificate of a CA that the url names."""
+def test_every_store_operation_works_over_tls(tls_url: str, prefix: str) -> None:
     store = open_store(tls_url, load({"prefix": prefix, "enqueue_timeout": "30s"}, environ={}))
     drive(store)
     check(store, "TLS")
@@ -40,8 +39,7 @@ def test_every_move_is_done_under_tls(tls_url: str, prefix: str) -> None:
 
 
 @pytest.mark.parametrize("tls_url", ["localhost"], indirect=True)
-def test_pool_runs_under_tls(tls_url: str, prefix: str, tmp_path: Path) -> None:
-    """Workers, their waits for hints, and the master's."""
+def test_pool_runs_over_tls(tls_url: str, prefix: str, tmp_path: Path) -> None:
     with opened(tmp_path, "redis", tls_url, prefix) as rig:
         rig.app(APP + NO_POLLING)
         rig.start(*NO_POLLING_FLAGS, n=2)
@@ -51,22 +49,21 @@ def test_pool_runs_under_tls(tls_url: str, prefix: str, tmp_path: Path) -> None:
         assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
 
 
-def test_certificate_of_a_stranger_is_refused(redis_server: Server, prefix: str) -> None:
-    """Without the CA, and under a name that the certificate does not have: nothing is sent."""
+def test_untrusted_or_mismatched_certificate_is_refused(redis_server: Server, prefix: str) -> None:
     with tls_in_front_of(redis_server) as port:
         for url in (f"rediss://127.0.0.1:{port}/0", f"rediss://127.0.0.2:{port}/0?ssl_ca_certs={CA_PEM}"):
             store = RedisStore(url, prefix=prefix, patience_s=0.2)
-            with pytest.raises(StoreUnavailable) as away:
+            with pytest.raises(StoreUnavailable) as caught:
                 store.enqueue("mail", [NewJob(new_id(), pack_row("work"))])
-            assert away.value.maybe is False
+            assert caught.value.maybe is False
             store.close()
 
 
 @pytest.mark.parametrize("option", ["ssl_ca_certs", "ssl_certfile"])
-def test_file_of_a_certificate_that_is_not_there_is_named(
+def test_missing_certificate_file_is_an_outage_that_names_the_file(
     redis_server: Server, single_attempt: Callable[..., RedisStore], prefix: str, option: str
 ) -> None:
-    """It may come back (certificates are renewed): an outage, whose line says which file."""
+    """The file may reappear, as it does when a certificate is renewed."""
     with tls_in_front_of(redis_server) as port:
         store = single_attempt(f"rediss://127.0.0.1:{port}/0?{option}=/no/such.pem", prefix=prefix)
         with pytest.raises(StoreUnavailable, match=f"{option} /no/such.pem can't be used"):
@@ -79,19 +76,19 @@ def test_unknown_ciphers_are_a_config_error() -> None:
         RedisStore("rediss://127.0.0.1/0?ssl_ciphers=NONE-SUCH")
 
 
-def test_address_that_swallows_all_leaves_time_for_the_next(
+def test_unresponsive_address_leaves_time_to_try_the_next(
     redis_server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A name of two addresses, as of IPv6 that is not routed and IPv4 that is."""
-    with socket.socket() as deaf, ExitStack() as filling:
-        deaf.bind(("127.0.0.1", 0))
-        deaf.listen(0)
+    """This happens when a host name has an unrouted IPv6 address and a working IPv4 address."""
+    with socket.socket() as unresponsive, ExitStack() as stack:
+        unresponsive.bind(("127.0.0.1", 0))
+        unresponsive.listen(0)
         for _ in range(3):
-            # Until its queue is full: from then on it answers nobody.
-            one = filling.enter_context(socket.socket())
+            # Fill the listen backlog, so that further connections get no reply.
+            one = stack.enter_context(socket.socket())
             one.setblocking(False)
-            one.connect_ex(deaf.getsockname())
-        ports = iter((deaf.getsockname()[1], redis_server.port))
+            one.connect_ex(unresponsive.getsockname())
+        ports = iter((unresponsive.getsockname()[1], redis_server.port))
         look_up = socket.getaddrinfo
         monkeypatch.setattr(connection, "resolve", lambda *_: ["127.0.0.1"] * 2)
         monkeypatch.setattr(socket, "getaddrinfo", lambda host, _, *rest: look_up(host, next(ports), *rest))
@@ -100,8 +97,9 @@ def test_address_that_swallows_all_leaves_time_for_the_next(
         store.close()
 
 
-def test_every_move_is_done_over_a_unix_socket(serve: Callable[..., Server], prefix: str, tmp_path: Path) -> None:
-    """unix:///path; its place is the path."""
+def test_every_store_operation_works_over_a_unix_socket(
+    serve: Callable[..., Server], prefix: str, tmp_path: Path
+) -> None:
     path = tmp_path / "s"
     serve("--unixsocket", str(path))
     store = open_store(f"unix://{path}?db=2", load({"prefix": prefix, "enqueue_timeout": "30s"}, environ={}))
@@ -112,36 +110,35 @@ def test_every_move_is_done_over_a_unix_socket(serve: Callable[..., Server], pre
     store.close()
 
 
-# -- names -----------------------------------------------------------------------------------------------------------
+# -- name resolution --------------------------------------------------------------------------------------------------
 
 
 @pytest.fixture
 def resolver(monkeypatch: pytest.MonkeyPatch) -> Iterator[threading.Event]:
-    """Answers no name until the event is set, as one behind a network that swallows all. `asked` counts."""
-    answers = threading.Event()
-    ask = socket.getaddrinfo
+    """Block lookups of `db.example` until the event is set."""
+    may_answer = threading.Event()
+    getaddrinfo = socket.getaddrinfo
 
     def slow(host: Any, *args: Any, **options: Any) -> Any:
         if host == "db.example":
-            answers.wait()
+            may_answer.wait()
             host = "127.0.0.1"
-        return ask(host, *args, **options)
+        return getaddrinfo(host, *args, **options)
 
     monkeypatch.setattr(socket, "getaddrinfo", slow)
-    yield answers
-    answers.set()
+    yield may_answer
+    may_answer.set()
 
 
-def test_resolver_that_does_not_answer_takes_no_more_than_the_patience(
+def test_hung_dns_lookup_times_out_and_is_shared_by_later_calls(
     redis_server: Server, prefix: str, resolver: threading.Event
 ) -> None:
-    """A producer waits `enqueue_timeout`, not as long as the system's resolver; and each try asks the same question."""
     store = RedisStore(f"redis://db.example:{redis_server.port}/0", prefix=prefix, patience_s=0.3)
     before = set(threading.enumerate())
     for _ in range(3):
-        with pytest.raises(StoreUnavailable, match=r"no address of db\.example") as away:
+        with pytest.raises(StoreUnavailable, match=r"no address of db\.example") as caught:
             store.enqueue("mail", [NewJob(new_id(), pack_row("work"))])
-        assert away.value.maybe is False
+        assert caught.value.maybe is False
     assert len(set(threading.enumerate()) - before) == 1
     resolver.set()
     store._links.patience_s = 30

@@ -1,4 +1,4 @@
-"""The address of a server, read from a url before anything is sent."""
+"""Parsing and validation of Redis URLs."""
 
 from __future__ import annotations
 
@@ -18,22 +18,20 @@ from batchq.stores.redis.transport.url import parse
 @pytest.mark.parametrize(
     "url", ["redis://u:se/cret@db:1/0", "redis://u:se?cret@db/0", "redis://u:se#cret@db", "redis://db:port"]
 )
-def test_a_url_that_would_be_misread_is_refused_without_its_password(url: str) -> None:
-    """An unescaped character ends the host part early: the connection would go to localhost without a word."""
+def test_malformed_url_is_rejected_without_showing_its_password(url: str) -> None:
+    """An unescaped character ends the host part early, so the client would silently connect to localhost."""
     with pytest.raises(ConfigError, match="percent-encoded") as refused:
         connector_for(url, socket_timeout_s=1)
     assert "cret" not in str(refused.value)
 
 
-def test_a_password_that_is_encoded_is_taken_as_it_is_meant() -> None:
-    """Every character can be written."""
+def test_percent_encoded_credentials_are_decoded() -> None:
     connector = connector_for("redis://us%40r:a%2Fb%23%25@db:1/0", socket_timeout_s=1)
     assert connector.where == "db:1"
     assert (connector.url.options["username"], connector.url.options["password"]) == ("us@r", "a/b#%")
 
 
-def test_option_that_nobody_reads_is_named() -> None:
-    """A slip in the name of a file with certificates must not pass for no certificates."""
+def test_unknown_option_is_rejected_by_name() -> None:
     with pytest.raises(ConfigError, match=r"supported option \(.*ssl_ca_certs.*found ssl_ca_cert$"):
         parse("rediss://db/0?ssl_ca_cert=/x")
 
@@ -47,15 +45,13 @@ def test_option_that_nobody_reads_is_named() -> None:
         ("redis://db?ssl_ca_certs=ca.pem", "ssl_ca_certs is for TLS: write rediss://"),
     ],
 )
-def test_url_that_names_nothing_to_use_is_refused(url: str, found: str) -> None:
-    """A Unix socket without its path would be the server of this host; the other one fails each greeting."""
+def test_missing_socket_path_or_unusable_option_is_rejected(url: str, found: str) -> None:
     with pytest.raises(ConfigError, match=found):
         parse(url)
 
 
 @pytest.mark.parametrize("kind", ["redis://[fe80::5]:7/0", "redis+sentinel://[fe80::5]:7/m"])
-def test_address_of_ipv6_is_written_as_in_a_url(kind: str) -> None:
-    """Host and port can be told apart; the loopback is one place, whatever it is called."""
+def test_ipv6_address_is_bracketed_and_loopback_addresses_are_equivalent(kind: str) -> None:
     assert connector_for(kind, socket_timeout_s=1).where.startswith("[fe80::5]:7")
     assert (
         connector_for("redis://[::1]:7", socket_timeout_s=1).place
@@ -63,12 +59,11 @@ def test_address_of_ipv6_is_written_as_in_a_url(kind: str) -> None:
     )
 
 
-def test_url_of_other_clients_is_read_the_same() -> None:
-    """Options for which batchq has settings of its own are passed over; a database may stand in either place."""
+def test_url_options_of_other_clients_are_accepted() -> None:
     assert parse("redis://db:1?db=3&socket_timeout=2&client_name=me&username=u&password=p").options["db"] == 3
     assert parse("unix:///run/redis@host.sock").options["path"] == "/run/redis@host.sock"
-    there = parse("unix:///run/redis.sock?db=2")
-    assert there.options == {"path": "/run/redis.sock", "db": 2}
+    parsed = parse("unix:///run/redis.sock?db=2")
+    assert parsed.options == {"path": "/run/redis.sock", "db": 2}
     assert parse("rediss://db/4?ssl_cert_reqs=none").options == {"db": 4, "ssl_cert_reqs": ssl.CERT_NONE}
 
 

@@ -1,4 +1,4 @@
-"""The server is killed and comes back: with its data, without, loading, or under a script of somebody else's."""
+"""A pool recovers when Redis restarts, is flushed, becomes a replica, is busy or hangs."""
 
 from __future__ import annotations
 
@@ -23,17 +23,16 @@ Serve = Callable[..., Server]
 RigOn = Callable[[Server], Rig]
 
 
-def one_line_each(rig: Rig) -> None:
-    """The outage was told once, and its end once, whatever the number of workers."""
+def check_outage_logged_once(rig: Rig) -> None:
+    """Check that the pool logged one outage and one recovery, and no dead worker or fenced job."""
     [pool] = rig.pools
-    rig.until(lambda: pool.lines("store_back"), "the end of the outage is told")
+    rig.until(lambda: pool.lines("store_back"), "the end of the outage is logged")
     assert len(pool.lines("store_unavailable")) == len(pool.lines("store_back")) == 1, pool.log()
     assert not pool.lines("worker_died"), pool.log()
     assert not pool.lines("fenced"), pool.log()
 
 
-def test_server_killed_under_load_comes_back_and_each_job_runs_once(serve: Serve, rig_on: RigOn) -> None:
-    """What ended while it was away is settled when it is back, not run again."""
+def test_each_job_runs_once_when_redis_is_killed_under_load(serve: Serve, rig_on: RigOn) -> None:
     server = serve(*DURABLE)
     rig = rig_on(server)
     ids = rig.enqueue_many("work", [(0.002,)] * 300)
@@ -49,25 +48,23 @@ def test_server_killed_under_load_comes_back_and_each_job_runs_once(serve: Serve
     assert not rig.pools[0].lines("worker_died")
 
 
-def test_job_that_ends_while_the_server_is_away_is_settled_when_it_is_back(serve: Serve, rig_on: RigOn) -> None:
-    """The worker keeps the outcome; the outage costs one line at its beginning and one at its end."""
+def test_job_that_finishes_during_an_outage_is_acknowledged_afterwards(serve: Serve, rig_on: RigOn) -> None:
     server = serve(*DURABLE)
     rig = rig_on(server)
     start_without_timeouts(rig, n=3)
     job = rig.enqueue("held")
     rig.until_started(job)
     server.kill()
-    rig.until(lambda: rig.pools[0].lines("store_unavailable"), "the outage is seen")
+    rig.until(lambda: rig.pools[0].lines("store_unavailable"), "the outage is logged")
     rig.release()
     rig.until(lambda: rig.ledger.ends(job), "the job has ended")
     server.start()
     rig.until_counts(done=1, active=0)
     assert len(rig.ledger.starts(job)) == 1
-    one_line_each(rig)
+    check_outage_logged_once(rig)
 
 
-def test_flush_under_a_busy_pool_leaves_nobody_stuck(serve: Serve, rig_on: RigOn) -> None:
-    """FLUSHALL while jobs run: their outcomes have no place any more, new jobs are worked off at once."""
+def test_pool_runs_new_jobs_after_flushall(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
     pool = rig.start(n=2)
@@ -81,17 +78,16 @@ def test_flush_under_a_busy_pool_leaves_nobody_stuck(serve: Serve, rig_on: RigOn
     assert not pool.lines("worker_died")
 
 
-def test_master_that_becomes_a_replica_is_an_outage_until_it_is_none(
+def test_demotion_to_a_replica_is_one_outage_although_reads_succeed(
     serve: Serve, rig_on: RigOn, single_attempt: Callable[..., RedisStore]
 ) -> None:
-    """READONLY: reads are answered all the while, and still it is one outage, with one line for its end."""
     server = serve()
     rig = rig_on(server)
     pool = start_without_timeouts(rig, n=2)
     job = rig.enqueue("held")
     rig.until_started(job)
     server.client.replicaof("127.0.0.1", free_port())
-    rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
+    rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
     producer = single_attempt(server.url, prefix=rig.prefix)
     with closing(producer), pytest.raises(StoreUnavailable, match="READONLY"):
         producer.enqueue("default", [NewJob(new_id(), pack_row("work"))])
@@ -102,17 +98,16 @@ def test_master_that_becomes_a_replica_is_an_outage_until_it_is_none(
     later = rig.enqueue("work")
     rig.until_counts(done=2, active=0)
     assert len(rig.ledger.starts(job)) == len(rig.ledger.starts(later)) == 1
-    one_line_each(rig)
+    check_outage_logged_once(rig)
 
 
-def test_server_that_loads_for_a_while_is_waited_for(serve: Serve, rig_on: RigOn) -> None:
-    """LOADING is an answer, and no reason to give up."""
+def test_pool_waits_while_redis_loads_its_data(serve: Serve, rig_on: RigOn) -> None:
     server = serve(*DURABLE)
     rig = rig_on(server)
     start_without_timeouts(rig, n=2)
     rig.enqueue_many("work", [(0.001,)] * 100)
     rig.until_counts(done=100)
-    # A server that loads looks at its clients every 1024 commands.
+    # While loading, Redis serves its clients once every 1024 commands.
     with server.client.pipeline(transaction=False) as pipe:
         for n in range(8000):
             pipe.set(f"ballast:{n}", "")
@@ -123,13 +118,12 @@ def test_server_that_loads_for_a_while_is_waited_for(serve: Serve, rig_on: RigOn
     server.start("--key-load-delay", "100")
     rig.until_counts(done=105, active=0)
     assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
-    met = server.client.info("errorstats").get("errorstat_LOADING")
-    assert met, "nobody met the server while it loaded"
-    one_line_each(rig)
+    loading_errors = server.client.info("errorstats").get("errorstat_LOADING")
+    assert loading_errors, "no client got a LOADING reply"
+    check_outage_logged_once(rig)
 
 
-def test_server_that_is_busy_with_a_script_is_waited_for(serve: Serve, rig_on: RigOn) -> None:
-    """BUSY: the pool stands until the script is killed, and nothing is lost meanwhile."""
+def test_pool_waits_while_redis_is_busy_with_a_script(serve: Serve, rig_on: RigOn) -> None:
     server = serve("--busy-reply-threshold", "50")
     rig = rig_on(server)
     pool = start_without_timeouts(rig, n=2)
@@ -142,18 +136,17 @@ def test_server_that_is_busy_with_a_script_is_waited_for(serve: Serve, rig_on: R
 
     script = threading.Thread(target=loop)
     script.start()
-    rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
+    rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
     rig.release()
     rig.until(lambda: rig.ledger.ends(job), "the job has ended")
     server.client.script_kill()
     script.join(10)
     rig.until_counts(done=1, active=0)
     assert len(rig.ledger.starts(job)) == 1
-    one_line_each(rig)
+    check_outage_logged_once(rig)
 
 
-def test_server_that_hangs_is_noticed_and_its_late_work_doubles_nothing(serve: Serve, rig_on: RigOn) -> None:
-    """SIGSTOP: requests pile up in its sockets, and it does them all when it goes on, long after their senders."""
+def test_requests_executed_late_by_a_hung_server_duplicate_no_job(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
     pool = rig.start("--socket-timeout", "300ms", n=3)
@@ -161,11 +154,11 @@ def test_server_that_hangs_is_noticed_and_its_late_work_doubles_nothing(serve: S
     rig.until(lambda: len(rig.ledger.ends()) >= 20, "20 jobs ran")
     freeze(server.pid)
     try:
-        rig.until(lambda: pool.lines("store_unavailable"), "the outage is seen")
+        rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
         producer = RedisStore(server.url, prefix=rig.prefix, patience_s=0.3)
-        with pytest.raises(StoreUnavailable) as away:
+        with pytest.raises(StoreUnavailable) as caught:
             producer.enqueue("default", [NewJob(new_id(), pack_row("work"))])
-        assert away.value.maybe is False, "the connection was not even made"
+        assert caught.value.maybe is False, "the connection was not even made"
         producer.close()
     finally:
         os.kill(server.pid, signal.SIGCONT)

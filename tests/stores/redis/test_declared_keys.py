@@ -1,4 +1,4 @@
-"""What a script touches is what it declares, and all of it is in one slot: for Cluster, Dragonfly and ACLs."""
+"""Scripts declare every key that they use, and keep them in one slot, as Cluster, Dragonfly and ACLs require."""
 
 from __future__ import annotations
 
@@ -21,27 +21,26 @@ from tests.stores.redis.keys import NAMES
 from tests.support.drive import Q, drive
 from tests.support.servers import Server
 
-_WORD = re.compile(r'"((?:[^"\\]|\\.)*)"')
+_ARGUMENT = re.compile(r'"((?:[^"\\]|\\.)*)"')
 
 
 @contextmanager
 def monitored(server: Server) -> Iterator[list[tuple[bool, list[str]]]]:
-    """Every command that the server executes meanwhile, and whether a script made it."""
+    """Record each command that the server runs during the block, and whether a script issued it."""
     seen: list[tuple[bool, list[str]]] = []
     listener = connector_for(server.url, socket_timeout_s=10).link()
     assert listener.ask([("MONITOR",)]) == [b"OK"]
     yield seen
     server.client.echo("monitored-to-here")
     while "monitored-to-here" not in (line := listener.receive().decode()):
-        head, words = line.split("] ", 1)
-        seen.append((head.endswith(" lua"), _WORD.findall(words)))
+        head, args = line.split("] ", 1)
+        seen.append((head.endswith(" lua"), _ARGUMENT.findall(args)))
     listener.close()
 
 
-def test_every_key_that_a_script_touches_is_declared_and_in_its_queues_slot(
+def test_scripts_use_only_declared_keys_in_the_slot_of_their_queue(
     redis_server: Server, prefix: str, tmp_path: Path
 ) -> None:
-    """All scripts, as a server sees them: each command inside is compared with the keys of its EVALSHA."""
     store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
     spool = SpoolStore(tmp_path / "spool")
     spool.enqueue("other", [NewJob("adopted", pack_row("send"))])
@@ -69,21 +68,21 @@ def test_every_key_that_a_script_touches_is_declared_and_in_its_queues_slot(
         assert store.orphans(Q, repair=True) == ["orphan"]
     spool.close()
     shas = {load(name).sha: name for name in NAMES} | {load("enqueue:plain").sha: "enqueue"}
-    script, declared, met, wrong = "", set[str](), set[str](), []
-    for is_inside, words in seen:
-        if words[0].upper() == "EVALSHA":
-            script = shas.get(words[1], "")
-            declared = set(words[3 : 3 + int(words[2])])
+    script, declared, called, undeclared = "", set[str](), set[str](), []
+    for from_script, args in seen:
+        if args[0].upper() == "EVALSHA":
+            script = shas.get(args[1], "")
+            declared = set(args[3 : 3 + int(args[2])])
             if any(prefix in key for key in declared):
-                met.add(script)
+                called.add(script)
                 assert len({key_slot(key.encode()) for key in declared}) == 1, (script, declared)
-        elif is_inside:
-            # Whatever looks like a key of ours is one.
-            touched = {word for word in words if word.startswith(f"{prefix}:")}
-            wrong += [(script, words, key) for key in touched - declared]
-            assert words[0].upper() == "TIME" or words[1] in declared, (script, words)
-    assert not wrong, wrong
-    assert met == set(NAMES), set(NAMES) - met
+        elif from_script:
+            # Treat every argument that starts with the prefix as a key.
+            touched = {arg for arg in args if arg.startswith(f"{prefix}:")}
+            undeclared += [(script, args, key) for key in touched - declared]
+            assert args[0].upper() == "TIME" or args[1] in declared, (script, args)
+    assert not undeclared, undeclared
+    assert called == set(NAMES), set(NAMES) - called
     store.close()
 
 

@@ -1,4 +1,4 @@
-"""How much one step asks of a server that does nothing else meanwhile, however much there is."""
+"""Each script call does a bounded amount of work, because Redis serves no other client meanwhile."""
 
 from __future__ import annotations
 
@@ -14,31 +14,29 @@ from tests.support.operations import DAY_MS, Q, a_job, active, listed, nonzero, 
 from tests.support.servers import Server
 
 
-def test_what_is_cancelled_or_purged_is_looked_for_in_small_steps(
+def test_cancel_and_purge_scan_a_long_queue_in_several_calls(
     redis_server: Server, store: RedisStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each id is found by a walk through all that is pending."""
     monkeypatch.setattr("batchq.stores.redis.store.WALK", 5000)
     ids = [f"a{n}" for n in range(1000)]
     store.enqueue(Q, [a_job(id) for id in ids])
 
-    def steps() -> int:
+    def script_calls() -> int:
         return int(redis_server.client.info("commandstats")["cmdstat_evalsha"]["calls"])
 
-    before = steps()
+    before = script_calls()
     assert store.cancel(Q, ids[900:]) == [ResultCode.CANCELLED] * 100
-    assert steps() - before >= 20
-    before = steps()
+    assert script_calls() - before >= 20
+    before = script_calls()
     assert store.purge(Q, State.PENDING, ids[800:900]) == 100
-    assert steps() - before >= 16
+    assert script_calls() - before >= 16
     assert listed(store, State.PENDING) == ids[:800]
     assert nonzero(store) == {"enqueued": 1000, "cancelled": 100, "purged": 100}
 
 
-def test_ids_that_are_known_no_longer_go_some_at_a_time(redis_server: Server, store: RedisStore, prefix: str) -> None:
-    """No master was there for days."""
+def test_expired_custom_ids_are_removed_in_chunks(redis_server: Server, store: RedisStore, prefix: str) -> None:
     given = f"{prefix}:{{{Q}}}:given"
-    # Most of them ended in one millisecond.
+    # Most of the ids expired in the same millisecond.
     redis_server.client.zadd(given, {f"id-{n}": 1000 + max(0, n - 20_000) for n in range(25_000)})
     left = [25_000]
     while left[-1]:
@@ -47,7 +45,7 @@ def test_ids_that_are_known_no_longer_go_some_at_a_time(redis_server: Server, st
     assert left == [25_000, 4999, 0]
 
 
-class Reads(RedisStore):
+class CountingStore(RedisStore):
     """Counts the jobs that are read."""
 
     jobs_read = 0
@@ -59,7 +57,7 @@ class Reads(RedisStore):
 
 
 def test_retention_does_not_load_jobs(redis_server: Server, prefix: str) -> None:
-    store = Reads(redis_server.url, prefix=prefix, patience_s=30)
+    store = CountingStore(redis_server.url, prefix=prefix, patience_s=30)
     register_worker(store)
     for n in range(20):
         store.acknowledge(Q, "w1", [Buried(active(store, f"dead-{n}"), "buried", b"")])

@@ -1,4 +1,4 @@
-"""The store's clock jumps: nobody alive is taken for dead, nobody dead for alive, no delayed job is lost."""
+"""Leases, delayed jobs and job order when the store's clock jumps."""
 
 from __future__ import annotations
 
@@ -23,67 +23,69 @@ LEASE_MS = 15_000
 HOUR_MS = 3_600_000
 
 
-class Jumping:
-    """A store, and its clock."""
+class StoreWithClock:
+    """A store and a function that shifts its clock."""
 
     def __init__(self, store: Store, jump: Callable[[int], object]) -> None:
         self.store = store
-        #: Moves it by so many ms.
+        #: Shifts the clock by the given number of milliseconds.
         self.jump = jump
 
 
 @pytest.fixture(params=(*flavours(), "spool"))
-def jumping(request: pytest.FixtureRequest, servers: Servers, prefix: str, tmp_path: Path) -> Iterator[Jumping]:
-    """The scripts of such a Redis add a key to the server's time; the spool's clock is the test's own."""
+def store_with_clock(
+    request: pytest.FixtureRequest, servers: Servers, prefix: str, tmp_path: Path
+) -> Iterator[StoreWithClock]:
+    """On Redis, the scripts add an offset key to the server's time. The spool uses a manual clock."""
     if request.param == "spool":
         clock = JumpingClock()
-        made = Jumping(SpoolStore(tmp_path / "s", clock=clock), clock.jump)
+        result = StoreWithClock(SpoolStore(tmp_path / "s", clock=clock), clock.jump)
     else:
         server = servers.get(request.param)
-        made = Jumping(
+        result = StoreWithClock(
             RedisStore(server.url, prefix=prefix, clock_offset=True, patience_s=30),
             lambda ms: server.client.incrby(f"{prefix}:clock-offset", ms * 1000),
         )
-    yield made
-    stats = made.store.stats(Q)
+    yield result
+    stats = result.store.stats(Q)
     assert unaccounted(stats.counts, stats.totals) == 0
-    made.store.close()
+    result.store.close()
 
 
 class JumpingClock(ManualClock):
-    """Its wall clock jumps, its monotonic one never does."""
+    """A clock whose wall time can jump without affecting its monotonic time."""
 
     def jump(self, ms: int) -> None:
         self._us += ms * 1000
 
 
 @pytest.fixture
-def store(jumping: Jumping) -> Store:
-    return jumping.store
+def store(store_with_clock: StoreWithClock) -> Store:
+    return store_with_clock.store
 
 
 @pytest.fixture
-def jump(jumping: Jumping) -> Callable[[int], object]:
-    return jumping.jump
+def jump(store_with_clock: StoreWithClock) -> Callable[[int], object]:
+    return store_with_clock.jump
 
 
 class Masters:
-    """What masters do about leases, on a clock that the test moves: renew, and look, each third of a lease."""
+    """Simulates masters, which renew leases and reap expired ones three times per lease."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
         self.watch = LeaseWatch(LEASE_MS)
         self.at = 1000.0
 
-    def turn(self, alive: list[str], *, look_first: bool) -> int:
-        """A third of a lease later. Answers how many jobs were taken from workers."""
+    def turn(self, alive: list[str], *, reap_first: bool) -> int:
+        """Advance by a third of a lease, and return the number of reaped jobs."""
         self.at += LEASE_MS / 3000
         moved = 0
-        if not look_first:
+        if not reap_first:
             self.store.renew(Q, alive, LEASE_MS)
         for worker, end in self.watch.expired(Q, self.store.leases(Q), self.at):
             moved += reap(self.store, Q, worker, LEASE_EXPIRED, RecoverySettings(_terms, 10), expected_ms=end)
-        if look_first:
+        if reap_first:
             self.store.renew(Q, alive, LEASE_MS)
         return moved
 
@@ -99,36 +101,35 @@ def _claimed(store: Store, worker: str) -> Claim:
     return claim
 
 
-@pytest.mark.parametrize("look_first", [True, False])
-def test_clock_that_jumps_ahead_takes_no_job_from_a_living_worker(
-    store: Store, jump: Callable[[int], object], look_first: bool
+@pytest.mark.parametrize("reap_first", [True, False])
+def test_forward_clock_jump_does_not_reap_a_live_worker(
+    store: Store, jump: Callable[[int], object], reap_first: bool
 ) -> None:
-    """All leases look expired at once; the renewals of the living come before anybody believes it."""
     _claimed(store, "w1")
     masters = Masters(store)
-    masters.turn(["w1"], look_first=look_first)
+    masters.turn(["w1"], reap_first=reap_first)
     for _ in range(3):
         jump(HOUR_MS)
-        assert masters.turn(["w1"], look_first=look_first) == 0
+        assert masters.turn(["w1"], reap_first=reap_first) == 0
     assert store.stats(Q).counts["active"] == 1
 
 
-def test_clock_that_jumps_back_leaves_no_lease_for_an_hour(store: Store, jump: Callable[[int], object]) -> None:
-    """A worker that died with its host before the jump is found dead after its lease, not an hour and a lease later."""
+def test_backward_clock_jump_does_not_extend_the_lease_of_a_dead_worker(
+    store: Store, jump: Callable[[int], object]
+) -> None:
     _claimed(store, "gone")
     store.register(Q, "alive", LEASE_MS)
     masters = Masters(store)
     jump(-HOUR_MS)
-    masters.turn(["alive"], look_first=False)
+    masters.turn(["alive"], reap_first=False)
     assert store.leases(Q).ends["gone"] <= store.now_ms() + LEASE_MS + 100
     jump(LEASE_MS + 1000)
-    masters.turn(["alive"], look_first=False)
-    assert masters.turn(["alive"], look_first=False) == 1
+    masters.turn(["alive"], reap_first=False)
+    assert masters.turn(["alive"], reap_first=False) == 1
     assert store.stats(Q).totals["lost"] == 1
 
 
-def test_delayed_jobs_outlive_jumps_of_the_clock(store: Store, jump: Callable[[int], object]) -> None:
-    """Early by a jump ahead, late by a jump back; each comes once."""
+def test_delayed_jobs_are_promoted_once_across_clock_jumps(store: Store, jump: Callable[[int], object]) -> None:
     store.enqueue(Q, [NewJob(f"j{n}", pack_row("send"), 0, 1000 + n) for n in range(10)])
     jump(-HOUR_MS)
     assert store.promote(Q).moved == 0
@@ -139,15 +140,14 @@ def test_delayed_jobs_outlive_jumps_of_the_clock(store: Store, jump: Callable[[i
     assert store.stats(Q).counts["pending"] == 10
 
 
-def test_order_marks_and_ids_hold_over_jumps_of_the_clock(store: Store, jump: Callable[[int], object]) -> None:
-    """First come, first served, whatever the clock said; calls and ids that are known stay so."""
+def test_order_idempotency_keys_and_custom_ids_survive_clock_jumps(store: Store, jump: Callable[[int], object]) -> None:
     for n, ms in enumerate((0, -HOUR_MS, 3 * HOUR_MS, -HOUR_MS)):
         jump(ms)
-        assert store.enqueue(Q, [NewJob(f"j{n}", pack_row("send"), given=True)], IdempotencyKey("lane", n)).codes == [
+        assert store.enqueue(Q, [NewJob(f"j{n}", pack_row("send"), given=True)], IdempotencyKey("stream", n)).codes == [
             ResultCode.OK
         ]
     jump(-2 * HOUR_MS)
-    assert store.enqueue(Q, [NewJob("j9", pack_row("send"))], IdempotencyKey("lane", 3)).codes == [ResultCode.AGAIN]
+    assert store.enqueue(Q, [NewJob("j9", pack_row("send"))], IdempotencyKey("stream", 3)).codes == [ResultCode.AGAIN]
     store.register(Q, "w", LEASE_MS)
     claims = store.claim(Q, "w", 9, 0).claims
     assert [claim.id for claim in claims] == ["j0", "j1", "j2", "j3"]
