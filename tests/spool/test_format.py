@@ -1,4 +1,4 @@
-"""FORMAT.md is exact: it names all there is, and who knows nothing but it can read a spool."""
+"""FORMAT.md describes the spool completely and correctly."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def path(tmp_path: Path) -> Path:
     return tmp_path / "s"
 
 
-def test_every_table_and_column_is_explained(path: Path) -> None:
+def test_every_table_and_column_is_documented(path: Path) -> None:
     db = sqlite3.connect(path / "queue.db")
     for (table,) in db.execute("SELECT name FROM sqlite_master WHERE type='table'").fetchall():
         assert re.search(rf"`{table}`|### {table}:", TEXT), table
@@ -43,32 +43,31 @@ def test_every_table_and_column_is_explained(path: Path) -> None:
     assert f"`user_version` {USER_VERSION}" in TEXT
 
 
-def test_every_file_and_every_key_of_a_line_is_explained(path: Path) -> None:
+def test_every_file_and_inbox_key_is_documented(path: Path) -> None:
     for file in path.rglob("*"):
         if file.parent.name == "waiting":
-            # <kind>:<queue>: and the like.
+            # These names follow patterns such as <kind>:<queue>:.
             continue
         assert re.search(rf"\b{re.escape(file.name)}\b", TEXT), file
     for key in FORMAT_KEYS:
         assert f"`{key}`" in TEXT, key
 
 
-@pytest.mark.skipif(shutil.which("sqlite3") is None, reason="READ BY PYTHON ALONE: no sqlite3 shell on PATH")
-def test_another_reader_finds_what_the_page_says(path: Path) -> None:
-    """SQLite's own shell, with the orders, states and joins of the page."""
+@pytest.mark.skipif(shutil.which("sqlite3") is None, reason="no sqlite3 shell on PATH")
+def test_sqlite_shell_can_read_a_spool_as_documented(path: Path) -> None:
 
-    def ask(statement: str) -> list[list[str]]:
+    def query(statement: str) -> list[list[str]]:
         done = subprocess.run(
             ["sqlite3", "-readonly", str(path / "queue.db"), statement], capture_output=True, text=True, check=True
         )
         return [line.split("|") for line in done.stdout.splitlines()]
 
-    pending = ask(f"SELECT id FROM job WHERE queue='{Q}' AND state=0 ORDER BY rank, place")
+    pending = query(f"SELECT id FROM job WHERE queue='{Q}' AND state=0 ORDER BY rank, place")
     assert pending == [["high"], ["first"], ["second"], ["low"]]
-    assert ask(f"SELECT id FROM job WHERE queue='{Q}' AND state=1 ORDER BY at, place") == [["soon"], ["later"]]
-    [[reason, errors]] = ask("SELECT reason, errors FROM job JOIN note USING(seq) WHERE state=3 AND noted=1")
+    assert query(f"SELECT id FROM job WHERE queue='{Q}' AND state=1 ORDER BY at, place") == [["soon"], ["later"]]
+    [[reason, errors]] = query("SELECT reason, errors FROM job JOIN note USING(seq) WHERE state=3 AND noted=1")
     assert (reason, json.loads(errors)["error"]) == ("bad", "boom")
-    law = "enqueued+requeued = n_pending+n_delayed+n_active+completed+dead+cancelled+purged+dropped"
-    assert ask(f"SELECT {law} FROM tally") == [["1"]]
-    [[row]] = ask("SELECT row FROM job WHERE id='first'")
+    invariant = "enqueued+requeued = n_pending+n_delayed+n_active+completed+dead+cancelled+purged+dropped"
+    assert query(f"SELECT {invariant} FROM tally") == [["1"]]
+    [[row]] = query("SELECT row FROM job WHERE id='first'")
     assert json.loads(row)["job"] == "send"

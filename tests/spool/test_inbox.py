@@ -1,4 +1,4 @@
-"""The inbox: files that anybody may drop, each taken exactly once, whatever is in it and whenever somebody dies."""
+"""Writing inbox files, and accepting or rejecting their contents."""
 
 from __future__ import annotations
 
@@ -13,15 +13,13 @@ import pytest
 
 from batchq.core.clock import MAX_FIRE_MS, ManualClock
 from batchq.core.states import ResultCode, State
-from batchq.core.store import Ingested, RetentionPeriods
-from batchq.errors import ConfigError, StoreFull
+from batchq.core.store import Ingested
+from batchq.errors import ConfigError
 from batchq.job import Completed, IdempotencyKey, NewJob, pack_row
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.disk import fs
-from batchq.spool.drain import DatabaseDrain
-from tests.support.spools import Q, a_job, check_counters, claim_all, end_at, fork, ingest, wait
-
-HOUR_MS = 3_600_000
+from tests.spool.helpers import HOUR_MS, job_ids, leftovers, put_file, rejection_reasons
+from tests.support.spools import Q, a_job, check_counters, claim_all, ingest
 
 
 @pytest.fixture
@@ -42,36 +40,10 @@ def store(path: Path, clock: ManualClock) -> Iterator[SpoolStore]:
     check_counters(path)
 
 
-def put(path: Path, name: str, data: bytes | str) -> None:
-    """Drops a file as a person does: cp, then mv."""
-    temporary = path / "inbox" / "tmp" / "x"
-    temporary.write_bytes(data.encode() if isinstance(data, str) else data)
-    temporary.rename(path / "inbox" / "new" / name)
+# -- file contents --------------------------------------------------------------------------------------------------
 
 
-def record(store: SpoolStore, queue: str = Q, state: State = State.PENDING) -> list[str]:
-    return [job.id for job in store.jobs(queue, state, limit=10_000).jobs]
-
-
-def reasons(path: Path) -> dict[str, str]:
-    """What was moved aside, by its label, and why."""
-    bad = path / "inbox" / "bad"
-    return {
-        name.split("-", 1)[1]: (bad / f"{name}.why").read_text()
-        for name in os.listdir(bad)
-        if not name.endswith(".why")
-    }
-
-
-def leftovers(path: Path) -> list[str]:
-    return [str(p) for part in ("tmp", "new", "work") for p in (path / "inbox" / part).iterdir()]
-
-
-# -- what a parcel says --------------------------------------------------------------------------------------------
-
-
-def test_dropped_by_hand(store: SpoolStore, path: Path, clock: ManualClock) -> None:
-    """The least and the most that a line can say."""
+def test_minimal_and_complete_lines_are_ingested(store: SpoolStore, path: Path, clock: ManualClock) -> None:
     fire = store.now_ms() + HOUR_MS
     lines = [
         {"job": "send"},
@@ -91,7 +63,7 @@ def test_dropped_by_hand(store: SpoolStore, path: Path, clock: ManualClock) -> N
         },
         {"job": "send", "delay_ms": 1000},
     ]
-    put(path, "orders.json", "\n".join(json.dumps(line) for line in lines))
+    put_file(path, "orders.json", "\n".join(json.dumps(line) for line in lines))
     assert ingest(store) == Ingested(1, 3, 0)
     assert leftovers(path) == []
     [plain] = store.jobs("default", State.PENDING).jobs
@@ -121,7 +93,7 @@ def test_dropped_by_hand(store: SpoolStore, path: Path, clock: ManualClock) -> N
 @pytest.mark.parametrize("indent", [None, 2])
 def test_import_keys_and_a_byte_order_mark_are_accepted(store, path, indent):
     line = {"job": "send", "queue": Q, "delay": 1.5, "max_attempts": 2, "id": None}
-    put(path, "job.json", json.dumps(line, indent=indent).encode("utf-8-sig"))
+    put_file(path, "job.json", json.dumps(line, indent=indent).encode("utf-8-sig"))
     assert ingest(store) == Ingested(1, 1, 0)
     [job] = store.jobs(Q, State.DELAYED).jobs
     assert (job.since_ms, job.max_attempts) == (store.now_ms() + 1500, 2)
@@ -140,7 +112,7 @@ def test_import_keys_and_a_byte_order_mark_are_accepted(store, path, indent):
 def test_lines_valid_in_the_first_release_are_kept_and_ignored_keys_reported(store, path, monkeypatch, extra, warning):
     events = []
     monkeypatch.setattr(inbox.log, "event", lambda _level, name, **keys: events.append((name, keys["error"])))
-    put(path, "job.json", json.dumps({"job": "send", "queue": Q} | extra))
+    put_file(path, "job.json", json.dumps({"job": "send", "queue": Q} | extra))
     assert ingest(store) == Ingested(1, 1, 0)
     [claim] = claim_all(store, "w1")
     assert json.loads(claim.row) == {"t": store.now_ms(), "job": "send"} | extra
@@ -148,23 +120,20 @@ def test_lines_valid_in_the_first_release_are_kept_and_ignored_keys_reported(sto
 
 
 def test_pretty_printed_object_is_one_job(store: SpoolStore, path: Path) -> None:
-    """People drop files that their editor has formatted."""
-    put(path, "job.json", json.dumps({"id": "a", "queue": Q, "job": "send", "args": [1]}, indent=2))
+    put_file(path, "job.json", json.dumps({"id": "a", "queue": Q, "job": "send", "args": [1]}, indent=2))
     assert ingest(store) == Ingested(1, 1, 0)
-    assert record(store) == ["a"]
+    assert job_ids(store) == ["a"]
 
 
-def test_id_in_a_file_is_remembered_like_one_that_a_caller_gave(store: SpoolStore, path: Path) -> None:
-    """Dropped again after its end it changes nothing; one that says that it was generated is not remembered."""
+def test_id_in_a_file_is_remembered_unless_given_is_false(store: SpoolStore, path: Path) -> None:
     for name, line in (("a", {"id": "a"}), ("b", {"id": "b", "given": False})):
-        put(path, name, json.dumps({"job": "send", "queue": Q} | line))
+        put_file(path, name, json.dumps({"job": "send", "queue": Q} | line))
     ingest(store)
     store.acknowledge(Q, "w1", [Completed(claim) for claim in claim_all(store, "w1")])
     assert store.enqueue(Q, [a_job("a", given=True), a_job("b", given=True)]).codes == [ResultCode.KNOWN, ResultCode.OK]
 
 
-def test_what_drop_writes_is_what_sweep_reads(store: SpoolStore, path: Path, clock: ManualClock) -> None:
-    """Every option of a new job survives the way through a file."""
+def test_every_job_option_survives_drop_and_ingest(store: SpoolStore, path: Path, clock: ManualClock) -> None:
     row = pack_row("send", ["ä", {"b": 1.5}], {"k": None}, max_attempts=9, timeout_ms=77, keep_ms=5)
     jobs = [
         (Q, NewJob("plain", row)),
@@ -176,7 +145,7 @@ def test_what_drop_writes_is_what_sweep_reads(store: SpoolStore, path: Path, clo
     assert name.endswith(".4.ndjson")
     assert inbox.census(path) == inbox.Census(1, 4, 0)
     assert ingest(store) == Ingested(1, 4, 0)
-    assert record(store) == ["first", "plain"]
+    assert job_ids(store) == ["first", "plain"]
     fires = {job.id: (job.since_ms, job.priority) for job in store.jobs("other", State.DELAYED).jobs}
     assert fires == {"late": (store.now_ms() + 5000, -100), "dated": (store.now_ms() + 9000, 0)}
     [first, plain] = claim_all(store, "w1")
@@ -188,33 +157,30 @@ def test_what_drop_writes_is_what_sweep_reads(store: SpoolStore, path: Path, clo
     ]
 
 
-def test_many_jobs_are_several_parcels(store: SpoolStore, path: Path) -> None:
-    """No file is larger than a reader accepts; order is kept."""
+def test_large_drop_is_split_into_files_and_keeps_its_order(store: SpoolStore, path: Path) -> None:
     ids = [f"j{n:05d}" for n in range(2500)]
     assert len(drop(path, [(Q, a_job(id)) for id in ids])) == 3
     large = NewJob("large", pack_row("send", ["x" * (9 << 20)]))
     assert len(drop(path, [(Q, large), (Q, large._replace(id="larger"))])) == 2
     while ingest(store).files:
         pass
-    assert record(store) == [*ids, "large", "larger"]
+    assert job_ids(store) == [*ids, "large", "larger"]
 
 
-def test_copy_of_a_call_that_may_have_been_done_runs_once(store: SpoolStore, path: Path) -> None:
-    """A line under the mark of an enqueue call: if that call came through after all, the copy adds nothing."""
+def test_file_with_the_idempotency_key_of_a_successful_enqueue_adds_no_job(store: SpoolStore, path: Path) -> None:
     done, lost = IdempotencyKey("lane", 1), IdempotencyKey("lane", 2)
     store.enqueue(Q, [a_job("a")], done)
     store.acknowledge(Q, "w1", [Completed(claim) for claim in claim_all(store, "w1")])
     drop(path, [(Q, a_job("a"))], mark=done, maybe=True)
     drop(path, [(Q, a_job("b"))], mark=lost, maybe=True)
     assert ingest(store) == Ingested(2, 2, 0)
-    assert record(store) == ["b"]
+    assert job_ids(store) == ["b"]
     assert store.enqueue(Q, [a_job("b")], lost).codes == [ResultCode.AGAIN]
 
 
-def test_same_file_dropped_twice_is_two_parcels(store: SpoolStore, path: Path) -> None:
-    """People drop `job.json` again and again: the name is no identity."""
+def test_same_file_dropped_again_is_ingested_again(store: SpoolStore, path: Path) -> None:
     for _ in range(3):
-        put(path, "job.json", '{"job":"send","queue":"mail"}')
+        put_file(path, "job.json", '{"job":"send","queue":"mail"}')
         assert ingest(store) == Ingested(1, 1, 0)
     assert store.stats(Q).counts["pending"] == 3
 
@@ -241,8 +207,11 @@ BAD_LINES = {
     "both": (b'{"job":"x","delay_ms":1,"at":1}', "at, delay_ms: use only one of these keys"),
     "max": (b'{"job":"x","max":0}', "max: expected a whole number from 1"),
     "max huge": (b'{"job":"x","max":99999999999999999999}', "line 1:"),
-    "mark": (b'{"job":"x","mark":["a"]}', "mark: expected [lane, call]"),
-    "mark lane": (b'{"job":"x","mark":["\\ud800",1]}', "mark[0]: a string with a lone surrogate"),
+    "idempotency key": (b'{"job":"x","mark":["a"]}', "mark: expected [lane, call]"),
+    "idempotency key with a surrogate": (
+        b'{"job":"x","mark":["\\ud800",1]}',
+        "mark[0]: a string with a lone surrogate",
+    ),
     "given": (b'{"job":"x","id":"a","given":1}', "given: expected true or false"),
     "twice": (b'{"job":"x","job":"y"}', "'job' appears twice"),
     "nan": (b'{"job":"x","args":[NaN]}', "NaN is not valid JSON"),
@@ -259,23 +228,22 @@ BAD_LINES = {
 
 
 @pytest.mark.parametrize("name", BAD_LINES)
-def test_parcel_with_a_bad_line_is_moved_aside_whole(store: SpoolStore, path: Path, name: str) -> None:
-    """With a reason that names line, place, what was expected and found; its neighbours come through."""
+def test_file_with_an_invalid_line_is_rejected_whole_with_a_reason(store: SpoolStore, path: Path, name: str) -> None:
     data, why = BAD_LINES[name]
-    put(path, "1.json", '{"job":"send","queue":"mail","id":"before"}')
-    put(path, "2.json", data)
-    put(path, "3.json", '{"job":"send","queue":"mail","id":"after"}')
+    put_file(path, "1.json", '{"job":"send","queue":"mail","id":"before"}')
+    put_file(path, "2.json", data)
+    put_file(path, "3.json", '{"job":"send","queue":"mail","id":"after"}')
     assert ingest(store) == Ingested(2, 2, 1)
-    assert record(store) == ["before", "after"]
+    assert job_ids(store) == ["before", "after"]
     assert store.queues() == [Q]
-    assert list(reasons(path)) == ["2.json"]
-    assert why in reasons(path)["2.json"]
+    assert list(rejection_reasons(path)) == ["2.json"]
+    assert why in rejection_reasons(path)["2.json"]
     [kept] = [p for p in (path / "inbox" / "bad").iterdir() if p.suffix != ".why"]
     assert kept.read_bytes() == data
     assert leftovers(path) == []
 
 
-# -- hostile files -------------------------------------------------------------------------------------------------
+# -- unsafe and unreadable files ------------------------------------------------------------------------------------
 
 
 def _link(path: Path, name: str) -> None:
@@ -312,7 +280,7 @@ def _large(path: Path, name: str) -> None:
         file.truncate(17 << 20)
 
 
-HOSTILE: dict[str, tuple[Callable[[Path, str], None], str]] = {
+UNSAFE_FILES: dict[str, tuple[Callable[[Path, str], None], str]] = {
     "symlink": (_link, "expected a regular file, found a symbolic link"),
     "hard link": (_hard_link, "found 2 hard links"),
     "folder": (_folder, "found a directory"),
@@ -322,34 +290,32 @@ HOSTILE: dict[str, tuple[Callable[[Path, str], None], str]] = {
 }
 
 
-@pytest.mark.parametrize("kind", HOSTILE)
-def test_hostile_file_is_moved_aside_and_stops_no_other(store: SpoolStore, path: Path, kind: str) -> None:
-    """It is neither followed, nor waited for, nor read to its end, nor deleted."""
-    make, why = HOSTILE[kind]
-    put(path, "1.json", '{"job":"send","queue":"mail","id":"before"}')
+@pytest.mark.parametrize("kind", UNSAFE_FILES)
+def test_unsafe_file_is_rejected_and_does_not_block_others(store: SpoolStore, path: Path, kind: str) -> None:
+    make, why = UNSAFE_FILES[kind]
+    put_file(path, "1.json", '{"job":"send","queue":"mail","id":"before"}')
     make(path, "2.json")
-    put(path, "3.json", '{"job":"send","queue":"mail","id":"after"}')
+    put_file(path, "3.json", '{"job":"send","queue":"mail","id":"after"}')
     assert ingest(store) == Ingested(2, 2, 1)
-    assert record(store) == ["before", "after"]
-    assert why in reasons(path)["2.json"]
+    assert job_ids(store) == ["before", "after"]
+    assert why in rejection_reasons(path)["2.json"]
     assert leftovers(path) == []
     assert ingest(store) == Ingested(0, 0, 0)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
-def test_file_of_a_stranger_is_moved_aside(store: SpoolStore, path: Path) -> None:
-    put(path, "a.json", '{"job":"send"}')
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can change a file's owner")
+def test_file_of_another_user_is_rejected(store: SpoolStore, path: Path) -> None:
+    put_file(path, "a.json", '{"job":"send"}')
     os.chown(path / "inbox" / "new" / "a.json", 12345, -1)
     assert ingest(store) == Ingested(0, 0, 1)
-    assert "found 12345" in reasons(path)["a.json"]
+    assert "found 12345" in rejection_reasons(path)["a.json"]
 
 
-def test_file_that_can_not_be_read_is_moved_aside(
+def test_unreadable_file_is_rejected_and_does_not_block_others(
     store: SpoolStore, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A bad block under one file stops no other."""
-    put(path, "1.json", '{"job":"send","queue":"mail","id":"a"}')
-    put(path, "2.json", '{"job":"send","queue":"mail","id":"b"}')
+    put_file(path, "1.json", '{"job":"send","queue":"mail","id":"a"}')
+    put_file(path, "2.json", '{"job":"send","queue":"mail","id":"b"}')
     read, calls = os.read, []
 
     def failing(fd: int, n: int) -> bytes:
@@ -360,10 +326,10 @@ def test_file_that_can_not_be_read_is_moved_aside(
 
     monkeypatch.setattr(fs.os, "read", failing)
     assert ingest(store) == Ingested(1, 1, 1)
-    assert "found Input/output error" in reasons(path)["1.json"]
+    assert "found Input/output error" in rejection_reasons(path)["1.json"]
 
 
-STRANGE_NAMES = [
+UNUSUAL_NAMES = [
     "with space",
     "new\nline",
     "semi;colon $(rm -rf)",
@@ -377,244 +343,30 @@ STRANGE_NAMES = [
 ]
 
 
-def test_strange_names_are_only_labels(store: SpoolStore, path: Path) -> None:
-    """A name reaches no shell, no path and no statement. One that begins with a dot is not looked at."""
-    for n, name in enumerate(STRANGE_NAMES):
-        put(path, name, json.dumps({"job": "send", "queue": Q, "id": f"a{n}"}))
-    put(path, "bad name\n", "{")
-    put(path, ".hidden", '{"job":"send","queue":"mail","id":"hidden"}')
+def test_unusual_file_names_are_accepted_and_hidden_files_ignored(store: SpoolStore, path: Path) -> None:
+    for n, name in enumerate(UNUSUAL_NAMES):
+        put_file(path, name, json.dumps({"job": "send", "queue": Q, "id": f"a{n}"}))
+    put_file(path, "bad name\n", "{")
+    put_file(path, ".hidden", '{"job":"send","queue":"mail","id":"hidden"}')
     found = ingest(store)
-    seen = [name for name in STRANGE_NAMES if not name.startswith(".")]
+    seen = [name for name in UNUSUAL_NAMES if not name.startswith(".")]
     assert found == Ingested(len(seen), len(seen), 1)
-    assert sorted(record(store)) == sorted(f"a{n}" for n, name in enumerate(STRANGE_NAMES) if name in seen)
-    assert list(reasons(path)) == ["bad_name_"]
+    assert sorted(job_ids(store)) == sorted(f"a{n}" for n, name in enumerate(UNUSUAL_NAMES) if name in seen)
+    assert list(rejection_reasons(path)) == ["bad_name_"]
 
 
-def test_stranger_under_work_is_moved_aside(store: SpoolStore, path: Path) -> None:
-    """Only the sweeper puts files there: one without its name has no identity."""
+def test_unknown_file_in_the_work_directory_is_rejected(store: SpoolStore, path: Path) -> None:
+    """Only the drain puts files there, under names that serve as idempotency keys."""
     (path / "inbox" / "work" / "job.json").write_text('{"job":"send"}')
     assert ingest(store) == Ingested(0, 0, 1)
     assert (path / "inbox" / "bad" / "job.json").exists()
 
 
-# -- exactly once --------------------------------------------------------------------------------------------------
-
-SWEEP = """
-import sys
-from batchq.spool import SpoolStore
-from tests.support.spools import ingest
-store = SpoolStore(sys.argv[1])
-while ingest(store).files:
-    pass
-"""
-
-
-def _drain(path: Path) -> list[str]:
-    """Runs everything that stands, as a worker that forgets finished jobs at once. Answers what was run."""
-    store = SpoolStore(path)
-    ran = []
-    for queue in store.queues():
-        worker = f"w-{os.urandom(4).hex()}"
-        store.register(queue, worker, 15_000)
-        while claims := store.claim(queue, worker, 480, 0).claims:
-            ran += [json.loads(claim.row)["args"][0] for claim in claims]
-            store.acknowledge(queue, worker, [Completed(claim) for claim in claims])
-    store.close()
-    return ran
-
-
-@pytest.mark.parametrize("point", ["I1", "I2", "T3", "T4", "I4", "I5"])
-def test_sweeper_that_dies_takes_each_job_exactly_once(path: Path, point: str) -> None:
-    """It dies at each point, jobs run and are forgotten in between, and it dies there again before one comes through.
-
-    The jobs have no ids of their own, so only the parcel's mark tells that they came in before.
-    """
-    SpoolStore(path).close()
-    for n in range(3):
-        lines = [{"job": "send", "queue": f"q{m % 2}", "args": [f"{n}.{m}"]} for m in range(20)]
-        put(path, f"{n}.json", "\n".join(json.dumps(line) for line in lines))
-    ran = []
-    for _ in range(2):
-        end_at(point, SWEEP, str(path))
-        ran += _drain(path)
-    store = SpoolStore(path)
-    while ingest(store).files:
-        pass
-    store.close()
-    ran += _drain(path)
-    assert sorted(ran) == sorted(f"{n}.{m}" for n in (0, 1, 2) for m in range(20))
-    assert leftovers(path) == []
-    check_counters(path)
-
-
-@pytest.mark.parametrize("point", ["P1", "P2", "P3", "P4", "P5", "P6"])
-def test_producer_that_dies_leaves_a_whole_parcel_or_none(path: Path, point: str) -> None:
-    """What is not whole is never seen, and is cleared away when nobody can be at it any more."""
-    SpoolStore(path).close()
-    code = """
-    import sys
-    from batchq.job import NewJob
-    from batchq.spool import drop
-    drop(sys.argv[1], [("mail", NewJob(f"a{n}", b'{"job":"send"}')) for n in range(500)])
-    """
-    end_at(point, code, str(path))
-    clock = ManualClock(_now_ms() + 35 * HOUR_MS)
-    store = SpoolStore(path, clock=clock)
-    ingest(store)
-    assert len(record(store)) == (500 if point in ("P5", "P6") else 0)
-    assert len(leftovers(path)) == (0 if point in ("P5", "P6") else 1)
-    clock.advance(2 * HOUR_MS)
-    ingest(store)
-    assert leftovers(path) == []
-    store.close()
-    check_counters(path)
-
-
-def _now_ms() -> int:
-    from batchq.core.clock import SYSTEM
-
-    return SYSTEM.now_us() // 1000
-
-
-def test_failed_drop_leaves_nothing_behind(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """On a full disk the unfinished file is taken away again, and the producer hears why."""
-    SpoolStore(path).close()
-
-    def full(fd: int, data: bytes) -> int:
-        raise OSError(errno.ENOSPC, "No space left on device")
-
-    with monkeypatch.context() as patch:
-        patch.setattr(fs.os, "write", full)
-        with pytest.raises(StoreFull, match="No space left on device"):
-            drop(path, [(Q, a_job())])
-    assert leftovers(path) == []
-
-
-def test_ingest_flushes_the_move_before_the_jobs(
-    store: SpoolStore, path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A power cut could put the file back to new/ while its jobs are in: then it would come in under another name.
-    And the jobs are flushed before the file goes, in every mode."""
-    store.close()
-    store = SpoolStore(path, durability="process")
-    put(path, "a.json", '{"job":"send","queue":"mail"}')
-    seen: list[str] = []
-    flush_dir, flush, remove = fs.flush_dir, fs.flush, fs.remove
-    monkeypatch.setattr(fs, "flush_dir", lambda p: (seen.append(f"dir {os.path.basename(p)}"), flush_dir(p))[1])
-    monkeypatch.setattr(fs, "flush", lambda fd: (seen.append("log"), flush(fd))[1])
-    monkeypatch.setattr(fs, "remove", lambda p: (seen.append("unlink"), remove(p))[1] if "/work/" in p else remove(p))
-    monkeypatch.setattr(fs, "passed", lambda point: seen.append(point) if point == "T4" else None)
-    assert ingest(store).jobs == 1
-    assert seen[-5:] == ["dir work", "dir new", "T4", "log", "unlink"]
-    store.close()
-
-
-def test_marks_of_parcels_do_not_gather(store: SpoolStore, path: Path) -> None:
-    """Each goes with the next step, when its file is gone for good: one file a second for a week is 600,000."""
-    for n in range(20):
-        put(path, "a.json", json.dumps({"job": "send", "queue": f"q{n % 2}"}))
-        ingest(store)
-    assert store._database.query("SELECT count(*) FROM mark") == [(1,)]
-
-
-def test_parcel_whose_mark_may_be_forgotten_is_moved_aside(path: Path, clock: ManualClock) -> None:
-    """It stood under work/ for longer than marks are kept: nobody knows whether its jobs are in. A person decides."""
-    store = SpoolStore(path, clock=clock, limits=RetentionPeriods(mark_ttl_ms=HOUR_MS))
-    put(path, "a.json", '{"job":"send","queue":"mail"}')
-    inbox.Inbox(path, clock).take(10, bool)
-    clock.advance(HOUR_MS)
-    assert ingest(store) == Ingested(0, 0, 1)
-    assert "longer than mark_ttl" in reasons(path)["a.json"]
-    store.close()
-
-
-def test_one_sweeper_at_a_time(store: SpoolStore, path: Path) -> None:
-    """While one is at it, others do nothing; when it dies, the next one goes on."""
-    lock = fs.open_lock(str(path / "sweep"))
-    assert fs.try_lock(lock)
-    put(path, "a.json", '{"job":"send","queue":"mail"}')
-    assert ingest(store) == Ingested(0, 0, 0)
-    fs.close(lock)
-    assert ingest(store) == Ingested(1, 1, 0)
-
-
-def test_many_sweepers_and_many_producers(path: Path) -> None:
-    """Three processes drop, three sweep, all at once: every job comes in once."""
-    SpoolStore(path).close()
-
-    def produce(name: str) -> None:
-        for n in range(40):
-            drop(path, [(Q, a_job(f"{name}-{n}-{m}")) for m in range(5)])
-
-    def sweep() -> None:
-        store = SpoolStore(path)
-        while store.stats(Q).totals["enqueued"] < 3 * 40 * 5:
-            ingest(store)
-
-    children = [fork(lambda n=n: produce(f"p{n}")) for n in range(3)] + [fork(sweep) for _ in range(3)]
-    assert [wait(child, 60) for child in children] == [0] * 6
-    store = SpoolStore(path)
-    assert store.stats(Q).totals["enqueued"] == len(set(record(store))) == 600
-    store.close()
-    assert leftovers(path) == []
-    check_counters(path)
-
-
-def test_sweep_is_bounded(store: SpoolStore, path: Path) -> None:
-    """It comes back before a master would miss a renewal; called again it goes on."""
-    for _ in range(8):
-        drop(path, [(Q, a_job()) for _ in range(1000)])
-    taken = [ingest(store) for _ in range(3)]
-    assert [found.jobs for found in taken] == [5000, 3000, 0]
-
-
-@pytest.mark.parametrize(("limit", "files"), [({"files": 2}, 2), ({"size": 1}, 1), ({"seconds": 0}, 1)])
-def test_every_limit_of_a_run_leaves_the_rest_for_later(store, path, clock, limit, files):
-    for _ in range(3):
-        drop(path, [(Q, a_job()) for _ in range(1000)])
-    drain = DatabaseDrain(store, path, RetentionPeriods(), clock=clock)
-    assert drain.run(**limit).files == files
-    assert drain.run().files == 3 - files
-
-
-def test_key_is_kept_until_the_deletion_of_its_file_is_synced(store, path):
-    """A power failure can bring back every file that one run deleted."""
-    for _ in range(3):
-        drop(path, [(Q, a_job()) for _ in range(1000)])
-    assert ingest(store).files == 3
-    assert store._database.query("SELECT count(*) FROM mark") == [(3,)]
-
-
-def test_file_that_the_store_refuses_does_not_stop_the_others(store, path, clock):
-    put(path, "a.json", json.dumps({"job": "send", "queue": Q, "id": "a"}))
-    put(path, "b.json", json.dumps({"job": "send", "queue": Q, "since": 0, "delay_ms": 2**41 - 2}))
-    put(path, "c.json", json.dumps({"job": "send", "queue": Q, "id": "c"}))
-    # The store's clock is ahead of the drain's, so the second job is due later than it can represent.
-    assert DatabaseDrain(store, path, RetentionPeriods(), clock=ManualClock(store.now_ms() - 1000)).run() == Ingested(
-        2, 2, 1
-    )
-    assert record(store) == ["a", "c"]
-    assert "the latest possible" in reasons(path)["b.json"]
-
-
-def test_full_disk_leaves_the_files_where_they_are(
-    store: SpoolStore, path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    put(path, "a.json", '{"job":"send","queue":"mail"}')
-    with monkeypatch.context() as patch:
-        patch.setattr(fs, "free_bytes", lambda path: 0)
-        with pytest.raises(StoreFull):
-            ingest(store)
-    assert inbox.census(path) == inbox.Census(1, 1, 0)
-    assert ingest(store) == Ingested(1, 1, 0)
-
-
-def test_drop_refuses_a_queue_that_is_none(path: Path) -> None:
+def test_drop_refuses_an_invalid_queue_name(path: Path) -> None:
     with pytest.raises(ConfigError, match="is not a valid queue name"):
         drop(path, [("a/b", a_job())])
 
 
-def test_census_of_nothing(tmp_path: Path) -> None:
-    """Asking makes no directory."""
+def test_census_of_a_missing_spool_is_empty_and_creates_nothing(tmp_path: Path) -> None:
     assert inbox.census(tmp_path / "none") == inbox.Census(0, 0, 0)
     assert not (tmp_path / "none").exists()

@@ -1,4 +1,4 @@
-"""Processes are killed at random while they enqueue, drop, sweep, claim and settle: at the end the books are exact."""
+"""Producers, workers and masters on one spool are killed at random."""
 
 from __future__ import annotations
 
@@ -18,11 +18,11 @@ from batchq.spool import SpoolStore, drop
 from tests.support.spools import check_counters, fork, ingest, wait_for
 
 QUEUE = "torture"
-#: One file for each thing that a process promises or does, a line a job.
+#: The names of the log files, which have one job id per line.
 ACCEPTED, STARTED = "accepted", "started"
 
 
-class Note:
+class IdLog:
     """Appends lines to a file. SIGKILL can end a write at a page boundary, so lines are padded to 64 bytes."""
 
     def __init__(self, path: Path) -> None:
@@ -33,9 +33,9 @@ class Note:
 
 
 def producer(folder: Path, name: str) -> None:
-    """Enqueues under marks, sends every third call twice, and drops every fifth batch as a file."""
+    """Enqueue with idempotency keys, repeat every third call, and write every fifth batch to the inbox."""
     store = SpoolStore(folder / "s")
-    note = Note(folder / ACCEPTED)
+    id_log = IdLog(folder / ACCEPTED)
     rng = random.Random(name)
     for n in range(10**9):
         names = [f"{name}-{n}-{m}" for m in range(rng.choice((1, 3, 40)))]
@@ -44,41 +44,41 @@ def producer(folder: Path, name: str) -> None:
         if n % 5 == 0:
             drop(folder / "s", [(QUEUE, job) for job in jobs])
         else:
-            words = store.enqueue(QUEUE, jobs, IdempotencyKey(name, n)).codes
-            assert set(words) == {ResultCode.OK}, words
+            codes = store.enqueue(QUEUE, jobs, IdempotencyKey(name, n)).codes
+            assert set(codes) == {ResultCode.OK}, codes
             if n % 3 == 0:
                 assert set(store.enqueue(QUEUE, jobs, IdempotencyKey(name, n)).codes) == {ResultCode.AGAIN}
-        note.lines(names)
+        id_log.lines(names)
         time.sleep(rng.random() * 0.002)
 
 
 def worker(folder: Path, name: str) -> None:
-    """Claims and settles in one transaction, each in its own batch size; some attempts fail, some are given back."""
+    """Claim and acknowledge in one transaction. Some attempts fail and some claims are released."""
     store = SpoolStore(folder / "s")
-    note = Note(folder / STARTED)
+    id_log = IdLog(folder / STARTED)
     rng = random.Random(name)
     size = rng.choice((1, 8, 64))
     store.register(QUEUE, name, 60_000)
     outcomes: list[Outcome] = []
     while True:
-        answer = store.exchange(QUEUE, name, outcomes, size, 0)
-        assert set(answer.words) <= {ResultCode.OK}, answer.words
-        assert answer.claimed.word is ResultCode.OK, answer
-        outcomes = [_outcome(claim, rng) for claim in answer.claimed.claims]
-        note.lines([out.claim.id for out in outcomes if isinstance(out, Completed)])
+        reply = store.exchange(QUEUE, name, outcomes, size, 0)
+        assert set(reply.words) <= {ResultCode.OK}, reply.words
+        assert reply.claimed.word is ResultCode.OK, reply
+        outcomes = [_outcome(claim, rng) for claim in reply.claimed.claims]
+        id_log.lines([out.claim.id for out in outcomes if isinstance(out, Completed)])
         if not outcomes:
             time.sleep(0.002)
 
 
 def _outcome(claim: Claim, rng: random.Random) -> Outcome:
-    dice = rng.random()
-    if dice < 0.05:
+    roll = rng.random()
+    if roll < 0.05:
         return Retried(claim, 10, 10**6, pack_error("E", "boom", attempt=claim.attempt, at_ms=1))
-    return Released(claim) if dice < 0.08 else Completed(claim)
+    return Released(claim) if roll < 0.08 else Completed(claim)
 
 
-def sweeper(folder: Path, name: str) -> None:
-    """What a master does: takes the inbox, promotes what is due, publishes."""
+def master(folder: Path, name: str) -> None:
+    """Ingest the inbox, promote due jobs and publish a status, as a master does."""
     store = SpoolStore(folder / "s")
     while True:
         ingest(store)
@@ -88,7 +88,7 @@ def sweeper(folder: Path, name: str) -> None:
 
 
 def reap(store: SpoolStore, name: str, rng: random.Random) -> None:
-    """What a master does for a dead worker: the first claim may have run, the others are given back."""
+    """Recover a dead worker's claims: the first may have started, and the others are released."""
     sealed = store.seal(QUEUE, name)
     if sealed.word is ResultCode.UNKNOWN:
         return
@@ -102,10 +102,10 @@ def reap(store: SpoolStore, name: str, rng: random.Random) -> None:
         assert store.reap(QUEUE, name) == 0
 
 
-def torture(folder: Path, kills: int, seed: int) -> None:
-    """Runs all of them and kills so many, one after the other."""
+def run_with_kills(folder: Path, kills: int, seed: int) -> None:
+    """Start all processes, then repeatedly kill and replace a random one."""
     rng = random.Random(seed)
-    kinds: list[Callable[[Path, str], None]] = [producer, producer, worker, worker, worker, sweeper]
+    kinds: list[Callable[[Path, str], None]] = [producer, producer, worker, worker, worker, master]
     running: dict[int, tuple[Callable[[Path, str], None], str]] = {}
     started = 0
     store = SpoolStore(folder / "s")
@@ -125,7 +125,7 @@ def torture(folder: Path, kills: int, seed: int) -> None:
             os.kill(pid, signal.SIGKILL)
             status = os.waitpid(pid, 0)[1]
             kind, name = running.pop(pid)
-            # One that ended by itself has found a fault.
+            # A process that exited by itself has hit an error.
             assert os.WIFSIGNALED(status), (name, os.waitstatus_to_exitcode(status))
             if kind is worker:
                 reap(store, name, rng)
@@ -143,9 +143,9 @@ def torture(folder: Path, kills: int, seed: int) -> None:
 
 
 def finish(folder: Path) -> None:
-    """Works off what is left, as a last worker that nobody kills."""
+    """Complete the remaining jobs."""
     store = SpoolStore(folder / "s")
-    note = Note(folder / STARTED)
+    id_log = IdLog(folder / STARTED)
     store.register(QUEUE, "last", 60_000)
     deadline = SYSTEM.monotonic() + 60
     while ingest(store).files:
@@ -154,7 +154,7 @@ def finish(folder: Path) -> None:
         assert SYSTEM.monotonic() < deadline
         store.promote(QUEUE)
         claims = store.claim(QUEUE, "last", 480, 0).claims
-        note.lines([claim.id for claim in claims])
+        id_log.lines([claim.id for claim in claims])
         store.acknowledge(QUEUE, "last", [Completed(claim) for claim in claims])
         if not claims and not store.jobs(QUEUE, State.DELAYED, limit=1).jobs:
             break
@@ -164,9 +164,8 @@ def finish(folder: Path) -> None:
 @pytest.mark.parametrize("kills", [50, pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.timeout(600)])])
 @pytest.mark.process
 def test_killed_processes_lose_nothing_and_finish_nothing_twice(tmp_path: Path, kills: int) -> None:
-    """What was accepted has run, each job is completed once, and every count is exact."""
     SpoolStore(tmp_path / "s").close()
-    torture(tmp_path, kills, seed=random.randrange(10**6))
+    run_with_kills(tmp_path, kills, seed=random.randrange(10**6))
     finish(tmp_path)
     check_counters(tmp_path / "s")
     store = SpoolStore(tmp_path / "s")
@@ -176,7 +175,7 @@ def test_killed_processes_lose_nothing_and_finish_nothing_twice(tmp_path: Path, 
     started = (tmp_path / STARTED).read_text().split()
     assert len(accepted) == len(set(accepted))
     assert set(accepted) <= set(started), "accepted and lost"
-    # A killed producer may have come through without a word; a killed worker runs a job again. No job completes twice.
+    # A killed producer may not have logged its jobs, and a killed worker's jobs run again. No job completes twice.
     assert stats.totals["completed"] == stats.totals["enqueued"] == len(set(started))
     assert stats.totals["fenced"] == 0
     assert store.leases(QUEUE).ends.keys() == {"last"}

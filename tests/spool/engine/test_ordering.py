@@ -49,7 +49,7 @@ def backlog(store):
 
 
 @pytest.mark.parametrize("policy", [{"group": "g"}, {"sequence": "s"}])
-def test_first_stored_job_with_an_order_raises_the_schema_version(store, policy):
+def test_first_job_with_a_group_or_sequence_raises_the_schema_version(store, policy):
     store.enqueue(Q, [job("plain"), job("unique", key="send k")])
     store.enqueue(Q, [job("duplicate", key="send k", **policy)])
     with pytest.raises(QueueFull):

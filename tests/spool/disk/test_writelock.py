@@ -1,4 +1,4 @@
-"""The gate: who holds it is told, and whoever may give up does."""
+"""The spool's write lock: timeouts, fairness, and reports of the process that holds it."""
 
 from __future__ import annotations
 
@@ -21,8 +21,8 @@ from batchq.spool.disk import wal, writelock
 from batchq.spool.tools.check import Level, check
 from tests.support.spools import Q, a_job, check_counters, fork, wait, wait_for
 
-#: Begins a transaction and stops itself inside the gate, as a debugger or SIGSTOP would.
-STOPS_INSIDE = """
+#: Stops itself while it holds the write lock, as if a debugger had paused it.
+STOPS_WITH_LOCK = """
 import os, signal, sys
 from batchq.spool import SpoolStore
 from batchq.spool.disk import fs
@@ -42,8 +42,8 @@ def path(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def stopped(path: Path) -> Iterator[int]:
-    """A process that is stopped inside the gate; it goes on at the end of the test."""
-    process = subprocess.Popen([sys.executable, "-c", STOPS_INSIDE, str(path)])
+    """Yield the pid of a stopped process that holds the write lock, and resume it after the test."""
+    process = subprocess.Popen([sys.executable, "-c", STOPS_WITH_LOCK, str(path)])
     try:
         pid, status = os.waitpid(process.pid, os.WUNTRACED)
         assert pid == process.pid
@@ -54,57 +54,56 @@ def stopped(path: Path) -> Iterator[int]:
         assert process.wait(20) == 0
 
 
-linux = pytest.mark.skipif(sys.platform != "linux", reason="NAMES NOBODY: no /proc/locks here")
+linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc/locks to identify the lock holder")
 
 
 @linux
-def test_stopped_holder_is_named_to_those_who_wait(
+def test_waiting_writer_logs_the_stopped_lock_holder(
     path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A writer that was at it already waits for as long as it takes, and its log says for whom."""
     monkeypatch.setattr(writelock, "HELD_S", 0.2)
     monkeypatch.setattr(writelock, "_CHECK_S", 0.05)
     caplog.set_level(logging.WARNING, "batchq")
     store = SpoolStore(path)
-    process = subprocess.Popen([sys.executable, "-c", STOPS_INSIDE, str(path)])
+    process = subprocess.Popen([sys.executable, "-c", STOPS_WITH_LOCK, str(path)])
     assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
-    words: list[ResultCode] = []
-    writer = threading.Thread(target=lambda: words.extend(store.enqueue(Q, [a_job("waits")]).codes))
+    codes: list[ResultCode] = []
+    writer = threading.Thread(target=lambda: codes.extend(store.enqueue(Q, [a_job("waits")]).codes))
     writer.start()
     try:
-        wait_for(lambda: "gate_held" in caplog.text, "the holder is named")
+        wait_for(lambda: "gate_held" in caplog.text, "the holder is logged")
         assert f"pid {process.pid} ({sys.executable}" in caplog.text
         assert ", stopped)" in caplog.text
         assert "holds the spool's write lock" in caplog.text
-        # Told once, not at every look.
+        # The holder is logged once, not at every check.
         assert caplog.text.count("gate_held") == 1
     finally:
         process.send_signal(signal.SIGCONT)
         assert process.wait(20) == 0
         writer.join(20)
-    assert words == [ResultCode.OK]
+    assert codes == [ResultCode.OK]
     assert "gate_free" in caplog.text
     store.close()
     check_counters(path)
 
 
 @linux
-def test_opening_behind_a_stopped_holder_fails_and_names_it(
+def test_opening_times_out_and_names_the_stopped_lock_holder(
     path: Path, stopped: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A command must not hang without a word. What gave up holds nothing later."""
     monkeypatch.setattr(writelock, "OPEN_S", 0.2)
     with pytest.raises(StoreUnavailable, match=rf"(?s)held for more than 0\.2 s by pid {stopped} \(.*, stopped\)"):
         SpoolStore(path)
-    # Nor does a look whether all is well.
+    # The check reports the holder too, instead of hanging.
     [fault] = [one for one in check(str(path)) if one.level is Level.FAULT]
     assert f"by pid {stopped} (" in fault.text
 
 
-def test_after_the_holder_goes_on_all_is_well(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The thread that still stands in the queue for one that gave up gives the lock back at once."""
+def test_timed_out_attempts_do_not_keep_the_lock_after_the_holder_resumes(
+    path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(writelock, "OPEN_S", 0.1)
-    process = subprocess.Popen([sys.executable, "-c", STOPS_INSIDE, str(path)])
+    process = subprocess.Popen([sys.executable, "-c", STOPS_WITH_LOCK, str(path)])
     assert os.WIFSTOPPED(os.waitpid(process.pid, os.WUNTRACED)[1])
     for _ in range(3):
         with pytest.raises(StoreUnavailable, match="held for more than"):
@@ -119,8 +118,7 @@ def test_after_the_holder_goes_on_all_is_well(path: Path, monkeypatch: pytest.Mo
     check_counters(path)
 
 
-def test_no_thread_is_running_at_a_fork(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Those who wait for the gate are watched by a thread: it ends before a fork, on either side one begins anew."""
+def test_lock_watcher_thread_stops_before_a_fork(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writelock, "_CHECK_S", 30.0)
     store = SpoolStore(path)
     other = writelock.WriteLock(str(path / "gate"))
@@ -128,7 +126,7 @@ def test_no_thread_is_running_at_a_fork(path: Path, monkeypatch: pytest.MonkeyPa
     other.lock()
     writer = threading.Thread(target=lambda: store.enqueue(Q, [a_job()]))
     writer.start()
-    wait_for(lambda: writelock._watcher.get().thread is not None, "somebody waits")
+    wait_for(lambda: writelock._watcher.get().thread is not None, "the writer waits")
     other.unlock()
     writer.join(20)
 
@@ -143,7 +141,7 @@ def test_no_thread_is_running_at_a_fork(path: Path, monkeypatch: pytest.MonkeyPa
     store.close()
 
 
-def test_no_writer_starves_while_others_write_without_a_pause(path: Path) -> None:
+def test_no_writer_starves_under_continuous_writes(path: Path) -> None:
     """Each of eight processes keeps writing until all of them have completed 50 writes."""
     SpoolStore(path).close()
 
@@ -161,11 +159,9 @@ def test_no_writer_starves_while_others_write_without_a_pause(path: Path) -> Non
         assert store.stats(Q).counts["pending"] == 400
 
 
-def test_long_reader_is_named_and_the_log_stays_bounded(
+def test_long_reader_is_logged_and_enqueue_is_refused_at_the_wal_limit(
     path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    """A shell that reads in one transaction keeps the log from beginning anew: it is told who, and from some size on
-    nothing more is accepted. Claims go on, and when it has gone the log is small again."""
     monkeypatch.setattr(wal, "WARN_BYTES", 8 << 20)
     monkeypatch.setattr(wal, "MAX_BYTES", 24 << 20)
     caplog.set_level(logging.WARNING, "batchq")
@@ -180,13 +176,13 @@ def test_long_reader_is_named_and_the_log_stays_bounded(
     assert reader.stdout.readline() == b"[(1,)]\n"
     row = b'{"job":"x","args":["' + b"y" * 60_000 + b'"]}'
 
-    def enqueue_on() -> None:
+    def keep_enqueueing() -> None:
         for _ in range(1000):
             store._database._room_until = 0.0
             store.enqueue(Q, [a_job()._replace(row=row)])
 
     with pytest.raises(StoreFull, match="a long read transaction"):
-        enqueue_on()
+        keep_enqueueing()
     assert "log_grows" in caplog.text
     if sys.platform == "linux":
         assert f"pid {reader.pid} " in caplog.text

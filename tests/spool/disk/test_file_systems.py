@@ -1,4 +1,4 @@
-"""Hostile places: a full disk, no inodes, too few descriptors, read-only; what can go on there goes on."""
+"""The spool under system faults: a full or read-only disk, no inodes or descriptors, and clock jumps."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from tests.support.spools import LEASE_MS, Q, a_job, check_counters, claim_all, 
 
 
 def finish_all(store: SpoolStore, worker: str) -> int:
-    """Claims and settles all that stands, every tenth first attempt with an error."""
+    """Complete every job and return their number. Every tenth first attempt fails."""
     store.register(Q, worker, LEASE_MS)
     done = 0
     error = pack_error("ValueError", "x" * 500, attempt=1, at_ms=1)
@@ -35,8 +35,7 @@ def finish_all(store: SpoolStore, worker: str) -> int:
     return done
 
 
-def test_full_disk_refuses_enqueue_and_all_that_stands_is_finished(tmp_path: Path) -> None:
-    """Not a byte is left: the ballast makes room for claims, results and errors; enqueue and drops say why not."""
+def test_full_disk_refuses_new_jobs_and_the_reserve_lets_existing_jobs_finish(tmp_path: Path) -> None:
     with small(tmp_path / "disk") as disk:
         store = SpoolStore(disk / "s")
         store.enqueue(Q, [a_job() for _ in range(3000)])
@@ -54,8 +53,7 @@ def test_full_disk_refuses_enqueue_and_all_that_stands_is_finished(tmp_path: Pat
         check_counters(disk / "s")
 
 
-def test_pool_starts_on_a_full_disk(tmp_path: Path) -> None:
-    """Nobody has it open, so the log must be made anew; what stands is finished, and later there is a ballast again."""
+def test_store_opens_on_a_full_disk_and_restores_the_reserve_later(tmp_path: Path) -> None:
     with small(tmp_path / "disk") as disk:
         store = SpoolStore(disk / "s")
         store.enqueue(Q, [a_job() for _ in range(200)])
@@ -76,17 +74,17 @@ def test_pool_starts_on_a_full_disk(tmp_path: Path) -> None:
         check_counters(disk / "s")
 
 
-def test_worker_waits_for_room_where_not_even_the_ballast_helps(
+def test_acknowledge_retries_on_a_full_disk_under_an_outage_policy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What it has finished must not run again for want of a note. It says so, and ends when it is told to."""
+    """A finished job must not run again because its outcome could not be stored."""
     from batchq.spool import store as module
 
     store = SpoolStore(tmp_path / "s")
     store.enqueue(Q, [a_job("a"), a_job("b")])
     claims = claim_all(store, "w1")
     db = store._database._opened()
-    looked = 0
+    retries = 0
 
     def full(point: str) -> None:
         if point == "T3":
@@ -95,9 +93,9 @@ def test_worker_waits_for_room_where_not_even_the_ballast_helps(
             raise error
 
     def give_up() -> bool:
-        nonlocal looked
-        looked += 1
-        if looked == 3:
+        nonlocal retries
+        retries += 1
+        if retries == 3:
             monkeypatch.undo()
         return False
 
@@ -107,14 +105,14 @@ def test_worker_waits_for_room_where_not_even_the_ballast_helps(
         store.acknowledge(Q, "w1", [Completed(claims[0])])
     store.set_outage_policy(OutagePolicy(retry_until=give_up))
     assert store.acknowledge(Q, "w1", [Completed(claims[0])]) == [ResultCode.OK]
-    assert looked == 3
+    assert retries == 3
     assert not db.in_transaction
     store.close()
     check_counters(tmp_path / "s")
 
 
-def test_without_inodes_work_goes_on(tmp_path: Path) -> None:
-    """No file can be made: neither the log nor a FIFO to wait on. The ballast gives both."""
+def test_jobs_finish_without_free_inodes(tmp_path: Path) -> None:
+    """The reserve frees inodes for the WAL and the FIFO."""
     with small(tmp_path / "disk", inodes=80) as disk:
         store = SpoolStore(disk / "s")
         store.enqueue(Q, [a_job() for _ in range(50)])
@@ -132,8 +130,7 @@ def test_without_inodes_work_goes_on(tmp_path: Path) -> None:
         check_counters(disk / "s")
 
 
-def test_read_only_disk_is_said_to_be_so(tmp_path: Path) -> None:
-    """No traceback, no half a spool: one error that names the place."""
+def test_read_only_disk_raises_store_unavailable(tmp_path: Path) -> None:
     with small(tmp_path / "disk") as disk:
         SpoolStore(disk / "s").close()
         remount(disk, "ro")
@@ -145,8 +142,7 @@ def test_read_only_disk_is_said_to_be_so(tmp_path: Path) -> None:
             SpoolStore(disk / "new")
 
 
-def test_too_few_descriptors_are_an_error_that_passes(tmp_path: Path) -> None:
-    """EMFILE at any moment: an error of this call, no file is moved aside for it, and all is well afterwards."""
+def test_running_out_of_descriptors_fails_the_call_without_lasting_damage(tmp_path: Path) -> None:
     code = """
     import os, resource, sys
     from batchq.errors import StoreError
@@ -189,12 +185,11 @@ def test_too_few_descriptors_are_an_error_that_passes(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
     pending, descriptors = map(int, done.stdout.split())
     assert pending >= 4
-    assert descriptors < 15, "descriptors leak on the way of an error"
+    assert descriptors < 15, "descriptors leak when a call fails"
     check_counters(tmp_path / "s")
 
 
-def test_clock_that_jumps_loses_nothing_and_runs_nothing_early(tmp_path: Path) -> None:
-    """An hour back, then a day on: order, claims, tokens and files in the inbox are not of the clock."""
+def test_clock_jumps_lose_no_job_and_start_none_early(tmp_path: Path) -> None:
     clock = ManualClock()
     store = SpoolStore(tmp_path / "s", clock=clock)
     store.enqueue(Q, [a_job("first"), a_job("later", delay_ms=60_000)])
@@ -204,17 +199,17 @@ def test_clock_that_jumps_loses_nothing_and_runs_nothing_early(tmp_path: Path) -
     drop(tmp_path / "s", [(Q, a_job("file"))], clock=clock)
     assert ingest(store) == Ingested(1, 1, 0)
     store.enqueue(Q, [a_job("second", delay_ms=0)])
-    # Late by the jump, for its time is one of the clock; never early.
+    # The jump makes the delayed job late, but never early.
     store.promote(Q)
     assert [one.id for one in store.claim(Q, "w1", 9, 1).claims] == ["file", "second"]
-    # A lease from before the jump would stand for an hour more.
+    # Without a renewal, the lease would last an extra hour.
     store.renew(Q, ["w1"], LEASE_MS)
     assert store.leases(Q).ends["w1"] <= store.now_ms() + LEASE_MS
     assert store.acknowledge(Q, "w1", [Completed(claim)]) == [ResultCode.OK]
     clock.jump(due - 1 - store.now_ms())
     assert store.promote(Q).moved == 0
     clock.jump(86_400_000)
-    # Whose lease is over by a jump is still served: only a reaper with a clock of its own decides.
+    # A worker whose lease expired through the jump can still claim. Only a reaper ends a lease.
     assert [one.id for one in store.claim(Q, "w1", 9, 2).claims] == ["later"]
     assert store.stats(Q).counts["active"] == 3
     store.close()

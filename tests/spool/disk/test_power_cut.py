@@ -1,8 +1,4 @@
-"""A power cut: everything is stopped, what has reached the disk is copied, mounted, and opened.
-
-The disk is a file that holds a journaled ext4: what its own file system has not sent there is lost, as it would be. It
-does not model a disk that lies about its cache.
-"""
+"""Durability in a power failure, simulated by copying the image of a mounted ext4 file system."""
 
 from __future__ import annotations
 
@@ -31,20 +27,20 @@ MIB = 96
 
 @contextmanager
 def disk(folder: Path, image: Path) -> Iterator[Path]:
-    """The image, mounted with a journal."""
+    """Mount the image as a journaled ext4. This does not model a disk that ignores cache flushes."""
     if shutil.which("mkfs.ext4") is None:
-        pytest.skip("CUTS NO POWER: needs mkfs.ext4; durability is not tested here")
+        pytest.skip("needs mkfs.ext4 to simulate a power failure")
     if not image.exists():
         with image.open("wb") as file:
             file.truncate(MIB << 20)
         subprocess.run(["mkfs.ext4", "-q", "-F", str(image)], check=True, capture_output=True)
-    # A journal that is written each minute: nothing is saved by its timer alone.
-    with mounted(folder, "-o", "loop,commit=60", str(image)) as place:
-        yield place
+    # A commit interval of 60 s keeps the journal's timer from saving anything.
+    with mounted(folder, "-o", "loop,commit=60", str(image)) as mount_point:
+        yield mount_point
 
 
-class Note:
-    """What was promised, written outside of the disk whose power is cut."""
+class IdLog:
+    """Append job ids to a file outside the disk that loses power."""
 
     def __init__(self, path: Path) -> None:
         self._fd = os.open(path, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
@@ -53,25 +49,25 @@ class Note:
         os.write(self._fd, "".join(f"{name}\n" for name in names).encode())
 
 
-def produce(spool: Path, notes: Path, name: str, durability: Durability) -> None:
-    """Enqueues one by one and in batches, and drops files."""
+def produce(spool: Path, logs: Path, name: str, durability: Durability) -> None:
+    """Enqueue single jobs and batches, and write inbox files."""
     store = SpoolStore(spool, durability=durability)
-    accepted = Note(notes / "accepted")
+    accepted = IdLog(logs / "accepted")
     for n in range(10**9):
         ids = [f"{name}-{n}-{m}" for m in range(1 + n % 3)]
         jobs = [NewJob(id, pack_row("x", [id])) for id in ids]
         if n % 5 == 4:
             drop(spool, [(Q, job) for job in jobs])
-            Note(notes / "dropped")(ids)
+            IdLog(logs / "dropped")(ids)
         else:
             assert set(store.enqueue(Q, jobs).codes) == {ResultCode.OK}
             accepted(ids)
 
 
-def consume(spool: Path, notes: Path, durability: Durability) -> None:
-    """Takes files in, claims, settles."""
+def consume(spool: Path, logs: Path, durability: Durability) -> None:
+    """Ingest files, and claim and acknowledge jobs."""
     store = SpoolStore(spool, durability=durability)
-    started, completed = Note(notes / "started"), Note(notes / "completed")
+    started, completed = IdLog(logs / "started"), IdLog(logs / "completed")
     store.register(Q, "w", 60_000)
     while True:
         ingest(store)
@@ -82,53 +78,56 @@ def consume(spool: Path, notes: Path, durability: Durability) -> None:
         time.sleep(0.005)
 
 
-def noted(path: Path) -> set[str]:
+def read_ids(path: Path) -> set[str]:
     return set(path.read_text().split()) if path.exists() else set()
 
 
 @pytest.mark.parametrize("durability", ["power", "strict", "process"])
-def test_power_cut_takes_no_more_than_the_mode_says(tmp_path: Path, durability: Durability) -> None:
-    """power: nothing accepted. strict: nothing acknowledged. process: the tail. None: a torn ledger or file."""
+def test_power_failure_loses_no_more_than_the_durability_mode_allows(tmp_path: Path, durability: Durability) -> None:
     image, after = tmp_path / "image", tmp_path / "after"
-    notes = tmp_path / "notes"
-    notes.mkdir()
-    with disk(tmp_path / "disk", image) as place:
-        spool = place / "s"
+    logs = tmp_path / "notes"
+    logs.mkdir()
+    with disk(tmp_path / "disk", image) as mount_point:
+        spool = mount_point / "s"
         SpoolStore(spool).close()
-        subprocess.run(["sync", "-f", str(place)], check=True)
-        children = [fork(lambda n=n: produce(spool, notes, f"p{n}", durability)) for n in range(2)]
-        children.append(fork(lambda: consume(spool, notes, durability)))
+        subprocess.run(["sync", "-f", str(mount_point)], check=True)
+        children = [fork(lambda n=n: produce(spool, logs, f"p{n}", durability)) for n in range(2)]
+        children.append(fork(lambda: consume(spool, logs, durability)))
         try:
             wait_for(
-                lambda: len(noted(notes / "completed")) > 150 and len(noted(notes / "dropped")) > 20, "some work", 60
+                lambda: len(read_ids(logs / "completed")) > 150 and len(read_ids(logs / "dropped")) > 20,
+                "enough jobs",
+                60,
             )
             for pid in children:
                 freeze(pid)
-            # What was promised by now is what the cut must not take.
-            promised = {name: noted(notes / name) for name in ("accepted", "dropped", "started", "completed")}
+            # Record which calls had returned before the power failure.
+            promised = {name: read_ids(logs / name) for name in ("accepted", "dropped", "started", "completed")}
             shutil.copyfile(image, after)
         finally:
             for pid in children:
                 os.kill(pid, signal.SIGKILL)
                 os.waitpid(pid, 0)
-    with disk(tmp_path / "again", after) as place:
-        spool = place / "s"
+    with disk(tmp_path / "again", after) as mount_point:
+        spool = mount_point / "s"
         found = [one for one in check(str(spool)) if one.level is not Level.NOTE]
         assert not found
         check_counters(spool)
         store = SpoolStore(spool)
         while inbox.census(spool).files:
             ingest(store)
-        record = {id for (id,) in store._database.query("SELECT id FROM job")}
-        lost = (promised["accepted"] | promised["dropped"]) - record - promised["started"]
-        again = promised["completed"] & record
-        print(f"{durability}: { ({k: len(v) for k, v in promised.items()}) }, lost {len(lost)}, run again {len(again)}")
+        stored = {id for (id,) in store._database.query("SELECT id FROM job")}
+        lost = (promised["accepted"] | promised["dropped"]) - stored - promised["started"]
+        repeated = promised["completed"] & stored
+        print(
+            f"{durability}: { ({k: len(v) for k, v in promised.items()}) }, lost {len(lost)}, run again {len(repeated)}"
+        )
         # Files are flushed in every mode.
         assert not lost & promised["dropped"]
         if durability != "process":
             assert not lost
         if durability == "strict":
-            assert not again
+            assert not repeated
         assert os.listdir(spool / "inbox" / "bad") == []
         store.close()
         check_counters(spool)

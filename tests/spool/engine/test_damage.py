@@ -1,4 +1,4 @@
-"""One damaged job record goes to dead while the other jobs run and reads keep working."""
+"""Damaged job records are marked dead without affecting other jobs or reads."""
 
 import sqlite3
 from contextlib import closing
@@ -42,7 +42,7 @@ def listed(store, state):
     "assignment",
     [*(f"{name}='x'" for name in COLUMNS), "place=1.5", "lost=x'ff'", f"attempts={2**63 - 1}", "id=x'ff'"],
 )
-def test_pending_job_with_an_invalid_column_is_buried_and_can_be_requeued(store, assignment):
+def test_pending_job_with_an_invalid_column_dies_and_can_be_requeued(store, assignment):
     damage(store, assignment)
     assert len(listed(store, State.PENDING)) == store.stats(Q).counts["pending"] == 3
     assert [claim.id for claim in claim_all(store, "w")] == ["a", "c"]
@@ -54,7 +54,7 @@ def test_pending_job_with_an_invalid_column_is_buried_and_can_be_requeued(store,
     assert [claim.attempt for claim in claim_all(store, "w2")] == [1]
 
 
-def test_pending_job_with_an_invalid_state_is_buried(store):
+def test_pending_job_with_an_invalid_state_dies(store):
     damage(store, "state='x'")
     assert len(claim_all(store, "w")) == 2
     assert claim_all(store, "w2") == []
@@ -78,14 +78,14 @@ def test_damaged_active_job_can_complete(store):
 @pytest.mark.parametrize("assignment", ["gate SET state='{'", "gate SET state='[1]'", "guest SET pass='[]'"])
 def test_damaged_limiter_record_does_not_leak_a_slot(store, assignment):
     first, second, _ = claim_all(store, "w")
-    gates = (Gate("g", limit=1),)
-    assert store.admit(Q, "w", [Admission(first, gates)]) == [ResultCode.OK]
+    limiters = (Gate("g", limit=1),)
+    assert store.admit(Q, "w", [Admission(first, limiters)]) == [ResultCode.OK]
     with closing(sqlite3.connect(f"{store.path}/queue.db")) as db, db:
         db.execute(f"UPDATE {assignment}")
-    assert store.admit(Q, "w", [Admission(second, gates)]) == [ResultCode.PARKED]
+    assert store.admit(Q, "w", [Admission(second, limiters)]) == [ResultCode.PARKED]
     store.acknowledge(Q, "w", [Completed(first)])
     [woken] = claim_all(store, "w2")
-    assert store.admit(Q, "w2", [Admission(woken, gates)]) == [ResultCode.OK]
+    assert store.admit(Q, "w2", [Admission(woken, limiters)]) == [ResultCode.OK]
 
 
 def test_damaged_active_job_does_not_block_recovery(store):
@@ -96,13 +96,13 @@ def test_damaged_active_job_does_not_block_recovery(store):
 
 def test_damaged_active_job_releases_its_concurrency_permit(store):
     first, bad, _ = claim_all(store, "w")
-    gates = (Gate("g", limit=1),)
-    assert store.admit(Q, "w", [Admission(bad, gates)]) == [ResultCode.OK]
+    limiters = (Gate("g", limit=1),)
+    assert store.admit(Q, "w", [Admission(bad, limiters)]) == [ResultCode.OK]
     damage(store, "attempts='x'")
-    assert store.admit(Q, "w", [Admission(first, gates)]) == [ResultCode.OK]
+    assert store.admit(Q, "w", [Admission(first, limiters)]) == [ResultCode.OK]
 
 
-def test_delayed_job_with_an_invalid_due_time_is_buried(store):
+def test_delayed_job_with_an_invalid_due_time_dies(store):
     claim_all(store, "w")
     store.enqueue(Q, [a_job("late", delay_ms=3_600_000)])
     damage(store, "at='x'", id="late")
@@ -112,7 +112,7 @@ def test_delayed_job_with_an_invalid_due_time_is_buried(store):
 
 
 @pytest.mark.parametrize("value", ["7", "'{'", "x'ff'"])
-def test_job_with_a_malformed_history_is_buried(store, value):
+def test_job_with_a_malformed_history_dies(store, value):
     store.acknowledge(Q, "w", [Released(claim, b'{"error":"stopped"}') for claim in claim_all(store, "w")])
     damage(store, f"errors={value},result={value},reason=x'ff'", "note")
     assert len(listed(store, State.PENDING)) == 3

@@ -1,4 +1,4 @@
-"""Every statement of the engine reads what it needs and no more: a scan of a million rows is a fault."""
+"""The engine's SQL statements use indexes."""
 
 from __future__ import annotations
 
@@ -18,7 +18,6 @@ def _parameters(statement: str) -> int:
 
 
 def test_no_statement_scans_or_sorts_the_jobs(tmp_path: Path) -> None:
-    """SQLite answers each from an index, in the index's order."""
     store = SpoolStore(tmp_path / "s")
     with store._database.read() as db:
         plans = {
@@ -36,7 +35,7 @@ def test_no_statement_scans_or_sorts_the_jobs(tmp_path: Path) -> None:
 
 
 def test_each_state_has_an_index_that_its_statements_use(tmp_path: Path) -> None:
-    """A partial index is used only where the literal stands in the text."""
+    """SQLite uses a partial index only if the statement contains the state as a literal."""
     store = SpoolStore(tmp_path / "s")
     used = set()
     with store._database.read() as db:
@@ -48,13 +47,11 @@ def test_each_state_has_an_index_that_its_statements_use(tmp_path: Path) -> None
 
 
 @pytest.mark.parametrize("module", sorted(Path(batchq.spool.__file__).parent.rglob("*.py")), ids=lambda p: p.name)
-def test_no_statement_bypasses_the_list(module: Path) -> None:
-    """What is executed is either written down with sql(), or no query at all."""
+def test_every_executed_query_is_registered_with_sql(module: Path) -> None:
     allowed = r'"(BEGIN|COMMIT|ROLLBACK|PRAGMA|VACUUM|REINDEX|SELECT count\(\*\) FROM sqlite_master)'
     for call in re.findall(r"\.execute(?:many)?\(\s*f?(\"[^\"]*\")", module.read_text()):
         assert re.match(allowed, call), (module.name, call)
 
 
-def test_no_statement_stands_twice() -> None:
-    """One move, one place."""
+def test_no_statement_is_registered_twice() -> None:
     assert len(STATEMENTS) == len(set(STATEMENTS))

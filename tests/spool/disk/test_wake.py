@@ -1,4 +1,4 @@
-"""Hints: one rouses one waiter, those that died are passed over, and none is lost for long."""
+"""FIFO notifications that wake idle workers and masters."""
 
 from __future__ import annotations
 
@@ -25,47 +25,43 @@ def store(tmp_path: Path) -> Iterator[SpoolStore]:
     opened.close()
 
 
-def roused(waiters: list[wake.FifoWaiter]) -> list[wake.FifoWaiter]:
-    """Those that a selector would report now."""
+def woken(waiters: list[wake.FifoWaiter]) -> list[wake.FifoWaiter]:
+    """Return the waiters that are readable now."""
     readable, _, _ = select.select(waiters, [], [], 0)
     return readable
 
 
-def test_one_hint_rouses_one_worker(store: SpoolStore) -> None:
-    """Eight idle workers, one job: one of them is roused. The next job rouses another."""
+def test_each_job_wakes_one_worker(store: SpoolStore) -> None:
     waiters = [store.wake_waiter([Q]) for _ in range(8)]
     for waiter in waiters:
         waiter.arm()
     for n in range(1, 9):
         store.enqueue(Q, [a_job()])
-        assert len(roused(waiters)) == n
+        assert len(woken(waiters)) == n
 
 
-def test_hint_goes_to_a_worker_of_that_queue(store: SpoolStore) -> None:
-    """Several pools on one spool don't take each other's hints."""
+def test_notification_goes_to_a_worker_of_that_queue(store: SpoolStore) -> None:
     mail, images = store.wake_waiter(["mail"]), store.wake_waiter(["images"])
     mail.arm()
     images.arm()
     store.enqueue("images", [a_job()])
-    assert roused([mail, images]) == [images]
+    assert woken([mail, images]) == [images]
 
 
-def test_new_earliest_fire_time_rouses_every_master(store: SpoolStore) -> None:
-    """Each master keeps its own time."""
+def test_new_earliest_due_time_wakes_every_master(store: SpoolStore) -> None:
     timers = [store.timer_waiter([Q]) for _ in range(3)]
     for timer in timers:
         timer.arm()
     store.enqueue(Q, [a_job(delay_ms=60_000)])
-    assert roused(timers) == timers
+    assert woken(timers) == timers
     assert all(timer.take() for timer in timers)
     for timer in timers:
         timer.arm()
     store.enqueue(Q, [a_job(delay_ms=90_000)])
-    assert roused(timers) == []
+    assert woken(timers) == []
 
 
-def test_killed_waiter_is_passed_over_and_cleared_away(store: SpoolStore) -> None:
-    """A name without a reader is rubbish: the hint goes to the next."""
+def test_killed_waiter_is_skipped_and_removed(store: SpoolStore) -> None:
 
     def child() -> None:
         waiters = [store.wake_waiter([Q]) for _ in range(3)]
@@ -82,7 +78,7 @@ def test_killed_waiter_is_passed_over_and_cleared_away(store: SpoolStore) -> Non
     mine.arm()
     for _ in range(4):
         store.enqueue(Q, [a_job()])
-    assert roused([mine]) == [mine]
+    assert woken([mine]) == [mine]
     assert [name for name in os.listdir(waiting) if not name.endswith(":")] == []
 
 
@@ -92,14 +88,13 @@ def test_waiter_gets_no_notification_after_take(store: SpoolStore) -> None:
     assert not busy.take()
     idle.arm()
     store.enqueue(Q, [a_job()])
-    assert roused([busy, idle]) == [idle]
+    assert woken([busy, idle]) == [idle]
 
 
 @pytest.mark.parametrize("kind", ["wake", "timer"])
-def test_waiter_that_arms_itself_while_a_hint_is_laid_down_is_roused(
+def test_waiter_that_arms_during_a_notification_is_woken(
     store: SpoolStore, monkeypatch: pytest.MonkeyPatch, kind: wake.Kind
 ) -> None:
-    """It has looked for work before that was there, and for a hint before that was: nothing else would tell it."""
     waiter = wake.FifoWaiter(store._database.layout, kind, [Q])
     link = fs.link
 
@@ -110,33 +105,31 @@ def test_waiter_that_arms_itself_while_a_hint_is_laid_down_is_roused(
 
     monkeypatch.setattr(fs, "link", arm_first)
     store.enqueue(Q, [a_job(delay_ms=60_000 if kind == "timer" else 0)])
-    assert roused([waiter]) == [waiter]
-    assert os.listdir(Path(store.path) / "waiting") == [], "nobody else is roused for the same"
+    assert woken([waiter]) == [waiter]
+    assert os.listdir(Path(store.path) / "waiting") == [], "the notification must not wake another waiter"
     waiter.close()
 
 
-def test_closed_waiter_hands_on_a_hint_that_it_did_not_use(store: SpoolStore) -> None:
+def test_closed_waiter_passes_on_an_unused_notification(store: SpoolStore) -> None:
     first, second = store.wake_waiter([Q]), store.wake_waiter([Q])
     first.arm()
     store.enqueue(Q, [a_job()])
     second.arm()
     first.close()
-    assert roused([second]) == [second]
+    assert woken([second]) == [second]
 
 
-def test_paused_queue_rouses_nobody(store: SpoolStore) -> None:
-    """There is nothing to claim; resume rouses."""
+def test_paused_queue_wakes_no_worker_until_it_is_resumed(store: SpoolStore) -> None:
     waiter = store.wake_waiter([Q])
     store.pause(Q)
     waiter.arm()
     store.enqueue(Q, [a_job()])
-    assert roused([waiter]) == []
+    assert woken([waiter]) == []
     store.resume(Q)
-    assert roused([waiter]) == [waiter]
+    assert woken([waiter]) == [waiter]
 
 
-def test_waiter_survives_a_hand_that_tidies_up(store: SpoolStore) -> None:
-    """Somebody empties the folders: armed again, it makes what it needs."""
+def test_waiter_recreates_its_deleted_files(store: SpoolStore) -> None:
     waiter = store.wake_waiter([Q])
     waiter.arm()
     for folder in ("waiting", "waiters"):
@@ -145,28 +138,28 @@ def test_waiter_survives_a_hand_that_tidies_up(store: SpoolStore) -> None:
     waiter.take()
     waiter.arm()
     store.enqueue(Q, [a_job()])
-    assert roused([waiter]) == [waiter]
+    assert woken([waiter]) == [waiter]
 
 
-def test_where_nobody_can_wait_that_is_said_when_hints_are_taken(store: SpoolStore) -> None:
-    """At once, and it heals by itself: a worker says it and looks for work meanwhile."""
+def test_unusable_waiting_directory_raises_in_take_until_it_is_fixed(store: SpoolStore) -> None:
     waiter = store.wake_waiter([Q])
     waiting = Path(store.path) / "waiting"
     waiting.rmdir()
     waiting.touch()
     for _ in range(2):
         waiter.arm()
-        assert roused([waiter]) == [waiter]
+        assert woken([waiter]) == [waiter]
         with pytest.raises(StoreError, match=f"{waiting}: cannot wait for notifications .*remove"):
             waiter.take()
     waiting.unlink()
     waiter.arm()
     store.enqueue(Q, [a_job()])
-    assert roused([waiter]) == [waiter]
+    assert woken([waiter]) == [waiter]
 
 
-def test_a_waiter_that_could_not_be_made_anew_can_be_later(store: SpoolStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """And closes no descriptor that is another's by now."""
+def test_waiter_recovers_after_a_failed_reopen_without_closing_another_descriptor(
+    store: SpoolStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     waiter = store.wake_waiter([Q])
     for folder in ("waiting", "waiters"):
         shutil.rmtree(Path(store.path) / folder)
@@ -184,11 +177,10 @@ def test_a_waiter_that_could_not_be_made_anew_can_be_later(store: SpoolStore, mo
             assert os.fstat(another.fileno())
     waiter.arm()
     store.enqueue(Q, [a_job()])
-    assert roused([waiter]) == [waiter]
+    assert woken([waiter]) == [waiter]
 
 
-def test_tidy_removes_what_killed_waiters_left(store: SpoolStore) -> None:
-    """And nothing that is in use."""
+def test_tidy_removes_only_old_fifos_of_dead_waiters(store: SpoolStore) -> None:
     folder = Path(store.path) / "waiters"
     os.mkfifo(folder / "1-dead")
     alive = store.wake_waiter([Q])
@@ -199,11 +191,10 @@ def test_tidy_removes_what_killed_waiters_left(store: SpoolStore) -> None:
     wake.tidy(store._database.layout, now + 3600)
     assert not (folder / "1-dead").exists()
     store.enqueue(Q, [a_job()])
-    assert roused([alive]) == [alive]
+    assert woken([alive]) == [alive]
 
 
-def test_inherited_waiter_is_let_go_of_without_harm(store: SpoolStore) -> None:
-    """A child closes the descriptor; the parent's names stay."""
+def test_forked_child_closes_an_inherited_waiter_without_affecting_the_parent(store: SpoolStore) -> None:
     waiter = store.wake_waiter([Q])
     waiter.arm()
 
@@ -213,4 +204,4 @@ def test_inherited_waiter_is_let_go_of_without_harm(store: SpoolStore) -> None:
     pid = fork(child)
     assert os.waitpid(pid, 0)[1] == 0
     store.enqueue(Q, [a_job()])
-    assert roused([waiter]) == [waiter]
+    assert woken([waiter]) == [waiter]
