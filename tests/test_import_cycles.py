@@ -1,4 +1,4 @@
-"""import-linter checks the layers. This also rules out cycles inside a layer, including type-only imports."""
+"""Import cycles inside a layer, including type-only imports, which import-linter does not check."""
 
 from graphlib import TopologicalSorter
 

@@ -1,4 +1,4 @@
-"""Events: one line each, the same keys everywhere, for people and for programs."""
+"""Log events in text and JSON format, and their integration with the application's logging."""
 
 from __future__ import annotations
 
@@ -29,8 +29,7 @@ def lines_of(format: str, level: str, /, *events: tuple[Any, ...], **keys: Any) 
     return stream.getvalue().splitlines()
 
 
-def test_an_event_is_one_line_verb_first() -> None:
-    """Time in UTC, level, verb, then the keys in the order that they were given; None is left out."""
+def test_text_event_is_one_line_with_time_level_name_and_keys() -> None:
     [line] = lines_of("text", "info", ("warning", "reaped"), queue="mail", job="01h", token=3, late_ms=None, why="a b")
     stamp, level, text = line.split(" ", 2)
     assert len(stamp) == len("2026-01-01T00:00:00.000Z")
@@ -39,8 +38,7 @@ def test_an_event_is_one_line_verb_first() -> None:
     assert text == 'reaped queue=mail job=01h token=3 why="a b"'
 
 
-def test_as_json_an_event_is_one_object() -> None:
-    """Numbers stay numbers, and the event's own keys never hide time, level and event."""
+def test_json_event_is_one_object_whose_keys_cannot_override_the_level() -> None:
     [line] = lines_of(
         "json", "info", ("error", "died"), queue="mail", token=3, share=0.5, odd=float("nan"), ids=["a", 1], level="x"
     )
@@ -58,11 +56,12 @@ def test_as_json_an_event_is_one_object() -> None:
 
 
 @given(st.text(alphabet=st.characters(exclude_categories=()), max_size=50))
-def test_no_text_breaks_a_line_or_a_terminal(text: str) -> None:
-    """Whatever a value holds, an event is one printable line, and JSON reads it back."""
+def test_any_value_is_logged_as_one_printable_line(text: str) -> None:
     shown = log.show(text)
     assert shown.isprintable()
-    assert shown.startswith('"') == (not text or not text.isprintable() or any(mark in text for mark in " \"'=\\"))
+    assert shown.startswith('"') == (
+        not text or not text.isprintable() or any(character in text for character in " \"'=\\")
+    )
     [line] = lines_of("text", "info", ("info", "said"), text=text)
     assert line.endswith(f"said text={shown}")
     [line] = lines_of("json", "info", ("info", "said"), text=text)
@@ -87,22 +86,19 @@ def test_no_text_breaks_a_line_or_a_terminal(text: str) -> None:
         ("x" * 3000, "x" * 2000 + "..."),
     ],
 )
-def test_values_are_quoted_where_they_must_be(value: object, shown: str) -> None:
-    """Plain words stand as they are; what a terminal or a parser would act on is escaped."""
+def test_values_are_quoted_and_escaped_only_when_needed(value: object, shown: str) -> None:
     assert log.show(value) == shown
 
 
-def test_what_is_below_the_level_is_not_written() -> None:
-    """info shows info and above."""
+def test_events_below_the_level_are_not_written() -> None:
     events = ("debug", "a"), ("info", "b"), ("warning", "c")
     assert [line.split()[2] for line in lines_of("text", "info", *events)] == ["b", "c"]
     assert [line.split()[2] for line in lines_of("text", "error", *events)] == []
 
 
-def test_a_traceback_follows_its_event() -> None:
-    """Behind the line as text, inside the object as JSON."""
+def test_traceback_follows_a_text_event_and_is_embedded_in_a_json_event() -> None:
     try:
-        raise OSError("the disk is away")
+        raise OSError("the disk failed")
     except OSError as error:
         for format in ("text", "json"):
             stream = io.StringIO()
@@ -111,19 +107,17 @@ def test_a_traceback_follows_its_event() -> None:
             first, *rest = stream.getvalue().splitlines()
             trace = json.loads(first)["trace"] if format == "json" else "\n".join(rest)
             assert trace.startswith("Traceback")
-            assert trace.endswith("OSError: the disk is away")
+            assert trace.endswith("OSError: the disk failed")
             assert (rest == []) == (format == "json")
 
 
-def test_without_setup_events_reach_the_program_s_own_logging(caplog: pytest.LogCaptureFixture) -> None:
-    """A producer inside a web server gets them as text, through the logger `batchq`."""
+def test_events_reach_the_batchq_logger_without_setup(caplog: pytest.LogCaptureFixture) -> None:
     with caplog.at_level(logging.INFO, logger="batchq"):
         log.event("info", "spooled", queue="mail", jobs=3)
     assert [record.getMessage() for record in caplog.records] == ["spooled queue=mail jobs=3"]
 
 
-def test_setup_again_replaces_what_it_set() -> None:
-    """No line is written twice; another's handler stays."""
+def test_second_setup_replaces_the_first() -> None:
     first, second = io.StringIO(), io.StringIO()
     log.setup("text", "info", first)
     log.setup("text", "info", second)
@@ -133,18 +127,17 @@ def test_setup_again_replaces_what_it_set() -> None:
 
 
 @contextlib.contextmanager
-def a_job() -> Iterator[None]:
+def running_job() -> Iterator[None]:
     spec = HandlerSpec("deliver", print, "mail")
     token = context.enter(Prepared(Claim("mail", "01h", 3, b"", forgiven=1), spec, [], {}, 5, 0, 0, 0, {}))
     yield
     context.leave(token)
 
 
-def test_what_handlers_log_names_their_job(capsys: pytest.CaptureFixture[str]) -> None:
-    """Where the app has no logging of its own: an event like all others, with the job's keys, as text and as JSON."""
+def test_messages_logged_by_a_handler_include_the_job(capsys: pytest.CaptureFixture[str]) -> None:
     with bare_root():
         log.setup_all("json", "info")
-        with a_job():
+        with running_job():
             logging.getLogger("shop.mail").info("sent to %s", "a b")
         logging.getLogger("shop").warning("outside")
         logging.getLogger("shop").debug("not wanted")
@@ -164,7 +157,7 @@ def test_what_handlers_log_names_their_job(capsys: pytest.CaptureFixture[str]) -
     assert "job" not in outside
     with bare_root():
         log.setup_all("text", "info")
-        with a_job():
+        with running_job():
             logging.getLogger("shop").info("sent")
     line = capsys.readouterr().err
     assert line.split(" ", 1)[1] == (
@@ -172,8 +165,7 @@ def test_what_handlers_log_names_their_job(capsys: pytest.CaptureFixture[str]) -
     )
 
 
-def test_an_apps_own_logging_learns_the_job(capsys: pytest.CaptureFixture[str]) -> None:
-    """Its handlers stay as they are; its formats can name the job. Events of ours are not written twice."""
+def test_application_log_formats_can_use_the_job_fields(capsys: pytest.CaptureFixture[str]) -> None:
     stream = io.StringIO()
     own = logging.StreamHandler(stream)
     own.setFormatter(logging.Formatter("%(queue)s %(job)s %(attempt)s %(message)s"))
@@ -181,7 +173,7 @@ def test_an_apps_own_logging_learns_the_job(capsys: pytest.CaptureFixture[str]) 
         root.addHandler(own)
         for _ in range(2):
             log.setup_all("text", "info")
-        with a_job():
+        with running_job():
             logging.getLogger("shop").warning("sent")
             logging.getLogger("shop").warning("mine", extra={"job": "own"})
         logging.getLogger("shop").warning("idle")

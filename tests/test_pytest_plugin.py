@@ -1,4 +1,4 @@
-"""The pytest fixture, in a project of its own."""
+"""The pytest plugin, run in a separate project."""
 
 import tomllib
 from pathlib import Path

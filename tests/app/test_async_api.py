@@ -1,4 +1,4 @@
-"""Bound calls, references from an id, and the async forms of calls that wait."""
+"""Bound calls, references created from an id, and the async forms of blocking calls."""
 
 import asyncio
 import threading
@@ -27,7 +27,7 @@ def complete_all(app):
     app.store.acknowledge("math", "w", [Completed(claim, b"3", 60_000) for claim in claims])
 
 
-def test_bound_calls_in_bulk_enqueues_and_schedules(app, add):
+def test_bound_calls_work_in_enqueue_many_and_schedules(app, add):
     ids = add.options(priority=2).enqueue_many((add.bind(n, b=1) for n in range(2)), ids=True).ids
     assert [(job.args, job.kwargs, job.priority) for job in map(app.get, ids)] == [([n], {"b": 1}, 2) for n in (0, 1)]
     with pytest.raises(TypeError, match="a call of other"):
@@ -41,7 +41,7 @@ def test_bound_calls_in_bulk_enqueues_and_schedules(app, add):
         app.schedule(add.bind(1), args=[1], every=60)
 
 
-def test_reference_from_an_id(app, add):
+def test_ref_reads_the_result_of_a_job_by_id(app, add):
     job_id = add.enqueue(1, 2).id
     complete_all(app)
     assert app.ref(job_id).result(0) == 3

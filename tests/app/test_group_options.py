@@ -42,7 +42,7 @@ def test_invalid_name_is_refused(option, name):
         call.options(**{option: lambda: name}).enqueue()
 
 
-def test_function_that_misses_a_key_skips_one_item():
+def test_group_function_that_raises_skips_only_that_item():
     call, skipped = App("memory:").call("send").options(group=lambda row: row["tenant"]), []
     items = [({"tenant": "a"},), ({},), ({"tenant": "b"},)]
     assert call.enqueue_many(items, on_invalid=lambda n, error: skipped.append((n, str(error)))).created == 2

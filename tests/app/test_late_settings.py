@@ -10,7 +10,7 @@ from batchq.core.setting_names import SettingArguments
 
 
 @pytest.fixture(autouse=True)
-def elsewhere(tmp_path, monkeypatch):
+def isolated_directory(tmp_path, monkeypatch):
     for name in ("BATCHQ_URL", "BATCHQ_SPOOL"):
         monkeypatch.delenv(name, raising=False)
     monkeypatch.setattr("batchq.core.config.default_spool", lambda environ=None: tmp_path / "default")
@@ -25,11 +25,11 @@ def project(folder, spool):
     return runpy.run_path(str(folder / "shop/tasks.py"))["app"]
 
 
-def test_typed_settings_are_the_settings():
+def test_typed_setting_arguments_match_the_settings():
     assert {*SettingArguments.__annotations__, "url"} == {*rules(), *ALIASES}
 
 
-def test_declaring_handlers_does_not_fix_the_settings(monkeypatch):
+def test_declaring_handlers_does_not_freeze_the_settings(monkeypatch):
     app = App()
     handler = app.job(name="report", result=True)(print)
     kept = handler.options(result=True)
@@ -56,7 +56,7 @@ def test_invalid_configuration_changes_nothing():
     assert app.producer.set_flags({}).url == "memory:"
 
 
-def test_factory_that_runs_again_leaves_the_store_open(tmp_path):
+def test_repeated_configure_leaves_the_store_open(tmp_path):
     app = App()
     app.configure(url="memory:")
     store = app.store

@@ -2,12 +2,14 @@
 
 import asyncio
 import json
+import subprocess
+import sys
 from datetime import UTC, date, datetime
 from uuid import UUID
 
 import pytest
 
-from batchq import App, ConfigError, ResultCode, WorkflowFailed, current_job
+from batchq import App, ConfigError, ResultCode, State, WorkflowFailed, current_job
 from batchq.cli.export import envelope
 from batchq.core.clock import ManualClock
 from batchq.core.envelope import parse_envelope
@@ -39,7 +41,7 @@ def claim_all(app):
     return app.store.claim("default", "w", 10, 0).claims
 
 
-def test_key_is_the_arguments_of_one_handler_and_queue(app):
+def test_unique_key_is_the_handler_queue_and_arguments(app):
     sync, other = (app.job(name=name, unique=True)(anything) for name in ("sync", "other"))
     first = sync.enqueue(a=1, b={"x": 1, "y": 2})
     same = {"b": {"y": 2, "x": 1}, "a": 1}
@@ -165,7 +167,7 @@ def test_prefetched_jobs_are_checked_when_they_start(app, jobs):
 
 
 @pytest.mark.parametrize("skew_ms", [-3_600_000, 3_600_000])
-def test_worker_judges_deadlines_by_the_clock_of_the_store(app, skew_ms):
+def test_worker_checks_deadlines_against_the_store_clock(app, skew_ms):
     app.job(expires=5)(anything).enqueue()
     clock, claims = ManualClock(app.store.now_ms() + skew_ms), claim_all(app)
     runner = Runner(app.registry, app.settings, clock=clock)
@@ -234,7 +236,7 @@ def test_failed_debounced_call_is_not_retried_after_a_newer_one(app, jobs):
     assert list(app.jobs()) == []
 
 
-def test_job_that_is_its_own_duplicate_logs_a_warning(app, jobs, caplog):
+def test_job_that_enqueues_its_own_duplicate_logs_a_warning(app, jobs, caplog):
     @app.job(unique=True)
     def poll(order):
         poll.enqueue_in(5, order)
@@ -259,3 +261,62 @@ def test_superseded_job_is_logged(app, jobs, caplog):
     [line] = [message for message in caplog.messages if message.startswith("superseded")]
     assert f"job={older.id}" in line
     assert not [message for message in caplog.messages if message.startswith("retried")]
+
+
+POOL_APP = """
+@app.job(unique=True, result=True)
+def sync(a, b):
+    return a + b
+
+
+@app.job(result=True)
+def notify():
+    return "sent"
+
+
+@app.on_dead
+def record(job):
+    with open("dead.log", "a") as log:
+        log.write(f"{job.id} {job.reason}\\n")
+"""
+RACING_PRODUCERS = """
+import json, multiprocessing
+from batchq import App
+
+def produce(n):
+    call = App(enqueue_timeout=30).call("sync").options(unique=True)
+    kwargs = {"a": 1, "b": 2} if n % 2 else {"b": 2, "a": 1}
+    barrier.wait()
+    if n < 4:
+        ref = call.enqueue(**kwargs)
+        return [ref.id], ref.created
+    many = call.enqueue_many([kwargs] * 3, ids=True)
+    return many.ids, many.created
+
+context = multiprocessing.get_context("fork")
+barrier = context.Barrier(8)
+with context.Pool(8) as pool:
+    print(json.dumps(pool.map(produce, range(8), 1)))
+"""
+
+
+def test_racing_producers_create_one_job_and_the_master_expires_paused_jobs(rig):
+    rig.app(POOL_APP)
+    results = json.loads(
+        subprocess.check_output([sys.executable, "-c", RACING_PRODUCERS], env=rig.env(), cwd=rig.folder)
+    )
+    [holder] = {job_id for ids, _ in results for job_id in ids}
+    assert sum(created for _, created in results) == rig.stats().totals["enqueued"] == 1
+
+    with App(rig.url, prefix=rig.prefix, fallback=False, enqueue_timeout=30) as app:
+        app.pause("default")
+        late, timely = (app.enqueue("notify", expires=seconds) for seconds in (0.01, 3600))
+        log = rig.folder / "dead.log"
+        log.touch()
+        rig.start(n=1)
+        rig.until(log.read_text, "the on_dead hook")
+        assert app.requeue(late.id) is ResultCode.OK
+        app.resume("default")
+        assert (late.result(60), timely.result(60)) == ("sent", "sent")
+    assert rig.job(holder).state is State.COMPLETED
+    assert log.read_text() == f"{late.id} expired\n"

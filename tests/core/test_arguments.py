@@ -1,4 +1,4 @@
-"""Arguments and results arrive as their annotations say."""
+"""Conversion of arguments and results according to their annotations."""
 
 import enum
 import math
@@ -162,7 +162,7 @@ def test_cyclic_value_is_refused(app):
         echo(app, Cart)[0].enqueue(cart)
 
 
-def test_variadic_parameters_beside_an_unresolvable_annotation(app):
+def test_variadic_parameters_are_converted_despite_an_unresolvable_annotation(app):
     @app.job(result=True, limit=1, key=lambda first, day, **ids: day.year)
     def work(first: "Missing", *days: date, **ids: UUID):  # noqa: F821
         return [first, days[0].year, ids["user"].int]
@@ -227,7 +227,7 @@ def test_members_of_int_and_str_enums_keep_their_type(annotation, value):
 
 
 @pytest.mark.parametrize("annotation", [str, Any, Level, Size | str, "Missing"])
-def test_a_member_that_its_annotation_does_not_describe_arrives_as_its_value(annotation):
+def test_enum_member_that_does_not_match_the_annotation_arrives_as_its_value(annotation):
     assert repr(round_trip(annotation, Size.BIG)) == repr(("big", "big"))
 
 

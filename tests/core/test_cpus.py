@@ -1,3 +1,5 @@
+"""The CPU quota of a cgroup and the default number of workers."""
+
 import pytest
 
 from batchq.core import cpus
@@ -17,7 +19,7 @@ from batchq.core.config import Settings
         ("invalid", {}, None),
     ],
 )
-def test_cgroup_quota(tmp_path, membership, files, expected):
+def test_quota_is_read_from_cgroup_v1_and_v2_files(tmp_path, membership, files, expected):
     for name, text in (files | {"cgroup": membership}).items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text + "\n")
@@ -25,7 +27,7 @@ def test_cgroup_quota(tmp_path, membership, files, expected):
 
 
 @pytest.mark.parametrize(("quota", "expected"), [(None, 8), (3, 3), (16, 8)])
-def test_default_number_of_workers(monkeypatch, quota, expected):
+def test_default_number_of_workers_is_limited_by_affinity_and_quota(monkeypatch, quota, expected):
     monkeypatch.setattr("os.sched_getaffinity", lambda pid: range(8), raising=False)
     monkeypatch.setattr(cpus, "cgroup_quota", lambda: quota)
     assert Settings().processes == expected

@@ -58,7 +58,7 @@ def test_a_traceback_has_no_store_password_control_characters_or_forged_events(c
 
 
 @pytest.mark.parametrize(("level", "logged", "omitted"), [("INFO", 20, [80]), ("DEBUG", 100, [])])
-def test_a_storm_is_summarised_without_hiding_other_failures(caplog, monkeypatch, level, logged, omitted):
+def test_repeated_failures_are_summarized_without_hiding_other_failures(caplog, monkeypatch, level, logged, omitted):
     caplog.set_level(level, "batchq")
     failure_log = failures.FailureLog(repr)
     for now, kind in [(0, "OSError")] * 100 + [(59, "KeyError"), (60, "OSError")]:
@@ -82,7 +82,7 @@ def test_the_console_shows_an_event_once(capsys, format, explicit, expected):
     assert expected in line
 
 
-def test_the_applications_level_applies_unless_the_setting_is_given():
+def test_application_log_level_applies_unless_log_level_is_set():
     log.logger.setLevel("ERROR")
     log.setup()
     assert not log.is_enabled("warning")

@@ -23,7 +23,7 @@ print(value.get() == os.getpid())
 """) == ["discarded", "True", "True", "True"]
 
 
-def test_hooks_run_by_stage_and_end_with_their_object():
+def test_hooks_run_in_stage_order_and_are_removed_with_their_object():
     assert (
         output_of("""
 calls = []

@@ -1,4 +1,4 @@
-"""Common mistakes name their remedy."""
+"""Error messages that suggest a fix for common mistakes."""
 
 import copy
 
@@ -65,7 +65,7 @@ def test_orm_objects_are_refused_with_or_without_an_annotation():
             handler.enqueue(User(id=1))
 
 
-def test_waiting_without_a_pool_says_how_to_start_one(monkeypatch, caplog):
+def test_waiting_without_a_pool_explains_how_to_start_one(monkeypatch, caplog):
     monkeypatch.setattr(refs, "CHECK_POOL_S", 0)
     ref = send.enqueue(1)
     with pytest.raises(TimeoutError, match=r"it is pending\. No pool serves queue mail .*`batchq start -q mail`"):

@@ -1,3 +1,5 @@
+"""Masking of credentials in displayed URLs and job arguments."""
+
 import pytest
 
 from batchq import App

@@ -60,7 +60,7 @@ def test_hooks_wrap_every_way_to_enqueue_and_run(app, harness, kind):
     assert tenant.get() is None
 
 
-def test_metadata_of_batch_handlers_and_callbacks(app, harness):
+def test_batch_handlers_and_callbacks_receive_metadata(app, harness):
     app.add_middleware(tagger := Tagger())
     load = app.job(name="load", batch=5, result=True)(lambda jobs: [job.metadata["args"] for job in jobs])
     done = app.job(name="done", result=True)(lambda counts: current_metadata()["tenant"])
@@ -95,7 +95,7 @@ def test_hooks_that_would_never_run_are_refused(app):
 
 
 @every_kind
-def test_retry_on_and_dead_on(app, harness, kind):
+def test_retry_on_and_dead_on_select_which_exceptions_are_retried(app, harness, kind):
     retried = [ConnectionError(), Retry(), JobTimeout(), ExceptionGroup("", [OSError()])]
     dead = [PermissionError(), KeyError(), ExceptionGroup("", [OSError(), PermissionError()])]
 
@@ -159,7 +159,7 @@ def test_decorator_may_supply_an_argument(app):
 
 @every_kind
 @pytest.mark.parametrize("options", [{}, {"limit": 1, "key": lambda *args, **kwargs: "key"}])
-def test_job_for_another_signature_is_parked_and_then_dead(app, harness, kind, options):
+def test_job_with_mismatched_arguments_is_snoozed_and_then_dies(app, harness, kind, options):
     ref = app.enqueue("work", ["a"], {"language": "fr"})
     register(app, kind, lambda to: None, **options)
     assert {type(ran.outcome) for ran in harness.run_for(50)} == {Snoozed}

@@ -75,7 +75,7 @@ def stored_jobs():
     yield f"callback {app.call('done').options(max_attempts=2).callback_head('on_complete', 'id', 'name').decode()}"
 
 
-def test_rows_equal_those_of_0_2_0_byte_for_byte():
+def test_serialized_jobs_equal_those_of_0_2_0_byte_for_byte():
     recorded = Path(__file__).with_name("data") / "rows-0.2.0.txt"
     assert list(stored_jobs()) == recorded.read_text("utf-8").splitlines()
 
@@ -165,14 +165,14 @@ def test_middleware_scopes_unique_and_debounce_keys():
             for handler in handlers:
                 handler.enqueue(7)
         jobs.run_for(5)
-        assert sorted(ran, key=str) == [(name, who) for name in ("index", "invoice") for who in ("a", "b", None)]
+        assert sorted(ran, key=str) == [(name, scope) for name in ("index", "invoice") for scope in ("a", "b", None)]
         tenant.set(object())
         with pytest.raises(TypeError, match="scope_unique"):
             handlers[0].enqueue(7)
 
 
 @pytest.mark.parametrize("where", ["setting", "handler", "call"])
-def test_unlimited_attempts(where):
+def test_unlimited_attempts_retry_until_the_job_succeeds(where):
     given = {place: {"max_attempts": "unlimited"} if place == where else {} for place in ("setting", "handler", "call")}
     app, attempts = App("memory:", **given["setting"]), []
 

@@ -1,4 +1,4 @@
-"""Payload: what the handler gets is what was sent, or it is refused with the path."""
+"""JSON payloads arrive unchanged, or are refused with the path of the invalid value."""
 
 from __future__ import annotations
 
@@ -37,7 +37,7 @@ class Level(enum.IntEnum):
     LOW = 1
 
 
-class Word(enum.StrEnum):
+class Answer(enum.StrEnum):
     YES = "yes"
 
 
@@ -50,7 +50,7 @@ Pair = namedtuple("Pair", "a b")
 
 
 def same(one: Any, two: Any) -> bool:
-    """Equal, and of the same types all through: 1, 1.0 and True are not the same."""
+    """Compare values and types recursively, so that 1, 1.0 and True differ."""
     if type(one) is not type(two):
         return False
     if isinstance(one, list):
@@ -63,14 +63,12 @@ def same(one: Any, two: Any) -> bool:
 
 
 @given(JSON)
-def test_what_json_can_hold_arrives_unchanged(value: Any) -> None:
-    """Types, order of keys, the sign of zero and the last bit of a float included."""
+def test_json_values_arrive_unchanged(value: Any) -> None:
     assert same(orjson.loads(pack(value)), value)
 
 
 @given(JSON)
-def test_what_was_packed_is_read_by_parse_as_well(value: Any) -> None:
-    """One JSON for both ways in."""
+def test_parse_reads_what_pack_wrote(value: Any) -> None:
     assert same(parse(pack(value)), value)
 
 
@@ -108,17 +106,16 @@ REFUSED: list[tuple[Any, type[Exception], str]] = [
     ({None: "a"}, TypeError, "key"),
     ({True: "a"}, TypeError, "key"),
     ({1.5: "a"}, TypeError, "key"),
-    ({Word.YES: "a"}, TypeError, "key"),
+    ({Answer.YES: "a"}, TypeError, "key"),
     ({"\ud800": 1}, ValueError, "surrogate"),
 ]
 
 
-@pytest.mark.parametrize(("value", "error", "hint"), REFUSED, ids=[f"{n}" for n in range(len(REFUSED))])
+@pytest.mark.parametrize(("value", "error", "message"), REFUSED, ids=[f"{n}" for n in range(len(REFUSED))])
 @pytest.mark.parametrize("wrap", ["bare", "list", "dict", "deep"])
-def test_what_json_would_change_is_refused_with_its_path(
-    value: Any, error: type[Exception], hint: str, wrap: str
+def test_value_that_json_would_change_is_refused_with_its_path(
+    value: Any, error: type[Exception], message: str, wrap: str
 ) -> None:
-    """The message names the place inside the argument and what to send instead."""
     wrapped, path = {
         "bare": (value, "args"),
         "list": ([0, value], "args[1]"),
@@ -129,28 +126,24 @@ def test_what_json_would_change_is_refused_with_its_path(
         pack(wrapped)
     assert type(caught.value) is error
     assert str(caught.value).startswith(f"{path}: ")
-    assert hint in str(caught.value)
+    assert message in str(caught.value)
 
 
-def test_name_of_the_argument_begins_the_path() -> None:
-    """What the caller calls it."""
+def test_error_path_starts_with_the_argument_name() -> None:
     with pytest.raises(TypeError, match=r"^kwargs\.to\[0\]: "):
         pack({"to": [set()]}, "kwargs")
 
 
-def test_first_fault_in_reading_order_is_named() -> None:
-    """One fault is enough; the first is the one to mend."""
+def test_first_invalid_value_is_reported() -> None:
     with pytest.raises(ValueError, match=r"^args\[0\]\[1\]: "):
         pack([[1, math.nan], {"a": set()}])
 
 
 def test_members_of_int_and_str_enums_arrive_as_their_value() -> None:
-    """They equal it, and no more is promised."""
-    assert orjson.loads(pack([Level.LOW, Word.YES])) == [1, "yes"]
+    assert orjson.loads(pack([Level.LOW, Answer.YES])) == [1, "yes"]
 
 
-def test_nesting_up_to_the_limit_passes_and_beyond_is_refused() -> None:
-    """Also far beyond what recursion could walk."""
+def test_nesting_beyond_the_limit_is_refused() -> None:
     value: Any = 1
     for _ in range(MAX_DEPTH - 1):
         value = [value]
@@ -165,7 +158,7 @@ def test_nesting_up_to_the_limit_passes_and_beyond_is_refused() -> None:
         pack(loop)
 
 
-# -- parse: JSON written by others -----------------------------------------------------------------------------------
+# -- parsing external JSON ------------------------------------------------------------------------------------------
 
 
 @pytest.mark.parametrize(
@@ -183,14 +176,13 @@ def test_nesting_up_to_the_limit_passes_and_beyond_is_refused() -> None:
         ('{"a":{"a":1},"b":[{"a":1},{"a":2}]}', {"a": {"a": 1}, "b": [{"a": 1}, {"a": 2}]}),
     ],
 )
-def test_parse_reads_exactly(text: str, value: Any) -> None:
-    """Big integers stay integers; the same key in different objects is fine."""
+def test_parse_preserves_values_and_types(text: str, value: Any) -> None:
     assert same(parse(text), value)
     assert same(parse(text.encode()), value)
 
 
 @pytest.mark.parametrize(
-    ("text", "hint"),
+    ("text", "message"),
     [
         ('{"a":1,"a":2}', "'a' appears twice"),
         ('[{"b":{"x":1,"y":2,"x":1}}]', "'x' appears twice"),
@@ -215,23 +207,20 @@ def test_parse_reads_exactly(text: str, value: Any) -> None:
         ("[" * 200_000, "deeper"),
     ],
 )
-def test_parse_is_strict_and_names_the_place(text: str, hint: str) -> None:
-    """What orjson or json would take silently, changed, is refused."""
+def test_parse_refuses_invalid_or_lossy_json_and_reports_the_location(text: str, message: str) -> None:
     with pytest.raises(ValueError, match=r"^line 7") as caught:
         parse(text, "line 7")
-    assert hint in str(caught.value)
+    assert message in str(caught.value)
 
 
 @pytest.mark.parametrize("data", [b'"\xff"', b"\xc3", b'{"a":"\xed\xa0\x80"}', "\ud800"])
-def test_parse_refuses_what_is_no_utf_8(data: Any) -> None:
-    """Encoded surrogates included; the byte is named."""
+def test_parse_refuses_invalid_utf_8(data: Any) -> None:
     with pytest.raises(ValueError, match=r"UTF-8 at byte \d"):
         parse(data)
 
 
 @given(st.binary(max_size=40))
-def test_parse_of_any_bytes_is_a_value_or_a_value_error(data: bytes) -> None:
-    """Nothing else ever comes out of a file that somebody dropped."""
+def test_parse_of_arbitrary_bytes_raises_only_value_error(data: bytes) -> None:
     try:
         value = parse(data)
     except ValueError:
@@ -241,5 +230,4 @@ def test_parse_of_any_bytes_is_a_value_or_a_value_error(data: bytes) -> None:
 
 @given(JSON)
 def test_parse_agrees_with_the_standard_library(value: Any) -> None:
-    """On what is valid there is one reading."""
     assert same(parse(json.dumps(value)), value)

@@ -1,4 +1,4 @@
-"""Handlers: what `@app.job` takes, what it refuses, and what a registry answers."""
+"""Handler registration with `@app.job`, and lookups in the registry."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ def app() -> App:
     return App("memory:")
 
 
-def test_a_spec_holds_what_the_decorator_was_given(app: App) -> None:
-    """Durations are milliseconds inside, policies are made, the rest is as it was said."""
+def test_handler_spec_contains_the_decorator_options(app: App) -> None:
 
     @app.job(
         queue="webhooks",
@@ -49,12 +48,11 @@ def test_a_spec_holds_what_the_decorator_was_given(app: App) -> None:
     assert deliver("abc") == spec.function("abc") == 3
 
 
-def test_without_parentheses_the_terms_are_the_defaults(app: App) -> None:
-    """`@app.job` alone registers under the function's name, on the default queue, with nothing kept."""
+def test_decorator_without_parentheses_uses_the_defaults(app: App) -> None:
 
     @app.job
     async def ping() -> str:
-        """Says so."""
+        """Return pong."""
         return "pong"
 
     spec = ping.spec
@@ -76,20 +74,18 @@ def test_without_parentheses_the_terms_are_the_defaults(app: App) -> None:
         True,
     )
     assert spec.is_async
-    assert ping.__doc__ == "Says so."
+    assert ping.__doc__ == "Return pong."
     assert ping.__name__ == "ping"
 
 
 def test_backoff_may_be_a_list_or_a_function(app: App) -> None:
-    """What users may write for it becomes a policy at import, where its errors belong."""
     listed = app.job(name="listed", backoff=[1, 5, 30])(print)
     called = app.job(name="called", backoff=lambda attempt, error: attempt * 2)(print)
     assert isinstance(listed.spec.backoff, Curve)
     assert isinstance(called.spec.backoff, Called)
 
 
-def test_the_same_name_twice_names_both_places(app: App) -> None:
-    """The second registration fails, and says where both are."""
+def test_duplicate_handler_name_is_refused_with_both_locations(app: App) -> None:
 
     def build() -> Any:
         def mail() -> None: ...
@@ -108,7 +104,7 @@ def a_function() -> None: ...
 
 
 @pytest.mark.parametrize(
-    ("arguments", "words"),
+    ("arguments", "message"),
     [
         ({"queue": 3}, "queue: 3"),
         ({"queue": "a b"}, "queue: 'a b'"),
@@ -133,16 +129,14 @@ def a_function() -> None: ...
         ({"batch_claim": 1}, "batch_claim: expected True or False, found 1"),
     ],
 )
-def test_wrong_arguments_of_the_decorator_are_refused(app: App, arguments: dict[str, Any], words: str) -> None:
-    """Each is a ConfigError at import that names the argument; nothing is registered."""
+def test_invalid_decorator_options_are_refused(app: App, arguments: dict[str, Any], message: str) -> None:
     with pytest.raises(ConfigError) as caught:
         app.job(**arguments)(a_function)
-    assert words in str(caught.value)
+    assert message in str(caught.value)
     assert len(app.registry) == 0
 
 
-def test_what_is_no_handler_is_refused(app: App) -> None:
-    """A generator's body would never run; a lambda has no name; a class is no function."""
+def test_generators_classes_and_unnamed_callables_are_refused(app: App) -> None:
 
     def loop() -> Iterator[int]:
         yield 1
@@ -154,8 +148,7 @@ def test_what_is_no_handler_is_refused(app: App) -> None:
     assert app.job(name="part")(functools.partial(a_function)).spec.name == "part"
 
 
-def test_a_registry_answers_names_queues_and_specs(app: App) -> None:
-    """Names and queues are sorted; `default` is always among the queues; an unknown name is its own error."""
+def test_registry_lists_names_and_queues_and_refuses_unknown_names(app: App) -> None:
     app.job(name="b", queue="mail")(a_function)
     app.job(name="a", queue="critical")(a_function)
     assert app.registry.names() == ("a", "b")
@@ -168,8 +161,7 @@ def test_a_registry_answers_names_queues_and_specs(app: App) -> None:
     assert Registry().queues() == ("default",)
 
 
-def test_kept_results_follow_the_setting_of_the_command_line(app: App) -> None:
-    """`result=True` means the setting, also one that a flag changes after the import; a duration means itself."""
+def test_result_true_follows_a_later_change_of_result_keep(app: App) -> None:
     app.job(name="setting", result=True)(a_function)
     app.job(name="own", result=7)(a_function)
     assert app.settings.keep_ms(app.registry.get("setting").keep_ms) == 3_600_000
@@ -179,14 +171,13 @@ def test_kept_results_follow_the_setting_of_the_command_line(app: App) -> None:
 
 
 def _plain(a: int, b: int = 2, *, c: int, d: int = 4) -> None: ...
-def _open(a: int, /, *rest: int, key: int = 1, **others: int) -> None: ...
-def _none() -> None: ...
-def _only(a: int, b: int, /) -> None: ...
+def _variadic(a: int, /, *rest: int, key: int = 1, **others: int) -> None: ...
+def _no_arguments() -> None: ...
+def _positional_only(a: int, b: int, /) -> None: ...
 
 
-@pytest.mark.parametrize("function", [_plain, _open, _none, _only])
-def test_arity_says_what_python_says(function: Any) -> None:
-    """For every small call the check agrees with a real one."""
+@pytest.mark.parametrize("function", [_plain, _variadic, _no_arguments, _positional_only])
+def test_arity_check_agrees_with_a_real_call(function: Any) -> None:
     arity = Arity(function, function.__name__)
     names = ["a", "b", "c", "d", "key", "zz"]
     for count in range(4):

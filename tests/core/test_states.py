@@ -1,4 +1,4 @@
-"""The domain on one page: states, moves, words and the law."""
+"""The invariant between a queue's totals and its job counts."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import pytest
 from batchq.core.states import COUNTED, TOTALS, unaccounted
 
 
-def figures(**given: int) -> tuple[dict[str, int], dict[str, int]]:
+def counts_and_totals(**given: int) -> tuple[dict[str, int], dict[str, int]]:
     counts = {state.value: given.pop(f"n_{state.value}", 0) for state in COUNTED}
     return counts, dict.fromkeys(TOTALS, 0) | given
 
@@ -24,6 +24,6 @@ def figures(**given: int) -> tuple[dict[str, int], dict[str, int]]:
         ({"enqueued": 1, "dead": 1, "n_dead": 1, "retried": 5, "snoozed": 5, "released": 5, "promoted": 9}, 0),
     ],
 )
-def test_law_of_the_totals(given: dict[str, int], missing: int) -> None:
-    """What came is what stands and what went. Kept rows stand there, but are counted where they ended."""
-    assert unaccounted(*figures(**given)) == missing
+def test_unaccounted_counts_jobs_that_are_neither_live_nor_ended(given: dict[str, int], missing: int) -> None:
+    """Stored completed and dead jobs are counted once, in the totals."""
+    assert unaccounted(*counts_and_totals(**given)) == missing

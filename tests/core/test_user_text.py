@@ -1,4 +1,4 @@
-"""User text is escaped and bounded in output, and settings are read as editors save them."""
+"""User text is escaped and limited in length in output."""
 
 import json
 import logging
@@ -10,7 +10,6 @@ from batchq.admin.failures import DeadJobs
 from batchq.admin.snapshot import Snapshot
 from batchq.cli import main, output
 from batchq.cli.top.draw import View, screen
-from batchq.core.config import load
 from batchq.core.text import MAX_MESSAGE
 from batchq.errors import ConfigError
 from batchq.job import Buried, NewJob
@@ -56,17 +55,3 @@ def test_errors_are_escaped_and_bounded(capsys):
     assert len(error) < MAX_MESSAGE + 20
     assert error.endswith("--help)")
     assert len(str(ConfigError("x" * 100_000))) <= MAX_MESSAGE
-
-
-def test_toml_with_byte_order_mark_and_home_paths(tmp_path, monkeypatch):
-    monkeypatch.setenv("HOME", "/home/ann")
-    (tmp_path / "pyproject.toml").write_text('[tool.batchq]\r\npid_file = "~/batchq.pid"\r\n', "utf-8-sig")
-    settings = load({"spool": "~/a"}, environ={"BATCHQ_URL": "spool:~/a"}, cwd=tmp_path)
-    assert settings.pid_file == "/home/ann/batchq.pid"
-    assert (settings.spool, settings.url) == ("/home/ann/a", "spool:/home/ann/a")
-
-
-def test_existing_spool_in_a_folder_named_tilde_stays_in_use(tmp_path):
-    (tmp_path / "~/jobs").mkdir(parents=True)
-    (tmp_path / "pyproject.toml").write_text('[tool.batchq]\nspool = "~/jobs"\n')
-    assert load(environ={}, cwd=tmp_path).spool == str(tmp_path / "~/jobs")

@@ -67,7 +67,7 @@ def test_text_is_converted(annotation, value, expected):
         (float, "Infinity"),
     ],
 )
-def test_doubtful_text_is_rejected(annotation, value):
+def test_ambiguous_or_lossy_text_is_rejected(annotation, value):
     with pytest.raises(ValueError, match=r"^args\[0\]"):
         validated(annotation, value)
 
