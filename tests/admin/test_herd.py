@@ -1,4 +1,4 @@
-"""The retry curve over time, and a herd of jobs under it: against the formula, with and without jitter."""
+"""Retry curves, and the simulation of many jobs that retry together."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from batchq.backoff import as_backoff, exponential, fixed, full_jitter
 from batchq.errors import ConfigError
 
 
-def test_the_curve_is_the_formula() -> None:
-    """Delays double up to the cap, the range is the jitter's, times add up."""
+def test_curve_follows_the_backoff_formula() -> None:
     steps = curve(exponential(1.0, cap=5, jitter=0.2), 6)
     assert [step.base_ms for step in steps] == [1000, 2000, 4000, 5000, 5000]
     assert [(step.low_ms, step.high_ms) for step in steps[:3]] == [(800, 1200), (1600, 2400), (3200, 4800)]
@@ -19,14 +18,12 @@ def test_the_curve_is_the_formula() -> None:
     assert steps[-1].at_high_ms == sum(step.high_ms for step in steps)
 
 
-def test_one_attempt_has_no_retry() -> None:
-    """The last attempt is followed by none."""
+def test_single_attempt_has_no_retries() -> None:
     assert curve(fixed(1), 1) == []
     assert herd(fixed(1), 10, 1) == []
 
 
-def test_a_function_is_asked() -> None:
-    """A policy in Python shows what it answers; one that needs the exception says so."""
+def test_curve_calls_a_custom_backoff_function() -> None:
     assert [step.base_ms for step in curve(as_backoff(lambda n, error: n * 2.5), 4)] == [2500, 5000, 7500]
     step = curve(full_jitter(lambda n, error: 10), 2)[0]
     assert 0 <= step.low_ms < 2000 < 8000 < step.high_ms <= 10_000
@@ -34,8 +31,7 @@ def test_a_function_is_asked() -> None:
         curve(as_backoff(lambda n, error: error.after), 3)  # type: ignore[union-attr]
 
 
-def test_a_herd_is_spread_by_jitter() -> None:
-    """Without jitter all come at once, with it they do not; nobody is lost, and a seed repeats it."""
+def test_jitter_spreads_simultaneous_retries() -> None:
     policy = full_jitter(fixed(10))
     together, spread = herd(plain(policy), 1000, 3), herd(policy, 1000, 3)
     assert len(together) == len(spread) == 2000
@@ -45,8 +41,7 @@ def test_a_herd_is_spread_by_jitter() -> None:
     assert spread == herd(policy, 1000, 3) != herd(policy, 1000, 3, seed=1)
 
 
-def test_histogram_and_peak() -> None:
-    """Each time falls into one part; the peak is of any window, not of a grid."""
+def test_histogram_counts_each_time_once_and_peak_uses_a_sliding_window() -> None:
     assert histogram([0, 1, 50, 99, 100], 100, 2) == [3, 2]
     assert histogram([], 0, 3) == [0, 0, 0]
     assert peak([0, 95, 105, 150, 400], 100) == 3

@@ -1,4 +1,4 @@
-"""The standard names, and the other names that mean the same."""
+"""Standard names of commands, settings and attributes, and their aliases."""
 
 import json
 
@@ -12,7 +12,7 @@ from batchq.core.config import load
 @pytest.mark.parametrize(
     ("open_", "show", "close"), [("limits open", "gates", "mend"), ("trip", "limits", "limits close")]
 )
-def test_circuit_commands(run, tmp_path, open_, show, close):
+def test_circuit_commands_work_under_both_names(run, tmp_path, open_, show, close):
     url = ("--url", f"spool:{tmp_path / 'spool'}")
     run("enqueue", "send", "--no-check", "-q", "mail", *url).ended(0)
     run(*open_.split(), "mail", "send", *url).ended(0)
@@ -22,7 +22,7 @@ def test_circuit_commands(run, tmp_path, open_, show, close):
     run("limits", *url, "open", "mail", "send").refused(2, "after open or close")
 
 
-def test_setting_names(tmp_path):
+def test_settings_are_accepted_under_their_aliases(tmp_path):
     (tmp_path / "pyproject.toml").write_text('[tool.batchq]\njob_id_ttl = "2h"\nmark_ttl = "1h"')
     settings = load(environ={"BATCHQ_IDEMPOTENCY_TTL": "3h"}, cwd=tmp_path)
     assert (settings.remember_ms, settings.mark_ttl_ms) == (7_200_000, 10_800_000)
@@ -31,7 +31,7 @@ def test_setting_names(tmp_path):
         App(idempotency_ttl="soon")
 
 
-def test_python_names():
+def test_python_api_accepts_the_standard_names():
     app = App("memory:")
     with app.batch() as batch:
         ref = app.enqueue("send")

@@ -1,4 +1,4 @@
-"""`batchq backoff`: table, plot, herd and pictures."""
+"""The table, histograms and images of `batchq backoff`."""
 
 from __future__ import annotations
 
@@ -16,8 +16,7 @@ def app(here: Path) -> str:
     return "shop:app"
 
 
-def test_the_default_policy(run: Run) -> None:
-    """What jobs get that say nothing: a row a retry, and when the job is dead."""
+def test_default_policy_lists_each_retry(run: Run) -> None:
     done = run("backoff", "--json").ended(0).json
     assert done["attempts"] == 5
     assert [step["base_ms"] for step in done["steps"]] == [1000, 2000, 4000, 8000]
@@ -27,8 +26,7 @@ def test_the_default_policy(run: Run) -> None:
     assert "█" in out
 
 
-def test_a_handlers_own_policy(run: Run, app: str) -> None:
-    """--job takes policy and attempts from the code."""
+def test_job_option_uses_the_handlers_policy(run: Run, app: str) -> None:
     done = run("backoff", "--job", "deliver", "--app", app, "--json").ended(0).json
     assert [(step["low_ms"], step["high_ms"]) for step in done["steps"]] == [(2000, 2000), (4000, 4000)]
     assert run("backoff", "--job", "plain", "--json", env={"BATCHQ_APP": app}).ended(0).json["attempts"] == 5
@@ -36,8 +34,7 @@ def test_a_handlers_own_policy(run: Run, app: str) -> None:
     run("backoff", "--job", "deliver").refused(2, "no app given")
 
 
-def test_a_herd(run: Run) -> None:
-    """Two histograms of the same jobs: at once without jitter, spread with it."""
+def test_herd_option_compares_retries_with_and_without_jitter(run: Run) -> None:
     args = ("backoff", "--herd", "1000", "--fixed", "--base", "10s", "--full-jitter", "--attempts", "3")
     found = run(*args, "--json").ended(0).json["herd"]
     assert (found["returns"], found["peak_without"]) == (2000, 1000)
@@ -48,22 +45,20 @@ def test_a_herd(run: Run) -> None:
 
 
 @pytest.mark.parametrize("kind", ["svg", "png"])
-def test_the_picture(run: Run, here: Path, kind: str) -> None:
-    """Written as that kind."""
+def test_image_is_written_in_the_requested_format(run: Run, here: Path, kind: str) -> None:
     run("backoff", "--herd", "10", f"--{kind}", f"out.{kind}").ended(0)
     data = (here / f"out.{kind}").read_bytes()
     assert data.startswith(b"\x89PNG" if kind == "png" else b"<?xml")
 
 
-def test_a_terminal_without_block_characters(run: Run) -> None:
-    """In ASCII it draws with what there is."""
+def test_ascii_terminal_gets_ascii_bars(run: Run) -> None:
     out = run("backoff", "--herd", "10", env={"LC_ALL": "C", "PYTHONIOENCODING": "ascii"}).ended(0).out
     assert out.isascii()
     assert "####" in out
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
         (("--jitter", "20%"), "fraction"),
         (("--jitter", "2"), "fraction"),
@@ -74,6 +69,5 @@ def test_a_terminal_without_block_characters(run: Run) -> None:
         (("--herd", "0"), "--herd"),
     ],
 )
-def test_wrong_options(run: Run, args: tuple[str, ...], said: str) -> None:
-    """One line, exit 2."""
-    run("backoff", *args).refused(2, said)
+def test_invalid_options_are_refused(run: Run, args: tuple[str, ...], message: str) -> None:
+    run("backoff", *args).refused(2, message)

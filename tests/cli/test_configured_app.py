@@ -1,4 +1,4 @@
-"""Commands that create jobs use the configured app, and mistakes on the command line name their remedy."""
+"""Commands that use the app configured in pyproject.toml."""
 
 import asyncio
 import json
@@ -99,7 +99,7 @@ def test_doctor_reports_jobs_in_the_default_spool(run, tmp_path, monkeypatch):
 
 
 @pytest.mark.parametrize("args", [("worker",), ("beat",), ("-A", "shop", "worker")])
-def test_commands_of_other_queues_name_start(run, args):
+def test_celery_style_commands_suggest_start(run, args):
     run(*args).ended(2, "`batchq start")
 
 

@@ -1,4 +1,4 @@
-"""The demo's parts: the plan, the receiver, the place, and that the summary sees what does not add up."""
+"""The parts of `batchq demo`: plan, webhook receiver, workspace, summary and progress."""
 
 from __future__ import annotations
 
@@ -25,21 +25,18 @@ from batchq.errors import ConfigError
 # -- the plan ---------------------------------------------------------------------------------------------------------
 
 
-def test_the_same_seed_draws_the_same_plan() -> None:
-    """--seed repeats an input; another seed is another input."""
+def test_same_seed_gives_the_same_plan() -> None:
     assert planning.draw(5) == planning.draw(5)
     assert planning.draw(5).events != planning.draw(6).events
 
 
-def test_the_csv_holds_the_planned_rows(tmp_path: Path) -> None:
-    """What is enqueued comes from the file, and the file from the plan."""
+def test_csv_contains_the_planned_rows(tmp_path: Path) -> None:
     plan = planning.draw(3)
     planning.prepare(plan, tmp_path)
     assert tuple(planning.read_rows(tmp_path)) == plan.rows
 
 
-def test_every_kind_has_a_handler_on_its_queue() -> None:
-    """The summary reads kinds as queues."""
+def test_every_kind_of_job_has_a_queue_with_a_handler() -> None:
     assert {kind.name for kind in planning.draw(1).kinds} <= set(work.app.registry.queues())
 
 
@@ -56,8 +53,7 @@ def _post(url: str, event: str) -> int:
         return error.code
 
 
-def test_receiver_refuses_about_a_third_at_first_and_all_of_them_are_accepted_in_the_end() -> None:
-    """An event is refused once or twice or never, and the server's own count says so."""
+def test_receiver_refuses_about_a_third_of_events_before_accepting_them() -> None:
     with Receiver(seed=1) as receiver:
         events = [f"event-{n}" for n in range(90)]
         answers = {event: [_post(receiver.url, event) for _ in range(3)] for event in events}
@@ -71,11 +67,10 @@ def test_receiver_refuses_about_a_third_at_first_and_all_of_them_are_accepted_in
     assert seen.accepted == Counter({event: codes.count(200) for event, codes in answers.items()})
 
 
-# -- the place --------------------------------------------------------------------------------------------------------
+# -- the workspace ----------------------------------------------------------------------------------------------------
 
 
-def test_place_is_a_folder_that_goes() -> None:
-    """Without --keep nothing is left."""
+def test_workspace_is_removed_on_exit() -> None:
     with Place(None) as place:
         assert place.folder.is_dir()
         assert place.url == f"spool:{place.folder / 'spool'}"
@@ -83,8 +78,8 @@ def test_place_is_a_folder_that_goes() -> None:
     assert not place.folder.exists()
 
 
-def test_place_configures_its_folder_for_its_owner_only() -> None:
-    """Commands in the folder mean this store; a url may hold a password."""
+def test_workspace_settings_are_readable_only_by_the_owner() -> None:
+    """The URL may contain a password."""
     with Place('redis://:se"cret@127.0.0.1:1/0') as place:
         path = place.folder / "pyproject.toml"
         settings = tomllib.loads(path.read_text())["tool"]["batchq"]
@@ -93,29 +88,26 @@ def test_place_configures_its_folder_for_its_owner_only() -> None:
         assert "cret" not in place.shown
 
 
-def test_two_places_in_one_redis_have_different_prefixes() -> None:
-    """What a demo removes is its own."""
+def test_workspaces_on_one_redis_have_different_prefixes() -> None:
     with Place("redis://127.0.0.1:1/0") as one, Place("redis://127.0.0.1:1/0") as other:
         assert one.prefix != other.prefix
 
 
 @pytest.mark.parametrize("url", ["memory:", "postgres://x", "spool:"])
-def test_place_refuses_what_workers_can_not_reach(url: str) -> None:
-    """A memory store is seen by one process only; another scheme names no store."""
+def test_workspace_refuses_a_url_that_workers_cannot_use(url: str) -> None:
     with pytest.raises(ConfigError, match="url: "):
         Place(url)
 
 
-def test_place_refuses_a_spool_that_exists(tmp_path: Path) -> None:
-    """The demo removes its spool: it must not be somebody's."""
+def test_workspace_refuses_an_existing_spool(tmp_path: Path) -> None:
+    """The demo deletes its spool when it ends."""
     (tmp_path / "kept").write_text("mine")
     with pytest.raises(ConfigError, match="exists"):
         Place(f"spool:{tmp_path}")
     assert (tmp_path / "kept").read_text() == "mine"
 
 
-def test_place_removes_the_spool_that_was_named(tmp_path: Path) -> None:
-    """spool:PATH is thrown away as well."""
+def test_workspace_removes_a_named_spool(tmp_path: Path) -> None:
     with Place(f"spool:{tmp_path / 'new'}") as place:
         (tmp_path / "new").mkdir()
         assert place.url == f"spool:{tmp_path / 'new'}"
@@ -131,7 +123,7 @@ def _line(kind: planning.Kind, **totals: int) -> summary.SummaryLine:
 
 
 def _run_as_planned(plan: planning.Plan, folder: Path) -> tuple[tuple[summary.SummaryLine, ...], Seen]:
-    """Store and outside counters of a run in which every job of the first kinds went well at once."""
+    """Return the store's totals and the receiver's counts for a run in which every job succeeded at once."""
     planning.prepare(plan, folder)
     with closing(work.open_table(folder / work.TABLE)) as table:
         table.executemany("INSERT INTO rows VALUES (?, ?, ?)", plan.rows)
@@ -146,16 +138,14 @@ def _faults(checks: list[summary.Check]) -> list[str]:
     return [str(check) for check in checks if not check.ok]
 
 
-def test_outside_counts_that_agree_are_no_fault(tmp_path: Path) -> None:
-    """All checks hold where everybody counted the same."""
+def test_summary_has_no_fault_when_all_counts_agree(tmp_path: Path) -> None:
     plan = planning.draw(2)
     lines, seen = _run_as_planned(plan, tmp_path)
     assert _faults(summary.outside_checks(plan, lines, tmp_path, seen)) == []
     assert _faults(summary.own_checks(plan, lines, [])) == []
 
 
-def test_a_row_that_is_missing_in_the_table_is_a_fault(tmp_path: Path) -> None:
-    """The table is counted by itself, not through the store."""
+def test_summary_reports_a_row_missing_from_the_table(tmp_path: Path) -> None:
     plan = planning.draw(2)
     lines, seen = _run_as_planned(plan, tmp_path)
     with closing(sqlite3.connect(tmp_path / work.TABLE)) as table, table:
@@ -165,8 +155,7 @@ def test_a_row_that_is_missing_in_the_table_is_a_fault(tmp_path: Path) -> None:
     assert len(faults) == 2
 
 
-def test_a_webhook_that_the_server_never_accepted_is_a_fault(tmp_path: Path) -> None:
-    """An event that the store calls completed must have been accepted."""
+def test_summary_reports_a_webhook_that_was_never_accepted(tmp_path: Path) -> None:
     plan = planning.draw(2)
     lines, seen = _run_as_planned(plan, tmp_path)
     del seen.accepted[plan.events[0]]
@@ -174,8 +163,7 @@ def test_a_webhook_that_the_server_never_accepted_is_a_fault(tmp_path: Path) -> 
     assert fault == "webhooks: 299 events accepted by the server is not 300 done"
 
 
-def test_an_attempt_that_was_not_settled_is_a_fault(tmp_path: Path) -> None:
-    """Each attempt that began has exactly one end in the store."""
+def test_summary_reports_an_attempt_without_an_outcome(tmp_path: Path) -> None:
     plan = planning.draw(2)
     lines, seen = _run_as_planned(plan, tmp_path)
     with open(tmp_path / work.ATTEMPTS, "a") as log:
@@ -184,8 +172,7 @@ def test_an_attempt_that_was_not_settled_is_a_fault(tmp_path: Path) -> None:
     assert fault == "cpu: 41 attempts signed is not 40 settled"
 
 
-def test_a_job_unaccounted_for_is_a_fault() -> None:
-    """Two errors that would cancel each other out in a sum are both counted."""
+def test_summary_reports_unaccounted_jobs_that_cancel_out_in_the_sum() -> None:
     plan = planning.draw(2)
     kinds = plan.kinds
     lines = (
@@ -204,8 +191,7 @@ def test_a_job_unaccounted_for_is_a_fault() -> None:
         (PoolExit(None, 180.0, ""), "the workers were not done after 180 s"),
     ],
 )
-def test_a_pool_that_did_not_end_well_is_a_fault(ended: PoolExit, fault: str) -> None:
-    """Numbers alone are not enough."""
+def test_summary_reports_a_pool_that_failed_or_timed_out(ended: PoolExit, fault: str) -> None:
     found = summary.DemoSummary(1, (), (), 0, {}, (), ended, 0.1)
     assert not found.ok
     assert found.faults == [fault]
@@ -214,8 +200,7 @@ def test_a_pool_that_did_not_end_well_is_a_fault(ended: PoolExit, fault: str) ->
 # -- progress ---------------------------------------------------------------------------------------------------------
 
 
-def test_lines_show_the_kinds_in_their_order(capsys: pytest.CaptureFixture[str]) -> None:
-    """Without a terminal: a line on stderr, nothing on stdout."""
+def test_progress_lines_list_queues_in_plan_order_on_stderr(capsys: pytest.CaptureFixture[str]) -> None:
     queue = {"totals": {"enqueued": 9, "completed": 3, "dead": 1}}
     progress.DemoLines(["import", "cpu", "gone"]).look({"queues": {"cpu": queue, "import": queue}})
     out, err = capsys.readouterr()
@@ -223,12 +208,11 @@ def test_lines_show_the_kinds_in_their_order(capsys: pytest.CaptureFixture[str])
     assert out == ""
 
 
-def test_lines_end_with_what_was_seen_last(capsys: pytest.CaptureFixture[str]) -> None:
-    """The end comes within a second of the line before; it is told once."""
+def test_progress_lines_end_with_the_final_counts_once(capsys: pytest.CaptureFixture[str]) -> None:
     lines = progress.DemoLines(["cpu"])
     for done in (1, 5, 9):
         lines.look({"queues": {"cpu": {"totals": {"enqueued": 9, "completed": done, "dead": 0}}}})
     lines.close()
     lines.close()
-    told = [line.split("s  ", 1)[1] for line in capsys.readouterr().err.splitlines()]
-    assert told == ["cpu 1/9", "cpu 9/9"]
+    printed = [line.split("s  ", 1)[1] for line in capsys.readouterr().err.splitlines()]
+    assert printed == ["cpu 1/9", "cpu 9/9"]

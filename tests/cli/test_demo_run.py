@@ -1,4 +1,4 @@
-"""`batchq demo` as people call it: real workers, a real server, on both stores, and nothing left behind."""
+"""`batchq demo` end to end, with real workers on both stores."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def _batchq(tmp: Path, *args: str, cwd: Path | None = None) -> subprocess.Comple
 
 
 def _demo(tmp: Path, *args: str) -> dict[str, Any]:
-    """Runs it to a good end and answers its object."""
+    """Run the demo, check that it succeeds, and return its JSON summary."""
     done = _batchq(tmp, "demo", "--json", *args)
     assert done.returncode == 0, done
     found: dict[str, Any] = json.loads(done.stdout)
@@ -49,7 +49,7 @@ def _demo(tmp: Path, *args: str) -> dict[str, Any]:
 
 
 def _check(found: dict[str, Any]) -> None:
-    """The numbers add up by our own arithmetic, not only by the demo's word."""
+    """Recompute the totals instead of relying on the demo's own verdict."""
     assert found["ok"] is True
     assert found["faults"] == []
     assert found["unaccounted"] == 0
@@ -67,12 +67,11 @@ def _check(found: dict[str, Any]) -> None:
     assert kinds["crashing"]["dead"] == 1
     assert found["noisy_first"] < 300 < kinds["tenants"]["completed"]
     assert found["reasons"] == {"buried": 1, "max_attempts": 5, "poison": 1}
-    # Never before their time.
+    # Delayed jobs do not start early.
     assert found["late_ms"]["median"] >= 0
 
 
-def test_demo_on_a_throw_away_spool_adds_up_and_leaves_nothing(tmp_path: Path) -> None:
-    """The default: one command, no server, exit 0, and the temporary folder is empty again."""
+def test_demo_on_a_temporary_spool_succeeds_and_leaves_no_files(tmp_path: Path) -> None:
     done = _batchq(tmp_path, "demo")
     assert done.returncode == 0, done
     assert "All totals match." in done.stdout
@@ -83,8 +82,7 @@ def test_demo_on_a_throw_away_spool_adds_up_and_leaves_nothing(tmp_path: Path) -
     assert list(tmp_path.iterdir()) == []
 
 
-def test_demo_on_redis_adds_up_and_leaves_no_key(tmp_path: Path, redis_server: Server) -> None:
-    """In somebody's Redis: under a prefix of its own, which is removed; other keys stay."""
+def test_demo_on_redis_succeeds_and_removes_only_its_own_keys(tmp_path: Path, redis_server: Server) -> None:
     with redis.Redis.from_url(redis_server.url) as client:
         client.set("demo:of-somebody-else", "1")
         before = set(client.scan_iter())
@@ -95,8 +93,7 @@ def test_demo_on_redis_adds_up_and_leaves_no_key(tmp_path: Path, redis_server: S
     assert list(tmp_path.iterdir()) == []
 
 
-def test_kept_store_can_be_looked_at_in_its_folder(tmp_path: Path) -> None:
-    """--keep: the commands that it prints work in that folder without any option."""
+def test_kept_store_works_with_commands_run_in_its_folder(tmp_path: Path) -> None:
     found = _demo(tmp_path, "--keep", "--seed", "1")
     _check(found)
     folder = Path(found["kept"])
@@ -110,8 +107,7 @@ def test_kept_store_can_be_looked_at_in_its_folder(tmp_path: Path) -> None:
     assert len(again.stdout.splitlines()) == 7
 
 
-def test_a_url_that_names_no_server_ends_with_4(tmp_path: Path) -> None:
-    """The store can't be reached: one line, exit 4, no folder left."""
+def test_unreachable_server_exits_with_4(tmp_path: Path) -> None:
     done = _batchq(tmp_path, "demo", "--url", "redis://127.0.0.1:1/0")
     assert done.returncode == 4, done
     assert "Traceback" not in done.stderr
@@ -120,7 +116,7 @@ def test_a_url_that_names_no_server_ends_with_4(tmp_path: Path) -> None:
 
 @contextmanager
 def _started(tmp: Path) -> Iterator[tuple[subprocess.Popen[str], psutil.Process]]:
-    """A demo whose pool runs: (the demo, the pool's master)."""
+    """Start the demo, and yield its process and its pool's master once the workers are running."""
     with subprocess.Popen(
         [sys.executable, "-m", "batchq", "demo", "--json"],
         stdout=subprocess.PIPE,
@@ -137,7 +133,7 @@ def _started(tmp: Path) -> Iterator[tuple[subprocess.Popen[str], psutil.Process]
 
 
 def _wait_for_pool(demo: subprocess.Popen[str]) -> psutil.Process:
-    """The master, once all its workers are there."""
+    """Return the master once it has started all its workers."""
     deadline = time.monotonic() + 30
     while time.monotonic() < deadline and demo.poll() is None:
         for child in psutil.Process(demo.pid).children():
@@ -147,28 +143,26 @@ def _wait_for_pool(demo: subprocess.Popen[str]) -> psutil.Process:
     raise AssertionError(f"no pool: {demo.communicate()}")
 
 
-def _gone(processes: list[psutil.Process]) -> bool:
+def _have_exited(processes: list[psutil.Process]) -> bool:
     _, alive = psutil.wait_procs(processes, timeout=DEADLINE_S)
     return not alive
 
 
-def test_sigterm_takes_workers_and_store_along(tmp_path: Path) -> None:
-    """An end from outside is orderly: no worker and no folder is left."""
+def test_sigterm_stops_the_workers_and_removes_the_store(tmp_path: Path) -> None:
     with _started(tmp_path) as (demo, master):
         pool = [master, *master.children()]
         demo.send_signal(signal.SIGTERM)
         assert demo.wait(30) == 128 + signal.SIGTERM
-        assert _gone(pool)
+        assert _have_exited(pool)
     assert list(tmp_path.iterdir()) == []
 
 
-def test_a_killed_master_is_told_and_ends_with_1(tmp_path: Path) -> None:
-    """Work that was not done does not add up: exit 1, and the object says what is missing."""
+def test_killed_master_is_reported_and_exits_with_1(tmp_path: Path) -> None:
     with _started(tmp_path) as (demo, master):
         pool = master.children()
         master.kill()
         out, _ = demo.communicate(timeout=60)
-        assert _gone(pool)
+        assert _have_exited(pool)
         assert demo.returncode == 1
     found = json.loads(out)
     assert found["ok"] is False
@@ -177,8 +171,7 @@ def test_a_killed_master_is_told_and_ends_with_1(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("url", ["memory:", "spool:."])
-def test_a_url_that_can_not_be_used_ends_with_2(tmp_path: Path, url: str) -> None:
-    """Wrong usage is told before anything is made."""
+def test_unusable_url_exits_with_2(tmp_path: Path, url: str) -> None:
     done = _batchq(tmp_path, "demo", "--url", url)
     assert done.returncode == 2, done
     assert done.stderr.startswith("batchq: error: url: ")

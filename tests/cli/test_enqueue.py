@@ -1,4 +1,4 @@
-"""`batchq enqueue`: what is accepted arrives as it was sent, what is refused changes nothing."""
+"""The arguments, options and errors of `batchq enqueue`."""
 
 from __future__ import annotations
 
@@ -11,16 +11,14 @@ from batchq.core.states import State
 from tests.support.commands import JobFactory, Run
 
 
-def test_prints_the_id_alone(run: Run) -> None:
-    """stdout is the id, and the job stands there as it was given."""
+def test_enqueue_prints_only_the_job_id(run: Run) -> None:
     job_id = run("enqueue", "deliver", "--args", '["a", 1]', "--kwargs", '{"b": null}').ended(0).out.strip()
     shown = run("show", job_id, "--json").ended(0).json
     assert (shown["job"], shown["args"], shown["kwargs"]) == ("deliver", ["a", 1], {"b": None})
     assert (shown["id"], shown["queue"], shown["state"], shown["priority"]) == (job_id, "default", "pending", 0)
 
 
-def test_options_arrive(run: Run, scene: JobFactory) -> None:
-    """Queue, id, priority, attempts and delay are those of the call."""
+def test_options_are_stored_with_the_job(run: Run, scene: JobFactory) -> None:
     call = "enqueue deliver -q mail --id order-7 --priority -5 --max-attempts 1 --in 1h --json"
     assert run(*call.split()).ended(0).json == {"id": "order-7", "created": True, "queue": "mail", "spooled": False}
     job = scene.store.get("mail", "order-7")
@@ -30,16 +28,14 @@ def test_options_arrive(run: Run, scene: JobFactory) -> None:
 
 
 @pytest.mark.parametrize("levels", [250, 252, 253, 254, 255, 256, 1000])
-def test_nesting_is_taken_or_refused_as_usage(run: Run, levels: int) -> None:
-    """Around the deepest that JSON is written: enqueued, or exit 2 and one line."""
+def test_nesting_near_the_limit_is_accepted_or_refused_without_a_traceback(run: Run, levels: int) -> None:
     done = run("enqueue", "deliver", "--kwargs", '{"body": ' + "[" * levels + "]" * levels + "}")
     assert done.code in (0, 2), done
     assert (done.code == 2) == ("nested deeper" in done.err)
     assert "Traceback" not in done.err
 
 
-def test_a_known_id_is_said_and_printed(run: Run) -> None:
-    """A second job of an id is no error: nothing is enqueued, and a program can tell."""
+def test_duplicate_id_is_reported_and_not_enqueued_again(run: Run) -> None:
     run("enqueue", "deliver", "--id", "once").ended(0)
     again = run("enqueue", "deliver", "--id", "once").ended(0, "job once already exists")
     assert again.out == "once\n"
@@ -48,23 +44,21 @@ def test_a_known_id_is_said_and_printed(run: Run) -> None:
 
 
 @pytest.mark.parametrize("flag", ["--args", "--kwargs"])
-def test_arguments_from_stdin(run: Run, flag: str) -> None:
-    """`-` reads one of the two from stdin, also where it is more than an argument can be."""
+def test_large_arguments_can_be_read_from_stdin(run: Run, flag: str) -> None:
     value: object = ["é" * 200_000] if flag == "--args" else {"k": "é" * 200_000}
     job_id = run("enqueue", "deliver", flag, "-", stdin=json.dumps(value)).ended(0).out.strip()
     assert run("show", job_id, "--json").json[flag[2:]] == value
 
 
 @pytest.mark.parametrize("number", [2**53 + 1, 2**63 - 1, 2**63, 2**64 - 1, -(2**63), 0.1 + 0.2])
-def test_numbers_arrive_exactly(run: Run, number: float) -> None:
-    """What JSON can hold arrives with every digit."""
+def test_numbers_are_stored_without_losing_precision(run: Run, number: float) -> None:
     job_id = run("enqueue", "deliver", "--args", json.dumps([number])).ended(0).out.strip()
     [found] = run("show", job_id, "--json").json["args"]
     assert (found, type(found)) == (number, type(number))
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
         (("--args", "["), "--args: Expecting value: line 1"),
         (("--args", ""), "--args: Expecting value"),
@@ -84,14 +78,12 @@ def test_numbers_arrive_exactly(run: Run, number: float) -> None:
         (("--args", "-", "--kwargs", "-"), "both"),
     ],
 )
-def test_wrong_json_is_refused(run: Run, args: tuple[str, ...], said: str) -> None:
-    """Exit 2, one line that names the option and the place; nothing is enqueued."""
-    run("enqueue", "deliver", *args).refused(2, said)
+def test_invalid_json_is_refused(run: Run, args: tuple[str, ...], message: str) -> None:
+    run("enqueue", "deliver", *args).refused(2, message)
     assert run("status", "--json").json["queues"] == {}
 
 
-def test_stdin_that_is_no_json(run: Run) -> None:
-    """The same from stdin, where bytes may be no text at all."""
+def test_invalid_or_oversized_stdin_is_refused(run: Run) -> None:
     run("enqueue", "deliver", "--args", "-", stdin=b"\xff\xfe").refused(2, "--args: invalid UTF-8 at byte 0")
     run("enqueue", "deliver", "--args", "-", stdin="").refused(2, "--args: Expecting value")
     too_much = '["' + "x" * (1 << 20) + '"]'
@@ -125,21 +117,18 @@ TOO_LONG = [
 
 
 @pytest.mark.parametrize("delay", BAD_DELAYS)
-def test_what_is_no_delay_is_refused(run: Run, delay: str) -> None:
-    """One line that names the option; nothing reaches the store."""
+def test_invalid_delay_is_refused(run: Run, delay: str) -> None:
     run("enqueue", "deliver", f"--in={delay}").refused(2, "--in", "is not a valid duration")
     assert run("status", "--json").json["queues"] == {}
 
 
 @pytest.mark.parametrize("delay", TOO_LONG)
-def test_a_delay_past_what_can_be_stored_is_refused(run: Run, delay: str) -> None:
-    """A double is exact to 7 September 2039, and the message says so."""
+def test_delay_beyond_the_latest_storable_time_is_refused(run: Run, delay: str) -> None:
     run("enqueue", "deliver", "--in", delay).refused(2, "--in", "7 September 2039")
 
 
 @pytest.mark.parametrize("delay", ["0", "0.0", "-1", "-60s", "-99999999999999999999"])
-def test_no_delay_is_now(run: Run, delay: str) -> None:
-    """Zero and the past mean at once."""
+def test_zero_or_negative_delay_enqueues_a_pending_job(run: Run, delay: str) -> None:
     job_id = run("enqueue", "deliver", "--in", delay).ended(0).out.strip()
     assert run("show", job_id, "--json").json["state"] == "pending"
 
@@ -148,29 +137,26 @@ def test_no_delay_is_now(run: Run, delay: str) -> None:
     ("delay", "ms"),
     [("10", 10_000), ("1.5", 1500), ("10s", 10_000), ("5m", 300_000), ("2h", 7_200_000), ("400d", 34_560_000_000)],
 )
-def test_delays_are_exact(run: Run, delay: str, ms: int) -> None:
-    """Each way to write one means what it says."""
+def test_delay_units_are_converted_exactly(run: Run, delay: str, ms: int) -> None:
     job_id = run("enqueue", "deliver", "--in", delay).ended(0).out.strip()
     shown = run("show", job_id, "--json").json
     assert shown["fire_ms"] - shown["enqueued_ms"] == pytest.approx(ms, abs=1)
 
 
 @pytest.mark.parametrize("at", ["2030-01-31T09:00:00+01:00", "2030-01-31T08:00:00Z", "20300131T080000Z"])
-def test_at_an_instant(run: Run, at: str) -> None:
-    """An aware time is kept to the millisecond, in whatever zone it is written."""
+def test_at_option_accepts_any_time_zone(run: Run, at: str) -> None:
     job_id = run("enqueue", "deliver", "--at", at).ended(0).out.strip()
     assert run("show", job_id, "--json").json["fire_ms"] == 1_896_076_800_000
 
 
-def test_an_instant_in_the_past_is_now(run: Run) -> None:
-    """What was due already is pending."""
+def test_time_in_the_past_enqueues_a_pending_job(run: Run) -> None:
     past = (datetime.now(UTC) - timedelta(days=1)).isoformat()
     job_id = run("enqueue", "deliver", "--at", past).ended(0).out.strip()
     assert run("show", job_id, "--json").json["state"] == "pending"
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
         (("--at", "2030-01-31T09:00:00"), "no time zone"),
         (("--at", "tomorrow"), "'tomorrow' is not a valid time"),
@@ -199,13 +185,11 @@ def test_an_instant_in_the_past_is_now(run: Run) -> None:
         (("more",), "more"),
     ],
 )
-def test_wrong_options_are_refused(run: Run, args: tuple[str, ...], said: str) -> None:
-    """Exit 2, one line that names the option; nothing is enqueued."""
-    run("enqueue", "deliver", *args).refused(2, said)
+def test_invalid_options_are_refused(run: Run, args: tuple[str, ...], message: str) -> None:
+    run("enqueue", "deliver", *args).refused(2, message)
     assert run("status", "--json").json["queues"] == {}
 
 
 @pytest.mark.parametrize("name", ["", " ", "a b", "x" * 201, "a\nb", "\x1b[31m"])
-def test_wrong_names_are_refused(run: Run, name: str) -> None:
-    """A handler's name stands in rows, log lines and on command lines."""
+def test_invalid_handler_name_is_refused(run: Run, name: str) -> None:
     run("enqueue", name).refused(2, "NAME")

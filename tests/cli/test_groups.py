@@ -53,7 +53,7 @@ def test_backlogs_and_halted_sequences_are_shown(run, app):
     assert not [line for line in run("jobs", "--json").lines if "fire_ms" in line]
 
 
-def test_partial_scan_says_so(run, app):
+def test_partial_scan_is_reported(run, app):
     app.call("send").options(group=lambda n: n).enqueue_many((n,) for n in range(500))
     run("groups", "--scan", "10").ended(0, "only the first 480 groups of default")
     assert run("groups").err == ""
@@ -68,7 +68,7 @@ def test_group_and_sequence_can_be_cancelled(run, app):
     assert [job.args for job in app.jobs()] == [["b", None]]
 
 
-def test_enqueue_and_export_keep_the_options(run, app):
+def test_enqueue_and_export_keep_group_and_sequence_options(run, app):
     flags = "--group", "g", "--weight", "3", "--sequence", "s", "--halt-on-dead"
     run("enqueue", "send", *flags).ended(0)
     run("enqueue", "send", *flags).ended(0)
@@ -79,7 +79,7 @@ def test_enqueue_and_export_keep_the_options(run, app):
 
 
 @pytest.mark.parametrize("style", ["--args", "--kwargs"])
-def test_import_reads_names_from_columns(run, app, here, style):
+def test_import_reads_group_and_sequence_from_columns(run, app, here, style):
     (here / "rows.csv").write_text(f"n,tenant,order\n1,acme,7\n2,,\n3,{'x' * 201},8\n4,acme,7\n")
     command = "import", "rows.csv", "--job", "load", style, "--weight", "2", "--sequence-column", "order"
     run(*command, "--group-column", "nope").refused(2, "--group-column: there is no column 'nope'")

@@ -1,4 +1,4 @@
-"""requeue, cancel, purge, pause, resume: each says what it did, and which it could not do."""
+"""`batchq requeue`, `cancel`, `purge`, `pause` and `resume`."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from tests.support.operations import a_job
 
 @pytest.fixture
 def url(any_url: str) -> str:
-    """What people do by hand is tested on each store."""
+    """Run every test on each store."""
     return any_url
 
 
@@ -30,8 +30,7 @@ def test_requeue_names_the_holder_of_a_unique_key(run, scene):
     assert run("requeue", "--all").ended(0).out == "requeued 1, duplicates 1\n"
 
 
-def test_requeue_by_id(run: Run, scene: JobFactory) -> None:
-    """Dead and kept completed jobs go back; each is named."""
+def test_dead_and_completed_jobs_are_requeued_by_id(run: Run, scene: JobFactory) -> None:
     scene.dead("d")
     scene.completed("c")
     done = run("requeue", "d", "c").ended(0)
@@ -39,8 +38,7 @@ def test_requeue_by_id(run: Run, scene: JobFactory) -> None:
     assert states(scene) == {"pending": 2}
 
 
-def test_requeue_does_what_it_can(run: Run, scene: JobFactory) -> None:
-    """One that can't be requeued does not stop the others; exit 1, and which."""
+def test_requeue_continues_past_ids_that_fail_and_exits_with_1(run: Run, scene: JobFactory) -> None:
     scene.dead("d")
     scene.pending("p")
     done = run("requeue", "nope", "p", "d", "\x1b[31m").ended(1, "job nope: no such job", "job p: not requeued")
@@ -49,8 +47,7 @@ def test_requeue_does_what_it_can(run: Run, scene: JobFactory) -> None:
     assert states(scene) == {"pending": 2}
 
 
-def test_requeue_all(run: Run, scene: JobFactory) -> None:
-    """All dead jobs, or those of one queue."""
+def test_requeue_all_can_be_limited_to_one_queue(run: Run, scene: JobFactory) -> None:
     for number in range(7):
         scene.dead(f"d{number}")
     scene.dead("m", "mail")
@@ -62,15 +59,13 @@ def test_requeue_all(run: Run, scene: JobFactory) -> None:
 
 
 @pytest.mark.parametrize("args", [(), ("d", "--all")])
-def test_requeue_wants_ids_or_all(run: Run, scene: JobFactory, args: tuple[str, ...]) -> None:
-    """Neither and both are wrong usage: all is never meant by accident."""
+def test_requeue_needs_either_ids_or_all(run: Run, scene: JobFactory, args: tuple[str, ...]) -> None:
     scene.dead("d")
     assert run("requeue", *args).refused(2, "--all").err.count("--help") == 1
     assert states(scene) == {"dead": 1}
 
 
-def test_cancel(run: Run, scene: JobFactory) -> None:
-    """Waiting jobs end, a running one is marked, what has ended or is unknown is said."""
+def test_cancel_removes_waiting_jobs_and_requests_cancellation_of_active_ones(run: Run, scene: JobFactory) -> None:
     scene.dead("d")
     worker, claim = scene.active("a")
     scene.pending("p")
@@ -85,8 +80,7 @@ def test_cancel(run: Run, scene: JobFactory) -> None:
     assert scene.store.renew("default", [worker], 60_000).marks == ((worker, "a", claim.token),)
 
 
-def test_cancel_for_programs(run: Run, scene: JobFactory) -> None:
-    """--json answers a line an id, with the store's word; an id given twice is one."""
+def test_cancel_json_prints_one_result_per_distinct_id(run: Run, scene: JobFactory) -> None:
     scene.pending("p")
     done = run("cancel", "p", "p", "nope", "--json").ended(1)
     assert done.lines == [
@@ -96,16 +90,14 @@ def test_cancel_for_programs(run: Run, scene: JobFactory) -> None:
     run("cancel").refused(2, "ID")
 
 
-def test_many_ids_at_once(run: Run, scene: JobFactory) -> None:
-    """More ids than one step carries."""
+def test_cancel_accepts_more_ids_than_one_store_call(run: Run, scene: JobFactory) -> None:
     ids = [scene.pending(f"p{number}") for number in range(1100)]
     assert len(run("cancel", *ids).ended(0).out.splitlines()) == 1100
     assert states(scene) == {}
 
 
 @pytest.mark.parametrize("state", ["dead", "completed", "pending", "delayed"])
-def test_purge(run: Run, scene: JobFactory, state: str) -> None:
-    """The jobs of that state go, the others stay."""
+def test_purge_removes_only_jobs_in_the_given_state(run: Run, scene: JobFactory, state: str) -> None:
     scene.dead("d")
     scene.completed("c")
     scene.active("a")
@@ -117,8 +109,7 @@ def test_purge(run: Run, scene: JobFactory, state: str) -> None:
     assert run("purge", "--state", state, "--json").ended(0).json == {"purged": 0}
 
 
-def test_purge_filters(run: Run, scene: JobFactory) -> None:
-    """By age, handler and queue."""
+def test_purge_filters_by_age_handler_and_queue(run: Run, scene: JobFactory) -> None:
     scene.dead("d1")
     scene.dead("d2", job="import")
     scene.dead("m", "mail")
@@ -131,7 +122,7 @@ def test_purge_filters(run: Run, scene: JobFactory) -> None:
 
 
 @pytest.mark.parametrize(
-    ("args", "said"),
+    ("args", "message"),
     [
         ((), "--state"),
         (("--state", "active"), "--state"),
@@ -145,15 +136,15 @@ def test_purge_filters(run: Run, scene: JobFactory) -> None:
         (("--state", "dead", "stray"), "stray"),
     ],
 )
-def test_purge_refuses(run: Run, scene: JobFactory, args: tuple[str, ...], said: str) -> None:
-    """A filter that can't be read removes nothing."""
+def test_purge_with_an_invalid_filter_removes_nothing(
+    run: Run, scene: JobFactory, args: tuple[str, ...], message: str
+) -> None:
     scene.dead("d")
-    run("purge", *args).refused(2, said)
+    run("purge", *args).refused(2, message)
     assert states(scene) == {"dead": 1}
 
 
-def test_pause_and_resume(run: Run, scene: JobFactory) -> None:
-    """A paused queue is not claimed from until it is resumed; status says so."""
+def test_paused_queue_cannot_be_claimed_until_resumed(run: Run, scene: JobFactory) -> None:
     scene.pending("p")
     assert run("pause", "default").ended(0).out == "default  paused\n"
     assert run("status", "--json").json["queues"]["default"]["paused"] is True
@@ -166,8 +157,7 @@ def test_pause_and_resume(run: Run, scene: JobFactory) -> None:
 
 
 @pytest.mark.parametrize("command", ["pause", "resume"])
-def test_pause_of_a_queue_that_was_never_used(run: Run, scene: JobFactory, command: str) -> None:
-    """It is done, before the first job comes; a slip is told."""
+def test_pausing_an_unknown_queue_succeeds_with_a_warning(run: Run, scene: JobFactory, command: str) -> None:
     scene.pending("p")
     run(command, "defualt").ended(0, "nothing was ever enqueued to queue defualt; known queues: default")
     run(command, "a b").refused(2, "queue")

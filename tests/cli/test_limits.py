@@ -1,4 +1,4 @@
-"""`batchq gates`, `trip` and `mend`, and what `status` says of circuits."""
+"""The circuit commands `batchq gates`, `trip` and `mend`."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ from batchq.stores.factory import open_store
 from tests.support.commands import Run
 
 
-def test_circuit_by_hand(run: Run, url: str) -> None:
-    """Opened, seen in status and in the list, and closed; its jobs come back."""
+def test_circuit_can_be_opened_listed_and_closed_manually(run: Run, url: str) -> None:
     store = open_store(url, Settings())
     store.enqueue("mail", [NewJob("a", pack_row("send"))])
     store.register("mail", "w1", 60_000)
@@ -18,8 +17,8 @@ def test_circuit_by_hand(run: Run, url: str) -> None:
     assert run("trip", "mail", "send:host", "--for", "10m").out == "mail  send:host  open\n"
     [claim] = store.claim("mail", "w1", 1, 0).claims
     store.admit("mail", "w1", [Admission(claim, (Gate("send:host", limit=4, threshold=5, reset_ms=1000),))])
-    [told] = run("gates", "--json").lines
-    assert (told["queue"], told["name"], told["phase"], told["waiting"]) == ("mail", "send:host", "open", 1)
+    [limiter] = run("gates", "--json").lines
+    assert (limiter["queue"], limiter["name"], limiter["phase"], limiter["waiting"]) == ("mail", "send:host", "open", 1)
     assert "open, " in run("gates", "-q", "mail").out
     status = run("status", "--json").json
     assert [circuit["name"] for circuit in status["queues"]["mail"]["circuits"]] == ["send:host"]

@@ -1,4 +1,4 @@
-"""`batchq spool ...`: looking into a spool, mending it, taking it elsewhere."""
+"""The `batchq spool` commands that inspect, repair and move a spool."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ def drop(path: Path, name: str, text: str) -> None:
     (path / "inbox" / "tmp" / name).rename(path / "inbox" / "new" / name)
 
 
-def test_check_of_a_well_spool(run: Run, scene: JobFactory) -> None:
+def test_check_passes_on_a_healthy_spool(run: Run, scene: JobFactory) -> None:
     scene.dead("d")
     scene.active("a")
     assert "no problems remain" in run("spool", "check").ended(0).out
@@ -30,8 +30,7 @@ def test_check_of_a_well_spool(run: Run, scene: JobFactory) -> None:
     assert {one["level"] for one in found["findings"]} <= {"note"}
 
 
-def test_check_says_what_repair_would_mend(run: Run, scene: JobFactory) -> None:
-    """1 while something is to be done, 0 once it is."""
+def test_check_reports_problems_and_repair_fixes_them(run: Run, scene: JobFactory) -> None:
     scene.pending("p")
     run("spool", "sql", "--write", "UPDATE tally SET n_pending=5").ended(0)
     broken = run("spool", "check").ended(1, "--repair to fix the problems marked mendable")
@@ -40,15 +39,14 @@ def test_check_says_what_repair_would_mend(run: Run, scene: JobFactory) -> None:
     assert "mend" not in run("spool", "check").ended(0).out
 
 
-def test_check_where_there_is_no_spool(run: Run, tmp_path: Path) -> None:
+def test_commands_refuse_a_missing_spool_without_creating_it(run: Run, tmp_path: Path) -> None:
     run("spool", "check", "--spool", str(tmp_path / "none"), "--repair").refused(4, "found nothing there")
     for command in (("dump",), ("vacuum",), ("sql", "SELECT 1"), ("ls",), ("cat", "x"), ("salvage", "new")):
         run("spool", *command, "--spool", str(tmp_path / "none")).refused(4, "expected a")
     assert not (tmp_path / "none").exists()
 
 
-def test_dump_and_load_move_a_spool(run: Run, scene: JobFactory, tmp_path: Path) -> None:
-    """Through a pipe, with a line changed on its way."""
+def test_dump_and_load_copy_a_spool_with_edits(run: Run, scene: JobFactory, tmp_path: Path) -> None:
     scene.dead("d")
     scene.pending("p")
     scene.delayed("z")
@@ -66,8 +64,7 @@ def test_dump_and_load_move_a_spool(run: Run, scene: JobFactory, tmp_path: Path)
     )
 
 
-def test_people_can_look_inside(run: Run, scene: JobFactory, path: Path) -> None:
-    """As into a directory of files."""
+def test_ls_and_cat_show_jobs_and_inbox_files(run: Run, scene: JobFactory, path: Path) -> None:
     scene.pending("p", queue="mail", job="send", n=1)
     scene.dead("d")
     drop(path, "order.json", '{"job":"send"}\n')
@@ -84,7 +81,7 @@ def test_people_can_look_inside(run: Run, scene: JobFactory, path: Path) -> None
     (path / "inbox" / "new" / os.fsdecode(b"a\xff")).unlink()
     assert run("spool", "cat", "inbox/new/order.json").ended(0).out == '{"job":"send"}\n'
     assert run("spool", "cat", "mail/pending/p").ended(0).json["kwargs"] == {"n": 1}
-    # The line makes the job anew.
+    # The output of `cat` can be dropped into the inbox to recreate the job.
     drop(path, "own.json", '{"job":"send","id":"own","queue":"mail","max":2,"timeout":3000,"keep":4000,"args":["x"]}')
     ingest(scene.store)
     drop(path, "again.json", run("spool", "cat", "own").ended(0).out.replace('"id":"own"', '"id":"q"'))
@@ -97,7 +94,7 @@ def test_people_can_look_inside(run: Run, scene: JobFactory, path: Path) -> None
     run("spool", "cat", "inbox/../queue.db").refused(1, "expected inbox/<folder>/<file>")
 
 
-def test_file_that_was_moved_aside_is_mended_and_accepted(run: Run, scene: JobFactory, path: Path) -> None:
+def test_rejected_file_can_be_corrected_and_accepted(run: Run, scene: JobFactory, path: Path) -> None:
     drop(path, "order.json", '{"job":')
     ingest(scene.store)
     assert "accept" in run("spool", "check").ended(1).out
@@ -109,8 +106,7 @@ def test_file_that_was_moved_aside_is_mended_and_accepted(run: Run, scene: JobFa
     assert ingest(scene.store).jobs == 1
 
 
-def test_sql_of_several_lines(run: Run, scene: JobFactory) -> None:
-    """A shell by its stdin: each statement is run when its semicolon has come."""
+def test_sql_reads_statements_from_stdin_and_is_read_only_by_default(run: Run, scene: JobFactory) -> None:
     scene.pending("p")
     text = "SELECT id\n  FROM job;\nSELECT n_pending, paused FROM tally;"
     assert run("spool", "sql", "--json", stdin=text).ended(0).lines == [{"id": "p"}, {"n_pending": 1, "paused": 0}]
@@ -118,7 +114,7 @@ def test_sql_of_several_lines(run: Run, scene: JobFactory) -> None:
     assert run("spool", "sql", "SELECT id, owner FROM job").ended(0).out.split() == ["id", "owner", "p"]
 
 
-def test_salvage_and_vacuum(run: Run, scene: JobFactory, tmp_path: Path) -> None:
+def test_salvage_copies_jobs_and_vacuum_does_not_grow_the_spool(run: Run, scene: JobFactory, tmp_path: Path) -> None:
     scene.pending("p")
     scene.store.close()
     assert "1 jobs saved" in run("spool", "salvage", str(tmp_path / "new")).ended(0).out
@@ -127,8 +123,7 @@ def test_salvage_and_vacuum(run: Run, scene: JobFactory, tmp_path: Path) -> None
     assert done["after"] <= done["before"]
 
 
-def test_share_and_back(run: Run, scene: JobFactory, path: Path) -> None:
-    """With a group that this process is in; `check` finds that in order."""
+def test_share_grants_and_revokes_group_access(run: Run, scene: JobFactory, path: Path) -> None:
     group = str(os.getgid())
     assert f"members of {group} may drop files" in run("spool", "share", group).ended(0).out
     assert (path / "inbox" / "new").stat().st_mode & 0o7777 == 0o3770
@@ -137,3 +132,22 @@ def test_share_and_back(run: Run, scene: JobFactory, path: Path) -> None:
     assert (path / "inbox" / "new").stat().st_mode & 0o7777 == 0o700
     run("spool", "share").refused(2, "expected a GROUP, or --off")
     run("spool", "share", "no-such-group").refused(2, "not a group on this host")
+
+
+def test_status_counts_inbox_files_and_explains_rejected_ones(run: Run, scene: JobFactory, tmp_path: Path) -> None:
+    spool = tmp_path / "spool"
+    (spool / "inbox" / "new" / "a.json").write_text('{"job":"deliver"}\n')
+    found = run("spool", "status", "--json").ended(0).json
+    assert (found["path"], found["exists"], found["files"], found["jobs"], found["bad"]) == (str(spool), True, 1, 1, 0)
+    (spool / "inbox" / "new" / "b.json").write_text("{")
+    scene.store.promote("default")
+    ingest(scene.store)
+    found = run("spool", "status", "--json").ended(0).json
+    assert (found["files"], found["bad"]) == (0, 1)
+    [rejected] = found["moved_aside"]
+    assert rejected["file"].endswith("b.json")
+    assert "line 1" in rejected["why"]
+    assert rejected["why"] in run("spool", "status").ended(0).out
+    nowhere = tmp_path / "nowhere"
+    assert run("spool", "status", "--spool", str(nowhere), "--json").ended(0).json["exists"] is False
+    assert not nowhere.exists()

@@ -1,4 +1,4 @@
-"""`batchq top` on a terminal: it draws, obeys keys, outlives its store and leaves the terminal as it was."""
+"""`batchq top` on a real terminal."""
 
 from __future__ import annotations
 
@@ -18,88 +18,85 @@ from tests.support.commands import BATCHQ, JobFactory, Run, environment
 from tests.support.servers import Server, flavours
 from tests.support.terminal import Terminal
 
-ON, OFF = b"\x1b[?1049h", b"\x1b[?1049l"
+ENTER_SCREEN, LEAVE_SCREEN = b"\x1b[?1049h", b"\x1b[?1049l"
 
 
 @pytest.fixture
 def url(any_url: str) -> str:
-    """Both kinds of store."""
+    """Run every test on each store."""
     return any_url
 
 
 @contextmanager
 def top(url: str, here: Path, *args: str, columns: int = 80, rows: int = 24, **env: str) -> Iterator[Terminal]:
     command = [*BATCHQ, "top", "--every", "200ms", *args]
-    with Terminal(command, environment(BATCHQ_URL=url, **env), here, columns=columns, rows=rows) as shown:
-        yield shown
+    with Terminal(command, environment(BATCHQ_URL=url, **env), here, columns=columns, rows=rows) as terminal:
+        yield terminal
 
 
 @pytest.mark.parametrize("size", [(80, 24), (160, 50)])
-def test_it_shows_pauses_and_quits(scene: JobFactory, url: str, here: Path, size: tuple[int, int]) -> None:
-    """Counts as the store has them; `p` pauses and resumes; `q` quits, and the terminal is as before."""
+def test_top_shows_counts_pauses_a_queue_and_restores_the_terminal(
+    scene: JobFactory, url: str, here: Path, size: tuple[int, int]
+) -> None:
     scene.dead("d", "mail")
     for number in range(12):
         scene.pending(f"p{number}", "mail")
     columns, rows = size
-    with top(url, here, columns=columns, rows=rows) as shown:
-        shown.until("pending 12  delayed 0  active 0  dead 1")
-        assert ON in shown.raw
-        shown.press("p")
-        shown.until("mail paused")
+    with top(url, here, columns=columns, rows=rows) as terminal:
+        terminal.until("pending 12  delayed 0  active 0  dead 1")
+        assert ENTER_SCREEN in terminal.raw
+        terminal.press("p")
+        terminal.until("mail paused")
         assert scene.store.stats("mail").paused
-        shown.press("p")
-        shown.until("mail resumed")
+        terminal.press("p")
+        terminal.until("mail resumed")
         assert not scene.store.stats("mail").paused
-        shown.press("q")
-        assert shown.wait() == 0
-        assert shown.raw.rstrip().endswith((OFF, OFF + b"\x1b[?25h"))
+        terminal.press("q")
+        assert terminal.wait() == 0
+        assert terminal.raw.rstrip().endswith((LEAVE_SCREEN, LEAVE_SCREEN + b"\x1b[?25h"))
 
 
-def test_it_requeues_a_group(scene: JobFactory, url: str, here: Path) -> None:
-    """`d` opens the dead, enter the error, `r` and a yes send the group back."""
+def test_top_requeues_a_group_of_dead_jobs(scene: JobFactory, url: str, here: Path) -> None:
     for number in range(3):
         scene.dead(f"d{number}", "mail", error=f"no user {number}")
-    with top(url, here) as shown:
-        shown.until("dead 3")
-        shown.press("d")
-        shown.until("ValueError: no user")
-        shown.press("\r")
-        shown.until("3 dead of deliver in mail; the newest:")
-        shown.press("r")
-        shown.until("Requeue 3 dead jobs of deliver in mail? y/n")
-        shown.press("y")
-        shown.until("requeued 3 of deliver")
+    with top(url, here) as terminal:
+        terminal.until("dead 3")
+        terminal.press("d")
+        terminal.until("ValueError: no user")
+        terminal.press("\r")
+        terminal.until("3 dead of deliver in mail; the newest:")
+        terminal.press("r")
+        terminal.until("Requeue 3 dead jobs of deliver in mail? y/n")
+        terminal.press("y")
+        terminal.until("requeued 3 of deliver")
         assert scene.store.stats("mail").counts["pending"] == 3
-        shown.process.terminate()
-        assert shown.wait() == 130
-        assert OFF in shown.raw
+        terminal.process.terminate()
+        assert terminal.wait() == 130
+        assert LEAVE_SCREEN in terminal.raw
 
 
-def test_another_size_is_drawn_anew(scene: JobFactory, url: str, here: Path) -> None:
-    """A window that grows shows more columns."""
+def test_wider_terminal_shows_more_columns(scene: JobFactory, url: str, here: Path) -> None:
     scene.pending("p")
-    with top(url, here) as shown:
-        shown.until("default")
-        assert "FENCED" not in shown.text
-        shown.resize(160, 50)
-        shown.until("FENCED")
-        shown.press("q")
-        assert shown.wait() == 0
+    with top(url, here) as terminal:
+        terminal.until("default")
+        assert "FENCED" not in terminal.text
+        terminal.resize(160, 50)
+        terminal.until("FENCED")
+        terminal.press("q")
+        assert terminal.wait() == 0
 
 
-def test_no_colour(scene: JobFactory, url: str, here: Path) -> None:
-    """NO_COLOR is kept."""
+def test_no_color_is_respected(scene: JobFactory, url: str, here: Path) -> None:
     scene.dead("d")
-    with top(url, here, NO_COLOR="1") as shown:
-        shown.until("dead 1")
-        shown.press("q")
-        assert shown.wait() == 0
-    assert b"\x1b[31m" not in shown.raw
-    assert b"\x1b[36m" not in shown.raw
+    with top(url, here, NO_COLOR="1") as terminal:
+        terminal.until("dead 1")
+        terminal.press("q")
+        assert terminal.wait() == 0
+    assert b"\x1b[31m" not in terminal.raw
+    assert b"\x1b[36m" not in terminal.raw
 
 
-def test_it_needs_a_terminal(run: Run) -> None:
-    """In a pipe it says what does not."""
+def test_top_without_a_terminal_suggests_status_watch(run: Run) -> None:
     run("top").refused(2, "batchq status --watch")
 
 
@@ -111,19 +108,18 @@ def own_server() -> Iterator[Server]:
 
 
 @pytest.mark.process
-def test_the_server_goes_and_comes(own_server: Server, here: Path) -> None:
-    """While it is away that is said at once, keys work, and it goes on by itself."""
+def test_top_reports_an_outage_and_reconnects(own_server: Server, here: Path) -> None:
     store = open_store(own_server.url, Settings())
     JobFactory(store).pending("p")
-    with top(own_server.url, here) as shown:
-        shown.until("pending 1 ")
+    with top(own_server.url, here) as terminal:
+        terminal.until("pending 1 ")
         own_server.kill()
-        shown.until("DOWN for")
-        shown.forget()
+        terminal.until("DOWN for")
+        terminal.forget()
         own_server.start()
-        shown.until("no queues yet")
-        shown.press("q")
-        assert shown.wait() == 0
+        terminal.until("no queues yet")
+        terminal.press("q")
+        assert terminal.wait() == 0
     store.close()
 
 
@@ -146,10 +142,9 @@ def test_polling_stays_within_the_command_budget(own_server: Server, monkeypatch
     assert sent < 20 * 60
 
 
-def test_looking_makes_no_spool(here: Path, tmp_path: Path) -> None:
-    """A spool that is not there yet is none: it is shown so, and not made."""
-    with top(f"spool:{tmp_path / 'none'}", here) as shown:
-        shown.until("no queues yet")
-        shown.press("q")
-        assert shown.wait() == 0
+def test_top_does_not_create_a_missing_spool(here: Path, tmp_path: Path) -> None:
+    with top(f"spool:{tmp_path / 'none'}", here) as terminal:
+        terminal.until("no queues yet")
+        terminal.press("q")
+        assert terminal.wait() == 0
     assert not (tmp_path / "none").exists()

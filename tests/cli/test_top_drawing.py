@@ -1,4 +1,4 @@
-"""`batchq top` without a terminal: what is drawn fits any size and agrees with the store; keys and actions."""
+"""The drawing, polling and key handling of `batchq top`, without a terminal."""
 
 from __future__ import annotations
 
@@ -32,10 +32,10 @@ def stats(**counts: int) -> QueueStats:
 def snapshot(queues: int, workers: int) -> Snapshot:
     out = Snapshot("redis://" + "long-name." * 12 + "example.org:6379/0", "redis", "redis 7.0.15", revision=3)
     for number in range(queues):
-        one = QueueHealth(f"queue-{number}-{'x' * 50}", stats(pending=10**12, dead=999_999, delayed=1_000_000), 1.0)
-        one.update(stats(pending=10**12), 2.0)
-        one.due_at = 86_500.0
-        out.queues[one.name] = one
+        health = QueueHealth(f"queue-{number}-{'x' * 50}", stats(pending=10**12, dead=999_999, delayed=1_000_000), 1.0)
+        health.update(stats(pending=10**12), 2.0)
+        health.due_at = 86_500.0
+        out.queues[health.name] = health
     out.masters = [{"workers": [worker(number) for number in range(workers)]}]
     out.masters_at = 1.0
     out.throughput.extend(float(number % 7) for number in range(300))
@@ -44,66 +44,61 @@ def snapshot(queues: int, workers: int) -> Snapshot:
 
 @pytest.mark.parametrize("size", [(80, 24), (160, 50), (40, 8), (47, 9), (300, 100), (20, 5), (80, 8)])
 @pytest.mark.parametrize(("queues", "workers"), [(0, 0), (1, 1), (3, 8), (60, 200)])
-def test_it_fits(size: tuple[int, int], queues: int, workers: int) -> None:
-    """Exactly so many lines, and none is wider, whatever the names are, also of characters that take two columns."""
+def test_every_page_fits_the_terminal_size(size: tuple[int, int], queues: int, workers: int) -> None:
     columns, rows = size
     for page, blocks in itertools.product(("main", "dead", "error"), (True, False)):
-        looked = snapshot(queues, workers)
+        current = snapshot(queues, workers)
         if page == "dead":
-            looked.down_since, looked.error = 1.0, "can't be reached " * 30
-        view = View(page=page, place=10**6, dead=DeadJobs(list(looked.queues)), blocks=blocks)
-        lines = screen(looked, view, columns, rows, 100.0)
+            current.down_since, current.error = 1.0, "can't be reached " * 30
+        view = View(page=page, place=10**6, dead=DeadJobs(list(current.queues)), blocks=blocks)
+        lines = screen(current, view, columns, rows, 100.0)
         assert len(lines) == rows
         assert max(line.cell_len for line in lines) <= columns
         assert all("\n" not in line.plain for line in lines)
 
 
-def test_what_is_drawn() -> None:
-    """The numbers of a queue, the worker that runs longest first, its selected line in view."""
-    looked = snapshot(30, 3)
-    # Between two jobs it is busy all the same, as `status` has it.
-    looked.masters[0]["workers"][0] |= {"job": None, "handler": None, "running_ms": 0}
-    text = [line.plain for line in screen(looked, View(place=29), 80, 24, 3.0)]
+def test_main_page_shows_the_selected_queue_and_the_longest_running_worker_first() -> None:
+    current = snapshot(30, 3)
+    # A worker between two jobs counts as busy, as in `batchq status`.
+    current.masters[0]["workers"][0] |= {"job": None, "handler": None, "running_ms": 0}
+    text = [line.plain for line in screen(current, View(place=29), 80, 24, 3.0)]
     assert any(line.startswith("queue-29-") for line in text)
     [title] = [line for line in text if line.startswith("3 workers")]
     assert title == "3 workers, 3 busy, on 1 host"
     pids = [line.split()[1] for line in text[text.index(title) + 2 : -1] if line.strip()]
     assert pids == ["2", "1", "0"]
-    narrow = "\n".join(line.plain for line in screen(looked, View(), 47, 24, 3.0))
-    assert "HANDLER" in narrow, "names have room before CPU and memory have"
+    narrow = "\n".join(line.plain for line in screen(current, View(), 47, 24, 3.0))
+    assert "HANDLER" in narrow, "handler names take priority over CPU and memory"
     assert "CPU" not in narrow
     assert count(999_999) == "999999"
     assert (count(12_345), count(1_234_567), count(10**12)) == ("12,345", "1.23M", "1T")
 
 
-def test_while_the_store_is_away_nothing_lies() -> None:
-    """It is said, the numbers are marked as old ones, and no rate goes on."""
-    looked = snapshot(1, 0)
-    looked.down_since, looked.error = 10.0, "redis at x: refused"
-    text = "\n".join(line.plain for line in screen(looked, View(), 120, 24, 15.0))
+def test_outage_is_shown_and_figures_are_marked_as_stale() -> None:
+    current = snapshot(1, 0)
+    current.down_since, current.error = 10.0, "redis at x: refused"
+    text = "\n".join(line.plain for line in screen(current, View(), 120, 24, 15.0))
     assert "DOWN for 5s" in text
     assert "redis at x: refused" in text
     assert "LAST SEEN" in text
 
 
-def test_rates() -> None:
-    """Of the last seconds; a store that lost its data begins anew."""
-    one = QueueHealth("q", stats(), 0.0)
+def test_rates_cover_recent_seconds_and_reset_with_the_totals() -> None:
+    health = QueueHealth("q", stats(), 0.0)
 
     def see(at: float, enqueued: int) -> None:
-        one.update(QueueStats(False, stats().counts, dict.fromkeys(TOTALS, 0) | {"enqueued": enqueued}, 0), at)
+        health.update(QueueStats(False, stats().counts, dict.fromkeys(TOTALS, 0) | {"enqueued": enqueued}, 0), at)
 
     see(0.0, 0)
-    assert one.arrivals is None
+    assert health.arrivals is None
     for second in range(1, 21):
         see(float(second), 100 if second <= 10 else 100 + (second - 10) * 30)
-    assert one.arrivals == pytest.approx(30)
+    assert health.arrivals == pytest.approx(30)
     see(21.0, 0)
-    assert one.arrivals is None
+    assert health.arrivals is None
 
 
-def test_keys() -> None:
-    """What terminals send; what means nothing is left out."""
+def test_key_sequences_are_decoded_and_unknown_ones_ignored() -> None:
     assert keys_of(b"\x1b[A\x1bOBjkp\r") == ["up", "down", "down", "up", "p", "enter"]
     assert keys_of(b"\x1b[5~q") == ["q"]
     assert keys_of(b"\x1b") == ["esc"]
@@ -116,8 +111,7 @@ def app(tmp_path: Path) -> Iterator[App]:
         yield app
 
 
-def test_many_queues_take_turns(app: App) -> None:
-    """More queues than the budget allows are looked at in turn: each is seen, none is left out."""
+def test_queues_beyond_the_polling_budget_are_polled_in_turn(app: App) -> None:
     for number in range(40):
         app.store.enqueue(f"q{number}", [NewJob(new_id(), pack_row("j"))])
     poller = Poller(app.store, app.settings.store_url, 1.0, lambda: None)
@@ -125,17 +119,16 @@ def test_many_queues_take_turns(app: App) -> None:
     for _ in range(40):
         poller.poll()
         assert poller._spent <= 16 + 13
-        seen.append(sum(bool(one.seen) for one in poller.snapshot.queues.values()))
+        seen.append(sum(bool(health.seen) for health in poller.snapshot.queues.values()))
         sums = screen(poller.snapshot, View(), 80, 24, 1.0)[1].plain
         assert sums.startswith(f"pending {seen[-1]} ")
-        assert (f"in {seen[-1]} of 40 queues so far" in sums) == (seen[-1] < 40), "a part is not shown as the whole"
+        assert (f"in {seen[-1]} of 40 queues so far" in sums) == (seen[-1] < 40), "partial totals must be labelled"
     assert seen == sorted(seen)
     assert seen[0] < seen[-1] == 40
-    assert all(one.stats.counts["pending"] == 1 for one in poller.snapshot.queues.values())
+    assert all(health.stats.counts["pending"] == 1 for health in poller.snapshot.queues.values())
 
 
-def test_what_is_selected_stays_so(app: App) -> None:
-    """A queue that comes in front moves the line, not the choice: the key does what was meant when it was pressed."""
+def test_selection_stays_on_its_queue_when_another_is_inserted(app: App) -> None:
     app.store.enqueue("mail", [NewJob(new_id(), pack_row("j"))])
     poller = Poller(app.store, app.settings.store_url, 1.0, lambda: None)
     poller.poll()
@@ -158,7 +151,6 @@ def test_what_is_selected_stays_so(app: App) -> None:
 
 
 def test_dead_jobs_are_listed_requeued_and_deleted(app: App) -> None:
-    """By keys: a group is requeued after a yes only, another is deleted; what was not read stays."""
     store = app.store
     store.enqueue("q", [NewJob(f"{name}{n}", pack_row(name), given=True) for name in "ab" for n in range(3)])
     store.register("q", "w", 60_000)

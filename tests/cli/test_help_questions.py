@@ -1,4 +1,4 @@
-"""What an operator wants to know: each question stands in `batchq --help` with the one command that answers it."""
+"""The operator questions in `batchq --help`, and the commands that it suggests for them."""
 
 from __future__ import annotations
 
@@ -14,18 +14,17 @@ from tests.support.commands import JobFactory, Run
 
 @pytest.fixture
 def url(any_url: str) -> str:
-    """Both kinds of store."""
+    """Run every test on each store."""
     return any_url
 
 
 def commands_of(text: str) -> dict[str, str]:
-    """Question -> what the help says to type, the first of several."""
+    """Map each question in the help to its first suggested command."""
     return dict(re.findall(r"^ *(\w[\w ]+\?)\s+batchq ([^,(\n]+)", text, re.MULTILINE))
 
 
-def test_eight_questions(run: Run, scene: JobFactory, here: Path) -> None:
-    """Each is answered by one command, which the help names, on either store."""
-    # Else imports of other runs on this host would be listed too.
+def test_each_question_is_answered_by_its_suggested_command(run: Run, scene: JobFactory, here: Path) -> None:
+    # Use a separate spool, so that other imports on this host are not listed.
     run = partial(run, env={"BATCHQ_SPOOL": str(here / "inbox")})
     now = scene.store.now_ms()
     for number in range(3):
@@ -44,12 +43,12 @@ def test_eight_questions(run: Run, scene: JobFactory, here: Path) -> None:
     run("import", "rows.csv", "--job", "deliver", "-q", "rows").ended(0)
 
     text = run("--help").ended(0).out
-    asked = commands_of(text)
+    commands = commands_of(text)
     answers = {question: run(*command.replace(" ID", " d1").split()).ended(0).out
-               for question, command in asked.items() if not command.startswith(("top", "doctor"))}  # fmt: skip
+               for question, command in commands.items() if not command.startswith(("top", "doctor"))}  # fmt: skip
 
     assert "or batchq workers" in text
-    assert run("workers").ended(0).out.splitlines()[1].startswith("w9 "), "what is slow now"
+    assert run("workers").ended(0).out.splitlines()[1].startswith("w9 "), "the longest-running job is first"
     first = answers["Which handler fails most?"].splitlines()[1]
     assert first.split()[:4] == ["4", "3", "deliver", "mail"]
     assert "no user" in first
