@@ -19,6 +19,7 @@ from batchq.cli.demo import progress, summary, work
 from batchq.cli.demo.pool import PoolExit
 from batchq.cli.demo.receiver import Receiver, Seen
 from batchq.cli.demo.workspace import Place
+from batchq.core.clock import ManualClock
 from batchq.core.states import COUNTED, TOTALS
 from batchq.errors import ConfigError
 
@@ -208,7 +209,9 @@ def test_progress_lines_list_queues_in_plan_order_on_stderr(capsys: pytest.Captu
     assert out == ""
 
 
-def test_progress_lines_end_with_the_final_counts_once(capsys: pytest.CaptureFixture[str]) -> None:
+def test_progress_lines_end_with_the_final_counts_once(capsys, monkeypatch) -> None:
+    # With the clock stopped, the later updates fall within the interval between two lines.
+    monkeypatch.setattr(progress, "time", ManualClock())
     lines = progress.DemoLines(["cpu"])
     for done in (1, 5, 9):
         lines.look({"queues": {"cpu": {"totals": {"enqueued": 9, "completed": done, "dead": 0}}}})

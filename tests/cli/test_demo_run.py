@@ -17,6 +17,8 @@ import psutil
 import pytest
 import redis
 
+from batchq.cli.demo import summary, workspace
+from tests.support.commands import Run, environment
 from tests.support.servers import Server
 
 DEADLINE_S = 100.0
@@ -65,7 +67,9 @@ def _check(found: dict[str, Any]) -> None:
     assert kinds["failing"]["dead"] == kinds["failing"]["enqueued"]
     assert kinds["crashing"]["crashed"] >= 10
     assert kinds["crashing"]["dead"] == 1
-    assert found["noisy_first"] < 300 < kinds["tenants"]["completed"]
+    assert kinds["tenants"]["completed"] == 305
+    # Its value depends on how the eight workers are scheduled. A test with one worker checks it exactly.
+    assert found["noisy_first"] is not None
     assert found["reasons"] == {"buried": 1, "max_attempts": 5, "poison": 1}
     # Delayed jobs do not start early.
     assert found["late_ms"]["median"] >= 0
@@ -105,6 +109,18 @@ def test_kept_store_works_with_commands_run_in_its_folder(tmp_path: Path) -> Non
     assert _batchq(tmp_path, "start", "-n", "2", "--burst", cwd=folder).returncode == 0
     again = _batchq(tmp_path, "jobs", "--state", "dead", "--json", cwd=folder)
     assert len(again.stdout.splitlines()) == 7
+
+
+def test_quiet_tenants_wait_for_only_one_job_of_the_noisy_tenant(here: Path, any_url: str, run: Run) -> None:
+    """With one worker, jobs start in the order of their claims. With more, any worker can stall between the two."""
+    enqueue = (
+        "from pathlib import Path; from batchq.cli.demo import plan; "
+        "planned = plan.draw(1); plan.prepare(planned, Path()); plan.enqueue(planned, Path(), 'unused')"
+    )
+    env = environment(BATCHQ_URL=any_url, BATCHQ_ENQUEUE_TIMEOUT="60s")
+    subprocess.run([sys.executable, "-c", enqueue], cwd=here, env=env, timeout=DEADLINE_S, check=True)
+    run("start", workspace.APP, "-n", "1", "-q", "tenants", "--burst", "--url", any_url).ended(0)
+    assert summary._noisy_first(here) == 1
 
 
 def test_unreachable_server_exits_with_4(tmp_path: Path) -> None:
