@@ -1,4 +1,4 @@
-"""The benchmarks run: each with --smoke, on both stores, and its first line is its question."""
+"""Smoke runs of the benchmarks."""
 
 from __future__ import annotations
 
@@ -37,8 +37,7 @@ pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
 
 
 @pytest.mark.parametrize("name", [*NAMES, "celery_tasks", "outage", "compare"])
-def test_first_line_is_the_question(name: str) -> None:
-    """A benchmark says what it wants to know before anything else."""
+def test_benchmark_states_its_question_and_is_listed_in_the_readme(name: str) -> None:
     doc = ast.get_docstring(ast.parse((BENCHMARKS / f"{name}.py").read_text()))
     assert doc is not None
     assert doc.splitlines()[0].endswith("?")
@@ -46,8 +45,7 @@ def test_first_line_is_the_question(name: str) -> None:
 
 
 @pytest.mark.parametrize("name", NAMES)
-def test_smoke_run_answers_for_both_stores(name: str, tmp_path: Path) -> None:
-    """Every case gives a figure on Redis and on the spool."""
+def test_smoke_run_gives_figures_for_both_stores(name: str, tmp_path: Path) -> None:
     lines = smoke(name, tmp_path, *(("--jobs", "20") if name == "webhooks" else ()))
     assert lines[0].endswith("?")
     for store in ("redis", "spool"):
@@ -56,29 +54,28 @@ def test_smoke_run_answers_for_both_stores(name: str, tmp_path: Path) -> None:
         assert all(re.search(r"\d", row) for row in rows), rows
 
 
-def test_outage_loses_nothing(tmp_path: Path) -> None:
-    """The other promise: a server that was killed and is back. (A spool is not away while its disk is there.)"""
-    told = {line[8:42].strip(): line[42:] for line in smoke("outage", tmp_path) if line.startswith("redis   ")}
-    assert told["lost"].split() == ["0"]
-    [extra, workers] = re.findall(r"\d+", told["run twice"])
+def test_outage_benchmark_loses_no_job(tmp_path: Path) -> None:
+    figures = {line[8:42].strip(): line[42:] for line in smoke("outage", tmp_path) if line.startswith("redis   ")}
+    assert figures["lost"].split() == ["0"]
+    [extra, workers] = re.findall(r"\d+", figures["run twice"])
     assert int(extra) <= int(workers)
-    assert {"first job done", "full rate again", "first enqueue while it is away", "those after it"} <= told.keys()
+    assert {"first job done", "full rate again", "first enqueue while it is away", "those after it"} <= figures.keys()
 
 
-def test_comparison_with_other_queues_runs(tmp_path: Path) -> None:
-    """Without any of them, which a test does not install: batchq answers every question."""
+def test_comparison_reports_every_figure_for_batchq(tmp_path: Path) -> None:
+    """The other queues are not installed in the test environment."""
     lines = smoke("compare", tmp_path, "--only", "batchq")
     assert lines[0].endswith("?")
     [row] = [line for line in lines if line.startswith("| batchq |")]
     assert all(re.search(r"\d", cell) for cell in row.split("|")[2:-1]), row
     assert {line.split()[1] for line in lines if line.startswith("batchq ")} == set(
-        imported("peers.questions").QUESTIONS
+        import_benchmark("peers.questions").QUESTIONS
     )
     assert not [line for line in lines if "within" in line or "ended" in line], lines
 
 
-def imported(name: str) -> Any:
-    """A module of the benchmarks."""
+def import_benchmark(name: str) -> Any:
+    """Import a module from the benchmarks folder."""
     sys.path.insert(0, str(BENCHMARKS))
     try:
         return importlib.import_module(name)
@@ -105,24 +102,22 @@ time.sleep(600)
 """
 
 
-def test_nothing_is_left_of_another_queue(tmp_path: Path) -> None:
-    """Not even a process that has lost its parent and leads a session of its own."""
-    script, told = tmp_path / "fleet.py", tmp_path / "fleet.py.pid"
+def test_trial_kills_orphaned_processes_in_other_sessions(tmp_path: Path) -> None:
+    script, pid_file = tmp_path / "fleet.py", tmp_path / "fleet.py.pid"
     script.write_text(FLEET)
-    system = imported("peers.systems").read("huey_sqlite")
-    trial = imported("peers.trial").Trial(
+    system = import_benchmark("peers.systems").read("huey_sqlite")
+    trial = import_benchmark("peers.trial").Trial(
         system, [sys.executable, str(script)], "many", server=None, folder=str(tmp_path)
     )
     with trial:
         trial.start(1)
-        until(told.exists, "it runs")
-        assert psutil.Process(int(told.read_text())).status() != psutil.STATUS_ZOMBIE
-    until(lambda: not is_running(int(told.read_text())), "it has ended")
+        until(pid_file.exists, "the orphan has started")
+        assert psutil.Process(int(pid_file.read_text())).status() != psutil.STATUS_ZOMBIE
+    until(lambda: not is_running(int(pid_file.read_text())), "the orphan has exited")
 
 
-def test_every_other_queue_says_how_it_is_run() -> None:
-    """Its constants can be read where it is not installed, and name configurations that there are."""
-    systems = imported("peers.systems")
+def test_every_peer_definition_is_valid_without_the_peer_installed() -> None:
+    systems = import_benchmark("peers.systems")
     read = [systems.read(name) for name in systems.names()]
     assert len(read) >= 12
     for system in read:

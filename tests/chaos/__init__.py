@@ -1,1 +1,1 @@
-"""Pools under random kills. The judge is a ledger that the handlers write: it knows nothing of batchq."""
+"""Pools under random kills, checked against a log that the handlers write independently of batchq."""

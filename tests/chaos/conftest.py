@@ -1,4 +1,4 @@
-"""The same stores as the process tests, and the seed of a run: CHAOS_SEED repeats one."""
+"""The random number generator of the chaos tests."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import pytest
 
 @pytest.fixture
 def rng() -> random.Random:
-    """Drawn anew for each run unless CHAOS_SEED is set; printed, so that a failure names it."""
+    """Return a generator seeded by CHAOS_SEED, or at random. The seed is printed, so that a failure can be repeated."""
     seed = int(os.environ.get("CHAOS_SEED") or random.SystemRandom().randrange(2**31))
     print(f"CHAOS_SEED={seed}")
     return random.Random(seed)

@@ -1,5 +1,4 @@
-"""Who was killed when, and whether that explains what the ledger shows. Knows nothing of the store's answers, and
-imports nothing of what is judged."""
+"""Checks that the kills explain the runs that the handlers logged, without relying on batchq."""
 
 from __future__ import annotations
 
@@ -20,8 +19,8 @@ if TYPE_CHECKING:
 
 #: A worker holds at most two prefetches that it has not acknowledged.
 MAX_UNACKNOWLEDGED = 2 * 128
-#: What the two clocks of a host, and roundings, may differ by in the time of a run.
-CLOCKS_NS = 50_000_000
+#: The tolerance for drift and rounding between the monotonic and the wall clock during a run.
+CLOCK_TOLERANCE_NS = 50_000_000
 
 
 class Kill(NamedTuple):
@@ -33,7 +32,7 @@ class Kill(NamedTuple):
 
 
 def kill(pid: int) -> Kill | None:
-    """Kills a process that is there."""
+    """Send SIGKILL to the process. Return None if it no longer exists."""
     before = time.monotonic_ns()
     with contextlib.suppress(ProcessLookupError):
         os.kill(pid, signal.SIGKILL)
@@ -48,14 +47,14 @@ def kill_one(pool: Pool, rng: random.Random) -> Kill | None:
 
 
 class Run(NamedTuple):
-    """One start of a handler, and how it ended: E, F for a failure as planned, or nothing."""
+    """One start of a handler and its end: an entry of kind E (success) or F (planned failure), or None."""
 
     start: Entry
     end: Entry | None
 
 
 def runs_of(ledger: Ledger) -> dict[str, list[Run]]:
-    """All runs of each job, in the order of their starts."""
+    """Return the runs of each job, in the order of their starts."""
     ends: dict[tuple[str, int, int], Entry] = {}
     starts: dict[str, list[Entry]] = defaultdict(list)
     for entry in ledger.entries():
@@ -70,17 +69,18 @@ def runs_of(ledger: Ledger) -> dict[str, list[Run]]:
 
 
 class Charge(NamedTuple):
-    """A job that a dead worker is said to have run, and when its handler is said to have been called."""
+    """A crash that the store attributes to a job: the worker, and the recorded start of the handler."""
 
     job: str
     pid: int
-    #: Since the epoch; 0: that was not said.
+    #: Since the epoch, or 0 if it was not recorded.
     started_ms: int
 
 
 def unseen_starts(ledger: Ledger, charges: Sequence[Charge], kills: Sequence[Kill]) -> int:
-    """How many were charged whose handler did not come to its first line. Raises AssertionError for one that its worker
-    can't have been at: it was in another's handler, or the call does not lie between its last line and the kill."""
+    """Count the crashes attributed to jobs whose handler never logged a start. Fail if the worker was in another
+    handler, or if the recorded start is not between its last log entry and the kill.
+    """
     last = {entry.pid: entry for entry in ledger.entries()}
     killed = {one.pid: one for one in kills}
     epoch_ns = time.time_ns() - time.monotonic_ns()
@@ -92,15 +92,14 @@ def unseen_starts(ledger: Ledger, charges: Sequence[Charge], kills: Sequence[Kil
         unseen += 1
         assert line is None or line.kind != "S", f"{charge} is charged, but its worker was in the handler of {line}"
         if charge.started_ms:
-            after = (line.at_ns if line else 0) + epoch_ns - CLOCKS_NS
-            before = killed[charge.pid].after_ns + epoch_ns + CLOCKS_NS
-            assert after <= charge.started_ms * 1_000_000 <= before, f"{charge} did not begin behind {line}"
+            after = (line.at_ns if line else 0) + epoch_ns - CLOCK_TOLERANCE_NS
+            before = killed[charge.pid].after_ns + epoch_ns + CLOCK_TOLERANCE_NS
+            assert after <= charge.started_ms * 1_000_000 <= before, f"{charge} did not start after {line}"
     return unseen
 
 
 def extra_starts(runs: dict[str, list[Run]], kills: Sequence[Kill]) -> int:
-    """How many starts there were that no planned failure asked for. Raises AssertionError for one that no kill of the
-    worker before it explains."""
+    """Count the repeated starts that follow no planned failure. Fail if no kill of the previous worker explains one."""
     extra: Counter[int] = Counter()
     killed = {one.pid: one for one in kills}
     for job, of_job in runs.items():
@@ -109,7 +108,9 @@ def extra_starts(runs: dict[str, list[Run]], kills: Sequence[Kill]) -> int:
                 continue
             extra[run.start.pid] += 1
             cut = killed.get(run.start.pid)
-            assert cut is not None, f"{job} began again, and nobody killed the worker before: {run}, then {following}"
+            assert cut is not None, (
+                f"{job} started again, but its previous worker was not killed: {run}, then {following}"
+            )
             assert following.start.at_ns > cut.before_ns, f"{job} began again before the kill: {following}, {cut}"
             assert following.start.token > run.start.token
     assert max(extra.values(), default=0) <= MAX_UNACKNOWLEDGED, extra

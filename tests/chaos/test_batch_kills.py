@@ -1,4 +1,4 @@
-"""Batches while their workers are killed: every job is counted once, every callback comes once."""
+"""Batch counts and callbacks while workers are killed."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from tests.support.rig import Rig, opened
 from tests.support.servers import Servers
 
 APP = """
-_told = os.open("told", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
+_callbacks = os.open("callbacks", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 
 
 @app.job(max_attempts=20, backoff=fixed(0.05))
@@ -36,22 +36,24 @@ def work(n):
 
 
 @app.job
-def tell(batch):
-    os.write(_told, (current_job().id + " " + __import__("json").dumps(batch) + "\\n").encode())
+def record_callback(batch):
+    os.write(_callbacks, (current_job().id + " " + __import__("json").dumps(batch) + "\\n").encode())
 """
 
 
 @pytest.mark.parametrize("kind", STORES)
-def test_batches_under_kills(kind: str, tmp_path: Path, prefix: str, servers: Servers) -> None:
-    """A few hundred jobs of two batches and of none, and a worker killed every now and then."""
+def test_batches_count_each_job_and_run_each_callback_once_despite_kills(
+    kind: str, tmp_path: Path, prefix: str, servers: Servers
+) -> None:
     with opened(tmp_path, kind, url_of(kind, tmp_path, servers), prefix) as rig:
         run(rig, jobs=300, kills=6, seed=1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", STORES)
-def test_a_batch_of_ten_thousand_under_kills(kind: str, tmp_path: Path, prefix: str, servers: Servers) -> None:
-    """The same at length."""
+def test_large_batch_counts_each_job_once_despite_kills(
+    kind: str, tmp_path: Path, prefix: str, servers: Servers
+) -> None:
     with opened(tmp_path, kind, url_of(kind, tmp_path, servers), prefix) as rig:
         run(rig, jobs=10_000, kills=60, seed=2)
 
@@ -63,24 +65,24 @@ def run(rig: Rig, *, jobs: int, kills: int, seed: int) -> None:
     work = app.call("work")
     pool = rig.start("--max-crashes", "1000", "--max-lost", "1000", n=2)
     try:
-        with app.batch("mixed", on_complete="tell", on_success="tell") as mixed:
+        with app.batch("mixed", on_complete="record_callback", on_success="record_callback") as mixed:
             work.enqueue_many((n,) for n in range(jobs))
-        # Of those some end before their batch is concluded.
-        with app.batch("good", on_complete="tell", on_success="tell") as good:
+        # Some of these jobs finish before their batch is closed.
+        with app.batch("good", on_complete="record_callback", on_success="record_callback") as good:
             for n in range(jobs // 10):
                 work.enqueue(n * 10)
         work.enqueue_many((n * 10,) for n in range(jobs // 10))
 
-        def at_work() -> list[int]:
-            """Not those that only begin: a pool whose workers can't start ends."""
+        def workers_with_a_lease() -> list[int]:
+            """Return the workers that hold a lease. A pool gives up if its workers die while they start."""
             names = rig.store.leases("default").ends
             return [pid for pid in pool.workers() if any(f".{pid}." in name for name in names)]
 
-        # At moments of the work, not of the clock: the machine may be slow.
+        # Kill at points of progress instead of at fixed times, because the machine may be slow.
         for left in sorted(rng.sample(range(jobs // 5, jobs), kills), reverse=True):
             rig.until(lambda left=left: mixed.progress().pending <= left, f"{left} are left", within=120)  # type: ignore[misc]
             with suppress(ProcessLookupError):
-                os.kill(rng.choice(rig.until(at_work, "a worker claims")), signal.SIGKILL)
+                os.kill(rng.choice(rig.until(workers_with_a_lease, "a worker claims")), signal.SIGKILL)
         requeued = requeue_some(rig, mixed, app)
         rig.until_counts(dead=jobs // 10)
         rig.release()
@@ -90,7 +92,7 @@ def run(rig: Rig, *, jobs: int, kills: int, seed: int) -> None:
 
 
 def requeue_some(rig: Rig, mixed: Batch, app: App) -> int:
-    """While the batch is under way: a dead one goes round again, and dies once more. Answers how many."""
+    """Requeue one dead job of the unfinished batch, which then dies again. Return the number requeued."""
     rig.until(lambda: mixed.progress().dead > 0, "some are dead")
     [first] = list(app.jobs(state="dead", limit=1))
     assert app.requeue(first.id) == "ok"
@@ -98,7 +100,7 @@ def requeue_some(rig: Rig, mixed: Batch, app: App) -> int:
 
 
 def check(rig: Rig, mixed: Batch, good: Batch, jobs: int, requeued: int) -> None:
-    """The numbers add up, in the batches and in the queue, and nothing is told twice."""
+    """Check the counts of the batches and of the queue, and that each callback ran once."""
     dead = jobs // 10
     numbers = mixed.wait(90)
     assert (numbers.total, numbers.completed, numbers.dead, numbers.cancelled) == (jobs, jobs - dead, dead, 0)
@@ -107,9 +109,9 @@ def check(rig: Rig, mixed: Batch, good: Batch, jobs: int, requeued: int) -> None
     # The jobs of both batches and of none, and three callbacks.
     assert stats.totals["enqueued"] == jobs + 2 * (jobs // 10) + 3
     assert stats.totals["dead"] == dead + requeued
-    told = [line.split(" ", 1) for line in (rig.folder / "told").read_text().splitlines()]
+    callbacks = [line.split(" ", 1) for line in (rig.folder / "callbacks").read_text().splitlines()]
     names = {mixed.id: "mixed", good.id: "good"}
-    heard = sorted(f"{names[id.partition('.')[0]]} {id.partition('.')[2]}" for id, _ in told)
-    assert heard == ["good complete", "good success", "mixed complete"]
-    [said] = [json.loads(text) for id, text in told if id == f"{mixed.id}.complete"]
-    assert (said["total"], said["completed"], said["dead"]) == (jobs, jobs - dead, dead)
+    called = sorted(f"{names[id.partition('.')[0]]} {id.partition('.')[2]}" for id, _ in callbacks)
+    assert called == ["good complete", "good success", "mixed complete"]
+    [reported] = [json.loads(text) for id, text in callbacks if id == f"{mixed.id}.complete"]
+    assert (reported["total"], reported["completed"], reported["dead"]) == (jobs, jobs - dead, dead)

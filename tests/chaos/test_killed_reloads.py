@@ -1,4 +1,4 @@
-"""Masters that are killed in the middle of a reload: the next start on this host makes everything good at once."""
+"""Recovery after a master is killed during a reload."""
 
 from __future__ import annotations
 
@@ -25,10 +25,9 @@ def work():
 @pytest.mark.parametrize(
     "rounds", [3, pytest.param(80, marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=["short", "full"]
 )
-def test_kill_in_a_reload_loses_no_job_and_no_attempt(rig: Rig, rng: random.Random, rounds: int) -> None:
-    """HUP, and SIGKILL some time later: in the check, at the exec, at the import, while workers are replaced."""
+def test_kill_during_a_reload_loses_no_job_and_uses_no_attempt(rig: Rig, rng: random.Random, rounds: int) -> None:
     rig.app(APP)
-    # Much longer than the test: what is given back in time was given back by the scoreboard.
+    # The lease outlasts the test, so only recovery from the scoreboard can release the jobs in time.
     options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "10m", "--max-lost", "1000")
     ids: list[str] = []
     killed = 0

@@ -1,4 +1,4 @@
-"""Workers killed at random under load: no job is lost, none runs again without a reason, none dies of it."""
+"""Workers that are killed at random under load."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.snippets import FULL_PREFETCH
 
 
 class Size(NamedTuple):
-    """How much of it."""
+    """The number of jobs and of kills in a run."""
 
     jobs: int
     kills: int
@@ -52,12 +52,12 @@ def single():
 
 
 def sized(size: Size) -> Size:
-    """CHAOS_SECONDS makes the short run longer."""
+    """Scale the short run to CHAOS_SECONDS, if that is set."""
     seconds = float(os.environ.get("CHAOS_SECONDS") or 0)
     return Size(int(seconds) * 600, int(seconds) * 3) if seconds and size == SHORT else size
 
 
-def kill_while_it_works(rig: Rig, rng: random.Random, size: Size) -> list[Kill]:
+def kill_during_run(rig: Rig, rng: random.Random, size: Size) -> list[Kill]:
     """Kill workers at evenly spaced points of the progress, and wait until all jobs have ended."""
 
     def until_ended(jobs: int) -> None:
@@ -72,8 +72,8 @@ def kill_while_it_works(rig: Rig, rng: random.Random, size: Size) -> list[Kill]:
 
 
 @pytest.mark.parametrize("size", SIZES)
-def test_no_job_is_lost_or_repeated_without_a_kill(rig: Rig, rng: random.Random, size: Size) -> None:
-    """A tenth of the jobs fails once, a hundredth always: exactly these are dead, all others have an end."""
+def test_no_job_is_lost_and_only_kills_cause_repeats(rig: Rig, rng: random.Random, size: Size) -> None:
+    """A tenth of the jobs fail once, and a hundredth always fail. Only the latter may die."""
     size = sized(size)
     rig.app(APP)
     ids = []
@@ -84,20 +84,20 @@ def test_no_job_is_lost_or_repeated_without_a_kill(rig: Rig, rng: random.Random,
     failing = {job for job in ids if rig.job(job).max_attempts == 4}
     assert len(failing) == size.jobs // 100
     pool = rig.start("--max-crashes", "50", n=4)
-    kills = kill_while_it_works(rig, rng, size)
+    kills = kill_during_run(rig, rng, size)
 
     stats = rig.stats()
-    dead = {job.id for page in pages(rig) for job in page}
+    dead = {job.id for page in dead_pages(rig) for job in page}
     assert dead == failing
     assert stats.totals["completed"] == size.jobs - len(failing)
     assert not any(stats.counts[state] for state in ("pending", "delayed", "active"))
     runs = runs_of(rig.ledger)
     assert set(runs) == set(ids)
-    for job, of_job in runs.items():
-        last = of_job[-1].end
+    for job, job_runs in runs.items():
+        last = job_runs[-1].end
         if job not in failing:
-            assert last is not None, f"{job} completed without an end: {of_job}"
-            assert last.kind == "E", f"{job} completed without an end: {of_job}"
+            assert last is not None, f"{job} completed without an end: {job_runs}"
+            assert last.kind == "E", f"{job} completed without an end: {job_runs}"
     extra = extra_starts(runs, kills)
     assert stats.totals["crashed"] <= len(kills)
     assert pool.stop() == 0
@@ -110,16 +110,15 @@ def test_no_job_is_lost_or_repeated_without_a_kill(rig: Rig, rng: random.Random,
 
 @on_redis
 @pytest.mark.parametrize("size", SIZES)
-def test_no_job_is_dead_that_never_began(rig: Rig, rng: random.Random, size: Size) -> None:
-    """One attempt a job and full batches: a kill costs at most the one job that ran, never those behind it."""
+def test_kill_does_not_fail_prefetched_jobs_that_never_started(rig: Rig, rng: random.Random, size: Size) -> None:
     size = sized(size)
     jobs = size.jobs * 5
     rig.app(APP + FULL_PREFETCH)
     ids = [job for first in range(0, jobs, 400) for job in rig.enqueue_many("single", [()] * min(400, jobs - first))]
     pool = rig.start(n=4)
-    kills = kill_while_it_works(rig, rng, size._replace(jobs=jobs))
+    kills = kill_during_run(rig, rng, size._replace(jobs=jobs))
     runs = runs_of(rig.ledger)
-    dead = {job.id: job for page in pages(rig) for job in page}
+    dead = {job.id: job for page in dead_pages(rig) for job in page}
     # The error of a crash names the worker: host.boot.pid.random.
     charges = [
         Charge(job.id, int(job.errors[0]["worker"].split(".")[-2]), job.errors[0].get("started_ms", 0))
@@ -129,11 +128,11 @@ def test_no_job_is_dead_that_never_began(rig: Rig, rng: random.Random, size: Siz
     assert set(by_worker) <= {one.pid for one in kills}
     assert set(by_worker.values()) <= {1}, f"one kill cost several jobs: {by_worker}"
     assert {(job.reason, job.attempt) for job in dead.values()} <= {("crashed", 1)}
-    for job, of_job in ((job, runs.get(job, [])) for job in ids):
+    for job, job_runs in ((job, runs.get(job, [])) for job in ids):
         if job not in dead:
-            assert of_job, f"{job} completed and never began"
-            assert of_job[-1].end is not None, f"{job} completed without an end"
-    # Killed behind the mark on the scoreboard, before the handler's first line: some microseconds wide.
+            assert job_runs, f"{job} completed and never began"
+            assert job_runs[-1].end is not None, f"{job} completed without an end"
+    # A kill can land in the few microseconds between the scoreboard update and the handler's first line.
     unseen = unseen_starts(rig.ledger, charges, kills)
     extra = extra_starts(runs, kills)
     stats = rig.stats()
@@ -146,8 +145,8 @@ def test_no_job_is_dead_that_never_began(rig: Rig, rng: random.Random, size: Siz
     )
 
 
-def pages(rig: Rig) -> Iterator[tuple[Job, ...]]:
-    """The dead, page by page."""
+def dead_pages(rig: Rig) -> Iterator[tuple[Job, ...]]:
+    """Yield the dead jobs, page by page."""
     cursor = ""
     while True:
         page = rig.store.jobs("default", State.DEAD, cursor=cursor, limit=500)

@@ -1,4 +1,4 @@
-"""Two masters on one store, and signals that hit masters and workers alike: afterwards everything adds up."""
+"""Two pools on one store whose masters and workers are killed, stopped and continued at random."""
 
 from __future__ import annotations
 
@@ -27,8 +27,8 @@ def work():
 OPTIONS = ("--lease", "500ms", "--max-crashes", "1000", "--max-lost", "1000")
 
 
-#: Keeps some work waiting until its stdin ends, and writes down what was accepted. A process of its own: one that is
-#: stopped inside the spool's gate stops all writers, and whoever lets it go on must not be one of them.
+#: Keeps the queue filled until its stdin closes, and records the accepted ids. It is a separate process because a
+#: process stopped with the spool's write lock blocks all writers, and the test must remain free to send SIGCONT.
 PRODUCER = """
 import select, sys
 from batchq.core.config import load
@@ -47,46 +47,45 @@ with open(accepted, "w") as file:
 
 
 def disturb(rig: Rig, pools: list[Pool], stopped: set[int], rng: random.Random) -> str:
-    """One blow: a kill, a stop or a wake-up of a master or a worker of one of the pools."""
+    """Send SIGKILL, SIGSTOP or SIGCONT to a random master or worker, and return a label for the action."""
     pool = rng.choice(pools)
     victims = [pool.pid] if rng.random() < 0.25 else pool.workers()
     if not victims:
         return "none"
     pid = rng.choice(victims)
-    blow = rng.choice(("kill", "stop", "stop", "continue", "continue"))
+    action = rng.choice(("kill", "stop", "stop", "continue", "continue"))
     with contextlib.suppress(ProcessLookupError):
-        if blow == "kill":
+        if action == "kill":
             os.kill(pid, signal.SIGKILL)
-        elif blow == "stop":
+        elif action == "stop":
             os.kill(pid, signal.SIGSTOP)
             stopped.add(pid)
         elif stopped:
             awoken = rng.choice(sorted(stopped))
             stopped.discard(awoken)
             os.kill(awoken, signal.SIGCONT)
-    return f"{blow}-{'master' if pid == pool.pid else 'worker'}"
+    return f"{action}-{'master' if pid == pool.pid else 'worker'}"
 
 
 @pytest.mark.parametrize(
     "seconds", [3.0, pytest.param(60.0, marks=[pytest.mark.slow, pytest.mark.timeout(400)])], ids=["short", "full"]
 )
-def test_two_masters_under_fire_lose_and_double_nothing(rig: Rig, rng: random.Random, seconds: float) -> None:
-    """Kills, stops and late returns for some seconds; then a clean pool drains what is left, and all adds up."""
+def test_each_job_completes_once_despite_random_signals(rig: Rig, rng: random.Random, seconds: float) -> None:
     seconds = float(os.environ.get("CHAOS_SECONDS") or seconds) if seconds < 60 else seconds
     rig.app(APP)
     pools = [rig.start(*OPTIONS, n=3), rig.start(*OPTIONS, n=3)]
     stopped: set[int] = set()
-    blows: list[str] = []
+    actions: list[str] = []
     accepted = rig.folder / "accepted"
     command = [sys.executable, "-c", PRODUCER, rig.url, rig.prefix, str(accepted)]
     producer = subprocess.Popen(command, stdin=subprocess.PIPE, preexec_fn=die_with_pytest)
     rig.until(rig.ledger.starts, "jobs are running")
     began = time.monotonic()
-    next_blow = began
+    next_action = began
     while time.monotonic() - began < seconds:
-        if time.monotonic() >= next_blow:
-            next_blow = time.monotonic() + rng.uniform(0.02, 0.15)
-            blows.append(disturb(rig, pools, stopped, rng))
+        if time.monotonic() >= next_action:
+            next_action = time.monotonic() + rng.uniform(0.02, 0.15)
+            actions.append(disturb(rig, pools, stopped, rng))
         for number, pool in enumerate(pools):
             if pool.process.poll() is not None:
                 pools[number] = rig.start(*OPTIONS, n=3, ready=False)
@@ -105,20 +104,20 @@ def test_two_masters_under_fire_lose_and_double_nothing(rig: Rig, rng: random.Ra
     rig.until_clean()
     last = rig.start(*OPTIONS, n=4)
     stats = rig.until_counts(within=60, done=len(ids), pending=0, delayed=0, active=0)
-    rig.until(lambda: len(rig.store.leases("default").ends) == 4, "only the leases of the living are left")
+    rig.until(lambda: len(rig.store.leases("default").ends) == 4, "only the leases of live workers remain")
     assert last.stop() == 0
     rig.until_clean()
 
-    # One recorded end a job; dead is nobody; each did run to its end.
+    # Each job has one recorded completion and ran to its end, and none is dead.
     stats = rig.stats()
     assert (stats.totals["completed"], stats.totals["enqueued"]) == (len(ids), len(ids))
     assert (stats.totals["dead"], stats.totals["dropped"], stats.totals["cancelled"]) == (0, 0, 0)
     runs = runs_of(rig.ledger)
     assert set(runs) == set(ids)
-    assert all(any(run.end is not None for run in of_job) for of_job in runs.values())
-    for job, of_job in runs.items():
-        tokens = [run.start.token for run in of_job]
-        assert len(set(tokens)) == len(tokens), f"{job}: one token was given to two"
+    assert all(any(run.end is not None for run in job_runs) for job_runs in runs.values())
+    for job, job_runs in runs.items():
+        tokens = [run.start.token for run in job_runs]
+        assert len(set(tokens)) == len(tokens), f"{job}: two runs had the same token"
     assert not rig.store.leases("default").ends
     if rig.kind != "spool":
         # Shared tracebacks go in the sweep after the last job, and the pool may have stopped before it.
@@ -127,8 +126,8 @@ def test_two_masters_under_fire_lose_and_double_nothing(rig: Rig, rng: random.Ra
         left = {name.split(":")[-1] for name in client.scan_iter(f"{rig.prefix}:{{default}}:*") if ":mark:" not in name}
         assert left <= {"meta", "wake", "timer", "history", "runs", "run_names", "run_sizes"}
     print(
-        f"{rig.kind}: {len(ids)} jobs, {len(blows)} blows ({blows.count('kill-master')} masters and "
-        f"{blows.count('kill-worker')} workers killed), {len(rig.pools)} masters in all, exit codes {codes}, "
+        f"{rig.kind}: {len(ids)} jobs, {len(actions)} actions ({actions.count('kill-master')} masters and "
+        f"{actions.count('kill-worker')} workers killed), {len(rig.pools)} masters in all, exit codes {codes}, "
         f"crashed {stats.totals['crashed']}, lost {stats.totals['lost']}, fenced {stats.totals['fenced']}, "
         f"{sum(map(len, runs.values())) - len(ids)} extra starts"
     )

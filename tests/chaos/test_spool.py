@@ -1,5 +1,4 @@
-"""One spool, many at once: masters, workers, producers of every kind, the command line and people with `mv`; all of
-them are killed at random. Then the directory is copied, and the copy goes on where the first one was cut off."""
+"""A spool that is shared by masters, workers, producers and commands while they are killed at random."""
 
 from __future__ import annotations
 
@@ -30,7 +29,7 @@ def work():
 """
 OPTIONS = ("--lease", "1s", "--max-crashes", "1000", "--max-lost", "1000", "--no-fallback")
 
-#: Each writes down the ids that were accepted, after they were. argv: spool, file, a name of its own.
+#: Each producer records ids after they were accepted. Its arguments are the spool, the id file and a unique name.
 #: Lines are padded to 64 bytes, because SIGKILL can end a write at a page boundary.
 HEAD = """
 import itertools, os, sys, threading, time
@@ -93,7 +92,7 @@ for n in itertools.count():
 """,
 }
 
-#: What people type meanwhile. Each ends well.
+#: Commands that run during the kills. Each must succeed.
 COMMANDS = (
     ("status", "--json"),
     ("jobs", "--limit", "5"),
@@ -105,26 +104,26 @@ COMMANDS = (
 )
 
 
-class Crowd:
-    """Everybody who works on one spool."""
+class SpoolUsers:
+    """The producers and pools that share one spool."""
 
     def __init__(self, rig: Rig, folder: Path, rng: random.Random) -> None:
         self.rig = rig
         self.path = rig.url.removeprefix("spool:")
         self.accepted = folder / "accepted"
         self._rng = rng
-        self._born = 0
+        self._producers_started = 0
         self.kills = 0
         self.producers: dict[str, subprocess.Popen[bytes]] = {}
         self.pools: list[Pool] = []
 
     def start(self) -> None:
-        """Starts whoever is not there."""
+        """Start each producer and pool that is not running."""
         for kind, code in PRODUCERS.items():
             if kind not in self.producers or self.producers[kind].poll() is not None:
-                self._born += 1
+                self._producers_started += 1
                 self.producers[kind] = subprocess.Popen(
-                    [sys.executable, "-c", HEAD + code, self.path, str(self.accepted), f"p{self._born}"],
+                    [sys.executable, "-c", HEAD + code, self.path, str(self.accepted), f"p{self._producers_started}"],
                     env=self.rig.env(),
                     preexec_fn=die_with_pytest,
                 )
@@ -133,7 +132,7 @@ class Crowd:
             self.pools.append(self.rig.start(*OPTIONS, n=2, ready=False))
 
     def kill_one(self) -> None:
-        """A producer, a worker or, now and then, a master."""
+        """Kill a random producer or worker, or occasionally a master."""
         pool = self._rng.choice(self.pools)
         victims = [*(one.pid for one in self.producers.values() if one.poll() is None), *pool.workers()]
         if self._rng.random() < 0.15:
@@ -158,59 +157,58 @@ class Crowd:
         self.rig.until_clean()
 
 
-def say(rig: Rig, *command: str) -> None:
+def run_command(rig: Rig, *command: str) -> None:
     call(rig, *command).ended(0)
 
 
 @pytest.mark.parametrize(
     "seconds", [3.0, pytest.param(60.0, marks=[pytest.mark.slow, pytest.mark.timeout(400)])], ids=["short", "full"]
 )
-def test_many_at_once_are_killed_and_a_copy_of_the_spool_goes_on(
+def test_copy_of_a_spool_completes_every_accepted_job_after_random_kills(
     tmp_path: Path, servers: Servers, rng: random.Random, seconds: float
 ) -> None:
-    """Every job that was accepted ends, none is recorded twice, the totals obey the law, and check finds nothing."""
     seconds = float(os.environ.get("CHAOS_SECONDS") or seconds) if seconds < 60 else seconds
     first, second = tmp_path / "first", tmp_path / "second"
     first.mkdir()
     second.mkdir()
     with opened(first, "spool", url_of("spool", first, servers), "x") as rig:
         rig.app(APP)
-        crowd = Crowd(rig, tmp_path, rng)
-        crowd.start()
-        rig.until(lambda: rig.ledger.ends() and crowd.accepted.stat().st_size, "jobs are running")
+        users = SpoolUsers(rig, tmp_path, rng)
+        users.start()
+        rig.until(lambda: rig.ledger.ends() and users.accepted.stat().st_size, "jobs are running")
         end = time.monotonic() + seconds
-        said = 0
+        commands_run = 0
         while time.monotonic() < end:
-            crowd.start()
+            users.start()
             time.sleep(rng.uniform(0.02, 0.2))
             for _ in range(rng.choice((1, 2, 3))):
-                crowd.kill_one()
+                users.kill_one()
             if rng.random() < 0.2:
-                say(rig, *COMMANDS[said % len(COMMANDS)])
-                said += 1
-        # In the middle: with claims, with a log, with files under work/.
-        crowd.kill_all()
+                run_command(rig, *COMMANDS[commands_run % len(COMMANDS)])
+                commands_run += 1
+        # Copy the spool in mid-run, with active claims, a write-ahead log and files under work/.
+        users.kill_all()
         shutil.copytree(rig.url.removeprefix("spool:"), second / "spool", ignore=_fifos)
         check_spool(str(second / "spool"))
         if rig.ledger.path.exists():
             shutil.copy(rig.ledger.path, second / "ledger")
-        kills = crowd.kills
+        kills = users.kills
     with opened(second, "spool", url_of("spool", second, servers), "x") as rig:
         rig.app(APP)
         rig.store.resume("default")
         rig.run_burst(*OPTIONS, n=4, within=60 + seconds)
-        say(rig, "spool", "check", "--repair")
+        run_command(rig, "spool", "check", "--repair")
         accepted = (tmp_path / "accepted").read_text().split()
         stats = rig.stats()
         runs = runs_of(rig.ledger)
         assert len(accepted) == len(set(accepted))
-        assert set(accepted) <= {job for job, of_job in runs.items() if any(run.end for run in of_job)}
+        assert set(accepted) <= {job for job, job_runs in runs.items() if any(run.end for run in job_runs)}
         assert stats.totals["completed"] == stats.totals["enqueued"] == len(runs)
         assert stats.counts == dict.fromkeys(stats.counts, 0)
         assert os.listdir(second / "spool" / "inbox" / "bad") == []
-        print(f"{len(accepted)} accepted, {len(runs)} run, {kills} killed, {said} commands, {stats.totals}")
+        print(f"{len(accepted)} accepted, {len(runs)} run, {kills} killed, {commands_run} commands, {stats.totals}")
 
 
 def _fifos(folder: str, names: list[str]) -> set[str]:
-    """What cp -r would wait for: hints only."""
+    """Return the notification FIFOs, which hold no data and cannot be copied."""
     return {name for name in names if os.path.basename(folder) in ("waiters", "waiting")}

@@ -59,7 +59,7 @@ def submit_random(app, queues, rng):
 @pytest.mark.parametrize(
     ("rounds", "graphs"), [(2, 15), pytest.param(20, 50, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])]
 )
-def test_random_graphs_under_kills(deployment, rng, rounds, graphs):
+def test_random_workflows_complete_each_step_once_despite_kills(deployment, rng, rounds, graphs):
     rig, app, queues = deployment
     options = ("-q", ",".join(queues), "--lease", "3s", "--max-crashes", "1000", "--max-lost", "1000")
     start = partial(rig.start, *options, n=2, queue=queues[0])
@@ -95,4 +95,6 @@ def test_random_graphs_under_kills(deployment, rng, rounds, graphs):
         assert flow.wait(90).total == jobs
         assert {step: step.result(0) for step in results} == results
     assert total("enqueued") == total("completed") == expected
-    rig.until(lambda: not any(any(rig.store.workflows().poll(queue)) for queue in queues), "the outboxes are empty")
+    rig.until(
+        lambda: not any(any(rig.store.workflows().poll(queue)) for queue in queues), "all workflow events are processed"
+    )

@@ -149,7 +149,7 @@ def test_forms_and_selected_rows_work_and_are_accessible(app, page):
         assert_accessible()
 
 
-def test_an_outage_keeps_the_figures_and_ends_by_itself(page):
+def test_outage_keeps_the_last_figures_and_the_page_recovers(page):
     server = Server(flavours()[0])
     try:
         producer = App(server.url, fallback=False, enqueue_timeout=30)
@@ -169,7 +169,7 @@ def test_an_outage_keeps_the_figures_and_ends_by_itself(page):
         server.stop()
 
 
-def test_the_demo_fills_every_page_at_phone_width(page, tmp_path):
+def test_demo_fills_every_page_at_phone_width(page, tmp_path):
     command = [sys.executable, "-m", "batchq", "demo", "--dashboard"]
     page.set_viewport_size({"width": 360, "height": 700})
     with subprocess.Popen(

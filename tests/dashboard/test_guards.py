@@ -34,20 +34,20 @@ def test_actions_need_a_post_from_the_dashboard_and_are_logged(app, client, capl
     assert (event["action"], event["user"], event["target"]) == ("pause", "operator", "queue=default")
 
 
-def test_a_proxy_that_replaces_the_host_is_named_in_the_refusal(client):
+def test_refusal_explains_a_proxy_that_replaces_the_host(client):
     response = client.post(PAUSE, headers=OWN_PAGE | {"Origin": "http://jobs.test"})
     assert response.status_code == 403
     assert "at http://jobs.test, but the request was addressed to localhost. If a proxy" in response.text
 
 
-def test_read_only_mode(app):
+def test_read_only_mode_refuses_and_hides_actions(app):
     app.echo.enqueue()
     client = connect(app, read_only=True)
     assert {client.post(f"/actions/{name}?queue=default", headers=OWN_PAGE).status_code for name in ACTIONS} == {403}
     assert "data-action" not in client.html("/") + client.html("/jobs")
 
 
-def test_host_header(app):
+def test_only_allowed_host_headers_are_accepted(app):
     client = connect(app, allowed_hosts=["Jobs.test:8443"])
     hosts = {"jobs.test:8000": 200, "[::1]:8000": 200, "other.test": 400, "localhost.test": 400, "": 400}
     assert {host: client.get("/", headers={"Host": host}).status_code for host in hosts} == hosts
@@ -58,7 +58,7 @@ def test_host_header(app):
     ("verdict", "status"),
     [(True, 200), ("me", 200), (None, 403), ("", 403), (object(), 403), (RedirectResponse("/"), 307)],
 )
-def test_auth_callback(app, verdict, status):
+def test_auth_callback_result_decides_the_response(app, verdict, status):
     async def check(request):
         return verdict
 
@@ -66,7 +66,7 @@ def test_auth_callback(app, verdict, status):
         assert connect(app, auth=auth).get("/static/icon.svg", follow_redirects=False).status_code == status
 
 
-def test_basic_auth(app):
+def test_basic_auth_accepts_only_the_right_credentials(app):
     client = connect(app, auth=basic_auth("ops", "pä:ss"))
     assert [client.get("/", auth=auth).status_code for auth in (None, ("ops", "x"), ("ops", "pä:ss"))] == [
         401,
@@ -75,7 +75,7 @@ def test_basic_auth(app):
     ]
 
 
-def test_local_only():
+def test_local_only_refuses_remote_and_forwarded_requests():
     def allows(peer, *headers):
         return local_only(Request({"type": "http", "client": peer and (peer, 1), "headers": headers}))
 
@@ -94,14 +94,14 @@ def test_local_only():
         ("--redact=no_such_module:hook", "Cannot load"),
     ],
 )
-def test_the_command_refuses_unsafe_options(option, message, capfd, monkeypatch):
+def test_command_refuses_unsafe_options(option, message, capfd, monkeypatch):
     monkeypatch.setattr("batchq.cli.dashboard.serve", lambda *args: 0)
     monkeypatch.setattr(sys, "path", sys.path.copy())
     assert main(["dashboard", "--url=memory:", option]) == 2
     assert message in capfd.readouterr().err
 
 
-def test_the_command_listens_on_loopback_by_default(monkeypatch):
+def test_command_listens_on_loopback_by_default(monkeypatch):
     hosts = []
     monkeypatch.setattr("batchq.cli.dashboard.serve", lambda web, host, port: hosts.append(host) or 0)
     monkeypatch.setattr("batchq.log.setup", lambda *args, **kwargs: None)
@@ -116,7 +116,7 @@ def test_passwords_are_masked_before_text_is_cut():
 
 
 @pytest.mark.process
-def test_mounted_in_fastapi(app):
+def test_dashboard_can_be_mounted_in_fastapi(app):
     require("fastapi")
     from fastapi import FastAPI
 
@@ -161,5 +161,5 @@ assert [job.args for job in app.jobs()] == [[1]]
 
 
 @pytest.mark.process
-def test_mounted_in_django():
+def test_dashboard_can_be_mounted_in_django():
     subprocess.run([sys.executable, "-c", DJANGO], check=True)

@@ -1,4 +1,4 @@
-"""Finding out what happened to a job or why it waits, and acting on it."""
+"""Dashboard pages and forms for investigating a job and acting on it."""
 
 import re
 
@@ -30,7 +30,7 @@ def invoice(app):
     return invoice
 
 
-def test_a_finished_job_is_found_by_an_argument_and_has_a_page(app, jobs, client, invoice, logs_arguments):
+def test_finished_job_is_found_by_an_argument_and_has_a_page(app, jobs, client, invoice, logs_arguments):
     ref = invoice.enqueue(4711, HTML)
     invoice.enqueue(-12)
     jobs.run_pending()
@@ -51,7 +51,7 @@ def test_a_finished_job_is_found_by_an_argument_and_has_a_page(app, jobs, client
     assert client.get("/runs?since=yesterday").status_code == 400
 
 
-def test_a_finished_job_runs_again_only_if_its_arguments_are_exact(app, jobs, client, invoice):
+def test_finished_job_can_run_again_only_if_its_arguments_were_recorded_exactly(app, jobs, client, invoice):
     refs = [invoice.enqueue(1, code) for code in ("short", "long " * 1000, "https://me:pass@example.com")]
     refs += [invoice.enqueue(1, copies=many) for many in ([0] * 900, dict.fromkeys(map(str, range(900))))]
     jobs.run_pending()
@@ -69,7 +69,7 @@ def test_runs_are_paged_without_gaps(app, jobs, client):
     assert sorted(run["job_id"] for run in first["rows"] + second["rows"]) == sorted(ids)
 
 
-def test_one_search_covers_names_and_every_state(app, jobs, client, invoice):
+def test_search_covers_names_and_every_state(app, jobs, client, invoice):
     with app.workflow("month end") as flow:
         flow.add(invoice, -1)
     jobs.run_pending()
@@ -79,7 +79,7 @@ def test_one_search_covers_names_and_every_state(app, jobs, client, invoice):
     assert "month end" in client.text(f"/search?search={flow.id[-8:]}")
 
 
-def test_a_limited_job_says_why_it_waits(app, jobs, client):
+def test_rate_limited_job_shows_why_it_waits(app, jobs, client):
     app.limited.enqueue("api")
     waiting = app.limited.enqueue("api")
     jobs.run_pending()
@@ -93,7 +93,7 @@ def test_a_limited_job_says_why_it_waits(app, jobs, client):
     assert re.search("default 1 open circuit 0 0 1 0 1 .* limited", client.text("/"))
 
 
-def test_the_workflow_command_names_a_limit(tmp_path, capfd):
+def test_workflow_command_shows_that_a_queue_is_paused(tmp_path, capfd):
     with App(f"spool:{tmp_path}") as app:
         with app.workflow("report") as flow:
             flow.add(app.job(name="step")(lambda: None))
@@ -102,7 +102,7 @@ def test_the_workflow_command_names_a_limit(tmp_path, capfd):
     assert "pending (queue paused)" in capfd.readouterr().out
 
 
-def test_a_dead_step_is_edited_and_its_workflow_continues(app, jobs, client, invoice):
+def test_dead_step_is_edited_and_its_workflow_continues(app, jobs, client, invoice):
     with app.workflow("month end") as flow:
         last = flow.add(app.echo, flow.add(invoice, -1, copies=2**53 + 1))
     jobs.run_pending()
@@ -118,7 +118,7 @@ def test_a_dead_step_is_edited_and_its_workflow_continues(app, jobs, client, inv
     assert client.submit(action, args="[7]").text == "Only a dead job can be edited."
 
 
-def test_a_form_enqueues_a_job(app, jobs, client, invoice, caplog):
+def test_enqueue_form_validates_and_enqueues_a_job(app, jobs, client, invoice, caplog):
     assert re.search("customer int code str copies", client.text("/enqueue?job=billing.invoice"))
     fields = {"job": "billing.invoice", "arg.customer": "4711", "arg.code": "007", "arg.copies": '["a"]'}
     for wrong in ({"arg.customer": ""}, {"arg.customer": "x"}, {"arg.copies": "[1"}, {"job": "ech"}, {"delay": "x"}):
@@ -146,7 +146,7 @@ def test_only_selected_rows_are_changed(app, jobs, client):
     assert [job.id for job in app.jobs()] == [refs[0].id]
 
 
-def test_the_backlog_names_a_tenant_and_cancels_its_jobs(app, jobs, client):
+def test_backlog_page_counts_and_cancels_a_tenants_jobs(app, jobs, client):
     app.echo.enqueue_many([("acme",)] * 3 + [("initech",)])
     app.echo.options(delay=60).enqueue("acme")
     assert re.search("acme 4 / 5 .* initech 1 / 5", client.text("/backlog?arg=0"))
@@ -155,7 +155,7 @@ def test_the_backlog_names_a_tenant_and_cancels_its_jobs(app, jobs, client):
     assert [job.args for job in app.jobs()] == [["initech"]]
 
 
-def test_an_import_shows_its_failed_rows_and_is_cancelled(app, jobs, client, invoice, tmp_path):
+def test_import_shows_its_failed_rows_and_can_be_cancelled(app, jobs, client, invoice, tmp_path):
     file = tmp_path / "invoices.csv"
     file.write_text("customer,code\n1,a\n-2,=SUM(A1)\n3,c,extra\n")
     app.import_file(file, invoice, types="handler")
@@ -185,7 +185,7 @@ def test_handlers_are_compared_across_a_deployment(app, jobs, client):
     assert len(re.findall(r'class="mark" d="(?:M[\d.]+,0V100){2}"', client.html("/handlers?job=send"))) == 7
 
 
-def test_a_failing_schedule_is_marked(app, client):
+def test_failing_schedule_is_flagged(app, client):
     app.schedule(app.die, args=["disk full"], every=60, name="backup")
     with app.testing() as jobs:
         jobs.advance(60)

@@ -1,4 +1,4 @@
-"""What the pages show, and what their buttons do."""
+"""The content and the buttons of the dashboard's pages."""
 
 import html
 import re
@@ -19,7 +19,7 @@ def counts(app):
     return {state: count for state, count in app.store.stats("default").counts.items() if count}
 
 
-def test_empty_pages_explain_themselves(client):
+def test_empty_pages_show_a_message(client):
     assert "No queues yet" in client.text("/")
     assert "No pending jobs" in client.text("/jobs")
     for page in ("failures", "workers", "schedules", "batches", "workflows", "limits", "runs", "handlers", "imports"):
@@ -44,7 +44,7 @@ def test_user_text_is_escaped_and_passwords_are_masked(app, jobs, client):
         assert not re.search("<img src=x|hunter2", client.html(page)), page
 
 
-def test_a_job_shows_its_progress_and_why_it_died(app, jobs, client):
+def test_job_page_shows_progress_and_the_cause_of_death(app, jobs, client):
     done, dead = app.echo.enqueue(HTML), app.die.enqueue("gone")
     jobs.run_pending()
     assert f"Progress 1 / 2 {HTML}" in client.text(f"job?id={done.id}")
@@ -66,7 +66,7 @@ def test_overview_shows_rates_drain_time_and_spools(app, jobs, backend, client):
     assert "default 0 0 0 0 0 0.6 0" in client.text("/")
 
 
-def test_job_actions(app, jobs, client):
+def test_job_can_be_retried_requeued_and_cancelled(app, jobs, client):
     page = f"/job?id={app.fail.enqueue('no luck').id}"
     jobs.run_pending()
     assert re.search("Attempt 2 is due in 1m.*Attempt 1.*raise ValueError", client.text(page))
@@ -93,7 +93,7 @@ def test_bulk_actions_change_only_what_was_confirmed(app, jobs, backend, client)
     assert client.press("/jobs?job=die", "Cancel all matching") == "Cancelled 3 pending jobs."
 
 
-def test_a_bulk_action_misses_nothing_while_workers_claim(app, jobs, client, monkeypatch):
+def test_bulk_action_misses_no_job_while_workers_claim(app, jobs, client, monkeypatch):
     app.echo.enqueue_many((number,) for number in range(8))
     reply = client.ask("/actions/purge?state=pending")
     monitor = type(app.store.monitor())
@@ -129,7 +129,7 @@ def test_large_arguments_are_shortened(app, jobs, client):
     assert len(client.html(f"/job?id={large[0].id}")) < 30_000
 
 
-def test_schedule_and_circuit_actions(app, jobs, client):
+def test_buttons_control_circuits_and_schedules(app, jobs, client):
     app.limited.enqueue("api")
     waiting = app.limited.enqueue("api")
     jobs.run_pending()
@@ -145,7 +145,7 @@ def test_schedule_and_circuit_actions(app, jobs, client):
     assert len(list(app.jobs(job="echo"))) == 1
 
 
-def test_workflow_graph_and_actions(app, client):
+def test_workflow_is_drawn_and_can_be_resumed_and_cancelled(app, client):
     with app.testing() as jobs:
         with app.workflow("report") as flow:
             flow.add(app.die, "no", flow.add(app.spread, 12))
@@ -163,7 +163,7 @@ def test_workflow_graph_and_actions(app, client):
         assert "report cancelled" in client.text("/workflows")
 
 
-def test_a_long_workflow_is_grouped_around_its_failure(app):
+def test_long_workflow_is_grouped_around_its_failure(app):
     with app.testing() as jobs:
         with app.workflow("chain") as flow:
             step = flow.add(app.echo, "start")
@@ -177,7 +177,7 @@ def test_a_long_workflow_is_grouped_around_its_failure(app):
     assert re.search('Step 24, die , failed. Dead: no paper.*"<result of step 0>" → "start"', text)
 
 
-def test_pages_are_also_json(app, jobs, client):
+def test_pages_are_available_as_json(app, jobs, client):
     ref = app.echo.enqueue(2**53 + 1)
     nested = "pg://me:hunter2@db"
     for _ in range(245):
@@ -212,7 +212,7 @@ def test_invalid_parameters_are_explained(app, jobs, client):
     assert client.get("/jobs?error=" + "x" * 5000).status_code == 414
 
 
-def test_a_missing_spool_is_an_outage(tmp_path):
+def test_missing_spool_is_shown_as_an_outage(tmp_path):
     with App(f"spool:{tmp_path}/spool") as app:
         app.only_look()
         client = connect(app)
@@ -224,7 +224,7 @@ def test_a_missing_spool_is_an_outage(tmp_path):
             shutil.rmtree(tmp_path / "spool")
 
 
-def test_a_damaged_queue_does_not_hide_the_others(redis_server, prefix):
+def test_damaged_queue_does_not_hide_the_others(redis_server, prefix):
     with App(redis_server.url, prefix=prefix) as app:
         for queue in ("broken", "healthy"):
             app.enqueue("job", queue=queue)

@@ -81,7 +81,7 @@ def test_no_page_shows_what_the_hook_removes(app, secrets):
     assert client.press("/limits", "Open circuit") == "Opened limited:(hidden) for an hour."
 
 
-def test_no_filter_confirms_a_guess(app, secrets):
+def test_filters_cannot_confirm_a_guess_of_a_hidden_value(app, secrets):
     def answers(client, text):
         filters = [f"{name}={text}" for name in ("search", "error", "job_group", "sequence")] + [f"argument=0={text}"]
         for query in filters:
@@ -113,7 +113,7 @@ def remove_in_place(job):
         (lambda job: 1 / 0, True),
     ],
 )
-def test_a_log_is_shown_only_if_the_hook_removes_nothing(app, logs_arguments, hook, is_hidden):
+def test_job_log_is_shown_only_if_the_hook_removes_nothing(app, logs_arguments, hook, is_hidden):
     @app.job(name="charge")
     def charge(card):
         return "charged"
@@ -125,7 +125,7 @@ def test_a_log_is_shown_only_if_the_hook_removes_nothing(app, logs_arguments, ho
     assert ("called with" in text, SECRET in text) == (not is_hidden, not is_hidden)
 
 
-def test_a_pattern_cannot_miss_a_secret_that_the_history_cut_in_half(app):
+def test_secret_truncated_by_the_history_is_still_redacted(app):
     def scrub(job):
         return replace(job, args=[re.sub(r"\d{16}", "*", text) for text in job.args], result=None)
 

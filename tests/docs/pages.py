@@ -1,4 +1,4 @@
-"""The fenced blocks of the documentation, as tests see them."""
+"""Finds the fenced code blocks in the documentation."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 ROOT = Path(__file__).parents[2]
 DOCS = ROOT / "docs"
-#: All that people read.
+#: Every page of the documentation.
 PAGES = sorted([*DOCS.rglob("*.md"), ROOT / "README.md"])
 
 _FENCE = re.compile(
@@ -19,10 +19,10 @@ _FENCE = re.compile(
 
 
 class Block(NamedTuple):
-    """A fenced block. `run` is false where a comment before it says `not run: why`."""
+    """A fenced block. `run` is false if a `not run: REASON` comment precedes it."""
 
     kind: str
-    #: The file that it is to be written to; "" for none.
+    #: The name of the file to save the block as, or "".
     title: str
     text: str
     run: bool
@@ -30,7 +30,7 @@ class Block(NamedTuple):
 
 
 def blocks(page: Path, *kinds: str) -> Iterator[Block]:
-    """Those of that kind, all where none is given, in their order."""
+    """Yield the page's blocks of the given kinds in order, or all of them if no kind is given."""
     text = page.read_text("utf-8")
     for match in _FENCE.finditer(text):
         if not kinds or match["kind"] in kinds:
@@ -39,7 +39,7 @@ def blocks(page: Path, *kinds: str) -> Iterator[Block]:
 
 
 def commands(block: Block) -> Iterator[str]:
-    """Its command lines without comments; lines that go on are joined."""
+    """Yield the block's command lines, without comments and with continuation lines joined."""
     for line in block.text.replace("\\\n", " ").splitlines():
         plain = re.split(r"\s+#\s", line, maxsplit=1)[0].strip()
         if plain and not plain.startswith("#"):

@@ -1,5 +1,4 @@
-"""A reader who does what a page says, from top to bottom in one folder: writes its files, runs its Python in one
-interpreter, types its commands, each as it stands, and lets those that serve go on until their block ends."""
+"""Follows a documentation page as a reader would: writes its files, and runs its code and commands in order."""
 
 from __future__ import annotations
 
@@ -23,28 +22,28 @@ from tests.support.commands import environment
 from tests.support.rig import until
 from tests.support.terminal import Terminal
 
-#: A command that takes longer hangs.
+#: A command that takes longer is considered hung.
 DEADLINE_S = 60
 #: A pool for a Celery app logs in Celery's format.
 STARTED = "(info|INFO/MainProcess]) started"
-#: What a command that goes on says once it is up, and the exit code of its end by SIGTERM (by a key, on a screen).
-SERVES = (
+#: Long-running commands: a pattern for the command, its output once it is ready, and its exit codes after SIGTERM.
+SERVERS = (
     (re.compile(r"batchq start(?!.*--(burst|help))"), STARTED, (0,)),
     (re.compile(r"batchq (ingress|dashboard)\b"), "listening on", (0,)),
     (re.compile(r"batchq spool forward.*--watch"), "", (130, -signal.SIGTERM)),
 )
-#: Commands that also tell something by 1.
-MAY_TELL = re.compile(r"batchq doctor\b")
+#: Commands that may exit with 1 to report a finding.
+MAY_EXIT_WITH_1 = re.compile(r"batchq doctor\b")
 
 
 class Page(NamedTuple):
-    """What a page takes for granted."""
+    """The setup that a page assumes."""
 
-    #: Python before its own.
+    #: Python code to run before the page's own.
     given: str = ""
-    #: Files that are there.
+    #: Files that must already exist.
     files: Mapping[str, str | bytes] = {}
-    #: Apps whose pools run beside, once these files of the page are there.
+    #: Apps to run in background pools, each mapped to the file that must exist before its pool starts.
     pools: Mapping[str, str] = {}
     #: Links to follow, in order, when the page starts the dashboard.
     clicks: Sequence[str] = ()
@@ -53,14 +52,14 @@ class Page(NamedTuple):
 
 
 class Reader:
-    """Reads one page. What it had begun ends with it."""
+    """Runs the blocks of one page, and kills the processes that it started on exit."""
 
-    def __init__(self, folder: Path, page: Page, places: Mapping[str, str]) -> None:
-        """`places`: what stands on the page for something of the reader's own (a host, a port), and what that is."""
+    def __init__(self, folder: Path, page: Page, replacements: Mapping[str, str]) -> None:
+        """`replacements` maps text on the page, such as a host or a port, to the value that the test uses."""
         self.folder = folder
         self.page = page
-        self.places = places
-        self.told: dict[str, str] = {}
+        self.replacements = replacements
+        self.outputs: dict[str, str] = {}
         self.namespace: dict[str, Any] = {"__name__": "page"}
         found = Path(sys.executable).parent
         self.env = environment(
@@ -73,15 +72,15 @@ class Reader:
             INGRESS_TOKEN="token",
         )
         self._serving: list[tuple[str, subprocess.Popen[bytes], tuple[int, ...]]] = []
-        self._beside: list[str] = []
+        self._started_pools: list[str] = []
         for name, content in page.files.items():
             data = content.encode() if isinstance(content, str) else content
             (folder / name).write_bytes(data)
 
     def __enter__(self) -> Self:
-        self._begin_pools()
+        self._start_pools()
         if self.page.given:
-            exec(self._placed(self.page.given), self.namespace)
+            exec(self._substitute(self.page.given), self.namespace)
         return self
 
     def __exit__(self, *exc: object) -> None:
@@ -91,58 +90,58 @@ class Reader:
             process.wait()
 
     def read(self, block: Block) -> None:
-        """Does what the block says."""
-        text = self._placed(block.text)
+        """Save or run the block. Servers that a shell block starts are stopped at its end."""
+        text = self._substitute(block.text)
         if block.title:
             (self.folder / block.title).write_text(text)
             if block.title.endswith(".py"):
                 compile(text, block.title, "exec")
-            self._begin_pools()
+            self._start_pools()
         elif block.kind == "python":
             exec(compile("\n" * block.line + text, f"line {block.line}", "exec", dont_inherit=True), self.namespace)
             for name in [name for name in self.namespace if name.startswith("test_")]:
                 self.namespace.pop(name)()
         elif block.kind == "sh":
-            beside = len(self._serving)
+            already_serving = len(self._serving)
             for line in commands(block._replace(text=text)):
                 if line.startswith(self.page.after_jobs):
                     until(self._is_drained, "every ready job has run")
                 self.type(line, f"line {block.line}")
-            while len(self._serving) > beside:
+            while len(self._serving) > already_serving:
                 self._end(*self._serving.pop())
 
     @contextlib.contextmanager
     def on(self, url: str) -> Iterator[None]:
-        """With that store meanwhile."""
+        """Use the store at `url` inside the block."""
         before, self.env = self.env, self.env | {"BATCHQ_URL": url}
         yield
         self.env = before
 
     def finish(self) -> None:
-        """What ran beside the page ends in order."""
+        """Stop the background processes and check their exit codes."""
         while self._serving:
             self._end(*self._serving.pop())
 
-    def _placed(self, text: str) -> str:
-        for there, here in self.places.items():
-            text = text.replace(there, here)
+    def _substitute(self, text: str) -> str:
+        for old, new in self.replacements.items():
+            text = text.replace(old, new)
         if "batch" in self.namespace:
             text = re.sub(r"\bID\b", str(self.namespace["batch"].id), text)
         return text
 
     def _is_drained(self) -> bool:
         self.type("batchq status --json")
-        queues = json.loads(self.told["batchq status --json"])["queues"].values()
+        queues = json.loads(self.outputs["batchq status --json"])["queues"].values()
         return not any(queue["counts"]["pending"] or queue["counts"]["active"] for queue in queues)
 
-    def _begin_pools(self) -> None:
+    def _start_pools(self) -> None:
         for name, needed in self.page.pools.items():
-            if name not in self._beside and (self.folder / needed).exists():
-                self._beside.append(name)
+            if name not in self._started_pools and (self.folder / needed).exists():
+                self._started_pools.append(name)
                 self._serve(f"batchq start -n 1 {name}", STARTED, (0,))
 
     def type(self, line: str, where: str = "") -> None:
-        """One command. What it says to later ones (`export`) is kept."""
+        """Run one command. Variables that it exports apply to later commands."""
         if line.startswith("pip install"):
             self._check_extra(line)
         elif line.startswith("batchq top"):
@@ -150,7 +149,7 @@ class Reader:
                 shown.until("q quit")
                 shown.press("q")
                 assert shown.wait() == 0, shown.text
-        elif serves := next(((up, codes) for known, up, codes in SERVES if known.search(line)), None):
+        elif serves := next(((up, codes) for known, up, codes in SERVERS if known.search(line)), None):
             self._serve(line, *serves)
         else:
             done = subprocess.run(
@@ -162,8 +161,8 @@ class Reader:
                 timeout=DEADLINE_S,
                 check=False,
             )
-            self.told[line] = done.stdout
-            codes = (0, 1) if MAY_TELL.search(line) else (0,)
+            self.outputs[line] = done.stdout
+            codes = (0, 1) if MAY_EXIT_WITH_1.search(line) else (0,)
             assert done.returncode in codes, (where, line, done.stdout, done.stderr)
             assert done.stderr.count("Traceback") <= done.stderr.count(" error died "), (where, line, done.stderr)
             if line.startswith("export "):
@@ -205,7 +204,7 @@ class Reader:
                 link = re.search(rf'href="([^"]+)"[^>]*>\s*{text}', page.text)
                 assert link, (text, page.text)
                 page = client.get(page.url.join(html.unescape(link[1]))).raise_for_status()
-                self.told[text] = page.text
+                self.outputs[text] = page.text
 
     def _end(self, line: str, process: subprocess.Popen[bytes], codes: tuple[int, ...]) -> None:
         if process.poll() is None:
@@ -213,8 +212,8 @@ class Reader:
         assert process.wait(DEADLINE_S) in codes, (line, process.returncode)
 
 
-def untouched(pages: Sequence[Path]) -> Iterator[str]:
-    """What of these pages nobody runs, as `page:line why`."""
+def skipped_blocks(pages: Sequence[Path]) -> Iterator[str]:
+    """Yield `page:line reason` for each block that is marked as not run."""
     for page in pages:
         for number, line in enumerate(page.read_text("utf-8").splitlines(), 1):
             if line.startswith("<!-- not run:"):

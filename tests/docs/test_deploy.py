@@ -1,4 +1,4 @@
-"""What is shipped to copy from agrees with the program: signals, times, exit codes, commands."""
+"""The files in `deploy/` match the program's signals, timeouts, exit codes and commands."""
 
 from __future__ import annotations
 
@@ -16,12 +16,12 @@ from batchq.master.pool import LAST_GRACE_S
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 UNIT = DEPLOY / "batchq.service"
-#: After this a stop with the default settings is over.
+#: The longest time that a shutdown takes with the default settings.
 STOP_S = Settings().shutdown_timeout_ms / 1000 + LAST_GRACE_S
 
 
 def unit() -> dict[str, list[str]]:
-    """section.key -> its values."""
+    """Parse the unit file into a mapping from `section.key` to its values."""
     out: dict[str, list[str]] = {}
     section = ""
     for line in UNIT.read_text().splitlines():
@@ -37,8 +37,7 @@ def variables(text: str) -> set[str]:
     return set(re.findall(r"BATCHQ_[A-Z_]+", text))
 
 
-def test_unit_says_what_the_program_needs() -> None:
-    """Each key that docs/deploy.md explains, with a value that fits the defaults."""
+def test_systemd_unit_matches_the_defaults_and_the_docs() -> None:
     keys = unit()
     assert keys["Service.Type"] == ["notify"]
     assert keys["Service.KillMode"] == ["mixed"]
@@ -60,9 +59,8 @@ def test_unit_says_what_the_program_needs() -> None:
         assert actual == value or value.startswith("..."), f"{key}: {actual}, and docs/deploy.md says {value}"
 
 
-@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="NO systemd-analyze HERE: the unit is not verified")
-def test_systemd_takes_the_unit(tmp_path: Path) -> None:
-    """`systemd-analyze verify` finds nothing to say, once the program is where the unit expects it."""
+@pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
+def test_systemd_analyze_accepts_the_unit(tmp_path: Path) -> None:
     text = UNIT.read_text().replace("/srv/app/.venv/bin/batchq", "/bin/true").replace("User=batchq", "User=root")
     copy = tmp_path / "batchq.service"
     copy.write_text(text.replace("WorkingDirectory=/srv/app", "WorkingDirectory=/"))
@@ -73,14 +71,13 @@ def test_systemd_takes_the_unit(tmp_path: Path) -> None:
         timeout=60,
         check=False,
     )
-    said = [line for line in done.stderr.splitlines() if "batchq.service" in line]
-    assert not said
+    complaints = [line for line in done.stderr.splitlines() if "batchq.service" in line]
+    assert not complaints
     assert done.returncode == 0, done.stderr
 
 
 @pytest.mark.parametrize("name", ["Dockerfile", "kubernetes.yaml", "keda.yaml", "batchq.service"])
-def test_names_are_real(name: str) -> None:
-    """Every variable is a setting, every command there is."""
+def test_deployment_files_use_only_existing_settings_and_commands(name: str) -> None:
     text = (DEPLOY / name).read_text()
     known = {f"BATCHQ_{key.upper()}" for key in rules()}
     assert variables(text) <= known
@@ -89,28 +86,26 @@ def test_names_are_real(name: str) -> None:
     assert set(called) <= set(COMMANDS)
 
 
-def test_containers_are_given_time_and_the_right_signal() -> None:
-    """Longer than a stop takes, TERM, and no shell in between."""
+def test_containers_stop_with_sigterm_and_allow_enough_time() -> None:
     docker, kubernetes = (DEPLOY / "Dockerfile").read_text(), (DEPLOY / "kubernetes.yaml").read_text()
     assert "\nSTOPSIGNAL SIGTERM\n" in docker
     assert re.search(r'^CMD \["/opt/venv/bin/batchq", "start", ', docker, re.MULTILINE)
     assert float(re.findall(r"--stop-timeout (\d+)", docker)[0]) > STOP_S + 5
     assert float(re.findall(r"terminationGracePeriodSeconds: (\d+)", kubernetes)[0]) > STOP_S + 5
     assert "\t" not in kubernetes
-    # Ping answers within its own five seconds.
+    # The probe must outlast the five-second timeout of `batchq ping`.
     assert float(re.findall(r"timeoutSeconds: (\d+)", kubernetes)[0]) > 5
 
 
-def test_the_signals_in_the_docs_are_those_that_the_master_handles() -> None:
-    """Each has its row, and each row its signal."""
+def test_documented_signals_match_those_that_the_master_handles() -> None:
     from batchq.master.signals import HANDLED
 
     rows = re.findall(r"^\| ([A-Z0-9, ]+?) \|", (DEPLOY.parent / "docs" / "deploy.md").read_text(), re.MULTILINE)
-    told = {name for row in rows for name in row.split(", ")}
-    assert told == {number.name.removeprefix("SIG") for number in HANDLED} - {"CHLD", "USR2"}
+    documented = {name for row in rows for name in row.split(", ")}
+    assert documented == {number.name.removeprefix("SIG") for number in HANDLED} - {"CHLD", "USR2"}
 
 
-def test_the_build_context_cannot_overwrite_the_image_environment() -> None:
+def test_build_context_cannot_overwrite_the_image_environment() -> None:
     docker, kubernetes = (DEPLOY / "Dockerfile").read_text(), (DEPLOY / "kubernetes.yaml").read_text()
     [workdir], [venv] = re.findall(r"WORKDIR (\S+)", docker), re.findall(r"-m venv (\S+)", docker)
     assert not Path(workdir, venv).is_relative_to(workdir)

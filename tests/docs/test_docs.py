@@ -1,4 +1,4 @@
-"""The documentation is true: its commands run, its code runs, its options are there, its pages name all there is."""
+"""The documentation's code blocks run, and its reference pages match the code."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from batchq.cli.group import cli
 from batchq.core import config
 from batchq.core.states import TOTALS
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, commands
-from tests.docs.reader import Page, Reader, untouched
+from tests.docs.reader import Page, Reader, skipped_blocks
 from tests.support.commands import Run
 from tests.support.dependencies import require
 from tests.support.receiver import Receiver
@@ -45,8 +45,8 @@ def on_event(**event):
     raise Dead("not today")
 """
 
-#: What pages take for granted; the others nothing.
-TAKEN = {
+#: The setup of each page that needs any.
+SETUPS = {
     "coming-from.md": Page(clicks=("Failures", "FileNotFoundError", "Workflows", "sales")),
     "batches.md": Page(given="rows = [{'n': 1}, {'n': 2}]\nmore = [{'n': 3}]", pools={"tasks:app": "tasks.py"}),
     "celery.md": Page(pools={"shop:app": "shop.py"}, after_jobs=("batchq show",)),
@@ -73,12 +73,12 @@ def name_of(page: Path) -> str:
 
 
 #: Pages that show code or commands.
-LIVE = [page for page in PAGES if any(block.kind in ("python", "sh") for block in blocks(page))]
+RUNNABLE_PAGES = [page for page in PAGES if any(block.kind in ("python", "sh") for block in blocks(page))]
 
 
 @pytest.fixture
 def server(servers: Servers) -> Iterator[str]:
-    """The Redis of the pages."""
+    """Yield the URL of an empty Redis database for the pages."""
     url = f"{servers.get(flavours()[0]).url.removesuffix('/0')}/9"
     with redis.Redis.from_url(url) as client:
         client.flushdb()
@@ -88,13 +88,14 @@ def server(servers: Servers) -> Iterator[str]:
 
 @pytest.mark.process
 @pytest.mark.timeout(300)
-@pytest.mark.parametrize("page", LIVE, ids=name_of)
-def test_a_page_does_what_it_says(page: Path, tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Each block in its order: files are written, code runs, commands end well, what serves comes up and ends."""
+@pytest.mark.parametrize("page", RUNNABLE_PAGES, ids=name_of)
+def test_page_code_blocks_run_successfully(
+    page: Path, tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
     require(*{"celery.md": ["celery"], "outbox.md": ["sqlalchemy"]}.get(page.name, []))
     receiver = Receiver()
     (tmp_path / "run").mkdir()
-    places = {
+    replacements = {
         "https://example.org": receiver.url,
         "webhooks.register(app,": "webhooks.register(app, allow=['127.0.0.1/32'],",
         "redis://127.0.0.1:6379/0": server,
@@ -106,14 +107,14 @@ def test_a_page_does_what_it_says(page: Path, tmp_path: Path, server: str, monke
     monkeypatch.setenv("BATCHQ_SPOOL", str(tmp_path / "var" / "spool"))
     before = set(sys.modules)
     try:
-        with Reader(tmp_path, TAKEN.get(name_of(page), Page()), places) as reader:
+        with Reader(tmp_path, SETUPS.get(name_of(page), Page()), replacements) as reader:
             for block in blocks(page):
                 if not block.run:
                     continue
                 if "spool forward" not in block.text:
                     reader.read(block)
                     continue
-                # A spool is no place to forward to, and what is moved is served by no pool.
+                # Forwarding needs Redis as its target, and no pool may take the jobs first.
                 reader.finish()
                 with reader.on(server):
                     reader.read(block)
@@ -128,7 +129,7 @@ def test_a_page_does_what_it_says(page: Path, tmp_path: Path, server: str, monke
 
 def check_tutorial(reader: Reader, receiver: Receiver) -> None:
     """Two jobs die, and the repeated id creates no third one."""
-    out = reader.told
+    out = reader.outputs
     assert [line.split()[:2] for line in out["batchq dead"].splitlines()[1:3]] == [["1", "send"]] * 2
     assert "requeued 1" in out["batchq requeue --error busy"]
     assert "purged 1" in out['batchq purge --state dead --error "invalid address" --yes']
@@ -140,43 +141,43 @@ def check_tutorial(reader: Reader, receiver: Receiver) -> None:
 def check_readme(reader: Reader, receiver: Receiver) -> None:
     reader.type("batchq start -n 1 --burst=ready")
     reader.type("batchq status --json")
-    mail = json.loads(reader.told["batchq status --json"])["queues"]["mail"]
+    mail = json.loads(reader.outputs["batchq status --json"])["queues"]["mail"]
     assert mail["totals"]["completed"] in (101, 102)  # the schedule adds one at 06:00
     assert mail["counts"]["delayed"] == 1
 
 
 def check_migration(reader: Reader, receiver: Receiver) -> None:
     """The dashboard leads to the failed job, and requeueing it completes the chord."""
-    assert "read_sales" in reader.told["Failures"]
-    assert "south" in reader.told["FileNotFoundError"]
-    assert reader.told["FileNotFoundError"].count("in read_sales") == 3
-    assert "blocked" in reader.told["sales"]
-    assert reader.told["cat report.txt"] == "Sales: 42\n"
+    assert "read_sales" in reader.outputs["Failures"]
+    assert "south" in reader.outputs["FileNotFoundError"]
+    assert reader.outputs["FileNotFoundError"].count("in read_sales") == 3
+    assert "blocked" in reader.outputs["sales"]
+    assert reader.outputs["cat report.txt"] == "Sales: 42\n"
 
 
 def check_batches(reader: Reader, receiver: Receiver) -> None:
-    """Three jobs, all of them well; the callback was called."""
+    """All three jobs of the batch complete, and the status of a worker has the documented keys."""
     stats = reader.namespace["batch"].progress()
     assert (stats.total, stats.completed) == (3, 3)
 
     def workers() -> list[dict[str, Any]]:
         reader.type("batchq status --json")
-        return list(json.loads(reader.told["batchq status --json"])["workers"])
+        return list(json.loads(reader.outputs["batchq status --json"])["workers"])
 
-    # A pool is at work here: what it says of a worker is what the reference has.
+    # This page has a running pool, so its status includes a worker.
     [documented] = json.loads(next(blocks(DOCS / "reference" / "status.md", "json")).text)["workers"]
-    assert set(until(workers, "its master has told of its worker")[0]) == set(documented)
+    assert set(until(workers, "the master has published its worker")[0]) == set(documented)
 
 
 def check_import(reader: Reader, receiver: Receiver) -> None:
-    """What died is exported and comes in again."""
-    assert "2 jobs enqueued" in reader.told["batchq import dead.ndjson --envelope --new-ids"]
+    """The dead jobs are exported and imported again."""
+    assert "2 jobs enqueued" in reader.outputs["batchq import dead.ndjson --envelope --new-ids"]
 
 
 def check_flask(reader: Reader, receiver: Receiver) -> None:
     """The commands and the pool use the factory's store, and the handler has an application context."""
-    assert "redis://" in reader.told["batchq status"]
-    assert "mail from shop@example.org to ada@example.org" in reader.told["batchq start -n 2 --burst"]
+    assert "redis://" in reader.outputs["batchq status"]
+    assert "mail from shop@example.org to ada@example.org" in reader.outputs["batchq start -n 2 --burst"]
 
 
 def check_webhooks(reader: Reader, receiver: Receiver) -> None:
@@ -185,7 +186,7 @@ def check_webhooks(reader: Reader, receiver: Receiver) -> None:
     until(lambda: {run.handler for run in app.runs("order-7")} == {"order_event", "deliver"}, "both runs are recorded")
     bodies = {b'{"type":"order.paid","data":{"id":"order-7"}}', b'{"event":"paid"}', b"<paid/>"}
     until(lambda: {got.body for got in receiver.got} == bodies, "all three have arrived")
-    assert "deliver" in reader.told["batchq runs --search evt-3"]
+    assert "deliver" in reader.outputs["batchq runs --search evt-3"]
 
 
 CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
@@ -199,13 +200,13 @@ CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
 }
 
 
-def test_what_nobody_runs_is_little_and_says_why() -> None:
-    """What installs, and what needs a damaged spool."""
-    pages = Counter(line.partition(":")[0] for line in untouched(PAGES))
+def test_only_the_expected_blocks_are_not_run() -> None:
+    """These blocks install packages or need a damaged spool."""
+    pages = Counter(line.partition(":")[0] for line in skipped_blocks(PAGES))
     assert pages == {"README.md": 2, "tutorial.md": 1, "repair.md": 1}
 
 
-def test_the_readme_figures_match_the_results() -> None:
+def test_readme_figures_match_the_benchmark_results() -> None:
     def rows(path: Path) -> dict[str, list[str]]:
         text = path.read_text("utf-8").lower().replace("**", "").replace(" ms |", " |")
         return {name: rest.split(" | ") for name, rest in re.findall(r"^\| ([^|]+) \| (\d.*) \|$", text, re.M)}
@@ -215,15 +216,15 @@ def test_the_readme_figures_match_the_results() -> None:
     assert shown == {name: [measured[name][column] for column in (0, 1, 3, 4, 7)] for name in shown}
 
 
-def test_the_entry_pages_link_to_existing_files() -> None:
-    """They are read in a checkout, where generated pages do not exist."""
+def test_entry_pages_link_to_existing_files() -> None:
+    """These pages are read in a checkout, where generated pages do not exist."""
     for page in (*ROOT.glob("*.md"), DOCS / "index.md"):
         for target in re.findall(r"\]\((?!https?:)([^)#]+)", page.read_text("utf-8")):
             assert (page.parent / target).exists(), (page.name, target)
 
 
 def _command_of(words: list[str]) -> tuple[click.Command, list[str]]:
-    """The command that the words call, and what follows its name."""
+    """Return the command that the words name, and the words after its name."""
     command: click.Command = cli
     while isinstance(command, click.Group) and words and not words[0].startswith("-"):
         found = command.get_command(click.Context(command), words[0])
@@ -233,7 +234,7 @@ def _command_of(words: list[str]) -> tuple[click.Command, list[str]]:
 
 
 def check_options(line: str) -> None:
-    """Every option of a `batchq` in that line is one that the command has."""
+    """Check that each `batchq` command in the line exists and has the options that it is given."""
     for part in re.split(r"\||&&|;|>|<|\$\(", line):
         words = part.split()
         if "batchq" not in words[:3]:
@@ -254,8 +255,7 @@ def check_options(line: str) -> None:
 
 
 @pytest.mark.parametrize("page", PAGES, ids=name_of)
-def test_commands_and_options_exist(page: Path) -> None:
-    """Whatever a page shows a reader to type is there."""
+def test_documented_commands_and_options_exist(page: Path) -> None:
     for block in blocks(page, "sh"):
         for line in commands(block):
             check_options(line)
@@ -264,16 +264,14 @@ def test_commands_and_options_exist(page: Path) -> None:
             check_options(inline)
 
 
-def test_a_wrong_option_would_be_found() -> None:
-    """The check above can fail."""
+def test_option_check_detects_unknown_options_and_commands() -> None:
     with pytest.raises(AssertionError, match="no option --urll"):
         check_options("x | batchq status --urll y")
     with pytest.raises(AssertionError, match="no command"):
         check_options("batchq stats")
 
 
-def test_the_made_pages() -> None:
-    """Settings and commands are those of the code."""
+def test_generated_pages_list_the_settings_and_commands() -> None:
     pytest.importorskip("mkdocs")
     sys.path.insert(0, str(ROOT))
     try:
@@ -289,7 +287,7 @@ def test_the_made_pages() -> None:
 
 
 def logged_events() -> dict[str, set[str]]:
-    """Event -> its levels, as the code has them."""
+    """Map each event that the source code logs to its levels."""
     found: dict[str, set[str]] = defaultdict(set)
     for path in [*(ROOT / "batchq").rglob("*.py"), *(ROOT / "spool").rglob("*.py")]:
         for node in ast.walk(ast.parse(path.read_text("utf-8"))):
@@ -317,16 +315,14 @@ def _add_pair(found: dict[str, set[str]], pair: ast.Tuple) -> None:
     found[ended].add("warning")
 
 
-def test_every_event_is_explained() -> None:
-    """The reference has each event that the code logs, at its levels, and no other."""
+def test_log_reference_matches_the_logged_events_and_levels() -> None:
     rows = re.findall(r"^\| `(\w+)` \| ([\w, ]+) \|", (DOCS / "reference" / "logs.md").read_text("utf-8"), re.M)
     documented = {name: set(levels.split(", ")) for name, levels in rows}
     assert documented.pop("message") == {"any"}
     assert documented == logged_events()
 
 
-def test_the_reference_has_every_name_of_the_package() -> None:
-    """What `from batchq import ...` gives stands in it, by itself or with its module."""
+def test_api_reference_covers_every_public_name() -> None:
     shown = re.findall(r"^::: batchq\.([\w.]+)$", (DOCS / "reference" / "api.md").read_text("utf-8"), re.M)
     for name in set(batchq.__all__) - {"__version__"}:
         module = getattr(batchq, name).__module__.removeprefix("batchq.")
@@ -343,8 +339,7 @@ def _keys(value: Any) -> Any:
     return {key: _keys(inner) for key, inner in value.items()} if isinstance(value, dict) else None
 
 
-def test_the_documented_status_is_the_real_one(run: Run, url: str) -> None:
-    """The keys in the reference are those that status gives, no more and no fewer."""
+def test_status_reference_has_the_same_keys_as_the_real_output(run: Run, url: str) -> None:
     [block] = blocks(DOCS / "reference" / "status.md", "json")
     documented = json.loads(block.text)
     run("enqueue", "deliver").ended(0)

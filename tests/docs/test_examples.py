@@ -1,7 +1,4 @@
-"""The examples, end to end: every command that a docstring shows is run as it stands there.
-
-A command beside `terminal 1` stays in the background, as it does for people.
-"""
+"""The commands in the docstrings of the examples run as written."""
 
 from __future__ import annotations
 
@@ -31,7 +28,7 @@ DEADLINE_S = 60.0
 
 
 class Shell:
-    """A folder with the examples in it, in which commands run."""
+    """Runs commands in a folder that contains the examples."""
 
     def __init__(self, folder: Path, url: str | None) -> None:
         self.folder = folder
@@ -45,7 +42,7 @@ class Shell:
         self._background: list[subprocess.Popen[bytes]] = []
 
     def run(self, command: str, code: int = 0) -> str:
-        """Runs it to its end, which has to be a good one or that; answers what it printed."""
+        """Run the command, check its exit code, and return its stdout."""
         done = subprocess.run(
             command,
             shell=True,
@@ -61,9 +58,9 @@ class Shell:
         return done.stdout
 
     def start(self, command: str) -> subprocess.Popen[bytes]:
-        """Leaves it running."""
+        """Start the command in the background."""
         with open(self.folder / "background.log", "ab") as log:
-            # exec: the process is the command itself, so that a signal reaches it.
+            # `exec` replaces the shell, so that signals reach the command.
             process = subprocess.Popen(
                 f"exec {command}", shell=True, cwd=self.folder, env=self._environment, stdout=log, stderr=log
             )
@@ -90,12 +87,12 @@ class Shell:
 
 @pytest.fixture
 def shell(request: pytest.FixtureRequest, tmp_path: Path, servers: Servers) -> Iterator[Shell]:
-    """The spool needs nothing, Redis is named by BATCHQ_URL as the docstrings say."""
+    """Yield a shell on the default spool, or with BATCHQ_URL set to an empty Redis database."""
     for path in EXAMPLES.glob("*.py"):
         shutil.copy(path, tmp_path)
     url = None
     if request.param != "spool":
-        # A database of its own: the examples use the default prefix, as people do.
+        # The examples use the default prefix, so they need their own database.
         url = f"{servers.get(request.param).url.removesuffix('/0')}/9"
         _empty(url)
     opened = Shell(tmp_path, url)
@@ -111,15 +108,14 @@ def _empty(url: str) -> None:
 
 
 def commands(example: str) -> list[tuple[str, str]]:
-    """(command, the comment beside it) of an example's docstring, in order."""
+    """Return each command in an example's docstring with its comment. `terminal 1` marks a background command."""
     doc = ast.get_docstring(ast.parse((EXAMPLES / example).read_text()), clean=True)
     assert doc is not None
     lines = [line.strip() for line in doc.splitlines() if line.startswith("    ")]
     return [(command.strip(), comment.strip()) for command, _, comment in (line.partition("  #") for line in lines)]
 
 
-def test_every_example_shows_its_commands() -> None:
-    """A docstring is the example's manual: each has commands, and says where the jobs stand."""
+def test_every_example_documents_its_commands() -> None:
     names = sorted(path.name for path in EXAMPLES.glob("*.py"))
     producers = ["fastapi_sqlalchemy.py", "producer_django.py", "producer_flask.py", "producer_starlette.py"]
     assert names == ["bulk_import.py", "cpu_heavy.py", *producers, "webhooks.py"]
@@ -132,8 +128,7 @@ def test_every_example_shows_its_commands() -> None:
 
 
 @pytest.mark.parametrize("shell", STORES[:1], indirect=True)
-def test_webhooks(shell: Shell) -> None:
-    """All but the customer who is gone are taken exactly once by the receiver's count, refused and lost answers too."""
+def test_webhooks_example_delivers_each_event_exactly_once(shell: Shell) -> None:
     (receive, where), *rest = commands("webhooks.py")
     assert where.startswith("terminal 1")
     shell.start(receive)
@@ -147,23 +142,21 @@ def test_webhooks(shell: Shell) -> None:
     assert counted["taken"] + counted["taken, answer lost"] == 195
     assert counted["known already"] == counted["taken, answer lost"] > 0
     assert counted["busy"] > 30
-    # What was delivered is still known by its id.
+    # The ids of delivered jobs still prevent duplicates.
     assert shell.run(enqueue) == "0 enqueued, 200 known already\n"
 
 
 @pytest.mark.parametrize("shell", ["spool"], indirect=True)
-def test_bulk_import(shell: Shell) -> None:
-    """Every good row is in the table once, the refused are in the morgue, what is no row is among the rejects; a second
-    import adds nothing."""
+def test_bulk_import_example_accounts_for_every_row_and_is_idempotent(shell: Shell) -> None:
     make, load, start, summary = (command for command, _ in commands("bulk_import.py"))
     shell.run(make)
     assert "19996 jobs enqueued + 0 duplicates + 4 rejected = 20000 rows" in shell.run(load, code=1)
     shell.run(start)
-    first, *told = shell.run(summary).splitlines()
+    first, *details = shell.run(summary).splitlines()
     assert re.fullmatch(r"19988 orders in orders\.db, \d+\.\d\d in total", first)
     refused = [f"not loaded: order {n * 2500}: 'n/a' is not a valid amount" for n in range(1, 9)]
-    rejected = [line for line in told if line.startswith("invalid row: orders.csv line ")]
-    assert sorted(told) == sorted(refused + rejected)
+    rejected = [line for line in details if line.startswith("invalid row: orders.csv line ")]
+    assert sorted(details) == sorted(refused + rejected)
     assert [int(line.split()[4].rstrip(":")) for line in rejected] == [n * 4001 + 1 for n in range(1, 5)]
     assert "0 jobs enqueued + 19996 enqueued by an earlier run + 0 duplicates + 4 rejected" in shell.run(load, code=1)
     shell.run(start)
@@ -171,8 +164,7 @@ def test_bulk_import(shell: Shell) -> None:
 
 
 @pytest.mark.parametrize("shell", ["spool"], indirect=True)
-def test_cpu_heavy(shell: Shell) -> None:
-    """The sum of the results is the number of primes; Ctrl-C ends the workers in order."""
+def test_cpu_example_counts_primes_and_stops_on_ctrl_c(shell: Shell) -> None:
     (start, where), (enqueue, _) = commands("cpu_heavy.py")
     assert where.startswith("terminal 1")
     master = shell.start(start)
@@ -184,7 +176,7 @@ def test_cpu_heavy(shell: Shell) -> None:
     assert not psutil.wait_procs(workers, timeout=10)[1]
 
 
-PRODUCED = """
+CONSUMER_APP = """
 import json
 from batchq import App
 
@@ -201,12 +193,11 @@ URL = 'https://example.org/it\'s a "hook"'
 
 
 @pytest.mark.parametrize("language", ["sh", "node"])
-def test_job_from_another_language_runs(tmp_path: Path, language: str) -> None:
-    """A shell script and a Node program enqueue by a file; the job runs with what they gave."""
+def test_shell_and_node_producers_enqueue_through_the_inbox(tmp_path: Path, language: str) -> None:
     if shutil.which(language) is None:
-        pytest.skip(f"NOT TESTED: no {language} on PATH, so the producer in it is not tried")
+        pytest.skip(f"{language} is not on PATH")
     shell = Shell(tmp_path, f"spool:{tmp_path / 'spool'}")
-    (tmp_path / "app.py").write_text(PRODUCED)
+    (tmp_path / "app.py").write_text(CONSUMER_APP)
     made = App(f"spool:{tmp_path / 'spool'}")
     made.store.close()
     body = {"order": 17, "note": "ümläut"}

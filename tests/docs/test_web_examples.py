@@ -1,4 +1,4 @@
-"""The examples of web applications: a request becomes a job, and the job runs."""
+"""The web application examples."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import pytest
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
-ASK = {
+REQUESTS = {
     "producer_starlette": """
 from starlette.testclient import TestClient
 answers = [TestClient(module.web).post("/mail", json={"to": "ada"})]
@@ -31,10 +31,9 @@ answers = asyncio.run(ask())
 }
 
 
-@pytest.mark.parametrize("name", list(ASK))
-def test_request_becomes_a_job(name: str, tmp_path: Path) -> None:
-    """202 for the sender, one job for the worker."""
-    program = f"import {name} as module\n{ASK[name]}\nprint([answer.status_code for answer in answers])"
+@pytest.mark.parametrize("name", list(REQUESTS))
+def test_request_returns_202_and_its_job_runs(name: str, tmp_path: Path) -> None:
+    program = f"import {name} as module\n{REQUESTS[name]}\nprint([answer.status_code for answer in answers])"
     kept = {key: value for key, value in os.environ.items() if not key.startswith("BATCHQ_")}
     env = kept | {"BATCHQ_URL": f"spool:{tmp_path / 'spool'}", "PYTHONPATH": str(EXAMPLES)}
     done = subprocess.run(

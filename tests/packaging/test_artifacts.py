@@ -1,4 +1,4 @@
-"""The sdist, the wheel made from it, and both used from outside the checkout: the Lua and the spool must be in them."""
+"""The contents of the sdist and the wheel, and their use outside the checkout."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 ROOT = Path(__file__).resolve().parents[2]
 
-#: What the package can't live without, by its path inside the wheel.
+#: Files that the package needs, by their paths in the wheel.
 NEEDED = (
     "batchq/py.typed",
     "batchq/lua/claim.lua",
@@ -45,14 +45,13 @@ def run(*command: str, cwd: Path) -> str:
 
 @pytest.fixture(scope="module")
 def artifacts(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """dist/ with the sdist and the wheel; `build` makes the wheel from the unpacked sdist, not from the checkout."""
+    """Build the sdist and the wheel, and return their folder. `build` makes the wheel from the sdist."""
     out = tmp_path_factory.mktemp("dist")
     run(sys.executable, "-m", "build", "--no-isolation", "--outdir", str(out), str(ROOT), cwd=out)
     return out
 
 
-def test_sdist_and_wheel_carry_lua_and_spool(artifacts: Path) -> None:
-    """What is linked in the checkout is files in both artifacts."""
+def test_sdist_and_wheel_contain_lua_and_spool_as_regular_files(artifacts: Path) -> None:
     (wheel,) = artifacts.glob("*.whl")
     inside = set(zipfile.ZipFile(wheel).namelist())
     assert not set(NEEDED) - inside
@@ -64,7 +63,7 @@ def test_sdist_and_wheel_carry_lua_and_spool(artifacts: Path) -> None:
 
 
 def test_every_lua_file_of_the_checkout_is_in_the_wheel(artifacts: Path) -> None:
-    """None is lost by an ignore rule or a walk that stops at a link."""
+    """An ignore rule, or a directory walk that stops at a symlink, could drop some."""
     (wheel,) = artifacts.glob("*.whl")
     inside = set(zipfile.ZipFile(wheel).namelist())
     here = {f"batchq/lua/{path.relative_to(ROOT / 'lua')}" for path in (ROOT / "lua").rglob("*.lua")}
@@ -72,23 +71,21 @@ def test_every_lua_file_of_the_checkout_is_in_the_wheel(artifacts: Path) -> None
     assert here <= inside
 
 
-def test_wheel_works_from_outside_the_checkout(artifacts: Path, tmp_path: Path) -> None:
-    """Installed into a fresh environment that sees this one's dependencies, it enqueues on a spool."""
+def test_installed_wheel_enqueues_outside_the_checkout(artifacts: Path, tmp_path: Path) -> None:
     (wheel,) = artifacts.glob("*.whl")
     venv = tmp_path / "venv"
     run(sys.executable, "-m", "venv", "--without-pip", str(venv), cwd=tmp_path)
     python = str(venv / "bin" / "python")
     site = run(python, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))", cwd=tmp_path).strip()
     run(sys.executable, "-m", "pip", "install", "--no-deps", "--quiet", "--target", site, str(wheel), cwd=tmp_path)
-    # The dependencies of this environment, but not its editable batchq: the .pth files behind such a path do not run.
+    # Reuse this environment's dependencies. Its editable batchq stays hidden, because nested .pth files are not read.
     ours = run(sys.executable, "-c", "import sysconfig; print(sysconfig.get_path('purelib'))", cwd=tmp_path).strip()
     Path(site, "deps.pth").write_text(ours + "\n")
     printed = run(python, "-c", USE, str(tmp_path / "spool"), cwd=tmp_path)
     assert len(printed.strip()) == 22
 
 
-def test_the_checkout_is_what_an_editable_install_imports(tmp_path: Path) -> None:
-    """The links resolve: `batchq.spool` and the scripts come from the folders at the top."""
+def test_editable_install_follows_the_lua_and_spool_symlinks(tmp_path: Path) -> None:
     code = "import batchq.spool, batchq.stores.redis.scripts, os; print(os.path.realpath(batchq.spool.__file__))"
     where = Path(run(sys.executable, "-c", code, cwd=tmp_path).strip())
     assert where.is_relative_to(ROOT / "spool") or "site-packages" in where.parts

@@ -69,7 +69,7 @@ def test_blocking_calls_in_an_async_test_share_one_loop(app, loops):
 
 
 @pytest.mark.parametrize("is_closed_first", [True, False])
-def test_a_plain_fixture_runs_stop_hooks_on_the_loop_of_the_test(app, loops, is_closed_first):
+def test_sync_fixture_runs_stop_hooks_on_the_loop_of_the_test(app, loops, is_closed_first):
     runner = asyncio.Runner()
     loop = runner.get_loop()
     with app.testing(inline=True, raises=True):
@@ -87,7 +87,7 @@ def test_hooks_run_again_for_a_new_loop(app, loops):
     assert loops == [loops[0]] * 3 + [loops[3]] * 3
 
 
-def test_a_blocking_call_warns_if_it_cannot_use_the_loop_of_the_hooks(app):
+def test_blocking_call_warns_if_it_cannot_use_the_loop_of_the_hooks(app):
     async def nothing():
         pass
 
@@ -130,7 +130,7 @@ def test_every_kind_of_handler_runs_in_the_thread_of_the_test(app):
     assert threads == [threading.current_thread()] * 5
 
 
-def test_an_awaited_result_runs_its_job_and_those_that_it_awaits(app):
+def test_awaiting_a_result_runs_its_job_and_nested_jobs(app):
     @app.job
     async def inner():
         return id(asyncio.get_running_loop())
@@ -198,7 +198,7 @@ def test_cancelling_the_test_cancels_the_handler(app):
 
 @pytest.mark.parametrize("interrupt", [KeyboardInterrupt, pytest.fail.Exception])
 @pytest.mark.parametrize("kind", ["plain", "waiting", "group", "batch"])
-def test_an_interrupt_reaches_the_test(app, kind, interrupt):
+def test_interrupt_reaches_the_test_and_releases_the_job(app, kind, interrupt):
     cleaned = []
 
     def on_signal(*args):
@@ -248,7 +248,7 @@ def test_an_interrupt_reaches_the_test(app, kind, interrupt):
 
 
 @pytest.mark.parametrize("error", [SystemExit, asyncio.CancelledError])
-def test_a_handlers_own_exit_only_fails_the_attempt(app, error):
+def test_exit_or_cancellation_raised_by_a_handler_only_fails_the_attempt(app, error):
     @app.job
     async def leave():
         raise error

@@ -1,4 +1,4 @@
-"""The harness's clock, with times that the application computes from the system's."""
+"""The harness's clock, with times that the application computes from the system clock."""
 
 from datetime import UTC, datetime, timedelta
 
@@ -30,7 +30,7 @@ def system_time():
         yield traveller
 
 
-def test_times_from_the_present_are_due_exactly(app, remind, system_time):
+def test_job_scheduled_from_system_time_is_due_exactly_on_time(app, remind, system_time):
     with app.testing(start="now") as jobs:
         system_time.shift(7)
         remind.enqueue_at(datetime.now(UTC))
@@ -42,7 +42,7 @@ def test_times_from_the_present_are_due_exactly(app, remind, system_time):
         assert len(jobs.run_for(1)) == 1
 
 
-def test_a_deadline_from_the_present_passes(app, remind, system_time):
+def test_deadline_computed_from_system_time_expires(app, remind, system_time):
     with app.testing(start="now") as jobs:
         system_time.shift(7)
         ref = remind.options(expires=datetime.now(UTC) + HOUR).enqueue()
@@ -50,7 +50,7 @@ def test_a_deadline_from_the_present_passes(app, remind, system_time):
         assert ref.get().reason == "expired"
 
 
-def test_the_default_clock_warns_when_such_a_job_would_have_run(app, remind, system_time):
+def test_default_clock_warns_about_a_job_scheduled_from_system_time(app, remind, system_time):
     with app.testing() as jobs:
         remind.enqueue_at(datetime(2026, 2, 1, tzinfo=UTC))
         remind.enqueue_at(datetime.now(UTC) + HOUR)
@@ -59,7 +59,7 @@ def test_the_default_clock_warns_when_such_a_job_would_have_run(app, remind, sys
             jobs.run_for(5400)
 
 
-def test_a_clock_that_is_ahead_warns(app, remind, system_time):
+def test_clock_ahead_of_system_time_warns(app, remind, system_time):
     with app.testing(start="now") as jobs:
         jobs.advance(2 * HOUR)
         remind.enqueue_at(jobs.clock.now())
@@ -83,6 +83,6 @@ def test_patched_time_follows_the_clock(app, system_time):
 
 
 @pytest.mark.parametrize("start", ["today", 0, datetime(2030, 1, 1)])
-def test_an_invalid_start_is_refused(app, start):
+def test_invalid_start_is_refused(app, start):
     with pytest.raises(ConfigError, match="datetime with a time zone"), app.testing(start=start):
         pass

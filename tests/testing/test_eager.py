@@ -42,7 +42,7 @@ def test_workflows_and_batches_finish(app):
 
 
 @pytest.mark.parametrize("raises", [False, True])
-def test_only_eager_raises_passes_on_a_death(app, raises):
+def test_dead_job_raises_only_with_eager_raises(app, raises):
     app.configure(eager_raises=raises)
     dead = []
     app.on_dead(dead.append)
@@ -55,7 +55,7 @@ def test_only_eager_raises_passes_on_a_death(app, raises):
     assert [job.attempt for job in dead] == [5]
 
 
-def test_a_job_that_never_ends_is_discarded_with_an_error(app, monkeypatch):
+def test_job_that_never_ends_is_discarded_with_an_error(app, monkeypatch):
     monkeypatch.setattr("batchq.testing.eager.MAX_WAITS", 5)
 
     @app.job
@@ -89,7 +89,7 @@ def test_async_jobs_run_on_the_callers_loop_without_waiting_for_each_other(app):
     assert list(app.jobs()) == []
 
 
-def test_threads_run_their_jobs_side_by_side(app):
+def test_threads_run_their_jobs_concurrently(app):
     started, release = threading.Event(), threading.Event()
     wait = app.job(name="wait", result=True)(lambda: started.set() or release.wait(60))
     wake = app.job(name="wake")(release.set)
@@ -100,7 +100,7 @@ def test_threads_run_their_jobs_side_by_side(app):
     assert waiting.result().result() is True
 
 
-def test_the_harness_takes_precedence_and_survives_closing_the_app(app):
+def test_harness_takes_precedence_and_survives_closing_the_app(app):
     note = app.job(name="note")(lambda: None)
     with app.testing() as jobs:
         app.close()
@@ -109,13 +109,13 @@ def test_the_harness_takes_precedence_and_survives_closing_the_app(app):
     assert note.enqueue().status() is None
 
 
-def test_commands_use_the_store():
+def test_commands_ignore_eager_and_use_the_store():
     app = App("memory:", eager=True)
     app.producer.set_flags({})
     assert app.enqueue("elsewhere").status() == "pending"
 
 
-def test_an_interrupted_job_does_not_run_in_a_later_enqueue(app):
+def test_interrupted_job_does_not_run_in_a_later_enqueue(app):
     @app.job
     def hang():
         raise KeyboardInterrupt

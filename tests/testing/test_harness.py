@@ -1,4 +1,4 @@
-"""The harness: jobs of an app in memory, step by step or inline, on a clock that stands."""
+"""The test harness, which runs an app's jobs in memory on a manual clock."""
 
 from __future__ import annotations
 
@@ -26,34 +26,32 @@ def jobs(app: App) -> Iterator[Harness]:
         yield harness
 
 
-def assert_law(jobs: Harness) -> None:
+def assert_all_jobs_accounted_for(jobs: Harness) -> None:
     for queue in jobs.store.queues():
         stats = jobs.store.stats(queue)
         assert unaccounted(stats.counts, stats.totals) == 0
         assert stats.counts["active"] == 0
 
 
-def test_nothing_runs_before_it_is_told_to(app: App, jobs: Harness) -> None:
-    """run_pending runs what is pending, in order, with the arguments that JSON gives back."""
+def test_jobs_run_only_in_run_pending_and_in_priority_order(app: App, jobs: Harness) -> None:
     seen: list[Any] = []
 
     @app.job
-    def note(what: Any, *, more: Any = None) -> None:
-        seen.append((what, more))
+    def note(value: Any, *, more: Any = None) -> None:
+        seen.append((value, more))
 
     note.enqueue("a", more={"x": [1]})
     note.options(priority=1).enqueue("first")
     assert seen == []
     ran = jobs.run_pending()
     assert seen == [("first", None), ("a", {"x": [1]})]
-    assert [type(one.outcome) for one in ran] == [Completed, Completed]
-    assert [one.word for one in ran] == [ResultCode.OK, ResultCode.OK]
+    assert [type(attempt.outcome) for attempt in ran] == [Completed, Completed]
+    assert [attempt.word for attempt in ran] == [ResultCode.OK, ResultCode.OK]
     assert jobs.run_pending() == []
-    assert_law(jobs)
+    assert_all_jobs_accounted_for(jobs)
 
 
-def test_a_failed_attempt_leaves_its_times(app: App, jobs: Harness) -> None:
-    """When it began, when it ended, and what it asked for: what `show` prints as the history."""
+def test_failed_attempt_records_its_start_end_and_delay(app: App, jobs: Harness) -> None:
     began: list[int] = []
 
     @app.job(backoff=fixed(30))
@@ -71,8 +69,7 @@ def test_a_failed_attempt_leaves_its_times(app: App, jobs: Harness) -> None:
     assert entry["delay_ms"] == 30_000
 
 
-def test_a_failed_attempt_runs_again_at_its_backoff(app: App, jobs: Harness) -> None:
-    """Not before, not twice, and dead when the budget is spent; the dead hook is told once."""
+def test_failed_job_is_retried_after_its_backoff_until_it_dies(app: App, jobs: Harness) -> None:
     dead: list[Job] = []
     app.on_dead(dead.append)
     attempts: list[int] = []
@@ -80,7 +77,7 @@ def test_a_failed_attempt_runs_again_at_its_backoff(app: App, jobs: Harness) -> 
     @app.job(backoff=fixed(10))
     def fail() -> None:
         attempts.append(current_job().attempt)
-        raise OSError("the disk is away")
+        raise OSError("the disk is unavailable")
 
     ref = fail.enqueue()
     [ran] = jobs.run_pending()
@@ -90,15 +87,14 @@ def test_a_failed_attempt_runs_again_at_its_backoff(app: App, jobs: Harness) -> 
     assert attempts == [1]
     jobs.run_for(0.001)
     assert attempts == [1, 2]
-    assert [one.word for one in jobs.run_for(60)] == [ResultCode.DEAD]
+    assert [attempt.word for attempt in jobs.run_for(60)] == [ResultCode.DEAD]
     assert attempts == [1, 2, 3]
     [job] = dead
-    assert (job.id, job.reason, job.errors[0]["error"]) == (ref.id, "max_attempts", "the disk is away")
-    assert_law(jobs)
+    assert (job.id, job.reason, job.errors[0]["error"]) == (ref.id, "max_attempts", "the disk is unavailable")
+    assert_all_jobs_accounted_for(jobs)
 
 
-def test_steering_ends_attempts_as_in_a_worker(app: App, jobs: Harness) -> None:
-    """Retry(after), Snooze and Dead have the outcomes that they have in production."""
+def test_retry_snooze_and_dead_have_the_same_outcomes_as_in_a_worker(app: App, jobs: Harness) -> None:
     plan: list[Exception | None] = [Snooze(5), Retry(after=7), None]
 
     @app.job(result=True)
@@ -122,11 +118,10 @@ def test_steering_ends_attempts_as_in_a_worker(app: App, jobs: Harness) -> None:
     ref2 = given_up.enqueue()
     assert isinstance(jobs.run_pending()[0].outcome, Buried)
     assert ref2.status() is State.DEAD
-    assert_law(jobs)
+    assert_all_jobs_accounted_for(jobs)
 
 
-def test_scheduled_jobs_run_in_the_order_of_their_times(app: App, jobs: Harness) -> None:
-    """run_for goes from fire-time to fire-time; each job sees the clock at its own."""
+def test_delayed_jobs_run_in_order_at_their_due_times(app: App, jobs: Harness) -> None:
     seen: list[tuple[str, int]] = []
     start = jobs.clock.now_us() // 1000
 
@@ -145,8 +140,7 @@ def test_scheduled_jobs_run_in_the_order_of_their_times(app: App, jobs: Harness)
     assert jobs.clock.now_us() // 1000 - start == 60_000
 
 
-def test_advance_makes_due_and_does_not_run(app: App, jobs: Harness) -> None:
-    """Step by step: the clock first, the jobs when the test says so."""
+def test_advance_makes_jobs_due_without_running_them(app: App, jobs: Harness) -> None:
     ref = app.job(name="h")(print).enqueue_in(10)
     assert jobs.advance(9) == []
     assert ref.status() is State.DELAYED
@@ -155,8 +149,7 @@ def test_advance_makes_due_and_does_not_run(app: App, jobs: Harness) -> None:
     assert len(jobs.run_pending()) == 1
 
 
-def test_inline_runs_at_the_enqueue(app: App) -> None:
-    """A job has run when its enqueue returns, with all that it enqueued in turn; delayed ones wait for the clock."""
+def test_inline_mode_runs_ready_jobs_before_enqueue_returns(app: App) -> None:
     seen: list[str] = []
 
     @app.job(queue="other")
@@ -176,12 +169,10 @@ def test_inline_runs_at_the_enqueue(app: App) -> None:
         assert seen == ["parent", "now", "later"]
         child.enqueue_many([("x",), ("y",)])
         assert seen[-2:] == ["x", "y"]
-        assert_law(jobs)
+        assert_all_jobs_accounted_for(jobs)
 
 
-def test_waiting_for_a_result_moves_the_clock(app: App, jobs: Harness) -> None:
-    """A wait in a test takes no time: it runs what is due on the way, and times out on the clock that stands."""
-
+def test_waiting_for_a_result_advances_the_clock(app: App, jobs: Harness) -> None:
     @app.job(result=True)
     def slow(n: int) -> int:
         return n + 1
@@ -191,9 +182,7 @@ def test_waiting_for_a_result_moves_the_clock(app: App, jobs: Harness) -> None:
         slow.enqueue_in(3600, 1).result(timeout=10)
 
 
-def test_a_handler_may_wait_for_another_job(app: App, jobs: Harness) -> None:
-    """As a second worker would, the inner job runs inside the outer one's wait."""
-
+def test_handler_can_wait_for_another_job(app: App, jobs: Harness) -> None:
     @app.job(result=True)
     def inner() -> str:
         return current_job().name
@@ -205,12 +194,10 @@ def test_a_handler_may_wait_for_another_job(app: App, jobs: Harness) -> None:
     ref = outer.enqueue()
     jobs.run_pending()
     assert ref.result() == ["inner", "outer"]
-    assert_law(jobs)
+    assert_all_jobs_accounted_for(jobs)
 
 
-def test_async_handlers_run(app: App, jobs: Harness) -> None:
-    """Their jobs' results are what they return, not coroutines."""
-
+def test_async_handler_result_is_awaited(app: App, jobs: Harness) -> None:
     @app.job(result=True)
     async def double(n: int) -> int:
         return 2 * n
@@ -220,24 +207,22 @@ def test_async_handlers_run(app: App, jobs: Harness) -> None:
     assert ref.result() == 42
 
 
-def test_worker_hooks_run_around_the_jobs(app: App) -> None:
-    """Start hooks before the first job, stop hooks at the end; neither where no job ran."""
-    told: list[str] = []
-    app.on_worker_start(lambda: told.append("start"))
-    app.on_worker_stop(lambda: told.append("stop"))
-    app.job(name="h")(lambda: told.append("job"))
+def test_worker_hooks_run_once_and_only_if_a_job_runs(app: App) -> None:
+    calls: list[str] = []
+    app.on_worker_start(lambda: calls.append("start"))
+    app.on_worker_stop(lambda: calls.append("stop"))
+    app.job(name="h")(lambda: calls.append("job"))
     with app.testing():
         pass
-    assert told == []
+    assert calls == []
     with app.testing() as jobs:
         app.enqueue("h")
         app.enqueue("h")
         jobs.run_pending()
-    assert told == ["start", "job", "job", "stop"]
+    assert calls == ["start", "job", "job", "stop"]
 
 
-def test_an_unknown_handler_is_parked(app: App, jobs: Harness) -> None:
-    """As in a rolling deploy: no attempt is spent."""
+def test_job_with_an_unknown_handler_is_delayed_without_using_an_attempt(app: App, jobs: Harness) -> None:
     ref = app.enqueue("elsewhere")
     assert isinstance(jobs.run_pending()[0].outcome, Snoozed)
     job = ref.get()
@@ -245,8 +230,7 @@ def test_an_unknown_handler_is_parked(app: App, jobs: Harness) -> None:
     assert (job.state, job.attempt) == (State.DELAYED, 0)
 
 
-def test_an_unknown_handler_is_dead_when_its_grace_is_over(app: App, jobs: Harness) -> None:
-    """An hour by the clock of the test."""
+def test_job_with_an_unknown_handler_dies_after_the_grace_period(app: App, jobs: Harness) -> None:
     ref = app.enqueue("elsewhere")
     jobs.run_for(3500)
     assert ref.status() is State.DELAYED
@@ -256,9 +240,7 @@ def test_an_unknown_handler_is_dead_when_its_grace_is_over(app: App, jobs: Harne
     assert (job.state, job.reason) == (State.DEAD, "no_handler")
 
 
-def test_jobs_that_enqueue_each_other_for_ever_are_stopped(app: App, jobs: Harness) -> None:
-    """A test fails instead of hanging."""
-
+def test_endless_enqueue_loop_raises_at_the_limit(app: App, jobs: Harness) -> None:
     @app.job
     def again() -> None:
         again.enqueue()
@@ -268,9 +250,7 @@ def test_jobs_that_enqueue_each_other_for_ever_are_stopped(app: App, jobs: Harne
         jobs.run_pending(limit=50)
 
 
-def test_afterwards_the_app_is_what_it_was(app: App) -> None:
-    """The store of before is back, also after an error; each harness begins empty."""
-
+def test_app_is_restored_after_an_error_and_the_next_harness_is_empty(app: App) -> None:
     def fail() -> None:
         with app.testing():
             app.enqueue("h")
@@ -284,8 +264,7 @@ def test_afterwards_the_app_is_what_it_was(app: App) -> None:
         assert jobs.store.queues() == []
 
 
-def test_outside_a_job_there_is_no_current_job() -> None:
-    """The error says where to call it."""
+def test_current_job_raises_outside_a_job() -> None:
     with pytest.raises(BatchqError, match="no job is running"):
         current_job()
 
@@ -331,7 +310,7 @@ def test_retry_and_dead_keep_the_traceback_of_their_cause(app, jobs, kind):
     assert not plain.get().errors[0].get("trace")
 
 
-def test_raises_passes_on_failures_after_recording_them(app):
+def test_raises_option_propagates_failures_after_recording_them(app):
     plan = [Snooze(1), Retry(after=1), KeyError("sku"), Retry("the last attempt")]
 
     @app.job(backoff=fixed(1))
@@ -349,4 +328,4 @@ def test_raises_passes_on_failures_after_recording_them(app):
         app.job(name="unstorable", result=True)(lambda: object()).enqueue()
         with pytest.raises(TypeError, match="not a JSON type"):
             jobs.run_pending()
-        assert_law(jobs)
+        assert_all_jobs_accounted_for(jobs)

@@ -1,4 +1,4 @@
-"""Read by the type checker, never run: what users write, and what they get. All of it must pass."""
+"""Valid uses of the public API, with their inferred types. Type checkers read this file; it is never run."""
 
 from __future__ import annotations
 

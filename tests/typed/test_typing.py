@@ -18,7 +18,7 @@ OPTIONS = {
 @pytest.mark.timeout(300)
 @pytest.mark.process
 @pytest.mark.parametrize("checker", OPTIONS)
-def test_right_calls_pass_and_wrong_ones_are_found(tmp_path, checker):
+def test_type_checker_accepts_valid_calls_and_rejects_invalid_ones(tmp_path, checker):
     pytest.importorskip(checker, reason=f"{checker} is in the extra `dev`")
     command = [sys.executable, "-m", checker, *OPTIONS[checker], HERE / "good.py", HERE / "bad.py"]
     # Otherwise pyright's launcher looks for a newer version online.

@@ -19,7 +19,7 @@ def explain(app, ref):
     return wait
 
 
-def test_each_cause_has_its_sentence_and_only_true_due_times(app, jobs):
+def test_each_cause_is_explained_and_only_delays_and_retries_have_a_due_time(app, jobs):
     serve(app, "default")
     done, rate = app.limited.enqueue("a"), app.limited.enqueue("a")
     app.trip("limited:b", "default", 46 * 60)
@@ -59,7 +59,7 @@ def test_each_cause_has_its_sentence_and_only_true_due_times(app, jobs):
         assert wait.can_run_now == (app.store.expedite(job.queue, [job.id]) == ["ok"])
 
 
-def test_a_concurrency_limit_is_named(app, jobs):
+def test_concurrency_limit_is_named_as_the_cause(app, jobs):
     serve(app, "default")
     refs = [app.echo.enqueue() for _ in range(3)]
     worker = register_worker(app.store, queue="default")
@@ -68,7 +68,7 @@ def test_a_concurrency_limit_is_named(app, jobs):
     assert explain(app, refs[2])[:2] == ("concurrency", "Waits for a concurrency limit of 1 (2 jobs in line).")
 
 
-def test_jobs_that_need_a_deployment_are_failures_until_it_comes(app, jobs):
+def test_jobs_that_need_a_deployment_count_as_failures_until_deployed(app, jobs):
     serve(app, "default")
     unknown, misfit = app.enqueue("new"), app.enqueue("later", args=[1])
     app.job(name="later")(lambda: None)
@@ -104,7 +104,7 @@ def test_jobs_behind_a_limit_have_their_own_count_and_age(app, jobs, backend):
     assert (app.store.stats("default").limited, app.store.stats("default").lag_ms) == (0, 0)
 
 
-def test_other_things_are_found_by_part_of_an_id_or_name(app, jobs):
+def test_batches_workflows_and_queues_are_found_by_partial_id_or_name(app, jobs):
     with app.workflow("Monthly report") as flow:
         flow.add(app.echo)
     with app.batch("report pages") as batch:

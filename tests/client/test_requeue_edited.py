@@ -8,6 +8,13 @@ from batchq import ConfigError, Dead, ResultCode, State, current_job
 from batchq.client.jobs import requeue_edited
 from batchq.errors import JobTooLarge
 from batchq.job import Edit
+from tests.dashboard.apps import make_app
+
+
+@pytest.fixture
+def app():
+    with make_app() as app:
+        yield app
 
 
 @pytest.fixture
@@ -19,7 +26,7 @@ def divide(app):
     return divide
 
 
-def test_an_edited_job_keeps_its_id_errors_options_and_batch(app, divide, jobs):
+def test_edited_job_keeps_its_id_errors_options_and_batch(app, divide, jobs):
     with app.batch() as batch:
         ref = divide.options(unique="a {{key}}", group="red", priority=3, expires=60).enqueue(12)
     jobs.run_pending()
@@ -35,7 +42,7 @@ def test_an_edited_job_keeps_its_id_errors_options_and_batch(app, divide, jobs):
     assert app.requeue("unknown", args=[1]) is ResultCode.UNKNOWN
 
 
-def test_an_edited_step_continues_its_workflow(app, divide, jobs):
+def test_edited_step_continues_its_workflow(app, divide, jobs):
     with app.workflow("report") as flow:
         step = flow.add(divide, flow.add(app.echo, 12))
         last = flow.add(app.echo, step)
@@ -45,7 +52,7 @@ def test_an_edited_step_continues_its_workflow(app, divide, jobs):
     assert (last.result(timeout=0), flow.progress().state) == (2, "completed")
 
 
-def test_an_edited_job_gets_annotated_types_and_starts_from_the_beginning(app, jobs):
+def test_edited_job_gets_annotated_types_and_loses_its_checkpoint(app, jobs):
     seen = []
 
     @app.job(name="report")
@@ -71,7 +78,7 @@ def test_invalid_arguments_change_no_job(app, divide, jobs):
     assert [job.args for job in app.jobs(state=State.DEAD)] == [[1], [2]]
 
 
-def test_an_edit_that_the_handler_would_refuse_leaves_the_job_dead(app, jobs):
+def test_edit_that_the_handler_would_refuse_leaves_the_job_dead(app, jobs):
     @app.job(name="report")
     def report(day: date, pages=1):
         raise Dead("no data")

@@ -1,4 +1,4 @@
-"""Searches, failure groups and history."""
+"""Scans, searches, failure groups and backlog counts."""
 
 import pytest
 
@@ -10,9 +10,6 @@ from batchq.client.changes import apply
 from batchq.client.scan import Scan
 from batchq.core.selection import Outline
 from batchq.core.states import COUNTED
-from batchq.dashboard import cache
-from batchq.features.history import samples as history
-from batchq.features.history.samples import DAY, HOUR, QueueSample, QueueSampler, combine, read_samples
 from batchq.job import NewJob
 from tests.support.operations import put, register_worker, take
 
@@ -90,7 +87,7 @@ def test_search_covers_ids_names_arguments_and_errors(app, jobs):
     assert (found(job="send_mail"), found(job="send_mail", short_names=True)) == ([], [waiting.id])
 
 
-def test_a_backlog_is_counted_by_argument_and_one_share_is_cancelled(app, jobs):
+def test_backlog_can_be_counted_and_cancelled_by_argument(app, jobs):
     for tenant in ("acme", "acme", "acme", 7, 7):
         app.echo.enqueue(value={"tenant": tenant})
     app.die.options(group="other").enqueue("acme")
@@ -109,43 +106,3 @@ def test_a_backlog_is_counted_by_argument_and_one_share_is_cancelled(app, jobs):
     for invalid in (lambda: counted("tenant"), lambda: counted("arg:"), lambda: Selection(argument="acme")):
         with pytest.raises(ConfigError):
             invalid()
-
-
-def test_masters_share_samples_and_overwrite_old_ones(backend):
-    store = backend.open()
-    masters = [QueueSampler(store), QueueSampler(store)]
-    for day in (1, 2, 3):
-        backend.advance(86_400_000)
-        for number, master in enumerate(masters):
-            put(store, f"{day}.{number}", queue="mail")
-            list(master.sample_all())
-    for ring in (HOUR, DAY):
-        assert read_samples(store, "mail", ring.slots) == [QueueSample(store.now_ms(), 0, 0, 5)]
-    store.monitor().save_sample("mail", [HOUR.slot(store.now_ms())], b"damaged")
-    history.record(store, "mail")
-    assert [one.pending for one in read_samples(store, "mail", HOUR.slots)] == [6]
-
-
-def test_charts_bridge_a_missed_sample_but_not_a_reset_or_a_long_gap():
-    totals = {0: 0, 1: 100, 3: 500, 4: 0, 12: 10, 13: 20}
-    samples = [QueueSample(step * 10_000, done, 0, 7) for step, done in totals.items()]
-    series = combine([samples, samples[:2]], 10_000, 13, 140_000)
-    assert series.throughput == [20, 20, 20, *[None] * 9, 1]
-    assert series.backlog[:2] == [14, 7]
-
-
-def test_a_slow_query_is_repeated_rarely(monkeypatch):
-    now = [1000.0]
-    monkeypatch.setattr(cache, "monotonic", lambda: now[0])
-
-    def query():
-        now[0] += 1
-        return now[0]
-
-    results = cache.Cache()
-    assert results.get("key", query, 120) == (1001, 0)
-    now[0] += 99
-    assert results.get("key", query, 120) == (1001, 99)
-    assert results.get("key", query, 0) == (1101, 0)
-    now[0] += 100
-    assert results.get("key", query, 120) == (1202, 0)
