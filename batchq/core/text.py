@@ -44,3 +44,10 @@ def span(ms: float, *, tenths: bool = False) -> str:
             rest = seconds % size // part
             return f"{seconds // size}{unit}" + (f"{rest}{lower}" if rest else "")
     return f"{seconds}s"
+
+
+def class_name(kind: type) -> str:
+    """Return an exception class's name as a traceback shows it."""
+    return (
+        kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
+    )

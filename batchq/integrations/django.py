@@ -1,11 +1,19 @@
-"""Keep Django's connections out of forked workers, and share them with async handlers in tests."""
+"""Django's database connections and transactions: around forks, around jobs, and in tests."""
 
 from __future__ import annotations
 
 import sys
+import weakref
+from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import ExitStack, contextmanager
-from typing import TypeVar
+from contextlib import ExitStack, contextmanager, suppress
+from typing import TYPE_CHECKING, Any, TypeVar
+
+from batchq.core.middleware import AsyncNext, Invocation, Middleware, Next
+from batchq.errors import Dead, Retry, Snooze
+
+if TYPE_CHECKING:
+    from concurrent.futures import Future
 
 T = TypeVar("T")
 
@@ -14,6 +22,9 @@ def is_loaded() -> bool:
     """Whether the application uses Django's database layer."""
     # Another thread may still be importing the module.
     return hasattr(sys.modules.get("django.db"), "connections") and sys.modules["django.conf"].settings.configured
+
+
+# -- forks
 
 
 def close_connections() -> None:
@@ -28,6 +39,173 @@ def close_connections() -> None:
                 db.connections[alias].close_pool()
     if cache := sys.modules.get("django.core.cache"):
         cache.close_caches()
+
+
+# -- jobs, which treat connections as Django's requests do
+
+
+@contextmanager
+def fresh_connections() -> Iterator[None]:
+    """Close this thread's stale connections before and after the block."""
+    _close(only_stale=True)
+    is_clean = True
+    try:
+        yield
+    except BaseException as error:
+        # A timeout can interrupt a query without Django noticing, and may be wrapped in another exception.
+        is_clean = isinstance(error, Retry | Snooze | Dead) and error.__context__ is None
+        raise
+    finally:
+        _close(only_stale=is_clean)
+
+
+def _close(*, only_stale: bool) -> None:
+    db = sys.modules["django.db"]
+    for connection in db.connections.all(initialized_only=True):
+        connection.queries_log.clear()
+        with suppress(db.Error):
+            if connection.in_atomic_block:
+                # A connection that is closed inside an abandoned atomic() block never reconnects.
+                del db.connections[connection.alias]
+                connection.close()
+            elif only_stale:
+                connection.close_if_unusable_or_obsolete()
+            else:
+                connection.close()
+
+
+@contextmanager
+def _own_query_thread() -> Iterator[list[Future[None]]]:
+    """As under ASGI, run a job's async queries in a thread of its own, which starts on the first query.
+
+    Afterwards, the list holds the closing of that thread's connections. `async with ThreadSensitiveContext()` is not
+    used, because it would wait for the query of a job that has timed out.
+    """
+    from asgiref.sync import SyncToAsync, ThreadSensitiveContext
+
+    context = ThreadSensitiveContext()
+    token = SyncToAsync.thread_sensitive_context.set(context)
+    closing: list[Future[None]] = []
+    try:
+        yield closing
+    finally:
+        SyncToAsync.thread_sensitive_context.reset(token)
+        if (executor := SyncToAsync.context_to_thread_executor.pop(context, None)) is not None:
+            closing.append(executor.submit(_close, only_stale=False))
+            executor.shutdown(wait=False)
+
+
+class DjangoConnections(Middleware):
+    """The middleware that workers add when Django is loaded."""
+
+    def call(self, call_next: Next, invocation: Invocation) -> Any:
+        # A plain function can also run async code, or return a coroutine.
+        with fresh_connections(), _own_query_thread() as closing:
+            result = call_next(invocation)
+        for future in closing:
+            future.result()
+        return result
+
+    async def acall(self, call_next: AsyncNext, invocation: Invocation) -> Any:
+        import asyncio
+
+        with _own_query_thread() as closing:
+            result = await call_next(invocation)
+        for future in closing:
+            await asyncio.shield(asyncio.wrap_future(future))
+        return result
+
+
+# -- transactions
+
+
+class _Transaction:
+    def __init__(self, connection: Any, on_commit: Callable[[], object]) -> None:
+        self._connection = connection
+        self._has_fired = False
+        # TestCase wraps a test in transactions that never commit. The outermost block inside them counts as a commit.
+        self._test_depth = _test_depth(connection)
+        self._savepoints = connection.savepoint_ids[: self._test_depth]
+
+        def fire() -> None:
+            self._has_fired = True
+            on_commit()
+
+        self._callback = weakref.ref(fire)
+        connection.on_commit(fire)
+
+    @property
+    def is_committed(self) -> bool | None:
+        # Django drops the callbacks of a transaction or savepoint that is rolled back.
+        is_dropped = self._callback() is None
+        if self._has_fired or is_dropped:
+            return self._has_fired
+        if self._test_depth and self._connection.savepoint_ids[: self._test_depth] != self._savepoints:
+            return True
+        return None
+
+
+def _test_depth(connection: Any) -> int:
+    return sum(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
+
+
+def _connections_in_transaction() -> list[Any]:
+    """Return this thread's connections that are inside an atomic() block of the application."""
+    connections = sys.modules["django.db"].connections.all(initialized_only=True) if is_loaded() else []
+    return [one for one in connections if one.in_atomic_block and len(one.atomic_blocks) > _test_depth(one)]
+
+
+def open_transactions(on_commit: Callable[[], object]) -> list[_Transaction]:
+    """Return this thread's open transactions. `on_commit` is called after each of their commits."""
+    return [_Transaction(one, on_commit) for one in _connections_in_transaction()]
+
+
+def after_commit(callback: Callable[[], object]) -> None:
+    """Call `callback` once every open transaction has committed, on whichever database."""
+    from django.db import transaction
+
+    connections = _connections_in_transaction()
+    if len(connections) < 2:
+        transaction.on_commit(callback, using=connections[0].alias if connections else None)
+        return
+
+    def check() -> None:
+        if transactions and all(one.is_committed for one in transactions):
+            transactions.clear()
+            callback()
+
+    transactions = [_Transaction(one, check) for one in connections]
+
+
+def in_last_transaction(callback: Callable[[str | None], object]) -> None:
+    """Call `callback` inside the open transaction that ends last, once all others have committed.
+
+    It gets the alias of that database, or None if no transaction is open.
+    """
+    connections = _connections_in_transaction()
+    if len(connections) < 2:
+        callback(connections[0].alias if connections else None)
+        return
+
+    def check() -> None:
+        match [(connection, one) for connection, one in transactions if not one.is_committed]:
+            case [(connection, one)] if one.is_committed is None and not connection.needs_rollback:
+                transactions.clear()
+                callback(connection.alias)
+
+    transactions = [(one, _Transaction(one, check)) for one in connections]
+    for connection in connections:
+        _move_ahead(connection.run_on_commit)
+
+
+def _move_ahead(hooks: list[Any]) -> None:
+    """Run the newest commit hook before the application's, because Django skips the rest once one of them raises."""
+    hook = hooks.pop()
+    hook[1].runs_first = True
+    hooks.insert(bisect_left(hooks, True, key=lambda other: not hasattr(other[1], "runs_first")), hook)
+
+
+# -- tests
 
 
 @contextmanager

@@ -1,11 +1,14 @@
-"""Reports dead jobs to Sentry. Does nothing unless the application has initialised sentry-sdk 2.2 or later."""
+"""Gives each job a Sentry scope, and reports dead jobs. Needs an initialised sentry-sdk 2.2 or later."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator, Mapping
+from contextlib import AbstractContextManager, contextmanager
 from typing import Any
+
+from batchq.core.middleware import Invocation, Middleware, OutgoingJob
+from batchq.integrations.opentelemetry import headers_of
 
 _SCOPE = "_batchq_sentry_scope"
 
@@ -18,14 +21,32 @@ def is_active() -> bool:
     return sdk is not None and hasattr(sdk, "get_client") and hasattr(sdk, "last_event_id") and sdk.is_initialized()
 
 
-def trace_headers() -> dict[str, str]:
+class SentryScope(Middleware):
+    """Gives each handler call its own Sentry scope, in the trace that enqueued the job."""
+
+    def before_enqueue(self, job: OutgoingJob) -> None:
+        if headers := _trace_headers():
+            job.fields["otel"] = job.fields.get("otel", {}) | headers
+
+    def around_run(self, invocation: Invocation) -> AbstractContextManager[object]:
+        headers = {} if invocation.spec.batch else headers_of(invocation.jobs[0].claim)
+        return _job_scope(invocation.queue, invocation.name, headers)
+
+
+def flushers() -> Iterator[Callable[[], object]]:
+    """Yield the call that sends buffered events, if the SDK is loaded."""
+    if sdk := sys.modules.get("sentry_sdk"):
+        yield sdk.flush
+
+
+def _trace_headers() -> dict[str, str]:
     """Return the headers that let a job continue the current trace."""
     headers = sys.modules["sentry_sdk"].Scope.get_current_scope().iter_trace_propagation_headers()
     return {_HEADERS[name]: value for name, value in headers if name in _HEADERS and value}
 
 
 @contextmanager
-def job_scope(queue: str, handler: str, headers: Mapping[str, str]) -> Iterator[None]:
+def _job_scope(queue: str, handler: str, headers: Mapping[str, str]) -> Iterator[None]:
     """Keep a job's trace, tags, user and breadcrumbs apart from those of other jobs."""
     sdk = sys.modules["sentry_sdk"]
     with sdk.isolation_scope() as scope:

@@ -33,9 +33,9 @@ from batchq.features.outbox import tables_of
 from batchq.integrations.gevent import refuse_patched_threads
 from batchq.integrations.numeric import ThreadLimit
 from batchq.job import Claim
+from batchq.master import fork_safety
+from batchq.master.exiting import ChildExit
 from batchq.master.pool import death_of, signal_one
-from batchq.system import fork_safety
-from batchq.system.exiting import ChildExit
 from batchq.system.files import unnamed_file
 from batchq.system.parent import die_with_parent
 from batchq.worker.recycle import check_memory_limits, rss_bytes

@@ -18,11 +18,10 @@ from batchq import log
 from batchq.core.config import Settings
 from batchq.core.store import OutagePolicy
 from batchq.errors import BatchqError
-from batchq.master import stacks
+from batchq.master import fork_safety, stacks
+from batchq.master.exiting import ChildExit
 from batchq.master.signals import blocked, unblock
 from batchq.stores.factory import open_store
-from batchq.system import fork_safety
-from batchq.system.exiting import ChildExit
 from batchq.system.memory import be_first_to_go
 from batchq.system.parent import birth_of
 from batchq.system.pipes import pipe

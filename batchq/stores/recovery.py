@@ -14,13 +14,13 @@ from batchq import log
 from batchq.core import history
 from batchq.core.attempt import RetryTerms
 from batchq.core.clock import SYSTEM
-from batchq.core.failures import handler_of, log_death
 from batchq.core.json import orjson
 from batchq.core.record import summarize
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.features.schedules.outcomes import record_attempt
 from batchq.job import Claim, Leases, Lost, Released, Retried, pack_error
+from batchq.stores.failure_log import handler_of, log_death
 from batchq.system.meters import Meter
 from batchq.system.scoreboard import HandlerCall
 

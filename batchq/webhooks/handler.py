@@ -32,7 +32,7 @@ from batchq.core.registry import Duration, check_count, check_duration, is_async
 from batchq.core.signatures import sign_standard, standard_key
 from batchq.errors import ConfigError, Dead, Retry
 from batchq.handler import AsyncHandler
-from batchq.integrations import django_db
+from batchq.integrations import django
 from batchq.webhooks.client import Client, Response
 from batchq.webhooks.guard import Blocked, Guard, check_url, endpoint_of, networks
 from batchq.webhooks.limits import DeliveryFailed, limit_options, retry_period_s
@@ -233,7 +233,7 @@ async def _look_up(secrets: Callable[[str], Any], url: str) -> Any:
     """Call the application's function. A synchronous one may query a database, so it runs in a thread."""
 
     def call() -> Any:
-        with django_db.fresh_connections() if django_db.is_loaded() else nullcontext():
+        with django.fresh_connections() if django.is_loaded() else nullcontext():
             return secrets(url)
 
     found = secrets(url) if is_async(secrets) else await asyncio.to_thread(call)

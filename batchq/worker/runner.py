@@ -16,7 +16,6 @@ from batchq.core.attempt import Prepared, parse_claim
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.config import Settings, scrub
 from batchq.core.excerpts import excerpt
-from batchq.core.failures import FailureLog
 from batchq.core.gates import Gate, gate_name
 from batchq.core.json import orjson
 from batchq.core.limits import gates_of, spared_by
@@ -28,6 +27,7 @@ from batchq.core.workflows import FAN_OUT, StepAttempt, is_result_unused
 from batchq.errors import BadResult, Dead, JobCancelled, JobTimeout, Retry, Snooze, UnknownHandler
 from batchq.integrations.middleware import Integrations
 from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Outcome, Released, Retried, Snoozed, pack_error
+from batchq.stores.failure_log import FailureLog
 from batchq.worker.batched import BatchCall
 from batchq.worker.caller import Caller
 from batchq.worker.caller import Interrupted as Interrupted

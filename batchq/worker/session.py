@@ -17,15 +17,15 @@ from operator import attrgetter
 from batchq import log
 from batchq.core.attempt import Prepared
 from batchq.core.clock import monotonic, monotonic_ns
-from batchq.core.failures import claim_keys
 from batchq.core.history import Chunk
 from batchq.core.schedule import scheduled_run
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.errors import InternalError, QueueUnavailable, StoreError, StoreUnavailable, StoreVersion
 from batchq.features.schedules.outcomes import record_attempt
-from batchq.integrations import django_db
+from batchq.integrations import django
 from batchq.job import Buried, Claim, Claims, Completed, DeadCall, Exchange, Job, Outcome, Released, Retried, Snoozed
+from batchq.stores.failure_log import claim_keys
 from batchq.worker.admission import admit, at_same_rate
 from batchq.worker.checkpoints import Checkpoints
 from batchq.worker.runner import Runner, safe_text
@@ -401,7 +401,7 @@ class WorkerSession:
             return
         for hook in self.dead_hooks:
             try:
-                with django_db.fresh_connections() if not self.strict and django_db.is_loaded() else nullcontext():
+                with django.fresh_connections() if not self.strict and django.is_loaded() else nullcontext():
                     hook(job)
             except BaseException as error:  # noqa: BLE001 - not even SystemExit in a hook may stop the worker
                 self._hook_failed(queue, job_id, error)

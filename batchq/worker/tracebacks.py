@@ -6,6 +6,8 @@ import os
 import traceback
 from types import CodeType, TracebackType
 
+from batchq.core.text import class_name
+
 #: The innermost frames that are shown.
 FRAMES = 20
 #: The number of cached call paths.
@@ -57,13 +59,6 @@ def _steps(at: TracebackType | None) -> list[tuple[CodeType, int]]:
         steps.append((at.tb_frame.f_code, at.tb_lasti))
         at = at.tb_next
     return steps
-
-
-def class_name(kind: type) -> str:
-    """Return an exception class's name as a traceback shows it."""
-    return (
-        kind.__qualname__ if kind.__module__ in ("builtins", "__main__") else f"{kind.__module__}.{kind.__qualname__}"
-    )
 
 
 def _last_line(error: BaseException) -> str:

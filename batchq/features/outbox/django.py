@@ -12,7 +12,7 @@ from weakref import WeakKeyDictionary, ref
 from batchq.client.refs import DeferredJob
 from batchq.features.outbox import sender, tables_of
 from batchq.features.outbox.table import OutboxTable, Parameters
-from batchq.integrations.transactions import after_django_commit, in_last_django_transaction
+from batchq.integrations.django import after_commit, in_last_transaction
 
 #: By connection, the entries to send. Django drops an entry's callback on a rollback, and the reference ends with it.
 _unsent: WeakKeyDictionary[Any, list[ref[sender.OutboxEntry]]] = WeakKeyDictionary()
@@ -52,11 +52,11 @@ class DjangoTable(OutboxTable):
 def enqueue_on_commit(job: DeferredJob[Any]) -> None:
     tables = [table for table in tables_of(job.producer) if isinstance(table, DjangoTable)]
     if not tables:
-        after_django_commit(job.send)
+        after_commit(job.send)
     elif job.producer.harness is not None:
-        after_django_commit(partial(sender.send_simulated, job))
+        after_commit(partial(sender.send_simulated, job))
     else:
-        in_last_django_transaction(partial(_write, sender.prepare(job), tables))
+        in_last_transaction(partial(_write, sender.prepare(job), tables))
 
 
 def _write(entry: sender.OutboxEntry, tables: Sequence[DjangoTable], alias: str | None) -> None:

@@ -21,13 +21,12 @@ from batchq.core.json import orjson
 from batchq.core.store import OutagePolicy, Store
 from batchq.features.outbox import tables_of
 from batchq.features.outbox.table import OutboxTable, Parameters
-from batchq.master import spawn
+from batchq.master import fork_safety, spawn
 from batchq.master.application import Application
 from batchq.master.pool import signal_one
 from batchq.master.signals import unblock
 from batchq.master.tasks import LOG_AGAIN_S, Task
 from batchq.stores.factory import open_store
-from batchq.system import fork_safety
 from batchq.system.pipes import pipe
 from batchq.system.titles import Title
 

@@ -12,7 +12,7 @@ import weakref
 from typing import Any, NoReturn
 
 from batchq import log
-from batchq.integrations import telemetry
+from batchq.integrations import exits
 
 #: The time limits for all exit functions together, and for the flush that follows them.
 FUNCTIONS_S, FLUSH_S = 3.0, 2.0
@@ -33,7 +33,7 @@ class ChildExit:
         for inherited in list(finalize._registry):
             inherited.atexit = False
         finalize._registered_with_atexit = False
-        telemetry.drop_inherited_records()
+        exits.drop_inherited_records()
 
     def exit(self, code: int) -> NoReturn:
         """Run the exit functions, flush, and end the process."""
@@ -57,7 +57,7 @@ class ChildExit:
         try:
             if timed_out:
                 log.event("warning", "exit_timed_out", pid=self._pid, step="atexit")
-            if not telemetry.flush(FLUSH_S):
+            if not exits.flush(FLUSH_S):
                 log.event("warning", "exit_timed_out", pid=self._pid, step="flush")
             _flush_streams()
         finally:

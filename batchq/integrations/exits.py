@@ -6,16 +6,10 @@ import contextlib
 import logging
 import sys
 import threading
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable
 
 from batchq.core.clock import monotonic
-
-_PROVIDERS = {
-    "opentelemetry.trace": "get_tracer_provider",
-    "opentelemetry.metrics": "get_meter_provider",
-    "opentelemetry.logs": "get_logger_provider",
-    "opentelemetry._logs": "get_logger_provider",
-}
+from batchq.integrations import opentelemetry, sentry
 
 
 def drop_inherited_records() -> None:
@@ -32,7 +26,7 @@ def flush(seconds: float) -> bool:
     # Logging goes first, because its handlers may feed the others.
     threads = _start([_flush_logging])
     threads[0].join(seconds / 2)
-    threads += _start(_exporters())
+    threads += _start([*sentry.flushers(), *opentelemetry.flushers()])
     for thread in threads:
         thread.join(start + seconds - monotonic())
     return not any(thread.is_alive() for thread in threads)
@@ -44,16 +38,6 @@ def _start(calls: Iterable[Callable[[], object]]) -> list[threading.Thread]:
     for thread in threads:
         thread.start()
     return threads
-
-
-def _exporters() -> Iterator[Callable[[], object]]:
-    if sentry := sys.modules.get("sentry_sdk"):
-        yield sentry.flush
-    for module, getter in _PROVIDERS.items():
-        get_provider = getattr(sys.modules.get(module), getter, None)
-        # Only the SDK's providers buffer anything.
-        if get_provider is not None and hasattr(provider := get_provider(), "force_flush"):
-            yield provider.force_flush
 
 
 def _handlers() -> list[logging.Handler]:

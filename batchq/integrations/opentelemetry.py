@@ -7,7 +7,7 @@ such as tracestate and baggage, travel in `otel`. OpenTelemetry is used only if 
 from __future__ import annotations
 
 import sys
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager
 from functools import cache
 from typing import TYPE_CHECKING, Any
@@ -16,15 +16,21 @@ from batchq import log
 from batchq._version import __version__
 from batchq.core.json import orjson
 from batchq.core.middleware import Invocation, Middleware, OutgoingJob
+from batchq.core.text import class_name
 from batchq.errors import JobCancelled, JobTimeout, Retry, Snooze
 from batchq.job import Claim
-from batchq.worker.tracebacks import class_name
 
 if TYPE_CHECKING:
     from opentelemetry.context import Context
     from opentelemetry.trace import Span
 
 _API = "opentelemetry.trace"
+_PROVIDERS = {
+    "opentelemetry.trace": "get_tracer_provider",
+    "opentelemetry.metrics": "get_meter_provider",
+    "opentelemetry.logs": "get_logger_provider",
+    "opentelemetry._logs": "get_logger_provider",
+}
 
 
 def has_context() -> bool:
@@ -124,3 +130,12 @@ def _begin(invocation: Invocation) -> tuple[Span, Context]:
         attributes |= {"messaging.message.id": claim.id, "batchq.token": claim.token, "batchq.attempt": claim.attempt}
     tracer = trace.get_tracer("batchq", __version__)
     return tracer.start_span(invocation.spec.name, parent, trace.SpanKind.CONSUMER, attributes, links), parent
+
+
+def flushers() -> Iterator[Callable[[], object]]:
+    """Yield the calls that send buffered spans, metrics and logs."""
+    for module, getter in _PROVIDERS.items():
+        get_provider = getattr(sys.modules.get(module), getter, None)
+        # Only the SDK's providers buffer anything.
+        if get_provider is not None and hasattr(provider := get_provider(), "force_flush"):
+            yield provider.force_flush
