@@ -7,7 +7,7 @@ from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Se
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
-from batchq.admin.stats import read_stats, spool_stats
+from batchq.admin.stats import read_stats
 from batchq.backoff import BackoffLike
 from batchq.client.asynchronous import async_form, async_iterator
 from batchq.client.jobs import (
@@ -61,6 +61,7 @@ from batchq.handler import (
     call_by_name,
 )
 from batchq.job import Edit, Job, Results, check_queue, new_id
+from batchq.stores.factory import spool_stats
 
 if TYPE_CHECKING:
     from os import PathLike

@@ -9,11 +9,11 @@ from dataclasses import dataclass, field
 from hashlib import sha256
 from typing import Any, NamedTuple
 
-from batchq.admin.stats import spool_stats
 from batchq.core.gates import CLOSED, GateState
 from batchq.core.store import Store
 from batchq.features.history.samples import QueueSample
 from batchq.job import QueueStats
+from batchq.stores.factory import spool_stats
 
 #: The dashboard averages rates over at most this long.
 RATE_WINDOW_MS = 60_000

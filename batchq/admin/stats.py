@@ -1,4 +1,4 @@
-"""Statistics of queues, workers and the local spool."""
+"""Statistics of queues and workers."""
 
 from __future__ import annotations
 
@@ -59,14 +59,3 @@ def _queue_stats(store: Store, name: str) -> dict[str, Any]:
     if not (backlogs := read_backlogs(store, name, 1, _BACKLOG_SCAN_LIMIT)).is_empty:
         out["backlogs"] = backlogs.as_dict()
     return out
-
-
-def spool_stats(path: str) -> dict[str, Any]:
-    """Count the files and jobs in a spool's inbox. The result has an `error` if the inbox cannot be read."""
-    from batchq.spool.inbox import census
-
-    try:
-        found = census(path)
-    except OSError as error:
-        return {"path": path, "files": 0, "jobs": 0, "bad": 0, "error": str(error)}
-    return {"path": path, "files": found.files, "jobs": found.jobs, "bad": found.bad}

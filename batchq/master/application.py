@@ -27,9 +27,8 @@ from batchq.core.attempt import RetryTerms, parse_claim
 from batchq.core.config import Settings
 from batchq.core.record import handler_name
 from batchq.core.registry import HandlerSpec
-from batchq.core.schedule import Schedule
 from batchq.errors import AppError, ConfigError
-from batchq.features.outbox import tables_of
+from batchq.features.tasks import FeatureDescription, describe_features
 from batchq.integrations.gevent import refuse_patched_threads
 from batchq.integrations.numeric import ThreadLimit
 from batchq.job import Claim
@@ -66,11 +65,9 @@ class AppDescription:
     #: The queues to serve if the settings name none.
     queues: tuple[str, ...]
     has_dead_hooks: bool
-    schedules: tuple[Schedule, ...] = ()
+    features: FeatureDescription
     #: Identifies the version of its code.
     release: str = ""
-    #: The databases that have a transactional outbox.
-    outbox_databases: tuple[str, ...] = ()
 
     @property
     def offline_handlers(self) -> set[str]:
@@ -96,9 +93,8 @@ def describe(app: App) -> AppDescription:
         handlers={name: _describe_handler(app.registry.get(name), app.settings) for name in app.registry.names()},
         queues=app.registry.queues(),
         has_dead_hooks=bool(app.dead_hooks),
-        schedules=tuple(app.registry.schedules.values()),
+        features=describe_features(app.producer),
         release=app.settings.release or _source_hash(app),
-        outbox_databases=tuple(table.database for table in tables_of(app.producer)),
     )
 
 

@@ -54,6 +54,8 @@ def decide(workers: int, low: int, high: int, load: Load, trend: Trend) -> tuple
 class Autoscaler(Sliced):
     """Measures the load and passes the decision to `resize`. `queues` returns the queues that may have jobs."""
 
+    runs_while_stopping = False
+
     def __init__(
         self,
         access: Access,

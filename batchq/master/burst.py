@@ -12,11 +12,10 @@ from batchq.client.scan import Scan
 from batchq.core.clock import monotonic
 from batchq.core.config import Settings
 from batchq.core.states import State
-from batchq.features.outbox.tasks import OutboxRelay
-from batchq.features.workflows.forwarder import Forwarder
 from batchq.master.application import AppDescription
+from batchq.master.maintenance import Sweeper
 from batchq.master.pool import Pool
-from batchq.master.tasks import Access, Sliced
+from batchq.master.tasks import Access, Sliced, Task
 from batchq.system import scoreboard
 
 #: "ready" does not wait for delayed jobs.
@@ -34,6 +33,8 @@ RECHECK_S = 1.0
 class Burst(Sliced):
     """Calls `on_drained` when only paused or broken queues have jobs left, and tells it whether any is broken."""
 
+    runs_while_stopping = False
+
     def __init__(
         self,
         mode: BurstMode,
@@ -42,8 +43,8 @@ class Burst(Sliced):
         queues: Sequence[str],
         app: AppDescription,
         settings: Settings,
-        forwarder: Forwarder,
-        relays: Sequence[OutboxRelay],
+        sweeper: Sweeper,
+        tasks: Sequence[Task],
         on_drained: Callable[[bool], None],
     ) -> None:
         super().__init__(CHECK_S)
@@ -54,8 +55,8 @@ class Burst(Sliced):
         self._queues = queues
         self._app = app
         self._waits_for_unknown = settings.unknown_grace_ms <= SHORT_GRACE_MS
-        self._forwarder = forwarder
-        self._relays = relays
+        self._sweeper = sweeper
+        self._tasks = tasks
         self._on_drained = on_drained
         self._recheck_at: dict[str, float] = {}
         self._logged = log.Throttle()
@@ -71,8 +72,8 @@ class Burst(Sliced):
         if not before or any(state not in (scoreboard.IDLE, scoreboard.QUIET) for state, _ in before):
             return
         is_broken = False
-        # Workflow outboxes come first: an entry is removed only after the jobs that follow from it are enqueued.
-        for has_work in (self._forwarder.run, self._has_jobs):
+        # Visitors come first: a workflow event is removed only after the jobs that follow from it are enqueued.
+        for has_work in (self._sweeper.run_visitors, self._has_jobs):
             for queue in self._queues:
                 found = self._access.attempt(partial(has_work, queue), queue)
                 if found or (found is None and self._access.error is None):
@@ -81,7 +82,7 @@ class Burst(Sliced):
                 yield
         self.has_broken_queue = is_broken
         # A job that ran meanwhile may have added one to a queue that had already been checked.
-        if self._progress() == before and not any(relay.has_work() for relay in self._relays):
+        if self._progress() == before and not any(task.has_work() for task in self._tasks):
             self._on_drained(is_broken)
 
     def _progress(self) -> list[tuple[int, int]]:

@@ -10,7 +10,7 @@ Needs the `metrics` extra. Each scrape reads the store. `batchq metrics` runs th
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Generator, Iterator, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from selectors import BaseSelector
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -18,8 +18,8 @@ from batchq import log
 from batchq.core.store import Store
 from batchq.errors import StoreError
 from batchq.features.metrics import CONTENT_TYPE, read_metrics, render, require_prometheus
-from batchq.features.outbox import tasks as relay
 from batchq.master.control import ControlClient, LoopServer
+from batchq.master.tasks import Task
 from batchq.system.listening import listen
 from batchq.system.meters import BOUNDS_S, ENDS, Counts, Histogram, Meters
 
@@ -118,14 +118,14 @@ class Exporter(MetricsServer):
         health: Callable[[], Health],
         status: Callable[[], dict[str, Any]],
         spool: Callable[[], tuple[int, int, int] | None],
-        relays: Sequence[relay.OutboxRelay],
+        tasks: Sequence[Task],
     ) -> None:
         super().__init__(address, selector, store, (), setting="metrics_port")
         self._meters = meters
         self._pool_health = health
         self._status = status
         self._spool = spool
-        self._relays = relays
+        self._tasks = tasks
 
     def _health(self) -> Health:
         return self._pool_health()
@@ -133,7 +133,18 @@ class Exporter(MetricsServer):
     def _own_metrics(self) -> Iterator[Metric]:
         yield from self._of_pool(self._status())
         yield from self._of_handlers()
-        yield from relay.metrics(self._relays)
+        yield from self._of_tasks()
+
+    def _of_tasks(self) -> Iterable[Metric]:
+        """Merge the families of the same name, because the format allows each name once."""
+        families: dict[str, Metric] = {}
+        for task in self._tasks:
+            for family in task.metrics():
+                if family.name in families:
+                    families[family.name].samples += family.samples
+                else:
+                    families[family.name] = family
+        return families.values()
 
     def _of_pool(self, status: dict[str, Any]) -> Iterator[Metric]:
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
@@ -151,7 +162,7 @@ class Exporter(MetricsServer):
         for state, count in states.items():
             workers.add_metric((state,), count)
         yield workers
-        for name, key, scale, words in (
+        for name, key, scale, help_text in (
             ("batchq_worker_rss_bytes", "rss", 1, "Resident memory of a worker."),
             (
                 "batchq_worker_running_seconds",
@@ -160,7 +171,7 @@ class Exporter(MetricsServer):
                 ("How long the worker's current job has been running, or 0 if it is idle."),
             ),
         ):
-            family = GaugeMetricFamily(name, words, labels=("pid",))
+            family = GaugeMetricFamily(name, help_text, labels=("pid",))
             for worker in status["workers"]:
                 family.add_metric((str(worker["pid"]),), worker[key] / scale)
             yield family

@@ -96,6 +96,8 @@ def _enforce_memory(child: Child, max_bytes: int) -> None:
 class BootWatch(Task):
     """Logs each worker that does not finish booting, with its stacks. It is left running, as it may only be slow."""
 
+    runs_while_stopping = False
+
     def __init__(self, pool: Pool, dumps: Dumps, timeout_ms: int, store_works: Callable[[], bool]) -> None:
         self._pool = pool
         self._dumps = dumps
@@ -176,6 +178,8 @@ class Watchdog:
 
 class Stalls(Task):
     """Applies the watchdog's steps. `queues` returns the queues that may have ready jobs."""
+
+    runs_while_stopping = False
 
     def __init__(
         self,

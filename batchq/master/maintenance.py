@@ -1,4 +1,4 @@
-"""The master's store tasks, apart from leases: due jobs, workflows, retention, schedules, the inbox and reports."""
+"""The master's store tasks, apart from leases: due jobs, retention, the inbox and reports."""
 
 from __future__ import annotations
 
@@ -7,24 +7,17 @@ import selectors
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from functools import partial
-from math import inf
 from typing import TYPE_CHECKING
 
 from batchq import log
 from batchq.core.clock import monotonic
 from batchq.core.config import Settings
-from batchq.core.schedule import Schedule
 from batchq.core.store import Ingested, Waiter
 from batchq.errors import SpoolError, StoreError, StoreFull
-from batchq.features.history import handlers
-from batchq.features.history.samples import HOUR, QueueSampler
-from batchq.features.schedules.scheduler import delete_abandoned, schedulers
-from batchq.features.workflows.forwarder import Forwarder
 from batchq.job import Heartbeat
 from batchq.master.pool import Pool
 from batchq.master.tasks import LOG_AGAIN_S, SLICE_S, Access, Sliced, Task
 from batchq.stores.maintenance import delete_old, sweep
-from batchq.system.meters import Meters
 
 if TYPE_CHECKING:
     from batchq.spool.drain import Drain
@@ -35,16 +28,11 @@ FEW_QUEUES = 20
 #: How many queues without known work a sweep visits, to delete their expired bookkeeping.
 IDLE_PER_SWEEP = 4
 RETENTION_S = 60.0
-HANDLERS_S = 10.0
 PUBLISH_S, STATUS_TTL_MS = 5.0, 15_000
-#: Schedules read the store's clock at least this often, in case it jumps or this host was suspended.
-MAX_SCHEDULE_WAIT_S = 5.0
-SCHEDULE_RETRY_S = 0.5
-FIRST_CLEANUP_S, CLEANUP_S = 300.0, 3600.0
 
 
 class Sweeper(Task):
-    """Promotes due jobs, ends overdue ones and advances workflows.
+    """Promotes due jobs, ends overdue ones, and lets other tasks visit each queue.
 
     A queue is visited when its next job is due, when the store sends a notification for it, and by a periodic sweep.
     The sweep covers the queues that had work lately, and a few of the others in turn.
@@ -61,9 +49,10 @@ class Sweeper(Task):
         self._with_work: set[str] = set()
         #: When the next delayed job of a queue is due.
         self._timers: dict[str, float] = {}
-        #: The queues to visit now, in order, and whether their workflows need attention too.
+        #: The queues to visit now, in order, and whether `visitors` visit them too.
         self._waiting: dict[str, bool] = {}
-        self.forwarder = Forwarder(access.store)
+        #: The tasks whose `serve_queue` is called in a visit.
+        self.visitors: Sequence[Task] = ()
         access.on_recovery.append(self.visit)
 
     def on_heartbeat(self, queue: str, beat: Heartbeat) -> None:
@@ -75,6 +64,10 @@ class Sweeper(Task):
 
     def visit(self, queues: Iterable[str]) -> None:
         self._waiting.update((queue, True) for queue in queues if queue in self._served)
+
+    def run_visitors(self, queue: str) -> bool:
+        """Return whether any visitor has more to do."""
+        return sum(task.serve_queue(queue) for task in self.visitors) > 0
 
     def active_queues(self) -> Collection[str]:
         """Return the queues that may have work."""
@@ -99,7 +92,7 @@ class Sweeper(Task):
         while self._waiting and monotonic() < now + SLICE_S:
             queue = next(iter(self._waiting))
             # After a failure, the next sweep tries again.
-            if self._waiting.pop(queue) and self._access.attempt(partial(self.forwarder.run, queue), queue):
+            if self._waiting.pop(queue) and self._access.attempt(partial(self.run_visitors, queue), queue):
                 self._waiting[queue] = True
             swept = self._access.attempt(partial(sweep, self._access.store, queue, on_dead=self._on_dead), queue)
             if swept is not None and swept.has_more:
@@ -109,7 +102,7 @@ class Sweeper(Task):
 
 
 class Notifications(Task):
-    """Waits in the selector for the store to report an earlier due time or a new outbox entry."""
+    """Waits in the selector for the store to report an earlier due time or a new workflow event."""
 
     def __init__(
         self,
@@ -163,6 +156,9 @@ class Notifications(Task):
                 self._selector.unregister(self._fd)
             self._fd = None
 
+    def before_reload(self) -> None:
+        self.close()
+
     def close(self) -> None:
         """Stop waiting until the next `run`."""
         self._unregister()
@@ -189,69 +185,6 @@ class Retention(Sliced):
     def steps(self) -> Iterator[None]:
         for queue in self._queues:
             yield from self._access.attempt_steps(self._delete(queue), queue)
-
-
-class QueueSampling(Sliced):
-    """Samples the statistics of all queues for the dashboard's charts."""
-
-    def __init__(self, access: Access, active_queues: Callable[[], Collection[str]]) -> None:
-        super().__init__(HOUR.step_ms / 1000, first_in_s=HOUR.step_ms / 1000)
-        self._access = access
-        self._active_queues = active_queues
-        self._recorder = QueueSampler(access.store)
-
-    def steps(self) -> Iterator[None]:
-        return self._access.attempt_steps(self._recorder.sample_all(self._active_queues()))
-
-
-class HandlerStatistics(Sliced):
-    """Adds what the workers have counted to the handlers' statistics in the store."""
-
-    def __init__(self, access: Access, meters: Meters, release: str) -> None:
-        super().__init__(HANDLERS_S, first_in_s=HANDLERS_S)
-        self._access = access
-        self._writer = handlers.Writer(access.store, meters, release)
-
-    def steps(self) -> Iterator[None]:
-        for queue, write in self._writer.changes():
-            yield self._access.attempt(write, queue)
-
-    def close(self) -> None:
-        deadline = monotonic() + 1.0
-        for _ in self.steps():
-            if monotonic() > deadline:
-                break
-
-
-class Schedules(Sliced):
-    """Enqueues the ticks of the app's schedules."""
-
-    def __init__(self, access: Access, schedules: Iterable[Schedule]) -> None:
-        super().__init__(inf)
-        self._access = access
-        self._due_at = dict.fromkeys(schedulers(access.store, schedules), 0.0)
-
-    def steps(self) -> Iterator[None]:
-        for scheduler, due_at in self._due_at.items():
-            if due_at <= (began := monotonic()):
-                wait_ms = self._access.attempt(scheduler.run, scheduler.queue)
-                wait_s = SCHEDULE_RETRY_S if wait_ms is None else min(MAX_SCHEDULE_WAIT_S, wait_ms / 1000)
-                self._due_at[scheduler] = began + wait_s
-                yield
-        self.start_in(min(self._due_at.values(), default=inf) - monotonic())
-
-
-class ScheduleCleanup(Sliced):
-    """Deletes the records of schedules that no app declares any more."""
-
-    def __init__(self, access: Access) -> None:
-        super().__init__(CLEANUP_S, first_in_s=FIRST_CLEANUP_S)
-        self._access = access
-
-    def steps(self) -> Iterator[None]:
-        store = self._access.store
-        for queue in self._access.attempt(store.scheduled_queues) or ():
-            yield self._access.attempt(partial(delete_abandoned, store, queue), queue)
 
 
 class InboxDrain(Sliced):
@@ -293,6 +226,8 @@ class InboxDrain(Sliced):
 class OfflinePool(Task):
     """Runs the `offline` handlers during an outage, and moves their remaining jobs to the store afterwards."""
 
+    runs_while_stopping = False
+
     def __init__(self, access: Access, offline: Offline) -> None:
         self._access = access
         self._offline = offline
@@ -302,6 +237,13 @@ class OfflinePool(Task):
             self._offline.drive(since)
         else:
             self._access.attempt(partial(self._offline.drive, None))
+
+    def before_reload(self) -> None:
+        # The new master starts another pool if the outage continues.
+        self._offline.stop()
+
+    def before_stop(self) -> None:
+        self._offline.stop()
 
 
 class Publisher(Sliced):

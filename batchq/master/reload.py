@@ -61,6 +61,8 @@ def origin() -> Origin:
 class Reload(Task):
     """Tracks a reload from its request until the old workers have been replaced."""
 
+    runs_while_stopping = False
+
     def __init__(self, origin: Origin | None, settings: Settings, pool: Pool, notify: Notifier) -> None:
         self._origin = origin
         self._settings = settings
@@ -101,7 +103,7 @@ class Reload(Task):
     def run(self) -> None:
         if self._check is not None:
             if self._check.is_late:
-                self.kill_check()
+                self._kill_check()
             return
         # New workers that cannot start must not block the reload that fixes them.
         is_stuck = self._pool.boot_failures or any(child.boot_overdue and not child.is_old for child in self._pool)
@@ -116,7 +118,10 @@ class Reload(Task):
         except OSError as error:
             self.fail(f"the check can't be started: {error}")
 
-    def kill_check(self) -> None:
+    def before_stop(self) -> None:
+        self._kill_check()
+
+    def _kill_check(self) -> None:
         if self._check is not None:
             signal_group(self._check.pid, signal.SIGKILL)
 

@@ -9,12 +9,12 @@ from functools import partial
 from typing import Any
 
 from batchq import __version__, log
-from batchq.admin.stats import spool_stats
 from batchq.core.clock import monotonic_ns
 from batchq.core.config import Settings, masked
 from batchq.master.application import AppDescription
 from batchq.master.pool import Child, is_stopped, run_keys
 from batchq.master.tasks import Access
+from batchq.stores.factory import spool_stats
 from batchq.system import scoreboard
 from batchq.system.scoreboard import HandlerCall
 from batchq.worker.recycle import cpu_ms, rss_bytes

@@ -95,6 +95,19 @@ def fork_pool(close_inherited: Callable[[], None], run: Callable[[], int]) -> in
     return pid
 
 
+def fork_helper(close_inherited: Callable[[], None], run: Callable[[], int]) -> int:
+    """Fork a child for a task, and return its pid. The child ignores the signals that stop or reload the pool."""
+
+    def set_up_and_run() -> int:
+        reset_signals()
+        signal.signal(signal.SIGTERM, signal.SIG_IGN)
+        unblock()
+        fork_safety.reset_in_child()
+        return run()
+
+    return fork_pool(close_inherited, set_up_and_run)
+
+
 def _check_spare_fds(fd: int) -> None:
     """Raise OSError if the master would have too few descriptors left. `fd` is the highest one just opened."""
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]

@@ -1,9 +1,9 @@
-"""Opens the store that a url names. Each store's module is imported only when it is used."""
+"""Opens the store that a URL names. Each store's module is imported only when it is used."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Sequence
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING, Any, TypeGuard
 
 from batchq.core.config import Settings, default_spool, masked
 from batchq.core.store import RetentionPeriods, Store
@@ -15,12 +15,12 @@ if TYPE_CHECKING:
     from batchq.stores.fallback.producer import Fallback
     from batchq.stores.redis.store import RedisStore
 
-#: What a url may look like, for messages.
+#: The accepted forms of a URL, for messages.
 KINDS = (
     "redis://HOST:PORT/DB, rediss://HOST:PORT/DB, unix:///PATH.sock, redis+sentinel://HOST:PORT,HOST:PORT/NAME, "
     "redis+cluster://HOST:PORT,HOST:PORT, spool:PATH or memory:"
 )
-#: What a url of a Redis store begins with; with an s behind `redis` it is under TLS.
+#: The prefixes of Redis URLs. `rediss` means TLS.
 REDIS = (
     "redis://",
     "rediss://",
@@ -128,3 +128,14 @@ def make_offline(
     from batchq.stores.fallback.offline import Offline, OfflineSpool
 
     return Offline(OfflineSpool(spool_path(settings), store, handlers, queues), store, serve)
+
+
+def spool_stats(path: str) -> dict[str, Any]:
+    """Count the files and jobs in a spool's inbox. The result has an `error` if the inbox cannot be read."""
+    from batchq.spool.inbox import census
+
+    try:
+        found = census(path)
+    except OSError as error:
+        return {"path": path, "files": 0, "jobs": 0, "bad": 0, "error": str(error)}
+    return {"path": path, "files": found.files, "jobs": found.jobs, "bad": found.bad}

@@ -9,7 +9,7 @@ from typing import NamedTuple
 from batchq import log
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, PROMOTE_LIMIT, Store
-from batchq.features.schedules.outcomes import record_expired
+from batchq.features import listeners
 
 #: The most jobs that one step of `delete_old` deletes.
 DELETE_LIMIT = 200
@@ -32,7 +32,7 @@ def sweep(store: Store, queue: str, *, on_dead: bool) -> Sweep:
     words = store.expire(queue, promoted.overdue, on_dead=on_dead) if promoted.overdue else ()
     if expired := words.count(ResultCode.OK):
         log.event("warning", "jobs_expired", queue=queue, jobs=expired)
-        record_expired(
+        listeners.after_expiry(
             store, queue, [one for one, word in zip(promoted.overdue, words, strict=True) if word is ResultCode.OK]
         )
     has_more = promoted.moved >= PROMOTE_LIMIT or expired > MAX_JOBS // 2

@@ -18,7 +18,7 @@ from batchq.core.json import orjson
 from batchq.core.record import summarize
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
-from batchq.features.schedules.outcomes import record_attempt
+from batchq.features import listeners
 from batchq.job import Claim, Leases, Lost, Released, Retried, pack_error
 from batchq.stores.failure_log import handler_of, log_death
 from batchq.system.meters import Meter
@@ -136,7 +136,7 @@ def reap(
         if policy.meter is not None and one.handler and words[n] is not ResultCode.SETTLED:
             policy.meter.add(queue, one.handler, [outcomes[n]], (), (), 0)
     for outcome, word in zip(outcomes, words, strict=True):
-        record_attempt(store, outcome, word)
+        listeners.after_attempt(store, outcome, word)
         if isinstance(outcome, Retried):
             _log_attempt(outcome, word, death)
         if word is ResultCode.DEAD:

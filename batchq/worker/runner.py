@@ -25,6 +25,7 @@ from batchq.core.registry import Registry
 from batchq.core.schedule import holds_up_next_run
 from batchq.core.workflows import FAN_OUT, StepAttempt, is_result_unused
 from batchq.errors import BadResult, Dead, JobCancelled, JobTimeout, Retry, Snooze, UnknownHandler
+from batchq.features.listeners import LISTENED_FIELD
 from batchq.integrations.middleware import Integrations
 from batchq.job import SNOOZE_MIN_MS, Buried, Claim, Completed, Outcome, Released, Retried, Snoozed, pack_error
 from batchq.stores.failure_log import FailureLog
@@ -68,7 +69,7 @@ class Runner:
         self.tracker_of: context.TrackerOf | None = None
         self.failures = FailureLog(lambda error: scrub(trace_of(error), settings.url))
         #: Until this is true, the session need not look for scheduled runs among the outcomes.
-        self.has_seen_schedule = False
+        self.may_have_listeners = False
         self._clock = clock
         self.deadlines = Deadlines(clock)
         self.recorder = Recorder(settings.history, clock)
@@ -102,8 +103,8 @@ class Runner:
         except ValueError as error:
             return Buried(claim, "unreadable", self._error(claim, "StoreCorrupt", f"Invalid job record: {error}"))
         ready_ms = max(row["t"], row["at"]) if row.get("at") else row["t"]
-        if "tick" in row:
-            self.has_seen_schedule = True
+        if LISTENED_FIELD in row:
+            self.may_have_listeners = True
         features = features_of(row)
         name = row["job"] if features is None else features.handler
         try:

@@ -18,11 +18,10 @@ from batchq import log
 from batchq.core.attempt import Prepared
 from batchq.core.clock import monotonic, monotonic_ns
 from batchq.core.history import Chunk
-from batchq.core.schedule import scheduled_run
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.errors import InternalError, QueueUnavailable, StoreError, StoreUnavailable, StoreVersion
-from batchq.features.schedules.outcomes import record_attempt
+from batchq.features import listeners
 from batchq.integrations import django
 from batchq.job import Buried, Claim, Claims, Completed, DeadCall, Exchange, Job, Outcome, Released, Retried, Snoozed
 from batchq.stores.failure_log import claim_keys
@@ -74,8 +73,8 @@ class WorkerSession:
         self._unsent: dict[str, list[Outcome]] = {}
         #: The history chunks that go with the unsent outcomes of each queue.
         self._runs: defaultdict[str, list[Chunk]] = defaultdict(list)
-        #: The durations of the scheduled runs whose outcomes the store has not answered yet.
-        self._scheduled: dict[Claim, float | None] = {}
+        #: The durations of the attempts that have a listener, until the store has answered their outcomes.
+        self._listened: dict[Claim, float | None] = {}
         #: By queue, the ids and tokens of the claims whose outcomes have not been sent.
         self._held: defaultdict[str, set[tuple[str, int]]] = defaultdict(set)
         #: The queues on which a claim may find work.
@@ -145,9 +144,9 @@ class WorkerSession:
         outcomes = self._unsent.pop(queue, [])
         self._held[queue].difference_update(map(_key_of_outcome, outcomes))
         self._checkpoints.finish(outcomes)
-        for outcome in outcomes if self.runner.has_seen_schedule else ():
-            if scheduled_run(outcome.claim.row):
-                self._scheduled.setdefault(outcome.claim, self.runner.recorder.duration_ms(outcome))
+        for outcome in outcomes if self.runner.may_have_listeners else ():
+            if listeners.has_listener(outcome.claim):
+                self._listened.setdefault(outcome.claim, self.runner.recorder.duration_ms(outcome))
         if outcomes:
             self._runs[queue] += self.runner.recorder.take(queue, self.id, outcomes)
         return outcomes
@@ -325,8 +324,8 @@ class WorkerSession:
     def _report(self, outcomes: Sequence[Outcome], words: Sequence[ResultCode]) -> None:
         deaths = 0
         for outcome, word in zip(outcomes, words, strict=True):
-            if self._scheduled and outcome.claim in self._scheduled:
-                record_attempt(self.store, outcome, word, self._scheduled.pop(outcome.claim))
+            if self._listened and outcome.claim in self._listened:
+                listeners.after_attempt(self.store, outcome, word, self._listened.pop(outcome.claim))
             if word is ResultCode.OK and type(outcome) in _UNLOGGED:
                 continue
             # SETTLED means that an earlier call, which appeared to fail, recorded the outcome.

@@ -10,7 +10,8 @@ import os
 import selectors
 import signal
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -18,14 +19,10 @@ from batchq import log
 from batchq.core.clock import SYSTEM, monotonic
 from batchq.core.config import Settings
 from batchq.core.json import orjson
-from batchq.core.store import OutagePolicy, Store
+from batchq.core.store import OutagePolicy
 from batchq.features.outbox import tables_of
 from batchq.features.outbox.table import OutboxTable, Parameters
-from batchq.master import fork_safety, spawn
-from batchq.master.application import Application
-from batchq.master.pool import signal_one
-from batchq.master.signals import unblock
-from batchq.master.tasks import LOG_AGAIN_S, Task
+from batchq.master.tasks import LOG_AGAIN_S, Task, TaskContext
 from batchq.stores.factory import open_store
 from batchq.system.pipes import pipe
 from batchq.system.titles import Title
@@ -45,40 +42,43 @@ HUNG_S = 30
 class OutboxRelay(Task):
     """Keeps a child running for one database, so that a database that hangs does not hold up another."""
 
-    def __init__(
-        self,
-        database: str,
-        application: Application,
-        settings: Settings,
-        store: Store,
-        selector: selectors.BaseSelector,
-        close_inherited: Callable[[], None],
-    ) -> None:
-        self.database = database
-        self._application = application
-        self._settings = settings
-        self._store = store
-        self._selector = selector
-        self._close_inherited = close_inherited
+    def __init__(self, database: str, context: TaskContext) -> None:
+        self._database = database
+        self._context = context
+        self._selector = context.selector
         self._pid = 0
         self._fd: int | None = None
         self._start_at = 0.0
         self._unread = b""
         self._limit_s = HUNG_S
-        self._heard_at = 0.0
+        self._reported_at = 0.0
         #: The latest report. It has only `sent` if the database could not be read.
-        self.report: dict[str, Any] = {}
+        self._report: dict[str, Any] = {}
         #: The number of reports since `has_work` first asked, or since one that had sent jobs.
         self._idle_reports: int | None = None
         self._logged = log.Throttle(LOG_AGAIN_S)
 
     def has_work(self) -> bool:
-        """For a pool whose queues are empty: whether the relay may still send jobs."""
-        if self.report.get("waiting") == 0 and not self.report["sent"]:
+        if self._report.get("waiting") == 0 and not self._report["sent"]:
             return False
         # The pass that is in progress may have found a queue still full.
         self._idle_reports = self._idle_reports or 0
         return self._idle_reports < 3
+
+    def metrics(self) -> Iterator[Metric]:
+        from prometheus_client.core import GaugeMetricFamily as Gauge
+
+        up = Gauge("batchq_outbox_up", "1 if the transactional outbox can be read.", labels=("database",))
+        jobs = Gauge("batchq_outbox_jobs", "Rows in the transactional outbox by state.", labels=("database", "state"))
+        lag = Gauge("batchq_outbox_lag_seconds", "Age of the oldest row that waits.", labels=("database",))
+        report = self._report
+        up.add_metric((self._database,), int("waiting" in report))
+        if "waiting" in report:
+            for state in ("waiting", "failed"):
+                jobs.add_metric((self._database, state), report[state])
+            age_ms = 0 if report["oldest_ms"] is None else SYSTEM.now_us() // 1000 - report["oldest_ms"]
+            lag.add_metric((self._database,), max(0, age_ms) / 1000)
+        yield from (up, jobs, lag)
 
     def due_at(self) -> float:
         return self._start_at if self._fd is None else inf
@@ -86,14 +86,13 @@ class OutboxRelay(Task):
     def run(self) -> None:
         if self._fd is not None or monotonic() < self._start_at:
             return
-        self._heard_at = monotonic()
-        self._start_at = self._heard_at + POLL_S
-        self._store.before_fork()
+        self._reported_at = monotonic()
+        self._start_at = self._reported_at + POLL_S
         try:
             self._fd, write = pipe()
             self._selector.register(self._fd, selectors.EVENT_READ, self._on_readable)
             try:
-                self._pid = spawn.fork_pool(self._close_inherited, lambda: self._serve(write))
+                self._pid = self._context.fork(lambda: self._serve(write))
             finally:
                 os.close(write)
         except OSError as error:
@@ -103,29 +102,30 @@ class OutboxRelay(Task):
         assert self._fd is not None
         if not (data := os.read(self._fd, 65536)):
             self._on_exit(f"the relay crashed, or waited {self._limit_s} s for the database; it is restarted")
-            if monotonic() - self._heard_at >= self._limit_s:
+            if monotonic() - self._reported_at >= self._limit_s:
                 self._limit_s *= 2
             return
-        self._heard_at, self._limit_s = monotonic(), HUNG_S
+        self._reported_at, self._limit_s = monotonic(), HUNG_S
         *lines, self._unread = (self._unread + data).split(b"\n")
         for line in lines:
-            self._note(orjson.loads(line))
+            self._record(orjson.loads(line))
 
-    def _note(self, report: dict[str, Any]) -> None:
-        self.report = report
+    def _record(self, report: dict[str, Any]) -> None:
+        self._report = report
         if self._idle_reports is not None:
             self._idle_reports = None if report["sent"] else self._idle_reports + 1
 
     def _on_exit(self, why: str) -> None:
         self._pid = 0
         self.close()
-        self._note({"sent": 0})
+        self._record({"sent": 0})
         if self._logged.allows():
-            log.event("error", "outbox_blocked", database=self.database, error=why)
+            log.event("error", "outbox_blocked", database=self._database, error=why)
 
     def close(self) -> None:
         if self._pid:
-            signal_one(self._pid, signal.SIGKILL)
+            with suppress(ProcessLookupError):
+                os.kill(self._pid, signal.SIGKILL)
         if self._fd is not None:
             self._selector.unregister(self._fd)
         self.close_in_child()
@@ -137,19 +137,15 @@ class OutboxRelay(Task):
 
     def _serve(self, fd: int) -> int:
         """Run in the child until the master closes the pipe, as it does on a reload."""
-        spawn.reset_signals()
-        signal.signal(signal.SIGTERM, signal.SIG_IGN)
-        unblock()
-        fork_safety.reset_in_child()
-        Title(f"outbox relay of {self._application.description.name}").say(self.database)
+        Title(f"outbox relay of {self._context.app_name}").say(self._database)
         try:
-            [table] = [one for one in tables_of(self._application.load().producer) if one.database == self.database]
-            for report in _passes(_TimedTable(table, self._limit_s), self._settings):
+            [table] = [one for one in tables_of(self._context.load_producer()) if one.database == self._database]
+            for report in _passes(_TimedTable(table, self._limit_s), self._context.settings):
                 os.write(fd, orjson.dumps(report) + b"\n")
         except (BrokenPipeError, BlockingIOError):
             return 0
         except Exception as error:  # noqa: BLE001 - the app may fail to import
-            log.event("error", "outbox_blocked", database=self.database, error=repr(error), exc=error)
+            log.event("error", "outbox_blocked", database=self._database, error=repr(error), exc=error)
         return 1
 
 
@@ -201,21 +197,3 @@ def _passes(table: OutboxTable, settings: Settings) -> Iterator[dict[str, Any]]:
         if sent:
             log.event("info", "outbox_relayed", database=table.database, jobs=sent)
         time.sleep(POLL_S / 10 if sent else POLL_S)
-
-
-def metrics(relays: Sequence[OutboxRelay]) -> Iterator[Metric]:
-    from prometheus_client.core import GaugeMetricFamily as Gauge
-
-    up = Gauge("batchq_outbox_up", "1 if the transactional outbox can be read.", labels=("database",))
-    jobs = Gauge("batchq_outbox_jobs", "Rows in the transactional outbox by state.", labels=("database", "state"))
-    lag = Gauge("batchq_outbox_lag_seconds", "Age of the oldest row that waits.", labels=("database",))
-    for relay in relays:
-        report = relay.report
-        up.add_metric((relay.database,), int("waiting" in report))
-        if "waiting" in report:
-            for state in ("waiting", "failed"):
-                jobs.add_metric((relay.database, state), report[state])
-            age_ms = 0 if report["oldest_ms"] is None else SYSTEM.now_us() // 1000 - report["oldest_ms"]
-            lag.add_metric((relay.database,), max(0, age_ms) / 1000)
-    if relays:
-        yield from (up, jobs, lag)

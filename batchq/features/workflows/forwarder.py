@@ -1,4 +1,4 @@
-"""Empties a queue's outbox and looks after its due workflows. Masters and the test harness run this."""
+"""Applies a queue's workflow events, and advances its due workflows. Masters and the test harness run this."""
 
 from __future__ import annotations
 
@@ -6,16 +6,12 @@ import random
 from collections import defaultdict
 from collections.abc import Generator, Iterator, Sequence
 
-from batchq.core.clock import monotonic
 from batchq.core.store import Store
 from batchq.core.workflows import EventEntry, workflow_of
 from batchq.errors import BatchqError, QueueUnavailable, StoreError, StoreUnavailable
 from batchq.features.workflows.driver import advance
 from batchq.features.workflows.events import decode
 from batchq.job import IdempotencyKey, NewJob
-
-#: How long a master forwards for one queue before it returns to its other tasks.
-SLICE_S = 0.05
 
 
 def forward(store: Store, queue: str, *, shuffle: bool = False) -> Iterator[None]:
@@ -72,21 +68,3 @@ def _deliver(store: Store, entries: Sequence[EventEntry]) -> Iterator[None]:
         job = NewJob(event.job_id, event.data)
         store.enqueue(event.target, [job], IdempotencyKey(f"callback-{job.id}", 1), accepted=True)
         yield
-
-
-class Forwarder:
-    """Runs `forward` in short slices."""
-
-    def __init__(self, store: Store) -> None:
-        self._store = store
-        self._unfinished: dict[str, Iterator[None]] = {}
-
-    def run(self, queue: str) -> bool:
-        """Return whether there is more to do."""
-        work = self._unfinished.pop(queue, None) or forward(self._store, queue, shuffle=True)
-        until = monotonic() + SLICE_S
-        for _ in work:
-            if monotonic() >= until:
-                self._unfinished[queue] = work
-                return True
-        return False

@@ -1,0 +1,48 @@
+"""The master's tasks that store samples of the queues and the handlers' statistics."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator
+
+from batchq.core.clock import monotonic
+from batchq.features.history import handlers
+from batchq.features.history.samples import HOUR, QueueSampler
+from batchq.master.tasks import Access, Sliced
+from batchq.system.meters import Meters
+
+HANDLERS_S = 10.0
+
+
+class QueueSampling(Sliced):
+    """Samples the statistics of all queues for the dashboard's charts."""
+
+    def __init__(self, access: Access, active_queues: Callable[[], Collection[str]]) -> None:
+        super().__init__(HOUR.step_ms / 1000, first_in_s=HOUR.step_ms / 1000)
+        self._access = access
+        self._active_queues = active_queues
+        self._sampler = QueueSampler(access.store)
+
+    def steps(self) -> Iterator[None]:
+        return self._access.attempt_steps(self._sampler.sample_all(self._active_queues()))
+
+
+class HandlerStatistics(Sliced):
+    """Adds what the workers have counted to the handlers' statistics in the store."""
+
+    def __init__(self, access: Access, meters: Meters, release: str) -> None:
+        super().__init__(HANDLERS_S, first_in_s=HANDLERS_S)
+        self._access = access
+        self._writer = handlers.Writer(access.store, meters, release)
+
+    def steps(self) -> Iterator[None]:
+        for queue, write in self._writer.changes():
+            yield self._access.attempt(write, queue)
+
+    def close(self) -> None:
+        deadline = monotonic() + 1.0
+        for _ in self.steps():
+            if monotonic() > deadline:
+                break
+
+    def before_reload(self) -> None:
+        self.close()

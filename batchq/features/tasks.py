@@ -1,0 +1,41 @@
+"""The tasks that features add to a master. `testing.harness` does the same work for `app.testing()`."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from batchq.client.producer import Producer
+from batchq.core.schedule import Schedule
+from batchq.features.history.tasks import HandlerStatistics, QueueSampling
+from batchq.features.outbox import tables_of
+from batchq.features.outbox.tasks import OutboxRelay
+from batchq.features.schedules.tasks import ScheduleCleanup, Schedules
+from batchq.features.workflows.tasks import WorkflowEvents
+from batchq.master.tasks import Task, TaskContext
+
+
+class FeatureDescription(NamedTuple):
+    """What these tasks need to know about the app. With --no-preload, it is pickled in a child of the master."""
+
+    schedules: tuple[Schedule, ...]
+    #: The databases that have a transactional outbox.
+    outbox_databases: tuple[str, ...]
+
+
+def describe_features(producer: Producer) -> FeatureDescription:
+    databases = tuple(table.database for table in tables_of(producer))
+    return FeatureDescription(tuple(producer.registry.schedules.values()), databases)
+
+
+def feature_tasks(context: TaskContext, app: FeatureDescription) -> list[Task]:
+    access = context.access
+    schedules = () if context.is_offline or context.is_burst else app.schedules
+    outbox_databases = () if context.is_offline else app.outbox_databases
+    return [
+        WorkflowEvents(access.store),
+        QueueSampling(access, context.active_queues),
+        HandlerStatistics(access, context.meters, context.release),
+        *(OutboxRelay(database, context) for database in outbox_databases),
+        Schedules(access, schedules),
+        ScheduleCleanup(access),
+    ]

@@ -1,0 +1,93 @@
+"""Handles the signals and control socket requests that a master receives."""
+
+from __future__ import annotations
+
+import signal
+
+from batchq import log
+from batchq.core.config import MAX_PROCESSES
+from batchq.errors import BatchqError
+from batchq.master.lifecycle import Lifecycle
+from batchq.master.report import log_workers, workers_of
+from batchq.master.task_set import TaskSet
+from batchq.system.scoreboard import Scoreboard
+
+#: The time that idle workers need to show a new state on the scoreboard.
+STATE_CHANGE_S = 0.05
+
+
+class Commands:
+    def __init__(self, lifecycle: Lifecycle, board: Scoreboard, tasks: TaskSet) -> None:
+        self._lifecycle = lifecycle
+        self._pool = lifecycle.pool
+        self._board = board
+        self._tasks = tasks
+        self._status = tasks.status
+
+    def on_signal(self, number: int) -> None:
+        match number:
+            case signal.SIGTERM | signal.SIGINT:
+                self._lifecycle.stop(signal.Signals(number).name, at_once=self._lifecycle.shutdown.has_begun)
+            case signal.SIGQUIT:
+                self._lifecycle.stop("SIGQUIT", at_once=True)
+            case signal.SIGHUP:
+                self._lifecycle.request_reload()
+            case signal.SIGTTIN:
+                self._lifecycle.resize(self._pool.want + 1)
+            case signal.SIGTTOU:
+                self._lifecycle.resize(self._pool.want - 1)
+            case signal.SIGTSTP | signal.SIGCONT:
+                self._set_quiet(number == signal.SIGTSTP)
+            case signal.SIGUSR1:
+                self._dump()
+            case signal.SIGCHLD:
+                self._pool.reap_suspended()
+
+    def on_request(self, request: dict[str, object]) -> dict[str, object]:
+        """Handle a request from the control socket. Raises BatchqError to refuse it."""
+        match request:
+            case {"do": "ping"}:
+                self._tasks.boot_watch.check()
+            case {"do": "status"}:
+                return self._status.as_dict()
+            case {"do": "workers"}:
+                return {"workers": workers_of(self._pool)}
+            case {"do": "stop", **options}:
+                self._lifecycle.stop("requested", at_once=bool(options.get("at_once")))
+            case {"do": "reload"}:
+                self._lifecycle.request_reload()
+            case {"do": "quiet" | "resume" as command}:
+                self._set_quiet(command == "quiet")
+            case {"do": "resize", "processes": int(want)} if 1 <= want <= MAX_PROCESSES:
+                self._lifecycle.resize(want)
+            case {"do": "resize"}:
+                raise BatchqError(f"resize: expected processes from 1 to {MAX_PROCESSES}")
+            case _:
+                raise BatchqError("do: expected ping, status, workers, stop, reload, quiet, resume or resize")
+        return {"pid": self._status.pid, "state": self._status.state}
+
+    def _set_quiet(self, quiet: bool) -> None:
+        """Make the workers stop or resume claiming."""
+        if self._board.quiet == quiet or self._lifecycle.shutdown.has_begun:
+            return
+        self._board.quiet = quiet
+        self._tasks.publisher.start_in(STATE_CHANGE_S)
+        why = None if quiet else "the pool claims jobs again"
+        log.event("info", "quiet" if quiet else "going_on", workers=len(self._pool), why=why)
+        for child in self._pool:
+            child.wake()
+
+    def _dump(self) -> None:
+        """Log the scoreboard now, and the workers' stacks when they have written them."""
+        log.event(
+            "info",
+            "scoreboard",
+            pid=self._status.pid,
+            workers=len(self._pool),
+            want=self._pool.want,
+            quiet=self._board.quiet,
+            unreaped=len(self._pool.unreaped),
+            store="up" if self._tasks.access.outage_since is None else "away",
+        )
+        log_workers(self._pool)
+        self._tasks.dumps.request(self._pool)

@@ -1,0 +1,83 @@
+"""The master's status and health, for `batchq workers`, the exporter and the service manager."""
+
+from __future__ import annotations
+
+import os
+import platform
+from collections.abc import Sequence
+
+from batchq.core.clock import SYSTEM
+from batchq.core.config import Settings
+from batchq.job import random_name
+from batchq.master.exporter import Health
+from batchq.master.lifecycle import Lifecycle
+from batchq.master.reload import Handover
+from batchq.master.report import workers_of
+from batchq.master.tasks import Access
+from batchq.system import scoreboard
+from batchq.system.identity import boot_id
+from batchq.system.scoreboard import Scoreboard
+
+
+class Status:
+    """Answers without calling the store. After a reload, the master keeps the id and start time in `handover`."""
+
+    def __init__(
+        self,
+        settings: Settings,
+        queues: Sequence[str],
+        lifecycle: Lifecycle,
+        board: Scoreboard,
+        access: Access,
+        handover: Handover | None,
+    ) -> None:
+        self._settings = settings
+        self._queues = queues
+        self._lifecycle = lifecycle
+        self._board = board
+        self._access = access
+        self.pid = os.getpid()
+        self.id = handover.master if handover else f"{platform.node()}.{boot_id()}.{self.pid}.{random_name(8)}"
+        self.started_ms = handover.started_ms if handover else SYSTEM.now_us() // 1000
+
+    @property
+    def state(self) -> str:
+        if self._lifecycle.shutdown.has_begun:
+            return "stopping"
+        if self._lifecycle.reload.is_in_progress:
+            return "reloading"
+        return "quiet" if self._board.quiet else "running"
+
+    def health(self) -> Health:
+        store_up, is_ready = self._access.outage_since is None, self._lifecycle.is_ready
+        unready = "the store is unavailable" if not store_up else "" if is_ready else "no worker is up yet"
+        return Health(self.state, self.state if self.state in ("stopping", "quiet") else unready, store_up)
+
+    def publish(self) -> dict[str, object]:
+        """Send the service manager a summary, and return the status for the store."""
+        pool = self._lifecycle.pool
+        busy = len(pool.in_state(scoreboard.BUSY, scoreboard.STOPPING))
+        self._lifecycle.notify.status(f"{self.state}, {len(pool)} workers, {busy} busy")
+        return self.as_dict() | {"spooled": self._access.spooled()}
+
+    def as_dict(self) -> dict[str, object]:
+        """Return what `batchq workers` shows of this master."""
+        pool, reload = self._lifecycle.pool, self._lifecycle.reload
+        return {
+            "id": self.id,
+            "host": platform.node(),
+            "pid": self.pid,
+            "since_ms": self.started_ms,
+            "at_ms": SYSTEM.now_us() // 1000,
+            "state": self.state,
+            "processes": pool.want,
+            "concurrency": self._settings.concurrency,
+            "reloads": reload.succeeded,
+            "failed_reloads": reload.failed,
+            "reload_error": reload.error,
+            "queues": self._queues,
+            "store_up": self._access.outage_since is None,
+            "outages": self._access.outages,
+            "spool": self._settings.spool if self._settings.fallback else "",
+            "workers": workers_of(pool),
+        }
