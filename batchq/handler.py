@@ -160,12 +160,16 @@ class Call(Generic[P, R]):
             )
         from batchq.features.outbox.django import enqueue_on_commit
 
-        job = self._defer(args, kwargs)
+        job = self.build_deferred(args, kwargs)
         enqueue_on_commit(job)
         return job.ref
 
-    def _defer(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> DeferredJob[R]:
-        job = self._new_job(args, kwargs, self._options.job_id)
+    def build_deferred(self, args: tuple[Any, ...], kwargs: dict[str, Any], *, fields: bytes = b"") -> DeferredJob[R]:
+        """Check and serialize a job for sending later. `fields`, from `pack_fields`, are added to its row.
+
+        This is for batchq's integrations, and is not part of the public API.
+        """
+        job = self._new_job(args, kwargs, self._options.job_id, extra_fields=fields)
         ref: JobRef[R] = JobRef(self._producer, job.id, self.queue, created=False, keeps=self._keeps)
         return DeferredJob(self._producer, job, ref, self._options.when_full, self._enqueueing)
 
@@ -183,10 +187,17 @@ class Call(Generic[P, R]):
             [job_id], [created], spooled = producer.send(self.queue, [job], self._options.when_full)
         return JobRef(producer, job_id, self.queue, created=created, spooled=spooled, keeps=self._keeps)
 
-    def _new_job(self, args: tuple[Any, ...], kwargs: dict[str, Any], job_id: str | None, when: When = None) -> NewJob:
+    def _new_job(
+        self,
+        args: tuple[Any, ...],
+        kwargs: dict[str, Any],
+        job_id: str | None,
+        when: When = None,
+        extra_fields: bytes = b"",
+    ) -> NewJob:
         limit = self._producer.settings.max_payload_bytes
         fields, ambient = self._before_enqueue(args, kwargs)
-        return self._builder.build(args, kwargs, job_id, limit, fields, when, ambient)
+        return self._builder.build(args, kwargs, job_id, limit, fields + extra_fields, when, ambient)
 
     def _step_job(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NewJob:
         """Build the job of a workflow step."""
@@ -474,14 +485,14 @@ def call_by_name(producer: Producer, name: str) -> Call[..., Any]:
 
 
 class _Registered(Call[P, R]):
-    """What a handler of either kind has."""
+    """The base class of all registered handlers."""
 
     def __init__(self, app: HasProducer | Producer, spec: HandlerSpec) -> None:
         self.spec = spec
         super().__init__(
             app, spec.name, spec.queue, spec.arity(), JobOptions(policy=spec.policy), keeps=bool(spec.keep_ms)
         )
-        # Not its __dict__: a function's attribute `queue` is none of ours.
+        # Do not copy the function's __dict__, whose entries could replace attributes such as `queue`.
         functools.update_wrapper(cast("Callable[..., Any]", self), spec.function, updated=())
 
 
@@ -494,7 +505,7 @@ class Handler(_Registered[P, R]):
 
 
 class AsyncHandler(_Registered[P, R]):
-    """A registered coroutine function: its plain call gives the coroutine, its jobs the awaited result."""
+    """A registered coroutine function: calling it returns a coroutine, and its jobs return the awaited result."""
 
     def __call__(self, /, *args: P.args, **kwargs: P.kwargs) -> Coroutine[Any, Any, R]:
         coroutine: Coroutine[Any, Any, R] = self.spec.function(*args, **kwargs)
@@ -502,21 +513,20 @@ class AsyncHandler(_Registered[P, R]):
 
 
 class BatchHandler(_Registered[..., Any]):
-    """A function that takes many jobs of its kind at a time: its plain call takes a list of `BatchJob`s, its jobs have
-    what arguments they like."""
+    """A registered function that takes a list of `BatchJob` objects. Its jobs may have any arguments."""
 
     def __call__(self, jobs: list[BatchJob], /) -> Any:
         return self.spec.function(jobs)
 
 
 class BatchDecorator(Protocol):
-    """What `@app.job(batch=...)` is."""
+    """The type of `@app.job(batch=...)`."""
 
     def __call__(self, function: Callable[[list[BatchJob]], Any], /) -> BatchHandler: ...
 
 
 class JobDecorator(Protocol):
-    """What `@app.job(...)` is."""
+    """The type of `@app.job(...)`."""
 
     @overload
     def __call__(self, function: Callable[P, Coroutine[Any, Any, R]], /) -> AsyncHandler[P, R]: ...  # type: ignore[overload-overlap]

@@ -65,7 +65,7 @@ def enqueue_on_commit(
     sync = getattr(given, "sync_session", given)
     if not isinstance(sync, Session) or not isinstance(handler, Call):
         raise TypeError("Expected a session and a handler, as in enqueue_on_commit(session, send_mail, 7).")
-    job = handler._defer(args, kwargs)
+    job = handler.build_deferred(args, kwargs)
     entry = sender.prepare(job) if _tables_of(job.producer) and job.producer.harness is None else None
     transaction = _innermost(sync) or sync.begin()
     sync.info.setdefault(__name__, {}).setdefault(transaction, []).append(_Waiting(job, entry))

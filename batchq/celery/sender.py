@@ -95,7 +95,7 @@ class Sender:
             call = call.options(**options, at=outgoing.eta)
         token = _metadata.set({key: value for key, value in record.items() if key not in ("args", "kwargs")})
         try:
-            deferred = call._defer(tuple(record["args"]), record["kwargs"])
+            deferred = call.build_deferred(tuple(record["args"]), record["kwargs"])
         finally:
             _metadata.reset(token)
         is_valid = ID.fullmatch(task_id) is not None

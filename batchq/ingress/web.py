@@ -17,18 +17,19 @@ from starlette.routing import Route
 
 from batchq import log
 from batchq.app import App
+from batchq.client.refs import DeferredJob
 from batchq.core.clock import SYSTEM
 from batchq.core.json import orjson
 from batchq.core.masking import mask_query
+from batchq.core.middleware import around_enqueue
 from batchq.core.payload import pack_fields
-from batchq.core.policy import Ambient
 from batchq.core.registry import check_name
 from batchq.errors import BatchqError, ConfigError, JobTooLarge, UnknownHandler
 from batchq.handler import Call
 from batchq.ingress.refusals import Refusals, Refused
 from batchq.ingress.signatures import PROVIDERS, BadSignature, json_field
 from batchq.ingress.sources import Source, retry_after
-from batchq.job import ID, NewJob, check_queue
+from batchq.job import ID, check_queue
 
 #: The number of unknown handler names that are logged.
 MAX_UNKNOWN_HANDLERS = 100
@@ -43,24 +44,15 @@ def _respond(status: int, headers: Mapping[str, str] | None = None, **fields: An
     return Response(orjson.dumps(fields), status, headers, media_type="application/json")
 
 
-class _EventCall(Call[..., Any]):
-    """Adds an event's details for the run history, and tells a job that cannot be built from a fault in sending it."""
-
-    def __init__(self, call: Call[..., Any], details: dict[str, str]) -> None:
-        super().__init__(call._producer, call.name, call.queue, call._arity, call._options, keeps=None)
-        self._details = {name: value[:MAX_DETAIL] for name, value in details.items() if value}
-
-    def _before_enqueue(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> tuple[bytes, Ambient]:
-        fields, ambient = super()._before_enqueue(args, kwargs)
-        return fields + pack_fields({"details": self._details}), ambient
-
-    def _new_job(self, *args: Any, **kwargs: Any) -> NewJob:
-        try:
-            return super()._new_job(*args, **kwargs)
-        except JobTooLarge as error:
-            raise Refused(413, "The event is larger than max_payload allows.") from error
-        except (TypeError, ValueError) as error:
-            raise Refused(422, "The handler does not accept this event's arguments.") from error
+def _build_job(call: Call[..., Any], kwargs: dict[str, Any], details: dict[str, str]) -> DeferredJob[Any]:
+    """Build an event's job, with its details for the run history."""
+    shortened = {name: value[:MAX_DETAIL] for name, value in details.items() if value}
+    try:
+        return call.build_deferred((), kwargs, fields=pack_fields({"details": shortened}))
+    except JobTooLarge as error:
+        raise Refused(413, "The event is larger than max_payload allows.") from error
+    except (TypeError, ValueError) as error:
+        raise Refused(422, "The handler does not accept this event's arguments.") from error
 
 
 class Ingress:
@@ -123,15 +115,20 @@ class Ingress:
         call = self._app.call(job).options(queue=queue, job_id=_job_id(source, job, event_id), **order)
         url = f"{request.scope['path']}?{mask_query(query)}".removesuffix("?")
         details = {"event_id": event_id, "url": url, "source": source.name}
-        response = await self._enqueue(_EventCall(call, details), kwargs)
+        response = await self._enqueue(call, kwargs, details)
         if source.signature == "slack" and json_field(body, "type") is None:
             # Slack requires 200 for commands and interactions, and would show a body to the user.
             return Response()
         return response
 
-    async def _enqueue(self, call: Call[..., Any], kwargs: dict[str, Any]) -> Response:
+    async def _enqueue(self, call: Call[..., Any], kwargs: dict[str, Any], details: dict[str, str]) -> Response:
         self._warn_if_unknown(call.queue, call.name)
-        ref = await call.aenqueue(**kwargs)
+        with around_enqueue(self._app.registry.middleware, call.name, call.queue):
+            deferred = _build_job(call, kwargs, details)
+            ref = deferred.ref
+            ref.id, ref.created, ref.spooled = await deferred.producer.asend(
+                ref.queue, deferred.job, deferred.when_full
+            )
         fields: dict[str, Any] = {"id": ref.id, "created": ref.created, "spooled": ref.spooled}
         if not ref.created:
             # The event is stored, so a failed look-up must not fail the request.
