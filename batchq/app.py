@@ -1,51 +1,29 @@
-"""App: an application's handlers, hooks and settings, and the entry point for enqueueing and managing jobs."""
+"""App: an application's handlers, hooks and settings, and the entry point for enqueueing and for the features."""
 
 from __future__ import annotations
 
 import sys
-from collections.abc import Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from datetime import datetime
 from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, overload
 
 from batchq.admin.stats import read_stats
 from batchq.backoff import BackoffLike
 from batchq.client.asynchronous import async_form, async_iterator
-from batchq.client.jobs import (
-    PURGED,
-    Listing,
-    Requeued,
-    ask_all,
-    check_state,
-    find_job,
-    purge_jobs,
-    queues_of,
-    requeue_edited,
-)
+from batchq.client.management import JobManagement
 from batchq.client.producer import Producer
 from batchq.client.refs import JobRef
-from batchq.client.scan import Scan
 from batchq.core import config, hints
 from batchq.core.batch import BatchStats
 from batchq.core.clock import Clock
-from batchq.core.gates import GateState, gate_name
 from batchq.core.limits import Breaker, Limit
 from batchq.core.middleware import Middleware, check_middleware
 from batchq.core.options import Attempts, Expires, handler_spec, options_in
 from batchq.core.policy import Label, Unique, UniqueUntil
-from batchq.core.registry import (
-    DEFAULT_QUEUE,
-    Duration,
-    ExceptionClasses,
-    Registry,
-    WhenFull,
-    check_count,
-    check_duration,
-)
+from batchq.core.registry import DEFAULT_QUEUE, Duration, ExceptionClasses, Registry, WhenFull, check_count
 from batchq.core.run import HistoryLevel, Run
-from batchq.core.selection import Selection
-from batchq.core.states import COUNTED, ResultCode, State
 from batchq.core.store import Store
-from batchq.errors import ConfigError, milliseconds
+from batchq.errors import ConfigError
 from batchq.features.batches.api import Batch, find_batch, list_batches
 from batchq.features.schedules.api import declare
 from batchq.handler import (
@@ -60,7 +38,7 @@ from batchq.handler import (
     R,
     call_by_name,
 )
-from batchq.job import Edit, Job, Results, check_queue, new_id
+from batchq.job import Job, new_id
 from batchq.stores.factory import spool_stats
 
 if TYPE_CHECKING:
@@ -87,7 +65,7 @@ def checked_arguments(url: object, settings: Mapping[str, object]) -> dict[str, 
     return code
 
 
-class App:
+class App(JobManagement):
     """An application: its handlers, settings and store.
 
     Arguments such as `App(url, lease="30s")` override BATCHQ_* variables and `[tool.batchq]`. `configure` overrides
@@ -100,9 +78,9 @@ class App:
         self.registry = Registry()
         #: Called without arguments in each worker, after the fork and before its first job.
         self.worker_start_hooks: list[Callable[[], object]] = []
-        #: Called without arguments in each worker that ends by itself.
+        #: Called without arguments in each worker that exits normally.
         self.worker_stop_hooks: list[Callable[[], object]] = []
-        #: Called with each job that reaches the morgue.
+        #: Called with each job that dies.
         self.dead_hooks: list[Callable[[Job], object]] = []
         self.producer = self._producer = Producer(self.registry, checked_arguments(url, settings))
         self.producer.new_eager_harness = self._new_eager_harness
@@ -142,6 +120,8 @@ class App:
     def never_create_spool(self) -> None:
         """Do not create the spool if it is missing. Use this in programs that only read."""
         self.producer.creates_spool = False
+
+    only_look = never_create_spool
 
     @property
     def store(self) -> Store:
@@ -332,7 +312,7 @@ class App:
         max_lateness: Duration | None = None,
         spread: Duration | None = None,
     ) -> None:
-        """Enqueue a job on a `cron` expression in `timezone` (UTC by default), or `every` so many seconds.
+        """Enqueue a job on a `cron` expression in `timezone` (UTC by default), or at an interval of `every` seconds.
 
         Each tick is enqueued once, however many masters run. `name` defaults to the handler's. With `overlap=False`,
         ticks are skipped while the previous run is unfinished. After downtime only the newest tick runs, unless it is
@@ -511,39 +491,12 @@ class App:
 
         return list_workflows(self.store, queue)
 
-    # -- looking and mending --------------------------------------------------------------------------------------
+    # -- statistics and history ---------------------------------------------------------------------------------------
 
     def stats(self) -> dict[str, Any]:
         """Return the data that `batchq status --json` prints. `up` is false if the store is unavailable."""
         url = self.settings.store_url if self.producer.harness is None else "memory:"
         return read_stats(self.store, url, since_ms=self.producer.opened_ms, spool=spool_stats(self.settings.own_spool))
-
-    def jobs(
-        self,
-        *,
-        state: State | str | None = None,
-        queue: str | None = None,
-        job: str | None = None,
-        error: str | None = None,
-        since: Duration | None = None,
-        selection: Selection | None = None,
-        chosen: Selection | None = None,
-        limit: int | None = None,
-        cursor: str = "",
-    ) -> Listing:
-        """Iterate over jobs, optionally filtered by state, queue and handler. Jobs are fetched in pages.
-
-        `error` matches text in the last error. `since` matches jobs that died, failed or (if neither) were enqueued
-        within that many seconds. `selection` (or `chosen`) replaces the handler, `error` and `since` filters.
-        `limit` caps the number of jobs. To continue later, pass the iterator's `cursor` with the same queue and state.
-        """
-        states = COUNTED if state is None else (check_state(state),)
-        if limit is not None:
-            check_count(limit, "limit")
-        chosen = chosen if selection is None else selection
-        if chosen is None:
-            chosen = Selection(job, error, since_ms=None if since is None else milliseconds(since, "since"))
-        return Listing(Scan(self.store, queues_of(self.store, queue), states, chosen), limit=limit, cursor=cursor)
 
     def runs(
         self,
@@ -569,201 +522,16 @@ class App:
         wanted = RunFilter(search, job_id, handler, outcome, queue, group, since_ms, until_ms)
         return find(self.store, wanted, limit=check_count(limit, "limit"))
 
-    def get(self, job_id: str, queue: str | None = None) -> Job | None:
-        """Return a snapshot of a job, or None if it is not stored. Searches all queues unless `queue` is given."""
-        return find_job(self.store, job_id, queue)
-
-    def ref(self, job_id: str, queue: str | None = None) -> JobRef[Any]:
-        """Return a reference to a job that any process enqueued, to wait for its result.
-
-        Without `queue`, this searches all queues. For an unknown job, the reference's `result` raises ResultGone.
-        """
-        if queue is None:
-            queue = DEFAULT_QUEUE if (job := self.get(job_id)) is None else job.queue
-        return JobRef(self.producer, job_id, check_queue(queue), created=False)
-
-    @overload
-    def cancel(self, job_id: str, /, *, queue: str | None = None) -> ResultCode: ...  # type: ignore[overload-overlap]
-    @overload
-    def cancel(self, job_id: Iterable[str], /, *, queue: str | None = None) -> list[ResultCode]: ...
-    def cancel(self, job_id: str | Iterable[str], /, *, queue: str | None = None) -> ResultCode | list[ResultCode]:
-        """Cancel a job.
-
-        Returns CANCELLED for a waiting job, or MARKED for a running job, whose handler then receives JobCancelled.
-        Returns FINISHED if the job has already finished and UNKNOWN if it does not exist. For several ids it returns a
-        list in the same order.
-        """
-        return self._ask(job_id, queue, lambda name, ids: Results(self.store.cancel(name, ids)))
-
-    @overload
-    def requeue(  # type: ignore[overload-overlap]
-        self,
-        job_id: str,
-        /,
-        *,
-        queue: str | None = None,
-        args: Sequence[Any] | None = None,
-        kwargs: dict[str, Any] | None = None,
-    ) -> ResultCode: ...
-    @overload
-    def requeue(
-        self,
-        job_id: Iterable[str],
-        /,
-        *,
-        queue: str | None = None,
-        args: Sequence[Any] | None = None,
-        kwargs: dict[str, Any] | None = None,
-    ) -> Requeued: ...
-    def requeue(
-        self,
-        job_id: str | Iterable[str],
-        /,
-        *,
-        queue: str | None = None,
-        args: Sequence[Any] | None = None,
-        kwargs: dict[str, Any] | None = None,
-    ) -> ResultCode | list[ResultCode]:
-        """Requeue a dead or retained completed job with a fresh set of attempts, and return OK.
-
-        Returns REFUSED in another state, UNKNOWN for a missing job, and DUPLICATE if another job holds its unique key.
-        A debounced job is SUPERSEDED if a newer call has run.
-        For several ids it returns a list, whose `holders` maps each duplicate's id to that of the holder.
-
-        `args` and `kwargs` each replace all such arguments with plain JSON values, atomically with the requeue. The job
-        keeps its id, errors, options, unique key, batch and workflow, and loses its checkpoint. Raises ConfigError if
-        this app has the handler and the arguments do not fit it.
-        """
-
-        def edit(name: str, ids: Sequence[str]) -> Results:
-            edits = dict.fromkeys(ids, Edit(args, kwargs))
-            return requeue_edited(self.store, name, edits, self.settings.max_payload_bytes, self.registry)
-
-        words = self._ask(job_id, queue, self.store.requeue if args is None and kwargs is None else edit)
-        self.producer.run_inline()
-        return words
-
-    def _ask(
-        self,
-        job_id: str | Iterable[str],
-        queue: str | None,
-        move: Callable[[str, Sequence[str]], Results],
-    ) -> ResultCode | list[ResultCode]:
-        if isinstance(job_id, str):
-            return ask_all(self.store, [job_id], queue, move).codes[0]
-        return Requeued(ask_all(self.store, list(job_id), queue, move))
-
-    def purge(
-        self,
-        *,
-        state: State | str,
-        older_than: Duration = 0,
-        job: str | None = None,
-        error: str | None = None,
-        queue: str | None = None,
-        selection: Selection | None = None,
-        chosen: Selection | None = None,
-    ) -> int:
-        """Delete the jobs in a state (pending, delayed, completed or dead) and return their number.
-
-        `older_than` is in seconds, measured from death for dead jobs and from enqueue for others. `error` matches text
-        in the last error. `selection` (or `chosen`) replaces these filters. Jobs that arrive during the purge are kept.
-        """
-        chosen = chosen if selection is None else selection
-        if chosen is None:
-            chosen = Selection(job, error, older_than_ms=milliseconds(older_than, "older_than"))
-        return purge_jobs(self.store, check_state(state, PURGED), chosen=chosen, queue=queue)
-
-    def pause(self, queue: str) -> None:
-        """Stop starting jobs from a queue until `resume` is called. Jobs can still be enqueued."""
-        self.store.pause(check_queue(queue))
-
-    def resume(self, queue: str) -> None:
-        """Resume a paused queue."""
-        self.store.resume(check_queue(queue))
-        self.producer.run_inline()
-
-    def limits(self, queue: str) -> list[GateState]:
-        """Return a queue's active limiters and circuit breakers."""
-        return self.store.gates(check_queue(queue))
-
-    def open_circuit(self, gate: str, queue: str, for_s: Duration = 3600) -> None:
-        """Open a circuit breaker for a number of seconds. Its jobs wait without using an attempt.
-
-        Raises ConfigError for an invalid argument.
-        """
-        self.store.trip(check_queue(queue), gate_name(gate), check_duration(for_s, "for_s"))
-
-    def close_circuit(self, gate: str, queue: str) -> None:
-        """Close a circuit breaker, so that its jobs run again."""
-        self.store.mend(check_queue(queue), gate_name(gate))
-
     # -- async forms ----------------------------------------------------------------------------------------------
 
     aenqueue = async_form(enqueue)
-    aget = async_form(get)
-    aref = async_form(ref)
     aget_batch = async_form(get_batch)
     aimport_file = async_form(import_file)
     aget_import = async_form(get_import)
     aget_workflow = async_form(get_workflow)
     astats = async_form(stats)
-    apurge = async_form(purge)
-    apause = async_form(pause)
-    aresume = async_form(resume)
-    alimits = async_form(limits)
-    aopen_circuit = async_form(open_circuit)
-    aclose_circuit = async_form(close_circuit)
-    ajobs = async_iterator(jobs)
     abatches = async_iterator(batches)
     aworkflows = async_iterator(workflows)
-
-    # -- other names ----------------------------------------------------------------------------------------------
-
-    gates, trip, mend, only_look = limits, open_circuit, close_circuit, never_create_spool
-    agates, atrip, amend = alimits, aopen_circuit, aclose_circuit
-
-    @overload
-    async def acancel(self, job_id: str, /, *, queue: str | None = None) -> ResultCode: ...  # type: ignore[overload-overlap]
-    @overload
-    async def acancel(self, job_id: Iterable[str], /, *, queue: str | None = None) -> list[ResultCode]: ...
-    async def acancel(
-        self, job_id: str | Iterable[str], /, *, queue: str | None = None
-    ) -> ResultCode | list[ResultCode]:
-        """The async form of `cancel`."""
-        return await self.producer.arun(lambda: self.cancel(job_id, queue=queue))
-
-    @overload
-    async def arequeue(  # type: ignore[overload-overlap]
-        self,
-        job_id: str,
-        /,
-        *,
-        queue: str | None = None,
-        args: Sequence[Any] | None = None,
-        kwargs: dict[str, Any] | None = None,
-    ) -> ResultCode: ...
-    @overload
-    async def arequeue(
-        self,
-        job_id: Iterable[str],
-        /,
-        *,
-        queue: str | None = None,
-        args: Sequence[Any] | None = None,
-        kwargs: dict[str, Any] | None = None,
-    ) -> Requeued: ...
-    async def arequeue(
-        self,
-        job_id: str | Iterable[str],
-        /,
-        *,
-        queue: str | None = None,
-        args: Sequence[Any] | None = None,
-        kwargs: dict[str, Any] | None = None,
-    ) -> ResultCode | list[ResultCode]:
-        """The async form of `requeue`."""
-        return await self.producer.arun(lambda: self.requeue(job_id, queue=queue, args=args, kwargs=kwargs))
 
     # -- tests ----------------------------------------------------------------------------------------------------
 

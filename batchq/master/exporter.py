@@ -15,6 +15,7 @@ from selectors import BaseSelector
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq import log
+from batchq._version import __version__
 from batchq.core.store import Store
 from batchq.errors import StoreError
 from batchq.features.metrics import CONTENT_TYPE, read_metrics, render, require_prometheus
@@ -148,8 +149,6 @@ class Exporter(MetricsServer):
 
     def _of_pool(self, status: dict[str, Any]) -> Iterator[Metric]:
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily
-
-        from batchq import __version__
 
         yield InfoMetricFamily("batchq", "The batchq version.", value={"version": __version__})
         yield CounterMetricFamily("batchq_store_outages", "Number of store outages.", value=status["outages"])

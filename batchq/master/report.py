@@ -8,7 +8,8 @@ from collections.abc import Iterable, Sequence
 from functools import partial
 from typing import Any
 
-from batchq import __version__, log
+from batchq import log
+from batchq._version import __version__
 from batchq.core.clock import monotonic_ns
 from batchq.core.config import Settings, masked
 from batchq.master.application import AppDescription

@@ -1,0 +1,255 @@
+"""The methods of `App` that inspect and change stored jobs, queues and limiters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Any, overload
+
+from batchq.client.asynchronous import async_form, async_iterator
+from batchq.client.jobs import (
+    PURGED,
+    Listing,
+    Requeued,
+    ask_all,
+    check_state,
+    find_job,
+    purge_jobs,
+    queues_of,
+    requeue_edited,
+)
+from batchq.client.producer import Producer
+from batchq.client.refs import JobRef
+from batchq.client.scan import Scan
+from batchq.core.gates import GateState, gate_name
+from batchq.core.registry import DEFAULT_QUEUE, Duration, check_count, check_duration
+from batchq.core.selection import Selection
+from batchq.core.states import COUNTED, ResultCode, State
+from batchq.errors import milliseconds
+from batchq.job import Edit, Job, Results, check_queue
+
+
+class JobManagement:
+    """The base class of `App`."""
+
+    producer: Producer
+    #: The same object, under the name that `async_form` uses.
+    _producer: Producer
+
+    def jobs(
+        self,
+        *,
+        state: State | str | None = None,
+        queue: str | None = None,
+        job: str | None = None,
+        error: str | None = None,
+        since: Duration | None = None,
+        selection: Selection | None = None,
+        chosen: Selection | None = None,
+        limit: int | None = None,
+        cursor: str = "",
+    ) -> Listing:
+        """Iterate over jobs, optionally filtered by state, queue and handler. Jobs are fetched in pages.
+
+        `error` matches text in the last error. `since` matches jobs that died, failed or (if neither) were enqueued
+        within that many seconds. `selection` (or `chosen`) replaces the handler, `error` and `since` filters.
+        `limit` caps the number of jobs. To continue later, pass the iterator's `cursor` with the same queue and state.
+        """
+        states = COUNTED if state is None else (check_state(state),)
+        if limit is not None:
+            check_count(limit, "limit")
+        chosen = chosen if selection is None else selection
+        if chosen is None:
+            chosen = Selection(job, error, since_ms=None if since is None else milliseconds(since, "since"))
+        return Listing(
+            Scan(self.producer.store, queues_of(self.producer.store, queue), states, chosen), limit=limit, cursor=cursor
+        )
+
+    def get(self, job_id: str, queue: str | None = None) -> Job | None:
+        """Return a snapshot of a job, or None if it is not stored. Searches all queues unless `queue` is given."""
+        return find_job(self.producer.store, job_id, queue)
+
+    def ref(self, job_id: str, queue: str | None = None) -> JobRef[Any]:
+        """Return a reference to a job that any process enqueued, to wait for its result.
+
+        Without `queue`, this searches all queues. For an unknown job, the reference's `result` raises ResultGone.
+        """
+        if queue is None:
+            queue = DEFAULT_QUEUE if (job := self.get(job_id)) is None else job.queue
+        return JobRef(self.producer, job_id, check_queue(queue), created=False)
+
+    @overload
+    def cancel(self, job_id: str, /, *, queue: str | None = None) -> ResultCode: ...  # type: ignore[overload-overlap]
+    @overload
+    def cancel(self, job_id: Iterable[str], /, *, queue: str | None = None) -> list[ResultCode]: ...
+    def cancel(self, job_id: str | Iterable[str], /, *, queue: str | None = None) -> ResultCode | list[ResultCode]:
+        """Cancel a job.
+
+        Returns CANCELLED for a waiting job, or MARKED for a running job, whose handler then receives JobCancelled.
+        Returns FINISHED if the job has already finished and UNKNOWN if it does not exist. For several ids it returns a
+        list in the same order.
+        """
+        return self._apply(job_id, queue, lambda name, ids: Results(self.producer.store.cancel(name, ids)))
+
+    @overload
+    def requeue(  # type: ignore[overload-overlap]
+        self,
+        job_id: str,
+        /,
+        *,
+        queue: str | None = None,
+        args: Sequence[Any] | None = None,
+        kwargs: dict[str, Any] | None = None,
+    ) -> ResultCode: ...
+    @overload
+    def requeue(
+        self,
+        job_id: Iterable[str],
+        /,
+        *,
+        queue: str | None = None,
+        args: Sequence[Any] | None = None,
+        kwargs: dict[str, Any] | None = None,
+    ) -> Requeued: ...
+    def requeue(
+        self,
+        job_id: str | Iterable[str],
+        /,
+        *,
+        queue: str | None = None,
+        args: Sequence[Any] | None = None,
+        kwargs: dict[str, Any] | None = None,
+    ) -> ResultCode | list[ResultCode]:
+        """Requeue a dead or retained completed job with a fresh set of attempts, and return OK.
+
+        Returns REFUSED in another state, UNKNOWN for a missing job, and DUPLICATE if another job holds its unique key.
+        A debounced job is SUPERSEDED if a newer call has run.
+        For several ids it returns a list, whose `holders` maps each duplicate's id to that of the holder.
+
+        `args` and `kwargs` each replace all such arguments with plain JSON values, atomically with the requeue. The job
+        keeps its id, errors, options, unique key, batch and workflow, and loses its checkpoint. Raises ConfigError if
+        this app has the handler and the arguments do not fit it.
+        """
+
+        def edit(name: str, ids: Sequence[str]) -> Results:
+            edits = dict.fromkeys(ids, Edit(args, kwargs))
+            return requeue_edited(
+                self.producer.store, name, edits, self.producer.settings.max_payload_bytes, self.producer.registry
+            )
+
+        codes = self._apply(job_id, queue, self.producer.store.requeue if args is None and kwargs is None else edit)
+        self.producer.run_inline()
+        return codes
+
+    def _apply(
+        self,
+        job_id: str | Iterable[str],
+        queue: str | None,
+        operation: Callable[[str, Sequence[str]], Results],
+    ) -> ResultCode | list[ResultCode]:
+        if isinstance(job_id, str):
+            return ask_all(self.producer.store, [job_id], queue, operation).codes[0]
+        return Requeued(ask_all(self.producer.store, list(job_id), queue, operation))
+
+    def purge(
+        self,
+        *,
+        state: State | str,
+        older_than: Duration = 0,
+        job: str | None = None,
+        error: str | None = None,
+        queue: str | None = None,
+        selection: Selection | None = None,
+        chosen: Selection | None = None,
+    ) -> int:
+        """Delete the jobs in a state (pending, delayed, completed or dead) and return their number.
+
+        `older_than` is in seconds, measured from death for dead jobs and from enqueue for others. `error` matches text
+        in the last error. `selection` (or `chosen`) replaces these filters. Jobs that arrive during the purge are kept.
+        """
+        chosen = chosen if selection is None else selection
+        if chosen is None:
+            chosen = Selection(job, error, older_than_ms=milliseconds(older_than, "older_than"))
+        return purge_jobs(self.producer.store, check_state(state, PURGED), chosen=chosen, queue=queue)
+
+    def pause(self, queue: str) -> None:
+        """Stop starting jobs from a queue until `resume` is called. Jobs can still be enqueued."""
+        self.producer.store.pause(check_queue(queue))
+
+    def resume(self, queue: str) -> None:
+        """Resume a paused queue."""
+        self.producer.store.resume(check_queue(queue))
+        self.producer.run_inline()
+
+    def limits(self, queue: str) -> list[GateState]:
+        """Return a queue's active limiters and circuit breakers."""
+        return self.producer.store.gates(check_queue(queue))
+
+    def open_circuit(self, gate: str, queue: str, for_s: Duration = 3600) -> None:
+        """Open a circuit breaker for a number of seconds. Its jobs wait without using an attempt.
+
+        Raises ConfigError for an invalid argument.
+        """
+        self.producer.store.trip(check_queue(queue), gate_name(gate), check_duration(for_s, "for_s"))
+
+    def close_circuit(self, gate: str, queue: str) -> None:
+        """Close a circuit breaker, so that its jobs run again."""
+        self.producer.store.mend(check_queue(queue), gate_name(gate))
+
+    # -- async forms --------------------------------------------------------------------------------------------------
+
+    aget = async_form(get)
+    aref = async_form(ref)
+    apurge = async_form(purge)
+    apause = async_form(pause)
+    aresume = async_form(resume)
+    alimits = async_form(limits)
+    aopen_circuit = async_form(open_circuit)
+    aclose_circuit = async_form(close_circuit)
+    ajobs = async_iterator(jobs)
+
+    @overload
+    async def acancel(self, job_id: str, /, *, queue: str | None = None) -> ResultCode: ...  # type: ignore[overload-overlap]
+    @overload
+    async def acancel(self, job_id: Iterable[str], /, *, queue: str | None = None) -> list[ResultCode]: ...
+    async def acancel(
+        self, job_id: str | Iterable[str], /, *, queue: str | None = None
+    ) -> ResultCode | list[ResultCode]:
+        """The async form of `cancel`."""
+        return await self.producer.arun(lambda: self.cancel(job_id, queue=queue))
+
+    @overload
+    async def arequeue(  # type: ignore[overload-overlap]
+        self,
+        job_id: str,
+        /,
+        *,
+        queue: str | None = None,
+        args: Sequence[Any] | None = None,
+        kwargs: dict[str, Any] | None = None,
+    ) -> ResultCode: ...
+    @overload
+    async def arequeue(
+        self,
+        job_id: Iterable[str],
+        /,
+        *,
+        queue: str | None = None,
+        args: Sequence[Any] | None = None,
+        kwargs: dict[str, Any] | None = None,
+    ) -> Requeued: ...
+    async def arequeue(
+        self,
+        job_id: str | Iterable[str],
+        /,
+        *,
+        queue: str | None = None,
+        args: Sequence[Any] | None = None,
+        kwargs: dict[str, Any] | None = None,
+    ) -> ResultCode | list[ResultCode]:
+        """The async form of `requeue`."""
+        return await self.producer.arun(lambda: self.requeue(job_id, queue=queue, args=args, kwargs=kwargs))
+
+    # -- names from earlier releases ----------------------------------------------------------------------------------
+
+    gates, trip, mend = limits, open_circuit, close_circuit
+    agates, atrip, amend = alimits, aopen_circuit, aclose_circuit
