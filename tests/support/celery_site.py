@@ -15,7 +15,7 @@ from tests.support.rig import die_with_pytest, until
 from tests.support.servers import flavours
 
 MODULE = """
-from tests.celery import project
+from tests.support import celery_project as project
 
 app = project.create({url!r}, {prefix!r}, {folder!r})
 project.record_signals(app)
