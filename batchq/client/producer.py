@@ -227,12 +227,12 @@ class Producer(StoreHandle):
         """Interpret the store's reply, which is None for spooled jobs. In inline mode, also run the jobs."""
         ids, created = [job.id for job in jobs], [True] * len(jobs)
         if results is not None and (results.holders or ResultCode.KNOWN in results.codes):
-            for n, (job, word) in enumerate(zip(jobs, results.codes, strict=True)):
-                created[n] = word is not ResultCode.KNOWN
-                if word is not ResultCode.OK and job.id in results.holders:
+            for n, (job, code) in enumerate(zip(jobs, results.codes, strict=True)):
+                created[n] = code is not ResultCode.KNOWN
+                if code is not ResultCode.OK and job.id in results.holders:
                     ids[n], created[n] = results.holders[job.id], False
                     _warn_if_own_duplicate(queue, ids[n])
-                elif word is ResultCode.KNOWN and not job.given:
+                elif code is ResultCode.KNOWN and not job.given:
                     raise InternalError(
                         f"job {job.id}: a generated id already exists in queue {queue}; the job was not enqueued"
                     )

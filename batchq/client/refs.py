@@ -41,7 +41,7 @@ class ResultPoller:
         self._producer, self._queue = producer, queue
         self._timeout_s = None if timeout is None else milliseconds(timeout, "timeout") / 1000
         self._started = producer.clock.monotonic()
-        self._wait = first_wait_s
+        self._pause_s = first_wait_s
         self._check_at_s = CHECK_POOL_S
         self._logged: set[str] = set()
         #: The state that a TimeoutError reports. A poll may update it.
@@ -66,21 +66,21 @@ class ResultPoller:
         """Return what the poll found, or the seconds to pause."""
         if found := poll():
             return found
-        pause, passed = self._wait, self._producer.clock.monotonic() - self._started
+        pause, elapsed_s = self._pause_s, self._producer.clock.monotonic() - self._started
         if self._timeout_s is not None:
-            if passed >= self._timeout_s:
+            if elapsed_s >= self._timeout_s:
                 why = " ".join(filter(None, (self._missing_pool(), self._halted_sequences())))
                 raise TimeoutError(f"{failure} within {self._timeout_s:g} s; {self.state}{why and '. '}{why}")
-            pause = min(pause, self._timeout_s - passed)
-        if passed >= self._check_at_s:
-            self._check_at_s = passed + CHECK_POOL_S
+            pause = min(pause, self._timeout_s - elapsed_s)
+        if elapsed_s >= self._check_at_s:
+            self._check_at_s = elapsed_s + CHECK_POOL_S
             if "no_pool" not in self._logged and (why := self._missing_pool()):
                 self._logged.add("no_pool")
                 log.event("warning", "no_pool", queue=self._queue, why=why)
             if "halted" not in self._logged and (why := self._halted_sequences()):
                 self._logged.add("halted")
                 log.event("warning", "sequence_halted", queue=self._queue, why=why)
-        self._wait = min(self._wait * 1.5, LAST_WAIT_S)
+        self._pause_s = min(self._pause_s * 1.5, LAST_WAIT_S)
         return pause
 
     def _missing_pool(self) -> str:
@@ -141,7 +141,7 @@ class JobRef(Generic[R]):
         self.queue = queue
         #: False if the id was already known, or if another job holds the unique key. `id` is then that job's.
         self.created = created
-        #: It waits in the fallback spool, on this host's disk, until the store is back.
+        #: Whether the job waits in the fallback spool, on this host's disk, until the store is available.
         self.spooled = spooled
         self._producer = producer_of(app)
         self._keeps = keeps
@@ -181,15 +181,15 @@ class JobRef(Generic[R]):
         Raises JobDead if the job died, and TimeoutError after `timeout` seconds (None waits indefinitely). Raises
         ResultGone if the handler's results are not kept or the job is no longer stored.
         """
-        look = ResultPoller(self._producer, timeout, self.queue)
-        return look.until(lambda: self._poll(look), f"job {self.id}", ": no result")
+        poller = ResultPoller(self._producer, timeout, self.queue)
+        return poller.until(lambda: self._poll(poller), f"job {self.id}", ": no result")
 
     async def aresult(self, timeout: float | timedelta | None = None) -> R:
         """The async form of `result`."""
-        look = ResultPoller(self._producer, timeout, self.queue)
-        return await look.auntil(lambda: self._poll(look), f"job {self.id}", ": no result")
+        poller = ResultPoller(self._producer, timeout, self.queue)
+        return await poller.auntil(lambda: self._poll(poller), f"job {self.id}", ": no result")
 
-    def _poll(self, look: ResultPoller) -> list[R]:
+    def _poll(self, poller: ResultPoller) -> list[R]:
         if self._keeps is False:
             raise ResultGone(
                 f"job {self.id}: results of this handler are not kept; use @app.job(result=True), or "
@@ -199,9 +199,9 @@ class JobRef(Generic[R]):
         if job is not None and job.state is State.COMPLETED:
             return [cast("R", self._producer.registry.result_of(job))]
         self._check_alive(job)
-        look.state = f"it is {'spooled' if job is None else job.state.value}"
+        poller.state = f"it is {'spooled' if job is None else job.state.value}"
         if job is not None and job.blocked:
-            look.state = f"it waits for sequence {job.sequence!r}"
+            poller.state = f"it waits for sequence {job.sequence!r}"
         return []
 
     def _check_alive(self, job: Job | None) -> None:
@@ -242,13 +242,13 @@ class DeferredJob(Generic[R]):
 class Enqueued:
     """The result of `enqueue_many`."""
 
-    #: New jobs.
+    #: The number of jobs that were created.
     created: int
-    #: Jobs whose id stood there already or is remembered: nothing was changed.
+    #: The number of jobs that were not created, because their id is already stored or still remembered.
     known: int
-    #: How many of the new ones wait in the fallback spool.
+    #: The number of created jobs that wait in the fallback spool.
     spooled: int
-    #: The ids in the order of the items, where they were asked for (`ids=True`).
+    #: With `ids=True`, the job ids in the order of the items.
     ids: tuple[str, ...] | None = None
 
     def __len__(self) -> int:

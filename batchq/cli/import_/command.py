@@ -170,22 +170,22 @@ def import_(
     for is_wrong, message in wrong:
         if is_wrong:
             raise click.UsageError(message, click.get_current_context())
-    _look_at_all(files)
+    _check_paths(files)
     check_output(failed, "--failed")
     check_output(results, "--results")
-    watch = chosen(as_json=as_json)
+    listener = chosen(as_json=as_json)
     with ended_by_sigterm(), _app(app, url, prefix, no_check=no_check, needs_app=options.types == "handler") as loaded:
         if options.job is not None and not (options.envelope or options.types == "handler"):
             check_handled(loaded, options.job, options.queue)
         if isinstance(options.on_complete, str) and options.job is not None and options.job in loaded.registry:
             check_handled(loaded, options.on_complete, options.queue or loaded.registry.get(options.job).queue)
-        session = ImportSession(loaded.producer, options, watch, True if rejects is None else rejects)
-        summaries = _run_all(session, files, options, watch, as_json=as_json)
+        session = ImportSession(loaded.producer, options, listener, True if rejects is None else rejects)
+        summaries = _run_all(session, files, options, listener, as_json=as_json)
         is_clean = all(one.end == "done" and not one.counts.rejected for one in summaries)
         records = [one.record for one in summaries if one.record]
         if wait or follow:
             try:
-                is_clean &= wait_for(loaded.store, records, session.baseline if wait else {}, watch, as_json=as_json)
+                is_clean &= wait_for(loaded.store, records, session.baseline if wait else {}, listener, as_json=as_json)
             except KeyboardInterrupt:
                 say("batchq: all rows are enqueued. Run the same command to keep waiting.")
                 raise
@@ -195,10 +195,10 @@ def import_(
 
 
 def _run_all(
-    session: ImportSession, files: Sequence[str], options: Options, watch: Lines, *, as_json: bool
+    session: ImportSession, files: Sequence[str], options: Options, listener: Lines, *, as_json: bool
 ) -> list[InputSummary]:
-    from batchq.cli.import_.progress import sums, tell
-    from batchq.cli.import_.report import in_words, print_summary
+    from batchq.cli.import_.progress import counts_as_dict, print_line
+    from batchq.cli.import_.report import format_counts, print_summary
     from batchq.features.imports.part import InputSummary
     from batchq.features.imports.run import RowCounts
 
@@ -210,26 +210,30 @@ def _run_all(
         try:
             session.run(path, summary)
         finally:
-            watch.close()
+            listener.close()
             if summary.end:
                 print_summary(summary, dry_run=options.dry_run, as_json=as_json)
         total.add(summary.counts)
         if options.strict and (summary.end != "done" or summary.counts.rejected):
             break
     if len(files) > 1:
-        tell({"event": "total", **sums(total)} if as_json else f"in all: {in_words(total, dry_run=options.dry_run)}")
+        print_line(
+            {"event": "total", **counts_as_dict(total)}
+            if as_json
+            else f"in all: {format_counts(total, dry_run=options.dry_run)}"
+        )
     return summaries
 
 
-def _look_at_all(files: Sequence[str]) -> None:
-    """Every path before the first row of the first: a line for each that can't be read, exit 2."""
+def _check_paths(files: Sequence[str]) -> None:
+    """Check all paths before anything is imported. Report each unreadable one, and then exit with code 2."""
     from batchq.features.imports.readers.rows import InputRefused
-    from batchq.features.imports.readers.source import look_at
+    from batchq.features.imports.readers.source import check_readable
 
     bad = False
     for path in files:
         try:
-            look_at(path)
+            check_readable(path)
         except InputRefused as error:
             complain(f"{clean(path)} {error}")
             bad = True

@@ -1,4 +1,4 @@
-"""What one sees while it runs: a bar on a terminal, a line a second elsewhere, events for programs."""
+"""Shows an import's progress: a bar on a terminal, JSON events with --json, and otherwise a line each second."""
 
 from __future__ import annotations
 
@@ -15,13 +15,13 @@ from batchq.features.imports.part import ImportListener
 from batchq.features.imports.queries import ImportStats
 from batchq.features.imports.run import RowCounts
 
-#: Between two looks.
+#: The time between updates of the lines and of the bar.
 LINE_S = 1.0
 BAR_S = 0.1
 
 
 def chosen(*, as_json: bool) -> Lines:
-    """Events where a program asked for them; a bar where stderr is a person's; else lines."""
+    """Return the display: events for --json, a bar if stderr is a terminal, and otherwise lines."""
     if as_json:
         return Events()
     return Bar() if sys.stderr is not None and sys.stderr.isatty() else Lines()
@@ -40,7 +40,7 @@ class Lines(ImportListener):
         self._began = time.monotonic()
         self._next = self._began + LINE_S
 
-    def look(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
+    def progress(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
         now = time.monotonic()
         if now < self._next:
             return
@@ -48,9 +48,9 @@ class Lines(ImportListener):
         self._show(counts, read, now - self._began, waits=waits)
 
     def _show(self, counts: RowCounts, read: int, spent_s: float, *, waits: bool = False) -> None:
-        facts = f", {facts}" if (facts := _beside(counts)) else ""
+        facts = f", {facts}" if (facts := _other_counts(counts)) else ""
         if waits:
-            # How far it is and how long it takes is up to those who make room.
+            # No rate or remaining time is shown, because both depend on the workers.
             say(f"{clean(self._name)}: {counts.rows} rows{facts}, waiting for room")
             return
         place = "" if not self._size else f", {100 * read // self._size}%"
@@ -83,23 +83,23 @@ class Events(Lines):
     """`{"event": "progress", ...}` lines on stdout; messages stay on stderr."""
 
     def _show(self, counts: RowCounts, read: int, spent_s: float, *, waits: bool = False) -> None:
-        event: dict[str, Any] = {"event": "progress", "file": self._name, **sums(counts), "bytes": read}
+        event: dict[str, Any] = {"event": "progress", "file": self._name, **counts_as_dict(counts), "bytes": read}
         event["total_bytes"] = self._size
         event["rows_per_s"] = round(counts.rows / spent_s)
         left = None if waits else _left_s(self._size, read, spent_s)
         event["eta_ms"] = None if left is None else round(left * 1000)
         event["waits"] = waits
-        tell(event)
+        print_line(event)
 
     def _show_stage(self, imports: Sequence[ImportStats], queues: Mapping[str, dict[str, int]]) -> None:
         for name, facts in queues.items():
-            tell({"event": "stage", "queue": name, **facts})
+            print_line({"event": "stage", "queue": name, **facts})
         for one in imports:
-            tell({"event": "import", **one.as_dict()})
+            print_line({"event": "import", **one.as_dict()})
 
 
 class Bar(Lines):
-    """One line that moves: by bytes where their number is known."""
+    """A progress bar, which shows the bytes read if the size of the input is known."""
 
     def __init__(self) -> None:
         from rich.console import Console
@@ -137,7 +137,7 @@ class Bar(Lines):
             progress.start()
             self._open = progress
 
-    def look(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
+    def progress(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
         self._last = counts, read, waits
         now = time.monotonic()
         if now >= self._next:
@@ -148,9 +148,9 @@ class Bar(Lines):
         assert self._last is not None
         counts, read, waits = self._last
         rate = counts.rows / max(now - self._began, 0.001)
-        beside = f", {facts}" if (facts := _beside(counts)) else ""
+        others = f", {facts}" if (facts := _other_counts(counts)) else ""
         pace = "waiting for room" if waits else f"{rate:.0f} rows/s"
-        self._progress.update(self._task, completed=read, note=f"{counts.rows} rows{beside}, {pace}")
+        self._progress.update(self._task, completed=read, note=f"{counts.rows} rows{others}, {pace}")
 
     def stage(self, imports: Sequence[ImportStats], queues: Mapping[str, dict[str, int]]) -> None:
         self._display(self._stages)
@@ -168,20 +168,23 @@ class Bar(Lines):
     def close(self) -> None:
         if self._open is not None:
             if self._open is self._progress and self._last is not None:
-                # As it ended.
+                # Show the final counts.
                 self._draw(time.monotonic())
             self._open.stop()
             self._open = None
 
 
-def tell(answer: str | dict[str, Any]) -> None:
-    """A line on stdout: text, or one JSON object. A reader that has gone is told nothing more: the rows go on, and the
-    exit code is theirs."""
+def print_line(line: str | dict[str, Any]) -> None:
+    """Print text or one JSON object as a line on stdout.
+
+    If the reader has closed the pipe, all further output is discarded. The import continues, and its exit code is not
+    affected.
+    """
     try:
-        if isinstance(answer, str):
-            output.write(answer + "\n")
+        if isinstance(line, str):
+            output.write(line + "\n")
         else:
-            output.json_line(answer, indent=False)
+            output.json_line(line, indent=False)
         flush()
     except BrokenPipeError:
         null = os.open(os.devnull, os.O_WRONLY)
@@ -189,8 +192,8 @@ def tell(answer: str | dict[str, Any]) -> None:
         os.close(null)
 
 
-def sums(counts: RowCounts) -> dict[str, int]:
-    """The counts, as programs get them."""
+def counts_as_dict(counts: RowCounts) -> dict[str, int]:
+    """Return the counts with their JSON keys."""
     return {
         "rows": counts.rows,
         "enqueued": counts.enqueued,
@@ -200,7 +203,7 @@ def sums(counts: RowCounts) -> dict[str, int]:
     }
 
 
-def _beside(counts: RowCounts) -> str:
+def _other_counts(counts: RowCounts) -> str:
     named = ((counts.earlier, "by an earlier run"), (counts.duplicates, "duplicates"), (counts.rejected, "rejected"))
     return ", ".join(f"{number} {name}" for number, name in named if number)
 
@@ -225,11 +228,13 @@ def _stages(imports: Sequence[ImportStats], queues: Mapping[str, dict[str, int]]
     """Return the ended jobs, the waiting jobs and a text for each import, and for its queue once its own have ended."""
     stages = {clean(one.source): (one.rows - one.waiting, one.waiting, import_counts(one)) for one in imports}
     if not any(one.waiting for one in imports):
-        stages |= {f"queue {name}": (one["settled"], one["waiting"], _stage(one)) for name, one in queues.items()}
+        stages |= {
+            f"queue {name}": (one["settled"], one["waiting"], _format_queue_counts(one)) for name, one in queues.items()
+        }
     return stages
 
 
-def _stage(facts: dict[str, int]) -> str:
-    beside = "".join(f", {facts[name]} {name}" for name in ("dead", "cancelled", "purged", "dropped") if facts[name])
+def _format_queue_counts(facts: dict[str, int]) -> str:
+    others = "".join(f", {facts[name]} {name}" for name in ("dead", "cancelled", "purged", "dropped") if facts[name])
     waiting = ", ".join(f"{facts[name]} {name}" for name in ("pending", "active", "delayed") if facts[name])
-    return f"{facts['completed']} completed{beside}; " + (f"still {waiting}" if waiting else "nothing is left")
+    return f"{facts['completed']} completed{others}; " + (f"still {waiting}" if waiting else "nothing is left")

@@ -7,7 +7,7 @@ import tempfile
 from contextlib import suppress
 
 from batchq.cli.endings import complain, say
-from batchq.cli.import_.progress import sums, tell
+from batchq.cli.import_.progress import counts_as_dict, print_line
 from batchq.cli.output import clean, shorten
 from batchq.core.store import Store
 from batchq.errors import ConfigError
@@ -17,7 +17,7 @@ from batchq.features.imports.run import RowCounts
 from batchq.features.imports.tables import FAILED_COLUMNS, Table, failed_table, results_table
 
 
-def in_words(counts: RowCounts, *, dry_run: bool) -> str:
+def format_counts(counts: RowCounts, *, dry_run: bool) -> str:
     """`997 jobs enqueued + 0 duplicates + 3 rejected = 1000 rows`"""
     verb = "would be enqueued" if dry_run else "enqueued"
     earlier = f" + {counts.earlier} enqueued by an earlier run" if counts.earlier else ""
@@ -34,15 +34,20 @@ def print_summary(summary: InputSummary, *, dry_run: bool, as_json: bool) -> Non
     if summary.problem:
         complain(f"{shown}: {summary.problem}")
     if as_json:
-        event: dict[str, object] = {"event": "summary", "file": summary.file, **sums(counts), "end": summary.end}
+        event: dict[str, object] = {
+            "event": "summary",
+            "file": summary.file,
+            **counts_as_dict(counts),
+            "end": summary.end,
+        }
         event |= {"import": import_id, "chunks": counts.chunks, "rejects": summary.rejects, "bytes": summary.bytes}
         event |= {"seconds": round(summary.seconds, 3), "dry_run": dry_run}
-        tell(event | ({"first_jobs": summary.first_jobs} if dry_run else {}))
+        print_line(event | ({"first_jobs": summary.first_jobs} if dry_run else {}))
     else:
         for job in summary.first_jobs:
             arguments = [*map(repr, job["args"]), *(f"{name}={value!r}" for name, value in job["kwargs"].items())]
             say(clean(f"batchq: line {job['line']}: {job['job']}({shorten(', '.join(arguments), 1000)})"))
-        tell(f"{shown}: {in_words(counts, dry_run=dry_run)}")
+        print_line(f"{shown}: {format_counts(counts, dry_run=dry_run)}")
     if summary.rejects is not None:
         advice = f" To correct them, run: batchq imports {import_id} --failed failed.csv" if import_id else ""
         say(f"batchq: the rejected rows are in {clean(summary.rejects)}.{advice}")

@@ -5,84 +5,86 @@ from __future__ import annotations
 import time
 from collections.abc import Mapping, Sequence
 
-from batchq.cli.import_.progress import Lines, import_counts, tell
+from batchq.cli.import_.progress import Lines, import_counts, print_line
 from batchq.cli.output import clean
 from batchq.core.store import Store
 from batchq.errors import StoreDenied, StoreUnavailable
 from batchq.features.imports.queries import ImportStats, read_import
 
 #: The pause between polls.
-LOOK_S = 0.2
+POLL_S = 0.2
 #: The totals that count jobs that have ended, and the states of those that have not.
-ENDS = ("completed", "dead", "cancelled", "purged", "dropped")
-STANDING = ("pending", "active", "delayed")
+ENDED_TOTALS = ("completed", "dead", "cancelled", "purged", "dropped")
+WAITING_STATES = ("pending", "active", "delayed")
 
 Totals = Mapping[str, dict[str, int]]
 
 
-def wait(store: Store, records: Sequence[tuple[str, str]], baseline: Totals, watch: Lines, *, as_json: bool) -> bool:
+def wait(store: Store, records: Sequence[tuple[str, str]], baseline: Totals, listener: Lines, *, as_json: bool) -> bool:
     """Wait for the imports and for the queues in `baseline`, and print their counts. Return whether all went well."""
     try:
-        imports, queues = _poll(store, records, baseline, watch)
+        imports, queues = _poll(store, records, baseline, listener)
     finally:
-        watch.close()
+        listener.close()
     for one in imports:
-        tell({"event": "import", **one.as_dict()} if as_json else f"{clean(one.source)}: {import_counts(one)}")
+        print_line({"event": "import", **one.as_dict()} if as_json else f"{clean(one.source)}: {import_counts(one)}")
         if one.waiting:
-            watch.say(f"{one.waiting} rows wait in halted sequences, see `batchq groups`")
+            listener.say(f"{one.waiting} rows wait in halted sequences, see `batchq groups`")
     for queue, facts in queues.items():
         left = "nothing is left in it"
         if "behind_halted" in facts:
             left = f"{facts['behind_halted']} wait in halted sequences, see `batchq groups`"
-        text = f"queue {queue}: {', '.join(f'{facts[name]} {name}' for name in ENDS)}; {left}"
-        tell({"event": "settled", "queue": queue, **facts} if as_json else text)
+        text = f"queue {queue}: {', '.join(f'{facts[name]} {name}' for name in ENDED_TOTALS)}; {left}"
+        print_line({"event": "settled", "queue": queue, **facts} if as_json else text)
     if queues:
-        watch.say("a queue's counts include all jobs in the queue since the import started")
+        listener.say("a queue's counts include all jobs in the queue since the import started")
     has_failed = any(one.failed or one.state != "finished" for one in imports)
     return not has_failed and not any(facts["dead"] or facts["waiting"] for facts in queues.values())
 
 
 def _poll(
-    store: Store, records: Sequence[tuple[str, str]], baseline: Totals, watch: Lines
+    store: Store, records: Sequence[tuple[str, str]], baseline: Totals, listener: Lines
 ) -> tuple[list[ImportStats], Totals]:
-    said: set[str] = set()
+    reported: set[str] = set()
 
-    def say_once(kind: str, message: str) -> None:
-        if kind not in said:
-            said.add(kind)
-            watch.say(message)
+    def report_once(kind: str, message: str) -> None:
+        if kind not in reported:
+            reported.add(kind)
+            listener.say(message)
 
     while True:
         try:
             imports = [found for key in records if (found := read_import(store, *key))]
-            queues = {queue: _facts(store, queue, totals) for queue, totals in baseline.items()}
-            watch.stage(imports, queues)
+            queues = {queue: _queue_counts(store, queue, totals) for queue, totals in baseline.items()}
+            listener.stage(imports, queues)
             others = sum(facts["waiting"] - facts.get("behind_halted", 0) for facts in queues.values())
             if not any(_is_running(store, one) for one in imports):
                 if not others:
                     return imports, queues
-                say_once("others", f"waiting for {others} other jobs in the queue. --follow would not wait for them.")
-            if "idle" not in said and not store.masters():
-                say_once("idle", "no workers are running on this store. Start them with batchq start.")
-            said.discard("unavailable")
+                report_once(
+                    "others", f"waiting for {others} other jobs in the queue. --follow would not wait for them."
+                )
+            if "idle" not in reported and not store.masters():
+                report_once("idle", "no workers are running on this store. Start them with batchq start.")
+            reported.discard("unavailable")
         except StoreDenied:
             raise
         except StoreUnavailable as error:
-            say_once("unavailable", f"{error}; waiting for it")
-        time.sleep(LOOK_S)
+            report_once("unavailable", f"{error}; waiting for it")
+        time.sleep(POLL_S)
 
 
 def _is_running(store: Store, found: ImportStats) -> bool:
     waiting = (batch.queue for batch in found.batches if batch.pending)
-    return found.state == "reading" or any("behind_halted" not in _facts(store, queue, {}) for queue in waiting)
+    return found.state == "reading" or any("behind_halted" not in _queue_counts(store, queue, {}) for queue in waiting)
 
 
-def _facts(store: Store, queue: str, before: dict[str, int]) -> dict[str, int]:
+def _queue_counts(store: Store, queue: str, before: dict[str, int]) -> dict[str, int]:
     stats = store.stats(queue)
-    facts = {name: stats.totals[name] - before.get(name, 0) for name in (*ENDS, "retried")}
-    facts["settled"] = sum(facts[name] for name in ENDS)
-    facts |= {name: stats.counts[name] for name in STANDING}
-    facts["waiting"] = sum(facts[name] for name in STANDING)
+    facts = {name: stats.totals[name] - before.get(name, 0) for name in (*ENDED_TOTALS, "retried")}
+    facts["settled"] = sum(facts[name] for name in ENDED_TOTALS)
+    facts |= {name: stats.counts[name] for name in WAITING_STATES}
+    facts["waiting"] = sum(facts[name] for name in WAITING_STATES)
     if stats.halted and stats.blocked == facts["waiting"] > 0:
         # Only dead jobs are ahead of the remaining ones, so waiting longer would not help.
         facts["behind_halted"] = stats.blocked

@@ -44,14 +44,14 @@ class Import:
 
     def wait(self, timeout: float | timedelta | None = None) -> ImportStats:
         """Wait until the file has been read and all its jobs have ended. Raises TimeoutError or BatchGone."""
-        look = ResultPoller(self._producer, timeout, self.queue)
+        poller = ResultPoller(self._producer, timeout, self.queue)
 
         def poll() -> list[ImportStats]:
             found = self.progress()
-            look.state = f"{found.waiting} of {found.rows} rows are waiting"
+            poller.state = f"{found.waiting} of {found.rows} rows are waiting"
             return [] if found.waiting or found.state == "reading" else [found]
 
-        return look.until(poll, f"import {self.id}", ": not finished")
+        return poller.until(poll, f"import {self.id}", ": not finished")
 
     def cancel(self) -> int:
         """Stop the import, cancel its unfinished jobs, and return their number."""
@@ -104,10 +104,10 @@ def import_file(
             given[option] = milliseconds(given.pop(name), name)
     checked = check_options({name: given[name] for name in ("priority", "max_attempts") if given.get(name) is not None})
     options = Options(job=handler, **(given | checked))
-    summary, watch = InputSummary(), _Warnings()
+    summary, listener = InputSummary(), _Warnings()
     # The command reads "-" as stdin.
-    ImportSession(producer, options, watch).run(os.path.abspath(path), summary)
-    for message in watch.messages:
+    ImportSession(producer, options, listener).run(os.path.abspath(path), summary)
+    for message in listener.messages:
         warnings.warn(message, stacklevel=3)
     imported = Import(producer, *(summary.record or ("", "")), summary)
     if summary.problem:

@@ -1,4 +1,4 @@
-"""What a row becomes: a job for one handler, or in an envelope whatever it says of itself."""
+"""Builds a job from a row: either from arguments for one handler, or from an envelope that describes a whole job."""
 
 from __future__ import annotations
 
@@ -20,15 +20,15 @@ from batchq.features.imports.readers.rows import shorten
 from batchq.job import NewJob, check_id, id_generator
 
 Placed = tuple[str, NewJob]
-#: Makes a job of a row's value. Raises ValueError, TypeError or ConfigError with the reason why there is none.
+#: Builds a job from a row's value. Raises ValueError, TypeError or ConfigError with the reason to reject the row.
 Build = Callable[[Any], Placed]
 
 
 @dataclass(frozen=True, slots=True)
 class JobTerms:
-    """Under what terms rows become jobs."""
+    """The options that apply to the jobs of an import."""
 
-    #: The handler's name; of envelopes that of the lines which name none.
+    #: The handler's name. For envelopes, the default for those that name none.
     job: str | None
     queue: str
     #: The column whose cells are the jobs' ids.
@@ -38,11 +38,11 @@ class JobTerms:
     delay_ms: int = 0
     max_attempts: int | None = None
     max_payload: int = 1 << 20
-    #: Envelopes: every job gets an id of its own.
+    #: For envelopes: whether every job gets a newly generated id.
     new_ids: bool = False
-    #: When the import began: what a delay counts from where it is asked whether it can be stored.
+    #: When the import began. The check that a delay is not too long counts from this time.
     began_ms: int = 0
-    #: What the handler takes, where its code is known.
+    #: The arguments that the handler accepts, if its code is known.
     arity: Arity | None = None
     #: The handler's policy, if its code is known.
     policy: Policy | None = None
@@ -141,7 +141,7 @@ def enveloped(terms: JobTerms) -> Build:
 def types_of(
     function: Callable[..., Any], name: str, names: Sequence[str], *, positional: bool, validate: bool
 ) -> dict[str, str]:
-    """The types of the columns by the annotations of a handler. Raises ConfigError where these can't be read."""
+    """Return the column types from a handler's annotations. Raises ConfigError if those cannot be read."""
     import inspect
     import typing
 
@@ -173,7 +173,7 @@ def _kind_of(hint: Any, *, validate: bool) -> str:
     optional = "?" if type(None) in options else ""
     options = [one for one in options if one is not type(None)]
     if str in options or len(options) != 1:
-        # What may be text stays text.
+        # A value that may be a string is not converted.
         return "str"
     base = typing.get_origin(options[0]) or options[0]
     for kind, word in ((bool, "bool"), (int, "int"), (float, "float")):

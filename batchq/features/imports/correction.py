@@ -57,14 +57,14 @@ def _table_rows(source: InputSource, resources: ExitStack) -> Iterator[tuple[int
     # Dropping the zero bytes makes UTF-16 look like ASCII.
     before, marker, after = start.replace(b"\0", b"").partition(FAILED_COLUMNS[0].encode())
     delimiter = after.lstrip(b'"')[:1].decode("latin-1")
-    wanted = ReaderOptions(header=False, skip_lines=0, positional=True, allow_rejects=True)
+    reader_options = ReaderOptions(header=False, skip_lines=0, positional=True, allow_rejects=True)
     if marker and len(before) <= 4 and delimiter in (",", ";", "\t"):
-        wanted = replace(wanted, format="csv", delimiter=delimiter, quote='"', escape="none")
+        reader_options = replace(reader_options, format="csv", delimiter=delimiter, quote='"', escape="none")
     elif not start.startswith(b"PK") or source.size > _MAX_WORKBOOK:
         return None
     table = resources.enter_context(closing(open_source(source.path)))
     try:
-        opened = open_rows(table, wanted)
+        opened = open_rows(table, reader_options)
         rows = (
             (row.line, describe(row, table, opened.facts)[1] if isinstance(row, Bad) else list(row.value))
             for row in opened.rows
@@ -89,7 +89,7 @@ class Correction:
 
     @classmethod
     def open(cls, source: InputSource, store: Callable[[], Store], decimal: str | None) -> Correction | None:
-        """Return None if the source is any other input. Raises Refused."""
+        """Return None if the source is any other input. Raises InputRefused."""
         if (table := _table_rows(source, source.resources)) is None:
             return None
         _, header = next(table)
@@ -123,7 +123,7 @@ class Correction:
             kept = record.parameters if record.kind != "json" and record.parameters else names
             return {column: kind for column, kind in types.items() if column in kept}
 
-        wanted = ReaderOptions(
+        reader_options = ReaderOptions(
             format="ndjson",
             encoding="utf-8",
             types="recorded" if record.types or given.types else None,
@@ -136,9 +136,13 @@ class Correction:
             allow_rejects=True,
         )
         if record.kind == "text":
-            wanted = replace(wanted, format="csv", delimiter=",", quote='"', escape="none", skip_lines=0)
-            wanted = replace(wanted, header=False, columns=tuple(record.columns), short_rows=given.short_rows)
-        opened = open_rows(self.copy, wanted)
+            reader_options = replace(
+                reader_options, format="csv", delimiter=",", quote='"', escape="none", skip_lines=0
+            )
+            reader_options = replace(
+                reader_options, header=False, columns=tuple(record.columns), short_rows=given.short_rows
+            )
+        opened = open_rows(self.copy, reader_options)
         if record.kind == "json":
             return opened
         rows = opened.rows
@@ -244,7 +248,7 @@ class Correction:
 def _copy(
     rows: Iterator[tuple[int, list[str]]], found: ImportStats, decimal: str | None, file: IO[bytes]
 ) -> dict[int, _Entry]:
-    """Write the rows without the table's own columns, and return their entries by line. Raises Refused."""
+    """Write the rows without the table's own columns, and return their entries by line. Raises InputRefused."""
     entries, position, record = {}, 1, found.record
     marks = [decimal or record.spellings.get(column) if column in record.types else None for column in record.columns]
     for line, cells in rows:

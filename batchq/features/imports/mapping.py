@@ -59,7 +59,7 @@ class Mapper:
         self.plan = lru_cache(maxsize=256)(self._plan)
 
     def start(self, columns: Sequence[str], *, is_table: bool) -> None:
-        """Check the options against a table's header, or the keys of the first JSON rows. Raises Refused."""
+        """Check the options against a table's header, or the keys of the first JSON rows. Raises InputRefused."""
         options = self._options
         renamed = list(options.rename.values())
         for flag, names in (("select", options.select), ("drop", options.drop), ("rename", options.rename)):

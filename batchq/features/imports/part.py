@@ -16,7 +16,7 @@ from batchq.features.imports.readers.rows import REASON_MAX, Bad, Row, Unreadabl
 from batchq.features.imports.readers.source import InputSource
 from batchq.features.imports.rejects import Rejects
 from batchq.features.imports.run import ChunkSender, RowCounts, Stopped, run
-from batchq.features.imports.state import Memory
+from batchq.features.imports.state import LockedState
 from batchq.features.imports.tracker import Cancelled, ImportTracker, describe
 
 #: The most rejected rows, and warnings of one kind, that are reported.
@@ -29,7 +29,7 @@ class ImportListener:
     def begin(self, name: str, size: int | None) -> None:
         """An input begins. The size of a stream is None."""
 
-    def look(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
+    def progress(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
         """Called often, with the bytes read so far. `waits` means that the queue is full."""
 
     def say(self, message: str) -> None:
@@ -74,25 +74,25 @@ class Part:
     source: InputSource
     facts: dict[str, object]
     summary: InputSummary
-    watch: ImportListener
+    listener: ImportListener
     #: None in a dry run.
     producer: Producer | None
     #: Shared by the inputs of a session: the totals of each queue when its import began.
     baseline: dict[str, dict[str, int]]
     tracker: ImportTracker | None = None
-    memory: Memory | None = None
+    locked: LockedState | None = None
     rejects: Rejects | None = None
     _has_reported_full: bool = False
 
     def run(self, rows: Iterator[Row | Bad], build: Build, sender: ChunkSender, queue: str, *, strict: bool) -> None:
         """Import the rows and fill in the summary. `queue` holds the record of an import without jobs."""
         summary, counts, began = self.summary, self.summary.counts, time.monotonic()
-        self.watch.begin(self.source.shown, self.source.size)
+        self.listener.begin(self.source.shown, self.source.size)
         summary.end = "failed"
         try:
             try:
                 summary.end, summary.problem = self._run(rows, build, sender, strict=strict)
-                sender.persist(lambda: self._finish(queue))
+                sender.retry_store_call(lambda: self._finish(queue))
             except ConfigError:
                 # A cancelled import's batch refuses further jobs.
                 if self.tracker is not None:
@@ -107,9 +107,9 @@ class Part:
                     self._finish(queue)
             raise
         finally:
-            if self.memory is not None:
+            if self.locked is not None:
                 has_jobs = bool(counts.enqueued or counts.earlier)
-                self.memory.end(finished=summary.end == "done", rejected=counts.rejected, has_jobs=has_jobs)
+                self.locked.end(finished=summary.end == "done", rejected=counts.rejected, has_jobs=has_jobs)
             if self.tracker is not None and self.tracker.record.batches:
                 summary.record = self.tracker.record.batches[0]
             if self.rejects is not None and counts.rejected:
@@ -131,7 +131,7 @@ class Part:
 
     def _finish(self, queue: str) -> None:
         if self.tracker is not None:
-            self._note()
+            self._record_progress()
             if self.summary.end == "done":
                 self.tracker.record.part = 1.0
             self.tracker.finish("done" if self.summary.end == "done" else "stopped", queue)
@@ -140,9 +140,9 @@ class Part:
         shown, number = self.source.shown, self.summary.counts.rejected
         if number <= MAX_REPORTED:
             lines = f"lines {bad.line} to {bad.last}" if bad.last > bad.line else f"line {bad.line}"
-            self.watch.say(f"{shown}: {lines}: {abridge(bad.reason, REASON_MAX)}")
+            self.listener.say(f"{shown}: {lines}: {abridge(bad.reason, REASON_MAX)}")
         elif number == MAX_REPORTED + 1:
-            self.watch.say(f"{shown}: further rejected rows are not shown")
+            self.listener.say(f"{shown}: further rejected rows are not shown")
         if self.rejects is not None:
             self.rejects.add(self.source, bad)
         if self.tracker is not None:
@@ -151,39 +151,39 @@ class Part:
     def sending(self, queues: list[str]) -> None:
         if self.producer is None:
             return
-        known = {} if self.memory is None else self.memory.state.baseline
+        known = {} if self.locked is None else self.locked.state.baseline
         for queue in queues:
             if queue not in self.baseline:
                 self.baseline[queue] = known.get(queue) or self.producer.store.stats(queue).totals
             known.setdefault(queue, self.baseline[queue])
         if self.tracker is not None:
-            self._note()
+            self._record_progress()
             self.tracker.update(queues)
-        if self.memory is not None:
-            self.memory.sending()
+        if self.locked is not None:
+            self.locked.sending()
 
     def moved(self) -> None:
-        self.watch.look(self.summary.counts, self.source.read)
-        self._note()
+        self.listener.progress(self.summary.counts, self.source.read)
+        self._record_progress()
 
-    def _note(self) -> None:
+    def _record_progress(self) -> None:
         counts, read, size = self.summary.counts, self.source.read, self.source.size
-        if self.memory is not None:
-            self.memory.note(counts.rows, read, counts.rejected)
+        if self.locked is not None:
+            self.locked.record_progress(counts.rows, read, counts.rejected)
         if self.tracker is not None:
             record = self.tracker.record
             record.rows, record.rejected = counts.rows, counts.rejected
             record.part = min(1.0, read / size) if size else None
 
     def waiting(self, error: Exception, patience_s: float) -> None:
-        self.watch.waiting(error, patience_s)
+        self.listener.waiting(error, patience_s)
 
     def full(self, queue: str, limit: int) -> None:
         if not self._has_reported_full:
             self._has_reported_full = True
-            self.watch.say(f"{self.source.shown}: queue {queue} is full ({limit} pending): waiting for workers")
-        self.watch.look(self.summary.counts, self.source.read, waits=True)
-        self._note()
+            self.listener.say(f"{self.source.shown}: queue {queue} is full ({limit} pending): waiting for workers")
+        self.listener.progress(self.summary.counts, self.source.read, waits=True)
+        self._record_progress()
         if self.tracker is not None:
             with suppress(StoreError):
                 self.tracker.update()

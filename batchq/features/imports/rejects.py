@@ -1,4 +1,4 @@
-"""The rows that became no job: each in a file that only its owner reads, with its line, its text and the reason."""
+"""The rejects file, which has the line, text and reason of each rejected row. Only its owner can read it."""
 
 from __future__ import annotations
 
@@ -9,21 +9,23 @@ from batchq.errors import ConfigError
 from batchq.features.imports.readers.rows import Bad
 from batchq.features.imports.readers.source import InputSource
 
-#: What every line of such a file begins with.
-_BEGIN = b'{"file":"'
+#: The start of every line in a rejects file.
+_LINE_START = b'{"file":"'
 
 
 class Rejects:
-    """A rejects file, made with the first row that goes there. One that an earlier run left is replaced: an import that
-    goes on reads its file from the beginning."""
+    """A rejects file, which is created when the first row is added.
+
+    The file of an earlier run is replaced, because a resumed import reads its input from the start.
+    """
 
     def __init__(self, path: str) -> None:
         self.path = path
-        self._is_ready = self._is_made = False
+        self._is_ready = self._is_created = False
         self._fd: int | None = None
 
     def prepare(self) -> None:
-        """Takes away what an earlier run left, and sees that there is a place. Does so once. Raises ConfigError."""
+        """Check that the path is writable, and delete an earlier run's file. Acts only once. Raises ConfigError."""
         if self._is_ready:
             return
         self._is_ready = True
@@ -38,22 +40,22 @@ class Rejects:
             raise ConfigError(f"--rejects: {self.path}: {error.strerror}; use another path") from error
         with os.fdopen(fd, "rb") as file:
             try:
-                begun = file.read(len(_BEGIN))
+                start = file.read(len(_LINE_START))
             except OSError as error:
                 raise ConfigError(f"--rejects: {self.path}: {error.strerror}; use another path") from error
-        if begun not in (b"", _BEGIN):
+        if start not in (b"", _LINE_START):
             raise ConfigError(f"--rejects: {self.path} exists and is not a rejects file; move it, or use another path")
         os.unlink(self.path)
 
     def add(self, source: InputSource, bad: Bad) -> None:
-        """Raises ConfigError where it can't be kept."""
+        """Append a row. Raises ConfigError if it cannot be written."""
         try:
             if self._fd is None:
                 flags = os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC
-                # The first time it must be ours alone; a later file of the same call goes on in it.
-                self._fd = os.open(self.path, flags | (0 if self._is_made else os.O_EXCL), 0o600)
+                # The first open must create the file. Later inputs of the same command append to it.
+                self._fd = os.open(self.path, flags | (0 if self._is_created else os.O_EXCL), 0o600)
                 os.fchmod(self._fd, 0o600)
-                self._is_made = True
+                self._is_created = True
             record = memoryview(bad.record(source.shown, source.encoding, source.errors))
             while record:
                 record = record[os.write(self._fd, record) :]
@@ -63,7 +65,7 @@ class Rejects:
             ) from error
 
     def close(self) -> None:
-        """Until the next row."""
+        """Close the file. The next `add` opens it again."""
         if self._fd is not None:
             with suppress(OSError):
                 os.close(self._fd)

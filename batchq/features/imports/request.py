@@ -1,4 +1,4 @@
-"""What an import was asked to do, by the command or by `App.import_file`."""
+"""The options of an import, from the command or from `App.import_file`."""
 
 from __future__ import annotations
 

@@ -82,7 +82,7 @@ class Observer(Protocol):
 class _InFlight(NamedTuple):
     queue: str
     jobs: list[NewJob]
-    mark: IdempotencyKey
+    key: IdempotencyKey
     sent: Sent[Results]
 
 
@@ -92,7 +92,7 @@ class ChunkSender:
 
     #: None in a dry run.
     producer: Producer | None
-    lane: str
+    stream_id: str
     counts: RowCounts
     observer: Observer
     patience_s: float
@@ -116,17 +116,17 @@ class ChunkSender:
         """Send one chunk, which `finish` must follow. Each queue has its own idempotency keys, so all use the same."""
         self._chunk = chunk
         parts = self._label(chunk)
-        self.persist(lambda: self.observer.sending(list(parts)))
-        mark = IdempotencyKey(self.lane, self.counts.chunks + 1)
+        self.retry_store_call(lambda: self.observer.sending(list(parts)))
+        key = IdempotencyKey(self.stream_id, self.counts.chunks + 1)
         if len(parts) == 1:
             [(queue, jobs)] = parts.items()
             if self.producer is not None and not self.max_pending(queue):
-                sent = self.producer.write_ahead(queue, jobs, mark)
+                sent = self.producer.write_ahead(queue, jobs, key)
                 if sent is not None:
-                    self._in_flight = _InFlight(queue, jobs, mark, sent)
+                    self._in_flight = _InFlight(queue, jobs, key, sent)
                     return
         for queue, jobs in parts.items():
-            self._enqueue(queue, jobs, mark)
+            self._enqueue(queue, jobs, key)
         self._count_chunk()
 
     def finish(self) -> dict[int, Bad]:
@@ -146,7 +146,7 @@ class ChunkSender:
                 self._count(call.jobs, call.sent.answer())
                 self.counts.chunks += 1
 
-    def persist(self, call: Callable[[], T]) -> T:
+    def retry_store_call(self, call: Callable[[], T]) -> T:
         """Repeat a call while the store is unavailable or full, for up to `patience_s`."""
         deadline = 0.0
         while True:
@@ -199,7 +199,7 @@ class ChunkSender:
         else:
             counts.earlier += len(codes)
 
-    def _enqueue(self, queue: str, jobs: list[NewJob], mark: IdempotencyKey, sent: Sent[Results] | None = None) -> None:
+    def _enqueue(self, queue: str, jobs: list[NewJob], key: IdempotencyKey, sent: Sent[Results] | None = None) -> None:
         producer, limit = self.producer, self.max_pending(queue)
         if producer is None:
             self.counts.enqueued += len(jobs)
@@ -209,16 +209,16 @@ class ChunkSender:
             nonlocal sent
             reply, sent = sent, None
             # The input file is already a durable copy, so an import waits for the store instead of spooling.
-            return producer.write(queue, jobs, mark, max_pending=limit, sent=reply, may_spool=False)
+            return producer.write(queue, jobs, key, max_pending=limit, sent=reply, may_spool=False)
 
         results = producer.retry_while_full(
-            lambda: self.persist(write),
+            lambda: self.retry_store_call(write),
             when_full=math.inf,
             on_full=lambda full: self.observer.full(queue, limit),
             pauses_s=(FULL_PAUSE_S, FULL_PAUSE_S),
         )
         assert results is not None
-        self.persist(lambda: self._count(jobs, results))
+        self.retry_store_call(lambda: self._count(jobs, results))
 
 
 def run(rows: Iterator[Row | Bad], build: Build, sender: ChunkSender, *, strict: bool) -> None:

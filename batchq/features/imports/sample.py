@@ -52,7 +52,7 @@ class Sample:
                 yield row.line, str(error)
 
     def check(self, build: Build, notes: list[str]) -> None:
-        """Raise Refused if most rows are rejected, because the file is then probably being misread."""
+        """Raise InputRefused if most rows are rejected, because the file is then probably being misread."""
         rejected = [(line, reason) for line, reason in self._built(build) if isinstance(reason, str)]
         if len(rejected) >= MIN_REJECTED and 2 * len(rejected) > len(self.rows):
             line, reason = rejected[0]

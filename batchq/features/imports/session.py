@@ -38,7 +38,7 @@ from batchq.features.imports.rejects import Rejects
 from batchq.features.imports.request import Options
 from batchq.features.imports.run import ChunkSender
 from batchq.features.imports.sample import Sample
-from batchq.features.imports.state import READER, ImportState, Memory, StateFile, default_folder, stream_lane
+from batchq.features.imports.state import READER, ImportState, LockedState, StateFile, default_folder, random_stream_id
 from batchq.features.imports.tables import FAILED_COLUMNS
 from batchq.features.imports.tracker import Cancelled, ImportTracker
 from batchq.handler import call_by_name
@@ -72,12 +72,12 @@ class ImportSession:
     """Imports files one after the other. Raises ConfigError for a file that is refused before its first row."""
 
     def __init__(
-        self, producer: Producer, options: Options, watch: ImportListener, rejects: str | bool = False
+        self, producer: Producer, options: Options, listener: ImportListener, rejects: str | bool = False
     ) -> None:
         """`rejects` is the path of one rejects file for all inputs, or True for one beside each."""
         self._producer = producer
         self._options = options
-        self._watch = watch
+        self._watch = listener
         self._rejects = Rejects(rejects) if isinstance(rejects, str) else rejects
         #: The totals of each queue when its import began.
         self.baseline: dict[str, dict[str, int]] = {}
@@ -85,7 +85,7 @@ class ImportSession:
         # Check the callback before any file is read.
         self._callback("")
         if options.job is not None and len(producer.registry) and not (self._handler or options.envelope):
-            watch.warn(f"this app has no handler {options.job!r:.100}, so another app must serve its queue")
+            listener.warn(f"this app has no handler {options.job!r:.100}, so another app must serve its queue")
 
     def _use(self, registry: Registry) -> None:
         """Take the handlers for the next file from this registry."""
@@ -121,29 +121,29 @@ class ImportSession:
                 source, opened.facts, summary, self._watch, None if options.dry_run else producer, self.baseline
             )
             sender = ChunkSender(
-                part.producer, stream_lane(), summary.counts, part, options.patience_ms / 1000, self._limit
+                part.producer, random_stream_id(), summary.counts, part, options.patience_ms / 1000, self._limit
             )
             sender.has_envelopes = options.envelope
             if not options.dry_run and input_.correction is None:
-                sender.lane, part.memory = self._identify(input_, terms)
-                if part.memory is not None:
-                    stack.callback(part.memory.close)
+                sender.stream_id, part.locked = self._identify(input_, terms)
+                if part.locked is not None:
+                    stack.callback(part.locked.close)
                     # Whether a delay can be stored must be decided alike in every run.
-                    terms = self._terms(input_, part.memory.state.began_ms)
+                    terms = self._terms(input_, part.locked.state.began_ms)
             build = self._builder(input_, terms)
             if options.dry_run:
                 summary.first_jobs = input_.sample.first_jobs(build)
                 if self._handler is not None and self._handler.validate:
-                    input_.sample.check_arguments(build, self._handler, self._wanted(source).warn)
+                    input_.sample.check_arguments(build, self._handler, self._reader_options(source).warn)
             if input_.correction is not None:
                 sender.ids = self._id_check(input_, terms, input_.correction.found.record)
                 self._correct(input_.correction, opened, build, sender, summary)
                 return
-            has_begun = part.memory is not None and part.memory.state.sent
+            has_begun = part.locked is not None and part.locked.state.sent
             if not (has_begun or options.strict or options.allow_rejects):
                 input_.sample.check(build, opened.notes)
             if not options.dry_run:
-                part.tracker = self._track(input_, terms, sender, part.memory)
+                part.tracker = self._track(input_, terms, sender, part.locked)
                 sender.ids = self._id_check(input_, terms, part.tracker.record)
             # This removes the previous run's file, so it comes after everything that can refuse the import.
             part.rejects = self._rejects_file(source, opened.section)
@@ -152,7 +152,7 @@ class ImportSession:
                 part.rejects.prepare()
             if opened.notes:
                 self._watch.say(f"{source.shown}: {listed(opened.notes, 1000)}; queue {terms.queue}")
-            summary.can_resume = part.memory is not None
+            summary.can_resume = part.locked is not None
             part.run(opened.rows, build, sender, terms.queue, strict=options.strict)
         producer.run_inline()
 
@@ -170,7 +170,7 @@ class ImportSession:
     def _id_check(self, input_: _Input, terms: JobTerms, record: ImportRecord) -> IdCheck | None:
         if terms.id_column is None or not record.job:
             return None
-        correction, warn = input_.correction, self._wanted(input_.source).warn
+        correction, warn = input_.correction, self._reader_options(input_.source).warn
         queue = terms.queue if correction is None else correction.found.queue
         return IdCheck(self._producer.store, queue, record, terms.id_prefix, warn, is_correction=correction is not None)
 
@@ -196,7 +196,7 @@ class ImportSession:
         self._use(self._producer.registry)
         try:
             correction = Correction.open(source, lambda: self._producer.store, options.decimal)
-            opened = self._read(source) if correction is None else correction.read(self._wanted(source))
+            opened = self._read(source) if correction is None else correction.read(self._reader_options(source))
         except Unreadable as error:
             # The damage is before the first row.
             opened = Opened(failing(error), [], {})
@@ -217,26 +217,26 @@ class ImportSession:
 
     def _read(self, source: InputSource) -> Opened:
         """Open the rows. An import that an earlier release started keeps its rules, so its chunks are the same."""
-        wanted = self._wanted(source)
+        reader_options = self._reader_options(source)
         may_resume = not (source.is_stream or self._options.restart) and self._producer.harness is None
         if may_resume:
             # A sheet or array has its own state, unless it is the one that is read by default.
-            chosen = wanted.sheet or wanted.json_key or ""
+            chosen = reader_options.sheet or reader_options.json_key or ""
             for section in dict.fromkeys((chosen, "")):
-                recorded = self._ledger(source, section).recorded(source.fingerprint())
+                recorded = self._state_file(source, section).recorded(source.fingerprint())
                 if recorded is not None and chosen in ("", recorded.get("sheet"), recorded.get("json_key")):
-                    wanted = wanted.resuming(recorded)
+                    reader_options = reader_options.resuming(recorded)
                     break
-        opened = open_rows(source, wanted)
-        recorded = self._ledger(source, opened.section).recorded(source.fingerprint()) if may_resume else None
+        opened = open_rows(source, reader_options)
+        recorded = self._state_file(source, opened.section).recorded(source.fingerprint()) if may_resume else None
         # An import that began without the app must continue without it, or its chunks would hold other jobs.
         if recorded is not None and not recorded.get("handler") and self._options.types != "handler":
             self._use(Registry())
-        if wanted.legacy:
+        if reader_options.legacy:
             return replace(opened, legacy=True, notes=[*opened.notes, "read as in 0.1.0, which started this import"])
         return replace(opened, facts=opened.facts | {"reader": (recorded or {}).get("reader", READER)})
 
-    def _wanted(self, source: InputSource) -> ReaderOptions:
+    def _reader_options(self, source: InputSource) -> ReaderOptions:
         # Counted by their first word, so that many warnings of one kind do not hide another kind.
         warnings: Counter[str] = Counter()
 
@@ -247,8 +247,8 @@ class ImportSession:
                 last = " Further warnings like this are not shown." if warnings[kind] == MAX_REPORTED else ""
                 self._watch.warn(f"{source.shown}: {message}{last}")
 
-        wanted = self._options.for_readers(self._producer.settings.max_payload_bytes, warn)
-        return wanted if wanted.types is None else replace(wanted, handler_types=self._types)
+        reader_options = self._options.for_readers(self._producer.settings.max_payload_bytes, warn)
+        return reader_options if reader_options.types is None else replace(reader_options, handler_types=self._types)
 
     def _types(self, names: Sequence[str], positional: bool) -> dict[str, str]:
         """Return the type of each column. --types can name a column or its parameter."""
@@ -319,7 +319,7 @@ class ImportSession:
             return without_newer_keys(enveloped(terms))
         return without_order_keys(enveloped(terms)) if input_.opened.facts.get("reader") == 2 else enveloped(terms)
 
-    # -- what is kept of the run
+    # -- the rejects file, the state file and the store's record
 
     def _rejects_file(self, source: InputSource, section: str) -> Rejects | None:
         if isinstance(self._rejects, Rejects):
@@ -337,7 +337,7 @@ class ImportSession:
         name = utf8(os.path.realpath(source.path) if name is None else f"name:{name}")
         return f"{name} [{utf8(section)}]" if section else name
 
-    def _ledger(self, source: InputSource, section: str) -> StateFile:
+    def _state_file(self, source: InputSource, section: str) -> StateFile:
         settings, options = self._producer.settings, self._options
         url = settings.store_url
         # The password is left out, because it may change.
@@ -345,12 +345,12 @@ class ImportSession:
         folder = options.state_dir or default_folder(settings)
         return StateFile(folder, self._name(source, section), options.job or "", utf8(store))
 
-    def _identify(self, input_: _Input, terms: JobTerms) -> tuple[str, Memory | None]:
+    def _identify(self, input_: _Input, terms: JobTerms) -> tuple[str, LockedState | None]:
         """Return the stream of idempotency keys, and the locked state. Raises ConfigError if it cannot be resumed."""
         source, section, options = input_.source, input_.opened.section, self._options
         if source.is_stream:
             self._watch.say(f"{source.shown} is a stream, so this import cannot be resumed if it is interrupted")
-            return stream_lane(), None
+            return random_stream_id(), None
         facts = input_.opened.facts | {
             "v": 1,
             "job": terms.job,
@@ -375,16 +375,16 @@ class ImportSession:
             # The store of a test is in memory, so no state may outlive it.
             nonce = random_name() if options.restart else ""
             return ImportState(self._name(source, section), source.fingerprint(), facts, nonce).lane, None
-        memory = self._ledger(source, section).begin(
+        locked = self._state_file(source, section).begin(
             source.fingerprint(),
             facts,
             restart=options.restart,
             mark_ttl_ms=self._producer.settings.mark_ttl_ms,
             shown=source.shown,
         )
-        return memory.state.lane, memory
+        return locked.state.lane, locked
 
-    def _track(self, input_: _Input, terms: JobTerms, sender: ChunkSender, memory: Memory | None) -> ImportTracker:
+    def _track(self, input_: _Input, terms: JobTerms, sender: ChunkSender, locked: LockedState | None) -> ImportTracker:
         source, opened, options = input_.source, input_.opened, self._options
         facts: dict[str, Any] = opened.facts
         kind = {"json": "json", "ndjson": "json", "parquet": "parquet"}.get(facts.get("format", ""), "text")
@@ -403,7 +403,7 @@ class ImportSession:
             id_prefix=None if terms.id_column is None else terms.id_prefix,
         )
         sender.file = os.path.basename(name)
-        was_finished = memory is not None and memory.was_finished
+        was_finished = locked is not None and locked.was_finished
 
         def callback(batch_id: str) -> bytes:
             return b"" if was_finished else self._callback(batch_id, sender.file)
@@ -411,12 +411,14 @@ class ImportSession:
         tracker = ImportTracker(self._producer.store, record, sender.file, callback)
         queues = None if options.envelope else [terms.queue]
         try:
-            sender.persist(lambda: tracker.identify(sender.lane, queues, self._producer.settings.mark_ttl_ms))
+            sender.retry_store_call(
+                lambda: tracker.identify(sender.stream_id, queues, self._producer.settings.mark_ttl_ms)
+            )
         except Cancelled:
             raise InputRefused(
                 "This import was cancelled. --restart would enqueue every row, including those that have run."
             ) from None
-        if memory is not None and memory.state.sent and not tracker.is_resumed:
+        if locked is not None and locked.state.sent and not tracker.is_resumed:
             self._watch.say(f"{source.shown}: the jobs of the earlier run are in no batch, so they count as skipped")
         sender.batch = tracker.id
         return tracker

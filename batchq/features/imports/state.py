@@ -1,7 +1,8 @@
-"""The identity of an import and what is remembered of it, in a small file beside the spool: the same command goes on.
+"""The local state file of an import, which lets the same command resume it.
 
-Whether a chunk is in says the store alone, by its mark. This file says which import a command means: it finds a file
-that has changed, options that have changed, a second importer at work, and marks that may be forgotten by now.
+Only the store knows whether a chunk is enqueued, from its idempotency key. The state file identifies the import that a
+command refers to. It detects a changed file, changed options, a second importer, and idempotency keys that may have
+expired.
 """
 
 from __future__ import annotations
@@ -20,11 +21,11 @@ from batchq.core.json import orjson
 from batchq.errors import ConfigError
 from batchq.job import random_name
 
-#: The state of an import that nobody has touched for so long goes.
-FORGET_S = 60 * 86_400
-#: Between two writes while it runs.
+#: State files are deleted after they have been unused for this long.
+MAX_UNUSED_S = 60 * 86_400
+#: The time between writes of the state file during an import.
 WRITE_S = 0.5
-#: The last note may be this much younger than the last mark.
+#: How much later the state file may be written than the last idempotency key.
 SLACK_MS = 3_600_000
 #: The version of the rules for accepting rows, stored as the option "reader". 0.1.0 stored none, and 0.2.0 stored 2.
 READER = 3
@@ -32,45 +33,45 @@ READER = 3
 
 @dataclass(slots=True)
 class ImportState:
-    """What the file holds."""
+    """The content of a state file. The field names are its JSON keys."""
 
-    #: The path, or the name that was given.
+    #: The path of the input, or the value of --name.
     source: str
-    #: Of the content, see Source.fingerprint.
+    #: The size and hash of the input. See `InputSource.fingerprint`.
     content: dict[str, object]
-    #: Everything that says what rows become and where chunks end.
+    #: Every option that affects the jobs or the chunk boundaries.
     options: dict[str, object]
-    #: Drawn anew by --restart.
+    #: A random value that --restart replaces, so that the import gets new idempotency keys.
     nonce: str = ""
     began_ms: int = 0
     updated_ms: int = 0
-    #: Something was sent.
+    #: Whether a chunk may have been enqueued.
     sent: bool = False
-    #: Its last row was read.
+    #: Whether the last row was read.
     finished: bool = False
-    #: So many were rejected.
+    #: The number of rejected rows.
     rejected: int = 0
-    #: How far this run is, for those who look: rows, and bytes of the file.
+    #: The progress for `batchq imports`: the rows and the bytes that this run has read.
     rows: int = 0
     read: int = 0
-    #: The totals of the queues when it began.
+    #: The totals of each queue when the import began.
     baseline: dict[str, dict[str, int]] = field(default_factory=dict)
 
     @property
     def lane(self) -> str:
-        """Names this import for ever: the same file, store and options give the same lane."""
+        """The stream id of the idempotency keys. The same file and options always give the same id."""
         options = {name: value for name, value in self.options.items() if name != "reader"}
         return "import-" + _hash([self.source, self.content, options, self.nonce])
 
 
-def stream_lane() -> str:
-    """For an input that can't be read a second time."""
+def random_stream_id() -> str:
+    """Return a random stream id for the idempotency keys of an input that cannot be read again."""
     return "import-" + random_name(16) + random_name(16)
 
 
-def import_id(lane: str, generation: int = 0) -> str:
+def import_id(stream_id: str, generation: int = 0) -> str:
     """Return the id of an import's batch. It is short, because the store keeps it for every job."""
-    return "import-" + _hash([lane, generation])[:12]
+    return "import-" + _hash([stream_id, generation])[:12]
 
 
 def _hash(value: object) -> str:
@@ -78,12 +79,12 @@ def _hash(value: object) -> str:
 
 
 def default_folder(settings: Settings) -> str:
-    """Where imports are remembered unless somebody says otherwise: beside the spool."""
+    """Return the default folder for state files, which is beside the spool."""
     return f"{settings.own_spool.rstrip('/')}.imports"
 
 
 class StateFile:
-    """The place of one import's state on this host."""
+    """The state file of one import on this host."""
 
     def __init__(self, folder: str, source: str, job: str, store: str) -> None:
         self._folder = folder
@@ -103,10 +104,13 @@ class StateFile:
         restart: bool,
         mark_ttl_ms: int,
         shown: str,
-    ) -> Memory:
-        """Goes on with the import that was begun here, or begins one. Raises ConfigError where the folder can't be
-        used, where another process is at it, and where the earlier import is another one or too old."""
-        lock = self._take(shown)
+    ) -> LockedState:
+        """Lock the state file, and resume its import or start a new one.
+
+        Raises ConfigError if the folder is unusable, if another process holds the lock, or if the earlier import
+        differs from this one or is too old.
+        """
+        lock = self._acquire_lock(shown)
         try:
             before = self._read()
             now = SYSTEM.now_us() // 1000
@@ -115,15 +119,15 @@ class StateFile:
                 fresh.nonce = random_name(16)
             elif before is not None:
                 fresh.nonce = before.nonce
-                if before.sent and _goes_on(before, fresh, mark_ttl_ms, shown):
-                    return Memory(before, self._path, lock, was_finished=before.finished)
-            return Memory(fresh, self._path, lock, was_finished=False)
+                if before.sent and _should_resume(before, fresh, mark_ttl_ms, shown):
+                    return LockedState(before, self._path, lock, was_finished=before.finished)
+            return LockedState(fresh, self._path, lock, was_finished=False)
         except BaseException:
             os.close(lock)
             raise
 
-    def _take(self, shown: str) -> int:
-        """The lock of this import: a descriptor."""
+    def _acquire_lock(self, shown: str) -> int:
+        """Lock the import, and return the descriptor of the lock file."""
         try:
             os.makedirs(self._folder, mode=0o700, exist_ok=True)
             lock = os.open(self._path + ".lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
@@ -136,9 +140,9 @@ class StateFile:
         except OSError:
             os.close(lock)
             raise ConfigError(f"{shown}: another process is importing this file. Wait for it to finish.") from None
-        # Its age says when it was last in use.
+        # The modification time keeps the lock file from being deleted as unused.
         os.utime(lock)
-        self._tidy()
+        self._delete_unused()
         return lock
 
     def _read(self) -> ImportState | None:
@@ -154,16 +158,16 @@ class StateFile:
                 "rows that were already imported may be enqueued again."
             ) from error
 
-    def _tidy(self) -> None:
-        """Removes what nobody has touched for long."""
-        oldest = SYSTEM.now_us() / 1e6 - FORGET_S
+    def _delete_unused(self) -> None:
+        """Delete the state files that have been unused for MAX_UNUSED_S."""
+        oldest = SYSTEM.now_us() / 1e6 - MAX_UNUSED_S
         with suppress(OSError):
             for entry in os.scandir(self._folder):
                 if entry.name.endswith((".json", ".json.lock", ".json.new")) and entry.stat().st_mtime < oldest:
                     os.unlink(entry.path)
 
 
-def _goes_on(before: ImportState, now: ImportState, mark_ttl_ms: int, shown: str) -> bool:
+def _should_resume(before: ImportState, now: ImportState, mark_ttl_ms: int, shown: str) -> bool:
     """Return True to resume the earlier import and False to start a new one. Raises ConfigError if neither is safe."""
     same_content = before.content == now.content
     names = sorted(name for name in before.options | now.options if before.options.get(name) != now.options.get(name))
@@ -193,27 +197,27 @@ def _goes_on(before: ImportState, now: ImportState, mark_ttl_ms: int, shown: str
     raise ConfigError(f"{shown}: {problem} --restart would enqueue every row, including those already imported.")
 
 
-class Memory:
-    """The state of the import under way, kept on the disk. Nobody else has it at this time."""
+class LockedState:
+    """The state of the running import. This process holds its lock, and saves it to the state file."""
 
     def __init__(self, state: ImportState, path: str, lock: int, *, was_finished: bool) -> None:
         self.state = state
-        #: An earlier run had come to the end.
+        #: Whether an earlier run read the whole file.
         self.was_finished = was_finished
         self._path = path
         self._lock = lock
-        self._written = 0.0
+        self._written_at = 0.0
 
     def sending(self) -> None:
-        """A chunk is about to be sent. The first one is noted before: from then on this import is under way."""
+        """Record, before the first chunk is sent, that the import has started."""
         if not self.state.sent:
             self.state.sent = True
             self._write(flush=True)
 
-    def note(self, rows: int, read: int, rejected: int) -> None:
-        """So far, when it is time."""
+    def record_progress(self, rows: int, read: int, rejected: int) -> None:
+        """Record the progress, and save it at most every WRITE_S."""
         self.state.rows, self.state.read, self.state.rejected = rows, read, rejected
-        if self.state.sent and not self.was_finished and time.monotonic() - self._written >= WRITE_S:
+        if self.state.sent and not self.was_finished and time.monotonic() - self._written_at >= WRITE_S:
             self._write()
 
     def end(self, *, finished: bool, rejected: int, has_jobs: bool) -> None:
@@ -224,8 +228,8 @@ class Memory:
             self._write(flush=True)
 
     def _write(self, *, flush: bool = False) -> None:
-        """Raises ConfigError."""
-        self._written = time.monotonic()
+        """Replace the state file atomically. Raises ConfigError."""
+        self._written_at = time.monotonic()
         self.state.updated_ms = SYSTEM.now_us() // 1000
         try:
             fd = os.open(self._path + ".new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)

@@ -70,10 +70,10 @@ class ImportTracker:
         self._stored_bytes = 0
         self._save_at = 0.0
 
-    def identify(self, lane: str, queues: Sequence[str] | None, mark_ttl_ms: int) -> None:
+    def identify(self, stream_id: str, queues: Sequence[str] | None, mark_ttl_ms: int) -> None:
         """Choose the id, and continue the record of an earlier run. Raises Cancelled."""
         for generation in count():
-            self.id = import_id(lane, generation)
+            self.id = import_id(stream_id, generation)
             found = find_import(self._store, self.id, queues)
             if found is None:
                 return

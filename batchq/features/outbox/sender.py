@@ -28,7 +28,7 @@ PAUSE_S = 5.0
 
 #: Idempotency keys that are ready for use. A store remembers the highest call number of each stream for days, so a
 #: stream for every job would fill it. A stream continues once its previous call is stored, and is otherwise abandoned.
-_next_marks: PerProcess[deque[IdempotencyKey]] = PerProcess(partial(deque, maxlen=1000))
+_next_keys: PerProcess[deque[IdempotencyKey]] = PerProcess(partial(deque, maxlen=1000))
 _paused_until: WeakKeyDictionary[Producer, float] = WeakKeyDictionary()
 _logged = PerProcess(partial(log.Throttle, 60.0))
 
@@ -49,7 +49,7 @@ def prepare(deferred: DeferredJob[Any]) -> OutboxEntry:
 
     producer, queue = deferred.producer, deferred.ref.queue
     try:
-        mark = _next_marks.get().pop()
+        mark = _next_keys.get().pop()
     except IndexError:
         mark = IdempotencyKey(f"outbox-{random_name(16)}{random_name(16)}", 1)
     now_us = producer.clock.now_us()
@@ -187,7 +187,7 @@ class _Page:
             self._transfer.record(self._table)
             for entry in self._entries:
                 if entry.row.call_key in stored:
-                    _next_marks.get().append(entry.mark._replace(call=entry.mark.call + 1))
+                    _next_keys.get().append(entry.mark._replace(call=entry.mark.call + 1))
 
     @contextmanager
     def _database_errors(self) -> Iterator[None]:

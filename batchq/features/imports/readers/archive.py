@@ -33,7 +33,7 @@ class _BoundedFile(io.FileIO):
 
 
 def open_archive(file: BinaryIO, size: int) -> zipfile.ZipFile:
-    """Open an archive of `size` bytes. Raises Refused if it is damaged or exceeds a limit."""
+    """Open an archive of `size` bytes. Raises InputRefused if it is damaged or exceeds a limit."""
     try:
         archive = zipfile.ZipFile(_BoundedFile(file.fileno(), closefd=False))
     except _ERRORS as error:
@@ -55,7 +55,7 @@ def open_archive(file: BinaryIO, size: int) -> zipfile.ZipFile:
 
 
 def only_table(archive: zipfile.ZipFile) -> zipfile.ZipInfo:
-    """Return the only data file, ignoring hidden files and documentation. Raises Refused."""
+    """Return the only data file, ignoring hidden files and documentation. Raises InputRefused."""
     if "mimetype" in archive.namelist():
         raise InputRefused("OpenDocument files are not supported. Save the sheet as xlsx or CSV.")
     files = [

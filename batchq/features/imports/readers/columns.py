@@ -12,7 +12,7 @@ from batchq.features.imports.readers.rows import InputRefused, listed, shorten
 
 
 def check_names(names: Sequence[str], ignored: Container[int] = ()) -> list[str]:
-    """Return the stripped names, except at the `ignored` positions. Raises Refused for missing or duplicate ones."""
+    """Return the stripped names, except at `ignored` positions. Raises InputRefused for missing or duplicate ones."""
     clean = {place: name.strip() for place, name in enumerate(names) if place not in ignored}
     faults = [f"column {place + 1} has no name" for place, name in clean.items() if not name]
     places: dict[str, list[int]] = {}
@@ -33,7 +33,7 @@ def check_names(names: Sequence[str], ignored: Container[int] = ()) -> list[str]
 
 
 def read_types(text: str) -> dict[str, str]:
-    """Parse `col:int,other:float?`. Raises Refused."""
+    """Parse `col:int,other:float?`. Raises InputRefused."""
     out: dict[str, str] = {}
     pending = ""
     for part in text.split(","):
@@ -54,21 +54,21 @@ def read_types(text: str) -> dict[str, str]:
 
 
 class Converters:
-    """Converts the typed columns. Raises Refused if one is missing, or ambiguous in the sample."""
+    """Converts the typed columns. Raises InputRefused if one is missing, or ambiguous in the sample."""
 
     def __init__(
         self,
         types: dict[str, str],
         names: list[str],
         sample: Sequence[list[str]],
-        wanted: ReaderOptions,
+        options: ReaderOptions,
         delimiter: str,
         *,
         converts_str: bool = False,
     ) -> None:
         #: The position, name and converter of each typed column, and whether it is optional.
         self.columns: list[tuple[int, str, Cell, bool]] = []
-        self._reads_null_words = wanted.is_current
+        self._reads_null_words = options.is_current
         #: The style of each column that is not in the standard spelling.
         self.facts: dict[str, str | None] = {}
         regional: dict[str, Regional] = {}
@@ -79,11 +79,13 @@ class Converters:
                 raise InputRefused(f"--types: there is no column {shorten(name)!r}. The columns are {listed(names)}.")
             if types[name] == "str" and not converts_str:
                 continue
-            style = wanted.spellings.get(name)
+            style = options.spellings.get(name)
             read, column = (
                 (STANDARD[kind], None)
-                if wanted.legacy and kind in STANDARD
-                else converter(kind, wanted.decimal or style, wanted.date_order or style, is_current=wanted.is_current)
+                if options.legacy and kind in STANDARD
+                else converter(
+                    kind, options.decimal or style, options.date_order or style, is_current=options.is_current
+                )
             )
             place = names.index(name)
             self.columns.append((place, name, read, types[name].endswith("?")))

@@ -1,7 +1,8 @@
-"""Compressed input, recognised by its first bytes whatever the file is called: gzip, bzip2, xz, zstd.
+"""Decompresses gzip, bzip2, xz and zstd. The format is detected from the first bytes, not from the file name.
 
-All members are read. What is cut off, damaged, or followed by something else ends in `Unreadable`, after everything
-that came out whole was handed on. A block that unpacks to gigabytes comes out in pieces.
+All members of a file are read. Truncated data, damaged data and trailing bytes raise `Unreadable`, after the data that
+was decompressed before them has been yielded. The output comes in pieces of bounded size, whatever the compression
+ratio.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from typing import Protocol
 
 from batchq.features.imports.readers.rows import InputRefused, Unreadable
 
-#: The most that one step unpacks.
-PIECE = 256 << 10
+#: The maximum size of one piece of output.
+MAX_PIECE_BYTES = 256 << 10
 
-#: First bytes -> what it is.
+#: The compression formats, by their first bytes.
 _MAGIC = {
     b"\x1f\x8b": "gzip",
     b"BZh": "bzip2",
     b"\xfd7zXZ\x00": "xz",
     b"\x28\xb5\x2f\xfd": "zstd",
 }
-#: First bytes of what is no text, and what it is.
-_FOREIGN = {
+#: Descriptions of the binary formats that are refused, by their first bytes.
+_UNSUPPORTED = {
     b"PK\x03\x04": "a compressed zip or xlsx file",
     b"PAR1\x15": "a compressed Parquet file",
     b"SQLite format 3\x00": "an SQLite database",
@@ -33,12 +34,12 @@ _FOREIGN = {
     b"%PDF-": "a PDF",
     b"\xd0\xcf\x11\xe0": "an xls file or an encrypted workbook",
 }
-#: Bytes that are enough to tell.
-LOOK = 16
+#: The number of bytes that detection needs.
+MAGIC_BYTES = 16
 
 
 class Decoder(Protocol):
-    """One member's decoder, as bz2 and lzma have it."""
+    """The decoder of one member, with the interface of bz2, lzma and zstd."""
 
     @property
     def eof(self) -> bool: ...
@@ -50,15 +51,15 @@ class Decoder(Protocol):
 
 
 def kind_of(head: bytes) -> str:
-    """gzip, bzip2, xz, zstd, or "" for plain. Raises Refused for what is no text at all."""
-    for magic, name in _FOREIGN.items():
+    """Return gzip, bzip2, xz, zstd, or "" if not compressed. Raises InputRefused for other binary formats."""
+    for magic, name in _UNSUPPORTED.items():
         if head.startswith(magic):
             raise InputRefused(f"Cannot import {name}. Unpack it, or export it as CSV or NDJSON.")
     if head[257:265] in (b"ustar\x0000", b"ustar  \0"):
         raise InputRefused("Cannot import a tar archive. Unpack it first.")
     for magic, name in _MAGIC.items():
         if head.startswith(magic):
-            # A CSV may begin with the letters BZh: the next byte is a digit, then a block's or the end's mark.
+            # A CSV file may start with BZh. In bzip2, a digit and a block or end marker follow.
             if name == "bzip2" and head[4:10] not in (b"1AY&SY", b"\x17rE8P\x90"):
                 continue
             return name
@@ -66,48 +67,51 @@ def kind_of(head: bytes) -> str:
 
 
 def unpacked(blocks: Iterator[bytes], kind: str) -> Iterator[bytes]:
-    """The plain bytes. Raises Unreadable where the input is damaged or ends too soon, Refused without the library."""
-    make, library_error = _library(kind)
+    """Yield the decompressed bytes.
+
+    Raises Unreadable if the input is damaged or truncated, and InputRefused if the library is missing.
+    """
+    new_decoder, library_error = _library(kind)
     decoder: Decoder | None = None
     members = 0
-    fresh = False
+    is_member_start = False
     for block in blocks:
         data = block
-        while data or (decoder is not None and not decoder.eof and _hungry(decoder)):
+        while data or (decoder is not None and not decoder.eof and _has_output(decoder)):
             if decoder is None:
-                # Zeros between and behind members are padding: of tapes for gzip, by its format for xz.
+                # Zeros after a member are padding. Tape tools add them to gzip, and the xz format allows them.
                 data = data.lstrip(b"\0") if members and kind in ("gzip", "xz") else data
                 if not data:
                     break
-                decoder, members = make(), members + 1
-                fresh = True
+                decoder, members = new_decoder(), members + 1
+                is_member_start = True
             try:
-                out = decoder.decompress(data, PIECE)
+                out = decoder.decompress(data, MAX_PIECE_BYTES)
             except (library_error, OSError, EOFError, ValueError) as error:
-                if members > 1 and fresh:
+                if members > 1 and is_member_start:
                     raise Unreadable(f"unexpected bytes follow the {kind} data") from error
-                raise Unreadable(f"the {kind} data is damaged ({_words(error)})") from error
+                raise Unreadable(f"the {kind} data is damaged ({_error_text(error)})") from error
             data = b""
             if out:
                 yield out
-                fresh = False
+                is_member_start = False
             if decoder.eof:
                 data, decoder = decoder.unused_data, None
     if decoder is not None:
         raise Unreadable(f"the {kind} data ends in the middle: the file was cut off")
 
 
-def _hungry(decoder: Decoder) -> bool:
-    """It can go on without more input."""
+def _has_output(decoder: Decoder) -> bool:
+    """Whether the decoder can return more output without more input."""
     return not getattr(decoder, "needs_input", True)
 
 
-def _words(error: Exception) -> str:
+def _error_text(error: Exception) -> str:
     return str(error).splitlines()[0][:120] if str(error) else type(error).__name__
 
 
 class _Gzip:
-    """zlib's decompressobj, under the names of the others."""
+    """Adapts zlib's decompressobj to the `Decoder` interface."""
 
     def __init__(self) -> None:
         self._inner = zlib.decompressobj(wbits=31)
@@ -127,7 +131,7 @@ class _Gzip:
 
     def decompress(self, data: bytes, max_length: int = -1, /) -> bytes:
         out = self._inner.decompress(self._inner.unconsumed_tail + data, max_length)
-        # As much as was allowed: there may be more inside, though all input is taken.
+        # If the output reached the limit, more may be buffered although all input is consumed.
         self._full = len(out) == max_length
         return out
 

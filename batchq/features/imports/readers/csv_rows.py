@@ -14,7 +14,7 @@ from itertools import islice
 from batchq.features.imports.readers.dialect import DELIMITERS, Dialect, check_quotes, detect_dialect
 from batchq.features.imports.readers.json_rows import too_long
 from batchq.features.imports.readers.layout import check_one_column
-from batchq.features.imports.readers.lines import Long, split_lines
+from batchq.features.imports.readers.lines import LongLine, split_lines
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import RAW_MAX, Bad, InputRefused, Opened, Row
 from batchq.features.imports.readers.source import InputSource
@@ -33,26 +33,28 @@ _EQUALS = ord("=")
 _TEXT_FORMULA = re.compile(r'="([^"]*)"')
 
 
-def open_csv(source: InputSource, wanted: ReaderOptions, default_delimiter: str) -> Opened:
-    """Decide the dialect and the columns. Raises Refused."""
+def open_csv(source: InputSource, options: ReaderOptions, default_delimiter: str) -> Opened:
+    """Decide the dialect and the columns. Raises InputRefused."""
     # The limit is global. Longer records are caught before the csv module sees them.
-    csv.field_size_limit(max(csv.field_size_limit(), 2 * wanted.limit))
+    csv.field_size_limit(max(csv.field_size_limit(), 2 * options.limit))
     sample: list[list[str]] = []
-    if wanted.legacy:
-        dialect = Dialect(wanted.delimiter or default_delimiter, '"' if wanted.quote is None else wanted.quote)
+    if options.legacy:
+        dialect = Dialect(options.delimiter or default_delimiter, '"' if options.quote is None else options.quote)
     else:
-        lines = _sample_lines(source, wanted.skip_lines or 0)
-        dialect = detect_dialect(lines, wanted, default_delimiter) if wanted.is_current else _recorded_dialect(wanted)
+        lines = _sample_lines(source, options.skip_lines or 0)
+        dialect = (
+            detect_dialect(lines, options, default_delimiter) if options.is_current else _recorded_dialect(options)
+        )
         records = list(dialect.records(lines))
-        if wanted.quote is None:
+        if options.quote is None:
             check_quotes(lines, records, dialect)
-        sample = [record.cells for record in records[wanted.has_header :]]
-        if wanted.is_current:
+        sample = [record.cells for record in records[options.has_header :]]
+        if options.is_current:
             sample = list(map(_without_formulas, sample))
-    rows = CsvRows(source.blocks(), dialect, wanted, sample, source.encoding, source.written_in)
+    rows = CsvRows(source.blocks(), dialect, options, sample, source.encoding, source.original_encoding)
     table = rows.table
-    if wanted.is_current and table.width == 1 and wanted.has_header and wanted.delimiter is None:
-        check_one_column(records[0].cells[0] if records else "", records[1:], wanted)
+    if options.is_current and table.width == 1 and options.has_header and options.delimiter is None:
+        check_one_column(records[0].cells[0] if records else "", records[1:], options)
     facts = table.facts | {"delimiter": dialect.delimiter, "quote": dialect.quote}
     delimiter = DELIMITERS.get(dialect.delimiter, repr(dialect.delimiter))
     notes = [f"delimiter {delimiter}", f"quote {dialect.quote or 'none'}"]
@@ -60,7 +62,7 @@ def open_csv(source: InputSource, wanted: ReaderOptions, default_delimiter: str)
         if getattr(dialect, name):
             facts[name] = True
             notes.append(note)
-    if wanted.short_rows:
+    if options.short_rows:
         facts["short_rows"] = True
     if dialect.skip_lines:
         facts["skip_lines"] = dialect.skip_lines
@@ -68,15 +70,15 @@ def open_csv(source: InputSource, wanted: ReaderOptions, default_delimiter: str)
     return Opened(iter(rows), notes + table.notes, facts, table.names, table.positional)
 
 
-def _recorded_dialect(wanted: ReaderOptions) -> Dialect:
+def _recorded_dialect(options: ReaderOptions) -> Dialect:
     """Return the dialect that 0.2.0 chose for the import that is resumed."""
-    recorded = wanted.recorded or {}
+    recorded = options.recorded or {}
     return Dialect(
-        wanted.delimiter or ",",
-        recorded.get("quote", '"') if wanted.quote is None else wanted.quote,
+        options.delimiter or ",",
+        recorded.get("quote", '"') if options.quote is None else options.quote,
         recorded.get("skip_spaces", False),
-        wanted.skip_lines or recorded.get("skip_lines", 0),
-        escape=wanted.escape == "backslash",
+        options.skip_lines or recorded.get("skip_lines", 0),
+        escape=options.escape == "backslash",
     )
 
 
@@ -97,26 +99,26 @@ def _sample_lines(source: InputSource, skip: int) -> list[str]:
     return [line.decode(source.encoding, "replace") for line in lines[: skip + _SAMPLE_LINES]]
 
 
-class _TooMuch(Exception):
-    """The record under way is longer than what can become a job."""
+class _RecordTooLong(Exception):
+    """The current record is too long to become a job."""
 
 
 class _Feed:
-    """Decodes lines for csv.reader and keeps those of the record under way."""
+    """Decodes lines for csv.reader, and keeps the lines of the current record."""
 
-    def __init__(self, lines: Iterator[bytes | Long], encoding: str, written_in: str, limit: int) -> None:
+    def __init__(self, lines: Iterator[bytes | LongLine], encoding: str, original_encoding: str, limit: int) -> None:
         self._lines = lines
         self._encoding = encoding
-        self._written_in = written_in
+        self._original_encoding = original_encoding
         self._limit = limit
         #: The last physical line that was read.
         self.number = 0
         self.held: list[bytes] = []
         self._size = 0
-        #: What is wrong with the bytes of the record.
+        #: The first encoding error or NUL byte in the record, as a reason to reject it.
         self.fault = ""
-        #: The line that alone is too long.
-        self.long: Long | None = None
+        #: Set if a single line exceeds the limit.
+        self.long: LongLine | None = None
 
     def __iter__(self) -> _Feed:
         return self
@@ -124,67 +126,67 @@ class _Feed:
     def __next__(self) -> str:
         line = next(self._lines)
         self.number += 1
-        if isinstance(line, Long):
+        if isinstance(line, LongLine):
             self.long = line
-            raise _TooMuch
+            raise _RecordTooLong
         self.held.append(line)
         self._size += len(line)
         if self._size > self._limit:
-            raise _TooMuch
+            raise _RecordTooLong
         if 0 in line:
             self.fault = self.fault or f"a NUL byte in line {self.number}"
         try:
             return line.decode(self._encoding)
         except UnicodeDecodeError as error:
-            # Of a transcoded line the byte would be another one in the file.
-            byte = f"byte {error.start} of " if self._encoding == self._written_in else ""
-            self.fault = self.fault or f"invalid {self._written_in} at {byte}line {self.number}"
+            # In a transcoded line, the byte offset would not match the file.
+            byte = f"byte {error.start} of " if self._encoding == self._original_encoding else ""
+            self.fault = self.fault or f"invalid {self._original_encoding} at {byte}line {self.number}"
             return line.decode(self._encoding, "replace")
 
     def begin(self) -> None:
-        """A new record begins."""
+        """Start a new record."""
         self.held = []
         self._size = 0
         self.fault = ""
         self.long = None
 
     def skip(self, quote: bytes) -> tuple[int, bool]:
-        """Reads on to the line that closes the quotes that are open; answers its bytes, and whether there was one."""
+        """Skip to the line that closes the open quote. Return the bytes skipped, and whether that line was found."""
         size = 0
         for line in self._lines:
             self.number += 1
-            size += line.size if isinstance(line, Long) else len(line)
-            if (line.quotes if isinstance(line, Long) else line.count(quote)) % 2:
+            size += line.size if isinstance(line, LongLine) else len(line)
+            if (line.quotes if isinstance(line, LongLine) else line.count(quote)) % 2:
                 return size, True
         return size, False
 
 
 class CsvRows:
-    """The rows of one input. Reads the header immediately, and raises Refused if it is invalid."""
+    """The rows of one input. Reads the header immediately, and raises InputRefused if it is invalid."""
 
     def __init__(
         self,
         blocks: Iterator[bytes],
         dialect: Dialect,
-        wanted: ReaderOptions,
+        options: ReaderOptions,
         sample: Sequence[list[str]] = (),
         encoding: str = "utf-8",
-        written_in: str = "utf-8",
+        original_encoding: str = "utf-8",
     ) -> None:
         self._dialect = dialect
-        self._limit = wanted.limit
-        self._wanted = wanted
+        self._limit = options.limit
+        self._wanted = options
         self._quote = dialect.quote.encode(encoding)
         lines = islice(split_lines(blocks, self._limit, self._quote), dialect.skip_lines, None)
-        self._feed = _Feed(lines, encoding, written_in, self._limit)
+        self._feed = _Feed(lines, encoding, original_encoding, self._limit)
         self._feed.number = dialect.skip_lines
         self._reader = dialect.reader(self._feed)
-        header = self._read_header() if wanted.has_header else []
-        if wanted.short_rows:
-            width = len(wanted.columns or header) or max(map(len, sample), default=0)
+        header = self._read_header() if options.has_header else []
+        if options.short_rows:
+            width = len(options.columns or header) or max(map(len, sample), default=0)
             sample = [row + [""] * (width - len(row)) for row in sample]
         self.table = InputTable(
-            _without_formulas(header) if wanted.is_current else header, sample, wanted, dialect.delimiter
+            _without_formulas(header) if options.is_current else header, sample, options, dialect.delimiter
         )
 
     def _read_header(self) -> list[str]:
@@ -194,12 +196,12 @@ class CsvRows:
                 cells = next(self._reader)
             except StopIteration:
                 return []
-            except _TooMuch:
+            except _RecordTooLong:
                 raise InputRefused(
                     f"The header is longer than {self._limit} bytes. Check --delimiter, or use --no-header."
                 ) from None
             except csv.Error as error:
-                raise InputRefused(f"Invalid header: {_words(error)}. Check --quote and --skip-lines.") from error
+                raise InputRefused(f"Invalid header: {_error_text(error)}. Check --quote and --skip-lines.") from error
             if self._feed.fault:
                 raise InputRefused(f"Invalid header: {self._feed.fault}. Check --encoding.")
             if any(cell.strip() for cell in cells) or len(cells) > 1:
@@ -228,11 +230,11 @@ class CsvRows:
                 cells = next(reader)
             except StopIteration:
                 return
-            except _TooMuch:
-                yield from self._too_much(begin)
+            except _RecordTooLong:
+                yield from self._reject_too_long(begin)
                 continue
             except csv.Error as error:
-                yield from self._recover(begin, _words(error))
+                yield from self._recover(begin, _error_text(error))
                 continue
             if feed.number > begin + 1:
                 self._check_joined(begin)
@@ -251,41 +253,44 @@ class CsvRows:
                 "If they are, import them from a separate file with --quote none."
             )
 
-    # -- what is broken
+    # -- damaged records
 
-    def _recover(self, begin: int, why: str) -> Iterator[Row | Bad]:
-        """A record over some lines that the reader refuses. Most often a quote in its first line has swallowed the
-        lines behind it: where each of these is a whole row by itself, with the right number of cells, more than one,
-        only the first line is passed by. Else all of them are: they may be one field's text."""
+    def _recover(self, begin: int, reason: str) -> Iterator[Row | Bad]:
+        """Handle a record that csv.reader refuses.
+
+        Usually a stray quote in its first line has joined the following lines to it. If each of those is a complete row
+        by itself, in a table of several columns, only the first line is rejected. Otherwise all lines are rejected,
+        because they may be the text of one cell.
+        """
         lines = self._feed.held
         if not self._are_rows(lines):
-            yield Bad(begin, why, lines, begin + len(lines) - 1)
+            yield Bad(begin, reason, lines, begin + len(lines) - 1)
             return
-        yield Bad(begin, why, lines[:1])
+        yield Bad(begin, reason, lines[:1])
         for place, line in enumerate(islice(lines, 1, None), begin + 1):
-            # Again: of a million short lines there is no room for all their cells.
-            row = self.table.row(place, self._alone(line) or [], [line])
+            # Parse the line again, because keeping the cells of a million short lines would take too much memory.
+            row = self.table.row(place, self._parse_line(line) or [], [line])
             if row is not None:
                 yield row
 
     def _are_rows(self, lines: Sequence[bytes]) -> bool:
-        """Whether there are lines behind the first, each a whole row by itself."""
+        """Whether there are several lines, and each one after the first is a complete row."""
         return (
             len(lines) > 1
             and self.table.width > 1
-            and all(self._alone(line) is not None for line in islice(lines, 1, None))
+            and all(self._parse_line(line) is not None for line in islice(lines, 1, None))
         )
 
-    def _alone(self, line: bytes) -> list[str] | None:
-        """The cells of a line that is a whole row by itself, [] for a blank one; None for any other."""
+    def _parse_line(self, line: bytes) -> list[str] | None:
+        """Return the cells if the line is a complete row, [] if it is blank, and otherwise None."""
         try:
             [cells] = self._dialect.reader([line.decode(self._feed._encoding)])
         except (csv.Error, UnicodeDecodeError, ValueError):
             return None
         return cells if not cells or (len(cells) == self.table.width and b"\0" not in line) else None
 
-    def _too_much(self, begin: int) -> Iterator[Bad | Row]:
-        """A record above the limit: passed by to its end, without keeping it."""
+    def _reject_too_long(self, begin: int) -> Iterator[Bad | Row]:
+        """Reject a record that exceeds the limit, and skip to its end without keeping it in memory."""
         feed = self._feed
         held, long = feed.held, feed.long
         if long is None and self._are_rows(held):
@@ -302,8 +307,8 @@ class CsvRows:
         yield Bad(begin, reason, (head,), feed.number, size)
 
 
-def _words(error: csv.Error) -> str:
-    """What is wrong, in words of ours: those of the module are for programmers."""
+def _error_text(error: csv.Error) -> str:
+    """Return a reason for users. The messages of the csv module are written for programmers."""
     text = str(error)
     if "unexpected end of data" in text:
         return "a quote is opened and not closed"

@@ -102,7 +102,7 @@ class Dialect:
 
 
 def check_character(text: str, flag: str) -> str:
-    """Return the character given by itself or by name, or raise Refused."""
+    """Return the character given by itself or by name, or raise InputRefused."""
     named = {name: character for character, name in DELIMITERS.items()} | {"\\t": "\t", "pipe": "|", "space": " "}
     character = named.get(text, text)
     if len(character) != 1 or character in "\r\n\0" or not character.isascii():
@@ -110,31 +110,31 @@ def check_character(text: str, flag: str) -> str:
     return character
 
 
-def detect_dialect(lines: Sequence[str], wanted: ReaderOptions, default: str) -> Dialect:
-    """Decide what the options leave open. `default` is the delimiter that the file name suggests. Raises Refused."""
-    delimiter, skip = wanted.delimiter, wanted.skip_lines or 0
+def detect_dialect(lines: Sequence[str], options: ReaderOptions, default: str) -> Dialect:
+    """Detect what the options leave open. `default` is the delimiter for the file's name. Raises InputRefused."""
+    delimiter, skip = options.delimiter, options.skip_lines or 0
     if lines and (declared := _SEP_LINE.fullmatch(lines[0])):
         delimiter, skip = delimiter or declared[1], max(skip, 1)
-    if wanted.format == "tsv":
+    if options.format == "tsv":
         delimiter = delimiter or "\t"
-    quote = '"' if wanted.quote is None else wanted.quote
-    if wanted.quote is None and re.fullmatch(r"'[^']*'([,;\t|] ?'[^']*')+\s*", "".join(lines[skip : skip + 1])):
+    quote = '"' if options.quote is None else options.quote
+    if options.quote is None and re.fullmatch(r"'[^']*'([,;\t|] ?'[^']*')+\s*", "".join(lines[skip : skip + 1])):
         quote = "'"
     delimiters = [one for one in ([delimiter] if delimiter else dict.fromkeys([default, *DELIMITERS])) if one != quote]
     if not delimiters:
         raise InputRefused("--delimiter and --quote must be different characters.")
-    dialects = [Dialect(one, quote, skip_lines=skip, escape=wanted.escape == "backslash") for one in delimiters]
-    chosen = _choose([_try(lines, _repaired(lines, one, wanted), wanted) for one in dialects], wanted)
-    if wanted.finds_header and chosen.records:
+    dialects = [Dialect(one, quote, skip_lines=skip, escape=options.escape == "backslash") for one in delimiters]
+    chosen = _choose([_try(lines, _repaired(lines, one, options), options) for one in dialects], options)
+    if options.finds_header and chosen.records:
         return replace(chosen.dialect, skip_lines=header_line(chosen.records) - 1)
     return chosen.dialect
 
 
-def _repaired(lines: Sequence[str], dialect: Dialect, wanted: ReaderOptions) -> Dialect:
+def _repaired(lines: Sequence[str], dialect: Dialect, options: ReaderOptions) -> Dialect:
     """Allow a departure from standard quoting if it explains nearly all errors in the sample."""
     text, quote = "".join(lines), dialect.quote
     candidates = []
-    if quote and wanted.escape is None and f"\\{quote}" in text:
+    if quote and options.escape is None and f"\\{quote}" in text:
         candidates.append(replace(dialect, escape=True))
     if quote and re.search(rf"{re.escape(quote)}[ \t]+({re.escape(dialect.delimiter)}|[\r\n]|$)", text):
         candidates.append(replace(dialect, blanks_after_quotes=True))
@@ -160,7 +160,7 @@ class _Reading(NamedTuple):
         return len(self.rows) / len(self.records), len(self.rows[0])
 
 
-def _try(lines: Sequence[str], dialect: Dialect, wanted: ReaderOptions) -> _Reading:
+def _try(lines: Sequence[str], dialect: Dialect, options: ReaderOptions) -> _Reading:
     records = first_records(dialect.records(lines))
     if not records:
         return _Reading(dialect, [], [])
@@ -169,7 +169,7 @@ def _try(lines: Sequence[str], dialect: Dialect, wanted: ReaderOptions) -> _Read
         trimmed = first_records(spaced.records(lines))
         if _is_padded(records, trimmed, dialect):
             dialect, records = spaced, trimmed
-    position, is_certain = find_header(records) if wanted.finds_header else (0, True)
+    position, is_certain = find_header(records) if options.finds_header else (0, True)
     header = records[position].cells
     if len(header) < 2:
         return _Reading(dialect, records, [])
@@ -190,16 +190,16 @@ def _is_padded(records: list[SampleRow], trimmed: list[SampleRow], dialect: Dial
     return bool(quote) and after < sum(cell.lstrip().startswith(quote) for cell in cells)
 
 
-def _choose(readings: list[_Reading], wanted: ReaderOptions) -> _Reading:
+def _choose(readings: list[_Reading], options: ReaderOptions) -> _Reading:
     """Return the reading in which most rows match the header. The first reading is the default."""
     default = readings[0]
     tables = [one for one in readings if one.rows]
-    if wanted.columns is not None:
-        width = len(wanted.columns)
+    if options.columns is not None:
+        width = len(options.columns)
         fitting = [one for one in tables if extent(one.rows[0]) <= width <= len(one.rows[0])]
         tables = fitting if fitting or width == 1 else tables
     if default.dialect.delimiter == "\t":
-        if default.rows or not (wanted.has_header or wanted.columns):
+        if default.rows or not (options.has_header or options.columns):
             return default
         tables = [one for one in tables if one.is_regular]
     tables = [one for one in tables if len(one.rows) == len(one.records)] or tables
@@ -221,7 +221,7 @@ def _has_decimal_commas(rows: list[list[str]]) -> bool:
 
 
 def check_quotes(lines: Sequence[str], records: Iterable[SampleRow], dialect: Dialect) -> None:
-    """Raise Refused if a quoted cell of the sample is probably several rows between two stray quotes."""
+    """Raise InputRefused if a quoted cell of the sample is probably several rows between two stray quotes."""
     for first, last, cells in records:
         if last == first or not dialect.look_like_rows(inside := lines[first - 1 : last], len(cells)):
             continue

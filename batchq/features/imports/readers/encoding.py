@@ -39,7 +39,7 @@ _NOT_WESTERN = re.compile(
 
 
 def check_encoding(name: str) -> str:
-    """Return the canonical name of a text encoding, or raise Refused."""
+    """Return the canonical name of a text encoding, or raise InputRefused."""
     try:
         known = codecs.lookup(name)
         "a".encode(name, "ignore")
@@ -49,7 +49,7 @@ def check_encoding(name: str) -> str:
 
 
 def detect_encoding(head: bytes, blocks: Iterable[bytes], warn: Callable[[str], None]) -> str:
-    """Return the encoding, or raise Refused. `blocks` is the text from its start, and is read only as far as needed."""
+    """Return the encoding, or raise InputRefused. `blocks` is the whole text, and is read only as far as needed."""
     for mark, name in _BOMS:
         if head.startswith(mark):
             return name
@@ -68,7 +68,7 @@ def detect_encoding(head: bytes, blocks: Iterable[bytes], warn: Callable[[str], 
 
 
 def _check_western(cells: list[bytes], warn: Callable[[str], None], *, is_excluded: bool) -> None:
-    """Raise Refused if the cells are probably not Windows-1252, and warn if they may not be.
+    """Raise InputRefused if the cells are probably not Windows-1252, and warn if they may not be.
 
     chardet is often wrong about a few short cells, so its guess is never used to read a file.
     """

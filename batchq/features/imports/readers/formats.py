@@ -37,38 +37,38 @@ _OPTIONS = {
 }
 
 
-def open_rows(source: InputSource, wanted: ReaderOptions) -> Opened:
-    """Decide how to read a source. Raises Refused if it is ambiguous or does not match the options."""
-    source.begin(None if wanted.encoding is None else check_encoding(wanted.encoding), wanted.warn)
-    format_ = source.binary_format or wanted.format or _format_of(source, wanted)
-    if wanted.format not in (None, format_) or (format_ in ("xlsx", "parquet") and not source.binary_format):
-        raise InputRefused(f"The file is {source.binary_format or 'text'}, not {wanted.format}. Remove --format.")
+def open_rows(source: InputSource, options: ReaderOptions) -> Opened:
+    """Decide how to read a source. Raises InputRefused if it is ambiguous or does not match the options."""
+    source.begin(None if options.encoding is None else check_encoding(options.encoding), options.warn)
+    format_ = source.binary_format or options.format or _format_of(source, options)
+    if options.format not in (None, format_) or (format_ in ("xlsx", "parquet") and not source.binary_format):
+        raise InputRefused(f"The file is {source.binary_format or 'text'}, not {options.format}. Remove --format.")
     for name in (*_CSV_OPTIONS, "sheet", "json_key"):
-        if getattr(wanted, name) is not None and name not in _OPTIONS[format_]:
+        if getattr(options, name) is not None and name not in _OPTIONS[format_]:
             raise InputRefused(
                 f"--{name.replace('_', '-')} does not apply to {format_}. Remove it, or specify --format."
             )
     if format_ in ("json", "ndjson"):
-        format_, opened = _open_json(source, wanted, format_)
-    elif wanted.envelope:
+        format_, opened = _open_json(source, options, format_)
+    elif options.envelope:
         raise InputRefused(f"--envelope requires JSON or NDJSON, but the file is {format_}.")
     elif format_ == "xlsx":
         from batchq.features.imports.readers.xlsx_rows import open_xlsx
 
-        opened = open_xlsx(source, wanted)
+        opened = open_xlsx(source, options)
     elif format_ == "parquet":
         from batchq.features.imports.readers.parquet_rows import open_parquet
 
-        opened = open_parquet(source, wanted)
+        opened = open_parquet(source, options)
     else:
-        opened = open_csv(source, wanted, "\t" if format_ == "tsv" else ",")
+        opened = open_csv(source, options, "\t" if format_ == "tsv" else ",")
     if format_ in ("json", "ndjson", "parquet"):
-        opened = convert_records(opened, wanted, is_json=format_ != "parquet")
+        opened = convert_records(opened, options, is_json=format_ != "parquet")
     notes = [format_]
     if not source.binary_format:
-        notes += [source.written_in, f"{source.member} in zip" if source.member else source.compression]
+        notes += [source.original_encoding, f"{source.member} in zip" if source.member else source.compression]
     notes += [*opened.notes, f"columns {listed(opened.names)}" if opened.names else ""]
-    facts = opened.facts | {"format": format_, "encoding": source.written_in, "max_payload": wanted.max_payload}
+    facts = opened.facts | {"format": format_, "encoding": source.original_encoding, "max_payload": options.max_payload}
     return replace(opened, notes=[note for note in notes if note], facts=facts)
 
 
@@ -77,7 +77,7 @@ def _named_format(source: InputSource) -> str | None:
     return _BY_NAME.get(suffix[1].lower()) if suffix else None
 
 
-def _format_of(source: InputSource, wanted: ReaderOptions) -> str:
+def _format_of(source: InputSource, options: ReaderOptions) -> str:
     named, text = _named_format(source), source.head.lstrip()
     if _MARKUP.match(text) or _ELEMENT.match(text):
         raise InputRefused("The file is HTML or XML. Save it as CSV or xlsx, or specify --format if it is not markup.")
@@ -91,15 +91,15 @@ def _format_of(source: InputSource, wanted: ReaderOptions) -> str:
         first, *more = text.rstrip().splitlines() or [b""]
         if first.strip() in (b"[", b"{", b"[{") and re.match(rb'[\s\[]*\{\s*"', text):
             return "json"
-        if re.match(rb"\[\s*\{", first) and not (wanted.positional or (more and _is_json(first))):
+        if re.match(rb"\[\s*\{", first) and not (options.positional or (more and _is_json(first))):
             raise InputRefused(
                 "The file is named like NDJSON but contains one array of objects. Use --format json for a job per "
                 "object, or --format ndjson for a job per line."
             )
         return named
-    if named is None and any(getattr(wanted, name) is not None for name in _CSV_OPTIONS):
+    if named is None and any(getattr(options, name) is not None for name in _CSV_OPTIONS):
         return "csv"
-    if named is None and wanted.types is not None and not re.match(rb'[\[\s]*\{\s*"', text):
+    if named is None and options.types is not None and not re.match(rb'[\[\s]*\{\s*"', text):
         return "csv"
     if text.startswith(b"[") and len(lines := text.rstrip().splitlines()) > 1 and all(map(_is_json, lines[:2])):
         raise InputRefused(
@@ -121,37 +121,42 @@ def _is_json(text: bytes) -> bool:
     return True
 
 
-def _open_json(source: InputSource, wanted: ReaderOptions, format_: str) -> tuple[str, Opened]:
-    kind = dict if wanted.envelope or wanted.positional is False else list if wanted.positional else None
+def _open_json(source: InputSource, options: ReaderOptions, format_: str) -> tuple[str, Opened]:
+    kind = dict if options.envelope or options.positional is False else list if options.positional else None
     facts: dict[str, object] = {"shape": None if kind is None else kind.__name__}
-    shapes = Shapes(kind, source.encoding, source.written_in, allows_scalars=kind is list and wanted.is_current)
+    shapes = Shapes(kind, source.encoding, source.original_encoding, allows_scalars=kind is list and options.is_current)
     if not source.head.lstrip().startswith(b"{"):
-        if wanted.json_key not in (None, WHOLE):
+        if options.json_key not in (None, WHOLE):
             raise InputRefused("--json-key: the file does not start with an object. Remove the option.")
-    elif format_ == "json" or wanted.json_key is not None:
-        key, is_default = _json_key(source, wanted)
+    elif format_ == "json" or options.json_key is not None:
+        key, is_default = _json_key(source, options)
         if key != WHOLE or not _is_line_delimited(source.head):
-            rows = read_array(source.blocks(), shapes, wanted.limit, Objects(wanted.limit, key, wanted.warn))
+            rows = read_array(source.blocks(), shapes, options.limit, Objects(options.limit, key, options.warn))
             note = "a row per object" if key == WHOLE else f"rows in {key}"
             section = "" if is_default or key == WHOLE else key
             return "json", Opened(rows, [note], facts | {"json_key": key}, section=section)
         format_ = "ndjson"
     if format_ == "ndjson":
-        return format_, Opened(read_ndjson(source.blocks(), shapes, wanted.limit), [], facts)
-    return format_, Opened(read_array(source.blocks(), shapes, wanted.limit), [], facts)
+        return format_, Opened(read_ndjson(source.blocks(), shapes, options.limit), [], facts)
+    return format_, Opened(read_array(source.blocks(), shapes, options.limit), [], facts)
 
 
-def _json_key(source: InputSource, wanted: ReaderOptions) -> tuple[str, bool]:
+def _json_key(source: InputSource, options: ReaderOptions) -> tuple[str, bool]:
     """Return the path of the rows, and whether it is the one that is chosen without --json-key."""
     first = outline(source.head)
     if first.started == 1:
         # Read far enough to see whether a second object follows. A larger first object could not be a job.
-        first = outline(text := source.peek(wanted.max_payload + len(source.head)))
-        if wanted.json_key is None and wanted.is_current and not wanted.envelope and b"{" not in first.arrays.values():
-            check_single_object(text, wanted.warn)
-    key = wanted.json_key
+        first = outline(text := source.peek(options.max_payload + len(source.head)))
+        if (
+            options.json_key is None
+            and options.is_current
+            and not options.envelope
+            and b"{" not in first.arrays.values()
+        ):
+            check_single_object(text, options.warn)
+    key = options.json_key
     if key is None:
-        is_envelope = wanted.envelope and {"job", "args", "kwargs"} & set(first.keys)
+        is_envelope = options.envelope and {"job", "args", "kwargs"} & set(first.keys)
         return WHOLE if is_envelope or _has_object_lines(source.head) else find_key(first), True
     if key != WHOLE and first.ended and key not in first.arrays:
         raise InputRefused(

@@ -58,7 +58,7 @@ def starts_with_labels(rows: Sequence[list[str]]) -> bool:
 
 
 def header_line(records: Sequence[SampleRow]) -> int:
-    """Return the line of the header. Raises Refused if two rows are plausible."""
+    """Return the line of the header. Raises InputRefused if two rows are plausible."""
     position, is_certain = find_header(records)
     first, found = records[0], records[position]
     if not is_certain:

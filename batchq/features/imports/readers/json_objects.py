@@ -124,7 +124,7 @@ def outline(sample: bytes) -> Objects:
 
 
 def find_key(first: Objects) -> str:
-    """Return the path of the rows, or WHOLE. Raises Refused if the object could be either a wrapper or a row."""
+    """Return the path of the rows, or WHOLE. Raises InputRefused if the object could be either a wrapper or a row."""
     arrays = [path for path, token in first.arrays.items() if token == b"{"]
     # An array of lists, or an empty one, is more often an ordinary argument.
     plain = [path for path, token in first.arrays.items() if token in b"[]" and path in _WRAPPERS]
@@ -141,7 +141,7 @@ def find_key(first: Objects) -> str:
 
 
 def check_single_object(text: bytes, warn: Callable[[str], None]) -> None:
-    """Raise Refused if the text is one object that holds a table, by row or by column. Warn if it may be one."""
+    """Raise InputRefused if the text is one object that holds a table, by row or by column. Warn if it may be one."""
     try:
         whole = orjson.loads(text.decode("latin-1"))
     except ValueError:

@@ -1,7 +1,7 @@
-"""Rows of NDJSON and of one JSON array, exactly: no number is rounded, no key that stands twice is dropped in silence.
+"""Reads NDJSON and JSON arrays. No number is rounded, and no duplicate key is silently dropped.
 
-An array is split into its elements by a scan for brackets and strings, so that one of them is in memory at a time and
-a broken one can be passed by. (ijson would give values or events, not the text that a rejected row is reported with.)
+An array is split by scanning for brackets and strings, so that only one element is in memory at a time and an invalid
+one can be skipped. ijson would return values or events, but a rejected row is reported with its text.
 """
 
 from __future__ import annotations
@@ -13,63 +13,67 @@ from typing import Any, NamedTuple
 from batchq.core.json import orjson
 from batchq.core.payload import MAX_DEPTH, parse
 from batchq.features.imports.readers.encoding import DAMAGED
-from batchq.features.imports.readers.lines import Long, split_lines
+from batchq.features.imports.readers.lines import LongLine, split_lines
 from batchq.features.imports.readers.rows import RAW_MAX, Bad, Row, Unreadable
 
-# Text that orjson may read otherwise than it was meant (a long run of digits, an exponent, an escaped surrogate), and
-# blanks before a colon, which the count of keys below does not expect.
+# Text that orjson may misread (a long run of digits, an exponent, an escaped surrogate), and whitespace before a colon,
+# which would defeat the count of keys in `read_json`.
 _RISKY = re.compile(rb'\d{17}|\d[eE]|\\u[dD]|"[ \t\r\n]+:')
 
 
 def read_json(text: bytes) -> Any:
-    """`payload.parse`, and what it answers; quicker where the text proves harmless. Raises ValueError, TypeError."""
+    """Parse like `payload.parse`, but faster if the text needs none of its checks. Raises ValueError or TypeError."""
     try:
         value = orjson.loads(text)
     except ValueError:
-        # Its words name the place.
+        # The error from `parse` includes the position.
         return parse(text)
     if (
         _RISKY.search(text)
         or text.count(b"{") + text.count(b"[") > MAX_DEPTH
-        # Every key stands in front of a `":`. Where there are no more of these than keys, none stands twice.
-        or text.count(b'":') > _keys(value)
+        # Every key is followed by `":`. If there are no more of those than parsed keys, no key is duplicated.
+        or text.count(b'":') > _count_keys(value)
     ):
         return parse(text)
     return value
 
 
-def _keys(value: Any) -> int:
-    """How many keys all objects inside have."""
+def _count_keys(value: Any) -> int:
+    """Count the keys of all objects in a value, at any depth."""
     if type(value) is dict:
-        return len(value) + sum(_keys(one) for one in value.values() if type(one) is dict or type(one) is list)
+        return len(value) + sum(_count_keys(one) for one in value.values() if type(one) is dict or type(one) is list)
     if type(value) is list:
-        return sum(_keys(one) for one in value if type(one) is dict or type(one) is list)
+        return sum(_count_keys(one) for one in value if type(one) is dict or type(one) is list)
     return 0
 
 
 class Shapes:
-    """Objects are keyword arguments, lists positional ones. One input holds one kind: what its first row is, or what
-    was asked for."""
+    """Parses rows. An object holds keyword arguments, and a list positional ones.
 
-    def __init__(self, wanted: type | None, encoding: str, written_in: str, *, allows_scalars: bool = False) -> None:
+    All rows of an input must be of one kind: the given `kind`, or else that of the first row.
+    """
+
+    def __init__(
+        self, kind: type | None, encoding: str, original_encoding: str, *, allows_scalars: bool = False
+    ) -> None:
         #: Whether a string, number or boolean is a row with one argument. A list as the first row turns this off.
         self._allows_scalars = allows_scalars
-        self._kind = wanted
+        self._kind = kind
         self._has_scalars = False
-        self._since = 0
+        self._kind_line = 0
         self._encoding = encoding
-        self._written_in = written_in
+        self._original_encoding = original_encoding
 
     def read(self, line: int, text: bytes, last: int = 0) -> Row | Bad:
-        """One row from its text."""
+        """Parse one row."""
         try:
             value = read_json(text if self._encoding == "utf-8" else text.decode(self._encoding).encode())
         except UnicodeDecodeError as error:
             return Bad(line, f"invalid {self._encoding} at byte {error.start}", (text,), last)
         except (ValueError, TypeError) as error:
-            if self._written_in != self._encoding and DAMAGED in text:
-                return Bad(line, f"invalid {self._written_in}", (text,), last)
-            return Bad(line, _placed(str(error), line), (text,), last)
+            if self._original_encoding != self._encoding and DAMAGED in text:
+                return Bad(line, f"invalid {self._original_encoding}", (text,), last)
+            return Bad(line, _with_input_position(str(error), line), (text,), last)
         kind = type(value)
         if kind is self._kind:
             self._allows_scalars = self._allows_scalars and self._has_scalars
@@ -78,25 +82,25 @@ class Shapes:
             self._has_scalars = True
             return Row(line, [value], (text,))
         if self._kind is None and kind in (dict, list):
-            self._kind, self._since = kind, line
+            self._kind, self._kind_line = kind, line
             return Row(line, value, (text,))
         expected = "an object or a list" if self._kind is None else _NAMES[self._kind]
-        since = f" as in line {self._since}" if self._since else ""
+        since = f" as in line {self._kind_line}" if self._kind_line else ""
         advice = " (--args passes it as one argument)" if self._kind is None and value is not None else ""
         return Bad(line, f"expected {expected}{since}, found {_NAMES.get(kind, 'a number')}{advice}", (text,), last)
 
 
-_PLACE = re.compile(r": line (\d+) column (\d+) \(char \d+\)$")
+_POSITION = re.compile(r": line (\d+) column (\d+) \(char \d+\)$")
 
 
-def _placed(words: str, line: int) -> str:
-    """The parser's words with the place by the lines of the input."""
+def _with_input_position(message: str, line: int) -> str:
+    """Convert the position in a parser's message to the line numbers of the input."""
 
     def place(found: re.Match[str]) -> str:
-        behind = int(found[1]) - 1
-        return f" at column {found[2]}" + (f" of line {line + behind}" if behind else "")
+        line_offset = int(found[1]) - 1
+        return f" at column {found[2]}" + (f" of line {line + line_offset}" if line_offset else "")
 
-    return _PLACE.sub(place, words.removesuffix(" at").replace(" at: line", ": line"))
+    return _POSITION.sub(place, message.removesuffix(" at").replace(" at: line", ": line"))
 
 
 _NAMES: dict[type | None, str] = {
@@ -109,16 +113,16 @@ _NAMES: dict[type | None, str] = {
 
 
 def read_ndjson(blocks: Iterator[bytes], shapes: Shapes, limit: int) -> Iterator[Row | Bad]:
-    """A row a line. Blank lines count as lines and are no rows."""
+    """Yield a row for each line. Blank lines are skipped, but count in line numbers."""
     for number, line in enumerate(split_lines(blocks, limit), 1):
-        if isinstance(line, Long):
+        if isinstance(line, LongLine):
             yield Bad(number, too_long(line.size, limit), (line.head,), size=line.size)
         elif line.strip():
             yield shapes.read(number, line.rstrip())
 
 
 def too_long(size: int, limit: int) -> str:
-    """Why a record of that size is none of ours."""
+    """Return the reason to reject a record that exceeds the limit."""
     return f"a record of {size} bytes exceeds the limit of {limit} (see max_payload)"
 
 
@@ -149,7 +153,7 @@ def whole_escapes(blocks: Iterator[bytes]) -> Iterator[bytes]:
 
 
 class Element(NamedTuple):
-    """The text of one element, or its beginning where it is longer than the limit."""
+    """The text of one element, or only its start if it exceeds the limit."""
 
     line: int
     last: int
@@ -158,15 +162,15 @@ class Element(NamedTuple):
 
 
 class Splitter:
-    """Cuts the text of one array at the commas between its elements. What stands inside them is not its business."""
+    """Splits the text of one array at the commas between its elements, without validating them."""
 
     def __init__(self, limit: int) -> None:
         self._limit = limit
-        #: Brackets that are open: 1 between the elements.
+        #: The number of open brackets, which is 1 between elements.
         self._depth = 0
-        #: Where the text ends that was looked at, and where the element under way begins.
+        #: The line that the scan has reached, and the line on which the current element starts.
         self._line = self._begin = 1
-        #: The element under way, from blocks before, and its size; above the limit only its beginning is kept.
+        #: The current element's text from earlier blocks, and its size. Above the limit, only its start is kept.
         self._parts: list[bytes] = []
         self._size = 0
         self._is_first = True
@@ -209,7 +213,7 @@ class Splitter:
             raise Unreadable(f"line {self._line}: the input ends before the array does")
 
     def _open(self, text: bytes) -> None:
-        """The array's first bracket, at the end of this text."""
+        """Start the array. `text` ends with its opening bracket."""
         before = b"".join(self._parts) + text[:-1]
         if before.strip() or not text.endswith(b"["):
             raise Unreadable(f"line 1: expected [, the beginning of an array, found {(before + text).strip()[:20]!r}")
@@ -217,7 +221,7 @@ class Splitter:
         self._parts, self._size, self._depth = [], 0, 1
 
     def _keep(self, text: bytes) -> None:
-        """Part of an element, whose rest may come with the next block."""
+        """Add text to the current element, which may continue in the next block."""
         if not self._size:
             bare = text.lstrip()
             self._line += text[: len(text) - len(bare)].count(b"\n")
@@ -230,7 +234,7 @@ class Splitter:
             self._parts = [b"".join([*self._parts, text])[:RAW_MAX]]
 
     def _cut(self, end: bytes) -> Element:
-        """The element that ends with this text."""
+        """Finish the current element with this text, and return it."""
         self._is_first = self._is_first and self._depth == 0
         self._keep(end)
         text, size = b"".join(self._parts).rstrip(), self._size

@@ -30,14 +30,14 @@ def _shape(cell: str) -> str | None:
     return found.lastgroup if found else None
 
 
-def check_header(header: list[str], sample: Sequence[list[str]], wanted: ReaderOptions) -> None:
-    """Raise Refused if the header looks like the rows below it, and warn if it may be one of them."""
+def check_header(header: list[str], sample: Sequence[list[str]], options: ReaderOptions) -> None:
+    """Raise InputRefused if the header looks like the rows below it, and warn if it may be one of them."""
     # pandas numbers unnamed columns from 0.
     if any(len(names) > 2 and names == list(map(str, range(len(names)))) for names in (header, header[1:])):
         return
     rows = [row for row in sample[:RECORDS] if len(row) >= len(header) and row != header]
     # With --args, no parameter names would show that a row of words was taken for the header.
-    is_certain, is_possible = False, bool(wanted.positional and rows)
+    is_certain, is_possible = False, bool(options.positional and rows)
     for place, cell in enumerate(header):
         if not cell.strip():
             continue
@@ -59,7 +59,7 @@ def check_header(header: list[str], sample: Sequence[list[str]], wanted: ReaderO
     if is_certain:
         raise InputRefused(f"The first row ({listed(header, 80)}) looks like data, not like a header. {advice}")
     if is_possible:
-        wanted.warn(f"header ({listed(header, 80)}) may be a row of data. {advice}")
+        options.warn(f"header ({listed(header, 80)}) may be a row of data. {advice}")
 
 
 def _counts_up(cells: list[str]) -> bool:
@@ -67,7 +67,7 @@ def _counts_up(cells: list[str]) -> bool:
 
 
 def check_widths(least: int, most: int, sample: Sequence[list[str]]) -> None:
-    """Raise Refused if most rows of the sample share a number of cells that the header does not allow."""
+    """Raise InputRefused if most rows of the sample share a number of cells that the header does not allow."""
     for width, count in Counter(map(len, sample)).most_common(1):
         if count > 1 and 2 * count > len(sample) and not least <= width <= most:
             remedy = (
@@ -81,8 +81,8 @@ def check_widths(least: int, most: int, sample: Sequence[list[str]]) -> None:
             )
 
 
-def check_one_column(header: str, sample: Sequence[SampleRow], wanted: ReaderOptions) -> None:
-    """Raise Refused if a table of one column is probably a wider one that was not recognized."""
+def check_one_column(header: str, sample: Sequence[SampleRow], options: ReaderOptions) -> None:
+    """Raise InputRefused if a table of one column is probably a wider one that was not recognized."""
     lines = [",".join(record.cells) for record in sample]
     for mark in (*DELIMITERS, *_OTHER_DELIMITERS) if lines else ():
         counts = [line.count(mark) for line in lines]
@@ -99,7 +99,7 @@ def check_one_column(header: str, sample: Sequence[SampleRow], wanted: ReaderOpt
                 "column."
             )
         table = list(takewhile(counts[-1].__eq__, reversed(counts)))
-        is_late = len(lines) - len(table) >= RECORDS - 1 and wanted.skip_lines is None
+        is_late = len(lines) - len(table) >= RECORDS - 1 and options.skip_lines is None
         if mark in DELIMITERS and counts[-1] and len(table) > 2 and is_late and not any(counts[: -len(table)][-20:]):
             line = sample[-len(table)].line
             raise InputRefused(
@@ -107,6 +107,6 @@ def check_one_column(header: str, sample: Sequence[SampleRow], wanted: ReaderOpt
                 "or --skip-lines 0 if they are rows."
             )
     if re.search(r"\S(  +|[¦§¬])\S", header):
-        wanted.warn(
+        options.warn(
             f"one column is named {shorten(header)!r}. If these are several names, the delimiter is unsupported."
         )

@@ -1,6 +1,6 @@
-"""Physical lines of a stream of blocks, as bytes with their ends, in bounded memory.
+"""Splits a stream of blocks into physical lines, in bounded memory. Lines are bytes and keep their endings.
 
-A line ends at LF, CRLF or CR, and nowhere else: U+2028, form feed and the like are text.
+Only LF, CRLF and CR end a line. Other separators, such as U+2028 and form feed, are ordinary text.
 """
 
 from __future__ import annotations
@@ -10,20 +10,20 @@ from typing import NamedTuple
 
 from batchq.features.imports.readers.rows import RAW_MAX
 
-#: How a line may end, for a last one that is still open.
+#: A block that ends with this byte may have split a CRLF.
 _CR = b"\r"
 
 
-class Long(NamedTuple):
-    """A line above the limit: its beginning, its size, and how many quotes are in it."""
+class LongLine(NamedTuple):
+    """A line that exceeds the limit: its start, its size and its number of quotes."""
 
     head: bytes
     size: int
     quotes: int
 
 
-def split_lines(blocks: Iterator[bytes], limit: int, quote: bytes = b"") -> Iterator[bytes | Long]:
-    """Each line with its end; one longer than `limit` as a Long. The last one needs no end."""
+def split_lines(blocks: Iterator[bytes], limit: int, quote: bytes = b"") -> Iterator[bytes | LongLine]:
+    """Yield each line with its ending, or a LongLine if it exceeds `limit`. The last line needs no ending."""
     rest = b""
     for block in blocks:
         data = rest + block
@@ -38,16 +38,16 @@ def split_lines(blocks: Iterator[bytes], limit: int, quote: bytes = b"") -> Iter
             long, rest = _skip(blocks, rest, quote)
             yield long
     if rest:
-        # Only ever one line, but for the limit that a last block may have passed.
+        # This is usually one line, but the text after a skipped long line can hold several.
         yield from (line if len(line) <= limit else _long(line, quote) for line in rest.splitlines(True))
 
 
-def _long(line: bytes, quote: bytes) -> Long:
-    return Long(line[:RAW_MAX], len(line), line.count(quote) if quote else 0)
+def _long(line: bytes, quote: bytes) -> LongLine:
+    return LongLine(line[:RAW_MAX], len(line), line.count(quote) if quote else 0)
 
 
-def _skip(blocks: Iterator[bytes], begun: bytes, quote: bytes) -> tuple[Long, bytes]:
-    """Reads to the end of a line that is too long; answers what is known of it, and what stands behind it."""
+def _skip(blocks: Iterator[bytes], begun: bytes, quote: bytes) -> tuple[LongLine, bytes]:
+    """Skip to the end of a line that is too long. Return its LongLine and the bytes that follow it."""
     head, size, quotes = _long(begun.rstrip(_CR), quote)
     data = begun[size:]
     for block in blocks:
@@ -55,7 +55,7 @@ def _skip(blocks: Iterator[bytes], begun: bytes, quote: bytes) -> tuple[Long, by
         first = data.splitlines(True)[0]
         if first.endswith(b"\n") or (first.endswith(_CR) and len(first) < len(data)):
             size, quotes = size + len(first), quotes + (first.count(quote) if quote else 0)
-            return Long(head, size, quotes), data[len(first) :]
+            return LongLine(head, size, quotes), data[len(first) :]
         data = _CR if first.endswith(_CR) else b""
         size, quotes = size + len(first) - len(data), quotes + (first.count(quote) if quote else 0)
-    return Long(head, size + len(data), quotes), b""
+    return LongLine(head, size + len(data), quotes), b""

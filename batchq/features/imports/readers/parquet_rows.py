@@ -73,8 +73,8 @@ def _without_panic_message() -> Iterator[None]:
         stderr.write(held.read())
 
 
-def open_parquet(source: InputSource, wanted: ReaderOptions) -> Opened:
-    """Read the schema. Raises Refused."""
+def open_parquet(source: InputSource, options: ReaderOptions) -> Opened:
+    """Read the schema. Raises InputRefused."""
     try:
         from arro3.core import DataType
         from arro3.io import read_parquet
@@ -92,7 +92,7 @@ def open_parquet(source: InputSource, wanted: ReaderOptions) -> Opened:
     try:
         with open(source.file.fileno(), "rb", closefd=False) as buffered:
             footer: Footer = call(lambda: read_footer(buffered))
-        if not wanted.is_current:
+        if not options.is_current:
             footer = footer._replace(kinds=[], offset=source.size or 0, patched=b"", pages_size=0)
         if footer.pages_size > MAX_PAGES:
             raise InputRefused(f"The file's pages need over {MAX_PAGES >> 20} MiB. Export it with smaller row groups.")
@@ -113,7 +113,7 @@ def open_parquet(source: InputSource, wanted: ReaderOptions) -> Opened:
         if is_decodable(kinds) or field.metadata.get(b"ARROW:extension:name") == b"arrow.uuid":
             decoders[field.name] = _uuid_or_timestamp
         elif "int96" in kinds:
-            wanted.warn(f"timestamps in column {shorten(field.name)!r} are wrong if before 1678 or after 2261.")
+            options.warn(f"timestamps in column {shorten(field.name)!r} are wrong if before 1678 or after 2261.")
 
     # Python's types would drop nanoseconds, so the library formats these columns.
     tests, text = (DataType.is_timestamp, DataType.is_date, DataType.is_time), DataType.string()
@@ -140,14 +140,14 @@ def open_parquet(source: InputSource, wanted: ReaderOptions) -> Opened:
                     cell if type(cell) in _UNCHANGED else _to_json(cell, decoders[name], faults)
                     for name, cell in zip(names, cells, strict=True)
                 ]
-                value = values if wanted.positional else dict(zip(names, values, strict=True))
+                value = values if options.positional else dict(zip(names, values, strict=True))
                 try:
                     raw = (orjson.dumps(value),)
                 except TypeError as error:
                     raw, faults = (repr(value).encode(),), [str(error)]
                 yield Bad(line, faults[0], raw) if faults else Row(line, value, raw)
 
-    positional = bool(wanted.positional)
+    positional = bool(options.positional)
     return Opened(rows(), ignored, {"columns": names, "positional": positional}, names, positional)
 
 

@@ -21,24 +21,24 @@ from batchq.features.imports.readers.source import STREAM_SAMPLE, failing
 _MANY_DIGITS = re.compile(rb"[1-9][\d.]{18}")
 
 
-def convert_records(opened: Opened, wanted: ReaderOptions, *, is_json: bool) -> Opened:
-    """Decide the conversion from the first rows. Raises Refused."""
-    if wanted.types is None:
-        return replace(opened, rows=_rows(opened.rows, None, wanted.warn, is_json=True)) if is_json else opened
-    if wanted.envelope:
+def convert_records(opened: Opened, options: ReaderOptions, *, is_json: bool) -> Opened:
+    """Decide the conversion from the first rows. Raises InputRefused."""
+    if options.types is None:
+        return replace(opened, rows=_rows(opened.rows, None, options.warn, is_json=True)) if is_json else opened
+    if options.envelope:
         raise InputRefused("--types does not apply to envelopes. Remove it.")
     sample, rows = _sample(opened.rows)
     is_positional = any(type(row.value) is list for row in sample)
     numbers = (str(place + 1) for place in range(max((len(row.value) for row in sample), default=0)))
     names = opened.names or list(numbers if is_positional else {key: None for row in sample for key in row.value})
-    types = read_types(wanted.types) if wanted.handler_types is None else wanted.handler_types(names, is_positional)
-    if wanted.types == "handler":
+    types = read_types(options.types) if options.handler_types is None else options.handler_types(names, is_positional)
+    if options.types == "handler":
         # Here, str means only that the annotation needs no conversion.
         types = {name: kind for name, kind in types.items() if kind != "str"}
     texts = [[value if type(value) is str else "" for value in _values(row, names)] for row in sample]
-    converters = Converters(types, names if sample else list(types), texts, wanted, ",", converts_str=True)
+    converters = Converters(types, names if sample else list(types), texts, options, ",", converts_str=True)
     facts = opened.facts | {"types": types} | ({"spellings": converters.facts} if converters.facts else {})
-    rows = _rows(rows, converters, wanted.warn, is_json=is_json)
+    rows = _rows(rows, converters, options.warn, is_json=is_json)
     return replace(opened, rows=rows, notes=opened.notes + converters.notes, facts=facts)
 
 

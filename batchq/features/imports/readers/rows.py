@@ -1,4 +1,4 @@
-"""What readers hand on: a row with its value, or a row that can't be read with the reason. Both know their lines."""
+"""The results of the readers: valid rows with their values, and rejected rows with a reason."""
 
 from __future__ import annotations
 
@@ -10,45 +10,45 @@ from typing import Any, NamedTuple
 from batchq.core.json import orjson
 from batchq.core.text import abridge
 
-#: What is kept of the text of a rejected row.
+#: The maximum bytes of text, and characters of the reason, that are kept for a rejected row.
 RAW_MAX = 64 << 10
 REASON_MAX = 500
-#: A record's text may be so many times longer than what it holds: escapes, doubled quotes, blanks.
+#: A record's text may exceed `max_payload` by this factor, to allow for escapes, doubled quotes and whitespace.
 TEXT_FACTOR = 4
 
 
 class Unreadable(Exception):
-    """The input ends here for us: what stands behind this place can't be read. What came before is good."""
+    """The rest of the input cannot be read. The rows before this point are valid."""
 
 
 class InputRefused(Exception):
-    """The input as a whole is not what was said, or can't be understood. Found before its first row."""
+    """The whole input is unreadable or does not match the options. Raised before the first row."""
 
 
 class Row(NamedTuple):
     """A row that could be read."""
 
-    #: The physical line on which it begins, from 1.
+    #: The physical line on which the row starts, counted from 1.
     line: int
     #: Positional arguments, or keyword arguments.
     value: list[Any] | dict[str, Any]
-    #: Its text as it stands in the input, in pieces.
+    #: The row's original text, in pieces.
     raw: Sequence[bytes]
 
 
 class Bad(NamedTuple):
-    """A row that becomes no job."""
+    """A rejected row."""
 
     line: int
     reason: str
     raw: Sequence[bytes]
-    #: The last physical line of it; 0: the same.
+    #: The row's last physical line, or 0 if that is `line`.
     last: int = 0
-    #: The bytes of its text, where `raw` is only their beginning; 0: all are there.
+    #: The size of the row's text if `raw` holds only its start, and otherwise 0.
     size: int = 0
 
     def record(self, file: str, encoding: str, errors: str) -> bytes:
-        """One line of a rejects file. `encoding`, `errors`: how the text is read."""
+        """Return the row as a line of a rejects file. `encoding` and `errors` are used to decode its text."""
         text = b"".join(self.raw).rstrip(b"\r\n")
         size = self.size or len(text)
         entry: dict[str, Any] = {"file": file, "line": self.line}
@@ -85,11 +85,11 @@ class Opened:
     legacy: bool = False
 
 
-def listed(names: Iterable[str], most: int = 300) -> str:
+def listed(names: Iterable[str], max_length: int = 300) -> str:
     """Join names for a message of bounded length."""
-    return shorten(", ".join(names), most)
+    return shorten(", ".join(names), max_length)
 
 
-def shorten(text: str, most: int = 60) -> str:
-    """The text for a message, cut."""
-    return text if len(text) <= most else text[: most - 1] + "…"
+def shorten(text: str, max_length: int = 60) -> str:
+    """Truncate text for a message."""
+    return text if len(text) <= max_length else text[: max_length - 1] + "…"

@@ -14,7 +14,7 @@ from itertools import chain
 from typing import TYPE_CHECKING, BinaryIO, Never
 
 from batchq.core.text import utf8
-from batchq.features.imports.readers.compression import LOOK, kind_of, unpacked
+from batchq.features.imports.readers.compression import MAGIC_BYTES, kind_of, unpacked
 from batchq.features.imports.readers.encoding import (
     detect_encoding,
     splits_by_bytes,
@@ -40,16 +40,16 @@ class InputSource:
     #: As it was given on the command line.
     path: str
     file: BinaryIO
-    #: Bytes, of a regular file; None of a stream.
+    #: The size of a regular file in bytes, or None for a stream.
     size: int | None
     _changed_ns: int = 0
-    #: Bytes read so far, as they lie on the disk.
+    #: The bytes read so far, before decompression.
     read: int = 0
     #: gzip, bzip2, xz, zstd or "".
     compression: str = ""
-    #: What the text is written in.
-    written_in: str = "utf-8"
-    #: What `head` and `blocks` are in: the same, or UTF-8 where bytes can't be told apart in that.
+    #: The encoding of the input.
+    original_encoding: str = "utf-8"
+    #: The encoding of `head` and `blocks`: the original one, or UTF-8 if the readers cannot scan that by bytes.
     encoding: str = "utf-8"
     #: xlsx, parquet, or "" for text.
     binary_format: str = ""
@@ -68,7 +68,7 @@ class InputSource:
 
     @property
     def is_stream(self) -> bool:
-        """Can't be read a second time: an interrupted import of it can't go on."""
+        """Whether the input can be read only once, so that an interrupted import cannot resume."""
         return self.size is None
 
     @property
@@ -77,15 +77,18 @@ class InputSource:
 
     @property
     def errors(self) -> str:
-        """How `head` and `blocks` are read where they are no text: bytes of the input are kept as they are, what stands
-        for them in a transcoded text is nobody's."""
-        return "strict" if self.encoding == self.written_in else "replace"
+        """The error handler for decoding `head` and `blocks`.
+
+        Invalid bytes of the input raise an error, so that the caller can preserve them. In transcoded text they are
+        only placeholders, and are replaced.
+        """
+        return "strict" if self.encoding == self.original_encoding else "replace"
 
     def begin(self, encoding: str | None, warn: Callable[[str], None]) -> None:
-        """Detect the container, the compression and the encoding, and read `head`. Raises Refused."""
+        """Detect the container, the compression and the encoding, and read `head`. Raises InputRefused."""
         size = STREAM_SAMPLE if self.is_stream else SAMPLE
         self._rest = self._raw()
-        magic = self.peek(LOOK)
+        magic = self.peek(MAGIC_BYTES)
         if magic.startswith((b"PK\x03\x04", b"PK\x05\x06", b"PAR1\x15")):
             self._open_container(magic)
             if self.binary_format:
@@ -105,7 +108,7 @@ class InputSource:
             read = self.read
             encoding = detect_encoding(start, self._unpacked(self._raw()), warn)
             self.read = read
-        self.written_in = self.encoding = encoding
+        self.original_encoding = self.encoding = encoding
         if not splits_by_bytes(encoding):
             self._rest, self._buffer = transcoded(self.blocks(), encoding), b""
             self.encoding = "utf-8"
@@ -145,15 +148,15 @@ class InputSource:
         self.read = (self.size or 0) * min(done, total) // max(total, 1)
 
     def _raw(self) -> Iterator[bytes]:
-        place = 0
+        offset = 0
         while True:
             try:
-                block = self.file.read(BLOCK) if self.is_stream else os.pread(self.file.fileno(), BLOCK, place)
+                block = self.file.read(BLOCK) if self.is_stream else os.pread(self.file.fileno(), BLOCK, offset)
             except OSError as error:
                 raise Unreadable(f"reading failed ({error.strerror})") from error
             if not block:
                 return
-            self.read = place = place + len(block)
+            self.read = offset = offset + len(block)
             yield block
 
     def _unpacked(self, raw: Iterator[bytes]) -> Iterator[bytes]:
@@ -170,15 +173,15 @@ class InputSource:
         """Identify the content of a regular file. All of it is hashed, because any row may have changed."""
         if not self._digest:
             digest = hashlib.sha256()
-            place = 0
-            while block := os.pread(self.file.fileno(), BLOCK, place):
+            offset = 0
+            while block := os.pread(self.file.fileno(), BLOCK, offset):
                 digest.update(block)
-                place += len(block)
+                offset += len(block)
             self._digest = digest.hexdigest()
         return {"size": self.size, "sha256": self._digest}
 
     def change(self) -> str:
-        """How a regular file has changed since it was opened; "" where it has not."""
+        """Describe how a regular file has changed since it was opened, or return "" if it has not."""
         if self.size is None:
             return ""
         now = os.fstat(self.file.fileno())
@@ -192,34 +195,34 @@ class InputSource:
 
 
 def open_source(path: str) -> InputSource:
-    """Opens one input; `-` is stdin. Raises Refused for what can't be read."""
+    """Open an input, or stdin for `-`. Raises InputRefused if it cannot be read."""
     try:
         if path == "-":
             if sys.stdin is None:
                 raise InputRefused("stdin is closed; give a file")
-            # Unbuffered: a pipe's rows are taken as they come.
+            # Without a buffer, the rows of a pipe are read as they arrive.
             file: BinaryIO = os.fdopen(os.dup(sys.stdin.fileno()), "rb", buffering=0)
         else:
             file = open(path, "rb", buffering=0)  # noqa: SIM115 - the source keeps it
     except OSError as error:
-        raise InputRefused(_os_words(error)) from error
-    facts = os.fstat(file.fileno())
-    if stat.S_ISDIR(facts.st_mode):
+        raise InputRefused(_open_error_text(error)) from error
+    status = os.fstat(file.fileno())
+    if stat.S_ISDIR(status.st_mode):
         file.close()
         raise InputRefused("is a directory; name the files in it")
-    if not stat.S_ISREG(facts.st_mode) or path == "-":
+    if not stat.S_ISREG(status.st_mode) or path == "-":
         return InputSource(path, file, None)
-    return InputSource(path, file, facts.st_size, facts.st_mtime_ns)
+    return InputSource(path, file, status.st_size, status.st_mtime_ns)
 
 
-def look_at(path: str) -> None:
-    """Whether it can be opened, without opening a FIFO, which would wait. Raises Refused."""
+def check_readable(path: str) -> None:
+    """Raise InputRefused if the path is not readable. It is not opened, because opening a FIFO would block."""
     if path == "-":
         return
     try:
         mode = os.stat(path).st_mode
     except (OSError, ValueError) as error:
-        raise InputRefused(_os_words(error) if isinstance(error, OSError) else "is not a valid path") from error
+        raise InputRefused(_open_error_text(error) if isinstance(error, OSError) else "is not a valid path") from error
     if stat.S_ISDIR(mode):
         raise InputRefused("is a directory; name the files in it")
     if stat.S_ISSOCK(mode):
@@ -228,7 +231,7 @@ def look_at(path: str) -> None:
         raise InputRefused("can't be read by this user (Permission denied)")
 
 
-def _os_words(error: OSError) -> str:
+def _open_error_text(error: OSError) -> str:
     return f"can't be opened ({error.strerror})"
 
 

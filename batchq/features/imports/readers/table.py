@@ -21,15 +21,15 @@ _RULER = re.compile(r"[ :]*[-=_]+[ :]*")
 
 
 class InputTable:
-    """The columns of one input, decided from its header and a sample of its rows. Raises Refused."""
+    """The columns of one input, decided from its header and a sample of its rows. Raises InputRefused."""
 
     def __init__(
-        self, header: list[str], sample: Sequence[list[str]], wanted: ReaderOptions, delimiter: str = ""
+        self, header: list[str], sample: Sequence[list[str]], options: ReaderOptions, delimiter: str = ""
     ) -> None:
-        if wanted.positional is False and wanted.columns is None and not wanted.has_header:
+        if options.positional is False and options.columns is None and not options.has_header:
             raise InputRefused("--kwargs: the columns have no names. Use --columns A,B,... or --header.")
         self._header = header
-        self._wanted = wanted
+        self._wanted = options
         self._delimiter = delimiter
         #: What was decided, for the user.
         self.notes: list[str] = []
@@ -38,16 +38,16 @@ class InputTable:
         self._empty: set[int] = set()
         #: The line of dashes below the header, if there is one.
         self._ruler: list[str] = []
-        if header and wanted.is_current:
+        if header and options.is_current:
             if sample and max(map(len, sample[0])) > 2 and all(map(_RULER.fullmatch, sample[0])):
                 self._ruler, sample = sample[0], sample[1:]
                 self.notes.append("ignoring the line of dashes")
-            if wanted.header is None:
-                check_header(header, sample, wanted)
-        labels = list(header if wanted.columns is None else wanted.columns)
+            if options.header is None:
+                check_header(header, sample, options)
+        labels = list(header if options.columns is None else options.columns)
         if header and not extent(header) <= len(labels) <= len(header):
             raise InputRefused(f"--columns: {len(labels)} names for {len(header)} columns")
-        if labels and not wanted.legacy:
+        if labels and not options.legacy:
             self._handle_unnamed(labels, sample)
         #: The number of cells in a row; 0 until the first row if there are no names.
         self.width = len(labels)
@@ -55,9 +55,9 @@ class InputTable:
         self._least = extent(labels)
         self._kept = [place for place in range(self.width) if place not in self._dropped]
         self.names = check_names(labels, self._dropped)
-        self.positional = bool(wanted.positional) or not self.names
+        self.positional = bool(options.positional) or not self.names
         self._first_names = {row[0] for row in (header, self.names) if row}
-        marked = () if wanted.legacy else ("\ufeff{}", '\ufeff"{}"')
+        marked = () if options.legacy else ("\ufeff{}", '\ufeff"{}"')
         self._first_names |= {form.format(name) for name in self._first_names for form in marked}
         self._suspects = self._first_names | {"", *self._ruler[:1]}
         self._totals = _TOTALS
@@ -69,10 +69,10 @@ class InputTable:
             # A line that could not be parsed is in the sample as one cell.
             first = next((row for row in sample if len(row) > 1 or '"' not in row[0]), sample[0])
             self._number_columns(len(first), sample)
-        if wanted.is_current and not wanted.allow_rejects:
+        if options.is_current and not options.allow_rejects:
             check_widths(self._least, self.width, sample)
         if starts_with_labels(sample):
-            wanted.warn(f"first row ({listed(sample[0], 60)}) may hold names or units. It is read like any row.")
+            options.warn(f"first row ({listed(sample[0], 60)}) may hold names or units. It is read like any row.")
 
     def _handle_unnamed(self, labels: list[str], sample: Sequence[list[str]]) -> None:
         """Drop empty columns and row numbers, and name an index column that holds anything else."""
@@ -102,22 +102,22 @@ class InputTable:
         self._set_types([str(place + 1) for place in self._kept], sample)
 
     def _set_types(self, names: list[str], sample: Sequence[list[str]]) -> None:
-        wanted = self._wanted
-        if wanted.handler_types is not None:
-            self._types = wanted.handler_types(names, bool(wanted.positional))
-        elif wanted.types is not None:
-            self._types = read_types(wanted.types)
+        options = self._wanted
+        if options.handler_types is not None:
+            self._types = options.handler_types(names, bool(options.positional))
+        elif options.types is not None:
+            self._types = read_types(options.types)
         if self._types:
             rows = [[row[place] for place in self._kept] for row in sample if self._least <= len(row) <= self.width]
-            self._converters = Converters(self._types, names, rows, wanted, self._delimiter if self.width > 1 else "")
+            self._converters = Converters(self._types, names, rows, options, self._delimiter if self.width > 1 else "")
             self.notes += self._converters.notes
 
     @property
     def facts(self) -> dict[str, object]:
         """The decisions that identify the import. See `Opened.facts`."""
-        wanted = self._wanted
-        facts: dict[str, object] = {"header": wanted.has_header, "columns": self.names}
-        facts |= {"positional": bool(wanted.positional), "types": self._types if self.names else wanted.types}
+        options = self._wanted
+        facts: dict[str, object] = {"header": options.has_header, "columns": self.names}
+        facts |= {"positional": bool(options.positional), "types": self._types if self.names else options.types}
         if self._dropped:
             facts["ignored_columns"] = sorted(self._dropped)
         if self._converters is not None and self._converters.facts:

@@ -36,13 +36,13 @@ class _Invalid(str):
     """An error value, or a formula whose result is not stored in the file."""
 
 
-def open_xlsx(source: InputSource, wanted: ReaderOptions) -> Opened:
-    """Choose the sheet and its header. Raises Refused."""
+def open_xlsx(source: InputSource, options: ReaderOptions) -> Opened:
+    """Choose the sheet and its header. Raises InputRefused."""
     try:
         with parsing():
-            workbook = Workbook(source, is_current=wanted.is_current)
-        visible = [name for name in workbook.visible if next(_records(workbook, name, wanted), None)]
-        name = wanted.sheet
+            workbook = Workbook(source, is_current=options.is_current)
+        visible = [name for name in workbook.visible if next(_records(workbook, name, options), None)]
+        name = options.sheet
         if name is None and len(visible) > 1:
             raise InputRefused(f"The workbook has several sheets: {listed(visible)}. Choose one with --sheet.")
         if name is None:
@@ -52,23 +52,23 @@ def open_xlsx(source: InputSource, wanted: ReaderOptions) -> Opened:
                 f"--sheet: there is no sheet {shorten(name)!r}. The sheets are {listed(workbook.sheets)}."
             )
         with parsing():
-            merged, totals = (workbook.merged_down(name), workbook.totals(name)) if wanted.is_current else ([], [])
-        skip = wanted.skip_lines or 0
-        records = _without_totals(_filled_down(_records(workbook, name, wanted), merged), totals)
+            merged, totals = (workbook.merged_down(name), workbook.totals(name)) if options.is_current else ([], [])
+        skip = options.skip_lines or 0
+        records = _without_totals(_filled_down(_records(workbook, name, options), merged), totals)
         records = dropwhile(lambda record: record.line <= skip, records)
         sample = list(_sample(records))
     except Unreadable as error:
         raise InputRefused(f"{error}. Save it again as xlsx or CSV.") from error
     width = max((len(record.cells) for record in sample), default=0)
     first = sample[0].line if sample else 1
-    if wanted.finds_header and sample:
+    if options.finds_header and sample:
         first = header_line([record._replace(cells=_padded(record.cells, width)) for record in first_records(sample)])
         sample = [record for record in sample if record.line >= first]
-    header = [str(cell) for cell in sample.pop(0).cells] if wanted.has_header and sample else []
-    width = len(wanted.columns or header) or width
-    table = InputTable(header and _padded(header, width), [_padded(record.cells, width) for record in sample], wanted)
+    header = [str(cell) for cell in sample.pop(0).cells] if options.has_header and sample else []
+    width = len(options.columns or header) or width
+    table = InputTable(header and _padded(header, width), [_padded(record.cells, width) for record in sample], options)
     if top := min((one.top for one in merged if one.bottom > first), default=0):
-        wanted.warn(f"merged cells, from row {top} on, give their value to each row that they span.")
+        options.warn(f"merged cells, from row {top} on, give their value to each row that they span.")
     notes = [f"sheet {name}", *([f"starting at row {first}"] if first > 1 else [])]
     return Opened(
         _rows(chain(sample, records), table),
@@ -136,9 +136,9 @@ def _without_totals(records: Iterator[SampleRow], totals: list[Range]) -> Iterat
             yield record
 
 
-def _records(workbook: Workbook, sheet: str, wanted: ReaderOptions) -> Iterator[SampleRow]:
+def _records(workbook: Workbook, sheet: str, options: ReaderOptions) -> Iterator[SampleRow]:
     """Yield the non-empty rows, without their trailing empty cells."""
-    line, is_current = 0, wanted.is_current
+    line, is_current = 0, options.is_current
     with parsing():
         for row in workbook.elements(workbook.sheets[sheet], "row"):
             line = int(float(row.get("r", line + 1)))
