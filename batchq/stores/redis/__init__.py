@@ -1,1 +1,1 @@
-"""The Redis store, from its moves down to the sockets. Nothing else in batchq speaks to a Redis server."""
+"""The Redis store and its connections. No other part of batchq talks to a Redis server."""

@@ -65,7 +65,7 @@ class RedisBase(Store):
         #: By queue in a cluster, whose nodes have their own clocks.
         self._clocks: dict[str, ServerClock] = {}
         #: (queue, worker) pairs whose last acknowledgement failed but may have been executed.
-        self._unsure: set[tuple[str, str]] = set()
+        self._unacknowledged: set[tuple[str, str]] = set()
 
     def set_outage_policy(self, policy: OutagePolicy) -> None:
         self._redis.set_outage_policy(policy)

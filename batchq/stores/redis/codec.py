@@ -48,7 +48,7 @@ _NEW_CLAIM = tuple(Claim._field_defaults.values())
 _NO_OPTIONS = NewJob("", b"")[2:]
 
 #: Result codes, by their spelling in script replies.
-WORDS = {word.value.encode(): word for word in ResultCode}
+CODES = {code.value.encode(): code for code in ResultCode}
 
 
 def job_args(jobs: Sequence[NewJob]) -> list[Arg]:
@@ -168,7 +168,7 @@ def read_enqueued(queue: str, jobs: Sequence[NewJob], reply: Reply, max_pending:
     if reply[0] != b"ok":
         raise_refusal(queue, jobs, reply, max_pending)
     code, known, duplicates = reply
-    results = Results([WORDS[code]] * len(jobs))
+    results = Results([CODES[code]] * len(jobs))
     if duplicates:
         pairs = zip(duplicates[::2], duplicates[1::2], strict=True)
         results.holders = {jobs[position - 1].id: text(holder) for position, holder in pairs if position <= len(jobs)}
@@ -189,18 +189,18 @@ def requeue_args(job_id: str, stored: bytes | None, edit: Edit | None) -> tuple[
 
 def read_requeued(ids: Sequence[str], reply: Reply) -> Results:
     return Results(
-        [ResultCode.DUPLICATE if isinstance(code, list) else WORDS[code] for code in reply],
+        [ResultCode.DUPLICATE if isinstance(code, list) else CODES[code] for code in reply],
         {job_id: text(code[0]) for job_id, code in zip(ids, reply, strict=True) if isinstance(code, list)},
     )
 
 
 def read_claimed(queue: str, reply: Reply) -> Claims:
     """Decode the reply of lua/claim.lua."""
-    word, dead_calls, flat = WORDS[reply[0]], bool(reply[1]), reply[2:]
-    if word is ResultCode.OK:
-        return Claims(word, read_claims(queue, flat), dead_calls)
+    code, dead_calls, flat = CODES[reply[0]], bool(reply[1]), reply[2:]
+    if code is ResultCode.OK:
+        return Claims(code, read_claims(queue, flat), dead_calls)
     held = (Claim(queue, job_id.decode(), token, b"") for job_id, token in zip(flat[::2], flat[1::2], strict=True))
-    return Claims(word, tuple(held), dead_calls)
+    return Claims(code, tuple(held), dead_calls)
 
 
 def text(stored: bytes) -> str:
@@ -236,18 +236,18 @@ def read_batch(batch_id: str, queue: str, record: bytes | None) -> BatchStats | 
 
 
 def gate_fields(record: bytes) -> list[str]:
-    """Split a gate record. A damaged one reads as a closed gate, as it does in the scripts."""
+    """Split a limiter's record. A damaged one reads as closed, as it does in the scripts."""
     return record.decode().split() if _GATE.fullmatch(record) else ["closed", *["0"] * 10]
 
 
-def read_gate(name: str, words: list[str], waiting: int) -> GateState:
-    """The layout is in lua/lib/gates.lua."""
-    busy, _, _, failures, ends, limit, count, period, *_ = map(int, words[1:])
-    return GateState(name, busy, waiting, words[0], failures, ends if words[0] == OPEN else 0, limit, count, period)
+def read_gate(name: str, fields: list[str], waiting: int) -> GateState:
+    """Decode the fields of a limiter's record. The layout is in lua/lib/gates.lua."""
+    busy, _, _, failures, ends, limit, count, period, *_ = map(int, fields[1:])
+    return GateState(name, busy, waiting, fields[0], failures, ends if fields[0] == OPEN else 0, limit, count, period)
 
 
-def read_words(reply: Reply) -> list[ResultCode]:
-    return [WORDS[word] for word in reply]
+def read_codes(reply: Reply) -> list[ResultCode]:
+    return [CODES[code] for code in reply]
 
 
 def ready_ms(job: JobSummary, since_ms: int) -> int:

@@ -7,7 +7,7 @@ from batchq.errors import QueueUnavailable, StoreDenied, StoreVersion
 from batchq.stores.redis.base import RedisBase
 
 #: The oldest supported server version.
-OLDEST = (7, 0)
+MIN_VERSION = (7, 0)
 
 
 class RedisDiagnostics(RedisBase):
@@ -18,7 +18,7 @@ class RedisDiagnostics(RedisBase):
             self.ping()
             return StoreInfo(f"{self._redis.scheme}://{self._links.where}", "redis", "unknown")
         version = fields.get("redis_version", "0")
-        if tuple(int(part) for part in version.split(".")[:2]) < OLDEST:
+        if tuple(int(part) for part in version.split(".")[:2]) < MIN_VERSION:
             raise StoreVersion(
                 f"redis at {self._links.where}: expected version 7.0 or newer, found {version}; upgrade the server, "
                 "or use another one"
@@ -42,9 +42,9 @@ class RedisDiagnostics(RedisBase):
         if policy != "noeviction":
             text = f"maxmemory-policy is {policy}: the server can evict jobs when it is full; set it to noeviction"
             out.append(Concern(text, grave=True))
-        most, used = (int(memory.get(name, 0)) for name in ("maxmemory", "used_memory"))
-        if most and used > most * 0.9:
-            out.append(f"{used * 100 // most}% of maxmemory is in use: enqueues are refused when it is full")
+        limit, used = (int(memory.get(name, 0)) for name in ("maxmemory", "used_memory"))
+        if limit and used > limit * 0.9:
+            out.append(f"{used * 100 // limit}% of maxmemory is in use: enqueues are refused when it is full")
         if persistence.get("aof_enabled", "0") == "0":
             saves = self._saves()
             if saves is None:

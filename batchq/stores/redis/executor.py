@@ -21,7 +21,7 @@ from batchq.stores.redis.version import check_refusal
 __all__ = ["Command", "Executor", "Reply"]
 
 #: How often a call reloads its scripts. They can be flushed again between the load and the call.
-RELOADS = 50
+MAX_RELOADS = 50
 
 _T = TypeVar("_T")
 
@@ -62,7 +62,7 @@ class Executor:
         links.isolates_queues = policy.isolate_queues
         links.outage.quiet = not policy.log
         # A call that retries without a limit never raises, so it must log a refusal.
-        links.outage.tells_refusals = policy.retry_until is not None
+        links.outage.logs_refusals = policy.retry_until is not None
 
     def confirm_enqueues(self, mode: str) -> None:
         self._confirmation = None if mode == "reply" else Confirmation(mode, self._keys, self._connector)
@@ -122,25 +122,25 @@ class Executor:
         `announce` is sent first, and its failure does not fail the enqueue. Returns the decoded reply and whether
         `announce` succeeded. If the jobs may have been stored, the exception carries the key.
         """
-        used: IdempotencyKey | None = None
+        used_key: IdempotencyKey | None = None
         tries = 0
         announced = False
 
         def send(link: Link, again: bool) -> Reply:
-            nonlocal used, tries, announced
+            nonlocal used_key, tries, announced
             # A resent call keeps its key, even on another connection.
-            if used is None:
+            if used_key is None:
                 link.calls += 1
-                used = mark or IdempotencyKey(link.lane, link.calls)
+                used_key = mark or IdempotencyKey(link.lane, link.calls)
             tries += 1
             if again:
                 # If the queue is full, the caller reuses this key later. A higher number would make it look done.
-                link.new_lane()
+                link.new_stream()
             if self._confirmation is not None:
                 self._confirmation.check_support(link)
             if announce is not None:
                 announced = self._announce(link, announce)
-            command = build(used)
+            command = build(used_key)
             [reply] = self._ask(link, [command])
             if self._confirmation is not None and reply[0] in (b"ok", b"again"):
                 # An exception ends the link's sequence, so no later call can hide the loss of this one.
@@ -150,10 +150,10 @@ class Executor:
         try:
             return read(self.links.run(send)), announced
         except StoreUnavailable as error:
-            error.mark = used if error.maybe else None
+            error.mark = used_key if error.maybe else None
             raise
         except QueueFull as error:
-            error.mark = used if tries > 1 else None
+            error.mark = used_key if tries > 1 else None
             raise
 
     def announce(self, command: Command) -> bool:
@@ -181,17 +181,17 @@ class Executor:
         if link is None:
             return None
         link.calls += 1
-        used = mark or IdempotencyKey(link.lane, link.calls)
+        used_key = mark or IdempotencyKey(link.lane, link.calls)
 
         def resend() -> _T:
             try:
-                return self.enqueue(build, read, used, None)[0]
+                return self.enqueue(build, read, used_key, None)[0]
             except StoreUnavailable as error:
                 # The first try may have been executed, whatever happened to the second.
-                error.maybe, error.mark = True, used
+                error.maybe, error.mark = True, used_key
                 raise
 
-        return SentAhead(self.links, link, [build(used)], lambda replies: read(replies[0]), resend)
+        return SentAhead(self.links, link, [build(used_key)], lambda replies: read(replies[0]), resend)
 
     def write_ahead(
         self, commands: Sequence[Command], read: Callable[[list[Reply]], _T], again: Callable[[], _T]
@@ -203,7 +203,7 @@ class Executor:
 
         def resend() -> _T:
             # The first try may still reach the server.
-            self.links.doubt()
+            self.links.record_lost_reply()
             return again()
 
         return SentAhead(self.links, link, commands, read, resend)
@@ -234,7 +234,7 @@ class Executor:
 
     def _reload_scripts(self, link: Link, commands: Sequence[Command], replies: list[Reply]) -> None:
         """Load the scripts that got NOSCRIPT, run their commands again, and replace those replies."""
-        for _ in range(RELOADS):
+        for _ in range(MAX_RELOADS):
             missing = [
                 i for i, reply in enumerate(replies) if isinstance(reply, ErrorReply) and reply.code == "NOSCRIPT"
             ]
@@ -265,7 +265,7 @@ class Executor:
         check_refusal(text)
         try:
             key = self._wrong_type_key(link, command) if "WRONGTYPE" in text else ""
-            raise_for(reply, self.links.where, self._met_by(text, command), key)
+            raise_for(reply, self.links.where, self._failed_command(text, command), key)
         except Unreached as error:
             if not error.keeps_connection:
                 link.close()
@@ -281,7 +281,7 @@ class Executor:
                 return str(probe[1])
         return ""
 
-    def _met_by(self, text: str, command: Command) -> str:
+    def _failed_command(self, text: str, command: Command) -> str:
         """Return the command on the line where a script failed, if known."""
         if command[0] != "EVALSHA":
             return ""

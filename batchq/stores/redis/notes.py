@@ -19,26 +19,27 @@ from batchq.job import CarriedCounters
 
 _HEAD = "Traceback (most recent call last):\n"
 _FRAME = "  File "
-#: An error that says nothing of its own: the text is left off.
-_USUAL = ("Retry", str(Retry()))
-#: How many fields a short one has at most; the last two are the worker and the traceback, the others each job's own.
+#: The default error of a plain `Retry`, whose text is not stored.
+_DEFAULT_RETRY = ("Retry", str(Retry()))
+#: The maximum number of fields in the short form, and how many of them are specific to one job. The last two, the
+#: worker and the traceback, can be shared.
 _FIELDS = 8
-_ITS_OWN = 6
+_OWN_FIELDS = 6
 #: Shorter tracebacks are not worth a reference.
-_WORTH = 40
-#: In the place of the kind: it stands in front of the traceback.
+_MIN_SHARED_TRACE = 40
+#: Replaces the error's kind when that is stored as the first line of the traceback.
 _IN_TRACE = 0
-#: The kind of an error whose traceback is gone.
+#: The kind of an error whose shared traceback has expired.
 _UNKNOWN = "Error"
 #: The first line of a note.
 _COUNTERS = re.compile(rb"\d{1,15}(?: \d{1,15} \d{1,15} [01] \d{1,15} \S+)?")
-#: A row with its note before it.
-_NEAR = re.compile(rb"(\d+(?: \d+ \d+ \d \d+ \S+)?(?:\n[^\n]+)*)\n\n(\{.*)", re.DOTALL)
-#: What stands for an end that is shared.
+#: A row with an inline note before it.
+_INLINE_NOTE = re.compile(rb"(\d+(?: \d+ \d+ \d \d+ \S+)?(?:\n[^\n]+)*)\n\n(\{.*)", re.DOTALL)
+#: A reference to shared text, at the end of an entry.
 _REF = re.compile(rb'\["([0-9a-f]+)"\]\]$')
 _NONE_SHARED: dict[bytes, bytes | None] = {}
-#: What every entry says.
-_ALWAYS = {"kind", "error", "attempt", "at_ms"}
+#: The keys that every error entry has.
+_REQUIRED_KEYS = {"kind", "error", "attempt", "at_ms"}
 _TYPES: dict[str, type] = {
     **dict.fromkeys(("kind", "error", "worker", "trace"), str),
     **dict.fromkeys(("attempt", "at_ms", "started_ms", "delay_ms"), int),
@@ -50,11 +51,11 @@ class Note(NamedTuple):
     crashes: int = 0
     lost: int = 0
     cancel: int = 0
-    #: Since when it is ready, ms.
+    #: When the job became ready, in milliseconds.
     since: int = 0
-    #: Why it is dead.
+    #: Why the job is dead.
     reason: str = ""
-    #: A line each, newest first.
+    #: One line per error, newest first.
     errors: tuple[bytes, ...] = ()
     #: The stored counters could not be read.
     damaged: bool = False
@@ -89,58 +90,57 @@ def pack_note(history: CarriedCounters) -> bytes:
 
 
 def apart(row: bytes, note: bytes | None) -> tuple[bytes, bytes]:
-    """The row and the note of a job, from what stands under its id in `rows` and in `notes`."""
-    if near := _NEAR.fullmatch(row):
-        note, row = note or near[1], near[2]
+    """Return a job's row and its note, given its values in the `rows` and `notes` hashes."""
+    if inline := _INLINE_NOTE.fullmatch(row):
+        note, row = note or inline[1], inline[2]
     return row, note or b""
 
 
 def shorten(entry: bytes, row: bytes) -> bytes:
-    """An error entry (see job.pack_error; b"" for none) as the note of the job with that row holds it: still a line of
-    JSON."""
-    short = _short(entry, row)
+    """Convert an error entry of `job.pack_error` to its short form, a line of JSON. b"" means no error."""
+    short = _short_fields(entry, row)
     return entry if short is None else orjson.dumps(short)
 
 
 def part(entry: bytes, row: bytes) -> bytes:
-    """The same for a script that may keep worker and traceback once for many jobs: in the parts that it takes."""
-    short = _short(entry, row)
+    """Return an error's short form, split into lines so that a script can share the worker and the traceback."""
+    short = _short_fields(entry, row)
     if short is None:
         return entry
-    if len(short) <= _ITS_OWN:
+    if len(short) <= _OWN_FIELDS:
         return orjson.dumps(short)
     trace = b""
-    if len(short) == _FIELDS and len(short[-1]) >= _WORTH:
+    if len(short) == _FIELDS and len(short[-1]) >= _MIN_SHARED_TRACE:
         text = short.pop()
         if "\n" not in short[0]:
             short[0], text = _IN_TRACE, f"{short[0]}\n{text}"
         trace = orjson.dumps(text) + b"]"
-    front = orjson.dumps(short[:_ITS_OWN])[:-1] + b","
-    worker = orjson.dumps(short[_ITS_OWN:])[1:-1] + (b"," if trace else b"]")
+    front = orjson.dumps(short[:_OWN_FIELDS])[:-1] + b","
+    worker = orjson.dumps(short[_OWN_FIELDS:])[1:-1] + (b"," if trace else b"]")
     return b"\n".join((front, worker, trace))
 
 
-def _short(entry: bytes, row: bytes) -> list[Any] | None:
-    """None: it stays as it is."""
+def _short_fields(entry: bytes, row: bytes) -> list[Any] | None:
+    """Return the fields of an error's short form, or None if the entry must be stored unchanged."""
     if not entry:
         return None
     error: dict[str, Any] = orjson.loads(entry)
-    if not error.keys() >= _ALWAYS:
+    if not error.keys() >= _REQUIRED_KEYS:
         return None
     at_ms, trace = error["at_ms"], error.get("trace", "")
     started_ms = error.get("started_ms")
     kind, text = error["kind"], error["error"]
-    told = f"{kind}: {text}\n"
-    if (kind, text) == _USUAL:
+    last_line = f"{kind}: {text}\n"
+    if (kind, text) == _DEFAULT_RETRY:
         text = None
-    if trace.startswith(_HEAD + _FRAME) and trace.endswith(f"\n{told}"):
-        trace = trace[len(_HEAD) : -len(told)]
-    if (came_ms := enqueued_ms(row)) is None:
-        came_ms = at_ms + 1
+    if trace.startswith(_HEAD + _FRAME) and trace.endswith(f"\n{last_line}"):
+        trace = trace[len(_HEAD) : -len(last_line)]
+    if (enqueued_at_ms := enqueued_ms(row)) is None:
+        enqueued_at_ms = at_ms + 1
     short = [
-        # A time below 0 is one more than the ms since the job came.
-        *(kind, text, error["attempt"], at_ms if at_ms < came_ms else came_ms - at_ms - 1),
-        # How long it took has fewer digits than when it began.
+        # A negative time is relative: -1 minus the milliseconds since the job was enqueued.
+        *(kind, text, error["attempt"], at_ms if at_ms < enqueued_at_ms else enqueued_at_ms - at_ms - 1),
+        # The duration has fewer digits than the start time.
         None if started_ms is None else at_ms - started_ms,
         *(error.get("delay_ms"), error.get("worker", ""), trace),
     ]
@@ -150,23 +150,23 @@ def _short(entry: bytes, row: bytes) -> list[Any] | None:
 
 
 def refs_in(lines: Iterable[bytes]) -> set[bytes]:
-    """The ends that these lines, or ends, refer to."""
+    """Return the references to shared text in these entries, or in other shared text."""
     return {found[1] for found in map(_REF.search, lines) if found}
 
 
-def read_error(line: bytes, came_ms: int, shared: Mapping[bytes, bytes | None] = _NONE_SHARED) -> dict[str, Any]:
-    """Decode an error entry of a job enqueued at `came_ms`. A damaged entry becomes a placeholder.
+def read_error(line: bytes, enqueued_at_ms: int, shared: Mapping[bytes, bytes | None] = _NONE_SHARED) -> dict[str, Any]:
+    """Decode an error entry of a job enqueued at `enqueued_at_ms`. A damaged entry becomes a placeholder.
 
     `shared` holds the tracebacks and worker names that the entry may refer to. Missing ones are left out.
     """
     with suppress(ValueError, TypeError, AttributeError):
-        error = _expand(line, came_ms, shared)
+        error = _expand(line, enqueued_at_ms, shared)
         if all(isinstance(error[name], kind) for name, kind in _TYPES.items() if name in error):
             return error
-    return {"kind": "StoreCorrupt", "error": "This error entry is damaged.", "attempt": 0, "at_ms": came_ms}
+    return {"kind": "StoreCorrupt", "error": "This error entry is damaged.", "attempt": 0, "at_ms": enqueued_at_ms}
 
 
-def _expand(line: bytes, came_ms: int, shared: Mapping[bytes, bytes | None]) -> dict[str, Any]:
+def _expand(line: bytes, enqueued_at_ms: int, shared: Mapping[bytes, bytes | None]) -> dict[str, Any]:
     for _ in range(2):
         if end := _REF.search(line):
             line = line[: end.start()] + (shared.get(end[1]) or b"null]")
@@ -177,9 +177,9 @@ def _expand(line: bytes, came_ms: int, shared: Mapping[bytes, bytes | None]) -> 
     if kind == _IN_TRACE:
         kind, _, trace = (trace or _UNKNOWN).partition("\n")
     if text is None:
-        text = _USUAL[1]
+        text = _DEFAULT_RETRY[1]
     if at_ms < 0:
-        at_ms = came_ms - at_ms - 1
+        at_ms = enqueued_at_ms - at_ms - 1
     error: dict[str, Any] = {"kind": kind, "error": text, "attempt": attempt, "at_ms": at_ms}
     if ran_ms is not None:
         error["started_ms"] = at_ms - ran_ms

@@ -107,8 +107,8 @@ class RedisReads(RedisBase):
             queue, *commands
         )
         stored = [apart(row or b"", note) for row, note in zip(rows, notes, strict=True)]
-        told = [read_note(note) for _, note in stored]
-        shared = self._shared(queue, (line for note in told for line in note.errors))
+        parsed_notes = [read_note(note) for _, note in stored]
+        shared = self._shared(queue, (line for note in parsed_notes for line in note.errors))
         jobs = []
         for i, job_id in enumerate(ids):
             # List a job whose row was deleted, or neither a user nor a sweep could remove it.
@@ -116,7 +116,7 @@ class RedisReads(RedisBase):
             if rows[i] is None and not listed:
                 continue
             row = summarize(stored[i][0])
-            forgiven, crashes, lost, cancel, since, reason, errors, _ = told[i]
+            forgiven, crashes, lost, cancel, since, reason, errors, _ = parsed_notes[i]
             worker = next((w for w, held in zip(workers, active, strict=True) if held[i]), "")
             found, since_ms = State.PENDING, codec.ready_ms(row, since)
             is_blocked = delayed[i] is not None and float(delayed[i]) >= BLOCKED_SCORE
@@ -164,9 +164,9 @@ class RedisReads(RedisBase):
     def _shared(self, queue: str, lines: Iterable[bytes]) -> dict[bytes, bytes | None]:
         """Fetch the shared tracebacks and worker names that these errors refer to, directly or indirectly."""
         found: dict[bytes, bytes | None] = {}
-        while wanted := sorted(refs_in(lines) - found.keys()):
-            ends = self._values(queue, "traces", wanted)
-            found.update(zip(wanted, ends, strict=True))
+        while missing := sorted(refs_in(lines) - found.keys()):
+            ends = self._values(queue, "traces", missing)
+            found.update(zip(missing, ends, strict=True))
             lines = filter(None, ends)
         return found
 
@@ -189,7 +189,7 @@ class RedisReads(RedisBase):
 
     def _page_pending(self, queue: str, cursor: str, limit: int) -> tuple[list[str], str]:
         """Page through high priorities, the list, low priorities and the groups. The cursor is `<part>:<offset>`."""
-        part, offset = _place(cursor, 0, 3)
+        part, offset = _parse_pending_cursor(cursor, 0, 3)
         ids: list[str] = []
         while part < 4 and len(ids) < limit:
             want = limit - len(ids)
@@ -209,9 +209,9 @@ class RedisReads(RedisBase):
         return ids, f"{part}:{offset}" if part < 4 else ""
 
     def _page_active(self, queue: str, cursor: str, limit: int) -> tuple[list[str], str]:
-        """By worker and id; the cursor is the last one seen."""
+        """Page through the active jobs by worker and id. The cursor is the last one seen."""
         if cursor and "\n" not in cursor:
-            raise _no_cursor(cursor)
+            raise _invalid_cursor(cursor)
         workers = self._workers(queue)
         sets = (
             self._query(queue, *(("SMEMBERS", self._keys.of(queue, "active", worker)) for worker in workers))
@@ -229,7 +229,7 @@ class RedisReads(RedisBase):
         if cursor:
             score, colon, last = cursor.partition(":")
             if not colon or not score.isdigit():
-                raise _no_cursor(cursor)
+                raise _invalid_cursor(cursor)
             # Continue after the last id or, if it was removed, at the first member with its score.
             rank, below = self._query(queue, ("ZRANK", key, last), ("ZCOUNT", key, "-inf", f"({score}"))
             start = int(rank) + 1 if rank is not None else int(below)
@@ -241,14 +241,14 @@ class RedisReads(RedisBase):
     def gates(self, queue: str, *, closed: bool = True) -> list[GateState]:
         flat = self._query(queue, ("HGETALL", self._keys.of(queue, "gates")))[0]
         pairs = ((flat[i], codec.gate_fields(flat[i + 1])) for i in range(0, len(flat), 2))
-        told = {name: fields for name, fields in pairs if closed or fields[0] != "closed"}
-        if not told:
+        records = {name: fields for name, fields in pairs if closed or fields[0] != "closed"}
+        if not records:
             return []
         key = self._keys.of(queue, "waiters")
-        counts = self._query(queue, *(("ZLEXCOUNT", key, b"[%b\0" % name, b"(%b\1" % name) for name in told))
+        counts = self._query(queue, *(("ZLEXCOUNT", key, b"[%b\0" % name, b"(%b\1" % name) for name in records))
         return [
-            codec.read_gate(codec.text(name), words, int(waiting))
-            for (name, words), waiting in sorted(zip(told.items(), counts, strict=True))
+            codec.read_gate(codec.text(name), fields, int(waiting))
+            for (name, fields), waiting in sorted(zip(records.items(), counts, strict=True))
         ]
 
     def batch(self, queue: str, batch_id: str) -> BatchStats | None:
@@ -286,14 +286,14 @@ class RedisReads(RedisBase):
         return [status for status in map(codec.json_or_none, values) if isinstance(status, dict)]
 
 
-def _place(cursor: str, start: int, last: int) -> tuple[int, int]:
+def _parse_pending_cursor(cursor: str, start: int, last: int) -> tuple[int, int]:
     if not cursor:
         return start, 0
     part, colon, offset = cursor.partition(":")
     if not (colon and part.isdigit() and offset.isdigit() and int(part) <= last):
-        raise _no_cursor(cursor)
+        raise _invalid_cursor(cursor)
     return int(part), int(offset)
 
 
-def _no_cursor(cursor: str) -> ConfigError:
+def _invalid_cursor(cursor: str) -> ConfigError:
     return ConfigError(f"cursor: {cursor!r:.60} is not valid for this store. Use the previous page's cursor.")

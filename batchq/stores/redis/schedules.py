@@ -24,10 +24,10 @@ class RedisSchedules(RedisReads):
             reply = self._redis.run_script("schedule", queue, argv)
             codec.raise_refusal(queue, [change.job for change in chunk if change.job], reply)
             flat = reply[1]
-            for change, word, stored in zip(chunk, codec.read_words(flat[::2]), flat[1::2], strict=True):
-                if word is not ResultCode.STALE:
-                    stored = change.record if word is ResultCode.OK else change.expected
-                results.append(Changed(word, stored))
+            for change, code, stored in zip(chunk, codec.read_codes(flat[::2]), flat[1::2], strict=True):
+                if code is not ResultCode.STALE:
+                    stored = change.record if code is ResultCode.OK else change.expected
+                results.append(Changed(code, stored))
         return results
 
     def schedules(self, queue: str, *, outcomes: bool = False) -> dict[str, bytes]:

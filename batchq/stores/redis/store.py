@@ -86,9 +86,9 @@ class _ExchangeCall:
 
     def read(self, replies: Sequence[Reply]) -> Exchange:
         acknowledged = replies[: len(self._chunks)][:: self._step]
-        words = tuple([codec.WORDS[code] for reply in acknowledged for code in reply])
+        codes = tuple([codec.CODES[code] for reply in acknowledged for code in reply])
         return Exchange(
-            words, Claims(ResultCode.OK) if self._claim is None else codec.read_claimed(self.queue, replies[-1])
+            codes, Claims(ResultCode.OK) if self._claim is None else codec.read_claimed(self.queue, replies[-1])
         )
 
 
@@ -138,12 +138,12 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
 
     def register(self, queue: str, worker: str, lease_ms: int) -> ResultCode:
         """Start a lease. Raises StoreDenied if the user may not run a command that the scripts need."""
-        word, *lacks = self._redis.run_script("register", queue, [worker, lease_ms, *commands()])
-        if lacks:
+        code, *missing = self._redis.run_script("register", queue, [worker, lease_ms, *commands()])
+        if missing:
             raise denied(
-                self._links.where, f"this user has no permissions to run the '{lacks[0].decode().lower()}' command"
+                self._links.where, f"this user has no permissions to run the '{missing[0].decode().lower()}' command"
             )
-        return codec.WORDS[word]
+        return codec.CODES[code]
 
     def claim(self, queue: str, worker: str, want: int, held: int) -> Claims:
         reply = self._redis.run_script("claim", queue, codec.claim_args(worker, want, held), worker)
@@ -155,27 +155,31 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def heartbeat(self, queues: Sequence[str], workers: Sequence[str], lease_ms: int) -> list[Heartbeat]:
         calls = [self._redis.script_call("renew", queue, [lease_ms, *workers], workers=workers) for queue in queues]
         beats = []
-        for words, has_work, has_expired_lease, *flat in self._redis.write(lambda again: calls):
-            marks = tuple((flat[i].decode(), flat[i + 1].decode(), int(flat[i + 2])) for i in range(0, len(flat), 3))
-            renewal = Renewal(tuple(codec.read_words(words)), marks)
+        for codes, has_work, has_expired_lease, *flat in self._redis.write(lambda again: calls):
+            cancellations = tuple(
+                (flat[i].decode(), flat[i + 1].decode(), int(flat[i + 2])) for i in range(0, len(flat), 3)
+            )
+            renewal = Renewal(tuple(codec.read_codes(codes)), cancellations)
             beats.append(Heartbeat(renewal, bool(has_work), bool(has_expired_lease)))
         return beats
 
-    def _run_settling(self, queue: str, worker: str, build: Callable[[int], list[Command]], again: bool) -> list[Reply]:
+    def _run_acknowledging(
+        self, queue: str, worker: str, build: Callable[[int], list[Command]], again: bool
+    ) -> list[Reply]:
         """Run `build(again)`. `again` is 1 if an earlier try or call may already have recorded the outcomes."""
-        again = again or (queue, worker) in self._unsure
+        again = again or (queue, worker) in self._unacknowledged
         try:
             replies = self._redis.write(lambda sent_again: build(int(again or sent_again)))
         except StoreError:
             # If one script of a pipeline fails, the others still run.
-            self._unsure.add((queue, worker))
+            self._unacknowledged.add((queue, worker))
             raise
-        self._unsure.discard((queue, worker))
+        self._unacknowledged.discard((queue, worker))
         return replies
 
-    def _count_fenced(self, queue: str, words: Sequence[ResultCode]) -> None:
+    def _count_fenced(self, queue: str, codes: Sequence[ResultCode]) -> None:
         """Count stale outcomes. A script cannot, because it also rejects harmless duplicates of a resent call."""
-        stale = words.count(ResultCode.STALE)
+        stale = codes.count(ResultCode.STALE)
         if stale:
             # This fails at maxmemory or if the counter is damaged. The worker logs the event anyway.
             with suppress(StoreError, InternalError):
@@ -195,7 +199,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     ) -> Exchange:
         call = _ExchangeCall(self._redis, self._limits, queue, worker, outcomes, want, held, runs, on_dead=on_dead)
         result = self._read_exchange(
-            call, self._run_settling(queue, worker, call.commands, again) if outcomes or want > 0 else []
+            call, self._run_acknowledging(queue, worker, call.commands, again) if outcomes or want > 0 else []
         )
         if result.claimed.word is ResultCode.HELD and outcomes:
             # The script cache was flushed, so the claim ran before the outcomes were recorded.
@@ -205,7 +209,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def exchange_ahead(
         self, queue: str, worker: str, outcomes: Sequence[Outcome], want: int, held: int, runs: Sequence[Chunk] = ()
     ) -> SentAhead[Exchange] | None:
-        if (queue, worker) in self._unsure:
+        if (queue, worker) in self._unacknowledged:
             return None
         call = _ExchangeCall(self._redis, self._limits, queue, worker, outcomes, want, held, runs)
         return self._redis.write_ahead(
@@ -231,15 +235,15 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
 
     def expedite(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
         replies = (self._redis.run_script("expedite", queue, part) for part in self._chunks(queue, ids))
-        return [word for reply in replies for word in codec.read_words(reply)]
+        return [code for reply in replies for code in codec.read_codes(reply)]
 
     def expire(self, queue: str, ids: Sequence[str], *, on_dead: bool = False) -> list[ResultCode]:
         now_ms = SYSTEM.now_us() // 1000
         argv = (expired_error(now_ms), RECHECK_MS, WALK, int(on_dead), gave_up_error(now_ms))
         return [
-            word
+            code
             for part in self._chunks(queue, ids)
-            for word in codec.read_words(self._redis.run_script("expire", queue, [*argv, *part]))
+            for code in codec.read_codes(self._redis.run_script("expire", queue, [*argv, *part]))
         ]
 
     def seal(self, queue: str, worker: str, expected_ms: int | None = None) -> Sealed:
@@ -249,7 +253,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         for ids in self._chunks(queue, list(omitted)):
             for job_id, row in zip(ids, self._values(queue, "rows", ids), strict=True):
                 flat[omitted[job_id]] = row or b""
-        return Sealed(codec.WORDS[code], codec.read_claims(queue, flat))
+        return Sealed(codec.CODES[code], codec.read_claims(queue, flat))
 
     def reap(self, queue: str, worker: str) -> int:
         return int(self._redis.run_script("reap", queue, [worker], worker))
@@ -257,19 +261,19 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def admit(
         self, queue: str, worker: str, admissions: Sequence[Admission], *, again: bool = False
     ) -> list[ResultCode]:
-        words: list[ResultCode] = []
+        codes: list[ResultCode] = []
         for chunk in chunked(admissions, lambda one: len(codec.pack_gates(one.gates))):
             argv = [arg for claim, gates in chunk for arg in (claim.id, claim.token, codec.pack_gates(gates))]
 
             def build(flag: int, argv: Sequence[Arg] = tuple(argv)) -> list[Command]:
                 return [self._redis.script_call("admit", queue, [flag, *argv], worker)]
 
-            words += codec.read_words(self._run_settling(queue, worker, build, again)[0])
-        return words
+            codes += codec.read_codes(self._run_acknowledging(queue, worker, build, again)[0])
+        return codes
 
     def checkpoint(self, queue: str, worker: str, claim: Claim, sequence: int, data: bytes) -> ResultCode:
         reply = self._redis.run_script("checkpoint", queue, [claim.id, claim.token, worker, sequence, data], worker)
-        return codec.WORDS[reply]
+        return codec.CODES[reply]
 
     def trip(self, queue: str, gate: str, for_ms: int) -> None:
         self._command("circuit", queue, gate, for_ms)
@@ -277,7 +281,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def mend(self, queue: str, gate: str) -> None:
         self._command("circuit", queue, gate, "")
 
-    def _walks(self, queue: str, ids: Sequence[str]) -> Iterator[list[str]]:
+    def _removal_chunks(self, queue: str, ids: Sequence[str]) -> Iterator[list[str]]:
         """Split ids into chunks that are cheap to remove from the pending list, which is scanned once per id."""
         if not ids:
             return
@@ -289,9 +293,9 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
 
     def cancel(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
         return [
-            word
-            for part in self._walks(queue, ids)
-            for word in codec.read_words(self._redis.run_script("cancel", queue, part))
+            code
+            for part in self._removal_chunks(queue, ids)
+            for code in codec.read_codes(self._redis.run_script("cancel", queue, part))
         ]
 
     def requeue(self, queue: str, ids: Sequence[str], edits: Mapping[str, Edit] | None = None) -> Results:
@@ -308,7 +312,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def purge(self, queue: str, state: State, ids: Sequence[str]) -> int:
         if state not in (State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD):
             return 0
-        parts = self._walks(queue, ids) if state is State.PENDING else chunked(ids, len)
+        parts = self._removal_chunks(queue, ids) if state is State.PENDING else chunked(ids, len)
         return sum(int(self._redis.run_script("purge", queue, [state.value, *part])) for part in parts)
 
     def pause(self, queue: str) -> None:
@@ -320,16 +324,16 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def begin(self, queue: str, batch: NewBatch) -> ResultCode:
         argv: list[Arg] = [batch.id, orjson.dumps(batch.name), batch.on_complete, batch.on_success, batch.lease_ms]
         self._announce(queue)
-        return codec.WORDS[self._redis.run_script("begin", queue, argv)]
+        return codec.CODES[self._redis.run_script("begin", queue, argv)]
 
     def conclude(self, queue: str, batch_id: str) -> ResultCode:
         reply = self._redis.run_script("conclude", queue, [batch_id])
         if reply == b"damaged":
             raise self._damaged_batch(queue, batch_id)
-        return codec.WORDS[reply]
+        return codec.CODES[reply]
 
     def renew_batch(self, queue: str, batch_id: str, lease_ms: int) -> ResultCode:
-        return codec.WORDS[self._redis.run_script("renew_batch", queue, [batch_id, lease_ms])]
+        return codec.CODES[self._redis.run_script("renew_batch", queue, [batch_id, lease_ms])]
 
     def abandon(self, queue: str, batch_id: str) -> list[str]:
         return list(map(codec.text, self._redis.run_script("abandon", queue, [batch_id])))

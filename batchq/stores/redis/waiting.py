@@ -17,14 +17,14 @@ from batchq.core.clock import monotonic
 from batchq.core.store import ClaimRequest
 from batchq.job import Claims
 from batchq.stores.redis.transport.connect import Links
-from batchq.stores.redis.transport.link import FOR_EVER, Link
+from batchq.stores.redis.transport.link import NO_DEADLINE, Link
 from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached
 from batchq.system.pipes import wait_for
 
 #: The timeout of one BLPOP.
 WAIT_S = 5
 #: The timeout of a blocking claim after a lost reply, when a worker may hold claims that it does not know of.
-UNSURE_WAIT_S = 1
+LOST_REPLY_WAIT_S = 1
 #: A connection is considered dead if BLPOP has not returned this long after its timeout.
 OVERDUE_S = 1.0
 #: The pause before a wait that has failed repeatedly is tried again.
@@ -36,7 +36,7 @@ MAX_KEYS = 3000
 #: The most connections of one waiter. The caller polls any further queues.
 MAX_CONNECTIONS = 128
 #: A live worker has at least this fraction of its lease left, because the master renews after each third.
-FRESH = 0.5
+MIN_LEASE_LEFT = 0.5
 
 #: Errors that a BLPOP on several keys avoids if each key has its own.
 _KEY_ERRORS = ("CROSSSLOT", "MOVED", "WRONGTYPE")
@@ -106,7 +106,7 @@ class RedisWaiter:
         try:
             link.until = monotonic() + self._links.call_s
             if link.follow_failover():
-                self._links.doubt()
+                self._links.record_lost_reply()
             wait_s, following = self._request()
             wait_s = min(wait_s, self._links.max_block_s)
             link.send(("BLPOP", *pop.keys, f"{wait_s:.3f}"), *following)
@@ -116,7 +116,7 @@ class RedisWaiter:
                 raise self._links.error_for(error) from error
             return
         finally:
-            link.until = FOR_EVER
+            link.until = NO_DEADLINE
         pop.due = monotonic() + wait_s + OVERDUE_S
         self._fds[pop] = fd = link.fileno()
         self._selector.register(fd, selectors.EVENT_READ, pop)
@@ -207,10 +207,10 @@ class ClaimingWaiter(RedisWaiter):
 
     def _request(self) -> tuple[float, list[Command]]:
         request = self._next_request()
-        self._fresh_until = monotonic() + request.lease_ms / 1000 * FRESH
+        self._fresh_until = monotonic() + request.lease_ms / 1000 * MIN_LEASE_LEFT
         # Block for less than that, so that a punctual reply is always accepted.
-        wait_s = min(request.lease_ms / 3000, UNSURE_WAIT_S if self._links.is_unsure else WAIT_S)
-        return wait_s, [self._command(request, int(request.lease_ms * FRESH))]
+        wait_s = min(request.lease_ms / 3000, LOST_REPLY_WAIT_S if self._links.is_unsure else WAIT_S)
+        return wait_s, [self._command(request, int(request.lease_ms * MIN_LEASE_LEFT))]
 
     def _read(self, pop: _Pop) -> dict[str, Claims | None]:
         super()._read(pop)
@@ -225,4 +225,4 @@ class ClaimingWaiter(RedisWaiter):
         return {self._queue: claims}
 
     def _abandon(self) -> None:
-        self._links.doubt()
+        self._links.record_lost_reply()

@@ -1,4 +1,4 @@
-"""The outbox and workflow records on Redis. See `core.workflows.WorkflowStore`."""
+"""Workflow records and events on Redis. See `core.workflows.WorkflowStore`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from batchq.stores.redis.scripts import Arg, Keys
 
 #: The most fields that one call reads.
 _MAX_FIELDS = 4 * MAX_JOBS
-#: The start of an outbox entry, which identifies it without its result.
+#: The length of the start of an event, which identifies it without its result.
 _ENTRY_START = 256
 
 

@@ -13,7 +13,7 @@ from batchq.core.clock import monotonic
 from batchq.core.forks import PerProcess, Stage, on_fork
 from batchq.errors import QueueUnavailable, StoreDenied, StoreUnavailable
 from batchq.stores.redis.transport.connector import Connector
-from batchq.stores.redis.transport.link import FOR_EVER, Link
+from batchq.stores.redis.transport.link import NO_DEADLINE, Link
 from batchq.stores.redis.transport.outage import Outage, PartOutages
 from batchq.stores.redis.transport.pool import LinkPool
 from batchq.stores.redis.transport.replies import ErrorReply, Reply, Unreached, raise_for
@@ -27,7 +27,7 @@ BRISK_S = 2.0
 PROBE_EVERY_S = 1.0
 PROBE_WAIT_S = 0.25
 #: How long after a lost reply a delayed copy of the call is assumed to be able to arrive.
-LATE_S = 60.0
+LATE_ARRIVAL_S = 60.0
 PAUSES = tenacity.wait_random_exponential(multiplier=0.02, max=2.0)
 
 
@@ -64,7 +64,7 @@ class Links:
         self._last = Unreached(f"redis at {connector.where}: no answer in time")
         self._probe_at = 0.0
         self._probe_s = PROBE_WAIT_S
-        self._unsure_until = 0.0
+        self._lost_reply_until = 0.0
 
     @property
     def where(self) -> str:
@@ -78,11 +78,11 @@ class Links:
     @property
     def is_unsure(self) -> bool:
         """Whether a reply was lost recently, so that the server may have state this process does not know of."""
-        return monotonic() < self._unsure_until
+        return monotonic() < self._lost_reply_until
 
-    def doubt(self) -> None:
+    def record_lost_reply(self) -> None:
         """Record that a reply was lost."""
-        self._unsure_until = monotonic() + LATE_S
+        self._lost_reply_until = monotonic() + LATE_ARRIVAL_S
 
     @property
     def call_s(self) -> float:
@@ -123,7 +123,7 @@ class Links:
             return None
         self.begin_call(link)
         if link.follow_failover():
-            self.doubt()
+            self.record_lost_reply()
         if link.is_open:
             return link
         self.take_back(link, broken=False)
@@ -131,12 +131,12 @@ class Links:
 
     def begin_call(self, link: Link) -> None:
         """Start the link's deadline."""
-        link.until = FOR_EVER if self.patience_s is None else monotonic() + self.call_s
+        link.until = NO_DEADLINE if self.patience_s is None else monotonic() + self.call_s
 
     def take_back(self, link: Link, *, broken: bool) -> None:
         """Return a borrowed link. `broken` means that its last call may still reach the server."""
         if broken:
-            link.new_lane()
+            link.new_stream()
         self._pool.get().attach(link)
 
     def run(self, exchange: Callable[[Link, bool], list[Reply]], *, writes: bool = True) -> list[Reply]:
@@ -156,7 +156,7 @@ class Links:
             if probed:
                 self._probe(link)
             if link.follow_failover():
-                self.doubt()
+                self.record_lost_reply()
             was_open = link.is_open
             # The first attempt bypasses tenacity, which is slow to set up.
             try:
@@ -171,7 +171,7 @@ class Links:
         except BaseException as error:
             # Each new sequence costs a key, and a failed queue may be called many times a second.
             if not isinstance(error, QueueUnavailable) or error.maybe:
-                link.new_lane()
+                link.new_stream()
             raise
         finally:
             link.served = None
@@ -179,7 +179,7 @@ class Links:
 
     def _wait_for_link(self) -> Link:
         """Wait for a busy pool. The wait counts towards the deadline only during an outage: a burst is not one."""
-        deadline = FOR_EVER if self.patience_s is None else monotonic() + self.call_s
+        deadline = NO_DEADLINE if self.patience_s is None else monotonic() + self.call_s
 
         def expired() -> bool:
             return self.outage.since is not None and (self.fails_fast or self.give_up() or monotonic() >= deadline)
@@ -211,7 +211,7 @@ class Links:
             nonlocal maybe
             if error.sent:
                 maybe = True
-                self.doubt()
+                self.record_lost_reply()
 
         def again(link: Link) -> list[Reply]:
             nonlocal error

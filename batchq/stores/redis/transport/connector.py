@@ -9,7 +9,7 @@ import redis
 
 from batchq.core.clock import monotonic
 from batchq.stores.redis.transport.connection import DEFAULTS, Connection, TcpConnection, TlsConnection, UnixConnection
-from batchq.stores.redis.transport.link import FOR_EVER, Link
+from batchq.stores.redis.transport.link import NO_DEADLINE, Link
 from batchq.stores.redis.transport.url import Address, RedisUrl, format_address
 
 #: The minimum time that a sentinel or cluster node gets to answer before the next is asked.
@@ -23,7 +23,7 @@ class Connector:
     scheme = "redis"
     is_cluster = False
     #: The longest time for which a blocking command may occupy a connection.
-    max_block_s = FOR_EVER
+    max_block_s = NO_DEADLINE
 
     def __init__(self, url: RedisUrl, *, socket_timeout_s: float) -> None:
         self.url = url

@@ -16,7 +16,7 @@ from batchq.job import random_name
 from batchq.stores.redis.transport.connection import Connection
 from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, raise_for_failure
 
-FOR_EVER = float("inf")
+NO_DEADLINE = float("inf")
 #: A pipeline gets one more second for each such amount of bytes after the first. Only very large jobs reach it.
 _BYTES_PER_S = 2 << 20
 #: From this number of keys on, caching their encoding is faster than repeating it.
@@ -75,10 +75,10 @@ class Link:
         #: The process that owns this link's idempotency keys.
         self.pid = os.getpid()
         #: The deadline of the current call, on the monotonic clock.
-        self.until = FOR_EVER
+        self.until = NO_DEADLINE
         #: If set, it collects the cluster slots that `ask` is called for.
         self.served: set[int | None] | None = None
-        self.new_lane()
+        self.new_stream()
 
     @property
     def where(self) -> str:
@@ -96,7 +96,7 @@ class Link:
         """Return the single-server link that ran the last command on this key."""
         return self
 
-    def new_lane(self) -> None:
+    def new_stream(self) -> None:
         """Start a new sequence of idempotency keys. Required after a call with an unknown outcome."""
         self.lane = random_name()
         self.calls = 0
@@ -122,7 +122,7 @@ class Link:
             sent = True
             connection.send_packed_command((packed,), check_health=False)
             for _ in commands:
-                if replies and self.until != FOR_EVER:
+                if replies and self.until != NO_DEADLINE:
                     self._set_timeout(connection)
                 replies.append(_read(connection))
         except BaseException as error:

@@ -27,7 +27,7 @@ class Outage:
         #: Log nothing, because the caller or the master reports outages.
         self.quiet = False
         #: Even when quiet, log a rejected connection, which the master may not see.
-        self.tells_refusals = False
+        self.logs_refusals = False
         #: The number of outages in this process.
         self.count = 0
         #: The start of the current outage on the monotonic clock, if there is one.
@@ -51,7 +51,7 @@ class Outage:
             self._denied = denied
             self.count += not denied
         rejected = denied or (isinstance(error, Unreached) and "max number of clients" in str(error))
-        if not self.quiet or (rejected and self.tells_refusals):
+        if not self.quiet or (rejected and self.logs_refusals):
             why = None if denied else _WHY.get(self._events[0])
             log.event(
                 "error", "store_denied" if denied else self._events[0], error=str(error), pid=os.getpid(), why=why
@@ -96,7 +96,7 @@ class PartOutages:
         if error.slot is not None:
             outage, slots = self._by_part.setdefault(error.part, (Outage(error.part), set()))
             slots.add(error.slot)
-            outage.quiet, outage.tells_refusals = self._whole.quiet, self._whole.tells_refusals
+            outage.quiet, outage.logs_refusals = self._whole.quiet, self._whole.logs_refusals
             outage.begin(error)
 
     def end(self, served: set[int | None], *, writes: bool) -> None:

@@ -71,7 +71,7 @@ class Unreached(Exception):
         self.timed_out = timed_out
         #: No attempt was made, because the node is known to be down.
         self.skipped = skipped
-        #: A refusal in words that batchq does not know. It may be permanent, and may concern only this call.
+        #: An error reply that batchq does not recognize. It may be permanent, and may concern only this call.
         self.unknown = unknown
         #: The cluster node or slot that failed, or an empty string for the whole store.
         self.part = ""
@@ -122,10 +122,10 @@ def denied(where: str, what: str) -> StoreDenied:
     )
 
 
-def raise_for(error: ErrorReply, where: str, met_by: str = "", key: str = "", *, sent: bool = True) -> NoReturn:
+def raise_for(error: ErrorReply, where: str, failed_command: str = "", key: str = "", *, sent: bool = True) -> NoReturn:
     """Raise the exception for an error reply: Unreached if the condition is temporary.
 
-    `met_by` and `key` are the command and the key on which a script failed, if known.
+    `failed_command` and `key` are the command and the key on which a script failed, if known.
     """
     code, text = error.code, str(error)
     if code in _TRANSIENT:
@@ -140,7 +140,7 @@ def raise_for(error: ErrorReply, where: str, met_by: str = "", key: str = "", *,
     if code in _DENIED or "Protocol error: unauthenticated" in text:
         raise Unreached(f"redis at {where}: {text}; check the user and password of the url", denied=True) from error
     if code == "NOPERM" or "ACL failure in script" in text or "user executing the script can't" in text:
-        what = f"{text} (command {met_by})" if met_by and met_by not in text.lower() else text
+        what = f"{text} (command {failed_command})" if failed_command and failed_command not in text.lower() else text
         raise denied(where, what) from error
     if "unknown command" in text:
         raise StoreDenied(
