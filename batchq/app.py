@@ -436,7 +436,7 @@ class App(JobManagement):
     def get_batch(self, batch_id: str, queue: str | None = None) -> Batch | None:
         """Return a batch started by any process, or None. Searches all queues unless `queue` is given."""
         stats = find_batch(self.store, batch_id, queue)
-        return None if stats is None else Batch(self, batch_id, name=stats.name, queue=stats.queue, stands=True)
+        return None if stats is None else Batch(self, batch_id, name=stats.name, queue=stats.queue, is_stored=True)
 
     def batches(self, queue: str | None = None) -> Iterator[BatchStats]:
         """Return the counts of all batches by queue: unfinished ones first, then the most recently finished."""

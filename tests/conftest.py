@@ -25,10 +25,10 @@ sys.dont_write_bytecode = False
 # Tests find processes by their environment, which setproctitle would overwrite.
 os.environ["SPT_NOENV"] = "1"
 
-# Examples have no time limit, and every run in CI tries the same ones.
-settings.register_profile("batchq", deadline=None, suppress_health_check=[HealthCheck.too_slow])
-settings.register_profile("ci", settings.get_profile("batchq"), derandomize=True, print_blob=True)
-settings.load_profile("ci" if os.environ.get("CI") == "true" else "batchq")
+# Examples have no time limit. Every run tries the same ones, unless it has --hypothesis-profile=random.
+settings.register_profile("random", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=False)
+settings.register_profile("batchq", settings.get_profile("random"), derandomize=True, print_blob=True)
+settings.load_profile("batchq")
 
 
 def pytest_configure(config: pytest.Config) -> None:

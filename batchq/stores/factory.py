@@ -75,12 +75,12 @@ def limits_of(settings: Settings) -> RetentionPeriods:
 
 
 def spool_path(settings: Settings) -> str:
-    """The spool of this host."""
+    """Return the path of this host's spool."""
     return settings.spool or str(default_spool())
 
 
 def open_fallback(store: Store, settings: Settings) -> Fallback | None:
-    """Where an app's jobs go while that store is away; None where it never is, or none is wanted."""
+    """Return the fallback for a Redis store, or None for another store or if the setting is off."""
     if not settings.fallback or not is_redis(store):
         return None
     from batchq.stores.fallback.producer import Fallback
@@ -119,8 +119,7 @@ def make_offline(
     queues: Sequence[str],
     serve: Callable[[OfflineSpool], int],
 ) -> Offline | None:
-    """For a master: what runs `offline=True` handlers while that store is away. None where there is no such handler,
-    or no fallback."""
+    """Return the object that runs `offline=True` handlers during an outage, or None without them or a fallback."""
     if not settings.fallback or not is_redis(store):
         return None
     if not handlers:

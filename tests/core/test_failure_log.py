@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from batchq import App, Dead, log
-from batchq.core import failures
 from batchq.job import Buried, Claim, pack_error
+from batchq.stores.failure_log import FailureLog
 from tests.support.dependencies import require
 from tests.support.logs import bare_root
 from tests.support.logs import restore_logging as restore_logging
@@ -60,9 +60,9 @@ def test_a_traceback_has_no_store_password_control_characters_or_forged_events(c
 @pytest.mark.parametrize(("level", "logged", "omitted"), [("INFO", 20, [80]), ("DEBUG", 100, [])])
 def test_repeated_failures_are_summarized_without_hiding_other_failures(caplog, monkeypatch, level, logged, omitted):
     caplog.set_level(level, "batchq")
-    failure_log = failures.FailureLog(repr)
+    failure_log = FailureLog(repr)
     for now, kind in [(0, "OSError")] * 100 + [(59, "KeyError"), (60, "OSError")]:
-        monkeypatch.setattr(failures, "monotonic", lambda now=now: now)
+        monkeypatch.setattr("batchq.stores.failure_log.monotonic", lambda now=now: now)
         error = pack_error(kind, "no", attempt=1, at_ms=1)
         failure_log.report(Buried(Claim("q", "id", 1, b'{"job":"h"}'), "buried", error), died=True)
     seen = [record.batchq.get("count", record.batchq["exception"]) for record in caplog.records]

@@ -11,7 +11,7 @@ import pytest
 
 from batchq.cli.group import COMMANDS
 from batchq.core.config import Settings, rules
-from batchq.master.master import CANT_START, GAVE_UP, NO_STORE
+from batchq.master.lifecycle import CANT_START, GAVE_UP, NO_STORE
 from batchq.master.pool import LAST_GRACE_S
 
 DEPLOY = Path(__file__).parents[2] / "deploy"

@@ -17,7 +17,7 @@ from tests.support.snippets import override
 pytestmark = pytest.mark.process
 
 #: An exiting worker flushes its logs and telemetry however long that takes.
-FULL_FLUSH = override("batchq.system.exiting", FLUSH_S=3600)
+FULL_FLUSH = override("batchq.master.exiting", FLUSH_S=3600)
 
 RECORD = """
 def record(text):

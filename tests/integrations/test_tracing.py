@@ -97,7 +97,7 @@ def test_no_span_is_created_until_a_provider_is_set() -> None:
     code = (
         "from opentelemetry import trace\n"
         "from opentelemetry.sdk.trace import TracerProvider\n"
-        "from batchq import App; from batchq.integrations import tracing; app = App()\n"
+        "from batchq import App; from batchq.integrations import opentelemetry as tracing; app = App()\n"
         "made, begin = [], tracing._begin\n"
         "tracing._begin = lambda ready: made.append(ready) or begin(ready)\n"
         "@app.job\n"

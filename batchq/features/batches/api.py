@@ -47,7 +47,7 @@ class Batch:
         queue: str | None = None,
         on_complete: Call[..., Any] | str | None = None,
         on_success: Call[..., Any] | str | None = None,
-        stands: bool = False,
+        is_stored: bool = False,
     ) -> None:
         self.id = id
         self.name = name
@@ -58,7 +58,7 @@ class Batch:
             b"" if call is None else _call_of(self._producer, call, word).callback_head(word, id, name)
             for word, call in (("on_complete", on_complete), ("on_success", on_success))
         ]
-        self._stands = stands
+        self._is_stored = is_stored
         self._tokens: list[Token[OpenBatch | None]] = []
         self._errors: list[StoreError] = []
 
@@ -96,12 +96,12 @@ class Batch:
             if unsent:
                 raise unsent[0]
             self.close()
-        except StoreError as away:
-            self._note_open(away)
+        except StoreError as failure:
+            self._note_open(failure)
             raise
 
     def _note_open(self, error: BaseException) -> None:
-        if self._stands:
+        if self._is_stored:
             error.add_note(
                 f"batch {self.id}: left open: its jobs run, but its callbacks wait until it is closed "
                 f"(app.get_batch({self.id!r}).close())"
@@ -128,14 +128,14 @@ class Batch:
         return self.id
 
     def _begin(self, queue: str) -> None:
-        if self._stands:
+        if self._is_stored:
             return
         with self._producer.lock:
             self.queue = self.queue or check_queue(queue)
         # Several threads may get here. Beginning a batch again changes nothing.
         on_complete, on_success = self._heads
         self._producer.store.begin(self.queue, NewBatch(self.id, self.name, on_complete, on_success))
-        self._stands = True
+        self._is_stored = True
 
     # -- looking -------------------------------------------------------------------------------------------------
 

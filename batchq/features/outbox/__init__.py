@@ -1,6 +1,7 @@
 """The transactional outbox: jobs that wait in a table of the application's database. See docs/outbox.md.
 
-This package is internal. It is unrelated to the workflow outbox, which is part of the store.
+Each row is one line in the inbox format, with an idempotency key. Its producer sends it after the commit (`sender`),
+and a child of each master sends what is left (`tasks` and `relay`). Senders take no locks.
 """
 
 from __future__ import annotations

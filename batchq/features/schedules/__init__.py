@@ -1,1 +1,4 @@
-"""Schedules: jobs that are enqueued by cron expression or at an interval. See docs/schedules.md."""
+"""Schedules: jobs that are enqueued by cron expression or at an interval. See docs/schedules.md.
+
+Every master offers each tick (`scheduler`), and the store accepts it once.
+"""

@@ -1,1 +1,1 @@
-"""While Redis is away: jobs go into the spool of this host, some run from there, all come back in exactly once."""
+"""The fallback: while Redis is unavailable, jobs go to this host's spool, and each is forwarded once afterwards."""

@@ -22,7 +22,7 @@ from tests.support.servers import free_port
 APP = """
 import sqlalchemy as sa
 from sqlalchemy.orm import Session
-from batchq.master import relay
+from batchq.features.outbox import tasks as relay
 from batchq.features.outbox import sender
 from batchq.sqlalchemy import enqueue_on_commit, use_outbox
 
