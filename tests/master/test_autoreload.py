@@ -1,4 +1,4 @@
-"""--autoreload: a changed file of the app is a reload."""
+"""Tests for `--autoreload`, which reloads the pool when a file of the app changes."""
 
 from __future__ import annotations
 
@@ -20,20 +20,19 @@ def version():
 
 
 @pytest.mark.skipif(
-    importlib.util.find_spec("watchfiles") is None, reason="NO watchfiles HERE: pip install -e '.[dev-reload]'"
+    importlib.util.find_spec("watchfiles") is None, reason="watchfiles is not installed: pip install -e '.[dev-reload]'"
 )
-def test_changed_file_is_a_reload(redis_rig: Rig) -> None:
-    """The new code runs; a broken file is told and survived; nothing is left running."""
+def test_changed_file_reloads_the_pool_and_a_broken_file_is_logged(redis_rig: Rig) -> None:
     redis_rig.app(APP % "V1")
     pool = redis_rig.start("--autoreload")
 
     def runs(version: str) -> bool:
         job = redis_rig.enqueue("version")
-        redis_rig.until(lambda: redis_rig.ledger.entries(job=job), "it ran")
+        redis_rig.until(lambda: redis_rig.ledger.entries(job=job), "the job has run")
         return redis_rig.ledger.entries(job=job)[0].kind == version
 
     assert runs("V1")
-    # Written again where it is not seen: the watcher may only just be starting. What is seen takes as long as it takes.
+    # The watcher may still be starting, so write the file again until a reload begins.
     written = 0.0
     for version in ("V2", "V3"):
 
@@ -47,16 +46,15 @@ def test_changed_file_is_a_reload(redis_rig: Rig) -> None:
 
         redis_rig.until(is_new, f"{version} runs")
         written = 0.0
-    redis_rig.until(lambda: pool.lines("reloaded"), "it was a reload")
+    redis_rig.until(lambda: pool.lines("reloaded"), "the pool has reloaded")
     redis_rig.app("import no_such_module_at_all\n")
-    redis_rig.until(lambda: pool.lines("reload_failed"), "it is told")
+    redis_rig.until(lambda: pool.lines("reload_failed"), "the event is logged")
     assert "no_such_module_at_all" in pool.lines("reload_failed")[0]
     assert pool.stop() == 0
     redis_rig.until_clean()
 
 
-def test_autoreload_without_watchfiles_says_what_to_install(redis_rig: Rig) -> None:
-    """Wrong usage, in one line, before anything starts."""
+def test_autoreload_without_watchfiles_names_the_package_to_install(redis_rig: Rig) -> None:
     redis_rig.app(APP % "V1")
     hidden = "import sys; sys.modules['watchfiles'] = None; from batchq.cli import main; sys.exit(main())"
     done = subprocess.run(

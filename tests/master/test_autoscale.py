@@ -1,10 +1,13 @@
-"""The decision of `-n MIN:MAX`, and how the setting is read."""
+"""Tests for autoscaling with `-n MIN:MAX`."""
+
+import signal
 
 import pytest
 
 from batchq import App, ConfigError
 from batchq.core.config import load
 from batchq.master.autoscale import SHRINK_CHECKS, Load, Trend, decide
+from tests.support.pools import on_spool
 
 
 def sizes(workers, loads, low=2, high=16):
@@ -44,7 +47,7 @@ def test_a_size_that_was_set_by_a_signal_returns_to_the_range():
     assert [sizes(workers, [(0, 0)])[0] for workers in (1, 5, 17)] == [2, 5, 16]
 
 
-def test_every_source_takes_a_range(tmp_path):
+def test_every_configuration_source_accepts_a_range(tmp_path):
     (tmp_path / "pyproject.toml").write_text('[tool.batchq]\nprocesses = "3:5"\n')
     settings = load(environ={}, cwd=tmp_path)
     assert settings.process_bounds == (3, 5)
@@ -58,3 +61,58 @@ def test_every_source_takes_a_range(tmp_path):
 def test_an_invalid_range_is_refused(text):
     with pytest.raises(ConfigError, match=r"not a valid range from 1 to 256 \(from -n\); use MIN:MAX"):
         load({"processes": text})
+
+
+APP = """
+from batchq.master import autoscale
+
+def decide(*args, original=autoscale.decide):
+    may_shrink = os.path.exists(os.path.join(os.path.dirname(os.environ["LEDGER"]), "shrink"))
+    autoscale.SHRINK_CHECKS = 2 if may_shrink else 10**9
+    return original(*args)
+
+autoscale.CHECK_S, autoscale.decide = 0.02, decide
+
+@app.job(limit=1)
+def limited():
+    pass
+
+@app.job
+def work(name):
+    note("S")
+    hold(name)
+"""
+
+
+@on_spool
+def test_a_pool_grows_for_runnable_jobs_keeps_its_size_in_a_reload_and_retires_idle_workers(rig):
+    rig.app(APP)
+    rig.enqueue_many("work", [("never",)] * 50, queue="paused")
+    rig.store.pause("paused")
+    rig.store.trip("default", "limited", 3_600_000)
+    rig.enqueue_many("limited", [()] * 20)
+    # Let a pool of a fixed size find out that these jobs must wait.
+    rig.run_burst("--burst=ready", "-q", "default")
+    rig.until_counts(pending=0, delayed=20)
+
+    pool = rig.start("-n", "1:8", "-q", "default", "-q", "paused")
+    rig.until_started(rig.enqueue("work", "first"))
+    rig.until_started(rig.enqueue("work", "first"))
+    last = rig.enqueue("work", "last")
+    youngest = rig.until_started(last)
+    assert pool.lines("resized") == ["resized processes=2", "resized processes=3"]
+
+    rig.release("first")
+    rig.release("shrink")
+    rig.until(lambda: pool.workers() == [youngest], "only the busy worker is left")
+    (rig.folder / "shrink").unlink()
+    for job_id in rig.enqueue_many("work", [("last",)] * 2):
+        rig.until_started(job_id)
+    pool.send(signal.SIGHUP)
+    [line] = rig.until(lambda: pool.lines("took_over"), "the master has reloaded")
+    assert "processes=3 autoscale=1:8" in line
+    rig.release("last")
+    rig.until_counts(done=5)
+    rig.release("shrink")
+    rig.until(lambda: len(pool.workers()) == 1, "the pool has shrunk again")
+    assert len(rig.ledger.starts(last)) == 1

@@ -1,4 +1,4 @@
-"""`--burst`: a pool that ends with 0 when nothing is left."""
+"""Tests for `--burst`, which exits when no jobs are left."""
 
 from __future__ import annotations
 
@@ -23,28 +23,27 @@ def third_time():
 
 
 @app.job(queue="other")
-def hand_on(times):
+def ping(times):
     note("S")
-    app.enqueue("hand_back", [times])
+    app.enqueue("pong", [times])
     note("E")
 
 
 @app.job
-def hand_back(times):
+def pong(times):
     note("S")
     if times > 1:
-        app.enqueue("hand_on", [times - 1])
+        app.enqueue("ping", [times - 1])
     note("E")
 """
 
 
-def test_burst_runs_all_that_is_there_and_what_it_brings(rig: Rig) -> None:
-    """Retries, delayed jobs and jobs that jobs enqueue are done before the pool ends."""
+def test_burst_waits_for_retries_delayed_jobs_and_jobs_enqueued_by_jobs(rig: Rig) -> None:
     rig.app(APP)
     rig.enqueue_many("short", [()] * 200)
     failing = rig.enqueue("third_time")
     late = rig.enqueue("short", delay_ms=700)
-    rig.enqueue("hand_on", 15, queue="other")
+    rig.enqueue("ping", 15, queue="other")
     pool = rig.run_burst(n=2, BATCHQ_ENQUEUE_TIMEOUT="1h")
     assert [entry.attempt for entry in rig.ledger.starts(failing)] == [1, 2, 3]
     assert rig.ledger.ends(late)
@@ -57,7 +56,6 @@ def test_burst_runs_all_that_is_there_and_what_it_brings(rig: Rig) -> None:
 
 @on_spool
 def test_burst_ready_does_not_wait_for_delayed_jobs(rig: Rig) -> None:
-    """`--burst=ready` ends when nothing is ready; what is delayed stays."""
     rig.app(APP)
     rig.enqueue_many("short", [()] * 20)
     late = rig.enqueue("short", delay_ms=3_600_000)
@@ -69,11 +67,10 @@ def test_burst_ready_does_not_wait_for_delayed_jobs(rig: Rig) -> None:
 
 @on_spool
 def test_burst_does_not_wait_for_a_paused_queue(rig: Rig) -> None:
-    """Nobody could work a paused queue off: the pool ends with the rest done."""
     rig.app(APP)
     rig.store.pause("default")
     waiting = rig.enqueue_many("short", [()] * 5)
-    rig.enqueue("hand_on", 1, queue="other")
+    rig.enqueue("ping", 1, queue="other")
     rig.run_burst(n=2)
     assert rig.stats("other").totals["completed"] == 1
     assert rig.stats().counts["pending"] == len(waiting) + 1
@@ -84,7 +81,7 @@ def test_burst_does_not_wait_for_a_paused_queue(rig: Rig) -> None:
 
 @on_spool
 def test_burst_waits_for_a_job_that_another_pool_runs(rig: Rig) -> None:
-    """Active jobs count as left, whoever runs them: they may come back."""
+    """Another pool's active job may still be retried or released."""
     rig.app(HELD)
     job = rig.enqueue("held")
     holder = rig.start()
@@ -99,7 +96,6 @@ def test_burst_waits_for_a_job_that_another_pool_runs(rig: Rig) -> None:
 
 
 @on_spool
-def test_empty_burst_ends_at_once(rig: Rig) -> None:
-    """Nothing to do is done."""
+def test_burst_exits_when_the_queues_are_empty(rig: Rig) -> None:
     rig.app(APP)
     rig.run_burst(n=2)

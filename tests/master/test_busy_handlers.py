@@ -1,4 +1,4 @@
-"""A handler that holds the interpreter does not look dead, is waited for by a stop, and ends with its master."""
+"""Tests for handlers that hold the global interpreter lock."""
 
 from __future__ import annotations
 

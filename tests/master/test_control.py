@@ -1,4 +1,4 @@
-"""The control socket, and the commands that use it: for the master of this host, also while its store is away."""
+"""Tests for the master's control socket and the commands that use it."""
 
 from __future__ import annotations
 
@@ -47,8 +47,7 @@ def batchq(rig: Rig, *args: str) -> CommandResult:
     return call(rig, *args, BATCHQ_PID_FILE=str(rig.folder / "pool.pid"), BATCHQ_ENQUEUE_TIMEOUT="100ms")
 
 
-def test_socket_answers_and_obeys(redis_rig: Rig) -> None:
-    """Status, size, quiet, reload and stop, for this user only; it goes with the master."""
+def test_private_socket_serves_status_resize_quiet_reload_and_stop(redis_rig: Rig) -> None:
     pool, pid_file = start(redis_rig)
     path = f"{pid_file}.sock"
     assert os.stat(path).st_mode & 0o777 == 0o600
@@ -56,7 +55,7 @@ def test_socket_answers_and_obeys(redis_rig: Rig) -> None:
     worker = redis_rig.until_started(job)
     status = ask(path, {"do": "status"})
     assert (status["pid"], status["state"], status["processes"]) == (pool.pid, "running", 2)
-    [busy] = [told for told in ask(path, {"do": "workers"})["workers"] if told["job"] == job]
+    [busy] = [reported for reported in ask(path, {"do": "workers"})["workers"] if reported["job"] == job]
     assert (busy["pid"], busy["state"]) == (worker, "busy")
     redis_rig.release()
     ask(path, {"do": "resize", "processes": 3})
@@ -68,8 +67,8 @@ def test_socket_answers_and_obeys(redis_rig: Rig) -> None:
     assert ask(path, {"do": "status"})["state"] == "quiet"
     ask(path, {"do": "resume"})
     ask(path, {"do": "reload"})
-    redis_rig.until(lambda: ask(path, {"do": "status"}, DEADLINE_S)["reloads"] == 1, "it has reloaded")
-    redis_rig.until(lambda: ask(path, {"do": "status"})["state"] == "running", "it is over")
+    redis_rig.until(lambda: ask(path, {"do": "status"}, DEADLINE_S)["reloads"] == 1, "the pool has reloaded")
+    redis_rig.until(lambda: ask(path, {"do": "status"})["state"] == "running", "the reload has finished")
     assert ask(path, {"do": "status"})["pid"] == pool.pid
     redis_rig.until_counts(done=1)
     ask(path, {"do": "stop"})
@@ -77,60 +76,58 @@ def test_socket_answers_and_obeys(redis_rig: Rig) -> None:
     assert not list(redis_rig.folder.glob("pool.pid*"))
 
 
-def test_bad_clients_do_not_hurt(redis_rig: Rig) -> None:
-    """Rubbish, floods, half a request, a crowd, one that never reads: jobs run on, and a good client is answered."""
+def test_malformed_and_flooding_clients_do_not_disturb_the_pool(redis_rig: Rig) -> None:
     pool, pid_file = start(redis_rig)
     path = f"{pid_file}.sock"
-    talks = []
+    clients = []
 
-    def talk(data: bytes) -> socket.socket:
-        made = socket.socket(socket.AF_UNIX)
-        made.connect(path)
-        made.settimeout(DEADLINE_S)
-        made.sendall(data)
-        talks.append(made)
-        return made
+    def send(data: bytes) -> socket.socket:
+        client = socket.socket(socket.AF_UNIX)
+        client.connect(path)
+        client.settimeout(DEADLINE_S)
+        client.sendall(data)
+        clients.append(client)
+        return client
 
-    assert b'"ok":false' in talk(b"\xff\x00{[\n").recv(1000)
-    assert b'"ok":false' in talk(b"[" * 3000 + b"\n").recv(1000)
-    assert b'"ok":false' in talk(b"[1]\n").recv(1000)
-    assert b"exceeds 4096 bytes" in talk(b"x" * 4097).recv(1000)
-    many = talk(b'{"do":"quiet"}\n{"do":"resume"}\n' * 20)
+    assert b'"ok":false' in send(b"\xff\x00{[\n").recv(1000)
+    assert b'"ok":false' in send(b"[" * 3000 + b"\n").recv(1000)
+    assert b'"ok":false' in send(b"[1]\n").recv(1000)
+    assert b"exceeds 4096 bytes" in send(b"x" * 4097).recv(1000)
+    many = send(b'{"do":"quiet"}\n{"do":"resume"}\n' * 20)
     answers = b""
     while answers.count(b"\n") < 40:
         answers += many.recv(100_000)
-    talk(b'{"do":')
-    talk(b'{"do":"status"}\n').close()
+    send(b'{"do":')
+    send(b'{"do":"status"}\n').close()
 
     def flood() -> None:
-        deaf = socket.socket(socket.AF_UNIX)
-        deaf.connect(path)
-        deaf.settimeout(0.5)
-        talks.append(deaf)
+        non_reader = socket.socket(socket.AF_UNIX)
+        non_reader.connect(path)
+        non_reader.settimeout(0.5)
+        clients.append(non_reader)
         try:
             for _ in range(100_000):
-                deaf.sendall(b'{"do":"status"}\n')
+                non_reader.sendall(b'{"do":"status"}\n')
         except OSError:
-            pass  # Nobody listens any more.
+            pass  # The master has stopped reading.
 
     flooding = threading.Thread(target=flood)
     flooding.start()
     for _ in range(3 * MAX_CLIENTS):
-        talk(b"")
+        send(b"")
     jobs = redis_rig.enqueue_many("short", [()] * 50)
     redis_rig.until_counts(done=50)
     assert ask(path, {"do": "status"})["state"] == "running"
     flooding.join()
-    for made in talks:
-        made.close()
+    for client in clients:
+        client.close()
     assert len(redis_rig.ledger.ends()) == len(jobs)
     assert pool.process.poll() is None
     assert not pool.lines("control_failed")
     assert pool.stop() == 0
 
 
-def test_commands_steer_the_master(redis_rig: Rig) -> None:
-    """quiet, unquiet, reload (refused and done) and stop, each with its exit code and one line."""
+def test_quiet_unquiet_reload_and_stop_commands_control_the_master(redis_rig: Rig) -> None:
     pool, _ = start(redis_rig)
     assert batchq(redis_rig, "quiet").code == 0
     assert pool.lines("quiet")
@@ -141,7 +138,7 @@ def test_commands_steer_the_master(redis_rig: Rig) -> None:
     done = batchq(redis_rig, "reload")
     assert done.code == 1
     assert "no such volume" in done.err
-    (redis_rig.folder / "app.py").write_text(good + "# mended\n")
+    (redis_rig.folder / "app.py").write_text(good + "# fixed\n")
     done = batchq(redis_rig, "reload")
     assert (done.code, done.out) == (0, ""), done.err
     assert f"reloaded, pid {pool.pid}" in done.err
@@ -160,32 +157,29 @@ def test_commands_steer_the_master(redis_rig: Rig) -> None:
         assert done.err.count("\n") == 1
 
 
-def test_commands_work_without_the_socket(redis_rig: Rig) -> None:
-    """Somebody deleted it: the lock of the pid file leads to the process, and signals do the same."""
+def test_commands_fall_back_to_signals_without_the_socket(redis_rig: Rig) -> None:
     pool, pid_file = start(redis_rig)
     os.unlink(f"{pid_file}.sock")
     assert PidFile(pid_file).holder() == pool.pid
     assert batchq(redis_rig, "quiet").code == 0
-    redis_rig.until(lambda: pool.lines("quiet"), "it is quiet")
+    redis_rig.until(lambda: pool.lines("quiet"), "the pool is quiet")
     assert batchq(redis_rig, "stop").code == 0
     assert pool.wait() == 0
     assert PidFile(pid_file).holder() is None
 
 
-def test_pid_of_a_stranger_is_signalled_by_nobody(redis_rig: Rig) -> None:
-    """The pid file of a killed master names a process that is another's by now: nobody holds its lock."""
-    stranger = subprocess.Popen(["sleep", "3600"])
+def test_stop_does_not_signal_the_process_in_a_stale_pid_file(redis_rig: Rig) -> None:
+    unrelated = subprocess.Popen(["sleep", "3600"])
     try:
-        (redis_rig.folder / "pool.pid").write_text(f"{stranger.pid}\n")
+        (redis_rig.folder / "pool.pid").write_text(f"{unrelated.pid}\n")
         assert batchq(redis_rig, "stop", "--now").code == 1
-        assert stranger.poll() is None
+        assert unrelated.poll() is None
     finally:
-        stranger.kill()
-        stranger.wait()
+        unrelated.kill()
+        unrelated.wait()
 
 
-def test_a_long_path_has_a_socket_too(redis_rig: Rig) -> None:
-    """Longer than the address of a Unix socket can be."""
+def test_socket_works_with_a_path_longer_than_a_unix_socket_address(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     folder = redis_rig.folder / ("d" * 120)
     folder.mkdir()
@@ -196,7 +190,7 @@ def test_a_long_path_has_a_socket_too(redis_rig: Rig) -> None:
 
 
 @pytest.fixture
-def away(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
+def durable_redis(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
     server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
     try:
         with opened(tmp_path, server.flavour, server.url, prefix) as rig:
@@ -205,21 +199,21 @@ def away(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
         server.stop()
 
 
-def test_commands_work_while_the_store_is_away(away: tuple[Rig, Server]) -> None:
-    """`workers` and `status` fall back to the socket, status still ends with 4; quiet, unquiet, reload and stop are
-    obeyed. A reload keeps the old workers until new ones can work."""
-    rig, server = away
+def test_commands_work_during_a_store_outage(durable_redis: tuple[Rig, Server]) -> None:
+    rig, server = durable_redis
     pool, pid_file = start(rig)
     job = rig.enqueue("run", 3600)
     rig.until_started(job)
     status = {"do": "workers"}
-    rig.until(lambda: "idle" in {one["state"] for one in ask(f"{pid_file}.sock", status)["workers"]}, "one is idle")
+    rig.until(
+        lambda: "idle" in {one["state"] for one in ask(f"{pid_file}.sock", status)["workers"]}, "a worker is idle"
+    )
     server.kill()
     done = batchq(rig, "workers", "--json")
     assert done.code == 0, done.err
-    told = [json.loads(line) for line in done.out.splitlines()]
-    assert sorted(worker["pid"] for worker in told) == pool.workers()
-    assert [worker["job"] for worker in told if worker["job"]] == [job]
+    reported = [json.loads(line) for line in done.out.splitlines()]
+    assert sorted(worker["pid"] for worker in reported) == pool.workers()
+    assert [worker["job"] for worker in reported if worker["job"]] == [job]
     assert "control socket" in done.err
     done = batchq(rig, "status", "--json")
     assert done.code == 4
@@ -231,17 +225,17 @@ def test_commands_work_while_the_store_is_away(away: tuple[Rig, Server]) -> None
         assert len(pool.lines(line)) == 1
     done = batchq(rig, "reload")
     assert (done.code, "waiting for the store" in done.err) == (0, True), done
-    rig.until(lambda: pool.lines("took_over"), "the next image is there")
-    old = {worker["pid"] for worker in told}
-    rig.until(lambda: set(pool.workers()) > old, "new ones come, and no old one goes before one can work")
+    rig.until(lambda: pool.lines("took_over"), "the new master has taken over")
+    old = {worker["pid"] for worker in reported}
+    rig.until(lambda: set(pool.workers()) > old, "new workers start beside the old ones")
     assert batchq(rig, "stop", "--now").code == 0
-    # What could not be given back.
+    # The running job could not be released.
     assert pool.wait() == 1
     server.start()
 
 
 def test_commands_find_the_master_without_a_pid_file(redis_rig: Rig) -> None:
-    """They use its report in the store, but only from the directory of its project."""
+    """They use its report in the store, but only from the project's directory."""
 
     def command(*args: str, cwd: Path = redis_rig.folder) -> subprocess.CompletedProcess[str]:
         line = [sys.executable, "-m", "batchq", *args]

@@ -1,4 +1,4 @@
-"""Several hosts on one server: one is cut off for longer than its lease, another takes its jobs, and it comes back."""
+"""Tests for a host that loses its connection to Redis for longer than its lease."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ LEASE = ("--lease", "1.5s", "--socket-timeout", "300ms")
 
 
 def cut_off(proxy: Proxy, how: str) -> None:
-    """The way of one host to the server: packets are swallowed, or all is refused."""
-    if how == "swallowed":
+    """Make the proxy drop all packets or refuse all connections."""
+    if how == "dropped":
         proxy.silent = True
     else:
         proxy.refusing = True
@@ -30,16 +30,15 @@ def heal(proxy: Proxy) -> None:
 
 
 def claims_of(rig: Rig, pool: Pool) -> int:
-    """How often workers of that pool have begun a job."""
+    """Return the number of jobs that the pool's workers have started."""
     pids = set(pool.workers())
     return sum(entry.pid in pids for entry in rig.ledger.starts())
 
 
-@pytest.mark.parametrize("how", ["swallowed", "refused"])
-def test_host_that_is_cut_off_loses_its_jobs_to_others_and_goes_on_when_it_is_back(
+@pytest.mark.parametrize("how", ["dropped", "refused"])
+def test_disconnected_host_loses_its_jobs_to_another_and_resumes_after_reconnecting(
     serve: Serve, rig_on: RigOn, how: str
 ) -> None:
-    """Its running jobs are taken over when its leases are over; its own results come too late and are refused."""
     server = serve()
     rig = rig_on(server)
     with Proxy(server.port) as proxy:
@@ -52,7 +51,7 @@ def test_host_that_is_cut_off_loses_its_jobs_to_others_and_goes_on_when_it_is_ba
         for job in held:
             rig.until_started(job, times=2)
         second = [rig.ledger.starts(job)[1].pid for job in held]
-        assert set(second) <= set(near.workers()), "somebody else took them"
+        assert set(second) <= set(near.workers()), "the other host must have taken the jobs"
         totals = rig.stats().totals
         assert (totals["lost"], totals["fenced"], totals["crashed"]) == (2, 0, 0)
         rig.release()
@@ -62,8 +61,8 @@ def test_host_that_is_cut_off_loses_its_jobs_to_others_and_goes_on_when_it_is_ba
         assert near.stop() == 0
         heal(proxy)
         rig.until(lambda: far.lines("store_back"), "the outage is over")
-        rig.until(lambda: len(far.lines("sealed")) == 2, "its workers have heard that they were given up")
-        # Refused as stale, or where the answer to a first sending was lost, as settled before: nothing changes.
+        rig.until(lambda: len(far.lines("sealed")) == 2, "the workers have noticed that they were reaped")
+        # A late outcome is fenced, or is a duplicate if the first reply was lost. Neither changes anything.
         assert len(far.lines("fenced")) == rig.stats().totals["fenced"] <= 2
         assert rig.stats().totals["completed"] == 2
         assert [len(rig.ledger.starts(job)) for job in held] == [2, 2]

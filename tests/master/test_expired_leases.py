@@ -1,4 +1,4 @@
-"""A pool that hangs past its lease: its jobs run elsewhere, and its late outcomes change nothing."""
+"""Tests for pools and workers that hang until their leases expire."""
 
 from __future__ import annotations
 
@@ -40,8 +40,7 @@ def brief(stop=False):
 
 
 @on_redis
-def test_late_outcome_of_a_frozen_pool_is_refused(rig: Rig) -> None:
-    """Its job was run by another under a newer token; it is fenced, and its workers go on under new ids."""
+def test_late_outcome_of_a_frozen_pool_is_fenced_and_its_workers_get_new_ids(rig: Rig) -> None:
     rig.app(APP)
     job = rig.enqueue("gated")
     pool = rig.start("--lease", "600ms", n=2)
@@ -64,7 +63,7 @@ def test_late_outcome_of_a_frozen_pool_is_refused(rig: Rig) -> None:
     first, second = rig.ledger.starts(job)
     assert (first.attempt, second.attempt) == (1, 1)
     assert first.token < second.token
-    rig.until(lambda: pool.lines("fenced"), "it is told")
+    rig.until(lambda: pool.lines("fenced"), "the event is logged")
 
     pool.wait_ready(2)
     after = set(rig.store.leases("default").ends)
@@ -78,8 +77,8 @@ def test_late_outcome_of_a_frozen_pool_is_refused(rig: Rig) -> None:
 
 
 @on_redis
-def test_frozen_pool_that_was_idle_begins_nothing_that_others_have_done(rig: Rig) -> None:
-    """A claim that stood at the store may have been made for it meanwhile: it learns first that it is not its own."""
+def test_resumed_idle_pool_does_not_start_a_job_that_another_completed(rig: Rig) -> None:
+    """Its blocking claim may have taken the job while the pool was frozen."""
     rig.app(APP)
     pool = rig.start("--lease", "1s", "--pid-file", str(rig.folder / "pool.pid"), n=2)
     before = set(rig.store.leases("default").ends)
@@ -89,7 +88,7 @@ def test_frozen_pool_that_was_idle_begins_nothing_that_others_have_done(rig: Rig
     job = rig.enqueue("short")
     other = rig.start("--lease", "1s")
     rig.until_counts(done=1)
-    rig.until(lambda: not before & set(rig.store.leases("default").ends), "its leases are over")
+    rig.until(lambda: not before & set(rig.store.leases("default").ends), "the leases have expired")
     assert other.stop() == 0
     pool.thaw(frozen)
     rig.until(lambda: len(rig.store.leases("default").ends) == 2, "its workers have new ids")
@@ -99,27 +98,25 @@ def test_frozen_pool_that_was_idle_begins_nothing_that_others_have_done(rig: Rig
 
 
 @on_redis
-def test_frozen_worker_begins_nothing_of_its_batch_that_others_have_done(rig: Rig) -> None:
-    """What stands behind the job that it runs is no more its own when it goes on."""
+def test_resumed_worker_does_not_start_prefetched_jobs_that_another_completed(rig: Rig) -> None:
     rig.app(APP + FULL_PREFETCH)
     pool = rig.start("--lease", "600ms", n=1)
-    # So that many are claimed in one call.
+    # Warm up the worker, so that it prefetches many jobs.
     rig.enqueue_many("brief", [()] * 100)
     rig.until_counts(done=100, active=0)
     jobs = rig.enqueue_many("brief", [(True,)] * 100)
     worker = rig.until_started(jobs[0])
-    rig.until(lambda: is_stopped(worker), "it is stopped")
+    rig.until(lambda: is_stopped(worker), "the worker is stopped")
     pool.send(signal.SIGTTIN)
     rig.until_counts(done=200, active=0)
     begun = [entry.job for entry in rig.ledger.starts() if entry.pid == worker]
     os.kill(worker, signal.SIGCONT)
-    rig.until(lambda: worker in pool.registered("default"), "it works under a new id")
+    rig.until(lambda: worker in pool.registered("default"), "the worker has a new id")
     assert [entry.job for entry in rig.ledger.starts() if entry.pid == worker] == begun
     assert pool.stop() == 0
 
 
-def test_idle_worker_that_goes_on_before_it_is_reaped_keeps_its_jobs(tmp_path: Path, prefix: str) -> None:
-    """It was stopped for a moment while the store hung: what it has claimed since is its own."""
+def test_worker_that_resumes_before_it_is_reaped_keeps_its_new_jobs(tmp_path: Path, prefix: str) -> None:
     server = Server(flavours()[0])
     try:
         with opened(tmp_path, server.flavour, server.url, prefix) as rig:
@@ -132,16 +129,16 @@ def test_idle_worker_that_goes_on_before_it_is_reaped_keeps_its_jobs(tmp_path: P
             freeze(server.pid)
             worker = pool.workers()[0]
             freeze(worker)
-            rig.until(lambda: pool.lines("worker_stopped"), "the master has seen it")
+            rig.until(lambda: pool.lines("worker_stopped"), "the master has noticed the stopped worker")
             os.kill(worker, signal.SIGCONT)
             rig.until(lambda: pool.lines("store_unavailable"), "the master has tried to reap it")
             os.kill(server.pid, signal.SIGCONT)
             rig.store.resume("default")
             for job in jobs:
                 rig.until_started(job)
-            rig.until(lambda: pool.lines("store_back"), "the master does what was left")
+            rig.until(lambda: pool.lines("store_back"), "the store is available again")
             pool.send(signal.SIGUSR1)
-            rig.until(lambda: pool.lines("scoreboard"), "that round is over")
+            rig.until(lambda: pool.lines("scoreboard"), "the master has finished that turn of its loop")
             os.close(os.open(rig.folder / "gate", os.O_CREAT))
             stats = rig.until_counts(done=2, active=0)
             assert [len(rig.ledger.starts(job)) for job in jobs] == [1, 1]
@@ -153,7 +150,7 @@ def test_idle_worker_that_goes_on_before_it_is_reaped_keeps_its_jobs(tmp_path: P
         server.stop()
 
 
-#: Seals a worker that is gone, gives back the first of its claims, and is killed before the second.
+#: Seals a dead worker, releases the first of its claims, and is killed before the second.
 REAPER = """
 import os, signal, sys
 from batchq.core.config import load
@@ -169,8 +166,7 @@ os.kill(os.getpid(), signal.SIGKILL)
 """
 
 
-def test_work_of_a_reaper_that_was_killed_is_finished_by_a_sweep(rig: Rig) -> None:
-    """Between the seal and the last move: what it had not moved is lost by the lease, and nothing is left over."""
+def test_sweep_finishes_the_work_of_a_killed_reaper(rig: Rig) -> None:
     rig.app(APP)
     gone = "gone.host.1.x"
     rig.store.register("default", gone, 600_000)
@@ -184,5 +180,5 @@ def test_work_of_a_reaper_that_was_killed_is_finished_by_a_sweep(rig: Rig) -> No
     stats = rig.until_counts(done=2, active=0)
     assert (stats.totals["lost"], stats.totals["released"], stats.totals["retried"]) == (1, 1, 0)
     assert [entry.attempt for job in jobs for entry in rig.ledger.starts(job)] == [1, 1]
-    rig.until(lambda: gone not in rig.store.leases("default").ends, "nothing of it is left")
+    rig.until(lambda: gone not in rig.store.leases("default").ends, "the dead worker's lease is removed")
     assert pool.stop() == 0

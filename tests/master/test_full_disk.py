@@ -1,4 +1,4 @@
-"""A pool on a disk that is full: what stands is finished, what was dropped waits and is said to, once."""
+"""Tests for a pool whose spool is on a full disk."""
 
 from __future__ import annotations
 
@@ -18,8 +18,7 @@ def work(number):
 """
 
 
-def test_pool_on_a_full_disk_finishes_what_stands(tmp_path: Path) -> None:
-    """It starts there, retries included; when there is room again the inbox goes on."""
+def test_pool_on_a_full_disk_finishes_stored_jobs_and_reads_the_inbox_once_there_is_space(tmp_path: Path) -> None:
     with small(tmp_path / "disk") as disk, opened(tmp_path, "spool", f"spool:{disk / 's'}", "x") as rig:
         rig.app(APP)
         rig.enqueue_many("work", [(n,) for n in range(300)])
@@ -28,11 +27,11 @@ def test_pool_on_a_full_disk_finishes_what_stands(tmp_path: Path) -> None:
         full = fill(disk)
         pool = rig.start(n=2)
         rig.until_counts(done=300, pending=0, delayed=0, active=0)
-        rig.until(lambda: pool.lines("inbox_stands"), "it says that the inbox waits")
+        rig.until(lambda: pool.lines("inbox_stands"), "the blocked inbox is logged")
         assert "expected at least 16 MiB free" in pool.log()
         full.unlink()
         rig.until_counts(done=301)
-        rig.until(lambda: pool.lines("inbox_goes_on"), "the inbox goes on")
+        rig.until(lambda: pool.lines("inbox_goes_on"), "the inbox is read again")
         assert len(pool.lines("inbox_stands")) == len(pool.lines("inbox_goes_on")) == 1
         assert not pool.lines("worker_died")
         assert pool.stop() == 0

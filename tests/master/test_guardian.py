@@ -1,4 +1,4 @@
-"""The guardian: what handlers started goes with a master that is killed, without a pid file and a next start."""
+"""Tests for the guardian, which kills the handlers' subprocesses when the master is killed."""
 
 from __future__ import annotations
 
@@ -36,22 +36,22 @@ def short():
 def reload(rig: Rig, pool: Pool) -> None:
     before = rig.guardian()
     pool.send(signal.SIGHUP)
-    rig.until(lambda: pool.lines("reloaded"), "it has reloaded")
+    rig.until(lambda: pool.lines("reloaded"), "the pool has reloaded")
     rig.guardian(before)
 
 
 def begin_reload(rig: Rig, pool: Pool) -> None:
-    """The next image imports the app."""
+    """Start a reload, and hold it while the new master imports the app."""
     before = rig.guardian()
     (rig.folder / "hold-imports").touch()
     pool.send(signal.SIGHUP)
     [check] = rig.until(lambda: list(rig.folder.glob("import-*")), "the check imports")
     rig.release(f"release-{check.name}")
-    rig.until((rig.folder / f"import-{pool.pid}").exists, "the next image imports")
+    rig.until((rig.folder / f"import-{pool.pid}").exists, "the new master imports the app")
     assert rig.guardians() == [before]
 
 
-def replace(rig: Rig, pool: Pool) -> None:
+def kill_guardian(rig: Rig, pool: Pool) -> None:
     before = rig.guardian()
     os.kill(before, signal.SIGKILL)
     rig.guardian(before)
@@ -62,26 +62,24 @@ def nothing(rig: Rig, pool: Pool) -> None:
     pass
 
 
-@pytest.mark.parametrize("before", [nothing, begin_reload, reload, replace])
-def test_programs_of_handlers_go_with_a_killed_master(redis_rig: Rig, before: object) -> None:
-    """Also within a reload and after it, those of the old generation; and where the first guardian was killed."""
+@pytest.mark.parametrize("before", [nothing, begin_reload, reload, kill_guardian])
+def test_subprocesses_of_handlers_end_when_the_master_is_killed(redis_rig: Rig, before: object) -> None:
     assert callable(before)
     redis_rig.app(APP)
     job = redis_rig.enqueue("spawns")
     pool = redis_rig.start(n=2)
     redis_rig.until_started(job)
-    redis_rig.until((redis_rig.folder / "made").exists, "its programs run")
+    redis_rig.until((redis_rig.folder / "made").exists, "the subprocesses are running")
     before(redis_rig, pool)
     redis_rig.guardian()
-    # The shell, three that sleep, and the shell of one of them.
+    # Two shells and three sleep commands.
     redis_rig.until(lambda: len({*redis_rig.processes()} - {pool.pid, *pool.workers()}) == 5, "five programs run")
     pool.send(signal.SIGKILL)
     pool.wait()
     redis_rig.until_clean()
 
 
-def test_guardian_lives_as_long_as_its_pool_and_costs_next_to_nothing(redis_rig: Rig) -> None:
-    """It is no child of the master, has no terminal and none of its files, passes signals over, and a stop ends it."""
+def test_guardian_is_small_detached_ignores_signals_and_exits_with_the_pool(redis_rig: Rig) -> None:
     redis_rig.app(APP + override("batchq.master.orphans", END_S=3600))
     pool = redis_rig.start("--pid-file", str(redis_rig.folder / "pool.pid"), n=2)
     guardian = redis_rig.guardian()
@@ -96,16 +94,16 @@ def test_guardian_lives_as_long_as_its_pool_and_costs_next_to_nothing(redis_rig:
         named = {file for file in files if not file.startswith("socket:")}
         assert named == {"/dev/null", str(redis_rig.folder / "pool.pid.board")}
         assert len(files) == 3, "one socket"
-    # Signals have been taken by the time this has run.
+    # The guardian has received the signals by the time this job has run.
     redis_rig.enqueue("short")
     redis_rig.until_counts(done=1)
     assert redis_rig.guardians() == [guardian]
     assert pool.stop() == 0
     assert not redis_rig.guardians()
-    redis_rig.until(lambda: not is_running(guardian), "it is no zombie")
+    redis_rig.until(lambda: not is_running(guardian), "the guardian has exited")
 
 
-WITHOUT_ROOM = """
+WITHOUT_FREE_DESCRIPTORS = """
 import os, resource, selectors
 from batchq import log
 from batchq.master.orphans import Guardian
@@ -124,15 +122,16 @@ guardian.run()
 assert guardian.fd is None
 resource.setrlimit(resource.RLIMIT_NOFILE, most)
 assert len(os.listdir("/dev/fd")) == before
-until(lambda: guardian.run() or guardian.fd, "there is one")
+until(lambda: guardian.run() or guardian.fd, "the guardian has started")
 assert len(os.listdir("/dev/fd")) == before + 1
 guardian.close()
 assert len(os.listdir("/dev/fd")) == before
 """
 
 
-def test_guardian_that_can_not_be_started_is_told_and_tried_again() -> None:
-    """There is no room for a descriptor: none is lost by that, and the master goes on."""
-    done = subprocess.run([sys.executable, "-c", WITHOUT_ROOM], capture_output=True, text=True, timeout=60, check=False)
+def test_guardian_that_cannot_start_is_logged_and_retried_without_leaking_descriptors() -> None:
+    done = subprocess.run(
+        [sys.executable, "-c", WITHOUT_FREE_DESCRIPTORS], capture_output=True, text=True, timeout=60, check=False
+    )
     assert done.returncode == 0, done.stderr
     assert done.stderr.count(" no_guardian ") == 1

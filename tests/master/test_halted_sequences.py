@@ -1,4 +1,4 @@
-"""A halted sequence in a real pool: `--burst` and the metric."""
+"""Tests for halted sequences in `--burst` mode and in the metrics."""
 
 import pytest
 

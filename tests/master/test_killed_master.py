@@ -1,4 +1,4 @@
-"""A master that was killed: the next one on this host finds its scoreboard, ends what it left, and reaps at once."""
+"""Tests for how the next master recovers from the scoreboard of one that was killed."""
 
 from __future__ import annotations
 
@@ -47,8 +47,7 @@ def spawns():
 """
 
 
-def test_next_start_reaps_at_once_what_a_killed_master_left(rig: Rig) -> None:
-    """Long before the lease is over: what had started is lost, what stood behind it released; no attempt is spent."""
+def test_next_start_recovers_jobs_without_waiting_for_the_lease_or_counting_an_attempt(rig: Rig) -> None:
     rig.app(APP)
     pid_file = rig.folder / "pool.pid"
     options = ("--pid-file", str(pid_file), "--lease", "1h")
@@ -82,16 +81,14 @@ def test_next_start_reaps_at_once_what_a_killed_master_left(rig: Rig) -> None:
 
 
 @on_spool
-def test_programs_of_a_killed_pool_are_ended_by_the_next_start(rig: Rig) -> None:
-    """Where the guardian hangs, which keeps no lock: the next start ends them before the job runs again. When the
-    guardian goes on it finds another's board, and does nothing."""
+def test_next_start_kills_leftover_subprocesses_if_the_guardian_hangs(rig: Rig) -> None:
     rig.app(APP)
     options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "1h")
     job = rig.enqueue("spawns")
     pool = rig.start(*options)
     rig.until_started(job)
     made = rig.folder / "child.pid"
-    rig.until(made.exists, "its program runs")
+    rig.until(made.exists, "the subprocess is running")
     child = int(made.read_text())
     guardian = rig.guardian()
     freeze(guardian)
@@ -109,8 +106,7 @@ def test_programs_of_a_killed_pool_are_ended_by_the_next_start(rig: Rig) -> None
     assert again.stop() == 0
 
 
-def test_next_start_gives_back_what_a_stop_without_its_store_could_not(tmp_path: Path, prefix: str) -> None:
-    """The stop ends with 1, and leaves the scoreboard; the start after that reaps long before the leases are over."""
+def test_next_start_releases_jobs_left_by_a_stop_during_an_outage(tmp_path: Path, prefix: str) -> None:
     server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
     try:
         with opened(tmp_path, server.flavour, server.url, prefix) as rig:
@@ -132,8 +128,7 @@ def test_next_start_gives_back_what_a_stop_without_its_store_could_not(tmp_path:
         server.stop()
 
 
-def test_board_of_a_master_that_lives_is_not_touched(redis_rig: Rig) -> None:
-    """Its pid file was deleted by hand: a second master is refused, and the first works on."""
+def test_second_master_is_refused_even_if_the_pid_file_was_deleted(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     pid_file = redis_rig.folder / "pool.pid"
     first = redis_rig.start("--pid-file", str(pid_file))
@@ -148,26 +143,24 @@ def test_board_of_a_master_that_lives_is_not_touched(redis_rig: Rig) -> None:
     assert first.stop() == 0
 
 
-def test_what_is_no_board_is_wiped(redis_rig: Rig) -> None:
-    """Another layout, or rubbish: the pool starts all the same."""
+def test_scoreboard_file_of_another_format_is_cleared(redis_rig: Rig) -> None:
     redis_rig.app(APP)
-    for rubbish in (b"batchq00" + b"x" * 10_000, b"", os.urandom(600_000)):
-        (redis_rig.folder / "pool.pid.board").write_bytes(rubbish)
+    for garbage in (b"batchq00" + b"x" * 10_000, b"", os.urandom(600_000)):
+        (redis_rig.folder / "pool.pid.board").write_bytes(garbage)
         pool = redis_rig.start("--pid-file", str(redis_rig.folder / "pool.pid"))
         assert pool.stop() == 0
 
 
 @pytest.fixture
 def sleeper() -> Iterator[subprocess.Popen[bytes]]:
-    """A process in a group of its own."""
+    """A process in its own process group."""
     process = subprocess.Popen([sys.executable, "-c", "import time; time.sleep(3600)"], process_group=0)
     yield process
     process.kill()
     process.wait()
 
 
-def test_only_what_surely_is_a_worker_is_ended(sleeper: subprocess.Popen[bytes]) -> None:
-    """A pid that another process has by now, or that means something on another boot, is left alone."""
+def test_leftover_is_killed_only_if_its_pid_start_time_and_boot_match(sleeper: subprocess.Popen[bytes]) -> None:
     me = Owner(os.getpid(), birth_of(os.getpid()), os.getsid(0), boot_id())
     birth = birth_of(sleeper.pid)
     for written, boot in ((birth - 1, me.boot), (birth + 1, me.boot), (birth, "another")):
@@ -180,7 +173,7 @@ def test_only_what_surely_is_a_worker_is_ended(sleeper: subprocess.Popen[bytes])
     board = Scoreboard()
     board.own(me)
     board.slot(3).be(sleeper.pid, birth)
-    # As the guardian of another master, or of one that had the same pid.
+    # Act as the guardian of another master, then of an earlier master with the same pid.
     kill_orphans(board, me.pid + 1, me.birth)
     kill_orphans(board, me.pid, me.birth - 1)
     assert sleeper.poll() is None
@@ -188,8 +181,7 @@ def test_only_what_surely_is_a_worker_is_ended(sleeper: subprocess.Popen[bytes])
     assert sleeper.wait(5) == -signal.SIGKILL
 
 
-def test_board_is_found_again_as_it_was_left(tmp_path: os.PathLike[str]) -> None:
-    """Owner, quiet and slots stand in the file; a new owner has an empty one."""
+def test_scoreboard_file_keeps_its_contents_until_it_has_a_new_owner(tmp_path: os.PathLike[str]) -> None:
     path = os.path.join(tmp_path, "b")
     board = Scoreboard.at(path)
     assert board.owner is None

@@ -1,4 +1,4 @@
-"""Leases and fencing: late outcomes, reused pids, and masters that take over from each other."""
+"""Tests for leases and fencing: late outcomes, reused pids, and masters that take over from each other."""
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ def late(end):
 
 
 @app.job(backoff=fixed(0.1))
-def stands(gate="gate"):
+def gated(gate="gate"):
     note("S")
     while not os.path.exists(gate):
         time.sleep(0.01)
@@ -47,7 +47,7 @@ def stands(gate="gate"):
 
 
 @app.job(result=True)
-def asks_once():
+def snoozes_once():
     note("S")
     if current_job().token == 1:
         raise Snooze(0.1)
@@ -58,7 +58,7 @@ def asks_once():
 
 @app.job(timeout=3600, backoff=fixed(0.1))
 def slow():
-    stands()
+    gated()
 
 
 @app.job(timeout=3600, backoff=fixed(0.1))
@@ -69,9 +69,9 @@ def limited(seconds):
 
 
 @app.job(max_attempts=9, backoff=fixed(0.05))
-def takes_down():
+def kills_worker():
     note("S")
-    if not os.path.exists("mended"):
+    if not os.path.exists("repaired"):
         os.kill(os.getpid(), signal.SIGKILL)
     note("E")
 """
@@ -87,16 +87,15 @@ def takes_down():
     ],
     indirect=["rig"],
 )
-def test_whatever_a_late_worker_made_of_a_job_that_another_took_over_is_refused(rig: Rig, end: str, when: str) -> None:
-    """It was stopped past its lease: result, attempts and errors are those of the newer claim, in every order."""
+def test_any_late_outcome_is_fenced_after_the_job_was_reaped(rig: Rig, end: str, when: str) -> None:
     rig.app(APP)
     job = rig.enqueue("late", end)
     pool = rig.start("--lease", "400ms", "--remember", "0", n=2)
     worker = rig.until_started(job)
     freeze(worker)
     if when == "before":
-        # It goes on as soon as it is reaped, perhaps before anybody else has the job.
-        rig.until(lambda: rig.stats().totals["lost"] == 1, "it is reaped")
+        # Resume the worker as soon as it is reaped, perhaps before another has claimed the job.
+        rig.until(lambda: rig.stats().totals["lost"] == 1, "the worker is reaped")
         (rig.folder / "gate").touch()
         os.kill(worker, signal.SIGCONT)
     stats = rig.until_counts(completed=1, active=0)
@@ -113,21 +112,20 @@ def test_whatever_a_late_worker_made_of_a_job_that_another_took_over_is_refused(
     assert len(kept.errors) == 1
     assert (stats.totals["completed"], stats.totals["retried"], stats.totals["snoozed"]) == (1, 0, 0)
     assert not any(stats.counts[state] for state in ("pending", "delayed", "active", "dead"))
-    rig.until(lambda: pool.lines("fenced"), "it is said, once")
-    rig.until(lambda: worker in pool.registered("default"), "it works under a new id")
+    rig.until(lambda: pool.lines("fenced"), "the fenced outcome is logged")
+    rig.until(lambda: worker in pool.registered("default"), "the worker has a new id")
     assert pool.stop() == 0
     assert len(pool.lines("fenced")) == 1
 
 
-def test_a_late_copy_of_an_older_outcome_is_refused_while_the_same_worker_runs_it_again(redis_rig: Rig) -> None:
-    """The worker is the right one, and only the token tells that the outcome is of the claim before."""
+def test_outcome_with_an_old_token_is_ignored_while_the_same_worker_runs_the_job_again(redis_rig: Rig) -> None:
     rig = redis_rig
     rig.app(APP)
     with Proxy(int(rig.url.rsplit(":", 1)[1].split("/")[0])) as proxy:
         pool = rig.start("--socket-timeout", "500ms", BATCHQ_URL=proxy.url)
         rig.store.pause("default")
-        job = rig.enqueue("asks_once")
-        # Made known to no other call before: this is the outcome of the first claim, on its way.
+        job = rig.enqueue("snoozes_once")
+        # Hold the first call that names the job, which acknowledges its first claim.
         held = proxy.hold(lambda frame, n: job.encode() in frame and b":active:" in frame)
         rig.store.resume("default")
         worker = rig.until_started(job, times=2)
@@ -142,8 +140,7 @@ def test_a_late_copy_of_an_older_outcome_is_refused_while_the_same_worker_runs_i
 
 
 @on_spool
-def test_lost_jobs_come_back_after_the_lease_whatever_their_time_limit(rig: Rig) -> None:
-    """The handler's time limit is an hour."""
+def test_lost_job_is_retried_after_the_lease_regardless_of_its_time_limit(rig: Rig) -> None:
     rig.app(APP)
     job = rig.enqueue("slow")
     pool = rig.start("--lease", "600ms", n=1)
@@ -158,23 +155,22 @@ def test_lost_jobs_come_back_after_the_lease_whatever_their_time_limit(rig: Rig)
 
 @on_spool
 @pytest.mark.skipif(not can_be_pid_one(), reason="this host allows no PID namespace")
-def test_a_pool_with_the_pids_of_a_dead_one_does_not_keep_its_leases(rig: Rig) -> None:
-    """Two lives of one container: same host, same pids. The second recovers what the first held."""
+def test_restarted_container_with_the_same_pids_does_not_keep_the_old_leases(rig: Rig) -> None:
     rig.app(APP)
-    jobs = rig.enqueue_many("stands", [()] * 2)
-    lives = []
+    jobs = rig.enqueue_many("gated", [()] * 2)
+    runs = []
     for _ in range(2):
         shell = rig.start("--lease", "600ms", n=2, ready=False, before=NAMESPACE)
         rig.until(lambda: all(rig.job(job).state is State.ACTIVE for job in jobs), "both run")
-        rig.until(lambda: len(rig.ledger.starts()) == 2 * (len(lives) + 1), "both began")
+        rig.until(lambda: len(rig.ledger.starts()) == 2 * (len(runs) + 1), "both began")
         pids_now = {entry.pid for job in jobs for entry in rig.ledger.starts(job)[-1:]}
-        lives.append((pids_now, {rig.job(job).worker for job in jobs}))
-        if len(lives) == 1:
+        runs.append((pids_now, {rig.job(job).worker for job in jobs}))
+        if len(runs) == 1:
             shell.process.kill()
             shell.wait()
             rig.until_clean()
-    (pids, workers), (new_pids, new_workers) = lives
-    assert pids & new_pids, "the second life had other pids: this run proved nothing"
+    (pids, workers), (new_pids, new_workers) = runs
+    assert pids & new_pids, "the second container had other pids: this run proved nothing"
     assert not workers & new_workers
     (rig.folder / "gate").touch()
     stats = rig.until_counts(done=2)
@@ -182,14 +178,13 @@ def test_a_pool_with_the_pids_of_a_dead_one_does_not_keep_its_leases(rig: Rig) -
 
 
 @on_redis
-def test_each_pool_reaps_by_the_leases_that_others_were_given(rig: Rig) -> None:
-    """A pool of short leases beside one of long ones: it takes nothing from a worker that hangs within its own."""
+def test_pool_with_short_leases_respects_the_longer_leases_of_another(rig: Rig) -> None:
     rig.app(APP)
     slow = rig.start("-q", "slow", "--lease", "1h", queue="slow")
     fast = rig.start("-q", "fast", "-q", "slow", "--lease", "300ms", "--strict-order", queue="fast")
-    held = rig.enqueue("stands", "slow-gate", queue="fast")
+    held = rig.enqueue("gated", "slow-gate", queue="fast")
     rig.until_started(held)
-    job = rig.enqueue("stands", queue="slow")
+    job = rig.enqueue("gated", queue="slow")
     worker = rig.until_started(job)
     assert worker in slow.workers()
     frozen = slow.freeze()
@@ -203,12 +198,11 @@ def test_each_pool_reaps_by_the_leases_that_others_were_given(rig: Rig) -> None:
 
 
 @on_spool
-def test_the_limit_of_one_call_counts_and_neither_the_lease_nor_the_setting(rig: Rig) -> None:
-    """Longer than lease and setting, shorter than the handler's own, and none of its own."""
+def test_per_job_timeout_overrides_the_handler_and_the_setting_and_outlasts_the_lease(rig: Rig) -> None:
     rig.app(APP + time_limits_after("S"))
     long = rig.enqueue("limited", 1, timeout_ms=3_600_000)
     short = rig.enqueue("limited", 3600, timeout_ms=300, max_attempts=2)
-    unlimited = rig.enqueue("stands")
+    unlimited = rig.enqueue("gated")
     pool = rig.start("--lease", "300ms", "--timeout", "1h", n=3)
     rig.until_counts(done=1, dead=1)
     (rig.folder / "gate").touch()
@@ -219,37 +213,35 @@ def test_the_limit_of_one_call_counts_and_neither_the_lease_nor_the_setting(rig:
 
 
 @on_redis
-def test_the_dead_of_lost_workers_live_again_without_their_marks(rig: Rig) -> None:
-    """Poison after three crashes; mended and requeued they run, and a crash of the new life is the first."""
+def test_requeued_poison_job_starts_with_a_crash_count_of_zero(rig: Rig) -> None:
     rig.app(APP)
-    jobs = rig.enqueue_many("takes_down", [()] * 3)
+    jobs = rig.enqueue_many("kills_worker", [()] * 3)
     rig.start(n=2)
     rig.until_counts(dead=3)
     assert {rig.job(job).reason for job in jobs} == {"poison"}
     call(rig, "requeue", jobs[0]).ended(0)
     rig.until(lambda: rig.job(jobs[0]).state is State.DEAD, "it dies of three crashes again")
     assert (len(rig.ledger.starts(jobs[0])), rig.job(jobs[0]).crashes) == (6, 3)
-    (rig.folder / "mended").touch()
+    (rig.folder / "repaired").touch()
     call(rig, "requeue", "--all", "--yes").ended(0)
     rig.until(lambda: rig.stats().totals["completed"] == 3, "all are done")
     assert [len(rig.ledger.starts(job)) for job in jobs] == [7, 4, 4]
 
 
-def test_another_master_takes_over_whatever_the_killed_one_was_at(rig: Rig) -> None:
-    """Two masters, one killed again and again: expired leases, due jobs and dropped files are seen to all the same."""
+def test_surviving_master_takes_over_leases_delayed_jobs_and_the_inbox(rig: Rig) -> None:
     rig.app(APP)
     rig.start("--lease", "500ms", n=1)
-    parcel = rig.folder / "parcel"
+    job_file = rig.folder / "job_file"
     inbox = rig.folder / ("spool" if rig.kind == "spool" else "fallback") / "inbox"
     with app_on(rig, fallback_ephemeral=True) as app:
         for turn in range(2):
             other = rig.start("--lease", "500ms", "--fallback-ephemeral", n=1)
-            held = [rig.enqueue("stands", f"gate-{turn}") for _ in range(2)]
+            held = [rig.enqueue("gated", f"gate-{turn}") for _ in range(2)]
             due = app.call("limited").options(delay=0.3).enqueue(0)
             rig.until(lambda: rig.ledger.starts(held[0]), "one of them runs")  # noqa: B023
             if rig.kind == "spool":
-                parcel.write_text('{"job": "limited", "args": [0]}')
-                os.rename(parcel, inbox / "new" / f"parcel-{turn}")
+                job_file.write_text('{"job": "limited", "args": [0]}')
+                os.rename(job_file, inbox / "new" / f"job-{turn}")
             other.process.kill()
             other.wait()
             (rig.folder / f"gate-{turn}").touch()
@@ -264,32 +256,30 @@ def test_another_master_takes_over_whatever_the_killed_one_was_at(rig: Rig) -> N
 
 
 @pytest.mark.slow
-def test_registries_hold_the_living(rig: Rig) -> None:
-    """Pools killed again and again leave no lease and no entry; a record that was deleted comes back whole."""
+def test_only_live_workers_stay_registered_and_a_deleted_report_is_restored(rig: Rig) -> None:
     rig.app(APP)
     for _ in range(4):
         pool = rig.start("--lease", "400ms", n=3)
         pool.process.kill()
         pool.wait()
     pool = rig.start("--lease", "400ms", n=2)
-    rig.until(lambda: len(rig.store.leases("default").ends) == 2, "only the living hold leases")
+    rig.until(lambda: len(rig.store.leases("default").ends) == 2, "only live workers hold leases")
     if rig.kind != "spool":
         client = server_of(rig)
         client.delete(*client.keys(f"{rig.prefix}:master*"))
-    rig.until(lambda: len(call(rig, "workers", "--json").lines) == 2, "they are shown again")
+    rig.until(lambda: len(call(rig, "workers", "--json").lines) == 2, "the workers are listed again")
     shown = call(rig, "workers", "--json").lines
     assert {one["pid"] for one in shown} == set(pool.workers())
     assert all(one[name] not in (None, "") for one in shown for name in ("id", "host", "pid", "state"))
     assert pool.stop() == 0
-    rig.until(lambda: not call(rig, "workers", "--json").lines, "nobody is left")
+    rig.until(lambda: not call(rig, "workers", "--json").lines, "no worker is listed")
 
 
 @on_spool
 @pytest.mark.slow
-def test_the_default_lease_is_the_bound_after_a_kill_of_everything(rig: Rig) -> None:
-    """Nothing is tuned: a lease, two looks at it, the first backoff of a lost job."""
+def test_job_of_a_killed_pool_is_recovered_with_the_default_lease(rig: Rig) -> None:
     rig.app(APP)
-    job = rig.enqueue("stands")
+    job = rig.enqueue("gated")
     pool = rig.start()
     rig.until_started(job)
     pool.process.kill()

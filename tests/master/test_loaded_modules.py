@@ -1,4 +1,4 @@
-"""Imports. Each module that a master imports stands in its memory and in that of all its workers."""
+"""Tests for the modules that a master imports, which take memory in every worker."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import sys
 
 import pytest
 
-#: Megabytes for what a pool of plain functions never does; all of them were imported once.
+#: These take megabytes of memory, and synchronous handlers do not need them.
 UNWANTED = (
     "asyncio",
     "concurrent.futures.thread",
@@ -21,15 +21,14 @@ UNWANTED = (
 MASTER = "import batchq.cli.start, batchq.master.master, batchq.spool.store, sys"
 
 
-def test_master_of_plain_functions_imports_nothing_that_its_workers_never_use() -> None:
-    """On a spool. redis-py imports several of these modules."""
+def test_master_of_synchronous_handlers_does_not_import_unneeded_modules() -> None:
+    """This uses a spool, because redis-py imports several of these modules."""
     code = f"{MASTER}; print(*(name for name in {UNWANTED!r} if name in sys.modules))"
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
     assert done.stdout.split() == []
 
 
-def test_coroutines_find_asyncio_imported_before_the_fork() -> None:
-    """Imported by each worker it would be in the memory of each."""
+def test_asyncio_is_imported_before_the_fork_only_for_async_handlers() -> None:
     code = f"""{MASTER}
 from batchq import App
 from batchq.core.config import load
@@ -49,8 +48,8 @@ print(before, "asyncio" in sys.modules)
 
 
 @pytest.mark.parametrize("looked_up", ["dataclasses", "datetime", "enum", "json", "uuid"])
-def test_an_interrupt_among_the_imports_is_an_interrupt(looked_up: str) -> None:
-    """At the moment in which a module is looked for that C code asks for: it would take the answer for granted."""
+def test_ctrl_c_during_imports_raises_keyboard_interrupt(looked_up: str) -> None:
+    """C extensions look these modules up, and may crash if the import fails."""
     code = f"""import importlib.abc, os, signal, sys
 class Interrupts(importlib.abc.MetaPathFinder):
     def find_spec(self, name, path=None, target=None):
@@ -66,3 +65,24 @@ except KeyboardInterrupt:
 """
     done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
     assert (done.returncode, done.stdout) == (0, "interrupted\n"), done.stderr
+
+
+APP = """
+import os
+at_fork = []
+os.register_at_fork(before=lambda: at_fork.append("redis" in sys.modules))
+
+@app.job(max_attempts=1)
+def report(path):
+    app.enqueue("report", (path,), queue="other")
+    with open(path, "w") as file:
+        print(at_fork[-1], "redis" in sys.modules, file=file)
+"""
+
+
+def test_redis_py_is_imported_before_the_fork_or_never(rig, tmp_path):
+    rig.app(APP)
+    rig.enqueue("report", str(tmp_path / "report"))
+    pool = rig.run_burst("-q", "default")
+    assert rig.stats().counts["dead"] == 0, pool.log()
+    assert (tmp_path / "report").read_text().split() == [str(rig.url.startswith("redis"))] * 2

@@ -1,4 +1,4 @@
-"""Over many jobs memory stays as it was, and a worker that died is replaced without importing the app again."""
+"""Tests for the memory use and the app imports of a long-running pool."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def short():
 
 
 def memory(pool: Pool) -> int:
-    """What the pool would give back if it ended, in bytes: pages that only its processes have."""
+    """Return the bytes of memory that are private to the pool's processes."""
     gc.collect()
     processes = [psutil.Process(pid) for pid in (pool.pid, *pool.workers())]
     return sum(int(process.memory_full_info().uss) for process in processes)
@@ -40,7 +40,6 @@ def memory(pool: Pool) -> int:
 @pytest.mark.slow
 @pytest.mark.timeout(900)
 def test_two_hundred_thousand_jobs_leave_memory_flat(rig: Rig) -> None:
-    """Master and workers, after a tenth of the jobs and after all of them; some fail, for their own way."""
     total, chunk = 200_000, 400
     rig.app(APP)
     pool = rig.start("--dead-limit", "100", n=2)

@@ -1,4 +1,4 @@
-"""Metrics and health of a pool: the numbers are those of the store, and of what its handlers did."""
+"""Tests for a pool's Prometheus metrics and health endpoints."""
 
 from __future__ import annotations
 
@@ -43,14 +43,13 @@ def stay(path):
 
 
 @pytest.fixture
-def ports(rig: Rig) -> Rig:
+def metrics_rig(rig: Rig) -> Rig:
     rig.app(APP)
     return rig
 
 
-def test_the_numbers_agree_with_the_store(ports: Rig) -> None:
-    """Counts and totals as `status` has them; attempts by outcome and histograms as the handlers ended."""
-    rig = ports
+def test_metrics_match_the_store_and_the_outcomes_of_handlers(metrics_rig: Rig) -> None:
+    rig = metrics_rig
     rig.enqueue_many("send", [(n,) for n in range(30)], queue="mail")
     for _ in range(4):
         rig.enqueue("wait", queue="slow")
@@ -68,7 +67,7 @@ def test_the_numbers_agree_with_the_store(ports: Rig) -> None:
     for outcome, count in {"completed": 10, "failed": 20, "buried": 10, "released": 0, "timed_out": 0}.items():
         assert of(samples, "batchq_attempts_total", queue="mail", handler="send", outcome=outcome) == count
     assert of(samples, "batchq_run_seconds_count", queue="mail", handler="send") == 40
-    # Waits are those of first claims: one that was given back unstarted is none.
+    # Only first claims record a wait, so a job that was released before it started has none.
     assert 0 < of(samples, "batchq_wait_seconds_count", queue="mail", handler="send") <= 30
     assert of(samples, "batchq_run_seconds_bucket", queue="slow", handler="wait", le="0.05") == 0
     assert of(samples, "batchq_run_seconds_bucket", queue="slow", handler="wait", le="+Inf") == 4
@@ -81,9 +80,8 @@ def test_the_numbers_agree_with_the_store(ports: Rig) -> None:
 
 
 @on_spool
-def test_counts_outlive_their_worker(ports: Rig) -> None:
-    """A worker that is replaced takes nothing with it."""
-    rig = ports
+def test_counters_survive_the_replacement_of_a_worker(metrics_rig: Rig) -> None:
+    rig = metrics_rig
     rig.enqueue_many("send", [(2,)] * 10, queue="mail")
     pool = rig.start("--metrics-port", "0", "-q", "mail", "--max-jobs", "5", queue="mail")
     url = address(rig, pool)
@@ -94,30 +92,28 @@ def test_counts_outlive_their_worker(ports: Rig) -> None:
 
 
 @on_spool
-def test_health(ports: Rig) -> None:
-    """Alive while the loop answers, ready while jobs are taken; other paths and methods are refused."""
-    rig = ports
+def test_health_and_readiness_endpoints_follow_the_state_of_the_pool(metrics_rig: Rig) -> None:
+    rig = metrics_rig
     pool = rig.start("--metrics-port", "0", "-q", "slow", "--pid-file", str(rig.folder / "pid"), queue="slow")
     url = address(rig, pool)
     assert get(f"{url}/healthz") == (200, "running\n")
-    assert rig.until(lambda: get(f"{url}/readyz") == (200, "ready\n"), "it is ready")
+    assert rig.until(lambda: get(f"{url}/readyz") == (200, "ready\n"), "the pool is ready")
     assert get(f"{url}/nowhere")[0] == 404
     with pytest.raises(urllib.error.HTTPError, match="405"):
         urllib.request.urlopen(f"{url}/metrics", data=b"x", timeout=10)
     job = rig.enqueue("stay", str(rig.folder / "go"), queue="slow")
     rig.until_started(job)
-    rig.until(lambda: of(scrape(url), "batchq_workers", state="busy") == 1, "it is seen")
+    rig.until(lambda: of(scrape(url), "batchq_workers", state="busy") == 1, "the master has noticed")
     pool.process.terminate()
-    rig.until(lambda: get(f"{url}/readyz") == (503, "stopping\n"), "it is not ready")
+    rig.until(lambda: get(f"{url}/readyz") == (503, "stopping\n"), "the pool is not ready")
     assert get(f"{url}/healthz")[0] == 200
     (rig.folder / "go").touch()
     assert pool.wait() == 0
 
 
 @on_spool
-def test_a_port_that_is_taken(ports: Rig) -> None:
-    """The start ends with what to do."""
-    rig = ports
+def test_start_fails_if_the_metrics_port_is_in_use(metrics_rig: Rig) -> None:
+    rig = metrics_rig
     first = rig.start("--metrics-port", "0", "-q", "mail", queue="mail")
     port = address(rig, first).rpartition(":")[2]
     second = rig.start("--metrics-port", port, "-q", "mail", ready=False)
@@ -125,30 +121,28 @@ def test_a_port_that_is_taken(ports: Rig) -> None:
     assert f"metrics_port: 127.0.0.1:{port} is not available for listening" in second.log()
 
 
-def test_what_the_documents_name_is_there(redis_rig: Rig) -> None:
-    """Each metric in alert rules, dashboard and reference is one that a pool shows; the reference has all."""
+def test_documented_metrics_match_the_exported_ones(redis_rig: Rig) -> None:
     rig = redis_rig
     rig.app(APP + "\napp.schedule(send, every=0.5, args=[2])")
     pool = rig.start("--metrics-port", "0", "-q", "mail", queue="mail")
     url = address(rig, pool)
     rig.until(lambda: any(one.last_success_ms for one in list_schedules(rig.store)), "the schedule has run")
-    there = {sample for sample, _ in scrape(url)}
-    families = {re.sub(r"_(bucket|sum|count|created)$", "", sample) for sample in there}
+    exported = {sample for sample, _ in scrape(url)}
+    families = {re.sub(r"_(bucket|sum|count|created)$", "", sample) for sample in exported}
     for name in ("alerts.yml", "grafana.json", "metrics.md"):
         text = (Path(__file__).parents[2] / "docs" / name).read_text()
         named = set(re.findall(r"\bbatchq_[a-z_]+[a-z]\b", text))
         # Only a pool with an outbox has these.
         named = {metric for metric in named if not metric.startswith("batchq_outbox_")}
         assert named, name
-        assert named <= there | families, name
+        assert named <= exported | families, name
         if name == "metrics.md":
             assert families <= named
         if name == "grafana.json":
             json.loads(text)
 
 
-def test_a_reload_serves_the_same_port(redis_rig: Rig) -> None:
-    """The next image listens where the one before did; what handlers did is counted anew, the queues' totals go on."""
+def test_reload_keeps_the_port_and_queue_totals_and_resets_handler_counters(redis_rig: Rig) -> None:
     rig = redis_rig
     rig.app(APP)
     port = free_port()
@@ -157,7 +151,7 @@ def test_a_reload_serves_the_same_port(redis_rig: Rig) -> None:
     url = address(rig, pool)
     rig.until_counts("mail", done=1)
     pool.send(signal.SIGHUP)
-    rig.until(lambda: pool.lines("reloaded"), "it is reloaded")
+    rig.until(lambda: pool.lines("reloaded"), "the pool has reloaded")
     rig.until(lambda: len(pool.workers()) == 1, "the old worker has exited")
     rig.enqueue("send", 2, queue="mail")
     rig.until_counts("mail", done=2)

@@ -1,4 +1,4 @@
-"""A master that never imports the app."""
+"""Tests for `--no-preload`, with which the master never imports the app."""
 
 import signal
 from urllib.request import urlopen
@@ -85,7 +85,7 @@ def test_offline_handlers_run_during_an_outage(tmp_path, prefix, request):
         ("app = App(preload=False)", [], 2, "Use --no-preload"),
     ],
 )
-def test_start_is_refused(rig, source, flags, code, message):
+def test_start_fails_for_a_broken_app_or_conflicting_options(rig, source, flags, code, message):
     rig.app(source)
     pool = rig.start(*flags, ready=False)
     assert pool.wait() == code

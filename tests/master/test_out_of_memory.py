@@ -1,4 +1,4 @@
-"""Memory runs out: the kernel takes a worker, not the master, and the job's error says what happened."""
+"""Tests for workers that run out of memory."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ LIMIT_MIB = 192
 
 @pytest.fixture
 def group() -> Iterator[Path]:
-    """A control group with a limit, of whichever kind this host has."""
+    """A control group with a memory limit, in the version that this host supports."""
     kinds = (
         (Path("/sys/fs/cgroup/memory"), "memory.limit_in_bytes"),
         (Path("/sys/fs/cgroup"), "memory.max"),
@@ -54,12 +54,11 @@ def group() -> Iterator[Path]:
         until(lambda made=made: not (made / "cgroup.procs").read_text(), "the control group is empty")
         made.rmdir()
         return
-    pytest.skip("NO CONTROL GROUP CAN BE MADE HERE: a real want of memory is not tested")
+    pytest.skip("cannot create a control group on this host")
 
 
 @pytest.mark.skipif(not os.path.exists("/proc/self/oom_score_adj"), reason="Linux only")
-def test_workers_go_before_the_master(redis_rig: Rig) -> None:
-    """Their adjustment is higher by so much."""
+def test_workers_have_a_higher_oom_score_than_the_master(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     pool = redis_rig.start(n=2)
     [master, *workers] = [int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in (pool.pid, *pool.workers())]
@@ -67,8 +66,7 @@ def test_workers_go_before_the_master(redis_rig: Rig) -> None:
     assert pool.stop() == 0
 
 
-def test_peak_memory_stands_in_the_error_of_a_crash(redis_rig: Rig) -> None:
-    """What it had at most, although it is gone."""
+def test_crash_error_includes_the_peak_memory(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     job = redis_rig.enqueue("grow", 100)
     redis_rig.run_burst()
@@ -80,8 +78,7 @@ def test_peak_memory_stands_in_the_error_of_a_crash(redis_rig: Rig) -> None:
     assert 100 <= peak < 250
 
 
-def test_a_kill_by_the_kernel_is_told_from_others(group: Path, redis_rig: Rig) -> None:
-    """The master and the other worker live on; the error names the want of memory."""
+def test_oom_kill_is_named_in_the_error_and_the_pool_continues(group: Path, redis_rig: Rig) -> None:
     redis_rig.app(APP)
     job = redis_rig.enqueue("grow", 2 * LIMIT_MIB)
     enter = f'echo $$ > {group}/cgroup.procs && exec "$@"'

@@ -1,4 +1,4 @@
-"""A master that is PID 1 of its container, with nobody below it to collect the dead."""
+"""Tests for a master that runs as PID 1 of a container."""
 
 from __future__ import annotations
 
@@ -36,8 +36,7 @@ def run(seconds):
 
 @on_spool
 @pytest.mark.skipif(not can_be_pid_one(), reason="this host allows no PID namespace")
-def test_master_as_pid_one_reaps_strangers_and_stops_in_order(rig: Rig) -> None:
-    """Orphans that it adopted leave no zombies; TERM stops it as anywhere else."""
+def test_master_as_pid_one_reaps_orphans_and_stops_gracefully(rig: Rig) -> None:
     rig.app(APP)
     jobs = rig.enqueue_many("leaves_an_orphan", [()] * 5)
     shell = rig.start(ready=False, before=NAMESPACE)

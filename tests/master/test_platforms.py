@@ -1,4 +1,4 @@
-"""Pools on systems that lack something that most have: on macOS, without /proc, with many files open."""
+"""Tests for pools on macOS, without /proc, and with many open files."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ def spawns():
     note("E")
 """
 
-#: For every Python of a pool: it takes the ways of macOS, and what that system, or its Python, lacks is not there.
+#: A sitecustomize module that imitates macOS and removes the functions that it lacks.
 MACOS = """
 import fcntl, os, sys
 # These look at the system when they are imported.
@@ -58,14 +58,14 @@ fcntl.fcntl = lambda fd, command, *rest: os.fsync(fd) if command == 51 else _fcn
 sys.platform = "darwin"
 """
 
-#: Nothing stands in /proc for what is started by this.
-HIDDEN = ("sh", "-c", 'mount -t tmpfs none /proc && exec "$@"', "sh")
+#: Runs a command with an empty /proc.
+HIDE_PROC = ("sh", "-c", 'mount -t tmpfs none /proc && exec "$@"', "sh")
 NAMESPACE = ("unshare", "--user", "--map-root-user", "--mount")
 
 
 @pytest.fixture
 def macos(tmp_path: Path) -> dict[str, str]:
-    """The environment of such a pool."""
+    """Environment variables that make a pool behave as on macOS."""
     shim = tmp_path / "macos"
     shim.mkdir()
     (shim / "sitecustomize.py").write_text(MACOS)
@@ -75,12 +75,11 @@ def macos(tmp_path: Path) -> dict[str, str]:
 def can_hide_proc() -> bool:
     return (
         shutil.which("unshare") is not None
-        and subprocess.run([*NAMESPACE, *HIDDEN, "true"], capture_output=True).returncode == 0
+        and subprocess.run([*NAMESPACE, *HIDE_PROC, "true"], capture_output=True).returncode == 0
     )
 
 
-def test_macos_worker_that_dies_is_seen_and_its_job_charged(rig: Rig, macos: dict[str, str]) -> None:
-    """The job is tried again by another worker; a time limit is kept; a stop is in order."""
+def test_macos_pool_handles_crashes_and_time_limits(rig: Rig, macos: dict[str, str]) -> None:
     rig.app(APP)
     pool = rig.start(n=2, **macos)
     job = rig.enqueue("run", 3600)
@@ -94,8 +93,9 @@ def test_macos_worker_that_dies_is_seen_and_its_job_charged(rig: Rig, macos: dic
 
 
 @on_spool
-def test_macos_pool_of_a_killed_master_ends_and_the_next_start_reaps(rig: Rig, macos: dict[str, str]) -> None:
-    """Its workers see the end of a pipe, its guardian takes what a handler started, the board tells the next start."""
+def test_macos_pool_ends_with_its_killed_master_and_the_next_start_recovers_its_jobs(
+    rig: Rig, macos: dict[str, str]
+) -> None:
     rig.app(APP)
     options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "1h")
     pool = rig.start(*options, **macos)
@@ -103,7 +103,7 @@ def test_macos_pool_of_a_killed_master_ends_and_the_next_start_reaps(rig: Rig, m
     job = rig.enqueue("spawns")
     rig.until_started(job)
     made = rig.folder / "child.pid"
-    rig.until(made.exists, "its program runs")
+    rig.until(made.exists, "the subprocess is running")
     child = int(made.read_text())
     pool.send(signal.SIGKILL)
     pool.wait()
@@ -116,7 +116,7 @@ def test_macos_pool_of_a_killed_master_ends_and_the_next_start_reaps(rig: Rig, m
 
 @on_spool
 def test_macos_pool_is_reloaded(rig: Rig, macos: dict[str, str]) -> None:
-    """The board, which has no name, is handed to the next image; what runs goes on."""
+    """The new master must inherit the scoreboard, which has no file name."""
     rig.app(APP)
     pool = rig.start(**macos)
     [worker] = pool.workers()
@@ -130,13 +130,13 @@ def test_macos_pool_is_reloaded(rig: Rig, macos: dict[str, str]) -> None:
 
 
 @on_spool
-@pytest.mark.skipif(not can_hide_proc(), reason="this host lets nobody hide /proc")
+@pytest.mark.skipif(not can_hide_proc(), reason="cannot hide /proc on this host")
 def test_without_proc_jobs_run_and_the_next_start_takes_over(rig: Rig) -> None:
-    """Nobody can tell a worker that is left from a stranger: none is killed, and the claims are reaped."""
+    """Without /proc, leftover workers cannot be identified. None is killed, but their jobs are recovered."""
     rig.app(APP)
     pid_file = rig.folder / ("p" * 100)
     options = ("--pid-file", str(pid_file), "--lease", "1h")
-    pool = rig.start(*options, before=(*NAMESPACE, *HIDDEN))
+    pool = rig.start(*options, before=(*NAMESPACE, *HIDE_PROC))
     crashed = rig.enqueue("run", 3600)
     os.kill(rig.until_started(crashed), signal.SIGKILL)
     rig.until_counts(done=1, crashed=1)
@@ -146,15 +146,15 @@ def test_without_proc_jobs_run_and_the_next_start_takes_over(rig: Rig) -> None:
     rig.until_started(job)
     pool.send(signal.SIGKILL)
     pool.wait()
-    again = rig.start(*options, before=(*NAMESPACE, *HIDDEN))
+    again = rig.start(*options, before=(*NAMESPACE, *HIDE_PROC))
     rig.until_counts(done=2, lost=1)
     assert [entry.attempt for entry in rig.ledger.starts(job)] == [1, 1]
     assert again.stop() == 0
 
 
-@pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 1300, reason="no so many files may be open here")
-def test_an_app_that_holds_a_thousand_files_open(rig: Rig) -> None:
-    """The workers' own come behind them, with numbers that select takes no more."""
+@pytest.mark.skipif(resource.getrlimit(resource.RLIMIT_NOFILE)[1] < 1300, reason="the limit on open files is too low")
+def test_pool_works_if_the_app_holds_a_thousand_files_open(rig: Rig) -> None:
+    """The workers then get descriptor numbers that are too high for select()."""
     rig.app(
         """
 import resource
@@ -172,7 +172,7 @@ held = [os.open(os.devnull, os.O_RDONLY) for _ in range(1100)]
     assert pool.stop() == 0
 
 
-FORBIDDEN = """
+WITHOUT_PRCTL = """
 import os, signal
 from batchq.system import parent
 
@@ -186,10 +186,9 @@ signal.pause()
 """
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="elsewhere it is always so")
-def test_a_child_dies_with_its_parent_where_the_kernel_is_not_to_see_to_it() -> None:
-    """A sandbox may forbid the call: the pipe does it then."""
-    with subprocess.Popen([sys.executable, "-c", FORBIDDEN], stdout=subprocess.PIPE, text=True) as parent:
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has prctl")
+def test_child_dies_with_its_parent_if_prctl_is_forbidden() -> None:
+    with subprocess.Popen([sys.executable, "-c", WITHOUT_PRCTL], stdout=subprocess.PIPE, text=True) as parent:
         assert parent.stdout is not None
         child = int(parent.stdout.readline())
         parent.kill()

@@ -1,4 +1,4 @@
-"""Delayed jobs: order, punctuality, large backlogs, and promotion that fails or is killed."""
+"""Tests for the promotion of delayed jobs: order, timing, large backlogs and failures."""
 
 from __future__ import annotations
 
@@ -42,13 +42,13 @@ def order(rig: Rig) -> list[int]:
     return [int(line) for line in (rig.folder / "order").read_text().split()]
 
 
-def test_five_thousand_of_one_millisecond_run_in_their_order(rig: Rig) -> None:
-    """More than a sequence of twelve bits can tell apart: none is lost, and one worker runs them as they came."""
+def test_five_thousand_jobs_due_in_the_same_millisecond_run_in_order(rig: Rig) -> None:
+    """That is more than a 12-bit sequence number can distinguish."""
     # The store's clock is moved forward instead of waiting.
     rig.app(SERVERS_CLOCK + FULL_PREFETCH + APP)
     at_ms = rig.store.now_ms() + 3_600_000
     rows = [pack_row("work", (n,)) for n in range(5000)]
-    # Up to there the order of their ids is the other way round; beyond, generated ones are in the order of creation.
+    # The first 3,000 ids sort in reverse order. The generated ones sort in order of creation.
     ids = [f"z{9999 - n}" if n < 3000 else new_id() for n in range(5000)]
     for first in range(0, 5000, 480):
         some = range(first, min(first + 480, 5000))
@@ -64,7 +64,7 @@ def test_five_thousand_of_one_millisecond_run_in_their_order(rig: Rig) -> None:
 
 
 def test_no_script_turns_a_score_into_text() -> None:
-    """Lua prints 14 digits of a number: a score has 16."""
+    """Lua formats numbers with 14 digits, but a score has 16."""
     scripts = sorted(Path("lua").rglob("*.lua"))
     assert len(scripts) > 20
     for path in scripts:
@@ -75,7 +75,7 @@ def test_no_script_turns_a_score_into_text() -> None:
 
 
 @on_redis
-def test_jobs_that_were_delayed_before_the_master_came_are_on_time(rig: Rig) -> None:
+def test_jobs_delayed_before_the_master_started_run_on_time(rig: Rig) -> None:
     """Without polling, only the master's first check of the store can tell it when to wake up."""
     rig.app(APP + NO_POLLING)
     before_ns = time.monotonic_ns()
@@ -88,8 +88,7 @@ def test_jobs_that_were_delayed_before_the_master_came_are_on_time(rig: Rig) -> 
 
 
 @on_spool
-def test_delays_beyond_the_lease_are_in_nobodys_hands(rig: Rig) -> None:
-    """Schedules and retries that wait several leases, over a restart of the master: one start for each attempt."""
+def test_delays_longer_than_the_lease_survive_a_restart_without_duplicate_runs(rig: Rig) -> None:
     rig.app(APP)
     delayed = [rig.enqueue("work", delay_ms=random.randint(1200, 2200)) for _ in range(60)]
     far = [rig.enqueue("work", delay_ms=3_600_000) for _ in range(10)]
@@ -104,8 +103,7 @@ def test_delays_beyond_the_lease_are_in_nobodys_hands(rig: Rig) -> None:
     assert {entry.attempt for entry in rig.ledger.starts() if entry.job in delayed} == {1}
 
 
-def test_priority_comes_before_time_when_they_become_due(rig: Rig) -> None:
-    """Delayed ones of one instant, ready ones, and retries: highest priority first, then who was ready first."""
+def test_due_jobs_run_by_priority_and_then_by_ready_time(rig: Rig) -> None:
     rig.app(APP)
     delayed = [NewJob(new_id(), pack_row("work", (n,)), priority, 1) for n, priority in ((5, -5), (0, 5), (3, 0))]
     rig.store.enqueue("default", delayed)
@@ -120,7 +118,7 @@ def test_priority_comes_before_time_when_they_become_due(rig: Rig) -> None:
     assert order(rig) == [0, 1, 2, 3, 4, 5]
 
 
-def _script_runs_on(rig: Rig) -> Callable[[], None]:
+def _busy_script(rig: Rig) -> Callable[[], None]:
     import threading
 
     client = server_of(rig)
@@ -149,7 +147,7 @@ def _killed(rig: Rig) -> bool:
 
 
 def _wrong_type(name: str) -> Callable[[Rig], Callable[[], None]]:
-    """Somebody's slip: a key of ours is of another type for a while."""
+    """Return a fault that temporarily replaces a key with one of another type."""
 
     def begin(rig: Rig) -> Callable[[], None]:
         client, mine = server_of(rig), key(rig, name)
@@ -213,7 +211,7 @@ def _hang(rig: Rig) -> Callable[[], None]:
 
 FAULTS = {
     "hangs": _hang,
-    "busy script": _script_runs_on,
+    "busy script": _busy_script,
     "out of memory": _config(maxmemory="1"),
     "connections end": _kill_clients,
     "read only": _replica,
@@ -223,40 +221,38 @@ FAULTS = {
         for name in ("pending", "prioritized", "rows", "attempts", "notes", "leases", "wake", "timer", "meta")
     },
 }
-#: The same for workers of many jobs at once.
-WIDE = "pending of another type, many at once"
-FAULTS[WIDE] = _wrong_type("pending")
-#: Those of the same kind that the default run leaves out.
-MORE = ("prioritized", "attempts", "notes", "leases", "wake", "timer", "meta")
+#: A fault for workers that run several jobs concurrently.
+CONCURRENT_FAULT = "pending of another type, concurrent worker"
+FAULTS[CONCURRENT_FAULT] = _wrong_type("pending")
+#: The wrong-type faults for these keys are marked slow.
+SLOW_KEYS = ("prioritized", "attempts", "notes", "leases", "wake", "timer", "meta")
 
 
 @pytest.mark.parametrize(
     "fault",
-    [pytest.param(name, marks=pytest.mark.slow if name.split(" ")[0] in MORE else ()) for name in FAULTS],
+    [pytest.param(name, marks=pytest.mark.slow if name.split(" ")[0] in SLOW_KEYS else ()) for name in FAULTS],
 )
-def test_promotion_goes_on_after_calls_that_failed(
+def test_promotion_resumes_after_store_errors(
     serve: Callable[..., object], rig_on: Callable[..., Rig], fault: str
 ) -> None:
-    """While jobs become due every sweep fails, by any kind of error. Then nothing is added and nobody restarts."""
     server = serve("--busy-reply-threshold", "50", "--enable-debug-command", "local")
     rig = rig_on(server)
     rig.app(APP)
-    wide = ("-c", "4", "--threads") if fault == WIDE else ()
-    pool = rig.start("--socket-timeout", "1s", *wide, n=2)
+    flags = ("-c", "4", "--threads") if fault == CONCURRENT_FAULT else ()
+    pool = rig.start("--socket-timeout", "1s", *flags, n=2)
     ids = [rig.enqueue("work", delay_ms=delay) for delay in range(300, 800, 25)]
     end = FAULTS[fault](rig)
     stays(lambda: pool.process.poll() is None, "the master lives", 0.9)
     end()
     rig.until(lambda: {entry.job for entry in rig.ledger.ends()} >= set(ids), "all have run")
-    if not fault.startswith("meta"):  # Where the totals are kept.
+    if not fault.startswith("meta"):  # This key holds the totals.
         rig.until_counts(done=len(ids), pending=0, delayed=0, active=0)
     assert pool.process.poll() is None
     assert len(pool.log().splitlines()) < 150, "no loop of errors"
     assert pool.stop() == 0
 
 
-def test_idle_pool_notices_due_jobs_whatever_happened_to_its_connections(redis_rig: Rig) -> None:
-    """One job at a time on a pool that sleeps; before every second one all connections are ended."""
+def test_idle_pool_runs_due_jobs_after_its_connections_are_killed(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     redis_rig.start(n=4)
     client = server_of(redis_rig)
@@ -271,8 +267,7 @@ def test_idle_pool_notices_due_jobs_whatever_happened_to_its_connections(redis_r
 
 
 @on_redis
-def test_a_great_backlog_blocks_nobody(rig: Rig) -> None:
-    """All of a backlog is promoted without waiting for further sweeps, and an urgent job overtakes it."""
+def test_large_backlog_is_promoted_in_one_sweep_and_an_urgent_job_overtakes_it(rig: Rig) -> None:
     rig.app(APP + HELD + NO_POLLING)
     size = 3 * PROMOTE_LIMIT
     first = rig.enqueue("held")
@@ -287,8 +282,7 @@ def test_a_great_backlog_blocks_nobody(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("kills", [2, pytest.param(12, marks=pytest.mark.slow)])
-def test_promotion_that_is_killed_loses_and_doubles_nothing(rig: Rig, kills: int) -> None:
-    """Two masters, one killed again and again while hundreds of jobs become due, are retried and die."""
+def test_killing_a_master_during_promotion_loses_and_duplicates_no_job(rig: Rig, kills: int) -> None:
     rig.app(APP)
     rng = random.Random(7)
     ids = []

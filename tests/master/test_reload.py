@@ -1,4 +1,4 @@
-"""HUP: the same process goes on with new code, its running jobs undisturbed, its capacity kept."""
+"""Tests for reloading a pool's code with SIGHUP."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ while os.path.exists(f"hold-import-{os.getpid()}"):
 
 if os.path.exists("import.fifo"):
     open("checking", "w").close()
-    # Until somebody opens it for writing.
+    # Blocks until the test opens the FIFO for writing.
     os.close(os.open("import.fifo", os.O_RDONLY))
 
 
@@ -60,20 +60,19 @@ def slow():
 
 def write(rig: Rig, version: str) -> None:
     rig.app(APP % version)
-    # Two versions written in one second, of one length, have one cached compilation: see PEP 552.
+    # Versions of equal length that are written in the same second share cached bytecode (PEP 552).
     for cached in (rig.folder / "__pycache__").glob("app.*"):
         cached.unlink()
 
 
 def reload(rig: Rig, pool: Pool, times: int = 1) -> None:
-    """One more, until all workers are of the new generation."""
+    """Reload the pool, and wait until the new workers have taken over."""
     before = len(pool.lines("reloaded"))
     pool.send(signal.SIGHUP)
-    rig.until(lambda: len(pool.lines("reloaded")) >= before + times, "it has reloaded")
+    rig.until(lambda: len(pool.lines("reloaded")) >= before + times, "the pool has reloaded")
 
 
 def test_reload_runs_new_code_and_leaves_running_jobs_alone(rig: Rig) -> None:
-    """Same pid, new handlers; the job that ran ends well in its old worker, renewed all the while."""
     write(rig, "1")
     job = rig.enqueue("gated")
     pid_file = rig.folder / "pool.pid"
@@ -84,11 +83,11 @@ def test_reload_runs_new_code_and_leaves_running_jobs_alone(rig: Rig) -> None:
     write(rig, "2")
     reload(rig, pool)
     assert int(pid_file.read_text()) == pool.pid
-    # What an idle one that leaves may have claimed is given back.
-    rig.until(lambda: len(pool.workers()) == 3, "the other one of before is gone")
+    # Wait for the idle old worker to exit, so that it cannot claim the next job.
+    rig.until(lambda: len(pool.workers()) == 3, "the idle old worker has exited")
     second = rig.enqueue("version")
     rig.until(lambda: rig.ledger.entries("S2", second), "new code ran")
-    # Longer than its lease.
+    # Wait for longer than the lease.
     let_pass(1.2)
     assert worker in pool.workers()
     assert len(pool.workers()) == 3
@@ -102,14 +101,13 @@ def test_reload_runs_new_code_and_leaves_running_jobs_alone(rig: Rig) -> None:
 
 
 @on_spool
-def test_app_that_does_not_import_changes_nothing(rig: Rig) -> None:
-    """The user's own line is in the log; the old code works on, and a later reload of mended code goes well."""
+def test_reload_of_an_app_that_fails_to_import_keeps_the_old_workers(rig: Rig) -> None:
     write(rig, "1")
     pool = rig.start(n=2)
     workers = pool.workers()
     (rig.folder / "app.py").write_text("import batchq\nraise RuntimeError('a typo of mine')\n")
     pool.send(signal.SIGHUP)
-    rig.until(lambda: pool.lines("reload_failed"), "it is refused")
+    rig.until(lambda: pool.lines("reload_failed"), "the reload is refused")
     [line] = pool.lines("reload_failed")
     assert "a typo of mine" in line
     assert "app.py" in line
@@ -124,35 +122,34 @@ def test_app_that_does_not_import_changes_nothing(rig: Rig) -> None:
     assert pool.stop() == 0
 
 
-def test_other_store_is_no_reload(redis_rig: Rig) -> None:
-    """The workers so far hold jobs of the old one: it is refused, and says what to do."""
+def test_reload_that_changes_the_store_is_refused(redis_rig: Rig) -> None:
+    """The old workers still hold jobs of the old store."""
     redis_rig.app("app = App(prefix=open('prefix').read())\n@app.job\ndef noop(): note('S')\n")
     (redis_rig.folder / "prefix").write_text(redis_rig.prefix)
     pool = redis_rig.start(BATCHQ_PREFIX="")
     (redis_rig.folder / "prefix").write_text(redis_rig.prefix + "x")
     pool.send(signal.SIGHUP)
-    redis_rig.until(lambda: pool.lines("reload_failed"), "it is refused")
+    redis_rig.until(lambda: pool.lines("reload_failed"), "the reload is refused")
     assert "prefix" in pool.lines("reload_failed")[0]
     assert pool.stop() == 0
 
 
 @on_spool
 def test_second_reload_during_a_reload_is_remembered(rig: Rig) -> None:
-    """What was written last is what runs at the end."""
     write(rig, "1")
     pool = rig.start(n=2)
     write(rig, "2")
     pool.send(signal.SIGHUP)
-    rig.until(lambda: pool.lines("reloading"), "it has begun")
+    rig.until(lambda: pool.lines("reloading"), "the reload has begun")
     write(rig, "3")
     pool.send(signal.SIGHUP)
-    rig.until(lambda: pool.lines("took_over"), "the next image has begun")
+    rig.until(lambda: pool.lines("took_over"), "the new master has taken over")
     write(rig, "4")
     pool.send(signal.SIGHUP)
 
     def runs_last() -> bool:
         job = rig.enqueue("version")
-        rig.until(lambda: rig.ledger.entries(job=job), "it ran")
+        rig.until(lambda: rig.ledger.entries(job=job), "the job has run")
         return rig.ledger.entries(job=job)[0].kind == "S4"
 
     rig.until(runs_last, "the last version runs")
@@ -161,8 +158,7 @@ def test_second_reload_during_a_reload_is_remembered(rig: Rig) -> None:
 
 
 @on_spool
-def test_state_is_kept(rig: Rig) -> None:
-    """The size that TTIN made, being quiet, and the time limit of a job that runs."""
+def test_reload_keeps_the_pool_size_quiet_mode_and_running_time_limits(rig: Rig) -> None:
     write(rig, "1")
     pool = rig.start("--grace", "1s", n=1)
     pool.send(signal.SIGTTIN)
@@ -170,7 +166,7 @@ def test_state_is_kept(rig: Rig) -> None:
     job = rig.enqueue("slow")
     rig.until_started(job)
     pool.send(signal.SIGTSTP)
-    rig.until(lambda: pool.lines("quiet"), "it is quiet")
+    rig.until(lambda: pool.lines("quiet"), "the pool is quiet")
     reload(rig, pool)
     waits = rig.enqueue("version")
     dead = rig.until(lambda: rig.job(job).state is State.DEAD and rig.job(job), "its time limit is kept")
@@ -178,7 +174,7 @@ def test_state_is_kept(rig: Rig) -> None:
     assert (dead.reason, dead.attempt) == ("timed_out", 1)
     assert rig.job(waits).state is State.PENDING
     pool.send(signal.SIGCONT)
-    rig.until(lambda: rig.ledger.entries(job=waits), "it goes on")
+    rig.until(lambda: rig.ledger.entries(job=waits), "the pool has resumed")
     rig.until(lambda: len(pool.workers()) == 2, "two workers are left")
     assert pool.stop() == 0
 
@@ -201,15 +197,15 @@ def test_stop_during_a_reload_is_not_lost(rig: Rig, phase: str) -> None:
 
 
 def claimers(board: Scoreboard) -> int:
-    """Workers that live and have begun to claim, by the scoreboard, all at one moment."""
+    """Return the number of live workers that are idle or busy, according to the scoreboard."""
     slots = [board.slot(place) for place in range(32)]
 
-    def look() -> list[tuple[int, bool]]:
+    def read_slots() -> list[tuple[int, bool]]:
         return [(slot.state, birth_of(slot.process[0]) == slot.process[1]) for slot in slots]
 
-    seen = look()
-    # One look takes a while on a busy machine: two that say the same are a moment.
-    while seen != (seen := look()):
+    seen = read_slots()
+    # A read is not atomic, so repeat it until two reads agree.
+    while seen != (seen := read_slots()):
         pass
     return sum(lives and state in (scoreboard.IDLE, scoreboard.BUSY) for state, lives in seen)
 
@@ -218,8 +214,7 @@ def claimers(board: Scoreboard) -> int:
 @pytest.mark.parametrize(
     "reloads", [2, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=["short", "full"]
 )
-def test_reloads_under_load_lose_and_double_nothing(rig: Rig, reloads: int) -> None:
-    """One after the other while jobs flow: each job begins once and ends once, and capacity is kept."""
+def test_reloads_under_load_run_each_job_once_and_keep_capacity(rig: Rig, reloads: int) -> None:
     write(rig, "1")
     n = 3
     pool = rig.start("--pid-file", str(rig.folder / "pool.pid"), n=n)
@@ -243,15 +238,14 @@ def test_reloads_under_load_lose_and_double_nothing(rig: Rig, reloads: int) -> N
     assert {entry.attempt for entry in entries} == {1}
     assert least >= n - 1
     assert len(pool.lines("took_over")) == reloads
-    rig.until(lambda: len(pool.workers()) == n, "the old ones are gone")
+    rig.until(lambda: len(pool.workers()) == n, "the old workers have exited")
     assert pool.stop() == 0
     assert not rig.store.leases("default").ends
     print(f"{rig.kind}: {len(ids)} jobs over {reloads} reloads, at least {least} of {n} at work")
 
 
 @on_redis
-def test_descriptors_do_not_pile_up(rig: Rig) -> None:
-    """After some reloads master and workers hold as many as before."""
+def test_reloads_do_not_leak_descriptors(rig: Rig) -> None:
     if not os.path.isdir("/proc/self/fd"):
         pytest.skip("no /proc on this system")
     write(rig, "1")
@@ -261,18 +255,17 @@ def test_descriptors_do_not_pile_up(rig: Rig) -> None:
         return [len(os.listdir(f"/proc/{pid}/fd")) for pid in (pool.pid, *pool.workers())]
 
     reload(rig, pool)
-    rig.until(lambda: len(pool.workers()) == 2, "the old ones are gone")
+    rig.until(lambda: len(pool.workers()) == 2, "the old workers have exited")
     before = held()
     for _ in range(2):
         reload(rig, pool)
-    rig.until(lambda: len(pool.workers()) == 2, "the old ones are gone")
-    rig.until(lambda: max(held()) <= max(before) + 1, "as many as before")
+    rig.until(lambda: len(pool.workers()) == 2, "the old workers have exited")
+    rig.until(lambda: max(held()) <= max(before) + 1, "the number of descriptors is unchanged")
     assert pool.stop() == 0
 
 
 @on_spool
-def test_workers_that_cannot_start_leave_the_old_ones_at_work(rig: Rig) -> None:
-    """The new code's start hook fails: the old generation serves on, and a reload of mended code replaces it."""
+def test_old_workers_keep_running_if_new_ones_cannot_start(rig: Rig) -> None:
     write(rig, "1")
     pool = rig.start(n=2)
     old = pool.workers()
@@ -288,13 +281,13 @@ def test_workers_that_cannot_start_leave_the_old_ones_at_work(rig: Rig) -> None:
     reload(rig, pool)
     rig.until(lambda: not set(old) & set(pool.workers()), "the old workers have exited")
     job = rig.enqueue("version")
-    rig.until(lambda: rig.ledger.entries("S3", job), "mended code runs")
+    rig.until(lambda: rig.ledger.entries("S3", job), "the fixed code runs")
     assert pool.stop() == 0
 
 
 @pytest.fixture
-def own(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
-    """On a server of its own that keeps what it acknowledged."""
+def durable_redis(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
+    """A rig on a private Redis server that persists every write."""
     server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
     try:
         with opened(tmp_path, server.flavour, server.url, prefix) as rig:
@@ -303,18 +296,17 @@ def own(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
         server.stop()
 
 
-def test_reload_while_the_store_is_away_forgets_no_death(own: tuple[Rig, Server]) -> None:
-    """A worker died meanwhile: the next image reaps it when the store is back, and only what ran is charged."""
-    rig, server = own
+def test_worker_crash_during_an_outage_is_recovered_after_a_reload(durable_redis: tuple[Rig, Server]) -> None:
+    rig, server = durable_redis
     write(rig, "1")
     job = rig.enqueue("gated", max_attempts=2)
     pool = rig.start("--lease", "1h", n=2)
     worker = rig.until_started(job)
     server.kill()
     os.kill(worker, signal.SIGKILL)
-    rig.until(lambda: pool.lines("worker_died"), "it is seen")
+    rig.until(lambda: pool.lines("worker_died"), "the master has noticed")
     pool.send(signal.SIGHUP)
-    rig.until(lambda: pool.lines("took_over"), "the next image is there")
+    rig.until(lambda: pool.lines("took_over"), "the new master has taken over")
     server.start()
     (rig.folder / "gate").touch()
     stats = rig.until_counts(done=1)
@@ -324,7 +316,7 @@ def test_reload_while_the_store_is_away_forgets_no_death(own: tuple[Rig, Server]
 
 
 def start_by_link(rig: Rig) -> tuple[Pool, Path]:
-    """A pool whose interpreter is a link, which can be taken away."""
+    """Start a pool through a symlink to the interpreter, which the test can remove."""
     python = rig.folder / "python"
     python.symlink_to(os.path.realpath(sys.executable))
     root = str(Path(batchq.__file__).parents[1])
@@ -333,13 +325,12 @@ def start_by_link(rig: Rig) -> tuple[Pool, Path]:
     return rig.start(n=2, before=("sh", "-c", enter, "sh"), PYTHONPATH=paths), python
 
 
-def test_interpreter_that_is_gone_changes_nothing(redis_rig: Rig) -> None:
-    """Its file was replaced in a deployment that went wrong: the old image works on until it is back."""
+def test_reload_without_the_interpreter_keeps_the_old_master_running(redis_rig: Rig) -> None:
     write(redis_rig, "1")
     pool, python = start_by_link(redis_rig)
     python.unlink()
     pool.send(signal.SIGHUP)
-    redis_rig.until(lambda: pool.lines("reload_failed"), "it is refused")
+    redis_rig.until(lambda: pool.lines("reload_failed"), "the reload is refused")
     assert "can't be started" in pool.lines("reload_failed")[0]
     job = redis_rig.enqueue("version")
     redis_rig.until(lambda: redis_rig.ledger.entries("S1", job), "old code runs")
@@ -349,8 +340,7 @@ def test_interpreter_that_is_gone_changes_nothing(redis_rig: Rig) -> None:
 
 
 @on_spool
-def test_exec_that_fails_after_a_good_check_changes_nothing(rig: Rig) -> None:
-    """The interpreter goes between the two: the old image works on, hears signals, and reloads when it is back."""
+def test_failed_exec_after_a_successful_check_keeps_the_old_master_running(rig: Rig) -> None:
     write(rig, "1")
     pool, python = start_by_link(rig)
     job = rig.enqueue("gated")
@@ -365,13 +355,13 @@ def test_exec_that_fails_after_a_good_check_changes_nothing(rig: Rig) -> None:
         try:
             return os.open(fifo, os.O_WRONLY | os.O_NONBLOCK)
         except OSError:
-            return None  # Nobody reads yet.
+            return None  # The FIFO has no reader yet.
 
     rig.until((rig.folder / "checking").exists, "the check imports the app")
     python.unlink()
-    let_on = rig.until(writer, "the check waits")
+    write_fd = rig.until(writer, "the check waits")
     fifo.unlink()
-    os.close(let_on)
+    os.close(write_fd)
     rig.until(lambda: pool.lines("reload_failed"), "the exec fails")
     assert "cannot re-execute the master" in pool.lines("reload_failed")[0]
     assert pool.workers() == workers
@@ -390,8 +380,7 @@ def test_exec_that_fails_after_a_good_check_changes_nothing(rig: Rig) -> None:
     assert pool.stop() == 0
 
 
-def test_folder_that_is_a_link_is_followed_anew(redis_rig: Rig) -> None:
-    """A deployment that turns `current` to another folder: the next image is of that one."""
+def test_reload_follows_a_changed_symlink_to_the_working_directory(redis_rig: Rig) -> None:
     for version in ("1", "2"):
         write(redis_rig, version)
         release = redis_rig.folder / f"release-{version}"

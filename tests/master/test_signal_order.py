@@ -1,4 +1,4 @@
-"""The order of signals, and that none is lost or doubled."""
+"""Tests that the master receives each signal once and in order of arrival."""
 
 from __future__ import annotations
 
@@ -24,32 +24,29 @@ def signals() -> Iterator[Signals]:
 
 
 @pytest.mark.parametrize("order", [("TSTP", "CONT"), ("CONT", "TSTP"), ("USR1", "HUP", "TTOU", "TTIN")])
-def test_order_is_that_of_arrival(signals: Signals, order: tuple[str, ...]) -> None:
-    """Also where the numbers say otherwise: who is told to be quiet and then to go on, goes on."""
+def test_signals_are_returned_in_order_of_arrival(signals: Signals, order: tuple[str, ...]) -> None:
     # map() calls into C for each signal without running bytecode, so no Python handler runs in between.
     list(map(getattr(ctypes.CDLL(None), "raise"), [signal.Signals[f"SIG{name}"] for name in order]))
-    came = [signal.Signals(number).name for number in signals.take() if number != signal.SIGCHLD]
-    assert came == [f"SIG{name}" for name in order]
+    received = [signal.Signals(number).name for number in signals.take() if number != signal.SIGCHLD]
+    assert received == [f"SIG{name}" for name in order]
     assert not signals.take()
 
 
-def test_those_that_are_put_back_come_first(signals: Signals) -> None:
-    """What one image has not acted on, the next does before all else."""
+def test_replayed_signals_come_first(signals: Signals) -> None:
     os.kill(os.getpid(), signal.SIGUSR1)
     signals.replay([signal.SIGHUP, signal.SIGTTIN])
     assert signals.take() == [signal.SIGHUP, signal.SIGTTIN, signal.SIGUSR1]
 
 
-def test_blocked_signals_wait(signals: Signals) -> None:
-    """Until the block is over."""
+def test_blocked_signals_are_delivered_after_the_block(signals: Signals) -> None:
     with blocked():
-        # To this thread: one for the process would go to a thread that has not blocked it, where there are others.
+        # Signal this thread, because another thread could receive a signal that is sent to the process.
         signal.pthread_kill(threading.get_ident(), signal.SIGUSR1)
         assert not signals.take()
     assert signals.take() == [signal.SIGUSR1]
 
 
-#: Forks without end, as a master that replaces its workers, and says when asked what a pool would be: quiet or not.
+#: Forks continuously, like a master that replaces workers, and prints on request whether it is quiet.
 FORKING = """
 import os, select, signal, sys
 from batchq.master.signals import Signals, blocked
@@ -68,8 +65,8 @@ while True:
 """
 
 
-def test_order_is_that_of_arrival_behind_a_block() -> None:
-    """What has waited is delivered in one go, each handler on top of the last: one that came then would overtake."""
+def test_signals_keep_their_order_while_the_master_blocks_them_to_fork() -> None:
+    """Pending signals are delivered together with nested handlers, so a later one could overtake them."""
     forking = subprocess.Popen(
         [sys.executable, "-c", FORKING], stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True, bufsize=1
     )
@@ -88,16 +85,14 @@ def test_order_is_that_of_arrival_behind_a_block() -> None:
         forking.communicate()
 
 
-def test_a_flood_loses_no_kind(signals: Signals) -> None:
-    """More than the pipe holds, and then another: it is there."""
+def test_signal_is_not_lost_after_a_flood_fills_the_pipe(signals: Signals) -> None:
     for _ in range(70_000):
         os.kill(os.getpid(), signal.SIGUSR1)
     os.kill(os.getpid(), signal.SIGTERM)
     assert signals.take()[-1] == signal.SIGTERM
 
 
-def test_handlers_are_as_before_at_the_end() -> None:
-    """Nothing of it stays."""
+def test_close_restores_the_previous_handlers() -> None:
     before = signal.getsignal(signal.SIGTERM)
     made = Signals()
     assert signal.getsignal(signal.SIGTERM) != before
@@ -106,7 +101,7 @@ def test_handlers_are_as_before_at_the_end() -> None:
     assert signal.set_wakeup_fd(-1) == -1
 
 
-#: Goes on as another image while a thread of its own takes one signal after the other.
+#: Re-executes itself while one of its threads keeps receiving signals.
 RELOADED = """
 import mmap, os, signal, sys, threading, time
 from batchq.master.reload import Handover, origin
@@ -117,7 +112,7 @@ with open(sys.argv[1], "r+b") as file:
     sent = mmap.mmap(file.fileno(), 8)
 
 
-def bother():
+def send_signals():
     for number in range(1, 10_000):
         signal.pthread_kill(threading.get_ident(), signal.SIGTTIN)
         sent[:] = number.to_bytes(8, "little")
@@ -127,7 +122,7 @@ def bother():
 
 if handover is None:
     signals, go_on = Signals(), threading.Event()
-    threading.Thread(target=bother, daemon=True).start()
+    threading.Thread(target=send_signals, daemon=True).start()
     while not any(sent):
         time.sleep(0.001)
     fds = [os.open(os.devnull, os.O_RDWR) for _ in range(3)]
@@ -142,19 +137,19 @@ if handover is None:
         time.sleep(0.001)
     left.replace_process(began)
 signals = Signals(handover.signal_fds)
-came = [*handover.signals, *signals.take()]
-print(len(handover.signals), came.count(signal.SIGTTIN), int.from_bytes(sent[:], "little"))
+received = [*handover.signals, *signals.take()]
+print(len(handover.signals), received.count(signal.SIGTTIN), int.from_bytes(sent[:], "little"))
 """
 
 
-def test_no_signal_is_lost_that_another_thread_takes_in_an_exec(tmp_path: Path) -> None:
-    """An app may have threads, and signals are not blocked in them: what they take before they end is not forgotten."""
+def test_signals_received_by_another_thread_survive_an_exec(tmp_path: Path) -> None:
+    """The app's threads do not block signals."""
     count = tmp_path / "sent"
     count.write_bytes(bytes(8))
     done = subprocess.run(
         [sys.executable, "-c", RELOADED, str(count)], capture_output=True, text=True, timeout=30, check=True
     )
-    before, came, sent = map(int, done.stdout.split())
-    # The last may have come, and not have been counted.
-    assert sent <= came <= sent + 1
-    assert came >= before + 10
+    before, received, sent = map(int, done.stdout.split())
+    # The last signal may have arrived before the sender counted it.
+    assert sent <= received <= sent + 1
+    assert received >= before + 10

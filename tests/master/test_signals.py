@@ -1,4 +1,4 @@
-"""What signals to the master do besides stopping: quiet and on, stacks to the log, all of them in any order."""
+"""Tests for the signals that quiet, resume and inspect a pool, and for random sequences of signals."""
 
 from __future__ import annotations
 
@@ -55,8 +55,7 @@ def stuck_in_a_lock():
 """
 
 
-def test_quiet_pool_finishes_what_runs_and_claims_nothing(rig: Rig) -> None:
-    """TSTP: the running job ends well, other jobs wait. CONT: on it goes."""
+def test_quiet_pool_finishes_running_jobs_and_claims_none_until_resumed(rig: Rig) -> None:
     rig.app(APP + HELD + FAST_STATUS)
     warm = rig.enqueue_many("short", [()] * 30)
     pool = rig.start("--pid-file", str(rig.folder / "pool.pid"), n=2)
@@ -66,10 +65,10 @@ def test_quiet_pool_finishes_what_runs_and_claims_nothing(rig: Rig) -> None:
         rig.until_started(job)
     behind = rig.enqueue_many("short", [()] * 6)
     pool.send(signal.SIGTSTP)
-    rig.until(lambda: pool.lines("quiet"), "it is quiet")
+    rig.until(lambda: pool.lines("quiet"), "the pool is quiet")
     rig.release()
     rig.until_counts(done=32, pending=6, active=0)
-    rig.until(lambda: said(rig) == {"quiet"}, "every worker says that it is quiet")
+    rig.until(lambda: worker_states(rig) == {"quiet"}, "every worker says that it is quiet")
     rig.until(lambda: [master["state"] for master in rig.store.masters()] == ["quiet"], "the store knows it too")
     late = rig.enqueue_many("short", [()] * 4)
     pool.send(signal.SIGTTIN)
@@ -80,36 +79,34 @@ def test_quiet_pool_finishes_what_runs_and_claims_nothing(rig: Rig) -> None:
         time.sleep(0.02)
     pool.send(signal.SIGCONT)
     rig.until_counts(done=42)
-    rig.until(lambda: said(rig) == {"idle"}, "every worker says that it is idle")
+    rig.until(lambda: worker_states(rig) == {"idle"}, "every worker says that it is idle")
     assert all(len(rig.ledger.starts(job)) == 1 for job in (*warm, *jobs, *behind, *late))
     assert {entry.attempt for entry in rig.ledger.starts()} == {1}
     assert pool.stop() == 0
 
 
-def said(rig: Rig) -> set[str]:
-    """What the workers do, by the control socket."""
+def worker_states(rig: Rig) -> set[str]:
+    """Return the workers' states, as reported by the control socket."""
     return {worker["state"] for worker in ask(str(rig.folder / "pool.pid.sock"), {"do": "workers"})["workers"]}
 
 
 @on_spool
-def test_quiet_pool_stops_in_order(rig: Rig) -> None:
-    """TERM while it is quiet and a job runs."""
+def test_quiet_pool_stops_gracefully(rig: Rig) -> None:
     rig.app(APP + HELD)
     job = rig.enqueue("held")
     pool = rig.start(n=2)
     rig.until_started(job)
     pool.send(signal.SIGTSTP)
-    rig.until(lambda: pool.lines("quiet"), "it is quiet")
+    rig.until(lambda: pool.lines("quiet"), "the pool is quiet")
     pool.send(signal.SIGTERM)
-    rig.until(lambda: pool.lines("stopping"), "it is stopping")
+    rig.until(lambda: pool.lines("stopping"), "the pool is stopping")
     rig.release()
     assert pool.wait() == 0
     assert rig.stats().totals["completed"] == 1
 
 
 @pytest.mark.parametrize("handler", ["stuck_in_c", "stuck_in_a_lock"])
-def test_stacks_of_workers_go_to_the_log(redis_rig: Rig, handler: str) -> None:
-    """USR1: what each worker does, also one whose handler is stuck in C or in a lock, and nothing is disturbed."""
+def test_sigusr1_logs_the_stacks_of_idle_and_stuck_workers(redis_rig: Rig, handler: str) -> None:
     redis_rig.app(APP)
     job = redis_rig.enqueue(handler)
     pool = redis_rig.start(n=2)
@@ -118,7 +115,7 @@ def test_stacks_of_workers_go_to_the_log(redis_rig: Rig, handler: str) -> None:
     place = next(n for n, line in enumerate(source, 1) if line.startswith(f"def {handler}"))
 
     def dumps(call: str) -> list[str]:
-        """Asks again each time: who is between two calls shows another stack."""
+        """Request another dump, because a worker's stack changes between calls."""
         dumped = len(pool.lines("scoreboard"))
         pool.send(signal.SIGUSR1)
         redis_rig.until(lambda: len(pool.lines("scoreboard")) > dumped, "the scoreboard is there")
@@ -139,8 +136,8 @@ def test_stacks_of_workers_go_to_the_log(redis_rig: Rig, handler: str) -> None:
     assert redis_rig.job(job).state is State.PENDING
 
 
-def test_worker_answers_without_a_signal_while_it_can(redis_rig: Rig) -> None:
-    """Stacks that are read from a signal handler move meanwhile: it ended workers by SIGSEGV, one in thousands."""
+def test_responsive_worker_dumps_its_stack_without_a_signal(redis_rig: Rig) -> None:
+    """Reading stacks from a signal handler while they change can crash the worker with SIGSEGV."""
     redis_rig.app(APP + override("batchq.master.stacks", STUCK_S=3600))
     job = redis_rig.enqueue("listening", 3600)
     pool = redis_rig.start(n=1)
@@ -148,10 +145,10 @@ def test_worker_answers_without_a_signal_while_it_can(redis_rig: Rig) -> None:
     for asked in range(1, 4):
         pool.send(signal.SIGUSR1)
 
-        def told(times: int = asked) -> bool:
+        def is_logged(times: int = asked) -> bool:
             return sum("listening /" in line for line in pool.lines("stack")) == times
 
-        redis_rig.until(told, "its stack is told")
+        redis_rig.until(is_logged, "the stack is logged")
     assert not redis_rig.ledger.entries("heard")
     assert pool.stop(signal.SIGQUIT) == 0
 
@@ -181,8 +178,7 @@ def test_stacks_are_complete_if_the_worker_pauses_while_writing_them(redis_rig: 
     redis_rig.until(lambda: any("listening /" in line for line in pool.lines("stack")), "the stack is logged")
 
 
-def test_stopped_worker_is_named_instead_of_its_stack(redis_rig: Rig) -> None:
-    """It can't write anything: that is said after a moment, and the others' stacks come all the same."""
+def test_stopped_worker_is_logged_without_a_stack(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     pool = redis_rig.start(n=2)
     first, second = pool.workers()
@@ -196,7 +192,7 @@ def test_stopped_worker_is_named_instead_of_its_stack(redis_rig: Rig) -> None:
     assert pool.stop() == 0
 
 
-ANY = (
+NON_STOPPING_SIGNALS = (
     signal.SIGHUP,
     signal.SIGTTIN,
     signal.SIGTTOU,
@@ -214,7 +210,6 @@ ANY = (
     "number", [40, pytest.param(2000, marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=["short", "full"]
 )
 def test_signals_in_any_order_and_number_disturb_no_job(rig: Rig, number: int) -> None:
-    """Reloads, sizes, quiet and stacks, at random and in bursts, under load; then all is done once, and it stops."""
     seed = int(os.environ.get("CHAOS_SEED") or random.SystemRandom().randrange(2**31))
     print(f"CHAOS_SEED={seed}")
     rng = random.Random(seed)
@@ -226,7 +221,7 @@ def test_signals_in_any_order_and_number_disturb_no_job(rig: Rig, number: int) -
         if rig.stats().counts["pending"] < 100:
             ids += rig.enqueue_many("work", [()] * 100)
         for _ in range(rng.choice((1, 1, 2, 8))):
-            sent.append(rng.choice(ANY))
+            sent.append(rng.choice(NON_STOPPING_SIGNALS))
             pool.send(sent[-1])
         time.sleep(rng.choice((0.0, 0.001, 0.05, 0.2)))
         assert pool.process.poll() is None, f"{sent}\n{rig.logs()}"
@@ -248,8 +243,7 @@ def test_signals_in_any_order_and_number_disturb_no_job(rig: Rig, number: int) -
 
 @on_spool
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT, signal.SIGQUIT], ids=lambda n: n.name)
-def test_signals_while_it_starts_end_it_cleanly(rig: Rig, number: signal.Signals) -> None:
-    """Before there is a pid file the process just ends, from then on in order; nothing is left either way."""
+def test_stop_signal_during_startup_leaves_nothing_behind(rig: Rig, number: signal.Signals) -> None:
     rig.app(APP + "open('importing', 'w').close()\nhold()\n")
     pid_file = rig.folder / "pool.pid"
     for sign in (rig.folder / "importing", pid_file):

@@ -1,4 +1,4 @@
-"""Every signal and every death in every phase of a pool's life. The ledger that the handlers write is the judge."""
+"""Tests for each signal and each kind of crash in each phase of a pool's life."""
 
 from __future__ import annotations
 
@@ -18,8 +18,8 @@ from tests.support.rig import DEADLINE_S, opened
 from tests.support.servers import Servers
 from tests.support.stage import EXIT, PHASES, Stage
 
-#: To the master; it goes on.
-LIVES = {
+#: Signals after which the master keeps running.
+CONTROL_SIGNALS = {
     "HUP": signal.SIGHUP,
     "TTIN": signal.SIGTTIN,
     "TTOU": signal.SIGTTOU,
@@ -27,20 +27,20 @@ LIVES = {
     "CONT": signal.SIGCONT,
     "USR1": signal.SIGUSR1,
 }
-#: To the master; it ends.
-ENDS = {
+#: Signals that stop the master.
+STOP_SIGNALS = {
     "TERM": [signal.SIGTERM],
     "INT": [signal.SIGINT],
     "INT-INT": [signal.SIGINT, signal.SIGINT],
     "QUIT": [signal.SIGQUIT],
 }
-#: To a worker.
+#: Signals that end a worker.
 DEATHS = {"worker-SIGKILL": signal.SIGKILL, "worker-SIGSEGV": signal.SIGSEGV, "worker-exit": EXIT}
 MASTER_DEATH = "master-SIGKILL"
-EVENTS = (*LIVES, *ENDS, *DEATHS, MASTER_DEATH)
+EVENTS = (*CONTROL_SIGNALS, *STOP_SIGNALS, *DEATHS, MASTER_DEATH)
 
-#: Those that run by default: each event and each phase, on either store, where the two meet in the most telling way.
-TELLING = {
+#: The cases that run by default. They cover each event and each phase at least once.
+DEFAULT_CASES = {
     ("idle", "worker-SIGKILL", "spool"),
     ("in_job", "INT", "spool"),
     ("in_job", "HUP", "redis"),
@@ -63,44 +63,44 @@ TELLING = {
 }
 
 
-def cells() -> Iterator[object]:
+def cases() -> Iterator[object]:
     for kind in STORES:
         for phase in PHASES:
             if kind == "spool" and phase == "settling":
-                continue  # Nothing stands between a spool and its worker that could hold one call of many.
+                continue  # A spool has no proxy that could hold an acknowledgement.
             for event in EVENTS:
-                told = (phase, event, "spool" if kind == "spool" else "redis")
-                marks = [] if told in TELLING else [pytest.mark.slow]
+                case = (phase, event, "spool" if kind == "spool" else "redis")
+                marks = [] if case in DEFAULT_CASES else [pytest.mark.slow]
                 yield pytest.param(kind, phase, event, marks=marks, id=f"{phase}-{event}-{kind}")
 
 
-@pytest.mark.parametrize(("kind", "phase", "event"), list(cells()))
-def test_nothing_is_lost_or_run_twice(
+@pytest.mark.parametrize(("kind", "phase", "event"), list(cases()))
+def test_no_job_is_lost_and_only_interrupted_jobs_run_again(
     kind: str, phase: str, event: str, tmp_path: Path, prefix: str, servers: Servers
 ) -> None:
-    """Each job ends once; again begins only what was cut off; only the death of a worker spends an attempt."""
+    """Only a worker's crash counts as an attempt."""
     url = url_of(kind, tmp_path, servers)
     with opened(tmp_path, kind, url, prefix) as rig:
         proxy = None if kind == "spool" else Proxy(urlsplit(url).port or 0)
         stage = Stage(rig, proxy)
         try:
             stage.enter(phase)
-            code = happen(stage, phase, event)
+            code = trigger(stage, phase, event)
             finish(stage)
-            judge(stage, phase, event, code)
+            check_outcome(stage, phase, event, code)
         finally:
             stage.close()
             if proxy is not None:
                 proxy.close()
 
 
-def is_at_once(phase: str, event: str) -> bool:
-    """The master kills its workers."""
-    return event in ("QUIT", "INT-INT") or (phase == "stopping" and event in ENDS)
+def is_immediate_stop(phase: str, event: str) -> bool:
+    """Return whether the master kills its workers without waiting for their jobs."""
+    return event in ("QUIT", "INT-INT") or (phase == "stopping" and event in STOP_SIGNALS)
 
 
-def happen(stage: Stage, phase: str, event: str) -> int | None:
-    """Lets it happen, and then opens all gates. Answers the exit code of a pool that ends by it."""
+def trigger(stage: Stage, phase: str, event: str) -> int | None:
+    """Trigger the event and unblock the handlers. Return the exit code if the pool exits."""
     rig, pool = stage.rig, stage.pool
     if event == MASTER_DEATH:
         pool.send(signal.SIGKILL)
@@ -108,87 +108,87 @@ def happen(stage: Stage, phase: str, event: str) -> int | None:
         rig.until_clean()
         stage.open_all()
         return code
-    if is_at_once(phase, event):
-        for number in ENDS[event]:
+    if is_immediate_stop(phase, event):
+        for number in STOP_SIGNALS[event]:
             pool.send(number)
-            rig.until(lambda: pool.lines("stopping") or pool.process.poll() is not None, "it is stopping")
+            rig.until(lambda: pool.lines("stopping") or pool.process.poll() is not None, "the pool is stopping")
         code = pool.wait()
         stage.open_all()
         return code
-    if event in ENDS:
-        pool.send(*ENDS[event])
-        rig.until(lambda: pool.lines("stopping"), "it is stopping")
-        let_go_on(stage)
+    if event in STOP_SIGNALS:
+        pool.send(*STOP_SIGNALS[event])
+        rig.until(lambda: pool.lines("stopping"), "the pool is stopping")
+        unblock(stage)
         return pool.wait()
     if event in DEATHS:
         os.kill(stage.worker, DEATHS[event])
-        rig.until(lambda: pool.lines("worker_died") or send_again(stage, event), "it is seen")
-        # What was on its way when it died comes late: see `finish`.
+        rig.until(lambda: pool.lines("worker_died") or send_again(stage, event), "the master has noticed")
+        # A call that the worker had in flight is delivered later, in `finish`.
         stage.open_all()
     else:
         seen = len(pool.lines("scoreboard"))
-        pool.send(LIVES[event])
-        # Signals are acted on in their order: with this answer the one before has been.
+        pool.send(CONTROL_SIGNALS[event])
+        # Signals are handled in order, so the reply to this one shows that the previous one was handled.
         pool.send(signal.SIGUSR1)
-        rig.until(lambda: len(pool.lines("scoreboard")) > seen, "it has acted")
-        let_go_on(stage)
+        rig.until(lambda: len(pool.lines("scoreboard")) > seen, "the master has handled the signal")
+        unblock(stage)
     if phase == "stopping":
         return pool.wait()
-    look_at_effect(stage, phase, event)
+    check_effect(stage, phase, event)
     return None
 
 
 def send_again(stage: Stage, event: str) -> None:
-    """The interpreter may have looked for signals just before the one came, and then have begun to wait in a call."""
+    """Repeat the signal, which Python can miss if it arrives just before a blocking call."""
     if DEATHS[event] == EXIT:
         with contextlib.suppress(ProcessLookupError):
             os.kill(stage.worker, EXIT)
 
 
-def let_go_on(stage: Stage) -> None:
+def unblock(stage: Stage) -> None:
     stage.open_all()
     if stage.held is not None:
         stage.held.release()
 
 
-def look_at_effect(stage: Stage, phase: str, event: str) -> None:
-    """The pool is what the event makes of it, and goes on."""
+def check_effect(stage: Stage, phase: str, event: str) -> None:
+    """Check that the event had its effect and that the pool is still running."""
     rig, pool = stage.rig, stage.pool
 
     def status() -> dict[str, object]:
         return ask(stage.socket, {"do": "status"}, DEADLINE_S)
 
     if event == "TSTP":
-        rig.until(lambda: status()["state"] == "quiet", "it is quiet")
+        rig.until(lambda: status()["state"] == "quiet", "the pool is quiet")
         pool.send(signal.SIGCONT)
-    rig.until(lambda: status()["state"] == "running", "it is as ever")
+    rig.until(lambda: status()["state"] == "running", "the pool is running")
     reloads = (event == "HUP") + (phase in ("reloading", "replacing"))
-    # Two that come together are one.
+    # Simultaneous reload requests are merged.
     assert min(1, reloads) <= int(str(status()["reloads"])) <= reloads
     want = max(1, stage.processes + {"TTIN": 1, "TTOU": -1}.get(event, 0))
     rig.until(lambda: len(pool.registered("default")) == len(pool.workers()) == want, f"{want} workers")
 
 
 def finish(stage: Stage) -> None:
-    """All jobs and some more are run to their end: by the pool, where it lives, else by the next one."""
+    """Complete all jobs and a few new ones, in a new pool if the first has exited."""
     rig = stage.rig
     stage.others += rig.enqueue_many("gated", [()] * 3)
     if stage.pool.process.poll() is not None:
         stage.start()
     rig.until_counts(done=len(stage.jobs), pending=0, delayed=0, active=0)
     if stage.held is not None:
-        # A late copy of what a dead worker had to say.
+        # Deliver the dead worker's delayed acknowledgement.
         stage.held.release()
     assert stage.pool.stop() == 0
     rig.until_clean()
 
 
-def judge(stage: Stage, phase: str, event: str, code: int | None) -> None:
+def check_outcome(stage: Stage, phase: str, event: str, code: int | None) -> None:
     rig = stage.rig
-    died, killed, at_once = event in DEATHS, event == MASTER_DEATH, is_at_once(phase, event)
+    died, killed, at_once = event in DEATHS, event == MASTER_DEATH, is_immediate_stop(phase, event)
     attempts = {job: [entry.attempt for entry in rig.ledger.starts(job)] for job in stage.jobs}
     for job in stage.others:
-        assert attempts[job] == [1], "neither had it begun, nor was it cut off"
+        assert attempts[job] == [1], "a job that was not interrupted must run once"
     for job in stage.running:
         assert attempts[job] == ([1, 2] if died else [1, 1] if killed or at_once else [1])
     # If no handler was running, a crash counts against the last unacknowledged job.
@@ -208,6 +208,6 @@ def judge(stage: Stage, phase: str, event: str, code: int | None) -> None:
     assert (totals["crashed"], totals["retried"]) == ((cut, cut) if died else (0, 0))
     assert totals["lost"] == (cut if killed else 0)
     assert (totals["dead"], totals["cancelled"], totals["dropped"], totals["fenced"]) == (0, 0, 0, 0)
-    assert code == (-signal.SIGKILL if killed else 0 if event in ENDS or phase == "stopping" else None)
+    assert code == (-signal.SIGKILL if killed else 0 if event in STOP_SIGNALS or phase == "stopping" else None)
     assert not rig.store.leases("default").ends
     assert not list(rig.folder.glob("pool.pid*"))

@@ -1,4 +1,4 @@
-"""Pools that can't begin: each ends in bounded time with its own exit code and one reason."""
+"""Tests for starting a pool, its worker hooks, and failures during startup."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ NOOP = "@app.job\ndef noop(): note('S')\n"
 
 @on_spool
 def test_workers_that_cannot_start_end_the_pool(rig: Rig) -> None:
-    """A start hook that raises each time: exit 3, with the hook's own error."""
     rig.app(NOOP + "\n@app.on_worker_start\ndef connect():\n    raise RuntimeError('no database at db:5432')\n")
     job = rig.enqueue("noop")
     pool = rig.start(n=2, ready=False)
@@ -26,16 +25,15 @@ def test_workers_that_cannot_start_end_the_pool(rig: Rig) -> None:
 
 
 @on_spool
-def test_a_pool_says_who_works_as_soon_as_somebody_does(rig: Rig) -> None:
-    """Not only when it says so the next time: `batchq workers` would find nobody until then."""
+def test_workers_are_published_as_soon_as_they_start(rig: Rig) -> None:
+    """Otherwise `batchq workers` would list none until the next periodic report."""
     rig.app(NOOP + override("batchq.master.maintenance", PUBLISH_S=3600))
     pool = rig.start()
-    [told] = rig.until(lambda: [one for one in rig.store.masters() if one["workers"]], "its worker is told")
-    assert [worker["pid"] for worker in told["workers"]] == pool.workers()
+    [report] = rig.until(lambda: [one for one in rig.store.masters() if one["workers"]], "the worker is published")
+    assert [worker["pid"] for worker in report["workers"]] == pool.workers()
 
 
 def test_one_worker_that_cannot_start_does_not_end_the_others(redis_rig: Rig) -> None:
-    """Only the first gets through its hook; the other is tried again, ever later, while the first works."""
     redis_rig.app(
         NOOP
         + """
@@ -59,24 +57,23 @@ def be_first():
 
 
 @on_spool
-def test_hooks_run_in_each_worker_that_ends_by_itself(rig: Rig) -> None:
-    """on_worker_start before the first job, on_worker_stop after the last, on_dead for each dead job."""
+def test_start_dead_and_stop_hooks_run_in_order_in_the_worker(rig: Rig) -> None:
     rig.app(
         """
-def tell(line):
+def record(line):
     os.write(_ledger, f"{line} - 0 0 {os.getpid()} 0\\n".encode())
 
 @app.on_worker_start
 def begin():
-    tell("start-hook")
+    record("start-hook")
 
 @app.on_worker_stop
 def finish():
-    tell("stop-hook")
+    record("stop-hook")
 
 @app.on_dead
-def mourn(job):
-    tell(f"dead-hook:{job.id}")
+def on_dead(job):
+    record(f"dead-hook:{job.id}")
 
 @app.job(max_attempts=1)
 def fails():
@@ -91,8 +88,7 @@ def fails():
 
 
 @on_spool
-def test_app_that_does_not_import_is_one_clear_error(rig: Rig) -> None:
-    """Exit 3 before any fork, and the user's own line."""
+def test_import_error_exits_with_3_and_no_traceback(rig: Rig) -> None:
     rig.app("import no_such_module_anywhere\n")
     pool = rig.start(ready=False)
     assert pool.wait() == 3
@@ -100,8 +96,7 @@ def test_app_that_does_not_import_is_one_clear_error(rig: Rig) -> None:
     assert "Traceback" not in pool.log()
 
 
-def test_store_that_is_away_at_the_start(redis_rig: Rig) -> None:
-    """Without a fallback: exit 4, and the address."""
+def test_unreachable_store_without_a_fallback_exits_with_4(redis_rig: Rig) -> None:
     redis_rig.app(NOOP)
     port = free_port()
     pool = redis_rig.start("--no-fallback", "--url", f"redis://127.0.0.1:{port}/0", ready=False)
@@ -109,16 +104,14 @@ def test_store_that_is_away_at_the_start(redis_rig: Rig) -> None:
     assert str(port) in pool.log()
 
 
-def test_store_of_one_process_is_refused(redis_rig: Rig) -> None:
-    """memory: can't be shared with workers: wrong usage, said before any fork."""
+def test_memory_store_is_refused(redis_rig: Rig) -> None:
     redis_rig.app(NOOP)
     pool = redis_rig.start("--url", "memory:", ready=False)
     assert pool.wait() == 2
     assert "memory" in pool.log()
 
 
-def test_fork_that_fails_is_tried_again(redis_rig: Rig) -> None:
-    """No memory for a process, say: those that there are work on, the missing one comes when it can."""
+def test_failed_fork_is_retried(redis_rig: Rig) -> None:
     redis_rig.app(
         NOOP
         + """

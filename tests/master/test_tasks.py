@@ -1,4 +1,4 @@
-"""The master's tasks work in slices, skip idle queues, and confine a failure to its queue."""
+"""Tests that the master's tasks work in slices, skip idle queues, and confine a failure to its queue."""
 
 import sys
 from collections import Counter

@@ -1,11 +1,12 @@
-"""Time limits and cancelling: the soft way, the hard way, and never the neighbour's."""
+"""Tests for time limits and the cancellation of running jobs."""
 
 from __future__ import annotations
 
+import re
 import time
 
 from batchq.core.states import ResultCode, State
-from tests.support.pools import on_spool
+from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig
 from tests.support.snippets import time_limits_after
 
@@ -101,7 +102,7 @@ def patient():
 
 
 @app.job(backoff=fixed(0))
-def hears_nothing():
+def ignores_cancel():
     note("S")
     while True:
         try:
@@ -130,7 +131,7 @@ def floods():
     except JobTimeout:
         note("T")
         open(f"count-{current_job().id}", "w").write(str(count))
-        # The app's store is whole: it can be used at once.
+        # The app's store must be usable immediately.
         app.enqueue("leaf", queue="leaves")
         raise
 
@@ -143,7 +144,6 @@ def leaf():
 
 @on_spool
 def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
-    """Soft where it is heard, SIGKILL after the grace where it is not; each attempt is a timeout, none is a crash."""
     rig.app(APP + time_limits_after("S"))
     pool = rig.start("--grace", "1h", "--shutdown-timeout", "1h", n=3)
     before_ns = time.monotonic_ns()
@@ -170,7 +170,6 @@ def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
 
 @on_spool
 def test_attempt_after_a_timeout_is_delayed_by_the_backoff(rig: Rig) -> None:
-    """A limit of one call, on a handler without one: attempt 1 times out, attempt 2 completes."""
     rig.app(APP + time_limits_after("T"))
     job = rig.enqueue("slow_at_first", timeout_ms=200)
     rig.run_burst()
@@ -181,8 +180,7 @@ def test_attempt_after_a_timeout_is_delayed_by_the_backoff(rig: Rig) -> None:
 
 
 @on_spool
-def test_coroutine_that_was_cut_off_does_not_go_on_beside_the_next_job(rig: Rig) -> None:
-    """What its time limit ended stays ended, though the worker and its event loop live on."""
+def test_timed_out_coroutine_does_not_continue_during_the_next_job(rig: Rig) -> None:
     rig.app(APP + time_limits_after("S"))
     cut, after = rig.enqueue("waits_on"), rig.enqueue("fine")
     rig.run_burst()
@@ -193,8 +191,7 @@ def test_coroutine_that_was_cut_off_does_not_go_on_beside_the_next_job(rig: Rig)
 
 
 @on_spool
-def test_late_alarm_never_hits_the_next_job(rig: Rig) -> None:
-    """Jobs far below their limit, between others that end just when their alarm comes: only those are timed out."""
+def test_late_timeout_never_interrupts_the_next_job(rig: Rig) -> None:
     rig.app(APP)
     times = [seconds for number in range(24) for seconds in (0.06 + number % 8 * 0.007, 0.002)] + [3600]
     jobs = [
@@ -218,21 +215,20 @@ def test_late_alarm_never_hits_the_next_job(rig: Rig) -> None:
 
 
 def test_cancel_ends_waiting_and_running_jobs_and_none_is_retried(rig: Rig) -> None:
-    """Pending and delayed ones are gone at once; running ones meet JobCancelled, or SIGKILL after the grace."""
     rig.app(APP)
-    running, deaf = rig.enqueue("patient"), rig.enqueue("hears_nothing")
+    running, deaf = rig.enqueue("patient"), rig.enqueue("ignores_cancel")
     pool = rig.start("--grace", "300ms", n=2)
     rig.until_started(running)
     rig.until_started(deaf)
     pending, delayed = rig.enqueue("patient"), rig.enqueue("patient", delay_ms=3_600_000)
-    words = rig.store.cancel("default", [pending, delayed, running, deaf])
-    assert words == [ResultCode.CANCELLED, ResultCode.CANCELLED, ResultCode.MARKED, ResultCode.MARKED]
+    codes = rig.store.cancel("default", [pending, delayed, running, deaf])
+    assert codes == [ResultCode.CANCELLED, ResultCode.CANCELLED, ResultCode.MARKED, ResultCode.MARKED]
     stats = rig.until_counts(cancelled=4, active=0)
     assert not any(stats.counts.values())
     assert (stats.totals["retried"], stats.totals["crashed"], stats.totals["dead"]) == (0, 0, 0)
     assert len(rig.ledger.starts()) == 2
     assert not rig.ledger.starts(pending)
-    # The pool lives on.
+    # The pool keeps running.
     pool.wait_ready(2)
     assert pool.stop() == 0
     assert rig.stats().totals["cancelled"] == 4
@@ -249,8 +245,7 @@ def test_cancel_raises_in_the_running_handler(rig: Rig) -> None:
     assert len(rig.ledger.entries("C", job)) == 1
 
 
-def test_limit_inside_a_call_of_the_store_leaves_the_store_whole(rig: Rig) -> None:
-    """Handlers that enqueue all the time are cut off between two calls: what they enqueued is there, and no more."""
+def test_timeout_during_an_enqueue_leaves_the_store_usable(rig: Rig) -> None:
     rig.app(APP + time_limits_after("S"))
     jobs = rig.enqueue_many("floods", [()] * 6)
     pool = rig.start("-q", "default", "--grace", "1h", "--shutdown-timeout", "1h", n=2, BATCHQ_ENQUEUE_TIMEOUT="1h")
@@ -259,9 +254,135 @@ def test_limit_inside_a_call_of_the_store_leaves_the_store_whole(rig: Rig) -> No
     counted = sum(int((rig.folder / f"count-{job}").read_text()) for job in jobs)
     leaves = rig.stats("leaves").totals["enqueued"]
     print(f"{rig.kind}: {leaves} jobs enqueued by handlers that were cut off")
-    # Perhaps one more after the limit; and the one whose call the order waited for.
+    # Each job may add two: the enqueue that the interrupt waited for, and the one after the timeout.
     assert counted <= leaves <= counted + 12
     assert not pool.lines("killed")
     for job in jobs:
         assert len(rig.ledger.entries("T", job)) == 1
+    assert pool.stop() == 0
+
+
+STUBBORN = """
+import ctypes, re, zlib
+
+KINDS = {}
+OPTIONS = dict(timeout=0.4, max_attempts=1)
+
+
+def kind(function):
+    KINDS[function.__name__] = function
+    return function
+
+
+@app.job(**OPTIONS)
+def stubborn(name):
+    note("S")
+    KINDS[name]()
+    note("E")
+
+
+@app.job
+def work():
+    note("S")
+
+@kind
+def native_sleep():
+    # This holds the interpreter lock, so no other thread or signal handler runs.
+    ctypes.PyDLL(None).usleep(60_000_000)
+
+@kind
+def regular_expression():
+    re.match("(a+)+$", "a" * 40 + "b")
+
+@kind
+def reads_a_fifo():
+    os.mkfifo(f"fifo-{os.getpid()}")
+    while True:
+        try:
+            open(f"fifo-{os.getpid()}").read()
+        except BaseException:
+            pass
+
+@kind
+def stops_itself():
+    os.kill(os.getpid(), signal.SIGSTOP)
+    time.sleep(3600)
+
+@kind
+def decompresses():
+    packed = zlib.compress(b"0" * (64 << 20))
+    while True:
+        try:
+            zlib.decompress(packed)
+        except BaseException:
+            pass
+
+@kind
+def swallows_exceptions():
+    while True:
+        try:
+            time.sleep(0.2)
+        except Exception:
+            pass
+
+@kind
+def swallows_all():
+    while True:
+        try:
+            time.sleep(0.2)
+        except:
+            pass
+
+@kind
+def generator():
+    def numbers():
+        while True:
+            try:
+                yield time.sleep(0.1)
+            except Exception:
+                pass
+    for _ in numbers():
+        pass
+
+@kind
+def finally_sleeps():
+    try:
+        time.sleep(3600)
+    finally:
+        time.sleep(3600)
+
+@kind
+def finalizer():
+    class Slow:
+        def __del__(self):
+            time.sleep(3600)
+    Slow()
+
+@kind
+def with_statement():
+    class Quiet:
+        def __enter__(self):
+            return self
+        def __exit__(self, *exc):
+            return True
+    while True:
+        with Quiet():
+            time.sleep(3600)
+"""
+
+
+@on_redis
+def test_time_limit_ends_native_code_and_handlers_that_swallow_exceptions(rig: Rig) -> None:
+    rig.app(STUBBORN + time_limits_after("S"))
+    names = re.findall(r"@kind\ndef (\w+)", STUBBORN)
+    jobs = {name: rig.enqueue("stubborn", name) for name in names}
+    pool = rig.start("--grace", "300ms", "--lease", "1h", n=4, ready=False)
+    rig.until_counts(dead=len(jobs))
+    for name, job in jobs.items():
+        assert (name, rig.job(job).reason) == (name, "timed_out")
+        assert len(rig.ledger.starts(job)) == 1
+        # Python ignores exceptions in finalizers, so that handler finishes late.
+        assert name == "finalizer" or not rig.ledger.ends(job), name
+    assert rig.stats().totals["lost"] == 0
+    rig.until_started(rig.enqueue("work"))
     assert pool.stop() == 0

@@ -1,4 +1,4 @@
-"""A worker that is killed: what ran is charged and delayed, what stood behind it is given back."""
+"""Tests for the recovery of a killed worker's running and prefetched jobs."""
 
 from __future__ import annotations
 
@@ -30,10 +30,9 @@ def short():
 """
 
 
-def test_killed_worker_costs_the_running_job_an_attempt_and_no_other(rig: Rig) -> None:
-    """The running job is retried after its backoff, without waiting for the lease. Other jobs keep attempt 1."""
+def test_worker_crash_counts_an_attempt_only_for_the_running_job(rig: Rig) -> None:
     rig.app(APP + FULL_PREFETCH)
-    # Warm: the pool knows the short handler, so that its jobs are claimed in batches behind the long one.
+    # Warm up the worker, so that it prefetches short jobs together with the long one.
     warm = rig.enqueue_many("short", [()] * 40)
     pool = rig.start("--lease", "1h")
     rig.until_counts(done=40)
@@ -65,7 +64,6 @@ def test_killed_worker_costs_the_running_job_an_attempt_and_no_other(rig: Rig) -
 
 @on_spool
 def test_worker_killed_while_idle_is_replaced(rig: Rig) -> None:
-    """Nothing is charged for it, and the next job is run by another."""
     rig.app(APP)
     pool = rig.start(n=1)
     [worker] = pool.workers()
@@ -77,14 +75,13 @@ def test_worker_killed_while_idle_is_replaced(rig: Rig) -> None:
 
 
 @on_redis
-def test_finished_but_unsettled_jobs_of_a_killed_worker_spend_no_attempt(rig: Rig) -> None:
-    """Killed in a batch: what had ended runs again as the same attempt; only the one that ran is charged."""
+def test_finished_but_unacknowledged_jobs_of_a_killed_worker_keep_their_attempt(rig: Rig) -> None:
     rig.app(APP + FULL_PREFETCH)
     rig.enqueue_many("once", [(0,)] * 60)
     pool = rig.start(n=1)
     rig.until_counts(done=60)
     rig.store.pause("default")
-    # The handler is known to be short now: a batch of them is settled only at its end.
+    # The handler is now known to be fast, so its jobs are acknowledged together at the end.
     batch = rig.enqueue_many("once", [(0,), (0,), (3600,), (0,), (0,)])
     rig.store.resume("default")
     worker = rig.until_started(batch[2])
@@ -99,8 +96,7 @@ def test_finished_but_unsettled_jobs_of_a_killed_worker_spend_no_attempt(rig: Ri
 
 
 @on_spool
-def test_crashes_lead_to_the_morgue_as_poison(rig: Rig) -> None:
-    """A job that kills its worker each time is dead after max_crashes, and the error names the death."""
+def test_job_dies_as_poison_after_max_crashes(rig: Rig) -> None:
     rig.app(
         """
 @app.job(max_attempts=9, backoff=fixed(0))
@@ -117,9 +113,7 @@ def poison():
     assert len(rig.ledger.starts(job)) == 3
 
 
-def test_claims_that_cannot_be_moved_keep_back_nobody_elses(redis_rig: Rig) -> None:
-    """One dead worker of this pool and one of a lost host, whose keys somebody broke: those behind them are reaped, and
-    they as well once their keys are mended."""
+def test_worker_with_corrupt_keys_does_not_block_the_reaping_of_others(redis_rig: Rig) -> None:
     rig = redis_rig
     rig.app(APP + HELD)
     lost = []
@@ -130,9 +124,9 @@ def test_claims_that_cannot_be_moved_keep_back_nobody_elses(redis_rig: Rig) -> N
     with redis.Redis.from_url(rig.url) as client:
         broken = [_break(client, f"{rig.prefix}:{{default}}:active:lost.host.1.a")]
         pool = rig.start("--lease", "1s", n=2)
-        # The second of the lost host.
+        # The lost host's second worker is reaped.
         rig.until_started(lost[1])
-        # The first may count as lost meanwhile, for it is not reaped within its lease: that is no attempt.
+        # The first job may count as lost, since it is not reaped within its lease. That is not an attempt.
         first = rig.enqueue("held")
         pids = [rig.until_started(first)]
         second = rig.enqueue("once", 3600)
@@ -140,7 +134,7 @@ def test_claims_that_cannot_be_moved_keep_back_nobody_elses(redis_rig: Rig) -> N
         [name] = [worker for worker in rig.store.leases("default").ends if f".{pids[0]}." in worker]
         broken.append(_break(client, f"{rig.prefix}:{{default}}:active:{name}"))
         os.kill(pids[0], signal.SIGKILL)
-        rig.until(lambda: pool.lines("worker_died"), "its death is seen")
+        rig.until(lambda: pool.lines("worker_died"), "the master has noticed")
         os.kill(pids[1], signal.SIGKILL)
         rig.until(lambda: rig.ledger.ends(second), "the job of the second has been retried")
         assert [entry.attempt for entry in rig.ledger.starts(second)] == [1, 2]
@@ -156,8 +150,8 @@ def test_claims_that_cannot_be_moved_keep_back_nobody_elses(redis_rig: Rig) -> N
 
 
 def _break(client: redis.Redis, key: str) -> str:
-    """The set stands under another name, and what stands under its own is none."""
-    # In one step: a sweep that finds no set at all takes the worker for one that holds nothing.
+    """Move a set to another key, and put a string in its place."""
+    # Do this atomically, because a sweep that finds no set assumes that the worker holds no jobs.
     with client.pipeline() as step:
         step.rename(key, f"{key}:whole")
         step.set(key, "broken")

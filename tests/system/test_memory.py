@@ -1,4 +1,4 @@
-"""Where the kernel's count of kills stands, and what is said of a SIGKILL."""
+"""Tests for the kernel's count of out-of-memory kills and the OOM score adjustment."""
 
 from __future__ import annotations
 
@@ -17,10 +17,9 @@ from batchq.system.memory import HIGHEST, RAISE, KillCount, be_first_to_go, hint
         ("9:name=systemd:/\n4:cpu,memory:/docker/abc\n0::/\n", "memory/docker/abc/memory.oom_control"),
         ("4:memory:/docker/abc\n", "memory/memory.oom_control"),
     ],
-    ids=["unified", "unified in a container", "old", "old in a container"],
+    ids=["cgroup v2", "cgroup v2 in a container", "cgroup v1", "cgroup v1 in a container"],
 )
-def test_count_is_found_and_followed(tmp_path: Path, own: str, place: str) -> None:
-    """It grows: True, once."""
+def test_kill_count_is_found_and_each_increase_is_reported_once(tmp_path: Path, own: str, place: str) -> None:
     (tmp_path / "own").write_text(own)
     file = tmp_path / place
     file.parent.mkdir(parents=True, exist_ok=True)
@@ -34,8 +33,7 @@ def test_count_is_found_and_followed(tmp_path: Path, own: str, place: str) -> No
     assert count.has_grown() is None
 
 
-def test_nobody_can_say_where_nothing_is_counted(tmp_path: Path) -> None:
-    """No group, no file, no such line."""
+def test_kill_count_is_unknown_without_a_cgroup_counter(tmp_path: Path) -> None:
     assert KillCount(tmp_path, tmp_path / "none").has_grown() is None
     (tmp_path / "own").write_text("0::/x\n")
     assert KillCount(tmp_path, tmp_path / "own").has_grown() is None
@@ -43,13 +41,11 @@ def test_nobody_can_say_where_nothing_is_counted(tmp_path: Path) -> None:
     assert KillCount(tmp_path, tmp_path / "own").has_grown() is None
 
 
-def test_the_three_hints_differ() -> None:
-    """By the kernel, by others, unknown."""
+def test_sigkill_explanation_differs_for_oom_other_and_unknown_causes() -> None:
     assert len({hint(True), hint(False), hint(None)}) == 3
 
 
-def test_adjustment_is_raised_and_never_too_high(tmp_path: Path) -> None:
-    """From any value; nothing happens where there is no such file."""
+def test_oom_score_adjustment_is_raised_up_to_the_maximum(tmp_path: Path) -> None:
     file = tmp_path / "oom_score_adj"
     for before, after in ((0, RAISE), (-500, RAISE - 500), (900, HIGHEST), (1000, HIGHEST)):
         file.write_text(f"{before}\n")

@@ -1,4 +1,4 @@
-"""What a service manager is told, by a real datagram socket, in the order in which it happens."""
+"""Tests for the notifications that a master sends to a service manager."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ def environment():
 
 
 class Manager:
-    """Listens as systemd does."""
+    """Listens on a notification socket, as systemd does."""
 
     def __init__(self, rig: Rig, address: str) -> None:
         self._rig = rig
@@ -30,7 +30,7 @@ class Manager:
         self._socket.bind("\0" + address[1:] if address.startswith("@") else address)
         self._socket.settimeout(0.1)
         self.address = address
-        self.heard: list[str] = []
+        self.received: list[str] = []
 
         self._closed = False
         # The socket buffers only about ten messages, so it is read all the time.
@@ -40,10 +40,10 @@ class Manager:
     def _read(self) -> None:
         while not self._closed:
             with suppress(TimeoutError):
-                self.heard.append(self._socket.recv(4096).decode())
+                self.received.append(self._socket.recv(4096).decode())
 
     def until(self, text: str, times: int = 1) -> None:
-        self._rig.until(lambda: sum(one.startswith(text) for one in self.heard) >= times, f"{times} times {text}")
+        self._rig.until(lambda: sum(one.startswith(text) for one in self.received) >= times, f"{times} times {text}")
 
     def close(self) -> None:
         self._closed = True
@@ -58,23 +58,22 @@ def manager(redis_rig: Rig) -> Iterator[Manager]:
     made.close()
 
 
-def test_manager_hears_ready_reloading_beats_and_stopping(redis_rig: Rig, manager: Manager) -> None:
-    """READY once a worker is up; RELOADING with its time, then READY; WATCHDOG at half the interval; STOPPING."""
+def test_manager_receives_ready_reloading_watchdog_and_stopping_in_order(redis_rig: Rig, manager: Manager) -> None:
     redis_rig.app(APP)
     pool = redis_rig.start(n=2, NOTIFY_SOCKET=manager.address, WATCHDOG_USEC="400000")
     manager.until("READY=1")
     manager.until("STATUS=running, ")
     manager.until("WATCHDOG=1", 3)
-    assert "RELOADING=1" not in "".join(manager.heard)
+    assert "RELOADING=1" not in "".join(manager.received)
     before_us = time.monotonic_ns() // 1000
     pool.send(signal.SIGHUP)
     manager.until("READY=1", 2)
-    [told] = [one for one in manager.heard if one.startswith("RELOADING=1")]
-    stamp = re.fullmatch(r"RELOADING=1\nMONOTONIC_USEC=(\d+)", told)
+    [message] = [one for one in manager.received if one.startswith("RELOADING=1")]
+    stamp = re.fullmatch(r"RELOADING=1\nMONOTONIC_USEC=(\d+)", message)
     assert stamp is not None
     assert before_us <= int(stamp[1]) <= time.monotonic_ns() // 1000
-    heard = len(manager.heard)
-    redis_rig.until(lambda: "WATCHDOG=1" in manager.heard[heard:], "the next image beats as well")
+    received = len(manager.received)
+    redis_rig.until(lambda: "WATCHDOG=1" in manager.received[received:], "the new master pings the watchdog")
     job = redis_rig.enqueue("environment")
     redis_rig.until_counts(done=1)
     assert redis_rig.ledger.entries(job=job)[0].kind == "S"
@@ -84,16 +83,15 @@ def test_manager_hears_ready_reloading_beats_and_stopping(redis_rig: Rig, manage
     redis_rig.until(lambda: pool.lines("reload_failed"), "the reload has failed")
     assert pool.stop() == 0
     manager.until("STOPPING=1")
-    kinds = [one.split("=")[0] for one in manager.heard if not one.startswith(("STATUS", "WATCHDOG"))]
+    kinds = [one.split("=")[0] for one in manager.received if not one.startswith(("STATUS", "WATCHDOG"))]
     assert kinds == ["READY", "RELOADING", "READY", "RELOADING", "READY", "STOPPING"]
 
 
-def test_no_beat_is_sent_that_is_meant_for_another_process(redis_rig: Rig) -> None:
-    """WATCHDOG_PID is some other's; and a manager that is gone is no error."""
+def test_no_watchdog_ping_is_sent_if_watchdog_pid_names_another_process(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     manager = Manager(redis_rig, f"@batchq-{redis_rig.mark}")
     pool = redis_rig.start(NOTIFY_SOCKET=manager.address, WATCHDOG_USEC="100000", WATCHDOG_PID="1")
     manager.until("STATUS=running")
-    assert not any(one.startswith("WATCHDOG") for one in manager.heard)
+    assert not any(one.startswith("WATCHDOG") for one in manager.received)
     manager.close()
     assert pool.stop() == 0

@@ -1,4 +1,4 @@
-"""The scoreboard is read while it is written, and after its writer was killed in the middle of a record."""
+"""Tests for the scoreboard under concurrent writes, interrupted writes and full disks."""
 
 from __future__ import annotations
 
@@ -21,8 +21,7 @@ def claim(number: int) -> Claim:
     return Claim("q" * (number % 60 + 1), f"{number:020d}", number, b"{}")
 
 
-def test_reading_while_the_worker_writes_mixes_no_two_runs() -> None:
-    """Each whole reading is of one run: its id, token, start and limit belong together."""
+def test_read_during_a_write_never_mixes_two_runs() -> None:
     board = Scoreboard(1)
     slot = board.slot(0)
     pid = os.fork()
@@ -76,9 +75,8 @@ def test_value_that_is_being_rewritten_never_reads_as_zero() -> None:
         os.waitpid(pid, 0)
 
 
-def test_room_for_a_board_is_taken_where_none_can_be_promised(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """macOS knows no such call, and musl refuses it on some file systems. A hole would be the end of whoever writes
-    into it when the disk is full."""
+def test_disk_space_is_reserved_without_posix_fallocate(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """macOS lacks the call and musl may refuse it. Writing to a sparse mapping on a full disk kills the process."""
 
     def refused(fd: int, at: int, size: int) -> None:
         raise OSError(errno.EOPNOTSUPP, os.strerror(errno.EOPNOTSUPP))
@@ -94,15 +92,13 @@ def test_room_for_a_board_is_taken_where_none_can_be_promised(tmp_path: Path, mo
 
 
 def test_board_on_a_full_disk_is_refused(tmp_path: Path) -> None:
-    """Told at the start, with the reason: not by the end of a process later."""
     with small(tmp_path / "disk") as disk:
         fill(disk)
         with pytest.raises(ConfigError, match="No space left"):
             Scoreboard.at(str(disk / "b"))
 
 
-def test_record_that_was_cut_off_counts_as_a_start() -> None:
-    """Only the front number is written: the run is torn and, to be on the safe side, under way."""
+def test_partly_written_record_counts_as_a_running_job() -> None:
     board = Scoreboard(1)
     slot = board.slot(0)
     assert slot.run() is None

@@ -1,4 +1,4 @@
-"""Pools without a stdin, with a log that nobody reads or that is full, and with few descriptors: no job is lost."""
+"""Tests for pools with closed or unwritable standard streams, or with few file descriptors."""
 
 from __future__ import annotations
 
@@ -40,9 +40,9 @@ def crashes():
 @app.job(max_attempts=1)
 def reads_and_opens():
     note("S")
-    said = subprocess.run([sys.executable, "-c", "import sys; print(repr(sys.stdin.read()))"], capture_output=True)
-    assert said.stdout.strip() == b"''", said
-    # The first descriptors are nobody's file.
+    child = subprocess.run([sys.executable, "-c", "import sys; print(repr(sys.stdin.read()))"], capture_output=True)
+    assert child.stdout.strip() == b"''", child
+    # No other file may have taken the standard descriptors.
     for fd in (0, 1, 2):
         name = os.readlink(f"/proc/self/fd/{fd}")
         assert name == os.devnull or name.endswith(".log"), name
@@ -51,18 +51,18 @@ def reads_and_opens():
 
 
 def redirected(how: str) -> tuple[str, ...]:
-    """What starts a pool with its streams as the shell says."""
+    """Return a command prefix that applies these shell redirections."""
     return ("sh", "-c", f'exec "$@" {how}', "sh")
 
 
-def go_through_life(rig: Rig, pool: Pool) -> None:
-    """Jobs that print, one that takes its worker down, a reload, jobs again; then it stops, and says so by its code."""
+def exercise_pool(rig: Rig, pool: Pool) -> None:
+    """Take the pool through printing jobs, a crash, a reload and a clean stop."""
     ids = rig.enqueue_many("prints", [(number,) for number in range(20)])
     crash = rig.enqueue("crashes")
     rig.until_counts(done=21)
     before = status(rig)["reloads"]
     pool.send(signal.SIGHUP)
-    rig.until(lambda: (told := status(rig))["reloads"] > before and told["state"] == "running", "reloaded")
+    rig.until(lambda: (report := status(rig))["reloads"] > before and report["state"] == "running", "reloaded")
     ids += rig.enqueue_many("prints", [(number,) for number in range(20)])
     rig.until_counts(done=41)
     assert all([entry.attempt for entry in rig.ledger.starts(job)] == [1] for job in ids)
@@ -85,52 +85,48 @@ def start(rig: Rig, how: str) -> Pool:
 
 @on_spool
 @pytest.mark.parametrize("how", ["<&-", "<&- >&- 2>&-"], ids=["no-stdin", "none"])
-def test_closed_streams_are_nobodys_file(rig: Rig, how: str) -> None:
-    """Nothing that the pool opens gets their numbers: what is printed goes nowhere, what is read is at its end."""
+def test_descriptors_of_closed_streams_are_not_reused_for_other_files(rig: Rig, how: str) -> None:
     pool = start(rig, how)
     rig.enqueue("reads_and_opens")
     rig.until_counts(done=1)
     pool.send(signal.SIGHUP)
-    rig.until(lambda: status(rig)["reloads"] == 1, "it has reloaded")
+    rig.until(lambda: status(rig)["reloads"] == 1, "the pool has reloaded")
     rig.enqueue("reads_and_opens")
     rig.until_counts(done=2)
     assert pool.stop() == 0
 
 
 @on_spool
-def test_reader_of_the_log_that_is_gone_disturbs_nothing(rig: Rig) -> None:
-    """stdout and stderr are a pipe without a reader: jobs that print, deaths, a reload and the stop go well."""
+def test_pool_works_after_the_log_reader_exits(rig: Rig) -> None:
     pipe = rig.folder / "log.pipe"
     os.mkfifo(pipe)
     reader = os.open(pipe, os.O_RDONLY | os.O_NONBLOCK)
     pool = start(rig, f">{pipe} 2>&1")
     assert b"started" in os.read(reader, 65536)
     os.close(reader)
-    go_through_life(rig, pool)
+    exercise_pool(rig, pool)
 
 
 @on_spool
-def test_full_disk_behind_the_log_disturbs_nothing(rig: Rig) -> None:
-    """Nothing can be written from the first line on."""
-    go_through_life(rig, start(rig, ">/dev/full 2>&1"))
+def test_pool_works_when_the_log_is_on_a_full_disk(rig: Rig) -> None:
+    exercise_pool(rig, start(rig, ">/dev/full 2>&1"))
 
 
 @pytest.fixture
 def small_disk(tmp_path: Path) -> Iterator[Path]:
-    """A file system of its own."""
+    """A separate file system of 64 KiB."""
     disk = tmp_path / "disk"
     disk.mkdir()
     made = subprocess.run(
         ["mount", "-t", "tmpfs", "-o", "size=64k", "none", str(disk)], capture_output=True, text=True, check=False
     )
     if made.returncode:
-        pytest.skip(f"NO FILE SYSTEM CAN BE MOUNTED HERE: {made.stderr.strip()}")
+        pytest.skip(f"cannot mount a file system: {made.stderr.strip()}")
     yield disk
     subprocess.run(["umount", "-l", str(disk)], check=True)
 
 
-def test_log_goes_on_when_its_disk_has_room_again(redis_rig: Rig, small_disk: Path) -> None:
-    """What was lost is counted, and the first line after that is whole."""
+def test_log_reports_lost_output_once_its_disk_has_space(redis_rig: Rig, small_disk: Path) -> None:
     log = small_disk / "log"
     pool = start(redis_rig, f">>{log} 2>&1")
     filler = small_disk / "filler"
@@ -139,14 +135,14 @@ def test_log_goes_on_when_its_disk_has_room_again(redis_rig: Rig, small_disk: Pa
             file.write(b"x" * 512)
     redis_rig.enqueue_many("prints", [(number,) for number in range(5)])
     redis_rig.until_counts(done=5)
-    # An event that has no room.
+    # Cause a log event that cannot be written.
     pool.send(signal.SIGTTIN)
     pool.wait_ready(3)
     filler.unlink()
-    # The handlers' words have filled the rest of it.
+    # The handlers' output has filled the rest of the log.
     os.truncate(log, 0)
     pool.send(signal.SIGTTOU)
-    redis_rig.until(lambda: "output_lost" in log.read_text(errors="replace"), "the loss is told")
+    redis_rig.until(lambda: "output_lost" in log.read_text(errors="replace"), "the lost output is logged")
     [line] = [line for line in log.read_text(errors="replace").splitlines() if "output_lost" in line]
     assert " warning output_lost bytes=" in line
     assert "No space left on device" in line
@@ -182,8 +178,7 @@ os._exit(0)
 """
 
 
-def test_thread_that_prints_hangs_no_fork() -> None:
-    """One of the app's that always writes: who is forked in the middle of it can write as well."""
+def test_child_forked_while_a_thread_prints_can_write() -> None:
     done = subprocess.run([sys.executable, "-c", FORKS], stderr=subprocess.DEVNULL, timeout=100, check=False)
     assert done.returncode == 0, "a child hangs"
 
@@ -193,16 +188,15 @@ def limited(files: int) -> tuple[str, ...]:
 
 
 @on_redis
-def test_few_descriptors_mean_few_workers(rig: Rig) -> None:
-    """Those for which there is room do all the work, also over a reload; the missing ones are named."""
+def test_low_descriptor_limit_runs_fewer_workers_and_logs_the_reason(rig: Rig) -> None:
     rig.app(APP)
     options = ("--pid-file", str(rig.folder / "pool.pid"))
     # Each worker takes two of the master's descriptors, so 16 workers cannot fit.
     pool = rig.start(*options, n=16, ready=False, before=limited(SPARE_FDS + 28))
-    rig.until(lambda: pool.lines("fork_failed"), "some can't be forked")
+    rig.until(lambda: pool.lines("fork_failed"), "a fork has failed")
     assert "Too many open files" in pool.lines("fork_failed")[0]
     assert "ulimit -n" in pool.lines("fork_failed")[0]
-    rig.until(lambda: len(pool.registered("default")) >= 2, "some can")
+    rig.until(lambda: len(pool.registered("default")) >= 2, "some workers are registered")
     old = pool.workers()
     ids = rig.enqueue_many("prints", [(number,) for number in range(50)])
     rig.until_counts(done=50)
@@ -217,7 +211,6 @@ def test_few_descriptors_mean_few_workers(rig: Rig) -> None:
 
 @pytest.mark.parametrize("files", [12, 20])
 def test_too_few_descriptors_for_any_worker_end_the_pool(redis_rig: Rig, files: int) -> None:
-    """The reason and an exit code instead of a pool that does nothing."""
     redis_rig.app(APP)
     pool = redis_rig.start("--pid-file", str(redis_rig.folder / "pool.pid"), ready=False, before=limited(files))
     assert pool.wait() in (1, 3, 4)

@@ -1,4 +1,4 @@
-"""The shipped unit under a real systemd: up when a worker is, reloaded in place, started anew after a kill, stopped."""
+"""Tests for the shipped unit file under a real systemd."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ UNIT = Path(__file__).parents[2] / "deploy" / "batchq.service"
 
 pytestmark = [
     pytest.mark.slow,
-    pytest.mark.skipif(bool(why_not()), reason=f"THE UNIT IS NOT RUN, NO systemd CAN BE STARTED: {why_not()}"),
+    pytest.mark.skipif(bool(why_not()), reason=f"cannot start systemd: {why_not()}"),
 ]
 
 APP = """
@@ -71,30 +71,30 @@ class Service:
         (manager.units / self.name).write_text(text.replace("[Service]", "\n".join(["[Service]", *lines])))
         assert manager.ctl("daemon-reload").returncode == 0
 
-    def tell(self, *words: str) -> None:
-        """systemctl of this unit, which must go well."""
-        done = self._manager.ctl(*words, self.name)
-        assert done.returncode == 0, f"systemctl {' '.join(words)}: {done.stderr}"
+    def run(self, *args: str) -> None:
+        """Run a systemctl command on this unit, and assert that it succeeds."""
+        done = self._manager.ctl(*args, self.name)
+        assert done.returncode == 0, f"systemctl {' '.join(args)}: {done.stderr}"
 
-    def refuses(self, *words: str) -> bool:
-        return self._manager.ctl(*words, self.name).returncode != 0
+    def refuses(self, *args: str) -> bool:
+        return self._manager.ctl(*args, self.name).returncode != 0
 
-    def tells(self, name: str) -> str:
-        """A property."""
+    def show(self, name: str) -> str:
+        """Return a property of the unit."""
         return self._manager.ctl("show", "-P", name, self.name).stdout.strip()
 
     @property
     def pid(self) -> int:
-        """As systemd numbers it."""
-        return int(self.tells("MainPID"))
+        """The master's pid, as systemd sees it."""
+        return int(self.show("MainPID"))
 
     def is_active(self) -> bool:
-        return self.tells("ActiveState") == "active"
+        return self.show("ActiveState") == "active"
 
 
 @pytest.fixture
 def rig(tmp_path: Path, prefix: str, servers: Servers) -> Iterator[Rig]:
-    """On the spool: there is no network."""
+    """A rig on a spool, because the unit has no network."""
     with opened(tmp_path, "spool", url_of("spool", tmp_path, servers), prefix) as made:
         made.app(APP)
         yield made
@@ -106,45 +106,44 @@ def service(rig: Rig) -> Iterator[Service]:
         yield Service(rig, manager)
 
 
-def test_unit_lives_under_systemd(rig: Rig, service: Service) -> None:
-    """start waits for a worker; reload keeps the pid, and fails for broken code; kills are made good; stop is clean."""
-    service.tell("start")
+def test_unit_starts_reloads_restarts_and_stops(rig: Rig, service: Service) -> None:
+    service.run("start")
     assert service.is_active()
     assert rig.store.leases("default").ends, "it is up before a worker is"
     rig.enqueue("work")
     rig.until_counts(done=1)
-    rig.until(lambda: service.tells("StatusText").startswith("running, 2 workers"), "it says how it is")
+    rig.until(lambda: service.show("StatusText").startswith("running, 2 workers"), "the unit reports its status")
     first = service.pid
-    service.tell("reload")
+    service.run("reload")
     assert service.pid == first
     (rig.folder / "app.py").write_text("nonsense(")
     assert service.refuses("reload")
     assert service.is_active()
     rig.app(APP)
-    # As the kernel does for want of memory: a crash of one job.
+    # The worker is killed as if it had run out of memory.
     rig.enqueue("dies")
     rig.until_counts(done=2, crashed=1)
     assert service.pid == first
-    assert service.tells("NRestarts") == "0"
+    assert service.show("NRestarts") == "0"
     job = rig.enqueue("long")
     rig.until_started(job)
-    service.tell("kill", "-s", "KILL", "--kill-whom=main")
-    rig.until(lambda: service.pid not in (0, first) and service.is_active(), "it is started anew", within=30)
+    service.run("kill", "-s", "KILL", "--kill-whom=main")
+    rig.until(lambda: service.pid not in (0, first) and service.is_active(), "the unit has restarted", within=30)
     rig.until_counts(done=3, lost=1)
     assert [entry.attempt for entry in rig.ledger.starts(job)] == [1, 1]
-    service.tell("stop")
-    assert service.tells("Result") == "success"
+    service.run("stop")
+    assert service.show("Result") == "success"
     rig.until_clean()
     assert not rig.store.leases("default").ends
 
 
-def test_stop_of_the_unit_lets_a_job_end_with_the_program_that_it_called(rig: Rig, service: Service) -> None:
-    """TERM goes to the master alone."""
-    service.tell("start")
+def test_stopping_the_unit_lets_a_job_and_its_subprocess_finish(rig: Rig, service: Service) -> None:
+    """systemd must send SIGTERM only to the master."""
+    service.run("start")
     rig.enqueue("calls")
-    rig.until((rig.folder / "calls.up").exists, "its program runs")
-    service.tell("stop")
-    assert service.tells("Result") == "success"
+    rig.until((rig.folder / "calls.up").exists, "the subprocess is running")
+    service.run("stop")
+    assert service.show("Result") == "success"
     assert len(rig.ledger.ends()) == 1
     totals = rig.stats().totals
     assert (totals["completed"], totals["released"]) == (1, 0)

@@ -1,4 +1,4 @@
-"""What ps shows, where setproctitle is installed: who is who, and what each does."""
+"""Tests for the process titles that `ps` shows if setproctitle is installed."""
 
 from __future__ import annotations
 
@@ -22,18 +22,22 @@ def title(pid: int) -> str:
 
 
 def test_titles_name_state_and_job(redis_rig: Rig) -> None:
-    """The master its state and size, a worker that it is idle or quiet, or the job that it runs."""
     redis_rig.app(APP)
-    # As a pool runs in earnest: its titles have the room of its environment.
+    # As in production, let the titles use the memory of the environment.
     pool = redis_rig.start(n=2, before=("env", "-u", "SPT_NOENV"))
     until = redis_rig.until
-    until(lambda: title(pool.pid) == "batchq: master of batchq: running, 2 workers", "the master's")
-    until(lambda: {title(pid) for pid in pool.workers()} == {"batchq: worker of batchq: idle"}, "the workers'")
+    until(lambda: title(pool.pid) == "batchq: master of batchq: running, 2 workers", "the master has its title")
+    until(
+        lambda: {title(pid) for pid in pool.workers()} == {"batchq: worker of batchq: idle"},
+        "the workers have their titles",
+    )
     job = redis_rig.enqueue("gated")
     worker = redis_rig.until_started(job)
     assert title(worker) == f"batchq: worker of batchq: gated {job} of default"
     pool.send(signal.SIGTSTP)
-    until(lambda: title(pool.pid) == "batchq: master of batchq: quiet, 2 workers", "it is quiet")
+    until(lambda: title(pool.pid) == "batchq: master of batchq: quiet, 2 workers", "the pool is quiet")
     (redis_rig.folder / "gate").touch()
-    until(lambda: {title(pid) for pid in pool.workers()} == {"batchq: worker of batchq: quiet"}, "so are they")
+    until(
+        lambda: {title(pid) for pid in pool.workers()} == {"batchq: worker of batchq: quiet"}, "the workers are quiet"
+    )
     assert pool.stop() == 0
