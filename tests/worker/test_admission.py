@@ -1,4 +1,4 @@
-"""How many jobs with a rate are asked for at once, before they begin."""
+"""Admission of jobs that have a rate or a limit."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ from tests.support.operations import Q, register_worker, take
 
 
 def ready_for(rate: str, keys: str) -> list[Prepared]:
-    """A job a key, as a worker has read them."""
+    """Return one prepared job for each key."""
     app = App("memory:")
     app.job(name="call", rate=rate, key=lambda key: key)(print)
     claims = [Claim(Q, f"{n}", 1, stamp_row(pack_row("call", [key]), 0, None)) for n, key in enumerate(keys)]
@@ -34,8 +34,7 @@ def names(some: list[Prepared]) -> str:
     ("rate", "portions"),
     [("20/s", ["a", "a", "b", "a"]), ("80/s", ["aa", "ba"]), ("5000/s", ["aaba"]), ("10/h", ["a", "a", "b", "a"])],
 )
-def test_portion_is_what_the_rate_lets_through_in_a_moment(rate: str, portions: list[str]) -> None:
-    """Of a 40th of a second; one at least."""
+def test_portion_holds_the_jobs_that_the_rate_allows_in_25_ms_and_at_least_one(rate: str, portions: list[str]) -> None:
     rated = deque(ready_for(rate, "aaba"))
     assert [names(portion(rated)) for _ in portions] == portions
     assert not rated
@@ -53,8 +52,7 @@ def test_jobs_behind_a_refused_one_are_delayed_in_one_call_if_they_share_its_rat
     assert app.store.stats("default").counts["delayed"] == 3
 
 
-def test_whoever_runs_one_after_the_other_asks_when_its_turn_comes() -> None:
-    """Of a batch those without a rate are admitted at once; the others keep their gates, and have taken no place."""
+def test_rated_jobs_of_a_prefetch_are_admitted_only_when_their_turn_comes() -> None:
     app = App("memory:")
     app.job(name="call", rate="1000/s")(print)
     app.job(name="plain", limit=5)(print)
@@ -71,22 +69,22 @@ def test_whoever_runs_one_after_the_other_asks_when_its_turn_comes() -> None:
     assert [gate.busy for gate in store.gates(Q)] == [1, 1]
 
 
-def leave(*_: object) -> str:
+def raise_system_exit(*_: object) -> str:
     raise SystemExit("away")
 
 
-def test_a_key_that_wants_to_leave_is_a_failed_attempt() -> None:
-    """And not the end of each worker that reads the job, one after the other."""
+def test_system_exit_in_a_key_function_is_a_failed_attempt() -> None:
+    """Otherwise it would end every worker that reads the job."""
     app = App("memory:")
-    app.job(name="call", limit=1, key=leave)(print)
+    app.job(name="call", limit=1, key=raise_system_exit)(print)
     [ended] = Runner(app.registry, Settings()).prepare_all([Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))])[1]
     assert isinstance(ended, Retried)
     assert b"away" in ended.error
 
 
-def test_a_policy_that_wants_to_leave_costs_nothing_but_itself() -> None:
+def test_system_exit_in_a_backoff_policy_still_retries_the_job() -> None:
     app = App("memory:")
-    app.job(name="call", backoff=leave)(lambda: 1 / 0)
+    app.job(name="call", backoff=raise_system_exit)(lambda: 1 / 0)
     runner = Runner(app.registry, Settings())
     ended = runner.call(runner.prepare(Claim(Q, "1", 1, stamp_row(pack_row("call"), 0, None))))
     assert isinstance(ended, Retried)

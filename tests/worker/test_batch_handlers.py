@@ -1,4 +1,4 @@
-"""Batch handlers: what they are called with, and how each job ends. Workers and deaths are in tests/process."""
+"""The jobs that a batch handler receives, and the outcome of each."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ calls: list[list[int]] = []
 
 
 def app_of(body: Any, **options: Any) -> tuple[App, Any]:
-    """An app with one batch handler, which notes with what it was called."""
+    """Return an app and its batch handler, which records its arguments in `calls`."""
     app = App("memory:")
     calls.clear()
 
@@ -37,7 +37,7 @@ def app_of(body: Any, **options: Any) -> tuple[App, Any]:
 
 @pytest.fixture
 def run() -> Iterator[Any]:
-    """Runs the numbers through a batch handler once; answers the harness and how each ended."""
+    """Yield a function that runs numbers through a batch handler and returns the harness, the runs and the app."""
     opened: list[Any] = []
 
     def call(body: Any, numbers: Sequence[int], **options: Any) -> tuple[Harness, dict[int, Ran], App]:
@@ -58,16 +58,14 @@ def kinds(ran: dict[int, Ran]) -> dict[int, str]:
     return {n: type(one.outcome).__name__ for n, one in ran.items()}
 
 
-def test_the_handler_gets_many_jobs_at_a_time(run: Any) -> None:
-    """As many as it takes, in the queue's order; all are done when it returns."""
+def test_handler_receives_full_batches_in_queue_order(run: Any) -> None:
     harness, ran, _ = run(lambda jobs: None, range(25))
     assert calls == [list(range(10)), list(range(10, 20)), list(range(20, 25))]
     assert set(kinds(ran).values()) == {"Completed"}
     assert harness.store.stats("default").totals["completed"] == 25
 
 
-def test_a_job_tells_what_it_is(run: Any) -> None:
-    """Arguments, id, token, attempt, budget: what a handler of single jobs knows of its own."""
+def test_batch_job_exposes_its_arguments_id_token_and_attempts(run: Any) -> None:
     seen: list[BatchJob] = []
     app, load = app_of(seen.extend)
     with app.testing() as harness:
@@ -80,8 +78,7 @@ def test_a_job_tells_what_it_is(run: Any) -> None:
     assert "order-7" in repr(job)
 
 
-def test_an_exception_fails_them_all(run: Any) -> None:
-    """Each by its own budget and backoff, with the error."""
+def test_exception_fails_every_job_of_the_batch(run: Any) -> None:
 
     def body(jobs: list[BatchJob]) -> None:
         raise ValueError("down")
@@ -95,8 +92,7 @@ def test_an_exception_fails_them_all(run: Any) -> None:
     assert {(job.errors[0]["error"], job.attempts) for job in dead} == {("down", 3)}
 
 
-def test_one_bad_job_does_not_fail_the_others(run: Any) -> None:
-    """What was said of one stands; the others end as the handler does."""
+def test_each_job_can_have_its_own_outcome(run: Any) -> None:
 
     def body(jobs: list[BatchJob]) -> None:
         jobs[0].fail("bad row")
@@ -121,8 +117,7 @@ def test_one_bad_job_does_not_fail_the_others(run: Any) -> None:
     assert errors[4]["kind"] == "KeyError"
 
 
-def test_what_was_said_before_an_exception_stands(run: Any) -> None:
-    """A part that is committed is done, whatever comes then."""
+def test_jobs_marked_done_before_an_exception_are_completed(run: Any) -> None:
 
     def body(jobs: list[BatchJob]) -> None:
         for job in jobs[:2]:
@@ -133,8 +128,7 @@ def test_what_was_said_before_an_exception_stands(run: Any) -> None:
     assert kinds(ran) == {0: "Completed", 1: "Completed", 2: "Retried", 3: "Retried"}
 
 
-def test_a_list_answers_for_each(run: Any) -> None:
-    """Results, and what else would be raised; a word that was said before goes first."""
+def test_returned_list_sets_each_outcome_unless_one_was_already_set(run: Any) -> None:
 
     def body(jobs: list[BatchJob]) -> list[Any]:
         jobs[3].fail("said before")
@@ -154,17 +148,16 @@ def test_a_list_answers_for_each(run: Any) -> None:
 
 
 @pytest.mark.parametrize(
-    ("answer", "says"),
+    ("answer", "message"),
     [([1], "was called with 2 jobs and returned 1 results"), ("yes", "not str"), ({}, "not dict"), (True, "not bool")],
 )
-def test_answers_that_fit_no_job_fail_all(run: Any, answer: Any, says: str) -> None:
-    """Nobody guesses which answer is whose."""
+def test_return_value_that_does_not_match_the_batch_fails_every_job(run: Any, answer: Any, message: str) -> None:
     _, ran, app = run(lambda jobs: answer, range(2))
     assert set(kinds(ran).values()) == {"Retried"}
-    assert all(says in job.errors[0]["error"] for job in app.jobs(state=State.DELAYED))
+    assert all(message in job.errors[0]["error"] for job in app.jobs(state=State.DELAYED))
 
 
-def test_a_result_that_can_not_be_kept_is_one_job_s_fault(run: Any) -> None:
+def test_result_that_cannot_be_stored_kills_only_its_job(run: Any) -> None:
     _, ran, _ = run(lambda jobs: [1, object(), "x" * 70_000], range(3), result=True)
     assert kinds(ran) == {0: "Completed", 1: "Buried", 2: "Buried"}
 
@@ -172,8 +165,7 @@ def test_a_result_that_can_not_be_kept_is_one_job_s_fault(run: Any) -> None:
 @pytest.mark.parametrize(
     ("error", "kind"), [(Retry(after=2), "Retried"), (Dead("all"), "Buried"), (Snooze(5), "Snoozed")]
 )
-def test_what_is_raised_for_all_is_meant_for_all(run: Any, error: Exception, kind: str) -> None:
-    """Also with bisect: their halves are not tried."""
+def test_retry_dead_and_snooze_apply_to_the_whole_batch_without_bisecting(run: Any, error: Exception, kind: str) -> None:
 
     def body(jobs: list[BatchJob]) -> None:
         raise error
@@ -183,8 +175,7 @@ def test_what_is_raised_for_all_is_meant_for_all(run: Any, error: Exception, kin
     assert len(calls) == 1
 
 
-def test_bisecting_finds_the_bad_ones(run: Any) -> None:
-    """By halves, down to single jobs; all others are done, and each is called alone at most once."""
+def test_bisect_isolates_the_failing_jobs(run: Any) -> None:
 
     def body(jobs: list[BatchJob]) -> None:
         if {3, 7} & {job.args[0] for job in jobs}:
@@ -196,8 +187,7 @@ def test_bisecting_finds_the_bad_ones(run: Any) -> None:
     assert calls.count([3]) == calls.count([7]) == 1
 
 
-def test_bisecting_leaves_what_was_answered(run: Any) -> None:
-    """Only those without an answer are tried again."""
+def test_bisect_skips_jobs_that_have_an_outcome(run: Any) -> None:
 
     def body(jobs: list[BatchJob]) -> None:
         if len(jobs) == 4:
@@ -222,8 +212,7 @@ def test_an_async_batch_handler_is_awaited() -> None:
         assert [ref.result(0) for ref in refs] == [1, 2, 3]
 
 
-def test_other_handlers_of_the_queue_run_by_themselves() -> None:
-    """A batch is of one handler; what else stands in the queue keeps its place."""
+def test_jobs_of_other_handlers_run_outside_the_batch() -> None:
     app, load = app_of(lambda jobs: None)
     single: list[int] = []
 
@@ -239,14 +228,13 @@ def test_other_handlers_of_the_queue_run_by_themselves() -> None:
     assert single == [2, 5]
 
 
-def test_its_plain_call_takes_a_list() -> None:
-    """For tests of the handler itself."""
+def test_batch_handler_can_be_called_directly_with_a_list() -> None:
     _, load = app_of(len)
     assert load([]) == 0
 
 
 @pytest.mark.parametrize(
-    ("options", "says"),
+    ("options", "message"),
     [
         ({"batch": 0}, "batch: expected a whole number from 1"),
         ({"batch": True}, "batch"),
@@ -258,13 +246,12 @@ def test_its_plain_call_takes_a_list() -> None:
         ({"batch": 5, "bisect": 1}, "bisect: expected True or False"),
     ],
 )
-def test_wrong_terms_are_refused(options: dict[str, Any], says: str) -> None:
-    with pytest.raises(ConfigError, match=says):
+def test_invalid_batch_options_are_refused(options: dict[str, Any], message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
         app_of(lambda jobs: None, **options)
 
 
-def test_a_function_that_takes_no_list_is_refused() -> None:
-    """At import, with the place."""
+def test_function_that_does_not_accept_a_list_is_refused() -> None:
     app = App("memory:")
 
     def load(a: int, b: int) -> None:
@@ -274,8 +261,7 @@ def test_a_function_that_takes_no_list_is_refused() -> None:
         app.job(batch=5)(load)  # type: ignore[arg-type]
 
 
-def test_a_pool_with_a_concurrency_does_not_serve_batch_handlers() -> None:
-    """It says so before it starts; other queues are served all the same."""
+def test_concurrent_pool_refuses_queues_with_batch_handlers() -> None:
     app, _ = app_of(lambda jobs: None, queue="bulk")
     wide = replace(Settings(), concurrency=5)
     with pytest.raises(ConfigError, match=r"handler 'load'.*is a batch handler.*start this pool with -c 1"):
@@ -293,15 +279,14 @@ def test_a_pool_with_a_concurrency_does_not_serve_batch_handlers() -> None:
 
 
 def claims(*specs: tuple[str, int]) -> list[Claim]:
-    """(handler, crashes) each."""
+    """Return a claim for each (handler, crashes) pair."""
     return [
         Claim("q", f"{n}", 1, stamp_row(pack_row(name, [n]), 0, None), crashes=crashes)
         for n, (name, crashes) in enumerate(specs)
     ]
 
 
-def test_gathering() -> None:
-    """Alike ones out of the tail and out of what comes, until the batch is full; the others stay in their order."""
+def test_gather_collects_jobs_of_one_handler_and_keeps_the_others_in_order() -> None:
     app, _ = app_of(lambda jobs: None, batch=4, linger=0.001)
     app.job(name="other")(print)
     runner = Runner(app.registry, Settings())
@@ -327,8 +312,8 @@ def test_gathering() -> None:
     assert asked == [2, 1]
 
 
-def test_what_crashed_runs_alone() -> None:
-    """The others are not charged a second time for one that takes its worker down."""
+def test_job_that_crashed_before_runs_alone() -> None:
+    """Otherwise the other jobs would be charged for its next crash too."""
     app, _ = app_of(lambda jobs: None)
     runner = Runner(app.registry, Settings())
     first, *rest = runner.prepare_all(claims(("load", 1), ("load", 0)))[0]

@@ -1,4 +1,4 @@
-"""Batch handlers in real workers: how full batches are, who pays for a death, a limit, a stop."""
+"""Batch handlers in real workers: batch sizes, crashes, timeouts and shutdowns."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ APP = """
 _calls = os.open("calls", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 
 
-def told(jobs):
+def record_call(jobs):
     numbers = ",".join(str(job.args[0]) for job in jobs)
     os.write(_calls, f"{os.getpid()} {numbers}\\n".encode())
     return [job.args[0] for job in jobs]
@@ -21,31 +21,31 @@ def told(jobs):
 
 @app.job(batch=300, linger=0.1, backoff=fixed(0.1))
 def load(jobs):
-    told(jobs)
+    record_call(jobs)
 
 
 @app.job(batch=50, linger=0.5, backoff=fixed(0.1))
 def poison(jobs):
-    if 7 in told(jobs):
+    if 7 in record_call(jobs):
         os.kill(os.getpid(), signal.SIGKILL)
 
 
 @app.job(batch=50, linger=0.2, backoff=fixed(0.1), timeout=0.3, max_attempts=2)
 def late(jobs):
-    if 1 in told(jobs):
+    if 1 in record_call(jobs):
         time.sleep(10)
 
 
 @app.job(batch=50, linger=0.2)
 def waits(jobs):
-    told(jobs)
-    while not os.path.exists("gate"):
+    record_call(jobs)
+    while not os.path.exists("proceed"):
         time.sleep(0.01)
 
 
 @app.job(batch=8, linger=0.5, bisect=True, max_attempts=4, backoff=fixed(0.1))
 def by_halves(jobs):
-    numbers = told(jobs)
+    numbers = record_call(jobs)
     if 2 in numbers:
         raise ValueError("not with this one")
     if 7 in numbers:
@@ -59,13 +59,12 @@ def single(n):
 
 
 def calls(rig: Rig) -> list[list[str]]:
-    """What the handlers were called with, call by call."""
+    """Return the arguments of each handler call."""
     path = rig.folder / "calls"
     return [line.split()[1].split(",") for line in path.read_text().splitlines()] if path.exists() else []
 
 
-def test_batches_are_full_and_every_job_is_done_once(rig: Rig) -> None:
-    """More than one claim can carry goes into one call; what other handlers have in the queue is run between."""
+def test_batches_are_full_and_every_job_runs_once(rig: Rig) -> None:
     rig.app(APP)
     ids = rig.enqueue_many("load", [(n,) for n in range(2000)])
     rig.enqueue_many("single", [(n,) for n in range(3)])
@@ -83,8 +82,7 @@ def test_batches_are_full_and_every_job_is_done_once(rig: Rig) -> None:
 
 
 @on_spool
-def test_what_comes_while_it_lingers_is_in_the_batch(rig: Rig) -> None:
-    """A call waits for more jobs, and no longer than it says."""
+def test_jobs_enqueued_during_linger_join_the_batch(rig: Rig) -> None:
     rig.app(APP.replace("batch=300, linger=0.1", "batch=3, linger=20"))
     rig.start(n=1)
     rig.enqueue("load", 0)
@@ -95,8 +93,8 @@ def test_what_comes_while_it_lingers_is_in_the_batch(rig: Rig) -> None:
 
 
 @on_redis
-def test_one_that_kills_its_worker_is_found(rig: Rig) -> None:
-    """The first death is charged to all that ran; then each runs alone: only the poison dies of it, as poison."""
+def test_job_that_kills_its_worker_is_isolated_as_poison(rig: Rig) -> None:
+    """The first crash is charged to the whole batch. After that, each job runs alone."""
     rig.app(APP)
     ids = rig.enqueue_many("poison", [(n,) for n in range(20)])
     rig.start(n=1)
@@ -110,8 +108,7 @@ def test_one_that_kills_its_worker_is_found(rig: Rig) -> None:
 
 
 @on_spool
-def test_a_time_limit_is_that_of_the_call(rig: Rig) -> None:
-    """All that ran have timed out; a batch without the slow one is done in time."""
+def test_timeout_applies_to_the_whole_batch(rig: Rig) -> None:
     rig.app(APP)
     ids = rig.enqueue_many("late", [(n,) for n in range(3)])
     pool = rig.start(n=1)
@@ -123,12 +120,11 @@ def test_a_time_limit_is_that_of_the_call(rig: Rig) -> None:
 
 
 @on_spool
-def test_a_planned_stop_spends_no_attempt(rig: Rig) -> None:
-    """A call that is cut off gives all of its jobs back, in their order."""
+def test_shutdown_releases_the_batch_in_order_without_using_an_attempt(rig: Rig) -> None:
     rig.app(APP)
     ids = rig.enqueue_many("waits", [(n,) for n in range(5)])
     pool = rig.start("--shutdown-timeout", "0.3", "--grace", "0.3", n=1)
-    rig.until(lambda: calls(rig), "the call has begun")
+    rig.until(lambda: calls(rig), "the handler has started")
     assert pool.stop() == 0
     jobs = [rig.job(id) for id in ids]
     assert {(job.state, job.attempt, job.crashes) for job in jobs} == {(State.PENDING, 0, 0)}
@@ -137,31 +133,28 @@ def test_a_planned_stop_spends_no_attempt(rig: Rig) -> None:
 
 
 @on_spool
-def test_a_cancelled_one_does_not_stop_the_others(rig: Rig) -> None:
-    """It can't be taken out of a call that runs: it ends with its outcome, which was success."""
+def test_cancelling_one_job_does_not_interrupt_its_batch(rig: Rig) -> None:
     rig.app(APP)
     ids = rig.enqueue_many("waits", [(n,) for n in range(3)])
     rig.start(n=1, BATCHQ_LEASE="1s")
-    rig.until(lambda: calls(rig), "the call has begun")
+    rig.until(lambda: calls(rig), "the handler has started")
     assert rig.store.cancel("default", ids[:1]) == ["marked"]
     other = rig.store.leases("default").ends
-    rig.until(lambda: rig.store.leases("default").ends != other, "the leases were renewed, and the marks read")
-    (rig.folder / "gate").touch()
+    rig.until(lambda: rig.store.leases("default").ends != other, "the leases were renewed, and the cancellation was read")
+    (rig.folder / "proceed").touch()
     rig.until_counts(done=3)
     assert len(calls(rig)) == 1
 
 
 @on_spool
-def test_a_master_that_is_killed_loses_no_batch(rig: Rig) -> None:
-    """Its workers go with it: the next start reads from the scoreboard that all of the batch ran. It is lost and comes
-    back; no attempt is spent."""
+def test_batch_is_recovered_after_the_master_is_killed(rig: Rig) -> None:
     rig.app(APP)
     rig.enqueue_many("waits", [(n,) for n in range(4)])
     pool = rig.start("--pid-file", "master.pid", n=1)
-    rig.until(lambda: calls(rig), "the call has begun")
+    rig.until(lambda: calls(rig), "the handler has started")
     os.kill(pool.pid, signal.SIGKILL)
     pool.process.wait()
-    (rig.folder / "gate").touch()
+    (rig.folder / "proceed").touch()
     rig.start("--pid-file", "master.pid", n=1)
     stats = rig.until_counts(done=4)
     assert stats.totals["lost"] == 4
@@ -169,14 +162,13 @@ def test_a_master_that_is_killed_loses_no_batch(rig: Rig) -> None:
 
 
 @on_spool
-def test_what_is_done_is_settled_before_the_next_part(rig: Rig) -> None:
-    """A batch that is tried by halves: one that kills its worker in a later part costs those nothing that are done."""
+def test_finished_jobs_are_acknowledged_before_the_next_bisect_call(rig: Rig) -> None:
     rig.app(APP)
     ids = rig.enqueue_many("by_halves", [(n,) for n in range(8)])
     rig.start(n=1)
     stats = rig.until_counts(done=6, dead=2)
     assert {rig.job(ids[n]).reason for n in (2, 7)} == {"max_attempts", "poison"}
     by_number = [sum(str(n) in call for call in calls(rig)) for n in range(8)]
-    # All, the first half, and its first quarter.
+    # The whole batch, its first half and its first quarter.
     assert by_number[0] == by_number[1] == 3
     assert stats.totals["fenced"] == 0

@@ -1,4 +1,4 @@
-"""Standing claims: the server claims when the hint comes, and what nobody heard of is found by the next claim."""
+"""Blocking claims, which Redis runs as soon as a notification arrives."""
 
 from __future__ import annotations
 
@@ -20,107 +20,102 @@ from tests.support.servers import Server
 def store(redis_server: Server, prefix: str) -> Iterator[RedisStore]:
     handle = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
     register_worker(handle)
-    # As a worker does before it waits: the server knows the script from then on.
+    # Claim once, as a worker does before it waits, so that the server has the script.
     assert take(handle) == []
     yield handle
     handle.close()
 
 
-def answered(standing: waiting.ClaimingWaiter) -> Claims | None:
-    """What it brings, once it has been answered."""
-    assert select.select([standing], [], [], DEADLINE_S)[0]
-    claims = standing.take()[Q]
-    assert not standing.is_armed
+def read_reply(waiter: waiting.ClaimingWaiter) -> Claims | None:
+    """Wait for the reply and return its claims."""
+    assert select.select([waiter], [], [], DEADLINE_S)[0]
+    claims = waiter.take()[Q]
+    assert not waiter.is_armed
     return claims
 
 
-def standing_for(store: RedisStore, want: int = 1, lease_ms: int = LEASE_MS) -> waiting.ClaimingWaiter:
-    standing = store.claiming_waiter(Q, lambda: ClaimRequest("w1", want, lease_ms))
-    standing.arm()
-    assert standing.is_armed
-    return standing
+def armed_waiter(store: RedisStore, want: int = 1, lease_ms: int = LEASE_MS) -> waiting.ClaimingWaiter:
+    waiter = store.claiming_waiter(Q, lambda: ClaimRequest("w1", want, lease_ms))
+    waiter.arm()
+    assert waiter.is_armed
+    return waiter
 
 
-def test_the_hint_brings_the_claim(store: RedisStore) -> None:
-    """No second call is made, and it can stand again."""
-    standing = standing_for(store, want=2)
+def test_notification_claims_a_job_without_a_second_call(store: RedisStore) -> None:
+    waiter = armed_waiter(store, want=2)
     for name in ("a", "b"):
         put(store, name)
-        came = answered(standing)
-        assert came is not None
-        assert came.word is ResultCode.OK
-        [claim] = came.claims
+        reply = read_reply(waiter)
+        assert reply is not None
+        assert reply.word is ResultCode.OK
+        [claim] = reply.claims
         assert claim.id == name
         assert store.jobs(Q, State.ACTIVE).jobs[0].worker == "w1"
-        assert not standing.take()
+        assert not waiter.take()
         assert store.acknowledge(Q, "w1", [Completed(claim)]) == [ResultCode.OK]
-        standing.arm()
-    standing.close()
+        waiter.arm()
+    waiter.close()
 
 
-def test_a_wait_without_a_hint_ends_with_an_empty_claim(store: RedisStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The look of an idle worker by itself costs no call more."""
+def test_wait_without_a_notification_ends_with_an_empty_claim(store: RedisStore, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(waiting, "WAIT_S", 0.05)
     monkeypatch.setattr(waiting, "OVERDUE_S", 3600)
-    standing = standing_for(store)
-    assert answered(standing) == Claims(ResultCode.OK)
-    standing.close()
+    waiter = armed_waiter(store)
+    assert read_reply(waiter) == Claims(ResultCode.OK)
+    waiter.close()
 
 
-def test_one_that_comes_while_the_worker_holds_something_takes_nothing(store: RedisStore) -> None:
-    """A late one, of a worker that has claimed in another way since."""
+def test_late_blocking_claim_takes_nothing_while_the_worker_holds_a_job(store: RedisStore) -> None:
     claim = active(store, "a")
-    standing = standing_for(store)
+    waiter = armed_waiter(store)
     put(store, "b")
-    came = answered(standing)
-    assert came is not None
-    assert came.word is ResultCode.HELD
-    assert [(one.id, one.token) for one in came.claims] == [(claim.id, claim.token)]
+    reply = read_reply(waiter)
+    assert reply is not None
+    assert reply.word is ResultCode.HELD
+    assert [(one.id, one.token) for one in reply.claims] == [(claim.id, claim.token)]
     assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["b"]
-    standing.close()
+    waiter.close()
 
 
 @pytest.mark.parametrize("end", ["closed", "overdue"])
-def test_what_nobody_heard_of_is_found_by_the_next_claim(
+def test_next_claim_finds_the_jobs_of_an_unread_reply(
     store: RedisStore, monkeypatch: pytest.MonkeyPatch, end: str
 ) -> None:
-    """The server has claimed, and its answer is never read."""
-    standing = standing_for(store)
+    waiter = armed_waiter(store)
     put(store, "a")
-    assert select.select([standing], [], [], DEADLINE_S)[0]
+    assert select.select([waiter], [], [], DEADLINE_S)[0]
     assert not store.is_unsure
     if end == "closed":
-        standing.close()
+        waiter.close()
     else:
         now = waiting.monotonic()
         monkeypatch.setattr(waiting, "monotonic", lambda: now + 60)
         monkeypatch.setattr(waiting, "wait_for", lambda fd, seconds: [])
-        standing.arm()
+        waiter.arm()
     assert store.is_unsure
     answer = store.claim(Q, "w1", 1, 0)
     assert answer.word is ResultCode.HELD
     assert [claim.id for claim in answer.claims] == ["a"]
-    standing.close()
+    waiter.close()
 
 
-def test_a_claim_that_the_server_refuses_is_made_anew_in_the_ordinary_way(
+def test_refused_blocking_claim_falls_back_to_a_plain_claim(
     store: RedisStore, redis_server: Server
 ) -> None:
-    """The script is not there any more, say: nothing was claimed, and the next call ships it again."""
-    standing = standing_for(store)
+    waiter = armed_waiter(store)
     redis_server.client.script_flush()
     put(store, "a")
-    assert answered(standing) is None
+    assert read_reply(waiter) is None
     assert [claim.id for claim in take(store)] == ["a"]
-    standing.close()
+    waiter.close()
 
 
-def test_a_pool_that_is_not_renewed_keeps_no_job_from_others(store: RedisStore) -> None:
-    """It may be frozen: once half of its lease is over nothing is taken. One that is awake claims anew."""
-    # As if more than half of this lease were over.
-    standing = standing_for(store, lease_ms=4 * LEASE_MS)
+def test_blocking_claim_takes_nothing_after_half_of_the_lease(store: RedisStore) -> None:
+    """The worker may be frozen, and would keep the job from other workers."""
+    # Make it look as if more than half of the lease has passed.
+    waiter = armed_waiter(store, lease_ms=4 * LEASE_MS)
     put(store, "a")
-    assert answered(standing) is None
+    assert read_reply(waiter) is None
     assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["a"]
     other = store.wake_waiter([Q])
     other.arm()
@@ -128,18 +123,18 @@ def test_a_pool_that_is_not_renewed_keeps_no_job_from_others(store: RedisStore) 
     assert other.take()
     other.close()
     assert [claim.id for claim in take(store)] == ["a"]
-    standing.close()
+    waiter.close()
 
 
-def test_claims_that_are_heard_of_late_are_not_begun(store: RedisStore, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The process was frozen meanwhile, and their lease may be over: the server is asked whose they are."""
-    standing = standing_for(store)
+def test_claims_that_are_read_late_are_checked_with_the_server(store: RedisStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process may have been frozen until its lease expired."""
+    waiter = armed_waiter(store)
     put(store, "a")
-    assert select.select([standing], [], [], DEADLINE_S)[0]
+    assert select.select([waiter], [], [], DEADLINE_S)[0]
     now = waiting.monotonic()
     monkeypatch.setattr(waiting, "monotonic", lambda: now + LEASE_MS / 2000)
-    assert answered(standing) is None
+    assert read_reply(waiter) is None
     assert store.is_unsure
     answer = store.claim(Q, "w1", 1, 0)
     assert (answer.word, [claim.id for claim in answer.claims]) == (ResultCode.HELD, ["a"])
-    standing.close()
+    waiter.close()

@@ -1,4 +1,4 @@
-"""What a handler does after it has caught its time limit."""
+"""Handlers that catch their timeout."""
 
 import pytest
 

@@ -93,7 +93,7 @@ def frozen():
 
 
 @on_redis
-def test_a_frozen_worker_cannot_move_its_successors_cursor(rig):
+def test_frozen_worker_cannot_overwrite_the_cursor_of_a_later_attempt(rig):
     rig.app(FROZEN)
     # Enqueue first: a worker releases a job whose blocking claim it reads late, and the token is then 2.
     job_id = rig.enqueue("frozen")

@@ -46,7 +46,7 @@ def work(seconds=0.0):
 @app.job(max_attempts=5, backoff=fixed(0.3))
 def fails_first():
     note("S")
-    while not os.path.exists("gate"):
+    while not os.path.exists("proceed"):
         time.sleep(0.01)
     if current_job().attempt == 1:
         raise ValueError("first")
@@ -60,13 +60,12 @@ def fails():
 
 
 @pytest.mark.parametrize("size", [40, pytest.param(400, marks=pytest.mark.slow)])
-def test_lost_answers_and_restarts_lose_no_job(redis_rig: Rig, size: int) -> None:
-    """A tenth of all answers never comes, claims among them, while the pool is stopped and started again and again."""
+def test_lost_replies_and_restarts_lose_no_job(redis_rig: Rig, size: int) -> None:
     redis_rig.app(APP)
     rng = random.Random(size)
     ids = redis_rig.enqueue_many("work", [(0.002,)] * size)
     with Proxy(int(redis_rig.url.rsplit(":", 1)[1].split("/")[0])) as proxy:
-        # Long answers are claims with jobs in them: those most of all.
+        # Long replies carry claimed jobs, so drop those more often.
         proxy.cut = lambda frame: rng.random() < (0.3 if len(frame) > 150 else 0.1)
         for _ in range(2):
             pool = redis_rig.start("--lease", "2s", n=2, ready=False, BATCHQ_URL=proxy.url)
@@ -75,9 +74,9 @@ def test_lost_answers_and_restarts_lose_no_job(redis_rig: Rig, size: int) -> Non
                 lambda seen=seen: redis_rig.stats().totals["completed"] >= min(size, seen + size // 4),  # type: ignore[misc]
                 "some are done",
             )
-            redis_rig.until(lambda pool=pool: pool.lines("started"), "it has begun")  # type: ignore[misc]
+            redis_rig.until(lambda pool=pool: pool.lines("started"), "the pool has started")  # type: ignore[misc]
             assert pool.stop() in (0, 1)
-        # The last one is not restarted: what it was given and never heard of, it must find itself.
+        # The last pool is not restarted, so it must find the jobs of its lost replies itself.
         ids += redis_rig.enqueue_many("work", [(0.002,)] * 40)
         lost: list[int] = []
 
@@ -95,21 +94,20 @@ def test_lost_answers_and_restarts_lose_no_job(redis_rig: Rig, size: int) -> Non
     assert {entry.job for entry in redis_rig.ledger.ends()} == set(ids)
 
 
-def test_ids_without_rows_are_dropped_once_and_hinder_nobody(redis_rig: Rig) -> None:
-    """Rows deleted by hand under waiting, delayed and dead jobs, and ids that never were: dropped, counted, done."""
+def test_ids_without_job_data_are_dropped_and_do_not_block_other_jobs(redis_rig: Rig) -> None:
     rig = redis_rig
     rig.app(APP)
-    doomed = rig.enqueue_many("fails", [()] * 30)
+    failing = rig.enqueue_many("fails", [()] * 30)
     rig.run_burst(n=2)
     waiting = rig.enqueue_many("work", [()] * 100)
     delayed = rig.enqueue_many("work", [()] * 100, delay_ms=1)
     client, rows = server_of(rig), key(rig, "rows")
-    gone = [*waiting[::3], *delayed[::3], *doomed[::3]]
+    gone = [*waiting[::3], *delayed[::3], *failing[::3]]
     client.hdel(rows, *gone)
     client.rpush(key(rig, "pending"), *(f"never-{n}" for n in range(10)))
     client.zadd(key(rig, "delayed"), {f"later-{n}": 4096 * n + 1 for n in range(10)})
     client.zadd(key(rig, "dead"), {f"dead-{n}": rig.store.now_ms() for n in range(10)})
-    # So old that the master's sweep removes them by itself.
+    # These are old enough for the master's sweep to remove them.
     client.zadd(key(rig, "dead"), {f"old-{n}": n for n in range(150)})
     pool = rig.start(n=2)
     left = len(waiting) + len(delayed) - len(waiting[::3]) - len(delayed[::3])
@@ -118,18 +116,17 @@ def test_ids_without_rows_are_dropped_once_and_hinder_nobody(redis_rig: Rig) -> 
     assert {entry.job for entry in rig.ledger.ends()} == {*waiting, *delayed} - set(gone)
     assert rig.store.stats("default").totals["dropped"] >= len(waiting[::3]) + len(delayed[::3]) + 20
     assert all(sum(job in line for line in pool.log().splitlines()) <= 2 for job in gone)
-    rig.until(lambda: client.zcard(key(rig, "dead")) == len(doomed) + 10, "the old ones are gone")
+    rig.until(lambda: client.zcard(key(rig, "dead")) == len(failing) + 10, "the old ones are gone")
     shown = call(rig, "jobs", "--state", "dead", "--limit", "0", "--json").lines
-    assert sum(one["reason"] == "row lost" for one in shown) == len(doomed[::3]) + 10
+    assert sum(one["reason"] == "row lost" for one in shown) == len(failing[::3]) + 10
     again = call(rig, "requeue", "--all", "--yes", "--json").ended(0).json
-    assert again == {"requeued": len(doomed) - len(doomed[::3]), "gone": len(doomed[::3]) + 10}
+    assert again == {"requeued": len(failing) - len(failing[::3]), "gone": len(failing[::3]) + 10}
     rig.until(lambda: client.zcard(key(rig, "dead")) == again["requeued"], "they failed again, once each")
     rig.until_started(rig.enqueue("work"))
     assert pool.stop() == 0
 
 
-def test_nothing_begins_between_pause_and_resume(rig: Rig) -> None:
-    """Idle workers wait for work when it is paused: what comes, what becomes due and what is retried stands."""
+def test_no_job_starts_between_pause_and_resume(rig: Rig) -> None:
     rig.app(APP)
     rig.start(n=4)
     running = rig.enqueue_many("fails_first", [()] * 4)
@@ -137,10 +134,10 @@ def test_nothing_begins_between_pause_and_resume(rig: Rig) -> None:
         rig.until_started(job)
     call(rig, "pause", "default").ended(0)
     paused = time.monotonic_ns()
-    (rig.folder / "gate").touch()
+    (rig.folder / "proceed").touch()
     ids = rig.enqueue_many("work", [()] * 50) + rig.enqueue_many("work", [()] * 50, delay_ms=200)
     rig.until_counts(active=0)
-    rig.until(lambda: rig.stats().counts["pending"] == 104, "what was delayed and retried is due")
+    rig.until(lambda: rig.stats().counts["pending"] == 104, "the delayed and retried jobs are due")
     stays(lambda: rig.stats().counts["active"] == 0, "nothing runs", 0.4)
     resumed = time.monotonic_ns()
     call(rig, "resume", "default").ended(0)
@@ -150,8 +147,7 @@ def test_nothing_begins_between_pause_and_resume(rig: Rig) -> None:
 
 
 @on_spool
-def test_parents_that_wait_for_children_stop_nobody_for_good(rig: Rig) -> None:
-    """All workers are parents whose children wait behind them: they fail by their own time limits, and all drains."""
+def test_parents_waiting_for_children_do_not_deadlock_the_pool(rig: Rig) -> None:
     rig.app(APP)
     parents = rig.enqueue_many("parent", [()] * 4)
     pool = rig.start("-q", "default", "-q", "children", n=2)
@@ -164,8 +160,7 @@ def test_parents_that_wait_for_children_stop_nobody_for_good(rig: Rig) -> None:
 
 
 @pytest.mark.slow
-def test_a_pool_keeps_few_connections_and_waits_for_room(serve: Serve, rig_on: RigOn) -> None:
-    """Ten queues, recycled workers, maxclients: two connections a process, and a refusal is waited out."""
+def test_pool_uses_few_connections_and_survives_maxclients(serve: Serve, rig_on: RigOn) -> None:
     server = serve("--maxclients", "30")
     rig = rig_on(server)
     queues = [f"q{n}" for n in range(10)]
@@ -182,19 +177,19 @@ def test_a_pool_keeps_few_connections_and_waits_for_room(serve: Serve, rig_on: R
         return all(rig.store.stats(queue).totals["completed"] >= 120 for queue in queues)
 
     rig.until(drained, "all are done")
-    # Ours: two a process, the fork of a newcomer beside the one that leaves; the test's own two.
+    # Two per process, including a replacement worker, and the test's own connections.
     assert most <= (4 + 1 + 1) * 2 + 4 + 2
-    strangers = []
+    other_clients = []
     for _ in range(30):
-        stranger = server_of(rig)
+        other_client = server_of(rig)
         try:
-            stranger.ping()
+            other_client.ping()
         except Exception:  # noqa: BLE001 - no room is left
             break
-        strangers.append(stranger)
+        other_clients.append(other_client)
     assert "max number of clients" in call(rig, "status").ended(4).err
-    for stranger in strangers:
-        stranger.close()
+    for other_client in other_clients:
+        other_client.close()
     rig.until_started(rig.enqueue("work", queue="q3"))
     assert pool.process.poll() is None
     assert pool.stop() == 0
@@ -213,12 +208,11 @@ def test_connections_that_the_server_closes_when_idle_are_reopened_silently(serv
 
 
 @pytest.mark.slow
-def test_idle_costs_do_not_grow_with_what_is_stored(serve: Serve, rig_on: RigOn) -> None:
-    """A few jobs for tomorrow, then twenty thousand and a thousand dead: the same number of commands a second."""
+def test_idle_command_rate_does_not_grow_with_the_number_of_stored_jobs(serve: Serve, rig_on: RigOn) -> None:
     rig = rig_on(serve())
-    doomed = rig.enqueue_many("fails", [()] * 1000, max_attempts=1)
+    failing = rig.enqueue_many("fails", [()] * 1000, max_attempts=1)
     rig.run_burst(n=2)
-    assert rig.stats().counts["dead"] in (0, len(doomed))
+    assert rig.stats().counts["dead"] in (0, len(failing))
     for _ in range(2):
         rig.start(n=2)
 
@@ -232,7 +226,7 @@ def test_idle_costs_do_not_grow_with_what_is_stored(serve: Serve, rig_on: RigOn)
         jobs = [NewJob(new_id(), pack_row("work"), delay_ms=86_400_000) for _ in range(400)]
         rig.store.enqueue("default", jobs)
     assert len(rig.store.jobs("default", State.DELAYED, limit=1).jobs) == 1
-    # What the enqueues themselves set off is over by the second look.
+    # Work caused by the enqueues has ended by the second measurement.
     many = min(cost(), cost())
     assert few < 60
     assert many < few * 1.3 + 10, (few, many)

@@ -1,4 +1,4 @@
-"""Workers that run many jobs at once: places, time limits, orders, deaths and stops, in the loop and on threads."""
+"""Workers that run many jobs at once, in the event loop and on threads."""
 
 from __future__ import annotations
 
@@ -84,7 +84,7 @@ async def dies():
 
 
 def most_at_once(rig: Rig) -> int:
-    """How many handlers were under way together, by their own account."""
+    """Return the largest number of handlers that ran at the same time."""
     steps = sorted([(s.at_ns, 1) for s in rig.ledger.starts()] + [(e.at_ns, -1) for e in rig.ledger.ends()])
     now = most = 0
     for _, step in steps:
@@ -93,8 +93,7 @@ def most_at_once(rig: Rig) -> int:
     return most
 
 
-def test_one_worker_runs_as_many_at_once_as_it_has_places(rig: Rig) -> None:
-    """Never more than the places, in the loop and on threads alike; each job once."""
+def test_worker_fills_but_never_exceeds_its_concurrency(rig: Rig) -> None:
     rig.app(APP)
     for name in ("waits", "on_thread") * 4:
         rig.enqueue_many(name, [()] * 15)
@@ -108,8 +107,7 @@ def test_one_worker_runs_as_many_at_once_as_it_has_places(rig: Rig) -> None:
 
 
 @on_spool
-def test_short_jobs_pass_long_ones(rig: Rig) -> None:
-    """A free place is filled at once, whatever the others do."""
+def test_short_jobs_use_a_free_slot_while_long_jobs_run(rig: Rig) -> None:
     rig.app(APP + NO_POLLING)
     long = rig.enqueue_many("sleeps", [(600,)] * 3)
     pool = rig.start("-c", "4", "--shutdown-timeout", "0.2s", *NO_POLLING_FLAGS)
@@ -125,8 +123,7 @@ def test_short_jobs_pass_long_ones(rig: Rig) -> None:
 
 
 @on_spool
-def test_time_limit_cancels_a_coroutine_and_spares_the_others(rig: Rig) -> None:
-    """The attempt timed out; what ran beside it ended well, in the same process."""
+def test_timeout_cancels_only_its_own_coroutine(rig: Rig) -> None:
     rig.app(APP)
     late = rig.enqueue("overruns")
     others = rig.enqueue_many("waits", [()] * 5)
@@ -142,15 +139,14 @@ def test_time_limit_cancels_a_coroutine_and_spares_the_others(rig: Rig) -> None:
 
 
 @on_spool
-def test_who_does_not_listen_takes_the_worker_down_and_is_charged_alone(rig: Rig) -> None:
-    """A coroutine that swallows its cancellation, and a thread: killed after the grace. The others lose no attempt."""
+def test_job_that_ignores_its_timeout_kills_the_worker_and_is_charged_alone(rig: Rig) -> None:
     rig.app(APP)
     rig.start("-c", "10", "--grace", "0.3s")
     other = rig.enqueue("on_thread")
     rig.until_started(other)
     for starts, (name, args) in enumerate((("overruns", (True,)), ("stuck", ())), 2):
         job = rig.enqueue(name, *args)
-        rig.until(lambda job=job: rig.job(job).state is State.DEAD, "the one is charged")
+        rig.until(lambda job=job: rig.job(job).state is State.DEAD, "the job is dead")
         assert rig.job(job).reason == "timed_out"
         rig.until_started(other, starts)
         assert [entry.attempt for entry in rig.ledger.starts(other)] == [1] * starts
@@ -158,8 +154,7 @@ def test_who_does_not_listen_takes_the_worker_down_and_is_charged_alone(rig: Rig
 
 
 @on_redis
-def test_nobody_is_charged_for_a_death_with_several_under_way(rig: Rig) -> None:
-    """They are lost, delayed, and spend no attempt; a job that dies alone is charged."""
+def test_crash_is_charged_only_if_a_single_job_was_running(rig: Rig) -> None:
     rig.app(APP)
     both = [rig.enqueue("dies"), rig.enqueue("sleeps", 600)]
     pool = rig.start("-c", "2", "--shutdown-timeout", "0s")
@@ -173,7 +168,7 @@ def test_nobody_is_charged_for_a_death_with_several_under_way(rig: Rig) -> None:
     rig.release("go")
     alone = rig.enqueue("dies")
     pool = rig.start("-c", "2")
-    rig.until(lambda: rig.job(alone).crashes == 1, "it is charged")
+    rig.until(lambda: rig.job(alone).crashes == 1, "the crash is counted")
     pool.stop(signal.SIGQUIT)
 
 
@@ -236,8 +231,7 @@ def test_blocking_call_is_named_in_the_log(rig: Rig, handler: str) -> None:
 
 
 @on_spool
-def test_exit_in_a_coroutine_is_a_failed_attempt(rig: Rig) -> None:
-    """In the handler, and in a task that it has made; the worker goes on."""
+def test_system_exit_in_a_coroutine_fails_the_attempt_and_not_the_worker(rig: Rig) -> None:
     rig.app(APP)
     job = rig.enqueue("exits")
     rig.enqueue("lets_a_task_exit")
@@ -249,8 +243,7 @@ def test_exit_in_a_coroutine_is_a_failed_attempt(rig: Rig) -> None:
 
 
 @on_spool
-def test_cancel_ends_a_coroutine(rig: Rig) -> None:
-    """Its task is cancelled, the job leaves no row; on a thread it ends when it ends."""
+def test_cancel_interrupts_a_coroutine_but_not_a_thread(rig: Rig) -> None:
     rig.app(APP)
     job, thread = rig.enqueue("sleeps", 600), rig.enqueue("on_thread")
     rig.start("-c", "5")
@@ -263,8 +256,8 @@ def test_cancel_ends_a_coroutine(rig: Rig) -> None:
 
 
 @on_spool
-def test_order_for_a_worker_that_is_gone_meets_no_job_of_the_next(rig: Rig) -> None:
-    """Which has its place on the board, and numbers its runs as that one did."""
+def test_interrupt_for_a_dead_worker_does_not_reach_its_replacement(rig: Rig) -> None:
+    """The replacement uses the same scoreboard slot and the same run numbers."""
     rig.app(APP)
     pool = rig.start("-c", "2", "--shutdown-timeout", "0s")
 
@@ -276,18 +269,17 @@ def test_order_for_a_worker_that_is_gone_meets_no_job_of_the_next(rig: Rig) -> N
     cancel(rig.enqueue("sleeps", 600), 1)
     [worker] = pool.workers()
     os.kill(worker, signal.SIGKILL)
-    rig.until(lambda: pool.workers() not in ([], [worker]), "another has come")
+    rig.until(lambda: pool.workers() not in ([], [worker]), "the worker is replaced")
     job = rig.enqueue("sleeps", 600)
     rig.until_started(job)
-    # The worker looks for orders when a signal comes.
+    # The worker checks for interrupt requests when it receives a signal.
     cancel(rig.enqueue("sleeps", 600), 2)
     assert (rig.job(job).state, rig.job(job).errors) == (State.ACTIVE, ())
     assert rig.stats().counts["active"] == 1
     assert pool.stop() == 0
 
 
-def test_worker_that_was_sealed_goes_on_under_a_new_id(rig: Rig) -> None:
-    """What it ran then is refused; what it claims from now on counts."""
+def test_sealed_worker_is_fenced_and_continues_under_a_new_id(rig: Rig) -> None:
     rig.app(APP)
     old = rig.enqueue("waits")
     pool = rig.start("-c", "5")
@@ -303,15 +295,14 @@ def test_worker_that_was_sealed_goes_on_under_a_new_id(rig: Rig) -> None:
 
 
 @on_redis
-def test_idle_worker_that_was_stopped_goes_on_as_it_was(rig: Rig) -> None:
-    """No claim of it can stand at the store: what it may just have asked for is its own when it goes on."""
+def test_idle_worker_keeps_its_id_after_sigstop_and_sigcont(rig: Rig) -> None:
     rig.app(APP)
     pool = rig.start("-c", "4", "--threads")
     before = set(rig.store.leases("default").ends)
     [worker] = pool.workers()
     freeze(worker)
     pool.send(signal.SIGUSR1)
-    rig.until(lambda: pool.lines("scoreboard"), "the master has looked")
+    rig.until(lambda: pool.lines("scoreboard"), "the master has logged its scoreboard")
     os.kill(worker, signal.SIGCONT)
     job = rig.enqueue("sleeps", 0)
     rig.until_counts(done=1)
@@ -320,8 +311,7 @@ def test_idle_worker_that_was_stopped_goes_on_as_it_was(rig: Rig) -> None:
 
 
 @on_spool
-def test_killed_master_leaves_what_had_started_on_the_board(rig: Rig) -> None:
-    """The next start reaps at once: what ran is lost, and nothing else."""
+def test_restart_after_a_killed_master_counts_only_started_jobs_as_lost(rig: Rig) -> None:
     rig.app(APP)
     jobs = rig.enqueue_many("sleeps", [(600,)] * 4)
     args = ("-c", "3", "--pid-file", str(rig.folder / "pid"), "--lease", "1h")
@@ -338,8 +328,7 @@ def test_killed_master_leaves_what_had_started_on_the_board(rig: Rig) -> None:
 
 
 @on_spool
-def test_reload_lets_running_jobs_end(rig: Rig) -> None:
-    """The old worker finishes what it runs beside the new one; no attempt is spent on it."""
+def test_reload_lets_running_jobs_finish(rig: Rig) -> None:
     rig.app(APP)
     jobs = rig.enqueue_many("waits", [()] * 3)
     pool = rig.start("-c", "5")
@@ -352,11 +341,10 @@ def test_reload_lets_running_jobs_end(rig: Rig) -> None:
     assert len({entry.pid for entry in rig.ledger.ends()}) == 1
     assert {entry.attempt for entry in rig.ledger.ends()} == {1}
     after = rig.enqueue("sleeps")
-    rig.until(lambda: rig.ledger.ends(after), "the new one works")
+    rig.until(lambda: rig.ledger.ends(after), "the new worker runs a job")
 
 
-def test_outage_stops_no_coroutine(redis_rig: Rig, servers) -> None:
-    """While the store hangs, what runs goes on; it is settled when the store is back."""
+def test_coroutines_keep_running_during_an_outage(redis_rig: Rig, servers) -> None:
     rig = redis_rig
     rig.app(APP)
     job = rig.enqueue("waits")
@@ -373,8 +361,7 @@ def test_outage_stops_no_coroutine(redis_rig: Rig, servers) -> None:
 
 
 @on_spool
-def test_plain_function_beside_others_must_say_so(rig: Rig) -> None:
-    """The start is refused with what can be done; --threads is one of it."""
+def test_sync_handler_in_a_concurrent_pool_requires_threads(rig: Rig) -> None:
     rig.app("@app.job\ndef plain():\n    note('S')\n")
     command = [sys.executable, "-m", "batchq", "start", "-c", "4", "app:app"]
     done = subprocess.run(command, cwd=rig.folder, env=rig.env(), capture_output=True, text=True, timeout=30)
@@ -410,8 +397,7 @@ async def runs():
 
 
 @on_spool
-def test_coroutine_hooks_run_in_the_loop_of_the_handlers(rig: Rig) -> None:
-    """In workers of one job and of many; each job sees itself as the current one."""
+def test_async_hooks_run_in_the_same_loop_as_the_handlers(rig: Rig) -> None:
     rig.app(HOOKS)
     for args in ((), ("-c", "5")):
         jobs = rig.enqueue_many("runs", [()] * 3)
@@ -422,7 +408,7 @@ def test_coroutine_hooks_run_in_the_loop_of_the_handlers(rig: Rig) -> None:
     assert len(rig.ledger.ends()) == 6
 
 
-def test_hint_that_comes_during_a_look_is_not_lost(rig: Rig) -> None:
+def test_notification_during_a_claim_is_not_lost(rig: Rig) -> None:
     """Each job is enqueued while the worker acknowledges the previous one."""
     rig.app(APP + NO_POLLING)
     rig.start("-c", "5", *NO_POLLING_FLAGS)

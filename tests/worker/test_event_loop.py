@@ -1,4 +1,4 @@
-"""The concurrent worker's event loop: which one it is, and what an application may do to it."""
+"""The concurrent worker's choice of event loop, and an application's changes to it."""
 
 import pytest
 

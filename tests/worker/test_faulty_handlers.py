@@ -1,4 +1,4 @@
-"""Faulty handlers: crashes, unusual exceptions, results that cannot be stored, and changes to the process."""
+"""Handlers that crash, raise unusual exceptions, or return results that cannot be stored."""
 
 from __future__ import annotations
 
@@ -19,33 +19,7 @@ from tests.support.pools import on_redis, on_spool
 from tests.support.rig import DEADLINE_S, Rig, is_running
 from tests.support.servers import flavours
 from tests.support.snippets import time_limits_after
-
-HEAD = """
-import ctypes, resource
-
-resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
-# One at a time: what stood finished behind a crash would run again.
-TERMS = dict(max_attempts=2, backoff=fixed(0.05), batch_claim=False)
-KINDS = {}
-
-
-def kind(function):
-    KINDS[function.__name__] = function
-    return function
-
-
-@app.job(result=True, **TERMS)
-def bad(name):
-    note("S")
-    return KINDS[name]()
-
-
-@app.job
-def work(n=0):
-    note("S")
-    note("E")
-
-"""
+from tests.worker.faulty_app import HEAD
 
 CRASHES = """
 @kind
@@ -92,7 +66,7 @@ def recurses_natively():
     return repr(deep)
 """
 
-CRASH_WORDS = {
+CRASH_MESSAGES = {
     "reads_null": "SIGSEGV",
     "aborts": "SIGABRT",
     "exits_0": "exit code 0",
@@ -106,7 +80,7 @@ CRASH_WORDS = {
 
 
 def run_bad(rig: Rig, app: str, names: list[str], good: int = 60) -> dict[str, Job]:
-    """Runs each twice, between good jobs: all good ones are done, the bad are dead. Answers the dead by name."""
+    """Run the faulty jobs among good ones, check that each dies after two attempts, and return them by name."""
     rig.app(HEAD + app)
     jobs = {name: rig.enqueue("bad", name) for name in names}
     fine = rig.enqueue_many("work", [(n,) for n in range(good)])
@@ -119,22 +93,21 @@ def run_bad(rig: Rig, app: str, names: list[str], good: int = 60) -> dict[str, J
     for name, job in jobs.items():
         assert [entry.attempt for entry in rig.ledger.starts(job)] == [1, 2], name
         dead[name] = rig.job(job)
-    rig.until(lambda: len(pool.workers()) == 2, "both places are taken again")
+    rig.until(lambda: len(pool.workers()) == 2, "both workers are running again")
     assert pool.process.poll() is None
     assert pool.stop() == 0
     return dead
 
 
 @on_spool
-def test_every_crash_is_a_failed_attempt_that_names_its_death(rig: Rig) -> None:
-    """Signals, exits (also with 0), memory, the native stack: two attempts, then dead; good jobs run beside them."""
-    for name, dead in run_bad(rig, CRASHES, list(CRASH_WORDS)).items():
+def test_crash_is_a_failed_attempt_that_names_its_cause(rig: Rig) -> None:
+    for name, dead in run_bad(rig, CRASHES, list(CRASH_MESSAGES)).items():
         error = dead.errors[0]["error"]
-        assert CRASH_WORDS[name] in error, (name, error)
+        assert CRASH_MESSAGES[name] in error, (name, error)
         assert error.strip(), name
 
 
-BASES = """
+BASE_EXCEPTIONS = """
 import asyncio, io
 
 class Own(BaseException):
@@ -189,9 +162,8 @@ def exits_in_a_thread():
 
 
 @on_spool
-def test_exceptions_beyond_exception_are_failed_attempts(rig: Rig) -> None:
-    """Requests to exit, interrupts and what derives from BaseException end the attempt and not the worker."""
-    names = re.findall(r"@kind\ndef (\w+)", BASES)
+def test_base_exceptions_fail_the_attempt_and_not_the_worker(rig: Rig) -> None:
+    names = re.findall(r"@kind\ndef (\w+)", BASE_EXCEPTIONS)
     kinds = {
         "system_exit_0": "SystemExit",
         "system_exit_text": "SystemExit",
@@ -204,11 +176,11 @@ def test_exceptions_beyond_exception_are_failed_attempts(rig: Rig) -> None:
         "quits": "SystemExit",
         "exits_in_a_thread": "RuntimeError",
     }
-    for name, dead in run_bad(rig, BASES, names).items():
+    for name, dead in run_bad(rig, BASE_EXCEPTIONS, names).items():
         assert (dead.reason, dead.errors[0]["kind"]) == ("max_attempts", kinds[name]), name
 
 
-ODD = """
+UNUSUAL_EXCEPTIONS = """
 import socket
 
 class Three(Exception):
@@ -288,10 +260,9 @@ def notes_that_are_none():
 
 
 @on_spool
-def test_exceptions_that_can_hardly_be_told_are_recorded_all_the_same(rig: Rig) -> None:
-    """Whatever stands in it or breaks when it is looked at: type and some text are kept, bounded."""
-    names = re.findall(r"@kind\ndef (\w+)", ODD)
-    for name, dead in run_bad(rig, ODD, names).items():
+def test_unusual_exceptions_are_recorded_with_a_type_and_bounded_text(rig: Rig) -> None:
+    names = re.findall(r"@kind\ndef (\w+)", UNUSUAL_EXCEPTIONS)
+    for name, dead in run_bad(rig, UNUSUAL_EXCEPTIONS, names).items():
         error = dead.errors[0]
         assert dead.reason == "max_attempts", name
         assert error["kind"] in ("Three", "ValueError", "NoText", "NoRepr", "NoReduce", "ExceptionGroup", "Local"), name
@@ -312,17 +283,16 @@ TEXTS = [
     "\\x07bell\\x08",
 ]
 
-@app.job(**TERMS)
-def says(n):
+@app.job(**OPTIONS)
+def raises_text(n):
     note("S")
     raise ValueError(TEXTS[n])
 """
 
 
-def test_no_text_of_an_error_keeps_it_from_being_stored_or_breaks_a_line(rig: Rig) -> None:
-    """NUL, megabytes, surrogates, escapes, line ends: two attempts, dead, one printable line a job."""
+def test_any_error_text_is_stored_and_listed_on_one_printable_line(rig: Rig) -> None:
     rig.app(HEAD + TEXTS)
-    jobs = [rig.enqueue("says", n) for n in range(9)]
+    jobs = [rig.enqueue("raises_text", n) for n in range(9)]
     rig.run_burst(n=2)
     for job in jobs:
         assert [entry.attempt for entry in rig.ledger.starts(job)] == [1, 2]
@@ -330,7 +300,7 @@ def test_no_text_of_an_error_keeps_it_from_being_stored_or_breaks_a_line(rig: Ri
         assert (dead.state, dead.errors[0]["kind"]) == (State.DEAD, "ValueError")
         assert 0 < len(dead.errors[0]["error"].encode("utf-8", "surrogatepass")) <= 8192
     shown = call(rig, "jobs", "--state", "dead").ended(0).out
-    assert len([line for line in shown.splitlines() if "says" in line]) == 9
+    assert len([line for line in shown.splitlines() if "raises_text" in line]) == 9
     assert not re.search(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u202a-\u202e]", shown)
     assert len(call(rig, "jobs", "--state", "dead", "--json").lines) == 9
 
@@ -362,7 +332,7 @@ VALUES = {
     "long": lambda: 2**64,
 }
 
-@app.job(result=True, **TERMS)
+@app.job(result=True, **OPTIONS)
 def returns(name):
     note("S")
     return VALUES[name]()
@@ -371,7 +341,7 @@ def returns(name):
 def nothing():
     return None
 
-@app.job(**TERMS)
+@app.job(**OPTIONS)
 def not_kept(name):
     note("S")
     return VALUES[name]()
@@ -379,8 +349,7 @@ def not_kept(name):
 
 
 @on_spool
-def test_a_result_that_cannot_be_stored_is_dead_without_a_retry(rig: Rig) -> None:
-    """Never active for ever, never changed on the way; where the result is not kept, nobody looks at it."""
+def test_result_that_cannot_be_stored_kills_the_job_without_a_retry(rig: Rig) -> None:
     rig.app(HEAD + RESULTS)
     names = re.findall(r'"([\w ]+)": ?(?:lambda|object|circle|Lazy)', RESULTS)
     assert len(names) == 14
@@ -403,243 +372,8 @@ def test_a_result_that_cannot_be_stored_is_dead_without_a_retry(rig: Rig) -> Non
     assert pool.log().count("worker_died") == 0
 
 
-MANNERS = """
-import gc, locale, random, socket
-
-def _keep(*args):
-    _keep.things = [*getattr(_keep, "things", []), *args]
-
-@kind
-def ignores_signals():
-    for number in (signal.SIGTERM, signal.SIGALRM, signal.SIGCHLD, signal.SIGUSR1, signal.SIGINT):
-        signal.signal(number, signal.SIG_IGN)
-
-@kind
-def masks_all_signals():
-    signal.pthread_sigmask(signal.SIG_BLOCK, signal.valid_signals())
-
-@kind
-def sets_a_timer():
-    signal.signal(signal.SIGALRM, lambda *_: None)
-    signal.setitimer(signal.ITIMER_REAL, 0.02, 0.02)
-
-@kind
-def makes_a_session():
-    try:
-        os.setsid()
-    except PermissionError:
-        pass
-
-@kind
-def stands_in_no_folder():
-    import tempfile
-    folder = tempfile.mkdtemp()
-    os.chdir(folder)
-    os.rmdir(folder)
-
-@kind
-def umask():
-    os.umask(0o777)
-
-@kind
-def clears_the_environment():
-    os.environ.clear()
-
-@kind
-def socket_timeout():
-    socket.setdefaulttimeout(0.001)
-
-@kind
-def seeds():
-    random.seed(1)
-
-@kind
-def little_recursion():
-    sys.setrecursionlimit(60)
-
-@kind
-def no_gc():
-    gc.disable()
-
-@kind
-def leaves_threads():
-    for _ in range(5):
-        threading.Thread(target=time.sleep, args=(600,)).start()
-
-@kind
-def leaves_a_pool():
-    import multiprocessing
-    _keep(multiprocessing.get_context("fork").Pool(2))
-
-@kind
-def sets_a_wakeup_fd():
-    signal.set_wakeup_fd(-1)
-
-@kind
-def sets_a_trace():
-    sys.settrace(lambda *_: None)
-
-@app.job(result=True)
-def misbehaves(name):
-    note("S")
-    KINDS[name]()
-    note("E")
-
-@app.job(timeout=0.4, max_attempts=1)
-def too_long():
-    note("S")
-    time.sleep(3600)
-"""
-
-
-#: What is done to the interpreter alone comes together; to signals, processes and files each by itself.
-TOGETHER = ("clears_the_environment", "socket_timeout", "seeds", "little_recursion", "no_gc", "sets_a_trace")
-MANNER_GROUPS = [(name,) for name in re.findall(r"@kind\ndef (\w+)", MANNERS) if name not in TOGETHER] + [TOGETHER]
-
-
-@pytest.mark.parametrize(
-    ("rig", "manners"),
-    [*(("spool", group) for group in MANNER_GROUPS), (flavours()[0], TOGETHER)],
-    indirect=["rig"],
-    ids=lambda value: value if isinstance(value, str) else value[0],
-)
-def test_what_a_handler_does_to_its_process_hurts_no_other_job(rig: Rig, manners: tuple[str, ...]) -> None:
-    """Signals, masks, folders, limits, threads left behind: the next jobs run, limits and stops reach them."""
-    rig.app(HEAD + MANNERS)
-    for manner in manners:
-        rig.enqueue("misbehaves", manner)
-    rig.enqueue_many("work", [(n,) for n in range(20)])
-    pool = rig.start("--grace", "200ms", "--shutdown-timeout", "300ms", n=1, ready=False)
-    rig.until_counts(done=20 + len(manners))
-    late = rig.enqueue("too_long")
-    rig.until_counts(dead=1)
-    assert rig.job(late).reason == "timed_out"
-    rig.enqueue("misbehaves", manners[0])
-    rig.until_counts(done=21 + len(manners))
-    assert pool.stop() == 0
-
-
-CLIENT = """
-import redis
-
-client = redis.Redis.from_url(os.environ["BATCHQ_URL"])
-pipe = client.pipeline()
-client.set("mine", 0)
-
-@app.job
-def counts(n):
-    note("S")
-    client.incr("mine")
-    pipe.set(f"own-{n}", n).get(f"own-{n}")
-    assert pipe.execute() == [True, str(n).encode()]
-    note("E")
-"""
-
-
-def test_a_client_that_the_app_opened_before_the_fork_mixes_no_answers(redis_rig: Rig) -> None:
-    """Four workers, recycled all the while, use the module's own client; the pool's connections are its own."""
-    rig = redis_rig
-    rig.app(HEAD + CLIENT)
-    ids = rig.enqueue_many("counts", [(n,) for n in range(400)])
-    pool = rig.start("--max-jobs", "60", n=4, ready=False)
-    rig.until_counts(done=len(ids), dead=0, retried=0)
-    client = server_of(rig)
-    assert int(client.get("mine")) == len(ids)
-    assert not pool.lines("worker_died")
-    assert not pool.lines("worker_failed")
-    assert pool.stop() == 0
-
-
-GRANDCHILD = """
-@app.job
-def starts_one():
-    note("S")
-    child = subprocess.Popen(["setsid", "sleep", "300"], close_fds=False, stdin=subprocess.DEVNULL)
-    open("pid", "w").write(str(child.pid))
-    os.rename("pid", "grandchild.pid")
-    note("E")
-"""
-
-
-def test_a_grandchild_in_a_session_of_its_own_holds_nothing_of_ours(rig: Rig) -> None:
-    """It inherits every descriptor that may be inherited: no socket, lock or pipe of the pool is among them."""
-    rig.app(HEAD + GRANDCHILD)
-    pid_file = str(rig.folder / "pool.pid")
-    pool = rig.start("--pid-file", pid_file, n=2)
-    rig.enqueue("starts_one")
-    rig.until_counts(done=1)
-    grandchild = int((rig.folder / "grandchild.pid").read_text())
-    try:
-        rig.until(lambda: psutil.Process(grandchild).name() == "sleep", "it is what it became")
-        # Until then it opens and closes libraries and locales.
-        rig.until(lambda: psutil.Process(grandchild).status() == psutil.STATUS_SLEEPING, "it sleeps")
-        held = [os.readlink(f"/proc/{grandchild}/fd/{fd}") for fd in os.listdir(f"/proc/{grandchild}/fd")]
-        mine = [
-            name for name in held if re.match(r"socket:|pipe:|anon_inode|.*(pool\.pid|\.lock|queue\.db|gate)", name)
-        ]
-        assert not mine, held
-        assert pool.stop() == 0
-        second = rig.start("--pid-file", pid_file, n=1)
-        rig.until_started(rig.enqueue("work"))
-        assert second.stop() == 0
-    finally:
-        if is_running(grandchild):
-            os.kill(grandchild, signal.SIGKILL)
-
-
-PRINTS = """
-@app.job
-def prints():
-    note("S")
-    for _ in range(200):
-        print("x" * 1000)
-        print("y" * 1000, file=sys.stderr)
-    sys.stdout.flush()
-    note("E")
-"""
-
-
-def filled(pipe: int) -> None:
-    """Writes as much into it as it holds."""
-    os.set_blocking(pipe, False)
-    with contextlib.suppress(BlockingIOError):
-        while True:
-            os.write(pipe, b"x" * 4096)
-    os.set_blocking(pipe, True)
-
-
-@on_spool
-@pytest.mark.parametrize("kind", ["reader leaves", "nobody reads", "all closed", "full disk"])
-def test_output_that_goes_nowhere_stops_no_job(rig: Rig, kind: str) -> None:
-    """stdout and stderr are a pipe that has ended or is full, closed descriptors, a full device: the jobs are done."""
-    rig.app(HEAD + PRINTS)
-    ids = [*rig.enqueue_many("prints", [()] * 10), *rig.enqueue_many("work", [()] * 60)]
-    read, write = os.pipe()
-    command = [sys.executable, "-m", "batchq", "start", "app:app", "-n", "2", "--log-level", "debug", "--burst"]
-    if kind == "all closed":
-        command = ["sh", "-c", 'exec "$@" <&- >&- 2>&-', "sh", *command]
-    if kind == "nobody reads":
-        filled(write)
-    with open("/dev/full" if kind == "full disk" else os.devnull, "wb") as file:
-        target = write if kind in ("reader leaves", "nobody reads") else file
-        pool = subprocess.Popen(command, cwd=rig.folder, env=rig.env(), stdout=target, stderr=target)
-    try:
-        os.close(write)
-        if kind == "reader leaves":
-            os.read(read, 10)
-            os.close(read)
-        rig.until_counts(done=len(ids), active=0)
-        assert pool.wait() == 0
-    finally:
-        pool.kill()
-        pool.wait()
-    assert (rig.stats().totals["crashed"], rig.stats().totals["retried"]) == (0, 0)
-    assert len(rig.ledger.starts()) == len(ids)
-
-
 @on_redis
-def test_ends_are_told_apart(rig: Rig) -> None:
-    """Timed out, cancelled by a person, its worker killed, and a stop that cut it off: four reasons, four counters."""
+def test_timeout_cancellation_crash_and_shutdown_are_reported_differently(rig: Rig) -> None:
     rig.app(
         HEAD
         + time_limits_after("S")

@@ -1,4 +1,4 @@
-"""What a worker's waiting and claiming cost, and that one queue's failure does not reach the others."""
+"""The cost of a worker's waiting and claiming, and the isolation of a failed queue."""
 
 import select
 import threading

@@ -1,4 +1,4 @@
-"""What handlers do to themselves and to their worker, and how they steer their own job."""
+"""Handlers that fail, start child processes, or control their own job."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ import ctypes, resource
 resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
 
 
-class Unspeakable(Exception):
+class Unprintable(Exception):
     def __str__(self):
         raise RuntimeError("no text")
 
@@ -36,8 +36,8 @@ def interrupts():
 
 
 @app.job(max_attempts=1)
-def unspeakable():
-    raise Unspeakable
+def unprintable():
+    raise Unprintable
 
 
 @app.job(max_attempts=1)
@@ -82,11 +82,11 @@ def short():
     note("E")
 """
 
-#: Handler -> reason of its death, kind of the error, and what its text holds.
-ENDS = {
+#: Handler -> the job's reason, the error's kind, and part of its text.
+EXPECTED_ERRORS = {
     "exits": ("max_attempts", "SystemExit", "3"),
     "interrupts": ("max_attempts", "KeyboardInterrupt", "KeyboardInterrupt"),
-    "unspeakable": ("max_attempts", "Unspeakable", "__str__ raises"),
+    "unprintable": ("max_attempts", "Unprintable", "__str__ raises"),
     "recurses": ("max_attempts", "RecursionError", "maximum recursion depth"),
     "surrogate": ("max_attempts", "ValueError", "udcff"),
     "unpackable": ("bad_result", "TypeError", "result"),
@@ -97,22 +97,21 @@ ENDS = {
 
 
 @on_spool
-def test_bad_ends_are_failed_attempts_or_charged_crashes(rig: Rig) -> None:
-    """Whatever a handler raises or does to its process, its attempt says so, and the pool works on."""
+def test_exceptions_and_crashes_are_recorded_and_the_pool_continues(rig: Rig) -> None:
     rig.app(BAD)
-    jobs = {name: rig.enqueue(name) for name in ENDS}
+    jobs = {name: rig.enqueue(name) for name in EXPECTED_ERRORS}
     good = rig.enqueue_many("short", [()] * 40)
     rig.run_burst(n=2)
-    for name, (reason, kind, text) in ENDS.items():
+    for name, (reason, kind, text) in EXPECTED_ERRORS.items():
         dead = rig.job(jobs[name])
         assert (name, dead.state, dead.reason, dead.attempt) == (name, State.DEAD, reason, 1)
         assert (name, dead.errors[0]["kind"]) == (name, kind)
         assert text in dead.errors[0]["error"]
         assert len(dead.errors[0]["error"]) <= 8192
-        # The history tells how long it ran, also where its worker died of it.
+        # The error records the duration, even if the worker crashed.
         assert 0 <= dead.errors[0]["at_ms"] - dead.errors[0]["started_ms"] < 60_000
     stats = rig.stats()
-    assert (stats.totals["crashed"], stats.totals["dead"]) == (3, len(ENDS))
+    assert (stats.totals["crashed"], stats.totals["dead"]) == (3, len(EXPECTED_ERRORS))
     assert stats.totals["completed"] == len(good)
     assert len({entry.job for entry in rig.ledger.ends()}) == len(good)
 
@@ -144,7 +143,7 @@ def uses_programs():
     return [
         subprocess.run(["sh", "-c", "echo out"], capture_output=True, text=True).stdout,
         subprocess.run(["sh", "-c", "exit 4"]).returncode,
-        # A program that is interrupted ends by it, as it would under a shell.
+        # A signal ends the program, as it would under a shell.
         subprocess.run(["sh", "-c", "kill -INT $$; echo survived"], capture_output=True).returncode,
         subprocess.run(["sh", "-c", "kill -HUP $$; echo survived"], capture_output=True).returncode,
     ]
@@ -158,7 +157,7 @@ def maps():
 
 
 @app.job(max_attempts=1)
-def comes_back_twice():
+def returns_twice():
     note("S")
     os.fork()
     note("E")
@@ -172,8 +171,7 @@ def short():
 
 
 @on_spool
-def test_what_a_handler_left_running_goes_with_its_worker(rig: Rig) -> None:
-    """A forked child and a started program outlive their job, but not the worker: killed, or stopped in order."""
+def test_child_processes_of_a_handler_end_with_the_worker(rig: Rig) -> None:
     rig.app(SPAWNS)
     pool = rig.start(n=1)
     [first] = pool.workers()
@@ -193,8 +191,7 @@ def test_what_a_handler_left_running_goes_with_its_worker(rig: Rig) -> None:
 
 
 @on_spool
-def test_handlers_use_programs_and_forks_as_any_program_does(rig: Rig) -> None:
-    """subprocess and multiprocessing work inside a handler; the pool's signal settings are not inherited."""
+def test_handlers_can_use_subprocess_and_multiprocessing(rig: Rig) -> None:
     rig.app(SPAWNS)
     pool = rig.start(n=2)
     with App(rig.url, prefix=rig.prefix, spool=rig.settings.spool) as app:
@@ -233,12 +230,11 @@ def test_child_of_a_handler_can_be_terminated_right_after_the_fork(rig: Rig, con
 
 
 @on_spool
-def test_handler_that_comes_back_in_two_processes_is_settled_by_one(rig: Rig) -> None:
-    """A handler that forks and returns twice: the copy is no worker. It settles nothing and claims nothing."""
+def test_forked_copy_of_a_handler_neither_acknowledges_nor_claims(rig: Rig) -> None:
     rig.app(SPAWNS)
     pool = rig.start(n=1)
     [worker] = pool.workers()
-    job = rig.enqueue("comes_back_twice")
+    job = rig.enqueue("returns_twice")
     rig.until(lambda: len(rig.ledger.ends(job)) == 2, "both have come back")
     rig.until_counts(done=1, active=0)
     jobs = rig.enqueue_many("short", [()] * 100)
@@ -250,7 +246,7 @@ def test_handler_that_comes_back_in_two_processes_is_settled_by_one(rig: Rig) ->
     assert not pool.lines("unknown_claims")
 
 
-STEER = """
+JOB_CONTROL = """
 @app.job(result=True)
 def add(one, two=0):
     return {"sum": one + two, "token": current_job().token, "attempt": current_job().attempt, "id": current_job().id}
@@ -264,7 +260,7 @@ async def add_async(one, two):
 
 
 @app.job(result=True, max_attempts=3, backoff=fixed(3600))
-def asks_for_time():
+def retries_later():
     note("S")
     if current_job().attempt == 1:
         raise Retry("later, please", after=0.3)
@@ -288,9 +284,8 @@ def gives_up():
 """
 
 
-def test_results_and_steering_end_to_end(rig: Rig) -> None:
-    """Results come back; Retry(after=), Snooze and Dead do what they say; tokens count claims, attempts count tries."""
-    rig.app(STEER)
+def test_results_retry_snooze_and_dead_work_in_a_real_pool(rig: Rig) -> None:
+    rig.app(JOB_CONTROL)
     pool = rig.start(n=2)
     with App(rig.url, prefix=rig.prefix, spool=rig.settings.spool) as app:
         added = app.enqueue("add", [2], {"two": 3}, result=True)
@@ -298,7 +293,7 @@ def test_results_and_steering_end_to_end(rig: Rig) -> None:
         assert (result["sum"], result["attempt"], result["id"]) == (5, 1, added.id)
         assert result["token"] >= 1
         assert app.enqueue("add_async", [2, 5], result=True).result(timeout=DEADLINE_S) == 7
-        late, sleepy = app.enqueue("asks_for_time", result=True), app.enqueue("snoozes", result=True)
+        late, sleepy = app.enqueue("retries_later", result=True), app.enqueue("snoozes", result=True)
         lost = app.enqueue("gives_up")
         assert late.result(timeout=DEADLINE_S) == 2
         assert sleepy.result(timeout=DEADLINE_S) == 1

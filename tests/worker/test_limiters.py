@@ -1,4 +1,4 @@
-"""Limits, rates and circuits over two masters, counted by what the handlers themselves have noted."""
+"""Limits, rates and circuit breakers in real pools."""
 
 from __future__ import annotations
 
@@ -56,7 +56,7 @@ async def narrow():
 @app.job(key=lambda host: host, breaker=Breaker(failures=3, reset=0.4), backoff=fixed(0.1), max_attempts=5)
 async def posts(host):
     note("S")
-    if host == "dead" and not os.path.exists("mended"):
+    if host == "dead" and not os.path.exists("recovered"):
         raise OSError("no route")
     note("E")
 
@@ -75,10 +75,10 @@ async def no_key():
 
 #: A handler that blocks the event loop from before the worker's first admission call until 0.3 s after it.
 BLOCKS = """
-from batchq.worker.session import Session
+from batchq.worker.session import WorkerSession
 
-_admit, admitted = Session.admit, threading.Event()
-Session.admit = lambda *args, **keys: (_admit(*args, **keys), admitted.set())[0]
+_admit, admitted = WorkerSession.admit, threading.Event()
+WorkerSession.admit = lambda *args, **keys: (_admit(*args, **keys), admitted.set())[0]
 
 
 @app.job
@@ -96,8 +96,7 @@ def most_at_once(rig: Rig, jobs: set[str]) -> int:
     return max(itertools.accumulate(step for _, step in sorted(steps)))
 
 
-def test_never_more_at_once_than_the_limit_over_two_masters(rig: Rig) -> None:
-    """Limits per key, per handler and per queue are reached and never exceeded."""
+def test_key_handler_and_queue_limits_hold_across_two_masters(rig: Rig) -> None:
     rig.app(APP)
     hosts = {host: rig.enqueue_many("calls", [(host, 0.05)] * 24) for host in ("one", "two", "three")}
     whole = rig.enqueue_many("whole", [(0.02,)] * 20)
@@ -106,7 +105,7 @@ def test_never_more_at_once_than_the_limit_over_two_masters(rig: Rig) -> None:
     ]
     rig.store.pause("default")
     rig.store.pause("narrow")
-    # Fourteen may run at once: more than one of them has places for.
+    # Fourteen jobs may run at once, which is more than one pool has slots for.
     pools = [rig.start("-c", "8", "--threads") for _ in range(2)]
     rig.store.resume("default")
     rig.store.resume("narrow")
@@ -135,9 +134,8 @@ def test_two_masters_share_one_rate_limit(rig: Rig) -> None:
 
 
 @on_spool
-def test_who_comes_late_to_its_turn_at_a_rate_asks_again(rig: Rig) -> None:
-    """Something has blocked the loop between the admission and the handler: run now, these would be too many in the
-    next window. But one in four goes all the same: no worker may be late for ever."""
+def test_job_that_starts_late_after_rate_admission_is_admitted_again(rig: Rig) -> None:
+    """Late starts could exceed the rate in the next window. One in four still runs, so that the worker progresses."""
     rig.app(APP + BLOCKS)
     rig.enqueue("blocks")
     jobs = rig.enqueue_many("in_turn", [()] * 6)
@@ -150,8 +148,7 @@ def test_who_comes_late_to_its_turn_at_a_rate_asks_again(rig: Rig) -> None:
 
 
 @on_spool
-def test_limits_hold_in_workers_of_one_job_too(rig: Rig) -> None:
-    """Four workers, a limit of two; and one that is counted in each worker."""
+def test_limits_hold_in_sync_workers_and_handler_concurrency_holds_per_worker(rig: Rig) -> None:
     rig.app(APP)
     plain = set(rig.enqueue_many("plain", [()] * 30))
     rig.start(n=4)
@@ -167,8 +164,7 @@ def test_limits_hold_in_workers_of_one_job_too(rig: Rig) -> None:
     assert all(most_at_once(rig, jobs) <= 2 for jobs in per_worker.values())
 
 
-def test_dead_host_burns_nothing_and_delays_nobody(rig: Rig) -> None:
-    """Only what opened the circuit has spent an attempt; the others run; when the host is back all are delivered."""
+def test_open_circuit_saves_attempts_and_does_not_delay_other_keys(rig: Rig) -> None:
     rig.app(APP)
     dead = rig.enqueue_many("posts", [("dead",)] * 40)
     alive = rig.enqueue_many("posts", [("alive",)] * 40)
@@ -180,15 +176,14 @@ def test_dead_host_burns_nothing_and_delays_nobody(rig: Rig) -> None:
     assert sum(job.attempt for job in map(rig.job, dead) if job.state is State.DELAYED) <= 3
     [host] = [gate for gate in rig.store.gates("default") if gate.name == "posts:dead"]
     assert host.phase in ("open", "probing")
-    (rig.folder / "mended").touch()
+    (rig.folder / "recovered").touch()
     rig.until_counts(done=80, dead=0)
     assert rig.store.gates("default") == []
     assert pool.stop() == 0
 
 
 @on_spool
-def test_key_that_can_not_be_told_is_a_failed_attempt(rig: Rig) -> None:
-    """With the function's own error; the job never ran."""
+def test_exception_in_a_key_function_is_a_failed_attempt(rig: Rig) -> None:
     rig.app(APP)
     job = rig.enqueue("no_key")
     rig.run_burst("-c", "5", "--threads")
@@ -197,8 +192,7 @@ def test_key_that_can_not_be_told_is_a_failed_attempt(rig: Rig) -> None:
 
 
 @on_spool
-def test_places_of_a_killed_worker_come_free(rig: Rig) -> None:
-    """Its jobs are reaped, and the others go on with all places."""
+def test_permits_of_a_stopped_worker_are_freed(rig: Rig) -> None:
     rig.app(APP)
     jobs = rig.enqueue_many("calls", [("one", 600)] * 3)
     pool = rig.start("-c", "5", "--threads", "--shutdown-timeout", "0s")

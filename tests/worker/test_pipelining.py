@@ -1,4 +1,4 @@
-"""In a rush a worker's next batch comes while it runs the last: whatever happens then, each job is accounted for."""
+"""Pipelining, in which a worker claims its next jobs while it runs the current ones."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from tests.support.snippets import ALWAYS_SHORT, FULL_PREFETCH, override
 JOBS = 4_000
 #: Workers pipeline their claims from the third prefetch on.
 PIPELINED = ALWAYS_SHORT + override("batchq.worker.prefetch", SUSTAINED=2)
-#: A run is a byte. The handler itself finds the moments at which its worker holds more than a batch, so that no test
-#: races the worker for one: `{then}` is done at the first `{times}` of them, and noted.
+#: Each run appends a byte. To avoid a race, the handler itself detects when its worker holds more than one prefetch.
+#: It runs `{then}` and writes a ledger entry the first `{times}` times.
 APP = """
 _runs = os.open("runs", os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 
@@ -34,30 +34,30 @@ def is_wanted():
     with open(os.environ["LEDGER"]) as ledger:
         return len(ledger.readlines()) < {times}
 """
-#: Reads away what has come on any connection of the process, and ends it.
-LOSE_ANSWERS = """
+#: Discards unread replies on the process's connections, and closes those connections.
+LOSE_REPLIES = """
 import contextlib, socket
 
 
-def lose_answers():
+def lose_replies():
     for descriptor in os.listdir("/dev/fd"):
         with contextlib.suppress(OSError), socket.socket(fileno=os.dup(int(descriptor))) as copy:
             if copy.family == socket.AF_INET and copy.recv(1 << 20, socket.MSG_DONTWAIT):
                 copy.shutdown(socket.SHUT_RDWR)
 """
-#: Freezes the process, and no signal tells it so: as a container that is paused.
+#: Freezes the process without a signal that it could notice, like a paused container.
 FREEZE = """
 def freeze():
     signal.signal(signal.SIGCONT, signal.SIG_IGN)
     os.kill(os.getpid(), signal.SIGSTOP)
 
 
-def before_the_answer(frame, event, arg):
+def before_the_reply(frame, event, arg):
     if frame.f_code.co_qualname == "Feeder._finish_pipelined":
         sys.setprofile(None)
         freeze()
 """
-#: From a job early in a whole batch on each takes 5 ms, until one comes that was given back.
+#: Starting early in a full prefetch, each job takes 5 ms until a released job is claimed again.
 SLOWER = f"""
 phase = "quick"
 
@@ -75,7 +75,7 @@ def work(n):
         note("S")
         time.sleep(0.005)
 """
-#: The batch passes 100 ms with its last job. That fails, and the script that would settle that can't.
+#: The last job takes the prefetch past 100 ms and fails, and the script that acknowledges it fails too.
 BREAKS = """
 import redis
 
@@ -102,19 +102,18 @@ def fill(rig: Rig, handler: str, jobs: int = JOBS) -> None:
         rig.enqueue_many(handler, [(n,) for n in range(first, min(jobs, first + 400))])
 
 
-def rush(rig: Rig, then: str, *args: str, times: int = 1, head: str = "") -> Pool:
-    """A pool of one worker, once that has come to the first such moment."""
+def start_pipelining(rig: Rig, then: str, *args: str, times: int = 1, head: str = "") -> Pool:
+    """Start one worker and wait until it holds more than one prefetch."""
     rig.app(PIPELINED + head + APP.format(most=MAX_PREFETCH, then=then, times=times))
     fill(rig, "nothing")
     pool = rig.start(*args, ready=False)
-    rig.until(rig.ledger.starts, "the next batch has come before the last has ended")
+    rig.until(rig.ledger.starts, "the worker is pipelining")
     return pool
 
 
-def test_stop_gives_back_what_came_ahead(redis_rig: Rig) -> None:
-    """All that ran is settled, and nothing else."""
+def test_shutdown_releases_pipelined_jobs(redis_rig: Rig) -> None:
     rig = redis_rig
-    pool = rush(
+    pool = start_pipelining(
         rig, "os.kill(os.getppid(), signal.SIGTERM); hold(); os.kill(os.getpid(), signal.SIGTERM)", head=FULL_PREFETCH
     )
     rig.until(lambda: pool.lines("stopping"), "the pool is stopping")
@@ -126,10 +125,9 @@ def test_stop_gives_back_what_came_ahead(redis_rig: Rig) -> None:
     assert runs(rig) == stats.totals["completed"]
 
 
-def test_pause_ends_a_rush_with_all_settled(redis_rig: Rig) -> None:
-    """What was claimed is done, nothing more; then it goes on."""
+def test_pause_stops_pipelining_and_acknowledges_every_claimed_job(redis_rig: Rig) -> None:
     rig = redis_rig
-    rush(rig, "app.store.pause('default')")
+    start_pipelining(rig, "app.store.pause('default')")
     rig.until(lambda: rig.stats().paused, "it is paused")
     stats = rig.until_counts(active=0)
     assert stats.counts["pending"] > 0
@@ -139,18 +137,16 @@ def test_pause_ends_a_rush_with_all_settled(redis_rig: Rig) -> None:
     assert runs(rig) == JOBS
 
 
-def test_nothing_stands_behind_a_long_job_in_a_rush(redis_rig: Rig) -> None:
-    """Neither the rest of its batch nor the one that came ahead."""
+def test_prefetched_and_pipelined_jobs_are_released_behind_a_long_job(redis_rig: Rig) -> None:
     rig = redis_rig
-    rush(rig, "time.sleep(600)")
+    start_pipelining(rig, "time.sleep(600)")
     assert rig.until_counts(active=1).totals["completed"] == runs(rig) - 1
 
 
-@pytest.mark.parametrize("freeze", ["freeze()", "sys.setprofile(before_the_answer)"], ids=["in a job", "between two"])
-def test_worker_that_was_frozen_begins_nothing_that_others_have_done(redis_rig: Rig, freeze: str) -> None:
-    """Only what had run before runs twice."""
+@pytest.mark.parametrize("freeze", ["freeze()", "sys.setprofile(before_the_reply)"], ids=["in a job", "between jobs"])
+def test_resumed_worker_does_not_start_jobs_that_others_completed(redis_rig: Rig, freeze: str) -> None:
     rig = redis_rig
-    pool = rush(rig, freeze, "--lease", "1s", head=FREEZE)
+    pool = start_pipelining(rig, freeze, "--lease", "1s", head=FREEZE)
     [frozen] = rig.ledger.starts()
     rig.until(lambda: is_stopped(frozen.pid), "it is stopped")
     pool.send(signal.SIGTTIN)
@@ -161,35 +157,33 @@ def test_worker_that_was_frozen_begins_nothing_that_others_have_done(redis_rig: 
     assert runs(rig) == before
 
 
-def test_killed_worker_loses_nothing(redis_rig: Rig) -> None:
-    """At most what had ended and was not settled yet runs again, and only the job that ran is charged."""
+def test_killed_worker_loses_no_job_and_only_the_running_job_is_charged(redis_rig: Rig) -> None:
     rig = redis_rig
-    rush(rig, "os.kill(os.getpid(), signal.SIGKILL)", times=2)
+    start_pipelining(rig, "os.kill(os.getpid(), signal.SIGKILL)", times=2)
     assert rig.until_counts(done=JOBS).totals["crashed"] == 2
     assert JOBS < runs(rig) <= JOBS + 2 * 2 * MAX_PREFETCH
 
 
-def test_call_is_made_again_where_scripts_were_flushed(redis_rig: Rig) -> None:
+def test_pipelined_call_is_repeated_after_script_flush(redis_rig: Rig) -> None:
     rig = redis_rig
-    rush(rig, f"redis.Redis.from_url({rig.url!r}).script_flush()", times=5, head="import redis\n")
+    start_pipelining(rig, f"redis.Redis.from_url({rig.url!r}).script_flush()", times=5, head="import redis\n")
     assert rig.until_counts(done=JOBS).totals["fenced"] == 0
     assert runs(rig) == JOBS
 
 
-def test_what_a_lost_answer_had_claimed_is_given_back(redis_rig: Rig) -> None:
-    """And nothing of the batch that ran meanwhile."""
+def test_jobs_claimed_by_a_lost_reply_are_released(redis_rig: Rig) -> None:
     rig = redis_rig
-    pool = rush(rig, "lose_answers()", times=3, head=FULL_PREFETCH + LOSE_ANSWERS)
+    pool = start_pipelining(rig, "lose_replies()", times=3, head=FULL_PREFETCH + LOSE_REPLIES)
     assert rig.until_counts(done=JOBS).totals["fenced"] == 0
     assert runs(rig) == JOBS
     assert pool.lines("unknown_claims")
 
 
-def test_what_a_call_that_failed_in_part_has_given_back_is_not_begun(redis_rig: Rig) -> None:
-    """Of the scripts of one call each fails by itself."""
+def test_jobs_released_by_a_partly_failed_call_are_not_started(redis_rig: Rig) -> None:
+    """Each script of a pipelined call can fail separately."""
     rig = redis_rig
     key = f"{rig.prefix}:{{default}}:traces"
-    pool = rush(rig, "fail_last()", head=BREAKS.format(key=key, most=MAX_PREFETCH))
+    pool = start_pipelining(rig, "fail_last()", head=BREAKS.format(key=key, most=MAX_PREFETCH))
     rig.until(lambda: "traces" in pool.log() and pool.lines("store_failed"), "the call has failed")
     with redis.Redis.from_url(rig.url) as client:
         client.delete(key)
@@ -197,8 +191,7 @@ def test_what_a_call_that_failed_in_part_has_given_back_is_not_begun(redis_rig: 
     assert runs(rig) == JOBS
 
 
-def test_batch_handler_behind_a_rush_has_whole_batches(redis_rig: Rig) -> None:
-    """It claims more by itself, which no call may be ahead of."""
+def test_batch_handler_receives_full_batches_after_pipelined_jobs(redis_rig: Rig) -> None:
     rig = redis_rig
     many = "@app.job(batch=250, max_attempts=1)\ndef many(jobs):\n    assert len(jobs) == 250\n"
     rig.app(PIPELINED + many + APP.format(most=MAX_PREFETCH, then="pass", times=1))
@@ -212,8 +205,8 @@ def test_batch_handler_behind_a_rush_has_whole_batches(redis_rig: Rig) -> None:
 
 
 @on_spool
-def test_batch_whose_jobs_have_all_become_slower_is_given_back(rig: Rig) -> None:
-    """None of them is long, and together they would keep others waiting for most of a second."""
+def test_prefetch_is_released_when_all_of_its_jobs_become_slower(rig: Rig) -> None:
+    """No single job is long, but together they would delay the rest for most of a second."""
     rig.app(ALWAYS_SHORT + SLOWER)
     fill(rig, "work")
     rig.run_burst()
@@ -232,7 +225,7 @@ def debounced(n):
 def test_debounced_jobs_are_admitted_while_the_worker_pipelines(redis_rig: Rig) -> None:
     rig = redis_rig
     enqueue = "debounced.enqueue_many((n,) for n in range(5))"
-    pool = rush(rig, enqueue, head=DEBOUNCED)
+    pool = start_pipelining(rig, enqueue, head=DEBOUNCED)
     fill(rig, "nothing", 1000)
     rig.until_counts(done=JOBS + 1005)
     assert runs(rig) == JOBS + 1005

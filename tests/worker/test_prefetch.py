@@ -1,4 +1,4 @@
-"""How many jobs a worker claims at a time, learned from what the last batches ran; and from which queue."""
+"""How many jobs a worker claims at a time, and from which queue."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from batchq.worker.prefetch import MAX_PREFETCH, SINGLE_CLAIMS, SUSTAINED, Prefe
 @pytest.mark.parametrize(
     ("per_job_ms", "want"), [(0.01, MAX_PREFETCH), (0.5, 100), (5.0, 10), (9.9, 5), (10.0, 1), (20.0, 1), (2000.0, 1)]
 )
-def test_batch_is_what_runs_in_fifty_milliseconds_and_one_where_jobs_are_not_short(
+def test_prefetch_covers_50_ms_of_short_jobs_and_is_one_for_longer_jobs(
     per_job_ms: float, want: int
 ) -> None:
-    """What is claimed behind a job of 20 ms would be given back before that runs: a round trip for nothing."""
+    """Jobs claimed behind a 20 ms job would be released before it runs, which wastes a round trip."""
     prefetch = Prefetch()
     for _ in range(12):
         prefetch.ran(prefetch.want, prefetch.want * per_job_ms)
@@ -33,8 +33,7 @@ def test_jobs_are_claimed_singly_for_a_while_after_one_that_forbids_prefetching(
     assert sizes == [1] * SINGLE_CLAIMS + [MAX_PREFETCH]
 
 
-def test_overrun_halves_the_batch_at_once_and_short_jobs_bring_it_back() -> None:
-    """However small the average has become."""
+def test_overrun_halves_the_prefetch_and_short_jobs_restore_it() -> None:
     prefetch = Prefetch()
     for _ in range(12):
         prefetch.ran(prefetch.want, prefetch.want * 0.1)
@@ -47,8 +46,8 @@ def test_overrun_halves_the_batch_at_once_and_short_jobs_bring_it_back() -> None
 
 
 @pytest.mark.parametrize(("per_job_ms", "want"), [(0.5, 100), (9.9, 5), (12.0, 4), (20.0, 2), (25.0, 1), (2000.0, 1)])
-def test_under_sustained_load_jobs_that_are_not_quite_short_share_a_batch_too(per_job_ms: float, want: int) -> None:
-    """Nobody is idle then who could have run what stands behind; when there was nothing to do, it is over."""
+def test_longer_jobs_are_prefetched_only_under_sustained_load(per_job_ms: float, want: int) -> None:
+    """Under sustained load, no idle worker could have run the prefetched jobs."""
     prefetch = Prefetch()
     for _ in range(SUSTAINED + 12):
         prefetch.ran(prefetch.want, prefetch.want * per_job_ms)
@@ -61,8 +60,7 @@ def test_under_sustained_load_jobs_that_are_not_quite_short_share_a_batch_too(pe
     assert prefetch.want == (want if per_job_ms < 10 else 1)
 
 
-def test_batch_that_did_not_come_whole_ends_a_rush() -> None:
-    """There was less than was wanted, or some of it was given back."""
+def test_partial_prefetch_ends_sustained_load() -> None:
     prefetch = Prefetch()
     for _ in range(SUSTAINED + 1):
         prefetch.ran(prefetch.want, prefetch.want * 20.0)
@@ -72,7 +70,7 @@ def test_batch_that_did_not_come_whole_ends_a_rush() -> None:
 
 
 @pytest.mark.parametrize(("per_job_ms", "ahead"), [(0.01, True), (0.19, True), (0.2, False), (10.0, False)])
-def test_next_batch_comes_ahead_under_sustained_load_where_two_are_as_short_as_one_may_be(
+def test_pipelining_needs_sustained_load_and_very_short_jobs(
     per_job_ms: float, ahead: bool
 ) -> None:
     prefetch = Prefetch()
@@ -86,7 +84,7 @@ def test_next_batch_comes_ahead_under_sustained_load_where_two_are_as_short_as_o
     assert not prefetch.can_pipeline
 
 
-def test_handler_is_short_by_its_recent_runs_and_by_the_moment() -> None:
+def test_handler_is_short_if_its_recent_runs_are_below_the_threshold() -> None:
     times = Runtimes()
     assert not times.is_short("h")
     assert not times.is_short("h", 25.0)
@@ -103,7 +101,7 @@ def test_handler_is_short_by_its_recent_runs_and_by_the_moment() -> None:
 def drawn(
     order: QueueOrder, batch: Mapping[str, int], jobs: int, has: Mapping[str, bool] | None = None
 ) -> Counter[str]:
-    """What comes from each queue while so many jobs are drawn in batches of that size. `has`: who has any."""
+    """Count the jobs per queue after drawing `jobs` jobs. `has` says which queues are not empty."""
     found: Counter[str] = Counter()
     while found.total() < jobs:
         queue = order.first([name for name in batch if has is None or has[name]])
@@ -113,8 +111,7 @@ def drawn(
 
 
 @pytest.mark.parametrize("batch", [{"a": 1, "b": 1, "c": 1}, {"a": 128, "b": 7, "c": 50}, {"a": 3, "b": 128, "c": 128}])
-def test_jobs_are_shared_by_weight_whatever_the_batches_are(batch: Mapping[str, int]) -> None:
-    """Within one batch of each, from wherever one looks."""
+def test_queues_share_by_weight_for_any_prefetch_size(batch: Mapping[str, int]) -> None:
     weights = {"a": 5, "b": 2, "c": 1}
     order = QueueOrder(list(weights.items()))
     for jobs in (3000, 8000, 3000):
@@ -124,8 +121,7 @@ def test_jobs_are_shared_by_weight_whatever_the_batches_are(batch: Mapping[str, 
             assert abs(found[queue] - share) <= 2 * max(batch.values()), (queue, found)
 
 
-def test_jobs_that_were_given_back_are_not_counted() -> None:
-    """A queue whose batches are cut short by a long job gets its share all the same."""
+def test_released_jobs_do_not_count_towards_the_share_of_a_queue() -> None:
     order = QueueOrder([("long", 1), ("short", 1)])
     ran: Counter[str] = Counter()
     for _ in range(2000):
@@ -137,8 +133,7 @@ def test_jobs_that_were_given_back_are_not_counted() -> None:
     assert abs(ran["long"] - ran["short"]) <= 100
 
 
-def test_queue_that_had_nothing_for_long_has_saved_up_nothing() -> None:
-    """It gets its share from now on, not what it did not want before."""
+def test_empty_queue_accumulates_no_credit() -> None:
     order = QueueOrder([("a", 1), ("b", 1)])
     batch = {"a": 10, "b": 10}
     assert drawn(order, batch, 5000, {"a": True, "b": False}) == {"a": 5000}
@@ -146,8 +141,7 @@ def test_queue_that_had_nothing_for_long_has_saved_up_nothing() -> None:
     assert abs(found["a"] - found["b"]) <= 20
 
 
-def test_strict_order_is_the_one_given() -> None:
-    """Whatever was drawn."""
+def test_strict_order_ignores_weights_and_earlier_claims() -> None:
     order = QueueOrder([("a", 1), ("b", 9)], strict=True)
     order.record("a", 100)
     assert order.first(["b", "a"]) == "a"

@@ -1,4 +1,4 @@
-"""Several queues in one pool: weights, strict order, and handlers that nobody has."""
+"""Queue weights, strict order and unknown handlers in a pool."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ def late_handler():
 
 
 #: How jobs are claimed -> the jobs per queue, the pool's flags and the app.
-WAYS = {
+CLAIM_MODES = {
     "one by one": (150, (), APP + override("batchq.worker.prefetch", MAX_PREFETCH=1)),
     "in batches": (900, (), APP + FULL_PREFETCH + override("batchq.worker.prefetch", MAX_PREFETCH=10)),
     "many at once": (600, ("--concurrency", "4", "--threads"), APP),
@@ -31,9 +31,9 @@ WAYS = {
 
 
 @on_spool
-@pytest.mark.parametrize("way", WAYS)
-def test_queues_share_by_weight_under_saturation(rig: Rig, way: str) -> None:
-    jobs, flags, app = WAYS[way]
+@pytest.mark.parametrize("mode", CLAIM_MODES)
+def test_queues_share_by_weight_under_saturation(rig: Rig, mode: str) -> None:
+    jobs, flags, app = CLAIM_MODES[mode]
     rig.app(app)
     rig.enqueue_many("tick", [()] * jobs, "high")
     low = set(rig.enqueue_many("tick", [()] * jobs, "low"))
@@ -43,8 +43,7 @@ def test_queues_share_by_weight_under_saturation(rig: Rig, way: str) -> None:
 
 
 @on_redis
-def test_strict_order_serves_the_first_queue_first(rig: Rig) -> None:
-    """With --strict-order nothing of the second queue begins while the first has something."""
+def test_strict_order_empties_the_first_queue_before_the_second(rig: Rig) -> None:
     rig.app(APP)
     low = set(rig.enqueue_many("tick", [()] * 200, "low"))
     high = set(rig.enqueue_many("tick", [()] * 200, "high"))
@@ -57,8 +56,7 @@ def test_strict_order_serves_the_first_queue_first(rig: Rig) -> None:
 
 
 @on_redis
-def test_unknown_handler_is_parked_and_runs_when_the_code_comes(rig: Rig) -> None:
-    """A rolling deploy: a pool without the handler snoozes the job, no attempt; a newer one runs it as attempt 1."""
+def test_job_with_an_unknown_handler_is_parked_until_a_pool_has_it(rig: Rig) -> None:
     rig.app("@app.job\ndef other(): pass\n" + override("batchq.worker.runner", PARK_MS=100))
     job = rig.enqueue("late_handler")
     old = rig.start()
@@ -72,8 +70,7 @@ def test_unknown_handler_is_parked_and_runs_when_the_code_comes(rig: Rig) -> Non
 
 
 @on_spool
-def test_unknown_handler_is_dead_after_its_grace(rig: Rig) -> None:
-    """Parked again and again, no attempt spent, then dead with reason no_handler."""
+def test_job_with_an_unknown_handler_dies_after_the_grace_period(rig: Rig) -> None:
     rig.app("@app.job\ndef other(): pass\n")
     job = rig.enqueue("late_handler")
     rig.run_burst("--unknown-grace", "500ms")
@@ -85,7 +82,7 @@ def test_unknown_handler_is_dead_after_its_grace(rig: Rig) -> None:
 
 
 @on_spool
-def test_burst_says_what_it_waits_for_and_skips_unknown_handlers(rig: Rig) -> None:
+def test_burst_logs_what_it_waits_for_and_skips_unknown_handlers(rig: Rig) -> None:
     rig.app('@app.job(queue="mail")\ndef send(): pass\n')
     unknown, later = rig.enqueue("late_handler"), rig.enqueue("send", queue="mail", delay_ms=3_600_000)
     pool = rig.start("--burst", "-q", "default,mail,mial", ready=False)

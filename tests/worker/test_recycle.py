@@ -1,4 +1,4 @@
-"""Workers make room for new ones: after so many jobs, above so much memory; and are killed above the hard limit."""
+"""Replacing workers that reach their job limit or memory limit."""
 
 from __future__ import annotations
 
@@ -45,15 +45,14 @@ def grows():
 
 
 @on_redis
-def test_worker_is_replaced_after_so_many_jobs(rig: Rig) -> None:
-    """Each job runs once; no worker runs much more than its share, and no attempt is spent."""
+def test_worker_is_replaced_after_max_jobs(rig: Rig) -> None:
     rig.app(APP)
     ids = rig.enqueue_many("quick", [(n,) for n in range(400)])
     pool = rig.run_burst("--max-jobs", "50", n=2)
     runs = Counter(entry.job for entry in rig.ledger.ends())
     assert runs == Counter(ids)
     by_worker = Counter(entry.pid for entry in rig.ledger.ends())
-    # A batch is never cut: what was claimed is run.
+    # A worker finishes its prefetched jobs before it exits.
     assert max(by_worker.values()) <= 50 + 128
     assert len(by_worker) > 2
     assert pool.lines("recycled")
@@ -62,20 +61,19 @@ def test_worker_is_replaced_after_so_many_jobs(rig: Rig) -> None:
 
 
 @on_spool
-def test_one_with_places_is_replaced_before_its_longest_job_ends(rig: Rig) -> None:
-    """Its successor begins what waits meanwhile, and an order reaches who is about to go."""
+def test_concurrent_worker_is_replaced_while_its_long_jobs_run_and_stay_cancellable(rig: Rig) -> None:
     rig.app(APP)
     pool = rig.start("-c", "4", "--threads", "--max-jobs", "10")
     long = [rig.enqueue("waits", "go") for _ in range(2)]
     first = rig.until_started(long[0])
     rig.until_started(long[1])
     rig.enqueue_many("waits", [()] * 60)
-    # In one place of the first, and as many of its successor: so few run long that these get through.
+    # The long jobs leave enough slots free for these to finish.
     rig.until_counts(done=60)
     assert not any(rig.ledger.ends(job) for job in long)
     assert first in pool.workers()
     rig.store.cancel("default", [long[0]])
-    rig.until(lambda: rig.stats().totals["cancelled"] == 1, "the order has come")
+    rig.until(lambda: rig.stats().totals["cancelled"] == 1, "the job is cancelled")
     (rig.folder / "go").touch()
     rig.until_counts(done=61, active=0)
     rig.until(lambda: first not in pool.workers(), "the first has gone")
@@ -85,8 +83,7 @@ def test_one_with_places_is_replaced_before_its_longest_job_ends(rig: Rig) -> No
 
 
 @on_spool
-def test_worker_is_replaced_above_its_memory(rig: Rig) -> None:
-    """A leak is cut off between two jobs: nothing fails for it."""
+def test_worker_above_max_rss_is_replaced_between_jobs(rig: Rig) -> None:
     rig.app(APP + override("batchq.worker.recycle", LOOK_S=0))
     ids = rig.enqueue_many("leaks", [()] * 8)
     pool = rig.run_burst("--max-rss", "140MiB", n=1)
@@ -97,14 +94,13 @@ def test_worker_is_replaced_above_its_memory(rig: Rig) -> None:
 
 
 @on_spool
-def test_worker_above_the_hard_limit_is_a_crash_of_what_ran(rig: Rig) -> None:
-    """Killed, charged, and the error names the limit; the others go on."""
+def test_worker_above_max_rss_hard_is_killed_and_its_job_is_charged(rig: Rig) -> None:
     rig.app(APP)
     rig.start("--max-rss-hard", "160MiB", n=2)
     greedy = rig.enqueue("grows")
-    rig.until(lambda: rig.job(greedy).state is State.DEAD, "the greedy one is dead")
+    rig.until(lambda: rig.job(greedy).state is State.DEAD, "the job is dead")
     job = rig.job(greedy)
     assert (job.reason, job.crashes, job.attempt) == ("crashed", 2, 2)
     assert "max_rss_hard" in job.errors[0]["error"]
     after = rig.enqueue("quick")
-    rig.until(lambda: rig.ledger.ends(after), "the others go on")
+    rig.until(lambda: rig.ledger.ends(after), "the next job has run")

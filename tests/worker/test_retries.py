@@ -65,7 +65,7 @@ def capped():
 
 
 @app.job(max_attempts=3, backoff=fixed(0.05))
-def asks(after, times):
+def snoozes(after, times):
     note("S")
     if len(open(os.environ["LEDGER"]).read().split(current_job().id)) - 1 <= times:
         raise Snooze(float(after))
@@ -73,9 +73,9 @@ def asks(after, times):
 
 
 @app.job(max_attempts=3, backoff=fixed(0.05))
-def stands(gate):
+def waits_for_file(proceed):
     note("S")
-    while not os.path.exists(gate):
+    while not os.path.exists(proceed):
         time.sleep(0.01)
     note("E")
 
@@ -95,8 +95,7 @@ KINDS = ("raises", "times out", "exits", "killed", "base", "leaves")
 
 
 @on_redis
-def test_every_way_to_fail_spends_one_attempt(rig: Rig) -> None:
-    """Six jobs, each with another mix of failures: started three times each, and dead with the last reason."""
+def test_every_kind_of_failure_uses_one_attempt(rig: Rig) -> None:
     rig.app(APP + time_limits_after("T"))
     mixes = [[KINDS[(first + step) % len(KINDS)] for step in range(3)] for first in range(len(KINDS))]
     jobs = {rig.enqueue("mixed", kinds, timeout_ms=100 if "times out" in kinds else None): kinds for kinds in mixes}
@@ -111,10 +110,9 @@ def test_every_way_to_fail_spends_one_attempt(rig: Rig) -> None:
 
 
 @on_spool
-def test_planned_stops_spend_no_attempt(rig: Rig) -> None:
-    """Two stops in the middle of a job, and a worker that is told to go: the attempt stays the first."""
+def test_graceful_stops_use_no_attempt(rig: Rig) -> None:
     rig.app(APP)
-    job = rig.enqueue("stands", "gate")
+    job = rig.enqueue("waits_for_file", "proceed")
     for turn in range(2):
         pool = rig.start("--shutdown-timeout", "100ms", "--grace", "100ms")
         rig.until_started(job, turn + 1)
@@ -122,9 +120,9 @@ def test_planned_stops_spend_no_attempt(rig: Rig) -> None:
     pool = rig.start()
     worker = rig.until_started(job, 3)
     os.kill(worker, signal.SIGTERM)
-    (rig.folder / "gate").touch()
+    (rig.folder / "proceed").touch()
     rig.until_counts(done=1)
-    rig.until(lambda: pool.workers() not in ([], [worker]), "another has taken its place")
+    rig.until(lambda: pool.workers() not in ([], [worker]), "the worker is replaced")
     assert pool.stop() == 0
     assert {entry.attempt for entry in rig.ledger.entries(job=job)} == {1}
     stats = rig.stats()
@@ -132,8 +130,7 @@ def test_planned_stops_spend_no_attempt(rig: Rig) -> None:
 
 
 @on_spool
-def test_first_retry_is_never_before_its_interval(rig: Rig) -> None:
-    """Half a second with a fifth of jitter: no gap below 0.4 s, and not all the same."""
+def test_retry_delay_has_jitter_and_is_never_cut_short(rig: Rig) -> None:
     rig.app(APP)
     ids = rig.enqueue_many("spread", [()] * 50)
     rig.start(n=2)
@@ -153,8 +150,7 @@ def test_first_retry_is_never_before_its_interval(rig: Rig) -> None:
 
 
 @on_spool
-def test_capped_delays_are_spread(rig: Rig) -> None:
-    """A herd that fails at the cap comes back over the whole width of the jitter."""
+def test_delays_at_the_cap_are_spread_by_jitter(rig: Rig) -> None:
     rig.app(APP)
     ids = rig.enqueue_many("capped", [()] * 400)
     rig.start(n=2)
@@ -165,8 +161,7 @@ def test_capped_delays_are_spread(rig: Rig) -> None:
 
 
 @pytest.mark.parametrize("base", [0, 0.1, 1, 10, 1e6])
-def test_no_attempt_number_breaks_a_policy(base: float) -> None:
-    """Up to five thousand tries, whatever the base: finite, within the cap and its jitter; nothing times 2^n is 0."""
+def test_backoff_stays_within_its_cap_for_any_attempt_number(base: float) -> None:
     for policy in (
         exponential(base, cap=300, jitter=0.2),
         exponential(base, cap=300),
@@ -178,8 +173,7 @@ def test_no_attempt_number_breaks_a_policy(base: float) -> None:
             assert base or delay == 0
 
 
-def test_jobs_that_failed_a_thousand_times_wait_their_cap(redis_rig: Rig) -> None:
-    """The power is not computed before it is cut: the next attempt is due within cap and jitter, and none is lost."""
+def test_job_with_thousands_of_failures_is_delayed_by_the_cap(redis_rig: Rig) -> None:
     rig = redis_rig
     rig.app(APP)
     jobs = {rig.enqueue("often", max_attempts=10**7): failed for failed in (1022, 1023, 1024, 1025, 3999, 10**6)}
@@ -193,7 +187,7 @@ def test_jobs_that_failed_a_thousand_times_wait_their_cap(redis_rig: Rig) -> Non
         assert before + 2_000_000 * 0.8 <= rig.job(job).since_ms <= now + 2_000_000 * 1.2 + 1
 
 
-PATIENT = """
+RECONNECTING_CLIENT = """
 import sys
 from batchq.stores.redis.transport.connect import Links
 from batchq.stores.redis.store import RedisStore
@@ -215,11 +209,11 @@ print("back", RedisStore(sys.argv[1], prefix="x", patience_s=None).now_ms())
 """
 
 
-def test_no_number_of_tries_breaks_the_reconnecting(serve: Callable[..., Server], tmp_path: Path) -> None:
-    """After 1,024 attempts, 2 ** attempts overflows a float. The waits stay short, and the client reconnects."""
+def test_client_reconnects_after_more_than_1024_attempts(serve: Callable[..., Server], tmp_path: Path) -> None:
+    """After 1,024 attempts, 2 ** attempts overflows a float."""
     server = serve()
     server.kill()
-    command = [sys.executable, "-c", PATIENT, server.url]
+    command = [sys.executable, "-c", RECONNECTING_CLIENT, server.url]
     process = subprocess.Popen(command, cwd=tmp_path, stdout=subprocess.PIPE, text=True)
     assert process.stdout is not None
     tried, most, least = process.stdout.readline().split()
@@ -230,10 +224,9 @@ def test_no_number_of_tries_breaks_the_reconnecting(serve: Callable[..., Server]
 
 
 @on_spool
-def test_a_handler_that_asks_for_time_spends_no_budget_and_does_not_spin(rig: Rig) -> None:
-    """A job can snooze more often than it has attempts, and each snooze lasts at least 0.1 s."""
+def test_snooze_uses_no_attempt_and_lasts_at_least_100_ms(rig: Rig) -> None:
     rig.app(APP)
-    jobs = {after: rig.enqueue("asks", str(after), 4) for after in (0.0, -1.0, 0.2)}
+    jobs = {after: rig.enqueue("snoozes", str(after), 4) for after in (0.0, -1.0, 0.2)}
     rig.run_burst()
     for after, job in jobs.items():
         starts = rig.ledger.starts(job)
@@ -241,11 +234,10 @@ def test_a_handler_that_asks_for_time_spends_no_budget_and_does_not_spin(rig: Ri
         assert min(gaps_s(starts)) >= max(0.1, after)
 
 
-def test_a_wish_that_is_no_time_is_a_failure_or_the_end_of_time(rig: Rig) -> None:
-    """What is no finite number fails that attempt; ten years and more are cut to the last time that can be stored."""
+def test_non_finite_snooze_fails_and_a_huge_snooze_is_clamped(rig: Rig) -> None:
     rig.app(APP)
-    invalid = [rig.enqueue("asks", after, 1) for after in ("nan", "inf", "-inf")]
-    distant = [rig.enqueue("asks", after, 1) for after in ("1e300", "315360000")]
+    invalid = [rig.enqueue("snoozes", after, 1) for after in ("nan", "inf", "-inf")]
+    distant = [rig.enqueue("snoozes", after, 1) for after in ("1e300", "315360000")]
     rig.start()
     rig.until_counts(done=3, delayed=2)
     for job in invalid:
@@ -254,7 +246,7 @@ def test_a_wish_that_is_no_time_is_a_failure_or_the_end_of_time(rig: Rig) -> Non
         assert rig.store.now_ms() + 86_400_000 < rig.job(job).since_ms <= 2**41 - 1
 
 
-#: Setting -> what zero does: None is refused, anything else is what the settings then hold.
+#: Setting -> its value when set to zero, or None if zero is refused.
 ZEROS: dict[str, object] = {
     "lease": None,
     "grace": 0,
@@ -284,8 +276,7 @@ ZEROS: dict[str, object] = {
 
 @pytest.mark.parametrize("source", ["flag", "code", "environment"])
 @pytest.mark.parametrize("setting", ZEROS)
-def test_a_zero_is_a_zero_or_refused(setting: str, source: str) -> None:
-    """No setting takes an explicit zero for `not given`, wherever it is written."""
+def test_zero_setting_is_kept_or_refused_but_never_treated_as_unset(setting: str, source: str) -> None:
 
     def read() -> object:
         given: dict[str, object] = {setting: 0 if source == "code" else "0"}
@@ -306,8 +297,7 @@ def test_a_zero_is_a_zero_or_refused(setting: str, source: str) -> None:
 
 
 @pytest.mark.parametrize("source", ["environment", "file"])
-def test_zeros_are_shown_as_zeros(redis_rig: Rig, source: str) -> None:
-    """`batchq config` says what is used: each zero that means something is there as one, with its source."""
+def test_config_command_shows_zero_settings_with_their_source(redis_rig: Rig, source: str) -> None:
     kept = [setting for setting, held in ZEROS.items() if held is not None]
     env = {f"BATCHQ_{setting.upper()}": "0" for setting in kept} if source == "environment" else {}
     if source == "file":
@@ -319,8 +309,7 @@ def test_zeros_are_shown_as_zeros(redis_rig: Rig, source: str) -> None:
 
 
 @on_spool
-def test_zeros_of_one_call_are_kept(rig: Rig) -> None:
-    """delay, priority and backoff of zero hold for their job; a budget, a limit or a retention of zero is refused."""
+def test_zero_job_options_are_kept_or_refused(rig: Rig) -> None:
     rig.app(APP.replace("max_attempts=3, backoff=fixed(0.05)", "max_attempts=15, backoff=fixed(0)"))
     with app_on(rig) as app:
         later = app.call("work").options(delay=60, priority=7)

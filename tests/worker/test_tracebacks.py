@@ -1,4 +1,4 @@
-"""What is kept of a failed attempt: its traceback as text, and its entry as the Redis store writes it."""
+"""Tracebacks of failed attempts, and the compact form in which Redis stores errors."""
 
 from __future__ import annotations
 
@@ -17,10 +17,10 @@ from batchq.worker.tracebacks import FRAMES, trace_of
 
 
 class Odd(Exception):
-    """One with a module in front of its name."""
+    """An exception whose name is printed with its module."""
 
     class Inner(Exception):
-        """A name with a dot."""
+        """An exception with a dotted qualified name."""
 
 
 def plain() -> None:
@@ -37,7 +37,7 @@ def mutual(left: int = 25) -> None:
     (lambda: mutual(left - 1) if left else plain())()
 
 
-def of_another() -> None:
+def context_suppressed() -> None:
     try:
         plain()
     except ValueError:
@@ -53,11 +53,11 @@ def caused() -> None:
         raise Odd("caused") from error
 
 
-def within() -> None:
+def with_context() -> None:
     try:
         plain()
     except ValueError:
-        raise Odd.Inner  # noqa: B904 - that is the way
+        raise Odd.Inner  # noqa: B904 - tests the implicit context
 
 
 def noted() -> None:
@@ -78,24 +78,23 @@ def silent() -> None:
     raise Odd
 
 
-def unread() -> None:
+def syntax_error() -> None:
     compile("a b", "x.py", "exec")
 
 
-WAYS = [plain, deep, mutual, of_another, caused, within, noted, misspelt, grouped, silent, unread]
+FAILURES = [plain, deep, mutual, context_suppressed, caused, with_context, noted, misspelt, grouped, silent, syntax_error]
 
 
 def caught(fail: Callable[[], None]) -> BaseException:
     try:
         fail()
-    except BaseException as error:  # noqa: BLE001 - whatever it is
+    except BaseException as error:  # noqa: BLE001 - any exception is expected
         return error
     raise AssertionError("it did not fail")
 
 
-@pytest.mark.parametrize("fail", WAYS)
-def test_trace_is_what_the_interpreter_would_write(fail: Callable[[], None]) -> None:
-    """At the first time, and when the way is known, and where another error came the same way."""
+@pytest.mark.parametrize("fail", FAILURES)
+def test_trace_matches_the_traceback_module_with_and_without_the_cache(fail: Callable[[], None]) -> None:
     for _ in range(2):
         error = caught(fail)
         assert error.__traceback__ is not None
@@ -103,8 +102,7 @@ def test_trace_is_what_the_interpreter_would_write(fail: Callable[[], None]) -> 
         assert trace_of(error) == "".join(expected)
 
 
-def test_ways_are_told_apart_by_every_line_and_forgotten_in_time(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Two lines of one function are two ways; what was written of ways is bounded."""
+def test_trace_cache_distinguishes_lines_and_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
 
     def fails(where: int) -> None:
         if where:
@@ -119,8 +117,7 @@ def test_ways_are_told_apart_by_every_line_and_forgotten_in_time(monkeypatch: py
     assert len(tracebacks._cache) == 1
 
 
-def test_error_whose_text_can_not_be_read_has_no_trace() -> None:
-    """And ends nothing."""
+def test_exception_with_a_broken_str_does_not_break_trace_of() -> None:
 
     class Broken(Exception):
         def __str__(self) -> str:
@@ -132,10 +129,9 @@ def test_error_whose_text_can_not_be_read_has_no_trace() -> None:
     assert "Broken" in trace_of(caught(fail)) or trace_of(caught(fail)) == ""
 
 
-@pytest.mark.parametrize("fail", WAYS)
+@pytest.mark.parametrize("fail", FAILURES)
 @pytest.mark.parametrize("more", [{}, {"started_ms": 1_767_225_600_000, "delay_ms": 0, "worker": "h.b.1.r"}])
-def test_entry_that_was_written_short_is_read_as_it_was(fail: Callable[[], None], more: dict[str, int | str]) -> None:
-    """Whatever is in it; and it is one line."""
+def test_shortened_error_is_one_line_and_reads_back_unchanged(fail: Callable[[], None], more: dict[str, int | str]) -> None:
     error = caught(fail)
     entry = pack_error(
         type(error).__name__, str(error), attempt=2, at_ms=1_767_225_600_500, trace=trace_of(error), **more
@@ -150,15 +146,14 @@ def test_entry_that_was_written_short_is_read_as_it_was(fail: Callable[[], None]
         assert read_error(whole, 4) == orjson.loads(whole)
 
 
-def test_nought_is_kept_where_nothing_stands_behind_it() -> None:
-    """A run that took no millisecond, and a retry at once."""
+def test_shortened_error_keeps_a_zero_duration_and_a_zero_delay() -> None:
     for more in ({"started_ms": 3}, {"started_ms": 3, "delay_ms": 0}, {"delay_ms": 0}):
         whole = pack_error("ValueError", "no", attempt=1, at_ms=3, **more)
         assert read_error(shorten(whole, b'{"t":3,"job":"h"}'), 3) == orjson.loads(whole)
 
 
-def test_error_of_a_plain_failure_takes_two_hundred_bytes() -> None:
-    """A job that waits for its second attempt keeps it in the memory of the server."""
+def test_typical_error_takes_less_than_200_bytes() -> None:
+    """Redis keeps it in memory while the job waits for its retry."""
     entry = pack_error(
         "ValueError",
         "fails",
@@ -175,9 +170,9 @@ def test_error_of_a_plain_failure_takes_two_hundred_bytes() -> None:
 
 
 @pytest.mark.parametrize("errors", [b"", b"\n", b"[1]", b"\n[1]\n\n[2]\n", b"[1]\n[2]\n\n\n"])
-def test_what_a_spool_noted_stands_before_a_row_without_hiding_it(errors: bytes) -> None:
-    """Whatever empty lines somebody's editor left: an empty line is where the row begins."""
+def test_empty_lines_in_migrated_errors_do_not_hide_the_job_data(errors: bytes) -> None:
+    """An empty line separates the attempt metadata from the serialized job."""
     note = pack_note(CarriedCounters(forgiven=1, errors=errors))
-    row, told = apart(note + b'\n\n{"t":1}', None)
+    row, metadata = apart(note + b'\n\n{"t":1}', None)
     assert row == b'{"t":1}'
-    assert b"".join(read_note(told).errors) == errors.replace(b"\n", b"")
+    assert b"".join(read_note(metadata).errors) == errors.replace(b"\n", b"")

@@ -13,7 +13,7 @@ both_workers = pytest.mark.parametrize("flags", [(), ("-c", "2", "--threads")], 
 APP = """
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
-from batchq.worker.session import Session
+from batchq.worker.session import WorkerSession
 
 executor = ThreadPoolExecutor(1)
 
@@ -38,14 +38,14 @@ async def overrun(code):
 
 
 def die_at_acknowledgement():
-    exchange = Session._exchange
+    exchange = WorkerSession._exchange
 
     def fatal(self, queue, outcomes, *rest):
         if outcomes:
             os.kill(os.getpid(), signal.SIGKILL)
         return exchange(self, queue, outcomes, *rest)
 
-    Session._exchange = fatal
+    WorkerSession._exchange = fatal
 """
 
 

@@ -1,4 +1,4 @@
-"""Wake-ups: none is lost, nothing is early, and an idle pool costs next to nothing."""
+"""Idle workers wake up for every job, never early, and otherwise sleep."""
 
 from __future__ import annotations
 
@@ -47,8 +47,7 @@ def test_idle_pool_sleeps(rig: Rig) -> None:
     rig.start(n=2).until_asleep()
 
 
-def test_paused_queue_wakes_its_pool_when_it_is_resumed(rig: Rig) -> None:
-    """Jobs that came while the queue was paused begin at the resume, not at some later look."""
+def test_resuming_a_queue_wakes_its_pool(rig: Rig) -> None:
     rig.app(APP + NO_POLLING)
     pool = rig.start(*NO_POLLING_FLAGS, n=2)
     rig.store.pause("default")
@@ -59,21 +58,20 @@ def test_paused_queue_wakes_its_pool_when_it_is_resumed(rig: Rig) -> None:
 
 
 @on_redis
-def test_idle_worker_that_is_stopped_keeps_no_job_from_the_others(rig: Rig) -> None:
-    """It may have asked for the next job already; when it goes on, it is there again."""
+def test_suspended_idle_worker_keeps_no_job_from_other_workers(rig: Rig) -> None:
     rig.app(APP)
     pool = rig.start("--lease", "1h", "--pid-file", str(rig.folder / "pool.pid"), n=2)
     board = Scoreboard.at(str(rig.folder / "pool.pid.board"))
-    rig.until(lambda: [board.slot(place).state for place in (0, 1)] == [IDLE, IDLE], "both are idle")
+    rig.until(lambda: [board.slot(index).state for index in (0, 1)] == [IDLE, IDLE], "both are idle")
     stopped, other = pool.workers()
-    at = next(place for place in (0, 1) if board.slot(place).process[0] == other)
+    at = next(index for index in (0, 1) if board.slot(index).process[0] == other)
     freeze(stopped)
-    rig.until(lambda: pool.lines("worker_stopped"), "the master has seen it")
+    rig.until(lambda: pool.lines("worker_stopped"), "the master has noticed the stopped worker")
     jobs = [rig.enqueue("tick") for _ in range(4)]
     # The end of the lease is an hour away.
     rig.until_counts(done=4)
     assert {entry.pid for job in jobs for entry in rig.ledger.starts(job)} == {other}
-    # It has let go of the store.
+    # Wait until the other worker has finished its store call.
     rig.until(lambda: board.slot(at).state == IDLE, "the other is idle")
     freeze(other)
     os.kill(stopped, signal.SIGCONT)
@@ -86,9 +84,9 @@ def test_idle_worker_that_is_stopped_keeps_no_job_from_the_others(rig: Rig) -> N
 
 
 @on_spool
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells what a thread blocks")
-def test_none_but_the_main_thread_of_a_worker_hears_that_it_goes_on(rig: Rig) -> None:
-    """The main thread would begin what had come meanwhile before another one's handler has run."""
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux exposes the signal mask of a thread")
+def test_only_the_main_thread_of_a_worker_receives_sigcont(rig: Rig) -> None:
+    """Otherwise the main thread could start a job before the signal handler has run."""
     rig.app(APP)
     [worker] = rig.start(n=1).workers()
 
@@ -107,12 +105,12 @@ def test_none_but_the_main_thread_of_a_worker_hears_that_it_goes_on(rig: Rig) ->
 
 
 @on_redis
-def test_idle_worker_that_goes_on_begins_nothing_that_others_have_done(rig: Rig) -> None:
-    """Its master was late to see that it was stopped, and a job had come to it by then."""
+def test_resumed_idle_worker_does_not_start_a_job_that_another_completed(rig: Rig) -> None:
+    """Its blocking claim took the job before the master noticed that it was suspended."""
     rig.app(APP)
     pool = rig.start("--lease", "1h", "--pid-file", str(rig.folder / "pool.pid"), n=2)
     board = Scoreboard.at(str(rig.folder / "pool.pid.board"))
-    rig.until(lambda: [board.slot(place).state for place in (0, 1)] == [IDLE, IDLE], "both are idle")
+    rig.until(lambda: [board.slot(index).state for index in (0, 1)] == [IDLE, IDLE], "both are idle")
     frozen = pool.freeze()
     job = rig.enqueue("tick")
     claimed = [job.worker for job in rig.store.jobs("default", State.ACTIVE).jobs]
@@ -120,7 +118,7 @@ def test_idle_worker_that_goes_on_begins_nothing_that_others_have_done(rig: Rig)
     pool.thaw(pid for pid in frozen if pid != stopped)
     rig.until_counts(done=1, active=0)
     os.kill(stopped, signal.SIGCONT)
-    rig.until(lambda: stopped in pool.registered("default"), "it is there again")
+    rig.until(lambda: stopped in pool.registered("default"), "the worker has registered again")
     again = rig.enqueue("tick")
     rig.until_counts(done=2, active=0)
     assert [len(rig.ledger.starts(one)) for one in (job, again)] == [1, 1]
