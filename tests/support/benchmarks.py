@@ -17,16 +17,16 @@ DEADLINE_S = 300
 
 
 def smoke(name: str, tmp: Path, *options: str) -> list[str]:
-    """The lines that it prints."""
+    """Run the benchmark and return the lines that it prints."""
     done = subprocess.run(
         [sys.executable, str(BENCHMARKS / f"{name}.py"), "--smoke", "--server", flavours()[0], *options],
         capture_output=True,
         text=True,
         timeout=DEADLINE_S,
-        # A setting of the user's must not reach into what is measured: this url leads nowhere.
+        # The benchmark must ignore the user's settings, so this URL is unreachable.
         env=os.environ | {"TMPDIR": str(tmp), "BATCHQ_URL": "redis://127.0.0.1:1/0"},
         check=False,
     )
     assert done.returncode == 0, done
-    assert list(tmp.iterdir()) == [], "it leaves something behind"
+    assert list(tmp.iterdir()) == [], "the benchmark left files behind"
     return done.stdout.splitlines()

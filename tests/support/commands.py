@@ -1,4 +1,4 @@
-"""The command line as a program: each call is a process of its own, on a spool that belongs to the test."""
+"""Runs each batchq command in its own process, on a store that belongs to the test."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from batchq.stores.factory import open_store
 from tests.support.forked import run_forked
 from tests.support.servers import Servers, flavours
 
-#: A call that takes longer hangs.
+#: A command that takes longer is considered to hang.
 DEADLINE_S = 60
 
 BATCHQ = (sys.executable, "-m", "batchq")
@@ -29,7 +29,7 @@ BATCHQ = (sys.executable, "-m", "batchq")
 
 @dataclass(frozen=True, slots=True)
 class CommandResult:
-    """How a call ended."""
+    """The exit code and output of a command."""
 
     code: int
     out: str
@@ -41,11 +41,11 @@ class CommandResult:
 
     @property
     def lines(self) -> list[Any]:
-        """One JSON value a line."""
+        """Parse stdout as one JSON value per line."""
         return [json.loads(line) for line in self.out.splitlines()]
 
     def ended(self, code: int, *said: str) -> CommandResult:
-        """Checks the exit code, that stderr says all of this, and that no traceback is shown. Answers itself."""
+        """Check the exit code, that stderr contains each text, and that there is no traceback. Return self."""
         assert self.code == code, self
         assert (self.out + self.err).count("Traceback") <= self.err.count(" error died "), self
         for text in said:
@@ -53,7 +53,7 @@ class CommandResult:
         return self
 
     def refused(self, code: int, *said: str) -> CommandResult:
-        """Checks that nothing is on stdout, and one line of an error on stderr."""
+        """Check that stdout is empty and that stderr is a one-line error."""
         self.ended(code, *said)
         assert self.err.startswith("batchq: error: "), self
         assert self.err.count("\n") == 1, self
@@ -62,7 +62,7 @@ class CommandResult:
 
 
 def environment(**more: str) -> dict[str, str]:
-    """This process's environment without any setting of batchq."""
+    """Return this process's environment without batchq settings."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("BATCHQ_", "PYTHON", "NO_COLOR"))}
     return kept | {"LC_ALL": "C.UTF-8"} | more
 
@@ -72,13 +72,13 @@ Run = Callable[..., CommandResult]
 
 @pytest.fixture
 def url(tmp_path: Path) -> str:
-    """A spool of this test."""
+    """The URL of the test's spool."""
     return f"spool:{tmp_path / 'spool'}"
 
 
 @pytest.fixture(params=("spool", *flavours()))
 def any_url(request: pytest.FixtureRequest, tmp_path: Path, servers: Servers) -> str:
-    """A spool of this test, and then an empty Redis."""
+    """The URL of an empty store: a spool, then each Redis flavour."""
     if request.param == "spool":
         return f"spool:{tmp_path / 'spool'}"
     url = f"{servers.get(request.param).url.removesuffix('/0')}/5"
@@ -89,7 +89,7 @@ def any_url(request: pytest.FixtureRequest, tmp_path: Path, servers: Servers) ->
 
 @pytest.fixture
 def here(tmp_path: Path) -> Path:
-    """The folder in which `run` calls."""
+    """The working directory of `run`."""
     folder = tmp_path / "here"
     folder.mkdir()
     return folder
@@ -97,7 +97,7 @@ def here(tmp_path: Path) -> Path:
 
 @pytest.fixture
 def run(here: Path, url: str, starts_processes: None) -> Run:
-    """Calls `batchq ARGS...` in an empty folder, on the test's spool unless `env` says otherwise."""
+    """A function that runs `batchq ARGS...` in an empty folder, by default on the test's spool."""
     defaults = {"BATCHQ_URL": url} | ({"BATCHQ_ENQUEUE_TIMEOUT": "30s"} if url.startswith("redis") else {})
 
     def call(
@@ -124,7 +124,7 @@ def run(here: Path, url: str, starts_processes: None) -> Run:
 
 
 class JobFactory:
-    """Brings jobs into the states that commands act on, by the store itself."""
+    """Creates jobs in each state, directly in the store."""
 
     def __init__(self, store: Store) -> None:
         self.store = store
@@ -139,7 +139,7 @@ class JobFactory:
         return job_id
 
     def active(self, job_id: str, queue: str = "default", job: str = "deliver") -> tuple[str, Claim]:
-        """The worker that holds it, and its claim."""
+        """Create an active job, and return its worker and claim."""
         self.pending(job_id, queue, job)
         self._workers += 1
         worker = f"host.boot.{self._workers}.test"

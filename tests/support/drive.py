@@ -1,7 +1,6 @@
-"""One run of a queue in which each move comes up, made as a worker, a master and a person make them.
+"""A scenario that uses every store operation, as workers, masters and operators do.
 
-`drive` bears lost and late answers as the real processes do, and ends in one state whatever happened on the way:
-`check` knows it.
+`drive` tolerates lost and late replies like the real processes. It always ends in the state that `check` expects.
 """
 
 from __future__ import annotations
@@ -32,9 +31,9 @@ Q = "mail"
 LEASE_MS = 60_000
 HOUR_MS = 3_600_000
 PATIENCE_S = 20.0
-#: All pass it.
+#: A limiter that admits every job.
 GATE = Gate("all", limit=9, rate=99, period_ms=HOUR_MS, threshold=9, reset_ms=HOUR_MS)
-#: Its traceback is long enough for a store to keep it beside others of its kind.
+#: The traceback is long enough for a store to keep it separately and share it.
 ERROR = pack_error("ValueError", "no", attempt=1, at_ms=1, trace="a long way\n" * 100)
 
 
@@ -43,39 +42,39 @@ def _job(id: str, **options: object) -> NewJob:
 
 
 class MiniWorker:
-    """What a worker does with the store, without processes: one exchange after the other."""
+    """Makes a worker's store calls in the test's process."""
 
     def __init__(self, store: Store, name: str) -> None:
         self.store = store
         self.name = name
         self.finished: list[Outcome] = []
-        #: What each job came to, by the worker's own account.
+        #: The outcomes that this worker acknowledged, by job id.
         self.settled: dict[str, list[str]] = {}
 
     def register(self) -> None:
         assert self.store.register(Q, self.name, LEASE_MS) is ResultCode.OK
 
     def turn(self, want: int) -> list[Claim]:
-        """One exchange; what the store counts for us and we never saw is given back."""
+        """Acknowledge and claim once. Release the claims of a lost reply."""
         finished = self.finished
         answer = self.store.exchange(Q, self.name, finished, want, 0)
         self.finished = []
-        for outcome, word in zip(finished, answer.words, strict=True):
-            assert word in (ResultCode.OK, ResultCode.SETTLED), (outcome, word)
+        for outcome, code in zip(finished, answer.words, strict=True):
+            assert code in (ResultCode.OK, ResultCode.SETTLED), (outcome, code)
             self.settled.setdefault(outcome.claim.id, []).append(type(outcome).__name__)
-        if answer.claimed.word is ResultCode.HELD:
-            given_back = [Released(claim) for claim in answer.claimed.claims]
-            assert set(self.store.acknowledge(Q, self.name, given_back)) <= {ResultCode.OK, ResultCode.SETTLED}
+        if answer.claimed.code is ResultCode.HELD:
+            released = [Released(claim) for claim in answer.claimed.claims]
+            assert set(self.store.acknowledge(Q, self.name, released)) <= {ResultCode.OK, ResultCode.SETTLED}
             return []
-        assert answer.claimed.word in (ResultCode.OK, ResultCode.PAUSED)
+        assert answer.claimed.code in (ResultCode.OK, ResultCode.PAUSED)
         claims = answer.claimed.claims
         words = self.store.admit(Q, self.name, [Admission(claim, (GATE,)) for claim in claims]) if claims else []
         assert set(words) <= {ResultCode.OK}
         return list(claims)
 
 
-def _work_ahead(worker: MiniWorker, ids: set[str]) -> None:
-    """Until these are completed; while one is under way, what has ended is settled and more is claimed."""
+def _work_pipelined(worker: MiniWorker, ids: set[str]) -> None:
+    """Complete these jobs with pipelined calls."""
     left, claims = set(ids), list[Claim]()
     deadline = monotonic() + PATIENCE_S
     while left or worker.finished:
@@ -85,8 +84,8 @@ def _work_ahead(worker: MiniWorker, ids: set[str]) -> None:
             answer = sent.answer()
             assert set(answer.words) <= {ResultCode.OK, ResultCode.SETTLED}, answer
             worker.finished = []
-            # Of anything but new claims the next turn finds out.
-            claims = [*answer.claimed.claims] if answer.claimed.word is ResultCode.OK else []
+            # The next turn handles any other result code.
+            claims = [*answer.claimed.claims] if answer.claimed.code is ResultCode.OK else []
         worker.finished += [Completed(claim) for claim in held[-1:]]
         left -= {claim.id for claim in held}
         assert monotonic() < deadline, f"{left} never came"
@@ -107,7 +106,7 @@ def _outcome(claim: Claim, doomed: str) -> Outcome:
 
 
 def _until_done(worker: MiniWorker, ids: set[str], want: int = 2, doomed: str = "") -> None:
-    """Until these were settled once more; the doomed one is buried."""
+    """Claim and acknowledge these jobs. The job `doomed` dies."""
     left = set(ids)
     deadline = monotonic() + PATIENCE_S
     while left or worker.finished:
@@ -118,12 +117,12 @@ def _until_done(worker: MiniWorker, ids: set[str], want: int = 2, doomed: str = 
 
 
 def drive(store: Store) -> None:
-    """Every move. The order is that of a day: jobs come, are worked off, people look and mend, a worker is lost."""
+    """Enqueue jobs, run them, administer the queue and recover a lost worker."""
     store.enqueue(Q, [_job("a"), _job("b", given=True), _job("c", priority=5)])
     store.enqueue(Q, [_job("d"), _job("e", priority=-5), _job("later", delay_ms=HOUR_MS)])
     worker = MiniWorker(store, "w1")
     worker.register()
-    # Claimed and given back before it began.
+    # Claim a job and release it before it starts.
     worker.finished = [Released(claim) for claim in worker.turn(1)]
     worker.turn(0)
     _until_done(worker, {"a", "b", "c", "d", "e"}, doomed="d")
@@ -139,7 +138,7 @@ def drive(store: Store) -> None:
     lost.register()
     deadline = monotonic() + PATIENCE_S
     while not (held := lost.turn(1)):
-        # A late claim may have given it to the first one, which hears of it when it asks for more.
+        # A late claim may have given the job to the first worker, which finds out on its next claim.
         worker.finished = [Released(claim) for claim in worker.turn(1)]
         worker.turn(0)
         assert monotonic() < deadline, "f never came"
@@ -159,15 +158,15 @@ def drive(store: Store) -> None:
     _until_done(worker, {"g", "h"}, want=1)
     ids = {f"i{n}" for n in range(6)}
     store.enqueue(Q, [_job(id) for id in sorted(ids)])
-    _work_ahead(worker, ids)
+    _work_pipelined(worker, ids)
     for job_id in ("unique", "duplicate"):
         assert offer(store, with_policy(_job(job_id), unique="k", debounce_ms=HOUR_MS)) == "unique"
     offer(store, with_policy(_job("overdue", delay_ms=HOUR_MS), deadline_ms=1))
     store.expire(Q, ["overdue"])
 
 
-#: How it ends: a, b, d, g, h and the i's are done, b's result is purged, `later` is cancelled; c, e, f and `unique`
-#: wait an hour, and `overdue` has expired.
+#: The final state: a, b, d, g, h and i0 to i5 are completed, b is purged and `later` is cancelled.
+#: c, e, f and `unique` are delayed by an hour, and `overdue` has expired.
 COUNTS = {"pending": 0, "delayed": 4, "active": 0, "completed": 0, "dead": 1}
 TOTALS = {
     "enqueued": 17,
@@ -186,7 +185,7 @@ TOTALS = {
 
 
 def check(store: Store, what: str) -> None:
-    """The end of `drive`, whatever happened on the way."""
+    """Check the final state of `drive`."""
     stats = store.stats(Q)
     assert unaccounted(stats.counts, stats.totals) == 0, (what, stats)
     assert stats.counts == COUNTS, (what, stats)

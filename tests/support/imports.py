@@ -53,7 +53,7 @@ class ImportFolder:
         return [sys.executable, "-m", "batchq", *args]
 
     def run(self, *args: str, stdin: bytes = b"", **env: str) -> CommandResult:
-        """Calls `batchq ARGS...` in the folder."""
+        """Run `batchq ARGS...` in the folder."""
         if {"-", "/dev/stdin", "--app", "start"}.isdisjoint(args):
             out, err = (io.TextIOWrapper(io.BytesIO(), "utf-8", write_through=True) for _ in range(2))
             environ = patch.dict(os.environ, self.env(**env), clear=True)
@@ -72,7 +72,7 @@ class ImportFolder:
         return CommandResult(done.returncode, done.stdout.decode(), done.stderr.decode())
 
     def imported(self, *args: str, stdin: bytes = b"") -> dict[str, Any]:
-        """`batchq import ARGS --json`: its last line, with the exit code as `code` and stderr as `err`."""
+        """Run `batchq import ARGS --json` and return its summary, with the exit code as `code` and stderr as `err`."""
         done = self.run("import", *args, "--json", stdin=stdin)
         assert done.err.count("Traceback") <= done.err.count(" error died "), done
         summary: dict[str, Any] = done.lines[-1]
@@ -85,12 +85,12 @@ class ImportFolder:
         return name
 
     def take(self, name: str) -> str:
-        """One of the stored inputs, copied here."""
+        """Copy a stored input file into the folder."""
         shutil.copy(INPUTS / name, self.folder / name)
         return name
 
     def jobs(self, queue: str = "default", state: State = State.PENDING) -> list[Job]:
-        """All jobs of that state, in their order."""
+        """Return all jobs in a state, in order."""
         found: list[Job] = []
         cursor = ""
         while True:
@@ -103,13 +103,13 @@ class ImportFolder:
 
 @pytest.fixture(params=STORES)
 def place(request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers) -> Iterator[ImportFolder]:
-    """On every store."""
+    """An import folder on each store."""
     yield from _place(request.param, tmp_path, prefix, servers)
 
 
 @pytest.fixture
 def spool(tmp_path: Path, prefix: str, servers: Servers) -> Iterator[ImportFolder]:
-    """On the spool, for what no store has a part in."""
+    """An import folder on the spool, for behaviour that does not depend on the store."""
     yield from _place("spool", tmp_path, prefix, servers)
 
 
@@ -156,7 +156,7 @@ class Reader:
             source.close()
 
     def values(self, name: str, data: bytes, **wanted: Any) -> list[Any]:
-        """The values of rows that are all good."""
+        """Return the values of the rows, which must all be valid."""
         found = self(name, data, **wanted)
         assert all(isinstance(one, Row) for one in found), found
         return [one.value for one in found if isinstance(one, Row)]
@@ -168,6 +168,6 @@ def read(tmp_path: Path) -> Reader:
 
 
 def split(found: list[Row | Bad]) -> tuple[list[Any], list[tuple[int, str]]]:
-    """(values of the good rows, (line, reason) of the others)."""
+    """Return the values of the valid rows, and the (line, reason) of the others."""
     good = [one.value for one in found if isinstance(one, Row)]
     return good, [(one.line, one.reason) for one in found if isinstance(one, Bad)]

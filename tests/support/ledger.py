@@ -1,13 +1,10 @@
-"""What the handlers of a test did, by their own account: a file that they append to. Imports nothing of what is tested.
+"""An append-only file in which test handlers record their runs.
 
-A line is one write(2) to a descriptor opened with O_APPEND, so lines of many processes never mix. It is filled up to 64
-bytes: the kernel copies page by page, and a SIGKILL between two pages would leave half a line. So none crosses a page,
-as long as ids are generated ones.
+Each line is one write(2) with O_APPEND, so lines from different processes never mix. Lines are padded to 64 bytes so
+that none crosses a page, where a SIGKILL could cut it. This holds for generated job ids.
 
-    S job attempt token pid monotonic_ns     the handler began
-    E job attempt token pid monotonic_ns     it came to its end
-
-CLOCK_MONOTONIC is the same for all processes of a host.
+A line is `kind job attempt token pid monotonic_ns`. The kind is S when a handler starts and E when it ends. All
+processes of a host share the monotonic clock.
 """
 
 from __future__ import annotations
@@ -15,7 +12,7 @@ from __future__ import annotations
 from pathlib import Path
 from typing import NamedTuple
 
-#: What a test's app begins with: `note(kind)` writes a line for the job under way.
+#: The start of every test app. `note(kind)` writes a line for the current job.
 WRITER = """
 import os, time
 from batchq import current_job
@@ -42,17 +39,17 @@ class Entry(NamedTuple):
 
 
 class Ledger:
-    """Reads the file. Everything is read anew at each question: it only grows."""
+    """Reads the whole file on every call."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
 
     def entries(self, kind: str | None = None, job: str | None = None) -> list[Entry]:
-        """The lines of that kind and that job, in the order in which they were written."""
+        """Return the lines of this kind and job, in the order in which they were written."""
         if not self.path.exists():
             return []
         found = []
-        # Race: a line that is being written is seen in part.
+        # The last line may be only partly written.
         whole = self.path.read_text().rpartition("\n")[0]
         for line in whole.splitlines():
             k, name, attempt, token, pid, at_ns = line.split()

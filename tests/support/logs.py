@@ -21,7 +21,7 @@ def restore_logging() -> Iterator[None]:
 
 @contextlib.contextmanager
 def bare_root() -> Iterator[logging.Logger]:
-    """The root logger without handlers, as in a program that has set up none; pytest's own come back."""
+    """Remove the root logger's handlers for the block, as in a program that has not configured logging."""
     root = logging.getLogger()
     before = root.handlers[:], root.level
     root.handlers[:] = []

@@ -17,8 +17,8 @@ Samples = dict[tuple[str, tuple[tuple[str, str], ...]], float]
 
 
 def address(rig: Rig, pool: Pool) -> str:
-    """Where the pool says that its metrics are."""
-    [line] = rig.until(lambda: pool.lines("metrics"), "the metrics are there")
+    """Return the metrics URL from the pool's log."""
+    [line] = rig.until(lambda: pool.lines("metrics"), "the metrics address is logged")
     return "http://" + line.rpartition("address=")[2]
 
 
@@ -31,7 +31,7 @@ def get(url: str) -> tuple[int, str]:
 
 
 def lint(text: str, families: Sequence[Metric]) -> None:
-    """What `promtool check metrics` and a scrape look at."""
+    """Apply the checks of `promtool check metrics` and of a scrape."""
     names = [family.name for family in families]
     assert len(names) == len(set(names)), "a family appears twice"
     for family in families:
@@ -50,7 +50,7 @@ def lint(text: str, families: Sequence[Metric]) -> None:
 
 
 def lint_histogram(family: Metric) -> None:
-    """Its buckets are sums, and the last of them is the count."""
+    """Check that the buckets are cumulative and that the last equals the count."""
     series: dict[tuple[tuple[str, str], ...], list[float]] = defaultdict(list)
     counts = {tuple(sorted(one.labels.items())): one.value for one in family.samples if one.name.endswith("_count")}
     for sample in family.samples:
@@ -65,7 +65,7 @@ def lint_histogram(family: Metric) -> None:
 
 
 def scrape(url: str) -> Samples:
-    """Every sample, by name and labels. The text is read by Prometheus's own parser."""
+    """Return every sample by name and labels, as read by the Prometheus parser."""
     code, text = get(f"{url}/metrics")
     assert code == 200
     families = list(text_string_to_metric_families(text))

@@ -1,4 +1,4 @@
-"""File systems of a test's own: small, full, without inodes, on an image that can be copied. They need root."""
+"""Mounts small, full or image-backed file systems for a test, which needs root."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ def _run(*command: str) -> None:
 
 @contextmanager
 def mounted(place: Path, *command: str) -> Iterator[Path]:
-    """Mounts it at a new folder; skips the test where this machine does not allow that."""
+    """Mount a file system on a new folder, or skip the test if that is not allowed."""
     if os.geteuid() != 0 or shutil.which("mount") is None:
         pytest.skip("MOUNTS NOTHING: needs root and mount(8); this behaviour is not tested here")
     place.mkdir()
@@ -31,23 +31,23 @@ def mounted(place: Path, *command: str) -> Iterator[Path]:
         place.chmod(0o700)
         yield place
     finally:
-        # Lazily: a process that a failed test left must not keep it for ever.
+        # Unmount lazily, because a failed test may have left a process that uses it.
         _run("umount", "-l", str(place))
 
 
 def small(place: Path, *, size_mib: int = 64, inodes: int = 0) -> AbstractContextManager[Path]:
-    """A tmpfs with so much room, and so many inodes."""
+    """Mount a tmpfs with this size and number of inodes."""
     options = f"size={size_mib}m" + (f",nr_inodes={inodes}" if inodes else "")
     return mounted(place, "-t", "tmpfs", "-o", options, "tmpfs")
 
 
 def remount(place: Path, option: str) -> None:
-    """As `mount -o remount,<option>`."""
+    """Run `mount -o remount,<option>`."""
     _run("mount", "-o", f"remount,{option}", str(place))
 
 
 def fill(place: Path) -> Path:
-    """Takes up all the room there is; answers the file that does."""
+    """Fill the file system with one file, and return its path."""
     path = place / "fill"
     with path.open("wb", buffering=0) as file:
         size = 1 << 20
@@ -61,7 +61,7 @@ def fill(place: Path) -> Path:
 
 
 def use_up_inodes(place: Path) -> None:
-    """Makes files until none can be made."""
+    """Create files until no inode is left."""
     (place / "inodes").mkdir(exist_ok=True)
     n = 0
     while True:

@@ -1,4 +1,4 @@
-"""The small words that contract tests are written in. All of them speak to a store by its contract only."""
+"""Shorthands for store operations, which use only the store contract."""
 
 from __future__ import annotations
 
@@ -36,41 +36,41 @@ Q = "mail"
 LEASE_MS = 15_000
 #: Stores round times to whole milliseconds, some up and some down.
 DRIFT_MS = 2
-#: How long a test waits for what must come.
+#: A wait that takes longer is considered to hang.
 DEADLINE_S = 10.0
 DAY_MS = 86_400_000
 
 
 def a_job(id: str | None = None, *args: Any, **options: Any) -> NewJob:
-    """A new job of the handler `send`; options are NewJob's."""
+    """Return a new job for the handler `send`. The options are passed to NewJob."""
     row = options.pop("row", None)
     return NewJob(new_id() if id is None else id, pack_row("send", args) if row is None else row, **options)
 
 
 def put(store: Store, *jobs: NewJob | str, queue: str = Q) -> list[str]:
-    """Enqueues new jobs (an id stands for a plain one) as producers do: under a mark of its own. Returns their ids."""
+    """Enqueue jobs under a new idempotency key and return their ids. A string is the id of a plain job."""
     batch = [a_job(job) if isinstance(job, str) else job for job in jobs]
     assert store.enqueue(queue, batch, IdempotencyKey(random_name(), 1)).codes == [ResultCode.OK] * len(batch)
     return [job.id for job in batch]
 
 
 def register_worker(store: Store, worker: str = "w1", *, queue: str = Q, lease_ms: int = LEASE_MS) -> str:
-    """Registers a worker."""
+    """Register a worker and return its id."""
     assert store.register(queue, worker, lease_ms) is ResultCode.OK
     return worker
 
 
 def take(store: Store, worker: str = "w1", want: int = 1, *, queue: str = Q) -> list[Claim]:
-    """Claims, whatever the worker holds already."""
+    """Claim jobs, regardless of how many the worker already holds."""
     answer = store.claim(queue, worker, want, 0)
-    if answer.word is ResultCode.HELD:
+    if answer.code is ResultCode.HELD:
         answer = store.claim(queue, worker, want, len(answer.claims))
-    assert answer.word is ResultCode.OK, answer.word
+    assert answer.code is ResultCode.OK, answer.code
     return list(answer.claims)
 
 
 def take_all(store: Store, worker: str = "w1", *, queue: str = Q, want: int = 480) -> list[Claim]:
-    """Claims until nothing is left: one answer may carry less than was wanted."""
+    """Claim until the queue is empty. One reply may hold fewer jobs than requested."""
     claims: list[Claim] = []
     while more := store.claim(queue, worker, want, len(claims)).claims:
         claims += more
@@ -78,7 +78,7 @@ def take_all(store: Store, worker: str = "w1", *, queue: str = Q, want: int = 48
 
 
 def active(store: Store, id: str, worker: str = "w1", *, queue: str = Q, **options: Any) -> Claim:
-    """A new job, claimed by a worker that is registered for it; nothing else may be pending."""
+    """Enqueue and claim a job. The worker must be registered, and no other job may be pending."""
     put(store, a_job(id, **options), queue=queue)
     [claim] = take(store, worker, queue=queue)
     assert claim.id == id
@@ -88,7 +88,7 @@ def active(store: Store, id: str, worker: str = "w1", *, queue: str = Q, **optio
 def pages(
     store: Store, state: State, *, queue: str = Q, limit: int = 100, between: Callable[[], object] = lambda: None
 ) -> Iterator[Job]:
-    """All jobs of a state's list, page by page; `between` is called after each page."""
+    """Yield all jobs in a state, and call `between` after each page."""
     cursor = ""
     while True:
         page = store.jobs(queue, state, cursor=cursor, limit=limit)
@@ -100,7 +100,7 @@ def pages(
 
 
 def listed(store: Store, state: State, *, queue: str = Q) -> list[str]:
-    """The ids of a state's list, in its order."""
+    """Return the ids of the jobs in a state, in order."""
     return [job.id for job in pages(store, state, queue=queue)]
 
 
@@ -110,7 +110,7 @@ def state_of(store: Store, id: str, *, queue: str = Q) -> State | None:
 
 
 def read(store: Store, id: str, *, queue: str = Q) -> Job:
-    """A job that must stand."""
+    """Return a job that must exist."""
     job = store.get(queue, id)
     assert job is not None, f"{id} is gone"
     return job
@@ -121,12 +121,12 @@ def totals(store: Store, *, queue: str = Q) -> dict[str, int]:
 
 
 def nonzero(store: Store, *, queue: str = Q) -> dict[str, int]:
-    """What the queue has counted so far."""
+    """Return the queue's totals that are not zero."""
     return {name: n for name, n in totals(store, queue=queue).items() if n}
 
 
 def snapshot(store: Store, *, queue: str = Q) -> dict[str, Any]:
-    """All that a store says of a queue, but for `fenced` and what passes with time."""
+    """Return the state of a queue, except for `fenced` and values that change with time."""
     stats = store.stats(queue)
     lists = {state.value: [asdict(job) for job in pages(store, state, queue=queue)] for state in COUNTED}
     lists["active"].sort(key=lambda job: str(job["id"]))
@@ -140,7 +140,7 @@ def snapshot(store: Store, *, queue: str = Q) -> dict[str, Any]:
 
 
 def check_totals(store: Store) -> None:
-    """On every queue nothing is missing, and what is counted is what is listed."""
+    """Check that every queue's totals add up and that its counts match its listings."""
     for queue in store.queues():
         stats = store.stats(queue)
         assert set(stats.counts) == {state.value for state in COUNTED}
@@ -151,7 +151,7 @@ def check_totals(store: Store) -> None:
 
 
 def expire(store: Store, *, queue: str = Q) -> None:
-    """What a master's sweep does with kept results whose time is over, where the store has not done it yet."""
+    """Purge expired results, as a master's sweep does."""
     while over := [job.id for job in store.jobs(queue, State.COMPLETED).jobs if job.since_ms <= store.now_ms()]:
         assert store.purge(queue, State.COMPLETED, over) == len(over)
 
@@ -172,11 +172,11 @@ def acknowledge_one(
     store: Store, outcome: Outcome, worker: str = "w1", *, again: bool = False, queue: str = Q
 ) -> ResultCode:
     """Acknowledge one outcome."""
-    [word] = store.acknowledge(queue, worker, [outcome], again=again)
-    return word
+    [code] = store.acknowledge(queue, worker, [outcome], again=again)
+    return code
 
 
-#: One outcome of each kind: what a holder can do with a claim.
+#: A factory for each kind of outcome.
 OUTCOMES: dict[str, Callable[[Claim], Outcome]] = {
     "complete": Completed,
     "retry": retried,
@@ -187,7 +187,7 @@ OUTCOMES: dict[str, Callable[[Claim], Outcome]] = {
 
 
 def put_in_state(store: Store, state: State, id: str = "a", worker: str = "w1", *, given: bool = False) -> None:
-    """Brings a new job into a state; the worker is registered, and nothing else is pending."""
+    """Create a job in this state. The worker must be registered, and no other job may be pending."""
     if state is State.PENDING:
         put(store, a_job(id, given=given))
     elif state is State.DELAYED:
@@ -202,7 +202,7 @@ def put_in_state(store: Store, state: State, id: str = "a", worker: str = "w1", 
 
 
 def wait_for(condition: Callable[[], object], what: str) -> None:
-    """Waits until it holds. Fails after the deadline."""
+    """Wait until the condition is true, and fail after the deadline."""
     deadline = time.monotonic() + DEADLINE_S
     while not condition():
         assert time.monotonic() < deadline, f"not within {DEADLINE_S} s: {what}"
@@ -210,7 +210,7 @@ def wait_for(condition: Callable[[], object], what: str) -> None:
 
 
 def is_notified(waiter: Waiter, timeout_s: float = DEADLINE_S) -> bool:
-    """An armed waiter gets a hint in time. Takes it; a wait that ended without one begins anew."""
+    """Return whether an armed waiter is notified in time, and consume the notification."""
     deadline = time.monotonic() + timeout_s
     while (left := deadline - time.monotonic()) > 0:
         readable, _, _ = select.select([waiter], [], [], left)

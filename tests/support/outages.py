@@ -1,4 +1,4 @@
-"""Pools on a server of their own, which a test may kill, stop, fill and start again."""
+"""Pools on a dedicated server, which a test may kill, stop, fill and restart."""
 
 from __future__ import annotations
 
@@ -35,14 +35,14 @@ def fails():
 """
 )
 
-#: What was acknowledged is on disk when the process is killed.
+#: With these options, acknowledged writes survive when the server is killed.
 DURABLE = ("--appendonly", "yes", "--appendfsync", "always")
 
 _DOCS = Path(__file__).parents[2] / "docs" / "redis.md"
 
 
 def documented_rights() -> list[str]:
-    """The rules of the ACL example in the docs, as ACL SETUSER takes them."""
+    """Return the rules of the ACL example in the docs, as arguments for ACL SETUSER."""
     [block] = re.findall(r"^user batchq (.*?)^```", _DOCS.read_text(), re.DOTALL | re.MULTILINE)
     return str(block).split()
 
@@ -54,7 +54,7 @@ def flavour(request: pytest.FixtureRequest) -> str:
 
 @pytest.fixture
 def serve(flavour: str, starts_processes: None) -> Iterator[Callable[..., Server]]:
-    """Starts a server with these options; it ends with the test."""
+    """A function that starts a server with the given options. The server stops with the test."""
     running: list[Server] = []
 
     def start(*options: str) -> Server:
@@ -68,7 +68,7 @@ def serve(flavour: str, starts_processes: None) -> Iterator[Callable[..., Server
 
 @pytest.fixture
 def rig_on(tmp_path: Path, flavour: str, prefix: str, starts_processes: None) -> Iterator[Callable[..., Rig]]:
-    """A rig on a server; the pools may be given another url."""
+    """A function that opens a rig on a given server."""
     made: list[object] = []
 
     def make(server: Server) -> Rig:
@@ -101,7 +101,7 @@ Q = "mail"
 
 
 def complete_all(store: RedisStore, queue: str = Q) -> list[str]:
-    """Claims and completes all that is pending, so that no trace of it is left."""
+    """Claim and complete every pending job, and return their ids."""
     worker = random_name()
     store.register(queue, worker, 60_000)
     done: list[str] = []
@@ -113,5 +113,5 @@ def complete_all(store: RedisStore, queue: str = Q) -> list[str]:
 
 @pytest.fixture
 def spool(tmp_path: Path) -> Path:
-    """Where this host's spool is, or will be."""
+    """The path of the spool, which may not exist yet."""
     return tmp_path / "spool"

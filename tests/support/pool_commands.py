@@ -1,4 +1,4 @@
-"""What several trial cases need beyond the rig: the command line beside a pool, and looks that last."""
+"""Runs commands beside a pool, and inspects the pool's store."""
 
 from __future__ import annotations
 
@@ -25,12 +25,12 @@ from tests.support.ledger import Entry
 from tests.support.rig import DEADLINE_S, Rig
 from tests.support.spools import fork
 
-#: Between two looks that a condition still holds.
+#: The polling interval of `stays`.
 LOOK_S = 0.02
 
 
 def app_on(rig: Rig, **settings: Any) -> App:
-    """An App of this process on the rig's store, as a producer has it. A context manager."""
+    """Return a producer's App on the rig's store. Use it as a context manager."""
     return App(rig.url, prefix=rig.prefix, spool=str(rig.folder / "fallback"), **{"enqueue_timeout": 30, **settings})
 
 
@@ -72,7 +72,7 @@ def call(rig: Rig, *args: str, stdin: str | bytes = "", **env: str) -> CommandRe
 
 
 def stays(condition: Callable[[], object], what: str, for_s: float) -> None:
-    """The condition holds at each of many looks. What must not happen can't be waited for, only watched for."""
+    """Check that the condition remains true for `for_s` seconds."""
     end = time.monotonic() + for_s
     while time.monotonic() < end:
         assert condition(), f"no longer: {what}"
@@ -80,12 +80,12 @@ def stays(condition: Callable[[], object], what: str, for_s: float) -> None:
 
 
 def gaps_s(entries: Iterable[Entry]) -> list[float]:
-    """Seconds between one line and the next."""
+    """Return the seconds between consecutive entries."""
     return [(b.at_ns - a.at_ns) / 1e9 for a, b in pairwise(entries)]
 
 
 def all_jobs(rig: Rig, state: State, queue: str = "default") -> list[Job]:
-    """Every job of a state, whatever the number."""
+    """Return every job in a state."""
     found: list[Job] = []
     cursor = ""
     while True:
@@ -96,17 +96,17 @@ def all_jobs(rig: Rig, state: State, queue: str = "default") -> list[Job]:
 
 
 def key(rig: Rig, name: str, queue: str = "default") -> str:
-    """A key of a queue in Redis."""
+    """Return the name of a queue's Redis key."""
     return f"{rig.prefix}:{{{queue}}}:{name}"
 
 
 def commands(rig: Rig) -> int:
-    """How many commands the server has done so far."""
+    """Return the number of commands that the server has processed."""
     return int(server_of(rig).info("stats")["total_commands_processed"])
 
 
 def server_of(rig: Rig) -> Any:
-    """A plain client of the rig's server, for looks behind the store. Closed with the process."""
+    """Return a plain client of the rig's server. It is closed when the process exits."""
     import redis
 
     return redis.Redis.from_url(rig.url)

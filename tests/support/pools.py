@@ -18,7 +18,7 @@ on_redis = pytest.mark.parametrize("rig", flavours()[:1], indirect=True)
 
 
 def url_of(kind: str, folder: Path, servers: Servers) -> str:
-    """Where the store of that kind is, for one test."""
+    """Return the URL of a test's store of this kind."""
     return f"spool:{folder / 'spool'}" if kind == "spool" else servers.get(kind).url
 
 
@@ -26,7 +26,7 @@ def url_of(kind: str, folder: Path, servers: Servers) -> str:
 def rig(
     request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers, starts_processes: None
 ) -> Iterator[Rig]:
-    """On every store."""
+    """A rig on each store."""
     with opened(tmp_path, request.param, url_of(request.param, tmp_path, servers), prefix) as made:
         yield made
 
@@ -35,6 +35,6 @@ def rig(
 def redis_rig(
     request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers, starts_processes: None
 ) -> Iterator[Rig]:
-    """On Redis and its kin only."""
+    """A rig on each Redis flavour."""
     with opened(tmp_path, request.param, servers.get(request.param).url, prefix) as made:
         yield made

@@ -1,7 +1,7 @@
-"""A TCP proxy between a client and a real server: the one place where tests break connections.
+"""A TCP proxy that breaks connections between a client and a real server.
 
-It understands as much of RESP2 as is needed to see where a request or a reply ends, and counts both over all its
-connections. What it does to the N-th of them is said before the run; nothing here depends on time.
+It parses enough RESP2 to count requests and replies across all connections. Tests choose faults by number or
+content, so nothing depends on timing.
 """
 
 from __future__ import annotations
@@ -13,12 +13,12 @@ from collections.abc import Callable, Iterator
 
 import hiredis
 
-#: How long a held request may stand before the proxy lets it go by itself: a test that forgot it must not hang.
+#: A held request is released after this time, so that a test that forgets it does not hang.
 HELD_S = 30.0
 
 
 def _end_of(data: bytes, start: int) -> int:
-    """Where the frame that begins at `start` ends; -1 while it is not whole."""
+    """Return the end of the frame that begins at `start`, or -1 if it is incomplete."""
     line = data.find(b"\r\n", start)
     if line < 0:
         return -1
@@ -51,12 +51,12 @@ class Frames:
 
 
 class Held:
-    """A request that stands in the proxy while its sender gives up, and arrives late."""
+    """A request that the proxy delays, so that it arrives after its sender has given up."""
 
     def __init__(self, wanted: Callable[[bytes, int], bool], after: int | None, hang_up: bool) -> None:
         self.wanted = wanted
         self.hang_up = hang_up
-        #: Let go by itself after so many further replies to other requests; None: by `release`.
+        #: Release the request after this number of other replies. With None, wait for `release`.
         self.after = after
         self.caught = threading.Event()
         self.answered = threading.Event()
@@ -73,7 +73,7 @@ class Held:
             self._free.set()
 
     def release(self) -> None:
-        """Lets it arrive, and waits until the server has answered it. Nothing where none was caught."""
+        """Forward the request, if one was caught, and wait for the server's reply."""
         self._free.set()
         if self.caught.is_set() and not self.answered.wait(10):
             raise AssertionError("the late request was not answered within 10 s")
@@ -88,22 +88,22 @@ class Proxy:
         self.requests = 0
         self.replies = 0
         self.connections = 0
-        #: The number of the reply that never comes: the connection ends before it.
+        #: The number of the reply before which the connection is closed.
         self.cut_before: int | None = None
         #: The number of the reply after which the connection ends.
         self.cut_after: int | None = None
-        #: Asked for each reply: True ends the connection before it, with the work done and the answer lost.
+        #: Called with each reply. True closes the connection, so the command has run but its reply is lost.
         self.cut: Callable[[bytes], bool] | None = None
         self.held: Held | None = None
-        #: Passes no byte on, and keeps all connections open: a peer that is gone without a word.
+        #: Forward nothing but keep connections open, like an unreachable peer.
         self.silent = False
-        #: Connections up to this number pass no byte on any more.
+        #: Connections up to this number forward nothing.
         self._forgotten = 0
         #: Ends each new connection at once.
         self.refusing = False
-        #: What stands in replies, and what the client reads instead; of the same length.
+        #: Bytes to replace in replies, and their replacement of the same length.
         self.rewrite: tuple[bytes, bytes] | None = None
-        #: Asked for each request: an error text is returned to the client, and the server does not run the request.
+        #: Called with each request. If it returns an error text, the client gets that and the request does not run.
         self.refuse: Callable[[bytes], str | None] | None = None
         self._closed = threading.Event()
         self._open: set[socket.socket] = set()
@@ -124,12 +124,11 @@ class Proxy:
         return self.held
 
     def forget_all(self) -> None:
-        """The connections that stand now fall silent and stay open, as after a power cut on the other side; new ones
-        work."""
+        """Make existing connections silent but keep them open, as after the peer loses power. New ones work."""
         self._forgotten = self.connections
 
     def cut_all(self) -> None:
-        """Ends all connections, as a server that is killed does."""
+        """Close all connections, as a killed server does."""
         for one in list(self._open):
             with contextlib.suppress(OSError):
                 one.shutdown(socket.SHUT_RDWR)
@@ -138,7 +137,7 @@ class Proxy:
         self._closed.set()
         if self.held is not None:
             self.held._free.set()
-        # A listener is not woken by its close alone.
+        # Closing the listener does not interrupt accept().
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
@@ -171,17 +170,19 @@ class Proxy:
                 one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.connections += 1
             self._open |= {client, server}
-            #: By their place among the requests of this connection.
+            #: Held requests, by their position on this connection.
             waiting: dict[int, Held] = {}
             for pump in (self._to_server, self._to_client):
                 threading.Thread(target=pump, args=(client, server, waiting, self.connections), daemon=True).start()
 
-    def _to_server(self, client: socket.socket, server: socket.socket, waiting: dict[int, Held], mine: int) -> None:
-        frames, place = Frames(), 0
+    def _to_server(
+        self, client: socket.socket, server: socket.socket, waiting: dict[int, Held], connection_number: int
+    ) -> None:
+        frames, position = Frames(), 0
         with contextlib.suppress(OSError):
             while data := client.recv(65536):
                 for frame in frames.feed(data):
-                    place += 1
+                    position += 1
                     with self._lock:
                         self.requests += 1
                         held, number, replies = self.held, self.requests, self.replies
@@ -190,27 +191,29 @@ class Proxy:
                             self.held = None
                             self._last_held = held
                     if held is not None and caught:
-                        waiting[place] = held
+                        waiting[position] = held
                         if held.hang_up:
                             client.shutdown(socket.SHUT_RDWR)
                         held.catch(replies)
-                    self._stand_still(mine)
+                    self._wait_while_silent(connection_number)
                     if self.refuse is not None and (error := self.refuse(frame)):
                         # The server produces the error, which keeps the replies in order.
                         frame = hiredis.pack_command(("EVAL", "return {err = ARGV[1]}", 0, error))
                     server.sendall(frame)
-        # What was sent is still to be done: only this direction ends.
+        # Close only this direction, so that the server still runs the requests that it received.
         with contextlib.suppress(OSError):
             server.shutdown(socket.SHUT_WR)
 
-    def _to_client(self, client: socket.socket, server: socket.socket, waiting: dict[int, Held], mine: int) -> None:
-        frames, place = Frames(), 0
+    def _to_client(
+        self, client: socket.socket, server: socket.socket, waiting: dict[int, Held], connection_number: int
+    ) -> None:
+        frames, position = Frames(), 0
         with contextlib.suppress(OSError):
             while data := server.recv(65536):
                 for frame in frames.feed(data):
-                    place += 1
-                    self._stand_still(mine)
-                    if not self._reply(client, frame, waiting, place):
+                    position += 1
+                    self._wait_while_silent(connection_number)
+                    if not self._reply(client, frame, waiting, position):
                         break
                 else:
                     continue
@@ -223,8 +226,8 @@ class Proxy:
 
     _last_held: Held | None = None
 
-    def _reply(self, client: socket.socket, frame: bytes, waiting: dict[int, Held], place: int) -> bool:
-        """Passes a reply on; False where the connection ends here."""
+    def _reply(self, client: socket.socket, frame: bytes, waiting: dict[int, Held], position: int) -> bool:
+        """Forward a reply. Return False if the connection must be closed."""
         with self._lock:
             self.replies += 1
             number = self.replies
@@ -235,12 +238,12 @@ class Proxy:
         if self.rewrite is not None:
             frame = frame.replace(*self.rewrite)
         with contextlib.suppress(OSError):
-            # Its sender may be gone: the server's answer is drained all the same.
+            # Drain the reply even if the client has disconnected.
             client.sendall(frame)
-        if (answered := waiting.get(place)) is not None:
+        if (answered := waiting.get(position)) is not None:
             answered.answered.set()
         return number != self.cut_after
 
-    def _stand_still(self, mine: int) -> None:
-        while (self.silent or mine <= self._forgotten) and not self._closed.wait(0.01):
+    def _wait_while_silent(self, connection_number: int) -> None:
+        while (self.silent or connection_number <= self._forgotten) and not self._closed.wait(0.01):
             pass

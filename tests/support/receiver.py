@@ -1,4 +1,4 @@
-"""A receiver of webhooks in a thread, which counts what arrives and answers as its path says."""
+"""A webhook receiver that runs in a thread, records requests and responds according to their path."""
 
 from __future__ import annotations
 
@@ -15,23 +15,23 @@ class ReceivedRequest(NamedTuple):
     path: str
     headers: dict[str, str]
     body: bytes
-    #: On the monotonic clock, when it came.
+    #: The arrival time on the monotonic clock.
     at: float
-    #: Requests under way on this path, this one included.
+    #: The number of requests in progress on this path, including this one.
     at_once: int
     connection: int
 
 
 class Receiver:
-    """POST /status/CODE answers that; ?header=value lines come back as headers; /slow/SECONDS waits.
+    """POST /status/CODE returns that status, ?name=value sets a response header, and /slow/SECONDS waits.
 
-    With a request header `x-echo: N`, the answer is N spaces, the path, the query and the request's headers.
+    With a request header `x-echo: N`, the response is N spaces, the path, the query and the request's headers.
     """
 
     def __init__(self) -> None:
         self.got: list[ReceivedRequest] = []
         self._lock = threading.Lock()
-        self._under_way: dict[str, int] = {}
+        self._in_progress: dict[str, int] = {}
         self._closed = threading.Event()
         receiver = self
 
@@ -54,7 +54,7 @@ class Receiver:
     def _post(self, request: Any) -> None:
         path, _, query = request.path.partition("?")
         with self._lock:
-            now = self._under_way[path] = self._under_way.get(path, 0) + 1
+            now = self._in_progress[path] = self._in_progress.get(path, 0) + 1
         body = request.rfile.read(int(request.headers["content-length"]))
         headers = {name.lower(): value for name, value in request.headers.items()}
         with self._lock:
@@ -64,7 +64,7 @@ class Receiver:
             request.close_connection = True
             return
         with self._lock:
-            self._under_way[path] -= 1
+            self._in_progress[path] -= 1
         request.send_response(int(value) if kind == "status" else 200)
         for line in filter(None, query.split("&")):
             name, _, text = line.partition("=")

@@ -49,13 +49,13 @@ def hold(name="release"):
 
 
 def die_with_pytest() -> None:
-    """Runs in a child before exec: the kernel ends it with the process that made it (Linux)."""
+    """Make the kernel kill this child when its parent exits (Linux). Call it before exec."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
 
 
 def until(condition: Callable[[], T], what: str, within: float = DEADLINE_S) -> T:
-    """The first true answer of the condition. Raises AssertionError after `within` seconds."""
+    """Return the first true result of the condition. Raise AssertionError after `within` seconds."""
     deadline = time.monotonic() + within
     while True:
         cpu_before = time.thread_time()
@@ -107,8 +107,8 @@ def kill(pid: int) -> None:
     until(lambda: not is_running(pid), f"process {pid} has ended")
 
 
-def _guards(process: psutil.Process) -> bool:
-    """The shell that starts a guardian is a child of the master for a moment."""
+def _is_guardian_shell(process: psutil.Process) -> bool:
+    """Return whether this is the shell that starts a guardian, which is briefly a child of the master."""
     with contextlib.suppress(psutil.Error):
         return orphans.NAME in process.cmdline()
     return False
@@ -140,26 +140,26 @@ class Pool:
         return self.log_path.read_text(errors="replace")
 
     def lines(self, verb: str) -> list[str]:
-        """The events of that verb, without their time and level. A partly written last line is left out."""
+        """Return the log events with this name, without time and level. Omit a partly written last line."""
         parts = (line.split(" ", 2) for line in self.log().rpartition("\n")[0].splitlines())
         return [part[2] for part in parts if len(part) == 3 and part[2].split(" ", 1)[0] == verb]
 
     def workers(self) -> list[int]:
-        """The pids of the workers alive, the oldest first."""
+        """Return the sorted pids of the live workers."""
         with contextlib.suppress(psutil.Error):
             children = psutil.Process(self.pid).children()
-            return sorted(child.pid for child in children if is_running(child.pid) and not _guards(child))
+            return sorted(child.pid for child in children if is_running(child.pid) and not _is_guardian_shell(child))
         return []
 
     def registered(self, queue: str) -> list[int]:
-        """The pids of those workers that the store knows on that queue."""
+        """Return the pids of the workers that are registered on this queue."""
         ends = self._rig.store.leases(queue).ends
         # host.boot.pid.random
         known = {int(worker.rsplit(".", 2)[1]) for worker, end in ends.items() if end > 0}
         return [pid for pid in self.workers() if pid in known] if known else []
 
     def wait_ready(self, workers: int, queue: str = "default", within: float = DEADLINE_S) -> Pool:
-        """Until so many workers are registered."""
+        """Wait until this number of workers is registered."""
 
         def ready() -> bool:
             assert self.process.poll() is None, f"the pool ended with {self.process.returncode}"
@@ -201,14 +201,14 @@ class Pool:
                 os.kill(pid, signal.SIGCONT)
 
     def wait(self, within: float = DEADLINE_S) -> int:
-        """The exit code. Raises AssertionError where the master does not end in time."""
+        """Return the master's exit code. Raise AssertionError if it does not exit in time."""
         try:
             return self.process.wait(within)
         except subprocess.TimeoutExpired:
             raise AssertionError(f"the master has not ended within {within:g} s\n{self._rig.logs()}") from None
 
     def stop(self, number: int = signal.SIGTERM, within: float = DEADLINE_S) -> int:
-        """Signals it and answers the exit code."""
+        """Signal the master and return its exit code."""
         self.send(number)
         return self.wait(within)
 
@@ -244,7 +244,7 @@ class Rig:
         (self.folder / name).touch()
 
     def env(self, **more: str) -> dict[str, str]:
-        """The environment of a pool: this process's, without settings of batchq, and with those of the rig."""
+        """Return a pool's environment, in which the rig's batchq settings replace this process's."""
         kept = {key: value for key, value in os.environ.items() if not key.startswith("BATCHQ_")}
         return {
             **kept,
@@ -267,13 +267,13 @@ class Rig:
         before: Iterable[str] = (),
         **env: str,
     ) -> Pool:
-        """Starts a pool and waits until its workers are registered on that queue. `before`: what starts it."""
+        """Start a pool and wait until its workers are registered on `queue`. `before` is a command prefix."""
         pool = Pool(self, ["-n", str(n), *args], self.env(**env), before)
         self.pools.append(pool)
         return pool.wait_ready(n, queue) if ready else pool
 
     def run_burst(self, *args: str, n: int = 1, within: float = DEADLINE_S, **env: str) -> Pool:
-        """Runs a pool until nothing is left, and demands that it ends well."""
+        """Run a pool until its queues are empty, and check that it exits with 0."""
         pool = self.start("--burst", *args, n=n, ready=False, **env)
         code = pool.wait(within)
         assert code == 0, f"the pool ended with {code}"
@@ -291,10 +291,10 @@ class Rig:
         max_attempts: int | None = None,
         timeout_ms: int | None = None,
     ) -> str:
-        """One job, straight into the store. Answers its id."""
+        """Enqueue a job directly in the store and return its id."""
         row = pack_row(name, args, max_attempts=max_attempts, timeout_ms=timeout_ms)
         job = NewJob(new_id(), row, priority, delay_ms)
-        assert [word.value for word in self.store.enqueue(queue, [job]).codes] == ["ok"]
+        assert [code.value for code in self.store.enqueue(queue, [job]).codes] == ["ok"]
         return job.id
 
     def enqueue_many(
@@ -306,19 +306,19 @@ class Rig:
         delay_ms: int = 0,
         max_attempts: int | None = None,
     ) -> list[str]:
-        """One call for many. Answers their ids."""
+        """Enqueue jobs in one call and return their ids."""
         jobs = [NewJob(new_id(), pack_row(name, args, max_attempts=max_attempts), 0, delay_ms) for args in rows]
-        assert {word.value for word in self.store.enqueue(queue, jobs).codes} <= {"ok"}
+        assert {code.value for code in self.store.enqueue(queue, jobs).codes} <= {"ok"}
         return [job.id for job in jobs]
 
     def stats(self, queue: str = "default") -> QueueStats:
-        """One look, at which the law of the totals must hold."""
+        """Return the queue's statistics, and check that its totals add up."""
         stats = self.store.stats(queue)
         assert unaccounted(stats.counts, stats.totals) == 0, f"the totals do not add up: {stats}"
         return stats
 
     def job(self, job_id: str, queue: str = "default") -> Job:
-        """A job that still has its row."""
+        """Return a job that must still be stored."""
         job = self.store.get(queue, job_id)
         assert job is not None, f"job {job_id} has left no row"
         return job
@@ -331,12 +331,12 @@ class Rig:
             raise AssertionError(f"{error}\n{self.looks()}\n{self.logs()}") from None
 
     def until_started(self, job_id: str, times: int = 1, within: float = DEADLINE_S) -> int:
-        """Until the job's handler has begun so often. Answers the pid of the worker that began it last."""
+        """Wait until the job has started `times` times, and return the pid of that run's worker."""
         self.until(lambda: len(self.ledger.starts(job_id)) >= times, f"job {job_id} has begun {times} times", within)
         return self.ledger.starts(job_id)[times - 1].pid
 
     def until_counts(self, queue: str = "default", within: float = DEADLINE_S, **counts: int) -> QueueStats:
-        """Until the queue's counts and totals have these values: `done=3` is the total of the completed."""
+        """Wait until the queue's counts and totals have these values. `done` is the total of completed jobs."""
 
         def reached() -> QueueStats | None:
             stats = self.stats(queue)
@@ -347,23 +347,25 @@ class Rig:
         assert answer is not None
         return answer
 
-    # -- the end
+    # -- cleanup
 
     def processes(self) -> list[int]:
-        """Every process that was started under this rig and still runs, whoever its parent is."""
+        """Return the pids of all running processes that this rig started, including orphans."""
         needle = f"{MARK}={self.mark}".encode()
         found = []
         for pid in psutil.pids():
             if pid == os.getpid():
                 continue
             with contextlib.suppress(psutil.Error, OSError):
-                if _environment(pid, needle) and is_running(pid):
+                if _has_variable(pid, needle) and is_running(pid):
                     found.append(pid)
         return found
 
     def guardians(self) -> list[int]:
-        """The guardians of this rig's pools, as long as they wait: they have no environment that would name the rig.
-        The shell that starts one is a child of the master, and is none."""
+        """Return the pids of the guardians of this rig's pools.
+
+        They are found by command line, because they have no environment. The shell that starts one is excluded.
+        """
         masters = {str(pool.pid) for pool in self.pools}
         found = []
         for process in psutil.process_iter():
@@ -375,7 +377,7 @@ class Rig:
         return found
 
     def guardian(self, before: int = 0) -> int:
-        """The one that waits, once there is one, and only that. `before`: it has come after that one."""
+        """Wait until there is exactly one guardian, other than `before`, and return its pid."""
 
         def alone() -> int:
             there = self.guardians()
@@ -384,22 +386,22 @@ class Rig:
         return self.until(alone, "there is one guardian")
 
     def until_clean(self, within: float = DEADLINE_S) -> None:
-        """Until no process of this rig runs."""
+        """Wait until no process of this rig is running."""
         self.until(lambda: not self.processes() and not self.guardians(), "no process is left", within)
 
     def looks(self) -> str:
-        """What the store says of all queues."""
+        """Describe the statistics of every queue."""
         try:
             return "\n".join(f"{queue}: {self.store.stats(queue)}" for queue in self.store.queues())
         except Exception as error:  # noqa: BLE001 - part of another error's message
             return f"the store can't be asked: {error!r}"
 
     def logs(self) -> str:
-        """The ends of all pools' logs."""
+        """Return the end of each pool's log."""
         return "\n".join(f"--- {pool.log_path.name} {pool.args}\n{pool.log()[-6000:]}" for pool in self.pools)
 
     def close(self) -> None:
-        """Stops what still runs, and demands that nothing is left."""
+        """Stop the remaining pools, and check that no process is left."""
         try:
             for pool in self.pools:
                 if pool.process.poll() is None:
@@ -416,21 +418,21 @@ class Rig:
                 pool.process.kill()
                 pool.process.wait()
             self.store.close()
-            # Shown by pytest where the test failed.
+            # pytest shows this if the test failed.
             print(self.logs())
         if self.kind == "spool":
             check_spool(self.url.removeprefix("spool:"))
 
 
 def check_spool(path: str) -> None:
-    """Whatever happened to a spool, `batchq spool check` has nothing to mend in it."""
+    """Check that `batchq spool check` finds nothing to repair."""
     if os.path.exists(path):
         found = [one for one in check(path) if one.level is not Level.NOTE and "rejected" not in one.text]
         assert not found, found
 
 
-def _environment(pid: int, needle: bytes) -> bool:
-    """Whether the process was started with that variable."""
+def _has_variable(pid: int, needle: bytes) -> bool:
+    """Return whether the process was started with this environment variable."""
     if sys.platform == "linux":
         return needle in Path(f"/proc/{pid}/environ").read_bytes()
     name, _, value = needle.decode().partition("=")
@@ -439,7 +441,7 @@ def _environment(pid: int, needle: bytes) -> bool:
 
 @contextlib.contextmanager
 def opened(folder: Path, kind: str, url: str, prefix: str) -> Iterator[Rig]:
-    """A rig for the time of a with block."""
+    """Open a rig for the duration of the block."""
     rig = Rig(folder, kind, url, prefix)
     try:
         yield rig

@@ -26,8 +26,8 @@ from pathlib import Path
 import redis
 
 FLAVOURS = ("valkey", "redis")
-#: Two underscores: it is no setting, and apps refuse other BATCHQ_* variables that they don't know.
-_ASKED = os.environ.get("BATCHQ__TEST_SERVERS")
+#: Two underscores mark a variable that is not a setting. Apps refuse other unknown BATCHQ_* variables.
+_REQUESTED = os.environ.get("BATCHQ__TEST_SERVERS")
 READY_WITHIN_S = 60.0
 #: Below the ranges from which Linux and macOS assign ports to clients and to servers that ask for port 0.
 PORTS = range(12_000, 32_000)
@@ -35,13 +35,13 @@ PORTS_PER_PROCESS = 400
 
 
 def flavours() -> tuple[str, ...]:
-    """The flavours that this run tests. Raises RuntimeError for one that does not exist."""
-    if _ASKED is None:
+    """Return the flavours that this run tests. Raise RuntimeError for an unknown one."""
+    if _REQUESTED is None:
         if os.environ.get("CI") == "true" and shutil.which("redis-server"):
             return FLAVOURS
         on_path = tuple(name for name in FLAVOURS if shutil.which(f"{name}-server"))
         return on_path[:1] or ("valkey",)
-    names = tuple(name.strip() for name in _ASKED.split(",") if name.strip())
+    names = tuple(name.strip() for name in _REQUESTED.split(",") if name.strip())
     for name in names:
         if name not in FLAVOURS:
             raise RuntimeError(f"BATCHQ__TEST_SERVERS: expected some of {', '.join(FLAVOURS)}, found {name!r}")
@@ -49,7 +49,7 @@ def flavours() -> tuple[str, ...]:
 
 
 def binary(flavour: str) -> str:
-    """The path of a server. Raises RuntimeError where it is not installed."""
+    """Return the path of a server program. Raise RuntimeError if it is not installed."""
     found = shutil.which(f"{flavour}-server")
     if found is not None:
         return found
@@ -93,7 +93,7 @@ def free_port() -> int:
 
 
 def die_with_parent() -> None:
-    """Runs in a child before exec: the kernel ends it when the thread that made it is gone (Linux)."""
+    """Make the kernel kill this child when the thread that created it exits (Linux). Call it before exec."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
 
@@ -114,7 +114,7 @@ class Server:
 
     @functools.cached_property
     def client(self) -> redis.Redis:
-        """A plain client of it, for looks behind the store and for what only a server can do."""
+        """A plain client, for inspecting keys and for administrative commands."""
         return redis.Redis.from_url(self.url)
 
     @property
@@ -122,8 +122,9 @@ class Server:
         return self.process.pid
 
     def start(self, *more: str) -> None:
-        """Starts it (again), with more options this time, and waits until it answers. Raises RuntimeError with its log
-        where it does not."""
+        """Start or restart the server with extra options and wait for it. Raise RuntimeError with its log on
+        failure.
+        """
         log = open(Path(self.folder) / "log", "ab")  # noqa: SIM115 - the child keeps it
         with log:
             self.process = subprocess.Popen(
@@ -136,15 +137,15 @@ class Server:
         deadline = time.monotonic() + READY_WITHIN_S
         while not self.answers():
             if self.process.poll() is not None or time.monotonic() > deadline:
-                said = self.log()
+                output = self.log()
                 self.stop()
                 raise RuntimeError(
-                    f"{self.flavour} on port {self.port}: no answer within {READY_WITHIN_S:.0f} s; its log:\n{said}"
+                    f"{self.flavour} on port {self.port}: no answer within {READY_WITHIN_S:.0f} s; its log:\n{output}"
                 )
             time.sleep(0.01)
 
     def command(self, *more: str) -> list[str]:
-        """What starts it."""
+        """Return the command line that starts the server."""
         return [
             binary(self.flavour),
             *("--bind", "127.0.0.1", "--port", str(self.port), "--dir", self.folder),
@@ -152,7 +153,7 @@ class Server:
         ]
 
     def answers(self) -> bool:
-        """It answers, and it is this process that does: another may have been quicker to take the port."""
+        """Return whether this process, and not another on the same port, responds."""
         try:
             with socket.create_connection(("127.0.0.1", self.port), timeout=1.0) as connection:
                 connection.sendall(b"PING\r\nINFO server\r\n")
@@ -172,12 +173,12 @@ class Server:
         return ""
 
     def kill(self) -> None:
-        """Ends it at once, as a power cut would. `start` brings it back on the same port, empty."""
+        """Kill the server. `start` restarts it on the same port, without its data."""
         self.process.kill()
         self.process.wait()
 
     def stop(self) -> None:
-        """Ends it for good and removes its folder."""
+        """Stop the server and remove its folder."""
         self.client.close()
         if self.process.poll() is None:
             self.process.terminate()

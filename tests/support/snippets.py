@@ -64,7 +64,7 @@ for _store in (SpoolStore, RedisStore):
 NO_POLLING_FLAGS = ("--sweep", "1h", "--lease", "3h", "--watchdog", "0")
 
 
-#: Pools on Redis go by a clock that the test moves, as all scripts of such a store do.
+#: Pools on Redis use a clock that the test can advance.
 SERVERS_CLOCK = """
 from functools import partialmethod
 from batchq.stores.redis.store import RedisStore

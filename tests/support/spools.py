@@ -1,4 +1,4 @@
-"""What the spool's own tests share: children that end at a named point, and the books checked against the rows."""
+"""Helpers for spool tests: child processes that exit at a named point, and consistency checks."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from batchq.spool.engine.schema import COUNTS, STATE
 
 Q = "mail"
 LEASE_MS = 15_000
-#: What a child answers that was ended at its point.
+#: The exit code of a child that reached its crash point.
 ENDED_THERE = 77
 
 
@@ -43,7 +43,7 @@ def claim_all(store: SpoolStore, worker: str, *, queue: str = Q, want: int = 480
 
 
 def run(code: str, *args: str, timeout: float = 30) -> subprocess.CompletedProcess[str]:
-    """Runs Python code in a process of its own."""
+    """Run Python code in a new process."""
     return subprocess.run(
         [sys.executable, "-c", textwrap.dedent(code), *args],
         capture_output=True,
@@ -54,7 +54,7 @@ def run(code: str, *args: str, timeout: float = 30) -> subprocess.CompletedProce
 
 
 def end_at(point: str, code: str, *args: str) -> None:
-    """Runs code in a child that ends without a word when it passes a point of a protocol."""
+    """Run code in a child that exits abruptly at a named point of a protocol."""
     prelude = f"""
 import os
 from batchq.spool.disk import fs
@@ -68,7 +68,7 @@ fs.passed = passed
 
 
 def fork(work: Callable[[], object]) -> int:
-    """Runs it in a forked child, which ends with 0 or, after an exception, with 1. Answers the child's pid."""
+    """Run `work` in a forked child and return its pid. The child exits with 0, or with 1 after an exception."""
     pid = os.fork()
     if pid:
         return pid
@@ -81,7 +81,7 @@ def fork(work: Callable[[], object]) -> int:
 
 
 def wait(pid: int, timeout_s: float = 20.0) -> int:
-    """The exit code of a child; one that does not end is killed."""
+    """Return a child's exit code. Kill it and fail if it does not exit in time."""
     deadline = time.monotonic() + timeout_s
     while True:
         done, status = os.waitpid(pid, os.WNOHANG)
@@ -102,7 +102,7 @@ def wait_for(condition: Callable[[], object], what: str, timeout_s: float = 20.0
 
 
 def check_counters(path: Path) -> None:
-    """SQLite finds nothing wrong, the tally is what a recount gives, and the law of the totals holds."""
+    """Check the database's integrity, that the counts match the rows, and that the totals add up."""
     store = SpoolStore(path)
     db = sqlite3.connect(path / "queue.db")
     try:

@@ -1,5 +1,6 @@
-"""Brings a pool into one phase of its life and holds it there, by conditions alone: gates (FIFOs) that handlers, start
-hooks and the app's import wait at, and a proxy that holds the call by which a worker settles.
+"""Holds a pool in one phase of its life cycle, without depending on timing.
+
+Handlers, start hooks and the app's import wait on FIFOs, and a proxy holds a worker's acknowledgement.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from tests.support.proxy import Held, Proxy
 from tests.support.rig import Pool, Rig
 from tests.support.snippets import FULL_PREFETCH
 
-#: A worker that gets it calls os._exit.
+#: A worker that receives this signal calls os._exit.
 EXIT = signal.SIGRTMIN
 
 APP = """
@@ -26,7 +27,7 @@ def tell(kind):
 
 
 def gate(name):
-    # Blocks until somebody has it open for writing.
+    # Blocks until the test opens the FIFO for writing.
     os.close(os.open(name + ".gate", os.O_RDONLY))
 
 
@@ -52,7 +53,7 @@ def gated():
 def short(holds):
     note("S")
     if holds:
-        # The same in C code that holds the interpreter: no thread of the worker can do anything meanwhile.
+        # Wait in C code that holds the GIL, so that no other thread of the worker can run.
         while (fd := _python.open(b"job.gate", os.O_RDONLY)) < 0:
             pass
         os.close(fd)
@@ -63,7 +64,7 @@ PHASES = ("idle", "in_job", "in_batch", "settling", "starting", "reloading", "re
 
 
 class Gate:
-    """Open, it lets everybody through who comes; shut, they wait until it is opened."""
+    """A FIFO that blocks its readers until the test opens it."""
 
     def __init__(self, path: Path) -> None:
         os.mkfifo(path)
@@ -72,7 +73,7 @@ class Gate:
 
     def open(self) -> None:
         if self._fd is None:
-            # For both: that neither waits nor ends while it is held.
+            # O_RDWR does not block, and keeps a writer on the FIFO.
             self._fd = os.open(self._path, os.O_RDWR)
 
     def shut(self) -> None:
@@ -82,21 +83,21 @@ class Gate:
 
 
 class Stage:
-    """One pool with two workers; in a batch, with one."""
+    """A pool with two workers, or with one in the phase `in_batch`."""
 
     def __init__(self, rig: Rig, proxy: Proxy | None) -> None:
         self.rig = rig
-        #: Stands between the pool and its server, where the store is one.
+        #: The proxy between the pool and Redis, or None on the spool.
         self.proxy = proxy
         self.gates = {name: Gate(rig.folder / f"{name}.gate") for name in ("import", "begin", "job")}
         self.options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "1h", "--shutdown-timeout", "1h")
         self.socket = str(rig.folder / "pool.pid.sock")
         self.processes = 2
-        #: Jobs that had ended and were not settled, those whose handler stood at the gate, and all others.
+        #: Jobs that finished but are not acknowledged, jobs whose handler is blocked, and all others.
         self.finished: list[str] = []
         self.running: list[str] = []
         self.others: list[str] = []
-        #: The worker to which it happens.
+        #: The pid of the worker that the test acts on.
         self.worker = 0
         self.held: Held | None = None
 
@@ -105,13 +106,13 @@ class Stage:
         return [*self.finished, *self.running, *self.others]
 
     def start(self, *, ready: bool = True) -> Pool:
-        """The pool of this stage; the next one, after its end."""
+        """Start the pool, or a new one after the previous one has exited."""
         env = {"BATCHQ_URL": self.proxy.url} if self.proxy else {}
         self.pool = self.rig.start(*self.options, n=self.processes, ready=ready, **env)
         return self.pool
 
     def enter(self, phase: str) -> None:
-        """Until it is in that phase."""
+        """Start the pool and wait until it is in this phase."""
         self.rig.app(APP + (FULL_PREFETCH if phase == "in_batch" else ""))
         self.gates["import"].open()
         if phase != "starting":
@@ -173,7 +174,7 @@ class Stage:
         # The status that the master publishes can name the job too, but not the key of the active jobs.
         self.held = self.proxy.hold(lambda frame, _: name in frame and b":active:" in frame)
         self.rig.store.resume("default")
-        self.rig.until(self.held.caught.is_set, "its outcome is on the way")
+        self.rig.until(self.held.caught.is_set, "the acknowledgement is held")
         self.worker = self.rig.ledger.ends(self.finished[0])[0].pid
 
     def _enter_starting(self) -> None:
@@ -199,4 +200,4 @@ class Stage:
     def _enter_stopping(self) -> None:
         self._enter_in_job()
         self.pool.send(signal.SIGTERM)
-        self.rig.until(lambda: self.pool.lines("stopping"), "it is stopping")
+        self.rig.until(lambda: self.pool.lines("stopping"), "the pool is stopping")

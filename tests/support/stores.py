@@ -1,4 +1,4 @@
-"""One suite for all stores: each test of this folder runs on memory, on the spool and on every Redis flavour."""
+"""Fixtures that run a test on the memory store, the spool and every Redis flavour."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ STORES = ("memory", "spool", *flavours())
 
 
 class Backend:
-    """Opens stores of one kind for a test, all on one clock that the test moves."""
+    """Opens stores of one kind, which share a clock that the test advances."""
 
     def __init__(self, kind: str, folder: Path, prefix: str, servers: Servers) -> None:
         self.kind = kind
@@ -33,12 +33,12 @@ class Backend:
         self._clock = ManualClock()
         self._made = 0
         self.is_full = False
-        #: Open stores -> the name of their data, and further handles on the same.
+        #: The name of each open store's data.
         self.opened: dict[Store, str] = {}
         self._handles: list[Store] = []
 
     def open(self, limits: RetentionPeriods = RetentionPeriods()) -> Store:  # noqa: B008 - a frozen value
-        """A store of its own: nothing is in it."""
+        """Open a new, empty store."""
         self._made += 1
         name = f"{self._prefix}-{self._made}"
         store = self._open(limits, name)
@@ -46,7 +46,7 @@ class Backend:
         return store
 
     def another(self, store: Store) -> Store:
-        """A second handle on the same data, as another process would have; in memory there is only the one."""
+        """Open a second handle on the same data, as another process would. A memory store is returned itself."""
         if self.kind == "memory":
             return store
         self._handles.append(self._open(RetentionPeriods(), self.opened[store]))
@@ -97,14 +97,14 @@ class Backend:
         return {key.decode().partition("}:")[2] for key in keys if client.pttl(key) == -1}
 
     def lose_row(self, store: Store, queue: str, id: str) -> None:
-        """Damage from outside: the id stands in its list, its row is gone."""
+        """Delete a job's data but leave its id in its list."""
         if self.kind in FLAVOURS:
             assert self._servers.get(self.kind).client.hdel(f"{self.opened[store]}:{{{queue}}}:rows", id) == 1
         else:
-            pytest.skip("a job of the SQL engine is its row: there is no list that could name it without")
+            pytest.skip("the SQL engine has no list of ids apart from the job rows")
 
     def limiter_entries(self, store: Store, queue: str) -> int:
-        """How much the store keeps about gates."""
+        """Count the rows or keys that the store keeps for limiters."""
         if isinstance(store, SqlStore):
             with store._database.read() as db:
                 tables = ("gate", "guest", "waiter", "visit", "passed")
@@ -113,7 +113,7 @@ class Backend:
         return sum(map(self._servers.get(self.kind).client.exists, keys))
 
     def discard(self, store: Store) -> None:
-        """Done with this one before the end of the test: the law holds, then it is closed."""
+        """Check a store's totals and close it before the test ends."""
         try:
             check_totals(store)
         finally:
@@ -130,7 +130,7 @@ class Backend:
 
 @pytest.fixture(params=STORES)
 def backend(request: pytest.FixtureRequest, tmp_path: Path, prefix: str, servers: Servers) -> Iterator[Backend]:
-    """Where the stores of this test stand. Whatever the test did, the law of the totals holds at its end."""
+    """A backend of each kind. The totals of its stores must add up when the test ends."""
     made = Backend(request.param, tmp_path, prefix, servers)
     yield made
     try:
@@ -148,7 +148,7 @@ def store(backend: Backend) -> Store:
 
 @pytest.fixture
 def clock(backend: Backend) -> Backend:
-    """The clock of the test's stores: `advance(ms)`. What it says is `store.now_ms()`."""
+    """The clock of the test's stores. Move it with `advance(ms)` and read it with `store.now_ms()`."""
     return backend
 
 

@@ -1,9 +1,9 @@
-"""A systemd to run a unit under: process 1 of namespaces made for the test, which can do nothing to this host.
+"""Runs systemd as PID 1 of new namespaces, isolated from the host.
 
-What it starts sees the host's files read-only, but for one folder. It has an empty /run, a /dev of five nodes, no
-network, no sysctl, and none of the host's units: those at boot would empty /tmp and write to /var. It takes Linux,
-root, systemd's program (which need not run), and a cgroup2 hierarchy. It ends with its first process, and all of it
-with that.
+Its units see the host's files read-only, except for one folder. They have an empty /run, five devices, no network
+and no sysctl. The host's units are hidden, because they would empty /tmp and write to /var at boot.
+
+This needs Linux, root, an installed systemd and a cgroup2 hierarchy. Every process ends with PID 1.
 """
 
 from __future__ import annotations
@@ -24,8 +24,8 @@ from tests.support.rig import die_with_pytest, until
 _PROGRAMS = ("/usr/lib/systemd/systemd", "/lib/systemd/systemd")
 _TOOLS = ("systemctl", "unshare", "nsenter", "setpriv", "mount", "umount", "awk")
 
-#: $1 the control group, $2 what comes next, $3 the folder, $4 systemd. The group is entered before the namespaces are
-#: made: it is their root.
+#: $1 is the control group, $2 the boot script, $3 the folder and $4 systemd.
+#: The group is entered before the namespaces are created, so that it becomes their root.
 _ENTER = """
 echo $$ > "$1/cgroup.procs"
 exec unshare --pid --fork --kill-child --mount --cgroup --uts --ipc --net --mount-proc sh -euc "$2" sh "$3" "$4"
@@ -69,14 +69,14 @@ exec env -i container=batchq-test PATH="$PATH" \
 
 
 class Systemd:
-    """`first`: its process 1, as it is numbered out here."""
+    """A running systemd. `first` is its pid on the host."""
 
     def __init__(self, first: int) -> None:
         self._inside = ("nsenter", "-t", str(first), "-m", "-p", "-C", "-u", "-i", "-n")
         self.units = Path(f"/proc/{first}/root/run/systemd/system")
 
     def ctl(self, *words: str) -> subprocess.CompletedProcess[str]:
-        """systemctl, however it ends."""
+        """Run systemctl without checking its exit code."""
         command = [*self._inside, "systemctl", *words]
         return subprocess.run(command, capture_output=True, text=True, timeout=90, check=False)
 
@@ -85,7 +85,7 @@ class Systemd:
 
 
 def why_not() -> str:
-    """Why there can be none; "": there can."""
+    """Return the reason why systemd cannot run here, or an empty string."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return "not Linux, or not root"
     if not _program() or not all(map(shutil.which, _TOOLS)):
@@ -95,13 +95,13 @@ def why_not() -> str:
 
 @contextlib.contextmanager
 def systemd(folder: Path, name: str) -> Iterator[Systemd]:
-    """One for the time of the with block, which may write to that folder. `name`: no other's."""
+    """Run systemd for the duration of the block. It may write to `folder`, and `name` must be unique."""
     group = (_cgroups() or Path()) / f"batchq-test-{name}"
     group.mkdir()
     command = ["sh", "-euc", _ENTER, "sh", str(group), _BOOT, str(folder), _program()]
     outer = subprocess.Popen(command, stdin=subprocess.DEVNULL, preexec_fn=die_with_pytest)
     try:
-        first = until(lambda: _first_of(outer), "systemd is process 1", within=20)
+        first = until(lambda: _systemd_pid(outer), "systemd is process 1", within=20)
         made = Systemd(first)
         until(made.is_up, "systemd is up", within=20)
         yield made
@@ -111,8 +111,8 @@ def systemd(folder: Path, name: str) -> Iterator[Systemd]:
         _remove(group)
 
 
-def _first_of(outer: subprocess.Popen[bytes]) -> int:
-    """0: it is no systemd yet."""
+def _systemd_pid(outer: subprocess.Popen[bytes]) -> int:
+    """Return the pid of systemd, or 0 if it has not started yet."""
     assert outer.poll() is None, f"systemd can't be started: exit code {outer.returncode}"
     found = [child.pid for child in psutil.Process(outer.pid).children() if child.name() == "systemd"]
     return found[0] if found else 0
@@ -123,7 +123,7 @@ def _program() -> str:
 
 
 def _cgroups() -> Path | None:
-    """The root of the hierarchy."""
+    """Return the root of a writable cgroup2 hierarchy, or None."""
     for line in Path("/proc/self/mounts").read_text().splitlines():
         _, place, kind, options, *_ = line.split()
         if kind == "cgroup2" and "rw" in options.split(","):
@@ -132,7 +132,7 @@ def _cgroups() -> Path | None:
 
 
 def _remove(group: Path) -> None:
-    """Once the last process in it is gone."""
+    """Remove the control group once its last process has exited."""
     latest = time.monotonic() + 10
     while group.is_dir():
         for path, _, _ in os.walk(group, topdown=False):

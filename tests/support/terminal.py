@@ -1,4 +1,4 @@
-"""A terminal for commands that behave otherwise on one: a pty, its screen as text, and keys."""
+"""Runs a command on a pseudo-terminal, reads its output and sends it keys."""
 
 from __future__ import annotations
 
@@ -23,7 +23,7 @@ _ESCAPES = re.compile(rb"\x1b\[[0-9;?]*[ -/]*[@-~]|\x1b[@-Z\\^_]|\x1b\][^\x07]*\
 
 
 class Terminal:
-    """A program on a terminal of that size. `text` is what it has written so far, without its escapes."""
+    """A program on a terminal of the given size. `text` is its output without escape sequences."""
 
     def __init__(
         self, args: Sequence[str], env: Mapping[str, str], cwd: Path, *, columns: int = 80, rows: int = 24
@@ -32,7 +32,7 @@ class Terminal:
         self._name = os.ttyname(theirs)
         fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
         self.raw = b""
-        # These would go before the size of the terminal; pytest's workers have them.
+        # These variables would override the terminal's size, and pytest's workers set them.
         own = {name: value for name, value in env.items() if name not in ("COLUMNS", "LINES")}
         self.process = subprocess.Popen(
             args,
@@ -62,39 +62,41 @@ class Terminal:
         os.write(self._fd, keys.encode())
 
     def resize(self, columns: int, rows: int) -> None:
-        # Where the program looks: not every kernel shares a size between both ends.
+        # Resize the program's end, because not every kernel shares the size between both ends.
         theirs = os.open(self._name, os.O_RDWR | os.O_NOCTTY)
         fcntl.ioctl(theirs, termios.TIOCSWINSZ, struct.pack("HHHH", rows, columns, 0, 0))
         os.close(theirs)
         os.killpg(self.process.pid, signal.SIGWINCH)
 
     def read(self, within: float = 0.05) -> bytes:
-        """What comes within that time; b"" where nothing does, or the program has ended."""
+        """Return the output that arrives within this time, which is empty if there is none or the program has
+        exited.
+        """
         ready, _, _ = select.select([self._fd], [], [], within)
         got = b""
         if ready:
-            # Linux answers EIO when nobody holds the other end any more.
+            # Linux raises EIO once the other end is closed.
             with contextlib.suppress(OSError):
                 got = os.read(self._fd, 65536)
         self.raw += got
         return got
 
     def until(self, words: str, within: float = DEADLINE_S) -> None:
-        """Until that has been written since the last `forget`."""
+        """Wait until this text has been written since the last `forget`."""
         deadline = time.monotonic() + within
         while words not in self.text:
             assert time.monotonic() < deadline, f"{words!r} was not written:\n{self.text[-4000:]}"
             assert self.read() or self.process.poll() is None, f"ended without {words!r}:\n{self.text[-4000:]}"
 
     def forget(self) -> None:
-        """What was written so far counts no more."""
+        """Discard the output so far."""
         self.raw = b""
 
     def wait(self, within: float = DEADLINE_S) -> int:
-        """The exit code."""
+        """Wait for the program and return its exit code."""
         deadline = time.monotonic() + within
         while self.process.poll() is None:
-            assert time.monotonic() < deadline, f"it does not end:\n{self.text[-4000:]}"
+            assert time.monotonic() < deadline, f"the program did not exit:\n{self.text[-4000:]}"
             self.read()
         while self.read():
             pass

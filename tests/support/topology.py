@@ -1,4 +1,4 @@
-"""Several real servers on the loopback that belong together: a cluster, and a primary with replica and sentinels."""
+"""Groups of real servers on loopback: a cluster, or a primary with replicas and sentinels."""
 
 from __future__ import annotations
 
@@ -14,12 +14,12 @@ from tests.support.servers import Server, binary, free_port
 NODES = 3
 #: Sentinels consider a primary down after it has been silent this long.
 DOWN_MS = 500
-#: A replica is served when it asks; else five seconds later, with others.
+#: Sync a replica at once, instead of waiting five seconds for other replicas.
 AT_ONCE = ("--repl-diskless-sync-delay", "0")
 
 
 class Cluster:
-    """Three primaries that share the slots, each with so many replicas."""
+    """Three primaries that share the slots, each with the given number of replicas."""
 
     def __init__(self, flavour: str, replicas: int = 0) -> None:
         options = ("--cluster-enabled", "yes", "--cluster-node-timeout", "1000", *AT_ONCE)
@@ -34,42 +34,42 @@ class Cluster:
 
     def _form(self) -> None:
         share = 16384 // NODES + 1
-        for place, node in enumerate(self.nodes):
-            node.client.execute_command("CLUSTER", "SET-CONFIG-EPOCH", place + 1)
-            if place < NODES:
-                last = min(16383, (place + 1) * share - 1)
-                node.client.execute_command("CLUSTER", "ADDSLOTSRANGE", place * share, last)
-        # Each meets all: gossip alone takes seconds.
+        for index, node in enumerate(self.nodes):
+            node.client.execute_command("CLUSTER", "SET-CONFIG-EPOCH", index + 1)
+            if index < NODES:
+                last = min(16383, (index + 1) * share - 1)
+                node.client.execute_command("CLUSTER", "ADDSLOTSRANGE", index * share, last)
+        # Introduce every pair of nodes, because gossip takes seconds.
         for node in self.nodes:
             bus = node.client.config_get("cluster-port")["cluster-port"]
             for other in self.nodes:
                 if other is not node:
                     other.client.execute_command("CLUSTER", "MEET", "127.0.0.1", node.port, bus)
         until(lambda: all(self._knows_all(node) for node in self.nodes), "all nodes know each other")
-        for place, node in enumerate(self.nodes[NODES:]):
-            primary = self.id_of(self.nodes[place % NODES])
+        for index, node in enumerate(self.nodes[NODES:]):
+            primary = self.id_of(self.nodes[index % NODES])
             node.client.execute_command("CLUSTER", "REPLICATE", primary)
         until(lambda: all(self._is_ok(node) for node in self.nodes), "the cluster is up")
         replicas = self.nodes[NODES:]
         until(lambda: all(_in_sync(node) for node in replicas), "the replicas are in sync")
 
     def _knows_all(self, node: Server) -> bool:
-        said = node.client.execute_command("CLUSTER", "NODES")
-        return b"handshake" not in said and said.count(b"\n") == len(self.nodes)
+        reply = node.client.execute_command("CLUSTER", "NODES")
+        return b"handshake" not in reply and reply.count(b"\n") == len(self.nodes)
 
     def _is_ok(self, node: Server) -> bool:
         return b"cluster_state:ok" in node.client.execute_command("CLUSTER", "INFO")
 
     @property
     def url(self) -> str:
-        """Names two of the nodes."""
+        """A URL that lists two of the nodes."""
         return f"redis+cluster://127.0.0.1:{self.nodes[1].port},127.0.0.1:{self.nodes[2].port}"
 
     def id_of(self, node: Server) -> str:
         return str(node.client.execute_command("CLUSTER", "MYID").decode())
 
     def owner(self, key: str) -> Server:
-        """The primary that has the key's slot."""
+        """Return the primary that owns the key's slot."""
         slot = key_slot(key.encode())
         for first, last, primary, *_ in self._any().execute_command("CLUSTER", "SLOTS"):
             if first <= slot <= last:
@@ -80,7 +80,7 @@ class Cluster:
         return next(node.client for node in self.nodes if node.process.poll() is None)
 
     def move(self, key: str, to: Server, between: object = lambda: None) -> None:
-        """Moves the slot of a key, a key at a time; `between` is called while it stands on both nodes."""
+        """Migrate the key's slot in small steps, and call `between` while it is on both nodes."""
         assert callable(between)
         slot, source = key_slot(key.encode()), self.owner(key)
         to.client.execute_command("CLUSTER", "SETSLOT", slot, "IMPORTING", self.id_of(source))
@@ -102,7 +102,7 @@ def _in_sync(replica: Server) -> bool:
 
 
 class _Sentinel(Server):
-    """Watches a primary. Its configuration is a file that it rewrites."""
+    """A sentinel for one primary. It rewrites its configuration file."""
 
     def __init__(self, flavour: str, primary: Server) -> None:
         self._primary = primary
@@ -165,7 +165,7 @@ class Watched:
             until(lambda: _in_sync(self.replica), "the replica is in sync")
             self.sentinels += [_Sentinel(flavour, self.primary) for _ in range(3)]
             for sentinel in self.sentinels:
-                # Else they look for each other every two seconds, and for replicas every ten.
+                # By default they discover each other every two seconds, and replicas every ten.
                 sentinel.client.execute_command("SENTINEL", "DEBUG", "info-period", 200, "publish-period", 200)
             until(lambda: all(map(self._sees_all, self.sentinels)), "the sentinels see each other and the replica")
         except BaseException:
@@ -187,7 +187,7 @@ class Watched:
             sentinel.client.execute_command("SENTINEL", "SET", "main", "down-after-milliseconds", DOWN_MS)
 
     def cut_replica(self) -> None:
-        """The replica gets no write from now on, and can't come back."""
+        """Disconnect the replica and prevent it from reconnecting."""
         self.primary.client.acl_setuser("copier", enabled=False)
         self.primary.client.execute_command("CLIENT", "KILL", "TYPE", "replica")
         until(lambda: not _in_sync(self.replica), "the replica is cut off")
@@ -195,7 +195,7 @@ class Watched:
     def until_promoted(self, within: float = 15.0) -> None:
 
         def is_primary() -> bool:
-            # Sentinels cut its clients off.
+            # Sentinels disconnect its clients during the promotion.
             with suppress(redis.ConnectionError):
                 return bool(self.replica.client.info("replication")["role"] == "master")
             return False

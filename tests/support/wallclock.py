@@ -1,7 +1,7 @@
-"""A wall clock that a test moves, for whole processes: `time.time` and its kin are off by what a file says.
+"""Shifts the wall clock of child processes by an offset that is stored in a file.
 
-`WallClock(folder).env()` is the environment of a process that obeys it; `move(seconds)` moves it while it runs. The
-monotonic clock stays as it is. It works by a `sitecustomize` module, so only for Python processes.
+Start a process with `WallClock(folder).env()`, and call `move(seconds)` while it runs. The monotonic clock does not
+change. This uses a `sitecustomize` module, so it affects only Python processes.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ if _path:
 
 
 class WallClock:
-    """One clock, obeyed by all processes that are started with `env`."""
+    """A clock shared by all processes that are started with `env`."""
 
     def __init__(self, folder: Path, offset_s: float = 0.0) -> None:
         self._shim = folder / "wallclock"
@@ -43,7 +43,7 @@ class WallClock:
         self.move(offset_s)
 
     def move(self, offset_s: float) -> None:
-        """From now on it is off by so many seconds. In one step: no reader sees half of it."""
+        """Set the offset atomically."""
         new = self._file.with_suffix(".new")
         new.write_text(str(offset_s))
         os.replace(new, self._file)

@@ -26,4 +26,3 @@ def work(n=0):
     note("E")
 
 """
-

@@ -165,7 +165,9 @@ def test_result_that_cannot_be_stored_kills_only_its_job(run: Any) -> None:
 @pytest.mark.parametrize(
     ("error", "kind"), [(Retry(after=2), "Retried"), (Dead("all"), "Buried"), (Snooze(5), "Snoozed")]
 )
-def test_retry_dead_and_snooze_apply_to_the_whole_batch_without_bisecting(run: Any, error: Exception, kind: str) -> None:
+def test_retry_dead_and_snooze_apply_to_the_whole_batch_without_bisecting(
+    run: Any, error: Exception, kind: str
+) -> None:
 
     def body(jobs: list[BatchJob]) -> None:
         raise error
@@ -275,7 +277,7 @@ def test_concurrent_pool_refuses_queues_with_batch_handlers() -> None:
         check_concurrency(app.registry, wide)
 
 
-# -- gathering ---------------------------------------------------------------------------------------------------------
+# -- gather
 
 
 def claims(*specs: tuple[str, int]) -> list[Claim]:

@@ -140,7 +140,9 @@ def test_cancelling_one_job_does_not_interrupt_its_batch(rig: Rig) -> None:
     rig.until(lambda: calls(rig), "the handler has started")
     assert rig.store.cancel("default", ids[:1]) == ["marked"]
     other = rig.store.leases("default").ends
-    rig.until(lambda: rig.store.leases("default").ends != other, "the leases were renewed, and the cancellation was read")
+    rig.until(
+        lambda: rig.store.leases("default").ends != other, "the leases were renewed, and the cancellation was read"
+    )
     (rig.folder / "proceed").touch()
     rig.until_counts(done=3)
     assert len(calls(rig)) == 1

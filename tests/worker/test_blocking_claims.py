@@ -57,7 +57,9 @@ def test_notification_claims_a_job_without_a_second_call(store: RedisStore) -> N
     waiter.close()
 
 
-def test_wait_without_a_notification_ends_with_an_empty_claim(store: RedisStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_wait_without_a_notification_ends_with_an_empty_claim(
+    store: RedisStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     monkeypatch.setattr(waiting, "WAIT_S", 0.05)
     monkeypatch.setattr(waiting, "OVERDUE_S", 3600)
     waiter = armed_waiter(store)
@@ -99,9 +101,7 @@ def test_next_claim_finds_the_jobs_of_an_unread_reply(
     waiter.close()
 
 
-def test_refused_blocking_claim_falls_back_to_a_plain_claim(
-    store: RedisStore, redis_server: Server
-) -> None:
+def test_refused_blocking_claim_falls_back_to_a_plain_claim(store: RedisStore, redis_server: Server) -> None:
     waiter = armed_waiter(store)
     redis_server.client.script_flush()
     put(store, "a")
@@ -126,7 +126,9 @@ def test_blocking_claim_takes_nothing_after_half_of_the_lease(store: RedisStore)
     waiter.close()
 
 
-def test_claims_that_are_read_late_are_checked_with_the_server(store: RedisStore, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_claims_that_are_read_late_are_checked_with_the_server(
+    store: RedisStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """The process may have been frozen until its lease expired."""
     waiter = armed_waiter(store)
     put(store, "a")

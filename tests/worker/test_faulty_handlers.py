@@ -2,22 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
 import os
 import re
 import signal
-import subprocess
-import sys
-
-import psutil
-import pytest
 
 from batchq.core.states import State
 from batchq.job import Job
-from tests.support.pool_commands import all_jobs, app_on, call, server_of
+from tests.support.pool_commands import all_jobs, app_on, call
 from tests.support.pools import on_redis, on_spool
-from tests.support.rig import DEADLINE_S, Rig, is_running
-from tests.support.servers import flavours
+from tests.support.rig import DEADLINE_S, Rig
 from tests.support.snippets import time_limits_after
 from tests.worker.faulty_app import HEAD
 

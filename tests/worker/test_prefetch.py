@@ -13,9 +13,7 @@ from batchq.worker.prefetch import MAX_PREFETCH, SINGLE_CLAIMS, SUSTAINED, Prefe
 @pytest.mark.parametrize(
     ("per_job_ms", "want"), [(0.01, MAX_PREFETCH), (0.5, 100), (5.0, 10), (9.9, 5), (10.0, 1), (20.0, 1), (2000.0, 1)]
 )
-def test_prefetch_covers_50_ms_of_short_jobs_and_is_one_for_longer_jobs(
-    per_job_ms: float, want: int
-) -> None:
+def test_prefetch_covers_50_ms_of_short_jobs_and_is_one_for_longer_jobs(per_job_ms: float, want: int) -> None:
     """Jobs claimed behind a 20 ms job would be released before it runs, which wastes a round trip."""
     prefetch = Prefetch()
     for _ in range(12):
@@ -70,9 +68,7 @@ def test_partial_prefetch_ends_sustained_load() -> None:
 
 
 @pytest.mark.parametrize(("per_job_ms", "ahead"), [(0.01, True), (0.19, True), (0.2, False), (10.0, False)])
-def test_pipelining_needs_sustained_load_and_very_short_jobs(
-    per_job_ms: float, ahead: bool
-) -> None:
+def test_pipelining_needs_sustained_load_and_very_short_jobs(per_job_ms: float, ahead: bool) -> None:
     prefetch = Prefetch()
     for _ in range(SUSTAINED):
         assert not prefetch.can_pipeline

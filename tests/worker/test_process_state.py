@@ -12,13 +12,10 @@ import sys
 import psutil
 import pytest
 
-from batchq.core.states import State
-from batchq.job import Job
-from tests.support.pool_commands import all_jobs, app_on, call, server_of
-from tests.support.pools import on_redis, on_spool
-from tests.support.rig import DEADLINE_S, Rig, is_running
+from tests.support.pool_commands import server_of
+from tests.support.pools import on_spool
+from tests.support.rig import Rig, is_running
 from tests.support.servers import flavours
-from tests.support.snippets import time_limits_after
 from tests.worker.faulty_app import HEAD
 
 PROCESS_CHANGES = """
@@ -112,7 +109,9 @@ def too_long():
 
 #: Changes to the interpreter alone share a test. Changes to signals, processes and files each get their own.
 TOGETHER = ("clears_the_environment", "socket_timeout", "seeds", "little_recursion", "no_gc", "sets_a_trace")
-CHANGE_GROUPS = [(name,) for name in re.findall(r"@kind\ndef (\w+)", PROCESS_CHANGES) if name not in TOGETHER] + [TOGETHER]
+CHANGE_GROUPS = [(name,) for name in re.findall(r"@kind\ndef (\w+)", PROCESS_CHANGES) if name not in TOGETHER] + [
+    TOGETHER
+]
 
 
 @pytest.mark.parametrize(
@@ -121,7 +120,9 @@ CHANGE_GROUPS = [(name,) for name in re.findall(r"@kind\ndef (\w+)", PROCESS_CHA
     indirect=["rig"],
     ids=lambda value: value if isinstance(value, str) else value[0],
 )
-def test_changes_to_the_process_do_not_affect_later_jobs_timeouts_or_shutdown(rig: Rig, changes: tuple[str, ...]) -> None:
+def test_changes_to_the_process_do_not_affect_later_jobs_timeouts_or_shutdown(
+    rig: Rig, changes: tuple[str, ...]
+) -> None:
     rig.app(HEAD + PROCESS_CHANGES)
     for change in changes:
         rig.enqueue("misbehaves", change)
@@ -249,5 +250,3 @@ def test_unwritable_stdout_and_stderr_stop_no_job(rig: Rig, kind: str) -> None:
         pool.wait()
     assert (rig.stats().totals["crashed"], rig.stats().totals["retried"]) == (0, 0)
     assert len(rig.ledger.starts()) == len(ids)
-
-

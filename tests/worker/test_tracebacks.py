@@ -82,7 +82,19 @@ def syntax_error() -> None:
     compile("a b", "x.py", "exec")
 
 
-FAILURES = [plain, deep, mutual, context_suppressed, caused, with_context, noted, misspelt, grouped, silent, syntax_error]
+FAILURES = [
+    plain,
+    deep,
+    mutual,
+    context_suppressed,
+    caused,
+    with_context,
+    noted,
+    misspelt,
+    grouped,
+    silent,
+    syntax_error,
+]
 
 
 def caught(fail: Callable[[], None]) -> BaseException:
@@ -131,7 +143,9 @@ def test_exception_with_a_broken_str_does_not_break_trace_of() -> None:
 
 @pytest.mark.parametrize("fail", FAILURES)
 @pytest.mark.parametrize("more", [{}, {"started_ms": 1_767_225_600_000, "delay_ms": 0, "worker": "h.b.1.r"}])
-def test_shortened_error_is_one_line_and_reads_back_unchanged(fail: Callable[[], None], more: dict[str, int | str]) -> None:
+def test_shortened_error_is_one_line_and_reads_back_unchanged(
+    fail: Callable[[], None], more: dict[str, int | str]
+) -> None:
     error = caught(fail)
     entry = pack_error(
         type(error).__name__, str(error), attempt=2, at_ms=1_767_225_600_500, trace=trace_of(error), **more
