@@ -142,7 +142,8 @@ def test_failing_schedule_recovers(deployment):
         return schedule["failing"], [run["outcome"] for run in schedule["outcomes"]]
 
     assert outcomes() == (True, ["retried"])
-    deployment.cli(*START, "outcomes", "--burst")
+    # This app lacks the schedule, so no new tick can add an outcome.
+    deployment.cli("start", "tasks:app", "-n", "1", "-q", "outcomes", "--burst")
     assert outcomes() == (False, ["completed"])
 
 
