@@ -3,6 +3,7 @@
 Handlers append their label to `runs.log`.
 """
 
+import os
 import time
 from decimal import Decimal
 from pathlib import Path
@@ -13,7 +14,8 @@ from batchq import App, Dead, Snooze, current_job
 app = App()
 
 
-@app.job
+# A slow worker releases its prefetched jobs, which changes the turns of groups. Tests of turns set NO_PREFETCH.
+@app.job(batch_claim="NO_PREFETCH" not in os.environ)
 def record(label, value=None):
     with open("runs.log", "a") as log:
         log.write(f"{label}\n")

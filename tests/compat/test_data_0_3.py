@@ -16,7 +16,7 @@ from .deployment import V0_3, releases_since, wait_for
 from .scenario import IMPORT
 from .scenario_0_3 import WEBHOOK_URL
 
-START = ("start", "tasks_0_3:app", "-n", "1", "--sweep", "50ms", "--lease", "3s", "-q")
+START = ("start", "tasks_0_3:app", "-n", "1", "--sweep", "50ms", "-q")
 
 pytestmark = [
     pytest.mark.parametrize("released", releases_since(V0_3), indirect=True),
@@ -25,6 +25,7 @@ pytestmark = [
 
 
 def test_groups_continue_their_turns(app, deployment):
+    deployment.env["NO_PREFETCH"] = "1"
     app.enqueue("record", ["initech-3"], queue="groups", group="initech")
     app.enqueue("record", ["umbrella-1"], queue="groups", group="umbrella")
     app.resume("groups")
@@ -131,7 +132,7 @@ def test_older_debounced_call_does_not_run(deployment):
 
 @pytest.mark.extended
 def test_interrupted_on_dead_call_is_repeated(deployment):
-    with deployment.running(*START, "hooks"):
+    with deployment.running(*START, "hooks", "--lease", "3s"):
         wait_for(deployment.runs)
     assert deployment.runs() == ["on_dead-hooked"]
 

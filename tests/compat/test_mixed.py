@@ -84,6 +84,7 @@ def test_both_versions_produce_and_run_every_kind_of_job(deployment, previous, a
 @pytest.mark.parametrize("previous", releases_since(V0_3), indirect=True)
 def test_both_versions_share_groups_sequences_and_the_history(deployment, previous, app):
     for pool, other in ((previous, deployment), (deployment, previous)):
+        pool.env["NO_PREFETCH"] = "1"
         other.python("-c", PRODUCE_ORDERED, "1", "2")
         pool.python("-c", PRODUCE_ORDERED, "3", "4")
         pool.cli(*START, "--burst")
