@@ -175,19 +175,21 @@ class Producer(StoreHandle):
             jobs, may_spool = [job._replace(batch=batch_id) for job in jobs], False
         limit, called_us = self.settings.pending_limit(queue), self.clock.now_us()
         key: IdempotencyKey | None = None
+        has_waited = False
 
         def write() -> Results | None:
-            current = backdate(jobs, called_us, self.clock.now_us())
+            current = backdate(jobs, called_us, self.clock.now_us()) if has_waited else jobs
             return self.write(queue, current, key, max_pending=limit, may_spool=may_spool)
 
-        def keep_key(full: QueueFull) -> None:
-            nonlocal key
+        def on_full(full: QueueFull) -> None:
+            nonlocal key, has_waited
+            has_waited = True
             if full.mark is not None:
                 # A delayed copy of this call may still arrive, so the next attempt reuses its idempotency key.
                 key = IdempotencyKey(*full.mark)
 
         try:
-            return self.retry_while_full(write, when_full, keep_key)
+            return self.retry_while_full(write, when_full, on_full)
         except QueueFull as full:
             if isinstance(full, StoreFull) or when_full != "spool" or not may_spool:
                 raise

@@ -125,7 +125,7 @@ def test_delay_and_deadline_include_the_wait_for_redis(
     assert job.deadline_ms - job.since_ms == pytest.approx(HOUR_MS, abs=STALL_MS / 2)
 
 
-def test_delay_includes_the_wait_behind_another_async_call(redis_server, app_on, store, move_clock, monkeypatch):
+def test_delay_includes_the_wait_behind_another_async_call(redis_server, app_on, redis_store, move_clock, monkeypatch):
     app = app_on(redis_server)
     send = app.job(name="send")(lambda: None)
     enqueue, is_stalled, may_continue = app.store.enqueue, threading.Event(), threading.Event()
@@ -146,8 +146,8 @@ def test_delay_includes_the_wait_behind_another_async_call(redis_server, app_on,
 
     monkeypatch.setattr(app.store, "enqueue", stall)
     asyncio.run(main())
-    [job] = delayed(store)
-    assert job.since_ms - store.now_ms() == pytest.approx(HOUR_MS - STALL_MS, abs=STALL_MS / 2)
+    [job] = delayed(redis_store)
+    assert job.since_ms - redis_store.now_ms() == pytest.approx(HOUR_MS - STALL_MS, abs=STALL_MS / 2)
 
 
 @SKEWS

@@ -13,6 +13,7 @@ from batchq.job import Completed, random_name
 from batchq.stores.redis.durability import Confirmation
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport import connect
+from tests.support.operations import check_totals
 from tests.support.rig import Rig, opened
 from tests.support.servers import Server, flavours
 from tests.support.snippets import HELD
@@ -115,3 +116,12 @@ def complete_all(store: RedisStore, queue: str = Q) -> list[str]:
 def spool(tmp_path: Path) -> Path:
     """The path of the spool, which may not exist yet."""
     return tmp_path / "spool"
+
+
+@pytest.fixture
+def redis_store(redis_server: Server, prefix: str) -> Iterator[RedisStore]:
+    """A store with a direct connection. Teardown checks that its totals account for every job."""
+    store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+    yield store
+    check_totals(store)
+    store.close()
