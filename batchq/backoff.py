@@ -41,7 +41,7 @@ _shared = random.Random()
 
 
 def reseed() -> None:
-    """Draws the shared random state anew. A forked child calls it, or all children would jitter alike."""
+    """Reseed the shared random generator. Call this after a fork, or all children would have the same jitter."""
     _shared.seed()
 
 
@@ -49,7 +49,7 @@ def reseed() -> None:
 class Curve:
     """A declarative policy: delays known beforehand, a cap, a jitter."""
 
-    #: Delays by attempt; the last one goes on. Doubled from there on where `doubling`.
+    #: The delays by attempt. The last one repeats. With `doubling`, the first one is doubled for each attempt.
     steps_ms: tuple[int, ...]
     cap_ms: int = DEFAULT_CAP_MS
     doubling: bool = False
@@ -64,11 +64,11 @@ class Curve:
         n = max(1, attempt)
         if not self.doubling:
             return min(self.steps_ms[min(n, len(self.steps_ms)) - 1], self.cap_ms)
-        # 2^(n-1) for n = 10^6 is a number of 300,000 digits: past 64 doublings only the cap is left.
+        # Limit the shift, which could create a huge integer. After 64 doublings the delay is always the cap.
         return min(self.steps_ms[0] << min(n - 1, 64), self.cap_ms)
 
     def range_ms(self, attempt: int) -> tuple[int, int]:
-        """The least and the greatest delay under the jitter, both ends included."""
+        """Return the minimum and maximum delay with jitter, inclusive."""
         d = self.base_ms(attempt)
         if self.full:
             return 0, d
@@ -145,7 +145,7 @@ def full_jitter(inner: BackoffLike) -> Curve | Called:
 
 
 def as_backoff(policy: BackoffLike) -> Curve | Called:
-    """Takes what a user may write for `backoff=`: a policy, a list of seconds, or (attempt, error) -> seconds."""
+    """Convert a `backoff=` value to a policy. Accepts a policy, a list of seconds, or (attempt, error) -> seconds."""
     if isinstance(policy, Curve | Called):
         return policy
     if isinstance(policy, Sequence) and not isinstance(policy, str | bytes):

@@ -1,6 +1,6 @@
-"""Which job runs here: what a handler may ask about itself. Set by the runner, one job a thread or task.
+"""The current job, as its handler can see it. The worker sets it for each thread or task.
 
-Threads that a handler starts by itself do not inherit it; hand them what they need.
+Threads that a handler starts do not inherit it, so pass them what they need.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ class _JobFields(NamedTuple):
     name: str
     #: The fencing token: greater than that of every earlier attempt of this job. For external systems that compare it.
     token: int
-    #: Which try this is, from 1.
+    #: The attempt number, starting at 1.
     attempt: int
     max_attempts: int
     #: By the store's clock.
@@ -129,7 +129,7 @@ class ProgressTracker(Protocol):
 
 
 class Ready(Protocol):
-    """What the runner knows of the job under way."""
+    """The worker's data about the running job."""
 
     @property
     def claim(self) -> Claim: ...
@@ -148,16 +148,16 @@ class Ready(Protocol):
 TrackerOf = Callable[[Ready], ProgressTracker]
 _Running = tuple[Ready, int, TrackerOf | None]
 
-#: Set by a worker while an order for the job here (JobTimeout, say) waits for the end of a store's call: raises it.
-#: An app looks here before its next call.
+#: Set by a worker while an interrupt (such as JobTimeout) is deferred until a store call ends. Calling it raises the
+#: interrupt. An app checks it before its next store call.
 waiting_order: Callable[[], None] | None = None
 
-#: The job, and when its attempt began on the monotonic clock. Few handlers ask, so that nothing is made of it before.
+#: The job, and the monotonic start time of its attempt. CurrentJob is built on demand, because few handlers use it.
 _current: ContextVar[_Running] = ContextVar("batchq.current_job")
 #: The job whose record gets the output of a batch handler, which has no current job.
 batch_output: ContextVar[Ready | None] = ContextVar("batchq.batch_output", default=None)
 
-#: The most annotations of one attempt, and how much of the end of its output is kept.
+#: The maximum number of annotations per attempt, and how much of the end of its output is kept.
 MAX_DETAILS, MAX_OUTPUT_BYTES = 20, 2048
 
 
@@ -177,7 +177,7 @@ def current_job(*, required: bool = True) -> CurrentJob | None:
 
 
 def job_here() -> CurrentJob | None:
-    """The same; None outside a job."""
+    """Return the running job, or None outside a job."""
     running = _current.get(None)
     if running is None:
         return None
@@ -246,10 +246,10 @@ def add_output(data: bytes) -> None:
 
 
 def enter(ready: Ready, tracker_of: TrackerOf | None = None) -> Token[_Running]:
-    """Called by the runner before a handler; give the answer to `leave`."""
+    """Set the current job before a handler is called. Pass the returned token to `leave`."""
     return _current.set((ready, monotonic_ns(), tracker_of))
 
 
 def leave(token: Token[_Running]) -> None:
-    """Called by the runner after a handler."""
+    """Reset the current job after a handler has ended."""
     _current.reset(token)

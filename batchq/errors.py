@@ -36,7 +36,7 @@ class UnknownHandler(BatchqError):
 class QueueFull(BatchqError):
     """The queue is full. Enqueue again after workers have processed some jobs."""
 
-    #: Of an enqueue whose earlier sending may have been done: see StoreUnavailable.
+    #: The idempotency key, if an earlier try of this enqueue may have succeeded. See StoreUnavailable.
     mark: tuple[str, int] | None = None
 
 
@@ -47,9 +47,9 @@ class StoreError(BatchqError):
 class StoreUnavailable(StoreError):
     """The store cannot be reached. Unacknowledged calls can be sent again."""
 
-    #: The call may have been done all the same: its answer was lost.
+    #: Whether the call may have succeeded anyway, because its reply was lost.
     maybe: bool = False
-    #: Of an enqueue with `maybe`: its (lane, number). A copy that carries it is not done twice.
+    #: The idempotency key (stream id, number) of an enqueue with `maybe`. A resend with it creates no duplicates.
     mark: tuple[str, int] | None = None
 
 
@@ -85,9 +85,9 @@ class InternalError(BatchqError):
 
 
 def milliseconds(duration: float | timedelta, name: str = "delay") -> int:
-    """A duration of the public API (seconds or timedelta) in whole milliseconds, rounded up; a negative one is 0.
+    """Convert seconds or a timedelta to milliseconds, rounding up. A negative duration becomes 0.
 
-    Raises ConfigError for NaN, infinities, and what is no number.
+    Raises ConfigError for NaN, infinity and values that are not numbers.
     """
     seconds = duration.total_seconds() if isinstance(duration, timedelta) else duration
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
@@ -98,14 +98,14 @@ def milliseconds(duration: float | timedelta, name: str = "delay") -> int:
         )
     if seconds <= 0:
         return 0
-    # Integers stay integers: a huge one must reach the range check as it is, not as an overflow.
+    # Avoid floats for integers, so that a huge one reaches the range check instead of overflowing.
     if isinstance(seconds, int):
         return seconds * 1000
     return int(-(-round(seconds * 1_000_000) // 1000)) if seconds < 1e12 else int(seconds) * 1000
 
 
 class Steer(BatchqError):
-    """What a handler raises to say how its attempt ends. Not an error of the job."""
+    """The base class of the exceptions that a handler raises to choose the outcome of its attempt."""
 
 
 class Retry(Steer):

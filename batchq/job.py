@@ -72,10 +72,10 @@ def _base62(number: int, width: int) -> str:
 
 
 class _Ids:
-    """Time-ordered ids of 22 characters: ms of the clock, a counter within it, 64 random bits of the process.
+    """Generates time-ordered ids of 22 characters: the time in ms, a counter, and 64 random bits per process.
 
-    ULID's parts, in base 62 instead of 32: each place where Redis keeps an id is a quarter smaller by its allocator's
-    classes. Each process has its own generator.
+    These are the parts of a ULID, in base 62 instead of 32. Given the size classes of Redis's allocator, that makes
+    each stored id a quarter smaller. Each process has its own generator.
     """
 
     #: Digits of the ms (they last until the year 8800), of the counter, and of the random part.
@@ -85,11 +85,11 @@ class _Ids:
     def __init__(self) -> None:
         self._lock = threading.Lock()
         tail = _base62(int.from_bytes(os.urandom(8), "big"), self._parts[2])
-        #: The last digit of the counter with the random part; the first is last.
+        #: Every last digit of the counter, followed by the random part. Reversed, so that pop() returns them in order.
         self._ends = [digit + tail for digit in reversed(_DIGITS)]
         self._last_ms = 0
         self._count = 0
-        #: Ids that differ in their ends alone: until which ns they are given out, their head, the ends that are left.
+        #: A block of ids that differ only in their suffix: (expiry in ns, common prefix, unused suffixes).
         self._block: tuple[int, str, list[str]] = (0, "", [])
 
     def new(self) -> str:
@@ -108,7 +108,7 @@ class _Ids:
             if now_ms > self._last_ms:
                 self._last_ms, self._count = now_ms, 0
             else:
-                # The clock stood or went back: order of creation is kept by the counter, and by the ms it spills into.
+                # The clock has not advanced. The counter keeps the ids in order, and overflows into the next ms.
                 self._count += 62
                 if self._count >= self._most:
                     self._last_ms, self._count = self._last_ms + 1, 0
@@ -306,10 +306,10 @@ def pack_error(
     worker: str = "",
     trace: str = "",
 ) -> bytes:
-    """One error entry: a line of JSON, bounded. Text that is no valid UTF-8 is kept as escapes.
+    """Serialize an error entry as one line of JSON of limited size. Text that is not valid UTF-8 is escaped.
 
-    `started_ms`: when the attempt's handler was called (0: it was not, 1: nobody knows). `delay_ms`: what was asked for
-    until the next attempt. Both are read by people; the stores never look into an entry.
+    `started_ms` is when the handler was called: 0 if it was not, and 1 if the time is unknown. `delay_ms` is the
+    requested delay before the next attempt. Both are informational, and stores never parse an entry.
     """
     if not (text.isascii() and trace.isascii()):
         text, trace = utf8(text), utf8(trace)
@@ -321,7 +321,7 @@ def pack_error(
     if worker:
         entry["worker"] = worker
     if trace:
-        # The end of a traceback names the fault.
+        # Keep the end of the traceback, which shows where the error occurred.
         entry["trace"] = trace[-(ERROR_MAX - min(len(text), ERROR_MAX // 2)) :]
     return orjson.dumps(entry)
 

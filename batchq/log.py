@@ -161,13 +161,13 @@ def _escaped(character: str) -> str:
         return _SHORT[character]
     if character.isprintable():
         return character
-    # Control characters, also those that begin a terminal's escapes; line separators; lone surrogates.
+    # Escape control characters (including those that start terminal sequences), line separators and lone surrogates.
     code = ord(character)
     return f"\\u{code:04x}" if code < 0x10000 else f"\\U{code:08x}"
 
 
 def _plain(value: object) -> Any:
-    """The value for JSON: numbers and lists stay, all else is text."""
+    """Convert a value for JSON. Numbers and lists are kept, and everything else becomes text."""
     if value is None or isinstance(value, bool | int):
         return value if not isinstance(value, int) or -(2**53) <= value <= 2**53 else str(value)
     if isinstance(value, float):
@@ -206,7 +206,7 @@ def job_keys() -> dict[str, object]:
 
 
 class _Format(logging.Formatter):
-    """What both formats share: the time in UTC, with milliseconds."""
+    """The base of both formats. Times are in UTC, with milliseconds."""
 
     def time_of(self, record: logging.LogRecord) -> str:
         seconds = time.strftime("%Y-%m-%dT%H:%M:%S", time.gmtime(record.created))
@@ -236,7 +236,7 @@ class TextFormat(_Format):
 
     def format(self, record: logging.LogRecord) -> str:
         found = self.event_of(record)
-        # Foreign lines through this logger are kept on one line as well.
+        # Keep records that are not events on one line too.
         text = str(found) if found else show(record.getMessage())
         if self._terminal is not None and found and found.block is not None:
             text = "\n".join([found.verb, *fold(found.block, width_of(self._terminal))])
@@ -280,7 +280,7 @@ class JsonFormat(_Format):
         trace = self.trace_of(record)
         if trace:
             out["trace"] = trace
-        # All but ASCII as escapes: line separators and terminal controls beyond ASCII are plain text to JSON.
+        # Escape everything outside ASCII, because JSON allows raw Unicode line separators and terminal controls.
         return json.dumps(out).replace("\x7f", "\\u007f")
 
 

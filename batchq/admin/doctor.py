@@ -58,13 +58,13 @@ from batchq.system.pipes import wait_for
 
 Level = Literal["ok", "warn", "bad"]
 
-#: Looks at the store's clock, of which the middle one counts.
+#: The number of times to read the store's clock. The median latency is reported.
 PINGS = 15
-#: A call that takes so long costs throughput, or makes a pool useless.
+#: Latencies that reduce throughput, and that make a pool unusable.
 SLOW_MS, TOO_SLOW_MS = 10.0, 200.0
-#: So far apart clocks make delays of `enqueue_at` wrong; so far, most likely one of them is not set.
+#: A clock skew that makes `enqueue_at` inaccurate, and one that suggests an unset clock.
 SKEW_MS, WRONG_CLOCK_MS = 2_000, 60_000
-#: Below that much room a spool is nearly full, or refuses.
+#: Free space below which a spool is nearly full, and below which it refuses jobs.
 LOW_BYTES, NO_BYTES = 1 << 30, 64 << 20
 LOW_INODES, NO_INODES = 10_000, 500
 #: How many failed jobs of each queue are examined for unknown handlers.
@@ -83,12 +83,13 @@ class CheckedApp(Protocol):
 
 
 def examine(app: CheckedApp, load: Callable[[], CheckedApp | None], *, repair: bool = False) -> Iterator[Finding]:
-    """All checks, each finding as it is made. `app` is on the store that is meant, its settings were read.
+    """Run all checks, yielding each finding as it is made.
 
-    `load` imports the configured app, and answers None where none is configured.
+    `app` has its settings loaded and uses the store to check. `load` imports the configured app, or returns None if
+    there is none.
     """
     settings = app.settings
-    # What this look itself has set is nobody's setting.
+    # The doctor sets --socket-timeout itself, so do not report it as configured.
     given = [f"{key} ({source})" for key, source in settings.sources.items() if source != "--socket-timeout"]
     yield Finding("ok", "settings", f"configured: {', '.join(given)}" if given else "all defaults")
     yield from _app(load, settings)
@@ -167,7 +168,7 @@ def _app(load: Callable[[], CheckedApp | None], settings: Settings) -> Iterator[
 
 
 def _place(settings: Settings) -> str:
-    """The store and its prefix, the same for any way to write it. Connects to nothing."""
+    """Return the store and its prefix in a normalized form, without connecting."""
     store = open_store(settings.store_url, settings, make=False)
     place = str(getattr(store, "destination", masked(settings.store_url)))
     store.close()
@@ -211,7 +212,7 @@ def _store(store: Store, settings: Settings) -> Iterator[Finding]:
 
 
 def _confirms(store: Store, settings: Settings) -> Finding:
-    """Whether what is forwarded will ever leave the spool."""
+    """Check that the server can confirm forwarded jobs, which otherwise never leave the spool."""
 
     assert is_redis(store)
     try:
@@ -222,7 +223,7 @@ def _confirms(store: Store, settings: Settings) -> Finding:
 
 
 def rights_of(settings: Settings) -> Finding:
-    """Makes every move and every look once, under a prefix that nobody uses, and takes its traces away."""
+    """Check permissions by running every store operation once under a temporary prefix, and then clean up."""
     from dataclasses import replace
 
     from batchq.stores.redis.durability import NotConfirmed
@@ -244,7 +245,7 @@ def rights_of(settings: Settings) -> Finding:
 
 
 def _try_moves(store: Store) -> None:
-    """Every move, and every look."""
+    """Run every store operation, both writes and reads."""
     queue, worker, batch = "doctor", f"doctor.{random_name(8)}.0.{random_name(8)}", new_id()
     error = pack_error("Trial", "batchq doctor", attempt=1, at_ms=0, trace="a long way\n" * 100)
     row = pack_row("doctor")
@@ -262,7 +263,7 @@ def _try_moves(store: Store) -> None:
         raise StoreDenied("blpop: no enqueue notification arrived; this user needs that permission (see docs/redis.md)")
     claims = store.claim(queue, worker, len(jobs), 0).claims
     store.renew(queue, [worker], 60_000)
-    # One passes, the other waits.
+    # The limiter admits one job and makes the other wait.
     gates = (Gate("doctor", limit=1, rate=1, period_ms=1000, threshold=1, reset_ms=1000),)
     store.admit(queue, worker, [Admission(claim, gates) for claim in claims[:2]])
     retried, _, buried, snoozed, released, completed = claims
@@ -381,7 +382,7 @@ def _leases(store: Store, names: list[str]) -> Iterator[Finding]:
         text = (
             f"{name}: {len(gone)} workers on {', '.join(hosts)} have expired leases, {counts['active']} jobs are active"
         )
-        # Where all have left theirs, whoever kept the time for them hangs: what waits, waits for ever.
+        # If every lease has expired, the master that renews them is stuck, and waiting jobs will never run.
         waits = len(gone) == len(leases.ends) and counts["pending"] + counts["delayed"] > 0
         advice = "start a master for this queue to recover them; check for a suspended master or a lost host"
         yield Finding("bad" if counts["active"] or waits else "warn", "leases", text, advice)
@@ -460,7 +461,7 @@ def _room(root: str) -> Finding:
 
 
 def _inbox(root: str, is_store: bool, masters: list[dict[str, Any]]) -> Iterator[Finding]:
-    """What waits, and whether anybody will send it."""
+    """Report waiting inbox files, and whether a master is collecting them."""
     from batchq.spool import inbox
     from batchq.spool.disk import fs
 
@@ -488,5 +489,5 @@ def _inbox(root: str, is_store: bool, masters: list[dict[str, Any]]) -> Iterator
 
 
 def failed(error: BatchqError) -> Finding:
-    """The finding for settings or an app that stopped the examination before it began."""
+    """Return the finding for invalid settings or an app error that prevented the checks from starting."""
     return Finding("bad", "app" if isinstance(error, AppError) else "settings", str(error).splitlines()[0])

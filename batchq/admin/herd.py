@@ -1,4 +1,4 @@
-"""What a retry policy does over time: its curve attempt by attempt, and a herd of jobs that failed at once. Pure."""
+"""Pure functions that simulate a retry policy: its delays by attempt, and many jobs that failed at the same time."""
 
 from __future__ import annotations
 
@@ -9,27 +9,27 @@ from typing import NamedTuple
 from batchq.backoff import Called, Curve
 from batchq.errors import ConfigError
 
-#: A policy written in Python says its range only by being asked so often.
+#: The number of samples used to estimate the range of a policy that is a Python function.
 ASKED = 200
-#: What counts as the same time where a server is concerned.
+#: Retries within this window count as simultaneous load on a server.
 WINDOW_MS = 100
 
 
 class RetryStep(NamedTuple):
-    """What follows when this attempt has failed: delays, and the time since the first failure, in ms."""
+    """The delays after one failed attempt, and the times since the first failure, in ms."""
 
     attempt: int
     base_ms: int
     low_ms: int
     high_ms: int
-    #: When the next attempt begins, runs themselves taking no time: without jitter, at the earliest, at the latest.
+    #: When the next attempt starts, ignoring run time: without jitter, at the earliest, and at the latest.
     at_ms: int
     at_low_ms: int
     at_high_ms: int
 
 
 def curve(policy: Curve | Called, attempts: int) -> list[RetryStep]:
-    """A step for each failed attempt that is followed by another. Raises ConfigError for a policy that raises."""
+    """Return a step for each failed attempt that is retried. Raises ConfigError if the policy raises."""
     steps: list[RetryStep] = []
     at = at_low = at_high = 0
     for attempt in range(1, attempts):
@@ -54,15 +54,14 @@ def _delays(policy: Curve | Called, attempt: int) -> tuple[int, int, int]:
 
 
 def plain(policy: Curve | Called) -> Curve | Called:
-    """The same without jitter, where that is known."""
+    """Return the policy without its jitter. Randomness inside a policy function remains."""
     if isinstance(policy, Curve):
         return Curve(policy.steps_ms, policy.cap_ms, policy.doubling)
     return Called(policy.function, policy.cap_ms)
 
 
 def herd(policy: Curve | Called, jobs: int, attempts: int, seed: int = 0) -> list[int]:
-    """When so many jobs that failed at the same instant come back, in ms since then, again and again until their
-    attempts are spent: what a server that is down meets."""
+    """Return the sorted times of all retries, in ms, for jobs that fail together and then fail every attempt."""
     rng = random.Random(seed)
     times: list[int] = []
     for _ in range(jobs):
@@ -74,7 +73,7 @@ def herd(policy: Curve | Called, jobs: int, attempts: int, seed: int = 0) -> lis
 
 
 def histogram(times: Sequence[int], end_ms: int, bins: int) -> list[int]:
-    """How many fall into each of so many equal parts of 0..end."""
+    """Count the times in each of `bins` equal intervals from 0 to `end_ms`."""
     counts = [0] * bins
     for at in times:
         counts[min(bins - 1, at * bins // max(1, end_ms + 1))] += 1
@@ -82,7 +81,7 @@ def histogram(times: Sequence[int], end_ms: int, bins: int) -> list[int]:
 
 
 def peak(times: Sequence[int], window_ms: int = WINDOW_MS) -> int:
-    """The most that come within any window of that length. `times` are sorted."""
+    """Return the highest number of times within any window of this length. `times` must be sorted."""
     most = first = 0
     for last, at in enumerate(times):
         while at - times[first] >= window_ms:

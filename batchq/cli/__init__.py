@@ -1,6 +1,6 @@
-"""The command line. This package parses, asks the app or the store, and prints; what is decided, is decided below it.
+"""The command line. It parses arguments, calls the app or the store, and prints. The logic is in lower layers.
 
-`main` is the only way in: every error and every way to stop becomes an exit code there, see `endings`.
+`main` is the only entry point. It turns every error and interruption into an exit code; see `exits`.
 """
 
 from __future__ import annotations
@@ -12,22 +12,22 @@ from collections.abc import Sequence
 from batchq.cli import endings
 from batchq.cli.group import cli
 
-#: What the script of `batchq completion` sets to ask for completions.
+#: The variable that the script from `batchq completion` sets to request completions.
 COMPLETE = "_BATCHQ_COMPLETE"
 
 
 def main(args: Sequence[str] | None = None) -> int:
-    """Runs the command line and answers the exit code."""
+    """Run the command line and return its exit code."""
     return endings.run(lambda: _command(list(sys.argv[1:] if args is None else args)))
 
 
 def _command(args: list[str]) -> object:
-    # The shell's variable, no setting of ours.
+    # The shell sets this variable. It is not a batchq setting.
     instruction = os.environ.get(COMPLETE)
     if instruction:
         from click.shell_completion import shell_complete
 
         return shell_complete(cli, {}, "batchq", COMPLETE, instruction)
-    # Not cli.main(): it would make a failure of a reader that closed the pipe.
+    # cli.main() would treat a pipe that the reader has closed as a failure.
     with cli.make_context("batchq", args) as ctx:
         return cli.invoke(ctx)

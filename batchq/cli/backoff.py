@@ -1,4 +1,4 @@
-"""`batchq backoff`: the retry curve as a table and a plot, and what a herd of jobs makes of it."""
+"""`batchq backoff`: shows a retry policy as a table and a plot, and simulates many jobs failing at once."""
 
 from __future__ import annotations
 
@@ -18,12 +18,12 @@ if TYPE_CHECKING:
 
 #: Rows of a histogram.
 HEIGHT = 8
-#: The widest plot, and what is drawn where nobody says how wide it may be.
+#: The maximum width of a plot, and its width when stdout is not a terminal.
 WIDEST, PIPED = 120, 80
 
 
 def fraction(text: str) -> float:
-    """Reads a fraction from 0 to 1."""
+    """Parse a fraction from 0 to 1."""
     try:
         value = float(text)
     except ValueError:
@@ -34,7 +34,7 @@ def fraction(text: str) -> float:
 
 
 def several(text: str) -> tuple[int, ...]:
-    """Reads durations with commas between."""
+    """Parse comma-separated durations."""
     return tuple(span_ms(part.strip()) for part in text.split(","))
 
 
@@ -104,7 +104,7 @@ def _policy(
     delays: tuple[int, ...] | None,
     attempts: int | None,
 ) -> tuple[Curve | Called, int, str]:
-    """The policy that the options name, how many attempts there are, and what to call it."""
+    """Return the policy that the options describe, the number of attempts, and a title."""
     from batchq.backoff import DEFAULT, Curve
     from batchq.core import config
 
@@ -166,7 +166,7 @@ def _width() -> int:
 
 
 def _plain_ink() -> bool:
-    """The terminal has no block characters."""
+    """Return whether stdout cannot encode block characters."""
     try:
         "█▒".encode(getattr(sys.stdout, "encoding", None) or "ascii")
     except (UnicodeEncodeError, LookupError):
@@ -175,7 +175,7 @@ def _plain_ink() -> bool:
 
 
 def _plot(steps: Sequence[RetryStep]) -> None:
-    """A bar a step: what the delay surely is, then what the jitter adds. By logarithm where it would show nothing."""
+    """Draw a bar per step: the minimum delay, then the jitter range. Wide ranges use a logarithmic scale."""
     from math import log
 
     most = max((step.high_ms for step in steps), default=0)
@@ -197,7 +197,7 @@ def _plot(steps: Sequence[RetryStep]) -> None:
 
 
 def _histogram(words: str, times: Sequence[int], all_times: dict[str, list[int]]) -> None:
-    """Columns of time, on the axes that all histograms share, but each with its own height."""
+    """Draw a histogram of retry times. All histograms share the time axis, but each has its own vertical scale."""
     from batchq.admin.herd import WINDOW_MS, histogram, peak
 
     end = max(max(found, default=0) for found in all_times.values())
@@ -209,7 +209,7 @@ def _histogram(words: str, times: Sequence[int], all_times: dict[str, list[int]]
     write(f"\n{words}: at most {peak(times):,} within {span(WINDOW_MS)}\n")
     for row in range(HEIGHT - 1, -1, -1):
         parts = (count * HEIGHT * fine / most - row * fine for count in counts)
-        # What is there at all is seen.
+        # Make every non-zero count visible.
         line = "".join(
             blocks[max(0, min(fine, round(part)))] if row or not count else blocks[max(1, min(fine, round(part)))]
             for part, count in zip(parts, counts, strict=True)
@@ -220,7 +220,7 @@ def _histogram(words: str, times: Sequence[int], all_times: dict[str, list[int]]
 
 
 def _draw(path: str, name: str, steps: Sequence[RetryStep], times: dict[str, list[int]]) -> None:
-    """Writes the picture. Raises ConfigError where the extra is missing."""
+    """Save the plot as an image. Raises ConfigError if matplotlib is missing."""
     from batchq.errors import ConfigError
 
     try:

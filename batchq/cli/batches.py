@@ -1,4 +1,4 @@
-"""`batchq batches` and `batchq batch`: how far the batches are."""
+"""`batchq batches` and `batchq batch`: the progress of batches."""
 
 from __future__ import annotations
 
@@ -126,7 +126,7 @@ def _numbers(stats: BatchStats) -> tuple[int, int, int, int, int]:
 
 
 def _standing(stats: BatchStats, now_ms: int) -> str:
-    """What a batch has to say for itself, in a few words."""
+    """Describe a batch's state in a few words."""
     if stats.finished:
         assert stats.ended_ms is not None
         return f"finished {span(now_ms - stats.ended_ms)} ago, after {span(stats.ended_ms - stats.began_ms)}"

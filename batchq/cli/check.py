@@ -1,4 +1,4 @@
-"""`batchq check`: would `batchq start` work here? For CI, and before a reload."""
+"""`batchq check`: tests whether `batchq start` would work. For CI, and before a reload."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def check(app: str | None, as_json: bool, url: str | None, prefix: str | None) -
     quiet_events()
     loaded, settings, spec = load({"app": app, "url": url, "prefix": prefix}, "batchq check module:app")
     with loaded:
-        # Tried before anything is printed: what is on stdout then is the whole answer.
+        # Connect before printing anything, so that a failure leaves no partial output.
         stats = _try(loaded)
     report = _report(spec, loaded, settings, stats)
     if as_json:

@@ -1,4 +1,4 @@
-"""`batchq completion`: the script by which a shell completes commands and options."""
+"""`batchq completion`: prints the shell completion script."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""`batchq config`: every setting with its value, where that comes from, and how else it could be given."""
+"""`batchq config`: lists each setting with its value, source, flag and environment variable."""
 
 from __future__ import annotations
 

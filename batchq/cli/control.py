@@ -16,19 +16,19 @@ if TYPE_CHECKING:
     from batchq.cli.masters import ByPidFile, ByReport
     from batchq.system.pidfile import PidFile
 
-#: Between two looks.
+#: The polling interval.
 LOOK_S = 0.05
 
 
 def takes_pid_file(command: F) -> F:
-    """Adds --pid-file."""
+    """Add --pid-file."""
     return click.option(
         "--pid-file", metavar="PATH", help="The pid file of this host's master.  [default: BATCHQ_PID_FILE]"
     )(command)
 
 
 def takes_wait(default: str) -> Callable[[F], F]:
-    """Adds --wait."""
+    """Add --wait."""
     return click.option(
         "--wait",
         "wait_ms",
@@ -41,7 +41,7 @@ def takes_wait(default: str) -> Callable[[F], F]:
 
 
 def find(pid_file: str | None) -> PidFile | None:
-    """The pid file that the flag, the environment or the file names; None where none does. Raises ConfigError."""
+    """Return the configured pid file, or None. Raises ConfigError."""
     from batchq.core import config
     from batchq.system.pidfile import PidFile
 
@@ -50,7 +50,7 @@ def find(pid_file: str | None) -> PidFile | None:
 
 
 def local_status(pid_file: str | None) -> dict[str, Any] | None:
-    """What this host's master says by its control socket; None where there is none."""
+    """Return the status of this host's master from its control socket, or None if there is none."""
     from batchq.master.control import NoControl, ask
 
     found = find(pid_file)

@@ -24,7 +24,7 @@ _COLUMNS = {
     "host": ("HOST", "LATEST ERROR", "LAST"),
 }
 
-#: Those that are more than a text which is cut.
+#: The columns that need other than the default layout.
 _SHAPED = {
     one.title: one
     for one in (
@@ -102,5 +102,5 @@ def _row(one: FailureGroup, by: str, now_ms: int, *, retrying: bool) -> tuple[st
 
 
 def _hosts(one: FailureGroup) -> str:
-    """One host by its name, more by their number."""
+    """Return the host's name if there is only one, and otherwise the number of hosts."""
     return next(iter(one.hosts), "-") if len(one.hosts) < 2 else f"{len(one.hosts)} hosts"

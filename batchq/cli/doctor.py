@@ -1,4 +1,4 @@
-"""`batchq doctor`: what is wrong here, and what to do."""
+"""`batchq doctor`: diagnoses problems and suggests fixes."""
 
 from __future__ import annotations
 
@@ -55,7 +55,7 @@ def _print(findings: list[Finding]) -> None:
         rows = [(_MARKS[one.level], one.about, one.text, one.advice) for one in findings]
         OutputTable(mark, about, found, Column("WHAT TO DO")).page(rows)
         return
-    # Sentences have the whole width: what to do stands below what was found.
+    # Put the advice below each finding, so that both can use the full width.
     lines = [
         line
         for one in findings
@@ -78,7 +78,7 @@ def _examine(spec: str | None, url: str | None, prefix: str | None, *, repair: b
         try:
             loaded.append(load(flags, "batchq doctor module:app")[0])
         except click.UsageError:
-            return None  # None is named.
+            return None  # No app is configured.
         return loaded[0]
 
     try:

@@ -1,8 +1,9 @@
-"""How a command ends: the one place that turns errors and interruptions into exit codes and one line on stderr.
+"""Turns a command's errors and interruptions into an exit code and one line on stderr.
 
-0 done · 1 failed · 2 wrong usage · 3 the app can't be loaded · 4 the store can't be reached · 130 interrupted.
-A reader that closes the pipe early (`| head`) is no failure: 0. A full disk behind stdout is one: 1.
-With the setting `debug` (BATCHQ_DEBUG=1) the traceback is shown as well. `start` adds 5: the watchdog gave up.
+The codes are 0 for success, 1 for failure, 2 for a usage error, 3 if the app cannot be loaded, 4 if the store is
+unavailable, and 130 if interrupted. `start` also exits with 5 if the watchdog gives up. A reader that closes the pipe
+early (`| head`) gives 0, and a full disk on stdout gives 1. With the `debug` setting (BATCHQ_DEBUG=1), the traceback is
+shown too.
 """
 
 from __future__ import annotations
@@ -20,22 +21,22 @@ from batchq.errors import AppError, BatchqError, ConfigError, StoreUnavailable
 
 DONE, FAILED, USAGE, NO_APP, NO_STORE, INTERRUPTED = 0, 1, 2, 3, 4, 130
 
-#: Errors without a name that are those of a write to stdout; what can't be opened, forked or found is none of its.
+#: An OSError with one of these codes and no file name is attributed to writing stdout.
 _OF_OUTPUT = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF, errno.EPIPE, errno.EAGAIN))
 
 _debug = False
 
 
 class OutputFailed(Exception):
-    """What the command found could not be written to stdout."""
+    """The command's output could not be written to stdout."""
 
 
 class Failed(Exception):
-    """The command did not do all that was asked; what went wrong was said already."""
+    """The command did not fully succeed, and has already reported why."""
 
 
 def run(command: Callable[[], object]) -> int:
-    """Runs the command and answers its exit code: what it returned, or what its error stands for."""
+    """Run the command, and return its exit code: its return value, or the code for its error."""
     try:
         _prepare()
         answer = command()
@@ -43,7 +44,7 @@ def run(command: Callable[[], object]) -> int:
     except BrokenPipeError:
         _abandon_stdout()
         return DONE
-    except BaseException as error:  # noqa: BLE001 - this is where all of them end
+    except BaseException as error:  # noqa: BLE001 - the top-level handler
         return _end(error)
     return answer if isinstance(answer, int) else DONE
 
@@ -83,19 +84,19 @@ def _end(error: BaseException) -> int:
 
 
 def show_tracebacks(wanted: bool) -> None:
-    """What the setting `debug` says, once the settings could be read, or -v."""
+    """Enable tracebacks if the `debug` setting or -v asks for them."""
     global _debug
     _debug = _debug or wanted
 
 
 def _debug_variable() -> bool:
-    """Read here as well as in config, which may be what failed."""
+    """Read BATCHQ_DEBUG directly, because loading the settings may be what failed."""
     return os.environ.get("BATCHQ_DEBUG", "").strip().lower() in ("1", "true", "yes", "on")
 
 
 @contextlib.contextmanager
 def ended_by_sigterm() -> Iterator[None]:
-    """A request to end is met as Ctrl-C is: what was begun is put in order."""
+    """Handle SIGTERM like Ctrl-C, so that cleanup code runs."""
     import signal
 
     def interrupt(number: int, frame: object) -> None:
@@ -109,7 +110,7 @@ def ended_by_sigterm() -> Iterator[None]:
 
 
 def code_of(error: BatchqError) -> int:
-    """The exit code that this error stands for."""
+    """Return the exit code for an error."""
     match error:
         case ConfigError():
             return USAGE
@@ -122,19 +123,19 @@ def code_of(error: BatchqError) -> int:
 
 
 def say(message: str) -> None:
-    """One message to stderr. A stderr that is closed or full silences it: there is nowhere left to say so."""
+    """Print a message to stderr. If stderr is closed or full, the message is dropped."""
     with contextlib.suppress(OSError, ValueError, AttributeError):
         sys.stderr.write(escape_controls(message) + "\n")
         sys.stderr.flush()
 
 
 def complain(message: str) -> None:
-    """The line of an error."""
+    """Print an error message to stderr."""
     say(f"batchq: error: {abridge(escape_controls(message))}")
 
 
 def flush() -> None:
-    """Raises OutputFailed where what was written to stdout can't be kept, BrokenPipeError where nobody reads it."""
+    """Flush stdout. Raises OutputFailed if the write fails, or BrokenPipeError if the reader has closed the pipe."""
     if sys.stdout is None:
         return
     try:
@@ -164,7 +165,7 @@ def _os_text(error: BaseException) -> str:
 
 
 def _prepare() -> None:
-    """Text that the terminal's encoding can't show is escaped instead of raising."""
+    """Make the standard streams escape characters that they cannot encode, instead of raising."""
     for stream in (sys.stdout, sys.stderr):
         reconfigure = getattr(stream, "reconfigure", None)
         if reconfigure is not None:
@@ -172,7 +173,7 @@ def _prepare() -> None:
 
 
 def _abandon_stdout() -> None:
-    """What is still buffered goes nowhere, so that the interpreter does not fail on it once more at its end."""
+    """Redirect stdout to /dev/null, so that flushing it at interpreter exit does not fail again."""
     if sys.stdout is None:
         return
     with contextlib.suppress(OSError, ValueError):

@@ -24,7 +24,7 @@ from batchq.cli.params import (
 from batchq.cli.params import delay_ms as read_delay
 from batchq.errors import ConfigError
 
-#: How the API's arguments are spelled here.
+#: The flags that correspond to the API's arguments.
 _FLAGS = {"delay": "--in", "at": "--at", "job_id": "--id", "queue": "--queue", "name": "NAME"}
 _FLAGS |= {"group": "--group", "sequence": "--sequence"}
 
@@ -116,7 +116,7 @@ def _print(job_id: str, answer: dict[str, Any], as_json: bool) -> None:
             write(f"{job_id}\n")
         flush()
     except OutputFailed as error:
-        # The job is in: whoever sends it again must know.
+        # The job is stored, so the user must know not to send it again.
         raise OutputFailed(f"{error}; job {job_id} was still enqueued") from error
 
 
@@ -129,7 +129,7 @@ def read_arguments(args_text: str | None, kwargs_text: str | None, limit: int) -
 
 
 def _json(flag: str, text: str | None, kind: type, form: str, limit: int) -> Any:
-    """The option's value, of that kind. Raises UsageError that names the place where it is wrong."""
+    """Parse an option's JSON value, which must be of type `kind`. Raises UsageError with the error's location."""
     if text is None:
         return None
     from batchq.core.payload import pack, parse
@@ -151,7 +151,7 @@ def _kind(value: object) -> str:
 
 
 def _stdin(flag: str, limit: int) -> bytes:
-    """What stands on stdin, as far as a job could hold it: escapes and blanks may make it four times as long."""
+    """Read stdin, up to four times the job size limit to allow for escapes and whitespace."""
     if sys.stdin is None:
         raise click.UsageError(f"{flag}: stdin is closed; give the JSON as text")
     raw = sys.stdin.buffer.read(4 * limit + 1)
@@ -164,6 +164,6 @@ def _stdin(flag: str, limit: int) -> bytes:
 
 
 def _spelled(error: ConfigError) -> ConfigError:
-    """The API's error with the flag's name in front."""
+    """Replace the argument's name at the start of an API error with its flag."""
     name, colon, rest = str(error).partition(":")
     return ConfigError(f"{_FLAGS.get(name, name)}{colon}{rest}")

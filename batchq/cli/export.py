@@ -1,4 +1,4 @@
-"""`batchq export`: jobs as lines that `batchq import --envelope` takes again."""
+"""`batchq export`: writes jobs as lines that `batchq import --envelope` can read."""
 
 from __future__ import annotations
 
@@ -47,6 +47,6 @@ def export(state: str, chosen: Chosen, limit: int, format_: str, url: str | None
 
 
 def envelope(job: Job) -> dict[str, Any]:
-    """A job as one line: what makes it that job, then how it went."""
+    """Return a job as an envelope, with its own options and its history."""
     own = {"max_attempts": job.max_attempts, "timeout": job.timeout_ms, "keep": job.keep_ms}
     return job.as_dict() | {name: value for name, value in own.items() if value is not None}

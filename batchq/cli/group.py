@@ -1,4 +1,4 @@
-"""The table of commands. `batchq --help` reads it alone: a command's module is imported when it is called."""
+"""The table of commands. `batchq --help` needs only this module, and a command's module is imported on use."""
 
 from __future__ import annotations
 
@@ -129,7 +129,7 @@ takes_help_all = click.option(
 
 
 class LazyGroup(click.Group):
-    """A group that knows its commands from a table of (module, line of help)."""
+    """A group that loads its commands from a table of (module, summary)."""
 
     table = COMMANDS
     sections = SECTIONS
@@ -137,7 +137,7 @@ class LazyGroup(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         if not args and not ctx.resilient_parsing:
-            # Asked for nothing: what there is, as a message and not as an answer.
+            # Without arguments, print the help to stderr as a usage error.
             say(ctx.get_help())
             ctx.exit(USAGE)
         if args[:1] in (["-A"], ["--app"]) and not ctx.resilient_parsing:
@@ -151,7 +151,7 @@ class LazyGroup(click.Group):
         if cmd_name not in self.table:
             return None
         module = import_module(f"batchq.cli.{self.table[cmd_name][0]}")
-        # `import` is a word of Python's own.
+        # `import` is a Python keyword.
         command: click.Command = getattr(module, "import_" if cmd_name == "import" else cmd_name)
         return command
 
@@ -172,7 +172,7 @@ class LazyGroup(click.Group):
 
 
 def near(word: str, known: Sequence[str]) -> str:
-    """ " Did you mean ...?", or nothing where no known word is near."""
+    """Return a "Did you mean ...?" suffix, or "" if no known word is similar."""
     from difflib import get_close_matches
 
     found = get_close_matches(word, known, n=3)

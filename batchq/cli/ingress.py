@@ -1,4 +1,4 @@
-"""`batchq ingress`: an HTTP server that makes jobs of events."""
+"""`batchq ingress`: an HTTP server that stores events as jobs."""
 
 from __future__ import annotations
 
@@ -103,7 +103,7 @@ def ingress(
     listening = listen_at(host, port)
 
     def end(number: int, frame: object) -> None:
-        # Before uvicorn listens to signals. Later it ends in order, and then raises what it has heard once more.
+        # Covers the time before uvicorn installs its handlers, and the signal that it raises again after shutdown.
         server.should_exit = True
 
     for number in (signal.SIGTERM, signal.SIGINT):
@@ -130,9 +130,9 @@ def _check_store(app: App) -> None:
 
 
 def listen_at(host: str, port: int) -> socket.socket:
-    """A socket that listens there, and whose connections send what they have at once. Raises ConfigError."""
+    """Return a listening socket whose connections have TCP_NODELAY. Raises ConfigError."""
     listening = listen(host, port, f"port: {host}, port {port}", backlog=2048)
-    # Connections have it from here; asyncio gives it to sockets of its own alone. Without it the second part of an
-    # answer waits until the sender has confirmed the first, which takes it 40 ms.
+    # Connections inherit the option, which asyncio sets only on its own sockets. Without it, the second part of a
+    # response waits about 40 ms for the client to acknowledge the first.
     listening.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     return listening

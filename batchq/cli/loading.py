@@ -1,6 +1,6 @@
-"""Finds the user's App: `module:app` on the command line, in BATCHQ_APP or in [tool.batchq].
+"""Loads the user's App from `module:app`, given on the command line, in BATCHQ_APP or in [tool.batchq].
 
-A fault in the user's code is shown as the user's own line, without the frames of the machinery around it.
+Errors in the user's code are shown with the user's own frames, without those of batchq and the import system.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from batchq.errors import AppError, ConfigError
 if TYPE_CHECKING:
     from batchq.app import App
 
-#: Lines of the user's own code that are shown, the innermost last.
+#: The number of the user's frames to show, innermost last.
 FRAMES = 3
 #: Maps the class of another library's app to a module whose `adapt` function returns an App for it.
 ADAPTERS = {"celery.app.base.Celery": "batchq.celery.pool"}
 
 
 def load_app(spec: str) -> App:
-    """Imports `module:app`, or the only App of `module`, with the current directory on sys.path.
+    """Import `module:app`, or the only App in `module`, with the current directory on sys.path.
 
-    Raises ConfigError for a spec of another form, AppError where the module raises, is not found or holds no App there.
+    Raises ConfigError for a malformed spec, or AppError if the module is missing, raises, or has no such App.
     """
     module_name, path = split(spec)
     put_here_on_path()
@@ -38,9 +38,9 @@ def load_app(spec: str) -> App:
 
 
 def split(spec: str) -> tuple[str, str]:
-    """(module, attribute path) of `module:app`, the path "" of `module` alone.
+    """Split `module:app` into (module, attribute path). The path is "" for `module` alone.
 
-    Raises ConfigError that shows how the given one would be written.
+    Raises ConfigError with a corrected spelling of the spec.
     """
     module, colon, path = spec.partition(":")
     named = (*module.split("."), *(path.split(".") if colon else ()))
@@ -51,7 +51,7 @@ def split(spec: str) -> tuple[str, str]:
 
 
 def put_here_on_path() -> None:
-    """The current directory comes first on sys.path, where python itself would put it. The project's comes last."""
+    """Put the current directory first on sys.path, as Python itself would, and the project's directory last."""
     here = os.getcwd()
     if here not in sys.path:
         sys.path.insert(0, here)
@@ -60,7 +60,7 @@ def put_here_on_path() -> None:
 
 
 def import_module(name: str) -> ModuleType:
-    """The user's module. Raises AppError for whatever it raises but an interruption."""
+    """Import the user's module. Any exception other than KeyboardInterrupt becomes an AppError."""
     try:
         return importlib.import_module(name)
     except KeyboardInterrupt:
@@ -69,12 +69,12 @@ def import_module(name: str) -> ModuleType:
         if error.name is not None and (name == error.name or name.startswith(error.name + ".")):
             raise AppError(_not_found(error.name)) from error
         raise AppError(f"{name} can't be imported: {describe(error)}") from error
-    except BaseException as error:  # the module's own sys.exit() is its fault as well
+    except BaseException as error:  # includes a sys.exit() in the module
         raise AppError(f"{name} can't be imported: {describe(error)}") from error
 
 
 def find_app(module: ModuleType, path: str, spec: str) -> App:
-    """The App at that path inside the module. Raises AppError that names what is near, or what stands there."""
+    """Return the App at an attribute path. Raises AppError with similar names, or with the type found there."""
     from batchq.app import App
 
     if not path:
@@ -123,10 +123,10 @@ def _apps_of(module: ModuleType) -> list[str]:
 
 
 def describe(error: BaseException) -> str:
-    """The error in one line, and the lines of the user's own code that it came through."""
+    """Format an error as one line, followed by the frames from the user's code."""
     text = "".join(traceback.format_exception_only(error)).strip()
     if isinstance(error, SyntaxError):
-        # Its own lines name the place; the last one the fault.
+        # The last line has the error, and the earlier ones its location.
         *place, fault = text.splitlines()
         return "\n".join([fault, *place])
     frames = "".join(traceback.format_list(_own_frames(error)[-FRAMES:])).rstrip()
@@ -136,7 +136,7 @@ def describe(error: BaseException) -> str:
 
 
 def _own_frames(error: BaseException) -> list[traceback.FrameSummary]:
-    """The frames that are neither import machinery, nor batchq's, nor a library's; all real files if none is left."""
+    """Return the frames outside the import system, batchq and libraries. If there are none, include libraries."""
     frames = [frame for frame in traceback.extract_tb(error.__traceback__) if not frame.filename.startswith("<frozen")]
     here = str(Path(__file__).parents[1])
     frames = [frame for frame in frames if not frame.filename.startswith(here + os.sep)]

@@ -1,4 +1,4 @@
-"""`batchq requeue` and `batchq cancel`: moves by hand. Each id gets its own answer; a filter gets one number."""
+"""`batchq requeue` and `batchq cancel`. They print a result for each id, or totals for a filter."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from batchq.client.changes import Action
 from batchq.client.jobs import Requeued
 from batchq.core.states import ResultCode
 
-#: What each answer means: said with the id, on stdout where it was done, on stderr where it was not.
+#: The message for each result code. It is printed with the id: successes on stdout, and refusals on stderr.
 _DONE = {
     ResultCode.OK: "requeued",
     ResultCode.CANCELLED: "cancelled",
@@ -33,7 +33,7 @@ _REFUSED = {
 
 
 class Moving(NamedTuple):
-    """A verb for many: what its answers are called in the sum, and how it is done."""
+    """An action on jobs: the states it applies to, the labels of its results, and the function that performs it."""
 
     verb: Action
     states: Sequence[str]
@@ -142,7 +142,7 @@ def _run(
     url: str | None,
     prefix: str | None,
 ) -> None:
-    """By ids, or by a filter: all is never meant by accident."""
+    """Apply the action by id or by filter. Applying it to all jobs requires an explicit --all."""
     filtered = bool(chosen.what) or state is not None or (chosen.queue is not None and not ids)
     if not ids and not everything and not filtered:
         raise click.UsageError("give an ID, a filter (--job, --error ...), or --all")
@@ -183,7 +183,7 @@ def _known(
 
 
 def _answer(ids: Sequence[str], words: dict[str, ResultCode], holders: Mapping[str, str], as_json: bool) -> None:
-    """Says what became of each. Raises Failed where one was not moved."""
+    """Print the result for each id. Raises Failed if any was refused."""
     for job_id in dict.fromkeys(ids):
         word = words[job_id]
         if as_json:

@@ -1,7 +1,6 @@
-"""What commands print: data to stdout, as JSON for programs, aligned columns for pipes, tables on a terminal.
+"""Command output on stdout: JSON for programs, aligned columns for pipes, and tables on a terminal.
 
-Everything that came from a job is escaped for people, so that a payload can't move a terminal's cursor.
-JSON is UTF-8 whatever the locale says.
+Text from jobs is escaped, so that a payload cannot control the terminal. JSON is UTF-8 in every locale.
 """
 
 from __future__ import annotations
@@ -17,36 +16,38 @@ from batchq.cli.endings import OutputFailed
 from batchq.core.text import escape_controls, utf8
 from batchq.core.text import span as span
 
-#: Below so many columns a table would be cut to nothing.
+#: The minimum terminal width for a fitted table. Narrower terminals get plain columns.
 NARROW = 40
 
 
 class Column(NamedTuple):
-    """One column of a table. Numbers stand to the right and are never cut. Text that has no room is cut, so that a row
-    stays a line: pipes and --json have all of it."""
+    """One column of a table. Numbers are right-aligned and never truncated.
+
+    Text that does not fit is truncated to keep each row on one line. Pipes and --json get the full text.
+    """
 
     title: str
     right: bool = False
-    #: Never cut: what people copy.
+    #: Never truncate. For values that users copy.
     whole: bool = False
-    #: Folded instead of cut: sentences, and what stands nowhere else.
+    #: Wrap instead of truncating. For sentences, and values that are shown nowhere else.
     fold: bool = False
-    #: Left out where there is no room, the lowest first; 0: never.
+    #: The order in which columns are dropped if space is short, lowest first. 0 means never.
     spare: int = 0
-    #: What the others leave it at least before spare columns go, if it needs as much.
+    #: The width to which this column may shrink before other columns are dropped.
     least: int = 10
 
 
-#: Between two columns, and as rich has it.
+#: The gap between columns, and the same as rich padding.
 _GAP = 2
 _PADDING = (0, _GAP, 0, 0)
 
 
 def fit(columns: Sequence[Column], widths: Sequence[int], room: int) -> list[int]:
-    """How wide each column is to be, 0 for one that is left out. `widths` is what each would need.
+    """Return the width of each column, or 0 for a dropped one. `widths` are the widths of their contents.
 
-    Spare columns go, the lowest first, until the others have what they need at least; then the widest text gives first.
-    The sum is more than there is room for only where what must not be cut is.
+    Optional columns are dropped, lowest `spare` first, until the others have their minimum width. Then the widest text
+    shrinks first. The total only exceeds `room` if the columns that cannot be truncated do.
     """
     wanted = list(widths)
     firm = [column.right or column.whole for column in columns]
@@ -70,12 +71,12 @@ def _needs(widths: Sequence[int]) -> int:
 
 
 def on_terminal() -> bool:
-    """stdout is a person's."""
+    """Return whether stdout is a terminal."""
     return sys.stdout is not None and sys.stdout.isatty()
 
 
 def write_whole_frames() -> None:
-    """From now on what is written to a terminal comes at the next flush, not line by line: nothing flickers."""
+    """Turn off line buffering, so that a frame appears at the next flush without flickering."""
     reconfigure = getattr(sys.stdout, "reconfigure", None)
     if reconfigure is not None:
         reconfigure(line_buffering=False)
@@ -97,7 +98,7 @@ def write(text: str, *, control: str = "") -> None:
 
 
 def json_line(value: Any, *, indent: bool = True) -> None:
-    """One JSON value on a line of its own; indented on a terminal unless it is one of many."""
+    """Write a JSON value and a newline. It is indented on a terminal, unless `indent` is false."""
     from batchq.core.json import orjson
 
     if sys.stdout is None:
@@ -128,20 +129,20 @@ def _all_utf8(value: Any) -> Any:
 
 
 class OutputTable:
-    """Rows under titles, a page at a time: any number of rows in constant memory.
+    """A table that is printed a page at a time, so that any number of rows uses constant memory.
 
-    Plain columns take their widths from the first page and only grow from there.
+    Plain columns take their widths from the first page, and can only grow.
     """
 
     def __init__(self, *columns: Column) -> None:
         self._columns = columns
         self._widths = [len(column.title) for column in columns]
-        #: Those that this terminal has room for: what the first page says goes for all.
+        #: The columns that fit the terminal, as decided by the first page.
         self._kept: set[int] | None = None
         self._begun = False
 
     def page(self, rows: Iterable[Sequence[str]]) -> None:
-        """Prints these rows; the titles before the first page."""
+        """Print the rows, preceded by the headings on the first page."""
         cells = [[clean(cell) for cell in row] for row in rows]
         room = shutil.get_terminal_size().columns
         widths = self._fits(cells, room) if on_terminal() and room >= NARROW else None
@@ -163,7 +164,7 @@ class OutputTable:
             write("  ".join(cells).rstrip() + "\n")
 
     def _fits(self, rows: list[list[str]], room: int) -> list[int] | None:
-        """The width of each column, None where what must not be cut has no room."""
+        """Return the width of each column, or None if the columns that cannot be truncated do not fit."""
         from rich.cells import cell_len
 
         need = [
@@ -210,7 +211,7 @@ _STYLES = {
 
 
 def fields(pairs: Iterable[tuple[str, str]]) -> None:
-    """`name  value` lines, the names as wide as the widest."""
+    """Print `name  value` lines with the values aligned."""
     known = [(name, clean(value)) for name, value in pairs]
     width = max((len(name) for name, _ in known), default=0)
     for name, value in known:
@@ -218,14 +219,14 @@ def fields(pairs: Iterable[tuple[str, str]]) -> None:
 
 
 def clean(text: str) -> str:
-    """The text with everything escaped that is no printable character."""
+    """Escape all unprintable characters."""
     if text.isprintable():
         return text
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text)
 
 
 def shorten(text: str, width: int) -> str:
-    """The first line of the text, cut to a width."""
+    """Return the first line of the text, truncated to `width`."""
     line = text.strip().partition("\n")[0]
     return line if len(line) <= width else line[: width - 1] + "…"
 
@@ -236,12 +237,12 @@ def precise_span(ms: float) -> str:
 
 
 def named(kind: str, version: str) -> str:
-    """A store's kind and version, where the version does not begin with it."""
+    """Format a store's kind and version, omitting the kind if the version already starts with it."""
     return version if version.startswith(kind) else f"{kind} {version}"
 
 
 def when(ms: int) -> str:
-    """An instant for people, in this machine's time zone, with its offset."""
+    """Format a time in this machine's time zone, with its UTC offset."""
     try:
         return datetime.fromtimestamp(ms / 1000).astimezone().isoformat(sep=" ", timespec="milliseconds")
     except (ValueError, OverflowError, OSError):

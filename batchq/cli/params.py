@@ -1,4 +1,4 @@
-"""Options that several commands have, and how their values are read. Wrong ones end as wrong usage, in one line."""
+"""Options that several commands share, and their parsers. Invalid values are one-line usage errors."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ if TYPE_CHECKING:
 
 F = TypeVar("F", bound=Callable[..., Any])
 
-#: States that can be listed, in the order in which people look at them.
+#: The states that can be listed, in display order.
 STATES = ("active", "pending", "delayed", "dead", "completed")
 
 _WHOLE = re.compile(r"-?(?:0|[1-9]\d{0,17})", re.ASCII)
 
 
 def whole(low: int, high: int) -> Callable[[str], int]:
-    """Reads a whole number in plain ASCII digits: int() takes 1_000 and the digits of other scripts as well."""
+    """Return a parser for an integer in plain ASCII digits. int() would also accept 1_000 and non-ASCII digits."""
 
     def number(text: str) -> int:
         if _WHOLE.fullmatch(text) and low <= int(text) <= high:
@@ -56,7 +56,7 @@ def _duration_ms(text: str, shown: str) -> int:
 
 
 def span_ms(text: str) -> int:
-    """Reads a length of time."""
+    """Parse a duration into milliseconds."""
     ms = _duration_ms(text, text)
     if ms > MAX_FIRE_MS:
         raise click.BadParameter(f"{text!r:.100} is too long; batchq supports times up to 7 September 2039")
@@ -64,7 +64,7 @@ def span_ms(text: str) -> int:
 
 
 def delay_ms(text: str) -> int:
-    """Reads how long from now a job is to wait. What is negative is now."""
+    """Parse a job's delay into milliseconds. A negative delay means now."""
     if text.startswith("-"):
         _duration_ms(text[1:], text)
         return 0
@@ -72,7 +72,7 @@ def delay_ms(text: str) -> int:
 
 
 def instant(text: str) -> datetime:
-    """Reads an aware time in ISO 8601."""
+    """Parse an ISO 8601 time that has a time zone."""
     try:
         at = datetime.fromisoformat(text if text.isascii() else "")
     except ValueError:
@@ -85,7 +85,7 @@ def instant(text: str) -> datetime:
 
 
 def reaches_store(command: F) -> F:
-    """Adds the options that say which store is meant: see `reach`."""
+    """Add the options that select a store. See `reach`."""
     return with_options(
         click.option("--url", metavar="URL", help="redis://HOST:PORT/DB, spool:PATH ...  [default: BATCHQ_URL]"),
         click.option("--prefix", metavar="PREFIX", help="Prefix for all Redis keys.  [default: bq]"),
@@ -93,7 +93,7 @@ def reaches_store(command: F) -> F:
 
 
 def takes_json(command: F) -> F:
-    """Adds --json."""
+    """Add --json."""
     return click.option("--json", "as_json", is_flag=True, help="Print JSON.")(command)
 
 
@@ -105,41 +105,41 @@ def takes_check(command: F) -> F:
 
 
 def takes_spool(command: F) -> F:
-    """Adds --spool."""
+    """Add --spool."""
     return click.option(
         "--spool", "path", metavar="PATH", help="The spool directory.  [default: the store's, or BATCHQ_SPOOL]"
     )(command)
 
 
 def configured() -> str:
-    """The store's own directory where that is a spool, else the one that producers fall back to."""
+    """Return the configured spool directory: the store if that is a spool, and otherwise the fallback."""
     settings = reach().settings
     return settings.own_spool
 
 
 def takes_queue(command: F) -> F:
-    """Adds --queue, as a filter."""
+    """Add --queue as a filter."""
     return click.option("-q", "--queue", metavar="QUEUE", help="This queue only.")(command)
 
 
 def takes_yes(command: F) -> F:
-    """Adds --yes."""
+    """Add --yes."""
     return click.option("-y", "--yes", is_flag=True, help="Do not ask for confirmation.")(command)
 
 
 def asks(yes: bool) -> bool:
-    """Whether a person sits at the terminal who wants to be asked; a program means what it says."""
+    """Return whether to ask for confirmation: only on a terminal, and without --yes."""
     return not yes and all(stream is not None and stream.isatty() for stream in (sys.stdin, sys.stderr))
 
 
 def confirm(question: str, yes: bool) -> None:
-    """Asks, where somebody can be asked. Raises click.Abort for a no."""
+    """Ask for confirmation on a terminal. Raises click.Abort if the user declines."""
     if asks(yes):
         click.confirm(question, abort=True, err=True)
 
 
 def with_options(*options: Callable[[F], F]) -> Callable[[F], F]:
-    """Several options as one decorator, in the order of the help."""
+    """Combine options into one decorator. They appear in the help in the order given."""
 
     def add(command: F) -> F:
         for option in reversed(options):
@@ -160,14 +160,14 @@ takes_order = with_options(
 
 
 def takes_limit(default: int, shown: str = "Maximum number to show; 0 for all.") -> Callable[[F], F]:
-    """Adds --limit."""
+    """Add --limit."""
     return click.option(
         "-n", "--limit", type=whole(0, 2**31 - 1), default=str(default), show_default=True, metavar="N", help=shown
     )
 
 
 def note_unknown_queue(app: App, queue: str | None) -> None:
-    """Says so where nothing was ever enqueued to that queue: most likely a slip. Raises ConfigError for no name."""
+    """Warn if nothing was ever enqueued to the queue, which suggests a typo. Raises ConfigError for an invalid name."""
     from batchq.job import check_queue
 
     if queue is None:
@@ -189,28 +189,28 @@ def check_handled(app: App, name: str, queue: str | None) -> None:
 
 
 def warn_of_password(url: object) -> None:
-    """Says that a password among the arguments is no secret on this host."""
+    """Warn that other users on this host can see a password in the command line."""
     from batchq.core.config import masked
 
     if isinstance(url, str) and masked(url) != url:
         say("batchq: other users on this host can see the password in --url; use BATCHQ_URL instead")
 
 
-#: How long a look may wait, twice, for a server that is connected and silent, unless socket_timeout says otherwise.
+#: The default socket_timeout for brief commands. A connected but unresponsive server can take twice this long.
 LOOK = "1s"
 
 
 def quiet_events() -> None:
-    """The command itself says what went wrong: not a second time as an event."""
+    """Suppress log events, because the command reports errors itself."""
     import logging
 
     logging.getLogger("batchq").addHandler(logging.NullHandler())
 
 
 def load(flags: dict[str, object], command: str) -> tuple[App, Settings, str]:
-    """The app that the flags, the environment or the file name, under all its settings; and its name there.
+    """Load the configured app, and return it with its effective settings and import path.
 
-    Raises UsageError where none is named (`command` shows how it would be written), ConfigError, AppError.
+    Raises UsageError if no app is configured (with `command` as the example), ConfigError or AppError.
     """
     from batchq.cli.loading import load_app
 
@@ -236,7 +236,7 @@ def _load_settings(flags: dict[str, object]) -> Settings:
 def read_settings(flags: dict[str, object], command: str) -> tuple[Settings, str]:
     """Return the settings that are known without importing the app, and the app's import path."""
     warn_of_password(flags.get("url"))
-    # Read before the app is imported, so that a wrong flag is told at once; and again below what the app's code says.
+    # Report an invalid flag before the slow import of the app. The settings are read again with those in its code.
     settings = _load_settings(flags)
     if settings.app is None:
         raise click.UsageError(

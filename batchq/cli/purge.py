@@ -1,4 +1,4 @@
-"""`batchq purge`: removing jobs for good."""
+"""`batchq purge`: deletes jobs permanently."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from batchq.cli.output import json_line, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_yes
 from batchq.core.states import ResultCode
 
-#: What can be purged; active jobs are cancelled instead.
+#: The states that can be purged. Active jobs must be cancelled instead.
 PURGED = ("dead", "completed", "pending", "delayed")
 
 

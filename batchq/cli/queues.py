@@ -1,4 +1,4 @@
-"""`batchq pause` and `batchq resume`: whether workers claim from a queue."""
+"""`batchq pause` and `batchq resume`: stop and restart claims from a queue."""
 
 from __future__ import annotations
 

@@ -36,7 +36,7 @@ _METAVARS: tuple[tuple[type, str], ...] = (
 
 
 def takes_settings(command: F) -> F:
-    """Adds a flag for every setting but `app`. What they say is read by `config`, like all other sources."""
+    """Add a flag for every setting except `app`. `config` parses their values, as for any other source."""
     for key in reversed([key for key in rules() if key != "app"]):
         command = _flag(key)(command)
     return command
@@ -56,7 +56,7 @@ def _flag(key: str) -> Callable[[F], F]:
 
 
 def _help(key: str) -> str:
-    """With the default, where that is a value and the line does not say it in words."""
+    """Return a setting's help, with its default appended unless that is empty or already described."""
     rule = rules()[key]
     line = rule.help
     default = rule.kind.show(getattr(_DEFAULTS, rule.name))
@@ -65,7 +65,7 @@ def _help(key: str) -> str:
 
 
 class StartCommand(click.Command):
-    """`--burst` stands alone or as --burst=ready: what follows it is never its value."""
+    """Accepts `--burst` or `--burst=ready`, and never takes the next argument as the value."""
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         end = args.index("--") if "--" in args else len(args)
@@ -130,7 +130,7 @@ def start(
     streams.secure()
     began = origin()
     handover = Handover.take()
-    # After an exec they are blocked until now, and what came meanwhile is recorded here.
+    # After an exec, signals are blocked until here. Those that arrived in the meantime are recorded now.
     signals = None if handover is None else Signals(handover.signal_fds)
     try:
         loaded, settings, check = _prepare(app, queues, flags)
@@ -175,7 +175,7 @@ def _warn_of_unused_queues(handled: Sequence[str], settings: Settings) -> None:
 
 
 def _prepare(app: str | None, queues: tuple[str, ...], flags: dict[str, Any]) -> tuple[Application, Settings, bool]:
-    """The app and the settings; True where this process is to check just that, for a reload."""
+    """Return the app, the settings, and whether this process only has to check them for a reload."""
     from batchq.cli.loading import load_app
     from batchq.master.application import prepare
     from batchq.master.reload import asked_to_check, check_identity

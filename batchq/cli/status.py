@@ -1,4 +1,4 @@
-"""`batchq status` and `batchq workers`: what is there, at a glance and again and again."""
+"""`batchq status` and `batchq workers`: summaries of queues and workers."""
 
 from __future__ import annotations
 
@@ -29,12 +29,12 @@ from batchq.cli.output import (
 from batchq.cli.params import F, reach, reaches_store, span_ms, takes_json
 from batchq.errors import StoreUnavailable
 
-#: Totals whose growth a second is shown while watching.
+#: The totals that are shown as rates per second with --watch.
 RATES = (("IN/S", "enqueued"), ("DONE/S", "completed"))
 
 
 def interval_ms(text: str) -> int:
-    """Reads how often to look: not so often that looking is a load of its own."""
+    """Parse a polling interval. The minimum of 100 ms limits the load on the store."""
     return max(100, span_ms(text))
 
 
@@ -81,7 +81,7 @@ def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url:
             for name, queue in found["queues"].items():
                 rates[name].add(now, queue["totals"])
             if on_terminal() and not as_json:
-                # Home, and clear to the end: no flicker, and the scroll-back stays.
+                # Move the cursor home and clear the screen, which keeps the scrollback.
                 write("", control="\x1b[H\x1b[2J")
             # A frame that is longer than the screen would scroll.
             rows = shutil.get_terminal_size().lines - 1 if on_terminal() else None
@@ -91,7 +91,7 @@ def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url:
 
 
 def _show(stats: dict[str, Any], rates: dict[str, Rates] | None, *, as_json: bool, rows: int | None = None) -> int:
-    """Prints it, on so many lines at most; answers the exit code."""
+    """Print the status in at most `rows` lines, and return the exit code."""
     store = stats["store"]
     if as_json:
         json_line(stats)
@@ -126,7 +126,7 @@ def _print(stats: dict[str, Any], rates: dict[str, Rates] | None, rows: int | No
     numbers = (Column(title, right=True, spare=1 if title == "KEPT" else 0) for title in titles)
     table = OutputTable(Column("QUEUE", least=16), *numbers, Column(""))
     queues = list(stats["queues"].items())
-    # Without the facts, a blank line and the titles.
+    # Leave room for the facts, a blank line and the headings.
     room = len(queues) if rows is None else max(1, rows - len(facts) - 2)
     shown = queues if len(queues) <= room else queues[: room - 1]
     table.page(_queue_row(name, queue, rates) for name, queue in shown)
@@ -203,7 +203,7 @@ def workers(as_json: bool, pid_file: str | None, url: str | None, prefix: str | 
             json_line(worker, indent=False)
     elif found:
         table = OutputTable(
-            # Host and pid say as much.
+            # Dropped first, because the host and pid also identify the worker.
             Column("ID", whole=True, spare=1),
             Column("HOST"),
             Column("PID", right=True),

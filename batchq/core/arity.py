@@ -47,7 +47,7 @@ class Arity:
         self._last = len(positional)
         self._open = any(one.kind is inspect.Parameter.VAR_POSITIONAL for one in parameters)
         self._open_keywords = any(one.kind is inspect.Parameter.VAR_KEYWORD for one in parameters)
-        #: By the number of positional arguments given: what must, what may, and what may not come by keyword.
+        #: Indexed by the number of positional arguments given: the required, allowed and forbidden keywords.
         self._missing: list[frozenset[object]] = []
         self._allowed: list[frozenset[str]] = []
         self._taken: list[frozenset[str]] = []
@@ -91,5 +91,5 @@ class Arity:
 
 
 def _wanted(parameter: inspect.Parameter) -> object:
-    """What satisfies a parameter: its name as a keyword; for one without keyword, nothing that could be among them."""
+    """Return the keyword that satisfies a parameter. For a positional-only one, return an object that matches none."""
     return object() if parameter.kind is inspect.Parameter.POSITIONAL_ONLY else parameter.name

@@ -11,17 +11,17 @@ from typing import Any, Final, NamedTuple
 
 from batchq.core.json import orjson
 
-#: The end of a batch that has not ended: the last of all ends.
+#: The end time of an unfinished batch. It sorts after every real end time.
 UNENDED: Final = 2**53 - 1
 
 
 class NewBatch(NamedTuple):
-    """What `begin` takes."""
+    """The arguments of `Store.begin`."""
 
     id: str
-    #: For people.
+    #: A display name.
     name: str = ""
-    #: The beginnings of the callbacks' rows, see `record.callback_start`; b"" for none.
+    #: The prefixes of the serialized callback jobs (see `record.callback_start`), or b"" for no callback.
     on_complete: bytes = b""
     on_success: bytes = b""
     #: If set, the batch and its jobs are deleted unless its lease is renewed within this time. The ids of its jobs must
@@ -31,7 +31,7 @@ class NewBatch(NamedTuple):
 
 @dataclass(slots=True)
 class Tally:
-    """The numbers of a batch, as a store that keeps them in Python has them."""
+    """The counters of a batch, for stores that update them in Python."""
 
     total: int = 0
     completed: int = 0
@@ -46,16 +46,17 @@ class Tally:
 
     @property
     def is_over(self) -> bool:
-        """Nothing is pending in it, and nobody may add anything."""
+        """Whether the batch is closed and has no unfinished jobs."""
         return self.closed and self.ended != UNENDED
 
     def count(self, column: str, n: int) -> None:
-        """Adds to total, completed, dead or cancelled; "" is what is pending, which is no column of its own."""
+        """Add to total, completed, dead or cancelled. "" means pending, which is derived and so ignored."""
         if column:
             setattr(self, column, getattr(self, column) + n)
 
     def look(self, now: int) -> Iterable[str]:
-        """Called when its numbers have changed: which callbacks are due now, in their order."""
+        """Update the end time after the counters have changed, and yield the callbacks that have become due, in order.
+        """
         if self.total > self.completed + self.dead + self.cancelled:
             self.ended = UNENDED
             return
@@ -117,7 +118,7 @@ class BatchStats:
 
 
 def stats_of(batch_id: str, queue: str, name: str, tally: Tally) -> BatchStats:
-    """A tally as people and programs see it."""
+    """Return the public snapshot of a batch's counters."""
     ended = None if tally.ended == UNENDED else tally.ended
     return BatchStats(
         batch_id,
@@ -134,7 +135,7 @@ def stats_of(batch_id: str, queue: str, name: str, tally: Tally) -> BatchStats:
 
 
 def over(batch_id: str, queue: str) -> str:
-    """What is wrong with a job for a batch that takes none."""
+    """Return the error message for adding a job to a batch that is not open."""
     return (
         f"batch {batch_id}: not open in queue {queue}; it has finished, has expired or belongs to another queue, so "
         "start a new batch"
@@ -142,7 +143,7 @@ def over(batch_id: str, queue: str) -> str:
 
 
 def full(queue: str, pending: int, most: int) -> str:
-    """What is wrong with a call for a queue that is full."""
+    """Return the error message for enqueueing to a full queue."""
     return (
         f"queue {queue}: {pending} jobs are pending, max_pending is {most}: nothing was enqueued; wait for the "
         "workers to catch up, or raise max_pending"
@@ -150,7 +151,7 @@ def full(queue: str, pending: int, most: int) -> str:
 
 
 def unpack(batch_id: str, queue: str, packed: bytes) -> BatchStats:
-    """A batch from what lua/lib/batches.lua writes."""
+    """Parse a batch record written by lua/lib/batches.lua."""
     numbers, name, _ = packed.split(b"\n", 2)
     total, completed, dead, cancelled, closed, _, _, began, ended = map(int, numbers.split())
     tally = Tally(total, completed, dead, cancelled, bool(closed), began=began, ended=ended)

@@ -7,7 +7,7 @@ from typing import Protocol
 
 
 class Clock(Protocol):
-    """A source of both times: the wall clock for what is stored, the monotonic one for waits."""
+    """Provides the wall clock for stored times, and the monotonic clock for waits."""
 
     def now_us(self) -> int: ...
 
@@ -25,7 +25,7 @@ class SystemClock:
 
 
 class ManualClock:
-    """A clock that stands until it is advanced: for tests."""
+    """A clock for tests that only moves when it is advanced."""
 
     def __init__(self, now_ms: int = 1_767_225_600_000) -> None:
         self._us = now_ms * 1000
@@ -38,36 +38,36 @@ class ManualClock:
         return self._mono
 
     def advance(self, ms: float) -> None:
-        """Moves both clocks on by so many milliseconds."""
+        """Advance both the wall clock and the monotonic clock."""
         self.jump(ms)
         self._mono += ms / 1000
 
     def jump(self, ms: float) -> None:
-        """Sets the wall clock on, or back: the other one goes on as if nothing had been."""
+        """Move the wall clock forward or back, leaving the monotonic clock unchanged."""
         self._us += int(ms * 1000)
 
 
-#: The latest fire-time in ms: a score is fire_ms * 4096 + seq, and a double is exact to 2^53. 7 September 2039.
+#: The latest due time in ms (7 September 2039). A score is fire_ms * 4096 + seq, and a double is exact up to 2^53.
 MAX_FIRE_MS = 2**41 - 1
 
 SYSTEM = SystemClock()
 
 #: The monotonic clock in whole nanoseconds; all processes of a host share it.
 monotonic_ns = time.monotonic_ns
-#: The same in seconds.
+#: The monotonic clock in seconds.
 monotonic = time.monotonic
 
 
 def wall_ms(then_ns: int) -> int:
-    """What the wall clock showed, as it goes now, at that instant of the monotonic clock."""
+    """Convert a monotonic time to wall clock milliseconds, using the current offset between the clocks."""
     return (time.time_ns() - time.monotonic_ns() + then_ns) // 1_000_000
 
 
 def due_ms(now_us: int) -> int:
-    """The latest fire-time that is due at this instant: rounded down, so that nothing runs early."""
+    """Return the latest due time that has been reached. Rounds down, so that no job runs early."""
     return now_us // 1000
 
 
 def fire_ms(now_us: int, delay_ms: int) -> int:
-    """The fire-time of a delay that begins at this instant: rounded up, so that nothing runs early."""
+    """Return the due time for a delay that starts now. Rounds up, so that no job runs early."""
     return -(-now_us // 1000) + delay_ms

@@ -1,4 +1,4 @@
-"""Settings: what they are, where they come from, and what is wrong with them.
+"""Defines, loads and validates the settings.
 
 Precedence: command-line flags, `app.configure`, `App(...)`, BATCHQ_* variables, `[tool.batchq]` of the nearest
 pyproject.toml (upward from the working directory, or else from the app's file), and the defaults.
@@ -46,7 +46,7 @@ from batchq.core.setting_types import (
 )
 from batchq.errors import ConfigError
 
-#: The most workers of one master, and the most jobs of one worker at once.
+#: The maximum number of workers per master, and of concurrent jobs per worker.
 MAX_PROCESSES, MAX_CONCURRENCY = 256, 1024
 
 
@@ -71,7 +71,7 @@ _PREFIX = re.compile(r"[A-Za-z0-9][A-Za-z0-9._:-]{0,63}")
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """The effective settings. Made by `load`; the defaults alone are `Settings()`."""
+    """The effective settings, as returned by `load`. `Settings()` has only the defaults."""
 
     processes: int | tuple[int, int] = _setting(
         _processes,
@@ -279,7 +279,7 @@ class Settings:
         MINUTE, Duration(low=0), "Start recovery if idle workers claim no ready job for this long. 0 disables it."
     )
 
-    #: Setting -> where its value comes from: --lease, App(lease=), BATCHQ_LEASE, a file, default.
+    #: The source of each setting's value, such as --lease, App(lease=), BATCHQ_LEASE or a file.
     sources: Mapping[str, str] = field(default_factory=lambda: MappingProxyType({}), compare=False, repr=False)
 
     def keep_ms(self, keep: int | Literal["setting"]) -> int:
@@ -287,7 +287,7 @@ class Settings:
         return self.result_keep_ms if keep == "setting" else keep
 
     def pending_limit(self, queue: str) -> int:
-        """How many jobs may be pending in that queue; 0: any number."""
+        """Return the maximum number of pending jobs in the queue, or 0 for no limit."""
         limits = dict(self.max_pending)
         return limits.get(queue) or limits.get("*", 0)
 
@@ -298,7 +298,7 @@ class Settings:
 
     @property
     def store_url(self) -> str:
-        """The url, or that of the spool where none is given."""
+        """The `url` setting, or the spool's URL if it is not set."""
         return self.url or f"spool:{self.spool or default_spool()}"
 
     @property
@@ -308,23 +308,23 @@ class Settings:
 
     @property
     def own_spool(self) -> str:
-        """The spool of this host: the store where that is one, else where jobs wait while the store is away."""
+        """This host's spool directory: the store if that is a spool, and otherwise the fallback."""
         store = self.store_url
         return store.removeprefix("spool:") if store.startswith("spool:") else self.spool or str(default_spool())
 
     def limits(self) -> dict[str, Any]:
-        """What a pool is bound by, and where its fallback is, for its first words: as one would write it."""
+        """Return the pool's limits and fallback location, formatted for its startup log."""
         names = ("lease", "timeout", "grace", "max_attempts", "max_rss", "max_jobs")
         shown = {key: rules()[key].kind.show(getattr(self, rules()[key].name)) for key in names}
         return shown | {"fallback": "none" if self.stores_in_spool or not self.fallback else self.spool}
 
     @property
     def stores_in_spool(self) -> bool:
-        """The store is a spool, so that nothing else can be one for it."""
+        """Whether the store is not Redis, and so has no fallback spool."""
         return not self.store_url.startswith(("redis", "unix"))
 
     def effective(self) -> list[tuple[str, str, str]]:
-        """(setting, value as one would write it, source), in the order of this class; passwords are masked."""
+        """Return (setting, formatted value, source) for each setting, in field order. Passwords are masked."""
         return [
             (key, masked(rule.kind.show(getattr(self, rule.name))), self.sources.get(key, "default"))
             for key, rule in rules().items()
@@ -367,13 +367,13 @@ def rules() -> Mapping[str, Rule]:
 
 
 class _Source(NamedTuple):
-    """Values of one place, with the way it names a setting."""
+    """The values from one source of settings, and how that source spells a setting's name."""
 
     values: Mapping[str, object]
     name: Callable[[str], str]
-    #: Every value is a string there: numbers and booleans are read from it.
+    #: Whether values are strings from which numbers and booleans must be parsed.
     text: bool
-    #: What relative paths are relative to.
+    #: The directory that relative paths are resolved against.
     base: Path | None = None
 
 
@@ -391,8 +391,8 @@ def load(
     `overrides` are flags, `code` the arguments of App, and `configured` those of `app.configure`. In flags and in
     `configured`, None means not given. `app_file` is the source file that created the app.
 
-    Raises ConfigError that names source and key for a value that is wrong, a name that is unknown (with the nearest
-    known one), and values that contradict each other.
+    Raises ConfigError, naming the source and key, for an invalid value, an unknown name (with the closest known one),
+    or values that contradict each other.
     """
     values: dict[str, Any] = {}
     sources: dict[str, str] = {}
@@ -411,7 +411,7 @@ def load(
 
 
 def read_value(key: str, value: object, source: str, *, text: bool = False, base: Path | None = None) -> Any:
-    """One value of the setting `key`, as it stands in Settings. Raises ConfigError that names key and source."""
+    """Parse a value of the setting `key` into its form in Settings. Raises ConfigError naming the key and source."""
     kind = rules()[ALIASES.get(key, key)].kind
     try:
         out = kind.read(value, text)
@@ -434,10 +434,10 @@ def _resolve_path(path: str, base: Path | None) -> str:
 
 
 def unknown(key: str, source: str, known: Sequence[str]) -> ConfigError:
-    """The error for a name that is no setting, with the nearest one."""
+    """Return the error for an unknown setting, suggesting the closest known name."""
     near = difflib.get_close_matches(key, known, n=1, cutoff=0.5) or difflib.get_close_matches(key.lower(), known, n=1)
     if not near:
-        # Another case or another separator is the commonest slip, and the least alike by letters.
+        # The wrong case or separator is the most common mistake, but scores poorly on similarity.
         bare = {re.sub(r"[^a-z]", "", name.lower()): name for name in known}
         near = difflib.get_close_matches(re.sub(r"[^a-z]", "", key.lower()), list(bare), n=1, cutoff=0.5)
         near = [bare[name] for name in near]
@@ -476,36 +476,38 @@ def check_code(code: Mapping[str, object]) -> None:
         read_value(key, value, source.name(key))
 
 
-# BATCHQ__x is the program's own; the rest is what Kubernetes sets in every pod beside a service called batchq.
+# BATCHQ__* variables are internal. Kubernetes sets the others in every pod if there is a service called batchq.
 _NOT_OURS = re.compile(
     r"BATCHQ__\w*|BATCHQ_(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT|PORT_\d+_(?:TCP|UDP|SCTP)(?:_\w+)?)"
 )
 
 
-# A service called batchq-metrics sets a variable that is one of ours, to this.
+# For a service called batchq-metrics, Kubernetes sets BATCHQ_METRICS_PORT, which is also a setting, to such a URL.
 _SERVICE = re.compile(r"(?:tcp|udp|sctp)://.*", re.IGNORECASE)
 
 _OWN = "BATCHQ__"
 
 
 def own(name: str) -> str:
-    """The variable by which one process of this program tells another."""
+    """Return the name of an internal environment variable, which one batchq process sets for another."""
     return _OWN + name
 
 
 def take_own(name: str) -> str | None:
-    """What such a variable says to this process, which keeps it from those that it starts."""
+    """Return an internal variable's value, and unset it so that child processes do not inherit it."""
     return os.environ.pop(own(name), None)
 
 
 def environment() -> dict[str, str]:
-    """All variables as they are now, without those of `own`."""
+    """Return a copy of the environment without the internal HANDOVER and CHECK variables."""
     return {name: value for name, value in os.environ.items() if not name.startswith((own("HANDOVER"), own("CHECK")))}
 
 
 def take_manager(pid: int) -> tuple[str, int]:
-    """NOTIFY_SOCKET of a service manager ("": there is none), and the microseconds of WATCHDOG_USEC where that is meant
-    for this process (0: no). They are kept from those that this process starts."""
+    """Return the service manager's NOTIFY_SOCKET and WATCHDOG_USEC, and unset them for child processes.
+
+    The address is "" without a service manager. The interval is 0 unless the watchdog applies to this process.
+    """
     address = os.environ.pop("NOTIFY_SOCKET", "")
     usec, meant = os.environ.pop("WATCHDOG_USEC", ""), os.environ.pop("WATCHDOG_PID", "")
     ours = usec.isdigit() and meant in ("", str(pid))
@@ -513,7 +515,7 @@ def take_manager(pid: int) -> tuple[str, int]:
 
 
 def working_folder() -> str:
-    """The current folder, by the name under which the shell entered it where that still leads there."""
+    """Return the working directory, preferring $PWD (which keeps symlinks) if it is the same directory."""
     here = os.getcwd()
     named = os.environ.get("PWD") or here
     try:
@@ -572,7 +574,7 @@ def _pyproject(start: Path) -> Path | None:
     return None
 
 
-#: (smaller, greater, why): refused where both are given and stand the wrong way round.
+#: (smaller, greater, reason). It is an error if both settings are given and the first exceeds the second.
 _ORDER = (
     ("grace", "shutdown_timeout", "the grace period must fit within a shutdown"),
     ("sweep", "lease", "expired leases are only detected by a sweep"),
@@ -597,25 +599,26 @@ SYSTEM_SPOOL = Path("/var/lib/batchq/spool")
 
 
 def default_spool(environ: Mapping[str, str] = os.environ) -> Path:
-    """Where the spool is when nobody says: the system's place if this user can write there, else the user's own."""
+    """Return the default spool: the system directory if this user can write to it, and otherwise a per-user one."""
     place = SYSTEM_SPOOL
-    # Path.exists raises where a folder above is another user's.
+    # Path.exists raises if a parent directory belongs to another user.
     while not os.path.exists(place):
         place = place.parent
     if os.access(place, os.W_OK | os.X_OK):
         return SYSTEM_SPOOL
     state = environ.get("XDG_STATE_HOME") or ""
-    # A relative XDG path is to be ignored, says its specification.
+    # The XDG specification says to ignore relative paths.
     if not state.startswith("/"):
         try:
             state = str(Path(environ.get("HOME") or "~").expanduser() / ".local" / "state")
         except RuntimeError:
-            # A user without a home, as in containers: whoever needs the spool is told that it can't be written.
+            # The user has no home directory, as in some containers. Using the spool will report that it is not
+            # writable.
             return SYSTEM_SPOOL
     return Path(state) / "batchq" / "spool"
 
 
-# The last @ ends it: a password may hold others. With one slash it is a slip, and a secret all the same.
+# Matches up to the last @, because a password may contain one. Also matches URLs mistyped with too few slashes.
 _USERINFO = re.compile(r"([A-Za-z][A-Za-z0-9+.-]*://|(?:rediss?|valkeys?|unix|socket|sentinel):/?)(.*)@", re.DOTALL)
 _PLAIN_USER = re.compile(r"[\w.-]*")
 _QUERY = re.compile(r"([?&;](?:ssl_|sentinel_)?(?:password|passwd|secret|token)=)[^&;\s\"']*", re.IGNORECASE)
@@ -623,18 +626,18 @@ _QUERY = re.compile(r"([?&;](?:ssl_|sentinel_)?(?:password|passwd|secret|token)=
 
 def _hide_userinfo(match: re.Match[str]) -> str:
     user, colon, _ = match[2].partition(":")
-    # What has no colon, or is no plain name, may be a password in the wrong place.
+    # Text without a colon, or that is not a plain user name, may be a misplaced password.
     shown = f"{user}:" if colon and _PLAIN_USER.fullmatch(user) else ""
     return f"{match[1]}{shown}***@"
 
 
 def masked(url: str) -> str:
-    """The url as it may be shown: no password, also not one that holds @ / : or %, nor one among the parameters."""
+    """Return the URL with its passwords masked, including those that contain @ / : or %, and those in the query."""
     return _QUERY.sub(r"\1***", _USERINFO.sub(_hide_userinfo, url))
 
 
 def scrub(text: str, url: str | None) -> str:
-    """A message of others (an exception, say) without the url's password, as written and percent-decoded."""
+    """Mask the URL's password, as written and percent-decoded, in text such as an exception message."""
     for form in _password_forms(url or ""):
         text = text.replace(form, "***")
     return text

@@ -1,7 +1,7 @@
-"""orjson, and before it what its C code looks up as it starts.
+"""Import orjson's dependencies first, because Ctrl-C during its import can crash the process.
 
-It takes a look-up that a signal broke off for one that found: a Ctrl-C at that moment would end the process by SIGSEGV
-instead of KeyboardInterrupt. What is imported already can't be broken off.
+orjson's C code treats an interrupted import as successful, which causes SIGSEGV instead of KeyboardInterrupt. Looking
+up a module that is already imported cannot be interrupted.
 """
 
 import dataclasses as dataclasses

@@ -1,4 +1,4 @@
-"""Limits and breakers as users write them, and the gates that a claim has to pass because of them. No I/O.
+"""Limits and circuit breakers as users declare them, and their conversion to limiters (`Gate`). No I/O.
 
 @app.job(rate="100/s", limit=5, key=lambda url, **_: host(url), breaker=Breaker())
 app.limit_queue("webhooks", limit=200)
@@ -24,7 +24,7 @@ _RATE = re.compile(r"(\d{1,9})/(?:(\d{1,9}(?:\.\d{1,3})?)?(ms|s|m|h|d))")
 
 
 def parse_rate(text: object) -> tuple[int, int]:
-    """(how many, in how many ms) of "100/s", "10/5s", "1000/m". Raises ValueError."""
+    """Parse "100/s", "10/5s" or "1000/m" into (count, period in ms). Raises ValueError."""
     match = _RATE.fullmatch(text) if isinstance(text, str) else None
     if match is None:
         raise ValueError("invalid rate")
@@ -36,7 +36,7 @@ def parse_rate(text: object) -> tuple[int, int]:
 
 @cache
 def _windows(rate: str) -> tuple[int, int]:
-    """A rate as its gate counts it. There are few, and each job of their handlers asks."""
+    """Return a rate as its limiter counts it. Cached, because there are few rates and every limited job needs one."""
     return in_short_windows(*parse_rate(rate))
 
 
@@ -123,7 +123,7 @@ def _check_count(value: object, name: str) -> None:
 def gates_of(
     limits: Sequence[Limit], handler: str, worker: str, args: Sequence[Any], kwargs: dict[str, Any]
 ) -> tuple[Gate, ...]:
-    """The gates of one job. Raises what a key function raises."""
+    """Return the limiters that apply to a job. Exceptions from key functions propagate."""
     found, number = [], 0
     for limit in limits:
         name = f"{handler}/{limit.name or number}" if limit.name or number else handler

@@ -16,7 +16,7 @@ from typing import Any, NoReturn
 from batchq.core.hints import model_hint
 from batchq.core.json import orjson
 
-#: Levels of nesting that arguments may have: what orjson writes.
+#: The maximum nesting of arguments, within orjson's limit.
 MAX_DEPTH = 250
 
 _OPTIONS = orjson.OPT_PASSTHROUGH_SUBCLASS | orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
@@ -79,7 +79,7 @@ def pack_fields(fields: dict[str, Any]) -> bytes:
 
 
 def _fault_of(value: Any, name: str) -> Exception:
-    """The error that names the first place which can't be sent."""
+    """Return an error that names the first value that cannot be sent."""
     for path, item, depth in _walk(value, name):
         if depth > MAX_DEPTH:
             return ValueError(
@@ -92,7 +92,7 @@ def _fault_of(value: Any, name: str) -> Exception:
 
 
 def _fault(item: Any) -> tuple[type[Exception], str] | None:
-    """Why this single value (not what it contains) can't be sent."""
+    """Return why a value cannot be sent, ignoring its contents, or None."""
     kind = type(item)
     if isinstance(item, enum.Enum):
         return (
@@ -138,7 +138,7 @@ def _fault(item: Any) -> tuple[type[Exception], str] | None:
 
 
 def _walk(value: Any, name: str) -> Any:
-    """Every value inside with its path, breadth first and without recursion: nesting may be deeper than the stack."""
+    """Yield every nested value with its path and depth. Iterative, because the nesting may exceed the stack."""
     todo: list[tuple[str, Any, int]] = [(name, value, 1)]
     while todo:
         path, item, depth = todo.pop()
@@ -151,8 +151,7 @@ def _walk(value: Any, name: str) -> Any:
             todo += reversed([(f"{path}.{key}", inner, depth + 1) for key, inner in item.items()])
 
 
-# Only text with a long run of digits or an exponent can hold a number that orjson would read inexactly, and only an
-# escape of the surrogates' range a lone one.
+# orjson can only misread numbers with many digits or an exponent, and a lone surrogate needs a \uD escape.
 _RISKY = re.compile(rb"\d{17}|\d[eE]|\\u[dD]")
 
 

@@ -1,4 +1,4 @@
-"""Which handlers an app has, and under what terms they run. A job names its handler; nothing is imported for it."""
+"""An app's handlers and their options. A job names its handler, and nothing is imported on its behalf."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from batchq.errors import ConfigError, UnknownHandler, milliseconds
 from batchq.job import Job, check_queue
 
 Duration = float | timedelta
-#: What a producer does about a full queue: raise, spool, or wait so long.
+#: What a producer does if the queue is full: raise, spool, or wait for this duration.
 WhenFull = Literal["raise", "spool"] | Duration
 #: How long a result is kept: milliseconds, 0 for not at all, or the `result_keep` setting.
 Keep = int | Literal["setting"]
@@ -29,12 +29,12 @@ ExceptionClasses = type[BaseException] | Sequence[type[BaseException]]
 
 DEFAULT_QUEUE = "default"
 
-#: Names of handlers: they stand in rows, log lines and on the command line.
+#: A handler's name, which appears in stored jobs, log lines and on the command line.
 NAME = re.compile(r"\w[\w.:/-]{0,199}")
 
 
 def check_name(name: object) -> str:
-    """The name, if a handler can have it. Raises ConfigError."""
+    """Return a valid handler name. Raises ConfigError."""
     if isinstance(name, str) and NAME.fullmatch(name):
         return name
     raise ConfigError(
@@ -44,14 +44,14 @@ def check_name(name: object) -> str:
 
 
 def check_count(value: object, name: str, most: int = MAX_COUNT) -> int:
-    """A whole number from 1. Raises ConfigError."""
+    """Return a valid positive integer. Raises ConfigError."""
     if isinstance(value, int) and not isinstance(value, bool) and 1 <= value <= most:
         return value
     raise ConfigError(f"{name}: expected a whole number from 1 to {most}, found {value!r:.100}")
 
 
 def check_duration(value: object, name: str) -> int:
-    """Milliseconds of a duration above 0, of at most ten years. Raises ConfigError."""
+    """Convert a positive duration of at most ten years to milliseconds. Raises ConfigError."""
     if isinstance(value, timedelta) or (isinstance(value, int | float) and not isinstance(value, bool)):
         ms = milliseconds(value, name)
         if 0 < ms <= 3660 * 86_400_000:
@@ -62,36 +62,36 @@ def check_duration(value: object, name: str) -> int:
 
 @dataclass(frozen=True, slots=True)
 class HandlerSpec:
-    """A handler and the terms it runs under."""
+    """A handler and its options."""
 
     name: str
     function: Callable[..., Any]
     queue: str = DEFAULT_QUEUE
-    #: None: the setting.
+    #: None uses the setting.
     max_attempts: int | None = None
-    #: None: the default curve.
+    #: None uses the default policy.
     backoff: Curve | Called | None = None
-    #: None: the setting.
+    #: None uses the setting.
     timeout_ms: int | None = None
     #: What the handler does after its time limit decides the outcome.
     catches_timeout: bool = False
     keep_ms: Keep = 0
-    #: None: the setting.
+    #: None uses the setting.
     history: str | None = None
-    #: A worker may claim others behind it. Off: one at a time, for jobs that must not run twice after a crash.
+    #: Whether a worker may prefetch other jobs with it. Turn it off for jobs that must not run twice after a crash.
     batch_claim: bool = True
     is_async: bool = False
-    #: A plain function that may run on a thread, beside others.
+    #: A synchronous handler that may run on a thread, concurrently with others.
     threads: bool = False
-    #: How many jobs one call takes; 0: a call is for one job, with its arguments.
+    #: The number of jobs per call of a batch handler. 0 for an ordinary handler.
     batch: int = 0
     #: How long a call waits for more jobs.
     linger_ms: int = 0
-    #: Where a call raises it is made again for each half.
+    #: If a batch call raises, call the handler again with each half of the jobs.
     bisect: bool = False
-    #: It may run from the fallback spool while the server is away.
+    #: Its jobs may run from the fallback spool while Redis is unavailable.
     offline: bool = False
-    #: What its jobs have to pass before they run.
+    #: The limits that must admit its jobs before they run.
     limits: tuple[Limit, ...] = ()
     #: If set, only these exceptions are retried.
     retry_on: tuple[type[BaseException], ...] | None = None
@@ -130,7 +130,7 @@ class Registry:
     _specs: dict[str, HandlerSpec] = field(default_factory=dict)
     #: Limits of whole queues.
     queue_limits: dict[str, Limit] = field(default_factory=dict)
-    #: Any job may have gates to pass.
+    #: Whether any handler or queue has a limit.
     is_limited: bool = False
     schedules: dict[str, Schedule] = field(default_factory=dict)
     #: Instances of `batchq.Middleware`, outermost first.
@@ -143,7 +143,7 @@ class Registry:
     warnings: list[str] = field(default_factory=list)
 
     def register(self, spec: HandlerSpec) -> None:
-        """Raises ConfigError where the name is taken: at import, before a job could meet the wrong code."""
+        """Add a handler. Raises ConfigError for a duplicate name, so that no job can run the wrong code."""
         other = self._specs.get(spec.name)
         if other is not None:
             raise ConfigError(
@@ -162,7 +162,7 @@ class Registry:
         self.is_limited = True
 
     def replace(self, name: str, **changes: Any) -> HandlerSpec:
-        """Changes the terms of a handler that is registered already; answers the new ones."""
+        """Change the options of a registered handler, and return its new spec."""
         self._specs[name] = replace(self.get(name), **changes)
         return self._specs[name]
 

@@ -1,7 +1,7 @@
-"""What may be written for a setting, what it is inside, and how it is shown: durations, sizes, counts, names.
+"""Parsers and formatters for setting values: durations, sizes, counts and names.
 
-A kind reads one value (from a flag, a variable, a file or code) or says what the value is not. It does not know the
-setting's name nor its source: `config` adds both.
+Each type parses one value from a flag, variable, file or code, or raises InvalidValue. It knows neither the setting's
+name nor its source; `config` adds both to the error.
 """
 
 from __future__ import annotations
@@ -20,21 +20,21 @@ from batchq.job import check_queue
 
 SECOND, MINUTE, HOUR, DAY = 1000, 60_000, 3_600_000, 86_400_000
 KIB, MIB = 1 << 10, 1 << 20
-#: The greatest number of attempts, crashes, jobs.
+#: The maximum number of attempts, crashes or jobs.
 MAX_COUNT = 2**31 - 1
 #: A value of `max_attempts`. It is stored as MAX_COUNT.
 UNLIMITED = "unlimited"
 
 _DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(ms|s|m|h|d)?", re.ASCII)
 _SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([KMGkmg]i?)?[Bb]?", re.ASCII)
-# No leading zero, which others read as octal; no more digits than int() takes.
+# No leading zero, which other programs read as octal, and no more digits than int() accepts.
 _COUNT = re.compile(r"0|[1-9]\d{0,18}", re.ASCII)
 _UNITS_MS = {"ms": 1, "s": SECOND, "m": MINUTE, "h": HOUR, "d": DAY}
 _UNITS_BYTES = {"": 1, "k": KIB, "m": MIB, "g": 1 << 30}
 
 
 class Wrong(Exception):
-    """What a value is not, and what to write instead. The reader adds the key and the source."""
+    """An invalid setting value, with the problem and a suggestion. The caller adds the key and the source."""
 
     def __init__(self, what: str, write: str) -> None:
         super().__init__(what)
@@ -42,9 +42,9 @@ class Wrong(Exception):
 
 
 def duration_ms(value: object) -> int:
-    """Whole milliseconds of "30s", "5m", "1h", "2d", "500ms", a number of seconds or a timedelta, rounded up.
+    """Convert "30s", "5m", "1h", "2d", "500ms", a number of seconds or a timedelta to milliseconds, rounding up.
 
-    Raises ValueError for what is no duration.
+    Raises ValueError for an invalid duration.
     """
     if isinstance(value, str):
         match = _DURATION.fullmatch(value.strip())
@@ -61,7 +61,7 @@ def duration_ms(value: object) -> int:
 
 
 def size_bytes(value: object) -> int:
-    """Bytes of "64KiB", "1MiB", "1G" (1024 each) or a whole number. Raises ValueError for what is no size."""
+    """Convert "64KiB", "1MiB", "1G" (all powers of 1024) or an integer to bytes. Raises ValueError if invalid."""
     if isinstance(value, str):
         match = _SIZE.fullmatch(value.strip())
         if match is None:
@@ -74,13 +74,13 @@ def size_bytes(value: object) -> int:
 
 
 def _exact(number: str) -> tuple[int, int]:
-    """A decimal number as a fraction."""
+    """Return a decimal number as (numerator, denominator)."""
     whole, _, parts = number.partition(".")
     return int(whole + parts), 10 ** len(parts)
 
 
 def show_duration(ms: int) -> str:
-    """The shortest way to write it: 30d, 1h, 90s, 1500ms."""
+    """Format a duration in the largest unit that divides it: 30d, 1h, 90s, 1500ms."""
     for unit, size in (("d", DAY), ("h", HOUR), ("m", MINUTE), ("s", SECOND)):
         if ms and ms % size == 0:
             return f"{ms // size}{unit}"
@@ -88,7 +88,7 @@ def show_duration(ms: int) -> str:
 
 
 def show_size(size: int) -> str:
-    """The shortest way to write it: 1MiB, 64KiB, 1000."""
+    """Format a size in the largest unit that divides it: 1MiB, 64KiB, 1000."""
     for unit, one in (("GiB", 1 << 30), ("MiB", MIB), ("KiB", KIB)):
         if size and size % one == 0:
             return f"{size // one}{unit}"
@@ -121,7 +121,7 @@ class Duration:
 
 @dataclass(frozen=True, slots=True)
 class DurationOr:
-    """A duration, or one of some words."""
+    """A duration, or one of a set of keywords."""
 
     words: tuple[str, ...]
 
@@ -161,7 +161,7 @@ class Count:
     high: int = MAX_COUNT
     optional: bool = False
     what: str = "whole number"
-    #: An example for who gave none; else a small number.
+    #: The example in error messages. Defaults to a small number.
     write: str = ""
 
     def read(self, value: object, text: bool) -> int | None:
@@ -240,7 +240,7 @@ class Text:
     what: str
     write: str
     optional: bool = False
-    #: Relative to the file that names it, when it stands in a file.
+    #: Whether the value is a path. In a file, a relative path is resolved against that file's directory.
     path: bool = False
 
     def read(self, value: object, text: bool) -> str | None:
@@ -287,8 +287,11 @@ def _sentinel_url(celery_url: str) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Queues:
-    """`critical:5,default` in a variable, a list of `name[:weight]`, or a table of weights. Where `bare` is given the
-    numbers are no weights: one alone is that of the queue `bare`, and a name needs one."""
+    """Queues with weights: a string such as `critical:5,default`, a list of `name[:weight]`, or a table.
+
+    If `bare` is set, the numbers are not weights. A number alone then belongs to the queue `bare`, and every name needs
+    a number.
+    """
 
     high: int = 100
     bare: str = ""

@@ -59,7 +59,7 @@ class ResultCode(StrEnum):
 #: The name of ResultCode in earlier releases.
 Word = ResultCode
 
-#: What a queue has counted since it was created. `unaccounted` shows how they add up.
+#: The counters that a queue keeps from its creation. `unaccounted` shows how they add up.
 TOTALS: tuple[str, ...] = (
     "enqueued",
     "requeued",

@@ -1,1 +1,1 @@
-"""What masters and workers share of the machine: memory, process titles, stacks, streams, pid files."""
+"""Operating system support for masters and workers: shared memory, process titles, streams and pid files."""

@@ -1,4 +1,4 @@
-"""What the kernel does when memory runs out: whom it takes first, and whether it was it that killed a worker."""
+"""Makes the kernel's OOM killer prefer workers to their master, and detects whether it has killed one."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import os
 import re
 from pathlib import Path
 
-#: So much more likely than its master is a worker to be taken: a tenth of all memory counts 100.
+#: Added to a worker's oom_score_adj. 100 points correspond to a tenth of all memory.
 RAISE = 200
 HIGHEST = 1000
 
@@ -15,14 +15,14 @@ _KILLS = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
 
 
 def be_first_to_go(adjustment: Path = Path("/proc/self/oom_score_adj")) -> None:
-    """In a worker: the kernel takes it, and what its handlers start, before the master. Linux only."""
+    """Make the OOM killer choose this worker and its subprocesses before the master. Linux only."""
     with contextlib.suppress(OSError, ValueError), open(adjustment, "r+b", buffering=0) as file:
         now = int(file.read())
         os.pwrite(file.fileno(), b"%d\n" % min(HIGHEST, now + RAISE), 0)
 
 
 class KillCount:
-    """Counts the processes of this control group that the kernel killed for want of memory."""
+    """Counts the OOM kills in this cgroup."""
 
     def __init__(self, root: Path = Path("/sys/fs/cgroup"), own: Path = Path("/proc/self/cgroup")) -> None:
         self._file = _file(root, own)
@@ -37,14 +37,16 @@ class KillCount:
         return None
 
     def has_grown(self) -> bool | None:
-        """Since the last call; None where nobody can say."""
+        """Return whether the count has increased since the last call, or None if it is unknown."""
         before, self._seen = self._seen, self._read()
         return None if before is None or self._seen is None else self._seen > before
 
 
 def _file(root: Path, own: Path) -> Path | None:
-    """Where the count stands: memory.events of a unified hierarchy, memory.oom_control of an old one. In a container
-    the group's path may be one of the host, and the mount begins at the group."""
+    """Return the file with the OOM kill count: memory.events in cgroup v2, or memory.oom_control in v1.
+
+    In a container, the cgroup's path may be the host's, while the mount starts at the cgroup itself.
+    """
     try:
         lines = own.read_text().splitlines()
     except OSError:
@@ -67,7 +69,7 @@ def _file(root: Path, own: Path) -> Path | None:
 
 
 def hint(by_kernel: bool | None) -> str:
-    """What to add to "killed by SIGKILL"."""
+    """Return the explanation to append to "killed by SIGKILL"."""
     if by_kernel is None:
         return "; it ran out of memory, or another process killed it"
     if by_kernel:

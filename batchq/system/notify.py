@@ -1,6 +1,6 @@
-"""Tells the service manager how the master does, by systemd's sd_notify protocol: datagrams to NOTIFY_SOCKET.
+"""Reports the master's state to the service manager with systemd's sd_notify protocol.
 
-Does nothing where there is no such socket. Nothing here waits, and a manager that does not listen is no error.
+Messages are datagrams to NOTIFY_SOCKET, and are skipped if it is not set. Sending never blocks, and errors are ignored.
 """
 
 from __future__ import annotations
@@ -14,14 +14,14 @@ from batchq.core.clock import SYSTEM, monotonic_ns
 
 
 class Manager(NamedTuple):
-    """Where to write, and how often (in microseconds, 0: never) a sign of life is expected."""
+    """The service manager's socket address, and its watchdog interval in microseconds (0 if disabled)."""
 
     address: str
     watchdog_us: int
 
 
 class Notifier:
-    """One a master. The socket's name is kept from the workers and what they start."""
+    """Sends one master's notifications. Workers and their children do not inherit the socket's address."""
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
@@ -32,7 +32,7 @@ class Notifier:
 
     @property
     def beat_s(self) -> float | None:
-        """How often `beat` is to be called; None: never."""
+        """The interval at which to call `beat`, or None if there is no watchdog."""
         return self._manager.watchdog_us / 2e6 if self._manager and self._manager.watchdog_us else None
 
     def ready(self) -> None:
@@ -45,13 +45,13 @@ class Notifier:
         self._send("STOPPING=1")
 
     def status(self, text: str) -> None:
-        """One line for people, sent when it is another."""
+        """Send a one-line status, if it has changed."""
         if text != self._status:
             self._status = text
             self._send(f"STATUS={text}")
 
     def beat(self, *, now: bool = False) -> None:
-        """A sign of life, when it is time for one."""
+        """Send a watchdog heartbeat if one is due, or if `now` is set."""
         if self.beat_s is not None and (now or SYSTEM.monotonic() >= self._beat_at):
             self._beat_at = SYSTEM.monotonic() + self.beat_s
             self._send("WATCHDOG=1")
@@ -60,7 +60,7 @@ class Notifier:
         if self._manager is None:
             return
         address = self._manager.address
-        # A name that begins with @ is an abstract one.
+        # A leading @ means an abstract socket.
         name = "\0" + address[1:] if address.startswith("@") else address
         with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as talk:
             talk.setblocking(False)

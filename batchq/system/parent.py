@@ -1,7 +1,7 @@
-"""What the system offers between a parent and its children: a child that dies with its parent, a death that is seen.
+"""Ends child processes when their parent dies, and reaps children that have exited.
 
-Linux kills the child by PR_SET_PDEATHSIG; elsewhere, and where a sandbox forbids that call, the child watches the end
-of a pipe that only its parent holds.
+Linux kills the child through PR_SET_PDEATHSIG. On other systems, or if a sandbox forbids that call, the child waits for
+end of file on a pipe whose write end only the parent holds.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ import psutil
 
 _PR_SET_PDEATHSIG = 1
 if sys.platform == "linux":
-    # Found here, on the parent's side of the forks.
+    # Resolved at import, so that it happens in the parent and not after a fork.
     _prctl = ctypes.CDLL(None, use_errno=True).prctl
 
 
 def die_with(life_r: int, life_w: int, *, parent: int) -> None:
-    """Called in a child: it does not outlive its parent. The two ends of the pipe are those that the parent holds."""
+    """Make this child exit when its parent dies. `life_r` and `life_w` are the ends of the parent's pipe."""
     os.close(life_w)
     if die_with_parent(parent):
         os.close(life_r)
@@ -32,8 +32,10 @@ def die_with(life_r: int, life_w: int, *, parent: int) -> None:
 
 
 def die_with_parent(parent: int) -> bool:
-    """The kernel ends this process with its parent: whether it does, which is on Linux, and where nobody forbids the
-    call. Where the parent has died already, it ends now."""
+    """Ask the kernel to kill this process when its parent dies, and return whether it will.
+
+    This works on Linux, unless the call is forbidden. If the parent has already died, the process exits now.
+    """
     told = sys.platform == "linux" and bool(_prctl(_PR_SET_PDEATHSIG, signal.SIGKILL) == 0)
     # The parent may have died before the call above.
     if os.getppid() != parent:
@@ -42,8 +44,10 @@ def die_with_parent(parent: int) -> bool:
 
 
 def birth_of(pid: int) -> int:
-    """When that process began, in a unit of the system's: with its pid it names a process until the next boot. 0 where
-    there is none, or only a zombie."""
+    """Return a process's start time in a system-specific unit, or 0 if it does not exist or is a zombie.
+
+    The pid and start time together identify a process until the next boot.
+    """
     if sys.platform == "linux":
         try:
             with open(f"/proc/{pid}/stat", "rb", buffering=0) as file:
@@ -60,7 +64,7 @@ def birth_of(pid: int) -> int:
 
 
 def _watch(life_r: int) -> None:
-    # For the main thread, see Worker.go_on.
+    # Leave SIGCONT to the main thread, which handles it.
     signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGCONT})
     while os.read(life_r, 1):
         pass
@@ -71,15 +75,17 @@ class Ended(NamedTuple):
     """A child that has ended."""
 
     pid: int
-    #: As of `os.waitstatus_to_exitcode`.
+    #: As returned by `os.waitstatus_to_exitcode`.
     code: int
-    #: The most memory that was resident at once, of it and of those that it waited for, in bytes.
+    #: The peak resident memory of the child and the descendants that it waited for, in bytes.
     peak_bytes: int
 
 
 def reap_child(before: Callable[[int], None]) -> Ended | None:
-    """One ended child, or None. `before(pid)` is called while it is a zombie: its pid, and the group
-    that it led, can't be anybody else's yet."""
+    """Reap and return one child that has exited, or return None.
+
+    `before(pid)` is called while the child is still a zombie, so its pid and process group id cannot have been reused.
+    """
     try:
         if sys.platform != "darwin" or sys.version_info >= (3, 13):
             found = os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)
@@ -88,7 +94,7 @@ def reap_child(before: Callable[[int], None]) -> Ended | None:
             before(found.si_pid)
             pid, status, usage = os.wait4(found.si_pid, 0)
         else:
-            # Older Pythons have no waitid there. Pids are given out in turn: this one is nobody's for long enough.
+            # macOS has no os.waitid before Python 3.13. Pids are sequential, so this one will not be reused soon.
             pid, status, usage = os.wait4(-1, os.WNOHANG)
             if pid == 0:
                 return None

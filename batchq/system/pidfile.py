@@ -1,4 +1,4 @@
-"""A pid file that is also a lock: two masters never think that they are the one of this file."""
+"""A pid file that is also a lock, so that only one master can use it."""
 
 from __future__ import annotations
 
@@ -15,15 +15,15 @@ class PidFile:
 
     def __init__(self, path: str) -> None:
         self.path = Path(path)
-        #: The scoreboard's place.
+        #: The path of the scoreboard.
         self.board = f"{path}.board"
-        #: The control socket's.
+        #: The path of the control socket.
         self.socket = f"{path}.sock"
         #: Holds the lock.
         self.fd: int | None = None
 
     def take(self) -> None:
-        """Raises ConfigError where a live master holds it, or where it can't be written."""
+        """Lock the file and write the pid. Raises ConfigError if a running master holds it or it cannot be written."""
         try:
             fd = os.open(self.path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o644)
         except OSError as error:
@@ -41,7 +41,7 @@ class PidFile:
         self.fd = fd
 
     def holder(self) -> int | None:
-        """The pid of the master that holds the lock; None where none runs."""
+        """Return the pid of the master that holds the lock, or None."""
         try:
             with open(self.path, "rb") as file:
                 try:
@@ -55,17 +55,20 @@ class PidFile:
         return None
 
     def adopt(self, fd: int | None) -> None:
-        """Goes on with the lock of the image before this one."""
+        """Take over the locked descriptor that was inherited across an exec."""
         self.fd = fd
 
     def let_go(self) -> None:
-        """In a child: closes its copy, which leaves the lock to the parent."""
+        """Close this process's descriptor. In a child, this leaves the lock with the parent."""
         if self.fd is not None:
             os.close(self.fd)
             self.fd = None
 
     def remove(self, *, board: bool = True) -> None:
-        """At the end. The files go before the lock: nobody finds them unlocked. `board`: that of the scoreboard too."""
+        """Delete the pid file, and with `board` the scoreboard.
+
+        The lock is released last, so neither is seen unlocked.
+        """
         if self.fd is not None:
             with contextlib.suppress(OSError):
                 self.path.unlink()

@@ -1,4 +1,4 @@
-"""Pipes by which a process is woken: neither end ever waits."""
+"""Non-blocking pipes for waking a process."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ import select
 
 
 def pipe() -> tuple[int, int]:
-    """Both ends non-blocking, and closed by an exec."""
+    """Create a pipe whose ends are non-blocking and closed on exec."""
     read, write = os.pipe()
     os.set_blocking(read, False)
     os.set_blocking(write, False)
@@ -15,7 +15,7 @@ def pipe() -> tuple[int, int]:
 
 
 def drain(fd: int) -> bytes:
-    """Empties a non-blocking pipe."""
+    """Read and return up to 4096 waiting bytes from a non-blocking pipe."""
     try:
         return os.read(fd, 4096)
     except BlockingIOError:
@@ -23,8 +23,10 @@ def drain(fd: int) -> bytes:
 
 
 def wait_for(*fds: int, seconds: float) -> list[int]:
-    """Those that can be read, as soon as there is one; none when the time is over. Any number will do, where `select`
-    takes none from 1024 on: an app may hold many files open."""
+    """Wait until a descriptor is readable, and return those that are. Return an empty list on a timeout.
+
+    This uses poll, because select rejects descriptors from 1024 on, and an app may have many open files.
+    """
     poll = select.poll()
     for fd in fds:
         poll.register(fd, select.POLLIN)

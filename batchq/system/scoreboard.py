@@ -1,12 +1,13 @@
-"""Shared memory between a master and its workers: who runs what, since when. One writer a part, no lock.
+"""Shared memory in which workers show their master which jobs they run, and since when.
 
-It is a file: beside the pid file, so that the next start finds what a killed master left; without a pid file one that
-has no name. Its descriptor can be handed over an exec. A header names the master, slots follow.
+The scoreboard is a mapped file. It is stored beside the pid file, so that the next master can recover the jobs of one
+that was killed. Without a pid file it is anonymous. Its descriptor can be inherited across an exec. A header identifies
+the master, and is followed by one slot per worker.
 
-A slot has two parts: what the worker writes (who it is, the job under way) and the one order that the master writes.
-The worker writes the start of a run before the handler begins, with a sequence number in front and behind; where they
-differ after a kill, the write was cut off. A worker of many jobs at once has an entry for each in an area of its own
-behind the slots, which takes room only where there is such a worker.
+Every field has a single writer, so there are no locks. The worker writes its identity and current job, and the master
+writes one interrupt request. Before calling a handler, the worker writes a record that starts and ends with the same
+sequence number. If the two differ after a kill, the write was incomplete. A concurrent worker has one entry per job, in
+an area after the slots that only uses space if there is such a worker.
 """
 
 from __future__ import annotations
@@ -24,15 +25,15 @@ from batchq.system.files import unnamed_file
 if TYPE_CHECKING:
     from batchq.system.meters import Meter
 
-#: What a board begins with. The last two digits are the version of the layout: of header and slots.
+#: The start of the file. The last two digits are the version of the header and slot layout.
 MAGIC = b"batchq05"
 #: Bytes of the header, and of one slot.
 HEADER, SLOT = 4096, 1024
-#: Room for workers: twice as many as a pool has, for while a reload replaces them.
+#: The number of slots: twice the largest pool, because old and new workers overlap during a reload.
 MOST = 512
-#: The jobs of one worker at most, and the bytes of each.
+#: The maximum number of entries per worker, and the size of an entry in bytes.
 MOST_ENTRIES, ENTRY = 1024, 448
-#: Where the entries of the first slot begin. It and the room of each slot are whole pages, also of 64 KiB.
+#: The offset of the first slot's entries. It and each slot's area are whole pages, even with 64 KiB pages.
 _AT_ENTRIES = 1 << 20
 
 _HEAD = struct.Struct("<8sIIQQQ40p")
@@ -54,70 +55,70 @@ _AT_WHO, _AT_COUNTS, _AT_PROCESS, _AT_RUN, _AT_ORDER, _AT_HEARD, _AT_RECONNECTS,
     856,
 )
 
-#: What a worker does.
+#: Worker states.
 BOOTING, IDLE, BUSY, STOPPING, QUIET = range(5)
 STATES = ("booting", "idle", "busy", "stopping", "quiet")
 
-#: How a run can be met: by an order, or on a thread, where nothing can be raised; and one by an order that is of many
-#: jobs.
+#: The status of a handler call: ended; interruptible; on a thread, where no exception can be raised; or an
+#: interruptible call of a batch handler.
 _OVER_NOW, _OPEN, _ON_THREAD, _WHOLE = range(4)
 
-#: What the master can order for one run.
+#: The interrupt requests that the master can make for a handler call.
 NOTHING, TIMED_OUT, CANCEL, INTERRUPT = range(4)
 
 
 class HandlerCall(NamedTuple):
-    """One handler call, as the scoreboard knows it."""
+    """One handler call, as recorded on the scoreboard."""
 
     number: int
-    #: False: it has ended.
+    #: False once the call has ended.
     under_way: bool
     token: int
     #: CLOCK_MONOTONIC, which all processes of a host share.
     started_ns: int
-    #: 0: none.
+    #: 0 means no timeout.
     timeout_ms: int
     queue: str
     id: str
     handler: str
-    #: The writer stands in the middle of the record, or was killed there: the other fields may be of two runs.
+    #: The writer is in the middle of the record, or was killed there. The other fields may mix two calls.
     torn: bool = False
-    #: It runs on a thread: no order reaches it, only the end of the whole worker.
+    #: The call runs on a thread, so it can only be stopped by ending the whole worker.
     on_thread: bool = False
-    #: One call for many jobs: all that its worker holds on that queue. The id is that of the first.
+    #: A batch handler's call, which covers all the jobs that its worker holds on the queue. `id` is the first job's.
     whole: bool = False
 
     @property
     def started_ms(self) -> int:
-        """When it began, since the epoch; 1 where nobody knows."""
+        """The start time in ms since the epoch, or 1 if it is unknown."""
         if self.torn or self.whole:
             return 1
         return SYSTEM.now_us() // 1000 - (monotonic_ns() - self.started_ns) // 1_000_000
 
     def is_of(self, claim: Claim) -> bool:
-        """Whether this run is that claim's, one of those that its worker holds."""
+        """Return whether this call runs the claim, which must be held by the same worker."""
         if self.whole:
             return self.queue == claim.queue
         return (self.queue, self.id, self.token) == (claim.queue, claim.id, claim.token)
 
 
 class Owner(NamedTuple):
-    """The master of a board."""
+    """The master that owns a scoreboard."""
 
     pid: int
-    #: When that process began, by the system: see `parent.birth_of`.
+    #: The process's start time. See `parent.birth_of`.
     birth: int
-    #: Its session: that of the workers and of what they start as well.
+    #: The session id, which the workers and their children share.
     session: int
-    #: Names the run of the host's kernel, in which pids and births mean something.
+    #: The host's boot id. Pids and start times are only meaningful within one boot.
     boot: str
 
 
 class Scoreboard:
-    """All slots. Made by the master before it forks; children share the memory."""
+    """All slots. The master creates it before forking, so its children share the memory."""
 
     def __init__(self, slots: int = MOST, *, fd: int | None = None) -> None:
-        """`fd`: a file of the right size, whose content stays."""
+        """Map `fd`, a file of the right size whose content is kept, or else a new anonymous file."""
         size = HEADER + SLOT * slots
         if fd is None:
             fd = unnamed_file("board")
@@ -128,9 +129,9 @@ class Scoreboard:
 
     @classmethod
     def at(cls, path: str) -> Self:
-        """The board in that file, made where there is none. What is no board of this layout is wiped.
+        """Open or create the scoreboard at `path`. A file with another format is cleared.
 
-        Raises ConfigError where it can't be opened, is another user's, or finds no room.
+        Raises ConfigError if the file cannot be opened, belongs to another user, or does not fit on the disk.
         """
         try:
             fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC | os.O_NOFOLLOW, 0o600)
@@ -153,11 +154,11 @@ class Scoreboard:
             ) from None
 
     def own(self, owner: Owner) -> None:
-        """This master's from now on, and empty."""
+        """Clear the scoreboard and record its new owner."""
         # This drops the entries.
         os.ftruncate(self.fd, len(self._memory))
         if self.owner is not None:
-            # Not through the mapping, whose pages would be this process's from then on.
+            # Write to the file, because writing through the mapping would make its pages resident in this process.
             _fill(self.fd, 0, len(self._memory))
         _HEAD.pack_into(
             self._memory, 0, MAGIC, self.slots, SLOT, owner.pid, owner.birth, owner.session, owner.boot.encode()
@@ -165,13 +166,13 @@ class Scoreboard:
 
     @property
     def owner(self) -> Owner | None:
-        """Whose it is; None of an empty one."""
+        """The master that owns the scoreboard, or None if it is empty."""
         magic, _, _, pid, birth, session, boot = _HEAD.unpack_from(self._memory, 0)
         return Owner(pid, birth, session, boot.decode(errors="replace")) if magic == MAGIC else None
 
     @property
     def quiet(self) -> bool:
-        """Workers claim nothing more."""
+        """Whether workers must stop claiming jobs."""
         return bool(_QUIET.unpack_from(self._memory, _AT_QUIET)[0])
 
     @quiet.setter
@@ -188,7 +189,7 @@ def _write(memory: mmap.mmap, at: int, data: bytes) -> None:
 
 
 def _wipe(fd: int, size: int) -> None:
-    """All zero, and of that size. One without a name costs no memory until it is written to."""
+    """Resize the file and zero it. An anonymous file stays sparse, so it uses no memory until it is written."""
     os.ftruncate(fd, 0)
     os.ftruncate(fd, size)
     if os.fstat(fd).st_nlink:
@@ -196,8 +197,10 @@ def _wipe(fd: int, size: int) -> None:
 
 
 def _fill(fd: int, at: int, size: int) -> None:
-    """Writes zeros, so that there is room: a write into a hole, through a mapping, would kill the process on a full
-    disk. Not every system and file system can promise room in another way."""
+    """Allocate space by writing zeros, because not every system and file system supports preallocation.
+
+    On a full disk, writing to a hole through a mapping would kill the process.
+    """
     zeros = memoryview(bytes(size))
     while zeros:
         done = os.pwrite(fd, zeros, at)
@@ -205,7 +208,7 @@ def _fill(fd: int, at: int, size: int) -> None:
 
 
 class ScoreboardEntry:
-    """One handler call and the one order for it. `first` and `step` number the calls."""
+    """One handler call and its interrupt request. `first` and `step` determine how the calls are numbered."""
 
     def __init__(
         self, memory: mmap.mmap, at_run: int, at_order: int, at_heard: int, *, first: int = 0, step: int = 1
@@ -229,7 +232,7 @@ class ScoreboardEntry:
         on_thread: bool = False,
         whole: bool = False,
     ) -> int:
-        """The handler is about to be called; see Run for `whole`. Answers the number of the run."""
+        """Record that a handler is about to be called, and return the call's number. See HandlerCall for `whole`."""
         self._number += self._step
         n = self._number
         _RUN.pack_into(
@@ -248,15 +251,15 @@ class ScoreboardEntry:
         return n
 
     def end(self) -> None:
-        """The handler has ended: one byte, which can't tear."""
+        """Record that the handler has ended. This writes a single byte, so it is atomic."""
         _OVER.pack_into(self._memory, self._at_run + 8, _OVER_NOW)
 
     def hear(self, run: int) -> None:
-        """The order for this run is being obeyed: it need not be repeated."""
+        """Acknowledge the interrupt request for this call, so that the master does not repeat it."""
         _write(self._memory, self._at_heard, _HEARD.pack(run))
 
     def order(self) -> tuple[int, int]:
-        """The number of the run that the master's last order is for, and the order."""
+        """Return the master's latest interrupt request, as (call number, request)."""
         number, order = _ORDER.unpack_from(self._memory, self._at_order)
         return number, order
 
@@ -269,19 +272,21 @@ class ScoreboardEntry:
 
     @property
     def heard(self) -> int:
-        """The number of the run whose order was heard last."""
+        """The number of the last call whose interrupt request was acknowledged."""
         return int(_HEARD.unpack_from(self._memory, self._at_heard)[0])
 
     @property
     def is_under_way(self) -> bool:
-        """A quick look. A record that was cut off counts as a start, as in `run`."""
+        """Whether a call is in progress, without reading the whole record. As in `run`, an incomplete write counts."""
         before, under_way = _BEGUN.unpack_from(self._memory, self._at_run)
         return bool(under_way or before != _BEHIND.unpack_from(self._memory, self._at_run + _RUN.size - 8)[0])
 
     def run(self) -> HandlerCall | None:
-        """The last run; None before the first. A write that was cut off counts as a start: to be on the safe side."""
-        # Race: the worker writes while this reads. Two equal readings are no mixture of two runs, or they are torn.
-        # test_reading_while_the_worker_writes_mixes_no_two_runs
+        """Return the latest call, or None before the first.
+
+        To be safe, an incomplete write counts as a started call.
+        """
+        # The worker may write during the read. Two equal readings are either consistent or detectably torn.
         record = _RUN.unpack_from(self._memory, self._at_run)
         for _ in range(8):
             last, record = record, _RUN.unpack_from(self._memory, self._at_run)
@@ -300,36 +305,36 @@ class ScoreboardEntry:
 
 
 class Slot(ScoreboardEntry):
-    """One worker's place. It is an entry itself: that of a worker which runs one job at a time."""
+    """One worker's part of the scoreboard. It is also the entry of a worker that runs one job at a time."""
 
     def __init__(self, memory: mmap.mmap, at: int, place: int, fd: int) -> None:
         super().__init__(memory, at + _AT_RUN, at + _AT_ORDER, at + _AT_HEARD)
         self._at = at
         self._place = place
         self._fd = fd
-        #: Of a worker of many jobs at once.
+        #: The entries of a concurrent worker.
         self._entries: list[ScoreboardEntry] = []
-        #: Counts what the handlers here do, where somebody wants to know.
+        #: Records handler metrics, if they are enabled.
         self.meter: Meter | None = None
 
     # -- the worker writes
 
     def be(self, pid: int, birth: int) -> None:
-        """The process that writes here: the first that a worker says."""
+        """Record the process that uses this slot. This is a worker's first write."""
         _write(self._memory, self._at + _AT_PROCESS, _PROCESS.pack(pid, birth))
 
     def enter(self, worker: str) -> None:
-        """Says who writes here from now on: before the id is known to any store."""
+        """Record the worker's id. Call this before the id is sent to any store."""
         _write(self._memory, self._at + _AT_WHO, _WHO.pack(worker.encode()))
 
     def say(self, state: int, claimed: int) -> None:
-        """What the worker does, and how many jobs it has claimed so far."""
+        """Record the worker's state and the number of jobs it has claimed so far."""
         _write(self._memory, self._at + _AT_COUNTS, _COUNTS.pack(state, claimed))
 
     def widen(self, breadth: int) -> list[ScoreboardEntry]:
-        """Makes room for so many jobs at once, and answers their entries, all of them empty."""
-        # The file grows where it is too short; other workers do the same beside. And the worker that was here before
-        # gave its runs the same numbers: an order for one of them would be obeyed by the one that has its number now.
+        """Allocate and return empty entries for this number of concurrent jobs."""
+        # Writing extends the file if needed, while other workers do the same. It also clears the previous worker's
+        # interrupt requests, which would otherwise apply to new calls with the same numbers.
         _fill(self._fd, *_entries_of(self._place, breadth))
         _write(self._memory, self._at + _AT_BREADTH, _BREADTH.pack(breadth))
         return self.entries()
@@ -346,7 +351,7 @@ class Slot(ScoreboardEntry):
         return int(_RECONNECTS.unpack_from(self._memory, self._at + _AT_RECONNECTS)[0])
 
     def clear(self) -> None:
-        """For the next worker."""
+        """Reset the slot for the next worker."""
         self._entries = []
         self._memory[self._at : self._at + SLOT] = bytes(SLOT)
 
@@ -354,11 +359,11 @@ class Slot(ScoreboardEntry):
 
     @property
     def pool_is_quiet(self) -> bool:
-        """The master wants nothing to be claimed. Looked at before each job."""
+        """Whether the master has told workers to stop claiming. Checked before each job."""
         return self._memory[_AT_QUIET] != 0
 
     def entries(self) -> list[ScoreboardEntry]:
-        """Of a worker of many jobs at once; of others none."""
+        """Return the entries of a concurrent worker, or an empty list for other workers."""
         breadth = int(_BREADTH.unpack_from(self._memory, self._at + _AT_BREADTH)[0])
         if len(self._entries) != breadth:
             start, size = _entries_of(self._place, breadth)
@@ -367,14 +372,14 @@ class Slot(ScoreboardEntry):
         return self._entries
 
     def under_way(self) -> list[tuple[ScoreboardEntry, HandlerCall]]:
-        """Every job that runs there now, with its entry."""
+        """Return each call in progress, with its entry."""
         entries = self.entries() or [self]
         runs = ((entry, entry.run()) for entry in entries if entry.is_under_way)
         return [(entry, run) for entry, run in runs if run is not None and run.under_way]
 
     @property
     def process(self) -> tuple[int, int]:
-        """(pid, birth) of the worker; (0, 0) where there is none."""
+        """The worker's (pid, start time), or (0, 0) if the slot is empty."""
         pid, birth = _PROCESS.unpack_from(self._memory, self._at + _AT_PROCESS)
         return pid, birth
 
@@ -392,11 +397,11 @@ class Slot(ScoreboardEntry):
 
 
 def _entries_of(place: int, breadth: int) -> tuple[int, int]:
-    """Where the entries of a slot begin in the file, and how long they are."""
+    """Return the file offset and size of a slot's entries."""
     return _AT_ENTRIES + place * MOST_ENTRIES * ENTRY, breadth * ENTRY
 
 
 def _entry(memory: mmap.mmap, number: int) -> ScoreboardEntry:
     at = number * ENTRY
-    # No two runs of a worker have the same number.
+    # Interleave the numbers, so that each of a worker's calls has its own.
     return ScoreboardEntry(memory, at, at + _RUN.size, at + _RUN.size + _ORDER.size, first=number, step=MOST_ENTRIES)

@@ -1,5 +1,6 @@
-"""The standard streams of a pool. What can't be written to them is dropped and counted: a log reader that is gone or
-hangs, or a full disk, costs lines, never a job, a fork or the exit code.
+"""A pool's standard streams. Output that cannot be written is dropped and counted.
+
+A missing or stuck log reader, or a full disk, loses lines but never affects a job, a fork or the exit code.
 """
 
 from __future__ import annotations
@@ -14,34 +15,34 @@ from typing import NamedTuple, TextIO
 from batchq import context
 from batchq.core.clock import monotonic
 
-#: So long a line waits for the slow reader of a pipe. One that took longer is not waited for until there is room again.
+#: How long a write waits for a slow pipe reader. After a timeout, writes do not wait until one succeeds again.
 PATIENCE_S = 1.0
 #: A line of this length is written without waiting for its end.
 MAX_UNFINISHED_BYTES = 8192
 
 
 class Loss(NamedTuple):
-    """Output that is gone."""
+    """The amount of dropped output, and the reason."""
 
     bytes: int
     why: str
 
 
 class _Lenient(io.FileIO):
-    """A descriptor to which writing never fails."""
+    """A file that drops output instead of raising when a write fails."""
 
     #: Whether `close` was called on either stream.
     close_called = False
 
     def __init__(self, fd: int) -> None:
         super().__init__(fd, "w", closefd=False)
-        #: The same pipe, opened anew: others who write to it may wait.
+        #: The same pipe, reopened as non-blocking so that other writers to it can still block.
         self._quick = _without_waiting(fd)
         self._is_patient = True
         self._lost = 0
         self._why = ""
         self._regained = False
-        #: What was written last is no whole line.
+        #: Whether the last write ended in the middle of a line.
         self._torn = False
         #: The lines that have not ended, by the `id()` of their jobs' notes, so that jobs do not mix their text.
         self._unfinished: dict[int, bytes] = {}
@@ -72,7 +73,7 @@ class _Lenient(io.FileIO):
             self._send(line + b"\n")
 
     def _send(self, wanted: bytes) -> None:
-        """Write all of it, or what there is room for."""
+        """Write as much of the data as possible, and count the rest as lost."""
         if not wanted:
             return
         left = b"\n" + wanted if self._torn and self._lost and not self._regained else wanted
@@ -87,10 +88,10 @@ class _Lenient(io.FileIO):
             self._regained = self._lost > 0
 
     def _write_some(self, data: bytes) -> int:
-        """As many bytes as there is room for. Raises BlockingIOError where the reader makes none in time."""
+        """Write some bytes and return their number. Raises BlockingIOError if the pipe stays full for too long."""
         if self._quick is None:
             done = super().write(data)
-            if done is None:  # It does not wait, and its reader is slow.
+            if done is None:  # The descriptor is non-blocking, and its reader is slow.
                 raise _too_slow()
             return done
         until = monotonic() + PATIENCE_S
@@ -109,7 +110,7 @@ class _Lenient(io.FileIO):
                 return done
 
     def take_loss(self) -> Loss | None:
-        """What was lost, once writing goes on; told once."""
+        """Return and reset the amount of lost output, once writes succeed again."""
         if not self._regained:
             return None
         loss, self._lost, self._regained = Loss(self._lost, self._why), 0, False
@@ -121,13 +122,13 @@ def _too_slow() -> BlockingIOError:
 
 
 def _without_waiting(fd: int) -> int | None:
-    """A descriptor of its own of that pipe, which does not wait for room; None where it is no pipe, or can't be had."""
+    """Reopen a pipe as a separate non-blocking descriptor. Return None if it is not a pipe or cannot be reopened."""
     try:
         if not stat.S_ISFIFO(os.fstat(fd).st_mode):
             return None
         return os.open(f"/proc/self/fd/{fd}", os.O_WRONLY | os.O_NONBLOCK | os.O_CLOEXEC)
     except OSError:
-        # No Linux, another user's pipe, or nobody reads from it any more.
+        # The system is not Linux, the pipe belongs to another user, or it has no reader.
         return None
 
 
@@ -135,16 +136,19 @@ _lenient: dict[int, _Lenient] = {}
 
 
 def secure() -> None:
-    """Called once, before anything is opened. Closed ones become /dev/null, or the next file that is opened would get
-    their number, and what is printed, or read by a handler's program, would be that file."""
+    """Replace the standard streams with ones that never fail. Call this once, before opening any file.
+
+    Closed descriptors are opened on /dev/null. Otherwise the next file to be opened would reuse their number, and would
+    receive printed output or be read by a handler's subprocess.
+    """
     for fd in (0, 1, 2):
         try:
             os.fstat(fd)
         except OSError:
-            # The lowest number that is free: this one.
+            # open() returns the lowest free descriptor, which is this one.
             os.set_inheritable(os.open(os.devnull, os.O_RDWR), True)
     if sys.stdin is None:
-        sys.stdin = open(0, closefd=False)  # noqa: SIM115 - for good
+        sys.stdin = open(0, closefd=False)  # noqa: SIM115 - stays open until exit
     sys.stdout, sys.stderr = _writer(1, sys.stdout), _writer(2, sys.stderr)
     # Some loggers, such as Celery's, write to the original streams.
     sys.__stdout__, sys.__stderr__ = sys.stdout, sys.stderr  # type: ignore[misc,assignment]
@@ -172,7 +176,7 @@ def end_lines(notes: object) -> None:
 
 
 def take_loss() -> Loss | None:
-    """What the log has lost, once there is a log again."""
+    """Return and reset the amount of lost log output, once stderr is writable again."""
     return _lenient[2].take_loss() if 2 in _lenient else None
 
 

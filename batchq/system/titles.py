@@ -1,4 +1,4 @@
-"""What ps shows for master and workers, where setproctitle is installed (the extra `title`)."""
+"""Sets the process titles that ps shows, if setproctitle is installed (the `title` extra)."""
 
 from __future__ import annotations
 
@@ -17,14 +17,14 @@ def _setter() -> Callable[[str], None] | None:
 
 
 class Title:
-    """`batchq: who: what`, written where it is another; nothing where it can't be set."""
+    """A process title of the form `batchq: role: activity`. Does nothing without setproctitle."""
 
     def __init__(self, who: str) -> None:
         self._who = who
         self._what = ""
 
     def say(self, what: str) -> None:
-        """What it does now."""
+        """Set the activity in the title, if it has changed."""
         if what != self._what and (set_title := _setter()) is not None:
             self._what = what
             set_title(f"batchq: {self._who}: {what}")

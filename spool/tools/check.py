@@ -28,20 +28,20 @@ from batchq.spool.tools import faults
 
 
 class Level(StrEnum):
-    """What a finding asks for."""
+    """The action that a finding needs."""
 
     NOTE = "note"
     MENDED = "mended"
-    #: --repair would mend it.
+    #: --repair would fix it.
     MENDABLE = "mendable"
-    #: A person must look.
+    #: Needs manual action.
     FAULT = "fault"
 
 
-#: The WAL-reset bug of SQLite is mended in these, and from 3.51.3 on.
+#: SQLite's WAL-reset bug is fixed in these versions, and in 3.51.3 and later.
 _MENDED_SQLITE = ((3, 44, 6), (3, 50, 7))
 _SAFE_SQLITE = (3, 51, 3)
-#: A half-made FORMAT that is older is nobody's any more.
+#: A temporary FORMAT file older than this has been abandoned.
 _STAMP_S = 60.0
 _PARCEL = re.compile(r"[0-9a-f]{24}")
 
@@ -54,7 +54,7 @@ _DROP_ROW = sql("DELETE FROM job WHERE seq=? AND queue=? AND id=?")
 
 
 class Checker:
-    """One look at one spool."""
+    """One check of one spool."""
 
     def __init__(self, path: str, *, repair: bool, quick: bool = False, clock: Clock = SYSTEM) -> None:
         self._path = path
@@ -63,11 +63,11 @@ class Checker:
         self._clock = clock
         self.layout = Layout(fs.real_path(path))
         self.found: list[Finding] = []
-        #: Folders that are open on purpose, and their modes.
+        #: Folders that are deliberately accessible to other users, and their modes.
         self._open: dict[str, int] = {}
 
     def run(self) -> list[Finding]:
-        """All findings. Raises StoreUnavailable where there is no spool, or it can't be read."""
+        """Return all findings. Raises StoreUnavailable if there is no spool, or it cannot be read."""
         if not fs.is_there(self.layout.root):
             raise StoreUnavailable(f"spool: {self.layout.root}: expected a spool, found nothing there")
         try:
@@ -97,11 +97,11 @@ class Checker:
         self.found.append(Finding(level, "spool", text))
 
     def _may_mend(self, text: str) -> bool:
-        """Notes what is mendable, and answers whether it is to be mended now."""
+        """Record a repairable finding, and return whether to repair it now."""
         self._say(Level.MENDED if self._repair else Level.MENDABLE, text)
         return self._repair
 
-    # -- the place and its files ---------------------------------------------------------------------------------------
+    # -- the directory and its files
 
     def _place(self) -> None:
         if fs.is_remote(kind := fs.kind_of_fs(self.layout.root)):
@@ -171,7 +171,7 @@ class Checker:
 
     @contextmanager
     def _sweeping(self) -> Iterator[bool]:
-        """Holds the lock of whoever takes files; False where a master is at it right now."""
+        """Try to hold the inbox sweep lock. Yields False if a master has it."""
         lock = fs.open_lock(self.layout.sweep)
         try:
             yield fs.try_lock(lock)
@@ -240,7 +240,7 @@ class Checker:
             database.close()
 
     def _check_integrity(self, database: FileDatabase) -> bool:
-        """Whether SQLite finds it whole, or whole again."""
+        """Return whether SQLite's integrity check passes, possibly after a repair."""
         with database.read() as db:
             found, by_index = faults.damage(db, quick=self._quick)
         if not found:
@@ -288,7 +288,7 @@ class Checker:
                         self._say(Level.FAULT, f"not repaired: {fault.text.format(n=n)}")
 
     def _move_aside(self, database: FileDatabase, rows: list[faults.BadRow]) -> None:
-        """First the file, then the row goes: a crash between leaves both, and the next look moves it again."""
+        """Move invalid rows to inbox/bad. Files are written first, so after a crash the next check moves them again."""
         for one in rows:
             name = f"row-{one.seq}-{os.urandom(4).hex()}"
             why = (
@@ -300,7 +300,10 @@ class Checker:
         database.run(Flush.ALWAYS, lambda tx: tx.db.executemany(_DROP_ROW, [one[:3] for one in rows]))
 
     def _parcel_marks(self, database: FileDatabase) -> None:
-        """Marks of parcels whose files are gone (I6). The unlinks are made durable before: see FORMAT.md."""
+        """Find the idempotency keys of inbox files that are gone.
+
+        Their deletion is synced first: see I6 in FORMAT.md.
+        """
         fs.flush_dir(self.layout.work)
         working = {name.partition("-")[0] for name in fs.names(self.layout.work)}
         over = [
@@ -316,10 +319,10 @@ class Checker:
 
 
 def check(path: str, *, repair: bool = False, quick: bool = False, clock: Clock = SYSTEM) -> list[Finding]:
-    """Looks at a spool, and with `repair` mends what can be mended."""
+    """Check a spool. With `repair`, also fix whatever can be fixed automatically."""
     return Checker(path, repair=repair, quick=quick, clock=clock).run()
 
 
 def is_well(found: list[Finding]) -> bool:
-    """Nothing is left that somebody has to look at."""
+    """Return whether no finding still needs attention."""
     return not any(one.level in (Level.FAULT, Level.MENDABLE) for one in found)

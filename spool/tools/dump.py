@@ -23,7 +23,7 @@ from batchq.spool.engine.schema import ADDED_TABLES, NEWEST_VERSION, STATE, STAT
 from batchq.spool.tools import faults
 
 VERSION: Final = 1
-#: What is carried over. What the masters said of themselves is not: they say it again.
+#: The tables to dump. Master status records are left out, because masters publish them again.
 TABLES: Final = (
     *("tally", "batch", "lease", "mark", "gone", "gate", "guest", "waiter", "passed", "visit", "turn"),
     *ADDED_TABLES,
@@ -41,12 +41,12 @@ _NOTES = full_scan("INSERT INTO note(seq,reason,errors,result) VALUES(?,?,?,?)")
 
 
 def columns_of(db: sqlite3.Connection, table: str) -> list[str]:
-    """The columns of a table, in their order."""
+    """Return the column names of a table, in order."""
     return [row[1] for row in db.execute(f"PRAGMA table_info({table})")]
 
 
 def dump(database: FileDatabase) -> Iterator[bytes]:
-    """The lines, each with its line feed. Keep at it: the log grows while it is read."""
+    """Yield the dump's lines, each with a newline. Consume them promptly, because the WAL grows meanwhile."""
     with database.read() as db:
         [[schema]] = db.execute("PRAGMA user_version")
         yield _line({"batchq_dump": VERSION, "schema": schema, "at": database.clock.now_us() // 1000})
@@ -83,13 +83,13 @@ def _text(value: object) -> object:
     return value.decode("utf-8", "replace") if isinstance(value, bytes) else value
 
 
-# -- and back --------------------------------------------------------------------------------------------------------
+# -- loading
 
 
 def load(database: FileDatabase, lines: Iterable[bytes]) -> int:
-    """Makes what the lines say, whole or not at all; answers how many jobs.
+    """Load a dump in one transaction, and return the number of jobs.
 
-    Raises StoreError where the database has something in it, ConfigError that names the line which is wrong.
+    Raises StoreError if the database is not empty, or ConfigError naming the invalid line.
     """
     jobs = 0
     with database.write(Flush.ALWAYS) as tx:
@@ -144,7 +144,7 @@ def _insert(db: sqlite3.Connection, fields: dict[str, Any], columns: dict[str, d
             f"{table}: unknown column {unknown[0]!r:.60}; the columns are {', '.join(sorted(columns[table]))}"
         )
     names = list(fields)
-    # The names are the table's own: they were just compared.
+    # The names are safe to interpolate, because they were just checked against the table's columns.
     statement = f"INSERT INTO {table}({','.join(names)}) VALUES({','.join('?' * len(names))})"
     seq = db.execute(statement, list(fields.values())).lastrowid
     if note is not None:

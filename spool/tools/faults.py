@@ -48,21 +48,21 @@ _BLOCKED_BY_NOTHING = (
 _BLOCKED_COUNTS = "SELECT queue,count(*) FROM sequence_member WHERE blocked GROUP BY queue"
 _STORED_COUNTS = "SELECT queue,jobs FROM blocked WHERE jobs<>0"
 _IS_ORDERED = full_scan("SELECT 1 FROM group_member UNION ALL SELECT 1 FROM sequence_member LIMIT 1")
-#: The law of the totals: 0 where it holds.
+#: The number of jobs that the totals do not account for, which should be 0.
 _MISSING = "(enqueued+requeued-n_pending-n_delayed-n_active-completed-dead-cancelled-purged-dropped)"
 
 
 class Fault(NamedTuple):
-    """One thing that can be wrong: how it reads, how many there are, and the statements that mend it."""
+    """One kind of inconsistency: its description, a query that counts it, and the statements that repair it."""
 
-    #: With {n} for how many.
+    #: {n} is replaced by the count.
     text: str
     counting: str
-    #: They know :now. None of them: only a person can.
+    #: The statements may use :now. Empty if the fault needs manual repair.
     mend: tuple[str, ...]
 
 
-#: In the order in which they are mended: counts come last.
+#: In the order of repair. Counters come last.
 FAULTS: Final = (
     Fault(
         "{n} jobs in an invalid state (repair: mark as dead)",
@@ -167,10 +167,10 @@ FAULTS: Final = (
     ),
 )
 
-#: What the engine reads where a column is declared so.
+#: The SQLite value types that the engine accepts for each declared column type.
 _KINDS = {"INTEGER": "'integer'", "TEXT": "'text'", "BLOB": "'blob','text'"}
 _TABLES = full_scan("SELECT name FROM sqlite_master WHERE type='table' AND name NOT LIKE 'sqlite%' ORDER BY name")
-#: JSON that is read at each look, by its table.
+#: Columns that the engine parses as JSON on every read, by table.
 _TEXTS = {
     "gate": full_scan("SELECT state FROM gate"),
     "guest": full_scan("SELECT pass FROM guest"),
@@ -179,12 +179,12 @@ _TEXTS = {
 
 _ROWS = full_scan("SELECT seq,queue,id,row FROM job WHERE seq>? ORDER BY seq LIMIT 1000")
 _INTEGRITY = {"integrity": "PRAGMA integrity_check(20)", "quick": "PRAGMA quick_check(20)"}
-#: What only an index has wrong: its table is whole.
+#: Integrity errors that affect only an index, and leave its table intact.
 _OF_AN_INDEX = ("missing from index", "entries in index", "non-unique entry in index", "out of order")
 
 
 def count(db: sqlite3.Connection) -> Iterator[tuple[Fault, int]]:
-    """Each fault that there is, and how often."""
+    """Yield each fault that is present, with its count."""
     for fault in FAULTS:
         [[n]] = db.execute(fault.counting)
         if n:
@@ -192,7 +192,7 @@ def count(db: sqlite3.Connection) -> Iterator[tuple[Fault, int]]:
 
 
 def mend(db: sqlite3.Connection, now_ms: int) -> None:
-    """All that can be mended, inside a write transaction."""
+    """Repair every fault that can be repaired. Must be called in a write transaction."""
     for fault in FAULTS:
         for statement in fault.mend:
             db.execute(statement, {"now": now_ms} if ":now" in statement else ())
@@ -201,7 +201,7 @@ def mend(db: sqlite3.Connection, now_ms: int) -> None:
 
 
 class BadRow(NamedTuple):
-    """A job whose row is not what any enqueue wrote."""
+    """A job whose serialized form is invalid."""
 
     seq: int
     queue: str
@@ -210,7 +210,7 @@ class BadRow(NamedTuple):
 
 
 def bad_rows(db: sqlite3.Connection) -> list[BadRow]:
-    """Jobs whose rows are no JSON objects with a handler's name. Reads all of them, some at a time."""
+    """Return the jobs that are not JSON objects with a handler name. Reads all jobs, a page at a time."""
     found: list[BadRow] = []
     last = -(2**63)
     while rows := db.execute(_ROWS, (last,)).fetchall():
@@ -230,11 +230,13 @@ def _is_job(row: object) -> bool:
 
 
 def odd(db: sqlite3.Connection) -> Iterator[tuple[str, int]]:
-    """Each table with values of another kind than its columns', or with text that is no JSON where it must be, and how
-    many rows these are. SQLite takes any value anywhere."""
+    """Yield each table that has values of the wrong type or invalid JSON, with the number of such rows.
+
+    SQLite itself does not enforce column types.
+    """
     for (table,) in db.execute(_TABLES).fetchall():
         if not table.isidentifier():
-            # Somebody else's.
+            # Not a batchq table.
             continue
         wrong = []
         for _, name, kind, needed, _, key in db.execute(f"PRAGMA table_info({table})"):
@@ -258,7 +260,7 @@ def is_json(value: object) -> bool:
 
 
 def damage(db: sqlite3.Connection, *, quick: bool) -> tuple[list[str], bool]:
-    """What SQLite finds wrong with the database itself, and whether rebuilding the indexes would mend all of it."""
+    """Return the errors from SQLite's integrity check, and whether rebuilding the indexes would fix them all."""
     try:
         found = [line for (line,) in db.execute(_INTEGRITY["quick" if quick else "integrity"]) if line != "ok"]
     except sqlite3.DatabaseError as error:

@@ -17,7 +17,7 @@ from batchq.spool.disk.layout import Layout, check_links
 from batchq.spool.engine.database import Flush
 from batchq.spool.inbox_format import MAX_FILE_BYTES, parse_file
 
-#: Folders of the inbox that can be looked into.
+#: The inbox folders that can be listed.
 FOLDERS = ("new", "work", "sent", "bad", "tmp")
 
 
@@ -30,18 +30,18 @@ class File(NamedTuple):
 
 
 def files(layout: Layout, folder: str) -> Iterator[File]:
-    """What lies in a folder of the inbox, in the order in which it is taken."""
+    """Yield the files in an inbox folder, in the order in which they are processed."""
     for name in fs.names(layout.at("inbox", folder)):
         try:
             fact = fs.facts(layout.at("inbox", folder, name))
         except FileNotFoundError:
-            # Race: it was taken.
+            # A master has processed the file in the meantime.
             continue
         yield File(f"inbox/{folder}/{name}", fact.st_size, fact.st_mtime_ns // 1_000_000)
 
 
 def content(layout: Layout, path: str) -> bytes:
-    """A file of the inbox. Raises SpoolError for what is none, or can't be read."""
+    """Return the content of an inbox file. Raises SpoolError if the path is invalid or cannot be read."""
     parts = path.split("/")
     if len(parts) != 3 or parts[0] != "inbox" or parts[1] not in FOLDERS or parts[2] in ("", ".", ".."):
         raise SpoolError(
@@ -58,7 +58,7 @@ def content(layout: Layout, path: str) -> bytes:
 
 
 def parcel_line(job: Job) -> bytes:
-    """A job of the database as the line that would make it anew."""
+    """Return the inbox line that would recreate a job from the database."""
     line: dict[str, Any] = {"v": 1, "id": job.id, "queue": job.queue, "job": job.job}
     line |= {name: value for name in ("args", "kwargs", "priority") if (value := getattr(job, name))}
     if job.state == "delayed":
@@ -71,9 +71,9 @@ def parcel_line(job: Job) -> bytes:
 
 
 def accept(layout: Layout, name: str) -> int:
-    """Puts a file that was moved aside back into new/, when it is a parcel now; answers how many jobs are in it.
+    """Move a corrected file from inbox/bad back to inbox/new, and return its number of jobs.
 
-    Raises SpoolError with the fault that it still has.
+    Raises SpoolError if the file is still invalid.
     """
     name = name.removeprefix("inbox/").removeprefix("bad/")
     if not name or "/" in name or name.endswith(".why"):
@@ -88,7 +88,7 @@ def accept(layout: Layout, name: str) -> int:
             f"bad/{name:.200}: a line has a mark, so its job may already be enqueued; if it is not, remove `mark` and "
             "`maybe` from the line"
         )
-    # Its label, as the producer named it, behind the identity that the sweeper gave.
+    # Restore the producer's file name, which follows the id that the sweeper added.
     _, dash, label = name.partition("-")
     source, target = os.path.join(layout.bad, name), os.path.join(layout.new, label if dash and label else name)
     if fs.is_there(target):
@@ -96,13 +96,13 @@ def accept(layout: Layout, name: str) -> int:
     fs.move(source, target)
     fs.flush_dir(layout.new)
     fs.flush_dir(layout.bad)
-    # Crash: the reason stays behind. `check` takes it away.
+    # A crash here leaves the .why file behind. `check` removes it.
     fs.remove(f"{source}.why")
     return len(entries)
 
 
 class QueryResult(NamedTuple):
-    """What a statement answers."""
+    """The result of an SQL statement."""
 
     columns: Sequence[str]
     rows: list[tuple[Any, ...]]
@@ -110,9 +110,9 @@ class QueryResult(NamedTuple):
 
 
 def ask(database: FileDatabase, statement: str, *, write: bool) -> QueryResult:
-    """One statement of SQL: reading, or with `write` in a transaction behind the gate.
+    """Run one SQL statement: read-only, or with `write` in a transaction that holds the write lock.
 
-    Raises ConfigError for one that SQLite refuses, and for one that would write without `write`.
+    Raises ConfigError if SQLite rejects the statement, or if it would write without `write`.
     """
     if write:
         return database.run(Flush.ALWAYS, lambda tx: _answer(tx.db, statement))
@@ -134,16 +134,16 @@ def _answer(db: sqlite3.Connection, statement: str) -> QueryResult:
 
 
 class Vacuumed(NamedTuple):
-    """Bytes of the database."""
+    """The size of the database in bytes, before and after a vacuum."""
 
     before: int
     after: int
 
 
 def vacuum(database: FileDatabase) -> Vacuumed:
-    """Gives back the room that done jobs have left. All writers wait meanwhile: some seconds for a million jobs.
+    """Reclaim the space left by finished jobs. This blocks all writers, for a few seconds per million jobs.
 
-    Raises StoreFull where there is no room to write it anew: twice its size.
+    Raises StoreFull unless twice the database's size is free for rewriting it.
     """
     layout = database.layout
     before = fs.size_of(layout.db)

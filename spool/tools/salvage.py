@@ -24,11 +24,11 @@ from batchq.spool.tools import faults
 from batchq.spool.tools.check import check
 from batchq.spool.tools.dump import TABLES, columns_of
 
-#: More failing looks than this, and the rest of a table is given up.
+#: The number of failed reads after which the rest of a table is skipped.
 _PATIENCE: Final = 200_000
-#: Rows of one look.
+#: The number of rows per read.
 _LOOK: Final = 500
-#: A row id that no database comes to.
+#: A row id higher than any database reaches.
 _MOST: Final = 1 << 40
 
 #: The first or the last row id, by the table and by the index of jobs.
@@ -45,19 +45,19 @@ _ORDERED = full_scan("SELECT {1} FROM {0} ORDER BY {2}")
 
 
 class Salvaged(NamedTuple):
-    """What came of it."""
+    """The result of a salvage."""
 
     jobs: int
-    #: (queue, id) of jobs that an index still knows.
+    #: The (queue, id) of jobs that survive only in an index.
     lost: list[tuple[str, str]]
     #: Tables of which only a part could be read.
     torn: list[str]
 
 
 def salvage(old: str, new: str) -> Salvaged:
-    """Reads the spool at `old`, and makes one at `new`, which must be a new or empty directory.
+    """Copy the spool at `old` to `new`, which must be a new or empty directory.
 
-    Raises StoreUnavailable (somebody works on it), StoreCorrupt where nothing can be read, StoreError, ConfigError.
+    Raises StoreUnavailable if the spool is in use, StoreCorrupt if nothing can be read, StoreError or ConfigError.
     """
     source = Layout(fs.real_path(old))
     if not fs.size_of(source.db):
@@ -85,7 +85,7 @@ def salvage(old: str, new: str) -> Salvaged:
         _take_inbox(source, target, marks_are_whole="mark" not in found.torn)
     finally:
         database.close()
-    # Rows that were read and are rubbish all the same go to bad/.
+    # Move rows that were readable but invalid to inbox/bad.
     check(target.root, repair=True)
     with closing(FileDatabase(new, clock=SYSTEM, durability="power")) as repaired, repaired.read() as db:
         return found._replace(jobs=db.execute(full_scan("SELECT count(*) FROM job")).fetchone()[0])
@@ -93,12 +93,13 @@ def salvage(old: str, new: str) -> Salvaged:
 
 def _read(copy: str, database: FileDatabase) -> Salvaged:
     db = sqlite3.connect(copy, isolation_level=None)
-    # A character that is damaged costs that character.
+    # Replace damaged characters instead of failing the whole read.
     db.text_factory = lambda text: text.decode("utf-8", "replace")
     try:
         try:
             db.execute("PRAGMA cell_size_check=1")
-            # Without it SQLite opens no file that has lost its end. This is our copy, and only read.
+            # SQLite only opens a truncated file with this setting. It is safe, because this is a copy that is only
+            # read.
             db.execute("PRAGMA writable_schema=1")
             columns = {table: columns_of(db, table) for table in (*TABLES, "note")}
         except (sqlite3.DatabaseError, UnicodeDecodeError) as error:
@@ -117,7 +118,7 @@ def _move(db: sqlite3.Connection, tx: Transaction, columns: dict[str, list[str]]
     torn: list[str] = []
     seqs: set[int] = set()
     for table, names in columns.items():
-        # A column that a later schema has not, or that this one lacks, stays behind.
+        # Copy only the columns that both schemas have.
         known = set(columns_of(tx.db, table))
         kept = [name for name in names if name in known]
         if not kept:
@@ -141,13 +142,13 @@ def _move(db: sqlite3.Connection, tx: Transaction, columns: dict[str, list[str]]
 
 
 def _by_seq(db: sqlite3.Connection, table: str, names: list[str], torn: list[str]) -> Iterator[tuple[Any, ...]]:
-    """The rows of a table with row ids. Raises nothing: what can't be read is left out."""
+    """Yield the rows of a table with row ids, skipping those that cannot be read."""
     least, most = _end(db, table, "min", 1), _end(db, table, "max", _MOST)
     if least is None or most is None:
         return
     statement = _RANGE.format(table, ",".join(names))
     ranges = [(least, most)]
-    # Behind a last row that is hidden there is nothing but failing looks.
+    # If the last row id is unknown, every read past the end fails, so give up sooner.
     failed, patience = 0, _PATIENCE // (10 if most == _MOST else 1)
     at = names.index("seq")
     while ranges and failed < patience:
@@ -169,7 +170,7 @@ def _by_seq(db: sqlite3.Connection, table: str, names: list[str], torn: list[str
 
 
 def _end(db: sqlite3.Connection, table: str, which: str, hidden: int) -> int | None:
-    """The first or the last row id (min, max); `hidden` where the damage is in front of it, None where no row is."""
+    """Return the "min" or "max" row id, `hidden` if damage makes it unreadable, or None if the table is empty."""
     found: list[int | None] = []
     for statement in _END if table == "job" else _END[:1]:
         with suppress(sqlite3.DatabaseError):
@@ -182,7 +183,7 @@ def _end(db: sqlite3.Connection, table: str, which: str, hidden: int) -> int | N
 
 
 def _by_key(db: sqlite3.Connection, table: str, names: list[str], torn: list[str]) -> Iterator[tuple[Any, ...]]:
-    """The rows of a table without row ids: from its beginning to the damage, and from its end."""
+    """Yield the rows of a table without row ids, reading towards the damage from both ends."""
     primary_key = sorted((row[5], row[1]) for row in db.execute(f"PRAGMA table_info({table})") if row[5])
     for order in ("", " DESC"):
         keys = ",".join(f"{key}{order}" for _, key in primary_key)
@@ -195,7 +196,7 @@ def _by_key(db: sqlite3.Connection, table: str, names: list[str], torn: list[str
 
 
 def _take_inbox(source: Layout, target: Layout, *, marks_are_whole: bool) -> None:
-    """The files of the inbox, copied. Of what the sweeper had taken nobody knows without the marks."""
+    """Copy the inbox files. If idempotency keys were lost, files in work/ may be enqueued already, so reject them."""
     for folder in ("new", "bad", "work", "sent"):
         for name in fs.names(source.at("inbox", folder)):
             path = source.at("inbox", folder, name)

@@ -21,18 +21,18 @@ from batchq.cli.demo.receiver import Receiver
 from batchq.cli.demo.work import app
 from batchq.cli.demo.workspace import Place
 
-#: Workers of the pool. Eight, also on few CPUs: most of the work waits.
+#: The pool size. Eight works even with few CPUs, because most of the jobs wait for I/O.
 WORKERS = 8
-#: A run that takes longer hangs; a slow machine needs a third of it.
+#: A longer run is considered hung. A slow machine needs a third of this.
 DEADLINE_S = 180.0
 
 
 def run(url: str | None = None, *, seed: int | None = None, keep: bool = False, as_json: bool = False) -> int:
-    """Runs the demo and prints its summary: 0 where all numbers add up, else 1.
+    """Run the demo and print its summary. Return 0 if all totals match, and otherwise 1.
 
-    `url`: a Redis, used under a prefix of its own, or `spool:PATH` for a spool that does not exist yet; None: a spool
-    in a temporary folder. `seed` repeats an input. `keep` leaves store and files where they are. Raises ConfigError for
-    a url that can't be used, StoreUnavailable.
+    `url` is a Redis server, used under a separate prefix, or `spool:PATH` for a spool that does not exist yet. By
+    default the demo uses a temporary spool. `seed` makes the input repeatable, and `keep` keeps the store and files.
+    Raises ConfigError for an unusable URL, or StoreUnavailable.
     """
     seed = random.SystemRandom().randrange(1, 10**6) if seed is None else seed
     planned = plan.draw(seed)
@@ -48,7 +48,7 @@ def run(url: str | None = None, *, seed: int | None = None, keep: bool = False, 
 
 
 def _work(planned: plan.Plan, place: Place, watch: progress.DemoWatch) -> summary.DemoSummary:
-    """Enqueues, lets the workers drain, and asks everybody who counted."""
+    """Enqueue the jobs, wait for the workers to finish them, and collect the counts."""
     app.store.info()
     place.used = True
     with Receiver(planned.seed) as receiver:
@@ -64,7 +64,7 @@ def _work(planned: plan.Plan, place: Place, watch: progress.DemoWatch) -> summar
 
 @contextmanager
 def ended_by_sigterm() -> Iterator[None]:
-    """SIGTERM unwinds like an exception, so that workers and throw-away store go too."""
+    """Raise SystemExit on SIGTERM, so that the workers and the temporary store are cleaned up."""
 
     def leave(signum: int, frame: FrameType | None) -> None:
         raise SystemExit(128 + signum)

@@ -1,4 +1,4 @@
-"""`batchq demo`: the main job on generated work."""
+"""The `batchq demo` command."""
 
 from __future__ import annotations
 

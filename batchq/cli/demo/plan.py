@@ -1,4 +1,4 @@
-"""What the demo enqueues: drawn from a seed, written to the folder, handed to the store."""
+"""Generates the demo's input from a seed, writes it to the folder and enqueues it."""
 
 from __future__ import annotations
 
@@ -14,9 +14,9 @@ from batchq.cli.demo import work
 CSV = "input.csv"
 
 ROWS, WEBHOOKS, CPU_JOBS, FAILING, HOPELESS, DELAYED = 5_000, 300, 40, 5, 1, 20
-#: How often each crashing job kills its worker before it goes well; the last one never does.
+#: How often each crashing job kills its worker before it succeeds. The last one never succeeds.
 CRASHES = (1, 1, 1, 2, 2, 1_000_000)
-#: Delayed jobs are due within this, in seconds from their enqueue.
+#: The range of delays for delayed jobs, in seconds.
 DELAYS_S = (0.5, 5.0)
 
 #: One tenant enqueues this many jobs, and then each of the quiet tenants enqueues one.
@@ -30,10 +30,10 @@ _NAMES = ("Ada", "Edsger", "Grace", "Barbara", "Donald", "Frances", "Leslie", "R
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """Jobs of one kind: they have a queue of that name to themselves."""
+    """One kind of job. Each kind has its own queue, with the same name."""
 
     name: str
-    #: What they do, for people.
+    #: A short description for the summary.
     what: str
     jobs: int
 
@@ -67,7 +67,7 @@ class Plan:
 
 
 def draw(seed: int) -> Plan:
-    """The same plan for the same seed."""
+    """Generate a plan. The same seed gives the same plan."""
     rng = random.Random(seed)
     low, high = DELAYS_S
     return Plan(
@@ -81,7 +81,7 @@ def draw(seed: int) -> Plan:
 
 
 def prepare(plan: Plan, folder: Path) -> None:
-    """Writes the CSV and makes the empty table."""
+    """Write the CSV file and create the empty table."""
     with open(folder / CSV, "w", newline="", encoding="utf-8") as file:
         writer = csv.writer(file)
         writer.writerow(("number", "name", "cents"))
@@ -90,14 +90,14 @@ def prepare(plan: Plan, folder: Path) -> None:
 
 
 def read_rows(folder: Path) -> Iterator[tuple[int, str, int]]:
-    """The rows of the CSV, one at a time: what an import does with a file of any size."""
+    """Yield the rows of the CSV file one at a time, as an import of a large file would."""
     with open(folder / CSV, newline="", encoding="utf-8") as file:
         for row in csv.DictReader(file):
             yield int(row["number"]), row["name"], int(row["cents"])
 
 
 def enqueue(plan: Plan, folder: Path, webhook_url: str) -> None:
-    """Hands everything to the store. The delays begin here."""
+    """Enqueue all jobs. Their delays start now."""
     work.load_row.enqueue_many(read_rows(folder))
     work.deliver.enqueue_many((webhook_url, event, {"event": event}) for event in plan.events)
     work.count_primes.enqueue_many((below,) for below in plan.primes_below)

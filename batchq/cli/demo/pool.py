@@ -1,4 +1,4 @@
-"""The workers of the demo: a real `batchq start` in a process of its own, as one would call it."""
+"""The demo's workers: a real `batchq start` in a subprocess."""
 
 from __future__ import annotations
 
@@ -13,14 +13,14 @@ from typing import NamedTuple, Self
 
 LOG = "workers.log"
 
-#: How often progress is looked at.
+#: The interval between progress updates.
 LOOK_S = 0.2
-#: A stopped pool gives its jobs back within this, or is killed.
+#: How long to wait for the pool to stop before sending a stronger signal.
 STOP_S = 10.0
 
 
 class PoolExit(NamedTuple):
-    """How the pool ended. `code` None: it did not within the deadline. `log`: its last lines where that is of use."""
+    """How the pool ended. `code` is None if it missed the deadline. `log` has its last lines if it failed."""
 
     code: int | None
     seconds: float
@@ -28,7 +28,7 @@ class PoolExit(NamedTuple):
 
 
 class DemoPool:
-    """A context: `batchq start --burst` in the demo's folder, whose pyproject.toml names app and store."""
+    """A context manager that runs `batchq start` in the demo's folder, whose pyproject.toml names the app and store."""
 
     def __init__(self, folder: Path, *, workers: int, burst: bool = True) -> None:
         self._log = folder / LOG
@@ -41,12 +41,12 @@ class DemoPool:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                # Ctrl-C is for the demo alone, which then stops the pool in order.
+                # Ctrl-C must reach only the demo, which then stops the pool gracefully.
                 start_new_session=True,
             )
 
     def follow(self, look: Callable[[], object], *, deadline_s: float) -> PoolExit:
-        """Calls `look` again and again until the pool has ended by itself, or the deadline is over."""
+        """Call `update` repeatedly until the pool exits or the deadline passes."""
         while (code := self._process.poll()) is None and time.monotonic() - self._began < deadline_s:
             look()
             try:
@@ -76,7 +76,10 @@ class DemoPool:
 
 
 def _environment() -> dict[str, str]:
-    """This process's, without settings of batchq: those stand in the folder. The workers import the same batchq."""
+    """Return the workers' environment, in which they import this copy of batchq.
+
+    BATCHQ_* variables are removed, because the settings come from the demo's folder.
+    """
     kept = {name: value for name, value in os.environ.items() if not name.startswith("BATCHQ_")}
     package = str(Path(__file__).resolve().parents[3])
     path = [package, *filter(None, [kept.get("PYTHONPATH")])]

@@ -1,4 +1,4 @@
-"""What one sees while the demo runs: bars on a terminal, a line now and then elsewhere. All of it goes to stderr."""
+"""Shows the demo's progress on stderr: bars on a terminal, and periodic lines elsewhere."""
 
 from __future__ import annotations
 
@@ -12,26 +12,26 @@ from batchq.cli.endings import say
 if TYPE_CHECKING:
     from rich.progress import TaskID
 
-#: Between two lines where there is no terminal.
+#: The interval between lines when stderr is not a terminal.
 LINE_S = 1.0
 
 
 class DemoWatch(Protocol):
     def say(self, message: str) -> None:
-        """One message of its own."""
+        """Print a message."""
         ...
 
     def look(self, stats: dict[str, Any]) -> None:
-        """Shows where things stand: `app.stats()`."""
+        """Show the progress in `stats`, which comes from `app.stats()`."""
         ...
 
     def close(self) -> None:
-        """Takes moving parts away. Can be called twice."""
+        """Stop the display. Safe to call twice."""
         ...
 
 
 def chosen(kinds: Sequence[str]) -> DemoWatch:
-    """Bars where stderr is a person's, else lines."""
+    """Return progress bars if stderr is a terminal, and otherwise plain lines."""
     return Bars(kinds) if sys.stderr is not None and sys.stderr.isatty() else DemoLines(kinds)
 
 
@@ -51,13 +51,13 @@ class _Silent:
 
 
 class DemoLines(_Silent):
-    """`2.0s  import 1200/5000  webhooks 87/300 ...` each second, and at the end."""
+    """Prints a line such as `2.0s  import 1200/5000  webhooks 87/300 ...` each second, and at the end."""
 
     def __init__(self, kinds: Sequence[str]) -> None:
         self._kinds = kinds
         self._began = time.monotonic()
         self._next = 0.0
-        #: What was seen last, and what of it was said.
+        #: The latest line, and the last one that was printed.
         self._line = self._said = ""
 
     def say(self, message: str) -> None:
@@ -80,7 +80,7 @@ class DemoLines(_Silent):
 
 
 class Bars:
-    """A bar a kind, with what was retried and what crashed."""
+    """Shows one bar for each kind of job, with its numbers of retries and crashes."""
 
     def __init__(self, kinds: Sequence[str]) -> None:
         from rich.console import Console
@@ -119,7 +119,7 @@ class Bars:
 
 
 def _queues(stats: dict[str, Any], kinds: Sequence[str]) -> list[tuple[str, dict[str, Any]]]:
-    """The queues there are, in the order of the kinds. While the store is away there are none."""
+    """Return the existing queues in the order of `kinds`. There are none while the store is unavailable."""
     return [(name, stats["queues"][name]) for name in kinds if name in stats["queues"]]
 
 

@@ -1,6 +1,6 @@
-"""A local HTTP server that takes webhooks and refuses many: about a third of the events meet 503 first, some twice.
+"""A local webhook server that first responds with 503 to about a third of the events, and to some of them twice.
 
-It counts by itself what came and what it answered: the summary compares that with the store.
+It counts its requests and responses, and the summary compares those counts with the store's.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from collections import Counter
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import NamedTuple, Self
 
-#: The share of events that are refused at first, and of those, that are refused once more.
+#: The fraction of events that are refused once, and the fraction of those that are refused again.
 REFUSED, REFUSED_TWICE = 1 / 3, 1 / 4
 
 
@@ -25,12 +25,12 @@ class Seen(NamedTuple):
 
 class _Server(ThreadingHTTPServer):
     daemon_threads = True
-    #: Connections that may wait to be accepted: all workers can come at once.
+    #: The listen backlog. All workers may connect at once.
     request_queue_size = 128
 
 
 class Receiver:
-    """A context: serves on a free port of 127.0.0.1 from a thread."""
+    """A context manager that serves on a free port of 127.0.0.1 from a thread."""
 
     def __init__(self, seed: int) -> None:
         self._seed = seed
@@ -58,7 +58,7 @@ class Receiver:
         return f"http://127.0.0.1:{self._server.server_port}/hook"
 
     def answer(self, event: str) -> int:
-        """Takes one delivery and decides: 200 or 503."""
+        """Record a delivery and return its status code, 200 or 503."""
         with self._lock:
             self._tries[event] += 1
             if self._tries[event] <= self._refusals(event):

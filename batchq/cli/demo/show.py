@@ -1,4 +1,4 @@
-"""Prints the summary: one table and what was checked for people, one object for programs."""
+"""Prints the demo's summary, as a table with checks or as JSON."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from batchq.cli.output import Column, OutputTable, json_line, write
 
 
 def as_json(found: DemoSummary, place: Place) -> None:
-    """One object. `ok` is what the exit code says."""
+    """Print the summary as one JSON object. `ok` matches the exit code."""
     json_line(
         {
             "ok": found.ok,
@@ -44,7 +44,7 @@ def _kind(totals: dict[str, int]) -> dict[str, Any]:
 
 
 def for_people(found: DemoSummary, place: Place) -> None:
-    """The table, the checks, and where to look next."""
+    """Print the table, the checks and suggested next steps."""
     write("\n")
     table = OutputTable(Column("kind"), Column("jobs that"), *(Column(name, right=True) for name in SHOWN))
     table.page(

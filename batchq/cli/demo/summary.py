@@ -1,4 +1,4 @@
-"""The demo's numbers: what the store counts, what others counted, and whether they agree. Prints nothing."""
+"""Collects the store's counts and the independent counts, and compares them. Prints nothing."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ Totals = dict[str, int]
 
 @dataclass(frozen=True, slots=True)
 class SummaryLine:
-    """One kind in the table, by the store's own count."""
+    """The store's counts for one kind of job."""
 
     kind: Kind
     counts: Totals
@@ -34,7 +34,7 @@ class SummaryLine:
 
     @property
     def missing(self) -> int:
-        """What the law of the totals misses here."""
+        """The number of jobs that the totals do not account for."""
         return unaccounted(self.counts, self.totals)
 
     @property
@@ -44,12 +44,12 @@ class SummaryLine:
 
     @property
     def attempts(self) -> int:
-        """Attempts that the store knows the end of."""
+        """The number of attempts whose outcome the store has recorded."""
         return self.totals["completed"] + self.totals["retried"] + self.totals["dead"]
 
 
 class Check(NamedTuple):
-    """Two counts of one thing, made independently of each other. They are to be equal."""
+    """Two independent counts of the same thing, which must be equal."""
 
     what: str
     here: str
@@ -68,14 +68,14 @@ class Check(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class DemoSummary:
-    """All that the demo found."""
+    """The results of the demo."""
 
     seed: int
     lines: tuple[SummaryLine, ...]
     checks: tuple[Check, ...]
-    #: How often a webhook was accepted more than once: at least once is promised, once is usual.
+    #: The number of duplicate webhook deliveries. At-least-once delivery allows them, but they are rare.
     repeated: int
-    #: Why jobs are dead, and how many each.
+    #: The number of dead jobs by reason.
     reasons: dict[str, int]
     #: How late the delayed jobs were, in ms, sorted.
     late_ms: tuple[int, ...]
@@ -99,7 +99,7 @@ class DemoSummary:
 
     @property
     def faults(self) -> list[str]:
-        """What does not add up, in words; empty where all does."""
+        """A description of each mismatch or failure. Empty if there are none."""
         out = [str(check) for check in self.checks if not check.ok]
         if self.ended.code is None:
             out.append(f"the workers were not done after {self.ended.seconds:.0f} s")
@@ -117,7 +117,7 @@ class DemoSummary:
 
 
 def collect(app: App, plan: Plan, folder: Path, seen: Seen, ended: PoolExit, enqueue_s: float) -> DemoSummary:
-    """Asks everybody who counted. Raises StoreUnavailable."""
+    """Collect all counts into a summary. Raises StoreUnavailable."""
     lines = read_lines(app.stats(), plan.kinds)
     dead = list(app.jobs(state=State.DEAD))
     reminded = app.jobs(state=State.COMPLETED, queue="delayed")
@@ -135,7 +135,7 @@ def collect(app: App, plan: Plan, folder: Path, seen: Seen, ended: PoolExit, enq
 
 
 def read_lines(stats: dict[str, Any], kinds: tuple[Kind, ...]) -> tuple[SummaryLine, ...]:
-    """A line a kind out of `app.stats()`; a queue that the store does not know has none."""
+    """Return one line per kind from `app.stats()`, skipping queues that the store does not know."""
     queues = stats["queues"]
     return tuple(
         SummaryLine(kind, queues[kind.name]["counts"], queues[kind.name]["totals"])
@@ -145,7 +145,7 @@ def read_lines(stats: dict[str, Any], kinds: tuple[Kind, ...]) -> tuple[SummaryL
 
 
 def own_checks(plan: Plan, lines: tuple[SummaryLine, ...], dead: list[Job]) -> list[Check]:
-    """Whether the store agrees with itself and with what was handed to it."""
+    """Check the store's counts against each other and against the plan."""
     totals = {name: sum(line.totals[name] for line in lines) for name in SHOWN}
     return [
         Check("accepted", "jobs generated", plan.jobs, "enqueued", totals["enqueued"]),
@@ -157,7 +157,7 @@ def own_checks(plan: Plan, lines: tuple[SummaryLine, ...], dead: list[Job]) -> l
 
 
 def outside_checks(plan: Plan, lines: tuple[SummaryLine, ...], folder: Path, seen: Seen) -> list[Check]:
-    """Whether the store agrees with the table, the server, and the log that attempts sign."""
+    """Check the store's counts against the table, the webhook server and the log of attempts."""
     of = {line.kind.name: line for line in lines}
     rows, cents = _table(folder)
     signed = Counter(attempt[0] for attempt in _attempts(folder))
@@ -188,7 +188,7 @@ def workflow_check(app: App, plan: Plan) -> Check:
 
 
 def _table(folder: Path) -> tuple[int, int]:
-    """Rows, and the sum of their cents."""
+    """Return the number of rows and the sum of their cents."""
     with closing(sqlite3.connect(folder / TABLE)) as table:
         rows, cents = table.execute("SELECT count(*), coalesce(sum(cents), 0) FROM rows").fetchone()
     return rows, cents

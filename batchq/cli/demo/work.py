@@ -1,6 +1,6 @@
-"""The handlers of the demo: an app like any other. Its workers run in the demo's folder.
+"""The demo's handlers, in an ordinary app whose workers run in the demo's folder.
 
-Every attempt signs in a log before it does anything else, so that attempts can be counted without batchq.
+Every attempt first appends a line to a log, so that attempts can be counted independently of batchq.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from batchq import App, Dead, Retry, Step, current_job, exponential
 
 app = App(name="demo")
 
-#: Short, so that the demo is: 0.2 s, 0.4 s, 0.8 s, then 1 s, each 20 % more or less.
+#: Short delays keep the demo quick: 0.2 s, 0.4 s, 0.8 s, then 1 s, each with 20% jitter.
 QUICK = exponential(0.2, cap=1, jitter=0.2)
 
 TABLE = "rows.db"
@@ -28,7 +28,7 @@ _SCHEMA = "CREATE TABLE IF NOT EXISTS rows (number INTEGER PRIMARY KEY, name TEX
 
 
 def open_table(path: str | os.PathLike[str] = TABLE) -> sqlite3.Connection:
-    """The table that rows are imported into. Waits for other writers up to 30 s."""
+    """Open the table that rows are imported into. Waits up to 30 s for other writers."""
     table = sqlite3.connect(path, timeout=30, isolation_level=None)
     table.execute("PRAGMA journal_mode = WAL")
     table.execute("PRAGMA synchronous = NORMAL")
@@ -37,7 +37,7 @@ def open_table(path: str | os.PathLike[str] = TABLE) -> sqlite3.Connection:
 
 
 class _Opened:
-    """What each worker opens once, before its first job."""
+    """The files that each worker opens once, before its first job."""
 
     table: sqlite3.Connection
     attempts: int
@@ -50,21 +50,21 @@ def open_files() -> None:
 
 
 def sign() -> None:
-    """One line in the log of attempts: a single write to its end, which others can't tear."""
+    """Append a line to the log of attempts. It is a single write, so lines from different workers do not mix."""
     job = current_job()
     os.write(_Opened.attempts, f"{job.queue} {job.id} {job.token}\n".encode())
 
 
 @app.job(queue="import", backoff=QUICK, timeout=60)
 def load_row(number: int, name: str, cents: int) -> None:
-    """One row of the CSV. Should it run twice, its number makes it the same row."""
+    """Insert one row of the CSV. Its number is the primary key, so running twice is harmless."""
     sign()
     _Opened.table.execute("INSERT OR IGNORE INTO rows VALUES (?, ?, ?)", (number, name, cents))
 
 
 @app.job(queue="webhooks", max_attempts=8, backoff=QUICK, timeout=60)
 def deliver(url: str, event: str, payload: dict[str, str]) -> None:
-    """One POST. The receiver knows a repeated event by its id."""
+    """Send one POST. The receiver recognizes a repeated event by its id."""
     sign()
     body = json.dumps(payload).encode()
     request = urllib.request.Request(url, body, {"Content-Type": "application/json", "Event-Id": event})
@@ -79,7 +79,7 @@ def deliver(url: str, event: str, payload: dict[str, str]) -> None:
 
 @app.job(queue="cpu", timeout=60)
 def count_primes(below: int) -> int:
-    """Pure CPU, some 50 ms of it for 100,000."""
+    """Use only CPU: about 50 ms for 100,000."""
     sign()
     sieve = bytearray([1]) * below
     sieve[:2] = b"\0\0"
@@ -92,17 +92,17 @@ def count_primes(below: int) -> int:
 
 @app.job(queue="failing", max_attempts=3, backoff=QUICK, timeout=60)
 def fail(account: str, *, hopeless: bool = False) -> None:
-    """Never succeeds: to the morgue when its attempts are spent, or at once where no retry can help."""
+    """Always fail. The job dies after its last attempt, or at once if it is `hopeless`."""
     sign()
     if hopeless:
         raise Dead(f"account {account} was closed")
     raise LookupError(f"no account {account}")
 
 
-# One at a time: a batch that stood behind a crash would be given back with it.
+# Claim one job at a time, because a crash would also release the jobs prefetched with it.
 @app.job(queue="crashing", max_attempts=10, backoff=QUICK, timeout=60, batch_claim=False)
 def crash(times: int) -> None:
-    """Kills its own worker on the first attempts, as the kernel does when memory runs out."""
+    """Kill the worker on the first attempts, as the kernel does when memory runs out."""
     sign()
     if current_job().attempt <= times:
         os.kill(os.getpid(), signal.SIGKILL)
@@ -110,7 +110,7 @@ def crash(times: int) -> None:
 
 @app.job(queue="delayed", timeout=60, result=600)
 def remind(due_ms: int) -> int:
-    """Runs at its time. Its result is how late it was, in ms by this machine's clock."""
+    """Return how late the job started, in ms by this machine's clock."""
     late_ms = time.time_ns() // 1_000_000 - due_ms
     sign()
     return late_ms

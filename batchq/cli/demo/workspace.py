@@ -1,6 +1,6 @@
-"""Where the demo runs: a folder of its own, and in it a spool, or a prefix of its own in a Redis. Removed afterwards.
+"""The demo's temporary folder and store: a spool, or a separate prefix in Redis. Both are removed afterwards.
 
-The folder holds a pyproject.toml, so that every `batchq` command that is called in it means the demo's app and store.
+The folder has a pyproject.toml, so that any `batchq` command run in it uses the demo's app and store.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ APP = "batchq.cli.demo.work:app"
 
 
 class Place:
-    """A context. Raises ConfigError for a url that can't be used."""
+    """A context manager for the demo's folder and store. Raises ConfigError for an unusable URL."""
 
     def __init__(self, url: str | None, *, keep: bool = False, app: str = APP) -> None:
         self._app = app
         self._keep = keep
-        #: Something was written to the store.
+        #: Whether anything has been written to the store.
         self.used = False
         self._own_spool: Path | None = None
         if url is not None and url.startswith("spool:") and len(url) > 6:
@@ -43,22 +43,22 @@ class Place:
 
     @property
     def flags(self) -> dict[str, object]:
-        """Settings above all others: whatever the environment says, the demo stays in its place."""
+        """Settings that override all others, so that the environment cannot point the demo at another store."""
         return {"url": self.url, "prefix": self.prefix}
 
     @property
     def shown(self) -> str:
-        """The store for people, without a password."""
+        """The store's URL for display, without its password."""
         return f"{masked(self.url)}, prefix {self.prefix}" if self.on_redis else self.url
 
     @property
     def kept(self) -> str | None:
-        """The folder, where it is kept."""
+        """The folder if it is kept, and otherwise None."""
         return str(self.folder) if self._keep else None
 
     def __enter__(self) -> Self:
         settings = {"app": self._app, **self.flags}
-        # JSON's strings, numbers and booleans are TOML's as well.
+        # JSON strings, numbers and booleans are also valid TOML.
         lines = [f"{name} = {json.dumps(value)}" for name, value in settings.items()]
         pyproject = self.folder / "pyproject.toml"
         pyproject.touch(0o600)
@@ -76,7 +76,7 @@ class Place:
 
 
 def _unused(path: Path) -> Path:
-    """The path, if nothing is there. Raises ConfigError."""
+    """Return the path, or raise ConfigError if it exists."""
     if path.exists():
         raise ConfigError(
             f"url: {path} exists, and the demo removes its spool when it ends; give a path that does not exist yet"
@@ -85,7 +85,7 @@ def _unused(path: Path) -> Path:
 
 
 def _remove_keys(url: str, prefix: str) -> None:
-    """Removes every key that begins with the prefix, which is nobody else's. Says so where it can't."""
+    """Remove all keys with the demo's unique prefix, and print a warning if that fails."""
     from batchq.stores.redis.transport.connect import connector_for
     from batchq.stores.redis.transport.replies import Unreached
 

@@ -51,7 +51,7 @@ def ls(place: str, path: str | None, as_json: bool) -> None:
 
 @contextmanager
 def _looking(path: str | None) -> Iterator[SpoolStore]:
-    """The spool, for looking. Raises StoreUnavailable where there is none."""
+    """Open an existing spool for reading. Raises StoreUnavailable if there is none."""
     from batchq.errors import StoreUnavailable
     from batchq.spool import SpoolStore
     from batchq.spool.disk import fs
@@ -67,7 +67,7 @@ def _looking(path: str | None) -> Iterator[SpoolStore]:
 
 
 def _entries(store: SpoolStore, place: str) -> Iterator[tuple[str, str, str]]:
-    """(path, size, age) of what stands there. Raises ConfigError for a place that is none."""
+    """Yield (path, size, age) for each entry at a location. Raises ConfigError for an unknown location."""
     from batchq.errors import ConfigError
     from batchq.spool.disk.layout import Layout
     from batchq.spool.tools.maintenance import FOLDERS, files

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 @contextmanager
 def open_database(path: str | None, *, make: bool = False) -> Iterator[FileDatabase]:
-    """The ledger of a spool that is there. Raises StoreUnavailable where there is none, unless it may be made."""
+    """Open a spool's database. Raises StoreUnavailable if there is none, unless `make` is set."""
     from batchq.core.clock import SYSTEM
     from batchq.errors import StoreUnavailable
     from batchq.spool.disk.database import FileDatabase

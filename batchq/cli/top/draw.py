@@ -1,4 +1,4 @@
-"""The screen as lines of text: for any size, exactly so many lines and never wider. Pure."""
+"""Pure functions that render the screen as lines of text, with exactly the terminal's height and at most its width."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from batchq.admin.overview import QueueHealth
 from batchq.admin.snapshot import Poller, Snapshot
 from batchq.cli.output import clean, shorten, span
 
-#: Below that nothing of use fits.
+#: The smallest terminal in which anything useful fits.
 LEAST_COLUMNS, LEAST_ROWS = 40, 8
 
 KEYS = {
@@ -25,27 +25,27 @@ KEYS = {
 
 @dataclass(slots=True)
 class View:
-    """What the person at the keys has chosen."""
+    """The state of the user interface."""
 
     #: main, dead or error.
     page: str = "main"
-    #: The line that is selected, and the first that is seen of a longer text.
+    #: The selected line, and the first visible line of a scrolled text.
     place: int = 0
     top: int = 0
-    #: What stands on that line: a queue, or a group of the dead. It stays selected, wherever its line goes meanwhile.
+    #: The selected queue or group of dead jobs. The selection follows it if its line moves.
     chosen: str = ""
     dead: DeadJobs | None = None
     #: The queue that was selected before the list of dead jobs was opened.
     queue: str = ""
-    #: A question that waits for y or n, and what a yes does.
+    #: A confirmation prompt that waits for y or n, and the action to run on y.
     question: str = ""
     answer: Callable[[Poller], None] = lambda poller: None
-    #: The terminal has block characters.
+    #: Whether the terminal can show block characters.
     blocks: bool = True
 
 
 def settle(view: View, keys: Sequence[str]) -> None:
-    """The line of what was selected, among those that there are now."""
+    """Move the selection to the selected item's current line, or to the nearest line if the item is gone."""
     if view.chosen in keys:
         view.place = keys.index(view.chosen)
     view.place = max(0, min(view.place, len(keys) - 1))
@@ -53,7 +53,7 @@ def settle(view: View, keys: Sequence[str]) -> None:
 
 
 def screen(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) -> list[Text]:
-    """All lines of the screen."""
+    """Return all lines of the screen."""
     if columns < LEAST_COLUMNS or rows < LEAST_ROWS:
         return _fit([Text(f"too small: {columns}x{rows}"[:columns])], columns, rows)
     lines = _head(snapshot, columns, now, blocks=view.blocks)
@@ -69,7 +69,7 @@ def screen(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) 
 
 
 def _fit(lines: list[Text], columns: int, rows: int) -> list[Text]:
-    """Exactly so many lines, each cut to the width."""
+    """Return exactly `rows` lines, each cropped to `columns`."""
     lines = lines[:rows] + [Text("") for _ in range(rows - len(lines))]
     for line in lines:
         line.plain = clean(line.plain)
@@ -79,7 +79,7 @@ def _fit(lines: list[Text], columns: int, rows: int) -> list[Text]:
 
 
 def cell(text: str, width: int, *, right: bool = False, style: str = "") -> Text:
-    """One cell of exactly that width, in columns of a terminal."""
+    """Pad or truncate text to exactly `width` terminal columns."""
     out = Text(clean(text), style=style, no_wrap=True)
     out.truncate(width, overflow="ellipsis")
     if right:
@@ -97,7 +97,7 @@ def row(cells: Iterable[Text], style: str = "") -> Text:
 
 
 def count(number: float) -> str:
-    """At most six characters: 99,999, 999999, then 1.23M."""
+    """Format a count in at most six characters: 99,999, 999999, then 1.23M."""
     if number < 1_000_000:
         return f"{number:,.0f}" if number < 100_000 else f"{number:.0f}"
     unit, size = next((unit, size) for unit, size in (("T", 1e12), ("G", 1e9), ("M", 1e6)) if number >= size)
@@ -110,7 +110,7 @@ def rate(number: float | None) -> str:
     return f"{number:.1f}" if 0 < number < 10 else count(number)
 
 
-# -- the head: store, sums, throughput
+# -- header: store, totals and throughput
 
 
 def _head(snapshot: Snapshot, columns: int, now: float, *, blocks: bool) -> list[Text]:
@@ -141,7 +141,7 @@ def _sums(snapshot: Snapshot) -> Text:
 
 
 def _spark(snapshot: Snapshot, columns: int, *, blocks: bool) -> Text:
-    """Completed a second; as wide as there is room, the newest at the right end."""
+    """Draw a sparkline of completed jobs per second across the available width, with the newest on the right."""
     points = list(snapshot.throughput)
     label = f" {rate(points[-1] if points else None)}/s done, peak {rate(max(points, default=None))}"
     ink = "▁▂▃▄▅▆▇█" if blocks else "_.-=+*%#"
@@ -158,7 +158,7 @@ def _spark(snapshot: Snapshot, columns: int, *, blocks: bool) -> Text:
 def _main(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) -> list[Text]:
     names = list(snapshot.queues)
     workers = snapshot.workers
-    # Half for each; what one does not need is the other's.
+    # Queues and workers get half of the rows each, and either can use rows that the other does not need.
     want_queues, want_workers = len(names) + 1, len(workers) + 2
     room = min(want_queues, max(rows // 2, rows - want_workers))
     settle(view, names)
@@ -174,18 +174,18 @@ def _main(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) -
     return [*lines, *_workers(snapshot, workers, columns, rest, now)]
 
 
-#: (title, width), the name's is what is left.
+#: (title, width). The queue name gets the remaining width.
 _QUEUE_COLUMNS = (
     ("PEND", 7), ("DELAY", 7), ("ACTIVE", 6), ("DEAD", 7), ("IN/S", 6), ("DONE/S", 6), ("FAIL/S", 6), ("LAG", 6),
     ("NEXT", 6),
 )  # fmt: skip
-#: Where there is no room for all.
+#: The order in which columns are dropped if space is short.
 _FIRST_TO_GO = ("NEXT", "FAIL/S", "IN/S", "DELAY", "ACTIVE", "DONE/S")
 _WIDE_COLUMNS = (("KEPT", 7), ("DONE", 7), ("RETRIED", 7), ("FENCED", 6), ("LOST", 6))
 
 
 def _queue_columns(columns: int) -> tuple[list[tuple[str, int]], int]:
-    """Those that fit, and the width of the name."""
+    """Return the columns that fit, and the width left for the queue name."""
     chosen = list(_QUEUE_COLUMNS)
     for extra in _WIDE_COLUMNS:
         if _width([*chosen, extra]) + 24 <= columns:
@@ -231,9 +231,9 @@ def _queue(one: QueueHealth, columns: int, now: float, *, selected: bool, stale:
     return row(cells, "reverse" if selected else "dim" if stale is not None else "")
 
 
-#: From the right they give room to what is named beside them.
+#: Columns are dropped from the right to make room for the host, handler and job.
 _WORKER_COLUMNS = (("PID", 7), ("TIME", 6), ("STATE", 8), ("RSS", 6), ("CPU", 5))
-#: Columns for host, handler and job.
+#: The minimum combined width of the host, handler and job.
 _LEAST_NAMES = 26
 
 
@@ -262,7 +262,7 @@ def _workers(snapshot: Snapshot, workers: Sequence[dict[str, Any]], columns: int
     while len(shown) > 2 and columns - _width(shown) < _LEAST_NAMES:
         shown.pop()
     left = columns - _width(shown)
-    # No wider than what stands there: the rest is for the ids of the jobs.
+    # Host and handler are no wider than their content, which leaves the rest for job ids.
     host = _needed(workers, "host", max(8, left // 4))
     handler = max(7, _needed(workers, "handler", max(10, left // 3)))
     job = max(6, left - host - handler - 2)
@@ -337,7 +337,7 @@ def _group_row(errors: FailureGroup, handler: int, columns: int, *, selected: bo
 
 
 def selected_group(view: View) -> FailureGroup | None:
-    """The group that is selected, or open."""
+    """Return the group that is selected or open."""
     groups = view.dead.groups if view.dead is not None else []
     if view.chosen:
         return next((errors for errors in groups if errors.id == view.chosen), None)
@@ -359,7 +359,7 @@ def _error(view: View, rows: int) -> list[Text]:
     return [Text(fact, style="bold") for fact in facts] + [Text("")] + [Text(line) for line in body[view.top :]]
 
 
-# -- the foot
+# -- footer
 
 
 def _foot(snapshot: Snapshot, view: View, columns: int, now: float) -> Text:

@@ -1,4 +1,4 @@
-"""The loop of `batchq top`: keys in, lines out. On the alternate screen, which is left as it was found."""
+"""The event loop of `batchq top`. It draws on the alternate screen, and restores the terminal on exit."""
 
 from __future__ import annotations
 
@@ -22,16 +22,16 @@ from batchq.client.changes import Action
 from batchq.core.clock import SYSTEM
 from batchq.core.store import Store
 
-#: The screen is drawn so often at least, for its clocks; and looked at for a key or another size so often.
+#: The longest time between redraws, which keeps timers current, and the polling interval for keys and resizes.
 DRAW_S, TICK_S = 1.0, 0.1
 
-#: What terminals send for a key, by its name.
+#: Key names by the escape sequences that terminals send.
 _ESCAPES = {b"\x1b[A": "up", b"\x1bOA": "up", b"\x1b[B": "down", b"\x1bOB": "down", b"\x1b": "esc"}
 _NAMES = {"k": "up", "j": "down", "\r": "enter", "\n": "enter", "\x7f": "esc"}
 
 
 def run(app: App, *, every_s: float, local: Callable[[], dict[str, Any] | None]) -> None:
-    """Until `q`. `local`: what this host's master says, while the store is away."""
+    """Run until the user quits. `local` returns the status of this host's master while the store is unavailable."""
     poller = Poller(app.store, app.settings.store_url, every_s, local)
     poller.start()
     console = Console(highlight=False, markup=False, emoji=False)
@@ -59,7 +59,7 @@ def _loop(poller: Poller, view: View, console: Console, live: Live, fd: int) -> 
 
 
 def act(key: str, view: View, poller: Poller) -> bool:
-    """Does what a key means on this page; False: leave."""
+    """Handle a key press on the current page. Return False to quit."""
     if view.question:
         if key == "y":
             view.answer(poller)
@@ -87,13 +87,13 @@ def act(key: str, view: View, poller: Poller) -> bool:
 
 
 def _toggle(view: View, poller: Poller) -> None:
-    """Pauses the selected queue, or lets it go on."""
+    """Pause or resume the selected queue."""
     name = _selected_queue(view, list(poller.snapshot.queues))
     if not name:
         return
 
     def action(store: Store) -> str:
-        # What it is now, not what was last drawn.
+        # Use the current state, because the screen may be out of date.
         paused = store.stats(name).paused
         (store.resume if paused else store.pause)(name)
         if (shown := poller.snapshot.queues.get(name)) is not None:
@@ -104,14 +104,14 @@ def _toggle(view: View, poller: Poller) -> None:
 
 
 def _selected_queue(view: View, names: list[str]) -> str:
-    """The one that was drawn as selected; "" where there is none."""
+    """Return the queue that was drawn as selected, or "" if there is none."""
     if view.chosen in names:
         return view.chosen
     return names[min(view.place, len(names) - 1)] if names else ""
 
 
 def _open_dead(view: View, poller: Poller) -> None:
-    """The dead of the selected queue; of all where it has none."""
+    """List the dead jobs of the selected queue, or of all queues if it has none."""
     names = list(poller.snapshot.queues)
     if not names:
         return
@@ -120,7 +120,7 @@ def _open_dead(view: View, poller: Poller) -> None:
     view.dead, view.page = DeadJobs([chosen] if dead else names), "dead"
     view.place, view.chosen = 0, ""
     poller.reading = view.dead
-    # Not only with the next look.
+    # Wake the poller now, instead of waiting for the next poll.
     poller.submit(lambda store: "")
 
 
@@ -142,7 +142,7 @@ def _ask_for_group(key: str, view: View) -> None:
 
 @contextlib.contextmanager
 def _keys() -> Iterator[int]:
-    """The terminal gives each key at once, and shows none. Restored at the end."""
+    """Put the terminal in cbreak mode (unbuffered, no echo), and restore it afterwards."""
     fd = sys.stdin.fileno()
     before = termios.tcgetattr(fd)
     try:
@@ -153,7 +153,7 @@ def _keys() -> Iterator[int]:
 
 
 def _pressed(fd: int) -> list[str]:
-    """The keys that came; waits a tick for the first. A terminal that is gone quits."""
+    """Return the keys that were pressed, waiting up to one tick. A closed terminal counts as "q"."""
     ready, _, _ = select.select([fd], [], [], TICK_S)
     if not ready:
         return []
@@ -162,12 +162,12 @@ def _pressed(fd: int) -> list[str]:
 
 
 def keys_of(got: bytes) -> list[str]:
-    """The names of the keys that a terminal sent; what is none is left out."""
+    """Convert terminal input to key names, skipping unknown escape sequences."""
     found: list[str] = []
     while got:
         escape = next((one for one in _ESCAPES if got.startswith(one)), None)
         if escape == b"\x1b" and len(got) > 1 and got[1:2] in b"[O":
-            # A sequence that means nothing here ends with a letter or ~.
+            # Skip an unknown escape sequence, which ends with a letter or ~.
             end = next((at for at in range(2, len(got)) if 0x40 <= got[at] <= 0x7E), len(got) - 1)
             got = got[end + 1 :]
         elif escape is not None:
