@@ -154,10 +154,10 @@ def _app(load: Callable[[], CheckedApp | None], settings: Settings) -> Iterator[
         yield Finding("bad", "app", "it has no handlers", "every job would be parked; register one with @app.job")
         return
     yield Finding("ok", "app", f"{len(names)} handlers on queues {', '.join(app.registry.queues())}")
-    meant, looked_at = _place(app.settings), _place(settings)
-    if meant != looked_at:
+    in_app, checked = _destination(app.settings), _destination(settings)
+    if in_app != checked:
         text = (
-            f"the app's code sets a different store ({meant}) from the one checked here ({looked_at}), and code "
+            f"the app's code sets a different store ({in_app}) from the one checked here ({checked}), and code "
             "overrides environment variables"
         )
         yield Finding("bad", "app", text, "set the store in one place; batchq start --url overrides both")
@@ -167,7 +167,7 @@ def _app(load: Callable[[], CheckedApp | None], settings: Settings) -> Iterator[
         yield Finding("warn", "app", f"no time limit: {shown}", "set timeout, or a hung handler will block its worker")
 
 
-def _place(settings: Settings) -> str:
+def _destination(settings: Settings) -> str:
     """Return the store and its prefix in a normalized form, without connecting."""
     store = open_store(settings.store_url, settings, make=False)
     place = str(getattr(store, "destination", masked(settings.store_url)))
@@ -232,7 +232,7 @@ def rights_of(settings: Settings) -> Finding:
     store = open_store(settings.store_url, trial)
     assert is_redis(store)
     try:
-        _try_moves(store)
+        _try_operations(store)
         return Finding("ok", "rights", "this user can run every store operation")
     except NotConfirmed as error:
         return Finding("bad", "store", str(error), "enqueue_confirm keeps jobs in the spool until this is fixed")
@@ -244,7 +244,7 @@ def rights_of(settings: Settings) -> Finding:
         store.close()
 
 
-def _try_moves(store: Store) -> None:
+def _try_operations(store: Store) -> None:
     """Run every store operation, both writes and reads."""
     queue, worker, batch = "doctor", f"doctor.{random_name(8)}.0.{random_name(8)}", new_id()
     error = pack_error("Trial", "batchq doctor", attempt=1, at_ms=0, trace="a long way\n" * 100)
@@ -257,9 +257,9 @@ def _try_moves(store: Store) -> None:
     waiter = store.wake_waiter([queue])
     waiter.arm()
     wait_for(waiter.fileno(), seconds=1.0)
-    heard = waiter.take()
+    notified = waiter.take()
     waiter.close()
-    if not heard:
+    if not notified:
         raise StoreDenied("blpop: no enqueue notification arrived; this user needs that permission (see docs/redis.md)")
     claims = store.claim(queue, worker, len(jobs), 0).claims
     store.renew(queue, [worker], 60_000)
@@ -441,11 +441,11 @@ def _spool(settings: Settings, kind: str, masters: list[dict[str, Any]]) -> Iter
         yield Finding(
             "bad", "spool", f"{root} is on {system}", "the spool database needs a local disk; set BATCHQ_SPOOL"
         )
-    yield _room(root)
+    yield _disk_space(root)
     yield from _inbox(root, is_store, masters)
 
 
-def _room(root: str) -> Finding:
+def _disk_space(root: str) -> Finding:
     from batchq.spool.disk import fs
 
     free, inodes = fs.free_bytes(root), fs.free_inodes(root)
@@ -473,8 +473,8 @@ def _inbox(root: str, is_store: bool, masters: list[dict[str, Any]]) -> Iterator
     if found.bad:
         yield Finding("warn", "spool", f"{found.bad} files were rejected", "batchq spool status shows why")
     here = [master for master in masters if master.get("host") == platform.node()]
-    cared_for = here if is_store else [one for one in here if one.get("spool") and fs.real_path(one["spool"]) == root]
-    if found.files and not cared_for:
+    collectors = here if is_store else [one for one in here if one.get("spool") and fs.real_path(one["spool"]) == root]
+    if found.files and not collectors:
         advice = "batchq start, on this host" if is_store else "batchq spool forward; or start a master on this host"
         yield Finding(
             "bad",

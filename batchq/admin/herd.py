@@ -10,7 +10,7 @@ from batchq.backoff import Called, Curve
 from batchq.errors import ConfigError
 
 #: The number of samples used to estimate the range of a policy that is a Python function.
-ASKED = 200
+SAMPLES = 200
 #: Retries within this window count as simultaneous load on a server.
 WINDOW_MS = 100
 
@@ -44,13 +44,13 @@ def _delays(policy: Curve | Called, attempt: int) -> tuple[int, int, int]:
         return policy.base_ms(attempt), *policy.range_ms(attempt)
     rng = random.Random(attempt)
     try:
-        asked = sorted(policy.delay_ms(attempt, None, rng) for _ in range(ASKED))
+        samples = sorted(policy.delay_ms(attempt, None, rng) for _ in range(SAMPLES))
     except Exception as error:
         raise ConfigError(
             f"backoff: the policy function failed when called for attempt {attempt} without a real exception: "
             f"{type(error).__name__}: {error}"
         ) from error
-    return asked[ASKED // 2], asked[0], asked[-1]
+    return samples[SAMPLES // 2], samples[0], samples[-1]
 
 
 def plain(policy: Curve | Called) -> Curve | Called:

@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 #: Rows of a histogram.
 HEIGHT = 8
 #: The maximum width of a plot, and its width when stdout is not a terminal.
-WIDEST, PIPED = 120, 80
+MAX_WIDTH, PIPED_WIDTH = 120, 80
 
 
 def fraction(text: str) -> float:
@@ -33,7 +33,7 @@ def fraction(text: str) -> float:
     return value
 
 
-def several(text: str) -> tuple[int, ...]:
+def durations(text: str) -> tuple[int, ...]:
     """Parse comma-separated durations."""
     return tuple(span_ms(part.strip()) for part in text.split(","))
 
@@ -48,7 +48,7 @@ _POLICY = with_options(
     ),
     click.option("--full-jitter", is_flag=True, help="Pick a random time between 0 and the delay."),
     click.option("--fixed", is_flag=True, help="Use the same delay each time instead of doubling it."),
-    click.option("--delays", type=several, metavar="D,D,...", help="Use these delays. The last one repeats."),
+    click.option("--delays", type=durations, metavar="D,D,...", help="Use these delays. The last one repeats."),
     click.option(
         "--attempts", type=whole(2, 1000), metavar="N", help="Total number of attempts.  [default: max_attempts]"
     ),
@@ -162,10 +162,10 @@ def _table(steps: Sequence[RetryStep], attempts: int) -> None:
 
 
 def _width() -> int:
-    return min(WIDEST, shutil.get_terminal_size((PIPED, 24)).columns if on_terminal() else PIPED)
+    return min(MAX_WIDTH, shutil.get_terminal_size((PIPED_WIDTH, 24)).columns if on_terminal() else PIPED_WIDTH)
 
 
-def _plain_ink() -> bool:
+def _is_ascii_only() -> bool:
     """Return whether stdout cannot encode block characters."""
     try:
         "█▒".encode(getattr(sys.stdout, "encoding", None) or "ascii")
@@ -184,7 +184,7 @@ def _plot(steps: Sequence[RetryStep]) -> None:
     least = min(step.low_ms for step in steps)
     room = max(10, _width() - 20)
     logarithmic = least > 0 and most > 50 * least
-    solid, spread = "#-" if _plain_ink() else "█▒"
+    solid, spread = "#-" if _is_ascii_only() else "█▒"
 
     def columns(ms: int) -> int:
         part = (log(ms / least) + 1) / (log(most / least) + 1) if logarithmic else ms / most
@@ -204,7 +204,7 @@ def _histogram(words: str, times: Sequence[int], all_times: dict[str, list[int]]
     bins = max(10, _width() - 8)
     counts = histogram(times, end, bins)
     most = max(counts)
-    blocks = " #" if _plain_ink() else " ▁▂▃▄▅▆▇█"
+    blocks = " #" if _is_ascii_only() else " ▁▂▃▄▅▆▇█"
     fine = len(blocks) - 1
     write(f"\n{words}: at most {peak(times):,} within {span(WINDOW_MS)}\n")
     for row in range(HEIGHT - 1, -1, -1):

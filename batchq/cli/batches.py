@@ -42,7 +42,7 @@ def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefi
         numbers = [Column(name, right=True) for name in ("TOTAL", "PENDING", "DONE", "DEAD", "CANCELLED")]
         OutputTable(
             Column("ID", whole=True), Column("NAME"), Column("QUEUE", spare=1), *numbers, Column("STANDS", least=14)
-        ).page((one.id, one.name, one.queue, *map(str, _numbers(one)), _standing(one, now_ms)) for one in found)
+        ).page((one.id, one.name, one.queue, *map(str, _numbers(one)), _state(one, now_ms)) for one in found)
     flush()
     if not found:
         say("batchq: no batches")
@@ -81,15 +81,15 @@ def batch(
             raise Failed
         if close:
             found.close()
-        told = told_halted = False
+        warned_open = warned_halted = False
         while True:
             stats = found.progress()
             _show(stats, app.store.now_ms(), as_json=as_json, watch=watch)
-            if not (told or stats.closed or stats.pending):
-                told = True
+            if not (warned_open or stats.closed or stats.pending):
+                warned_open = True
                 say("batchq: the batch is still open but has no pending jobs; if its producer has exited, use --close")
-            if stats.pending and not told_halted and app.store.stats(stats.queue).halted:
-                told_halted = True
+            if stats.pending and not warned_halted and app.store.stats(stats.queue).halted:
+                warned_halted = True
                 say(
                     f"batchq: queue {stats.queue} has a halted sequence, which may hold up the batch; see batchq groups"
                 )
@@ -106,14 +106,12 @@ def _show(stats: BatchStats, now_ms: int, *, as_json: bool, watch: bool) -> None
         facts = [("id", stats.id), ("name", stats.name), ("queue", stats.queue)]
         numbers = zip(("total", "pending", "completed", "dead", "cancelled"), _numbers(stats), strict=True)
         facts += [(name, str(number)) for name, number in numbers]
-        facts += [("began", when(stats.began_ms)), ("state", _standing(stats, now_ms))]
+        facts += [("began", when(stats.began_ms)), ("state", _state(stats, now_ms))]
         fields(facts)
     else:
         total, pending, completed, dead, cancelled = _numbers(stats)
         ended = total - pending
-        line = (
-            f"{ended} of {total}: {completed} completed, {dead} dead, {cancelled} cancelled; {_standing(stats, now_ms)}"
-        )
+        line = f"{ended} of {total}: {completed} completed, {dead} dead, {cancelled} cancelled; {_state(stats, now_ms)}"
         if on_terminal():
             write(line + ("\n" if stats.finished else ""), control="\r\x1b[K")
         else:
@@ -125,7 +123,7 @@ def _numbers(stats: BatchStats) -> tuple[int, int, int, int, int]:
     return stats.total, stats.pending, stats.completed, stats.dead, stats.cancelled
 
 
-def _standing(stats: BatchStats, now_ms: int) -> str:
+def _state(stats: BatchStats, now_ms: int) -> str:
     """Describe a batch's state in a few words."""
     if stats.finished:
         assert stats.ended_ms is not None

@@ -17,7 +17,7 @@ if TYPE_CHECKING:
     from batchq.system.pidfile import PidFile
 
 #: The polling interval.
-LOOK_S = 0.05
+POLL_INTERVAL_S = 0.05
 
 
 def takes_pid_file(command: F) -> F:
@@ -73,7 +73,7 @@ def _until(condition: Callable[[], bool], wait_ms: int) -> bool:
     while not condition():
         if time.monotonic() >= deadline:
             return False
-        time.sleep(LOOK_S)
+        time.sleep(POLL_INTERVAL_S)
     return True
 
 
@@ -160,8 +160,8 @@ def ping(pid_file: str | None) -> None:
         raise click.UsageError(
             "no pid file is configured; use --pid-file PATH, BATCHQ_PID_FILE, or pid_file in [tool.batchq]"
         )
-    said = ask(found.socket, {"do": "ping"})
-    say(f"batchq: {said['state']}, pid {said['pid']}")
+    reply = ask(found.socket, {"do": "ping"})
+    say(f"batchq: {reply['state']}, pid {reply['pid']}")
 
 
 @click.command("quiet")

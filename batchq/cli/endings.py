@@ -22,7 +22,7 @@ from batchq.errors import AppError, BatchqError, ConfigError, StoreUnavailable
 DONE, FAILED, USAGE, NO_APP, NO_STORE, INTERRUPTED = 0, 1, 2, 3, 4, 130
 
 #: An OSError with one of these codes and no file name is attributed to writing stdout.
-_OF_OUTPUT = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF, errno.EPIPE, errno.EAGAIN))
+_OUTPUT_ERRNOS = frozenset((errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF, errno.EPIPE, errno.EAGAIN))
 
 _debug = False
 
@@ -39,17 +39,17 @@ def run(command: Callable[[], object]) -> int:
     """Run the command, and return its exit code: its return value, or the code for its error."""
     try:
         _prepare()
-        answer = command()
+        result = command()
         flush()
     except BrokenPipeError:
         _abandon_stdout()
         return DONE
     except BaseException as error:  # noqa: BLE001 - the top-level handler
-        return _end(error)
-    return answer if isinstance(answer, int) else DONE
+        return _report(error)
+    return result if isinstance(result, int) else DONE
 
 
-def _end(error: BaseException) -> int:
+def _report(error: BaseException) -> int:
     if _debug or _debug_variable():
         import traceback
 
@@ -70,7 +70,7 @@ def _end(error: BaseException) -> int:
             return USAGE
         case BatchqError():
             complain(str(error) or type(error).__name__)
-            return code_of(error)
+            return exit_code_for(error)
         case OutputFailed() | OSError():
             _abandon_stdout()
             complain(_os_text(error))
@@ -109,7 +109,7 @@ def ended_by_sigterm() -> Iterator[None]:
         signal.signal(signal.SIGTERM, before)
 
 
-def code_of(error: BatchqError) -> int:
+def exit_code_for(error: BatchqError) -> int:
     """Return the exit code for an error."""
     match error:
         case ConfigError():
@@ -160,8 +160,8 @@ def _flushed(code: int) -> int:
 def _os_text(error: BaseException) -> str:
     if not isinstance(error, OSError) or not error.strerror:
         return str(error)
-    of = error.filename or ("stdout" if error.errno in _OF_OUTPUT else "")
-    return f"{of}: {error.strerror}" if of else error.strerror
+    source = error.filename or ("stdout" if error.errno in _OUTPUT_ERRNOS else "")
+    return f"{source}: {error.strerror}" if source else error.strerror
 
 
 def _prepare() -> None:

@@ -32,21 +32,21 @@ _REFUSED = {
 }
 
 
-class Moving(NamedTuple):
+class JobAction(NamedTuple):
     """An action on jobs: the states it applies to, the labels of its results, and the function that performs it."""
 
     verb: Action
     states: Sequence[str]
-    counted: dict[ResultCode, str]
-    move: Callable[[App, Sequence[str], str | None], list[ResultCode]]
+    labels: dict[ResultCode, str]
+    perform: Callable[[App, Sequence[str], str | None], list[ResultCode]]
     #: See `reach`.
     handlers: bool | None = None
 
 
-_REQUEUE = Moving(
+_REQUEUE = JobAction(
     "requeue", ("dead",), {ResultCode.OK: "requeued"}, lambda app, ids, queue: app.requeue(list(ids), queue=queue)
 )
-_CANCEL = Moving(
+_CANCEL = JobAction(
     "cancel",
     ("pending", "delayed", "active"),
     {ResultCode.CANCELLED: "cancelled", ResultCode.MARKED: "marked"},
@@ -96,8 +96,8 @@ def requeue(
     is_edit = args_text is not None or kwargs_text is not None
     if is_edit and len(ids) != 1:
         raise click.UsageError("--args and --kwargs need exactly one ID")
-    moving = _REQUEUE._replace(move=edit, handlers=not no_check) if is_edit else _REQUEUE
-    _run(moving, ids, everything, None, chosen, yes=yes, as_json=as_json, url=url, prefix=prefix)
+    action = _REQUEUE._replace(perform=edit, handlers=not no_check) if is_edit else _REQUEUE
+    _run(action, ids, everything, None, chosen, yes=yes, as_json=as_json, url=url, prefix=prefix)
 
 
 @click.command("cancel")
@@ -131,7 +131,7 @@ def cancel(
 
 
 def _run(
-    moving: Moving,
+    action: JobAction,
     ids: Sequence[str],
     everything: bool,
     state: str | None,
@@ -148,53 +148,55 @@ def _run(
         raise click.UsageError("give an ID, a filter (--job, --error ...), or --all")
     if ids and (everything or filtered):
         raise click.UsageError("IDs cannot be combined with --all or with filters other than --queue")
-    with reach(url, prefix, handlers=moving.handlers) as app:
+    with reach(url, prefix, handlers=action.handlers) as app:
         chosen.note_unknown(app)
         if ids:
-            _answer(ids, *_known(ids, lambda known: moving.move(app, known, chosen.queue)), as_json)
+            _print_results(ids, *_apply_to_ids(ids, lambda known: action.perform(app, known, chosen.queue)), as_json)
         else:
-            _move_all(app, moving, [state] if state else moving.states, chosen, yes=yes, as_json=as_json)
+            _apply_to_matches(app, action, [state] if state else action.states, chosen, yes=yes, as_json=as_json)
 
 
-def _move_all(app: App, moving: Moving, states: Sequence[str], chosen: Chosen, *, yes: bool, as_json: bool) -> None:
-    words = chosen.apply(app, moving.verb, states, yes=yes)
-    done = {said: words[word] for word, said in moving.counted.items()}
-    if words[ResultCode.DUPLICATE]:
-        done["duplicates"] = words[ResultCode.DUPLICATE]
-    if words[ResultCode.SUPERSEDED]:
-        done["superseded"] = words[ResultCode.SUPERSEDED]
-    gone = words.total() - sum(done.values())
+def _apply_to_matches(
+    app: App, action: JobAction, states: Sequence[str], chosen: Chosen, *, yes: bool, as_json: bool
+) -> None:
+    codes = chosen.apply(app, action.verb, states, yes=yes)
+    done = {label: codes[code] for code, label in action.labels.items()}
+    if codes[ResultCode.DUPLICATE]:
+        done["duplicates"] = codes[ResultCode.DUPLICATE]
+    if codes[ResultCode.SUPERSEDED]:
+        done["superseded"] = codes[ResultCode.SUPERSEDED]
+    gone = codes.total() - sum(done.values())
     if as_json:
         json_line(done | {"gone": gone})
         return
-    said = [f"{what} {number}" for i, (what, number) in enumerate(done.items()) if number or i == 0]
-    write(f"{', '.join(said)}{f', {gone} had gone meanwhile' if gone else ''}\n")
+    parts = [f"{what} {number}" for i, (what, number) in enumerate(done.items()) if number or i == 0]
+    write(f"{', '.join(parts)}{f', {gone} had gone meanwhile' if gone else ''}\n")
 
 
-def _known(
-    ids: Sequence[str], move: Callable[[list[str]], list[ResultCode]]
+def _apply_to_ids(
+    ids: Sequence[str], perform: Callable[[list[str]], list[ResultCode]]
 ) -> tuple[dict[str, ResultCode], Mapping[str, str]]:
     """Return each id's result code, and the holders of duplicates. Invalid ids are not sent to the store."""
-    words = dict.fromkeys(ids, ResultCode.UNKNOWN)
-    sendable = [job_id for job_id in words if job_id and job_id.isprintable()]
-    results = move(sendable) if sendable else []
-    words.update(zip(sendable, results, strict=True))
-    return words, results.holders if isinstance(results, Requeued) else {}
+    codes = dict.fromkeys(ids, ResultCode.UNKNOWN)
+    sendable = [job_id for job_id in codes if job_id and job_id.isprintable()]
+    results = perform(sendable) if sendable else []
+    codes.update(zip(sendable, results, strict=True))
+    return codes, results.holders if isinstance(results, Requeued) else {}
 
 
-def _answer(ids: Sequence[str], words: dict[str, ResultCode], holders: Mapping[str, str], as_json: bool) -> None:
+def _print_results(ids: Sequence[str], codes: dict[str, ResultCode], holders: Mapping[str, str], as_json: bool) -> None:
     """Print the result for each id. Raises Failed if any was refused."""
     for job_id in dict.fromkeys(ids):
-        word = words[job_id]
+        code = codes[job_id]
         if as_json:
             holder = {"holder": holders[job_id]} if job_id in holders else {}
-            json_line({"id": clean(job_id), "word": word, "done": word in _DONE, **holder}, indent=False)
-        elif word in _DONE:
-            write(f"{job_id}  {_DONE[word]}\n")
+            json_line({"id": clean(job_id), "word": code, "done": code in _DONE, **holder}, indent=False)
+        elif code in _DONE:
+            write(f"{job_id}  {_DONE[code]}\n")
     flush()
-    refused = [job_id for job_id in dict.fromkeys(ids) if words[job_id] not in _DONE]
+    refused = [job_id for job_id in dict.fromkeys(ids) if codes[job_id] not in _DONE]
     for job_id in refused:
-        why = _REFUSED.get(words[job_id], words[job_id]).format(holder=holders.get(job_id))
+        why = _REFUSED.get(codes[job_id], codes[job_id]).format(holder=holders.get(job_id))
         say(f"batchq: error: job {clean(job_id):.200}: {why}")
     if refused:
         raise Failed

@@ -17,7 +17,7 @@ from batchq.core.text import escape_controls, utf8
 from batchq.core.text import span as span
 
 #: The minimum terminal width for a fitted table. Narrower terminals get plain columns.
-NARROW = 40
+MIN_TABLE_WIDTH = 40
 
 
 class Column(NamedTuple):
@@ -50,23 +50,23 @@ def fit(columns: Sequence[Column], widths: Sequence[int], room: int) -> list[int
     shrinks first. The total only exceeds `room` if the columns that cannot be truncated do.
     """
     wanted = list(widths)
-    firm = [column.right or column.whole for column in columns]
+    fixed = [column.right or column.whole for column in columns]
     low = [
-        width if is_firm else min(width, max(column.least, len(column.title)))
-        for column, width, is_firm in zip(columns, widths, firm, strict=True)
+        width if is_fixed else min(width, max(column.least, len(column.title)))
+        for column, width, is_fixed in zip(columns, widths, fixed, strict=True)
     ]
-    last = [width if is_firm else min(width, 1) for width, is_firm in zip(widths, firm, strict=True)]
+    last = [width if is_fixed else min(width, 1) for width, is_fixed in zip(widths, fixed, strict=True)]
     for _, at in sorted((column.spare, at) for at, column in enumerate(columns) if column.spare):
-        if _needs(low) <= room:
+        if _total_width(low) <= room:
             break
         low[at] = wanted[at] = last[at] = 0
     for least in (low, last):
-        while _needs(wanted) > room and (wide := [at for at in range(len(wanted)) if wanted[at] > least[at]]):
+        while _total_width(wanted) > room and (wide := [at for at in range(len(wanted)) if wanted[at] > least[at]]):
             wanted[max(wide, key=lambda at: wanted[at])] -= 1
     return wanted
 
 
-def _needs(widths: Sequence[int]) -> int:
+def _total_width(widths: Sequence[int]) -> int:
     return sum(widths) + _GAP * (sum(map(bool, widths)) - 1)
 
 
@@ -139,23 +139,23 @@ class OutputTable:
         self._widths = [len(column.title) for column in columns]
         #: The columns that fit the terminal, as decided by the first page.
         self._kept: set[int] | None = None
-        self._begun = False
+        self._has_header = False
 
     def page(self, rows: Iterable[Sequence[str]]) -> None:
         """Print the rows, preceded by the headings on the first page."""
         cells = [[clean(cell) for cell in row] for row in rows]
         room = shutil.get_terminal_size().columns
-        widths = self._fits(cells, room) if on_terminal() and room >= NARROW else None
+        widths = self._fits(cells, room) if on_terminal() and room >= MIN_TABLE_WIDTH else None
         if widths is None:
             self._plain(cells)
         else:
             self._rich(cells, widths)
-        self._begun = True
+        self._has_header = True
 
     def _plain(self, rows: list[list[str]]) -> None:
         for row in rows:
             self._widths = [max(width, len(cell)) for width, cell in zip(self._widths, row, strict=True)]
-        titles = [] if self._begun else [[column.title for column in self._columns]]
+        titles = [] if self._has_header else [[column.title for column in self._columns]]
         for row in titles + rows:
             cells = [
                 cell.rjust(width) if column.right else cell.ljust(width)
@@ -174,7 +174,7 @@ class OutputTable:
             for at, column in enumerate(self._columns)
         ]
         widths = fit(self._columns, need, room)
-        return widths if _needs(widths) <= room else None
+        return widths if _total_width(widths) <= room else None
 
     def _rich(self, rows: list[list[str]], widths: list[int]) -> None:
         from rich.console import Console
@@ -182,7 +182,9 @@ class OutputTable:
         from rich.text import Text
 
         self._kept = {at for at, width in enumerate(widths) if width}
-        table = RichTable(box=None, pad_edge=False, show_header=not self._begun, header_style="bold", padding=_PADDING)
+        table = RichTable(
+            box=None, pad_edge=False, show_header=not self._has_header, header_style="bold", padding=_PADDING
+        )
         for at in sorted(self._kept):
             column = self._columns[at]
             table.add_column(

@@ -23,14 +23,14 @@ F = TypeVar("F", bound=Callable[..., Any])
 #: The states that can be listed, in display order.
 STATES = ("active", "pending", "delayed", "dead", "completed")
 
-_WHOLE = re.compile(r"-?(?:0|[1-9]\d{0,17})", re.ASCII)
+_INTEGER = re.compile(r"-?(?:0|[1-9]\d{0,17})", re.ASCII)
 
 
 def whole(low: int, high: int) -> Callable[[str], int]:
     """Return a parser for an integer in plain ASCII digits. int() would also accept 1_000 and non-ASCII digits."""
 
     def number(text: str) -> int:
-        if _WHOLE.fullmatch(text) and low <= int(text) <= high:
+        if _INTEGER.fullmatch(text) and low <= int(text) <= high:
             return int(text)
         raise click.BadParameter(f"expected a whole number from {low} to {high}, found {text!r:.100}")
 
@@ -197,7 +197,7 @@ def warn_of_password(url: object) -> None:
 
 
 #: The default socket_timeout for brief commands. A connected but unresponsive server can take twice this long.
-LOOK = "1s"
+BRIEF_TIMEOUT = "1s"
 
 
 def quiet_events() -> None:
@@ -289,7 +289,7 @@ def reach(
     if handlers is False:
         app.registry.clear()
     if brief and "socket_timeout" not in settings.sources:
-        flags["socket_timeout"] = LOOK
+        flags["socket_timeout"] = BRIEF_TIMEOUT
     app.producer.set_flags(flags)
     if only_look:
         app.never_create_spool()

@@ -60,8 +60,8 @@ def _help(key: str) -> str:
     rule = rules()[key]
     line = rule.help
     default = rule.kind.show(getattr(_DEFAULTS, rule.name))
-    told = "[default" in line or default in ("", "none", "false")
-    return line if told else f"{line}  [default: {default}]"
+    omit_default = "[default" in line or default in ("", "none", "false")
+    return line if omit_default else f"{line}  [default: {default}]"
 
 
 class StartCommand(click.Command):

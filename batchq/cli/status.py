@@ -67,17 +67,17 @@ def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url:
     """
     with reach(url, prefix, only_look=True, brief=True) as app:
 
-        def look() -> dict[str, Any]:
+        def read_status() -> dict[str, Any]:
             stats = app.stats()
             here = None if stats["store"]["up"] else local_status(pid_file)
             return stats if here is None else stats | {"workers": here["workers"]}
 
         if not watch:
-            return _show(look(), None, as_json=as_json)
+            return _show(read_status(), None, as_json=as_json)
         rates: dict[str, Rates] = defaultdict(Rates)
         write_whole_frames()
         while True:
-            now, found = time.monotonic(), look()
+            now, found = time.monotonic(), read_status()
             for name, queue in found["queues"].items():
                 rates[name].add(now, queue["totals"])
             if on_terminal() and not as_json:

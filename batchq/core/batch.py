@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 from batchq.core.json import orjson
 
 #: The end time of an unfinished batch. It sorts after every real end time.
-UNENDED: Final = 2**53 - 1
+NOT_ENDED: Final = 2**53 - 1
 
 
 class NewBatch(NamedTuple):
@@ -42,12 +42,12 @@ class Tally:
     told_complete: bool = False
     told_success: bool = False
     began: int = 0
-    ended: int = UNENDED
+    ended: int = NOT_ENDED
 
     @property
     def is_over(self) -> bool:
         """Whether the batch is closed and has no unfinished jobs."""
-        return self.closed and self.ended != UNENDED
+        return self.closed and self.ended != NOT_ENDED
 
     def count(self, column: str, n: int) -> None:
         """Add to total, completed, dead or cancelled. "" means pending, which is derived and so ignored."""
@@ -55,12 +55,11 @@ class Tally:
             setattr(self, column, getattr(self, column) + n)
 
     def look(self, now: int) -> Iterable[str]:
-        """Update the end time after the counters have changed, and yield the callbacks that have become due, in order.
-        """
+        """Update the end time after the counters change, and yield the callbacks that have become due, in order."""
         if self.total > self.completed + self.dead + self.cancelled:
-            self.ended = UNENDED
+            self.ended = NOT_ENDED
             return
-        if self.ended == UNENDED:
+        if self.ended == NOT_ENDED:
             self.ended = now
         if self.closed and not self.told_complete:
             self.told_complete = True
@@ -117,19 +116,19 @@ class BatchStats:
         }
 
 
-def stats_of(batch_id: str, queue: str, name: str, tally: Tally) -> BatchStats:
+def stats_of(batch_id: str, queue: str, name: str, counters: Tally) -> BatchStats:
     """Return the public snapshot of a batch's counters."""
-    ended = None if tally.ended == UNENDED else tally.ended
+    ended = None if counters.ended == NOT_ENDED else counters.ended
     return BatchStats(
         batch_id,
         queue,
         name,
-        tally.total,
-        tally.completed,
-        tally.dead,
-        tally.cancelled,
-        tally.closed,
-        tally.began,
+        counters.total,
+        counters.completed,
+        counters.dead,
+        counters.cancelled,
+        counters.closed,
+        counters.began,
         ended,
     )
 
@@ -142,10 +141,10 @@ def over(batch_id: str, queue: str) -> str:
     )
 
 
-def full(queue: str, pending: int, most: int) -> str:
+def full(queue: str, pending: int, max_pending: int) -> str:
     """Return the error message for enqueueing to a full queue."""
     return (
-        f"queue {queue}: {pending} jobs are pending, max_pending is {most}: nothing was enqueued; wait for the "
+        f"queue {queue}: {pending} jobs are pending, max_pending is {max_pending}: nothing was enqueued; wait for the "
         "workers to catch up, or raise max_pending"
     )
 
@@ -154,5 +153,5 @@ def unpack(batch_id: str, queue: str, packed: bytes) -> BatchStats:
     """Parse a batch record written by lua/lib/batches.lua."""
     numbers, name, _ = packed.split(b"\n", 2)
     total, completed, dead, cancelled, closed, _, _, began, ended = map(int, numbers.split())
-    tally = Tally(total, completed, dead, cancelled, bool(closed), began=began, ended=ended)
-    return stats_of(batch_id, queue, orjson.loads(name), tally)
+    counters = Tally(total, completed, dead, cancelled, bool(closed), began=began, ended=ended)
+    return stats_of(batch_id, queue, orjson.loads(name), counters)

@@ -37,12 +37,12 @@ from batchq.core.setting_types import (
     Duration,
     DurationOr,
     Flag,
+    InvalidValue,
     Kind,
     Queues,
     Size,
     StoreUrl,
     Text,
-    Wrong,
 )
 from batchq.errors import ConfigError
 
@@ -116,7 +116,7 @@ class Settings:
     )
     max_attempts: int = _setting(
         5,
-        Attempts(write="5 or unlimited"),
+        Attempts(example="5 or unlimited"),
         "Attempts before a job is dead, or unlimited. A handler can set its own limit.",
     )
     max_crashes: int = _setting(3, Count(), "Mark a job dead after it crashes this many workers.")
@@ -162,7 +162,7 @@ class Settings:
     log_format: str = _setting("text", Choice(("text", "json")), "Log format: text or json.")
     metrics_port: int | None = _setting(
         None,
-        Count(0, 65535, optional=True, what="port", write="9464, 0 for any free port, or none"),
+        Count(0, 65535, optional=True, what="port", example="9464, 0 for any free port, or none"),
         "Serve /metrics, /healthz and /readyz on this port. Requires prometheus_client.",
     )
     metrics_host: str = _setting(
@@ -415,9 +415,9 @@ def read_value(key: str, value: object, source: str, *, text: bool = False, base
     kind = rules()[ALIASES.get(key, key)].kind
     try:
         out = kind.read(value, text)
-    except Wrong as wrong:
+    except InvalidValue as invalid:
         shown = masked(f'"{value}"' if isinstance(value, str) else repr(value))
-        raise ConfigError(f"{key}: {shown:.200} {wrong.what} (from {source}); use {wrong.write}") from None
+        raise ConfigError(f"{key}: {shown:.200} {invalid.problem} (from {source}); use {invalid.example}") from None
     if isinstance(kind, Text):
         if kind.path and out is not None:
             out = _resolve_path(str(out), base)
@@ -477,7 +477,7 @@ def check_code(code: Mapping[str, object]) -> None:
 
 
 # BATCHQ__* variables are internal. Kubernetes sets the others in every pod if there is a service called batchq.
-_NOT_OURS = re.compile(
+_IGNORED_VARIABLES = re.compile(
     r"BATCHQ__\w*|BATCHQ_(?:\w+_)?(?:SERVICE_HOST|SERVICE_PORT(?:_\w+)?|PORT|PORT_\d+_(?:TCP|UDP|SCTP)(?:_\w+)?)"
 )
 
@@ -485,12 +485,12 @@ _NOT_OURS = re.compile(
 # For a service called batchq-metrics, Kubernetes sets BATCHQ_METRICS_PORT, which is also a setting, to such a URL.
 _SERVICE = re.compile(r"(?:tcp|udp|sctp)://.*", re.IGNORECASE)
 
-_OWN = "BATCHQ__"
+_INTERNAL_PREFIX = "BATCHQ__"
 
 
 def own(name: str) -> str:
     """Return the name of an internal environment variable, which one batchq process sets for another."""
-    return _OWN + name
+    return _INTERNAL_PREFIX + name
 
 
 def take_own(name: str) -> str | None:
@@ -509,8 +509,8 @@ def take_manager(pid: int) -> tuple[str, int]:
     The address is "" without a service manager. The interval is 0 unless the watchdog applies to this process.
     """
     address = os.environ.pop("NOTIFY_SOCKET", "")
-    usec, meant = os.environ.pop("WATCHDOG_USEC", ""), os.environ.pop("WATCHDOG_PID", "")
-    ours = usec.isdigit() and meant in ("", str(pid))
+    usec, watched_pid = os.environ.pop("WATCHDOG_USEC", ""), os.environ.pop("WATCHDOG_PID", "")
+    ours = usec.isdigit() and watched_pid in ("", str(pid))
     return address, int(usec) if ours else 0
 
 
@@ -530,7 +530,7 @@ def _environment(environ: Mapping[str, str]) -> _Source:
     for variable in sorted(environ):
         if not variable.upper().startswith("BATCHQ_"):
             continue
-        if _NOT_OURS.fullmatch(variable) and (variable not in known or _SERVICE.fullmatch(environ[variable])):
+        if _IGNORED_VARIABLES.fullmatch(variable) and (variable not in known or _SERVICE.fullmatch(environ[variable])):
             continue
         if variable not in known:
             raise unknown(variable, "the environment", list(known))
@@ -583,13 +583,13 @@ _ORDER = (
 
 
 def _check_together(values: Mapping[str, Any], sources: Mapping[str, str]) -> None:
-    for small, great, why in _ORDER:
-        low, high = values.get(small), values.get(great)
-        if small in sources and great in sources and low is not None and high is not None and low > high:
+    for small, large, why in _ORDER:
+        low, high = values.get(small), values.get(large)
+        if small in sources and large in sources and low is not None and high is not None and low > high:
             show = rules()[small].kind.show
             raise ConfigError(
-                f"{small}: {show(low)} (from {sources[small]}) is more than {great}, {show(high)} "
-                f"(from {sources[great]}); {why}: lower {small} or raise {great}"
+                f"{small}: {show(low)} (from {sources[small]}) is more than {large}, {show(high)} "
+                f"(from {sources[large]}); {why}: lower {small} or raise {large}"
             )
 
 

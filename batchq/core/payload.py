@@ -41,7 +41,7 @@ def pack(value: Any, name: str = "args") -> bytes:
     Raises TypeError for other types, and ValueError for NaN, integers beyond 64 bits, surrogates and deep nesting.
     """
     if (data := try_pack(value)) is None:
-        raise _fault_of(value, name)
+        raise _error_for(value, name)
     return data
 
 
@@ -66,7 +66,7 @@ def pack_parsed_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> byt
     try:
         return b"," + orjson.dumps(body)[1:] if body else b"}"
     except TypeError:
-        raise _fault_of(body, "arguments") from None
+        raise _error_for(body, "arguments") from None
 
 
 def is_typed_result(stored: object) -> bool:
@@ -78,20 +78,20 @@ def pack_fields(fields: dict[str, Any]) -> bytes:
     return b"," + pack(fields, "job")[1:-1] if fields else b""
 
 
-def _fault_of(value: Any, name: str) -> Exception:
+def _error_for(value: Any, name: str) -> Exception:
     """Return an error that names the first value that cannot be sent."""
     for path, item, depth in _walk(value, name):
         if depth > MAX_DEPTH:
             return ValueError(
                 f"{name}: nested deeper than {MAX_DEPTH} levels; flatten it, or store it elsewhere and send its path"
             )
-        what = _fault(item)
+        what = _problem_with(item)
         if what:
             return what[0](f"{path}: {what[1]}")
     return TypeError(f"{name}: JSON would change this value; send plain str, int, float, bool, None, list and dict")
 
 
-def _fault(item: Any) -> tuple[type[Exception], str] | None:
+def _problem_with(item: Any) -> tuple[type[Exception], str] | None:
     """Return why a value cannot be sent, ignoring its contents, or None."""
     kind = type(item)
     if isinstance(item, enum.Enum):
@@ -114,7 +114,7 @@ def _fault(item: Any) -> tuple[type[Exception], str] | None:
         for key in item:
             if type(key) is not str:
                 return TypeError, f"the key {key!r:.60} is a {type(key).__name__}; JSON keys are strings: send str(key)"
-            if _fault(key):
+            if _problem_with(key):
                 return ValueError, "a key with a lone surrogate is not UTF-8"
         return None
     if item is None or kind in (bool, list):

@@ -33,12 +33,12 @@ _UNITS_MS = {"ms": 1, "s": SECOND, "m": MINUTE, "h": HOUR, "d": DAY}
 _UNITS_BYTES = {"": 1, "k": KIB, "m": MIB, "g": 1 << 30}
 
 
-class Wrong(Exception):
+class InvalidValue(Exception):
     """An invalid setting value, with the problem and a suggestion. The caller adds the key and the source."""
 
-    def __init__(self, what: str, write: str) -> None:
-        super().__init__(what)
-        self.what, self.write = what, write
+    def __init__(self, problem: str, example: str) -> None:
+        super().__init__(problem)
+        self.problem, self.example = problem, example
 
 
 def duration_ms(value: object) -> int:
@@ -50,8 +50,8 @@ def duration_ms(value: object) -> int:
         match = _DURATION.fullmatch(value.strip())
         if match is None:
             raise ValueError("invalid duration")
-        count, of = _exact(match[1])
-        return -(-count * _UNITS_MS[match[2] or "s"] // of)
+        count, denominator = _as_fraction(match[1])
+        return -(-count * _UNITS_MS[match[2] or "s"] // denominator)
     if isinstance(value, timedelta) or (isinstance(value, int | float) and not isinstance(value, bool)):
         seconds = value.total_seconds() if isinstance(value, timedelta) else value
         if not math.isfinite(seconds) or seconds < 0:
@@ -66,14 +66,14 @@ def size_bytes(value: object) -> int:
         match = _SIZE.fullmatch(value.strip())
         if match is None:
             raise ValueError("invalid size")
-        count, of = _exact(match[1])
-        return count * _UNITS_BYTES[(match[2] or "")[:1].lower()] // of
+        count, denominator = _as_fraction(match[1])
+        return count * _UNITS_BYTES[(match[2] or "")[:1].lower()] // denominator
     if isinstance(value, int) and not isinstance(value, bool) and value >= 0:
         return value
     raise ValueError("invalid size")
 
 
-def _exact(number: str) -> tuple[int, int]:
+def _as_fraction(number: str) -> tuple[int, int]:
     """Return a decimal number as (numerator, denominator)."""
     whole, _, parts = number.partition(".")
     return int(whole + parts), 10 ** len(parts)
@@ -100,7 +100,7 @@ class Duration:
     low: int = 1
     high: int = 366 * DAY
     optional: bool = False
-    write: str = "30s or 30"
+    example: str = "30s or 30"
 
     def read(self, value: object, text: bool) -> int | None:
         if self.optional and _is_none(value):
@@ -108,11 +108,11 @@ class Duration:
         try:
             ms = duration_ms(value)
         except ValueError:
-            raise Wrong("is not a valid duration", self.write) from None
+            raise InvalidValue("is not a valid duration", self.example) from None
         if ms < self.low:
-            raise Wrong("is too short", f"at least {show_duration(self.low)}")
+            raise InvalidValue("is too short", f"at least {show_duration(self.low)}")
         if ms > self.high:
-            raise Wrong("is too long", f"at most {show_duration(self.high)}")
+            raise InvalidValue("is too long", f"at most {show_duration(self.high)}")
         return ms
 
     def show(self, value: Any) -> str:
@@ -128,7 +128,7 @@ class DurationOr:
     def read(self, value: object, text: bool) -> str | int | None:
         if isinstance(value, str) and value.strip().lower() in self.words:
             return value.strip().lower()
-        return Duration(write=f"{', '.join(self.words)}, 30s or 30").read(value, text)
+        return Duration(example=f"{', '.join(self.words)}, 30s or 30").read(value, text)
 
     def show(self, value: Any) -> str:
         return value if isinstance(value, str) else show_duration(value)
@@ -146,9 +146,9 @@ class Size:
         try:
             size = size_bytes(value)
         except ValueError:
-            raise Wrong("is not a valid size", "64KiB, 1MiB or a number of bytes") from None
+            raise InvalidValue("is not a valid size", "64KiB, 1MiB or a number of bytes") from None
         if not self.low <= size <= self.high:
-            raise Wrong("is out of range", f"{show_size(self.low)} to {show_size(self.high)}")
+            raise InvalidValue("is out of range", f"{show_size(self.low)} to {show_size(self.high)}")
         return size
 
     def show(self, value: Any) -> str:
@@ -162,7 +162,7 @@ class Count:
     optional: bool = False
     what: str = "whole number"
     #: The example in error messages. Defaults to a small number.
-    write: str = ""
+    example: str = ""
 
     def read(self, value: object, text: bool) -> int | None:
         if self.optional and _is_none(value):
@@ -170,9 +170,9 @@ class Count:
         if text and isinstance(value, str) and _COUNT.fullmatch(value.strip()):
             value = int(value)
         if isinstance(value, bool) or not isinstance(value, int) or not self.low <= value <= self.high:
-            raise Wrong(
+            raise InvalidValue(
                 f"is not a valid {self.what} from {self.low} to {self.high}",
-                self.write or str(min(max(4, self.low), self.high)),
+                self.example or str(min(max(4, self.low), self.high)),
             )
         return value
 
@@ -186,11 +186,11 @@ class CountOrRange(Count):
     def read(self, value: object, text: bool) -> Any:
         if not isinstance(value, str) or ":" not in value:
             return super().read(value, text)
-        with suppress(Wrong, ValueError):
+        with suppress(InvalidValue, ValueError):
             low, high = (Count.read(self, part, text=True) or 0 for part in value.split(":"))
             if low <= high:
                 return low if low == high else (low, high)
-        raise Wrong(f"is not a valid range from {self.low} to {self.high}", "MIN:MAX, such as 2:16")
+        raise InvalidValue(f"is not a valid range from {self.low} to {self.high}", "MIN:MAX, such as 2:16")
 
     def show(self, value: Any) -> str:
         return ":".join(map(str, value)) if isinstance(value, tuple) else str(value)
@@ -215,7 +215,7 @@ class Flag:
             return True
         if text and isinstance(value, str) and value.strip().lower() in ("0", "false", "no", "off"):
             return False
-        raise Wrong("is neither true nor false", "true or false")
+        raise InvalidValue("is neither true nor false", "true or false")
 
     def show(self, value: Any) -> str:
         return "true" if value else "false"
@@ -228,7 +228,7 @@ class Choice:
     def read(self, value: object, text: bool) -> str:
         if isinstance(value, str) and value.strip().lower() in self.words:
             return value.strip().lower()
-        raise Wrong("is not a valid choice", f"one of {', '.join(self.words)}")
+        raise InvalidValue("is not a valid choice", f"one of {', '.join(self.words)}")
 
     def show(self, value: Any) -> str:
         return str(value)
@@ -238,7 +238,7 @@ class Choice:
 class Text:
     pattern: re.Pattern[str]
     what: str
-    write: str
+    example: str
     optional: bool = False
     #: Whether the value is a path. In a file, a relative path is resolved against that file's directory.
     path: bool = False
@@ -249,7 +249,7 @@ class Text:
         plain = os.fspath(value) if isinstance(value, os.PathLike) else value
         if isinstance(plain, str) and self.pattern.fullmatch(plain):
             return plain
-        raise Wrong(f"is not a valid {self.what}", self.write)
+        raise InvalidValue(f"is not a valid {self.what}", self.example)
 
     def show(self, value: Any) -> str:
         return "none" if value is None else str(value)
@@ -266,7 +266,9 @@ class StoreUrl(Text):
             if scheme == "redis+socket":
                 url = "unix://" + re.sub(r"(?<=[?&])virtual_host=", "db=", rest)
             elif scheme == "sentinel":
-                raise Wrong("does not name the primary", f"{_sentinel_url(url)}, where NAME is Celery's master_name")
+                raise InvalidValue(
+                    "does not name the primary", f"{_sentinel_url(url)}, where NAME is Celery's master_name"
+                )
             value = url
         return super().read(value, text)
 
@@ -301,14 +303,14 @@ class Queues:
         out: dict[str, int] = {}
         for name, weight in self._pairs(value):
             if name in out:
-                raise Wrong(f"names {name} twice", "each queue once")
+                raise InvalidValue(f"names {name} twice", "each queue once")
             if isinstance(weight, bool) or not isinstance(weight, int) or not 1 <= weight <= self.high:
                 what = "number" if self.bare else "weight"
-                raise Wrong(f"gives {name} the {what} {weight!r:.40}", f"a whole number from 1 to {self.high}")
+                raise InvalidValue(f"gives {name} the {what} {weight!r:.40}", f"a whole number from 1 to {self.high}")
             try:
                 out[name if name == self.bare else check_queue(name)] = weight
             except ConfigError as error:
-                raise Wrong("contains an invalid queue name", str(error).rpartition("; use ")[2]) from None
+                raise InvalidValue("contains an invalid queue name", str(error).rpartition("; use ")[2]) from None
         return tuple(out.items())
 
     def _pairs(self, value: object) -> Iterator[tuple[Any, Any]]:
@@ -323,13 +325,13 @@ class Queues:
             for item in value:
                 yield self._pair(item)
         else:
-            raise Wrong("is not a valid list of queues", self.example)
+            raise InvalidValue("is not a valid list of queues", self.example)
 
     def _pair(self, item: object) -> tuple[Any, Any]:
         if isinstance(item, tuple) and len(item) == 2:
             return item
         if not isinstance(item, str):
-            raise Wrong("is not a valid list of queues", self.example)
+            raise InvalidValue("is not a valid list of queues", self.example)
         name, colon, weight = item.partition(":")
         if not colon and self.bare:
             return (self.bare, int(name)) if _COUNT.fullmatch(name) else (name, None)

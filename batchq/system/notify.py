@@ -62,6 +62,6 @@ class Notifier:
         address = self._manager.address
         # A leading @ means an abstract socket.
         name = "\0" + address[1:] if address.startswith("@") else address
-        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as talk:
-            talk.setblocking(False)
-            talk.sendto(text.encode(), name)
+        with contextlib.suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sock:
+            sock.setblocking(False)
+            sock.sendto(text.encode(), name)

@@ -36,11 +36,11 @@ def die_with_parent(parent: int) -> bool:
 
     This works on Linux, unless the call is forbidden. If the parent has already died, the process exits now.
     """
-    told = sys.platform == "linux" and bool(_prctl(_PR_SET_PDEATHSIG, signal.SIGKILL) == 0)
+    is_set = sys.platform == "linux" and bool(_prctl(_PR_SET_PDEATHSIG, signal.SIGKILL) == 0)
     # The parent may have died before the call above.
     if os.getppid() != parent:
         os._exit(70)
-    return told
+    return is_set
 
 
 def birth_of(pid: int) -> int:

@@ -32,7 +32,7 @@ HEADER, SLOT = 4096, 1024
 #: The number of slots: twice the largest pool, because old and new workers overlap during a reload.
 MOST = 512
 #: The maximum number of entries per worker, and the size of an entry in bytes.
-MOST_ENTRIES, ENTRY = 1024, 448
+MAX_ENTRIES, ENTRY = 1024, 448
 #: The offset of the first slot's entries. It and each slot's area are whole pages, even with 64 KiB pages.
 _AT_ENTRIES = 1 << 20
 
@@ -40,17 +40,17 @@ _HEAD = struct.Struct("<8sIIQQQ40p")
 _QUIET = struct.Struct("<B")
 _AT_QUIET = 256
 
-_WHO = struct.Struct("<128p")
+_WORKER_ID = struct.Struct("<128p")
 _COUNTS = struct.Struct("<BQ")
 _RUN = struct.Struct("<QBQQQ65p201p121pQ")
-_BEGUN, _BEHIND = struct.Struct("<QB"), struct.Struct("<Q")
-_OVER = struct.Struct("<B")
-_ORDER = struct.Struct("<QB")
-_HEARD = struct.Struct("<Q")
+_RUN_START, _RUN_END = struct.Struct("<QB"), struct.Struct("<Q")
+_STATUS = struct.Struct("<B")
+_INTERRUPT = struct.Struct("<QB")
+_ACKNOWLEDGED = struct.Struct("<Q")
 _PROCESS = struct.Struct("<IQ")
 _RECONNECTS = struct.Struct("<Q")
-_BREADTH = struct.Struct("<H")
-_AT_WHO, _AT_COUNTS, _AT_PROCESS, _AT_RUN, _AT_ORDER, _AT_HEARD, _AT_RECONNECTS, _AT_BREADTH = (
+_ENTRY_COUNT = struct.Struct("<H")
+_AT_WORKER_ID, _AT_COUNTS, _AT_PROCESS, _AT_RUN, _AT_INTERRUPT, _AT_ACKNOWLEDGED, _AT_RECONNECTS, _AT_ENTRY_COUNT = (
     *(0, 128, 144, 160, 800, 832, 848),
     856,
 )
@@ -61,7 +61,7 @@ STATES = ("booting", "idle", "busy", "stopping", "quiet")
 
 #: The status of a handler call: ended; interruptible; on a thread, where no exception can be raised; or an
 #: interruptible call of a batch handler.
-_OVER_NOW, _OPEN, _ON_THREAD, _WHOLE = range(4)
+_ENDED, _INTERRUPTIBLE, _ON_THREAD, _BATCH = range(4)
 
 #: The interrupt requests that the master can make for a handler call.
 NOTHING, TIMED_OUT, CANCEL, INTERRUPT = range(4)
@@ -159,7 +159,7 @@ class Scoreboard:
         os.ftruncate(self.fd, len(self._memory))
         if self.owner is not None:
             # Write to the file, because writing through the mapping would make its pages resident in this process.
-            _fill(self.fd, 0, len(self._memory))
+            _write_zeros(self.fd, 0, len(self._memory))
         _HEAD.pack_into(
             self._memory, 0, MAGIC, self.slots, SLOT, owner.pid, owner.birth, owner.session, owner.boot.encode()
         )
@@ -193,10 +193,10 @@ def _wipe(fd: int, size: int) -> None:
     os.ftruncate(fd, 0)
     os.ftruncate(fd, size)
     if os.fstat(fd).st_nlink:
-        _fill(fd, 0, size)
+        _write_zeros(fd, 0, size)
 
 
-def _fill(fd: int, at: int, size: int) -> None:
+def _write_zeros(fd: int, at: int, size: int) -> None:
     """Allocate space by writing zeros, because not every system and file system supports preallocation.
 
     On a full disk, writing to a hole through a mapping would kill the process.
@@ -211,12 +211,12 @@ class ScoreboardEntry:
     """One handler call and its interrupt request. `first` and `step` determine how the calls are numbered."""
 
     def __init__(
-        self, memory: mmap.mmap, at_run: int, at_order: int, at_heard: int, *, first: int = 0, step: int = 1
+        self, memory: mmap.mmap, at_run: int, at_interrupt: int, at_acknowledged: int, *, first: int = 0, step: int = 1
     ) -> None:
         self._memory = memory
         self._at_run = at_run
-        self._at_order = at_order
-        self._at_heard = at_heard
+        self._at_interrupt = at_interrupt
+        self._at_acknowledged = at_acknowledged
         self._number = first
         self._step = step
 
@@ -239,7 +239,7 @@ class ScoreboardEntry:
             self._memory,
             self._at_run,
             n,
-            _WHOLE if whole else _ON_THREAD if on_thread else _OPEN,
+            _BATCH if whole else _ON_THREAD if on_thread else _INTERRUPTIBLE,
             claim.token,
             started_ns,
             timeout_ms,
@@ -252,34 +252,34 @@ class ScoreboardEntry:
 
     def end(self) -> None:
         """Record that the handler has ended. This writes a single byte, so it is atomic."""
-        _OVER.pack_into(self._memory, self._at_run + 8, _OVER_NOW)
+        _STATUS.pack_into(self._memory, self._at_run + 8, _ENDED)
 
     def hear(self, run: int) -> None:
         """Acknowledge the interrupt request for this call, so that the master does not repeat it."""
-        _write(self._memory, self._at_heard, _HEARD.pack(run))
+        _write(self._memory, self._at_acknowledged, _ACKNOWLEDGED.pack(run))
 
     def order(self) -> tuple[int, int]:
         """Return the master's latest interrupt request, as (call number, request)."""
-        number, order = _ORDER.unpack_from(self._memory, self._at_order)
+        number, order = _INTERRUPT.unpack_from(self._memory, self._at_interrupt)
         return number, order
 
     # -- the master writes
 
     def give_order(self, run: int, order: int) -> None:
-        _write(self._memory, self._at_order, _ORDER.pack(run, order))
+        _write(self._memory, self._at_interrupt, _INTERRUPT.pack(run, order))
 
     # -- anyone reads
 
     @property
     def heard(self) -> int:
         """The number of the last call whose interrupt request was acknowledged."""
-        return int(_HEARD.unpack_from(self._memory, self._at_heard)[0])
+        return int(_ACKNOWLEDGED.unpack_from(self._memory, self._at_acknowledged)[0])
 
     @property
     def is_under_way(self) -> bool:
         """Whether a call is in progress, without reading the whole record. As in `run`, an incomplete write counts."""
-        before, under_way = _BEGUN.unpack_from(self._memory, self._at_run)
-        return bool(under_way or before != _BEHIND.unpack_from(self._memory, self._at_run + _RUN.size - 8)[0])
+        before, under_way = _RUN_START.unpack_from(self._memory, self._at_run)
+        return bool(under_way or before != _RUN_END.unpack_from(self._memory, self._at_run + _RUN.size - 8)[0])
 
     def run(self) -> HandlerCall | None:
         """Return the latest call, or None before the first.
@@ -300,17 +300,17 @@ class ScoreboardEntry:
         return HandlerCall(
             *(before, bool(under_way) or torn, token, started, timeout, queue, job_id, handler, torn),
             on_thread=under_way == _ON_THREAD,
-            whole=under_way == _WHOLE,
+            whole=under_way == _BATCH,
         )
 
 
 class Slot(ScoreboardEntry):
     """One worker's part of the scoreboard. It is also the entry of a worker that runs one job at a time."""
 
-    def __init__(self, memory: mmap.mmap, at: int, place: int, fd: int) -> None:
-        super().__init__(memory, at + _AT_RUN, at + _AT_ORDER, at + _AT_HEARD)
+    def __init__(self, memory: mmap.mmap, at: int, index: int, fd: int) -> None:
+        super().__init__(memory, at + _AT_RUN, at + _AT_INTERRUPT, at + _AT_ACKNOWLEDGED)
         self._at = at
-        self._place = place
+        self._index = index
         self._fd = fd
         #: The entries of a concurrent worker.
         self._entries: list[ScoreboardEntry] = []
@@ -325,18 +325,18 @@ class Slot(ScoreboardEntry):
 
     def enter(self, worker: str) -> None:
         """Record the worker's id. Call this before the id is sent to any store."""
-        _write(self._memory, self._at + _AT_WHO, _WHO.pack(worker.encode()))
+        _write(self._memory, self._at + _AT_WORKER_ID, _WORKER_ID.pack(worker.encode()))
 
     def say(self, state: int, claimed: int) -> None:
         """Record the worker's state and the number of jobs it has claimed so far."""
         _write(self._memory, self._at + _AT_COUNTS, _COUNTS.pack(state, claimed))
 
-    def widen(self, breadth: int) -> list[ScoreboardEntry]:
+    def widen(self, entry_count: int) -> list[ScoreboardEntry]:
         """Allocate and return empty entries for this number of concurrent jobs."""
         # Writing extends the file if needed, while other workers do the same. It also clears the previous worker's
         # interrupt requests, which would otherwise apply to new calls with the same numbers.
-        _fill(self._fd, *_entries_of(self._place, breadth))
-        _write(self._memory, self._at + _AT_BREADTH, _BREADTH.pack(breadth))
+        _write_zeros(self._fd, *_entries_of(self._index, entry_count))
+        _write(self._memory, self._at + _AT_ENTRY_COUNT, _ENTRY_COUNT.pack(entry_count))
         return self.entries()
 
     # -- the master writes
@@ -364,11 +364,11 @@ class Slot(ScoreboardEntry):
 
     def entries(self) -> list[ScoreboardEntry]:
         """Return the entries of a concurrent worker, or an empty list for other workers."""
-        breadth = int(_BREADTH.unpack_from(self._memory, self._at + _AT_BREADTH)[0])
-        if len(self._entries) != breadth:
-            start, size = _entries_of(self._place, breadth)
+        entry_count = int(_ENTRY_COUNT.unpack_from(self._memory, self._at + _AT_ENTRY_COUNT)[0])
+        if len(self._entries) != entry_count:
+            start, size = _entries_of(self._index, entry_count)
             memory = mmap.mmap(self._fd, size, offset=start)
-            self._entries = [_entry(memory, number) for number in range(breadth)]
+            self._entries = [_entry(memory, number) for number in range(entry_count)]
         return self._entries
 
     def under_way(self) -> list[tuple[ScoreboardEntry, HandlerCall]]:
@@ -385,7 +385,7 @@ class Slot(ScoreboardEntry):
 
     @property
     def worker(self) -> str:
-        return str(_WHO.unpack_from(self._memory, self._at + _AT_WHO)[0].decode(errors="replace"))
+        return str(_WORKER_ID.unpack_from(self._memory, self._at + _AT_WORKER_ID)[0].decode(errors="replace"))
 
     @property
     def state(self) -> int:
@@ -396,12 +396,12 @@ class Slot(ScoreboardEntry):
         return int(_COUNTS.unpack_from(self._memory, self._at + _AT_COUNTS)[1])
 
 
-def _entries_of(place: int, breadth: int) -> tuple[int, int]:
+def _entries_of(index: int, entry_count: int) -> tuple[int, int]:
     """Return the file offset and size of a slot's entries."""
-    return _AT_ENTRIES + place * MOST_ENTRIES * ENTRY, breadth * ENTRY
+    return _AT_ENTRIES + index * MAX_ENTRIES * ENTRY, entry_count * ENTRY
 
 
 def _entry(memory: mmap.mmap, number: int) -> ScoreboardEntry:
     at = number * ENTRY
     # Interleave the numbers, so that each of a worker's calls has its own.
-    return ScoreboardEntry(memory, at, at + _RUN.size, at + _RUN.size + _ORDER.size, first=number, step=MOST_ENTRIES)
+    return ScoreboardEntry(memory, at, at + _RUN.size, at + _RUN.size + _INTERRUPT.size, first=number, step=MAX_ENTRIES)

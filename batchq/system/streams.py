@@ -16,7 +16,7 @@ from batchq import context
 from batchq.core.clock import monotonic
 
 #: How long a write waits for a slow pipe reader. After a timeout, writes do not wait until one succeeds again.
-PATIENCE_S = 1.0
+WRITE_TIMEOUT_S = 1.0
 #: A line of this length is written without waiting for its end.
 MAX_UNFINISHED_BYTES = 8192
 
@@ -28,7 +28,7 @@ class Loss(NamedTuple):
     why: str
 
 
-class _Lenient(io.FileIO):
+class _LossyFile(io.FileIO):
     """A file that drops output instead of raising when a write fails."""
 
     #: Whether `close` was called on either stream.
@@ -37,13 +37,13 @@ class _Lenient(io.FileIO):
     def __init__(self, fd: int) -> None:
         super().__init__(fd, "w", closefd=False)
         #: The same pipe, reopened as non-blocking so that other writers to it can still block.
-        self._quick = _without_waiting(fd)
-        self._is_patient = True
+        self._nonblocking_fd = _reopen_nonblocking(fd)
+        self._may_wait = True
         self._lost = 0
         self._why = ""
-        self._regained = False
+        self._recovered = False
         #: Whether the last write ended in the middle of a line.
-        self._torn = False
+        self._mid_line = False
         #: The lines that have not ended, by the `id()` of their jobs' notes, so that jobs do not mix their text.
         self._unfinished: dict[int, bytes] = {}
 
@@ -76,44 +76,44 @@ class _Lenient(io.FileIO):
         """Write as much of the data as possible, and count the rest as lost."""
         if not wanted:
             return
-        left = b"\n" + wanted if self._torn and self._lost and not self._regained else wanted
+        left = b"\n" + wanted if self._mid_line and self._lost and not self._recovered else wanted
         try:
             while left:
                 done = self._write_some(left)
-                self._torn, left = not left[:done].endswith(b"\n"), left[done:]
+                self._mid_line, left = not left[:done].endswith(b"\n"), left[done:]
         except OSError as error:
             self._lost += len(left)
-            self._why, self._regained = error.strerror or str(error), False
+            self._why, self._recovered = error.strerror or str(error), False
         else:
-            self._regained = self._lost > 0
+            self._recovered = self._lost > 0
 
     def _write_some(self, data: bytes) -> int:
         """Write some bytes and return their number. Raises BlockingIOError if the pipe stays full for too long."""
-        if self._quick is None:
+        if self._nonblocking_fd is None:
             done = super().write(data)
             if done is None:  # The descriptor is non-blocking, and its reader is slow.
                 raise _too_slow()
             return done
-        until = monotonic() + PATIENCE_S
+        until = monotonic() + WRITE_TIMEOUT_S
         while True:
             try:
-                done = os.write(self._quick, data)
+                done = os.write(self._nonblocking_fd, data)
             except BlockingIOError:
-                room = select.poll()
-                room.register(self._quick, select.POLLOUT)
+                poller = select.poll()
+                poller.register(self._nonblocking_fd, select.POLLOUT)
                 left_s = until - monotonic()
-                self._is_patient = self._is_patient and left_s > 0 and bool(room.poll(left_s * 1000))
-                if not self._is_patient:
+                self._may_wait = self._may_wait and left_s > 0 and bool(poller.poll(left_s * 1000))
+                if not self._may_wait:
                     raise _too_slow() from None
             else:
-                self._is_patient = True
+                self._may_wait = True
                 return done
 
     def take_loss(self) -> Loss | None:
         """Return and reset the amount of lost output, once writes succeed again."""
-        if not self._regained:
+        if not self._recovered:
             return None
-        loss, self._lost, self._regained = Loss(self._lost, self._why), 0, False
+        loss, self._lost, self._recovered = Loss(self._lost, self._why), 0, False
         return loss
 
 
@@ -121,7 +121,7 @@ def _too_slow() -> BlockingIOError:
     return BlockingIOError(0, "the log reader is too slow")
 
 
-def _without_waiting(fd: int) -> int | None:
+def _reopen_nonblocking(fd: int) -> int | None:
     """Reopen a pipe as a separate non-blocking descriptor. Return None if it is not a pipe or cannot be reopened."""
     try:
         if not stat.S_ISFIFO(os.fstat(fd).st_mode):
@@ -132,7 +132,7 @@ def _without_waiting(fd: int) -> int | None:
         return None
 
 
-_lenient: dict[int, _Lenient] = {}
+_files: dict[int, _LossyFile] = {}
 
 
 def secure() -> None:
@@ -156,7 +156,7 @@ def secure() -> None:
 
 def _writer(fd: int, before: TextIO | None) -> TextIO:
     """Return a stream with the encoding of `before`, which is None if its descriptor was closed."""
-    _lenient[fd] = raw = _Lenient(fd)
+    _files[fd] = raw = _LossyFile(fd)
     return io.TextIOWrapper(
         # A BufferedWriter has a lock, which another thread could be holding when a worker is forked.
         raw,
@@ -171,18 +171,18 @@ def _writer(fd: int, before: TextIO | None) -> TextIO:
 
 def end_lines(notes: object) -> None:
     """Write the lines that the job with these notes has left unfinished."""
-    for raw in _lenient.values():
+    for raw in _files.values():
         raw.end_line(notes)
 
 
 def take_loss() -> Loss | None:
     """Return and reset the amount of lost log output, once stderr is writable again."""
-    return _lenient[2].take_loss() if 2 in _lenient else None
+    return _files[2].take_loss() if 2 in _files else None
 
 
 def are_closed() -> bool:
     """Whether `sys.stdout` or `sys.stderr` has been closed. Makes no system call."""
-    return _Lenient.close_called or getattr(sys.stdout, "closed", False) or getattr(sys.stderr, "closed", False)
+    return _LossyFile.close_called or getattr(sys.stdout, "closed", False) or getattr(sys.stderr, "closed", False)
 
 
 def lost_descriptors() -> bool:

@@ -19,12 +19,12 @@ def _setter() -> Callable[[str], None] | None:
 class Title:
     """A process title of the form `batchq: role: activity`. Does nothing without setproctitle."""
 
-    def __init__(self, who: str) -> None:
-        self._who = who
-        self._what = ""
+    def __init__(self, role: str) -> None:
+        self._role = role
+        self._activity = ""
 
-    def say(self, what: str) -> None:
+    def say(self, activity: str) -> None:
         """Set the activity in the title, if it has changed."""
-        if what != self._what and (set_title := _setter()) is not None:
-            self._what = what
-            set_title(f"batchq: {self._who}: {what}")
+        if activity != self._activity and (set_title := _setter()) is not None:
+            self._activity = activity
+            set_title(f"batchq: {self._role}: {activity}")

@@ -36,7 +36,7 @@ _JOBS = full_scan(
     "SELECT job.*,note.reason,note.errors,note.result FROM job LEFT JOIN note ON noted=1 AND note.seq=job.seq "
     "ORDER BY job.seq"
 )
-_STANDS = full_scan("SELECT (SELECT count(*) FROM job)+(SELECT count(*) FROM tally)")
+_COUNT_EXISTING = full_scan("SELECT (SELECT count(*) FROM job)+(SELECT count(*) FROM tally)")
 _NOTES = full_scan("INSERT INTO note(seq,reason,errors,result) VALUES(?,?,?,?)")
 
 
@@ -93,8 +93,8 @@ def load(database: FileDatabase, lines: Iterable[bytes]) -> int:
     """
     jobs = 0
     with database.write(Flush.ALWAYS) as tx:
-        [[stands]] = tx.db.execute(_STANDS)
-        if stands:
+        [[existing]] = tx.db.execute(_COUNT_EXISTING)
+        if existing:
             raise StoreError(
                 f"spool: {database.layout.root}: expected an empty spool to load into, found one that was used; "
                 "give a new directory"

@@ -180,7 +180,7 @@ _TEXTS = {
 _ROWS = full_scan("SELECT seq,queue,id,row FROM job WHERE seq>? ORDER BY seq LIMIT 1000")
 _INTEGRITY = {"integrity": "PRAGMA integrity_check(20)", "quick": "PRAGMA quick_check(20)"}
 #: Integrity errors that affect only an index, and leave its table intact.
-_OF_AN_INDEX = ("missing from index", "entries in index", "non-unique entry in index", "out of order")
+_INDEX_ERRORS = ("missing from index", "entries in index", "non-unique entry in index", "out of order")
 
 
 def count(db: sqlite3.Connection) -> Iterator[tuple[Fault, int]]:
@@ -265,4 +265,4 @@ def damage(db: sqlite3.Connection, *, quick: bool) -> tuple[list[str], bool]:
         found = [line for (line,) in db.execute(_INTEGRITY["quick" if quick else "integrity"]) if line != "ok"]
     except sqlite3.DatabaseError as error:
         return [str(error)], False
-    return found, all(any(word in line for word in _OF_AN_INDEX) for line in found)
+    return found, all(any(word in line for word in _INDEX_ERRORS) for line in found)

@@ -115,16 +115,16 @@ def ask(database: FileDatabase, statement: str, *, write: bool) -> QueryResult:
     Raises ConfigError if SQLite rejects the statement, or if it would write without `write`.
     """
     if write:
-        return database.run(Flush.ALWAYS, lambda tx: _answer(tx.db, statement))
+        return database.run(Flush.ALWAYS, lambda tx: _execute(tx.db, statement))
     with database.read() as db:
         db.execute("PRAGMA query_only=1")
         try:
-            return _answer(db, statement)
+            return _execute(db, statement)
         finally:
             db.execute("PRAGMA query_only=0")
 
 
-def _answer(db: sqlite3.Connection, statement: str) -> QueryResult:
+def _execute(db: sqlite3.Connection, statement: str) -> QueryResult:
     try:
         cursor = db.execute(statement)
         return QueryResult([one[0] for one in cursor.description or ()], cursor.fetchall(), max(0, cursor.rowcount))

@@ -25,11 +25,11 @@ from batchq.spool.tools.check import check
 from batchq.spool.tools.dump import TABLES, columns_of
 
 #: The number of failed reads after which the rest of a table is skipped.
-_PATIENCE: Final = 200_000
+_MAX_FAILED_READS: Final = 200_000
 #: The number of rows per read.
-_LOOK: Final = 500
+_ROWS_PER_READ: Final = 500
 #: A row id higher than any database reaches.
-_MOST: Final = 1 << 40
+_MAX_ROW_ID: Final = 1 << 40
 
 #: The first or the last row id, by the table and by the index of jobs.
 _END = (
@@ -82,7 +82,7 @@ def salvage(old: str, new: str) -> Salvaged:
         finally:
             for tail in ("", "-wal", "-shm"):
                 fs.remove(copy + tail)
-        _take_inbox(source, target, marks_are_whole="mark" not in found.torn)
+        _copy_inbox(source, target, keys_are_intact="mark" not in found.torn)
     finally:
         database.close()
     # Move rows that were readable but invalid to inbox/bad.
@@ -109,12 +109,12 @@ def _read(copy: str, database: FileDatabase) -> Salvaged:
             ) from error
         if not columns["job"]:
             raise StoreCorrupt("spool: the database has no job table; the SQLite shell may recover more")
-        return database.run(Flush.ALWAYS, lambda tx: _move(db, tx, columns))
+        return database.run(Flush.ALWAYS, lambda tx: _copy_tables(db, tx, columns))
     finally:
         db.close()
 
 
-def _move(db: sqlite3.Connection, tx: Transaction, columns: dict[str, list[str]]) -> Salvaged:
+def _copy_tables(db: sqlite3.Connection, tx: Transaction, columns: dict[str, list[str]]) -> Salvaged:
     torn: list[str] = []
     seqs: set[int] = set()
     for table, names in columns.items():
@@ -143,19 +143,19 @@ def _move(db: sqlite3.Connection, tx: Transaction, columns: dict[str, list[str]]
 
 def _by_seq(db: sqlite3.Connection, table: str, names: list[str], torn: list[str]) -> Iterator[tuple[Any, ...]]:
     """Yield the rows of a table with row ids, skipping those that cannot be read."""
-    least, most = _end(db, table, "min", 1), _end(db, table, "max", _MOST)
-    if least is None or most is None:
+    first, last = _end(db, table, "min", 1), _end(db, table, "max", _MAX_ROW_ID)
+    if first is None or last is None:
         return
     statement = _RANGE.format(table, ",".join(names))
-    ranges = [(least, most)]
+    ranges = [(first, last)]
     # If the last row id is unknown, every read past the end fails, so give up sooner.
-    failed, patience = 0, _PATIENCE // (10 if most == _MOST else 1)
+    failed, max_failed = 0, _MAX_FAILED_READS // (10 if last == _MAX_ROW_ID else 1)
     at = names.index("seq")
-    while ranges and failed < patience:
+    while ranges and failed < max_failed:
         low, high = ranges.pop()
         while low <= high:
             try:
-                rows = db.execute(statement, (low, high, _LOOK)).fetchall()
+                rows = db.execute(statement, (low, high, _ROWS_PER_READ)).fetchall()
             except sqlite3.DatabaseError:
                 failed += 1
                 torn.append(table)
@@ -164,7 +164,7 @@ def _by_seq(db: sqlite3.Connection, table: str, names: list[str], torn: list[str
                     ranges += [(middle + 1, high), (low, middle)]
                 break
             yield from rows
-            if len(rows) < _LOOK:
+            if len(rows) < _ROWS_PER_READ:
                 break
             low = rows[-1][at] + 1
 
@@ -195,14 +195,14 @@ def _by_key(db: sqlite3.Connection, table: str, names: list[str], torn: list[str
             return
 
 
-def _take_inbox(source: Layout, target: Layout, *, marks_are_whole: bool) -> None:
+def _copy_inbox(source: Layout, target: Layout, *, keys_are_intact: bool) -> None:
     """Copy the inbox files. If idempotency keys were lost, files in work/ may be enqueued already, so reject them."""
     for folder in ("new", "bad", "work", "sent"):
         for name in fs.names(source.at("inbox", folder)):
             path = source.at("inbox", folder, name)
             if not fs.is_regular(path):
                 continue
-            if folder != "work" or marks_are_whole:
+            if folder != "work" or keys_are_intact:
                 fs.make_dir(target.at("inbox", folder))
                 fs.copy(path, target.at("inbox", folder, name))
                 continue

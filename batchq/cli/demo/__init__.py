@@ -36,18 +36,18 @@ def run(url: str | None = None, *, seed: int | None = None, keep: bool = False, 
     """
     seed = random.SystemRandom().randrange(1, 10**6) if seed is None else seed
     planned = plan.draw(seed)
-    watch = progress.silent() if as_json else progress.chosen([kind.name for kind in planned.kinds])
-    with ended_by_sigterm(), Place(url, keep=keep) as place, closing(watch):
+    display = progress.silent() if as_json else progress.chosen([kind.name for kind in planned.kinds])
+    with ended_by_sigterm(), Place(url, keep=keep) as place, closing(display):
         app.producer.set_flags(place.flags)
-        watch.say(f"batchq demo: {WORKERS} workers on {place.shown}, seed {seed}")
+        display.say(f"batchq demo: {WORKERS} workers on {place.shown}, seed {seed}")
         with closing(app):
-            found = _work(planned, place, watch)
-        watch.close()
-        show.as_json(found, place) if as_json else show.for_people(found, place)
+            found = _work(planned, place, display)
+        display.close()
+        show.as_json(found, place) if as_json else show.as_text(found, place)
         return 0 if found.ok else 1
 
 
-def _work(planned: plan.Plan, place: Place, watch: progress.DemoWatch) -> summary.DemoSummary:
+def _work(planned: plan.Plan, place: Place, display: progress.ProgressDisplay) -> summary.DemoSummary:
     """Enqueue the jobs, wait for the workers to finish them, and collect the counts."""
     app.store.info()
     place.used = True
@@ -56,9 +56,9 @@ def _work(planned: plan.Plan, place: Place, watch: progress.DemoWatch) -> summar
         began = time.monotonic()
         plan.enqueue(planned, place.folder, receiver.url)
         enqueue_s = time.monotonic() - began
-        watch.say(f"{planned.jobs} jobs enqueued in {enqueue_s:.1f} s")
+        display.say(f"{planned.jobs} jobs enqueued in {enqueue_s:.1f} s")
         with DemoPool(place.folder, workers=WORKERS) as pool:
-            ended = pool.follow(lambda: watch.look(app.stats()), deadline_s=DEADLINE_S)
+            ended = pool.follow(lambda: display.look(app.stats()), deadline_s=DEADLINE_S)
         return summary.collect(app, planned, place.folder, receiver.seen(), ended, enqueue_s)
 
 

@@ -14,7 +14,7 @@ from typing import NamedTuple, Self
 LOG = "workers.log"
 
 #: The interval between progress updates.
-LOOK_S = 0.2
+POLL_INTERVAL_S = 0.2
 #: How long to wait for the pool to stop before sending a stronger signal.
 STOP_S = 10.0
 
@@ -45,16 +45,16 @@ class DemoPool:
                 start_new_session=True,
             )
 
-    def follow(self, look: Callable[[], object], *, deadline_s: float) -> PoolExit:
+    def follow(self, update: Callable[[], object], *, deadline_s: float) -> PoolExit:
         """Call `update` repeatedly until the pool exits or the deadline passes."""
         while (code := self._process.poll()) is None and time.monotonic() - self._began < deadline_s:
-            look()
+            update()
             try:
-                self._process.wait(LOOK_S)
+                self._process.wait(POLL_INTERVAL_S)
             except subprocess.TimeoutExpired:
                 continue
         seconds = time.monotonic() - self._began
-        look()
+        update()
         return PoolExit(code, seconds, "" if code == 0 else self._tail())
 
     def _tail(self) -> str:

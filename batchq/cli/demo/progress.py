@@ -16,7 +16,7 @@ if TYPE_CHECKING:
 LINE_S = 1.0
 
 
-class DemoWatch(Protocol):
+class ProgressDisplay(Protocol):
     def say(self, message: str) -> None:
         """Print a message."""
         ...
@@ -30,12 +30,12 @@ class DemoWatch(Protocol):
         ...
 
 
-def chosen(kinds: Sequence[str]) -> DemoWatch:
+def chosen(kinds: Sequence[str]) -> ProgressDisplay:
     """Return progress bars if stderr is a terminal, and otherwise plain lines."""
     return Bars(kinds) if sys.stderr is not None and sys.stderr.isatty() else DemoLines(kinds)
 
 
-def silent() -> DemoWatch:
+def silent() -> ProgressDisplay:
     return _Silent()
 
 
@@ -58,7 +58,7 @@ class DemoLines(_Silent):
         self._began = time.monotonic()
         self._next = 0.0
         #: The latest line, and the last one that was printed.
-        self._line = self._said = ""
+        self._line = self._printed = ""
 
     def say(self, message: str) -> None:
         say(message)
@@ -67,15 +67,15 @@ class DemoLines(_Silent):
         parts = [f"{name} {_ended(queue)}/{_enqueued(queue)}" for name, queue in _queues(stats, self._kinds)]
         self._line = "  ".join(parts)
         if time.monotonic() >= self._next:
-            self._tell()
+            self._print_line()
 
     def close(self) -> None:
-        self._tell()
+        self._print_line()
 
-    def _tell(self) -> None:
-        if self._line != self._said:
+    def _print_line(self) -> None:
+        if self._line != self._printed:
             now = time.monotonic()
-            self._next, self._said = now + LINE_S, self._line
+            self._next, self._printed = now + LINE_S, self._line
             say(f"{now - self._began:5.1f}s  {self._line}")
 
 

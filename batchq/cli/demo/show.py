@@ -43,7 +43,7 @@ def _kind(totals: dict[str, int]) -> dict[str, Any]:
     return {name: totals[name] for name in SHOWN}
 
 
-def for_people(found: DemoSummary, place: Place) -> None:
+def as_text(found: DemoSummary, place: Place) -> None:
     """Print the table, the checks and suggested next steps."""
     write("\n")
     table = OutputTable(Column("kind"), Column("jobs that"), *(Column(name, right=True) for name in SHOWN))
@@ -53,7 +53,7 @@ def for_people(found: DemoSummary, place: Place) -> None:
             ("all", "", *(f"{found.total[name]:,}" for name in SHOWN)),
         ]
     )
-    write("\n" + "\n".join(_told(found)) + "\n\n")
+    write("\n" + "\n".join(_remarks(found)) + "\n\n")
     for check in found.checks:
         write(f"{'ok  ' if check.ok else 'FAIL'} {check}\n")
     write("\n")
@@ -63,10 +63,10 @@ def for_people(found: DemoSummary, place: Place) -> None:
         say("\n".join(["batchq demo: these totals do not match:", *(f"  {fault}" for fault in found.faults)]))
         if found.ended.log:
             say(f"End of the worker log:\n{found.ended.log}")
-    write("\n" + "\n".join(_next(place)) + "\n")
+    write("\n" + "\n".join(_next_steps(place)) + "\n")
 
 
-def _told(found: DemoSummary) -> Iterator[str]:
+def _remarks(found: DemoSummary) -> Iterator[str]:
     yield (
         f"{found.ended_jobs:,} jobs in {found.ended.seconds:.1f} s, {found.jobs_per_s:,.0f} per second, including "
         "waits for retries and delays."
@@ -83,7 +83,7 @@ def _told(found: DemoSummary) -> Iterator[str]:
         yield f"{found.repeated} webhooks were accepted twice, which at-least-once delivery allows."
 
 
-def _next(place: Place) -> Iterator[str]:
+def _next_steps(place: Place) -> Iterator[str]:
     if place.kept is None:
         yield (
             "Next: `batchq demo --keep` keeps the store for inspection, and `batchq start --help` shows how to run "

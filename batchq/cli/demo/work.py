@@ -49,7 +49,7 @@ def open_files() -> None:
     _Opened.attempts = os.open(ATTEMPTS, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600)
 
 
-def sign() -> None:
+def log_attempt() -> None:
     """Append a line to the log of attempts. It is a single write, so lines from different workers do not mix."""
     job = current_job()
     os.write(_Opened.attempts, f"{job.queue} {job.id} {job.token}\n".encode())
@@ -58,14 +58,14 @@ def sign() -> None:
 @app.job(queue="import", backoff=QUICK, timeout=60)
 def load_row(number: int, name: str, cents: int) -> None:
     """Insert one row of the CSV. Its number is the primary key, so running twice is harmless."""
-    sign()
+    log_attempt()
     _Opened.table.execute("INSERT OR IGNORE INTO rows VALUES (?, ?, ?)", (number, name, cents))
 
 
 @app.job(queue="webhooks", max_attempts=8, backoff=QUICK, timeout=60)
 def deliver(url: str, event: str, payload: dict[str, str]) -> None:
     """Send one POST. The receiver recognizes a repeated event by its id."""
-    sign()
+    log_attempt()
     body = json.dumps(payload).encode()
     request = urllib.request.Request(url, body, {"Content-Type": "application/json", "Event-Id": event})
     try:
@@ -80,7 +80,7 @@ def deliver(url: str, event: str, payload: dict[str, str]) -> None:
 @app.job(queue="cpu", timeout=60)
 def count_primes(below: int) -> int:
     """Use only CPU: about 50 ms for 100,000."""
-    sign()
+    log_attempt()
     sieve = bytearray([1]) * below
     sieve[:2] = b"\0\0"
     for n in range(2, int(below**0.5) + 1):
@@ -93,7 +93,7 @@ def count_primes(below: int) -> int:
 @app.job(queue="failing", max_attempts=3, backoff=QUICK, timeout=60)
 def fail(account: str, *, hopeless: bool = False) -> None:
     """Always fail. The job dies after its last attempt, or at once if it is `hopeless`."""
-    sign()
+    log_attempt()
     if hopeless:
         raise Dead(f"account {account} was closed")
     raise LookupError(f"no account {account}")
@@ -103,7 +103,7 @@ def fail(account: str, *, hopeless: bool = False) -> None:
 @app.job(queue="crashing", max_attempts=10, backoff=QUICK, timeout=60, batch_claim=False)
 def crash(times: int) -> None:
     """Kill the worker on the first attempts, as the kernel does when memory runs out."""
-    sign()
+    log_attempt()
     if current_job().attempt <= times:
         os.kill(os.getpid(), signal.SIGKILL)
 
@@ -112,31 +112,31 @@ def crash(times: int) -> None:
 def remind(due_ms: int) -> int:
     """Return how late the job started, in ms by this machine's clock."""
     late_ms = time.time_ns() // 1_000_000 - due_ms
-    sign()
+    log_attempt()
     return late_ms
 
 
 @app.job(queue="tenants", timeout=60, batch_claim=False, group=lambda tenant: tenant)
 def serve_tenant(tenant: str) -> None:
     """Each tenant is a group, so the tenants take turns."""
-    sign()
+    log_attempt()
 
 
 @app.job(queue="workflow", timeout=60)
 def split_report(path: str, parts: int) -> list[Step[int]]:
     """Fan out into one step for each part of the CSV."""
-    sign()
+    log_attempt()
     return [app.current_workflow().add(sum_part, path, part, parts) for part in range(parts)]
 
 
 @app.job(queue="workflow", timeout=60)
 def sum_part(path: str, part: int, parts: int) -> int:
-    sign()
+    log_attempt()
     with open(path, newline="", encoding="utf-8") as file:
         return sum(int(row["cents"]) for row in csv.DictReader(file) if int(row["number"]) % parts == part)
 
 
 @app.job(queue="workflow", timeout=60)
 def join_report(sums: list[int]) -> int:
-    sign()
+    log_attempt()
     return sum(sums)

@@ -32,7 +32,7 @@ def ls(place: str, path: str | None, as_json: bool) -> None:
     batchq spool ls mail/dead
     batchq spool ls inbox/bad
     """
-    with _looking(path) as store:
+    with _open_existing(path) as store:
         entries = _entries(store, place.strip("/"))
         if as_json:
             for name, size, age in entries:
@@ -50,7 +50,7 @@ def ls(place: str, path: str | None, as_json: bool) -> None:
 
 
 @contextmanager
-def _looking(path: str | None) -> Iterator[SpoolStore]:
+def _open_existing(path: str | None) -> Iterator[SpoolStore]:
     """Open an existing spool for reading. Raises StoreUnavailable if there is none."""
     from batchq.errors import StoreUnavailable
     from batchq.spool import SpoolStore
@@ -131,7 +131,7 @@ def cat(places: tuple[str, ...], path: str | None) -> int:
     from batchq.spool.tools.maintenance import content, parcel_line
 
     failed = False
-    with _looking(path) as store:
+    with _open_existing(path) as store:
         for place in places:
             if place.startswith("inbox/"):
                 try:

@@ -14,7 +14,7 @@ from batchq.admin.snapshot import Poller, Snapshot
 from batchq.cli.output import clean, shorten, span
 
 #: The smallest terminal in which anything useful fits.
-LEAST_COLUMNS, LEAST_ROWS = 40, 8
+MIN_COLUMNS, MIN_ROWS = 40, 8
 
 KEYS = {
     "main": "up/down select  p pause/resume  d dead  q quit",
@@ -44,7 +44,7 @@ class View:
     blocks: bool = True
 
 
-def settle(view: View, keys: Sequence[str]) -> None:
+def sync_selection(view: View, keys: Sequence[str]) -> None:
     """Move the selection to the selected item's current line, or to the nearest line if the item is gone."""
     if view.chosen in keys:
         view.place = keys.index(view.chosen)
@@ -54,9 +54,9 @@ def settle(view: View, keys: Sequence[str]) -> None:
 
 def screen(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) -> list[Text]:
     """Return all lines of the screen."""
-    if columns < LEAST_COLUMNS or rows < LEAST_ROWS:
+    if columns < MIN_COLUMNS or rows < MIN_ROWS:
         return _fit([Text(f"too small: {columns}x{rows}"[:columns])], columns, rows)
-    lines = _head(snapshot, columns, now, blocks=view.blocks)
+    lines = _header(snapshot, columns, now, blocks=view.blocks)
     body = rows - len(lines) - 1
     if view.page == "main":
         lines += _main(snapshot, view, columns, body, now)
@@ -65,7 +65,7 @@ def screen(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) 
     else:
         lines += _error(view, body)
     lines = _fit(lines, columns, rows - 1)
-    return [*lines, _foot(snapshot, view, columns, now)]
+    return [*lines, _footer(snapshot, view, columns, now)]
 
 
 def _fit(lines: list[Text], columns: int, rows: int) -> list[Text]:
@@ -113,14 +113,14 @@ def rate(number: float | None) -> str:
 # -- header: store, totals and throughput
 
 
-def _head(snapshot: Snapshot, columns: int, now: float, *, blocks: bool) -> list[Text]:
+def _header(snapshot: Snapshot, columns: int, now: float, *, blocks: bool) -> list[Text]:
     if snapshot.down_since is None:
         state = Text(snapshot.version or "connecting", style="green")
     else:
         state = Text(f"DOWN for {span((now - snapshot.down_since) * 1000)}", style="bold red")
     url = cell(snapshot.url, max(10, columns - state.cell_len - 14)).plain.rstrip()
     first = Text.assemble(("batchq top", "bold"), "  ", url, "  ", state)
-    return [first, _sums(snapshot), _spark(snapshot, columns, blocks=blocks)]
+    return [first, _sums(snapshot), _sparkline(snapshot, columns, blocks=blocks)]
 
 
 def _sums(snapshot: Snapshot) -> Text:
@@ -140,15 +140,15 @@ def _sums(snapshot: Snapshot) -> Text:
     return line
 
 
-def _spark(snapshot: Snapshot, columns: int, *, blocks: bool) -> Text:
+def _sparkline(snapshot: Snapshot, columns: int, *, blocks: bool) -> Text:
     """Draw a sparkline of completed jobs per second across the available width, with the newest on the right."""
     points = list(snapshot.throughput)
     label = f" {rate(points[-1] if points else None)}/s done, peak {rate(max(points, default=None))}"
-    ink = "▁▂▃▄▅▆▇█" if blocks else "_.-=+*%#"
+    glyphs = "▁▂▃▄▅▆▇█" if blocks else "_.-=+*%#"
     room = max(0, columns - len(label))
     shown = points[-room:] if room else []
-    most = max(shown, default=0.0)
-    bars = "".join(ink[0 if not most else min(7, int(point / most * 7.999))] for point in shown)
+    maximum = max(shown, default=0.0)
+    bars = "".join(glyphs[0 if not maximum else min(7, int(point / maximum * 7.999))] for point in shown)
     return Text.assemble((bars.rjust(room), "cyan"), label)
 
 
@@ -161,7 +161,7 @@ def _main(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) -
     # Queues and workers get half of the rows each, and either can use rows that the other does not need.
     want_queues, want_workers = len(names) + 1, len(workers) + 2
     room = min(want_queues, max(rows // 2, rows - want_workers))
-    settle(view, names)
+    sync_selection(view, names)
     first = max(0, min(view.place - (room - 2), len(names) - (room - 1))) if room > 1 else 0
     lines = [_queue_titles(columns, "QUEUE" if snapshot.down_since is None else "LAST SEEN")]
     lines += [
@@ -180,7 +180,7 @@ _QUEUE_COLUMNS = (
     ("NEXT", 6),
 )  # fmt: skip
 #: The order in which columns are dropped if space is short.
-_FIRST_TO_GO = ("NEXT", "FAIL/S", "IN/S", "DELAY", "ACTIVE", "DONE/S")
+_DROP_ORDER = ("NEXT", "FAIL/S", "IN/S", "DELAY", "ACTIVE", "DONE/S")
 _WIDE_COLUMNS = (("KEPT", 7), ("DONE", 7), ("RETRIED", 7), ("FENCED", 6), ("LOST", 6))
 
 
@@ -190,7 +190,7 @@ def _queue_columns(columns: int) -> tuple[list[tuple[str, int]], int]:
     for extra in _WIDE_COLUMNS:
         if _width([*chosen, extra]) + 24 <= columns:
             chosen.append(extra)
-    for title in _FIRST_TO_GO:
+    for title in _DROP_ORDER:
         if _width(chosen) + 10 > columns:
             chosen = [column for column in chosen if column[0] != title]
     return chosen, max(8, columns - _width(chosen))
@@ -234,7 +234,7 @@ def _queue(one: QueueHealth, columns: int, now: float, *, selected: bool, stale:
 #: Columns are dropped from the right to make room for the host, handler and job.
 _WORKER_COLUMNS = (("PID", 7), ("TIME", 6), ("STATE", 8), ("RSS", 6), ("CPU", 5))
 #: The minimum combined width of the host, handler and job.
-_LEAST_NAMES = 26
+_MIN_NAMES_WIDTH = 26
 
 
 def _width(shown: Iterable[tuple[str, int]]) -> int:
@@ -259,7 +259,7 @@ def _workers(snapshot: Snapshot, workers: Sequence[dict[str, Any]], columns: int
     if not workers or rows < 3:
         return lines
     shown = list(_WORKER_COLUMNS)
-    while len(shown) > 2 and columns - _width(shown) < _LEAST_NAMES:
+    while len(shown) > 2 and columns - _width(shown) < _MIN_NAMES_WIDTH:
         shown.pop()
     left = columns - _width(shown)
     # Host and handler are no wider than their content, which leaves the rest for job ids.
@@ -276,8 +276,8 @@ def _workers(snapshot: Snapshot, workers: Sequence[dict[str, Any]], columns: int
     return lines
 
 
-def _needed(workers: Sequence[dict[str, Any]], name: str, most: int) -> int:
-    return min(most, max(len(name), *(len(str(worker.get(name) or "")) for worker in workers)))
+def _needed(workers: Sequence[dict[str, Any]], name: str, maximum: int) -> int:
+    return min(maximum, max(len(name), *(len(str(worker.get(name) or "")) for worker in workers)))
 
 
 def _worker(worker: dict[str, Any], shown: Sequence[tuple[str, int]], host: int, handler: int, job: int) -> Text:
@@ -315,7 +315,7 @@ def _dead(view: View, columns: int, rows: int, snapshot: Snapshot) -> list[Text]
             style="bold",
         )
     ]
-    settle(view, [errors.id for errors in groups])
+    sync_selection(view, [errors.id for errors in groups])
     handler = max(10, columns // 5)
     lines.append(
         row([cell("COUNT", 7, right=True), cell("HANDLER", handler), cell("ERROR", columns - handler - 9)], "bold")
@@ -362,7 +362,7 @@ def _error(view: View, rows: int) -> list[Text]:
 # -- footer
 
 
-def _foot(snapshot: Snapshot, view: View, columns: int, now: float) -> Text:
+def _footer(snapshot: Snapshot, view: View, columns: int, now: float) -> Text:
     if view.question:
         line = Text(f"{clean(view.question)} y/n", style="bold yellow")
     elif snapshot.message and now - snapshot.message_at < 6:
