@@ -154,7 +154,7 @@ def _as_dict(name: str, attempts: int, steps: Sequence[RetryStep], times: dict[s
 
 
 def _table(steps: Sequence[RetryStep], attempts: int) -> None:
-    titles = ("ATTEMPT", "DELAY", "LEAST", "MOST", "NEXT AT", "EARLIEST", "LATEST")
+    titles = ("ATTEMPT", "DELAY", "MIN", "MAX", "NEXT AT", "EARLIEST", "LATEST")
     table = OutputTable(*(Column(title, right=True) for title in titles))
     table.page((str(step.attempt), *(span(ms, tenths=True) for ms in step[1:])) for step in steps)
     end = f"{span(steps[-1].at_ms)} after the first failure" if steps else "at once"
