@@ -9,7 +9,7 @@ import os
 import sys
 from collections.abc import Sequence
 
-from batchq.cli import endings
+from batchq.cli import exits
 from batchq.cli.group import cli
 
 #: The variable that the script from `batchq completion` sets to request completions.
@@ -18,7 +18,7 @@ COMPLETE = "_BATCHQ_COMPLETE"
 
 def main(args: Sequence[str] | None = None) -> int:
     """Run the command line and return its exit code."""
-    return endings.run(lambda: _command(list(sys.argv[1:] if args is None else args)))
+    return exits.run(lambda: _command(list(sys.argv[1:] if args is None else args)))
 
 
 def _command(args: list[str]) -> object:

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from batchq.cli.endings import DONE, FAILED, Failed, flush, say
+from batchq.cli.exits import DONE, FAILED, Failed, flush, say
 from batchq.cli.output import Column, OutputTable, clean, fields, json_line, on_terminal, span, when, write
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_limit, takes_queue
 from batchq.cli.status import takes_interval

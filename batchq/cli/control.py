@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from batchq.cli.endings import Failed, complain, say
+from batchq.cli.exits import Failed, complain, say
 from batchq.cli.params import F, span_ms
 
 if TYPE_CHECKING:

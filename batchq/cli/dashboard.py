@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from batchq.cli.endings import say
+from batchq.cli.exits import say
 from batchq.cli.ingress import listen_at
 from batchq.cli.params import reach, reaches_store, whole
 from batchq.errors import ConfigError

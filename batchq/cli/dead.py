@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from batchq.cli.endings import flush, say
+from batchq.cli.exits import flush, say
 from batchq.cli.filters import Chosen, takes_filter
 from batchq.cli.output import Column, OutputTable, json_line, shorten, span
 from batchq.cli.params import reach, reaches_store, takes_json, takes_limit

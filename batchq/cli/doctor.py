@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from batchq.cli.endings import DONE, FAILED
+from batchq.cli.exits import DONE, FAILED
 from batchq.cli.output import Column, OutputTable, json_line, on_terminal, write
 from batchq.cli.params import load, reach, reaches_store, takes_json
 from batchq.errors import AppError, ConfigError

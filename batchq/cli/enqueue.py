@@ -8,7 +8,7 @@ from typing import Any
 
 import click
 
-from batchq.cli.endings import OutputFailed, flush, say
+from batchq.cli.exits import OutputFailed, flush, say
 from batchq.cli.output import json_line, write
 from batchq.cli.params import (
     attempts,

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from batchq.cli.endings import flush, say
+from batchq.cli.exits import flush, say
 from batchq.cli.filters import Chosen, takes_filter
 from batchq.cli.output import json_line
 from batchq.cli.params import STATES, reach, reaches_store, takes_limit

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple, cast
 
 import click
 
-from batchq.cli.endings import say
+from batchq.cli.exits import say
 from batchq.cli.params import F, asks, confirm, instant, note_unknown_queue, span_ms, takes_queue, with_options
 from batchq.core.states import ResultCode, State
 

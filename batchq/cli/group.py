@@ -7,7 +7,7 @@ from importlib import import_module
 
 import click
 
-from batchq.cli.endings import USAGE, say, show_tracebacks
+from batchq.cli.exits import USAGE, say, show_tracebacks
 
 #: Heading -> command name -> (its module, its summary), in the order of the help.
 SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
@@ -26,8 +26,8 @@ SECTIONS: dict[str, dict[str, tuple[str, str]]] = {
         "runs": ("runs", "Search the history of attempts."),
         "handlers": ("handlers", "Show each handler's failures, run time, wait and CPU time."),
         "dead": ("dead", "Summarize dead jobs by error."),
-        "requeue": ("moves", "Send dead jobs back to their queue."),
-        "cancel": ("moves", "Cancel waiting or running jobs."),
+        "requeue": ("job_actions", "Send dead jobs back to their queue."),
+        "cancel": ("job_actions", "Cancel waiting or running jobs."),
         "purge": ("purge", "Delete jobs in a given state."),
     },
     "Schedules, workflows and batches": {

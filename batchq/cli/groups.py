@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from batchq.admin.groups import ORDERS, SCAN_LIMIT, Backlogs, Order, Ranking, read_backlogs
-from batchq.cli.endings import flush, say
+from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, json_line, span, write
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_queue, whole
 from batchq.client.jobs import queues_of

@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from batchq.cli.endings import DONE, FAILED, complain, flush, say
+from batchq.cli.exits import DONE, FAILED, complain, flush, say
 from batchq.cli.output import Column, OutputTable, fields, json_line, span
 from batchq.cli.params import reach, reaches_store, takes_json, takes_limit
 from batchq.errors import StoreError

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from batchq.cli.endings import say
+from batchq.cli.exits import say
 from batchq.cli.params import reach, reaches_store, span_ms, takes_check, whole
 from batchq.errors import ConfigError, StoreDenied, StoreUnavailable
 from batchq.system.listening import listen

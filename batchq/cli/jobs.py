@@ -11,7 +11,7 @@ from batchq.admin.backlog import count_by
 from batchq.admin.search import find_named
 from batchq.admin.waits import WaitReason, explain_waits
 from batchq.app import App
-from batchq.cli.endings import flush, say
+from batchq.cli.exits import flush, say
 from batchq.cli.filters import Chosen, takes_filter
 from batchq.cli.output import Column, OutputTable, clean, json_line, shorten, span
 from batchq.cli.params import STATES, reach, reaches_store, takes_json, takes_limit

@@ -6,7 +6,7 @@ from copy import copy
 
 import click
 
-from batchq.cli.endings import flush, say
+from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, json_line, span, write
 from batchq.cli.params import note_unknown_queue, reach, reaches_store, span_ms, takes_json, takes_queue
 

@@ -10,7 +10,7 @@ from typing import Any
 
 import psutil
 
-from batchq.cli.endings import Failed, complain
+from batchq.cli.exits import Failed, complain
 from batchq.cli.params import reach
 from batchq.core import config
 from batchq.core.store import Store

@@ -9,7 +9,7 @@ from contextlib import closing
 
 import click
 
-from batchq.cli.endings import flush, say
+from batchq.cli.exits import flush, say
 from batchq.cli.output import write
 from batchq.cli.params import reach, reaches_store, whole
 from batchq.core.store import OutagePolicy

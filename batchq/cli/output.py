@@ -12,7 +12,7 @@ from collections.abc import Iterable, Sequence
 from datetime import datetime
 from typing import Any, NamedTuple
 
-from batchq.cli.endings import OutputFailed
+from batchq.cli.exits import OutputFailed
 from batchq.core.text import escape_controls, utf8
 from batchq.core.text import span as span
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 
 import click
 
-from batchq.cli.endings import say, show_tracebacks
+from batchq.cli.exits import say, show_tracebacks
 from batchq.core.clock import MAX_FIRE_MS
 
 if TYPE_CHECKING:

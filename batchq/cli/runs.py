@@ -8,7 +8,7 @@ from datetime import datetime, timedelta
 
 import click
 
-from batchq.cli.endings import flush, say
+from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, clean, fields, json_line, precise_span, shorten, when, write
 from batchq.cli.params import instant, note_unknown_queue, reach, reaches_store, span_ms, takes_json, takes_queue, whole
 from batchq.core.json import orjson

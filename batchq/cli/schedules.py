@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from batchq.cli.endings import flush, say
+from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, json_line, span, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_queue
 from batchq.features.schedules.queries import (

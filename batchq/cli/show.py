@@ -9,7 +9,7 @@ from typing import Any
 import click
 
 from batchq.admin.waits import WaitReason, explain_waits
-from batchq.cli.endings import Failed, say
+from batchq.cli.exits import Failed, say
 from batchq.cli.jobs import note_named
 from batchq.cli.output import Column, OutputTable, clean, fields, json_line, shorten, span, when, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_queue

@@ -13,7 +13,7 @@ import click
 from batchq.admin.overview import Rates
 from batchq.admin.stats import workers_of
 from batchq.cli.control import local_status, takes_pid_file
-from batchq.cli.endings import FAILED, NO_STORE, complain, flush, say
+from batchq.cli.exits import FAILED, NO_STORE, complain, flush, say
 from batchq.cli.output import (
     Column,
     OutputTable,

@@ -13,7 +13,7 @@ import pytest
 from rich.cells import cell_len
 
 from batchq.cli import output
-from batchq.cli.endings import flush
+from batchq.cli.exits import flush
 from batchq.cli.output import Column, fit
 from tests.support.commands import BATCHQ, DEADLINE_S, JobFactory, Run, environment
 from tests.support.terminal import Terminal

@@ -6,7 +6,7 @@ from batchq.cli.dashboard import require_extra, serve
 from batchq.cli.demo import ended_by_sigterm, shop
 from batchq.cli.demo.pool import DemoPool
 from batchq.cli.demo.workspace import Place
-from batchq.cli.endings import say
+from batchq.cli.exits import say
 from batchq.features.history.samples import record
 
 

@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
-from batchq.cli.endings import say
+from batchq.cli.exits import say
 
 if TYPE_CHECKING:
     from rich.progress import TaskID

@@ -9,7 +9,7 @@ from typing import Any
 from batchq.cli.demo.plan import NOISY_JOBS
 from batchq.cli.demo.summary import SHOWN, DemoSummary
 from batchq.cli.demo.workspace import Place
-from batchq.cli.endings import say
+from batchq.cli.exits import say
 from batchq.cli.output import Column, OutputTable, json_line, write
 
 

@@ -11,7 +11,7 @@ import tempfile
 from pathlib import Path
 from typing import Self
 
-from batchq.cli.endings import say
+from batchq.cli.exits import say
 from batchq.core.config import masked
 from batchq.errors import BatchqError, ConfigError
 from batchq.job import random_name

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from batchq.cli.endings import DONE, FAILED, USAGE, complain, ended_by_sigterm, say
+from batchq.cli.exits import DONE, FAILED, USAGE, complain, ended_by_sigterm, say
 from batchq.cli.output import clean
 from batchq.cli.params import (
     attempts,

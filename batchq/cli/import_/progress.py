@@ -9,7 +9,7 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 from batchq.cli import output
-from batchq.cli.endings import flush, say
+from batchq.cli.exits import flush, say
 from batchq.cli.output import clean, span
 from batchq.features.imports.part import ImportListener
 from batchq.features.imports.queries import ImportStats

@@ -6,7 +6,7 @@ import os
 import tempfile
 from contextlib import suppress
 
-from batchq.cli.endings import complain, say
+from batchq.cli.exits import complain, say
 from batchq.cli.import_.progress import counts_as_dict, print_line
 from batchq.cli.output import clean, shorten
 from batchq.core.store import Store

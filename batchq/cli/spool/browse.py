@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from batchq.cli.endings import DONE, FAILED, complain, flush
+from batchq.cli.exits import DONE, FAILED, complain, flush
 from batchq.cli.output import Column, OutputTable, clean, json_line, span, write
 from batchq.cli.params import STATES, configured, takes_json, takes_spool
 

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from batchq.cli.endings import DONE, FAILED, flush, say
+from batchq.cli.exits import DONE, FAILED, flush, say
 from batchq.cli.output import Column, OutputTable, fields, json_line, write
 from batchq.cli.params import configured, reach, reaches_store, takes_json, takes_spool
 from batchq.stores.factory import is_redis

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from batchq.cli.endings import DONE, FAILED, complain, flush
+from batchq.cli.exits import DONE, FAILED, complain, flush
 from batchq.cli.output import Column, OutputTable, json_line, write
 from batchq.cli.params import configured, takes_json, takes_spool
 from batchq.cli.spool.repair import open_database

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from batchq.cli.endings import DONE, FAILED, OutputFailed, flush, say
+from batchq.cli.exits import DONE, FAILED, OutputFailed, flush, say
 from batchq.cli.output import clean, json_line, write
 from batchq.cli.params import configured, takes_json, takes_spool
 

@@ -7,7 +7,7 @@ import sys
 import click
 
 from batchq.cli.control import local_status, takes_pid_file
-from batchq.cli.endings import ended_by_sigterm
+from batchq.cli.exits import ended_by_sigterm
 from batchq.cli.output import on_terminal
 from batchq.cli.params import reach, reaches_store
 from batchq.cli.status import takes_interval

@@ -8,8 +8,8 @@ from typing import NamedTuple
 import click
 
 from batchq.app import App
-from batchq.cli.endings import Failed, flush, say
 from batchq.cli.enqueue import read_arguments
+from batchq.cli.exits import Failed, flush, say
 from batchq.cli.filters import Chosen, takes_filter
 from batchq.cli.output import clean, json_line, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_yes
