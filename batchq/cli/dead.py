@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from batchq.cli.exits import flush, say
-from batchq.cli.filters import Chosen, takes_filter
+from batchq.cli.filters import JobFilterOptions, takes_filter
 from batchq.cli.output import Column, OutputTable, json_line, shorten, span
 from batchq.cli.params import reach, reaches_store, takes_json, takes_limit
 from batchq.core.masking import mask_text
@@ -47,7 +47,7 @@ _SHAPED = {
 @takes_json
 @reaches_store
 def dead(
-    by: By, retrying: bool, chosen: Chosen, limit: int, as_json: bool, url: str | None, prefix: str | None
+    by: By, retrying: bool, chosen: JobFilterOptions, limit: int, as_json: bool, url: str | None, prefix: str | None
 ) -> None:
     """Summarize dead jobs by handler and error, most frequent first.
 

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from batchq.cli.exits import flush, say
-from batchq.cli.filters import Chosen, takes_filter
+from batchq.cli.filters import JobFilterOptions, takes_filter
 from batchq.cli.output import json_line
 from batchq.cli.params import STATES, reach, reaches_store, takes_limit
 
@@ -27,7 +27,7 @@ if TYPE_CHECKING:
     help="Output format: one JSON object per line.",
 )
 @reaches_store
-def export(state: str, chosen: Chosen, limit: int, format_: str, url: str | None, prefix: str | None) -> None:
+def export(state: str, chosen: JobFilterOptions, limit: int, format_: str, url: str | None, prefix: str | None) -> None:
     """Write the jobs in one state, with their errors, to stdout as JSON lines.
 
     `batchq import --envelope` enqueues them again with the same ids, so a job that still exists or finished recently

@@ -62,7 +62,7 @@ _OPTIONS = with_options(
 )
 
 
-class Chosen(NamedTuple):
+class JobFilterOptions(NamedTuple):
     """The values of the filter options. A `queue` of None means all queues."""
 
     queue: str | None
@@ -100,13 +100,13 @@ class Chosen(NamedTuple):
 
 
 def takes_filter(command: F) -> F:
-    """Add the options that select jobs. The command receives them as a `Chosen`."""
+    """Add the options that select jobs. The command receives them as a `JobFilterOptions`."""
 
     @wraps(command)
     def chosen(*, queue: str | None, **options: Any) -> Any:
         from batchq.core.selection import Selection
 
         given = {one.name: options.pop(one.name) for one in fields(Selection) if one.name in options}
-        return command(chosen=Chosen(queue, Selection(**given)), **options)
+        return command(chosen=JobFilterOptions(queue, Selection(**given)), **options)
 
     return _OPTIONS(cast(F, chosen))

@@ -10,7 +10,7 @@ import click
 from batchq.app import App
 from batchq.cli.enqueue import read_arguments
 from batchq.cli.exits import Failed, flush, say
-from batchq.cli.filters import Chosen, takes_filter
+from batchq.cli.filters import JobFilterOptions, takes_filter
 from batchq.cli.output import clean, json_line, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_yes
 from batchq.client.changes import Action
@@ -70,7 +70,7 @@ def requeue(
     args_text: str | None,
     kwargs_text: str | None,
     no_check: bool,
-    chosen: Chosen,
+    chosen: JobFilterOptions,
     yes: bool,
     as_json: bool,
     url: str | None,
@@ -112,7 +112,7 @@ def cancel(
     ids: tuple[str, ...],
     everything: bool,
     state: str | None,
-    chosen: Chosen,
+    chosen: JobFilterOptions,
     yes: bool,
     as_json: bool,
     url: str | None,
@@ -135,7 +135,7 @@ def _run(
     ids: Sequence[str],
     everything: bool,
     state: str | None,
-    chosen: Chosen,
+    chosen: JobFilterOptions,
     *,
     yes: bool,
     as_json: bool,
@@ -157,7 +157,7 @@ def _run(
 
 
 def _apply_to_matches(
-    app: App, action: JobAction, states: Sequence[str], chosen: Chosen, *, yes: bool, as_json: bool
+    app: App, action: JobAction, states: Sequence[str], chosen: JobFilterOptions, *, yes: bool, as_json: bool
 ) -> None:
     codes = chosen.apply(app, action.verb, states, yes=yes)
     done = {label: codes[code] for code, label in action.labels.items()}

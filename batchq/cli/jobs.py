@@ -12,7 +12,7 @@ from batchq.admin.search import find_named
 from batchq.admin.waits import WaitReason, explain_waits
 from batchq.app import App
 from batchq.cli.exits import flush, say
-from batchq.cli.filters import Chosen, takes_filter
+from batchq.cli.filters import JobFilterOptions, takes_filter
 from batchq.cli.output import Column, OutputTable, clean, json_line, shorten, span
 from batchq.cli.params import STATES, reach, reaches_store, takes_json, takes_limit
 from batchq.client.jobs import Listing
@@ -42,7 +42,7 @@ def jobs(
     state: str | None,
     by: str | None,
     newest: bool,
-    chosen: Chosen,
+    chosen: JobFilterOptions,
     limit: int,
     as_json: bool,
     url: str | None,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from batchq.cli.filters import Chosen, takes_filter
+from batchq.cli.filters import JobFilterOptions, takes_filter
 from batchq.cli.output import json_line, write
 from batchq.cli.params import reach, reaches_store, takes_json, takes_yes
 from batchq.core.states import ResultCode
@@ -19,7 +19,7 @@ PURGED = ("dead", "completed", "pending", "delayed")
 @takes_yes
 @takes_json
 @reaches_store
-def purge(state: str, chosen: Chosen, yes: bool, as_json: bool, url: str | None, prefix: str | None) -> None:
+def purge(state: str, chosen: JobFilterOptions, yes: bool, as_json: bool, url: str | None, prefix: str | None) -> None:
     """Delete the jobs in one state that match the filters, and print their number.
 
     Age is measured from death for dead jobs and from enqueue for others. On a terminal, it shows the number of jobs and
