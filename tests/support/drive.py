@@ -62,11 +62,11 @@ class MiniWorker:
         for outcome, code in zip(finished, answer.words, strict=True):
             assert code in (ResultCode.OK, ResultCode.SETTLED), (outcome, code)
             self.settled.setdefault(outcome.claim.id, []).append(type(outcome).__name__)
-        if answer.claimed.code is ResultCode.HELD:
+        if answer.claimed.word is ResultCode.HELD:
             released = [Released(claim) for claim in answer.claimed.claims]
             assert set(self.store.acknowledge(Q, self.name, released)) <= {ResultCode.OK, ResultCode.SETTLED}
             return []
-        assert answer.claimed.code in (ResultCode.OK, ResultCode.PAUSED)
+        assert answer.claimed.word in (ResultCode.OK, ResultCode.PAUSED)
         claims = answer.claimed.claims
         words = self.store.admit(Q, self.name, [Admission(claim, (GATE,)) for claim in claims]) if claims else []
         assert set(words) <= {ResultCode.OK}
@@ -85,7 +85,7 @@ def _work_pipelined(worker: MiniWorker, ids: set[str]) -> None:
             assert set(answer.words) <= {ResultCode.OK, ResultCode.SETTLED}, answer
             worker.finished = []
             # The next turn handles any other result code.
-            claims = [*answer.claimed.claims] if answer.claimed.code is ResultCode.OK else []
+            claims = [*answer.claimed.claims] if answer.claimed.word is ResultCode.OK else []
         worker.finished += [Completed(claim) for claim in held[-1:]]
         left -= {claim.id for claim in held}
         assert monotonic() < deadline, f"{left} never came"
