@@ -1,7 +1,9 @@
-"""Checkpoints and progress, as handlers and callers see them."""
+"""Checkpoints and progress, in the test harness and in real pools."""
 
 import asyncio
+import os
 import pickle
+import signal
 from datetime import date
 from http import HTTPStatus
 from unittest.mock import Mock
@@ -18,6 +20,8 @@ from batchq.stores.fallback.migration import migrate
 from batchq.stores.redis.store import RedisStore
 from batchq.worker import checkpoints
 from tests.support.operations import OUTCOMES, Q, acknowledge_one, active, lost, register_worker, save
+from tests.support.pools import on_redis
+from tests.support.proxy import Proxy
 from tests.support.rig import until
 
 
@@ -176,3 +180,107 @@ def test_a_job_keeps_its_cursor_when_it_moves_to_redis(tmp_path, redis_server, p
     assert (redis.get(Q, "a").cursor, spool.checkpoints(Q, ["a"])) == (500, [b""])
     spool.close()
     redis.close()
+
+
+APP = """
+import asyncio
+
+@app.job(max_attempts=1, threads=True)
+def count():
+    job = current_job()
+    note("S")
+    while True:
+        note("E")
+        job.checkpoint((job.cursor or 0) + 1)
+        time.sleep(0.02)
+
+@app.job(max_attempts=1)
+async def acount():
+    job = current_job()
+    note("S")
+    while True:
+        note("E")
+        await job.acheckpoint((await job.acursor() or 0) + 1)
+        await asyncio.sleep(0.02)
+
+@app.job(result=True, backoff=fixed(0.05), threads=True)
+def resumes():
+    job = current_job()
+    if job.cursor is None:
+        job.checkpoint(500)
+        job.progress(501)
+        note("S")
+        hold()
+        job.checkpoint(600)
+    return job.cursor
+"""
+
+
+def test_the_cursor_survives_a_kill_and_graceful_stops(rig):
+    rig.app(APP)
+    pool = rig.start("--shutdown-timeout", "1h", n=2)
+    killed = rig.enqueue("resumes")
+    rig.until(lambda: rig.job(killed).progress == (501, None, ""), "the progress")
+    os.kill(rig.until_started(killed), signal.SIGKILL)
+    rig.until_counts(done=1)
+    assert rig.job(killed).result == 500
+
+    ids = [rig.enqueue("count"), rig.enqueue("acount")]
+    for start in (1, 2):
+        if start == 2:
+            pool = rig.start("--shutdown-timeout", "1h", "-c", "2")
+        for job_id in ids:
+            rig.until_started(job_id, start)
+        assert pool.stop() == 0
+        for job in map(rig.job, ids):
+            assert (job.state, job.attempt, job.errors) == ("pending", 0, ())
+            assert job.cursor == len(rig.ledger.ends(job.id))
+
+
+@on_redis
+def test_a_checkpoint_waits_for_redis(rig, servers):
+    rig.app(APP)
+    with Proxy(servers.get(rig.kind).port) as proxy:
+        pool = rig.start("--socket-timeout", "1s", BATCHQ_URL=proxy.url)
+        job_id = rig.enqueue("resumes")
+        rig.until_started(job_id)
+        proxy.silent = True
+        rig.release()
+        rig.until(lambda: pool.lines("store_unavailable"), "the outage")
+        proxy.cut_all()
+        proxy.silent = False
+        rig.until_counts(done=1)
+        pool.stop()
+    job = rig.job(job_id)
+    assert (job.result, job.cursor, job.attempt) == (600, 600, 1)
+
+
+FROZEN = """
+@app.job(result=True, backoff=fixed(0.05))
+def frozen():
+    job = current_job()
+    note("S")
+    if job.token == 1:
+        hold()
+    job.progress(value := 501 if job.token == 1 else 900)
+    job.checkpoint(value)
+    note("E")
+"""
+
+
+@on_redis
+def test_frozen_worker_cannot_overwrite_the_cursor_of_a_later_attempt(rig):
+    rig.app(FROZEN)
+    # Enqueue first: a worker releases a job whose blocking claim it reads late, and the token is then 2.
+    job_id = rig.enqueue("frozen")
+    first = rig.start("--lease", "2s")
+    rig.until_started(job_id)
+    pids = first.freeze()
+    second = rig.start("--lease", "2s")
+    rig.until_counts(done=1)
+    second.stop()
+    rig.release()
+    first.thaw(pids)
+    rig.until_counts(fenced=1)
+    assert (rig.job(job_id).cursor, rig.job(job_id).progress.done) == (900, 900)
+    assert [end.token for end in rig.ledger.ends()] == [2]
