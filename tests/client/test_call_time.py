@@ -166,10 +166,10 @@ def test_debounced_calls_in_the_same_millisecond_keep_their_order(
 
 
 @pytest.fixture(params=["redis", "spool"])
-def store_and_drain(request, store, spool):
+def store_and_drain(request, redis_store, spool):
     if request.param == "redis":
         drop(spool, [])
-        yield store, RedisDrain(store, spool, RetentionPeriods())
+        yield redis_store, RedisDrain(redis_store, spool, RetentionPeriods())
     else:
         local = SpoolStore(spool)
         yield local, DatabaseDrain(local, spool, RetentionPeriods())
