@@ -150,7 +150,7 @@ _Running = tuple[Ready, int, TrackerOf | None]
 
 #: Set by a worker while an interrupt (such as JobTimeout) is deferred until a store call ends. Calling it raises the
 #: interrupt. An app checks it before its next store call.
-waiting_order: Callable[[], None] | None = None
+pending_interrupt: Callable[[], None] | None = None
 
 #: The job, and the monotonic start time of its attempt. CurrentJob is built on demand, because few handlers use it.
 _current: ContextVar[_Running] = ContextVar("batchq.current_job")

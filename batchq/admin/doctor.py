@@ -206,7 +206,7 @@ def _store(store: Store, settings: Settings) -> Iterator[Finding]:
         grave = isinstance(words, Concern) and words.grave
         yield Finding("bad" if grave else "warn", "store", str(words), 'see "Redis and Valkey" in the manual')
     if info.kind == "redis":
-        yield rights_of(settings)
+        yield check_permissions(settings)
         if settings.fallback and settings.forward_confirm != "reply":
             yield _confirms(store, settings)
 
@@ -222,7 +222,7 @@ def _confirms(store: Store, settings: Settings) -> Finding:
     return Finding("ok", "spool", f"forward_confirm: the server supports {settings.forward_confirm}")
 
 
-def rights_of(settings: Settings) -> Finding:
+def check_permissions(settings: Settings) -> Finding:
     """Check permissions by running every store operation once under a temporary prefix, and then clean up."""
     from dataclasses import replace
 

@@ -51,8 +51,8 @@ class Interrupts:
         def handle(signum: int, frame: FrameType | None) -> None:
             self._convert(on_request, signum, frame)
             # During a store call, the worker postpones the interrupt until the task's next one.
-            if (postponed := context.waiting_order) is not None:
-                context.waiting_order = lambda: self._convert(postponed)
+            if (postponed := context.pending_interrupt) is not None:
+                context.pending_interrupt = lambda: self._convert(postponed)
 
         signal.signal(ORDER_SIGNAL, handle)
         signal.signal(SOFT_LIMIT_SIGNAL, self._on_soft_limit)

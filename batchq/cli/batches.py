@@ -10,7 +10,7 @@ import click
 
 from batchq.cli.exits import DONE, FAILED, Failed, flush, say
 from batchq.cli.output import Column, OutputTable, clean, fields, json_line, on_terminal, span, when, write
-from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_limit, takes_queue
+from batchq.cli.params import note_unknown_queue, open_app, takes_json, takes_limit, takes_queue, takes_store
 from batchq.cli.status import takes_interval
 
 if TYPE_CHECKING:
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 @takes_queue
 @takes_limit(100)
 @takes_json
-@reaches_store
+@takes_store
 def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefix: str | None) -> None:
     """List batches by queue: unfinished ones first, then the most recently finished.
 
@@ -31,7 +31,7 @@ def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefi
     \b
     batchq batches --queue mail
     """
-    with reach(url, prefix) as app:
+    with open_app(url, prefix) as app:
         note_unknown_queue(app, queue)
         now_ms = app.store.now_ms()
         found = list(islice(app.batches(queue), limit or None))
@@ -55,7 +55,7 @@ def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefi
 @takes_interval("1s", "Interval for --watch.")
 @click.option("--close", is_flag=True, help="Close a batch that its producer left open.")
 @takes_json
-@reaches_store
+@takes_store
 def batch(
     batch_id: str,
     queue: str | None,
@@ -73,7 +73,7 @@ def batch(
     \b
     batchq batch 01h2x... --watch
     """
-    with reach(url, prefix) as app:
+    with open_app(url, prefix) as app:
         found = app.get_batch(batch_id, queue) if batch_id.isprintable() else None
         if found is None:
             where = f"queue {queue}" if queue else "any queue"

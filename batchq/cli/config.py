@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from batchq.cli.output import Column, OutputTable, json_line
-from batchq.cli.params import reach, takes_json
+from batchq.cli.params import open_app, takes_json
 
 
 @click.command("config")
@@ -28,7 +28,7 @@ def config(names: tuple[str, ...], changed: bool, as_json: bool) -> None:
     for name in names:
         if name not in rules():
             raise unknown(name, "the command line", list(rules()))
-    with reach() as app:
+    with open_app() as app:
         found = {key: (value, source) for key, value, source in app.settings.effective()}
     shown = [
         (key, value, source)

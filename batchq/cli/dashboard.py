@@ -12,7 +12,7 @@ import click
 
 from batchq.cli.exits import say
 from batchq.cli.ingress import listen_at
-from batchq.cli.params import reach, reaches_store, whole
+from batchq.cli.params import open_app, takes_store, whole
 from batchq.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -28,7 +28,7 @@ if TYPE_CHECKING:
 )
 @click.option("--read-only", is_flag=True, help="Refuse every action.")
 @click.option("--redact", metavar="MODULE:FUNCTION", help="A function that takes a job and returns the job to show.")
-@reaches_store
+@takes_store
 def dashboard(
     host: str,
     port: int,
@@ -56,7 +56,7 @@ def dashboard(
         raise click.UsageError("Access from other machines requires authentication. Add --auth USER:PASSWORD.")
     authenticate = local_only if auth is None else _basic_auth(auth)
     hook = None if redact is None else _load_hook(redact)
-    with reach(url, prefix, only_look=True, fallback=False, handlers=None if read_only else True) as app:
+    with open_app(url, prefix, only_look=True, fallback=False, handlers=None if read_only else True) as app:
         log.setup(app.settings.log_format, app.settings.log_level, explicit=app.settings.sources)
         # Opening the store reports an invalid URL, but does not connect.
         app.store.monitor()
@@ -82,9 +82,9 @@ def _basic_auth(value: str) -> Callable[[Any], str]:
 
 
 def _load_hook(spec: str) -> Any:
-    from batchq.cli.loading import describe, put_here_on_path
+    from batchq.cli.loading import add_cwd_to_path, describe
 
-    put_here_on_path()
+    add_cwd_to_path()
     try:
         hook = pkgutil.resolve_name(spec)
     except Exception as error:

@@ -9,7 +9,7 @@ import click
 from batchq.cli.exits import flush, say
 from batchq.cli.filters import JobFilterOptions, takes_filter
 from batchq.cli.output import Column, OutputTable, json_line, shorten, span
-from batchq.cli.params import reach, reaches_store, takes_json, takes_limit
+from batchq.cli.params import open_app, takes_json, takes_limit, takes_store
 from batchq.core.masking import mask_text
 from batchq.core.states import State
 
@@ -45,7 +45,7 @@ _SHAPED = {
 @takes_filter
 @takes_limit(20, "Maximum number of groups; 0 for all.")
 @takes_json
-@reaches_store
+@takes_store
 def dead(
     by: By, retrying: bool, chosen: JobFilterOptions, limit: int, as_json: bool, url: str | None, prefix: str | None
 ) -> None:
@@ -63,7 +63,7 @@ def dead(
     """
     from batchq.admin.failures import FAILED, group_failures
 
-    with reach(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True) as app:
         chosen.note_unknown(app)
         now_ms = app.store.now_ms()
         groups = group_failures(chosen.scan(app, FAILED if retrying else ["dead"], short_names=True), by).groups

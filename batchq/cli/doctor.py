@@ -8,7 +8,7 @@ import click
 
 from batchq.cli.exits import DONE, FAILED
 from batchq.cli.output import Column, OutputTable, json_line, on_terminal, write
-from batchq.cli.params import load, reach, reaches_store, takes_json
+from batchq.cli.params import load, open_app, takes_json, takes_store
 from batchq.errors import AppError, ConfigError
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ _SUBJECTS = {"rights": "permissions"}
     "--repair", is_flag=True, help="On Redis, restore jobs that are in no state and rebuild damaged counters."
 )
 @takes_json
-@reaches_store
+@takes_store
 def doctor(app: str | None, repair: bool, as_json: bool, url: str | None, prefix: str | None) -> int:
     """Check the settings, app, store, clocks, permissions, queues, leases, spool and outbox, and suggest fixes.
 
@@ -82,7 +82,7 @@ def _examine(spec: str | None, url: str | None, prefix: str | None, *, repair: b
         return loaded[0]
 
     try:
-        with reach(url, prefix, only_look=True, brief=True, spec=spec) as app:
+        with open_app(url, prefix, only_look=True, brief=True, spec=spec) as app:
             findings = list(examine(app, configured, repair=repair))
             return findings + [finding for one in loaded for finding in checks.examine(one.producer)]
     except (AppError, ConfigError) as error:

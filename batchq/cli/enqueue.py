@@ -14,11 +14,11 @@ from batchq.cli.params import (
     attempts,
     check_handled,
     instant,
-    reach,
-    reaches_store,
+    open_app,
     takes_check,
     takes_json,
     takes_order,
+    takes_store,
     whole,
 )
 from batchq.cli.params import delay_ms as read_delay
@@ -48,7 +48,7 @@ _FLAGS |= {"group": "--group", "sequence": "--sequence"}
 @takes_order
 @takes_check
 @takes_json
-@reaches_store
+@takes_store
 def enqueue(
     name: str,
     args_text: str | None,
@@ -78,7 +78,7 @@ def enqueue(
     """
     if delay_ms is not None and at is not None:
         raise click.UsageError("--in and --at cannot be used together")
-    app = reach(url, prefix, fallback=fallback, handlers=not no_check)
+    app = open_app(url, prefix, fallback=fallback, handlers=not no_check)
     app.registry.middleware = ()
     check_handled(app, name, queue)
     args, kwargs = read_arguments(args_text, kwargs_text, app.settings.max_payload_bytes)

@@ -9,7 +9,7 @@ import click
 from batchq.cli.exits import flush, say
 from batchq.cli.filters import JobFilterOptions, takes_filter
 from batchq.cli.output import json_line
-from batchq.cli.params import STATES, reach, reaches_store, takes_limit
+from batchq.cli.params import STATES, open_app, takes_limit, takes_store
 
 if TYPE_CHECKING:
     from batchq.job import Job
@@ -26,7 +26,7 @@ if TYPE_CHECKING:
     default="ndjson",
     help="Output format: one JSON object per line.",
 )
-@reaches_store
+@takes_store
 def export(state: str, chosen: JobFilterOptions, limit: int, format_: str, url: str | None, prefix: str | None) -> None:
     """Write the jobs in one state, with their errors, to stdout as JSON lines.
 
@@ -37,7 +37,7 @@ def export(state: str, chosen: JobFilterOptions, limit: int, format_: str, url: 
     batchq export --state dead --job deliver > dead.ndjson
     """
     count = 0
-    with reach(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True) as app:
         chosen.note_unknown(app)
         for one in app.jobs(state=state, queue=chosen.queue, chosen=chosen.what, limit=limit or None):
             json_line(envelope(one), indent=False)

@@ -7,7 +7,7 @@ import click
 from batchq.admin.groups import ORDERS, SCAN_LIMIT, Backlogs, Order, Ranking, read_backlogs
 from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, json_line, span, write
-from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_queue, whole
+from batchq.cli.params import note_unknown_queue, open_app, takes_json, takes_queue, takes_store, whole
 from batchq.client.jobs import queues_of
 from batchq.core.store import MAX_JOBS
 
@@ -28,7 +28,7 @@ from batchq.core.store import MAX_JOBS
     help=f"Examine about this many groups and sequences per queue.  [default: {SCAN_LIMIT}]",
 )
 @takes_json
-@reaches_store
+@takes_store
 def groups(
     queue: str | None, order: Order, limit: int, scan: int, as_json: bool, url: str | None, prefix: str | None
 ) -> None:
@@ -41,7 +41,7 @@ def groups(
     batchq jobs --job-group acme          list a group
     batchq cancel --sequence order-42     cancel a sequence
     """
-    with reach(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True) as app:
         note_unknown_queue(app, queue)
         found = {name: read_backlogs(app.store, name, limit, scan) for name in queues_of(app.store, queue)}
         found = {name: backlogs for name, backlogs in found.items() if not backlogs.is_empty}

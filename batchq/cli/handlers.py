@@ -8,7 +8,7 @@ import click
 
 from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, json_line, precise_span, when, write
-from batchq.cli.params import note_unknown_queue, reach, reaches_store, span_ms, takes_json, takes_queue
+from batchq.cli.params import note_unknown_queue, open_app, span_ms, takes_json, takes_queue, takes_store
 
 if TYPE_CHECKING:
     from batchq.features.history.handlers import Figures, Report
@@ -21,7 +21,7 @@ _FIGURES = [Column(title, right=True) for title in ("RUNS", "FAILED", "P50", "P9
 @takes_queue
 @click.option("--since", "period_ms", type=span_ms, default="1d", metavar="DURATION", help="Up to 7d.  [default: 1d]")
 @takes_json
-@reaches_store
+@takes_store
 def handlers(
     name: str | None, queue: str | None, period_ms: int, as_json: bool, url: str | None, prefix: str | None
 ) -> None:
@@ -37,7 +37,7 @@ def handlers(
 
     if period_ms > MAX_PERIOD_MS:
         raise click.BadParameter("the statistics cover at most 7d", param_hint="--since")
-    with reach(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True) as app:
         note_unknown_queue(app, queue)
         report = summaries(app.store, [queue] if queue else app.store.queues(), period_ms)
     if name:

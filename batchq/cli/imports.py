@@ -8,7 +8,7 @@ import click
 
 from batchq.cli.exits import DONE, FAILED, complain, flush, say
 from batchq.cli.output import Column, OutputTable, fields, json_line, span
-from batchq.cli.params import reach, reaches_store, takes_json, takes_limit
+from batchq.cli.params import open_app, takes_json, takes_limit, takes_store
 from batchq.errors import StoreError
 
 if TYPE_CHECKING:
@@ -26,7 +26,7 @@ _COUNTS = ("rows", "rejected", "waiting", "completed", "dead")
 @click.option("--state-dir", metavar="DIR", help="Where this host's import state is.  [default: SPOOL.imports]")
 @takes_limit(100)
 @takes_json
-@reaches_store
+@takes_store
 def imports(
     import_id: str | None, state_dir: str | None, limit: int, url: str | None, prefix: str | None, **flags: Any
 ) -> int:
@@ -40,7 +40,7 @@ def imports(
     """
     if import_id is None and any(value for name, value in flags.items() if name != "as_json"):
         raise click.UsageError("Name the import. `batchq imports` lists their ids", click.get_current_context())
-    with reach(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True) as app:
         if import_id is not None:
             return _act(app, import_id, **flags)
         _list(app, state_dir, limit or 2**31, as_json=flags["as_json"])
@@ -50,7 +50,7 @@ def imports(
 def _act(
     app: App, import_id: str, *, follow: bool, failed: str | None, results: str | None, cancel: bool, as_json: bool
 ) -> int:
-    from batchq.cli.import_.progress import chosen
+    from batchq.cli.import_.progress import choose_display
     from batchq.cli.import_.report import check_output, write_tables
     from batchq.cli.import_.wait import wait
     from batchq.features.imports.overview import describe
@@ -64,7 +64,7 @@ def _act(
     if cancel:
         say(f"batchq: cancelled {cancel_import(app.store, found)} jobs")
     key = found.queue, found.id
-    is_clean = not follow or wait(app.store, [key], {}, chosen(as_json=as_json), as_json=as_json)
+    is_clean = not follow or wait(app.store, [key], {}, choose_display(as_json=as_json), as_json=as_json)
     found = find_import(app.store, import_id, [found.queue]) or found
     if as_json and not follow:
         json_line(describe(found))

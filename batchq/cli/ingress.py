@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING
 import click
 
 from batchq.cli.exits import say
-from batchq.cli.params import reach, reaches_store, span_ms, takes_check, whole
+from batchq.cli.params import open_app, span_ms, takes_check, takes_store, whole
 from batchq.errors import ConfigError, StoreDenied, StoreUnavailable
 from batchq.system.listening import listen
 
@@ -39,7 +39,7 @@ if TYPE_CHECKING:
 )
 @click.option("--metrics", is_flag=True, help="Serve the counts of refused requests at /metrics.")
 @takes_check
-@reaches_store
+@takes_store
 def ingress(
     host: str,
     port: int,
@@ -82,7 +82,7 @@ def ingress(
     # A source may name a verifier in the working directory.
     sys.path.append(os.getcwd())
     known = read_sources(sources, environ) if sources else [make_source(given, environ, "the flags")]
-    app = reach(url, prefix, handlers=not no_check)
+    app = open_app(url, prefix, handlers=not no_check)
     log.setup(app.settings.log_format, app.settings.log_level, explicit=app.settings.sources)
     _check_store(app)
     for source in known:

@@ -12,7 +12,7 @@ from batchq.cli.enqueue import read_arguments
 from batchq.cli.exits import Failed, flush, say
 from batchq.cli.filters import JobFilterOptions, takes_filter
 from batchq.cli.output import clean, json_line, write
-from batchq.cli.params import reach, reaches_store, takes_json, takes_yes
+from batchq.cli.params import open_app, takes_json, takes_store, takes_yes
 from batchq.client.changes import Action
 from batchq.client.jobs import Requeued
 from batchq.core.states import ResultCode
@@ -39,7 +39,7 @@ class JobAction(NamedTuple):
     states: Sequence[str]
     labels: dict[ResultCode, str]
     perform: Callable[[App, Sequence[str], str | None], list[ResultCode]]
-    #: See `reach`.
+    #: See `open_app`.
     handlers: bool | None = None
 
 
@@ -63,7 +63,7 @@ _CANCEL = JobAction(
 @takes_filter
 @takes_yes
 @takes_json
-@reaches_store
+@takes_store
 def requeue(
     ids: tuple[str, ...],
     everything: bool,
@@ -107,7 +107,7 @@ def requeue(
 @takes_filter
 @takes_yes
 @takes_json
-@reaches_store
+@takes_store
 def cancel(
     ids: tuple[str, ...],
     everything: bool,
@@ -148,7 +148,7 @@ def _run(
         raise click.UsageError("give an ID, a filter (--job, --error ...), or --all")
     if ids and (everything or filtered):
         raise click.UsageError("IDs cannot be combined with --all or with filters other than --queue")
-    with reach(url, prefix, handlers=action.handlers) as app:
+    with open_app(url, prefix, handlers=action.handlers) as app:
         chosen.note_unknown(app)
         if ids:
             _print_results(ids, *_apply_to_ids(ids, lambda known: action.perform(app, known, chosen.queue)), as_json)

@@ -14,7 +14,7 @@ from batchq.app import App
 from batchq.cli.exits import flush, say
 from batchq.cli.filters import JobFilterOptions, takes_filter
 from batchq.cli.output import Column, OutputTable, clean, json_line, shorten, span
-from batchq.cli.params import STATES, reach, reaches_store, takes_json, takes_limit
+from batchq.cli.params import STATES, open_app, takes_json, takes_limit, takes_store
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
 from batchq.core.masking import mask_text
@@ -37,7 +37,7 @@ _COMMANDS = {"queue": "jobs -q {id}", "batch": "batch {id}", "workflow": "workfl
 @takes_filter
 @takes_limit(100)
 @takes_json
-@reaches_store
+@takes_store
 def jobs(
     state: str | None,
     by: str | None,
@@ -65,7 +65,7 @@ def jobs(
         state = "dead"
     elif state is None and chosen.what.due_ms is not None:
         state = "delayed"
-    with reach(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True) as app:
         chosen.note_unknown(app)
         all_states = STATES if by is None else ("pending", "delayed")
         scan = chosen.scan(app, [state] if state else all_states, short_names=True)

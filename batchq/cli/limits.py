@@ -8,13 +8,13 @@ import click
 
 from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, json_line, span, write
-from batchq.cli.params import note_unknown_queue, reach, reaches_store, span_ms, takes_json, takes_queue
+from batchq.cli.params import note_unknown_queue, open_app, span_ms, takes_json, takes_queue, takes_store
 
 
 @click.group("limits", invoke_without_command=True, subcommand_metavar="[open|close ...]")
 @takes_queue
 @takes_json
-@reaches_store
+@takes_store
 def limits(queue: str | None, as_json: bool, url: str | None, prefix: str | None) -> None:
     """List active limiters and circuit breakers, with their running (BUSY) and waiting jobs.
 
@@ -31,7 +31,7 @@ def limits(queue: str | None, as_json: bool, url: str | None, prefix: str | None
 
 
 def _list(queue: str | None, as_json: bool, url: str | None, prefix: str | None) -> None:
-    with reach(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True) as app:
         note_unknown_queue(app, queue)
         now_ms = app.store.now_ms()
         found = [(name, gate) for name in ([queue] if queue else app.store.queues()) for gate in app.store.gates(name)]
@@ -66,7 +66,7 @@ def _list(queue: str | None, as_json: bool, url: str | None, prefix: str | None)
     metavar="DURATION",
     help="How long to keep the circuit open.",
 )
-@reaches_store
+@takes_store
 def open_circuit(queue: str, gate: str, for_ms: int, url: str | None, prefix: str | None) -> None:
     """Open the circuit breaker NAME. Its jobs wait without using an attempt, and then one runs as a probe.
 
@@ -75,7 +75,7 @@ def open_circuit(queue: str, gate: str, for_ms: int, url: str | None, prefix: st
     \b
     batchq limits open webhooks deliver:example.org:443 --for 2h
     """
-    with reach(url, prefix) as app:
+    with open_app(url, prefix) as app:
         note_unknown_queue(app, queue)
         app.open_circuit(gate, queue, for_ms / 1000)
     write(f"{queue}  {gate}  open\n")
@@ -84,14 +84,14 @@ def open_circuit(queue: str, gate: str, for_ms: int, url: str | None, prefix: st
 @limits.command("close")
 @click.argument("queue", metavar="QUEUE")
 @click.argument("gate", metavar="NAME")
-@reaches_store
+@takes_store
 def close_circuit(queue: str, gate: str, url: str | None, prefix: str | None) -> None:
     """Close the circuit breaker NAME. Jobs that were waiting run first.
 
     \b
     batchq limits close webhooks deliver:example.org:443
     """
-    with reach(url, prefix) as app:
+    with open_app(url, prefix) as app:
         note_unknown_queue(app, queue)
         app.close_circuit(gate, queue)
     write(f"{queue}  {gate}  closed\n")

@@ -33,7 +33,7 @@ def load_app(spec: str) -> App:
     Raises ConfigError for a malformed spec, or AppError if the module is missing, raises, or has no such App.
     """
     module_name, path = split(spec)
-    put_here_on_path()
+    add_cwd_to_path()
     return find_app(import_module(module_name), path, spec)
 
 
@@ -50,7 +50,7 @@ def split(spec: str) -> tuple[str, str]:
     raise ConfigError(f"APP: expected module:app, found {spec!r:.200}; use {as_module}:{path or 'app'}")
 
 
-def put_here_on_path() -> None:
+def add_cwd_to_path() -> None:
     """Put the current directory first on sys.path, as Python itself would, and the project's directory last."""
     here = os.getcwd()
     if here not in sys.path:

@@ -11,7 +11,7 @@ from typing import Any
 import psutil
 
 from batchq.cli.exits import Failed, complain
-from batchq.cli.params import reach
+from batchq.cli.params import open_app
 from batchq.core import config
 from batchq.core.store import Store
 from batchq.errors import ConfigError
@@ -81,7 +81,7 @@ class ByReport:
 def find_master(pid_file: PidFile | None) -> ByPidFile | ByReport:
     if pid_file is not None:
         return ByPidFile(pid_file)
-    app = reach(only_look=True, brief=True)
+    app = open_app(only_look=True, brief=True)
     # The app's code may name the pid file.
     return ByPidFile(PidFile(app.settings.pid_file)) if app.settings.pid_file else ByReport(app.store)
 

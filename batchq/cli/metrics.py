@@ -11,7 +11,7 @@ import click
 
 from batchq.cli.exits import flush, say
 from batchq.cli.output import write
-from batchq.cli.params import reach, reaches_store, whole
+from batchq.cli.params import open_app, takes_store, whole
 from batchq.core.store import OutagePolicy
 from batchq.features.metrics import store_metrics
 from batchq.job import check_queue
@@ -22,7 +22,7 @@ from batchq.master.exporter import MetricsServer
 @click.option("-q", "--queue", "queues", metavar="QUEUE", multiple=True, help="This queue, even if empty. Repeatable.")
 @click.option("--port", type=whole(0, 65535), metavar="N", help="Serve /metrics and /healthz on this port.")
 @click.option("--host", default="127.0.0.1", show_default=True, metavar="HOST", help="The address to listen on.")
-@reaches_store
+@takes_store
 def metrics(queues: tuple[str, ...], port: int | None, host: str, url: str | None, prefix: str | None) -> None:
     """Print the Prometheus metrics of queues and schedules, or serve them over HTTP.
 
@@ -33,7 +33,7 @@ def metrics(queues: tuple[str, ...], port: int | None, host: str, url: str | Non
     batchq metrics --host 0.0.0.0 --port 9464
     """
     names = list(map(check_queue, queues))
-    with reach(url, prefix, only_look=port is None) as app, selectors.DefaultSelector() as selector:
+    with open_app(url, prefix, only_look=port is None) as app, selectors.DefaultSelector() as selector:
         if port is None:
             write(store_metrics(app.store, names))
             flush()

@@ -84,8 +84,8 @@ def instant(text: str) -> datetime:
     return at
 
 
-def reaches_store(command: F) -> F:
-    """Add the options that select a store. See `reach`."""
+def takes_store(command: F) -> F:
+    """Add the options that select a store. See `open_app`."""
     return with_options(
         click.option("--url", metavar="URL", help="redis://HOST:PORT/DB, spool:PATH ...  [default: BATCHQ_URL]"),
         click.option("--prefix", metavar="PREFIX", help="Prefix for all Redis keys.  [default: bq]"),
@@ -113,7 +113,7 @@ def takes_spool(command: F) -> F:
 
 def configured() -> str:
     """Return the configured spool directory: the store if that is a spool, and otherwise the fallback."""
-    settings = reach().settings
+    settings = open_app().settings
     return settings.own_spool
 
 
@@ -226,10 +226,10 @@ def _load_settings(flags: dict[str, object]) -> Settings:
     settings = config.load(flags)
     show_tracebacks(settings.debug)
     if "credential_provider=" in settings.store_url:
-        from batchq.cli.loading import put_here_on_path
+        from batchq.cli.loading import add_cwd_to_path
 
         # The provider is imported from the same places as the app, even if the app is not loaded.
-        put_here_on_path()
+        add_cwd_to_path()
     return settings
 
 
@@ -245,7 +245,7 @@ def read_settings(flags: dict[str, object], command: str) -> tuple[Settings, str
     return settings, settings.app
 
 
-def reach(
+def open_app(
     url: str | None = None,
     prefix: str | None = None,
     *,

@@ -6,19 +6,19 @@ import click
 
 from batchq.cli.filters import JobFilterOptions, takes_filter
 from batchq.cli.output import json_line, write
-from batchq.cli.params import reach, reaches_store, takes_json, takes_yes
+from batchq.cli.params import open_app, takes_json, takes_store, takes_yes
 from batchq.core.states import ResultCode
 
 #: The states that can be purged. Active jobs must be cancelled instead.
-PURGED = ("dead", "completed", "pending", "delayed")
+PURGEABLE_STATES = ("dead", "completed", "pending", "delayed")
 
 
 @click.command("purge")
-@click.option("-s", "--state", type=click.Choice(PURGED), required=True, help="Delete jobs in this state.")
+@click.option("-s", "--state", type=click.Choice(PURGEABLE_STATES), required=True, help="Delete jobs in this state.")
 @takes_filter
 @takes_yes
 @takes_json
-@reaches_store
+@takes_store
 def purge(state: str, chosen: JobFilterOptions, yes: bool, as_json: bool, url: str | None, prefix: str | None) -> None:
     """Delete the jobs in one state that match the filters, and print their number.
 
@@ -29,7 +29,7 @@ def purge(state: str, chosen: JobFilterOptions, yes: bool, as_json: bool, url: s
     batchq purge --state dead --older-than 7d
     batchq purge --state dead --group 3f2a91bc --yes
     """
-    with reach(url, prefix) as app:
+    with open_app(url, prefix) as app:
         chosen.note_unknown(app)
         gone = chosen.apply(app, "purge", [state], yes=yes)[ResultCode.OK]
     if as_json:

@@ -5,19 +5,19 @@ from __future__ import annotations
 import click
 
 from batchq.cli.output import write
-from batchq.cli.params import note_unknown_queue, reach, reaches_store
+from batchq.cli.params import note_unknown_queue, open_app, takes_store
 
 
 @click.command("pause")
 @click.argument("queue", metavar="QUEUE")
-@reaches_store
+@takes_store
 def pause(queue: str, url: str | None, prefix: str | None) -> None:
     """Pause QUEUE until `batchq resume`. Running jobs continue, and jobs can still be enqueued.
 
     \b
     batchq pause mail
     """
-    with reach(url, prefix) as app:
+    with open_app(url, prefix) as app:
         note_unknown_queue(app, queue)
         app.pause(queue)
     write(f"{queue}  paused\n")
@@ -25,14 +25,14 @@ def pause(queue: str, url: str | None, prefix: str | None) -> None:
 
 @click.command("resume")
 @click.argument("queue", metavar="QUEUE")
-@reaches_store
+@takes_store
 def resume(queue: str, url: str | None, prefix: str | None) -> None:
     """Resume the paused QUEUE.
 
     \b
     batchq resume mail
     """
-    with reach(url, prefix) as app:
+    with open_app(url, prefix) as app:
         note_unknown_queue(app, queue)
         app.resume(queue)
     write(f"{queue}  resumed\n")

@@ -10,7 +10,16 @@ import click
 
 from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, clean, fields, json_line, precise_span, shorten, when, write
-from batchq.cli.params import instant, note_unknown_queue, reach, reaches_store, span_ms, takes_json, takes_queue, whole
+from batchq.cli.params import (
+    instant,
+    note_unknown_queue,
+    open_app,
+    span_ms,
+    takes_json,
+    takes_queue,
+    takes_store,
+    whole,
+)
 from batchq.core.json import orjson
 from batchq.core.run import OUTCOMES, Run
 
@@ -32,7 +41,7 @@ def _time(text: str) -> datetime | timedelta:
     "-n", "--limit", type=whole(1, 1_000_000), default="50", metavar="N", help="At most N runs.  [default: 50]"
 )
 @takes_json
-@reaches_store
+@takes_store
 def runs(
     job_id: str | None,
     search: str,
@@ -55,7 +64,7 @@ def runs(
     batchq runs --search 4711 --since 1d
     batchq runs --handler send_invoice --outcome failed
     """
-    with reach(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True) as app:
         note_unknown_queue(app, queue)
         found = app.runs(
             search,

@@ -8,7 +8,7 @@ import click
 
 from batchq.cli.exits import flush, say
 from batchq.cli.output import Column, OutputTable, json_line, span, write
-from batchq.cli.params import reach, reaches_store, takes_json, takes_queue
+from batchq.cli.params import open_app, takes_json, takes_queue, takes_store
 from batchq.features.schedules.queries import (
     ScheduleError,
     ScheduleInfo,
@@ -34,7 +34,7 @@ _SYMBOLS = {"completed": "+", "dead": "x", "retried": "r", "cancelled": "c"}
 @click.argument("name", required=False, metavar="[NAME]")
 @takes_queue
 @takes_json
-@reaches_store
+@takes_store
 def schedules(
     action: str | None, name: str | None, queue: str | None, as_json: bool, url: str | None, prefix: str | None
 ) -> None:
@@ -54,7 +54,7 @@ def schedules(
     """
     if action is not None and name is None:
         raise click.UsageError(f"Missing schedule name. Use `batchq schedules {action} NAME`.")
-    with reach(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True) as app:
         job_id = _ACTIONS[action](app.store, name, queue) if action is not None and name is not None else None
         found = [one for one in list_schedules(app.store, queue) if name in (None, one.name)]
         now_ms = app.store.now_ms()

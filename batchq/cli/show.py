@@ -12,7 +12,7 @@ from batchq.admin.waits import WaitReason, explain_waits
 from batchq.cli.exits import Failed, say
 from batchq.cli.jobs import note_named
 from batchq.cli.output import Column, OutputTable, clean, fields, json_line, shorten, span, when, write
-from batchq.cli.params import reach, reaches_store, takes_json, takes_queue
+from batchq.cli.params import open_app, takes_json, takes_queue, takes_store
 from batchq.cli.runs import final_state, search_hint, write_finished, write_runs
 from batchq.client.jobs import queues_of
 from batchq.core.json import orjson
@@ -56,7 +56,7 @@ _LABELS = {
 @click.argument("job_id", metavar="ID")
 @takes_queue
 @takes_json
-@reaches_store
+@takes_store
 def show(job_id: str, queue: str | None, as_json: bool, url: str | None, prefix: str | None) -> None:
     """Show the job ID: its arguments, why it waits, its errors, and its attempts with their log lines.
 
@@ -66,7 +66,7 @@ def show(job_id: str, queue: str | None, as_json: bool, url: str | None, prefix:
     batchq show 01h2x...           why does it wait, or why did it die
     batchq show 01h2x... --json    all fields, including older tracebacks
     """
-    with reach(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True) as app:
         is_valid = job_id != "" and job_id.isprintable()
         job = app.get(job_id, queue) if is_valid else None
         runs = _runs_of(app.store, job_id, job.queue if job else queue) if is_valid else []

@@ -26,7 +26,7 @@ from batchq.cli.output import (
     write,
     write_whole_frames,
 )
-from batchq.cli.params import F, reach, reaches_store, span_ms, takes_json
+from batchq.cli.params import F, open_app, span_ms, takes_json, takes_store
 from batchq.errors import StoreUnavailable
 
 #: The totals that are shown as rates per second with --watch.
@@ -50,7 +50,7 @@ def takes_interval(default: str, text: str) -> Callable[[F], F]:
 @click.option("-w", "--watch", is_flag=True, help="Keep updating, and show rates. Ctrl-C exits.")
 @takes_interval("2s", "Interval for --watch.")
 @takes_pid_file
-@reaches_store
+@takes_store
 def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url: str | None, prefix: str | None) -> int:
     """Show job counts, worker activity and whether the store is up.
 
@@ -65,7 +65,7 @@ def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url:
     batchq status --watch
     batchq status --json
     """
-    with reach(url, prefix, only_look=True, brief=True) as app:
+    with open_app(url, prefix, only_look=True, brief=True) as app:
 
         def read_status() -> dict[str, Any]:
             stats = app.stats()
@@ -178,7 +178,7 @@ def _workers_line(workers: Sequence[dict[str, Any]]) -> str:
 @click.command("workers")
 @takes_json
 @takes_pid_file
-@reaches_store
+@takes_store
 def workers(as_json: bool, pid_file: str | None, url: str | None, prefix: str | None) -> None:
     """List the workers on all hosts and their current jobs, longest-running first.
 
@@ -188,7 +188,7 @@ def workers(as_json: bool, pid_file: str | None, url: str | None, prefix: str | 
     \b
     batchq workers                        what is slow now
     """
-    with reach(url, prefix, only_look=True, brief=True) as app:
+    with open_app(url, prefix, only_look=True, brief=True) as app:
         try:
             masters = app.store.masters()
         except StoreUnavailable as error:

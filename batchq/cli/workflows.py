@@ -11,7 +11,7 @@ import click
 
 from batchq.cli.exits import DONE, FAILED, Failed, flush, say
 from batchq.cli.output import Column, OutputTable, clean, fields, json_line, on_terminal, shorten, span, when, write
-from batchq.cli.params import note_unknown_queue, reach, reaches_store, takes_json, takes_limit, takes_queue
+from batchq.cli.params import note_unknown_queue, open_app, takes_json, takes_limit, takes_queue, takes_store
 from batchq.cli.status import takes_interval
 
 if TYPE_CHECKING:
@@ -33,7 +33,7 @@ _CAUSES = {
 @takes_queue
 @takes_limit(100)
 @takes_json
-@reaches_store
+@takes_store
 def workflows(queue: str | None, limit: int, as_json: bool, url: str | None, prefix: str | None) -> None:
     """List workflows, newest first.
 
@@ -42,7 +42,7 @@ def workflows(queue: str | None, limit: int, as_json: bool, url: str | None, pre
     \b
     batchq workflows --limit 10
     """
-    with reach(url, prefix) as app:
+    with open_app(url, prefix) as app:
         note_unknown_queue(app, queue)
         now_ms = app.store.now_ms()
         found = list(islice(app.workflows(queue), limit or None))
@@ -73,7 +73,7 @@ def _summary(stats: WorkflowStats, now_ms: int) -> list[str]:
 @click.option("--resume", is_flag=True, help="Restart its failed steps.")
 @click.option("--cancel", is_flag=True, help="Cancel all its unfinished steps.")
 @takes_json
-@reaches_store
+@takes_store
 def workflow(
     workflow_id: str,
     queue: str | None,
@@ -97,7 +97,7 @@ def workflow(
     """
     if resume and cancel:
         raise click.UsageError("Use either --resume or --cancel.")
-    with reach(url, prefix) as app:
+    with open_app(url, prefix) as app:
         if (flow := app.get_workflow(workflow_id, queue)) is None:
             say(f"batchq: error: Workflow {clean(workflow_id):.200} not found. `batchq workflows` lists them.")
             raise Failed

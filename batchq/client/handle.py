@@ -131,8 +131,8 @@ class StoreHandle:
     @property
     def store(self) -> Store:
         """The open store. Raises ConfigError or StoreError."""
-        if context.waiting_order is not None:
-            context.waiting_order()
+        if context.pending_interrupt is not None:
+            context.pending_interrupt()
         if (store := self._store) is not None:
             return store
         with self.lock:

@@ -23,7 +23,7 @@ from batchq.job import Edit, Job, Results, check_queue
 PAGE = 100
 
 #: The states whose jobs can be purged.
-PURGED = (State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD)
+PURGEABLE_STATES = (State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD)
 
 
 def check_state(state: object, allowed: Sequence[State] = COUNTED) -> State:
@@ -86,7 +86,7 @@ class Requeued(list[ResultCode]):
         self.holders = dict(results.holders)
 
 
-def ask_all(
+def apply_across_queues(
     store: Store, ids: Sequence[str], queue: str | None, operation: Callable[[str, Sequence[str]], Results]
 ) -> Results:
     """Apply an operation to jobs whose queues are not known. The first queue that has an id gives its result."""

@@ -7,10 +7,10 @@ from typing import Any, overload
 
 from batchq.client.asynchronous import async_form, async_iterator
 from batchq.client.jobs import (
-    PURGED,
+    PURGEABLE_STATES,
     Listing,
     Requeued,
-    ask_all,
+    apply_across_queues,
     check_state,
     find_job,
     purge_jobs,
@@ -147,8 +147,8 @@ class JobManagement:
         operation: Callable[[str, Sequence[str]], Results],
     ) -> ResultCode | list[ResultCode]:
         if isinstance(job_id, str):
-            return ask_all(self.producer.store, [job_id], queue, operation).codes[0]
-        return Requeued(ask_all(self.producer.store, list(job_id), queue, operation))
+            return apply_across_queues(self.producer.store, [job_id], queue, operation).codes[0]
+        return Requeued(apply_across_queues(self.producer.store, list(job_id), queue, operation))
 
     def purge(
         self,
@@ -169,7 +169,7 @@ class JobManagement:
         chosen = chosen if selection is None else selection
         if chosen is None:
             chosen = Selection(job, error, older_than_ms=milliseconds(older_than, "older_than"))
-        return purge_jobs(self.producer.store, check_state(state, PURGED), chosen=chosen, queue=queue)
+        return purge_jobs(self.producer.store, check_state(state, PURGEABLE_STATES), chosen=chosen, queue=queue)
 
     def pause(self, queue: str) -> None:
         """Stop starting jobs from a queue until `resume` is called. Jobs can still be enqueued."""

@@ -30,7 +30,7 @@ class NewBatch(NamedTuple):
 
 
 @dataclass(slots=True)
-class Tally:
+class BatchCounters:
     """The counters of a batch, for stores that update them in Python."""
 
     total: int = 0
@@ -54,7 +54,7 @@ class Tally:
         if column:
             setattr(self, column, getattr(self, column) + n)
 
-    def look(self, now: int) -> Iterable[str]:
+    def due_callbacks(self, now: int) -> Iterable[str]:
         """Update the end time after the counters change, and yield the callbacks that have become due, in order."""
         if self.total > self.completed + self.dead + self.cancelled:
             self.ended = NOT_ENDED
@@ -116,7 +116,7 @@ class BatchStats:
         }
 
 
-def stats_of(batch_id: str, queue: str, name: str, counters: Tally) -> BatchStats:
+def batch_stats_of(batch_id: str, queue: str, name: str, counters: BatchCounters) -> BatchStats:
     """Return the public snapshot of a batch's counters."""
     ended = None if counters.ended == NOT_ENDED else counters.ended
     return BatchStats(
@@ -133,7 +133,7 @@ def stats_of(batch_id: str, queue: str, name: str, counters: Tally) -> BatchStat
     )
 
 
-def over(batch_id: str, queue: str) -> str:
+def batch_not_open_message(batch_id: str, queue: str) -> str:
     """Return the error message for adding a job to a batch that is not open."""
     return (
         f"batch {batch_id}: not open in queue {queue}; it has finished, has expired or belongs to another queue, so "
@@ -141,7 +141,7 @@ def over(batch_id: str, queue: str) -> str:
     )
 
 
-def full(queue: str, pending: int, max_pending: int) -> str:
+def queue_full_message(queue: str, pending: int, max_pending: int) -> str:
     """Return the error message for enqueueing to a full queue."""
     return (
         f"queue {queue}: {pending} jobs are pending, max_pending is {max_pending}: nothing was enqueued; wait for the "
@@ -153,5 +153,5 @@ def unpack(batch_id: str, queue: str, packed: bytes) -> BatchStats:
     """Parse a batch record written by lua/lib/batches.lua."""
     numbers, name, _ = packed.split(b"\n", 2)
     total, completed, dead, cancelled, closed, _, _, began, ended = map(int, numbers.split())
-    counters = Tally(total, completed, dead, cancelled, bool(closed), began=began, ended=ended)
-    return stats_of(batch_id, queue, orjson.loads(name), counters)
+    counters = BatchCounters(total, completed, dead, cancelled, bool(closed), began=began, ended=ended)
+    return batch_stats_of(batch_id, queue, orjson.loads(name), counters)

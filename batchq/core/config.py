@@ -493,7 +493,7 @@ def own(name: str) -> str:
     return _INTERNAL_PREFIX + name
 
 
-def take_own(name: str) -> str | None:
+def pop_internal_variable(name: str) -> str | None:
     """Return an internal variable's value, and unset it so that child processes do not inherit it."""
     return os.environ.pop(own(name), None)
 
@@ -503,7 +503,7 @@ def environment() -> dict[str, str]:
     return {name: value for name, value in os.environ.items() if not name.startswith((own("HANDOVER"), own("CHECK")))}
 
 
-def take_manager(pid: int) -> tuple[str, int]:
+def pop_notify_variables(pid: int) -> tuple[str, int]:
     """Return the service manager's NOTIFY_SOCKET and WATCHDOG_USEC, and unset them for child processes.
 
     The address is "" without a service manager. The interval is 0 unless the watchdog applies to this process.

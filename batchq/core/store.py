@@ -361,7 +361,7 @@ class Jobs(ABC):
         return list(queues)
 
     @property
-    def is_unsure(self) -> bool:
+    def has_lost_reply(self) -> bool:
         """Whether a reply was lost recently, so that a delayed duplicate of that call may still arrive."""
         return False
 

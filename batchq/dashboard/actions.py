@@ -10,7 +10,7 @@ from functools import partial
 from typing import NamedTuple
 
 from batchq.client import changes
-from batchq.client.jobs import PURGED
+from batchq.client.jobs import PURGEABLE_STATES
 from batchq.core.registry import DEFAULT_QUEUE
 from batchq.core.states import ResultCode, State
 from batchq.dashboard import forms
@@ -57,7 +57,7 @@ JOB_ACTIONS: dict[changes.Action, JobAction] = {
         "Cancelled {}.",
         "Waiting jobs are deleted and running jobs are asked to stop. This cannot be undone.",
     ),
-    "purge": JobAction(PURGED, "Purge {}?", "Purged {}.", "Purged jobs are deleted. This cannot be undone."),
+    "purge": JobAction(PURGEABLE_STATES, "Purge {}?", "Purged {}.", "Purged jobs are deleted. This cannot be undone."),
     "requeue": JobAction(
         (State.DEAD, State.COMPLETED),
         "Requeue {}?",

@@ -46,7 +46,7 @@ class LimitWatch(Task):
     def run(self) -> None:
         self._is_active = False
         for child in self._pool:
-            running = child.slot.under_way()
+            running = child.slot.in_progress()
             if child.interrupted_at:
                 numbers = {run.number for _, run in running}
                 child.interrupted_at = {number: at for number, at in child.interrupted_at.items() if number in numbers}

@@ -110,7 +110,7 @@ def _unless_a_queue_fails(renew: Callable[[Sequence[str]], bool], queues: Sequen
 
 
 def _cancel(child: Child, queue: str, job_id: str, token: int) -> None:
-    for entry, run in child.slot.under_way():
+    for entry, run in child.slot.in_progress():
         # One job of a batch cannot be interrupted. The store cancels it when its outcome arrives.
         is_match = (run.queue, run.id, run.token) == (queue, job_id, token) and not run.whole
         if is_match and run.number not in child.interrupted_at:

@@ -36,7 +36,7 @@ from batchq.stores.factory import open_store
 from batchq.stores.recovery import Death
 from batchq.system import streams
 from batchq.system.identity import boot_id
-from batchq.system.parent import birth_of, die_with, reap_child
+from batchq.system.parent import die_with, reap_child, start_time_of
 from batchq.system.pidfile import PidFile
 from batchq.system.scoreboard import Owner, Scoreboard
 from batchq.system.titles import Title
@@ -102,7 +102,7 @@ class Master:
         owns_board = False
         self._signals = self._early_signals or Signals()
         try:
-            self._owner = Owner(self._pid, birth_of(self._pid), os.getsid(0), boot_id())
+            self._owner = Owner(self._pid, start_time_of(self._pid), os.getsid(0), boot_id())
             if self._handover is None:
                 self._open_board()
             else:
@@ -300,7 +300,7 @@ class Master:
         self._signals.close_in_child()
         die_with(*self._lifeline, parent=self._pid)
         if self._pid_file is not None:
-            self._pid_file.let_go()
+            self._pid_file.close()
         for task in self._tasks.all:
             task.close_in_child()
         self._selector.close()

@@ -31,7 +31,7 @@ from batchq import log
 from batchq.core.clock import monotonic
 from batchq.errors import ConfigError
 from batchq.master.tasks import Task
-from batchq.system.parent import birth_of
+from batchq.system.parent import start_time_of
 from batchq.system.scoreboard import HandlerCall, Owner, Scoreboard
 
 #: A killed process exits within this time, unless it is blocked in the kernel.
@@ -51,7 +51,7 @@ def kill_leftovers(board: Scoreboard, me: Owner, path: str) -> list[Leftover]:
     if owner is None:
         return []
     is_same_boot = owner.boot == me.boot
-    if is_same_boot and owner.pid != me.pid and owner.birth and birth_of(owner.pid) == owner.birth:
+    if is_same_boot and owner.pid != me.pid and owner.birth and start_time_of(owner.pid) == owner.birth:
         raise ConfigError(
             f"pid_file: the scoreboard {path} belongs to a running master (pid {owner.pid}), though its pid file is "
             "gone; stop that master, or use another file"
@@ -59,7 +59,7 @@ def kill_leftovers(board: Scoreboard, me: Owner, path: str) -> list[Leftover]:
     slots = [board.slot(number) for number in range(board.slots)]
     if is_same_boot:
         _kill_all(_workers(board), owner)
-    return [Leftover(slot.worker, tuple(run for _, run in slot.under_way())) for slot in slots if slot.worker]
+    return [Leftover(slot.worker, tuple(run for _, run in slot.in_progress())) for slot in slots if slot.worker]
 
 
 def kill_orphans(board: Scoreboard, pid: int, birth: int) -> None:
@@ -102,11 +102,11 @@ def _kill_all(workers: list[tuple[int, int]], owner: Owner) -> None:
 
 def _alive(workers: list[tuple[int, int]], owner: Owner) -> Iterator[tuple[int, int]]:
     """Yield the pid and start time of live workers and the members of their groups. On Linux, this needs /proc."""
-    if not workers or not birth_of(os.getpid()):
+    if not workers or not start_time_of(os.getpid()):
         return
     births = dict(workers)
     for pid in psutil.pids():
-        birth = birth_of(pid)
+        birth = start_time_of(pid)
         if not birth:
             continue
         if births.get(pid) == birth:
@@ -117,7 +117,7 @@ def _alive(workers: list[tuple[int, int]], owner: Owner) -> Iterator[tuple[int, 
             # A group's id is not reused while it has members. A later group with that id has another session or user.
             if (
                 group in births
-                and birth_of(group) in (0, births[group])
+                and start_time_of(group) in (0, births[group])
                 and os.getsid(pid) == owner.session
                 and birth >= births[group]
                 and psutil.Process(pid).uids().effective == os.geteuid()
@@ -249,7 +249,7 @@ class Guardian(Task):
 def main(board_fd: int, pid: int, birth: int) -> None:
     """Run as the guardian. Do nothing if the master has only closed its socket and is still running."""
     until = monotonic() + GONE_S
-    while birth_of(pid) == birth:
+    while start_time_of(pid) == birth:
         if monotonic() > until:
             return
         time.sleep(0.005)

@@ -83,7 +83,7 @@ class Child:
 
     def runs(self) -> list[HandlerCall]:
         """Return the handler calls that are in progress."""
-        return [run for _, run in self.slot.under_way()]
+        return [run for _, run in self.slot.in_progress()]
 
     def last_runs(self) -> tuple[HandlerCall, ...]:
         """Return the latest run of each concurrency slot, even if its handler has returned."""
@@ -96,7 +96,7 @@ class Child:
     def interrupt(self, entry: ScoreboardEntry, run: HandlerCall, request: int) -> None:
         """Send TIMED_OUT, CANCEL or INTERRUPT to one run."""
         self.interrupted_at[run.number] = monotonic()
-        entry.give_order(run.number, request)
+        entry.request_interrupt(run.number, request)
         self.wake()
 
     def retire(self) -> None:
@@ -169,7 +169,7 @@ class Pool:
 
         Up to `want` recycling workers may finish long jobs beside their replacements.
         """
-        if len(self) >= scoreboard.MOST or monotonic() < self.spawn_at:
+        if len(self) >= scoreboard.MAX_SLOTS or monotonic() < self.spawn_at:
             return False
         new, old = self._generations()
         too_many = max(0, sum(child.is_recycling for child in self) - self.want)
@@ -186,7 +186,7 @@ class Pool:
 
     def free_place(self) -> int:
         taken = {child.place for child in self}
-        return next(place for place in range(scoreboard.MOST) if place not in taken)
+        return next(place for place in range(scoreboard.MAX_SLOTS) if place not in taken)
 
     def retire_surplus(self) -> bool:
         """Retire surplus workers, idle and young ones first, and one old worker for each new one that is up.
@@ -199,7 +199,7 @@ class Pool:
             child.retire()
         up = sum(child.is_up for child in new)
         surplus = max(0, up + len(old) - self.want)
-        has_no_room = self._fork_failed or len(self) >= scoreboard.MOST
+        has_no_room = self._fork_failed or len(self) >= scoreboard.MAX_SLOTS
         if old and has_no_room and up == len(new) and not any(child.is_old and child.is_leaving for child in self):
             # One old worker has to exit before its replacement can be forked.
             surplus = max(surplus, 1)
@@ -313,7 +313,7 @@ class Shutdown:
             self.has_interrupted = True
             for child in self._pool:
                 log.event("warning", "interrupted", worker=child.slot.worker, **run_keys(child.runs()))
-                for entry, run in child.slot.under_way():
+                for entry, run in child.slot.in_progress():
                     child.interrupt(entry, run, scoreboard.INTERRUPT)
         if late_s >= self.last_grace_s and not self._has_killed:
             self.kill()

@@ -199,7 +199,7 @@ def _identity(settings: Settings) -> str:
 
 def asked_to_check() -> str | None:
     """Return the master's identity if this process is a check, or else None."""
-    request = config.take_own(_CHECK)
+    request = config.pop_internal_variable(_CHECK)
     if request is None:
         return None
     parent, _, identity = request.partition(":")
@@ -301,7 +301,7 @@ class Handover:
     @classmethod
     def take(cls) -> Self | None:
         """Return the previous master's state, or None at a first start."""
-        pid, _, state_fd = (config.take_own(_HANDOVER) or "").partition(":")
+        pid, _, state_fd = (config.pop_internal_variable(_HANDOVER) or "").partition(":")
         if pid != str(os.getpid()):
             return None
         with os.fdopen(int(state_fd), "rb") as file:

@@ -22,8 +22,8 @@ from batchq.master import fork_safety, stacks
 from batchq.master.exiting import ChildExit
 from batchq.master.signals import blocked, unblock
 from batchq.stores.factory import open_store
-from batchq.system.memory import be_first_to_go
-from batchq.system.parent import birth_of
+from batchq.system.memory import raise_oom_score
+from batchq.system.parent import start_time_of
 from batchq.system.pipes import pipe
 from batchq.system.scoreboard import Slot
 from batchq.system.titles import Title
@@ -140,11 +140,11 @@ def _run_child(
     try:
         end = ChildExit().exit
         signal.set_wakeup_fd(-1)
-        slot.be(os.getpid(), birth_of(os.getpid()))
+        slot.be(os.getpid(), start_time_of(os.getpid()))
         with contextlib.suppress(OSError):
             os.setpgid(0, 0)
         close_inherited()
-        be_first_to_go()
+        raise_oom_score()
         Title(f"worker of {application.description.name}").say("booting")
         fork_safety.reset_in_child()
         stacks.listen(stacks_fd, requests_r)

@@ -75,13 +75,13 @@ class TaskSet:
         self.status = Status(settings, queues, lifecycle, parts.board, access, handover)
 
         # The master counts crashed attempts in a block of its own.
-        self.meters = Meters(len(app.handlers) + len(queues), scoreboard.MOST + 1)
+        self.meters = Meters(len(app.handlers) + len(queues), scoreboard.MAX_SLOTS + 1)
         recovery = RecoverySettings(
             partial(app.terms, default_attempts=settings.max_attempts),
             settings.max_lost,
             settings.max_crashes,
             app.has_dead_hooks,
-            self.meters.of(scoreboard.MOST),
+            self.meters.of(scoreboard.MAX_SLOTS),
         )
         self.sweeper = sweeper = maintenance.Sweeper(access, pool, queues, sweep_s, on_dead=app.has_dead_hooks)
         notifications = maintenance.Notifications(access, queues, parts.selector, sweeper.visit)

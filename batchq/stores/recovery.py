@@ -99,7 +99,7 @@ def _blame(
     if death.cause == "lost":
         return started, f"worker {worker} ended with its master, which was killed"
     if death.cause == "crashed":
-        suspects = sum(run.under_way for run in runs) or len(started)
+        suspects = sum(run.in_progress for run in runs) or len(started)
         if suspects > 1:
             return started, f"{death.text}; {suspects} jobs were running, so the cause is unknown"
         if not suspects:

@@ -8,17 +8,17 @@ import re
 from pathlib import Path
 
 #: Added to a worker's oom_score_adj. 100 points correspond to a tenth of all memory.
-RAISE = 200
+WORKER_OOM_OFFSET = 200
 HIGHEST = 1000
 
 _KILLS = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
 
 
-def be_first_to_go(adjustment: Path = Path("/proc/self/oom_score_adj")) -> None:
+def raise_oom_score(adjustment: Path = Path("/proc/self/oom_score_adj")) -> None:
     """Make the OOM killer choose this worker and its subprocesses before the master. Linux only."""
     with contextlib.suppress(OSError, ValueError), open(adjustment, "r+b", buffering=0) as file:
         now = int(file.read())
-        os.pwrite(file.fileno(), b"%d\n" % min(HIGHEST, now + RAISE), 0)
+        os.pwrite(file.fileno(), b"%d\n" % min(HIGHEST, now + WORKER_OOM_OFFSET), 0)
 
 
 class KillCount:

@@ -25,7 +25,7 @@ class Notifier:
 
     def __init__(self, pid: int) -> None:
         self.pid = pid
-        address, watchdog_us = config.take_manager(pid)
+        address, watchdog_us = config.pop_notify_variables(pid)
         self._manager = Manager(address, watchdog_us) if address else None
         self._beat_at = 0.0
         self._status = ""

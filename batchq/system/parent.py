@@ -43,7 +43,7 @@ def die_with_parent(parent: int) -> bool:
     return is_set
 
 
-def birth_of(pid: int) -> int:
+def start_time_of(pid: int) -> int:
     """Return a process's start time in a system-specific unit, or 0 if it does not exist or is a zombie.
 
     The pid and start time together identify a process until the next boot.

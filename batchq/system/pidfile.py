@@ -58,7 +58,7 @@ class PidFile:
         """Take over the locked descriptor that was inherited across an exec."""
         self.fd = fd
 
-    def let_go(self) -> None:
+    def close(self) -> None:
         """Close this process's descriptor. In a child, this leaves the lock with the parent."""
         if self.fd is not None:
             os.close(self.fd)
@@ -75,4 +75,4 @@ class PidFile:
             if board:
                 with contextlib.suppress(OSError):
                     os.unlink(self.board)
-            self.let_go()
+            self.close()

@@ -30,7 +30,7 @@ MAGIC = b"batchq05"
 #: Bytes of the header, and of one slot.
 HEADER, SLOT = 4096, 1024
 #: The number of slots: twice the largest pool, because old and new workers overlap during a reload.
-MOST = 512
+MAX_SLOTS = 512
 #: The maximum number of entries per worker, and the size of an entry in bytes.
 MAX_ENTRIES, ENTRY = 1024, 448
 #: The offset of the first slot's entries. It and each slot's area are whole pages, even with 64 KiB pages.
@@ -72,7 +72,7 @@ class HandlerCall(NamedTuple):
 
     number: int
     #: False once the call has ended.
-    under_way: bool
+    in_progress: bool
     token: int
     #: CLOCK_MONOTONIC, which all processes of a host share.
     started_ns: int
@@ -106,7 +106,7 @@ class Owner(NamedTuple):
     """The master that owns a scoreboard."""
 
     pid: int
-    #: The process's start time. See `parent.birth_of`.
+    #: The process's start time. See `parent.start_time_of`.
     birth: int
     #: The session id, which the workers and their children share.
     session: int
@@ -117,7 +117,7 @@ class Owner(NamedTuple):
 class Scoreboard:
     """All slots. The master creates it before forking, so its children share the memory."""
 
-    def __init__(self, slots: int = MOST, *, fd: int | None = None) -> None:
+    def __init__(self, slots: int = MAX_SLOTS, *, fd: int | None = None) -> None:
         """Map `fd`, a file of the right size whose content is kept, or else a new anonymous file."""
         size = HEADER + SLOT * slots
         if fd is None:
@@ -139,7 +139,7 @@ class Scoreboard:
                 if os.fstat(fd).st_uid != os.geteuid():
                     raise PermissionError(1, "it belongs to another user")
                 os.fchmod(fd, 0o600)
-                size = HEADER + SLOT * MOST
+                size = HEADER + SLOT * MAX_SLOTS
                 known = os.pread(fd, len(MAGIC), 0) == MAGIC and os.fstat(fd).st_size >= size
                 if not known:
                     _wipe(fd, size)
@@ -254,7 +254,7 @@ class ScoreboardEntry:
         """Record that the handler has ended. This writes a single byte, so it is atomic."""
         _STATUS.pack_into(self._memory, self._at_run + 8, _ENDED)
 
-    def hear(self, run: int) -> None:
+    def acknowledge_interrupt(self, run: int) -> None:
         """Acknowledge the interrupt request for this call, so that the master does not repeat it."""
         _write(self._memory, self._at_acknowledged, _ACKNOWLEDGED.pack(run))
 
@@ -265,7 +265,7 @@ class ScoreboardEntry:
 
     # -- the master writes
 
-    def give_order(self, run: int, order: int) -> None:
+    def request_interrupt(self, run: int, order: int) -> None:
         _write(self._memory, self._at_interrupt, _INTERRUPT.pack(run, order))
 
     # -- anyone reads
@@ -276,10 +276,10 @@ class ScoreboardEntry:
         return int(_ACKNOWLEDGED.unpack_from(self._memory, self._at_acknowledged)[0])
 
     @property
-    def is_under_way(self) -> bool:
+    def is_in_progress(self) -> bool:
         """Whether a call is in progress, without reading the whole record. As in `run`, an incomplete write counts."""
-        before, under_way = _RUN_START.unpack_from(self._memory, self._at_run)
-        return bool(under_way or before != _RUN_END.unpack_from(self._memory, self._at_run + _RUN.size - 8)[0])
+        before, in_progress = _RUN_START.unpack_from(self._memory, self._at_run)
+        return bool(in_progress or before != _RUN_END.unpack_from(self._memory, self._at_run + _RUN.size - 8)[0])
 
     def run(self) -> HandlerCall | None:
         """Return the latest call, or None before the first.
@@ -292,15 +292,15 @@ class ScoreboardEntry:
             last, record = record, _RUN.unpack_from(self._memory, self._at_run)
             if record == last:
                 break
-        before, under_way, token, started, timeout, queue, job_id, handler, after = record
+        before, in_progress, token, started, timeout, queue, job_id, handler, after = record
         if before == 0:
             return None
         torn = before != after or record != last
         queue, job_id, handler = (part.decode(errors="replace") for part in (queue, job_id, handler))
         return HandlerCall(
-            *(before, bool(under_way) or torn, token, started, timeout, queue, job_id, handler, torn),
-            on_thread=under_way == _ON_THREAD,
-            whole=under_way == _BATCH,
+            *(before, bool(in_progress) or torn, token, started, timeout, queue, job_id, handler, torn),
+            on_thread=in_progress == _ON_THREAD,
+            whole=in_progress == _BATCH,
         )
 
 
@@ -331,7 +331,7 @@ class Slot(ScoreboardEntry):
         """Record the worker's state and the number of jobs it has claimed so far."""
         _write(self._memory, self._at + _AT_COUNTS, _COUNTS.pack(state, claimed))
 
-    def widen(self, entry_count: int) -> list[ScoreboardEntry]:
+    def allocate_entries(self, entry_count: int) -> list[ScoreboardEntry]:
         """Allocate and return empty entries for this number of concurrent jobs."""
         # Writing extends the file if needed, while other workers do the same. It also clears the previous worker's
         # interrupt requests, which would otherwise apply to new calls with the same numbers.
@@ -371,11 +371,11 @@ class Slot(ScoreboardEntry):
             self._entries = [_entry(memory, number) for number in range(entry_count)]
         return self._entries
 
-    def under_way(self) -> list[tuple[ScoreboardEntry, HandlerCall]]:
+    def in_progress(self) -> list[tuple[ScoreboardEntry, HandlerCall]]:
         """Return each call in progress, with its entry."""
         entries = self.entries() or [self]
-        runs = ((entry, entry.run()) for entry in entries if entry.is_under_way)
-        return [(entry, run) for entry, run in runs if run is not None and run.under_way]
+        runs = ((entry, entry.run()) for entry in entries if entry.is_in_progress)
+        return [(entry, run) for entry, run in runs if run is not None and run.in_progress]
 
     @property
     def process(self) -> tuple[int, int]:

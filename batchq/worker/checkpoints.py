@@ -170,7 +170,7 @@ class AttemptTracker:
                     raise
                 time.sleep(RETRY_S)
             # A timeout or cancellation is deferred during a store call.
-            if (interrupt := context.waiting_order) is not None:
+            if (interrupt := context.pending_interrupt) is not None:
                 interrupt()
 
     def _load(self) -> None:

@@ -118,7 +118,7 @@ class ConcurrentWorker(WorkerBase):
     ) -> None:
         super().__init__(app, store, settings, slot, queues, wakeup_fd)
         self._threads_for_all = settings.threads
-        self._entries = slot.widen(settings.concurrency)
+        self._entries = slot.allocate_entries(settings.concurrency)
         #: The free concurrency slots.
         self._free = list(range(settings.concurrency))
         self._runs: dict[int, _Run] = {}
@@ -189,7 +189,7 @@ class ConcurrentWorker(WorkerBase):
         for run in self._runs.values():
             number, order = run.entry.order()
             if number and number == run.number and run.request == scoreboard.NOTHING:
-                run.entry.hear(number)
+                run.entry.acknowledge_interrupt(number)
                 run.request = order
                 if run.task is not None:
                     run.task.cancel()

@@ -175,7 +175,7 @@ class WorkerSession:
             self._suspend(queue, error)
             return _EMPTY
         finally:
-            if self.store.is_unsure:
+            if self.store.has_lost_reply:
                 self._doubtful.add(queue)
         if outcomes:
             self._runs.pop(queue, None)
@@ -222,7 +222,7 @@ class WorkerSession:
 
     def release_strays(self) -> None:
         """Release jobs that a claim took after its reply was lost, or that a delayed duplicate of it took."""
-        if not self.store.is_unsure:
+        if not self.store.has_lost_reply:
             self._doubtful.clear()
         elif monotonic() >= self._stray_check_at:
             self._stray_check_at = monotonic() + RETRY_S
@@ -291,7 +291,7 @@ class WorkerSession:
     @property
     def retry_in_s(self) -> float:
         """The time until a suspended queue or the check for stray claims is due."""
-        stray_check_at = self._stray_check_at if self._doubtful and self.store.is_unsure else inf
+        stray_check_at = self._stray_check_at if self._doubtful and self.store.has_lost_reply else inf
         return max(0.0, min([stray_check_at, *self.suspended.values()]) - monotonic())
 
     def _suspend(self, queue: str, error: Exception) -> None:

@@ -178,7 +178,7 @@ class Worker(WorkerBase):
             if len(claims) == MAX_PREFETCH and prefetch.can_pipeline and not needs_store and not self._is_quiet:
                 feeder.send_ahead(MAX_PREFETCH)
         short_ms = prefetch.short_ms
-        if len(claims) > 1 or feeder.armed_fds or feeder.suspended or feeder.store.is_unsure:
+        if len(claims) > 1 or feeder.armed_fds or feeder.suspended or feeder.store.has_lost_reply:
             self._watching.set()
         ran = 0
         try:
@@ -293,7 +293,7 @@ class Worker(WorkerBase):
                 )
             finally:
                 self._open_run = 0
-                context.waiting_order = None
+                context.pending_interrupt = None
         except (JobTimeout, JobCancelled, Interrupted) as late:
             # The interrupt arrived just after the handler returned.
             outcomes = [self._runner.outcome_of(one, late) for one in group]
@@ -322,13 +322,13 @@ class Worker(WorkerBase):
             return
         if _is_inside_store(frame):
             # Defer until the handler's next store call, or until the master repeats the signal.
-            context.waiting_order = self._interrupt_deferred
+            context.pending_interrupt = self._interrupt_deferred
         else:
             self._interrupt(self._open_run)
 
     def _interrupt_deferred(self) -> None:
         if threading.current_thread() is threading.main_thread():
-            context.waiting_order = None
+            context.pending_interrupt = None
             self._interrupt(self._open_run)
 
     def _interrupt(self, open_run: int) -> None:
@@ -337,7 +337,7 @@ class Worker(WorkerBase):
             # The run is on the scoreboard but its handler has not started. `enter` checks for this.
             self._early_run = run
             return
-        self._slot.hear(run)
+        self._slot.acknowledge_interrupt(run)
         self._open_run = 0
         self._request = order
         if (error := error_of(order, self._group[0].timeout_ms)) is not None:

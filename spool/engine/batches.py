@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence
 
-from batchq.core.batch import BatchStats, NewBatch, Tally, over, stats_of
+from batchq.core.batch import BatchCounters, BatchStats, NewBatch, batch_not_open_message, batch_stats_of
 from batchq.core.json import orjson
 from batchq.core.record import callback_row
 from batchq.core.states import ResultCode
@@ -90,7 +90,7 @@ def join(tx: QueueTransaction, batch_ids: Sequence[str]) -> None:
         if not batch_id.startswith(STEP_BATCH):
             tally = _read(tx, batch_id)
             if tally is None or tally.is_over:
-                raise ConfigError(over(batch_id, tx.queue))
+                raise ConfigError(batch_not_open_message(batch_id, tx.queue))
             tally.total += number
             _save(tx, batch_id, tally)
 
@@ -133,23 +133,23 @@ def batches(database: Database, queue: str, skip: int, limit: int) -> list[Batch
 
 
 def _stats(queue: str, row: Row) -> BatchStats:
-    return stats_of(row[0], queue, orjson.loads(row[1]), _parse(row[2:]))
+    return batch_stats_of(row[0], queue, orjson.loads(row[1]), _parse(row[2:]))
 
 
-def _parse(row: Row) -> Tally:
+def _parse(row: Row) -> BatchCounters:
     total, completed, dead, cancelled, closed, complete, success, began, ended = row
-    return Tally(total, completed, dead, cancelled, bool(closed), bool(complete), bool(success), began, ended)
+    return BatchCounters(total, completed, dead, cancelled, bool(closed), bool(complete), bool(success), began, ended)
 
 
-def _read(tx: QueueTransaction, batch_id: str) -> Tally | None:
+def _read(tx: QueueTransaction, batch_id: str) -> BatchCounters | None:
     row = tx.db.execute(_READ, (tx.queue, batch_id)).fetchone()
     return None if row is None else _parse(row)
 
 
-def _save(tx: QueueTransaction, batch_id: str, tally: Tally) -> list[NewJob]:
+def _save(tx: QueueTransaction, batch_id: str, tally: BatchCounters) -> list[NewJob]:
     """Store a changed batch, and return the callbacks that are now due. Those for another queue go to the outbox."""
     counts, callbacks = (tally.total, tally.completed, tally.dead, tally.cancelled), []
-    for kind in tally.look(tx.now):
+    for kind in tally.due_callbacks(tx.now):
         [starts] = tx.db.execute(_CALLBACKS, (tx.queue, batch_id))
         if start := starts[kind == "success"]:
             queue, row = callback_row(start, tx.queue, *counts)

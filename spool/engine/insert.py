@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.batch import full
+from batchq.core.batch import queue_full_message
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
 from batchq.core.record import has_policy, stamp_row, summarize
 from batchq.core.states import ResultCode
@@ -73,7 +73,7 @@ def _check_limit(tx: QueueTransaction, added: int, max_pending: int) -> None:
     """Blocked jobs count as pending. A call that is larger than the limit is accepted by an empty queue."""
     pending = ready.count(tx) + sequences.count_blocked(tx)
     if added and pending and pending + added > max_pending:
-        raise QueueFull(full(tx.queue, pending, max_pending))
+        raise QueueFull(queue_full_message(tx.queue, pending, max_pending))
 
 
 def _known_ids(tx: QueueTransaction, jobs: Sequence[NewJob]) -> set[str]:

@@ -325,6 +325,6 @@ def check(path: str, *, repair: bool = False, quick: bool = False, clock: Clock 
     return Checker(path, repair=repair, quick=quick, clock=clock).run()
 
 
-def is_well(found: list[Finding]) -> bool:
+def is_healthy(found: list[Finding]) -> bool:
     """Return whether no finding still needs attention."""
     return not any(one.level in (Level.FAULT, Level.MENDABLE) for one in found)

@@ -57,7 +57,7 @@ def content(layout: Layout, path: str) -> bytes:
     return read.data
 
 
-def parcel_line(job: Job) -> bytes:
+def inbox_line(job: Job) -> bytes:
     """Return the inbox line that would recreate a job from the database."""
     line: dict[str, Any] = {"v": 1, "id": job.id, "queue": job.queue, "job": job.job}
     line |= {name: value for name in ("args", "kwargs", "priority") if (value := getattr(job, name))}

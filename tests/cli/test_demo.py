@@ -18,7 +18,7 @@ from batchq.cli.demo import plan as planning
 from batchq.cli.demo import progress, summary, work
 from batchq.cli.demo.pool import PoolExit
 from batchq.cli.demo.receiver import Receiver, Seen
-from batchq.cli.demo.workspace import Place
+from batchq.cli.demo.workspace import Workspace
 from batchq.core.clock import ManualClock
 from batchq.core.states import COUNTED, TOTALS
 from batchq.errors import ConfigError
@@ -72,7 +72,7 @@ def test_receiver_refuses_about_a_third_of_events_before_accepting_them() -> Non
 
 
 def test_workspace_is_removed_on_exit() -> None:
-    with Place(None) as place:
+    with Workspace(None) as place:
         assert place.folder.is_dir()
         assert place.url == f"spool:{place.folder / 'spool'}"
         assert place.kept is None
@@ -81,7 +81,7 @@ def test_workspace_is_removed_on_exit() -> None:
 
 def test_workspace_settings_are_readable_only_by_the_owner() -> None:
     """The URL may contain a password."""
-    with Place('redis://:se"cret@127.0.0.1:1/0') as place:
+    with Workspace('redis://:se"cret@127.0.0.1:1/0') as place:
         path = place.folder / "pyproject.toml"
         settings = tomllib.loads(path.read_text())["tool"]["batchq"]
         assert settings == {"app": "batchq.cli.demo.work:app", "url": place.url, "prefix": place.prefix}
@@ -90,26 +90,26 @@ def test_workspace_settings_are_readable_only_by_the_owner() -> None:
 
 
 def test_workspaces_on_one_redis_have_different_prefixes() -> None:
-    with Place("redis://127.0.0.1:1/0") as one, Place("redis://127.0.0.1:1/0") as other:
+    with Workspace("redis://127.0.0.1:1/0") as one, Workspace("redis://127.0.0.1:1/0") as other:
         assert one.prefix != other.prefix
 
 
 @pytest.mark.parametrize("url", ["memory:", "postgres://x", "spool:"])
 def test_workspace_refuses_a_url_that_workers_cannot_use(url: str) -> None:
     with pytest.raises(ConfigError, match="url: "):
-        Place(url)
+        Workspace(url)
 
 
 def test_workspace_refuses_an_existing_spool(tmp_path: Path) -> None:
     """The demo deletes its spool when it ends."""
     (tmp_path / "kept").write_text("mine")
     with pytest.raises(ConfigError, match="exists"):
-        Place(f"spool:{tmp_path}")
+        Workspace(f"spool:{tmp_path}")
     assert (tmp_path / "kept").read_text() == "mine"
 
 
 def test_workspace_removes_a_named_spool(tmp_path: Path) -> None:
-    with Place(f"spool:{tmp_path / 'new'}") as place:
+    with Workspace(f"spool:{tmp_path / 'new'}") as place:
         (tmp_path / "new").mkdir()
         assert place.url == f"spool:{tmp_path / 'new'}"
     assert not (tmp_path / "new").exists()

@@ -109,7 +109,7 @@ def test_overdue_job_does_not_absorb_a_new_one(store, clock):
 
 
 def test_jobs_deep_in_a_backlog_expire_over_several_sweeps(store, clock, monkeypatch):
-    monkeypatch.setattr("batchq.stores.redis.store.WALK", 1000)
+    monkeypatch.setattr("batchq.stores.redis.store.MAX_PENDING_SCAN", 1000)
     store.enqueue(Q, [*(a_job() for _ in range(1000)), expiring("a"), expiring("b")])
     clock.advance(5000)
     first = sweep(store)

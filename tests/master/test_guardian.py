@@ -107,12 +107,12 @@ WITHOUT_FREE_DESCRIPTORS = """
 import os, resource, selectors
 from batchq import log
 from batchq.master.orphans import Guardian
-from batchq.system.parent import birth_of
+from batchq.system.parent import start_time_of
 from batchq.system.scoreboard import Owner, Scoreboard
 from tests.support.rig import until
 
 log.setup("text", "info")
-me = Owner(os.getpid(), birth_of(os.getpid()), os.getsid(0), "boot")
+me = Owner(os.getpid(), start_time_of(os.getpid()), os.getsid(0), "boot")
 guardian = Guardian(Scoreboard().fd, me, selectors.DefaultSelector())
 before = len(os.listdir("/dev/fd"))
 most = resource.getrlimit(resource.RLIMIT_NOFILE)

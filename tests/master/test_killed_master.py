@@ -13,7 +13,7 @@ import pytest
 
 from batchq.master.orphans import kill_leftovers, kill_orphans
 from batchq.system.identity import boot_id
-from batchq.system.parent import birth_of
+from batchq.system.parent import start_time_of
 from batchq.system.scoreboard import Owner, Scoreboard
 from tests.support.pools import on_spool
 from tests.support.rig import Rig, freeze, is_running, opened
@@ -161,8 +161,8 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
 
 
 def test_leftover_is_killed_only_if_its_pid_start_time_and_boot_match(sleeper: subprocess.Popen[bytes]) -> None:
-    me = Owner(os.getpid(), birth_of(os.getpid()), os.getsid(0), boot_id())
-    birth = birth_of(sleeper.pid)
+    me = Owner(os.getpid(), start_time_of(os.getpid()), os.getsid(0), boot_id())
+    birth = start_time_of(sleeper.pid)
     for written, boot in ((birth - 1, me.boot), (birth + 1, me.boot), (birth, "another")):
         board = Scoreboard()
         board.own(me._replace(boot=boot))

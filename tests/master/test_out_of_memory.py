@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from batchq.core.states import State
-from batchq.system.memory import RAISE
+from batchq.system.memory import WORKER_OOM_OFFSET
 from tests.support.rig import Rig, until
 
 APP = """
@@ -62,7 +62,7 @@ def test_workers_have_a_higher_oom_score_than_the_master(redis_rig: Rig) -> None
     redis_rig.app(APP)
     pool = redis_rig.start(n=2)
     [master, *workers] = [int(Path(f"/proc/{pid}/oom_score_adj").read_text()) for pid in (pool.pid, *pool.workers())]
-    assert workers == [min(1000, master + RAISE)] * 2
+    assert workers == [min(1000, master + WORKER_OOM_OFFSET)] * 2
     assert pool.stop() == 0
 
 

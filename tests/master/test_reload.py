@@ -13,7 +13,7 @@ import pytest
 import batchq
 from batchq.core.states import State
 from batchq.system import scoreboard
-from batchq.system.parent import birth_of
+from batchq.system.parent import start_time_of
 from batchq.system.scoreboard import Scoreboard
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Pool, Rig, let_pass, opened
@@ -201,7 +201,7 @@ def claimers(board: Scoreboard) -> int:
     slots = [board.slot(place) for place in range(32)]
 
     def read_slots() -> list[tuple[int, bool]]:
-        return [(slot.state, birth_of(slot.process[0]) == slot.process[1]) for slot in slots]
+        return [(slot.state, start_time_of(slot.process[0]) == slot.process[1]) for slot in slots]
 
     seen = read_slots()
     # A read is not atomic, so repeat it until two reads agree.

@@ -41,7 +41,7 @@ def queues(cluster, prefix):
 
 @pytest.fixture(autouse=True)
 def slow_node_is_not_down(monkeypatch):
-    monkeypatch.setattr("batchq.stores.redis.transport.connect.BRISK_S", 30)
+    monkeypatch.setattr("batchq.stores.redis.transport.connect.SINGLE_ATTEMPT_S", 30)
     monkeypatch.setattr("batchq.stores.redis.transport.topology.DISCOVERY_TIMEOUT_S", 30)
 
 

@@ -20,10 +20,10 @@ from batchq.cli import main
 from batchq.core.config import load
 from batchq.core.states import State
 from batchq.core.store import Store
-from batchq.features.imports.part import Part
+from batchq.features.imports.part import InputRun
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import Bad, Row
+from batchq.features.imports.readers.rows import Row, UnreadableRow
 from batchq.features.imports.readers.source import open_source
 from batchq.job import Job
 from batchq.stores.factory import open_store
@@ -124,7 +124,7 @@ def _place(kind: str, folder: Path, prefix: str, servers: Servers) -> Iterator[I
 @contextmanager
 def on(event: str, action: Callable[[], object], *, once: bool = True) -> Iterator[None]:
     """Run `action` inside an import, after it reports `event`: moved (a chunk is enqueued), full or waiting."""
-    original, calls = getattr(Part, event), []
+    original, calls = getattr(InputRun, event), []
 
     def hook(*args: Any) -> None:
         original(*args)
@@ -132,7 +132,7 @@ def on(event: str, action: Callable[[], object], *, once: bool = True) -> Iterat
             calls.append(args)
             action()
 
-    with patch.object(Part, event, hook):
+    with patch.object(InputRun, event, hook):
         yield
     assert calls, f"the import never reported {event}"
 
@@ -147,7 +147,7 @@ class Reader:
 
     folder: Path
 
-    def __call__(self, name: str, data: bytes, **wanted: Any) -> list[Row | Bad]:
+    def __call__(self, name: str, data: bytes, **wanted: Any) -> list[Row | UnreadableRow]:
         (self.folder / name).write_bytes(data)
         source = open_source(str(self.folder / name))
         try:
@@ -167,7 +167,7 @@ def read(tmp_path: Path) -> Reader:
     return Reader(tmp_path)
 
 
-def split(found: list[Row | Bad]) -> tuple[list[Any], list[tuple[int, str]]]:
+def split(found: list[Row | UnreadableRow]) -> tuple[list[Any], list[tuple[int, str]]]:
     """Return the values of the valid rows, and the (line, reason) of the others."""
     good = [one.value for one in found if isinstance(one, Row)]
-    return good, [(one.line, one.reason) for one in found if isinstance(one, Bad)]
+    return good, [(one.line, one.reason) for one in found if isinstance(one, UnreadableRow)]

@@ -87,7 +87,7 @@ def rig_on(tmp_path: Path, flavour: str, prefix: str, starts_processes: None) ->
 @pytest.fixture
 def single_attempt(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RedisStore]:
     """Opens a store that does not retry, and waits for a reply however long it takes."""
-    monkeypatch.setattr(connect, "BRISK_S", HOUR_S)
+    monkeypatch.setattr(connect, "SINGLE_ATTEMPT_S", HOUR_S)
     return partial(RedisStore, patience_s=0, socket_timeout_s=HOUR_S)
 
 

@@ -22,5 +22,5 @@ def retry_once(monkeypatch) -> None:
 def start_without_timeouts(rig: Rig, *args: str, **options) -> Pool:
     """Start a pool that does not take a slow reply for an outage. Use it in tests that count outages."""
     with (rig.folder / "app.py").open("a") as app:
-        app.write(override("batchq.stores.redis.transport.connect", BRISK_S=HOUR_S))
+        app.write(override("batchq.stores.redis.transport.connect", SINGLE_ATTEMPT_S=HOUR_S))
     return rig.start("--socket-timeout", "1h", *args, **options)

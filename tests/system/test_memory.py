@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from batchq.system.memory import HIGHEST, RAISE, KillCount, be_first_to_go, hint
+from batchq.system.memory import HIGHEST, WORKER_OOM_OFFSET, KillCount, hint, raise_oom_score
 
 
 @pytest.mark.parametrize(
@@ -47,8 +47,8 @@ def test_sigkill_explanation_differs_for_oom_other_and_unknown_causes() -> None:
 
 def test_oom_score_adjustment_is_raised_up_to_the_maximum(tmp_path: Path) -> None:
     file = tmp_path / "oom_score_adj"
-    for before, after in ((0, RAISE), (-500, RAISE - 500), (900, HIGHEST), (1000, HIGHEST)):
+    for before, after in ((0, WORKER_OOM_OFFSET), (-500, WORKER_OOM_OFFSET - 500), (900, HIGHEST), (1000, HIGHEST)):
         file.write_text(f"{before}\n")
-        be_first_to_go(file)
+        raise_oom_score(file)
         assert int(file.read_text()) == after
-    be_first_to_go(tmp_path / "none")
+    raise_oom_score(tmp_path / "none")

@@ -13,7 +13,7 @@ import pytest
 
 from batchq.errors import ConfigError
 from batchq.job import Claim
-from batchq.system.scoreboard import BUSY, CANCEL, ENTRY, HEADER, MOST, SLOT, Owner, Scoreboard
+from batchq.system.scoreboard import BUSY, CANCEL, ENTRY, HEADER, MAX_SLOTS, SLOT, Owner, Scoreboard
 from tests.support.mounts import fill, small
 
 
@@ -54,8 +54,8 @@ def test_value_that_is_being_rewritten_never_reads_as_zero() -> None:
 
     def write(claimed: int) -> None:
         slot.say(BUSY, claimed)
-        slot.give_order(7, CANCEL)
-        slot.hear(7)
+        slot.request_interrupt(7, CANCEL)
+        slot.acknowledge_interrupt(7)
         slot.be(17, 4711)
         slot.enter("worker")
         board.quiet = True
@@ -85,9 +85,9 @@ def test_disk_space_is_reserved_without_posix_fallocate(tmp_path: Path, monkeypa
     path = tmp_path / "b"
     board = Scoreboard.at(str(path))
     board.own(Owner(17, 4711, 3, "abcdefgh"))
-    size = HEADER + MOST * SLOT
+    size = HEADER + MAX_SLOTS * SLOT
     assert path.stat().st_blocks * 512 >= size
-    assert len(board.slot(511).widen(8)) == 8
+    assert len(board.slot(511).allocate_entries(8)) == 8
     assert path.stat().st_blocks * 512 >= size + 8 * ENTRY
 
 
@@ -106,8 +106,8 @@ def test_partly_written_record_counts_as_a_running_job() -> None:
     slot.end()
     run = slot.run()
     assert run is not None
-    assert (run.under_way, run.torn) == (False, False)
+    assert (run.in_progress, run.torn) == (False, False)
     slot._memory[slot._at + 160 : slot._at + 168] = struct.pack("<Q", 2)
     run = slot.run()
     assert run is not None
-    assert (run.number, run.under_way, run.torn) == (2, True, True)
+    assert (run.number, run.in_progress, run.torn) == (2, True, True)

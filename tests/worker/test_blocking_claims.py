@@ -86,7 +86,7 @@ def test_next_claim_finds_the_jobs_of_an_unread_reply(
     waiter = armed_waiter(store)
     put(store, "a")
     assert select.select([waiter], [], [], DEADLINE_S)[0]
-    assert not store.is_unsure
+    assert not store.has_lost_reply
     if end == "closed":
         waiter.close()
     else:
@@ -94,7 +94,7 @@ def test_next_claim_finds_the_jobs_of_an_unread_reply(
         monkeypatch.setattr(waiting, "monotonic", lambda: now + 60)
         monkeypatch.setattr(waiting, "wait_for", lambda fd, seconds: [])
         waiter.arm()
-    assert store.is_unsure
+    assert store.has_lost_reply
     answer = store.claim(Q, "w1", 1, 0)
     assert answer.word is ResultCode.HELD
     assert [claim.id for claim in answer.claims] == ["a"]
@@ -136,7 +136,7 @@ def test_claims_that_are_read_late_are_checked_with_the_server(
     now = waiting.monotonic()
     monkeypatch.setattr(waiting, "monotonic", lambda: now + LEASE_MS / 2000)
     assert read_reply(waiter) is None
-    assert store.is_unsure
+    assert store.has_lost_reply
     answer = store.claim(Q, "w1", 1, 0)
     assert (answer.word, [claim.id for claim in answer.claims]) == (ResultCode.HELD, ["a"])
     waiter.close()

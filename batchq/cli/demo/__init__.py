@@ -19,7 +19,7 @@ from batchq.cli.demo import plan, progress, show, summary
 from batchq.cli.demo.pool import DemoPool
 from batchq.cli.demo.receiver import Receiver
 from batchq.cli.demo.work import app
-from batchq.cli.demo.workspace import Place
+from batchq.cli.demo.workspace import Workspace
 
 #: The pool size. Eight works even with few CPUs, because most of the jobs wait for I/O.
 WORKERS = 8
@@ -37,7 +37,7 @@ def run(url: str | None = None, *, seed: int | None = None, keep: bool = False, 
     seed = random.SystemRandom().randrange(1, 10**6) if seed is None else seed
     planned = plan.draw(seed)
     display = progress.silent() if as_json else progress.chosen([kind.name for kind in planned.kinds])
-    with ended_by_sigterm(), Place(url, keep=keep) as place, closing(display):
+    with ended_by_sigterm(), Workspace(url, keep=keep) as place, closing(display):
         app.producer.set_flags(place.flags)
         display.say(f"batchq demo: {WORKERS} workers on {place.shown}, seed {seed}")
         with closing(app):
@@ -47,7 +47,7 @@ def run(url: str | None = None, *, seed: int | None = None, keep: bool = False, 
         return 0 if found.ok else 1
 
 
-def _work(planned: plan.Plan, place: Place, display: progress.ProgressDisplay) -> summary.DemoSummary:
+def _work(planned: plan.Plan, place: Workspace, display: progress.ProgressDisplay) -> summary.DemoSummary:
     """Enqueue the jobs, wait for the workers to finish them, and collect the counts."""
     app.store.info()
     place.used = True

@@ -5,7 +5,7 @@ from __future__ import annotations
 from batchq.cli.dashboard import require_extra, serve
 from batchq.cli.demo import ended_by_sigterm, shop
 from batchq.cli.demo.pool import DemoPool
-from batchq.cli.demo.workspace import Place
+from batchq.cli.demo.workspace import Workspace
 from batchq.cli.exits import say
 from batchq.features.history.samples import record
 
@@ -14,7 +14,7 @@ def run(url: str | None, *, port: int, keep: bool) -> int:
     require_extra()
     from batchq.dashboard import Dashboard, local_only
 
-    with ended_by_sigterm(), Place(url, keep=keep, app=f"{shop.__name__}:app") as place, shop.app as app:
+    with ended_by_sigterm(), Workspace(url, keep=keep, app=f"{shop.__name__}:app") as place, shop.app as app:
         app.producer.set_flags(place.flags)
         app.store.info()
         place.used = True

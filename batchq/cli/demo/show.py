@@ -8,12 +8,12 @@ from typing import Any
 
 from batchq.cli.demo.plan import NOISY_JOBS
 from batchq.cli.demo.summary import SHOWN, DemoSummary
-from batchq.cli.demo.workspace import Place
+from batchq.cli.demo.workspace import Workspace
 from batchq.cli.exits import say
 from batchq.cli.output import Column, OutputTable, json_line, write
 
 
-def as_json(found: DemoSummary, place: Place) -> None:
+def as_json(found: DemoSummary, place: Workspace) -> None:
     """Print the summary as one JSON object. `ok` matches the exit code."""
     json_line(
         {
@@ -43,7 +43,7 @@ def _kind(totals: dict[str, int]) -> dict[str, Any]:
     return {name: totals[name] for name in SHOWN}
 
 
-def as_text(found: DemoSummary, place: Place) -> None:
+def as_text(found: DemoSummary, place: Workspace) -> None:
     """Print the table, the checks and suggested next steps."""
     write("\n")
     table = OutputTable(Column("kind"), Column("jobs that"), *(Column(name, right=True) for name in SHOWN))
@@ -83,7 +83,7 @@ def _remarks(found: DemoSummary) -> Iterator[str]:
         yield f"{found.repeated} webhooks were accepted twice, which at-least-once delivery allows."
 
 
-def _next_steps(place: Place) -> Iterator[str]:
+def _next_steps(place: Workspace) -> Iterator[str]:
     if place.kept is None:
         yield (
             "Next: `batchq demo --keep` keeps the store for inspection, and `batchq start --help` shows how to run "

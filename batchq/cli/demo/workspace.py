@@ -20,7 +20,7 @@ from batchq.stores.factory import KINDS
 APP = "batchq.cli.demo.work:app"
 
 
-class Place:
+class Workspace:
     """A context manager for the demo's folder and store. Raises ConfigError for an unusable URL."""
 
     def __init__(self, url: str | None, *, keep: bool = False, app: str = APP) -> None:
@@ -87,7 +87,7 @@ def _unused(path: Path) -> Path:
 def _remove_keys(url: str, prefix: str) -> None:
     """Remove all keys with the demo's unique prefix, and print a warning if that fails."""
     from batchq.stores.redis.transport.connect import connector_for
-    from batchq.stores.redis.transport.replies import Unreached
+    from batchq.stores.redis.transport.replies import AttemptFailed
 
     link = connector_for(url, socket_timeout_s=5.0).link()
     cursor = b"0"
@@ -98,7 +98,7 @@ def _remove_keys(url: str, prefix: str) -> None:
                 link.ask([("UNLINK", *keys)])
             if cursor == b"0":
                 break
-    except (Unreached, BatchqError) as error:
+    except (AttemptFailed, BatchqError) as error:
         say(f"batchq demo: the keys {prefix}:* are still in {masked(url)}: {error}")
     finally:
         link.close()

@@ -12,12 +12,12 @@ from batchq.cli.output import clean
 from batchq.cli.params import (
     attempts,
     check_handled,
-    reach,
-    reaches_store,
+    open_app,
     span_ms,
     takes_check,
     takes_json,
     takes_order,
+    takes_store,
     whole,
 )
 from batchq.cli.params import delay_ms as read_delay
@@ -123,7 +123,7 @@ def _pairs(context: click.Context, parameter: click.Parameter, values: tuple[str
     help="How long to wait for an unavailable store.  [default: 30s]",
 )
 @takes_json
-@reaches_store
+@takes_store
 def import_(
     files: tuple[str, ...],
     app: str | None,
@@ -149,7 +149,7 @@ def import_(
     batchq import orders.csv --job load --follow --failed failed.csv
     zcat dump.ndjson.gz | batchq import - --job load
     """
-    from batchq.cli.import_.progress import chosen
+    from batchq.cli.import_.progress import choose_display
     from batchq.cli.import_.report import check_output, write_tables
     from batchq.cli.import_.wait import wait as wait_for
     from batchq.features.imports.queries import read_import
@@ -173,7 +173,7 @@ def import_(
     _check_paths(files)
     check_output(failed, "--failed")
     check_output(results, "--results")
-    listener = chosen(as_json=as_json)
+    listener = choose_display(as_json=as_json)
     with ended_by_sigterm(), _app(app, url, prefix, no_check=no_check, needs_app=options.types == "handler") as loaded:
         if options.job is not None and not (options.envelope or options.types == "handler"):
             check_handled(loaded, options.job, options.queue)
@@ -243,7 +243,7 @@ def _check_paths(files: Sequence[str]) -> None:
 
 def _app(spec: str | None, url: str | None, prefix: str | None, *, no_check: bool, needs_app: bool) -> App:
     """Return an app on the chosen store, with its handlers unless `no_check`."""
-    app = reach(url, prefix, fallback=False, handlers=None if spec else not no_check)
+    app = open_app(url, prefix, fallback=False, handlers=None if spec else not no_check)
     if spec is None and (not needs_app or len(app.registry)):
         return app
     from batchq.cli.loading import load_app

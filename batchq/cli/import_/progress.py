@@ -20,7 +20,7 @@ LINE_S = 1.0
 BAR_S = 0.1
 
 
-def chosen(*, as_json: bool) -> Lines:
+def choose_display(*, as_json: bool) -> Lines:
     """Return the display: events for --json, a bar if stderr is a terminal, and otherwise lines."""
     if as_json:
         return Events()

@@ -128,7 +128,7 @@ def cat(places: tuple[str, ...], path: str | None) -> int:
     from batchq.client.jobs import find_job
     from batchq.errors import SpoolError
     from batchq.spool.disk.layout import Layout
-    from batchq.spool.tools.maintenance import content, parcel_line
+    from batchq.spool.tools.maintenance import content, inbox_line
 
     failed = False
     with _open_existing(path) as store:
@@ -147,7 +147,7 @@ def cat(places: tuple[str, ...], path: str | None) -> int:
                     failed = True
                     complain(f"{clean(place):.200}: no such job; `batchq spool ls` lists the spool's contents")
                     continue
-                data = parcel_line(job) + b"\n"
+                data = inbox_line(job) + b"\n"
             write("")
             sys.stdout.flush()
             sys.stdout.buffer.write(data)

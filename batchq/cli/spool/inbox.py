@@ -13,7 +13,7 @@ import click
 
 from batchq.cli.exits import DONE, FAILED, flush, say
 from batchq.cli.output import Column, OutputTable, fields, json_line, write
-from batchq.cli.params import configured, reach, reaches_store, takes_json, takes_spool
+from batchq.cli.params import configured, open_app, takes_json, takes_spool, takes_store
 from batchq.stores.factory import is_redis
 
 if TYPE_CHECKING:
@@ -70,7 +70,7 @@ def status(path: str | None, as_json: bool) -> None:
 )
 @click.option("--all", "everything", is_flag=True, help="Include jobs that were spooled for another server or prefix.")
 @takes_json
-@reaches_store
+@takes_store
 def forward(
     path: str | None,
     watch: bool,
@@ -98,7 +98,7 @@ def forward(
     batchq spool forward                  forward once and exit
     batchq spool forward --watch          keep forwarding
     """
-    with reach(url, prefix) as app:
+    with open_app(url, prefix) as app:
         drain = _open_drain(app, path, everything, confirm)
         moved = _migrate(app, drain.path) if ledger else 0
         sums = _run_forward(drain, lambda ingested: _report(ingested, as_json) if watch else None, watch=watch)

@@ -50,11 +50,11 @@ def check(path: str | None, repair: bool, quick: bool, as_json: bool) -> int:
     batchq spool check --repair
     """
     from batchq.spool.tools.check import check as check_spool
-    from batchq.spool.tools.check import is_well
+    from batchq.spool.tools.check import is_healthy
 
     where = path or configured()
     found = check_spool(where, repair=repair, quick=quick)
-    well = is_well(found)
+    well = is_healthy(found)
     if as_json:
         json_line({"path": where, "well": well, "findings": [{"level": one.level, "text": one.text} for one in found]})
     else:

@@ -9,14 +9,14 @@ import click
 from batchq.cli.control import local_status, takes_pid_file
 from batchq.cli.exits import ended_by_sigterm
 from batchq.cli.output import on_terminal
-from batchq.cli.params import reach, reaches_store
+from batchq.cli.params import open_app, takes_store
 from batchq.cli.status import takes_interval
 
 
 @click.command("top")
 @takes_interval("1s", "Refresh interval.")
 @takes_pid_file
-@reaches_store
+@takes_store
 def top(every_ms: int, pid_file: str | None, url: str | None, prefix: str | None) -> None:
     """Watch queues, workers and throughput live. Pause queues, and inspect, requeue or delete dead jobs.
 
@@ -32,5 +32,5 @@ def top(every_ms: int, pid_file: str | None, url: str | None, prefix: str | None
         raise click.UsageError("top needs a terminal; use `batchq status --watch` instead", click.get_current_context())
     from batchq.cli.top.screen import run
 
-    with ended_by_sigterm(), reach(url, prefix, only_look=True, brief=True) as app:
+    with ended_by_sigterm(), open_app(url, prefix, only_look=True, brief=True) as app:
         run(app, every_s=every_ms / 1000, local=lambda: local_status(pid_file))

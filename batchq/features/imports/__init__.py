@@ -1,7 +1,7 @@
 """Bulk import: each row of a file becomes one job, in bounded memory.
 
 ```
-readers/:  source → formats → csv_rows | json_rows | xlsx_rows | parquet_rows → Row | Bad
+readers/:  source → formats → csv_rows | json_rows | xlsx_rows | parquet_rows → Row | UnreadableRow
 then:      mapping → build → run → Producer
 ```
 

@@ -62,7 +62,7 @@ class JobTerms:
         return call_options(options, self.order) if self.order else options
 
 
-def plain(terms: JobTerms) -> Build:
+def arguments_builder(terms: JobTerms) -> Build:
     """Return a builder for rows that hold only arguments."""
     new_job = JobBuilder(terms.job or "", terms.options, terms.arity, pack_parsed_arguments, id_generator()).build
     queue, id_column, max_payload = terms.queue, terms.id_column, terms.max_payload
@@ -100,7 +100,7 @@ def _id_of(value: Any, column: str, prefix: str) -> str:
     return check_id(prefix + found if found and type(found) is str else found)
 
 
-def enveloped(terms: JobTerms) -> Build:
+def envelope_builder(terms: JobTerms) -> Build:
     """Return a builder for rows that are envelopes."""
     handlers, plain_defaults = terms.handlers, terms.options
 

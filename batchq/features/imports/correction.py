@@ -26,7 +26,7 @@ from batchq.features.imports.build import Build, Placed
 from batchq.features.imports.queries import LINE_KEY, ImportRecord, ImportStats, find_import
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed
+from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, listed
 from batchq.features.imports.readers.source import InputSource, open_source
 from batchq.features.imports.run import ChunkSender, RowJob
 from batchq.features.imports.tables import FAILED_COLUMNS, csv_line, from_cell, unprotect
@@ -66,7 +66,7 @@ def _table_rows(source: InputSource, resources: ExitStack) -> Iterator[tuple[int
     try:
         opened = open_rows(table, reader_options)
         rows = (
-            (row.line, describe(row, table, opened.facts)[1] if isinstance(row, Bad) else list(row.value))
+            (row.line, describe(row, table, opened.facts)[1] if isinstance(row, UnreadableRow) else list(row.value))
             for row in opened.rows
         )
         _, header = next(rows, (0, []))
@@ -154,23 +154,23 @@ class Correction:
         """Run the rows that have not been corrected yet. Return the reason and cells of those that are rejected."""
         edited: dict[str, tuple[str, list[str]]] = {}
 
-        def reject(entry: _Entry, bad: Bad) -> None:
+        def reject(entry: _Entry, bad: UnreadableRow) -> None:
             edited[f"{self.found.id} {entry.key}"] = describe(bad, self.copy, {"format": self.found.record.kind})
             sender.counts.rejected += 1
-            sender.observer.rejected(Bad(entry.line, bad.reason, ()))
+            sender.observer.rejected(UnreadableRow(entry.line, bad.reason, ()))
 
         def jobs() -> Iterator[tuple[_Entry, Row, Placed]]:
             for row in opened.rows:
                 entry = self._entries.pop(row.line, None) or _Entry(0, 0, "")
-                if isinstance(row, Bad):
+                if isinstance(row, UnreadableRow):
                     reject(entry, row)
                     continue
                 try:
                     yield entry, row, build(row.value)
                 except (ValueError, TypeError, ConfigError) as error:
-                    reject(entry, Bad(row.line, str(error), row.raw))
+                    reject(entry, UnreadableRow(row.line, str(error), row.raw))
             for entry in self._entries.values():
-                reject(entry, Bad(0, "the row is empty", ()))
+                reject(entry, UnreadableRow(0, "the row is empty", ()))
 
         record = self.found.record
         sender.batch, sender.file = f"{self.found.id}.{len(record.batches)}", self.found.batches[0].name
@@ -188,7 +188,7 @@ class Correction:
                             new[number] = entry, (len(job.row), entry.original_line, target, job, row.raw)
                             continue
                     if problem := self._requeue(entry, job, sender):
-                        reject(entry, Bad(row.line, problem, row.raw))
+                        reject(entry, UnreadableRow(row.line, problem, row.raw))
                 if new:
                     self._enqueue(new, sender, reject)
         finally:
@@ -198,7 +198,10 @@ class Correction:
         return edited
 
     def _enqueue(
-        self, new: dict[int, tuple[_Entry, RowJob]], sender: ChunkSender, reject: Callable[[_Entry, Bad], None]
+        self,
+        new: dict[int, tuple[_Entry, RowJob]],
+        sender: ChunkSender,
+        reject: Callable[[_Entry, UnreadableRow], None],
     ) -> None:
         """Enqueue rejected rows, given by number. The import's first batch may have ended, so they join a new one."""
         jobs = [job for _, job in new.values()]

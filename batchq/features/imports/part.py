@@ -12,7 +12,7 @@ from batchq.client.producer import Producer
 from batchq.core.text import abridge
 from batchq.errors import ConfigError, StoreError
 from batchq.features.imports.build import Build
-from batchq.features.imports.readers.rows import REASON_MAX, Bad, Row, Unreadable
+from batchq.features.imports.readers.rows import REASON_MAX, Row, Unreadable, UnreadableRow
 from batchq.features.imports.readers.source import InputSource
 from batchq.features.imports.rejects import Rejects
 from batchq.features.imports.run import ChunkSender, RowCounts, Stopped, run
@@ -68,7 +68,7 @@ class InputSummary:
 
 
 @dataclass(slots=True)
-class Part:
+class InputRun:
     """The `Observer` of a `ChunkSender`."""
 
     source: InputSource
@@ -84,7 +84,9 @@ class Part:
     rejects: Rejects | None = None
     _has_reported_full: bool = False
 
-    def run(self, rows: Iterator[Row | Bad], build: Build, sender: ChunkSender, queue: str, *, strict: bool) -> None:
+    def run(
+        self, rows: Iterator[Row | UnreadableRow], build: Build, sender: ChunkSender, queue: str, *, strict: bool
+    ) -> None:
         """Import the rows and fill in the summary. `queue` holds the record of an import without jobs."""
         summary, counts, began = self.summary, self.summary.counts, time.monotonic()
         self.listener.begin(self.source.shown, self.source.size)
@@ -116,7 +118,9 @@ class Part:
                 summary.rejects = self.rejects.path
             summary.bytes, summary.seconds = self.source.read, time.monotonic() - began
 
-    def _run(self, rows: Iterator[Row | Bad], build: Build, sender: ChunkSender, *, strict: bool) -> tuple[str, str]:
+    def _run(
+        self, rows: Iterator[Row | UnreadableRow], build: Build, sender: ChunkSender, *, strict: bool
+    ) -> tuple[str, str]:
         try:
             run(rows, build, sender, strict=strict)
         except Stopped as stopped:
@@ -136,7 +140,7 @@ class Part:
                 self.tracker.record.part = 1.0
             self.tracker.finish("done" if self.summary.end == "done" else "stopped", queue)
 
-    def rejected(self, bad: Bad) -> None:
+    def rejected(self, bad: UnreadableRow) -> None:
         shown, number = self.source.shown, self.summary.counts.rejected
         if number <= MAX_REPORTED:
             lines = f"lines {bad.line} to {bad.last}" if bad.last > bad.line else f"line {bad.line}"

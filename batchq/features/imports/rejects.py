@@ -6,7 +6,7 @@ import os
 from contextlib import suppress
 
 from batchq.errors import ConfigError
-from batchq.features.imports.readers.rows import Bad
+from batchq.features.imports.readers.rows import UnreadableRow
 from batchq.features.imports.readers.source import InputSource
 
 #: The start of every line in a rejects file.
@@ -47,7 +47,7 @@ class Rejects:
             raise ConfigError(f"--rejects: {self.path} exists and is not a rejects file; move it, or use another path")
         os.unlink(self.path)
 
-    def add(self, source: InputSource, bad: Bad) -> None:
+    def add(self, source: InputSource, bad: UnreadableRow) -> None:
         """Append a row. Raises ConfigError if it cannot be written."""
         try:
             if self._fd is None:

@@ -20,7 +20,7 @@ from batchq.errors import ConfigError, StoreDenied, StoreError, StoreFull, Store
 from batchq.features.imports.build import Build
 from batchq.features.imports.ids import IdCheck
 from batchq.features.imports.queries import FILE_KEY, LINE_KEY
-from batchq.features.imports.readers.rows import Bad, Row, Unreadable, shorten
+from batchq.features.imports.readers.rows import Row, Unreadable, UnreadableRow, shorten
 from batchq.job import IdempotencyKey, NewJob, Results
 
 T = TypeVar("T")
@@ -64,7 +64,7 @@ class Stopped(Exception):
 
 
 class Observer(Protocol):
-    def rejected(self, bad: Bad) -> None: ...
+    def rejected(self, bad: UnreadableRow) -> None: ...
 
     def sending(self, queues: list[str]) -> None:
         """A chunk for these queues is about to be sent. This is repeated if the store is unavailable."""
@@ -129,14 +129,14 @@ class ChunkSender:
             self._enqueue(queue, jobs, key)
         self._count_chunk()
 
-    def finish(self) -> dict[int, Bad]:
+    def finish(self) -> dict[int, UnreadableRow]:
         """Wait until the last chunk is stored. Return its rows that must be rejected and counted, by position."""
         if self._in_flight is not None:
             call, self._in_flight = self._in_flight, None
             self._enqueue(*call)
             self._count_chunk()
         conflicts, self._conflicts = self._conflicts, {}
-        return {n: Bad(self._chunk[n][1], reason, self._chunk[n][4]) for n, reason in conflicts.items()}
+        return {n: UnreadableRow(self._chunk[n][1], reason, self._chunk[n][4]) for n, reason in conflicts.items()}
 
     def abandon(self) -> None:
         """Count the chunk in flight if its reply arrives, without waiting for an unavailable store."""
@@ -221,13 +221,13 @@ class ChunkSender:
         self.retry_store_call(lambda: self._count(jobs, results))
 
 
-def run(rows: Iterator[Row | Bad], build: Build, sender: ChunkSender, *, strict: bool) -> None:
+def run(rows: Iterator[Row | UnreadableRow], build: Build, sender: ChunkSender, *, strict: bool) -> None:
     """Send all rows. The counts are right however this ends, apart from a chunk whose reply was lost.
 
     Raises Unreadable after the rows before the damage are sent, and Stopped for a rejected row if `strict`.
     """
 
-    def reject(*rows: Bad) -> None:
+    def reject(*rows: UnreadableRow) -> None:
         for bad in rows:
             sender.counts.rejected += 1
             sender.observer.rejected(bad)
@@ -242,7 +242,7 @@ def run(rows: Iterator[Row | Bad], build: Build, sender: ChunkSender, *, strict:
 
     def jobs() -> Iterator[RowJob]:
         for row in rows:
-            if isinstance(row, Bad):
+            if isinstance(row, UnreadableRow):
                 reject(row)
                 continue
             try:
@@ -250,7 +250,7 @@ def run(rows: Iterator[Row | Bad], build: Build, sender: ChunkSender, *, strict:
                 raw = row.raw if job.given and sum(map(len, row.raw)) <= MAX_KEPT_TEXT else ()
                 yield len(job.row), row.line, queue, job, raw
             except (ValueError, TypeError, ConfigError) as error:
-                reject(Bad(row.line, str(error), row.raw))
+                reject(UnreadableRow(row.line, str(error), row.raw))
 
     try:
         for chunk in chunked(jobs(), itemgetter(0), flush_on=Unreadable):

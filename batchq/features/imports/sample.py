@@ -12,7 +12,7 @@ from batchq.core.registry import HandlerSpec
 from batchq.core.store import MAX_JOBS
 from batchq.errors import ConfigError
 from batchq.features.imports.build import Build, Placed
-from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed, shorten
+from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, listed, shorten
 from batchq.features.imports.readers.source import SAMPLE, failing
 
 MAX_ROWS = 1000
@@ -24,9 +24,9 @@ SHOWN = 3
 
 class Sample:
     def __init__(self, opened: Opened, *, is_stream: bool) -> None:
-        self.rows: list[Row | Bad] = []
+        self.rows: list[Row | UnreadableRow] = []
         #: The rows after the sample.
-        self.rest: Iterator[Row | Bad] = opened.rows
+        self.rest: Iterator[Row | UnreadableRow] = opened.rows
         size = 0
         try:
             # The first chunk of a slow stream must not wait for more rows than it holds.
@@ -47,7 +47,7 @@ class Sample:
         """Yield each row's line, with its job or the reason why it is rejected."""
         for row in self.rows:
             try:
-                yield row.line, row.reason if isinstance(row, Bad) else build(row.value)
+                yield row.line, row.reason if isinstance(row, UnreadableRow) else build(row.value)
             except (ValueError, TypeError, ConfigError) as error:
                 yield row.line, str(error)
 

@@ -22,12 +22,12 @@ from batchq.core.policy import Policy
 from batchq.core.registry import DEFAULT_QUEUE, HandlerSpec, Registry, check_name
 from batchq.core.text import utf8
 from batchq.errors import ConfigError
-from batchq.features.imports.build import Build, JobTerms, column_reader, enveloped, plain, types_of
+from batchq.features.imports.build import Build, JobTerms, arguments_builder, column_reader, envelope_builder, types_of
 from batchq.features.imports.correction import Correction
 from batchq.features.imports.ids import IdCheck
 from batchq.features.imports.legacy import undecorated_arity, without_newer_keys, without_order_keys
 from batchq.features.imports.mapping import Mapper, find_column
-from batchq.features.imports.part import MAX_REPORTED, ImportListener, InputSummary, Part
+from batchq.features.imports.part import MAX_REPORTED, ImportListener, InputRun, InputSummary
 from batchq.features.imports.queries import ImportRecord
 from batchq.features.imports.readers.columns import read_types
 from batchq.features.imports.readers.formats import open_rows
@@ -117,7 +117,7 @@ class ImportSession:
             source, opened = input_.source, input_.opened
             summary.file = source.shown
             terms = self._terms(input_, SYSTEM.now_us() // 1000)
-            part = Part(
+            part = InputRun(
                 source, opened.facts, summary, self._watch, None if options.dry_run else producer, self.baseline
             )
             sender = ChunkSender(
@@ -313,11 +313,15 @@ class ImportSession:
 
     def _builder(self, input_: _Input, terms: JobTerms) -> Build:
         if not self._options.envelope:
-            build, mapper = plain(terms), input_.mapper
+            build, mapper = arguments_builder(terms), input_.mapper
             return (lambda value: build(mapper(value))) if mapper.is_needed else build
         if input_.opened.legacy:
-            return without_newer_keys(enveloped(terms))
-        return without_order_keys(enveloped(terms)) if input_.opened.facts.get("reader") == 2 else enveloped(terms)
+            return without_newer_keys(envelope_builder(terms))
+        return (
+            without_order_keys(envelope_builder(terms))
+            if input_.opened.facts.get("reader") == 2
+            else envelope_builder(terms)
+        )
 
     # -- the rejects file, the state file and the store's record
 

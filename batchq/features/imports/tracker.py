@@ -16,7 +16,7 @@ from batchq.core.json import orjson
 from batchq.core.store import Store
 from batchq.features.imports.queries import ImportRecord, RejectedRow, cancel_import, find_import, read_import
 from batchq.features.imports.readers.dialect import Dialect
-from batchq.features.imports.readers.rows import Bad
+from batchq.features.imports.readers.rows import UnreadableRow
 from batchq.features.imports.readers.source import InputSource
 from batchq.features.imports.state import import_id
 from batchq.features.imports.tables import to_cell
@@ -31,7 +31,7 @@ class Cancelled(Exception):
     """The import was cancelled before its last row was read."""
 
 
-def describe(bad: Bad, source: InputSource, facts: Mapping[str, Any]) -> tuple[str, list[str]]:
+def describe(bad: UnreadableRow, source: InputSource, facts: Mapping[str, Any]) -> tuple[str, list[str]]:
     """Return the reason and the cells of a rejected row, as the table of failed rows shows them."""
     entry = orjson.loads(bad.record("", source.encoding, source.errors))
     reason, text = entry["reason"], entry["raw"]

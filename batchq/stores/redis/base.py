@@ -71,8 +71,8 @@ class RedisBase(Store):
         self._redis.set_outage_policy(policy)
 
     @property
-    def is_unsure(self) -> bool:
-        return self._links.is_unsure
+    def has_lost_reply(self) -> bool:
+        return self._links.has_lost_reply
 
     def outage_of(self, error: BaseException) -> Outage | None:
         """Return the outage in progress that caused an error: that of the store, or of one cluster node or slot."""

@@ -10,7 +10,7 @@ from itertools import chain, zip_longest
 from operator import itemgetter
 from typing import Any
 
-from batchq.core.batch import BatchStats, full, over, unpack
+from batchq.core.batch import BatchStats, batch_not_open_message, queue_full_message, unpack
 from batchq.core.chunks import chunked
 from batchq.core.gates import OPEN, Gate, GateState
 from batchq.core.history import Chunk
@@ -154,11 +154,11 @@ def raise_refusal(queue: str, jobs: Sequence[NewJob], reply: Reply, max_pending:
             f"delay: job {late} would run after 7 September 2039, the latest supported time; choose an earlier time"
         )
     if reply[0] == b"full":
-        raise QueueFull(full(queue, reply[1], max_pending))
+        raise QueueFull(queue_full_message(queue, reply[1], max_pending))
     if reply[0] == b"damaged":
         raise ConfigError(f"The record of batch {text(reply[1])} on queue {queue} is damaged. Start a new batch.")
     if reply[0] == b"over":
-        raise ConfigError(over(reply[1].decode(), queue))
+        raise ConfigError(batch_not_open_message(reply[1].decode(), queue))
 
 
 def read_enqueued(queue: str, jobs: Sequence[NewJob], reply: Reply, max_pending: int = 0) -> Results:

@@ -13,7 +13,7 @@ from batchq.stores.redis.scripts import Keys
 from batchq.stores.redis.transport.connect import Links
 from batchq.stores.redis.transport.connector import DISCOVERY_TIMEOUT_S, Connector
 from batchq.stores.redis.transport.link import Link
-from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached
+from batchq.stores.redis.transport.replies import AttemptFailed, Command, ErrorReply, Reply
 from batchq.stores.redis.transport.sentinel import POLL_BACKOFF_S, POLL_INTERVAL_S, SentinelConnector
 
 ForwardConfirm = Literal["reply", "waitaof", "grace"]
@@ -61,7 +61,7 @@ class Confirmation:
     def ask(self, node: Link, replicas: int, timeout_ms: int, *before: Command) -> tuple[bool, int]:
         """Return whether the connection's last write is synced, if the mode needs that, and how many replicas have it.
 
-        Raises ConfigError if the server does not support the mode, and ErrorReply or Unreached.
+        Raises ConfigError if the server does not support the mode, and ErrorReply or AttemptFailed.
         """
         replies = node.ask([*before, *self._commands(replicas, timeout_ms)])
         for reply in replies:
@@ -72,7 +72,7 @@ class Confirmation:
         return bool(synced), acknowledged
 
     def wait(self, link: Link, commands: Sequence[Command], *, fail_fast: bool = False) -> None:
-        """Confirm the scripts that just ran on `link`. Raises NotConfirmed, or Unreached if they must be resent."""
+        """Confirm the scripts that just ran on `link`. Raises NotConfirmed, or AttemptFailed if they must be resent."""
         nodes: dict[Link, list[str]] = {}
         for key in {str(command[3]) for command in commands if command[0] == "EVALSHA"}:
             # A key's hash tag is the name of its queue.
@@ -83,7 +83,7 @@ class Confirmation:
             if not fail_fast or monotonic() >= paused_until:
                 try:
                     problem = self._wait_on(node, queues[0])
-                except Unreached as error:
+                except AttemptFailed as error:
                     error.sent = True
                     raise
                 self._failures |= dict.fromkeys(queues, (monotonic() + PAUSE_S if problem else 0.0, problem))
@@ -98,7 +98,7 @@ class Confirmation:
         """Return why the server did not confirm, or an empty string if it did."""
         if not node.is_open:
             # A new connection could lead to a server that never saw the write.
-            raise Unreached(f"redis at {node.where}: the connection closed before the enqueue was confirmed")
+            raise AttemptFailed(f"redis at {node.where}: the connection closed before the enqueue was confirmed")
         required = self._required_replicas(node.until)
         # The other half is for the reply, and for a resend after a failover. A timeout of 0 would mean no limit.
         timeout_ms = max(1, int(min(node.until - monotonic(), self._connector.socket_timeout_s) * 1000 / 2))
@@ -112,12 +112,12 @@ class Confirmation:
             text = f"redis at {node.where} did not confirm the enqueue: {reply}"
             if reply.code in ("READONLY", "MOVED", "ASK", "UNBLOCKED"):
                 node.close()
-                raise Unreached(text) from reply
+                raise AttemptFailed(text) from reply
             return text
         if synced and replicas >= required:
             return ""
         if node.follow_failover():
-            raise Unreached(f"redis at {node.where}: the primary changed before the enqueue was confirmed")
+            raise AttemptFailed(f"redis at {node.where}: the primary changed before the enqueue was confirmed")
         reason = (
             f"{replicas} of {required} replicas acknowledged it. Check the replicas"
             if synced
@@ -196,14 +196,14 @@ class PersistenceProbe:
             self._ask(self._link, [("SET", key, 0, "PX", _KEY_TTL_MS) for key in keys])
             nodes = self._link.parts()
             if not nodes:
-                raise Unreached(f"redis at {self._links.where}: the connection was closed")
+                raise AttemptFailed(f"redis at {self._links.where}: the connection was closed")
             ids = sorted(set(map(self._node_id, nodes)))
-        except Unreached as error:
+        except AttemptFailed as error:
             self.close()
             if was_open:
                 # The connection may only have been stale.
                 return self.write(keys)
-            raise StoreUnavailable(f"{error}; {error.way_out}") from error
+            raise StoreUnavailable(f"{error}; {error.advice}") from error
         self._nodes = nodes
         return sha256(" ".join(ids).encode()).hexdigest()[:8]
 
@@ -217,7 +217,7 @@ class PersistenceProbe:
                 synced, _ = self._confirmation.ask(node, 0, timeout_ms)
                 if not synced:
                     return False
-        except Unreached:
+        except AttemptFailed:
             self.close()
             return False
         except ConfigError as error:

@@ -15,7 +15,7 @@ from batchq.stores.redis.scripts import COMMAND, Arg, Keys, Script, load, shippe
 from batchq.stores.redis.transport.ahead import SentAhead
 from batchq.stores.redis.transport.connect import Links, connector_for
 from batchq.stores.redis.transport.link import Link
-from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached, raise_for
+from batchq.stores.redis.transport.replies import AttemptFailed, Command, ErrorReply, Reply, raise_for
 from batchq.stores.redis.version import check_refusal
 
 __all__ = ["Command", "Executor", "Reply"]
@@ -166,7 +166,7 @@ class Executor:
         link.until -= reserved_s
         try:
             return not isinstance(link.ask([command])[0], ErrorReply)
-        except Unreached as error:
+        except AttemptFailed as error:
             if not error.part:
                 raise
             return False
@@ -266,7 +266,7 @@ class Executor:
         try:
             key = self._wrong_type_key(link, command) if "WRONGTYPE" in text else ""
             raise_for(reply, self.links.where, self._failed_command(text, command), key)
-        except Unreached as error:
+        except AttemptFailed as error:
             if not error.keeps_connection:
                 link.close()
             raise

@@ -48,7 +48,7 @@ from batchq.stores.redis.waiting import WAIT_S, ClaimingWaiter, RedisWaiter
 from batchq.stores.redis.workflows import RedisWorkflows
 
 #: How many pending entries one script call may scan. The server is blocked meanwhile.
-WALK = 250_000
+MAX_PENDING_SCAN = 250_000
 #: A queue has work for a worker if one of these keys exists.
 _WORK_KEYS = ("pending", "prioritized", "turns", "dead_calls")
 
@@ -239,7 +239,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
 
     def expire(self, queue: str, ids: Sequence[str], *, on_dead: bool = False) -> list[ResultCode]:
         now_ms = SYSTEM.now_us() // 1000
-        argv = (expired_error(now_ms), RECHECK_MS, WALK, int(on_dead), gave_up_error(now_ms))
+        argv = (expired_error(now_ms), RECHECK_MS, MAX_PENDING_SCAN, int(on_dead), gave_up_error(now_ms))
         return [
             code
             for part in self._chunks(queue, ids)
@@ -286,7 +286,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         if not ids:
             return
         length = int(self._query(queue, ("LLEN", self._keys.of(queue, "pending")))[0])
-        most = max(1, WALK // max(1, length))
+        most = max(1, MAX_PENDING_SCAN // max(1, length))
         for chunk in chunked(ids, len):
             for at in range(0, len(chunk), most):
                 yield chunk[at : at + most]

@@ -18,7 +18,7 @@ from batchq.core.store import ClaimRequest
 from batchq.job import Claims
 from batchq.stores.redis.transport.connect import Links
 from batchq.stores.redis.transport.link import NO_DEADLINE, Link
-from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached
+from batchq.stores.redis.transport.replies import AttemptFailed, Command, ErrorReply, Reply
 from batchq.system.pipes import wait_for
 
 #: The timeout of one BLPOP.
@@ -110,7 +110,7 @@ class RedisWaiter:
             wait_s, following = self._request()
             wait_s = min(wait_s, self._links.max_block_s)
             link.send(("BLPOP", *pop.keys, f"{wait_s:.3f}"), *following)
-        except Unreached as error:
+        except AttemptFailed as error:
             self._fail(pop, error)
             if not error.part:
                 raise self._links.error_for(error) from error
@@ -129,7 +129,7 @@ class RedisWaiter:
             self._disarm(pop)
             try:
                 notified |= self._read(pop)
-            except Unreached as error:
+            except AttemptFailed as error:
                 self._abandon()
                 self._fail(pop, error)
         return notified
@@ -149,7 +149,7 @@ class RedisWaiter:
         self._has_logged = self._has_logged and any(other.failures for other in self._pops)
         return {} if reply is None else {self._queues[reply[0].decode()]: None}
 
-    def _fail(self, pop: _Pop, error: Unreached | ErrorReply) -> None:
+    def _fail(self, pop: _Pop, error: AttemptFailed | ErrorReply) -> None:
         """Try again at once, as after an idle connection was closed. Pause if that has already failed."""
         pop.retry_at = monotonic() + RETRY_S if pop.failures else 0.0
         pop.failures += 1
@@ -209,7 +209,7 @@ class ClaimingWaiter(RedisWaiter):
         request = self._next_request()
         self._fresh_until = monotonic() + request.lease_ms / 1000 * MIN_LEASE_LEFT
         # Block for less than that, so that a punctual reply is always accepted.
-        wait_s = min(request.lease_ms / 3000, LOST_REPLY_WAIT_S if self._links.is_unsure else WAIT_S)
+        wait_s = min(request.lease_ms / 3000, LOST_REPLY_WAIT_S if self._links.has_lost_reply else WAIT_S)
         return wait_s, [self._command(request, int(request.lease_ms * MIN_LEASE_LEFT))]
 
     def _read(self, pop: _Pop) -> dict[str, Claims | None]:

@@ -15,7 +15,7 @@ import pytest
 from batchq import App
 from batchq.core.states import State
 from batchq.features.imports.build import Placed
-from batchq.features.imports.readers.rows import Bad, Row
+from batchq.features.imports.readers.rows import Row, UnreadableRow
 from batchq.features.imports.run import ChunkSender, RowCounts, Stopped, run
 from batchq.job import NewJob, new_id, pack_row
 from tests.compat.deployment import V0_1, Deployment, has_commit
@@ -122,7 +122,7 @@ def test_import_interrupted_in_0_1_resumes_with_the_parsing_rules_of_0_1(spool):
 class NullObserver:
     """An import observer that ignores every event."""
 
-    def rejected(self, bad: Bad) -> None: ...
+    def rejected(self, bad: UnreadableRow) -> None: ...
     def sending(self, queues: list[str]) -> None: ...
     def moved(self) -> None: ...
 
@@ -131,11 +131,11 @@ class NullObserver:
 def test_chunk_in_flight_is_counted_when_the_import_stops(place: ImportFolder, end: BaseException) -> None:
     """The next chunk is built while the previous one is sent, so the import can stop during a send."""
 
-    def rows() -> Iterator[Row | Bad]:
+    def rows() -> Iterator[Row | UnreadableRow]:
         for n in range(1, 1200):
             # In the third chunk.
             if n == 1000 and isinstance(end, Stopped):
-                yield Bad(n, "no row", [])
+                yield UnreadableRow(n, "no row", [])
             elif n == 1000:
                 raise end
             yield Row(n, [n], [])

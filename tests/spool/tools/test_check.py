@@ -12,7 +12,7 @@ import pytest
 from batchq.errors import StoreCorrupt, StoreUnavailable
 from batchq.spool import SpoolStore, drop
 from batchq.spool.disk import fs
-from batchq.spool.tools.check import Level, check, is_well
+from batchq.spool.tools.check import Level, check, is_healthy
 from tests.spool.tools.helpers import dumped, execute, levels
 from tests.support.spools import LEASE_MS, Q, a_job, check_counters, claim_all
 
@@ -67,7 +67,7 @@ def test_inconsistent_database_is_reported_and_repaired(path: Path, name: str) -
     execute(path, *statements)
     for _ in range(2):
         found = check(str(path))
-        assert not is_well(found)
+        assert not is_healthy(found)
         assert any(one.level is Level.MENDABLE and text in one.text for one in found), found
     found = check(str(path), repair=True)
     assert any(one.level is Level.MENDED and text in one.text for one in found), found
@@ -79,7 +79,7 @@ def test_inconsistent_database_is_reported_and_repaired(path: Path, name: str) -
         kept.unlink()
         Path(f"{kept}.why").unlink()
     else:
-        assert is_well(found), found
+        assert is_healthy(found), found
     assert levels(check(str(path))) <= {Level.NOTE}
     check_counters(path)
     store = SpoolStore(path)
@@ -89,7 +89,7 @@ def test_inconsistent_database_is_reported_and_repaired(path: Path, name: str) -
 
 def test_job_without_a_lease_runs_again_after_repair(path: Path) -> None:
     execute(path, "DELETE FROM lease")
-    assert is_well(check(str(path), repair=True))
+    assert is_healthy(check(str(path), repair=True))
     store = SpoolStore(path)
     assert store.leases(Q).ends == {"w1": 0}
     assert [claim.id for claim in store.seal(Q, "w1").claims] == ["active"]
@@ -115,7 +115,7 @@ def test_index_with_a_missing_entry_is_rebuilt(path: Path) -> None:
     db.close()
     assert any("missing from index job_pending" in one.text for one in check(str(path)))
     found = check(str(path), repair=True)
-    assert is_well(found), found
+    assert is_healthy(found), found
     assert levels(check(str(path))) <= {Level.NOTE}
     store = SpoolStore(path)
     store.register(Q, "w2", LEASE_MS)
@@ -139,8 +139,8 @@ def _leftover_files(path: Path) -> None:
 @pytest.mark.parametrize("damage", [_open_permissions, _leftover_files])
 def test_open_permissions_and_leftover_files_are_repaired(path: Path, damage: Callable[[Path], None]) -> None:
     damage(path)
-    assert not is_well(check(str(path)))
-    assert is_well(check(str(path), repair=True))
+    assert not is_healthy(check(str(path)))
+    assert is_healthy(check(str(path), repair=True))
     assert levels(check(str(path))) <= {Level.NOTE}
     assert not (path / "FORMAT.123.abcd").exists()
     assert (path / "queue.db").stat().st_mode & 0o077 == 0

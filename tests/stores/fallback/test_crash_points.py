@@ -13,7 +13,7 @@ from batchq.core.store import RetentionPeriods, Store
 from batchq.job import Completed, NewJob
 from batchq.spool import SpoolStore, inbox
 from batchq.spool.inbox_format import address_of
-from batchq.spool.tools.check import Level, check, is_well
+from batchq.spool.tools.check import Level, check, is_healthy
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.durability import ForwardConfirm
 from batchq.stores.redis.store import RedisStore
@@ -102,7 +102,7 @@ def test_spool_is_consistent_and_recovers_after_two_crashes(
     for _ in range(2):
         crash_at(point, code, *args)
         found = check(str(path))
-        assert is_well(found), found
+        assert is_healthy(found), found
         if meanwhile == "completed":
             ran += complete_pending(store)
     wait_for(

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from batchq import App, ConfigError, StoreUnavailable
-from batchq.admin.doctor import rights_of
+from batchq.admin.doctor import check_permissions
 from batchq.core.clock import ManualClock
 from batchq.core.states import ResultCode
 from batchq.core.store import RetentionPeriods
@@ -92,7 +92,7 @@ def test_aof_is_confirmed_on_the_primary_and_a_replica(serve, app_on):
 
 
 def test_doctor_blames_the_replicas_and_not_the_permissions(serve, app_on, short_wait):
-    finding = rights_of(app_on(serve(), enqueue_timeout=30).settings)
+    finding = check_permissions(app_on(serve(), enqueue_timeout=30).settings)
     assert "0 of 1 replicas" in str(finding)
     assert "ACL" not in str(finding)
 

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 import redis
 
-from batchq.admin.doctor import rights_of
+from batchq.admin.doctor import check_permissions
 from batchq.core.config import load
 from batchq.core.states import COUNTED, ResultCode
 from batchq.errors import StoreDenied
@@ -81,7 +81,7 @@ def test_doctor_detects_each_missing_permission(serve: Serve) -> None:
     for missing in ["", *(permission[1:] for permission in rules if permission.startswith("+"))]:
         revoked = [f"-{missing}"] if missing else []
         server.client.execute_command("ACL", "SETUSER", "batchq", "reset", *rules, *revoked)
-        finding = rights_of(settings)
+        finding = check_permissions(settings)
         if (finding.level == "ok") != (missing in ("", "ping", "script|load", "sismember")):
             mismatches.append((missing, finding))
         if not missing:

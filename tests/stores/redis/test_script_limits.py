@@ -17,7 +17,7 @@ from tests.support.servers import Server
 def test_cancel_and_purge_scan_a_long_queue_in_several_calls(
     redis_server: Server, store: RedisStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("batchq.stores.redis.store.WALK", 5000)
+    monkeypatch.setattr("batchq.stores.redis.store.MAX_PENDING_SCAN", 5000)
     ids = [f"a{n}" for n in range(1000)]
     store.enqueue(Q, [a_job(id) for id in ids])
 

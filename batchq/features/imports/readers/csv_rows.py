@@ -16,7 +16,7 @@ from batchq.features.imports.readers.json_rows import too_long
 from batchq.features.imports.readers.layout import check_one_column
 from batchq.features.imports.readers.lines import LongLine, split_lines
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import RAW_MAX, Bad, InputRefused, Opened, Row
+from batchq.features.imports.readers.rows import RAW_MAX, InputRefused, Opened, Row, UnreadableRow
 from batchq.features.imports.readers.source import InputSource
 from batchq.features.imports.readers.table import EMPTY, InputTable
 
@@ -207,20 +207,20 @@ class CsvRows:
             if any(cell.strip() for cell in cells) or len(cells) > 1:
                 return cells
 
-    def __iter__(self) -> Iterator[Row | Bad]:
+    def __iter__(self) -> Iterator[Row | UnreadableRow]:
         # Spreadsheets leave empty rows at the end, so these are reported only if another row follows.
         empty = array("Q")
         for row in self._rows():
-            if type(row) is Bad and row.reason == EMPTY:
+            if type(row) is UnreadableRow and row.reason == EMPTY:
                 empty.append(row.line)
                 continue
             if empty:
                 raw = (self._dialect.delimiter.encode() * (self.table.width - 1),)
-                yield from (Bad(line, EMPTY, raw) for line in empty)
+                yield from (UnreadableRow(line, EMPTY, raw) for line in empty)
                 del empty[:]
             yield row
 
-    def _rows(self) -> Iterator[Row | Bad]:
+    def _rows(self) -> Iterator[Row | UnreadableRow]:
         feed, reader, make_row = self._feed, self._reader, self.table.row
         table, pads, is_current = self.table, self._wanted.short_rows, self._wanted.is_current
         while True:
@@ -242,7 +242,11 @@ class CsvRows:
                 cells += [""] * (table.width - len(cells))
             if is_current and ((_EQUALS in (first := feed.held[0]) and b'="' in first) or feed.number > begin):
                 cells = _without_formulas(cells)
-            row = Bad(begin, feed.fault, feed.held, feed.number) if feed.fault else make_row(begin, cells, feed.held)
+            row = (
+                UnreadableRow(begin, feed.fault, feed.held, feed.number)
+                if feed.fault
+                else make_row(begin, cells, feed.held)
+            )
             if row is not None:
                 yield row
 
@@ -255,7 +259,7 @@ class CsvRows:
 
     # -- damaged records
 
-    def _recover(self, begin: int, reason: str) -> Iterator[Row | Bad]:
+    def _recover(self, begin: int, reason: str) -> Iterator[Row | UnreadableRow]:
         """Handle a record that csv.reader refuses.
 
         Usually a stray quote in its first line has joined the following lines to it. If each of those is a complete row
@@ -264,9 +268,9 @@ class CsvRows:
         """
         lines = self._feed.held
         if not self._are_rows(lines):
-            yield Bad(begin, reason, lines, begin + len(lines) - 1)
+            yield UnreadableRow(begin, reason, lines, begin + len(lines) - 1)
             return
-        yield Bad(begin, reason, lines[:1])
+        yield UnreadableRow(begin, reason, lines[:1])
         for place, line in enumerate(islice(lines, 1, None), begin + 1):
             # Parse the line again, because keeping the cells of a million short lines would take too much memory.
             row = self.table.row(place, self._parse_line(line) or [], [line])
@@ -289,7 +293,7 @@ class CsvRows:
             return None
         return cells if not cells or (len(cells) == self.table.width and b"\0" not in line) else None
 
-    def _reject_too_long(self, begin: int) -> Iterator[Bad | Row]:
+    def _reject_too_long(self, begin: int) -> Iterator[UnreadableRow | Row]:
         """Reject a record that exceeds the limit, and skip to its end without keeping it in memory."""
         feed = self._feed
         held, long = feed.held, feed.long
@@ -304,7 +308,7 @@ class CsvRows:
             size += more
         reason = too_long(size, self._limit) if closed else "a quote is opened and not closed before the end"
         head = b"".join(held)[:RAW_MAX] or (long.head if long else b"")
-        yield Bad(begin, reason, (head,), feed.number, size)
+        yield UnreadableRow(begin, reason, (head,), feed.number, size)
 
 
 def _error_text(error: csv.Error) -> str:

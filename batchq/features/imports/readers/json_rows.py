@@ -14,7 +14,7 @@ from batchq.core.json import orjson
 from batchq.core.payload import MAX_DEPTH, parse
 from batchq.features.imports.readers.encoding import DAMAGED
 from batchq.features.imports.readers.lines import LongLine, split_lines
-from batchq.features.imports.readers.rows import RAW_MAX, Bad, Row, Unreadable
+from batchq.features.imports.readers.rows import RAW_MAX, Row, Unreadable, UnreadableRow
 
 # Text that orjson may misread (a long run of digits, an exponent, an escaped surrogate), and whitespace before a colon,
 # which would defeat the count of keys in `read_json`.
@@ -64,16 +64,16 @@ class Shapes:
         self._encoding = encoding
         self._original_encoding = original_encoding
 
-    def read(self, line: int, text: bytes, last: int = 0) -> Row | Bad:
+    def read(self, line: int, text: bytes, last: int = 0) -> Row | UnreadableRow:
         """Parse one row."""
         try:
             value = read_json(text if self._encoding == "utf-8" else text.decode(self._encoding).encode())
         except UnicodeDecodeError as error:
-            return Bad(line, f"invalid {self._encoding} at byte {error.start}", (text,), last)
+            return UnreadableRow(line, f"invalid {self._encoding} at byte {error.start}", (text,), last)
         except (ValueError, TypeError) as error:
             if self._original_encoding != self._encoding and DAMAGED in text:
-                return Bad(line, f"invalid {self._original_encoding}", (text,), last)
-            return Bad(line, _with_input_position(str(error), line), (text,), last)
+                return UnreadableRow(line, f"invalid {self._original_encoding}", (text,), last)
+            return UnreadableRow(line, _with_input_position(str(error), line), (text,), last)
         kind = type(value)
         if kind is self._kind:
             self._allows_scalars = self._allows_scalars and self._has_scalars
@@ -87,7 +87,9 @@ class Shapes:
         expected = "an object or a list" if self._kind is None else _NAMES[self._kind]
         since = f" as in line {self._kind_line}" if self._kind_line else ""
         advice = " (--args passes it as one argument)" if self._kind is None and value is not None else ""
-        return Bad(line, f"expected {expected}{since}, found {_NAMES.get(kind, 'a number')}{advice}", (text,), last)
+        return UnreadableRow(
+            line, f"expected {expected}{since}, found {_NAMES.get(kind, 'a number')}{advice}", (text,), last
+        )
 
 
 _POSITION = re.compile(r": line (\d+) column (\d+) \(char \d+\)$")
@@ -112,11 +114,11 @@ _NAMES: dict[type | None, str] = {
 }
 
 
-def read_ndjson(blocks: Iterator[bytes], shapes: Shapes, limit: int) -> Iterator[Row | Bad]:
+def read_ndjson(blocks: Iterator[bytes], shapes: Shapes, limit: int) -> Iterator[Row | UnreadableRow]:
     """Yield a row for each line. Blank lines are skipped, but count in line numbers."""
     for number, line in enumerate(split_lines(blocks, limit), 1):
         if isinstance(line, LongLine):
-            yield Bad(number, too_long(line.size, limit), (line.head,), size=line.size)
+            yield UnreadableRow(number, too_long(line.size, limit), (line.head,), size=line.size)
         elif line.strip():
             yield shapes.read(number, line.rstrip())
 
@@ -133,12 +135,12 @@ TOKEN = re.compile(rb'\\[\s\S]|["\[\]{},]')
 
 def read_array(
     blocks: Iterator[bytes], shapes: Shapes, limit: int, splitter: Splitter | None = None
-) -> Iterator[Row | Bad]:
+) -> Iterator[Row | UnreadableRow]:
     """Yield a row for each element. Raises Unreadable if the brackets do not match."""
     for element in (splitter or Splitter(limit)).split(blocks):
         if element.size > limit:
             reason = too_long(element.size, limit)
-            yield Bad(element.line, reason, (element.text,), element.last, element.size)
+            yield UnreadableRow(element.line, reason, (element.text,), element.last, element.size)
         else:
             yield shapes.read(element.line, element.text, element.last)
 

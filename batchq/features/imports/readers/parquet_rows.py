@@ -22,7 +22,7 @@ from uuid import UUID
 from batchq.core.json import orjson
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.parquet_footer import Footer, is_decodable, read_footer
-from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed, shorten
+from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, listed, shorten
 from batchq.features.imports.readers.source import InputSource
 
 #: The number of rows that are decoded at once is limited so that one column of them takes about BATCH_BYTES.
@@ -129,7 +129,7 @@ def open_parquet(source: InputSource, options: ReaderOptions) -> Opened:
             size += batch.nbytes
         return found
 
-    def rows() -> Iterator[Row | Bad]:
+    def rows() -> Iterator[Row | UnreadableRow]:
         line = 0
         while found := call(read_rows):
             source.advance(file.count, source.size or 0)
@@ -145,7 +145,7 @@ def open_parquet(source: InputSource, options: ReaderOptions) -> Opened:
                     raw = (orjson.dumps(value),)
                 except TypeError as error:
                     raw, faults = (repr(value).encode(),), [str(error)]
-                yield Bad(line, faults[0], raw) if faults else Row(line, value, raw)
+                yield UnreadableRow(line, faults[0], raw) if faults else Row(line, value, raw)
 
     positional = bool(options.positional)
     return Opened(rows(), ignored, {"columns": names, "positional": positional}, names, positional)

@@ -14,7 +14,7 @@ from batchq.core.cells import StoredNumber
 from batchq.core.json import orjson
 from batchq.features.imports.readers.columns import Converters, read_types
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, shorten
+from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, shorten
 from batchq.features.imports.readers.source import STREAM_SAMPLE, failing
 
 #: A float is written with up to 17 digits and a point.
@@ -42,9 +42,9 @@ def convert_records(opened: Opened, options: ReaderOptions, *, is_json: bool) ->
     return replace(opened, rows=rows, notes=opened.notes + converters.notes, facts=facts)
 
 
-def _sample(rows: Iterator[Row | Bad]) -> tuple[list[Row], Iterator[Row | Bad]]:
+def _sample(rows: Iterator[Row | UnreadableRow]) -> tuple[list[Row], Iterator[Row | UnreadableRow]]:
     """Return the valid rows among the first ones, and all rows."""
-    first: list[Row | Bad] = []
+    first: list[Row | UnreadableRow] = []
     size = 0
     try:
         while size < STREAM_SAMPLE and (row := next(rows, None)) is not None:
@@ -60,10 +60,10 @@ def _values(row: Row, names: list[str]) -> list[Any]:
 
 
 def _rows(
-    rows: Iterator[Row | Bad], converters: Converters | None, warn: Callable[[str], None], *, is_json: bool
-) -> Iterator[Row | Bad]:
+    rows: Iterator[Row | UnreadableRow], converters: Converters | None, warn: Callable[[str], None], *, is_json: bool
+) -> Iterator[Row | UnreadableRow]:
     for row in rows:
-        if isinstance(row, Bad):
+        if isinstance(row, UnreadableRow):
             yield row
             continue
         long = _long_numbers(row.raw[0]) if is_json and _MANY_DIGITS.search(row.raw[0]) else {}
@@ -71,7 +71,7 @@ def _rows(
             try:
                 _convert(row.value, converters, long)
             except ValueError as error:
-                yield Bad(row.line, str(error), row.raw)
+                yield UnreadableRow(row.line, str(error), row.raw)
                 continue
         if long:
             number = shorten(min(long.values()))

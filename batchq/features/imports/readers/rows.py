@@ -36,7 +36,7 @@ class Row(NamedTuple):
     raw: Sequence[bytes]
 
 
-class Bad(NamedTuple):
+class UnreadableRow(NamedTuple):
     """A rejected row."""
 
     line: int
@@ -71,7 +71,7 @@ class Bad(NamedTuple):
 class Opened:
     """The rows of an input, and how they are read."""
 
-    rows: Iterator[Row | Bad]
+    rows: Iterator[Row | UnreadableRow]
     #: What was decided, for the user.
     notes: list[str]
     #: The decisions that identify the import. Newer ones are left out at their defaults, so that a plain file keeps

@@ -10,7 +10,7 @@ from batchq.features.imports.readers.columns import Converters, check_names, rea
 from batchq.features.imports.readers.header import extent, starts_with_labels
 from batchq.features.imports.readers.layout import check_header, check_widths
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import Bad, InputRefused, Row, listed
+from batchq.features.imports.readers.rows import InputRefused, Row, UnreadableRow, listed
 
 #: The reason for rejecting a row that has only delimiters.
 EMPTY = "all cells are empty"
@@ -124,7 +124,7 @@ class InputTable:
             facts["spellings"] = self._converters.facts
         return facts
 
-    def row(self, line: int, cells: list[Any], raw: Sequence[bytes]) -> Row | Bad | None:
+    def row(self, line: int, cells: list[Any], raw: Sequence[bytes]) -> Row | UnreadableRow | None:
         """Return the row for these cells, or None for a blank line. `raw` holds its physical lines."""
         width = len(cells)
         try:
@@ -139,7 +139,7 @@ class InputTable:
             if self._converters is not None:
                 self._converters.convert(cells)
         except ValueError as error:
-            return Bad(line, str(error), raw, line + len(raw) - 1)
+            return UnreadableRow(line, str(error), raw, line + len(raw) - 1)
         # The width is already checked. A strict zip and the named tuple's constructor would slow down every row.
         value = cells if self.positional else dict(zip(self.names, cells))  # noqa: B905
         return tuple.__new__(Row, (line, value, raw))

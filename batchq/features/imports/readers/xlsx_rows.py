@@ -20,7 +20,7 @@ from openpyxl.utils.datetime import from_excel, from_ISO8601
 from batchq.core.cells import StoredNumber
 from batchq.features.imports.readers.header import SampleRow, extent, first_records, header_line
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import Bad, InputRefused, Opened, Row, Unreadable, listed, shorten
+from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, listed, shorten
 from batchq.features.imports.readers.source import SAMPLE, InputSource
 from batchq.features.imports.readers.table import InputTable
 from batchq.features.imports.readers.workbook import MAX_XML, Range, Workbook, parsing, string_of
@@ -93,7 +93,7 @@ def _padded(cells: list[str], width: int) -> list[str]:
     return cells + [""] * (width - len(cells))
 
 
-def _rows(records: Iterator[SampleRow], table: InputTable) -> Iterator[Row | Bad]:
+def _rows(records: Iterator[SampleRow], table: InputTable) -> Iterator[Row | UnreadableRow]:
     text = io.StringIO()
     writer = csv.writer(text)
     for line, _, filled in records:
@@ -104,7 +104,7 @@ def _rows(records: Iterator[SampleRow], table: InputTable) -> Iterator[Row | Bad
         if _Invalid in map(type, cells):
             cell = next(cell for cell in cells if type(cell) is _Invalid)
             reason = "a formula has no stored result" if cell[0] == "=" else f"a cell has the error {shorten(cell)}"
-            yield Bad(line, reason, raw)
+            yield UnreadableRow(line, reason, raw)
         elif row := table.row(line, cells, raw):
             yield row
 

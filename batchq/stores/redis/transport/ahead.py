@@ -7,7 +7,7 @@ from typing import Generic, TypeVar
 
 from batchq.stores.redis.transport.connect import Links
 from batchq.stores.redis.transport.link import Link
-from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached
+from batchq.stores.redis.transport.replies import AttemptFailed, Command, ErrorReply, Reply
 
 T = TypeVar("T")
 
@@ -34,7 +34,7 @@ class SentAhead(Generic[T]):
         self._failed = False
         try:
             link.send(*commands)
-        except Unreached:
+        except AttemptFailed:
             self._failed = True
         except BaseException:
             links.take_back(link, broken=True)
@@ -48,7 +48,7 @@ class SentAhead(Generic[T]):
                 replies = [self._link.receive() for _ in range(self._replies)]
                 broken = False
                 return self._read(replies)
-        except (Unreached, ErrorReply):
+        except (AttemptFailed, ErrorReply):
             pass
         finally:
             if broken:

@@ -16,13 +16,13 @@ from batchq.stores.redis.transport.connector import Connector
 from batchq.stores.redis.transport.link import NO_DEADLINE, Link
 from batchq.stores.redis.transport.outage import Outage, PartOutages
 from batchq.stores.redis.transport.pool import LinkPool
-from batchq.stores.redis.transport.replies import ErrorReply, Reply, Unreached, raise_for
+from batchq.stores.redis.transport.replies import AttemptFailed, ErrorReply, Reply, raise_for
 from batchq.stores.redis.transport.sentinel import SentinelConnector
 from batchq.stores.redis.transport.topology import ClusterConnector
 from batchq.stores.redis.transport.url import parse
 
 #: The timeout of a caller that makes a single attempt, such as the master.
-BRISK_S = 2.0
+SINGLE_ATTEMPT_S = 2.0
 #: During an outage, a caller that fails fast sends PING at this interval, starting with this timeout.
 PROBE_EVERY_S = 1.0
 PROBE_WAIT_S = 0.25
@@ -61,7 +61,7 @@ class Links:
         self.isolates_queues = False
         self.outage = Outage(connector.where)
         self._parts = PartOutages(self.outage)
-        self._last = Unreached(f"redis at {connector.where}: no answer in time")
+        self._last = AttemptFailed(f"redis at {connector.where}: no answer in time")
         self._probe_at = 0.0
         self._probe_s = PROBE_WAIT_S
         self._lost_reply_until = 0.0
@@ -76,7 +76,7 @@ class Links:
         return self._connector.is_cluster
 
     @property
-    def is_unsure(self) -> bool:
+    def has_lost_reply(self) -> bool:
         """Whether a reply was lost recently, so that the server may have state this process does not know of."""
         return monotonic() < self._lost_reply_until
 
@@ -89,7 +89,7 @@ class Links:
         """The timeout of a call, or of one attempt if retries are unlimited."""
         if self.patience_s is None:
             return self._connector.socket_timeout_s
-        return self.patience_s or min(BRISK_S, self._connector.socket_timeout_s)
+        return self.patience_s or min(SINGLE_ATTEMPT_S, self._connector.socket_timeout_s)
 
     def new(self) -> Link:
         """Return a dedicated link outside the pool."""
@@ -100,16 +100,16 @@ class Links:
         self._pool.get().close()
         self._connector.close()
 
-    def error_for(self, error: Unreached, *, maybe: bool = False) -> StoreUnavailable:
+    def error_for(self, error: AttemptFailed, *, maybe: bool = False) -> StoreUnavailable:
         """Return the exception that callers of the store see."""
         failure: StoreUnavailable
         if error.denied:
             failure = StoreDenied(str(error))
         elif error.part or error.unknown:
-            failure = QueueUnavailable(f"{error}; {error.way_out}")
+            failure = QueueUnavailable(f"{error}; {error.advice}")
             failure.part = error.part or f"server {self.where}"
         else:
-            failure = StoreUnavailable(f"{error}; {error.way_out}")
+            failure = StoreUnavailable(f"{error}; {error.advice}")
         failure.maybe = maybe
         return failure
 
@@ -161,7 +161,7 @@ class Links:
             # The first attempt bypasses tenacity, which is slow to set up.
             try:
                 replies = exchange(link, False)
-            except Unreached as error:
+            except AttemptFailed as error:
                 replies = self._retry(link, exchange, error, stale=was_open and not probed, once=probed, writes=writes)
             if self.outage.since is not None and (writes or not self.outage.refused):
                 self.outage.end()
@@ -196,7 +196,7 @@ class Links:
         self,
         link: Link,
         exchange: Callable[[Link, bool], list[Reply]],
-        error: Unreached,
+        error: AttemptFailed,
         *,
         stale: bool,
         once: bool,
@@ -207,7 +207,7 @@ class Links:
         # A late attempt may time out only for lack of time. The earlier error is then the more useful one.
         half = (monotonic() + link.until) / 2
 
-        def note(error: Unreached) -> None:
+        def note(error: AttemptFailed) -> None:
             nonlocal maybe
             if error.sent:
                 maybe = True
@@ -222,7 +222,7 @@ class Links:
             except StoreUnavailable as refusal:
                 refusal.maybe |= maybe
                 raise
-            except Unreached as another:
+            except AttemptFailed as another:
                 note(another)
                 if began < half or not another.timed_out:
                     error = another
@@ -236,14 +236,14 @@ class Links:
 
         note(error)
         if stale and not (error.skipped or error.keeps_connection) and monotonic() < link.until:
-            with contextlib.suppress(Unreached):
+            with contextlib.suppress(AttemptFailed):
                 return again(link)
         hopeless = error.denied and self.patience_s is not None
         if once or hopeless or is_final() or self.patience_s == 0 or monotonic() >= link.until:
             self._give_up(error, maybe, writes=writes)
         unlimited = self.patience_s is None
         policy = tenacity.Retrying(
-            retry=tenacity.retry_if_exception_type(Unreached),
+            retry=tenacity.retry_if_exception_type(AttemptFailed),
             wait=PAUSES,
             stop=lambda state: self.give_up() or is_final() or monotonic() + state.upcoming_sleep >= link.until,
             before_sleep=(lambda state: (self._parts if error.part else self.outage).begin(error))
@@ -254,7 +254,7 @@ class Links:
         )
         try:
             return policy(again, link)
-        except Unreached:
+        except AttemptFailed:
             self._give_up(error, maybe, writes=writes)
 
     def _probe(self, link: Link) -> None:
@@ -268,7 +268,7 @@ class Links:
             [pong] = link.ask([("PING",)])
             if isinstance(pong, ErrorReply) and pong.code != "NOPERM":
                 raise_for(pong, self.where)
-        except Unreached as error:
+        except AttemptFailed as error:
             if error.part:
                 # The cluster has answered, so the call itself decides.
                 link.until += reserved_s
@@ -285,13 +285,13 @@ class Links:
         while not self.give_up() and (left := until - monotonic()) > 0:
             sleep(min(left, 0.1))
 
-    def _give_up(self, error: Unreached, maybe: bool, *, writes: bool = True) -> NoReturn:
+    def _give_up(self, error: AttemptFailed, maybe: bool, *, writes: bool = True) -> NoReturn:
         # An unknown refusal may concern only this call. It stops other calls only if they have a spool to go to.
         if not error.unknown or (writes and self.fails_fast):
             self._begin_outage(error)
         self._raise(error, maybe)
 
-    def _begin_outage(self, error: Unreached) -> None:
+    def _begin_outage(self, error: AttemptFailed) -> None:
         if error.part:
             self._parts.begin(error)
             return
@@ -301,5 +301,5 @@ class Links:
         self.outage.refused = error.refused
         self._probe_at = monotonic() + PROBE_EVERY_S
 
-    def _raise(self, error: Unreached, maybe: bool) -> NoReturn:
+    def _raise(self, error: AttemptFailed, maybe: bool) -> NoReturn:
         raise self.error_for(error, maybe=maybe) from error

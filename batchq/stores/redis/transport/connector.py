@@ -44,7 +44,7 @@ class Connector:
         return Link(self)
 
     def open(self, deadline: float) -> Connection:
-        """Return an authenticated connection. Raises redis-py's errors and Unreached."""
+        """Return an authenticated connection. Raises redis-py's errors and AttemptFailed."""
         return self._connect(self.url.addresses[0] if self.url.addresses else None, deadline)
 
     def has_failed_over(self, connection: Connection, deadline: float) -> bool:

@@ -109,7 +109,7 @@ class Link:
         return True
 
     def ask(self, commands: Sequence[Command]) -> list[Reply]:
-        """Run a pipeline. Error replies are returned as ErrorReply instances. Raises Unreached."""
+        """Run a pipeline. Error replies are returned as ErrorReply instances. Raises AttemptFailed."""
         sent = False
         replies: list[Reply] = []
         try:
@@ -131,7 +131,7 @@ class Link:
         return replies
 
     def send(self, *commands: Command) -> None:
-        """Send commands whose replies are read later with `receive`. Raises Unreached."""
+        """Send commands whose replies are read later with `receive`. Raises AttemptFailed."""
         try:
             self._ready().send_packed_command((b"".join(map(_pack, commands)),), check_health=False)
         except BaseException as error:
@@ -139,7 +139,7 @@ class Link:
             raise
 
     def receive(self) -> Reply:
-        """Read the next reply. Raises Unreached or ErrorReply."""
+        """Read the next reply. Raises AttemptFailed or ErrorReply."""
         try:
             connection = self._connected()
             if connection.pid != os.getpid():

@@ -8,7 +8,7 @@ import threading
 from batchq import log
 from batchq.core.clock import monotonic
 from batchq.core.forks import PerProcess
-from batchq.stores.redis.transport.replies import Unreached
+from batchq.stores.redis.transport.replies import AttemptFailed
 
 #: Explanations for the events whose names are not self-explanatory.
 _WHY = {
@@ -40,17 +40,17 @@ class Outage:
 
     def begin(self, error: BaseException) -> None:
         """Start an outage unless one is in progress. Rejected credentials are logged as such and not counted."""
-        denied = isinstance(error, Unreached) and error.denied
+        denied = isinstance(error, AttemptFailed) and error.denied
         with self._lock.get():
             if self.since is None:
                 self.since = monotonic()
                 self.spooled = 0
-                self.refused = isinstance(error, Unreached) and error.refused
+                self.refused = isinstance(error, AttemptFailed) and error.refused
             elif denied == self._denied:
                 return
             self._denied = denied
             self.count += not denied
-        rejected = denied or (isinstance(error, Unreached) and "max number of clients" in str(error))
+        rejected = denied or (isinstance(error, AttemptFailed) and "max number of clients" in str(error))
         if not self.quiet or (rejected and self.logs_refusals):
             why = None if denied else _WHY.get(self._events[0])
             log.event(
@@ -91,7 +91,7 @@ class PartOutages:
     def get(self, part: str) -> Outage | None:
         return self._by_part.get(part, (None,))[0]
 
-    def begin(self, error: Unreached) -> None:
+    def begin(self, error: AttemptFailed) -> None:
         # A command without a key goes to another node next time.
         if error.slot is not None:
             outage, slots = self._by_part.setdefault(error.part, (Outage(error.part), set()))

@@ -44,7 +44,7 @@ class Rejected(redis.ConnectionError):
     """The server executed nothing: it is loading its data, in protected mode or at its client limit."""
 
 
-class Unreached(Exception):
+class AttemptFailed(Exception):
     """One attempt failed and may be retried. Callers of the store see StoreUnavailable or StoreDenied instead."""
 
     def __init__(
@@ -57,11 +57,11 @@ class Unreached(Exception):
         timed_out: bool = False,
         skipped: bool = False,
         unknown: bool = False,
-        way_out: str = "check the url and that the server is running",
+        advice: str = "check the url and that the server is running",
     ) -> None:
         super().__init__(text)
         #: Advice for the operator.
-        self.way_out = way_out
+        self.advice = advice
         #: The server refuses writes but may still answer reads.
         self.refused = refused
         #: The call may have been executed.
@@ -82,7 +82,7 @@ class Unreached(Exception):
         """Whether a new connection would get the same refusal. After others, the address may lead to a new primary."""
         return self.refused and (self.unknown or bool(self.part))
 
-    def only(self, part: str, slot: int | None) -> Unreached:
+    def only(self, part: str, slot: int | None) -> AttemptFailed:
         """Limit the failure to a part of a cluster. Rejected credentials always concern the whole store."""
         if not self.denied:
             self.part, self.slot = part, slot
@@ -95,10 +95,10 @@ def raise_for_failure(error: BaseException, where: str, *, sent: bool = False, d
         return
     text = f"redis at {where}: {text_of(error)}"
     if isinstance(error, redis.AuthenticationError):
-        raise Unreached(f"{text}; check the user and password of the url", denied=True) from error
+        raise AttemptFailed(f"{text}; check the user and password of the url", denied=True) from error
     if isinstance(error, Rejected):
         advice = _TRANSIENT.get(str(error).partition(" ")[0], "check the server's configuration")
-        raise Unreached(text, way_out=advice) from error
+        raise AttemptFailed(text, advice=advice) from error
     if isinstance(error, ErrorReply):
         if "DB index" in text:
             raise ConfigError(
@@ -107,7 +107,7 @@ def raise_for_failure(error: BaseException, where: str, *, sent: bool = False, d
         if "SELECT is not allowed" in text:
             raise ConfigError(f"url: redis at {where} is a cluster, which has only database 0; found {db}") from error
         raise_for(error, where, sent=sent)
-    raise Unreached(text, sent=sent, timed_out=isinstance(error, redis.TimeoutError)) from error
+    raise AttemptFailed(text, sent=sent, timed_out=isinstance(error, redis.TimeoutError)) from error
 
 
 def text_of(error: BaseException) -> str:
@@ -123,13 +123,13 @@ def denied(where: str, what: str) -> StoreDenied:
 
 
 def raise_for(error: ErrorReply, where: str, failed_command: str = "", key: str = "", *, sent: bool = True) -> NoReturn:
-    """Raise the exception for an error reply: Unreached if the condition is temporary.
+    """Raise the exception for an error reply: AttemptFailed if the condition is temporary.
 
     `failed_command` and `key` are the command and the key on which a script failed, if known.
     """
     code, text = error.code, str(error)
     if code in _TRANSIENT:
-        failure = Unreached(f"redis at {where}: {text}", refused=True, way_out=_TRANSIENT[code])
+        failure = AttemptFailed(f"redis at {where}: {text}", refused=True, advice=_TRANSIENT[code])
         raise failure.only(error.part, error.slot) from error
     if code == "OOM" or "OOM command not allowed" in text:
         raise StoreFull(
@@ -138,7 +138,7 @@ def raise_for(error: ErrorReply, where: str, failed_command: str = "", key: str 
         ) from error
     # An unauthenticated client gets this protocol error instead of NOAUTH for a long command.
     if code in _DENIED or "Protocol error: unauthenticated" in text:
-        raise Unreached(f"redis at {where}: {text}; check the user and password of the url", denied=True) from error
+        raise AttemptFailed(f"redis at {where}: {text}; check the user and password of the url", denied=True) from error
     if code == "NOPERM" or "ACL failure in script" in text or "user executing the script can't" in text:
         what = f"{text} (command {failed_command})" if failed_command and failed_command not in text.lower() else text
         raise denied(where, what) from error
@@ -155,5 +155,5 @@ def raise_for(error: ErrorReply, where: str, failed_command: str = "", key: str 
         raise InternalError(f"redis at {where}: {text}") from error
     # A proxy may answer with an error after it has passed the call on, so the outcome is unknown.
     advice = "check the limits and the status of the service"
-    failure = Unreached(f"redis at {where}: {text}", sent=sent, refused=True, unknown=True, way_out=advice)
+    failure = AttemptFailed(f"redis at {where}: {text}", sent=sent, refused=True, unknown=True, advice=advice)
     raise failure.only(error.part, error.slot) from error

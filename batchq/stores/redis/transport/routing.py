@@ -12,7 +12,7 @@ from redis.crc import key_slot
 
 from batchq.core.clock import monotonic
 from batchq.stores.redis.transport.link import ConnectionSource, Link
-from batchq.stores.redis.transport.replies import Command, ErrorReply, Reply, Unreached
+from batchq.stores.redis.transport.replies import AttemptFailed, Command, ErrorReply, Reply
 from batchq.stores.redis.transport.url import Address, format_address
 
 MAX_REDIRECTS = 5
@@ -32,7 +32,7 @@ class SlotMap(ConnectionSource, Protocol):
     def moved(self, slot: int, address: Address) -> None: ...
     def why_down(self, address: Address) -> str: ...
     def note_failure(self, address: Address) -> None: ...
-    def note_error(self, address: Address, error: Unreached, took_s: float) -> None: ...
+    def note_error(self, address: Address, error: AttemptFailed, took_s: float) -> None: ...
     def note_success(self, address: Address) -> None: ...
 
 
@@ -67,7 +67,7 @@ class ClusterLink(Link):
             return self
         node = self._last_node.get(key_slot(key.encode()))
         if node is None:
-            raise Unreached(f"redis at {self.where}: the server turned out to be a cluster", sent=True)
+            raise AttemptFailed(f"redis at {self.where}: the server turned out to be a cluster", sent=True)
         link = self._links[node]
         link.until = self.until
         return link
@@ -90,7 +90,7 @@ class ClusterLink(Link):
             self._cluster.is_cluster = True
             try:
                 routed = self._ask_cluster([commands[position] for position in redirected])
-            except Unreached as error:
+            except AttemptFailed as error:
                 error.sent |= len(redirected) < len(commands)
                 raise
             for position, reply in zip(redirected, routed, strict=True):
@@ -142,8 +142,8 @@ class ClusterLink(Link):
             _, slot, node, _ = routes[0]
             self._cluster.note_failure(node)
             text = f"redis cluster at {self.where}: a call was redirected {MAX_REDIRECTS} times"
-            raise Unreached(text, refused=True).only(f"slot {slot}", slot)
-        except Unreached as error:
+            raise AttemptFailed(text, refused=True).only(f"slot {slot}", slot)
+        except AttemptFailed as error:
             error.sent |= bool(replies)
             raise
 
@@ -200,14 +200,14 @@ class ClusterLink(Link):
     def _on_node(self, route: _Route, action: Callable[[Link], _T], *, is_reply: bool = False) -> _T:
         node = route.node
         if not is_reply and (reason := self._cluster.why_down(node)):
-            raise Unreached(reason, skipped=True).only(f"node {format_address(node)}", route.slot)
+            raise AttemptFailed(reason, skipped=True).only(f"node {format_address(node)}", route.slot)
         link = self._links.get(node)
         if link is None or not link.is_open:
             link = self._links[node] = Link(self._cluster.node(node))
         link.until, began = self.until, monotonic()
         try:
             return action(link)
-        except Unreached as error:
+        except AttemptFailed as error:
             self._cluster.note_error(node, error, monotonic() - began)
             error.only(f"node {format_address(node)}", route.slot)
             raise

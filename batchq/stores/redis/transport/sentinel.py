@@ -16,7 +16,7 @@ from batchq.core.clock import monotonic
 from batchq.core.forks import PerProcess
 from batchq.stores.redis.transport.connection import Connection, TcpConnection
 from batchq.stores.redis.transport.connector import DISCOVERY_TIMEOUT_S, Connector
-from batchq.stores.redis.transport.replies import ErrorReply, Unreached, text_of
+from batchq.stores.redis.transport.replies import AttemptFailed, ErrorReply, text_of
 from batchq.stores.redis.transport.url import Address, RedisUrl, format_address
 
 POLL_INTERVAL_S = 0.25
@@ -60,7 +60,7 @@ class SentinelConnector(Connector):
             try:
                 # The call itself keeps at least half of its time.
                 self._discover(now + min(DISCOVERY_TIMEOUT_S, (deadline - now) / 2))
-            except Unreached as error:
+            except AttemptFailed as error:
                 self._failed_polls += 1
                 if error.timed_out and self._failed_polls >= len(self.url.addresses):
                     self._poll_at = monotonic() + POLL_BACKOFF_S
@@ -79,7 +79,7 @@ class SentinelConnector(Connector):
         _disconnect(self._clients.get())
 
     def _discover(self, deadline: float) -> tuple[Address, Address]:
-        """Return the first sentinel that names a primary, and that primary. Raises Unreached."""
+        """Return the first sentinel that names a primary, and that primary. Raises AttemptFailed."""
         reason, denial = "no time left", ""
         for sentinel, until in self._candidates(self.url.addresses, deadline):
             try:
@@ -96,10 +96,10 @@ class SentinelConnector(Connector):
                 reason = f"{format_address(sentinel)} does not monitor {self.url.service}"
             self.note_failure(sentinel)
         if denial:
-            raise Unreached(
+            raise AttemptFailed(
                 f"sentinel at {denial}; check sentinel_username and sentinel_password in the url", denied=True
             )
-        raise Unreached(
+        raise AttemptFailed(
             f"redis at {self.where}: no sentinel names a primary ({reason})", timed_out=monotonic() >= deadline
         )
 

@@ -13,7 +13,7 @@ from batchq.errors import ConfigError, StoreDenied
 from batchq.stores.redis.transport.connector import DISCOVERY_TIMEOUT_S, Connector
 from batchq.stores.redis.transport.link import Link
 from batchq.stores.redis.transport.probe import PAUSE_S, Probe
-from batchq.stores.redis.transport.replies import ErrorReply, Unreached, raise_for
+from batchq.stores.redis.transport.replies import AttemptFailed, ErrorReply, raise_for
 from batchq.stores.redis.transport.routing import ClusterLink
 from batchq.stores.redis.transport.url import Address, RedisUrl, format_address
 
@@ -48,19 +48,19 @@ class ClusterConnector(Connector):
         return Connector(url, socket_timeout_s=self.socket_timeout_s)
 
     def owner(self, slot: int | None, caller: Link) -> Address:
-        """Return the primary that serves a slot, or any primary for None. Raises Unreached."""
+        """Return the primary that serves a slot, or any primary for None. Raises AttemptFailed."""
         if not self._owners:
             self._discover(caller, caller.until)
         owner = self._lookup(slot)
         # Only calls for a failing node wait for a new map.
         if (owner is None or owner in self._failed_at or self._has_new_node) and monotonic() >= self._refresh_at:
             self._refresh_at = monotonic() + REFRESH_S
-            with suppress(Unreached):
+            with suppress(AttemptFailed):
                 self._discover(caller, min(caller.until, monotonic() + DISCOVERY_TIMEOUT_S))
             owner = self._lookup(slot)
         if owner is None:
             text = f"redis cluster at {self.where}: no node has slot {slot}"
-            raise Unreached(text, refused=True, way_out="check CLUSTER INFO").only(f"slot {slot}", slot)
+            raise AttemptFailed(text, refused=True, advice="check CLUSTER INFO").only(f"slot {slot}", slot)
         return owner
 
     def moved(self, slot: int, address: Address) -> None:
@@ -73,7 +73,7 @@ class ClusterConnector(Connector):
         probe = self._down.get(address)
         return "" if probe is None or probe.has_answered() else probe.reason
 
-    def note_error(self, address: Address, error: Unreached, took_s: float) -> None:
+    def note_error(self, address: Address, error: AttemptFailed, took_s: float) -> None:
         self.note_failure(address)
         # A connection that broke while open may only have been idle for too long.
         if not error.denied and (error.timed_out or not error.sent):
@@ -97,7 +97,7 @@ class ClusterConnector(Connector):
         return self._healthy_first(self._primaries)[0] if slot is None else self._owners[slot]
 
     def _discover(self, caller: Link, deadline: float) -> None:
-        failure = Unreached(f"redis cluster at {self.where}: no answer in time", timed_out=True)
+        failure = AttemptFailed(f"redis cluster at {self.where}: no answer in time", timed_out=True)
         for address, until in self._candidates([*self._primaries, *self.url.addresses, *self._names], deadline):
             if self._owners and self.why_down(address):
                 continue
@@ -105,7 +105,7 @@ class ClusterConnector(Connector):
             link.until, began = until, monotonic()
             try:
                 self._read_slots(link, address)
-            except Unreached as error:
+            except AttemptFailed as error:
                 self.note_error(address, error, monotonic() - began)
                 failure = failure if failure.denied else error
             else:
@@ -127,7 +127,7 @@ class ClusterConnector(Connector):
             except StoreDenied as error:
                 raise StoreDenied(f"{error}; a cluster needs CLUSTER SLOTS") from ranges
         if not ranges:
-            raise Unreached(f"redis cluster at {format_address(asked)}: no slots are assigned")
+            raise AttemptFailed(f"redis cluster at {format_address(asked)}: no slots are assigned")
         owners: list[Address | None] = [None] * REDIS_CLUSTER_HASH_SLOTS
         names: dict[Address, str] = {}
         primaries = []

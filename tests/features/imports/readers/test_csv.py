@@ -12,11 +12,11 @@ from batchq.features.imports.readers.columns import check_names
 from batchq.features.imports.readers.csv_rows import CsvRows
 from batchq.features.imports.readers.dialect import Dialect, detect_dialect
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import Bad, InputRefused, Row
+from batchq.features.imports.readers.rows import InputRefused, Row, UnreadableRow
 from tests.support.imports import Reader, split
 
 
-def rows_of(data: bytes, *, limit: int = 1000, block: int = 0, delimiter: str = ",") -> list[Row | Bad]:
+def rows_of(data: bytes, *, limit: int = 1000, block: int = 0, delimiter: str = ",") -> list[Row | UnreadableRow]:
     """Parse the bytes in blocks of the given size."""
     step = block or len(data) or 1
     blocks = (data[at : at + step] for at in range(0, len(data), step))
@@ -95,16 +95,16 @@ def test_stray_quote_rejects_only_its_own_row() -> None:
 def test_lines_that_may_belong_to_an_unclosed_quote_are_rejected_together() -> None:
     data = b'a,b\n1,"a letter, in\nseveral lines\n2,3\n'
     found = rows_of(data)
-    assert [type(item) for item in found] == [Bad]
+    assert [type(item) for item in found] == [UnreadableRow]
     [bad] = found
-    assert isinstance(bad, Bad)
+    assert isinstance(bad, UnreadableRow)
     assert (bad.line, bad.last, b"".join(bad.raw)) == (2, 4, data[4:])
 
 
 def test_unclosed_quote_in_a_single_column_rejects_all_following_lines() -> None:
     """With one column, every line is a valid row, so rows cannot be distinguished from the lines of a cell."""
     [bad] = rows_of(b'a\n"x\ny\nz\n')
-    assert isinstance(bad, Bad)
+    assert isinstance(bad, UnreadableRow)
     assert (bad.line, bad.last) == (2, 4)
 
 

@@ -11,23 +11,23 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from batchq.core.payload import pack_arguments, parse
-from batchq.features.imports.build import JobTerms, plain
+from batchq.features.imports.build import JobTerms, arguments_builder
 from batchq.features.imports.readers.json_rows import Shapes, read_array, read_json, read_ndjson
-from batchq.features.imports.readers.rows import Bad, Row, Unreadable
+from batchq.features.imports.readers.rows import Row, Unreadable, UnreadableRow
 from tests.support.imports import Reader, split
 
 
 def rows_of(
     data: bytes, *, array: bool, limit: int = 10_000, block: int = 0, kind: type | None = None
-) -> list[Row | Bad]:
+) -> list[Row | UnreadableRow]:
     step = block or len(data) or 1
     blocks = iter([data[at : at + step] for at in range(0, len(data), step)])
     return list((read_array if array else read_ndjson)(blocks, Shapes(kind, "utf-8", "utf-8"), limit))
 
 
-def read_until_error(rows: Iterator[Row | Bad]) -> tuple[list[Row | Bad], bool]:
+def read_until_error(rows: Iterator[Row | UnreadableRow]) -> tuple[list[Row | UnreadableRow], bool]:
     """Return the rows that were read, and whether reading ended with Unreadable."""
-    found: list[Row | Bad] = []
+    found: list[Row | UnreadableRow] = []
     try:
         found.extend(rows)
     except Unreadable:
@@ -129,7 +129,7 @@ def test_malformed_element_is_rejected_with_its_lines_and_reading_continues(bloc
     good, bad = split(found)
     assert good == [{"a": 1}, {"a": 3}]
     assert [line for line, _ in bad] == [3, 4]
-    assert isinstance(found[2], Bad)
+    assert isinstance(found[2], UnreadableRow)
     assert (found[2].last, found[2].reason) == (5, "JSON: the key 'a' appears twice in one object")
 
 
@@ -140,7 +140,7 @@ def test_oversized_element_is_rejected_with_its_size_and_reading_continues(block
     good, bad = split(found)
     assert good == [{"a": 1}, {"a": 2}]
     assert [line for line, _ in bad] == [2, 504]
-    assert isinstance(found[1], Bad)
+    assert isinstance(found[1], UnreadableRow)
     assert "limit of 1000" in found[1].reason
     assert (found[1].size, found[1].last) == (3008, 502)
 
@@ -181,7 +181,7 @@ def test_arbitrary_bytes_give_the_same_rows_at_any_block_size(data: bytes, block
 
 
 def test_import_and_enqueue_have_the_same_nesting_limit() -> None:
-    build = plain(JobTerms(job="echo", queue="q"))
+    build = arguments_builder(JobTerms(job="echo", queue="q"))
     for opening, closing in (("[", "]"), ('{"a":', "}")):
         for depth in range(240, 260):
             text = '{"a":' + opening * depth + "1" + closing * depth + "}"

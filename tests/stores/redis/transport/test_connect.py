@@ -28,7 +28,7 @@ from batchq.stores.redis.transport import connect
 from batchq.stores.redis.transport.connect import Links, connector_for
 from batchq.stores.redis.transport.link import Link, Reply
 from batchq.stores.redis.transport.outage import Outage
-from batchq.stores.redis.transport.replies import ErrorReply, Unreached, raise_for
+from batchq.stores.redis.transport.replies import AttemptFailed, ErrorReply, raise_for
 from tests.support.proxy import Proxy
 from tests.support.servers import Server, free_port
 
@@ -147,7 +147,7 @@ def test_late_timeout_does_not_hide_the_earlier_error(unreachable_url, clock, mo
 
     def exchange(link, again):
         if clock.monotonic() > began + 1.1:
-            raise Unreached("Timeout", sent=True, timed_out=True)
+            raise AttemptFailed("Timeout", sent=True, timed_out=True)
         return ping(link, again)
 
     with pytest.raises(StoreUnavailable, match="Connection refused") as failure:
@@ -245,7 +245,7 @@ def test_outage_is_logged_once_at_its_start_and_once_at_its_end(
 
 def test_outage_events_include_an_explanation(caplog: pytest.LogCaptureFixture) -> None:
     outage = Outage("here", ("forwarding_stands", "store_takes"))
-    outage.begin(Unreached("OOM"))
+    outage.begin(AttemptFailed("OOM"))
     outage.end()
     assert [record.batchq["why"] for record in caplog.records] == [
         "spooled jobs wait until the store has room",
@@ -256,10 +256,10 @@ def test_outage_events_include_an_explanation(caplog: pytest.LogCaptureFixture) 
 def test_outage_records_whether_the_server_refused_the_call() -> None:
     outage = Outage("here")
     outage.quiet = True
-    outage.begin(Unreached("READONLY", refused=True))
+    outage.begin(AttemptFailed("READONLY", refused=True))
     assert outage.refused
     outage.end()
-    outage.begin(Unreached("refused"))
+    outage.begin(AttemptFailed("refused"))
     assert not outage.refused
     assert outage.count == 2
 
@@ -292,17 +292,17 @@ def test_refusal_names_its_remedy_instead_of_suggesting_the_server_is_down(
 @pytest.mark.parametrize(
     ("text", "kind", "message"),
     [
-        ("LOADING Redis is loading the dataset in memory", Unreached, "LOADING"),
-        ("READONLY You can't write against a read only replica.", Unreached, "READONLY"),
-        ("BUSY Redis is busy running a script.", Unreached, "BUSY"),
-        ("MISCONF Errors writing to the AOF file", Unreached, "MISCONF"),
+        ("LOADING Redis is loading the dataset in memory", AttemptFailed, "LOADING"),
+        ("READONLY You can't write against a read only replica.", AttemptFailed, "READONLY"),
+        ("BUSY Redis is busy running a script.", AttemptFailed, "BUSY"),
+        ("MISCONF Errors writing to the AOF file", AttemptFailed, "MISCONF"),
         ("OOM command not allowed when used memory > 'maxmemory'.", StoreFull, "maxmemory"),
-        ("NOAUTH Authentication required.", Unreached, "user and password"),
+        ("NOAUTH Authentication required.", AttemptFailed, "user and password"),
         ("NOPERM User x has no permissions to run the 'evalsha' command", StoreDenied, "evalsha"),
         ("WRONGTYPE Operation against a key", StoreCorrupt, "WRONGTYPE"),
         ("ERR unknown command 'EVALSHA', with args beginning with:", StoreDenied, "has renamed it"),
         ("ERR user_script:3: attempt to index a nil value", InternalError, "nil value"),
-        ("ERR max requests limit exceeded", Unreached, "limit exceeded"),
+        ("ERR max requests limit exceeded", AttemptFailed, "limit exceeded"),
     ],
 )
 def test_error_reply_maps_to_an_exception_and_message(text: str, kind: type[Exception], message: str) -> None:

@@ -8,7 +8,7 @@ from redis.credentials import UsernamePasswordCredentialProvider
 from batchq import App, ConfigError, StoreDenied, StoreUnavailable, log
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.connect import Links, connector_for
-from batchq.stores.redis.transport.replies import Unreached
+from batchq.stores.redis.transport.replies import AttemptFailed
 from tests.support.timeouts import start_without_timeouts
 from tests.support.topology import Watched
 
@@ -93,7 +93,7 @@ def test_denial_after_a_lost_reply_keeps_the_outcome_unknown(redis_server):
     """Otherwise the job would be spooled without its idempotency key."""
 
     def exchange(link, again):
-        raise Unreached("failed", sent=not again, denied=again)
+        raise AttemptFailed("failed", sent=not again, denied=again)
 
     links = Links(connector_for(redis_server.url, socket_timeout_s=5), patience_s=None)
     links.give_up = lambda: True
