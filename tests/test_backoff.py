@@ -152,6 +152,7 @@ def test_same_seed_gives_the_same_delays() -> None:
     assert one != [DEFAULT.delay_ms(n, None, random.Random(8)) for n in range(1, 30)]
 
 
+@pytest.mark.process
 def test_reseeded_forked_children_get_different_delays() -> None:
     drawn = []
     for _ in range(2):

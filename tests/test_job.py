@@ -96,6 +96,7 @@ def in_child(make: Callable[[], str]) -> str:
     return answer
 
 
+@pytest.mark.process
 def test_ids_are_unique_across_forks() -> None:
     """Every child inherits the same counter, so the random part must change."""
     new_id()

@@ -37,6 +37,7 @@ def test_markers_add_up_and_need_no_argument():
 """
 
 
+@pytest.mark.process
 def test_the_fixture_finds_the_app_and_follows_markers(tmp_path):
     project = tomllib.loads((Path(__file__).parents[1] / "pyproject.toml").read_text())["project"]
     [plugin] = project["entry-points"]["pytest11"].values()

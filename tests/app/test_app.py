@@ -84,6 +84,7 @@ def test_hooks_are_registered_in_order(app: App) -> None:
     assert app.dead_hooks == [on_dead]
 
 
+@pytest.mark.process
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")
 def test_fork_calls_before_fork_and_gives_the_child_a_new_lock() -> None:
     app = App("memory:")
@@ -114,6 +115,7 @@ def test_fork_calls_before_fork_and_gives_the_child_a_new_lock() -> None:
     assert calls == ["before"]
 
 
+@pytest.mark.process
 @pytest.mark.skipif(not hasattr(os, "fork"), reason="no fork here")
 def test_a_fork_waits_for_a_store_that_another_thread_is_opening(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
@@ -153,6 +155,7 @@ def test_a_fork_waits_for_a_store_that_another_thread_is_opening(
     app.close()
 
 
+@pytest.mark.process
 def test_import_does_not_load_heavy_dependencies() -> None:
     heavy = "{'redis', 'rich', 'click', 'psutil', 'tenacity', 'asyncio'}"
     code = (

@@ -44,6 +44,7 @@ def test_benchmark_states_its_question_and_is_listed_in_the_readme(name: str) ->
     assert f"`{name}.py`" in (BENCHMARKS / "README.md").read_text()
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("name", NAMES)
 def test_smoke_run_gives_figures_for_both_stores(name: str, tmp_path: Path) -> None:
     lines = smoke(name, tmp_path, *(("--jobs", "20") if name == "webhooks" else ()))
@@ -54,6 +55,7 @@ def test_smoke_run_gives_figures_for_both_stores(name: str, tmp_path: Path) -> N
         assert all(re.search(r"\d", row) for row in rows), rows
 
 
+@pytest.mark.process
 def test_outage_benchmark_loses_no_job(tmp_path: Path) -> None:
     figures = {line[8:42].strip(): line[42:] for line in smoke("outage", tmp_path) if line.startswith("redis   ")}
     assert figures["lost"].split() == ["0"]
@@ -62,6 +64,7 @@ def test_outage_benchmark_loses_no_job(tmp_path: Path) -> None:
     assert {"first job done", "full rate again", "first enqueue while it is away", "those after it"} <= figures.keys()
 
 
+@pytest.mark.process
 def test_comparison_reports_every_figure_for_batchq(tmp_path: Path) -> None:
     """The other queues are not installed in the test environment."""
     lines = smoke("compare", tmp_path, "--only", "batchq")
@@ -102,6 +105,7 @@ time.sleep(600)
 """
 
 
+@pytest.mark.process
 def test_trial_kills_orphaned_processes_in_other_sessions(tmp_path: Path) -> None:
     script, pid_file = tmp_path / "fleet.py", tmp_path / "fleet.py.pid"
     script.write_text(FLEET)
@@ -125,6 +129,7 @@ def test_every_peer_definition_is_valid_without_the_peer_installed() -> None:
         assert all("=" in package or "@" in package for package in system.packages[:1]), system.name
 
 
+@pytest.mark.process
 def test_celery_smoke_run_gives_both_ratios(tmp_path):
     require("celery")
     rows = [line for line in smoke("celery_tasks", tmp_path) if re.search(r"\dx by rate .*\dx by CPU$", line)]

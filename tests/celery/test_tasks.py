@@ -14,7 +14,6 @@ require("celery")
 
 from celery import Task, chord, exceptions  # noqa: E402
 
-pytestmark = pytest.mark.process
 WAIT = 60
 NODE = f"celery@{socket.gethostname()}"
 

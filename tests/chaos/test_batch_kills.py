@@ -41,6 +41,7 @@ def record_callback(batch):
 """
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("kind", STORES)
 def test_batches_count_each_job_and_run_each_callback_once_despite_kills(
     kind: str, tmp_path: Path, prefix: str, servers: Servers

@@ -161,6 +161,7 @@ def run_command(rig: Rig, *command: str) -> None:
     call(rig, *command).ended(0)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     "seconds", [3.0, pytest.param(60.0, marks=[pytest.mark.slow, pytest.mark.timeout(400)])], ids=["short", "full"]
 )

@@ -27,7 +27,7 @@ def node(n, inputs, added=0, queue=None):
 
 
 @pytest.fixture(params=["spool", flavours()[0], "cluster"])
-def deployment(request, tmp_path, prefix, servers):
+def deployment(request, tmp_path, prefix, servers, starts_processes):
     """A rig and three queues, which are on different nodes of a cluster."""
     with ExitStack() as stack:
         if request.param == "cluster":

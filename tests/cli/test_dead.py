@@ -15,7 +15,7 @@ OnTerminal = Callable[..., Terminal]
 
 
 @pytest.fixture
-def on_terminal(here: Path, url: str) -> OnTerminal:
+def on_terminal(here: Path, url: str, starts_processes: None) -> OnTerminal:
     """Return a function that starts `batchq ARGS...` on a terminal."""
     return lambda *args, **size: Terminal([*BATCHQ, *args], environment(BATCHQ_URL=url), here, **size)
 

@@ -75,6 +75,7 @@ def _check(found: dict[str, Any]) -> None:
     assert found["late_ms"]["median"] >= 0
 
 
+@pytest.mark.process
 def test_demo_on_a_temporary_spool_succeeds_and_leaves_no_files(tmp_path: Path) -> None:
     done = _batchq(tmp_path, "demo")
     assert done.returncode == 0, done
@@ -86,6 +87,7 @@ def test_demo_on_a_temporary_spool_succeeds_and_leaves_no_files(tmp_path: Path) 
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.process
 def test_demo_on_redis_succeeds_and_removes_only_its_own_keys(tmp_path: Path, redis_server: Server) -> None:
     with redis.Redis.from_url(redis_server.url) as client:
         client.set("demo:of-somebody-else", "1")
@@ -97,6 +99,7 @@ def test_demo_on_redis_succeeds_and_removes_only_its_own_keys(tmp_path: Path, re
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.process
 def test_kept_store_works_with_commands_run_in_its_folder(tmp_path: Path) -> None:
     found = _demo(tmp_path, "--keep", "--seed", "1")
     _check(found)
@@ -123,6 +126,7 @@ def test_quiet_tenants_wait_for_only_one_job_of_the_noisy_tenant(here: Path, any
     assert summary._noisy_first(here) == 1
 
 
+@pytest.mark.process
 def test_unreachable_server_exits_with_4(tmp_path: Path) -> None:
     done = _batchq(tmp_path, "demo", "--url", "redis://127.0.0.1:1/0")
     assert done.returncode == 4, done
@@ -164,6 +168,7 @@ def _have_exited(processes: list[psutil.Process]) -> bool:
     return not alive
 
 
+@pytest.mark.process
 def test_sigterm_stops_the_workers_and_removes_the_store(tmp_path: Path) -> None:
     with _started(tmp_path) as (demo, master):
         pool = [master, *master.children()]
@@ -173,6 +178,7 @@ def test_sigterm_stops_the_workers_and_removes_the_store(tmp_path: Path) -> None
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.process
 def test_killed_master_is_reported_and_exits_with_1(tmp_path: Path) -> None:
     with _started(tmp_path) as (demo, master):
         pool = master.children()
@@ -186,6 +192,7 @@ def test_killed_master_is_reported_and_exits_with_1(tmp_path: Path) -> None:
     assert any(fault.startswith("left over: ") for fault in found["faults"])
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("url", ["memory:", "spool:."])
 def test_unusable_url_exits_with_2(tmp_path: Path, url: str) -> None:
     done = _batchq(tmp_path, "demo", "--url", url)

@@ -86,6 +86,7 @@ def test_table_rows_do_not_wrap_and_ids_stay_whole(scene: JobFactory, url: str, 
     assert len([line for line in outputs["dead"] if line]) == 2
 
 
+@pytest.mark.process
 def test_status_watch_draws_complete_frames_that_fit_the_screen(scene: JobFactory, url: str, here: Path) -> None:
     scene.pending("p")
     for number in range(30):
@@ -119,6 +120,7 @@ def test_full_disk_on_stdout_exits_with_1(run: Run, url: str, args: tuple[str, .
     assert (done.returncode, done.stderr) == (1, "batchq: error: stdout: No space left on device\n")
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("args", [("--help",), ("status",), ("status", "--json")])
 def test_closed_stdout_pipe_exits_quietly(url: str, args: tuple[str, ...]) -> None:
     reading, writing = os.pipe()
@@ -174,6 +176,7 @@ def test_piped_output_has_no_escape_sequences(run: Run, scene: JobFactory) -> No
         assert "\x1b" not in done.out + done.err
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("more", [{}, {"NO_COLOR": "1"}])
 @pytest.mark.parametrize("columns", ["1", "200"])
 def test_terminal_table_escapes_user_text_and_respects_no_color(

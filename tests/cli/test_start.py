@@ -50,7 +50,6 @@ def test_invalid_options_are_refused(run: Run, shop: Path, args: tuple[str, ...]
     run("start", "-n", "1", "shop:app", *args).refused(2, *expected)
 
 
-@pytest.mark.process
 def test_startup_message_is_a_block_on_a_terminal_and_one_event_elsewhere(run: Run, shop: Path, url: str) -> None:
     args = ("start", "-n", "1", "-q", "mail:5", "-q", "default", "--burst", "shop:app")
     with Terminal([*BATCHQ, *args], environment(BATCHQ_URL=url), shop, columns=60) as shown:

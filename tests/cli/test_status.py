@@ -58,6 +58,7 @@ def test_status_counts_each_state(run: Run, scene: JobFactory) -> None:
     }
 
 
+@pytest.mark.process
 def test_status_watch_repeats_until_interrupted(here: Path, url: str, scene: JobFactory) -> None:
     scene.pending("p")
     with subprocess.Popen(
@@ -77,6 +78,7 @@ def test_status_watch_repeats_until_interrupted(here: Path, url: str, scene: Job
     assert "Traceback" not in err
 
 
+@pytest.mark.process
 def test_status_watch_exits_quietly_when_its_pipe_is_closed(here: Path, url: str) -> None:
     with subprocess.Popen(
         [*BATCHQ, "status", "--watch", "--every", "100ms", "--json"],

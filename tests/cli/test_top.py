@@ -34,6 +34,7 @@ def top(url: str, here: Path, *args: str, columns: int = 80, rows: int = 24, **e
         yield terminal
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("size", [(80, 24), (160, 50)])
 def test_top_shows_counts_pauses_a_queue_and_restores_the_terminal(
     scene: JobFactory, url: str, here: Path, size: tuple[int, int]
@@ -56,6 +57,7 @@ def test_top_shows_counts_pauses_a_queue_and_restores_the_terminal(
         assert terminal.raw.rstrip().endswith((LEAVE_SCREEN, LEAVE_SCREEN + b"\x1b[?25h"))
 
 
+@pytest.mark.process
 def test_top_requeues_a_group_of_dead_jobs(scene: JobFactory, url: str, here: Path) -> None:
     for number in range(3):
         scene.dead(f"d{number}", "mail", error=f"no user {number}")
@@ -75,6 +77,7 @@ def test_top_requeues_a_group_of_dead_jobs(scene: JobFactory, url: str, here: Pa
         assert LEAVE_SCREEN in terminal.raw
 
 
+@pytest.mark.process
 def test_wider_terminal_shows_more_columns(scene: JobFactory, url: str, here: Path) -> None:
     scene.pending("p")
     with top(url, here) as terminal:
@@ -86,6 +89,7 @@ def test_wider_terminal_shows_more_columns(scene: JobFactory, url: str, here: Pa
         assert terminal.wait() == 0
 
 
+@pytest.mark.process
 def test_no_color_is_respected(scene: JobFactory, url: str, here: Path) -> None:
     scene.dead("d")
     with top(url, here, NO_COLOR="1") as terminal:
@@ -123,6 +127,7 @@ def test_top_reports_an_outage_and_reconnects(own_server: Server, here: Path) ->
     store.close()
 
 
+@pytest.mark.process
 def test_polling_stays_within_the_command_budget(own_server: Server, monkeypatch) -> None:
     """One simulated minute over 50 queues, counted by the server."""
     clock = ManualClock()
@@ -142,6 +147,7 @@ def test_polling_stays_within_the_command_budget(own_server: Server, monkeypatch
     assert sent < 20 * 60
 
 
+@pytest.mark.process
 def test_top_does_not_create_a_missing_spool(here: Path, tmp_path: Path) -> None:
     with top(f"spool:{tmp_path / 'none'}", here) as terminal:
         terminal.until("no queues yet")

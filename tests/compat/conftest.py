@@ -14,7 +14,7 @@ def server(request, servers):
 
 
 @pytest.fixture
-def deployment(tmp_path, server, prefix):
+def deployment(tmp_path, server, prefix, starts_processes):
     deployment = Deployment(tmp_path, server and server.url, prefix)
     deployment.env["BATCHQ_ENQUEUE_TIMEOUT"] = "30s"
     return deployment

@@ -56,7 +56,6 @@ def test_data_reads_as_it_did_in_the_release(released, app, deployment):
     assert_unchanged(app, deployment, released)
 
 
-@pytest.mark.extended
 def test_jobs_in_every_state_finish(released, app, deployment):
     assert_jobs_finish(app, deployment)
 
@@ -70,7 +69,6 @@ def test_batches_finish_and_call_back_once(released, app, deployment):
     assert dict(batches["partial"].results(timeout=30)) == {"partial-1": 1, "partial-2": 2}
 
 
-@pytest.mark.extended
 def test_waiting_jobs_run_only_when_allowed(released, app, deployment):
     with deployment.running(*RECOVER, "-q", "limits,later,paused"):
         wait_for(lambda: [job.id for job in app.jobs(queue="limits")] == ["guarded-1"] and len(deployment.runs()) >= 3)
@@ -164,7 +162,6 @@ def read_schema(path):
         return db.execute("PRAGMA user_version").fetchone()[0], columns
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("server", ["spool"], indirect=True)
 @pytest.mark.parametrize(("commit", "version"), [("8dbd542", 1), ("6ee6bc2", 2)])
 def test_old_spool_schema_is_migrated(app, deployment, tmp_path, commit, version):

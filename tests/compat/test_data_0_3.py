@@ -130,7 +130,6 @@ def test_older_debounced_call_does_not_run(deployment):
     assert deployment.runs() == ["other"]
 
 
-@pytest.mark.extended
 def test_interrupted_on_dead_call_is_repeated(deployment):
     with deployment.running(*START, "hooks", "--lease", "3s"):
         wait_for(deployment.runs)

@@ -11,7 +11,7 @@ from batchq import State
 from .deployment import V0_2, has_commit, wait_for
 
 pytestmark = [
-    pytest.mark.extended,
+    pytest.mark.process,
     pytest.mark.skipif(not has_commit(V0_2), reason=f"needs git and a history that contains commit {V0_2}"),
 ]
 

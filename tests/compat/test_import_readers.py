@@ -40,7 +40,7 @@ FILES = {
 }
 
 
-@pytest.mark.extended
+@pytest.mark.process
 @pytest.mark.skipif(not has_commit(V0_2), reason=f"needs git and a history that contains commit {V0_2}")
 def test_interrupted_import_has_no_duplicates_or_gaps(spool):  # noqa: F811
     previous = Deployment(spool.folder)

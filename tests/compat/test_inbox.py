@@ -14,8 +14,6 @@ from batchq.stores.fallback.forward import RedisDrain
 
 from .deployment import RELEASES, has_commit
 
-pytestmark = pytest.mark.extended
-
 #: Runs under a release, and exits after storing the jobs of a file but before deleting the file.
 CRASH = """
 import os, sys

@@ -11,7 +11,7 @@ from tests.support.servers import flavours
 
 from .deployment import V0_2, V0_3, releases_since, wait_for
 
-pytestmark = [pytest.mark.extended, pytest.mark.parametrize("server", flavours(), indirect=True)]
+pytestmark = [pytest.mark.process, pytest.mark.parametrize("server", flavours(), indirect=True)]
 
 START = ("start", "tasks:app", "-n", "1", "--sweep", "50ms", "-q", "default,added")
 #: Enqueues one round of work, and prints the id of its workflow.

@@ -11,7 +11,6 @@ from tests.support.operations import register_worker, take
 from .deployment import V0_1, has_commit
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(not has_commit(V0_1), reason=f"needs git and a history that contains commit {V0_1}")
 @pytest.mark.parametrize("server", ["spool", "valkey"], indirect=True)
 def test_a_released_worker_completes_a_scheduled_job_that_has_a_checkpoint(deployment, app):

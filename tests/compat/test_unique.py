@@ -10,7 +10,7 @@ from batchq.spool.inbox import drop
 from .deployment import V0_1, has_commit, wait_for
 
 pytestmark = [
-    pytest.mark.extended,
+    pytest.mark.process,
     pytest.mark.skipif(not has_commit(V0_1), reason=f"needs git and a history that contains commit {V0_1}"),
 ]
 

@@ -7,7 +7,6 @@ import pytest
 from .deployment import V0_1, has_commit, wait_for
 
 
-@pytest.mark.extended
 @pytest.mark.skipif(not has_commit(V0_1), reason=f"needs git and a history that contains commit {V0_1}")
 @pytest.mark.parametrize("server", ["spool", "valkey"], indirect=True)
 def test_released_workers_leave_steps_to_current_ones(deployment, app):

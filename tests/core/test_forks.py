@@ -3,6 +3,8 @@
 import subprocess
 import sys
 
+import pytest
+
 PRELUDE = "import ctypes, gc, os\nfrom batchq.core.forks import PerProcess, Stage, on_fork\n"
 
 
@@ -11,6 +13,7 @@ def output_of(source):
     return subprocess.run(command, capture_output=True, text=True, check=True).stdout.split()
 
 
+@pytest.mark.process
 def test_child_gets_its_own_value_even_without_fork_hooks():
     assert output_of("""
 value = PerProcess(os.getpid, lambda inherited: print("discarded", inherited == os.getppid()))
@@ -23,6 +26,7 @@ print(value.get() == os.getpid())
 """) == ["discarded", "True", "True", "True"]
 
 
+@pytest.mark.process
 def test_hooks_run_in_stage_order_and_are_removed_with_their_object():
     assert (
         output_of("""

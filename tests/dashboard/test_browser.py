@@ -26,7 +26,7 @@ OFFLINE = [f"--disable-{name}" for name in ("gpu", "quic", "background-networkin
 
 
 @pytest.fixture(scope="module")
-def browser():
+def browser(starts_processes):
     """Module scope, because Playwright keeps an event loop running, which breaks `asyncio.run` in other tests."""
     require("playwright")
     from playwright.sync_api import sync_playwright

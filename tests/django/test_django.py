@@ -20,7 +20,7 @@ MANAGE = ("-m", "django")
 
 
 @pytest.fixture
-def site(tmp_path, prefix):
+def site(tmp_path, prefix, starts_processes):
     if django.VERSION < (6,):
         require("django_tasks")
     shutil.copytree(HERE / "django_site", tmp_path / "django_site")
@@ -47,7 +47,6 @@ print(*(task_backends["default"].get_result(one).return_value for one in sys.arg
 """
 
 
-@pytest.mark.process
 @pytest.mark.parametrize("store", ["spool", "redis"])
 def test_a_pool_runs_tasks_and_follows_djangos_settings(site, store, servers):
     if store == "redis":

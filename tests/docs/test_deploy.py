@@ -59,6 +59,7 @@ def test_systemd_unit_matches_the_defaults_and_the_docs() -> None:
         assert actual == value or value.startswith("..."), f"{key}: {actual}, and docs/deploy.md says {value}"
 
 
+@pytest.mark.process
 @pytest.mark.skipif(shutil.which("systemd-analyze") is None, reason="systemd-analyze is not installed")
 def test_systemd_analyze_accepts_the_unit(tmp_path: Path) -> None:
     text = UNIT.read_text().replace("/srv/app/.venv/bin/batchq", "/bin/true").replace("User=batchq", "User=root")

@@ -86,7 +86,7 @@ class Shell:
 
 
 @pytest.fixture
-def shell(request: pytest.FixtureRequest, tmp_path: Path, servers: Servers) -> Iterator[Shell]:
+def shell(request: pytest.FixtureRequest, tmp_path: Path, servers: Servers, starts_processes: None) -> Iterator[Shell]:
     """Yield a shell on the default spool, or with BATCHQ_URL set to an empty Redis database."""
     for path in EXAMPLES.glob("*.py"):
         shutil.copy(path, tmp_path)

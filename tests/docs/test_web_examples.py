@@ -31,6 +31,7 @@ answers = asyncio.run(ask())
 }
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("name", list(REQUESTS))
 def test_request_returns_202_and_its_job_runs(name: str, tmp_path: Path) -> None:
     program = f"import {name} as module\n{REQUESTS[name]}\nprint([answer.status_code for answer in answers])"

@@ -31,6 +31,7 @@ def event(body, headers):
 """
 
 
+@pytest.mark.process
 def test_signal_right_after_startup_stops_the_ingress_cleanly(tmp_path: Path) -> None:
     for number in (signal.SIGTERM, signal.SIGINT):
         command = [sys.executable, "-m", "batchq", "ingress", "--port", "0"]
@@ -163,6 +164,7 @@ def _run_load(rig: Rig, server: Server) -> None:
     assert rig.stats("events").totals["completed"] == len(jobs)
 
 
+@pytest.mark.process
 def test_command_prints_its_url_accepts_an_event_and_stops_on_sigterm(tmp_path: Path) -> None:
     env = {key: value for key, value in os.environ.items() if not key.startswith("BATCHQ_")}
     process = subprocess.Popen(
@@ -213,6 +215,7 @@ def test_unavailable_listen_address_is_reported() -> None:
         listen_at("192.0.2.1", 0)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("path", "settings", "message"),
     [

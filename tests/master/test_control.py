@@ -199,6 +199,7 @@ def durable_redis(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
         server.stop()
 
 
+@pytest.mark.process
 def test_commands_work_during_a_store_outage(durable_redis: tuple[Rig, Server]) -> None:
     rig, server = durable_redis
     pool, pid_file = start(rig)

@@ -8,6 +8,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from batchq.system.scoreboard import IDLE, Scoreboard
 from tests.support.pools import on_redis
 from tests.support.rig import Rig, freeze, is_stopped, opened
@@ -116,6 +118,7 @@ def test_resumed_worker_does_not_start_prefetched_jobs_that_another_completed(ri
     assert pool.stop() == 0
 
 
+@pytest.mark.process
 def test_worker_that_resumes_before_it_is_reaped_keeps_its_new_jobs(tmp_path: Path, prefix: str) -> None:
     server = Server(flavours()[0])
     try:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 from batchq.job import NewJob, pack_row
 from batchq.spool import drop
 from tests.support.mounts import fill, small
@@ -18,6 +20,7 @@ def work(number):
 """
 
 
+@pytest.mark.process
 def test_pool_on_a_full_disk_finishes_stored_jobs_and_reads_the_inbox_once_there_is_space(tmp_path: Path) -> None:
     with small(tmp_path / "disk") as disk, opened(tmp_path, "spool", f"spool:{disk / 's'}", "x") as rig:
         rig.app(APP)

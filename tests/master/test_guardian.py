@@ -129,6 +129,7 @@ assert len(os.listdir("/dev/fd")) == before
 """
 
 
+@pytest.mark.process
 def test_guardian_that_cannot_start_is_logged_and_retried_without_leaking_descriptors() -> None:
     done = subprocess.run(
         [sys.executable, "-c", WITHOUT_FREE_DESCRIPTORS], capture_output=True, text=True, timeout=60, check=False

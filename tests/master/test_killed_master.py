@@ -106,6 +106,7 @@ def test_next_start_kills_leftover_subprocesses_if_the_guardian_hangs(rig: Rig) 
     assert again.stop() == 0
 
 
+@pytest.mark.process
 def test_next_start_releases_jobs_left_by_a_stop_during_an_outage(tmp_path: Path, prefix: str) -> None:
     server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
     try:
@@ -160,6 +161,7 @@ def sleeper() -> Iterator[subprocess.Popen[bytes]]:
     process.wait()
 
 
+@pytest.mark.process
 def test_leftover_is_killed_only_if_its_pid_start_time_and_boot_match(sleeper: subprocess.Popen[bytes]) -> None:
     me = Owner(os.getpid(), start_time_of(os.getpid()), os.getsid(0), boot_id())
     birth = start_time_of(sleeper.pid)

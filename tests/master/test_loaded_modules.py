@@ -21,6 +21,7 @@ UNWANTED = (
 MASTER = "import batchq.cli.start, batchq.master.master, batchq.spool.store, sys"
 
 
+@pytest.mark.process
 def test_master_of_synchronous_handlers_does_not_import_unneeded_modules() -> None:
     """This uses a spool, because redis-py imports several of these modules."""
     code = f"{MASTER}; print(*(name for name in {UNWANTED!r} if name in sys.modules))"
@@ -28,6 +29,7 @@ def test_master_of_synchronous_handlers_does_not_import_unneeded_modules() -> No
     assert done.stdout.split() == []
 
 
+@pytest.mark.process
 def test_asyncio_is_imported_before_the_fork_only_for_async_handlers() -> None:
     code = f"""{MASTER}
 from batchq import App
@@ -47,6 +49,7 @@ print(before, "asyncio" in sys.modules)
     assert done.stdout.split() == ["False", "True"]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("looked_up", ["dataclasses", "datetime", "enum", "json", "uuid"])
 def test_ctrl_c_during_imports_raises_keyboard_interrupt(looked_up: str) -> None:
     """C extensions look these modules up, and may crash if the import fails."""

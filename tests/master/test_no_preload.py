@@ -64,6 +64,7 @@ def test_master_applies_the_apps_settings_policies_and_hooks(rig, flags):
     assert not pool.lines("fork_unsafe") + pool.lines("killed")
 
 
+@pytest.mark.process
 def test_offline_handlers_run_during_an_outage(tmp_path, prefix, request):
     server = Server(flavours()[0])
     request.addfinalizer(server.stop)

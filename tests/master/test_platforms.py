@@ -186,6 +186,7 @@ signal.pause()
 """
 
 
+@pytest.mark.process
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has prctl")
 def test_child_dies_with_its_parent_if_prctl_is_forbidden() -> None:
     with subprocess.Popen([sys.executable, "-c", WITHOUT_PRCTL], stdout=subprocess.PIPE, text=True) as parent:

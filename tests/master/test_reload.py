@@ -296,6 +296,7 @@ def durable_redis(tmp_path: Path, prefix: str) -> Iterator[tuple[Rig, Server]]:
         server.stop()
 
 
+@pytest.mark.process
 def test_worker_crash_during_an_outage_is_recovered_after_a_reload(durable_redis: tuple[Rig, Server]) -> None:
     rig, server = durable_redis
     write(rig, "1")

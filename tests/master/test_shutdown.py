@@ -195,6 +195,7 @@ def volatile_rig(empty_server: Server, tmp_path: Path, prefix: str) -> Iterator[
         yield made
 
 
+@pytest.mark.process
 def test_stop_during_an_outage_reports_unreleased_jobs_and_exits_with_1(durable_rig: Rig, server: Server) -> None:
     durable_rig.app(APP + NEVER_KILL)
     job = durable_rig.enqueue("held")
@@ -238,6 +239,7 @@ def test_no_worker_outlives_a_killed_master(rig: Rig) -> None:
     rig.until(lambda: len(rig.store.leases("default").ends) == 1, "the dead workers' leases are removed")
 
 
+@pytest.mark.process
 def test_pool_continues_after_the_server_restarts_empty(volatile_rig: Rig, empty_server: Server) -> None:
     rig, server = volatile_rig, empty_server
     rig.app(APP)
@@ -260,6 +262,7 @@ def test_pool_continues_after_the_server_restarts_empty(volatile_rig: Rig, empty
     assert pool.stop() == 0
 
 
+@pytest.mark.process
 def test_hanging_server_does_not_block_the_stop(durable_rig: Rig, server: Server) -> None:
     durable_rig.app(APP)
     job = durable_rig.enqueue("held")

@@ -65,6 +65,7 @@ while True:
 """
 
 
+@pytest.mark.process
 def test_signals_keep_their_order_while_the_master_blocks_them_to_fork() -> None:
     """Pending signals are delivered together with nested handlers, so a later one could overtake them."""
     forking = subprocess.Popen(
@@ -142,6 +143,7 @@ print(len(handover.signals), received.count(signal.SIGTTIN), int.from_bytes(sent
 """
 
 
+@pytest.mark.process
 def test_signals_received_by_another_thread_survive_an_exec(tmp_path: Path) -> None:
     """The app's threads do not block signals."""
     count = tmp_path / "sent"

@@ -74,6 +74,7 @@ def cases() -> Iterator[object]:
                 yield pytest.param(kind, phase, event, marks=marks, id=f"{phase}-{event}-{kind}")
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(("kind", "phase", "event"), list(cases()))
 def test_no_job_is_lost_and_only_interrupted_jobs_run_again(
     kind: str, phase: str, event: str, tmp_path: Path, prefix: str, servers: Servers

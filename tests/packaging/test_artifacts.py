@@ -44,7 +44,7 @@ def run(*command: str, cwd: Path) -> str:
 
 
 @pytest.fixture(scope="module")
-def artifacts(tmp_path_factory: pytest.TempPathFactory) -> Path:
+def artifacts(tmp_path_factory: pytest.TempPathFactory, starts_processes: None) -> Path:
     """Build the sdist and the wheel, and return their folder. `build` makes the wheel from the sdist."""
     out = tmp_path_factory.mktemp("dist")
     run(sys.executable, "-m", "build", "--no-isolation", "--outdir", str(out), str(ROOT), cwd=out)
@@ -85,6 +85,7 @@ def test_installed_wheel_enqueues_outside_the_checkout(artifacts: Path, tmp_path
     assert len(printed.strip()) == 22
 
 
+@pytest.mark.process
 def test_editable_install_follows_the_lua_and_spool_symlinks(tmp_path: Path) -> None:
     code = "import batchq.spool, batchq.stores.redis.scripts, os; print(os.path.realpath(batchq.spool.__file__))"
     where = Path(run(sys.executable, "-c", code, cwd=tmp_path).strip())

@@ -63,6 +63,7 @@ def _run_all(path: Path) -> list[str]:
     return ran
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("point", ["I1", "I2", "T3", "T4", "I4", "I5"])
 def test_each_job_is_ingested_once_despite_crashes(path: Path, point: str) -> None:
     """The jobs have no ids, so only the file's idempotency key can detect a repeat."""
@@ -84,6 +85,7 @@ def test_each_job_is_ingested_once_despite_crashes(path: Path, point: str) -> No
     check_counters(path)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("point", ["P1", "P2", "P3", "P4", "P5", "P6"])
 def test_crashed_producer_leaves_a_whole_file_or_none(path: Path, point: str) -> None:
     SpoolStore(path).close()
@@ -170,6 +172,7 @@ def test_only_one_process_ingests_at_a_time(store: SpoolStore, path: Path) -> No
     assert ingest(store) == Ingested(1, 1, 0)
 
 
+@pytest.mark.process
 def test_concurrent_producers_and_drains_ingest_each_job_once(path: Path) -> None:
     SpoolStore(path).close()
 

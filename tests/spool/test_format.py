@@ -53,6 +53,7 @@ def test_every_file_and_inbox_key_is_documented(path: Path) -> None:
         assert f"`{key}`" in TEXT, key
 
 
+@pytest.mark.process
 @pytest.mark.skipif(shutil.which("sqlite3") is None, reason="no sqlite3 shell on PATH")
 def test_sqlite_shell_can_read_a_spool_as_documented(path: Path) -> None:
 

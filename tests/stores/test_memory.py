@@ -2,6 +2,8 @@
 
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
 from batchq.stores.memory import MemoryStore
 from tests.support.spools import Q, a_job, claim_all, fork, wait
 
@@ -13,6 +15,7 @@ def test_close_keeps_the_jobs():
     assert [claim.id for claim in claim_all(store, "w")] == ["a"]
 
 
+@pytest.mark.process
 def test_child_forked_beside_writing_threads_gets_its_own_consistent_copy():
     store = MemoryStore()
 

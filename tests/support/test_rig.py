@@ -5,6 +5,8 @@ import socket
 import subprocess
 import sys
 
+import pytest
+
 from tests.support.rig import freeze, is_running, kill
 from tests.support.servers import PORTS_PER_PROCESS, free_port
 
@@ -22,6 +24,7 @@ for _ in range(4):
 """
 
 
+@pytest.mark.process
 def test_no_thread_runs_after_freeze_and_no_file_is_open_after_kill():
     reader, writer = socket.socketpair()
     with reader, subprocess.Popen([sys.executable, "-c", WRITERS], stdout=writer) as process:
@@ -39,6 +42,7 @@ def test_no_thread_runs_after_freeze_and_no_file_is_open_after_kill():
             process.kill()
 
 
+@pytest.mark.process
 def test_processes_never_receive_the_same_port():
     mine = free_port()
     code = f"from tests.support.servers import free_port; print(*(free_port() for _ in range({PORTS_PER_PROCESS})))"

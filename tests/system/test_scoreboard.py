@@ -21,6 +21,7 @@ def claim(number: int) -> Claim:
     return Claim("q" * (number % 60 + 1), f"{number:020d}", number, b"{}")
 
 
+@pytest.mark.process
 def test_read_during_a_write_never_mixes_two_runs() -> None:
     board = Scoreboard(1)
     slot = board.slot(0)
@@ -47,6 +48,7 @@ def test_read_during_a_write_never_mixes_two_runs() -> None:
         os.waitpid(pid, 0)
 
 
+@pytest.mark.process
 def test_value_that_is_being_rewritten_never_reads_as_zero() -> None:
     """A zero state means booting, so the master would report a healthy worker, and a zero flag would end quiet mode."""
     board = Scoreboard(1)
@@ -91,6 +93,7 @@ def test_disk_space_is_reserved_without_posix_fallocate(tmp_path: Path, monkeypa
     assert path.stat().st_blocks * 512 >= size + 8 * ENTRY
 
 
+@pytest.mark.process
 def test_board_on_a_full_disk_is_refused(tmp_path: Path) -> None:
     with small(tmp_path / "disk") as disk:
         fill(disk)

@@ -178,6 +178,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.process
 def test_child_forked_while_a_thread_prints_can_write() -> None:
     done = subprocess.run([sys.executable, "-c", FORKS], stderr=subprocess.DEVNULL, timeout=100, check=False)
     assert done.returncode == 0, "a child hangs"
@@ -218,6 +219,7 @@ def test_too_few_descriptors_for_any_worker_end_the_pool(redis_rig: Rig, files: 
     assert "Traceback" not in pool.log()
 
 
+@pytest.mark.process
 def test_streams_close_silently_at_interpreter_exit() -> None:
     """Python clears the globals of a module that is still referenced at exit. `-X dev` reports errors in `close`."""
     code = "import sys; from batchq.system import streams; streams.secure(); sys.kept = streams"
@@ -225,6 +227,7 @@ def test_streams_close_silently_at_interpreter_exit() -> None:
     assert "AttributeError" not in done.stderr
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("unbuffered", ["", "1"])
 def test_printed_line_reaches_a_pipe_at_once_and_in_one_write(unbuffered):
     code = (

@@ -16,7 +16,6 @@ def test_idle_pool_stops_without_waiting_for_a_broken_queue(redis_server, rig_on
     assert not pool.lines("not_given_back")
 
 
-@pytest.mark.process
 @pytest.mark.parametrize("name", ["delayed", "attempts", "leases"])
 def test_a_burst_runs_all_healthy_jobs_and_then_fails(redis_server, rig_on, name):
     rig = rig_on(redis_server)
@@ -33,7 +32,6 @@ def test_a_burst_runs_all_healthy_jobs_and_then_fails(redis_server, rig_on, name
     assert not pool.lines("worker_died")
 
 
-@pytest.mark.process
 def test_a_newer_version_stops_the_pool_and_prevents_a_start(redis_server, rig_on):
     rig = rig_on(redis_server)
     running = rig.start()
@@ -44,7 +42,6 @@ def test_a_newer_version_stops_the_pool_and_prevents_a_start(redis_server, rig_o
     assert len(running.lines("store_incompatible")) == 1
 
 
-@pytest.mark.process
 def test_a_pool_runs_on_a_server_without_info(serve, rig_on, monkeypatch):
     # The usual readiness check needs INFO.
     monkeypatch.setattr(Server, "answers", lambda server: "Ready to accept connections" in server.log())

@@ -48,7 +48,6 @@ def test_damaged_rows_die_and_the_others_run(rig, flags):
     assert rig.store.purge("default", State.DEAD, ids) == count
 
 
-@pytest.mark.process
 @both_loops
 def test_broken_queue_stops_alone_and_resumes(redis_rig, flags):
     rig = redis_rig

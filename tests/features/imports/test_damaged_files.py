@@ -48,6 +48,7 @@ def test_gzip_file_is_read_completely_or_reported_as_damaged(spool: ImportFolder
         assert any(word in done["err"] for word in ("cut off", "damaged", "unexpected bytes")), done["err"]
 
 
+@pytest.mark.process
 def test_empty_input_succeeds_but_input_with_only_invalid_rows_fails(spool: ImportFolder) -> None:
     empty = {"empty.ndjson": b"", "bom.ndjson": b"\xef\xbb\xbf", "newline.csv": b"\n", "header.csv": b"a,b"}
     for name, data in empty.items():

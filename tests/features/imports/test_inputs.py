@@ -69,6 +69,7 @@ def test_integers_up_to_64_bits_are_imported_exactly(place: ImportFolder) -> Non
     assert all(type(value) is int for value in values)
 
 
+@pytest.mark.process
 def test_cell_text_is_preserved_from_files_and_pipes(spool: ImportFolder) -> None:
     notes = [
         "two\nlines with LF",
@@ -95,6 +96,7 @@ def test_cell_text_is_preserved_from_files_and_pipes(spool: ImportFolder) -> Non
     }
 
 
+@pytest.mark.process
 @pytest.mark.parametrize(
     ("name", "data"),
     [

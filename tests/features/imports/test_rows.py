@@ -149,6 +149,7 @@ def test_rows_become_positional_arguments(spool: ImportFolder) -> None:
     assert [(job.id, job.args) for job in spool.jobs()] == [("2", ["1", "2"]), ("3", ["3", 4]), ("6", [5, 6])]
 
 
+@pytest.mark.process
 def test_unique_handler_deduplicates_rows(spool):
     spool.write("tasks.py", "from batchq import App\napp = App()\n@app.job(unique=True)\ndef load(n): ...\n")
     name = spool.write("rows.ndjson", '{"n": 1}\n{"n": 2}\n{"n": 1}\n')

@@ -7,7 +7,7 @@ from tests.support.dependencies import require, unavailable
 
 
 @pytest.fixture(scope="session")
-def mariadb_port():
+def mariadb_port(starts_processes):
     require("pymysql")
     if (program := mariadb.find_program()) is None:
         unavailable("mariadbd is neither on PATH nor in /usr/sbin")

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from tests.support.program import Program
 
 SETTINGS = """
@@ -22,6 +24,7 @@ BATCHQ = {"URL": "memory:", "OUTBOX": True}
 """
 
 
+@pytest.mark.process
 def test_outbox_checks_pass_under_djangos_test_runner(database_url, tmp_path):
     from sqlalchemy import make_url
 

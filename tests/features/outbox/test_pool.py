@@ -112,6 +112,7 @@ with transaction.atomic():
 """
 
 
+@pytest.mark.process
 def test_unsent_django_job_is_reported_by_doctor_and_run_by_a_burst(tmp_path):
     site = Program(tmp_path, {"settings.py": SETTINGS, "tasks.py": TASKS}, DJANGO_SETTINGS_MODULE="settings")
     site.run("-c", PRODUCER, code=9)

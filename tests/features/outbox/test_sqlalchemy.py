@@ -193,6 +193,7 @@ def test_doctor_reports_old_rows_and_a_missing_table(shop):
         shop.commit(2)
 
 
+@pytest.mark.process
 @on_sqlite
 def test_the_commit_succeeds_while_redis_is_full_or_down(new_shop, monkeypatch):
     monkeypatch.setattr(sender, "PAUSE_S", 0)

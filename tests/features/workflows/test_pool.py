@@ -3,7 +3,6 @@
 import asyncio
 import json
 
-import pytest
 from click.testing import CliRunner
 
 from batchq import App
@@ -27,7 +26,6 @@ async def is_ordered(parts):
 """
 
 
-@pytest.mark.process
 @on_redis
 def test_pool_joins_ten_thousand_steps_in_order(rig):
     rig.app(APP)
@@ -40,7 +38,6 @@ def test_pool_joins_ten_thousand_steps_in_order(rig):
     assert (rig.stats().totals["enqueued"], rig.stats().totals["retried"]) == (10_002, 10)
 
 
-@pytest.mark.process
 @on_spool
 def test_commands_show_resume_and_cancel(rig):
     def run(command, *args):

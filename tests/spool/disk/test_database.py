@@ -129,6 +129,7 @@ def test_exception_inside_a_transaction_rolls_back_and_releases_the_write_lock(
     check_counters(path)
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("point", ["T3", "T4"])
 def test_killed_writer_leaves_a_whole_transaction_or_none(path: Path, point: str) -> None:
     code = """

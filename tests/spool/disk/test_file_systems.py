@@ -35,6 +35,7 @@ def finish_all(store: SpoolStore, worker: str) -> int:
     return done
 
 
+@pytest.mark.process
 def test_full_disk_refuses_new_jobs_and_the_reserve_lets_existing_jobs_finish(tmp_path: Path) -> None:
     with small(tmp_path / "disk") as disk:
         store = SpoolStore(disk / "s")
@@ -53,6 +54,7 @@ def test_full_disk_refuses_new_jobs_and_the_reserve_lets_existing_jobs_finish(tm
         check_counters(disk / "s")
 
 
+@pytest.mark.process
 def test_store_opens_on_a_full_disk_and_restores_the_reserve_later(tmp_path: Path) -> None:
     with small(tmp_path / "disk") as disk:
         store = SpoolStore(disk / "s")
@@ -111,6 +113,7 @@ def test_acknowledge_retries_on_a_full_disk_under_an_outage_policy(
     check_counters(tmp_path / "s")
 
 
+@pytest.mark.process
 def test_jobs_finish_without_free_inodes(tmp_path: Path) -> None:
     """The reserve frees inodes for the WAL and the FIFO."""
     with small(tmp_path / "disk", inodes=80) as disk:
@@ -130,6 +133,7 @@ def test_jobs_finish_without_free_inodes(tmp_path: Path) -> None:
         check_counters(disk / "s")
 
 
+@pytest.mark.process
 def test_read_only_disk_raises_store_unavailable(tmp_path: Path) -> None:
     with small(tmp_path / "disk") as disk:
         SpoolStore(disk / "s").close()
@@ -142,6 +146,7 @@ def test_read_only_disk_raises_store_unavailable(tmp_path: Path) -> None:
             SpoolStore(disk / "new")
 
 
+@pytest.mark.process
 def test_running_out_of_descriptors_fails_the_call_without_lasting_damage(tmp_path: Path) -> None:
     code = """
     import os, resource, sys

@@ -29,6 +29,7 @@ def store(path: Path) -> Iterator[SpoolStore]:
     opened.close()
 
 
+@pytest.mark.process
 def test_parent_and_children_can_use_a_store_that_was_open_at_the_fork(store: SpoolStore, path: Path) -> None:
     store.enqueue(Q, [a_job("before")])
 
@@ -43,6 +44,7 @@ def test_parent_and_children_can_use_a_store_that_was_open_at_the_fork(store: Sp
     check_counters(path)
 
 
+@pytest.mark.process
 def test_child_forked_inside_a_transaction_is_refused(
     store: SpoolStore, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -70,6 +72,7 @@ def test_child_forked_inside_a_transaction_is_refused(
     check_counters(path)
 
 
+@pytest.mark.process
 def test_fork_waits_for_the_transaction_of_another_thread(store: SpoolStore, path: Path) -> None:
     stop = threading.Event()
     counts = [0, 0]
@@ -93,6 +96,7 @@ def test_fork_waits_for_the_transaction_of_another_thread(store: SpoolStore, pat
     check_counters(path)
 
 
+@pytest.mark.process
 def test_before_fork_closes_the_database_and_lock_files(store: SpoolStore, path: Path) -> None:
     store.enqueue(Q, [a_job("a")])
     store.before_fork()
@@ -114,6 +118,7 @@ def _is_link(fd: str) -> bool:
     return os.path.islink(f"/proc/self/fd/{fd}")
 
 
+@pytest.mark.process
 def test_child_that_exits_normally_does_not_close_the_parent_database(path: Path) -> None:
     code = """
     import os, sys
@@ -136,6 +141,7 @@ def test_child_that_exits_normally_does_not_close_the_parent_database(path: Path
     check_counters(path)
 
 
+@pytest.mark.process
 def test_process_that_exits_without_closing_leaves_no_wal(path: Path) -> None:
     code = """
     import sys
@@ -180,6 +186,7 @@ def raw_fork_output(code, tmp_path):
     return done.stdout
 
 
+@pytest.mark.process
 def test_raw_fork_child_cannot_use_the_inherited_database(tmp_path):
     code = """
     for work in (lambda: store.enqueue("q", [job("child")]), lambda: SpoolStore(path)):
@@ -218,5 +225,6 @@ def test_raw_fork_children_use_a_closed_store_whose_lock_another_thread_held(tmp
     assert raw_fork_output(code, tmp_path) == "7\n"
 
 
+@pytest.mark.process
 def test_dropping_a_store_removes_its_fork_hooks_silently(tmp_path):
     assert raw_fork_output("del store; import gc; gc.collect(); print('done')", tmp_path) == "done\n"

@@ -82,6 +82,7 @@ def read_ids(path: Path) -> set[str]:
     return set(path.read_text().split()) if path.exists() else set()
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("durability", ["power", "strict", "process"])
 def test_power_failure_loses_no_more_than_the_durability_mode_allows(tmp_path: Path, durability: Durability) -> None:
     image, after = tmp_path / "image", tmp_path / "after"

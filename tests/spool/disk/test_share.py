@@ -60,6 +60,7 @@ def succeeds_as(layout: Layout, user: int, line: str, group: int = GROUP) -> boo
 DROP = "cp job.json spool/inbox/tmp/x && mv spool/inbox/tmp/x spool/inbox/new/x"
 
 
+@pytest.mark.process
 @needs_root
 def test_group_members_can_only_add_inbox_files(layout: Layout) -> None:
     store = SpoolStore(layout.root)
@@ -89,6 +90,7 @@ def test_group_members_can_only_add_inbox_files(layout: Layout) -> None:
     store.close()
 
 
+@pytest.mark.process
 @needs_root
 def test_member_cannot_remove_or_replace_files_of_other_users(layout: Layout) -> None:
     share(layout, str(GROUP))
@@ -107,6 +109,7 @@ def test_member_cannot_remove_or_replace_files_of_other_users(layout: Layout) ->
     assert sorted(os.listdir(layout.new)) == ["own"]
 
 
+@pytest.mark.process
 @needs_root
 def test_directory_that_the_owner_cannot_reject_is_hidden_and_not_counted_as_waiting(layout: Layout) -> None:
     owner = MEMBER + 20

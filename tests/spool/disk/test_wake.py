@@ -61,6 +61,7 @@ def test_new_earliest_due_time_wakes_every_master(store: SpoolStore) -> None:
     assert woken(timers) == []
 
 
+@pytest.mark.process
 def test_killed_waiter_is_skipped_and_removed(store: SpoolStore) -> None:
 
     def child() -> None:
@@ -194,6 +195,7 @@ def test_tidy_removes_only_old_fifos_of_dead_waiters(store: SpoolStore) -> None:
     assert woken([alive]) == [alive]
 
 
+@pytest.mark.process
 def test_forked_child_closes_an_inherited_waiter_without_affecting_the_parent(store: SpoolStore) -> None:
     waiter = store.wake_waiter([Q])
     waiter.arm()

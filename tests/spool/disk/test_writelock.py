@@ -57,6 +57,7 @@ def stopped(path: Path) -> Iterator[int]:
 linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc/locks to identify the lock holder")
 
 
+@pytest.mark.process
 @linux
 def test_waiting_writer_logs_the_stopped_lock_holder(
     path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
@@ -87,6 +88,7 @@ def test_waiting_writer_logs_the_stopped_lock_holder(
     check_counters(path)
 
 
+@pytest.mark.process
 @linux
 def test_opening_times_out_and_names_the_stopped_lock_holder(
     path: Path, stopped: int, monkeypatch: pytest.MonkeyPatch
@@ -99,6 +101,7 @@ def test_opening_times_out_and_names_the_stopped_lock_holder(
     assert f"by pid {stopped} (" in fault.text
 
 
+@pytest.mark.process
 def test_timed_out_attempts_do_not_keep_the_lock_after_the_holder_resumes(
     path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -118,6 +121,7 @@ def test_timed_out_attempts_do_not_keep_the_lock_after_the_holder_resumes(
     check_counters(path)
 
 
+@pytest.mark.process
 def test_lock_watcher_thread_stops_before_a_fork(path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(writelock, "_CHECK_S", 30.0)
     store = SpoolStore(path)
@@ -141,6 +145,7 @@ def test_lock_watcher_thread_stops_before_a_fork(path: Path, monkeypatch: pytest
     store.close()
 
 
+@pytest.mark.process
 def test_no_writer_starves_under_continuous_writes(path: Path) -> None:
     """Each of eight processes keeps writing until all of them have completed 50 writes."""
     SpoolStore(path).close()
@@ -159,6 +164,7 @@ def test_no_writer_starves_under_continuous_writes(path: Path) -> None:
         assert store.stats(Q).counts["pending"] == 400
 
 
+@pytest.mark.process
 def test_long_reader_is_logged_and_enqueue_is_refused_at_the_wal_limit(
     path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:

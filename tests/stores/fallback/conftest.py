@@ -10,7 +10,7 @@ from tests.support.servers import Server
 
 
 @pytest.fixture
-def valkey() -> Iterator[Callable[..., Server]]:
+def valkey(starts_processes) -> Iterator[Callable[..., Server]]:
     """Return a function that starts a Valkey server, which supports WAITAOF, for the duration of the test."""
     running: list[Server] = []
 

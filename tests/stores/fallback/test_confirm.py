@@ -264,6 +264,7 @@ def test_check_confirm_reports_a_server_that_never_syncs(valkey: Callable[..., S
         store.check_confirm("waitaof", syncs=True)
 
 
+@pytest.mark.process
 def test_file_with_jobs_for_three_cluster_nodes_is_confirmed(spool: Path) -> None:
     cluster = Cluster("valkey")
     try:

@@ -56,7 +56,7 @@ POINTS = [
 
 
 @pytest.fixture(scope="module")
-def syncing_server() -> Iterator[Server]:
+def syncing_server(starts_processes) -> Iterator[Server]:
     """A server that supports WAITAOF, whichever server the other tests use."""
     server = Server("valkey", "--appendonly", "yes", "--appendfsync", "always")
     yield server

@@ -51,6 +51,7 @@ def spool_three_files(spool: Path, store: RedisStore) -> list[str]:
     return ["a", "b", "c", *(job.id for _, job in many)]
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("point", ["I1", "W1", "W2", "W3", "W5"])
 @pytest.mark.parametrize("meanwhile", ["left pending", "completed"])
 def test_forwarder_killed_at_any_point_forwards_each_job_once(
@@ -66,6 +67,7 @@ def test_forwarder_killed_at_any_point_forwards_each_job_once(
     assert sum(one["forwarded"] for one in totals) == sum(one["enqueued"] for one in totals) == len(ids)
 
 
+@pytest.mark.process
 def test_concurrent_forwarders_forward_each_job_once(
     redis_server: Server, prefix: str, store: RedisStore, spool: Path
 ) -> None:
@@ -85,6 +87,7 @@ def test_concurrent_forwarders_forward_each_job_once(
     assert set(complete_all(store)) == ids
 
 
+@pytest.mark.process
 def test_repeatedly_killed_forwarder_loses_and_duplicates_no_job(
     redis_server: Server, prefix: str, store: RedisStore, spool: Path
 ) -> None:

@@ -95,6 +95,7 @@ def test_migrated_jobs_keep_their_counters_errors_and_options(store: RedisStore,
     spool.close()
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("meanwhile", ["left pending", "completed"])
 def test_crash_between_copy_and_purge_duplicates_no_job(
     redis_server: Server, prefix: str, store: RedisStore, path: Path, meanwhile: str
@@ -161,6 +162,7 @@ def test_interrupted_migration_resumes(store: RedisStore, path: Path, redis_serv
     spool.close()
 
 
+@pytest.mark.process
 def test_forward_command_migrates_the_database_or_reports_that_there_is_none(
     redis_server: Server, prefix: str, store: RedisStore, path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -186,6 +186,7 @@ def test_resent_call_is_spooled_with_its_idempotency_key(spool: Path) -> None:
     assert [line["mark"] for line in spooled_lines(spool)] == [["stream", 3]]
 
 
+@pytest.mark.process
 def test_jobs_are_spooled_at_maxmemory_and_forwarded_when_memory_is_free(
     app_on: Callable[..., App], spool: Path, flavour: str, prefix: str
 ) -> None:

@@ -30,7 +30,7 @@ RigOn = Callable[[Cluster], Rig]
 
 
 @pytest.fixture(scope="module")
-def clusters() -> Iterator[dict[str, Cluster]]:
+def clusters(starts_processes) -> Iterator[dict[str, Cluster]]:
     """One cluster per server flavour, started on first use."""
     started: dict[str, Cluster] = {}
     yield started
@@ -179,6 +179,7 @@ def test_unreachable_seed_node_is_skipped(cluster: Cluster, prefix: str) -> None
     store.close()
 
 
+@pytest.mark.process
 def test_files_for_a_dead_node_do_not_stop_the_others(flavour: str, spool: Path) -> None:
     cluster = Cluster(flavour)
     try:

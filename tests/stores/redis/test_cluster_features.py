@@ -2,6 +2,7 @@
 
 from contextlib import ExitStack
 
+import pytest
 from starlette.testclient import TestClient
 
 from batchq import App, State
@@ -29,6 +30,7 @@ app.schedule(tick, every=0.2)
 """
 
 
+@pytest.mark.process
 def test_features_work_across_cluster_nodes(tmp_path, prefix):
     with ExitStack() as stack:
         cluster = Cluster(flavours()[0])
@@ -51,6 +53,7 @@ def test_features_work_across_cluster_nodes(tmp_path, prefix):
             assert text in client.get(page).raise_for_status().text
 
 
+@pytest.mark.process
 def test_groups_and_sequences_work_on_a_cluster(tmp_path, prefix):
     with ExitStack() as stack:
         cluster = Cluster(flavours()[0])

@@ -12,7 +12,7 @@ LEASE = ("--shutdown-timeout", "1h", "--lease", "6s", "--socket-timeout", "1s")
 
 
 @pytest.fixture(scope="module")
-def cluster():
+def cluster(starts_processes):
     cluster = Cluster(flavours()[0])
     for node in cluster.nodes:
         node.client.config_set("cluster-node-timeout", 3_600_000)

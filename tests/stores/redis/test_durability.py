@@ -60,7 +60,6 @@ def test_confirmed_jobs_are_on_the_replica(serve, app_on):
     assert len(pending(replica)) == 1002
 
 
-@pytest.mark.process
 @pytest.mark.parametrize("lost", [False, True])
 def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool, short_wait, monkeypatch, lost):
     primary, clock = serve(*AT_ONCE), ManualClock()
@@ -195,7 +194,6 @@ def test_invalid_mode_is_rejected(mode):
         App("memory:", enqueue_confirm=mode).enqueue("work")
 
 
-@pytest.mark.process
 def test_import_fails_until_its_rows_are_confirmed(serve, tmp_path):
     primary = serve(*AT_ONCE)
     (tmp_path / "rows.csv").write_text("n\n" + "1\n" * 1000)

@@ -71,7 +71,7 @@ class OnCluster:
 
 
 @pytest.fixture(params=[OnSentinel, OnCluster])
-def topology(request, flavour):
+def topology(request, flavour, starts_processes):
     made = request.param(flavour)
     yield made
     made.servers.stop()

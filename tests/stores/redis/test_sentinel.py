@@ -17,7 +17,7 @@ from tests.support.topology import Watched
 
 
 @pytest.fixture
-def watched(flavour: str) -> Iterator[Watched]:
+def watched(flavour: str, starts_processes: None) -> Iterator[Watched]:
     made = Watched(flavour)
     yield made
     made.stop()

@@ -47,6 +47,7 @@ def test_celery_spelling_of_cert_reqs(redis_server):
             server_time(f"rediss://localhost:{port}?ssl_cert_reqs=CERT_REQUIRED")
 
 
+@pytest.mark.process
 @pytest.mark.skipif(sys.version_info >= (3, 13), reason="rejects this CA")
 def test_host_name_is_verified_by_default(redis_server, certs):
     with tls_in_front_of(redis_server, certs / "server.pem") as port:

@@ -117,7 +117,6 @@ def test_denial_after_an_outage_is_logged(server, single_attempt, monkeypatch):
         assert store.outage.count == 1
 
 
-@pytest.mark.process
 def test_pool_reports_a_changed_password_and_recovers(server, rig_on):
     rig = rig_on(server)
     pool = start_without_timeouts(rig, n=1, BATCHQ_URL=url_of(server, "app:first"))

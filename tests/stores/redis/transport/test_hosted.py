@@ -157,6 +157,7 @@ def test_credential_provider_does_not_use_up_the_timeout(redis_server, monkeypat
     assert delays_s == [HOUR_S]
 
 
+@pytest.mark.process
 def test_command_finds_the_credential_provider_in_the_project(redis_server, prefix, tmp_path):
     (tmp_path / "auth.py").write_text("def token():\n    return 'default', 'any'\n")
     url = f"{redis_server.url}?credential_provider=auth:token"

@@ -41,7 +41,7 @@ def producer(spool, prefix):
 
 
 @pytest.fixture
-def watched(flavour):
+def watched(flavour, starts_processes):
     watched = Watched(flavour)
     yield watched
     watched.stop()

@@ -38,6 +38,7 @@ def test_every_store_operation_works_over_tls(tls_url: str, prefix: str) -> None
     store.close()
 
 
+@pytest.mark.process
 @pytest.mark.parametrize("tls_url", ["localhost"], indirect=True)
 def test_pool_runs_over_tls(tls_url: str, prefix: str, tmp_path: Path) -> None:
     with opened(tmp_path, "redis", tls_url, prefix) as rig:
