@@ -10,6 +10,8 @@ from types import ModuleType
 MOVED = {
     "batchq.admin.import_tables": "batchq.features.imports.tables",
     "batchq.admin.imports": "batchq.features.imports.queries",
+    # Pickles of the list that `App.requeue` returns name this module.
+    "batchq.admin.jobs": "batchq.client.jobs",
     "batchq.admin.workflows": "batchq.features.workflows.queries",
     "batchq.batch": "batchq.features.batches.api",
     "batchq.client.workflow": "batchq.features.workflows.submitted",

@@ -36,8 +36,8 @@ def pytest_configure(config: pytest.Config) -> None:
     for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGQUIT, signal.SIG_DFL)):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, handler)
+    _select_default_tests(config)
     if not hasattr(config, "workerinput"):
-        _select_default_tests(config)
         _compile_package()
 
 

@@ -211,7 +211,7 @@ def check_identity(expected: str, settings: Settings) -> None:
     """Raise ConfigError if a master with these settings could not take over."""
     if _identity(settings) != expected:
         raise ConfigError(
-            "reload: the url, prefix, pid_file or scoreboard version has changed, which requires a restart; stop this "
+            "reload: the url, prefix, pid_file or batchq version has changed, which requires a restart; stop this "
             "pool and start it again"
         )
 

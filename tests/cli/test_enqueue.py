@@ -11,6 +11,7 @@ from batchq.core.states import State
 from tests.support.commands import JobFactory, Run
 
 
+@pytest.mark.smoke
 def test_enqueue_prints_only_the_job_id(run: Run) -> None:
     job_id = run("enqueue", "deliver", "--args", '["a", 1]', "--kwargs", '{"b": null}').ended(0).out.strip()
     shown = run("show", job_id, "--json").ended(0).json

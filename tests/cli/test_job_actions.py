@@ -30,6 +30,7 @@ def test_requeue_names_the_holder_of_a_unique_key(run, scene):
     assert run("requeue", "--all").ended(0).out == "requeued 1, duplicates 1\n"
 
 
+@pytest.mark.smoke
 def test_dead_and_completed_jobs_are_requeued_by_id(run: Run, scene: JobFactory) -> None:
     scene.dead("d")
     scene.completed("c")

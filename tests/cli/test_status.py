@@ -33,6 +33,7 @@ def test_read_only_commands_do_not_create_a_spool(run: Run, tmp_path: Path, comm
     assert not (tmp_path / "spool").exists()
 
 
+@pytest.mark.smoke
 def test_status_counts_each_state(run: Run, scene: JobFactory) -> None:
     scene.dead("d")
     scene.completed("c")

@@ -11,6 +11,8 @@ from .deployment import HERE, RELEASES, Deployment
 from .snapshot import DATA
 from .surface import LIBRARIES, library_of
 
+pytestmark = pytest.mark.process
+
 #: Prints the paths that fail a check. A new process imports them as a user's program would.
 CHECK_PATHS = """
 import json, pickle, sys
@@ -46,6 +48,7 @@ def released_facts(library):
     return selected
 
 
+@pytest.mark.smoke
 def test_released_interfaces_are_intact(tmp_path, library):
     current = set(Deployment(tmp_path).python(HERE / "surface.py", *filter(None, [library])).splitlines())
     assert sorted(released_facts(library) - current) == []

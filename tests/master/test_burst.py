@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from batchq.core.states import State
 from tests.support.pools import on_spool
 from tests.support.rig import Rig, let_pass
@@ -38,6 +40,7 @@ def pong(times):
 """
 
 
+@pytest.mark.smoke
 def test_burst_waits_for_retries_delayed_jobs_and_jobs_enqueued_by_jobs(rig: Rig) -> None:
     rig.app(APP)
     rig.enqueue_many("short", [()] * 200)

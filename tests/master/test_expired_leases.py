@@ -42,6 +42,7 @@ def brief(stop=False):
 
 
 @on_redis
+@pytest.mark.smoke
 def test_late_outcome_of_a_frozen_pool_is_fenced_and_its_workers_get_new_ids(rig: Rig) -> None:
     rig.app(APP)
     job = rig.enqueue("gated")

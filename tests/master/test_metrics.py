@@ -48,6 +48,7 @@ def metrics_rig(rig: Rig) -> Rig:
     return rig
 
 
+@pytest.mark.smoke
 def test_metrics_match_the_store_and_the_outcomes_of_handlers(metrics_rig: Rig) -> None:
     rig = metrics_rig
     rig.enqueue_many("send", [(n,) for n in range(30)], queue="mail")

@@ -72,6 +72,7 @@ def reload(rig: Rig, pool: Pool, times: int = 1) -> None:
     rig.until(lambda: len(pool.lines("reloaded")) >= before + times, "the pool has reloaded")
 
 
+@pytest.mark.smoke
 def test_reload_runs_new_code_and_leaves_running_jobs_alone(rig: Rig) -> None:
     write(rig, "1")
     job = rig.enqueue("gated")

@@ -63,6 +63,7 @@ def attempts_spent(rig: Rig, job: str) -> int:
 @pytest.mark.parametrize(
     ("rig", "number"), [(flavours()[0], signal.SIGTERM), ("spool", signal.SIGINT)], indirect=["rig"]
 )
+@pytest.mark.smoke
 def test_graceful_stop_finishes_running_jobs_and_releases_prefetched_ones(rig: Rig, number: signal.Signals) -> None:
     rig.app(APP)
     rig.enqueue_many("short", [()] * 30)
@@ -218,6 +219,7 @@ def test_stop_during_an_outage_reports_unreleased_jobs_and_exits_with_1(durable_
     assert (stats.totals["lost"], stats.totals["crashed"], stats.totals["dead"]) == (1, 0, 0)
 
 
+@pytest.mark.smoke
 def test_no_worker_outlives_a_killed_master(rig: Rig) -> None:
     rig.app(APP)
     job = rig.enqueue("held")

@@ -5,6 +5,8 @@ from __future__ import annotations
 import re
 import time
 
+import pytest
+
 from batchq.core.states import ResultCode, State
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig
@@ -169,6 +171,7 @@ def test_time_limits_end_every_kind_of_handler(rig: Rig) -> None:
 
 
 @on_spool
+@pytest.mark.smoke
 def test_attempt_after_a_timeout_is_delayed_by_the_backoff(rig: Rig) -> None:
     rig.app(APP + time_limits_after("T"))
     job = rig.enqueue("slow_at_first", timeout_ms=200)
@@ -235,6 +238,7 @@ def test_cancel_ends_waiting_and_running_jobs_and_none_is_retried(rig: Rig) -> N
 
 
 @on_spool
+@pytest.mark.smoke
 def test_cancel_raises_in_the_running_handler(rig: Rig) -> None:
     rig.app(APP)
     job = rig.enqueue("patient")

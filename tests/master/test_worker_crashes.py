@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import signal
 
+import pytest
 import redis
 
 from batchq.core.states import State
@@ -30,6 +31,7 @@ def short():
 """
 
 
+@pytest.mark.smoke
 def test_worker_crash_counts_an_attempt_only_for_the_running_job(rig: Rig) -> None:
     rig.app(APP + FULL_PREFETCH)
     # Warm up the worker, so that it prefetches short jobs together with the long one.

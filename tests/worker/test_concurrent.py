@@ -93,6 +93,7 @@ def most_at_once(rig: Rig) -> int:
     return most
 
 
+@pytest.mark.smoke
 def test_worker_fills_but_never_exceeds_its_concurrency(rig: Rig) -> None:
     rig.app(APP)
     for name in ("waits", "on_thread") * 4:

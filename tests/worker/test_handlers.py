@@ -284,6 +284,7 @@ def gives_up():
 """
 
 
+@pytest.mark.smoke
 def test_results_retry_snooze_and_dead_work_in_a_real_pool(rig: Rig) -> None:
     rig.app(JOB_CONTROL)
     pool = rig.start(n=2)

@@ -43,6 +43,7 @@ def test_queues_share_by_weight_under_saturation(rig: Rig, mode: str) -> None:
 
 
 @on_redis
+@pytest.mark.smoke
 def test_strict_order_empties_the_first_queue_before_the_second(rig: Rig) -> None:
     rig.app(APP)
     low = set(rig.enqueue_many("tick", [()] * 200, "low"))

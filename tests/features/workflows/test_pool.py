@@ -3,6 +3,7 @@
 import asyncio
 import json
 
+import pytest
 from click.testing import CliRunner
 
 from batchq import App
@@ -39,6 +40,7 @@ def test_pool_joins_ten_thousand_steps_in_order(rig):
 
 
 @on_spool
+@pytest.mark.smoke
 def test_commands_show_resume_and_cancel(rig):
     def run(command, *args):
         done = CliRunner().invoke(command, [*args, "--url", rig.url], standalone_mode=False)

@@ -102,6 +102,7 @@ def test_pool_logs_an_outage_once_while_its_handlers_enqueue(serve: Serve, rig_o
     rig.until(lambda: [one["outages"] for one in rig.store.masters()] == [1], "the counter is published")
 
 
+@pytest.mark.smoke
 def test_pool_started_during_an_outage_runs_spooled_jobs_afterwards(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
@@ -159,6 +160,7 @@ def batchq(rig: Rig, *args: str, url: str) -> CommandResult:
     return call(rig, *args, BATCHQ_URL=url, BATCHQ_FALLBACK_EPHEMERAL="yes", BATCHQ_ENQUEUE_TIMEOUT=timeout)
 
 
+@pytest.mark.smoke
 def test_enqueue_command_spools_and_forward_command_forwards(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
