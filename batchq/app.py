@@ -16,6 +16,7 @@ from batchq.client.refs import JobRef
 from batchq.core import config, hints
 from batchq.core.batch import BatchStats
 from batchq.core.clock import Clock
+from batchq.core.functions import check_function
 from batchq.core.limits import Breaker, Limit
 from batchq.core.middleware import Middleware, check_middleware
 from batchq.core.options import Attempts, Expires, handler_spec, options_in
@@ -353,20 +354,23 @@ class App(JobManagement):
 
         Use it to open database pools. An async hook runs in the worker's event loop.
         """
+        check_function(hook, "on_worker_start")
         self.worker_start_hooks.append(hook)
         return hook
 
     def on_worker_stop(self, hook: Hook) -> Hook:
         """Register a hook that runs after a worker's last job, unless the worker crashes or is killed."""
+        check_function(hook, "on_worker_stop")
         self.worker_stop_hooks.append(hook)
         return hook
 
     def on_dead(self, hook: DeadHook) -> DeadHook:
-        """Register a hook that a worker calls with each job that dies.
+        """Register a hook that a worker calls with each job that dies. An async hook runs in the worker's event loop.
 
         The call is repeated if its worker is lost, up to three times in all. It is skipped if the job is requeued or
         deleted first.
         """
+        check_function(hook, "on_dead")
         self.dead_hooks.append(hook)
         return hook
 

@@ -16,6 +16,7 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Protocol
 
+from batchq.core.functions import check_sync
 from batchq.errors import ConfigError, milliseconds
 
 Duration = float | timedelta
@@ -154,6 +155,7 @@ def as_backoff(policy: BackoffLike) -> Curve | Called:
         steps = tuple(_checked(delay, f"delay {i}") for i, delay in enumerate(policy, 1))
         return _curve(steps, None)
     if callable(policy):
+        check_sync(policy, "backoff")
         return Called(policy)
     raise ConfigError(f"backoff: expected a policy, a list of seconds or a function, found {type(policy).__name__}")
 

@@ -15,6 +15,7 @@ from batchq.client.refs import DeferredJob, Enqueued, JobDead, JobRef, ResultGon
 from batchq.core import hints
 from batchq.core.arity import Arity
 from batchq.core.envelope import NO_AMBIENT, JobBuilder, When
+from batchq.core.functions import check_sync, sync_result
 from batchq.core.middleware import OutgoingJob, around_enqueue, enqueue_fields
 from batchq.core.options import (
     Attempts,
@@ -259,6 +260,9 @@ class Call(Generic[P, R]):
             raise ConfigError(
                 "job_id: each job needs its own id; give enqueue_many a function, job_id=lambda item: ..."
             )
+        for name, function in (("job_id", job_id), ("on_invalid", on_invalid)):
+            if function is not None:
+                check_sync(function, name)
         total = created = spooled = 0
         kept: list[str] = []
         jobs = self._new_jobs(items, job_id, on_invalid)
@@ -313,7 +317,7 @@ class Call(Generic[P, R]):
                 if on_invalid is None:
                     error.add_note(f"enqueue_many: item {index} (from 0) of handler {self.name}")
                     raise
-                on_invalid(index, error)
+                sync_result(on_invalid(index, error), "on_invalid")
             else:
                 yield job
 

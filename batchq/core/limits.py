@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from functools import cache
 from typing import Any
 
+from batchq.core.functions import check_sync, sync_result
 from batchq.core.gates import Gate, gate_name, in_short_windows
 from batchq.core.setting_types import MAX_COUNT, duration_ms
 from batchq.errors import ConfigError
@@ -60,6 +61,8 @@ class Breaker:
             raise ConfigError(f"breaker: reset: expected seconds up to a day, found {self.reset!r:.100}")
         if self.counts is not None and (not callable(self.counts) or isinstance(self.counts, type)):
             raise ConfigError(f"breaker: counts: expected a function of the exception, found {self.counts!r:.100}")
+        if self.counts is not None:
+            check_sync(self.counts, "breaker: counts")
         if self.give_up is not None and not (type(self.give_up) in (int, float) and 0 < self.give_up <= MAX_GIVE_UP_S):
             raise ConfigError(f"breaker: give_up: expected seconds up to ten years, found {self.give_up!r:.100}")
 
@@ -100,6 +103,8 @@ class Limit:
                 raise ConfigError(f"rate: {self.rate!r:.100} is not a valid rate; use 100/s, 10/5s or 1000/m") from None
         if self.key is not None and not callable(self.key):
             raise ConfigError(f"key: expected a function of the job's arguments, found {self.key!r:.100}")
+        if self.key is not None:
+            check_sync(self.key, "key")
         if self.breaker is not None and not isinstance(self.breaker, Breaker):
             raise ConfigError(f"breaker: expected Breaker(...), found {self.breaker!r:.100}")
         if not isinstance(self.name, str) or (self.name and not self.name.isidentifier()):
@@ -131,7 +136,7 @@ def gates_of(
         if limit.per_worker:
             name = f"{handler}@{worker}"
         elif limit.key is not None:
-            name = f"{name}:{limit.key(*args, **kwargs)}"
+            name = f"{name}:{sync_result(limit.key(*args, **kwargs), 'key')}"
         found.append(limit.gate(name))
     return tuple(found)
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq.context import metadata_of
 from batchq.core.attempt import Prepared
+from batchq.core.functions import check_function, is_async, is_generator, sync_result
 from batchq.core.payload import pack_fields
 from batchq.core.policy import Ambient, check_label
 from batchq.core.record import MAX_WEIGHT
@@ -117,16 +118,17 @@ def check_middleware(middleware: object) -> None:
         raise ConfigError(f"Expected an instance of a batchq.Middleware subclass, found {middleware!r:.100}.")
     for name in ("before_enqueue", "around_enqueue", "around_run", "call"):
         hook, label = getattr(middleware, name), f"{type(middleware).__name__}.{name}"
-        if inspect.iscoroutinefunction(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
+        if is_async(hook) or inspect.isasyncgenfunction(inspect.unwrap(hook)):
             raise ConfigError(f"{label} must not be async. Only acall can await.")
-        if inspect.isgeneratorfunction(hook):
+        if is_generator(hook):
             raise ConfigError(f"{label} is a generator. Only the around_ hooks can yield, with @contextmanager.")
+    check_function(middleware.acall, f"{type(middleware).__name__}.acall")
 
 
 def enqueue_fields(middleware: Sequence[Middleware], job: OutgoingJob) -> tuple[bytes, Ambient]:
     """Call the `before_enqueue` hooks, and return what they added to the row and to the policy."""
     for layer in middleware:
-        layer.before_enqueue(job)
+        sync_result(layer.before_enqueue(job), "before_enqueue")  # type: ignore[func-returns-value]
     fields = job.fields | {"metadata": job.metadata} if job.metadata else job.fields
     return pack_fields(fields), Ambient(job._scopes, **job._group)
 

@@ -17,10 +17,11 @@ from batchq.backoff import as_backoff
 from batchq.core.arguments import ArgumentTypes
 from batchq.core.arity import Arity
 from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.functions import check_sync, is_async, is_generator
 from batchq.core.limits import Limit
 from batchq.core.policy import Policy, check_label
 from batchq.core.record import MAX_WEIGHT
-from batchq.core.registry import Duration, HandlerSpec, Keep, check_count, check_duration, check_name, is_async, place
+from batchq.core.registry import Duration, HandlerSpec, Keep, check_count, check_duration, check_name, place
 from batchq.core.setting_types import MAX_COUNT, UNLIMITED
 from batchq.errors import ConfigError, milliseconds
 from batchq.job import check_id, check_priority, check_queue
@@ -114,7 +115,8 @@ def _exceptions(value: Any, name: str) -> tuple[type[BaseException], ...]:
 def _unique(value: object, name: str) -> object:
     if isinstance(value, bool) or (isinstance(value, str) and value):
         return value
-    if callable(value) and not inspect.iscoroutinefunction(value):
+    if callable(value):
+        check_sync(value, name)
         return value
     raise _invalid(name, "True, a non-empty string or a synchronous function of the arguments", value)
 
@@ -122,10 +124,11 @@ def _unique(value: object, name: str) -> object:
 def _label(value: object, name: str) -> object:
     if value is False:
         return ""
-    if inspect.iscoroutinefunction(value):
-        raise _invalid(name, "a name or a synchronous function of the arguments", value)
+    if callable(value):
+        check_sync(value, name)
+        return value
     try:
-        return value if callable(value) else check_label(value, name)
+        return check_label(value, name)
     except (TypeError, ValueError) as error:
         raise ConfigError(str(error)) from None
 
@@ -410,7 +413,7 @@ def initial_delay_ms(policy: Policy, delay_ms: int, fire_ms: int | None) -> int:
 
 
 def _function_conflicts(function: Callable[..., Any], checked: Mapping[str, Any]) -> Iterator[str]:
-    if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
+    if is_generator(function):
         yield "a generator's body would never run; write a function that loops, and return its result"
     if inspect.isclass(function):
         yield "a class cannot be a handler; register a function"

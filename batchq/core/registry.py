@@ -13,6 +13,7 @@ from typing import Any, Literal
 from batchq.backoff import Called, Curve
 from batchq.core.arguments import ArgumentTypes
 from batchq.core.arity import Arity
+from batchq.core.functions import is_async as is_async
 from batchq.core.limits import Limit
 from batchq.core.policy import Policy
 from batchq.core.schedule import Schedule
@@ -111,10 +112,6 @@ class HandlerSpec:
     def wraps_async(self) -> bool:
         """Whether the handler is async, or a decorator around an async function."""
         return self.is_async or is_async(inspect.unwrap(self.function, stop=is_async))
-
-
-def is_async(function: Callable[..., Any]) -> bool:
-    return inspect.iscoroutinefunction(function) or inspect.iscoroutinefunction(getattr(function, "__call__", None))  # noqa: B004
 
 
 def place(function: Callable[..., Any]) -> str:

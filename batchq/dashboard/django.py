@@ -12,6 +12,7 @@ from django.urls import re_path
 from django.views.decorators.csrf import csrf_exempt
 from starlette.exceptions import HTTPException
 
+from batchq.core.functions import awaited
 from batchq.dashboard import security
 from batchq.dashboard.web import MAX_BODY, Dashboard, add_slash, refusal
 
@@ -21,14 +22,15 @@ def mount(prefix: str, dashboard: Dashboard) -> Any:
 
     The `auth` callback receives Django's request. `ALLOWED_HOSTS` applies, and so does `allowed_hosts` if it is set.
     """
-    auth = async_to_sync(dashboard.auth) if inspect.iscoroutinefunction(dashboard.auth) else dashboard.auth
     prefix = prefix.strip("/")
 
     def view(request: Any, path: str = "") -> Any:
         host, query = request.get_host(), request.META.get("QUERY_STRING", "")
         try:
             security.check_host(host, dashboard.allowed_hosts or {"*"})
-            verdict = auth(request)
+            verdict = dashboard.auth(request)
+            if inspect.isawaitable(verdict):
+                verdict = async_to_sync(awaited)(verdict)
             if isinstance(verdict, HttpResponseBase):
                 return verdict
             user = security.user_of(verdict)

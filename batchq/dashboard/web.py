@@ -5,7 +5,6 @@ All pages are at one level and link to each other with relative URLs, so the mou
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable, Iterable, Mapping
 from typing import Any
 from urllib.parse import parse_qsl, quote
@@ -22,6 +21,7 @@ from batchq import log
 from batchq.admin.overview import spooled_jobs
 from batchq.app import App
 from batchq.core.config import masked
+from batchq.core.functions import awaited, check_function, check_sync
 from batchq.dashboard import rendering, security
 from batchq.dashboard.actions import ACTIONS, ActionResult, ConfirmationPrompt, chosen_jobs
 from batchq.dashboard.cache import Cache
@@ -57,6 +57,9 @@ class Dashboard:
     ) -> None:
         if not callable(auth):
             raise ConfigError("auth must be a function. For development, use batchq.dashboard.local_only.")
+        check_function(auth, "auth")
+        if redact is not None:
+            check_sync(redact, "redact")
         if isinstance(allowed_hosts, str):
             raise ConfigError('allowed_hosts must be a list, such as ["jobs.example.com"].')
         self.auth = auth
@@ -80,9 +83,7 @@ class Dashboard:
 
     async def _authorize_and_respond(self, request: Request) -> Response:
         security.check_host(request.headers.get("host", ""), self.allowed_hosts)
-        verdict = await run_in_threadpool(self.auth, request)
-        if inspect.isawaitable(verdict):
-            verdict = await verdict
+        verdict = await awaited(await run_in_threadpool(self.auth, request))
         if isinstance(verdict, Response):
             return verdict
         user, scope = security.user_of(verdict), request.scope

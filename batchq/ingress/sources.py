@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import Any
 
 from batchq.core.clock import monotonic
+from batchq.core.functions import check_function
 from batchq.core.json import orjson
 from batchq.core.limits import parse_rate
 from batchq.core.options import ORDER_FIELDS, check_options, options_in
@@ -173,6 +174,7 @@ def _function(value: object) -> object:
         raise ConfigError(f"Cannot import the function {value!r:.100}: {error}.") from None
     if not callable(function):
         raise TypeError("not callable")
+    check_function(function, f"The function {value!r:.100}")
     return function
 
 

@@ -6,7 +6,6 @@ import asyncio
 import base64
 import contextlib
 import hashlib
-import inspect
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
@@ -19,6 +18,7 @@ from batchq import log
 from batchq.app import App
 from batchq.client.refs import DeferredJob
 from batchq.core.clock import SYSTEM
+from batchq.core.functions import awaited
 from batchq.core.json import orjson
 from batchq.core.masking import mask_query
 from batchq.core.middleware import around_enqueue
@@ -186,8 +186,7 @@ async def _verify(source: Source, headers: Mapping[str, str], body: bytes) -> st
 
 async def _call(function: Callable[..., object], *args: object) -> object:
     """Call a function of the application, which may block or be async."""
-    result = await asyncio.to_thread(function, *args)
-    return await result if inspect.isawaitable(result) else result
+    return await awaited(await asyncio.to_thread(function, *args))
 
 
 def _handshake(answer: object) -> Response:

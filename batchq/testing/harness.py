@@ -235,7 +235,7 @@ class Harness:
             await coroutine
 
         for hook in hooks:
-            if inspect.iscoroutine(answer := self._threads.call(hook)):
+            if inspect.isawaitable(answer := self._threads.call(hook)):
                 self._threads.call(partial(self._threads.wait_for, finish(answer)), is_async=True)
 
     @contextmanager
@@ -264,8 +264,8 @@ class Harness:
             _current_runner.reset(runner_token)
             self._busy.discard(runner)
 
-    def _call_dead_hook(self, hook: Callable[[Job], object], job: Job) -> object:
-        return self._threads.call(partial(hook, job))
+    def _call_dead_hook(self, hook: Callable[[Job], object], job: Job) -> None:
+        self._call_hooks([partial(hook, job)])
 
     def _forward(self) -> bool:
         """Relay the outbox, advance workflows and forward callbacks, as a pool does. Return whether there was work."""

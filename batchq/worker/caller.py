@@ -49,8 +49,9 @@ class Caller:
         if spec.is_async:
             return self.wait_for(self.acall(jobs, args, kwargs, self._cancel_reason))
         if self._chains is not None:
-            return self._chains[0](Invocation(spec, jobs, args, kwargs, self._cancel_reason))
-        result = spec.function(*args, **kwargs)
+            result = self._chains[0](Invocation(spec, jobs, args, kwargs, self._cancel_reason))
+        else:
+            result = spec.function(*args, **kwargs)
         return result if type(result) in _FINAL else self._finish(spec, result)
 
     async def acall(

@@ -7,7 +7,6 @@ cannot be interrupted, so the master has to kill the whole worker.
 from __future__ import annotations
 
 import asyncio
-import inspect
 import threading
 from collections import deque
 from collections.abc import Callable, Sequence
@@ -22,6 +21,7 @@ from batchq.app import App
 from batchq.core.attempt import Prepared
 from batchq.core.clock import monotonic_ns
 from batchq.core.config import Settings
+from batchq.core.functions import awaited
 from batchq.core.gates import LATE_MS
 from batchq.core.registry import Registry, place
 from batchq.core.store import Store
@@ -377,6 +377,4 @@ class ConcurrentWorker(WorkerBase):
 
 async def _call_hooks(hooks: Sequence[Callable[[], object]]) -> None:
     for hook in hooks:
-        answer = hook()
-        if inspect.isawaitable(answer):
-            await answer
+        await awaited(hook())

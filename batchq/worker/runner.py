@@ -16,6 +16,7 @@ from batchq.core.attempt import Prepared, parse_claim
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.config import Settings, scrub
 from batchq.core.excerpts import excerpt
+from batchq.core.functions import awaited
 from batchq.core.gates import Gate, gate_name
 from batchq.core.json import orjson
 from batchq.core.limits import gates_of, spared_by
@@ -394,11 +395,10 @@ class Runner:
         )
 
     def call_hooks(self, hooks: Iterable[Callable[[], object]]) -> None:
-        """Call start or stop hooks. Async hooks share the handlers' event loop."""
+        """Call start, stop or `on_dead` hooks. Async hooks share the handlers' event loop."""
         for hook in hooks:
-            answer = hook()
-            if inspect.iscoroutine(answer):
-                self.caller.wait_for(answer)
+            if inspect.isawaitable(answer := hook()):
+                self.caller.wait_for(awaited(answer))
 
     def close(self) -> None:
         self.caller.close()

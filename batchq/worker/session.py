@@ -7,17 +7,19 @@ directly, and workers use its subclass `Feeder`.
 
 from __future__ import annotations
 
-from collections import defaultdict, deque
+from collections import Counter, defaultdict, deque
 from collections.abc import Callable, Sequence
-from contextlib import nullcontext
 from dataclasses import dataclass, field
+from functools import partial
 from math import inf
-from operator import attrgetter
+from operator import attrgetter, gt
+from typing import cast
 
 from batchq import log
 from batchq.core.attempt import Prepared
 from batchq.core.clock import monotonic, monotonic_ns
 from batchq.core.history import Chunk
+from batchq.core.middleware import Invocation
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.errors import InternalError, QueueUnavailable, StoreError, StoreUnavailable, StoreVersion
@@ -61,6 +63,8 @@ class WorkerSession:
     strict: bool = False
     #: If this returns true, handlers end at their next checkpoint.
     is_stopping: Callable[[], bool] = field(default=lambda: False)
+    #: While this returns false, `on_dead` hooks wait for a later call.
+    can_run_hooks: Callable[[], bool] = field(default=lambda: True)
 
     def __post_init__(self) -> None:
         self.id = ""
@@ -88,6 +92,8 @@ class WorkerSession:
         #: The queues on which the store has reported `on_dead` calls. See `run_dead_calls`.
         self.dead_queues: set[str] = set()
         self._dead_check_at = 0.0
+        #: By queue, the number of this worker's jobs that have died and whose hooks it has yet to call.
+        self._deaths: Counter[str] = Counter()
         #: The job whose hooks have run on each queue, until the store has recorded that.
         self._hooks_done: dict[str, str] = {}
         self._stray_check_at = 0.0
@@ -341,11 +347,14 @@ class WorkerSession:
             deaths += died
         self.failures.forget(outcomes)
         if deaths and self.dead_hooks:
+            self._deaths[outcomes[0].claim.queue] += deaths
+        while self._deaths and self.can_run_hooks():
             # A stopping worker also does this, so that it leaves no more calls than it found.
-            self._call_dead_hooks(outcomes[0].claim.queue, lambda calls: calls < deaths)
+            queue, deaths = self._deaths.popitem()
+            self._call_dead_hooks(queue, partial(gt, deaths))
 
     def _need_hooks(self, queue: str) -> bool:
-        return bool(self.dead_hooks) and any(map(_is_fatal, self._unsent.get(queue, ())))
+        return bool(self.dead_hooks) and (bool(self._deaths) or any(map(_is_fatal, self._unsent.get(queue, ()))))
 
     def run_dead_calls(self) -> bool:
         """Run the waiting `on_dead` calls of `dead_queues` for a short time. Returns whether there were any."""
@@ -400,10 +409,16 @@ class WorkerSession:
             return
         for hook in self.dead_hooks:
             try:
-                with django.fresh_connections() if not self.strict and django.is_loaded() else nullcontext():
-                    hook(job)
+                self._call_hook(partial(hook, job))
             except BaseException as error:  # noqa: BLE001 - not even SystemExit in a hook may stop the worker
                 self._hook_failed(queue, job_id, error)
+
+    def _call_hook(self, hook: Callable[[], object]) -> None:
+        if self.strict or not django.is_loaded():
+            self.runner.call_hooks([hook])
+        else:
+            # This middleware does not read its invocation.
+            django.DjangoConnections().call(lambda _: self.runner.call_hooks([hook]), cast("Invocation", None))
 
     def _hook_failed(self, queue: str, job_id: str, error: BaseException) -> None:
         if self.strict:

@@ -42,6 +42,8 @@ class Worker(WorkerBase):
         self, app: App, store: Store, settings: Settings, slot: Slot, queues: Sequence[tuple[str, int]], wakeup_fd: int
     ) -> None:
         super().__init__(app, store, settings, slot, queues, wakeup_fd)
+        # The helper thread cannot await a hook, because the running handler may be using the event loop.
+        self._feeder.can_run_hooks = lambda: threading.current_thread() is threading.main_thread()
         self._runtimes = Runtimes()
         self._prefetch = {name: Prefetch() for name, _ in queues}
         #: The queues that have had jobs since the worker last waited.

@@ -182,3 +182,42 @@ def test_hook_survives_the_loss_of_its_host(redis_rig: Rig, concurrency: str) ->
 
 def _reported_jobs(rig: Rig) -> list[str]:
     return [entry.job for entry in rig.ledger.entries() if entry.kind.startswith("D")]
+
+
+ASYNC_APP = """
+import asyncio
+
+loops = []
+
+
+@app.on_worker_start
+async def start():
+    loops.append(asyncio.get_running_loop())
+
+
+@app.on_dead
+async def on_dead(job):
+    await asyncio.sleep(0)
+    os.write(_ledger, f"D{loops == [asyncio.get_running_loop()]} {job.id} 0 0 {os.getpid()} 0\\n".encode())
+
+
+@app.job(max_attempts=1)
+async def step(kind):
+    if kind == "fail":
+        raise ValueError
+    while kind == "wait" and not os.path.exists("release"):
+        await asyncio.sleep(0.01)
+"""
+
+
+@on_redis
+@pytest.mark.parametrize("concurrency", ["1", "4"])
+def test_async_hook_runs_in_the_loop_of_the_start_hooks(rig: Rig, concurrency: str) -> None:
+    rig.app(ASYNC_APP)
+    # A sync worker prefetches the last two. Its helper thread then records the death while the loop is in use.
+    *_, dead, _ = rig.enqueue_many("step", [("",)] * 40 + [("fail",), ("wait",)])
+    pool = rig.start("-c", concurrency)
+    rig.until_counts(dead=1)
+    rig.release()
+    rig.until(lambda: rig.ledger.entries("DTrue", dead) or pool.lines("hook_failed"), "the hook")
+    assert (pool.stop(), pool.lines("hook_failed"), len(rig.ledger.entries("DTrue"))) == (0, [], 1)
