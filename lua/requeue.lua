@@ -7,12 +7,17 @@ local batches, clock, finish, meta = require('batches'), require('clock'), requi
 local notes, numbers, ready, record = require('notes'), require('numbers'), require('ready'), require('record')
 local rows, unique = require('rows'), require('unique')
 
--- Returns the job's result if another call of its key prevents it from running again.
-local function refusal(policy)
-  local id = unique.last_takers({policy.key})[1]
-  local taker = id and unique.describe(id, policy.key)
-  if taker and (taker.holds_key or policy.debounce) then return {id} end
+-- Gives a job its unique key again. Returns the job's result if another call of that key prevents it from running.
+local function retake_key(id, policy)
+  local taker_id = unique.last_takers({policy.key})[1]
+  local taker = taker_id and unique.describe(taker_id, policy.key)
+  if taker and (taker.holds_key or policy.debounce) then
+    -- The holder may be waiting for this job, and their sequence keeps them from overlapping. It keeps the key.
+    if policy.halt and require('sequences').halts(id, taker_id) then return nil end
+    return {taker_id}
+  end
   if policy.debounce and (unique.last_started(policy.key) or 0) > (policy.called or math.huge) then return 'superseded' end
+  unique.take({policy.key}, {id})
 end
 
 local function reset(id, row, edited)
@@ -36,7 +41,7 @@ local function requeue(id, digest, edited)
   local row = rows.read(id)
   if edited and redis.sha1hex(row) ~= digest then return 'refused' end
   local policy = record.stored_policy(row) or {}
-  local refused = policy.key and refusal(policy)
+  local refused = policy.key and retake_key(id, policy)
   if refused then return refused end
   local state = redis.call('ZREM', K.dead, id) == 1 and 'dead' or 'completed'
   redis.call('ZREM', K.completed, id)
@@ -46,7 +51,6 @@ local function requeue(id, digest, edited)
     return 'unknown'
   end
   reset(id, row, edited)
-  if policy.key then unique.take({policy.key}, {id}) end
   -- A completed or edited job starts from the beginning, and a dead one from its checkpoint.
   if state == 'completed' or edited then redis.call('HDEL', K.checkpoints, id) end
   table.insert(previous[state], id)

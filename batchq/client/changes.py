@@ -22,16 +22,14 @@ def changed(codes: Counter[ResultCode]) -> int:
 
 def apply_to_ids(action: Action, store: Store, queue: str, state: State, ids: Sequence[str]) -> Counter[ResultCode]:
     """Return how many of the jobs got each result code. `purge` deletes only those that are in `state`."""
-    codes: Counter[ResultCode] = Counter()
-    for chunk in chunked(ids, len):
-        if action == "purge":
-            purged = store.purge(queue, state, chunk)
-            codes += Counter({ResultCode.OK: purged, ResultCode.UNKNOWN: len(chunk) - purged})
-        elif action == "requeue":
-            codes.update(store.requeue(queue, chunk).codes)
-        else:
-            codes.update((store.cancel if action == "cancel" else store.expedite)(queue, chunk))
-    return codes
+    if action == "purge":
+        purged = store.purge(queue, state, ids)
+        return +Counter({ResultCode.OK: purged, ResultCode.UNKNOWN: len(ids) - purged})
+    if action == "requeue":
+        return Counter(store.requeue(queue, ids).codes)
+    if action == "cancel":
+        return Counter(store.cancel(queue, ids))
+    return Counter(code for chunk in chunked(ids, len) for code in store.expedite(queue, chunk))
 
 
 def _ids(scan: Scan, queue: str, state: State, before_ms: int | None) -> list[str]:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Literal, NamedTuple, Protocol
 
 from batchq.core.selection import Outline
+from batchq.core.sequences import Membership
 from batchq.core.states import State
 from batchq.job import Job
 
@@ -49,6 +50,9 @@ class Monitor(Protocol):
 
     def halted(self, queue: str, limit: int) -> list[str]:
         """Return the ids of the dead jobs that halt their sequences, oldest first."""
+
+    def memberships(self, queue: str, ids: Sequence[str]) -> dict[str, Membership]:
+        """Describe those of the jobs that have a sequence."""
 
     def samples(self, queue: str, slots: range) -> list[bytes]:
         """Return the history samples in these slots, in any order."""

@@ -417,7 +417,8 @@ class Admin(ABC):
         """Make dead or retained jobs pending, with new attempt budgets and no deadline.
 
         The code is OK, UNKNOWN, REFUSED for another state, DUPLICATE if another job holds the unique key, or SUPERSEDED
-        if a newer debounced call has run.
+        if a newer debounced call has run. The jobs of a sequence return in the order of their enqueue, whatever the
+        order of `ids`. A halted job is not a duplicate of a job in its own sequence, which may be waiting for it.
 
         A job in `edits` gets new arguments in the same operation, and loses its checkpoint. It is REFUSED if its row is
         damaged.

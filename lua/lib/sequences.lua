@@ -4,6 +4,8 @@
 --   sequence_of  id -> '<position> <due time or 0> <halts 0|1> <sequence>', for every job with a sequence
 --   halted       dead jobs that keep their place, scored by the time of death
 --
+-- A requeued job has no due time. That field has its first position instead, which reads as a time long past.
+--
 -- The first job of a sequence is in its usual state. The others are blocked: they are in `delayed` without a due time.
 local delayed, meta = require('delayed'), require('meta')
 local sequences = {}
@@ -110,6 +112,12 @@ function sequences.leave_halted(ids)
   if redis.call('ZREM', K.halted, unpack(ids)) > 0 then sequences.leave(ids) end
 end
 
+-- Returns whether a dead job keeps its place in the sequence of another job.
+function sequences.halts(id, other_id)
+  local places = read_places({id, other_id})
+  return places[1] and places[2] and places[1].name == places[2].name and redis.call('ZSCORE', K.halted, id)
+end
+
 function sequences.forget(ids)
   redis.call('HDEL', K.sequence_of, unpack(ids))
 end
@@ -122,7 +130,8 @@ function sequences.rejoin(ids)
   for i, place in ipairs(read_places(ids)) do
     local id = ids[i]
     if place and not redis.call('ZSCORE', K.sequences, member(place, id)) then
-      place.due_ms = 0
+      local has_first_position = place.due_ms > 0 and place.due_ms < place.position
+      if not has_first_position then place.due_ms = place.position end
       append({id}, {place})
     end
     if place and first_id(place.name) ~= id then

@@ -132,6 +132,9 @@ def _retake_key(tx: QueueTransaction, job: JobRecord, holders: dict[str, str]) -
         return ResultCode.OK
     is_debounced = "debounce" in policy.fields
     if (taker := unique.takers(tx, [key]).get(key)) and (taker.holds_key or is_debounced):
+        # The holder may be waiting for this job, and their sequence keeps them from overlapping. It keeps the key.
+        if sequences.halts(tx, job.id, taker.id):
+            return ResultCode.OK
         holders[job.id] = taker.id
         return ResultCode.DUPLICATE
     if is_debounced and "called" in policy.fields and (unique.last_started(tx, key) or 0) > policy.fields["called"]:

@@ -11,11 +11,12 @@ from batchq.core.json import orjson
 from batchq.core.monitor import Backlog
 from batchq.core.record import HEAD_BYTES, enqueued_ms, outline
 from batchq.core.selection import Outline
+from batchq.core.sequences import Membership
 from batchq.core.states import State
 from batchq.core.store import RetentionPeriods
 from batchq.errors import ConfigError
 from batchq.job import Job
-from batchq.spool.engine import history, permits, reads
+from batchq.spool.engine import history, permits, reads, sequences
 from batchq.spool.engine.database import Database, Flush, Transaction
 from batchq.spool.engine.records import HISTORY
 from batchq.spool.engine.schema import STATE, sql
@@ -121,6 +122,10 @@ class SqlMonitor:
 
     def halted(self, queue: str, limit: int) -> list[str]:
         return [job_id for (job_id,) in self.database.query(_HALTED, (queue, limit))]
+
+    def memberships(self, queue: str, ids: Sequence[str]) -> dict[str, Membership]:
+        with self.database.read() as db:
+            return sequences.memberships(db, queue, ids)
 
     def samples(self, queue: str, slots: range) -> list[bytes]:
         return [sample for (sample,) in self.database.query(_SAMPLES, (queue, slots.start, slots.stop))]

@@ -5,9 +5,11 @@ The first job of a sequence is in its usual state. The others are blocked: they 
 
 from __future__ import annotations
 
+import sqlite3
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from batchq.core.sequences import Membership
 from batchq.spool.engine import delayed, records
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import enable_ordering, sql
@@ -25,6 +27,10 @@ _FIRST = sql(
     "WHERE queue=? AND name=? AND position IS NOT NULL ORDER BY position LIMIT 1"
 )
 _MEMBER = sql("SELECT name,position,halts,blocked FROM sequence_member WHERE queue=? AND seq=?")
+_MEMBERSHIP = sql(
+    "SELECT name,seq,halted IS NOT NULL FROM sequence_member "
+    "WHERE queue=?1 AND seq=(SELECT seq FROM job WHERE queue=?1 AND id=?2)"
+)
 _SAVE = sql("UPDATE sequence_member SET position=?,halted=?,blocked=0 WHERE queue=? AND seq=?")
 _CLEAR_DUE = sql("UPDATE sequence_member SET due=0 WHERE queue=? AND seq=?")
 _BLOCK = sql("UPDATE sequence_member SET blocked=1,due=max(due,?) WHERE queue=? AND seq=?")
@@ -53,6 +59,21 @@ def _add_blocked(tx: QueueTransaction, number: int) -> None:
 
 def is_busy(tx: QueueTransaction, name: str) -> bool:
     return tx.has_sequences and tx.exists(_FIRST, name)
+
+
+def memberships(db: sqlite3.Connection, queue: str, ids: Sequence[str]) -> dict[str, Membership]:
+    """Row ids give the order, because the jobs of a sequence are inserted in it."""
+    return {
+        job_id: Membership(name, seq, bool(is_halted))
+        for job_id in ids
+        for name, seq, is_halted in db.execute(_MEMBERSHIP, (queue, job_id))
+    }
+
+
+def halts(tx: QueueTransaction, job_id: str, other_id: str) -> bool:
+    """Return whether a dead job keeps its place in the sequence of another job."""
+    found = memberships(tx.db, tx.queue, [job_id, other_id])
+    return len(found) == 2 and found[job_id].is_halted and found[job_id].sequence == found[other_id].sequence
 
 
 def join(tx: QueueTransaction, members: Mapping[str, NewMember]) -> None:

@@ -13,6 +13,7 @@ from batchq.core.history import Chunk
 from batchq.core.json import orjson
 from batchq.core.monitor import Monitor
 from batchq.core.schedule import Changed, ScheduleChange
+from batchq.core.sequences import requeue_in_order
 from batchq.core.states import ResultCode, State
 from batchq.core.store import PROMOTE_LIMIT, EnqueueCall, RetentionPeriods, Store
 from batchq.core.workflows import WorkflowStore
@@ -53,7 +54,7 @@ from batchq.spool.engine import (
     reads,
     schedules,
 )
-from batchq.spool.engine.database import Database, Flush, Transaction
+from batchq.spool.engine.database import Database, Flush, QueueTransaction, Transaction
 from batchq.spool.engine.monitor import SqlMonitor
 from batchq.spool.engine.schema import sql
 from batchq.spool.engine.workflows import SqlWorkflows
@@ -226,14 +227,28 @@ class SqlStore(Store):
     def next_dead_call(self, queue: str, worker: str, done: str = "", *, take: bool = True) -> DeadCall | None:
         return self._run(Flush.STRICT, lambda tx: lease.next_dead_call(tx.queue(queue), worker, done, take))
 
+    def _run_in_chunks(
+        self, queue: str, ids: Sequence[str], operation: Callable[[QueueTransaction, list[str]], T]
+    ) -> list[T]:
+        """Use one transaction for each chunk, so that a bulk action does not lock out workers and masters."""
+
+        def run(chunk: list[str]) -> T:
+            return self._run(Flush.ACCEPTED, lambda tx: operation(tx.queue(queue), chunk))
+
+        return list(map(run, chunked(ids, len)))
+
     def cancel(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
-        return self._run(Flush.ACCEPTED, lambda tx: manage.cancel(tx.queue(queue), ids, self._limits))
+        parts = self._run_in_chunks(queue, ids, lambda tx, chunk: manage.cancel(tx, chunk, self._limits))
+        return [code for part in parts for code in part]
 
     def requeue(self, queue: str, ids: Sequence[str], edits: Mapping[str, Edit] | None = None) -> Results:
-        return self._run(Flush.ACCEPTED, lambda tx: manage.requeue(tx.queue(queue), ids, edits or {}))
+        def requeue(ordered: list[str]) -> Results:
+            return Results.join(self._run_in_chunks(queue, ordered, partial(manage.requeue, edits=edits or {})))
+
+        return requeue_in_order(ids, self.monitor().memberships(queue, ids) if len(ids) > 1 else {}, requeue)
 
     def purge(self, queue: str, state: State, ids: Sequence[str]) -> int:
-        return self._run(Flush.ACCEPTED, lambda tx: manage.purge(tx.queue(queue), state, ids, self._limits))
+        return sum(self._run_in_chunks(queue, ids, lambda tx, chunk: manage.purge(tx, state, chunk, self._limits)))
 
     def pause(self, queue: str) -> None:
         check_queue(queue)

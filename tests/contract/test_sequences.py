@@ -6,6 +6,7 @@ from batchq.core.gates import Admission, Gate
 from batchq.core.monitor import Backlog
 from batchq.core.record import pack_row, with_policy
 from batchq.core.states import ResultCode, State
+from batchq.core.store import MAX_JOBS
 from batchq.errors import QueueFull
 from batchq.job import Buried, Completed, Released, Snoozed
 from tests.support.operations import (
@@ -133,6 +134,45 @@ def test_sequence_continues_after_a_death_and_a_requeue_goes_last(store):
     die(store, "a0")
     assert store.requeue(Q, ["a0"]).codes == [ResultCode.OK]
     assert drain(store) == [["a1"], ["a2"], ["a0"]]
+
+
+def test_jobs_that_are_requeued_together_keep_their_order(store, clock):
+    ids = [f"a{n}" for n in range(MAX_JOBS + 20)]
+    store.enqueue(Q, [step(job_id, {"deadline": store.now_ms() + 1000}) for job_id in ids])
+    clock.advance(1000)
+    store.expire(Q, ids)
+    results = store.requeue(Q, ["missing", *sorted(ids, reverse=True), "a0"])
+    assert results.codes == [ResultCode.UNKNOWN, *[ResultCode.OK] * len(ids), ResultCode.REFUSED]
+    assert listed(store, State.PENDING) + listed(store, State.DELAYED) == ids
+
+
+def test_earlier_requeue_does_not_change_the_order_of_a_later_one(store):
+    put(store, step("a0"), step("a1"), step("a2"))
+    for job_id in ("a0", "a1", "a2"):
+        die(store, job_id)
+    for job_id in ("a1", "a0", "a0"):
+        store.requeue(Q, [job_id])
+        die(store, job_id)
+    store.requeue(Q, ["a2", "a1", "a0"])
+    assert drain(store) == [["a0"], ["a1"], ["a2"]]
+
+
+def test_halted_unique_job_resumes_although_a_later_job_of_its_sequence_has_its_key(backend, store):
+    put(store, step("a0", {"halt": True, "key": "send k"}))
+    die(store, "a0")
+    put(store, step("a1"), step("a2", {"key": "send k"}))
+    assert store.requeue(Q, ["a0"]).codes == [ResultCode.OK]
+    acknowledge_one(store, Completed(claim_all(store)["a0"]))
+    assert store.enqueue(Q, [step("a3", {"key": "send k"})]).holders == {"a3": "a2"}
+    assert drain(store) == [["a1"], ["a2"]]
+    assert not [name for name in backend.stored(store) if "unique" in name]
+
+
+def test_halted_unique_job_is_a_duplicate_of_a_job_in_another_sequence(store):
+    put(store, step("a0", {"halt": True, "key": "send k"}))
+    die(store, "a0")
+    put(store, step("b0", {"key": "send k"}))
+    assert store.requeue(Q, ["a0"]).holders == {"a0": "b0"}
 
 
 @pytest.mark.parametrize("remedy", ["requeue", "purge"])

@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Literal
 
+from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.monitor import Backlog, Monitor
 from batchq.core.record import HEAD_BYTES, outline
 from batchq.core.selection import Outline
+from batchq.core.sequences import Membership
 from batchq.core.states import State
 from batchq.errors import ConfigError
 from batchq.job import Job
@@ -19,6 +22,8 @@ from batchq.stores.redis.notes import read_error
 from batchq.stores.redis.reads import RedisReads
 
 _NAMES_PER_CALL = 5000
+#: A value of `sequence_of`. See lua/lib/sequences.lua.
+_PLACE = re.compile(rb"(\d{1,18}) (\d{1,18}) [01] (.+)")
 
 
 class RedisMonitor(RedisReads):
@@ -149,6 +154,18 @@ class RedisMonitor(RedisReads):
 
     def halted(self, queue: str, limit: int) -> list[str]:
         return list(map(codec.text, self._query(queue, ("ZRANGE", self._keys.of(queue, "halted"), 0, limit - 1))[0]))
+
+    def memberships(self, queue: str, ids: Sequence[str]) -> dict[str, Membership]:
+        found = {}
+        places_key, halted_key = self._keys.of(queue, "sequence_of"), self._keys.of(queue, "halted")
+        for page in chunked(ids, len):
+            places, halted = self._query(queue, ("HMGET", places_key, *page), ("ZMSCORE", halted_key, *page))
+            for job_id, stored, died in zip(page, places, halted, strict=True):
+                if place := _PLACE.fullmatch(stored or b""):
+                    position, due = int(place[1]), int(place[2])
+                    first_position = due if 0 < due < position else position
+                    found[job_id] = Membership(codec.text(place[3]), first_position, died is not None)
+        return found
 
     def samples(self, queue: str, slots: range) -> list[bytes]:
         return list(filter(None, self._values(queue, "history", slots)))

@@ -14,6 +14,7 @@ from batchq.core.gates import Admission
 from batchq.core.history import Chunk
 from batchq.core.json import orjson
 from batchq.core.policy import RECHECK_MS, expired_error, gave_up_error
+from batchq.core.sequences import requeue_in_order
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_BYTES, PROMOTE_LIMIT, ClaimRequest, RetentionPeriods, Traits, Waiter
 from batchq.core.workflows import WorkflowStore
@@ -299,9 +300,13 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         ]
 
     def requeue(self, queue: str, ids: Sequence[str], edits: Mapping[str, Edit] | None = None) -> Results:
+        members = self.memberships(queue, ids) if len(ids) > 1 else {}
+        return requeue_in_order(ids, members, lambda ordered: self._requeue(queue, ordered, edits or {}))
+
+    def _requeue(self, queue: str, ids: Sequence[str], edits: Mapping[str, Edit]) -> Results:
         results = []
         for part in self._chunks(queue, ids):
-            edited = {job_id: edits[job_id] for job_id in part if edits and job_id in edits}
+            edited = {job_id: edits[job_id] for job_id in part if job_id in edits}
             rows = dict(zip(edited, self._values(queue, "rows", list(edited)), strict=True))
             entries = (codec.requeue_args(job_id, rows.get(job_id), edited.get(job_id)) for job_id in part)
             for chunk in chunked(entries, lambda entry: len(entry[2])):

@@ -18,7 +18,7 @@ class Work:
     #: "completed", "superseded", or a reason that users can see: "dead", "cancelled" or "purged".
     end: str = ""
     is_cancel_requested: bool = False
-    #: An operator ran it before a due time that was beyond its deadline. Such a job holds no key.
+    #: It holds no key: an operator ran it before a due time beyond its deadline, or resumed its halted sequence.
     is_forced: bool = False
     is_expedited: bool = False
 
@@ -119,9 +119,9 @@ class Guarantees:
         if work := self._works.get(job_id):
             work.is_expedited, work.is_forced = True, work.is_forced or is_forced
 
-    def requeued(self, job_id):
+    def requeued(self, job_id, *, is_forced):
         if work := self._works.get(job_id):
-            work.end, work.is_cancel_requested, work.is_forced = "", False, False
+            work.end, work.is_cancel_requested, work.is_forced = "", False, is_forced
             work.is_expedited = True
             if work not in work.sequence:
                 work.sequence.append(work)

@@ -446,23 +446,34 @@ class Model:
         self._discard([job for job, code in zip(jobs, codes, strict=True) if code == "cancelled"], "cancelled")
         return codes
 
+    def requeue_order(self, ids):
+        """Return the indexes of `ids`. The jobs of each sequence trade places to be in the order of their enqueue."""
+        names = [job.sequence if job else "" for job in map(self.jobs.get, ids)]
+        oldest_first = [n for job_id in self.jobs for n in range(len(ids)) if ids[n] == job_id]
+        members = {name: iter([n for n in oldest_first if names[n] == name]) for name in names}
+        return [next(members[name]) if name else n for n, name in enumerate(names)]
+
     def requeue(self, ids, edits):
         """Return the codes, and the holders of the duplicates."""
-        codes, holders, previous = [], {}, {"dead": [], "completed": []}
-        for job_id in ids:
+        codes, holders, previous = [None] * len(ids), {}, {"dead": [], "completed": []}
+        for n in self.requeue_order(ids):
+            job_id = ids[n]
             job = self.jobs.get(job_id)
             call = job and job.call
             taker = call and self.takers.get(call.key)
+            is_held = taker and (call.is_debounced or self._holds_key(taker))
             if job is None or not job.has_ended:
-                codes.append("refused" if job else "unknown")
-            elif taker and (call.is_debounced or self._holds_key(taker)):
-                codes.append("duplicate")
+                codes[n] = "refused" if job else "unknown"
+            elif is_held and not (job in self.halted() and taker.sequence == job.sequence):
+                codes[n] = "duplicate"
                 holders[job_id] = taker.id
             elif call and call.is_debounced and self._has_newer_started(call):
-                codes.append("superseded")
+                codes[n] = "superseded"
             else:
-                codes.append("ok")
+                codes[n] = "ok"
                 previous[job.state].append(job)
+                if call and call.key and not is_held:
+                    self.takers[call.key], job.has_taken_key = job, True
                 self._reset(job)
                 if job_id in edits:
                     job.kwargs, job.cursor = edits[job_id].kwargs, None
@@ -474,8 +485,6 @@ class Model:
         if job.state == "completed":
             job.cursor = None
         job.forgiven, job.crashes, job.lost, job.reason, job.deadline_ms = job.token, 0, 0, "", None
-        if job.call and job.call.key:
-            self.takers[job.call.key], job.has_taken_key = job, True
         self.totals["requeued"] += 1
         self._enter(job)
 

@@ -538,9 +538,10 @@ class Simulation:
         results = self.store.requeue(Q, ids, edits)
         self.record("requeue", ids, results.codes)
         assert (results.codes, results.holders) == self.model.requeue(ids, edits)
-        for job_id, code in zip(ids, results.codes, strict=True):
-            if code == "ok":
-                self.guarantees.requeued(job_id)
+        for n in self.model.requeue_order(ids):
+            if results.codes[n] == "ok":
+                job = self.model.jobs[ids[n]]
+                self.guarantees.requeued(job.id, is_forced=bool(job.call and job.call.key and not job.has_taken_key))
         self.check_wake_ups()
 
     def purge(self):
