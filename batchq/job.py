@@ -242,8 +242,12 @@ class Retried(NamedTuple):
     error: bytes
     cause: str = "failed"
     max_crashes: int = 3
-    #: The positions, among the job's limiters, of those that do not count this as a failure.
+    #: The positions, among the job's limiters, of those that count this as a success.
     spared: tuple[int, ...] = ()
+    #: The positions of those that count it as neither a success nor a failure.
+    unrelated: tuple[int, ...] = ()
+    #: By position, how long this failure keeps a circuit open at least, or 0.
+    open_ms: tuple[int, ...] = ()
 
     @property
     def is_last(self) -> bool:

@@ -71,12 +71,9 @@ local function withdraw_cancellation(id)
 end
 
 local completed, results, keep_ms = {}, {}, {}
-unsuccessful = {}
 for i, outcome in ipairs(outcomes) do
   local id = ids[i]
-  if outcome.kind ~= 'completed' then
-    unsuccessful[#unsuccessful + 1] = outcome
-  else
+  if outcome.kind == 'completed' then
     completed[#completed + 1] = id
     if outcome.data then results[id], keep_ms[id] = outcome.data, outcome.keep end
     if cancelled[id] then withdraw_cancellation(id) end

@@ -5,8 +5,10 @@ hosts. A job that is not admitted waits in the limiter's line as a delayed job, 
 room, the limiter wakes the first waiting jobs by moving them to the front of the queue.
 
     closed    Jobs are admitted, and consecutive failures are counted.
-    open      No job is admitted for a time. A job that fails meanwhile waits again without counting an attempt.
-    probing   One job has been admitted. Its success closes the circuit, and its failure opens it again.
+    open      No job is admitted for a time.
+    probing   One job has been admitted. Its success closes the circuit, and its failure opens it for twice as long.
+
+A limiter never changes the outcome of an attempt. A failed probe counts, and is retried, like any other failure.
 
 The time at which a job gives up waiting is kept in the index of deadlines, unless the job has a deadline of its own.
 
@@ -32,6 +34,8 @@ GIVE_UP_RECHECK_MS = 30_000
 MAX_NAME = 200
 #: A higher rate is counted in shorter windows.
 MAX_PER_WINDOW = 1000
+#: A circuit's open time doubles with this many failed probes. No failure opens it for longer than MAX_OPEN_MS.
+MAX_DOUBLINGS, MAX_OPEN_MS = 5, 86_400_000
 
 CLOSED, OPEN, PROBING = "closed", "open", "probing"
 
@@ -47,7 +51,7 @@ class Gate(NamedTuple):
     #: The most jobs that start in each period.
     rate: int = 0
     period_ms: int = 0
-    #: The number of consecutive failures that open the circuit, and how long it stays open.
+    #: The number of consecutive failures that open the circuit, and how long it first stays open.
     threshold: int = 0
     reset_ms: int = 0
     #: This long after a job first asks for admission, it no longer waits behind a circuit whose last probe failed.
@@ -94,6 +98,10 @@ def in_short_windows(count: int, period_ms: int) -> tuple[int, int]:
     """Return a count and a period that allow at most the same rate, with at most MAX_PER_WINDOW jobs in a window."""
     parts = -(-count // MAX_PER_WINDOW)
     return max(1, count // parts), -(-period_ms // parts)
+
+
+def open_time_ms(reset_ms: int, failed_probes: int) -> int:
+    return min(MAX_OPEN_MS, reset_ms << min(failed_probes, MAX_DOUBLINGS))
 
 
 def window_us(period_ms: int) -> int:

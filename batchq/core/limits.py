@@ -11,13 +11,15 @@ import re
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from datetime import timedelta
 from functools import cache
 from typing import Any
 
 from batchq.core.functions import check_sync, sync_result
-from batchq.core.gates import Gate, gate_name, in_short_windows
+from batchq.core.gates import MAX_OPEN_MS, Gate, gate_name, in_short_windows
 from batchq.core.setting_types import MAX_COUNT, duration_ms
 from batchq.errors import ConfigError
+from batchq.job import Retried
 
 MAX_GIVE_UP_S = 3660 * 86_400
 
@@ -45,24 +47,32 @@ def _windows(rate: str) -> tuple[int, int]:
 class Breaker:
     """A circuit breaker that opens after `failures` consecutive failures.
 
-    While it is open, jobs wait without using an attempt. After `reset` seconds, one job runs as a probe. `counts`
-    takes an exception and returns whether it is a failure; any other shows that the service works. `give_up` seconds
-    after its first try, a job that waits behind a failed probe is dead. Raises ConfigError for an invalid value.
+    While it is open, jobs wait without using an attempt. After `reset` seconds, one job runs as a probe. Each failed
+    probe doubles that time, up to 32 times `reset`. `give_up` seconds after its first try, a job that waits behind a
+    failed probe is dead. Raises ConfigError for an invalid value.
+
+    Three functions of an exception decide what it means. `unrelated` returns whether it says nothing about the service.
+    Otherwise, `counts` returns whether it is a failure; any other shows that the service works. For a failure,
+    `open_for` may return seconds or a timedelta, which opens the circuit at once and for at least that long.
     """
 
     failures: int = 5
     reset: float = 30.0
     counts: Callable[[BaseException], object] | None = None
     give_up: float | None = None
+    unrelated: Callable[[BaseException], object] | None = None
+    open_for: Callable[[BaseException], float | timedelta | None] | None = None
 
     def __post_init__(self) -> None:
         _check_count(self.failures, "breaker: failures")
         if not isinstance(self.reset, int | float) or isinstance(self.reset, bool) or not 0 < self.reset <= 86_400:
             raise ConfigError(f"breaker: reset: expected seconds up to a day, found {self.reset!r:.100}")
-        if self.counts is not None and (not callable(self.counts) or isinstance(self.counts, type)):
-            raise ConfigError(f"breaker: counts: expected a function of the exception, found {self.counts!r:.100}")
-        if self.counts is not None:
-            check_sync(self.counts, "breaker: counts")
+        for name in ("counts", "unrelated", "open_for"):
+            if (function := getattr(self, name)) is None:
+                continue
+            if not callable(function) or isinstance(function, type):
+                raise ConfigError(f"breaker: {name}: expected a function of the exception, found {function!r:.100}")
+            check_sync(function, f"breaker: {name}")
         if self.give_up is not None and not (type(self.give_up) in (int, float) and 0 < self.give_up <= MAX_GIVE_UP_S):
             raise ConfigError(f"breaker: give_up: expected seconds up to ten years, found {self.give_up!r:.100}")
 
@@ -71,6 +81,21 @@ class Breaker:
         with suppress(Exception):
             return self.counts is not None and not self.counts(error)
         return False
+
+    def is_unrelated(self, error: BaseException) -> bool:
+        """Whether `unrelated` accepts this exception. If it raises, it does not."""
+        with suppress(Exception):
+            return self.unrelated is not None and bool(sync_result(self.unrelated(error), "breaker: unrelated"))
+        return False
+
+    def open_ms(self, error: BaseException) -> int:
+        """Return the time that `open_for` gives, up to a day. It is 0 if that raises or returns no positive time."""
+        with suppress(Exception):
+            time = sync_result(self.open_for(error), "breaker: open_for") if self.open_for else None
+            seconds = time.total_seconds() if isinstance(time, timedelta) else time
+            if seconds is not None and seconds > 0:
+                return math.ceil(min(seconds * 1000, MAX_OPEN_MS))
+        return 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -141,6 +166,18 @@ def gates_of(
     return tuple(found)
 
 
-def spared_by(limits: Sequence[Limit], error: BaseException) -> tuple[int, ...]:
-    """Return the positions of the limits whose breakers do not count this exception."""
-    return tuple(n for n, limit in enumerate(limits) if limit.breaker and limit.breaker.ignores(error))
+def judge_failure(limits: Sequence[Limit], outcome: Retried, error: BaseException) -> Retried:
+    """Return the outcome with what its exception means to each limit's breaker."""
+    spared, unrelated, open_ms = [], [], [0] * len(limits)
+    for n, limit in enumerate(limits):
+        if limit.breaker is None:
+            continue
+        if limit.breaker.is_unrelated(error):
+            unrelated.append(n)
+        elif limit.breaker.ignores(error):
+            spared.append(n)
+        else:
+            open_ms[n] = limit.breaker.open_ms(error)
+    return outcome._replace(
+        spared=tuple(spared), unrelated=tuple(unrelated), open_ms=tuple(open_ms) if any(open_ms) else ()
+    )

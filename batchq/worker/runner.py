@@ -19,7 +19,7 @@ from batchq.core.excerpts import excerpt
 from batchq.core.functions import awaited
 from batchq.core.gates import Gate, gate_name
 from batchq.core.json import orjson
-from batchq.core.limits import gates_of, spared_by
+from batchq.core.limits import gates_of, judge_failure
 from batchq.core.policy import Expired, expired_error
 from batchq.core.record import MAX_INTEGER, features_of
 from batchq.core.registry import Registry
@@ -360,8 +360,8 @@ class Runner:
         entry = self._error(claim, type(error).__name__, safe_text(error), trace, delay_ms)
         if claim.attempt >= job.max_attempts:
             self.failures.remember(claim, error)
-        spared = spared_by(job.spec.limits, error) if job.spec.limits else ()
-        return Retried(claim, delay_ms, job.max_attempts, entry, cause, self._settings.max_crashes, spared)
+        outcome = Retried(claim, delay_ms, job.max_attempts, entry, cause, self._settings.max_crashes)
+        return judge_failure(job.spec.limits, outcome, error) if job.spec.limits else outcome
 
     def _delay_ms(self, job: Prepared, error: BaseException) -> int:
         policy = job.spec.backoff or DEFAULT

@@ -1,7 +1,7 @@
 -- Concurrency limits, rate limits and circuit breakers. batchq/core/gates.py describes the behavior.
 --
 -- Functions here change limiters in memory. A script ends with `update`, which wakes the waiting jobs that can now run
--- and writes each changed limiter once. Jobs that `admit` or `release` made wait must be in `delayed` by then.
+-- and writes each changed limiter once. Jobs that `admit` made wait must be in `delayed` by then.
 local clock, meta, permits, gates = require('clock'), require('meta'), require('permits'), require('gates')
 local limiter = {}
 
@@ -9,6 +9,7 @@ local GIVE_UP_RECHECK_MS = 30000
 local RECHECK_MS = permits.RECHECK_MS
 -- The most jobs that one limiter has woken at a time, and about the most that one call wakes.
 local MAX_WOKEN, MAX_WOKEN_PER_CALL = 100, 1000
+local MAX_DOUBLINGS, MAX_OPEN_MS = 5, 86400000
 local NO_LIMITS = {limit = 0, rate = 0, period_ms = 0, threshold = 0, reset_ms = 0}
 
 function limiter.check()
@@ -203,37 +204,39 @@ function limiter.admit(id, token, limits, permit)
   return limits.record
 end
 
--- Counts a failed attempt. Returns the first limiter whose circuit was already open or probing.
-local function count_failure(names)
-  local blocked
-  for _, name in ipairs(names) do
-    local state = change(name)
-    if state.phase ~= 'closed' then
-      blocked = blocked or state
-    elseif state.threshold > 0 then
-      state.failures = state.failures + 1
-    end
-    if state.phase == 'probing' then
-      state.phase, state.open_until_ms, state.failures = 'open', clock.ms + state.reset_ms, state.failures + 1
-    elseif state.phase == 'closed' and state.threshold > 0 and state.failures >= state.threshold then
-      gates.set_phase(state, 'open', clock.ms + state.reset_ms)
-    end
+-- `open_ms` is how long the failure asks the circuit to stay open, or 0.
+local function count_failure(state, open_ms)
+  if state.phase == 'probing' then
+    state.phase, state.failures = 'open', state.failures + 1
+    state.open_until_ms = clock.ms + math.min(MAX_OPEN_MS, state.reset_ms * 2 ^ math.min(state.failures, MAX_DOUBLINGS))
+  elseif state.phase == 'closed' and state.threshold > 0 then
+    state.failures = state.failures + 1
+    if state.failures >= state.threshold then gates.set_phase(state, 'open', clock.ms + state.reset_ms) end
   end
-  return blocked
+  if open_ms == 0 then return end
+  if state.phase == 'closed' then gates.set_phase(state, 'open') end
+  state.open_until_ms = math.max(state.open_until_ms, clock.ms + open_ms)
 end
 
--- Frees the slots at these positions, from 0, as for a success. Returns the names of the other limiters.
-local function spare(names, positions)
-  local is_spared, others = {}, {}
-  for _, position in ipairs(positions) do is_spared[position + 1] = true end
+local function contains(list, value)
+  for _, item in ipairs(list or {}) do
+    if item == value then return true end
+  end
+  return false
+end
+
+-- The outcome refers to the limiters by their positions, from 0.
+local function free_after_failure(names, outcome)
   for i, name in ipairs(names) do
-    if is_spared[i] then free_slots({name}, true) else others[#others + 1] = name end
+    local is_spared = contains(outcome.spared, i - 1)
+    if not is_spared and not contains(outcome.unrelated, i - 1) then
+      count_failure(change(name), outcome.open_ms and outcome.open_ms[i] or 0)
+    end
+    free_slots({name}, is_spared)
   end
-  return others
 end
 
--- Frees the permits of acknowledged jobs. A failure behind an open circuit does not count as an attempt: the job waits
--- again, and its outcome in the list is replaced. `cancelled` is a set of ids.
+-- Frees the permits of acknowledged jobs, and updates their circuits. `cancelled` is a set of ids.
 function limiter.release(ids, outcomes, cancelled)
   local found, freed = limiter.read_permits(ids), {}
   for i, id in ipairs(ids) do
@@ -244,12 +247,12 @@ function limiter.release(ids, outcomes, cancelled)
         has_run = false
         for _, name in ipairs(permit.names) do gates.refund_rate(change(name), permit.number, id, permit.token) end
       end
-      local failed = has_run and outcome.kind == 'retried' and outcome.cause ~= 'crashed' and not cancelled[id]
-      local names = permit.names
-      if failed and outcome.spared then names = spare(names, outcome.spared) end
-      local blocked = failed and count_failure(names)
-      free_slots(names, has_run and (outcome.kind == 'completed' or outcome.kind == 'buried'))
-      if blocked then outcomes[i] = park(blocked, id, outcome.token) else freed[#freed + 1] = id end
+      if has_run and outcome.kind == 'retried' and outcome.cause ~= 'crashed' and not cancelled[id] then
+        free_after_failure(permit.names, outcome)
+      else
+        free_slots(permit.names, has_run and (outcome.kind == 'completed' or outcome.kind == 'buried'))
+      end
+      freed[#freed + 1] = id
     end
   end
   if #freed > 0 then redis.call('HDEL', K.passes, unpack(freed)) end

@@ -1,7 +1,7 @@
 -- What happens to a job that leaves its worker without completing. An outcome is a table with a `kind`:
 --
 --   retried     delay, max_attempts, cause, max_crashes  counts an attempt; dead if none is left
---               spared                                   positions of the limiters that do not count it as a failure
+--               spared, unrelated, open_ms               for its limiters; see `Retried` in batchq/job.py
 --   buried      reason                                   dead
 --   snoozed     delay                                    the others count no attempt
 --   released                                             returns to the front of the queue

@@ -53,8 +53,9 @@ def acknowledge(
                 with_details[job.id] = outcome
         else:
             assert isinstance(job, JobRecord)
-            is_parked = has_permits and limiter.release(tx, outcome, is_cancelled=bool(job.cancel))
-            unsuccessful[position] = job, Parked() if is_parked else outcome
+            if has_permits:
+                limiter.release(tx, outcome, is_cancelled=bool(job.cancel))
+            unsuccessful[position] = job, outcome
 
     tx.counters["n_active"] -= len(completed) + len(unsuccessful)
     if unsuccessful:

@@ -1,14 +1,14 @@
 """Concurrency limits, rate limits and circuit breakers. `batchq.core.gates` describes the behavior.
 
 Functions here change limiters in memory. An operation ends with `update`, which wakes the waiting jobs that can now run
-and writes each changed limiter once. Jobs that `admit` or `release` made wait must be delayed by then.
+and writes each changed limiter once. Jobs that `admit` made wait must be delayed by then.
 """
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.gates import CLOSED, GIVE_UP_RECHECK_MS, OPEN, PROBING, Admission, Gate
+from batchq.core.gates import CLOSED, GIVE_UP_RECHECK_MS, OPEN, PROBING, Admission, Gate, open_time_ms
 from batchq.job import Buried, Completed, Outcome, Retried
 from batchq.spool.engine import deadlines, delayed, limiter_state, permits
 from batchq.spool.engine.database import QueueTransaction
@@ -145,31 +145,22 @@ def _has_room(tx: QueueTransaction, state: LimiterState, position: int | None) -
     return not is_behind and limiter_state.rate_room(tx, state)[0] > 0
 
 
-def release(tx: QueueTransaction, outcome: Outcome, *, is_cancelled: bool = False) -> bool:
-    """Free the permit of an acknowledged job.
-
-    Return True if it failed behind an open circuit. That does not count as an attempt, and the job is in line again.
-    """
+def release(tx: QueueTransaction, outcome: Outcome, *, is_cancelled: bool = False) -> None:
+    """Free the permit of an acknowledged job, and update its circuits."""
     claim = outcome.claim
     permit = read_permit(tx, claim.id)
     if permit is None or permit.state != ADMITTED:
-        return False
+        return
     has_run = permit.token == claim.token
     if has_run and isinstance(outcome, Buried) and outcome.reason == "expired":
         has_run = False
         for name in permit.held:
             limiter_state.refund_rate(tx, name, claim.id, permit)
-    names, blocked = permit.held, None
     if has_run and isinstance(outcome, Retried) and outcome.cause != "crashed" and not is_cancelled:
-        _free_slots(tx, [name for n, name in enumerate(names) if n in outcome.spared], has_succeeded=True)
-        names = [name for n, name in enumerate(names) if n not in outcome.spared]
-        blocked = _count_failure(tx, names)
-    _free_slots(tx, names, has_succeeded=has_run and isinstance(outcome, Completed | Buried))
-    if blocked is None:
-        permits.delete(tx, claim.id)
+        _free_after_failure(tx, permit.held, outcome)
     else:
-        permits.add_waiter(tx, blocked, claim.id, claim.token, None)
-    return blocked is not None
+        _free_slots(tx, permit.held, has_succeeded=has_run and isinstance(outcome, Completed | Buried))
+    permits.delete(tx, claim.id)
 
 
 def remove(tx: QueueTransaction, ids: Sequence[str]) -> None:
@@ -207,20 +198,27 @@ def _free_slots(tx: QueueTransaction, names: Sequence[str], *, has_succeeded: bo
             state.set_phase(OPEN, tx.now)
 
 
-def _count_failure(tx: QueueTransaction, names: Sequence[str]) -> str | None:
-    """Count a failed attempt. Return the first limiter whose circuit was already open or probing."""
-    blocked = None
-    for name in names:
-        state = _change(tx, name)
-        if state.phase != CLOSED:
-            blocked = blocked or name
-        elif state.threshold:
-            state.failures += 1
-        if state.phase == PROBING:
-            state.phase, state.open_until_ms, state.failures = OPEN, tx.now + state.reset_ms, state.failures + 1
-        elif state.phase == CLOSED and 0 < state.threshold <= state.failures:
+def _free_after_failure(tx: QueueTransaction, names: Sequence[str], outcome: Retried) -> None:
+    open_ms = dict(enumerate(outcome.open_ms))
+    for n, name in enumerate(names):
+        if n not in outcome.spared and n not in outcome.unrelated:
+            _count_failure(tx, _change(tx, name), open_ms.get(n, 0))
+        _free_slots(tx, [name], has_succeeded=n in outcome.spared)
+
+
+def _count_failure(tx: QueueTransaction, state: LimiterState, open_ms: int) -> None:
+    """`open_ms` is how long the failure asks the circuit to stay open, or 0."""
+    if state.phase == PROBING:
+        state.phase, state.failures = OPEN, state.failures + 1
+        state.open_until_ms = tx.now + open_time_ms(state.reset_ms, state.failures)
+    elif state.phase == CLOSED and state.threshold:
+        state.failures += 1
+        if state.failures >= state.threshold:
             state.set_phase(OPEN, tx.now + state.reset_ms)
-    return blocked
+    if open_ms:
+        if state.phase == CLOSED:
+            state.set_phase(OPEN)
+        state.open_until_ms = max(state.open_until_ms, tx.now + open_ms)
 
 
 # -- maintenance

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from batchq.core.gates import Gate
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
@@ -24,9 +26,8 @@ def test_circuit_opens_after_failures_and_closes_after_a_successful_probe(store:
     found = limiter_state(store, "host")
     assert found is not None
     assert (found.phase, found.busy) == ("open", 2)
-    # d was running when the circuit opened, so its failure does not count, even on its last attempt.
-    assert acknowledge(store, failed(running[3], max_attempts=1)) is ResultCode.OK
-    assert (read(store, "d").state, read(store, "d").attempt) == (State.DELAYED, 0)
+    # d was running when the circuit opened. Its failure counts like any other.
+    assert acknowledge(store, failed(running[3], max_attempts=1)) is ResultCode.DEAD
     assert acknowledge(store, Completed(running[4])) is ResultCode.OK
     # f never ran, and waits without using an attempt.
     assert claim_and_admit(store, host) == []
@@ -37,17 +38,67 @@ def test_circuit_opens_after_failures_and_closes_after_a_successful_probe(store:
     found = limiter_state(store, "host")
     assert found is not None
     assert found.phase == "probing"
-    assert acknowledge(store, failed(probe, max_attempts=1)) is ResultCode.OK
-    assert read(store, probe.id).attempt == 0
+    assert acknowledge(store, failed(probe)) is ResultCode.OK
+    job = read(store, "f")
+    assert (job.attempt, job.since_ms - store.now_ms(), len(job.errors)) == (1, 60_000, 1)
     found = limiter_state(store, "host")
     assert found is not None
     assert found.phase == "open"
-    clock.advance(32_000)
+    clock.advance(60_000)
     store.promote(Q)
     [other] = claim_and_admit(store, host)
-    assert other.id != probe.id
+    assert other.id == "a"
     assert acknowledge(store, Completed(other)) is ResultCode.OK
-    assert ids(claim_and_admit(store, host))[:1] == [probe.id]
+    assert ids(claim_and_admit(store, host)) == ["b", "c", "f"]
+
+
+def open_ms(store):
+    return limiter_state(store, "host").until_ms - store.now_ms()
+
+
+@pytest.mark.parametrize(
+    ("reset_s", "times_s"), [(1, [1, 2, 4, 8, 16, 32, 32]), (30_000, [30_000, 60_000, 86_400, 86_400])]
+)
+def test_each_failed_probe_doubles_the_open_time_until_one_succeeds(store, clock, reset_s, times_s):
+    register_worker(store)
+    host = Gate("host", threshold=1, reset_ms=reset_s * 1000)
+    put(store, "a")
+    for time_s in times_s:
+        acknowledge(store, failed(*claim_and_admit(store, host))._replace(delay_ms=0))
+        assert open_ms(store) == time_s * 1000
+        clock.advance(time_s * 1000)
+    acknowledge(store, Completed(*claim_and_admit(store, host)))
+    put(store, "b")
+    acknowledge(store, failed(*claim_and_admit(store, host)))
+    assert open_ms(store) == reset_s * 1000
+
+
+def test_failure_can_open_the_circuit_at_once_and_never_shortens_its_open_time(store, clock):
+    register_worker(store)
+    host = Gate("host", threshold=5, reset_ms=1000)
+    put(store, *"abc")
+    claims = claim_and_admit(store, Gate("other", threshold=5, reset_ms=1000), host)
+    for claim, asked_ms, expected_ms in zip(claims, (500, 9000, 700), (500, 9000, 9000), strict=True):
+        acknowledge(store, failed(claim)._replace(open_ms=(0, asked_ms)))
+        assert (open_ms(store), limiter_state(store, "other").phase) == (expected_ms, "closed")
+    clock.advance(60_000)
+    acknowledge(store, failed(*claim_and_admit(store, host))._replace(open_ms=(600_000,)))
+    assert open_ms(store) == 600_000
+
+
+def test_unrelated_failure_neither_opens_nor_closes_the_circuit(store, clock):
+    register_worker(store)
+    host = Gate("host", threshold=2, reset_ms=1000)
+    put(store, *"abcde")
+    a, b, c = claim_and_admit(store, host, want=3)
+    acknowledge(store, failed(a))
+    acknowledge(store, failed(b)._replace(unrelated=(0,)))
+    assert limiter_state(store, "host")[3:5] == ("closed", 1)
+    acknowledge(store, failed(c))
+    clock.advance(1000)
+    acknowledge(store, failed(*claim_and_admit(store, host))._replace(unrelated=(0,)))
+    assert (limiter_state(store, "host")[3:5], read(store, "d").attempt) == (("open", 0), 1)
+    assert ids(claim_and_admit(store, host)) == ["e"]
 
 
 def test_only_consecutive_failures_count_towards_the_threshold(store: Store) -> None:

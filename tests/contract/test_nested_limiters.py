@@ -55,17 +55,16 @@ def test_job_gives_up_only_behind_a_failed_probe_and_starts_again_when_requeued(
     assert advance(backend, store, 20_000) == 0
     put(store, "new")
     [probe] = claim_and_admit(store, CIRCUIT)
-    acknowledge(store, failed(probe))
+    acknowledge(store, failed(probe)._replace(delay_ms=0))
+    assert claim_and_admit(store, CIRCUIT) == []
     backend.advance(999)
     assert advance(backend, store, 0) == 0
-    # The first in line is woken as the next probe.
-    assert advance(backend, store, 1) == 1
+    assert advance(backend, store, 1) == 2
     job = read(store, "a")
     assert (job.state, job.reason, job.errors[0]["kind"]) == (State.DEAD, "circuit_open", "CircuitOpen")
-    acknowledge(store, failed(*claim_and_admit(store, CIRCUIT)))
     assert store.requeue(Q, ["a"]).codes == [ResultCode.OK]
     assert claim_and_admit(store, CIRCUIT) == []
-    assert advance(backend, store, 1000) == 1
+    assert advance(backend, store, 999) == 0
     assert [job.id for job in store.jobs(Q, State.DEAD).jobs] == ["b"]
 
 

@@ -173,9 +173,11 @@ def test_open_circuit_saves_attempts_and_does_not_delay_other_keys(rig: Rig) -> 
     assert {entry.job for entry in rig.ledger.ends()} == set(alive)
     probes = len(rig.ledger.starts())
     rig.until(lambda: len(rig.ledger.starts()) >= probes + 2, "it is probed")
-    assert sum(job.attempt for job in map(rig.job, dead) if job.state is State.DELAYED) <= 3
+    attempts = sum(job.attempt for job in map(rig.job, dead) if job.state is State.DELAYED)
     [host] = [gate for gate in rig.store.gates("default") if gate.name == "posts:dead"]
     assert host.phase in ("open", "probing")
+    # Three failures open the circuit, and each of the worker's ten slots may have had a job by then.
+    assert attempts <= 3 + 10 + host.failures
     (rig.folder / "recovered").touch()
     rig.until_counts(done=80, dead=0)
     assert rig.store.gates("default") == []

@@ -119,6 +119,10 @@ def _pack_outcome(outcome: Outcome) -> bytes:
             }
             if outcome.spared:
                 fields["spared"] = outcome.spared
+            if outcome.unrelated:
+                fields["unrelated"] = outcome.unrelated
+            if outcome.open_ms:
+                fields["open_ms"] = outcome.open_ms
             data = part(outcome.error, row)
         case Completed(_, data, keep_ms):
             fields = {"kind": "completed", "keep": keep_ms} if keep_ms > 0 else {"kind": "completed"}

@@ -8,6 +8,7 @@ from batchq.core.gates import GIVE_UP_RECHECK_MS, Gate
 
 #: A limiter wakes more jobs if those that it woke have not asked for admission within this time.
 WOKEN_MS = 5000
+RECHECK_MS = 300_000
 
 
 @dataclass
@@ -27,6 +28,19 @@ class Limiter:
 
     def set_phase(self, phase, until_ms=0):
         self.phase, self.open_until_ms, self.failures = phase, until_ms, 0
+
+    def count_failure(self, now_ms, open_ms):
+        if self.phase == "probing":
+            self.failures += 1
+            self.phase, self.open_until_ms = "open", now_ms + self.gate.reset_ms * min(32, 2**self.failures)
+        elif self.phase == "closed" and self.gate.threshold:
+            self.failures += 1
+            if self.failures >= self.gate.threshold:
+                self.set_phase("open", now_ms + self.gate.reset_ms)
+        if open_ms and self.phase == "closed":
+            self.set_phase("open", now_ms + open_ms)
+        elif open_ms:
+            self.open_until_ms = max(self.open_until_ms, now_ms + open_ms)
 
     def room(self, now_ms):
         """Return how many more jobs may start."""
@@ -86,38 +100,26 @@ class Limiters:
             return soon_ms
         if limiter is None or limiter.phase == "closed":
             return now_ms + GIVE_UP_RECHECK_MS
-        return None if limiter.failures else max(soon_ms, limiter.open_until_ms)
+        return None if limiter.failures else max(soon_ms, min(limiter.open_until_ms, now_ms + RECHECK_MS))
 
-    def release(self, job, result, now_ms, spared=()):
-        """Free a job's permits. Return whether it failed behind an open circuit, and so waits again.
-
-        `result` is "answered", "failed", "expired" or None. The limiters at the positions `spared` see no failure.
-        """
+    def release(self, job, job_result, now_ms, outcome):
+        """Free a job's permits. `job_result` is "answered", "failed", "expired" or None."""
         limiters, job.permits = job.permits, []
-        results = ["answered" if result == "failed" and n in spared else result for n in range(len(limiters))]
-        blocked = []
-        for limiter, result in zip(limiters, results, strict=True):
-            if result == "failed" and limiter.phase != "closed":
-                blocked.append(limiter)
+        for n, limiter in enumerate(limiters):
+            result = job_result
+            if result == "failed" and n in outcome.spared + outcome.unrelated:
+                result = "answered" if n in outcome.spared else None
             limiter.running.remove(job)
             if result == "expired":
                 del limiter.admissions[job, job.token]
-            if result == "failed" and limiter.phase == "closed" and limiter.gate.threshold:
-                limiter.failures += 1
-            if result == "failed" and limiter.phase == "probing":
-                limiter.phase, limiter.open_until_ms = "open", now_ms + limiter.gate.reset_ms
-                limiter.failures += 1
-            elif result == "failed" and limiter.phase == "closed" and 0 < limiter.gate.threshold <= limiter.failures:
-                limiter.set_phase("open", now_ms + limiter.gate.reset_ms)
+            if result == "failed":
+                limiter.count_failure(now_ms, outcome.open_ms[n] if outcome.open_ms else 0)
             elif result == "answered":
                 limiter.failures = 0
                 if limiter.phase == "probing":
                     limiter.set_phase("closed")
             elif limiter.phase == "probing" and not limiter.running:
                 limiter.set_phase("open", now_ms)
-        if blocked:
-            self._join_line(job, blocked[0], None)
-        return bool(blocked)
 
     def _join_line(self, job, limiter, position):
         job.position, job.parked_token = position or next(self._positions), job.token

@@ -281,9 +281,8 @@ class Model:
             job = self.current(worker, outcome.claim)
             codes.append("ok" if job else "settled" if again else "stale")
             if job:
-                result = _result_for_limiters(job, outcome)
-                is_parked = self.limiters.release(job, result, self.now_ms, getattr(outcome, "spared", ()))
-                current.append((len(codes) - 1, job, "parked" if is_parked else outcome))
+                self.limiters.release(job, _result_for_limiters(job, outcome), self.now_ms, outcome)
+                current.append((len(codes) - 1, job, outcome))
         self.totals["fenced"] += codes.count("stale")
         self._apply(current, codes, on_dead)
         return codes

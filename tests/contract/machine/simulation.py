@@ -306,9 +306,11 @@ class Simulation:
         error, max_attempts = self.error(), attempt.row.get("max", MAX_ATTEMPTS)
         cause = self.rng.choice(["failed", "failed", "timed_out"])
         spared = tuple(n for n in range(len(attempt.limiters)) if self.chance(0.2))
+        unrelated = tuple(n for n in range(len(attempt.limiters)) if n not in spared and self.chance(0.1))
+        open_ms = tuple(self.rng.choice([0, 0, 0, 1000, 30_000]) if one.threshold else 0 for one in attempt.limiters)
         choices = [
             self.completed(attempt),
-            Retried(claim, delay_ms, max_attempts, error, cause, MAX_CRASHES, spared),
+            Retried(claim, delay_ms, max_attempts, error, cause, MAX_CRASHES, spared, unrelated, open_ms),
         ] * 4
         choices += [Buried(claim, "buried", error), Snoozed(claim, delay_ms), Released(claim, error)]
         return self.rng.choice(choices)

@@ -1,0 +1,75 @@
+"""A circuit breaker as handlers see it."""
+
+from datetime import timedelta
+from itertools import pairwise
+
+import pytest
+
+from batchq import App, Breaker, ConfigError, current_job
+
+
+def test_breaker_never_runs_a_job_earlier_or_more_often_than_its_retry_policy():
+    app, runs = App(), []
+
+    @app.job(breaker=Breaker(failures=1, reset=10), max_attempts=5, backoff=lambda attempt, error: 100)
+    def call():
+        runs.append((current_job().attempt, app.store.now_ms()))
+        raise ValueError(f"run {len(runs)}")
+
+    with app.testing() as jobs:
+        ref = call.enqueue()
+        jobs.run_for(3600)
+        job = ref.get()
+    assert [attempt for attempt, _ in runs] == [1, 2, 3, 4, 5]
+    assert all(later - earlier >= 100_000 for (_, earlier), (_, later) in pairwise(runs))
+    assert (job.reason, job.errors[0]["error"], job.errors[0]["attempt"]) == ("max_attempts", "run 5", 5)
+
+
+def test_bad_job_of_a_sequence_dies_and_the_others_run():
+    app, runs = App(), []
+
+    @app.job(sequence="one", breaker=Breaker(failures=2, reset=1), max_attempts=4, backoff=[0.1])
+    def deliver(event):
+        runs.append(event)
+        if event == "bad":
+            raise ValueError
+
+    with app.testing() as jobs:
+        deliver.enqueue_many([("bad",), ("good",), ("good",)])
+        jobs.run_for(60)
+    assert runs == ["bad"] * 4 + ["good"] * 2
+
+
+@pytest.mark.parametrize(
+    ("options", "open_s"),
+    [
+        ({"failures": 1}, 30),
+        ({"failures": 1, "unrelated": lambda error: True}, None),
+        ({"failures": 1, "unrelated": lambda error: 1 / 0}, 30),
+        ({"open_for": lambda error: 600}, 600),
+        ({"open_for": lambda error: timedelta(days=9)}, 86_400),
+        ({"open_for": lambda error: 600, "counts": lambda error: False}, None),
+        ({"open_for": lambda error: None}, None),
+        ({"open_for": lambda error: float("nan")}, None),
+        ({"open_for": lambda error: "soon"}, None),
+    ],
+)
+def test_functions_of_the_exception_decide_how_long_the_circuit_opens(options, open_s):
+    app = App()
+
+    @app.job(breaker=Breaker(**options), backoff=[100])
+    def call():
+        raise ValueError
+
+    with app.testing() as jobs:
+        call.enqueue()
+        jobs.run_for(0.001)
+        times = [round((one.until_ms - app.store.now_ms()) / 1000) for one in app.limits("default") if one.until_ms]
+    assert times == ([open_s] if open_s else [])
+
+
+@pytest.mark.parametrize("name", ["counts", "unrelated", "open_for"])
+@pytest.mark.parametrize("value", [ValueError, 5])
+def test_breaker_refuses_a_value_that_is_not_a_function(name, value):
+    with pytest.raises(ConfigError, match=f"{name}: expected a function"):
+        Breaker(**{name: value})
