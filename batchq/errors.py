@@ -6,6 +6,7 @@ Messages can change between releases. Check an exception's class and attributes 
 from __future__ import annotations
 
 from datetime import timedelta
+from typing import Any
 
 from batchq.core.text import abridge
 
@@ -15,6 +16,16 @@ class BatchqError(Exception):
 
     def __str__(self) -> str:
         return abridge(super().__str__())
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Unpickle without calling `__init__`, whose parameters may differ from `args`."""
+        return _restore, (type(self), self.args), vars(self)
+
+
+def _restore(kind: type[BatchqError], args: tuple[object, ...]) -> BatchqError:
+    error = kind.__new__(kind)
+    error.args = args
+    return error
 
 
 class ConfigError(BatchqError):

@@ -44,6 +44,7 @@ class ResultPoller:
         self._pause_s = first_wait_s
         self._check_at_s = CHECK_POOL_S
         self._logged: set[str] = set()
+        self._check_spool_at = self._started + CHECK_POOL_S
         #: The state that a TimeoutError reports. A poll may update it.
         self.state = "it is still in progress"
 
@@ -82,6 +83,17 @@ class ResultPoller:
                 log.event("warning", "sequence_halted", queue=self._queue, why=why)
         self._pause_s = min(self._pause_s * 1.5, LAST_WAIT_S)
         return pause
+
+    def is_spool_drained(self) -> bool:
+        """Return whether this host has no jobs left to forward. This lists the inbox, so most calls just say no."""
+        from batchq.spool.inbox import census
+
+        if (now := self._producer.clock.monotonic()) >= self._check_spool_at:
+            self._check_spool_at = now + CHECK_POOL_S
+            with suppress(OSError):
+                found = census(self._producer.settings.own_spool)
+                return not (found.files or found.sent)
+        return False
 
     def _missing_pool(self) -> str:
         """Return the remedy if no pool serves the queue."""
@@ -195,20 +207,23 @@ class JobRef(Generic[R]):
                 f"job {self.id}: results of this handler are not kept; use @app.job(result=True), or "
                 ".options(result=True) for one call"
             )
-        job = self.get()
+        job, may_arrive = self.get(), self.spooled
+        if job is None and may_arrive and poller.is_spool_drained():
+            # It may have been forwarded since the first read.
+            job, may_arrive = self.get(), False
         if job is not None and job.state is State.COMPLETED:
             return [cast("R", self._producer.registry.result_of(job))]
-        self._check_alive(job)
+        self._check_alive(job, may_arrive=may_arrive)
         poller.state = f"it is {'spooled' if job is None else job.state.value}"
         if job is not None and job.blocked:
             poller.state = f"it waits for sequence {job.sequence!r}"
         return []
 
-    def _check_alive(self, job: Job | None) -> None:
-        if job is None and not self.spooled:
+    def _check_alive(self, job: Job | None, *, may_arrive: bool) -> None:
+        if job is None and not may_arrive:
             raise ResultGone(
                 f"job {self.id}: not found in queue {self.queue}; its result has expired or was not kept, or the job "
-                "was cancelled or purged"
+                "was cancelled, purged or lost by the store"
             )
         if job is not None and job.state is State.DEAD:
             raise JobDead(job)

@@ -24,7 +24,7 @@ from batchq.job import check_queue
 
 
 class BatchGone(BatchqError):
-    """The batch is not in this store. Its retention time may have passed."""
+    """The batch is not in this store. Its retention time may have passed, or the store has lost writes."""
 
 
 class Result(NamedTuple):
@@ -59,6 +59,7 @@ class Batch:
             for word, call in (("on_complete", on_complete), ("on_success", on_success))
         ]
         self._is_stored = is_stored
+        self._was_closed = False
         self._tokens: list[Token[OpenBatch | None]] = []
         self._errors: list[StoreError] = []
 
@@ -115,6 +116,7 @@ class Batch:
         self._begin(self.queue or DEFAULT_QUEUE)
         if self._producer.store.conclude(self._queue(), self.id) is ResultCode.UNKNOWN:
             raise self._gone()
+        self._was_closed = True
         self._producer.run_inline()
 
     def _join(self, queue: str) -> str:
@@ -163,7 +165,13 @@ class Batch:
     def _poll(self, look: ResultPoller) -> list[BatchStats]:
         if self._tokens:
             raise ConfigError(f"batch {self.id}: wait() inside its `with` would never end. Call it after the block.")
-        stats = self.progress()
+        was_closed, stats = self._was_closed, self.progress()
+        if was_closed and not stats.closed:
+            raise BatchGone(
+                f"batch {self.id}: the store lost its last writes, so the batch is open again and may lack jobs. "
+                "Enqueue the missing jobs in it, or call close() to accept it as it is."
+            )
+        self._was_closed |= stats.closed
         look.state = f"{stats.pending} of {stats.total} jobs are pending"
         return [stats] if stats.finished else []
 

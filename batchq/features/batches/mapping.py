@@ -45,6 +45,8 @@ MAX_IN_FLIGHT_BYTES = 32 << 20
 MAX_WAITING_RESULTS = 1000
 #: How often the pools are counted.
 COUNT_POOLS_S = 2.0
+#: If the batch reports no ended job for this long, all jobs in flight are read.
+READ_ALL_S = 30.0
 
 _END = object()
 
@@ -94,6 +96,7 @@ class Map:
         self._slots, self._jobs_per_s = 1, 0.0
         self._started_at = self._collected_at = self._count_pools_at = self._now()
         self._give_up_at = inf
+        self._read_all_at = self._started_at + READ_ALL_S
         self._warned_of_shared_pool = False
         running = context.job_here()
         self._callers_queue = running and running.queue
@@ -276,9 +279,14 @@ class Map:
 
     def _collect(self, store: Store) -> None:
         """Read and delete ended jobs. The batch tells how many there are, and they are mostly the oldest."""
-        if (batch := store.batch(self.queue, self._id)) is None:
+        batch = store.batch(self.queue, self._id)
+        # A batch that counts fewer jobs than were sent has lost writes.
+        if batch is None or batch.total < self._n_read - len(self._unsent):
             raise self._gone()
         before, ended, unread = self._n_ended, batch.total - batch.pending, iter(list(self._in_flight))
+        if self._now() >= self._read_all_at:
+            # After lost writes, the batch may count a job as unfinished whose result has already been read.
+            ended = self._n_read
         while self._n_ended < ended and (ids := list(islice(unread, ended - self._n_ended + self._slots))):
             jobs = {job.id: job for job in store.monitor().read(self.queue, ids)}
             if len(jobs) < len(ids) and not self._renew(store):
@@ -292,13 +300,15 @@ class Map:
                 if finished := [job.id for job in jobs.values() if job.state is state]:
                     store.purge(self.queue, state, finished)
         now = self._now()
+        if self._n_ended > before or now >= self._read_all_at:
+            self._read_all_at = now + READ_ALL_S
         latest = (self._n_ended - before) / max(now - self._collected_at, FIRST_WAIT_S)
         self._jobs_per_s, self._collected_at = (self._jobs_per_s + latest) / 2, now
 
     def _gone(self) -> ResultGone:
         return ResultGone(
             f"{self.handler}.map: its jobs were deleted, because this process was suspended or could not reach the "
-            f"store for {LEASE_S:g} s, or because the store lost its data."
+            f"store for {LEASE_S:g} s, or because the store lost its data or its last writes."
         )
 
     def _close(self) -> None:

@@ -75,6 +75,11 @@ class ImportStopped(BatchqError):
     #: The import, if any rows were enqueued.
     imported: Import | None = None
 
+    def __reduce__(self) -> tuple[Any, ...]:
+        """Leave out the import, which refers to this process's connections."""
+        *call, state = super().__reduce__()
+        return *call, {name: value for name, value in state.items() if name != "imported"}
+
 
 class _Warnings(ImportListener):
     def __init__(self) -> None:

@@ -59,6 +59,7 @@ class Workflow(StepBuilder):
         self._job = job_here()
         self._keep_ms = KEEP_MS if keep is None else min(check_duration(keep, "keep"), MAX_KEEP_MS)
         self._queue: str | None = None
+        self._has_started = False
 
     @classmethod
     def _find(cls, producer: Producer, workflow_id: str, queue: str | None) -> Self | None:
@@ -96,7 +97,7 @@ class Workflow(StepBuilder):
             if error.maybe:
                 error.add_note(f"Workflow {self.id} may have been submitted. Check with app.get_workflow().")
             raise
-        self.created, self.id = holder_id == self.id, holder_id
+        self.created, self.id, self._has_started = holder_id == self.id, holder_id, True
         if not self.created:
             self._join_scheduled_run(queue)
         if self._producer.harness is not None:
@@ -110,7 +111,7 @@ class Workflow(StepBuilder):
     def _submitted(self) -> Submitted:
         if self._queue is None:
             raise ConfigError("The workflow has not been submitted. That happens at the end of its `with` block.")
-        return Submitted(self._producer, self._queue, self.id)
+        return Submitted(self._producer, self._queue, self.id, self._has_started)
 
     def progress(self) -> WorkflowStats:
         """Return its state and the number of steps in each state. Raises WorkflowGone."""

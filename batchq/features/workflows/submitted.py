@@ -41,6 +41,8 @@ class Submitted:
     producer: Producer
     queue: str
     id: str
+    #: Whether its submission is known to have ended.
+    has_started: bool = False
 
     def stats(self) -> WorkflowStats:
         if (stats := find_workflow(self.producer.store, self.id, self.queue)) is None:
@@ -49,6 +51,7 @@ class Submitted:
 
     def poll_end(self) -> list[WorkflowStats]:
         stats = self.stats()
+        self._check_started(stats.state)
         if stats.state == "failed":
             # The caller may have just requeued the failed step.
             stats = refresh_workflow(self.producer.store, stats)
@@ -62,6 +65,7 @@ class Submitted:
         record.load("srf", [index], "h")
         if (header := record.header()) is None:
             raise self._gone()
+        self._check_started(header.state)
         if index >= header.total:
             raise ConfigError(f"Workflow {self.id} has no step {index}. Its idempotency key was used for other steps.")
         state = record.status(index).state
@@ -76,6 +80,10 @@ class Submitted:
         if stored.startswith(TYPED_RESULT) and handler in registry and not _returned_steps(record, index):
             return [registry.get(handler).types.convert_result(orjson.loads(stored))]
         return [orjson.loads(stored)]
+
+    def _check_started(self, state: str) -> None:
+        if self.has_started and state == "submitting":
+            raise WorkflowGone(f"The store lost the end of the submission of workflow {self.id}. Submit it again.")
 
     def _failure(self, stats: WorkflowStats, start: int = 0) -> WorkflowFailed:
         failed = list_steps(self.producer.store, stats, state="failed", start=start)
