@@ -9,8 +9,8 @@ from typing import Any, NamedTuple
 from batchq.backoff import Curve
 from batchq.context import add_details, metadata_of
 from batchq.core.gates import Gate
-from batchq.core.record import MAX_INTEGER, parse_row
-from batchq.core.registry import HandlerSpec
+from batchq.core.record import MAX_INTEGER, parse_row, summarize
+from batchq.core.registry import HandlerSpec, Registry
 from batchq.core.workflows import StepAttempt
 from batchq.errors import Dead, Retry, Snooze
 from batchq.job import Claim
@@ -62,6 +62,14 @@ class Prepared(NamedTuple):
     def needs_admission(self) -> bool:
         """Also true if it may have waited at a limiter that has since been removed, whose waiting jobs must wake."""
         return bool(self.gates) or (self.claim.forgiven > 0 and not self.admitted_ns)
+
+
+def is_exclusive(job: Prepared, registry: Registry) -> bool:
+    """Return whether the job has a sequence, a unique key or a concurrency limit."""
+    if any(limit and limit.limit for limit in (*job.spec.limits, registry.queue_limits.get(job.claim.queue))):
+        return True
+    fields = summarize(job.claim.row).fields if b'"policy"' in job.claim.row else {}
+    return bool(fields.get("sequence") or fields.get("unique"))
 
 
 @dataclass(frozen=True, slots=True)

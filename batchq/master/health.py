@@ -68,15 +68,16 @@ class LimitWatch(Task):
             is_late = monotonic() - interrupted_at > self._settings.grace_ms / 1000
             # A shutdown kills the workers itself, without counting an attempt.
             if is_late and child.killed_for is None and not self._shutdown.has_interrupted:
-                _kill_for(child, entry, run)
+                _kill_for(child, entry, run, self._settings.grace_ms)
         elif run.timeout_ms and monotonic_ns() - run.started_ns > run.timeout_ms * 1_000_000:
             log.event("warning", "timed_out", worker=child.slot.worker, **run_keys([run]))
             child.interrupt(entry, run, scoreboard.TIMED_OUT)
 
 
-def _kill_for(child: Child, entry: ScoreboardEntry, run: HandlerCall) -> None:
+def _kill_for(child: Child, entry: ScoreboardEntry, run: HandlerCall, grace_ms: int) -> None:
     cancelled = entry.order()[1] == scoreboard.CANCEL
-    if cancelled and run.on_thread:
+    is_overdue = run.timeout_ms and monotonic_ns() - run.started_ns > (run.timeout_ms + grace_ms) * 1_000_000
+    if cancelled and run.on_thread and not is_overdue:
         # Killing the worker would harm the other jobs. This one ends by itself, or at its time limit.
         return
     child.culprit = run.number

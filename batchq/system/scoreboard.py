@@ -254,6 +254,10 @@ class ScoreboardEntry:
         """Record that the handler has ended. This writes a single byte, so it is atomic."""
         _STATUS.pack_into(self._memory, self._at_run + 8, _ENDED)
 
+    def continue_on_thread(self) -> None:
+        """Record that only threads of the call are still running, which cannot be interrupted."""
+        _STATUS.pack_into(self._memory, self._at_run + 8, _ON_THREAD)
+
     def acknowledge_interrupt(self, run: int) -> None:
         """Acknowledge the interrupt request for this call, so that the master does not repeat it."""
         _write(self._memory, self._at_acknowledged, _ACKNOWLEDGED.pack(run))

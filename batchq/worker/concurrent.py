@@ -34,6 +34,7 @@ from batchq.worker.admission import portion
 from batchq.worker.base import POLL_S, WorkerBase, error_of
 from batchq.worker.blocking import LoopWatch
 from batchq.worker.eventloop import new_loop, start_task
+from batchq.worker.executors import ExecutorCalls
 from batchq.worker.feeder import Wait
 from batchq.worker.runner import Interrupted
 
@@ -132,6 +133,7 @@ class ConcurrentWorker(WorkerBase):
         #: Consecutive jobs that started too long after admission.
         self._late = 0
         self._loop = self._runner.caller.shared_loop = new_loop(use_uvloop=settings.uvloop)
+        self._executor_calls = ExecutorCalls(self._loop, app.registry)
         self._wakeup = asyncio.Event()
 
     # -- life
@@ -315,8 +317,12 @@ class ConcurrentWorker(WorkerBase):
         if self._is_late(run.ready):
             outcome = Released(run.ready.claim)
         else:
+            calls = self._executor_calls.track(run.ready)
             outcome = await self._runner.acall(run.ready, run.enter, run.cancel_reason)
             self._exit_if_unusable()
+            if run.request and calls:
+                run.entry.continue_on_thread()
+                await self._executor_calls.wait(calls)
         self._free_slot(run)
         self._record(run, outcome)
 

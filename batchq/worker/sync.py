@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import signal
 import threading
+import time
 from collections import deque
 from collections.abc import Sequence
 from functools import partial
@@ -16,7 +17,7 @@ from types import FrameType
 
 from batchq import context, log
 from batchq.app import App
-from batchq.core.attempt import Prepared
+from batchq.core.attempt import Prepared, is_exclusive
 from batchq.core.clock import monotonic_ns
 from batchq.core.config import Settings
 from batchq.core.store import MAX_JOBS, Store
@@ -25,6 +26,7 @@ from batchq.job import Claim, Outcome, Released
 from batchq.system import scoreboard
 from batchq.system.pipes import drain, wait_for
 from batchq.system.scoreboard import Slot
+from batchq.system.threads import working_threads
 from batchq.worker.base import POLL_S, WorkerBase, error_of
 from batchq.worker.batched import BatchCall, gather, run_batch
 from batchq.worker.prefetch import MAX_PREFETCH, OVERRUN_MS, Prefetch, Runtimes
@@ -33,6 +35,8 @@ from batchq.worker.runner import Interrupted, Runner
 #: A handler is not interrupted inside the code in these directories, which holds locks and connections.
 _STORES = tuple(os.path.join(os.path.dirname(os.path.dirname(__file__)), name, "") for name in ("spool", "stores"))
 _RUNNER = Runner.call.__code__.co_filename
+#: The interval between checks for the threads of an interrupted job.
+THREAD_CHECK_S = 0.02
 
 
 class Worker(WorkerBase):
@@ -68,6 +72,8 @@ class Worker(WorkerBase):
         self._request = scoreboard.NOTHING
         #: The jobs of the current run.
         self._group: Sequence[Prepared] = ()
+        #: The threads that existed before the current jobs were claimed.
+        self._earlier_threads: list[threading.Thread] = []
 
     # -- life
 
@@ -174,6 +180,7 @@ class Worker(WorkerBase):
         began = monotonic_ns()
         due = began + int(OVERRUN_MS * 1e6)
         self._used.add(queue)
+        self._earlier_threads = threading.enumerate()
         with self._lock:
             needs_store = self._add_claims(queue, claims)
             self._overran = False
@@ -300,6 +307,10 @@ class Worker(WorkerBase):
             # The interrupt arrived just after the handler returned.
             outcomes = [self._runner.outcome_of(one, late) for one in group]
         self._exit_if_unusable()
+        if self._request != scoreboard.NOTHING and any(is_exclusive(job, self._app.registry) for job in group):
+            # The run is still on the scoreboard, so the master kills this worker after the grace period.
+            while working_threads(self._earlier_threads):
+                time.sleep(THREAD_CHECK_S)
         self._slot.end()
         self._group = ()
         if why := self._recycling.after_job(self._request):

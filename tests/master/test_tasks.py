@@ -8,10 +8,12 @@ from unittest.mock import Mock
 
 import pytest
 
+from batchq.core.clock import monotonic_ns
 from batchq.core.config import Settings
 from batchq.core.record import with_policy
 from batchq.job import Buried, Completed, NewJob, pack_row
 from batchq.master import maintenance, tasks
+from batchq.master.health import LimitWatch
 from batchq.master.leases import Renewals
 from batchq.master.pool import Pool, death_of
 from batchq.master.tasks import Access
@@ -19,6 +21,7 @@ from batchq.stores import maintenance as steps
 from batchq.stores.redis.executor import Executor
 from batchq.stores.redis.store import RedisStore
 from batchq.system import meters
+from batchq.system.scoreboard import CANCEL, HandlerCall
 
 LEASE_MS = 60_000
 
@@ -136,3 +139,14 @@ def test_meters_name_every_pair_that_ran_until_they_are_full(monkeypatch):
 def test_abort_on_macos_names_the_remedy(monkeypatch):
     monkeypatch.setattr(sys, "platform", "darwin")
     assert "OBJC_DISABLE_INITIALIZE_FORK_SAFETY" in death_of(-6).text
+
+
+@pytest.mark.parametrize(("age_s", "timeout_ms", "is_killed"), [(100, 0, False), (100, 10**6, False), (100, 10, True)])
+def test_cancelled_thread_is_killed_only_after_its_time_limit(age_s, timeout_ms, is_killed):
+    started_ns = monotonic_ns() - age_s * 10**9
+    run = HandlerCall(1, True, 1, started_ns, timeout_ms, "q", "id", "work", False, on_thread=True)
+    entry = Mock(order=lambda: (1, CANCEL))
+    child = Mock(interrupted_at={1: started_ns / 1e9}, killed_for=None)
+    child.slot.in_progress.return_value = [(entry, run)]
+    LimitWatch([child], Mock(has_interrupted=False), Settings(), Mock(handlers={})).run()
+    assert child.kill.called == is_killed
