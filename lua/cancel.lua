@@ -1,8 +1,9 @@
 -- Deletes waiting jobs, and requests the cancellation of active ones. Those end as cancelled unless they complete.
 --
--- ARGV  the jobs' ids
+-- ARGV  1    how many ready jobs may be scanned
+--       2..  the jobs' ids
 --
--- Returns a code per job: 'cancelled', 'marked', 'finished' or 'unknown'.
+-- Returns a code per job: 'cancelled', 'marked', 'finished', 'unknown', or '' if the caller must send the id again.
 local delayed, finish, meta = require('delayed'), require('finish'), require('meta')
 local notes, ready, rows = require('notes'), require('ready'), require('rows')
 
@@ -21,18 +22,21 @@ ready.check()
 check_types(K.attempts)
 
 meta.allow_writes()
-local codes, removed, is_removed = {}, {}, {}
-for n, id in ipairs(ARGV) do
-  if is_removed[id] or not rows.exists(id) then
-    codes[n] = 'unknown'
-  elseif rows.has_ended(id) then
-    codes[n] = 'finished'
-  elseif delayed.remove(id) or ready.remove(id) then
-    codes[n], removed[#removed + 1], is_removed[id] = 'cancelled', id, true
-  else
-    codes[n] = 'marked'
-    request_cancellation(id)
+local ids, results, undecided = {unpack(ARGV, 2)}, {}, {}
+for _, id in ipairs(ids) do
+  if results[id] == nil then
+    results[id] = not rows.exists(id) and 'unknown' or rows.has_ended(id) and 'finished'
+      or delayed.remove(id) and 'cancelled'
+    if not results[id] then undecided[#undecided + 1] = id end
   end
+end
+local was_ready = ready.remove_all(undecided, tonumber(ARGV[1]))
+
+local codes, removed = {}, {}
+for n, id in ipairs(ids) do
+  codes[n] = results[id] or was_ready[id] and 'cancelled' or was_ready[id] == false and 'marked' or ''
+  if codes[n] == 'marked' then request_cancellation(id) end
+  if codes[n] == 'cancelled' then removed[#removed + 1], results[id] = id, 'unknown' end
 end
 finish.discard(removed, 'cancelled')
 return codes

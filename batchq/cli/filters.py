@@ -90,13 +90,13 @@ class JobFilterOptions(NamedTuple):
 
     def apply(self, app: App, action: Action, states: Sequence[str], *, yes: bool) -> Counter[ResultCode]:
         """Change the matching jobs. On a terminal, ask first, and change only the jobs that were counted."""
-        from batchq.client.changes import apply, count
+        from batchq.client.changes import apply_to_targets, select
 
-        scan, now_ms, is_asking = self.scan(app, states), app.store.now_ms(), asks(yes)
-        if is_asking and (jobs := count(scan, now_ms)) > 1:
+        targets = select(self.scan(app, states))
+        if asks(yes) and (jobs := sum(map(len, targets.values()))) > 1:
             verb = "Remove" if action == "purge" else action.capitalize()
             confirm(f"{verb} {jobs} {', '.join(states)} jobs{self}?", yes)
-        return apply(action, scan, now_ms if is_asking or action == "purge" else None)
+        return apply_to_targets(action, app.store, targets)
 
 
 def takes_filter(command: F) -> F:

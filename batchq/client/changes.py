@@ -1,10 +1,13 @@
-"""Cancels, purges, requeues or expedites all the jobs that a scan finds."""
+"""Cancels, purges, requeues or expedites all the jobs that a scan finds.
+
+Every job is selected before the first is changed, because a change can move others: deleting the first job of a
+sequence makes the next one pending, and ending a batch enqueues its callback.
+"""
 
 from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
-from dataclasses import replace
 from typing import Literal
 
 from batchq.client.scan import Scan
@@ -13,6 +16,10 @@ from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 
 Action = Literal["cancel", "purge", "requeue", "run"]
+#: The ids of the selected jobs, by their queue and the state in which they were found.
+Targets = dict[tuple[str, State], list[str]]
+
+_STATE_ORDER = (State.DELAYED, State.PENDING, State.ACTIVE, State.DEAD, State.COMPLETED)
 
 
 def changed(codes: Counter[ResultCode]) -> int:
@@ -21,47 +28,62 @@ def changed(codes: Counter[ResultCode]) -> int:
 
 
 def apply_to_ids(action: Action, store: Store, queue: str, state: State, ids: Sequence[str]) -> Counter[ResultCode]:
-    """Return how many of the jobs got each result code. `purge` deletes only those that are in `state`."""
+    """Return how many of the jobs got each result code. `purge` and `requeue` skip those that left `state`."""
     if action == "purge":
         purged = store.purge(queue, state, ids)
         return +Counter({ResultCode.OK: purged, ResultCode.UNKNOWN: len(ids) - purged})
     if action == "requeue":
-        return Counter(store.requeue(queue, ids).codes)
+        # A dead job that someone else has requeued may have completed, and the store would run it again.
+        ended = [one.id for one in Scan(store, [queue], [state]).among(queue, state, ids)]
+        return Counter(store.requeue(queue, ended).codes) + Counter({ResultCode.REFUSED: len(ids) - len(ended)})
     if action == "cancel":
         return Counter(store.cancel(queue, ids))
     return Counter(code for chunk in chunked(ids, len) for code in store.expedite(queue, chunk))
 
 
-def _ids(scan: Scan, queue: str, state: State, before_ms: int | None) -> list[str]:
-    matches = replace(scan, queues=[queue], states=[state]).matches()
-    found = {one.id: one.enqueued_ms for one, _ in matches if before_ms is None or one.since_ms <= before_ms}
-    # Requeued jobs join their sequences in this order.
-    return sorted(found, key=found.__getitem__) if state is State.DEAD else list(found)
+def _list_ids(store: Store, queue: str, states: Sequence[State]) -> Targets:
+    found: dict[str, State] = {}
+    # A second pass finds the jobs that moved to a state that the first had already listed.
+    for state in list(states) * min(2, len(states)):
+        for job_id in store.monitor().ids(queue, state):
+            found.setdefault(job_id, state)
+    return {(queue, state): [job_id for job_id, listed in found.items() if listed is state] for state in states}
+
+
+def select(scan: Scan, before_ms: int | None = None) -> Targets:
+    """Return the jobs that match now, except those that were enqueued, or died, after `before_ms`."""
+    began_ms = scan.store.now_ms()
+    states = [state for state in _STATE_ORDER if state in scan.states]
+    # Listing ids takes far less time than examining jobs, so it comes first for all queues.
+    listed = {key: ids for queue in scan.queues for key, ids in _list_ids(scan.store, queue, states).items()}
+    targets: Targets = {}
+    for (queue, state), ids in listed.items():
+        times = {one.id: (one.enqueued_ms, one.since_ms) for one in scan.among(queue, state, ids)}
+        # A time in the future means that the clock was set back, and not that the job is new.
+        new_ms = range((before_ms or began_ms) + 1, scan.store.now_ms() + 1) if times else ()
+        matches = [job_id for job_id, (_, since_ms) in times.items() if since_ms not in new_ms]
+        targets[queue, state] = sorted(matches, key=lambda one: times[one][0]) if state is State.DEAD else matches
+    return targets
 
 
 def count(scan: Scan, before_ms: int) -> int:
     """Return how many jobs `apply` would change."""
     if scan.selection:
-        return sum(len(_ids(scan, queue, state, before_ms)) for queue in scan.queues for state in scan.states)
+        return sum(map(len, select(scan, before_ms).values()))
     return sum(scan.store.stats(queue).counts[state] for queue in scan.queues for state in scan.states)
 
 
-def apply(action: Action, scan: Scan, before_ms: int | None = None, limit: int | None = None) -> Counter[ResultCode]:
-    """Change up to `limit` matches, except those that were enqueued, or died, after `before_ms`."""
-    store, began_ms = scan.store, scan.store.now_ms()
+def apply_to_targets(action: Action, store: Store, targets: Targets, limit: int | None = None) -> Counter[ResultCode]:
+    """Change up to `limit` of the jobs that `select` returned."""
     codes: Counter[ResultCode] = Counter()
-    for queue in scan.queues:
-        # In this order, a job that becomes pending or active meanwhile is not missed.
-        for state in sorted(scan.states, key=lambda one: (one is not State.DELAYED, one is not State.PENDING)):
-            # All ids are read first, so that a job that returns to this state is not changed twice.
-            ids = _ids(scan, queue, state, before_ms)
-            if state is State.DELAYED and action != "run":
-                # Blocked jobs are listed last. They must go first, or removing the job before one would start it.
-                ids.reverse()
-            while ids := ids[: None if limit is None else limit - changed(codes)]:
-                results = apply_to_ids(action, store, queue, state, ids)
-                codes += results
-                # Redis pages pending jobs by position, so a scan misses some while workers claim. Scan again.
-                is_incomplete = state is State.PENDING and changed(results)
-                ids = _ids(scan, queue, state, before_ms or began_ms) if is_incomplete else []
+    for (queue, state), ids in targets.items():
+        # Blocked jobs are listed last. They must go first, or removing the job before one would start it.
+        ordered = ids[::-1] if state is State.DELAYED and action != "run" else ids
+        if chosen := ordered[: None if limit is None else limit - changed(codes)]:
+            codes += apply_to_ids(action, store, queue, state, chosen)
     return codes
+
+
+def apply(action: Action, scan: Scan, before_ms: int | None = None, limit: int | None = None) -> Counter[ResultCode]:
+    """Change up to `limit` of the jobs that match now, except those that were enqueued, or died, after `before_ms`."""
+    return apply_to_targets(action, scan.store, select(scan, before_ms), limit)

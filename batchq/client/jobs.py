@@ -147,4 +147,4 @@ def _check_edit(job: Job, edit: Edit, registry: Registry) -> None:
 
 def purge_jobs(store: Store, state: State, *, chosen: Selection, queue: str | None) -> int:
     """Delete the matching jobs in a state, and return their number. Jobs that arrive meanwhile are kept."""
-    return changed(apply("purge", Scan(store, queues_of(store, queue), [state], chosen), store.now_ms()))
+    return changed(apply("purge", Scan(store, queues_of(store, queue), [state], chosen)))

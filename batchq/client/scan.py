@@ -66,10 +66,7 @@ class Scan:
     ) -> tuple[list[Match], str]:
         """Examine up to `limit` jobs of one list. Return the matches, and the next cursor or "" at the end."""
         outlines, cursor = self.store.monitor().outlines(queue, state, cursor, limit, newest_first=newest_first)
-        if outlines and self.selection.due_ms is not None:
-            last = self._decode(outlines[-1:])
-            cursor = "" if any(one.job and self.selection.is_past(one.job, self._now_ms) for one in last) else cursor
-        return self._filter(outlines, decode=decode), cursor
+        return self._filter(outlines, decode=decode), "" if self._is_past(outlines) else cursor
 
     def matches(self, *, decode: bool = False, newest_first: bool = False) -> Iterator[Match]:
         """Yield every match, by queue and then by state."""
@@ -82,12 +79,34 @@ class Scan:
                     if not cursor:
                         break
 
+    def among(self, queue: str, state: State, ids: Sequence[str]) -> Iterator[Outline]:
+        """Yield the matches among jobs that were listed in `state`. Unfinished jobs may have changed state since."""
+        monitor, selection = self.store.monitor(), self.selection
+        for chunk in chunked(ids, len):
+            outlines = monitor.outlines_of(queue, state, chunk)
+            matches = [one for one in outlines if selection.wants_outline(one, self._now_ms)]
+            if selection.needs_job:
+                jobs = monitor.read(queue, [one.id for one in matches])
+                wanted = {job.id for job in jobs if self._wants(job)}
+                matches = [one for one in matches if one.id in wanted]
+            yield from matches
+            if self._is_past(outlines):
+                return
+
+    def _is_past(self, outlines: list[Outline]) -> bool:
+        """Return whether no job after these can match."""
+        last = self._decode(outlines[-1:]) if self.selection.due_ms is not None else []
+        return any(one.job and self.selection.is_past(one.job, self._now_ms) for one in last)
+
+    def _wants(self, job: Job) -> bool:
+        return self.selection.wants(job, self._now_ms)
+
     def _filter(self, outlines: list[Outline], *, decode: bool = False) -> list[Match]:
         selection, now_ms = self.selection, self._now_ms
         if selection:
             outlines = [one for one in outlines if selection.wants_outline(one, now_ms)]
         if selection.needs_job:
-            return [one for one in self._decode(outlines) if one.job and selection.wants(one.job, now_ms)]
+            return [one for one in self._decode(outlines) if one.job and self._wants(one.job)]
         return self._decode(outlines) if decode else list(map(Match, outlines))
 
     def _decode(self, outlines: Sequence[Outline]) -> list[Match]:

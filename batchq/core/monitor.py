@@ -31,6 +31,12 @@ class Monitor(Protocol):
         cursor "@<ms>" then starts at that time.
         """
 
+    def ids(self, queue: str, state: State) -> list[str]:
+        """Return all ids in a state, in the order of `Store.jobs`. This reads no job, and misses none that stays."""
+
+    def outlines_of(self, queue: str, state: State, ids: Sequence[str]) -> list[Outline]:
+        """Return up to MAX_JOBS jobs that were in `state`. Ended ones must still be in it. Others may have moved."""
+
     def read(self, queue: str, ids: Sequence[str], state: State | None = None) -> list[Job]:
         """Return those of the jobs that exist and, if `state` is given, are in that state."""
 

@@ -566,10 +566,12 @@ class Store(Jobs, Admin, Records):
             beats.append(Heartbeat(renewal, has_work, any(end <= leases.now_ms for end in leases.ends.values())))
         return beats
 
-    def first_ended(self, queue: str, state: State, limit: int) -> tuple[list[tuple[str, int]], int]:
-        """Return the id and `since_ms` of the first dead or completed jobs, and the number of jobs in that state."""
-        total = self.stats(queue).counts[state.value]
-        return [(job.id, job.since_ms) for job in self.jobs(queue, state, limit=limit).jobs] if total else [], total
+    @abstractmethod
+    def first_ended(self, queue: str, state: State, limit: int, after: str = "") -> tuple[list[tuple[str, int]], int]:
+        """Return the id and `since_ms` of the first dead or completed jobs, and the number of jobs in that state.
+
+        With `after`, the list starts after that job. It is empty if the job has left the state.
+        """
 
     def estimate_now_ms(self, queue: str) -> int:
         """Return the time by the clock that applies to a queue, usually without a round trip."""

@@ -143,10 +143,17 @@ class _RedactedMonitor:
 
     def outlines(self, queue: str, state: State, *paging: Any, **order: Any) -> tuple[list[Outline], str]:
         outlines, cursor = self._monitor.outlines(queue, state, *paging, **order)
+        return self._redact(queue, outlines, state), cursor
+
+    def outlines_of(self, queue: str, state: State, ids: Sequence[str]) -> list[Outline]:
+        has_ended = state in (State.DEAD, State.COMPLETED)
+        return self._redact(queue, self._monitor.outlines_of(queue, state, ids), state if has_ended else None)
+
+    def _redact(self, queue: str, outlines: list[Outline], state: State | None) -> list[Outline]:
         if self._redactor.hook is None:
-            return [one._replace(error=mask_text(one.error)) if "://" in one.error else one for one in outlines], cursor
+            return [one._replace(error=mask_text(one.error)) if "://" in one.error else one for one in outlines]
         shown = []
         for chunk in chunked(outlines, lambda one: one.size):
             jobs = {job.id: job for job in self.read(queue, [one.id for one in chunk], state)}
             shown += [Outline.of(jobs[one.id], one.size) for one in chunk if one.id in jobs]
-        return shown, cursor
+        return shown

@@ -66,21 +66,17 @@ def delete_old(store: Store, queue: str, *, dead_keep_ms: int, dead_limit: int) 
 
 def _delete(store: Store, queue: str, state: State, cutoff_ms: int, keep: float = inf) -> Iterator[int]:
     """Delete the jobs in a state whose time is at most `cutoff_ms`, and the oldest beyond a total of `keep`."""
-    kept = 0
+    kept, last_kept = 0, ""
     while True:
-        limit = kept + DELETE_LIMIT
-        first, total = store.first_ended(queue, state, limit)
-        old = [job_id for n, (job_id, at_ms) in enumerate(first) if at_ms <= cutoff_ms or total - n > keep]
-        halted = _halted(store, queue) if old and state is State.DEAD else ()
+        first, total = store.first_ended(queue, state, DELETE_LIMIT, last_kept)
+        old = [job_id for n, (job_id, at_ms) in enumerate(first, kept) if at_ms <= cutoff_ms or total - n > keep]
+        # Deleting a job that halts its sequence would silently let the sequence continue.
+        members = store.monitor().memberships(queue, old) if old and state is State.DEAD else {}
+        halted = [job_id for job_id, member in members.items() if member.is_halted]
         ids = [job_id for job_id in old if job_id not in halted]
         deleted = store.purge(queue, state, ids) if ids else 0
-        kept = len(old) - len(ids)
+        if halted:
+            kept, last_kept = kept + len(halted), halted[-1]
         yield deleted
-        if len(old) < limit or (ids and not deleted):
+        if len(old) < DELETE_LIMIT or (ids and not deleted):
             return
-
-
-def _halted(store: Store, queue: str) -> set[str]:
-    """Return the dead jobs that halt their sequences. Deleting one would silently let its sequence continue."""
-    count = store.stats(queue).halted
-    return set(store.monitor().halted(queue, count)) if count else set()

@@ -122,15 +122,71 @@ local function remove_indexed(id)
   if has_ordering then return require('groups').remove(id) end
 end
 
--- Returns whether the job was ready. This may scan the list from the front.
-function ready.remove(id)
-  local was_ready = remove_indexed(id)
-  if was_ready ~= nil then return was_ready end
+local function remove_listed(id)
   return redis.call('LREM', K.pending, 1, id) == 1
 end
 
--- Returns a function like `remove` that gives up once it has scanned about `budget` entries. Jobs near the front are
--- always removed, and any other job is charged the length of the whole list.
+local WINDOW, GAP = 1000, ''
+-- Reading an entry into Lua takes about as long as scanning this many.
+local READ_COST = 10
+
+-- Replaces the `wanted` ids at and near a position of `pending` with gaps, and passes each to `on_found`. Stops at the
+-- first window without one, or when the `budget` is spent. Returns the number of gaps and the remaining budget.
+local function make_gaps(position, wanted, on_found, budget)
+  local start, gaps = math.max(0, position - WINDOW / 2), 0
+  repeat
+    local before, window = gaps, redis.call('LRANGE', K.pending, start, start + WINDOW - 1)
+    for i, id in ipairs(window) do
+      if wanted[id] then
+        redis.call('LSET', K.pending, start + i - 1, GAP)
+        gaps = gaps + 1
+        on_found(id)
+      end
+    end
+    start, budget = start + WINDOW, budget - READ_COST * #window
+  until gaps == before or not next(wanted) or budget <= 0
+  return gaps, budget
+end
+
+-- Removes jobs, and maps each id to whether it was ready. Jobs that are close together share one scan of `pending`.
+-- After about `budget` entries, it leaves out the remaining ids, and the caller must try those again.
+function ready.remove_all(ids, budget)
+  local was_ready, wanted, gaps = {}, {}, 0
+  for _, id in ipairs(ids) do
+    if was_ready[id] == nil then was_ready[id] = remove_indexed(id) end
+    if was_ready[id] == nil then wanted[id] = true end
+  end
+  if not next(wanted) then return was_ready end
+  local length = redis.call('LLEN', K.pending)
+  -- An ACL that was written for an earlier release lacks these commands.
+  local can_share = redis.acl_check_cmd and redis.acl_check_cmd('LPOS', K.pending, GAP)
+    and redis.acl_check_cmd('LSET', K.pending, '0', GAP)
+  local function on_found(id) was_ready[id], wanted[id] = true, nil end
+  -- Start at the front, which workers are about to claim. A search for a job that they have taken scans the whole list.
+  if can_share and #ids > 1 then gaps = make_gaps(0, wanted, on_found, budget) end
+  for _, id in ipairs(ids) do
+    if wanted[id] and budget > 0 then
+      wanted[id] = nil
+      if can_share and (gaps > 0 or next(wanted)) then
+        local position = redis.call('LPOS', K.pending, id)
+        if position then
+          wanted[id] = true
+          local made, remaining = make_gaps(position, wanted, on_found, budget)
+          gaps, budget = gaps + made, remaining - position
+        else
+          was_ready[id], budget = false, budget - length
+        end
+      else
+        was_ready[id], budget = remove_listed(id), budget - length
+      end
+    end
+  end
+  if gaps > 0 then redis.call('LREM', K.pending, gaps, GAP) end
+  return was_ready
+end
+
+-- Returns a function that removes one job, and gives up once it has scanned about `budget` entries. Jobs near the front
+-- are always removed, and any other job is charged the length of the whole list.
 function ready.bounded_remove(budget)
   local front
   return function(id)
@@ -144,7 +200,7 @@ function ready.bounded_remove(budget)
       if budget <= 0 then return false end
       budget = budget - redis.call('LLEN', K.pending)
     end
-    return ready.remove(id)
+    return remove_listed(id)
   end
 end
 

@@ -24,10 +24,14 @@ from batchq.spool.engine.schema import STATE, sql
 _LAST = 2**62
 
 
+def _outline_columns(first: str, second: str) -> str:
+    return f"{first},{second},CAST(id AS TEXT),substr(row,1,{HEAD_BYTES}),length(row),batch,{HISTORY}"
+
+
 def _list_statement(state: State, first: str, second: str, *, reverse: bool) -> str:
     compare, direction = ("<", " DESC") if reverse else (">", "")
     return sql(
-        f"SELECT {first},{second},CAST(id AS TEXT),substr(row,1,{HEAD_BYTES}),length(row),batch,{HISTORY} FROM job "
+        f"SELECT {_outline_columns(first, second)} FROM job "
         f"WHERE state={STATE[state]} AND queue=? AND ({first},{second}){compare}(?,?) "
         f"ORDER BY {first}{direction},{second}{direction} LIMIT ?"
     )
@@ -37,6 +41,11 @@ _LISTS = {state: _list_statement(state, *columns, reverse=False) for state, colu
 _REVERSED = {
     state: _list_statement(state, *reads.ORDER[state], reverse=True) for state in (State.DEAD, State.COMPLETED)
 }
+_IDS = {
+    state: sql(f"SELECT CAST(id AS TEXT) FROM job WHERE state={STATE[state]} AND queue=? ORDER BY {first},{second}")
+    for state, (first, second) in reads.ORDER.items()
+}
+_OUTLINE = sql(f"SELECT state,{_outline_columns('at', 'seq')} FROM job WHERE queue=? AND id=?")
 _WAITING = sql("SELECT id FROM waiter WHERE queue=? AND gate=? ORDER BY place LIMIT ?")
 _GROUP = "FROM group_member INDEXED BY group_member_ready WHERE queue=?1 AND place IS NOT NULL"
 _SEQUENCE = "FROM sequence_member INDEXED BY sequence_member_order WHERE queue=?1 AND position IS NOT NULL"
@@ -76,8 +85,21 @@ class SqlMonitor:
         if len(rows) > limit and state is not State.ACTIVE and {*map(type, rows[limit - 1][:2])} != {int}:
             # A cursor cannot point at a damaged sort key, so the page grows past it.
             return self.outlines(queue, state, cursor, 2 * limit, newest_first=newest_first)
+        following = f"{state.value}:{rows[limit - 1][1]}:{rows[limit - 1][0]}" if len(rows) > limit else ""
+        return self._parse_outlines(queue, state, rows[:limit]), following
+
+    def ids(self, queue: str, state: State) -> list[str]:
+        return [job_id for (job_id,) in self.database.query(_IDS[state], (queue,))]
+
+    def outlines_of(self, queue: str, state: State, ids: Sequence[str]) -> list[Outline]:
+        with self.database.read() as db:
+            rows = [row for job_id in ids for row in db.execute(_OUTLINE, (queue, job_id))]
+        may_have_moved = state not in (State.DEAD, State.COMPLETED)
+        return self._parse_outlines(queue, state, [row[1:] for row in rows if may_have_moved or row[0] == STATE[state]])
+
+    def _parse_outlines(self, queue: str, state: State, rows: Sequence[tuple[Any, ...]]) -> list[Outline]:
         found, is_dead = [], state is State.DEAD
-        for first, _, job_id, head, size, batch, errors in rows[:limit]:
+        for first, _, job_id, head, size, batch, errors in rows:
             try:
                 enqueued, name = outline(head)
                 last = "", "", 0, ""
@@ -88,7 +110,7 @@ class SqlMonitor:
                 found.append(Outline(job_id, queue, state, name, size, enqueued, since_ms, batch or "", *last))
             except (AttributeError, LookupError, TypeError, ValueError):
                 found += (Outline.of(job, size) for job in self.read(queue, [job_id]))
-        return found, f"{state.value}:{rows[limit - 1][1]}:{rows[limit - 1][0]}" if len(rows) > limit else ""
+        return found
 
     def read(self, queue: str, ids: Sequence[str], state: State | None = None) -> list[Job]:
         return [job for job in reads.get_many(self.database, queue, ids) if state in (None, job.state)]

@@ -63,6 +63,16 @@ _LISTS = {
     )
     for state, (first, second) in ORDER.items()
 }
+# The first statement finds the jobs that ended at the same time as the previous one. With a single comparison of
+# (at, seq), SQLite would read all of those again for each page.
+_ENDED = {
+    state: [
+        sql(f"SELECT CAST(id AS TEXT),at FROM job WHERE state={STATE[state]} AND queue=?1 AND {rest} LIMIT ?4")
+        for rest in ("at=?2 AND seq>?3 ORDER BY seq", "at>?2 ORDER BY at,seq")
+    ]
+    for state in (State.DEAD, State.COMPLETED)
+}
+_SORT_KEY = sql("SELECT at,seq FROM job WHERE queue=? AND id=? AND state+0=?")
 _LOWEST = -(2**62)
 
 
@@ -122,6 +132,18 @@ def jobs(database: Database, queue: str, state: State, cursor: str, limit: int) 
         return jobs(database, queue, state, cursor, 2 * limit)
     page = tuple(_job(queue, row) for row in rows[:limit])
     return Page(page, _cursor_of(rows[limit - 1], state) if len(rows) > limit else "")
+
+
+def first_ended(
+    database: Database, queue: str, state: State, limit: int, after: str
+) -> tuple[list[tuple[str, int]], int]:
+    rows: list[tuple[str, Any]] = []
+    with database.read() as db:
+        counters = dict(zip(COUNTERS, db.execute(READ_QUEUE, (queue,)).fetchone() or (), strict=False))
+        start = db.execute(_SORT_KEY, (queue, after, STATE[state])).fetchone() if after else (_LOWEST, _LOWEST)
+        for statement in _ENDED[state] if start else ():
+            rows += db.execute(statement, (queue, *start, limit - len(rows)))
+    return [(job_id, _typed(at, int, 0)) for job_id, at in rows], counters.get(COUNTS[state], 0)
 
 
 def _cursor_of(row: tuple[Any, ...], state: State) -> str:

@@ -321,6 +321,9 @@ class SqlStore(Store):
     def jobs(self, queue: str, state: State, *, cursor: str = "", limit: int = 100) -> Page:
         return reads.jobs(self._database, queue, state, cursor, limit)
 
+    def first_ended(self, queue: str, state: State, limit: int, after: str = "") -> tuple[list[tuple[str, int]], int]:
+        return reads.first_ended(self._database, queue, state, limit, after)
+
     def batch(self, queue: str, batch_id: str) -> BatchStats | None:
         return batches.batch(self._database, queue, batch_id)
 

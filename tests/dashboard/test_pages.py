@@ -97,15 +97,14 @@ def test_bulk_action_misses_no_job_while_workers_claim(app, jobs, client, monkey
     app.echo.enqueue_many((number,) for number in range(8))
     reply = client.ask("/actions/purge?state=pending")
     monitor = type(app.store.monitor())
-    outlines, workers = monitor.outlines, [register_worker(app.store, queue="default")]
+    ids, worker = monitor.ids, register_worker(app.store, queue="default")
 
-    def read_and_claim(self, queue, state, cursor, limit, **options):
-        page = outlines(self, queue, state, cursor, 3, **options)
-        if workers:
-            take(app.store, workers.pop(), 2, queue=queue)
-        return page
+    def list_and_claim(self, queue, state):
+        found = ids(self, queue, state)
+        take(app.store, worker, 2, queue=queue)
+        return found
 
-    monkeypatch.setattr(monitor, "outlines", read_and_claim)
+    monkeypatch.setattr(monitor, "ids", list_and_claim)
     assert (
         "Purged 6 pending jobs. Skipped 2" in client.ask("/actions/purge?state=pending", **reply["params"])["message"]
     )

@@ -9,6 +9,7 @@ from types import TracebackType
 from typing import Any, NamedTuple, Self
 
 from batchq.client.asynchronous import async_form, async_iterator
+from batchq.client.changes import apply, changed
 from batchq.client.jobs import Listing, check_state, queues_of
 from batchq.client.producer import HasProducer, OpenBatch, Producer, current_batch, producer_of
 from batchq.client.refs import ResultGone, ResultPoller
@@ -210,11 +211,8 @@ class Batch:
 
     def cancel(self) -> int:
         """Cancel its unfinished jobs, including running ones, and return their number."""
-        store, queue, hit = self._producer.store, self._queue(), 0
-        for state in (State.PENDING, State.DELAYED, State.ACTIVE):
-            ids = [job.id for job in self.jobs(state)]
-            hit += sum(word in (ResultCode.CANCELLED, ResultCode.MARKED) for word in store.cancel(queue, ids))
-        return hit
+        states = (State.DELAYED, State.PENDING, State.ACTIVE)
+        return changed(apply("cancel", Scan(self._producer.store, [self._queue()], states, Selection(batch=self.id))))
 
     aclose = async_form(close)
     conclude, aconclude = close, aclose

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 from collections.abc import Iterator, Sequence
 from itertools import chain
 from typing import Literal
@@ -19,9 +20,10 @@ from batchq.job import Job
 from batchq.stores.redis import codec
 from batchq.stores.redis.executor import Reply
 from batchq.stores.redis.notes import read_error
-from batchq.stores.redis.reads import RedisReads
+from batchq.stores.redis.reads import RedisReads, grouped_id
 
 _NAMES_PER_CALL = 5000
+_IDS_PER_CALL = 5000
 #: A value of `sequence_of`. See lua/lib/sequences.lua.
 _PLACE = re.compile(rb"(\d{1,18}) (\d{1,18}) [01] (.+)")
 
@@ -43,6 +45,42 @@ class RedisMonitor(RedisReads):
         else:
             ids, scores, cursor = self._page_reversed(queue, state.value, cursor, limit)
         return self._read_outlines(queue, state, ids, scores if state is State.DEAD else [0] * len(ids)), cursor
+
+    def ids(self, queue: str, state: State) -> list[str]:
+        if state is State.ACTIVE:
+            return self._page_active(queue, "", sys.maxsize)[0]
+        if state is not State.PENDING:
+            return list(map(codec.text, self._members(queue, "ZRANGE", state.value)))
+        prioritized = self._members(queue, "ZRANGE", "prioritized")
+        [high] = self._query(queue, ("ZCOUNT", self._keys.of(queue, "prioritized"), "-inf", "(0"))
+        plain = self._members(queue, "LRANGE", "pending")
+        grouped = map(grouped_id, self._members(queue, "ZRANGE", "grouped"))
+        return list(map(codec.text, chain(prioritized[:high], plain, prioritized[high:], grouped)))
+
+    def _members(self, queue: str, command: str, name: str) -> list[bytes]:
+        """Read a list or a sorted set by position, while removals shift its members towards the front.
+
+        Pages overlap. If one starts with a member that has not been seen, some may have been skipped.
+        """
+        key, start = self._keys.of(queue, name), 0
+        seen: dict[bytes, None] = {}
+        while True:
+            [page] = self._query(queue, (command, key, start, start + _IDS_PER_CALL - 1))
+            if start and not (page and page[0] in seen):
+                start = max(0, start - _IDS_PER_CALL)
+                continue
+            seen.update(dict.fromkeys(page))
+            if len(page) < _IDS_PER_CALL:
+                return list(seen)
+            start += _IDS_PER_CALL * 9 // 10
+
+    def outlines_of(self, queue: str, state: State, ids: Sequence[str]) -> list[Outline]:
+        scores: dict[str, Reply] = dict.fromkeys(ids, 0)
+        if ids and state in (State.DEAD, State.COMPLETED):
+            [stored] = self._query(queue, ("ZMSCORE", self._keys.of(queue, state.value), *ids))
+            scores = {job_id: score for job_id, score in zip(ids, stored, strict=True) if score is not None}
+        deaths = list(scores.values()) if state is State.DEAD else [0] * len(scores)
+        return self._read_outlines(queue, state, list(scores), deaths)
 
     def _read_outlines(self, queue: str, state: State, ids: list[str], deaths: list[Reply]) -> list[Outline]:
         """Decode the usual formats of `notes.py` directly. Any other job, damaged ones included, is read in full."""

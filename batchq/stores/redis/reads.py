@@ -182,9 +182,11 @@ class RedisReads(RedisBase):
                 return Page((), "")
         return Page(tuple(self._read(queue, ids, state)), cursor)
 
-    def first_ended(self, queue: str, state: State, limit: int) -> tuple[list[tuple[str, int]], int]:
+    def first_ended(self, queue: str, state: State, limit: int, after: str = "") -> tuple[list[tuple[str, int]], int]:
         key = self._keys.of(queue, state.value)
-        flat, total = self._query(queue, ("ZRANGE", key, 0, limit - 1, "WITHSCORES"), ("ZCARD", key))
+        [rank] = self._query(queue, ("ZRANK", key, after)) if after else [-1]
+        start, stop = (1, 0) if rank is None else (rank + 1, rank + limit)
+        flat, total = self._query(queue, ("ZRANGE", key, start, stop, "WITHSCORES"), ("ZCARD", key))
         return list(zip(map(codec.text, flat[::2]), map(codec.score_ms, flat[1::2]), strict=True)), total
 
     def _page_pending(self, queue: str, cursor: str, limit: int) -> tuple[list[str], str]:
@@ -201,8 +203,7 @@ class RedisReads(RedisBase):
                 low, high = ("-inf", "(0") if part == 0 else ("0", "+inf")
                 command = ("ZRANGEBYSCORE", self._keys.of(queue, "prioritized"), low, high, "LIMIT", offset, want)
             got = self._query(queue, command)[0]
-            # See lua/lib/groups.lua for the members of `grouped`.
-            ids += (codec.text(item.partition(b"\0")[2][16:] if part == 3 else item) for item in got)
+            ids += (codec.text(grouped_id(item) if part == 3 else item) for item in got)
             offset += len(got)
             if len(got) < want:
                 part, offset = part + 1, 0
@@ -284,6 +285,11 @@ class RedisReads(RedisBase):
         # MGET would fail in a cluster, where these keys are in different slots.
         values = self._redis.run(*(("GET", self._keys.top(f"master:{codec.text(name)}")) for name in names))
         return [status for status in map(codec.json_or_none, values) if isinstance(status, dict)]
+
+
+def grouped_id(member: bytes) -> bytes:
+    """Return the job's id in a member of `grouped`. See lua/lib/groups.lua."""
+    return member.partition(b"\0")[2][16:]
 
 
 def _parse_pending_cursor(cursor: str, start: int, last: int) -> tuple[int, int]:

@@ -48,6 +48,8 @@ QUEUE_KEYS = {
 _OWNED = {"active": "active:%s", "mark": "mark:%s", "duplicates": "mark:%s#duplicates", "workflow": "workflow:%s"}
 
 #: A command in the text of a script.
+#: Scripts use these only if the user may run them.
+_OPTIONAL_COMMANDS = frozenset(("LPOS", "LSET"))
 COMMAND = re.compile(r"redis\.p?call\(\s*'(\w+)'")
 _REQUIRE = re.compile(r"require\('(\w+)'\)")
 _FUNCTION = re.compile(r"^(?:local function (\w+)|function (\w+\.\w+))\(.*\n(?:(?: .*)?\n)*?end\n", re.MULTILINE)
@@ -218,10 +220,12 @@ def shipped(name: str) -> Script:
 
 @cache
 def commands() -> tuple[str, ...]:
-    """Return every command that a script can use to change a job."""
+    """Return every command that a script needs to change a job."""
     sources = (text for name, text in _sources().items() if name.startswith("lib/") or "/" not in name)
     probes = (probe[0] for probe in _PROBES.values())
-    return tuple(sorted({*probes, *(command for text in sources for command in COMMAND.findall(text))}))
+    return tuple(
+        sorted({*probes, *(command for text in sources for command in COMMAND.findall(text))} - _OPTIONAL_COMMANDS)
+    )
 
 
 def type_probe(name: str, key: Arg) -> tuple[Arg, ...]:

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -282,22 +283,26 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def mend(self, queue: str, gate: str) -> None:
         self._command("circuit", queue, gate, "")
 
-    def _removal_chunks(self, queue: str, ids: Sequence[str]) -> Iterator[list[str]]:
-        """Split ids into chunks that are cheap to remove from the pending list, which is scanned once per id."""
-        if not ids:
-            return
-        length = int(self._query(queue, ("LLEN", self._keys.of(queue, "pending")))[0])
-        most = max(1, MAX_PENDING_SCAN // max(1, length))
-        for chunk in chunked(ids, len):
-            for at in range(0, len(chunk), most):
-                yield chunk[at : at + most]
+    def _remove(self, script: str, queue: str, ids: Sequence[str], *argv: Arg) -> list[ResultCode]:
+        """Run a script that scans the pending list. It skips the ids that it could not reach within its limit."""
+        codes = [ResultCode.UNKNOWN] * len(ids)
+        chunks = deque(chunked(range(len(ids)), lambda index: len(ids[index])))
+        while chunks:
+            indexes = chunks.popleft()
+            reply = self._redis.run_script(script, queue, [*argv, MAX_PENDING_SCAN, *(ids[n] for n in indexes)])
+            skipped = []
+            for index, code in zip(indexes, reply, strict=True):
+                if code:
+                    codes[index] = codec.CODES[code]
+                else:
+                    skipped.append(index)
+            # These are slow to find, so they go last. Workers would otherwise claim the others meanwhile.
+            if skipped:
+                chunks.append(skipped)
+        return codes
 
     def cancel(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
-        return [
-            code
-            for part in self._removal_chunks(queue, ids)
-            for code in codec.read_codes(self._redis.run_script("cancel", queue, part))
-        ]
+        return self._remove("cancel", queue, ids)
 
     def requeue(self, queue: str, ids: Sequence[str], edits: Mapping[str, Edit] | None = None) -> Results:
         members = self.memberships(queue, ids) if len(ids) > 1 else {}
@@ -317,8 +322,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def purge(self, queue: str, state: State, ids: Sequence[str]) -> int:
         if state not in (State.PENDING, State.DELAYED, State.COMPLETED, State.DEAD):
             return 0
-        parts = self._removal_chunks(queue, ids) if state is State.PENDING else chunked(ids, len)
-        return sum(int(self._redis.run_script("purge", queue, [state.value, *part])) for part in parts)
+        return self._remove("purge", queue, list(dict.fromkeys(ids)), state.value).count(ResultCode.OK)
 
     def pause(self, queue: str) -> None:
         self._command("pause", queue, 1)

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from contextlib import closing
 from typing import Any
 
 import pytest
@@ -14,24 +15,49 @@ from tests.support.operations import DAY_MS, Q, a_job, active, listed, nonzero, 
 from tests.support.servers import Server
 
 
-def test_cancel_and_purge_scan_a_long_queue_in_several_calls(
-    redis_server: Server, store: RedisStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
+@pytest.mark.parametrize("denied", [[], ["-lpos"], ["-lset"]])
+def test_cancel_and_purge_scan_a_long_queue_in_several_calls(redis_server, store, prefix, monkeypatch, denied):
     monkeypatch.setattr("batchq.stores.redis.store.MAX_PENDING_SCAN", 5000)
-    ids = [f"a{n}" for n in range(1000)]
+    register_worker(store)
+    active(store, "running")
+    ids = [f"a{n}" for n in range(6000)]
     store.enqueue(Q, [a_job(id) for id in ids])
+    client = redis_server.client
+    client.execute_command("ACL", "SETUSER", prefix, "on", ">pw", "~*", "+@all", *denied)
 
     def script_calls() -> int:
-        return int(redis_server.client.info("commandstats")["cmdstat_evalsha"]["calls"])
+        return int(client.info("commandstats")["cmdstat_evalsha"]["calls"])
 
-    before = script_calls()
-    assert store.cancel(Q, ids[900:]) == [ResultCode.CANCELLED] * 100
-    assert script_calls() - before >= 20
-    before = script_calls()
-    assert store.purge(Q, State.PENDING, ids[800:900]) == 100
-    assert script_calls() - before >= 16
-    assert listed(store, State.PENDING) == ids[:800]
-    assert nonzero(store) == {"enqueued": 1000, "cancelled": 100, "purged": 100}
+    cancelled, purged = ["a5999", "a3000", "a10", "a11", "a1500"], ["a2", "a4500", "a5998", "a5990"]
+    with closing(RedisStore(redis_server.url.replace("//", f"//{prefix}:pw@"), prefix=prefix, patience_s=60)) as user:
+        before = script_calls()
+        codes = user.cancel(Q, ["running", *cancelled, "a10", "missing"])
+        assert codes == [ResultCode.MARKED, *[ResultCode.CANCELLED] * 5, ResultCode.UNKNOWN, ResultCode.UNKNOWN]
+        assert script_calls() - before >= 4
+        before = script_calls()
+        assert user.purge(Q, State.PENDING, ["running", *purged, "a2"]) == 4
+        assert script_calls() - before >= 3
+    client.acl_deluser(prefix)
+    assert store.monitor().ids(Q, State.PENDING) == [id for id in ids if id not in cancelled + purged]
+    assert nonzero(store) == {"enqueued": 6001, "cancelled": 5, "purged": 4}
+
+
+def test_ids_misses_no_job_while_workers_claim(store, monkeypatch):
+    monkeypatch.setattr("batchq.stores.redis.monitor._IDS_PER_CALL", 20)
+    register_worker(store)
+    ids = [f"a{n}" for n in range(400)]
+    store.enqueue(Q, [a_job(id) for id in ids])
+    query, claimed = store._query, []
+
+    def claim_after_each_page(queue, *commands):
+        replies = query(queue, *commands)
+        if commands[0][0] == "LRANGE":
+            claimed.extend(store.claim(Q, "w1", 7, len(claimed)).claims)
+        return replies
+
+    monkeypatch.setattr(store, "_query", claim_after_each_page)
+    assert store.monitor().ids(Q, State.PENDING) == ids
+    assert 0 < len(claimed) < len(ids)
 
 
 def test_expired_custom_ids_are_removed_in_chunks(redis_server: Server, store: RedisStore, prefix: str) -> None:
