@@ -30,6 +30,24 @@ def is_loaded() -> bool:
     return hasattr(sys.modules.get("sqlalchemy"), "__version__")
 
 
+def _is_async(dialect: Any) -> bool:
+    """SQLAlchemy 1.3 has no async dialects."""
+    return bool(getattr(dialect, "is_async", False))
+
+
+def _transaction_of(owner: Any) -> Any:
+    """Return the transaction of a connection or session. SQLAlchemy 1.3 has no `get_transaction`."""
+    if hasattr(owner, "get_transaction"):
+        return owner.get_transaction()
+    return owner.transaction if hasattr(owner, "dirty") else owner._root._Connection__transaction
+
+
+def _replace_pool(engine: Any) -> None:
+    """Do what `dispose(close=False)` does since SQLAlchemy 1.4.33."""
+    engine.pool = engine.pool.recreate()
+    engine.dispatch.engine_disposed(engine)
+
+
 # -- forks
 
 
@@ -43,8 +61,11 @@ def close_connections() -> None:
         _close_checked_out()
     engines = [engine for engine in _engines if not _is_in_memory(engine)]
     for engine in engines:
-        engine.dispose(close=not engine.dialect.is_async)
-    if any(engine.dialect.is_async for engine in engines):
+        if _is_async(engine.dialect):
+            _replace_pool(engine)
+        else:
+            engine.dispose()
+    if any(_is_async(engine.dialect) for engine in engines):
         # The event loop of these connections has ended, so only their finalizers can close them.
         gc.collect()
 
@@ -54,7 +75,7 @@ def replace_pools() -> None:
     for engine in _engines:
         if not _is_in_memory(engine):
             _inherited_pools.append(engine.pool)
-            engine.dispose(close=False)
+            _replace_pool(engine)
 
 
 def _find_objects() -> None:
@@ -72,15 +93,15 @@ def _close_checked_out() -> None:
     held = {
         one
         for one in _connections
-        if not (one.closed or one.invalidated or one.dialect.is_async or _is_in_memory(one.engine))
+        if not (one.closed or one.invalidated or _is_async(one.dialect) or _is_in_memory(one.engine))
     }
     for session in _sessions:
-        transaction = session.get_transaction()
+        transaction = _transaction_of(session)
         if transaction is not None and not held.isdisjoint(transaction._connections):
             session.rollback()
     for connection in held:
         if not connection.closed:
-            if (transaction := connection.get_transaction()) is not None:
+            if (transaction := _transaction_of(connection)) is not None:
                 transaction.rollback()
             connection.invalidate()
 
@@ -94,7 +115,7 @@ def _is_in_memory(engine: Any) -> bool:
 
 # -- transactions
 
-_WRITE = re.compile(
+WRITE_STATEMENT = re.compile(
     r"\s*(?:(?:/\*.*?\*/|--[^\n]*\n)\s*)*+(?:with\b.*?\b(?:insert|update|delete)|insert|update|delete|merge|replace"
     r"|copy|call|create|alter|drop|truncate)\b",
     re.IGNORECASE | re.DOTALL,
@@ -186,14 +207,22 @@ def _end(owner: Any, *, committed: bool) -> bool:
 def _on_statement(connection: Any, cursor: object, statement: str, *rest: object) -> None:
     changes = _current(connection)
     is_known = changes is not None and changes.outcome is None
-    if not is_known and _WRITE.match(statement) and not connection._is_autocommit_isolation():
-        _begin(connection, connection.get_transaction())
+    if not is_known and WRITE_STATEMENT.match(statement) and not _autocommits(connection):
+        _begin(connection, _transaction_of(connection))
+
+
+def _autocommits(connection: Any) -> bool:
+    if hasattr(connection, "_is_autocommit_isolation"):
+        return bool(connection._is_autocommit_isolation())
+    # Early versions of SQLAlchemy 1 do not say.
+    level = connection.get_execution_options().get("isolation_level")
+    return (level or getattr(connection.dialect, "isolation_level", None)) == "AUTOCOMMIT"
 
 
 def _on_savepoint_rollback(connection: Any, *rest: object) -> None:
     """Some of the changes are lost, and the others still wait for the commit."""
     if _end(connection, committed=False):
-        _begin(connection, connection.get_transaction())
+        _begin(connection, _transaction_of(connection))
 
 
 def _on_error(context: Any) -> None:
@@ -208,7 +237,8 @@ def _on_session_begin(session: Any, transaction: Any) -> None:
 
 
 def _on_session_commit(session: Any) -> None:
-    if not session.in_nested_transaction():
+    # SQLAlchemy 1.3 has only the innermost transaction.
+    if not (session.in_nested_transaction() if hasattr(session, "get_transaction") else session.transaction.nested):
         _end(session, committed=True)
 
 

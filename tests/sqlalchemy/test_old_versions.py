@@ -1,0 +1,48 @@
+"""A pool runs an app that uses SQLAlchemy 1. Only version 2 is installed, so the app removes what version 1 lacks."""
+
+import pytest
+
+from tests.support.dependencies import require
+from tests.support.program import Program
+
+AS_VERSION_1 = """
+import sqlalchemy as sa
+from sqlalchemy.engine import Engine
+
+sa.__version__ = "1.4.25"
+dispose = Engine.dispose
+Engine.dispose = lambda self: dispose(self)
+"""
+TASKS = """
+import sqlalchemy as sa
+from sqlalchemy.orm import Session
+from batchq import App
+from notes import note
+
+app = App()
+engine = sa.create_engine("sqlite:///shop.db")
+session = Session(bind=engine)
+session.execute(sa.text("CREATE TABLE IF NOT EXISTS orders (id)"))
+session.commit()
+session.execute(sa.text("SELECT 1"))
+
+@app.job
+def add():
+    session.execute(sa.text("INSERT INTO orders VALUES (7)"))
+    session.commit()
+    note(session.execute(sa.text("SELECT id FROM orders")).scalar())
+    try:
+        import batchq.sqlalchemy
+    except ImportError as error:
+        note(str(error))
+"""
+
+
+@pytest.mark.process
+def test_a_pool_starts_and_the_integration_names_the_version_that_it_needs(tmp_path):
+    require("sqlalchemy")
+    site = Program(tmp_path, {"tasks.py": AS_VERSION_1 + TASKS})
+    site.run("-c", "import tasks; tasks.add.enqueue()")
+    site.burst()
+    [order], [error] = site.notes()
+    assert (order, "requires SQLAlchemy 2.0" in error) == (7, True)
