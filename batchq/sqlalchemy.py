@@ -4,16 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import sys
-from collections.abc import Callable, Mapping
-from contextlib import suppress
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 from itertools import groupby, takewhile
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
+import sqlalchemy
+
+if sqlalchemy.__version__.startswith("1."):
+    raise ImportError(f"batchq.sqlalchemy requires SQLAlchemy 2.0 or later, but {sqlalchemy.__version__} is installed.")
+
 from sqlalchemy import Connection, Engine, MetaData, Table, event
-from sqlalchemy.exc import UnboundExecutionError
 from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import await_only
 
@@ -22,7 +25,8 @@ from batchq.client.producer import Producer
 from batchq.client.refs import DeferredJob, JobRef
 from batchq.features import outbox
 from batchq.features.outbox import sender
-from batchq.features.outbox.sqlalchemy import EngineTable, SessionTable, database_of, define_table
+from batchq.features.outbox.sqlalchemy import EngineTable, SessionTable, define_table
+from batchq.features.outbox.sqlalchemy_sessions import choose_table, watch_writes
 from batchq.features.outbox.table import NAME
 from batchq.handler import Call, P, R
 
@@ -42,7 +46,8 @@ def use_outbox(app: App, engine: Engine | AsyncEngine, metadata: MetaData, *, na
     sync = getattr(engine, "sync_engine", engine)
     if not isinstance(app, App) or not isinstance(sync, Engine) or not isinstance(metadata, MetaData):
         raise TypeError("Expected an app, an engine and a MetaData, as in use_outbox(app, engine, Base.metadata).")
-    added = EngineTable(sync, define_table(metadata, name))
+    added = EngineTable(sync, define_table(metadata, name), {})
+    watch_writes()
     others = [table for table in outbox.tables_of(app.producer) if table.database != added.database]
     outbox.sources[app.producer] = lambda: [*others, added]
     return added.table
@@ -69,8 +74,12 @@ def enqueue_on_commit(
     entry = sender.prepare(job) if _tables_of(job.producer) and job.producer.harness is None else None
     transaction = _innermost(sync) or sync.begin()
     sync.info.setdefault(__name__, {}).setdefault(transaction, []).append(_Waiting(job, entry))
-    if entry is not None and transaction in _committing and _can_execute(sync):
-        _before_commit(sync)
+    if entry is not None and transaction in _committing:
+        if _can_execute(sync):
+            _write_before_commit(sync)
+    elif entry is not None and sync not in _listening:
+        _listening.add(sync)
+        event.listen(sync, "before_commit", _write_before_commit)
     return job.ref
 
 
@@ -89,51 +98,71 @@ class _Waiting:
 
 #: Jobs are sent when a transaction ends, because an exception in `after_commit` would leave the session unusable.
 _committed: WeakSet[SessionTransaction] = WeakSet()
-#: Outermost transactions that may be committing, so that a job's row cannot wait for `before_commit`.
+#: Transactions that may be committing, so that a job's row cannot wait for `before_commit`.
 _committing: WeakSet[SessionTransaction] = WeakSet()
+#: Sessions that write their rows from a listener of their own. That runs after the application's listeners, which
+#: may expect to see objects that are not flushed yet.
+_listening: WeakSet[Session] = WeakSet()
+#: Sessions in the flush that precedes their rows.
+_flushing: WeakSet[Session] = WeakSet()
+#: Listeners can change objects during a flush. SQLAlchemy has the same limit.
+_MAX_FLUSHES = 100
 
 
 def _before_commit(session: Session) -> None:
+    if (transaction := _innermost(session)) is not None:
+        _committing.add(transaction)
+    if session not in _listening:
+        _write_before_commit(session)
+
+
+def _write_before_commit(session: Session) -> None:
     """Write the rows of the outermost transaction. Those of a savepoint wait until it is released.
 
     An AsyncSession can run statements only inside its own calls, so `enqueue_on_commit` cannot write them itself.
     """
-    if (transaction := _innermost(session)) is None or transaction.nested or not transaction.is_active:
+    transaction = _innermost(session)
+    if transaction is None or transaction.nested or not transaction.is_active or session in _flushing:
         return
     _committing.add(transaction)
-    _write(session, transaction, session.info.get(__name__, {}).get(transaction, []))
+    waiting = session.info.get(__name__, {}).get(transaction, [])
+    if any(one.entry for one in _new(waiting)):
+        _flush(session)
+        _write(session, transaction, waiting)
+
+
+def _flush(session: Session) -> None:
+    """Flush as the commit would, because only that shows which connections the session writes to."""
+    _flushing.add(session)
+    try:
+        for _ in range(_MAX_FLUSHES):
+            if session._flushing or session._is_clean():
+                break
+            session.flush()
+    finally:
+        _flushing.discard(session)
+
+
+def _new(waiting: list[_Waiting]) -> list[_Waiting]:
+    return list(takewhile(lambda one: one.is_new, reversed(waiting)))[::-1]
 
 
 def _write(session: Session, transaction: SessionTransaction, waiting: list[_Waiting]) -> None:
     """Write the rows that are missing. After the commit, they get a transaction of their own."""
-    new = list(takewhile(lambda one: one.is_new, reversed(waiting)))
-    for producer, group in groupby(reversed(new), lambda one: one.entry and one.job.producer):
+    for producer, group in groupby(_new(waiting), lambda one: one.entry and one.job.producer):
         members = list(group)
-        if (table := producer and _find_table(session, producer, transaction._connections)) is not None:
-            # session.connection() raises while the `with` block of a released savepoint is ending.
-            bind = transaction._connection_for_bind(table.bind, None) if transaction.is_active else table.bind
-            SessionTable(bind, table.table).insert(one.entry.row for one in members if one.entry)
+        if (table := producer and choose_table(session, transaction, _tables_of(producer))) is not None:
+            bind = table.bind
+            if transaction.is_active:
+                # session.connection() raises while the `with` block of a released savepoint is ending.
+                bind = transaction._connection_for_bind(bind, None)
+                if bind._is_autocommit_isolation():
+                    return  # A row could not be rolled back, so it waits until the commit has succeeded.
+            writer = SessionTable(bind, table.configured)
+            writer.check_database()
+            writer.insert(one.entry.row for one in members if one.entry)
         for one in members:
             one.table, one.is_new = table, False
-
-
-def _find_table(session: Session, producer: Producer, used: Mapping[Any, Any]) -> SessionTable | None:
-    """Choose a database with an outbox: one that the transaction has used or will change, or else the default one."""
-    configured = _tables_of(producer)
-    tables = {one.database: one.table for one in configured}
-    # A session knows each connection both as itself and as its engine. Only one that it was given outlives it.
-    binds = [bind for bind, (connection, _, _, closes) in used.items() if (bind is connection) != closes]
-    binds += [
-        session.get_bind(kind) for kind in {type(one) for one in (*session.new, *session.dirty, *session.deleted)}
-    ]
-    with suppress(UnboundExecutionError):
-        binds.append(session.get_bind(clause=configured[0].table.insert()))
-    binds = binds or [configured[0].bind]
-    for bind in binds:
-        if (table := tables.get(database_of(bind))) is not None:
-            return SessionTable(bind, table)
-    sender.warn_of_missing_table(database_of(binds[0]))
-    return None
 
 
 def _after_commit(session: Session) -> None:
@@ -151,13 +180,13 @@ def _after_end(session: Session, transaction: SessionTransaction) -> None:
         if waiting:
             by_transaction.setdefault(_innermost(session), []).extend(waiting)
         # If the outermost transaction commits with this savepoint open, its own event has already passed.
-        _before_commit(session)
+        _write_before_commit(session)
     elif waiting:
         _write(session, transaction, waiting)
         _send(session, waiting)
 
 
-event.listen(Session, "before_commit", _before_commit)
+event.listen(Session, "before_commit", _before_commit, insert=True)
 event.listen(Session, "after_commit", _after_commit)
 event.listen(Session, "after_transaction_end", _after_end)
 
@@ -221,5 +250,5 @@ def _send_directly(jobs: list[DeferredJob[Any]]) -> None:
         raise errors[0]
 
 
-def _tables_of(producer: Producer) -> list[SessionTable]:
-    return [table for table in outbox.tables_of(producer) if isinstance(table, SessionTable)]
+def _tables_of(producer: Producer) -> list[EngineTable]:
+    return [table for table in outbox.tables_of(producer) if isinstance(table, EngineTable)]

@@ -45,6 +45,7 @@ spec:
           env:
             - {name: BATCHQ_URL, valueFrom: {secretKeyRef: {name: batchq, key: url}}}
             - {name: BATCHQ_FALLBACK, value: "false"}
+            # If the app has a transactional outbox, add BATCHQ_APP and its database settings, and raise the memory limit.
           ports:
             - {name: metrics, containerPort: 9464}
           resources:

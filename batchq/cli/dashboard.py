@@ -12,6 +12,7 @@ import click
 
 from batchq.cli.exits import say
 from batchq.cli.ingress import listen_at
+from batchq.cli.outbox import attach_outbox
 from batchq.cli.params import open_app, takes_store, whole
 from batchq.errors import ConfigError
 
@@ -57,6 +58,8 @@ def dashboard(
     authenticate = local_only if auth is None else _basic_auth(auth)
     hook = None if redact is None else _load_hook(redact)
     with open_app(url, prefix, only_look=True, fallback=False, handlers=None if read_only else True) as app:
+        if read_only and url is None:
+            attach_outbox(app)
         log.setup(app.settings.log_format, app.settings.log_level, explicit=app.settings.sources)
         # Opening the store reports an invalid URL, but does not connect.
         app.store.monitor()

@@ -5,17 +5,42 @@ from __future__ import annotations
 import selectors
 import signal
 import sys
+from collections.abc import Generator, Sequence
 from contextlib import closing
+from typing import TYPE_CHECKING
 
 import click
 
 from batchq.cli.exits import flush, say
+from batchq.cli.outbox import attach_outbox
 from batchq.cli.output import write
 from batchq.cli.params import open_app, takes_store, whole
 from batchq.core.store import OutagePolicy
 from batchq.features.metrics import store_metrics
+from batchq.features.outbox.metrics import with_outboxes
+from batchq.features.outbox.queries import BRIEF_TIMEOUT_S, read_outboxes
 from batchq.job import check_queue
 from batchq.master.exporter import MetricsServer
+
+if TYPE_CHECKING:
+    from prometheus_client.metrics_core import Metric
+
+    from batchq.app import App
+
+
+class _Server(MetricsServer):
+    """Also reads the outbox, which a master leaves to its relay."""
+
+    def __init__(
+        self, address: tuple[str, int], selector: selectors.BaseSelector, app: App, queues: Sequence[str]
+    ) -> None:
+        super().__init__(address, selector, app.store, queues, setting="--port")
+        self._producer = app.producer
+
+    def _metrics(self) -> Generator[bytes, None, list[Metric]]:
+        # The outbox comes first, so that a job which moves to the store meanwhile is not missed.
+        outboxes = read_outboxes(self._producer, BRIEF_TIMEOUT_S)
+        return with_outboxes((yield from super()._metrics()), outboxes, self._queues)
 
 
 @click.command("metrics")
@@ -26,7 +51,8 @@ from batchq.master.exporter import MetricsServer
 def metrics(queues: tuple[str, ...], port: int | None, host: str, url: str | None, prefix: str | None) -> None:
     """Print the Prometheus metrics of queues and schedules, or serve them over HTTP.
 
-    They are read from the store, so no pool has to run. Requires prometheus_client.
+    They are read from the store, and from the transactional outbox of the configured app, so no pool has to run.
+    Requires prometheus_client.
 
     \b
     batchq metrics
@@ -34,14 +60,15 @@ def metrics(queues: tuple[str, ...], port: int | None, host: str, url: str | Non
     """
     names = list(map(check_queue, queues))
     with open_app(url, prefix, only_look=port is None) as app, selectors.DefaultSelector() as selector:
+        attach_outbox(app)
         if port is None:
-            write(store_metrics(app.store, names))
+            write(store_metrics(app.store, names, read_outboxes(app.producer)))
             flush()
             return
         app.store.set_outage_policy(OutagePolicy(retry=False, log=False))
         # PID 1 ignores a signal that has no handler.
         signal.signal(signal.SIGTERM, lambda *_: sys.exit(0))
-        with closing(MetricsServer((host, port), selector, app.store, names, setting="--port")) as server:
+        with closing(_Server((host, port), selector, app, names)) as server:
             say(f"batchq: serving http://{f'[{host}]' if ':' in host else host}:{server.port}/metrics")
             while True:
                 for key, mask in selector.select(1.0):

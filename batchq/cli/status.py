@@ -14,6 +14,7 @@ from batchq.admin.overview import Rates
 from batchq.admin.stats import workers_of
 from batchq.cli.control import local_status, takes_pid_file
 from batchq.cli.exits import FAILED, NO_STORE, complain, flush, say
+from batchq.cli.outbox import attach_outbox
 from batchq.cli.output import (
     Column,
     OutputTable,
@@ -28,6 +29,7 @@ from batchq.cli.output import (
 )
 from batchq.cli.params import F, open_app, span_ms, takes_json, takes_store
 from batchq.errors import StoreUnavailable
+from batchq.features.outbox.queries import read_outboxes
 
 #: The totals that are shown as rates per second with --watch.
 RATES = (("IN/S", "enqueued"), ("DONE/S", "completed"))
@@ -56,7 +58,7 @@ def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url:
 
     DONE is the total since the queue was created. The other columns count the jobs now in each state; KEPT counts
     retained completed jobs. LAG is the longest that a job has waited for a worker or a limit. --json prints one object,
-    or one per line with --watch.
+    or one per line with --watch. Without --url, it also shows the transactional outbox of the configured app.
 
     Exits with 4 if the store can't be reached, but still shows this host's workers if a pid file is configured. Exits
     with 1 if a queue is damaged, but still shows the other queues.
@@ -66,9 +68,13 @@ def status(as_json: bool, watch: bool, every_ms: int, pid_file: str | None, url:
     batchq status --json
     """
     with open_app(url, prefix, only_look=True, brief=True) as app:
+        if url is None:
+            attach_outbox(app)
 
         def read_status() -> dict[str, Any]:
             stats = app.stats()
+            if outboxes := read_outboxes(app.producer):
+                stats["outbox"] = [one._asdict() for one in outboxes]
             here = None if stats["store"]["up"] else local_status(pid_file)
             return stats if here is None else stats | {"workers": here["workers"]}
 
@@ -97,8 +103,12 @@ def _show(stats: dict[str, Any], rates: dict[str, Rates] | None, *, as_json: boo
         json_line(stats)
     elif store["up"]:
         _print(stats, rates, rows)
-    elif stats["workers"]:
-        fields([("workers", f"{_workers_line(stats['workers'])} (this host only, from its control socket)")])
+    else:
+        facts = list(_outbox_facts(stats))
+        if stats["workers"]:
+            facts.append(("workers", f"{_workers_line(stats['workers'])} (this host only, from its control socket)"))
+        if facts:
+            fields(facts)
     if not store["up"]:
         complain(str(store.get("error") or f"{store['url']}: can't be reached"))
         return NO_STORE
@@ -114,6 +124,7 @@ def _print(stats: dict[str, Any], rates: dict[str, Rates] | None, rows: int | No
     facts = [("store", f"{store['url']}  {named(store['kind'], store['version'])}")]
     if store["kind"] != "spool" or any(spool[name] for name in ("files", "bad")):
         facts.append(("spool", f"{spool['path']}  {spool['files']} files, {spool['jobs']} jobs, {spool['bad']} bad"))
+    facts += _outbox_facts(stats)
     facts.append(("workers", _workers_line(stats["workers"])))
     fields(facts)
     if not stats["queues"]:
@@ -136,6 +147,15 @@ def _print(stats: dict[str, Any], rates: dict[str, Rates] | None, rows: int | No
     if backlogs := backlogs if rows is None else backlogs[: max(0, room - len(queues) - 1)]:
         write("\n")
         fields(backlogs)
+
+
+def _outbox_facts(stats: dict[str, Any]) -> Iterator[tuple[str, str]]:
+    for one in stats.get("outbox", ()):
+        if one["error"] is not None:
+            yield "outbox", f"{one['database']}  cannot be read: {one['error']}"
+        else:
+            oldest = f" (the oldest for {span(one['lag_ms'])})" if one["waiting"] else ""
+            yield "outbox", f"{one['database']}  {one['waiting']} waiting{oldest}, {one['failed']} invalid"
 
 
 def _backlog_facts(queue: str, backlogs: dict[str, Any]) -> Iterator[tuple[str, str]]:

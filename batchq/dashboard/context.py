@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection, Hashable, Iterable, Mapping
 from dataclasses import dataclass, field
 from datetime import UTC, datetime
-from functools import cached_property
+from functools import cached_property, partial
 from itertools import islice
 from typing import Any, TypeVar, cast
 
@@ -21,6 +21,7 @@ from batchq.dashboard.cache import MAX_AGE_S, Cache
 from batchq.dashboard.redaction import RedactedStore, Redactor
 from batchq.errors import ConfigError, StoreCorrupt, StoreVersion
 from batchq.features.history import queries as runs
+from batchq.features.outbox.queries import BRIEF_TIMEOUT_S, OutboxStatus, read_outboxes
 from batchq.job import check_queue
 
 T = TypeVar("T")
@@ -62,6 +63,12 @@ class Context:
     @cached_property
     def now_ms(self) -> int:
         return self.store.now_ms()
+
+    @property
+    def outboxes(self) -> list[OutboxStatus]:
+        """Each reading opens a connection to the application's database, so automatic refreshes share one."""
+        read = partial(read_outboxes, self.app.producer, BRIEF_TIMEOUT_S)
+        return cast(list[OutboxStatus], self.cache.get("outbox", read, 10 if self.is_poll else 0)[0])
 
     @property
     def queue(self) -> str:

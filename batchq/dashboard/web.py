@@ -136,6 +136,7 @@ class Dashboard:
             template, values = "error", {"status": status, "message": message}
             if status == 503:
                 values["spooled"] = spooled_jobs([], self._app.settings.own_spool)
+                values["outbox"] = context.outboxes
         values["broken"] = context.broken
         if as_json:
             return Response(rendering.to_json(values), status, security.HEADERS, "application/json")
@@ -183,7 +184,8 @@ class Dashboard:
 def _download(name: str, context: Context) -> Response:
     try:
         if name == "metrics":
-            return Response(metrics.store_metrics(context.store), 200, security.HEADERS, metrics.CONTENT_TYPE)
+            text = metrics.store_metrics(context.store, outboxes=context.outboxes)
+            return Response(text, 200, security.HEADERS, metrics.CONTENT_TYPE)
         attachment = {"Content-Disposition": f"attachment; filename={name}"}
         return Response(failed_rows(context), 200, security.HEADERS | attachment, "text/csv")
     except BatchqError as error:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import sys
 from collections.abc import Mapping
+from functools import cache
 from importlib import import_module
 from types import ModuleType
 from typing import Any
@@ -19,6 +20,7 @@ from batchq.app import App, checked_arguments
 from batchq.errors import ConfigError
 from batchq.features import outbox
 from batchq.features.outbox.django import DjangoTable
+from batchq.features.outbox.django_commits import CommitWatcher
 
 __all__ = ["app", "autodiscover"]
 
@@ -36,13 +38,18 @@ def _read_settings() -> dict[str, Any]:
         raise ImproperlyConfigured(f"Invalid BATCHQ setting: {error}") from None
 
 
+@cache
 def _outbox_tables() -> list[DjangoTable]:
-    """Return a table for each database that `BATCHQ["OUTBOX"]` selects, the default database first."""
+    """Return a table for each database that `BATCHQ["OUTBOX"]` selects, the default database first.
+
+    This runs once, at startup, because a router's answer can depend on the current tenant.
+    """
     if (wanted := _options().get("outbox")) is None or wanted is False:
         return []
     if not installed_apps.is_installed("batchq.django"):
         raise ImproperlyConfigured('BATCHQ["OUTBOX"] needs "batchq.django" in INSTALLED_APPS.')
     from django.db import connections, router
+    from django.db.backends.signals import connection_created
 
     from batchq.django.models import OutboxRow
 
@@ -57,9 +64,18 @@ def _outbox_tables() -> list[DjangoTable]:
     if not wanted or not isinstance(wanted, list | tuple) or not all(alias in usable for alias in wanted):
         raise ImproperlyConfigured(
             'BATCHQ["OUTBOX"] must be True, False or a list of the databases that routers allow batchq to migrate: '
-            f"{', '.join(usable) or 'there are none'}."
+            f"{', '.join(usable) or 'there are none'}. With django-tenants, put batchq.django in SHARED_APPS."
         )
+    if len(connections.settings) > 1:
+        connection_created.connect(_watch)
+        for connection in connections.all(initialized_only=True):
+            _watch(connection)
     return [DjangoTable(alias) for alias in sorted(dict.fromkeys(wanted), key=lambda alias: alias != "default")]
+
+
+def _watch(connection: Any, **kwargs: object) -> None:
+    """Note which transactions change data, so that a job's row can be written to the right database."""
+    CommitWatcher.of(connection)
 
 
 app = App()
@@ -72,6 +88,8 @@ def _follow_override(setting: str, **kwargs: object) -> None:
     """Support `override_settings(BATCHQ=...)` in tests."""
     if setting == "BATCHQ":
         app.producer.forget_settings()
+    if setting in ("BATCHQ", "DATABASE_ROUTERS"):
+        _outbox_tables.cache_clear()
 
 
 setting_changed.connect(_follow_override)

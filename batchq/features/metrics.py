@@ -10,11 +10,14 @@ from typing import TYPE_CHECKING
 from batchq import log
 from batchq.core.store import Store
 from batchq.errors import ConfigError, QueueUnavailable, StoreCorrupt, StoreVersion
+from batchq.features.outbox.metrics import with_outboxes
 from batchq.features.schedules.queries import ScheduleInfo, list_schedules
 from batchq.features.schedules.records import records_by_name
 
 if TYPE_CHECKING:
     from prometheus_client.metrics_core import Metric
+
+    from batchq.features.outbox.queries import OutboxStatus
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
@@ -58,15 +61,15 @@ def render(families: Iterable[Metric]) -> str:
     return generate_latest(SimpleNamespace(collect=lambda: families)).decode()
 
 
-def store_metrics(store: Store, queues: Sequence[str] = ()) -> str:
-    """Return the text of `read_metrics`. Raises ConfigError without prometheus_client, and StoreError."""
+def store_metrics(store: Store, queues: Sequence[str] = (), outboxes: Sequence[OutboxStatus] = ()) -> str:
+    """Return `read_metrics` and the outboxes as text. Raises ConfigError without prometheus_client, and StoreError."""
     require_prometheus("metrics")
     steps = read_metrics(store, queues)
     try:
         while True:
             next(steps)
     except StopIteration as end:
-        return render(end.value)
+        return render(with_outboxes(end.value, outboxes, queues))
 
 
 def read_metrics(store: Store, queues: Sequence[str] = ()) -> Generator[bytes, None, list[Metric]]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import sys
 import weakref
-from bisect import bisect_left
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -149,7 +148,12 @@ def _test_depth(connection: Any) -> int:
     return sum(getattr(block, "_from_testcase", False) for block in connection.atomic_blocks)
 
 
-def _connections_in_transaction() -> list[Any]:
+def is_in_test_case(connection: Any) -> bool:
+    """Whether a TestCase has wrapped the connection in a transaction that never commits."""
+    return _test_depth(connection) > 0
+
+
+def connections_in_transaction() -> list[Any]:
     """Return this thread's connections that are inside an atomic() block of the application."""
     connections = sys.modules["django.db"].connections.all(initialized_only=True) if is_loaded() else []
     return [one for one in connections if one.in_atomic_block and len(one.atomic_blocks) > _test_depth(one)]
@@ -157,14 +161,14 @@ def _connections_in_transaction() -> list[Any]:
 
 def open_transactions(on_commit: Callable[[], object]) -> list[_Transaction]:
     """Return this thread's open transactions. `on_commit` is called after each of their commits."""
-    return [_Transaction(one, on_commit) for one in _connections_in_transaction()]
+    return [_Transaction(one, on_commit) for one in connections_in_transaction()]
 
 
 def after_commit(callback: Callable[[], object]) -> None:
     """Call `callback` once every open transaction has committed, on whichever database."""
     from django.db import transaction
 
-    connections = _connections_in_transaction()
+    connections = connections_in_transaction()
     if len(connections) < 2:
         transaction.on_commit(callback, using=connections[0].alias if connections else None)
         return
@@ -175,34 +179,6 @@ def after_commit(callback: Callable[[], object]) -> None:
             callback()
 
     transactions = [_Transaction(one, check) for one in connections]
-
-
-def in_last_transaction(callback: Callable[[str | None], object]) -> None:
-    """Call `callback` inside the open transaction that ends last, once all others have committed.
-
-    It gets the alias of that database, or None if no transaction is open.
-    """
-    connections = _connections_in_transaction()
-    if len(connections) < 2:
-        callback(connections[0].alias if connections else None)
-        return
-
-    def check() -> None:
-        match [(connection, one) for connection, one in transactions if not one.is_committed]:
-            case [(connection, one)] if one.is_committed is None and not connection.needs_rollback:
-                transactions.clear()
-                callback(connection.alias)
-
-    transactions = [(one, _Transaction(one, check)) for one in connections]
-    for connection in connections:
-        _move_ahead(connection.run_on_commit)
-
-
-def _move_ahead(hooks: list[Any]) -> None:
-    """Run the newest commit hook before the application's, because Django skips the rest once one of them raises."""
-    hook = hooks.pop()
-    hook[1].runs_first = True
-    hooks.insert(bisect_left(hooks, True, key=lambda other: not hasattr(other[1], "runs_first")), hook)
 
 
 # -- tests

@@ -43,6 +43,7 @@ def overview(context: Context) -> Values:
         "queues": list(queues.values()),
         "workers": workers_of(masters),
         "spooled": spooled_jobs(masters, context.app.settings.own_spool),
+        "outbox": context.outboxes,
         "period": period,
         "_periods": RANGES,
         "series": series,

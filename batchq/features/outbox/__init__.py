@@ -1,7 +1,8 @@
 """The transactional outbox: jobs that wait in a table of the application's database. See docs/outbox.md.
 
 Each row is one line in the inbox format, with an idempotency key. Its producer sends it after the commit (`sender`),
-and a child of each master sends what is left (`tasks` and `relay`). Senders take no locks.
+and a child of each master sends what is left (`tasks` and `relay`). Senders take no locks. All of them use the
+same table, whatever schema the application has selected (`location`).
 """
 
 from __future__ import annotations
@@ -13,12 +14,12 @@ from weakref import WeakKeyDictionary
 from batchq.client.producer import Producer
 
 if TYPE_CHECKING:
-    from batchq.features.outbox.table import OutboxTable
+    from batchq.features.outbox.location import LocatedTable
 
-#: The integrations add a function for each app that may have an outbox. Django's reads the settings when it is called.
-sources: WeakKeyDictionary[Producer, Callable[[], Sequence[OutboxTable]]] = WeakKeyDictionary()
+#: The integrations add a function for each app that may have an outbox. Django's reads the settings at its first call.
+sources: WeakKeyDictionary[Producer, Callable[[], Sequence[LocatedTable]]] = WeakKeyDictionary()
 
 
-def tables_of(producer: Producer) -> Sequence[OutboxTable]:
+def tables_of(producer: Producer) -> Sequence[LocatedTable]:
     """Return an app's outbox tables, one for each database."""
     return sources[producer]() if producer in sources else ()

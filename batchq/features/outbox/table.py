@@ -10,6 +10,8 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Any, NamedTuple
 
 NAME = "batchq_outbox"
+#: Asks PostgreSQL whether a transaction has changed data. This also finds changes that a function or COPY made.
+HAS_WRITTEN_SQL = "SELECT txid_current_if_assigned() IS NOT NULL"
 
 Parameters = Mapping[str, object]
 
@@ -53,12 +55,20 @@ class OutboxTable(ABC):
         This commits, unless the application has a transaction open.
         """
 
+    def sql_name(self) -> str:
+        """Return the name to use in statements."""
+        return self.name
+
+    def open(self) -> OutboxTable:
+        """Return the table on a connection of its own, for a relay or a check that has a thread to itself."""
+        return self
+
     def close(self) -> None:  # noqa: B027
         """Close the connection of a relay or a check. The next statement opens another."""
 
     def insert(self, rows: Iterable[StoredCall]) -> None:
         columns = StoredCall._fields[:-1]
-        sql = f"INSERT INTO {self.name} ({', '.join(columns)}) VALUES (:{', :'.join(columns)})"
+        sql = f"INSERT INTO {self.sql_name()} ({', '.join(columns)}) VALUES (:{', :'.join(columns)})"
         self.execute(sql, [dict(zip(columns, row, strict=False)) for row in rows])
 
     def oldest(self, limit: int, *, last_id: int, except_queues: Collection[str]) -> list[StoredCall]:
@@ -76,25 +86,28 @@ class OutboxTable(ABC):
         return self._select(condition, parameters, limit)
 
     def _select(self, condition: str, parameters: Parameters, limit: int) -> list[StoredCall]:
-        sql = f"SELECT {', '.join(StoredCall._fields)} FROM {self.name} WHERE error IS NULL AND {condition} ORDER BY id"
+        columns = ", ".join(StoredCall._fields)
+        sql = f"SELECT {columns} FROM {self.sql_name()} WHERE error IS NULL AND {condition} ORDER BY id"
         return [StoredCall(*values) for values in self.execute(f"{sql} LIMIT {limit}", [parameters])]
 
     def delete(self, rows: Sequence[StoredCall]) -> None:
         # One statement per row, because MySQL may scan for a list of keys, and then waits for uncommitted rows.
         # The order keeps two senders from deadlocking.
         if keys := sorted(row.call_key for row in rows):
-            self.execute(f"DELETE FROM {self.name} WHERE call_key = :key", [{"key": key} for key in keys])
+            self.execute(f"DELETE FROM {self.sql_name()} WHERE call_key = :key", [{"key": key} for key in keys])
 
     def set_error(self, row: StoredCall, error: str) -> None:
-        sql = f"UPDATE {self.name} SET error = :error WHERE call_key = :key"
+        sql = f"UPDATE {self.sql_name()} SET error = :error WHERE call_key = :key"
         self.execute(sql, [{"key": row.call_key, "error": error}])
 
     def backlog(self) -> OutboxBacklog:
-        sql = (
-            f"SELECT COUNT(*), COUNT(error), MIN(CASE WHEN error IS NULL THEN created_ms END), MAX(id) FROM {self.name}"
-        )
-        [(total, failed, oldest_ms, last_id)] = self.execute(sql, [{}])
+        columns = "COUNT(*), COUNT(error), MIN(CASE WHEN error IS NULL THEN created_ms END), MAX(id)"
+        [(total, failed, oldest_ms, last_id)] = self.execute(f"SELECT {columns} FROM {self.sql_name()}", [{}])
         return OutboxBacklog(total - failed, failed, oldest_ms, last_id or 0)
+
+    def waiting_by_queue(self) -> dict[str, int]:
+        sql = f"SELECT queue, COUNT(*) FROM {self.sql_name()} WHERE error IS NULL GROUP BY queue"
+        return {row[0]: row[1] for row in self.execute(sql, [{}])}
 
 
 def _list(prefix: str, values: Iterable[str]) -> tuple[str, dict[str, object]]:

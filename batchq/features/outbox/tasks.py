@@ -11,7 +11,7 @@ import selectors
 import signal
 import time
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -21,6 +21,7 @@ from batchq.core.config import Settings
 from batchq.core.json import orjson
 from batchq.core.store import OutagePolicy
 from batchq.features.outbox import tables_of
+from batchq.features.outbox.metrics import outbox_metrics
 from batchq.features.outbox.table import OutboxTable, Parameters
 from batchq.master.tasks import LOG_AGAIN_S, Task, TaskContext
 from batchq.stores.factory import open_store
@@ -66,19 +67,14 @@ class OutboxRelay(Task):
         return self._idle_reports < 3
 
     def metrics(self) -> Iterator[Metric]:
-        from prometheus_client.core import GaugeMetricFamily as Gauge
+        from batchq.features.outbox.queries import OutboxStatus, age_ms
 
-        up = Gauge("batchq_outbox_up", "1 if the transactional outbox can be read.", labels=("database",))
-        jobs = Gauge("batchq_outbox_jobs", "Rows in the transactional outbox by state.", labels=("database", "state"))
-        lag = Gauge("batchq_outbox_lag_seconds", "Age of the oldest row that waits.", labels=("database",))
         report = self._report
-        up.add_metric((self._database,), int("waiting" in report))
         if "waiting" in report:
-            for state in ("waiting", "failed"):
-                jobs.add_metric((self._database, state), report[state])
-            age_ms = 0 if report["oldest_ms"] is None else SYSTEM.now_us() // 1000 - report["oldest_ms"]
-            lag.add_metric((self._database,), max(0, age_ms) / 1000)
-        yield from (up, jobs, lag)
+            status = OutboxStatus(self._database, {}, report["waiting"], report["failed"], age_ms(report["oldest_ms"]))
+        else:
+            status = OutboxStatus(self._database, {}, error="not read")
+        yield from outbox_metrics([status])
 
     def due_at(self) -> float:
         return self._start_at if self._fd is None else inf
@@ -140,7 +136,7 @@ class OutboxRelay(Task):
         Title(f"outbox relay of {self._context.app_name}").say(self._database)
         try:
             [table] = [one for one in tables_of(self._context.load_producer()) if one.database == self._database]
-            for report in _passes(_TimedTable(table, self._limit_s), self._context.settings):
+            for report in _passes(_TimedTable(table.open(), self._limit_s), self._context.settings):
                 os.write(fd, orjson.dumps(report) + b"\n")
         except (BrokenPipeError, BlockingIOError):
             return 0
@@ -158,12 +154,23 @@ class _TimedTable(OutboxTable):
         self._limit_s = first_limit_s
         signal.signal(signal.SIGALRM, signal.SIG_DFL)
 
+    def sql_name(self) -> str:
+        with self._timed():
+            return self._table.sql_name()
+
     def execute(self, sql: str, parameters: Sequence[Parameters]) -> Sequence[Sequence[Any]]:
-        signal.alarm(self._limit_s)
+        with self._timed():
+            rows = self._table.execute(sql, parameters)
         self._limit_s = HUNG_S
+        return rows
+
+    @contextmanager
+    def _timed(self) -> Iterator[None]:
+        signal.alarm(self._limit_s)
         try:
-            return self._table.execute(sql, parameters)
+            yield
         except Exception:
+            self._limit_s = HUNG_S
             self._table.close()
             raise
         finally:

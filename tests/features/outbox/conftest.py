@@ -1,9 +1,12 @@
 """Database fixtures for the outbox tests."""
 
+import contextlib
+
 import pytest
 
 from tests.support import mariadb
 from tests.support.dependencies import require, unavailable
+from tests.support.servers import flavours
 
 
 @pytest.fixture(scope="session")
@@ -29,3 +32,23 @@ def database_url(request, tmp_path, prefix):
     with pymysql.connect(host="127.0.0.1", port=port, user="root") as connection:
         connection.query(f"create database {prefix}")
     return f"mysql+pymysql://root@127.0.0.1:{port}/{prefix}"
+
+
+@pytest.fixture
+def new_shop(database_url, servers, prefix):
+    from tests.features.outbox.shop import Shop
+
+    with contextlib.ExitStack() as stack:
+
+        def new(url=None, **settings):
+            shop = Shop(database_url, url or servers.get(flavours()[0]).url, prefix=prefix, **settings)
+            stack.callback(shop.engine.dispose)
+            stack.enter_context(shop.app)
+            return shop
+
+        yield new
+
+
+@pytest.fixture
+def shop(new_shop):
+    return new_shop()

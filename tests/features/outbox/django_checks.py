@@ -6,7 +6,7 @@ from unittest import mock
 
 from django.core.exceptions import ImproperlyConfigured
 from django.core.management import call_command
-from django.db import transaction
+from django.db import connections, transaction
 from django.test import TestCase, TransactionTestCase, override_settings
 
 from batchq.core.clock import SYSTEM
@@ -14,6 +14,7 @@ from batchq.django import app
 from batchq.django.models import OutboxRow
 from batchq.features.outbox import sender, tables_of
 from batchq.features.outbox.relay import Transfer
+from batchq.features.outbox.table import OutboxTable
 
 ran = []
 
@@ -28,6 +29,13 @@ def rolled_back(using="default"):
     with transaction.atomic(using):
         yield
         transaction.set_rollback(True, using)
+
+
+def write(alias):
+    with connections[alias].cursor() as cursor:
+        cursor.execute(
+            "DELETE FROM batchq_outbox WHERE id = 0" if alias != "legacy" else "CREATE TABLE IF NOT EXISTS t (n)"
+        )
 
 
 def stored():
@@ -90,14 +98,43 @@ class Transactions(TransactionTestCase):
             record.enqueue_on_commit(2)
         assert stored() == [1, 2]
 
-    def test_the_row_is_in_the_database_that_commits_last(self):
+    def test_the_row_is_in_the_changed_database_that_commits_last(self):
         with skip_sending():
             with transaction.atomic("orders"), transaction.atomic():
                 record.enqueue_on_commit("orders")
+                write("default")
+                write("orders")
             assert rows() == [0, 1]
             with transaction.atomic(), transaction.atomic("legacy"), transaction.atomic("orders"):
                 record.enqueue_on_commit("default")
         assert (rows(), relay(), stored()) == ([1, 1], 2, ["default", "orders"])
+
+    def test_an_outer_transaction_without_changes_or_an_outbox_does_not_take_the_row(self):
+        with skip_sending():
+            for outer, inner in (("legacy", "default"), ("orders", "default"), ("default", "orders")):
+                before = sum(rows())
+                with transaction.atomic(outer):
+                    with transaction.atomic(inner):
+                        record.enqueue_on_commit(inner)
+                        write(inner)
+                        write("legacy")
+                    assert sum(rows()) == before + 1
+        assert rows() == [2, 1]
+
+    def test_jobs_keep_their_order_when_an_inner_transaction_ends_between_them(self):
+        with transaction.atomic():
+            with transaction.atomic("orders"):
+                record.options(sequence="a").enqueue_on_commit(1)
+            record.options(sequence="a").enqueue_on_commit(2)
+            write("default")
+        assert (rows(), stored()) == ([0, 0], [1, 2])
+
+    def test_a_row_that_cannot_be_written_rolls_its_transaction_back(self):
+        broken = mock.patch.object(OutboxTable, "insert", side_effect=TimeoutError)
+        with broken, self.assertRaises(TimeoutError), transaction.atomic("legacy"), transaction.atomic():  # noqa: PT027
+            OutboxRow.objects.create(call_key="data", body=b"", created_ms=1)
+            record.enqueue_on_commit(1)
+        assert (rows(), stored()) == ([0, 0], [])
 
     def test_a_rollback_on_any_database_discards_the_job(self):
         with transaction.atomic(), rolled_back("orders"):
@@ -111,6 +148,7 @@ class Transactions(TransactionTestCase):
     def test_a_database_without_the_table_enqueues_directly_and_warns(self):
         with self.assertLogs("batchq", "WARNING") as logs, transaction.atomic("legacy"):
             record.enqueue_on_commit(1)
+            write("legacy")
         assert (stored(), "outbox_missing" in logs.output[0]) == ([1], True)
 
     def test_the_setting_selects_databases(self):

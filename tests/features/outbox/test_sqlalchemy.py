@@ -4,16 +4,13 @@ import asyncio
 import contextlib
 import datetime
 import threading
-from math import inf
 from unittest import mock
 
 import pytest
 
-from batchq import App, Middleware, StoreError
-from batchq.core.clock import SYSTEM
+from batchq import Middleware, StoreError
 from batchq.features.outbox import checks, sender, tables_of
 from batchq.features.outbox.relay import PAGE_ROWS, Transfer
-from batchq.job import Completed
 from tests.support.dependencies import require
 from tests.support.servers import Server, flavours
 
@@ -26,67 +23,6 @@ from batchq.sqlalchemy import enqueue_on_commit, use_outbox  # noqa: E402
 
 on_sqlite = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 on_servers = pytest.mark.parametrize("database_url", ["postgresql", "mysql"], indirect=True)
-
-
-class Shop:
-    def __init__(self, database_url, url, **settings):
-        self.app = App(url, fallback=False, **{"enqueue_timeout": 30} | settings)
-        self.record = self.app.job(name="record")(lambda value: None)
-        self.engine = sa.create_engine(database_url)
-        metadata = sa.MetaData()
-        self.table = use_outbox(self.app, self.engine, metadata)
-        metadata.create_all(self.engine)
-        self.session = orm.sessionmaker(self.engine)
-
-    def add(self, session, value, **options):
-        return enqueue_on_commit(session, self.record.options(**options), value)
-
-    def commit(self, *values, **options):
-        with self.session.begin() as session:
-            return [self.add(session, value, **options) for value in values]
-
-    def commit_and_die(self, *values, **options):
-        with mock.patch.object(sender, "send"):
-            return self.commit(*values, **options)
-
-    def execute(self, statement):
-        with self.engine.begin() as connection:
-            result = connection.execute(statement)
-            return result.all() if result.returns_rows else None
-
-    def rows(self):
-        return self.execute(self.table.select().order_by("id"))
-
-    def relay(self):
-        [table] = tables_of(self.app.producer)
-        return Transfer(lambda: self.app.store, self.app.settings, SYSTEM).run(table, 2**62, inf)
-
-    def run_jobs(self, queue="default"):
-        """Complete the jobs one by one, and return their values."""
-        store, values = self.app.store, []
-        store.register(queue, "worker", 60_000)
-        while claims := store.claim(queue, "worker", 1, 0).claims:
-            values.append(store.get(queue, claims[0].id).args[0])
-            store.acknowledge(queue, "worker", [Completed(claims[0], b"", 0)])
-        return values
-
-
-@pytest.fixture
-def new_shop(database_url, servers, prefix):
-    with contextlib.ExitStack() as stack:
-
-        def new(url=None, **settings):
-            shop = Shop(database_url, url or servers.get(flavours()[0]).url, prefix=prefix, **settings)
-            stack.callback(shop.engine.dispose)
-            stack.enter_context(shop.app)
-            return shop
-
-        yield new
-
-
-@pytest.fixture
-def shop(new_shop):
-    return new_shop()
 
 
 def test_only_committed_jobs_are_stored_and_the_table_is_left_empty(shop):
@@ -384,8 +320,7 @@ def test_an_async_session_and_a_relay_on_an_async_engine(shop, database_url):
 
     asyncio.run(main())
     assert shop.run_jobs() == [1, -1, 2, -2]
-    with contextlib.closing(tables_of(shop.app.producer)[0]):
-        assert (shop.relay(), shop.run_jobs()) == (2, [3, -3])
+    assert (shop.relay(), shop.run_jobs()) == (2, [3, -3])
 
 
 @on_sqlite

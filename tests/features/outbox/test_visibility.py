@@ -1,0 +1,108 @@
+"""Rows that wait in the outbox are visible without a pool."""
+
+import json
+import selectors
+import sys
+import threading
+import types
+import urllib.request
+from contextlib import closing
+from unittest import mock
+
+import pytest
+
+from batchq.cli import main
+from batchq.cli.metrics import _Server
+from batchq.features.outbox import queries
+from tests.support.dependencies import require
+
+pytestmark = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
+
+
+@pytest.fixture
+def command(shop, monkeypatch, capsys):
+    """Run a command with the store's URL in the environment, so that it needs the app only for its outbox."""
+    monkeypatch.setitem(sys.modules, "outbox_shop", types.SimpleNamespace(app=shop.app))
+    monkeypatch.setattr(sys, "path", list(sys.path))
+    for name, value in (
+        ("APP", "outbox_shop:app"),
+        ("URL", shop.app.settings.url),
+        ("PREFIX", shop.app.settings.prefix),
+    ):
+        monkeypatch.setenv(f"BATCHQ_{name}", value)
+
+    def run(*args):
+        assert main(args) == 0
+        return capsys.readouterr().out
+
+    return run
+
+
+def backlogs(text):
+    lines = [line.split('"') for line in text.splitlines() if line.startswith("batchq_queue_backlog")]
+    return {queue: float(value[1:]) for _, queue, value in lines}
+
+
+def test_status_shows_waiting_rows_and_a_table_that_cannot_be_read(shop, command):
+    shop.commit_and_die(1, 2)
+    assert "shop.db  2 waiting (the oldest for " in command("status")
+    [outbox] = json.loads(command("status", "--json"))["outbox"]
+    assert (outbox["queues"], outbox["failed"], outbox["error"]) == ({"default": 2}, 0, None)
+    shop.table.drop(shop.engine)
+    assert "cannot be read: OperationalError" in command("status")
+
+
+def test_metrics_count_waiting_rows_in_the_backlog_of_their_queue(shop, command):
+    require("prometheus_client")
+    shop.commit(1)
+    shop.commit(1, queue="paused")
+    shop.app.pause("paused")
+    for queue in ("default", "new", "paused"):
+        shop.commit_and_die(2, queue=queue)
+    text = command("metrics")
+    assert backlogs(text) == {"default": 2, "new": 1, "paused": 0}
+    assert 'shop.db",state="waiting"} 3.0' in text
+    assert backlogs(command("metrics", "-q", "new")) == {"new": 1}
+
+
+def test_the_metrics_server_reads_the_outbox(shop, monkeypatch):
+    require("prometheus_client")
+    monkeypatch.setattr("batchq.cli.metrics.BRIEF_TIMEOUT_S", 60)
+    shop.commit_and_die(1)
+    pages = []
+    with selectors.DefaultSelector() as selector, closing(_Server(("127.0.0.1", 0), selector, shop.app, ())) as server:
+
+        def scrape():
+            with urllib.request.urlopen(f"http://127.0.0.1:{server.port}/metrics", timeout=60) as response:
+                pages.append(response.read().decode())
+
+        scraper = threading.Thread(target=scrape)
+        scraper.start()
+        while scraper.is_alive():
+            for key, mask in selector.select(0.01):
+                key.data(mask)
+            server.run()
+    assert backlogs(pages[0]) == {"default": 1}
+
+
+def test_a_database_that_hangs_is_reported_and_gets_one_query(shop):
+    release = threading.Event()
+    with mock.patch.object(queries, "start_query", wraps=queries.start_query) as start:
+        with mock.patch.object(queries, "_read", side_effect=lambda table: release.wait()):
+            errors = [queries.read_outboxes(shop.app.producer, 0.1)[0].error for _ in range(2)]
+        release.set()
+    assert (start.call_count, all("no answer" in error for error in errors)) == (1, True)
+
+
+def test_the_overview_shows_waiting_rows(shop, monkeypatch):
+    require("starlette", "jinja2")
+    from starlette.testclient import TestClient
+
+    from batchq.dashboard import Dashboard
+
+    monkeypatch.setattr("batchq.dashboard.context.BRIEF_TIMEOUT_S", 60)
+    client = TestClient(Dashboard(shop.app, auth=lambda request: "operator"), base_url="http://localhost")
+    assert "in the outbox" not in client.get("/").text
+    shop.commit_and_die(1, 2)
+    assert "<strong>2 jobs</strong> waiting in the outbox" in client.get("/").text
+    assert client.get("/overview.json").json()["outbox"][0]["waiting"] == 2
