@@ -7,7 +7,8 @@ import re
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import suppress
 
-from batchq.features.imports.readers.rows import InputRefused, Unreadable, shorten
+from batchq.features.imports.readers.code_pages import check_western
+from batchq.features.imports.readers.rows import InputRefused, Unreadable
 
 #: Replaces an invalid character in converted text. It is not valid UTF-8, so its row is rejected.
 DAMAGED = b"\xff"
@@ -23,19 +24,6 @@ _BOMS = (
 _HIGH_BYTES = bytes(range(0x80, 0x100))
 #: Bytes of non-ASCII cells after which detection stops.
 _ENOUGH = 64 << 10
-#: What chardet chooses from. With all of its encodings, it prefers rare relatives of Windows-1252.
-_CANDIDATES = (*(f"cp{n}" for n in (1252, 1250, 1251, 1253, 1254, 1255, 1257, 850, 932)), "mac-roman", "gb18030")
-_NOT_WESTERN = re.compile(
-    rb"""
-    [\x81\x8d\x8f\x90\x9d]                                  # undefined in Windows-1252
-    | [\xc0-\xff]{4}                                        # a word in another script
-    | (?<![A-Za-z])[\xa1-\xff]{2}[\xc0-\xff](?![A-Za-z])
-    | [\x82-\x90\xa1-\xa9][\x80-\x90\xa1-\xff]
-    | [A-Za-z][\x82-\x84\x86-\x89\x94\xa1-\xa8\xb1\xb3\xb6\xb9\xbe\xbf][a-z]   # a symbol inside a word
-    | [a-z][\x8a\x8c\x8e\xc0-\xd6\xd8-\xde] | \x9f          # a capital inside a word
-    """,
-    re.VERBOSE,
-)
 
 
 def check_encoding(name: str) -> str:
@@ -63,30 +51,8 @@ def detect_encoding(head: bytes, blocks: Iterable[bytes], warn: Callable[[str], 
     if valid >= len(invalid) or text.translate(None, b"\xfe\xff").isascii():
         # Any invalid bytes are damage, which costs only their rows.
         return "utf-8"
-    _check_western(list(dict.fromkeys(invalid)), warn, is_excluded=bool(valid or _NOT_WESTERN.search(text)))
+    check_western(list(dict.fromkeys(invalid)), warn, has_utf8=valid > 0)
     return "cp1252"
-
-
-def _check_western(cells: list[bytes], warn: Callable[[str], None], *, is_excluded: bool) -> None:
-    """Raise InputRefused if the cells are probably not Windows-1252, and warn if they may not be.
-
-    chardet is often wrong about a few short cells, so its guess is never used to read a file.
-    """
-    import chardet
-
-    found = chardet.detect_all(b"\n".join(cells) + b"\n", ignore_threshold=True, include_encodings=_CANDIDATES)
-    scores = {codecs.lookup(one["encoding"]).name: one["confidence"] for one in found if one["encoding"]}
-    guess = next(iter(scores), "cp1252")
-    differing = [cell for cell in cells if cell.decode(guess, "replace") != cell.decode("cp1252", "replace")]
-    western, other = (shorten((differing or cells)[0].decode(name, "replace"), 30) for name in ("cp1252", guess))
-    readings = f"{western!r} would be {other!r} with --encoding {guess}" if differing else repr(western)
-    if is_excluded or (len(differing) > 1 and scores[guess] > 1.5 * scores.get("cp1252", 0)):
-        raise InputRefused(
-            f"The text is not UTF-8 and does not look like Windows-1252: {readings}. Specify --encoding, for example "
-            "cp1252, cp1250 or shift_jis. With --encoding utf-8, the invalid rows are rejected."
-        )
-    if differing:
-        warn(f"encoding cp1252 is a guess: {readings}.")
 
 
 def _non_ascii_cells(blocks: Iterable[bytes]) -> tuple[int, list[bytes]]:

@@ -103,6 +103,7 @@ class Connection(AbstractConnection):
 class UnixConnection(redis.UnixDomainSocketConnection, Connection):
     # redis-py 8 reads these when connecting times out.
     host, port = "", 0
+    _error_message = Connection._error_message
 
     def _connect(self) -> Any:
         self.socket_connect_timeout = self.time_left()
@@ -110,6 +111,9 @@ class UnixConnection(redis.UnixDomainSocketConnection, Connection):
 
 
 class TcpConnection(redis.Connection, Connection):
+    # Early releases of redis-py 5.0 override this in each connection class.
+    _error_message = Connection._error_message
+
     def __init__(self, **options: Any) -> None:
         super().__init__(**{**options, "socket_keepalive": True, "socket_keepalive_options": _KEEPALIVE})
         self._endpoint = self.host

@@ -81,3 +81,64 @@ def test_unknown_encoding_is_refused(read: Reader) -> None:
     for name in ("klingon", "base64", "utf-9", ""):
         with pytest.raises(InputRefused, match="Unknown encoding"):
             read("f.csv", b"a\n1\n", encoding=name)
+
+
+def column(words, encoding):
+    return "\n".join(["name", *words.split(), ""]).encode(encoding)
+
+
+@pytest.mark.parametrize(
+    "words",
+    [
+        "Genève Besançon Nîmes Orléans l\u2019Haÿ Cœuvres",
+        "München Köln Gießen 12°C 5€ 30m² „Grüße“",
+        "Málaga Logroño ¿Qué? Nº5 Córdoba",
+        "São Guimarães Camões Bragança",
+        "Tromsø Ålesund Bærum",
+        "Reykjavík Þórshöfn Ísafjörður",
+    ],
+)
+def test_western_text_is_read_without_a_warning(read, words):
+    rows = read.values("f.csv", column(words, "cp1252"), warn=pytest.fail)
+    assert [row["name"] for row in rows] == words.split()
+
+
+@pytest.mark.parametrize("words", ["Niccolò Forlì Genève Tromsø Muñoz João Müller", "Sigurður Guðni Þór"])
+def test_western_names_that_fit_another_code_page_are_read(read, words):
+    assert [row["name"] for row in read.values("f.csv", column(words, "cp1252"))] == words.split()
+
+
+@pytest.mark.parametrize(
+    ("encoding", "words"),
+    [
+        ("cp1250", "Plzeň Děčín Přerov"),
+        ("cp1250", "Łódź Gdańsk Białystok"),
+        ("cp1250", "Győr Gödöllő Hódmezővásárhely"),
+        ("cp1250", "Čakovec Poreč Kovačić"),
+        ("cp1250", "Brăila Timişoara Constanţa"),
+        ("cp1251", "Москва Київ София"),
+        ("cp1253", "Αθήνα Πάτρα Βόλος"),
+        ("cp1254", "İzmir Muğla Eskişehir Aydın"),  # noqa: RUF001
+        ("cp1257", "Klaipėda Šiauliai Panevėžys"),
+        ("cp850", "München Köln Gießen"),
+        ("mac-roman", "Genève Orléans Nîmes"),
+    ],
+)
+def test_other_code_page_is_refused_and_named(read, encoding, words):
+    with pytest.raises(InputRefused, match=f"with --encoding {encoding}"):
+        read("f.csv", column(words, encoding))
+
+
+@pytest.mark.parametrize(
+    ("encoding", "words"),
+    [
+        ("cp1250", "Győr Pécs"),
+        ("cp1250", "München Köln Gießen Zürich Děčín"),
+        ("cp1254", "Muğla Réunion Málaga"),
+        ("cp1257", "Rīga"),
+    ],
+)
+def test_one_word_of_another_code_page_gives_a_warning(read, encoding, words):
+    warnings = []
+    read.values("f.csv", column(words, encoding), warn=warnings.append)
+    assert ["cp1252 is a guess" in warning for warning in warnings] == [True]

@@ -1,0 +1,137 @@
+"""Checks that a text which is not UTF-8 is Windows-1252, by comparing its words with the spelling of languages.
+
+No library is used. Installing chardet changes how `requests` decodes responses, and charset-normalizer cannot tell
+the Latin code pages apart in short cells.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Callable
+from typing import NamedTuple
+
+from batchq.features.imports.readers.rows import InputRefused, shorten
+
+#: For each code page, one pattern per language that matches a non-ASCII letter where that language uses it.
+_WESTERN = (
+    r"[àâçéêëîïôùûüÿœ]|è(?=[^aeiou]{1,2}e|s\b|gu|qu)",  # French
+    r"[äöüßé]",  # German
+    r"[áéíóúñü]",  # Spanish
+    r"[áàâçéêíóôúü]|ã(?=[eo]|s?\b)|õ(?=e)",  # Portuguese
+    r"[àèéìòù]\b",  # Italian
+    r"[àçéíïóúü]|[èò](?![aeou]|\b)|(?<=qu)è|(?<=r)ò\b",  # Catalan
+    r"[áéëíïóöúü]|(?<=[cr])è(?=[cmr])",  # Dutch
+    r"[åæøé]",  # Danish and Norwegian
+    r"[åäöéšž]",  # Swedish and Finnish
+    r"[äöõüšž]",  # Estonian
+)
+#: Also Faroese. The bytes of ð, ý and þ are Turkish letters too, so they count only in a text with one of the vowels.
+_ICELANDIC = r"[áæðéíóöøúýþ]"
+_ICELANDIC_VOWEL = re.compile(rb"[\xe1\xe6\xed\xf3\xfa]")
+_OTHERS = {
+    "cp1250": (
+        r"[áčďéíňóřšťúůýž]|(?<=[bdfmnptv])ě",  # Czech
+        r"[áäčďéíĺľňóôŕšťúýž]",  # Slovak
+        r"[ąćęłńóśźż]",  # Polish
+        r"[áéíóöőúüű]",  # Hungarian
+        r"[čćđšž]",  # Croatian and Slovene
+        r"[ăâîşţ]",  # Romanian
+    ),
+    "cp1254": (r"[âçîıöşûüİ]|\Bğ",),
+    "cp1257": (r"[ąčęėįšūųž]", r"[āčēģīķļņšūž]"),
+    "cp1251": (r"(?<![a-z])[а-яёіїєґўђјљњћџѓќѕ](?![a-z])",),  # noqa: RUF001
+    "cp1253": (r"(?<![a-z])(?:[ΐά-ρσ-ώ]|ς\b)(?![a-z])",),  # noqa: RUF001
+    "cp1255": (r"(?<![a-z])[א-ת](?![a-z])",),
+    "cp850": _WESTERN,
+    "mac-roman": _WESTERN,
+}
+_NOT_WESTERN = re.compile(
+    rb"""
+    [\x81\x8d\x8f\x90\x9d]                                  # undefined in Windows-1252
+    | [\xc0-\xff]{4}                                        # a word in another script
+    | (?<![A-Za-z])[\xa1-\xff]{2}[\xc0-\xff](?![A-Za-z])
+    | [\x82-\x90\xa1-\xa9][\x80-\x90\xa1-\xff]
+    | [A-Za-z][\x82-\x84\x86-\x89\x94\xa1-\xa8\xb1\xb3\xb6\xb9\xbe\xbf][a-z]   # a symbol inside a word
+    | [a-z][\x8a\x8c\x8e\xc0-\xd6\xd8-\xde] | \x9f          # a capital inside a word
+    | [A-Z]\x8e[a-z]
+    """,
+    re.VERBOSE,
+)
+#: Punctuation and symbols where Western text has them. They are no evidence for another code page.
+_SYMBOLS = re.compile(
+    rb"""
+    [\x80\x85\x91-\x97\x99\xa0\xa9\xab\xad\xae\xb0\xb4\xb7\xbb]
+    | (?<![A-Za-z\xc0-\xff])(?:[\x82\x84\xa1\xbf] | [\xa2-\xbe\xd7\xf7](?![A-Za-z\xc0-\xff]{2}))
+    | \b(?:[NnMm][\xaa\xba] | [kcd]?m[\xb2\xb3])(?![A-Za-z])
+    """,
+    re.VERBOSE,
+)
+_WORD = re.compile(rb"[A-Za-z\x80-\xff]+")
+_MAX_WORDS = 1000
+
+
+class _Rival(NamedTuple):
+    encoding: str
+    #: A word that it reads differently.
+    example: bytes
+    is_likely: bool
+
+
+def check_western(cells: list[bytes], warn: Callable[[str], None], *, has_utf8: bool) -> None:
+    """Raise InputRefused if the cells are probably not Windows-1252, and warn if they may not be.
+
+    A few short cells are weak evidence, so the other code page is only suggested, and never used to read the file.
+    """
+    text = b"\n".join(cells)
+    words = [word for word in dict.fromkeys(_WORD.findall(_SYMBOLS.sub(b" ", text))) if not word.isascii()]
+    rival = _find_rival(words[:_MAX_WORDS])
+    readings = repr(_show(cells[0], "cp1252"))
+    if rival:
+        western, other = _show(rival.example, "cp1252"), _show(rival.example, rival.encoding)
+        readings = f"{western!r} would be {other!r} with --encoding {rival.encoding}"
+    if has_utf8 or (rival and rival.is_likely) or _NOT_WESTERN.search(text):
+        raise InputRefused(
+            f"The text is not UTF-8 and does not look like Windows-1252: {readings}. Specify --encoding, for example "
+            "cp1252, cp1250 or shift_jis. With --encoding utf-8, the invalid rows are rejected."
+        )
+    if rival:
+        warn(f"encoding cp1252 is a guess: {readings}.")
+
+
+def _find_rival(words: list[bytes]) -> _Rival | None:
+    """Return the code page that fits the words best, among those that read them differently and fit well enough."""
+    western = [_spelled(words, "cp1252", language) for language in _WESTERN]
+    in_one_language, in_any_language = max(map(len, western)), set().union(*western)
+    explained = set(in_any_language)
+    if any(map(_ICELANDIC_VOWEL.search, words)):
+        icelandic = _spelled(words, "cp1252", _ICELANDIC)
+        explained |= icelandic
+        in_any_language |= set(filter(_ICELANDIC_VOWEL.search, icelandic))
+        in_one_language = max(in_one_language, len(icelandic))
+    readings = [(name, _spelled(words, name, language)) for name in _OTHERS for language in _OTHERS[name]]
+    for name, spelled in sorted(readings, key=lambda reading: -len(reading[1])):
+        differing = [word for word in words if word.decode(name, "replace") != word.decode("cp1252", "replace")]
+        evidence = [word for word in differing if word in spelled]
+        if not evidence or 2 * len(evidence) < len(differing):
+            continue
+        not_western = [word for word in evidence if word not in in_any_language]
+        if not_western or len(spelled) >= in_one_language:
+            # A list of names has several Western languages, so a refusal needs more words than all of them explain.
+            is_likely = len(evidence) > 1 and len(spelled) > len(explained)
+            return _Rival(name, (not_western or evidence)[0], is_likely)
+    return None
+
+
+def _spelled(words: list[bytes], encoding: str, language: str) -> set[bytes]:
+    """Return the words whose non-ASCII characters all fit the language, and that have no stray capital."""
+    letters = re.compile(language, re.IGNORECASE)
+    texts = ((word, word.decode(encoding, "replace")) for word in words)
+    return {
+        word
+        for word, text in texts
+        if letters.sub("", text).isascii() and (text[1:] == text[1:].lower() or text.isupper())
+    }
+
+
+def _show(text: bytes, encoding: str) -> str:
+    return shorten(text.decode(encoding, "replace"), 30)
