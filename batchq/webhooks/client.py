@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
+import re
 import ssl
 from collections.abc import AsyncIterator, Mapping
 from contextlib import suppress
 from functools import partial
+from http import HTTPStatus
 from math import inf
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import aiohttp
 import certifi
@@ -27,6 +30,10 @@ MAX_READ_BYTES = 1 << 16
 EXCERPT_LENGTH = 500
 #: How long to wait for a response's body. The status alone decides the outcome.
 BODY_TIMEOUT_S = 1.0
+#: A response's final status line is searched in this many bytes, after any 1xx responses.
+_MAX_START_BYTES = 4096
+_STATUS_LINE = re.compile(rb"(?>HTTP/1\.1 1\d\d.*?\n\r?\n)*HTTP/1\.[01] ([2-5]\d\d)(?: ([^\r\n]*))?\r?\n", re.DOTALL)
+_OUT_OF_RESOURCES = (errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM)
 
 
 class Response(NamedTuple):
@@ -36,10 +43,34 @@ class Response(NamedTuple):
     excerpt: str
 
 
+class UnreadableResponse(HttpProcessingError):
+    """aiohttp rejected a response. `response` is None unless it began with a valid status line."""
+
+    def __init__(self, error: HttpProcessingError, start: bytes) -> None:
+        # The rest of the parser's message quotes the response, which may repeat credentials.
+        problem = error.message.partition(":")[0].strip()[:100] or "invalid HTTP"
+        super().__init__(message=f"unreadable response ({problem})")
+        line = _STATUS_LINE.match(start)
+        self.response = line and Response(int(line[1]), (line[2] or b"").decode("latin-1"), {}, self.message)
+
+
 class _Protocol(ResponseHandler):
-    """Parses a response's head first. aiohttp would drop the status if the same packet had an invalid body."""
+    """Keeps the status of a response whose headers or body aiohttp rejects."""
+
+    _start = b""
+
+    def set_response_params(self, **params: Any) -> None:
+        self._start = b""
+        super().set_response_params(**params)
+
+    def set_exception(self, exc: Any, *cause: Any, **options: Any) -> None:
+        if isinstance(exc, HttpProcessingError):
+            exc = UnreadableResponse(exc, self._start)
+        super().set_exception(exc, *cause, **options)
 
     def data_received(self, data: bytes) -> None:
+        self._start += data[: _MAX_START_BYTES - len(self._start)]
+        # The head is parsed first. aiohttp would drop it if the same packet had an invalid body.
         if data.startswith(b"HTTP/1.") and 4 <= (end := data.find(b"\r\n\r\n") + 4) < len(data):
             super().data_received(data[:end])
             data = data[end:]
@@ -58,13 +89,21 @@ class Client:
         self._tls = _tls_context()
 
     async def post(self, url: URL, content: bytes, headers: Mapping[str, str]) -> Response:
-        """Raises Blocked, aiohttp.ClientError or OSError."""
+        """Raises Blocked, UnreadableResponse, aiohttp.ClientError or OSError."""
         loop = asyncio.get_running_loop()
         session = self._sessions[loop][0] if loop in self._sessions else await self._open(loop)
         async with asyncio.timeout(self._timeout_s):
             if self._proxy is not None and not self._guard.allows_all:
                 await self._guard.resolve(url.raw_host or "", url.port or 0)
-            response = await session.post(url, data=content, headers=headers, allow_redirects=False)
+            try:
+                response = await session.post(url, data=content, headers=headers, allow_redirects=False)
+            except aiohttp.ClientResponseError as error:
+                if not isinstance(unreadable := error.__cause__, UnreadableResponse):
+                    raise
+                # A proxy's response to CONNECT says nothing about the delivery.
+                if unreadable.response is None or error.request_info.method != "POST":
+                    raise unreadable from None
+                return unreadable.response
         read = b""
         async with response:
             with suppress(aiohttp.ClientError, HttpProcessingError, OSError):
@@ -73,6 +112,18 @@ class Client:
                         read += part
         excerpt = read[: 4 * EXCERPT_LENGTH].decode(errors="replace")[:EXCERPT_LENGTH]
         return Response(response.status, response.reason or "", response.headers, excerpt)
+
+    def is_proxy_refusal(self, status: int) -> bool:
+        """Whether the proxy has rejected our credentials."""
+        return self._proxy is not None and status == HTTPStatus.PROXY_AUTHENTICATION_REQUIRED
+
+    def is_own_failure(self, error: BaseException) -> bool:
+        """Whether an error of `post` comes from this host or its proxy, and so says nothing about the receiver."""
+        if isinstance(error, aiohttp.ClientHttpProxyError):
+            return self.is_proxy_refusal(error.status)
+        if self._proxy is not None and isinstance(error, aiohttp.ClientConnectorError):
+            return (error.host, error.port) == (self._proxy.raw_host, self._proxy.port)
+        return isinstance(error, OSError) and not isinstance(error, ssl.SSLError) and error.errno in _OUT_OF_RESOURCES
 
     async def _open(self, loop: asyncio.AbstractEventLoop) -> aiohttp.ClientSession:
         # With a proxy, every connection goes to the proxy, which usually has a private address.

@@ -29,6 +29,8 @@ Network = ipaddress.IPv4Network | ipaddress.IPv6Network
 _NAT64 = ipaddress.ip_network("64:ff9b::/96")
 #: All IPv6 addresses that are given out to the world. Others may be translated here to what is private.
 _WORLD = ipaddress.ip_network("2000::/3")
+#: Azure's service for its virtual machines. It is internal, but in no reserved range.
+_AZURE_HOST = ipaddress.ip_address("168.63.129.16")
 
 
 class Blocked(BatchqError):
@@ -90,6 +92,8 @@ def _keys(url: str) -> tuple[str, str]:
 
 def is_public(address: Address) -> bool:
     """Whether the whole world can reach it. What carries an IPv4 address inside is judged by that as well."""
+    if address == _AZURE_HOST:
+        return False
     inner: list[Address | None] = []
     if isinstance(address, ipaddress.IPv6Address):
         if address.ipv4_mapped is not None:

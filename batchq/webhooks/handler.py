@@ -33,9 +33,9 @@ from batchq.core.signatures import sign_standard, standard_key
 from batchq.errors import ConfigError, Dead, Retry
 from batchq.handler import AsyncHandler
 from batchq.integrations import django
-from batchq.webhooks.client import Client, Response
+from batchq.webhooks.client import Client, Response, UnreadableResponse
 from batchq.webhooks.guard import Blocked, Guard, check_url, endpoint_of, networks
-from batchq.webhooks.limits import DeliveryFailed, limit_options, retry_period_s
+from batchq.webhooks.limits import DeliveryFailed, SenderFailed, limit_options, retry_period_s
 
 #: With 18 attempts, retries continue for 28 to 43 hours.
 BACKOFF = exponential(5, cap=6 * 3600)
@@ -120,8 +120,8 @@ def register(
     `dead_statuses` ends the job without a retry. `proxy` is the URL of an HTTP proxy.
 
     `key` takes a delivery's arguments and names its endpoint. `limit` and `rate` apply per host, and `endpoint_limit`
-    (half of `limit` by default) per endpoint. `breaker` counts connection failures per host and others per endpoint.
-    `ordered` sends each endpoint's deliveries one at a time, in order.
+    (half of `limit` by default) per endpoint. `breaker` counts connection failures per host, and the receiver's
+    other failures per endpoint. `ordered` sends each endpoint's deliveries one at a time, in order.
 
     Other options are passed to `app.job`. Raises ConfigError for an invalid option.
     """
@@ -185,13 +185,16 @@ def register(
         if 300 <= response.status < 400:
             location = masked(response.headers.get("location", "")[:200])
             text = f"redirects are not followed: {text} (Location: {location})"
+        if client.is_proxy_refusal(response.status):
+            raise SenderFailed(text)
         if response.status in final:
             raise Dead(text)
         failure = DeliveryFailed(text)
         if after_s := retry_after_s(response.headers.get("retry-after"), datetime.now(UTC)):
             # The receiver chooses this delay, so it has a limit even if the backoff has none.
             after_s = min(after_s, (policy.cap_ms if isinstance(policy, Curve) else DEFAULT_CAP_MS) / 1000)
-            raise Retry(text, after=max(after_s, policy.delay_ms(job.attempt, failure) / 1000))
+            failure.retry_after_s = after_s
+            raise Retry(text, after=max(after_s, policy.delay_ms(job.attempt, failure) / 1000)) from failure
         raise failure
 
     registered: Deliver = app.job(
@@ -246,12 +249,15 @@ async def _post(client: Client, url: URL, content: bytes, headers: Mapping[str, 
         return await client.post(url, content, headers)
     except (Blocked, aiohttp.InvalidURL) as error:
         raise Dead(mask_text(str(error))) from None
+    except UnreadableResponse as error:
+        raise DeliveryFailed(error.message) from None
     except (aiohttp.ClientError, OSError) as error:
         text = f"no answer within {timeout_s:g} s" if type(error) is TimeoutError else str(error)
         if isinstance(error, aiohttp.ClientResponseError):
             # Its full text may contain the proxy's password.
             text = f"{error.status} {error.message}"
-        failure = DeliveryFailed(mask_text(f"{type(error).__name__}: {text}"))
+        kind = SenderFailed if client.is_own_failure(error) else DeliveryFailed
+        failure = kind(mask_text(f"{type(error).__name__}: {text}"))
         failure.is_unreachable = isinstance(error, _UNREACHABLE)
         raise failure from None
 

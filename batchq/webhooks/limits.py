@@ -13,6 +13,7 @@ from batchq.webhooks.guard import host_of
 
 #: Later delays of a retry policy are assumed to equal the last of these.
 _SUMMED_DELAYS = 100
+_MAX_CAUSES = 10
 
 
 class DeliveryFailed(BatchqError):
@@ -20,6 +21,12 @@ class DeliveryFailed(BatchqError):
 
     #: No connection was made, which counts against the host instead of the endpoint.
     is_unreachable = False
+    #: The seconds that the response's Retry-After header asks for.
+    retry_after_s: float | None = None
+
+
+class SenderFailed(DeliveryFailed):
+    """The request did not reach the receiver because of this host or its proxy. The job is retried."""
 
 
 def retry_period_s(policy: Curve | Called, max_attempts: int) -> float:
@@ -59,7 +66,24 @@ def limit_options(
 
 
 def _breaker(base: Breaker, give_up_s: float, *, for_host: bool) -> Breaker:
-    def counts(error: BaseException) -> bool:
-        return (isinstance(error, DeliveryFailed) and error.is_unreachable) == for_host and not base.ignores(error)
+    def unrelated(error: BaseException) -> bool:
+        return _receivers_failure(error) is None or base.is_unrelated(error)
 
-    return replace(base, counts=counts, give_up=base.give_up or give_up_s)
+    def counts(error: BaseException) -> bool:
+        failure = _receivers_failure(error)
+        return failure is not None and failure.is_unreachable == for_host and not base.ignores(error)
+
+    def open_for(error: BaseException) -> float:
+        failure = _receivers_failure(error)
+        return max((failure and failure.retry_after_s) or 0, base.open_ms(error) / 1000)
+
+    return replace(base, unrelated=unrelated, counts=counts, open_for=open_for, give_up=base.give_up or give_up_s)
+
+
+def _receivers_failure(error: BaseException | None) -> DeliveryFailed | None:
+    """Find the receiver's failure in an exception or its causes. `Retry` or a middleware may have replaced it."""
+    for _ in range(_MAX_CAUSES):
+        if error is None or isinstance(error, DeliveryFailed):
+            return None if isinstance(error, SenderFailed) else error
+        error = error.__cause__ or error.__context__
+    return None

@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import socket
+import threading
 from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 
 import pytest
 
@@ -28,3 +31,28 @@ def attempt(url, headers=None, **options):
         ref = deliver.options(job_id="a.ok").enqueue(url, {}, headers=headers)
         jobs.run_pending()
         return ref.get()
+
+
+def open_circuits(app):
+    return [limiter.name for limiter in app.store.gates("webhooks") if limiter.phase != "closed"]
+
+
+@contextmanager
+def responding(*responses, stays_open=True):
+    """Yield the URL of a server that answers the requests of one connection with these bytes."""
+
+    def respond():
+        with suppress(OSError), server.accept()[0] as connection:
+            for response in responses:
+                request = b""
+                while not request.endswith(b"\r\n\r\n" if request.startswith(b"CONNECT") else b"{}"):
+                    if not (part := connection.recv(4096)):
+                        return
+                    request += part
+                connection.sendall(response)
+            if stays_open:
+                connection.recv(1)
+
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        threading.Thread(target=respond, daemon=True).start()
+        yield f"http://127.0.0.1:{server.getsockname()[1]}/"

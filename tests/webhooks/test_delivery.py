@@ -152,6 +152,8 @@ def test_private_addresses_and_their_ipv6_embeddings_are_not_public() -> None:
     # Embedded IPv4 addresses that NAT64 or a tunnel could reach, and the deprecated site-local range.
     private += ["64:ff9b:1::a00:1", "::a00:1", "::ffff:0:a00:1", "fec0::1"]
     private += ["2002:a00:1::1", "::ffff:10.0.0.1", "0.0.0.0", "::", "192.168.1.1", "172.16.0.1"]
+    # Azure's host service has an address outside the reserved ranges.
+    private += ["168.63.129.16", "::ffff:168.63.129.16", "64:ff9b::a83f:8110", "2002:a83f:8110::1"]
     assert [text for text in private if is_public(ipaddress.ip_address(text))] == []
     assert all(
         is_public(ipaddress.ip_address(text)) for text in ("93.184.216.34", "2606:2800:220:1::", "::ffff:8.8.8.8")

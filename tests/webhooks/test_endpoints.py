@@ -16,7 +16,7 @@ from batchq.ingress.signatures import verify_standard
 from batchq.webhooks import endpoint_of, host_of, register, resend_failed
 from batchq.webhooks.guard import Guard
 from tests.support.servers import free_port
-from tests.webhooks.deliveries import SECRET, attempt
+from tests.webhooks.deliveries import SECRET, attempt, open_circuits
 from tests.webhooks.deliveries import receiver as receiver
 
 OTHER_SECRET = "whsec_b3RoZXItc2VjcmV0"
@@ -38,10 +38,6 @@ def run_hours(jobs, hours):
     for _ in range(hours):
         jobs.advance(3600)
         jobs.run_pending()
-
-
-def open_circuits(app):
-    return [limiter.name for limiter in app.store.gates("webhooks") if limiter.phase != "closed"]
 
 
 @pytest.mark.parametrize("path", ["/status/503", "/status/429?Retry-After=9"])
@@ -164,32 +160,6 @@ def test_bytes_are_sent_and_signed_unchanged(app, jobs, receiver):
     for got in receiver.got:
         verify_standard(got.headers, got.body, [SECRET], float(got.headers["webhook-timestamp"]))
     assert invalid.get().state is State.DEAD
-
-
-@pytest.mark.parametrize(
-    ("response", "stays_open"),
-    [
-        (b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nok", True),
-        (b"HTTP/1.1 200 OK\r\ncontent-length: 9\r\n\r\nok", False),
-        (b"HTTP/1.1 204 No Content\r\ncontent-length: 4\r\n\r\nok\r\n", True),
-        (b"HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\nnot a chunk\r\n", True),
-    ],
-)
-def test_2xx_completes_the_job_whatever_follows(monkeypatch, response, stays_open):
-    monkeypatch.setattr("batchq.webhooks.client.BODY_TIMEOUT_S", 0.05)
-
-    def respond():
-        with server.accept()[0] as connection, suppress(OSError):
-            request = b""
-            while not request.endswith(b"{}"):
-                request += connection.recv(4096)
-            connection.sendall(response)
-            if stays_open:
-                connection.recv(1)
-
-    with socket.create_server(("127.0.0.1", 0)) as server:
-        threading.Thread(target=respond, daemon=True).start()
-        assert attempt(f"http://127.0.0.1:{server.getsockname()[1]}/") is None
 
 
 @pytest.fixture
