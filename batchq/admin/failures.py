@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 from dataclasses import dataclass, field, replace
 from itertools import islice, product
 from typing import Any, Literal
@@ -34,6 +34,8 @@ class FailureGroup:
     last_ms: int
     counts: dict[State, int] = field(default_factory=lambda: dict.fromkeys(FAILED, 0))
     workers: set[str] = field(default_factory=set)
+    #: How many of the delayed jobs wait for a limit or a circuit, so that skipping their delay has no effect.
+    limited: int = 0
 
     @property
     def count(self) -> int:
@@ -74,7 +76,8 @@ class Failures:
         """The groups, largest first."""
         return sorted(self._groups.values(), key=lambda one: (-one.count, -one.last_ms, one.id))
 
-    def add(self, matches: Iterable[Match]) -> None:
+    def add(self, matches: Iterable[Match], limited: Container[str] = ()) -> None:
+        """`limited` has the ids of the jobs that wait for a limit or a circuit."""
         for job, _ in matches:
             if not job.kind:
                 continue
@@ -87,6 +90,7 @@ class Failures:
             elif at_ms < group.first_ms:
                 group.first_ms = at_ms
             group.counts[job.state] += 1
+            group.limited += job.id in limited
             group.workers.add(job.worker)
 
     def _key(self, job: Outline) -> tuple[str, str, str, str]:
@@ -106,7 +110,10 @@ def group_failures(scan: Scan, by: By = "error", limits: Mapping[State, int] | N
     failures = Failures(by)
     for queue, state in product(scan.queues, scan.states):
         matches = replace(scan, queues=[queue], states=[state]).matches(newest_first=True)
-        failures.add(islice(matches, limits[state] if limits else None))
+        failed = (match for match in islice(matches, limits[state] if limits else None) if match.outline.kind)
+        while page := list(islice(failed, MAX_JOBS)):
+            ids = [match.outline.id for match in page]
+            failures.add(page, scan.store.monitor().limiters_of(queue, ids) if state is State.DELAYED else ())
         if next(matches, None):
             failures.truncated.append((queue, state))
     return failures

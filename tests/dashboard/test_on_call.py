@@ -4,7 +4,7 @@ import re
 
 import pytest
 
-from batchq import App, Dead, State, current_job
+from batchq import App, Breaker, Dead, State, current_job
 from batchq.cli import main
 from batchq.job import Completed
 from tests.support.dashboard import HTML, connect
@@ -91,6 +91,22 @@ def test_rate_limited_job_shows_why_it_waits(app, jobs, client):
     assert (reply["changed"], reply["message"][:16]) == (False, "Nothing changed.")
     client.press("/limits", "Open circuit")
     assert re.search("default 1 open circuit 0 0 1 0 1 .* limited", client.text("/"))
+
+
+def test_retry_now_is_disabled_for_failures_behind_a_circuit(app, jobs, client):
+    @app.job(name="call", breaker=Breaker(2, reset=3600), backoff=[60, 600])
+    def call():
+        raise ConnectionError("down")
+
+    call.enqueue_many([(), ()])
+    jobs.run_for(60)
+    assert re.search("disabled title=[^>]*circuit[^>]*>Retry now", client.html("/failures"))
+    assert "2 waiting for a limit or a circuit" in client.text("/failures")
+    jobs.run_for(3570)
+    # The probe has failed and waits for its own backoff, which can be skipped.
+    [group] = connect(app).get("/failures.json").json()["rows"]
+    assert app.store.now_ms() - group["last_ms"] <= 60_000
+    assert connect(app).press("/failures", "Retry now").startswith("Moved 1 delayed job to pending.")
 
 
 def test_workflow_command_shows_that_a_queue_is_paused(tmp_path, capfd):
