@@ -272,6 +272,11 @@ class Snoozed(NamedTuple):
     #: Set if the worker's code cannot run the job. The entry has attempt 0 and a `delay_ms`.
     error: bytes = b""
 
+    @property
+    def has_bad_arguments(self) -> bool:
+        """Whether the arguments do not fit the handler. The job then gives up its unique key, so that new calls run."""
+        return bool(self.error) and orjson.loads(self.error).get("kind") != "UnknownHandler"
+
 
 class Released(NamedTuple):
     """The job did not start, or was interrupted by a planned stop. Only an interrupted job has an `error`."""

@@ -4,6 +4,7 @@
 --               spared, unrelated, open_ms               for its limiters; see `Retried` in batchq/job.py
 --   buried      reason                                   dead
 --   snoozed     delay                                    the others count no attempt
+--               frees_key                                the job gives up its unique key
 --   released                                             returns to the front of the queue
 --   lost        delay, max_lost                          dead if it was lost too often
 --   parked      due_ms                                   waits for a limiter
@@ -106,6 +107,7 @@ function outcomes.apply(list, in_use, on_dead)
       outcome.code, cancelled[#cancelled + 1] = 'superseded', id
     else
       append(waiting, id, note)
+      if outcome.frees_key and in_use[K.unique] then require('unique').give_up(id) end
       if total then totals[total] = (totals[total] or 0) + 1 end
       if due_ms then
         note.since, delayed_ids[#delayed_ids + 1], due_times[#due_times + 1] = due_ms, id, due_ms

@@ -50,6 +50,12 @@ local function policy_of(id)
   return require('record').stored_policy(require('rows').read(id))
 end
 
+-- Frees the key of a job that lives on. A debounced job holds none once it is claimed, but needs its entry for ordering.
+function unique.give_up(id)
+  local policy = policy_of(id)
+  if policy and not policy.start then unique.release({id}) end
+end
+
 -- Describes the job that last took a key, or returns nil if that job has ended.
 --   holds_key    a call that is not debounced is its duplicate
 --   replaceable  it has not started, so a debounced call can give it new arguments

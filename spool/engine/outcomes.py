@@ -57,6 +57,8 @@ def apply(
         if reason is not None:
             dead.append(job)
             continue
+        if isinstance(outcome, Snoozed) and outcome.has_bad_arguments:
+            unique.give_up(tx, job)
         if total:
             tx.counters[total] += 1
         if due_ms is None:

@@ -74,6 +74,12 @@ def release(tx: QueueTransaction, ids: Sequence[str]) -> None:
     tx.execute_each(_RELEASE, ids)
 
 
+def give_up(tx: QueueTransaction, job: JobRecord) -> None:
+    """Free the key of a job that lives on. A claimed debounced job holds none, but its entry orders the calls."""
+    if (policy := job.policy()) is not None and "start" not in policy.fields:
+        release(tx, [job.id])
+
+
 def add_keyless(tx: QueueTransaction, job_id: str) -> None:
     """Record that a debounced job never took its key, so that no other call supersedes it."""
     tx.db.execute(_ADD_KEYLESS, (tx.queue, job_id))

@@ -8,7 +8,7 @@ from batchq.core.gates import Admission, Gate
 from batchq.core.record import stamp_row
 from batchq.core.states import ResultCode, State
 from batchq.errors import ConfigError, QueueFull
-from batchq.job import Buried, CarriedCounters, Completed, IdempotencyKey, Released
+from batchq.job import Buried, CarriedCounters, Completed, IdempotencyKey, Released, Snoozed, pack_error
 from tests.contract.policies import index_size, offer, with_policy
 from tests.support.operations import (
     Q,
@@ -39,6 +39,17 @@ def test_duplicates_return_the_id_of_the_key_holder_across_chunks(store):
     assert results.holders == {f"j{n}": f"j{n % 2}" for n in range(2, 1002)}
     assert listed(store, State.PENDING) == ["plain", "j0", "j1"]
     assert (read(store, "j1").args, read(store, "j1").unique) == ([1], "k1")
+
+
+@pytest.mark.parametrize(("kind", "is_new"), [("TypeError", True), ("UnknownHandler", False), ("", False)])
+def test_job_that_is_parked_for_its_arguments_gives_up_its_key(store, kind, is_new):
+    register_worker(store)
+    put(store, unique("old"))
+    error = pack_error(kind, "", attempt=0, at_ms=store.now_ms(), delay_ms=5000) if kind else b""
+    acknowledge_one(store, Snoozed(*take(store), 5000, error))
+    holders = store.enqueue(Q, [unique("new"), unique("newer")]).holders
+    assert holders == ({"newer": "new"} if is_new else {"new": "old", "newer": "old"})
+    assert listed(store, State.DELAYED) == ["old"]
 
 
 def test_every_end_frees_the_key_and_leaves_nothing(backend, store):

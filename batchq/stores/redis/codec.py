@@ -130,6 +130,8 @@ def _pack_outcome(outcome: Outcome) -> bytes:
             fields, data = {"kind": "buried", "reason": reason}, shorten(error, row)
         case Snoozed(_, delay_ms, error):
             fields, data = {"kind": "snoozed", "delay": _delay(delay_ms)}, shorten(error, row)
+            if outcome.has_bad_arguments:
+                fields["frees_key"] = True
         case Released(_, error):
             fields, data = {"kind": "released"}, shorten(error, row)
         case Lost(_, delay_ms, max_lost, error):

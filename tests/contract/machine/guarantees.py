@@ -18,7 +18,7 @@ class Work:
     #: "completed", "superseded", or a reason that users can see: "dead", "cancelled" or "purged".
     end: str = ""
     is_cancel_requested: bool = False
-    #: It holds no key: an operator ran it before a due time beyond its deadline, or resumed its halted sequence.
+    #: It holds no key: it was parked, ran before a due time beyond its deadline, or resumed a halted sequence.
     is_forced: bool = False
     is_expedited: bool = False
 
@@ -118,6 +118,10 @@ class Guarantees:
     def expedited(self, job_id, *, is_forced):
         if work := self._works.get(job_id):
             work.is_expedited, work.is_forced = True, work.is_forced or is_forced
+
+    def parked(self, job_id):
+        if (work := self._works.get(job_id)) and work.call.key == EXCLUSIVE_KEY:
+            work.is_forced = True
 
     def requeued(self, job_id, *, is_forced):
         if work := self._works.get(job_id):

@@ -310,6 +310,9 @@ class Model:
             else:
                 self._move(job, "delayed", self.now_ms + outcome.delay_ms)
                 self.totals.update({Retried: ["retried"], Snoozed: ["snoozed"]}.get(type(outcome)))
+                is_unfit = isinstance(outcome, Snoozed) and outcome.has_bad_arguments
+                if is_unfit and job.has_taken_key and not job.call.holds_key_until_start:
+                    self.takers = {key: taker for key, taker in self.takers.items() if taker is not job}
         for job in reversed(released):
             self._move(job, "pending", to_front=True)
             self.turns.released(job)

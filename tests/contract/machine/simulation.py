@@ -302,7 +302,10 @@ class Simulation:
     def draw_outcome(self, attempt):
         claim, delay_ms = attempt.claim, self.rng.choice(DELAYS_MS)
         if not attempt.has_started:
-            return self.rng.choice([Released(claim), Released(claim), Snoozed(claim, delay_ms, self.error())])
+            outcome = self.rng.choice([Released(claim), Released(claim), Snoozed(claim, delay_ms, self.error())])
+            if isinstance(outcome, Snoozed):
+                self.guarantees.parked(claim.id)
+            return outcome
         error, max_attempts = self.error(), attempt.row.get("max", MAX_ATTEMPTS)
         cause = self.rng.choice(["failed", "failed", "timed_out"])
         spared = tuple(n for n in range(len(attempt.limiters)) if self.chance(0.2))
