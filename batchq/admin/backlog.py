@@ -7,7 +7,7 @@ from itertools import islice
 from typing import NamedTuple
 
 from batchq.client.scan import Match, Scan
-from batchq.core.selection import argument_of
+from batchq.core.selection import argument_of, possible_arguments
 from batchq.errors import ConfigError
 
 #: The field of `Selection` that selects the jobs of one row.
@@ -30,6 +30,8 @@ class Shares(NamedTuple):
     examined: int
     #: There are more jobs than were examined.
     is_partial: bool
+    #: See `Scan.unexamined`. Jobs whose argument could not be found are also in the row without a value.
+    unexamined: int = 0
 
 
 def count_by(scan: Scan, by: str, limit: int | None = None) -> Shares:
@@ -43,7 +45,12 @@ def count_by(scan: Scan, by: str, limit: int | None = None) -> Shares:
     def value_of(match: Match) -> str | None:
         if match.job is None or by == "handler":
             return match.outline.job
-        return argument_of(match.job, path) if path else getattr(match.job, by) or None
+        if not path:
+            return getattr(match.job, by) or None
+        value = argument_of(match.job, path, scan.registry)
+        if value is None and possible_arguments(match.job, path, scan.registry):
+            scan.unexamined.add((match.job.queue, match.job.id))
+        return value
 
     def filter_of(value: str) -> dict[str, str]:
         return {"argument": f"{path}={value}"} if path else {_FILTERS[by]: value}
@@ -58,4 +65,4 @@ def count_by(scan: Scan, by: str, limit: int | None = None) -> Shares:
     rows = [
         Share(one, jobs, oldest[one], None if one is None else filter_of(one)) for one, jobs in counts.most_common()
     ]
-    return Shares(rows, counts.total(), next(matches, None) is not None)
+    return Shares(rows, counts.total(), next(matches, None) is not None, len(scan.unexamined))

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 import click
 
 from batchq.cli.exits import flush, say
-from batchq.cli.filters import JobFilterOptions, takes_filter
+from batchq.cli.filters import JobFilterOptions, note_unexamined, takes_filter
 from batchq.cli.output import Column, OutputTable, json_line, shorten, span
 from batchq.cli.params import open_app, takes_json, takes_limit, takes_store
 from batchq.core.masking import mask_text
@@ -63,10 +63,12 @@ def dead(
     """
     from batchq.admin.failures import FAILED, group_failures
 
-    with open_app(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True, handlers=chosen.handlers) as app:
         chosen.note_unknown(app)
         now_ms = app.store.now_ms()
-        groups = group_failures(chosen.scan(app, FAILED if retrying else ["dead"], short_names=True), by).groups
+        scan = chosen.scan(app, FAILED if retrying else ["dead"], short_names=True)
+        groups = group_failures(scan, by).groups
+        note_unexamined(scan)
     shown = groups[:limit] if limit else groups
     if as_json:
         for one in shown:

@@ -7,9 +7,10 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from batchq.cli.exits import flush, say
-from batchq.cli.filters import JobFilterOptions, takes_filter
+from batchq.cli.filters import JobFilterOptions, note_unexamined, takes_filter
 from batchq.cli.output import json_line
 from batchq.cli.params import STATES, open_app, takes_limit, takes_store
+from batchq.client.jobs import Listing
 
 if TYPE_CHECKING:
     from batchq.job import Job
@@ -37,12 +38,14 @@ def export(state: str, chosen: JobFilterOptions, limit: int, format_: str, url: 
     batchq export --state dead --job deliver > dead.ndjson
     """
     count = 0
-    with open_app(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True, handlers=chosen.handlers) as app:
         chosen.note_unknown(app)
-        for one in app.jobs(state=state, queue=chosen.queue, chosen=chosen.what, limit=limit or None):
+        scan = chosen.scan(app, [state])
+        for one in Listing(scan, limit=limit or None):
             json_line(envelope(one), indent=False)
             count += 1
     flush()
+    note_unexamined(scan)
     say(f"batchq: {count} jobs")
 
 

@@ -62,6 +62,12 @@ _OPTIONS = with_options(
 )
 
 
+class Applied(NamedTuple):
+    codes: Counter[ResultCode]
+    #: More fields for the JSON output.
+    notes: dict[str, int]
+
+
 class JobFilterOptions(NamedTuple):
     """The values of the filter options. A `queue` of None means all queues."""
 
@@ -73,6 +79,11 @@ class JobFilterOptions(NamedTuple):
 
     def __str__(self) -> str:
         return f"{self.what} in {f'queue {self.queue}' if self.queue else 'all queues'}"
+
+    @property
+    def handlers(self) -> bool | None:
+        """The argument for `open_app`."""
+        return self.what.needs_handlers or None
 
     def note_unknown(self, app: App) -> None:
         """Warn about a queue that was never used. Raises ConfigError for an invalid name."""
@@ -86,17 +97,26 @@ class JobFilterOptions(NamedTuple):
         from batchq.client.scan import Scan
 
         selection = replace(self.what, short_names=short_names)
-        return Scan(app.store, queues_of(app.store, self.queue), list(map(State, states)), selection)
+        return Scan(app.store, queues_of(app.store, self.queue), list(map(State, states)), selection, app.registry)
 
-    def apply(self, app: App, action: Action, states: Sequence[str], *, yes: bool) -> Counter[ResultCode]:
+    def apply(self, app: App, action: Action, states: Sequence[str], *, yes: bool) -> Applied:
         """Change the matching jobs. On a terminal, ask first, and change only the jobs that were counted."""
         from batchq.client.changes import apply_to_targets, select
 
-        targets = select(self.scan(app, states))
+        scan = self.scan(app, states)
+        targets = select(scan)
+        note_unexamined(scan)
         if asks(yes) and (jobs := sum(map(len, targets.values()))) > 1:
             verb = "Remove" if action == "purge" else action.capitalize()
             confirm(f"{verb} {jobs} {', '.join(states)} jobs{self}?", yes)
-        return apply_to_targets(action, app.store, targets)
+        codes = apply_to_targets(action, app.store, targets)
+        return Applied(codes, {"unexamined": len(scan.unexamined)} if scan.unexamined else {})
+
+
+def note_unexamined(scan: Scan) -> None:
+    if jobs := len(scan.unexamined):
+        hint = "" if scan.registry else " Set BATCHQ_APP to name the app."
+        say(f"batchq: warning: {jobs} {'job' if jobs == 1 else 'jobs'} could not be examined. {scan.remedy}{hint}")
 
 
 def takes_filter(command: F) -> F:

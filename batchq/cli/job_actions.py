@@ -148,7 +148,7 @@ def _run(
         raise click.UsageError("give an ID, a filter (--job, --error ...), or --all")
     if ids and (everything or filtered):
         raise click.UsageError("IDs cannot be combined with --all or with filters other than --queue")
-    with open_app(url, prefix, handlers=action.handlers) as app:
+    with open_app(url, prefix, handlers=action.handlers if ids else chosen.handlers) as app:
         chosen.note_unknown(app)
         if ids:
             _print_results(ids, *_apply_to_ids(ids, lambda known: action.perform(app, known, chosen.queue)), as_json)
@@ -159,7 +159,7 @@ def _run(
 def _apply_to_matches(
     app: App, action: JobAction, states: Sequence[str], chosen: JobFilterOptions, *, yes: bool, as_json: bool
 ) -> None:
-    codes = chosen.apply(app, action.verb, states, yes=yes)
+    codes, notes = chosen.apply(app, action.verb, states, yes=yes)
     done = {label: codes[code] for code, label in action.labels.items()}
     if codes[ResultCode.DUPLICATE]:
         done["duplicates"] = codes[ResultCode.DUPLICATE]
@@ -167,7 +167,7 @@ def _apply_to_matches(
         done["superseded"] = codes[ResultCode.SUPERSEDED]
     gone = codes.total() - sum(done.values())
     if as_json:
-        json_line(done | {"gone": gone})
+        json_line(done | {"gone": gone} | notes)
         return
     parts = [f"{what} {number}" for i, (what, number) in enumerate(done.items()) if number or i == 0]
     write(f"{', '.join(parts)}{f', {gone} had gone meanwhile' if gone else ''}\n")

@@ -12,7 +12,7 @@ from batchq.admin.search import find_named
 from batchq.admin.waits import WaitReason, explain_waits
 from batchq.app import App
 from batchq.cli.exits import flush, say
-from batchq.cli.filters import JobFilterOptions, takes_filter
+from batchq.cli.filters import JobFilterOptions, note_unexamined, takes_filter
 from batchq.cli.output import Column, OutputTable, clean, json_line, shorten, span
 from batchq.cli.params import STATES, open_app, takes_json, takes_limit, takes_store
 from batchq.client.jobs import Listing
@@ -65,7 +65,8 @@ def jobs(
         state = "dead"
     elif state is None and chosen.what.due_ms is not None:
         state = "delayed"
-    with open_app(url, prefix, only_look=True) as app:
+    handlers = True if by and by.startswith("arg:") else chosen.handlers
+    with open_app(url, prefix, only_look=True, handlers=handlers) as app:
         chosen.note_unknown(app)
         all_states = STATES if by is None else ("pending", "delayed")
         scan = chosen.scan(app, [state] if state else all_states, short_names=True)
@@ -74,6 +75,7 @@ def jobs(
         else:
             shown, more = _print_counts(scan, by, limit or None, as_json=as_json)
         flush()
+        note_unexamined(scan)
         if more:
             say(f"batchq: there are more than {limit}; --limit 0 lists all")
         elif not shown:
@@ -107,7 +109,7 @@ def _print_counts(scan: Scan, by: str, limit: int | None, *, as_json: bool) -> t
 def _newest_first(scan: Scan) -> Iterator[Job]:
     cursor = ""
     while True:
-        matches, cursor, _ = scan.page(cursor, PAGE)
+        matches, cursor, *_ = scan.page(cursor, PAGE)
         yield from filter(None, (job or scan.store.get(one.queue, one.id) for one, job in matches))
         if not cursor:
             return

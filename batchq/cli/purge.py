@@ -29,10 +29,11 @@ def purge(state: str, chosen: JobFilterOptions, yes: bool, as_json: bool, url: s
     batchq purge --state dead --older-than 7d
     batchq purge --state dead --group 3f2a91bc --yes
     """
-    with open_app(url, prefix) as app:
+    with open_app(url, prefix, handlers=chosen.handlers) as app:
         chosen.note_unknown(app)
-        gone = chosen.apply(app, "purge", [state], yes=yes)[ResultCode.OK]
+        codes, notes = chosen.apply(app, "purge", [state], yes=yes)
+    gone = codes[ResultCode.OK]
     if as_json:
-        json_line({"purged": gone})
+        json_line({"purged": gone} | notes)
     else:
         write(f"purged {gone}\n")

@@ -63,6 +63,7 @@ def select(scan: Scan, before_ms: int | None = None) -> Targets:
         new_ms = range((before_ms or began_ms) + 1, scan.store.now_ms() + 1) if times else ()
         matches = [job_id for job_id, (_, since_ms) in times.items() if since_ms not in new_ms]
         targets[queue, state] = sorted(matches, key=lambda one: times[one][0]) if state is State.DEAD else matches
+    scan.log_unexamined()
     return targets
 
 

@@ -64,6 +64,7 @@ class Listing(Iterator[Job]):
                 yield from (one.job for one in matches if one.job)
                 if not self.cursor:
                     break
+        scan.log_unexamined()
 
 
 def find_job(store: Store, job_id: str, queue: str | None) -> Job | None:
@@ -145,6 +146,8 @@ def _check_edit(job: Job, edit: Edit, registry: Registry) -> None:
         raise ConfigError(f"Job {job.id}: {error}") from None
 
 
-def purge_jobs(store: Store, state: State, *, chosen: Selection, queue: str | None) -> int:
+def purge_jobs(
+    store: Store, state: State, *, chosen: Selection, queue: str | None, registry: Registry | None = None
+) -> int:
     """Delete the matching jobs in a state, and return their number. Jobs that arrive meanwhile are kept."""
-    return changed(apply("purge", Scan(store, queues_of(store, queue), [state], chosen)))
+    return changed(apply("purge", Scan(store, queues_of(store, queue), [state], chosen, registry)))

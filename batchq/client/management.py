@@ -60,9 +60,9 @@ class JobManagement:
         chosen = chosen if selection is None else selection
         if chosen is None:
             chosen = Selection(job, error, since_ms=None if since is None else milliseconds(since, "since"))
-        return Listing(
-            Scan(self.producer.store, queues_of(self.producer.store, queue), states, chosen), limit=limit, cursor=cursor
-        )
+        store = self.producer.store
+        scan = Scan(store, queues_of(store, queue), states, chosen, self.producer.registry)
+        return Listing(scan, limit=limit, cursor=cursor)
 
     def get(self, job_id: str, queue: str | None = None) -> Job | None:
         """Return a snapshot of a job, or None if it is not stored. Searches all queues unless `queue` is given."""
@@ -169,7 +169,8 @@ class JobManagement:
         chosen = chosen if selection is None else selection
         if chosen is None:
             chosen = Selection(job, error, older_than_ms=milliseconds(older_than, "older_than"))
-        return purge_jobs(self.producer.store, check_state(state, PURGEABLE_STATES), chosen=chosen, queue=queue)
+        state = check_state(state, PURGEABLE_STATES)
+        return purge_jobs(self.producer.store, state, chosen=chosen, queue=queue, registry=self.producer.registry)
 
     def pause(self, queue: str) -> None:
         """Stop starting jobs from a queue until `resume` is called. Jobs can still be enqueued."""

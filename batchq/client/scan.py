@@ -10,7 +10,9 @@ from functools import cached_property
 from itertools import dropwhile, groupby, islice
 from typing import NamedTuple
 
+from batchq import log
 from batchq.core.chunks import chunked
+from batchq.core.registry import Registry
 from batchq.core.selection import Outline, Selection
 from batchq.core.states import State
 from batchq.core.store import MAX_JOBS, Store
@@ -37,6 +39,8 @@ class ScanPage(NamedTuple):
     #: Empty after the last page.
     cursor: str
     examined: int
+    #: See `Scan.unexamined`.
+    unexamined: int = 0
 
 
 class _Position(NamedTuple):
@@ -56,6 +60,10 @@ class Scan:
     queues: Sequence[str]
     states: Sequence[State]
     selection: Selection = field(default_factory=Selection)
+    #: The app's handlers, for filters by argument or endpoint.
+    registry: Registry | None = None
+    #: The queue and id of each job that was left out so far, because only its unknown handler could tell if it matches.
+    unexamined: set[tuple[str, str]] = field(default_factory=set, compare=False)
 
     @cached_property
     def _now_ms(self) -> int:
@@ -99,7 +107,21 @@ class Scan:
         return any(one.job and self.selection.is_past(one.job, self._now_ms) for one in last)
 
     def _wants(self, job: Job) -> bool:
-        return self.selection.wants(job, self._now_ms)
+        is_match = self.selection.examine(job, self._now_ms, self.registry)
+        if is_match is None:
+            self.unexamined.add((job.queue, job.id))
+        return bool(is_match)
+
+    def log_unexamined(self) -> None:
+        if self.unexamined:
+            log.event("warning", "jobs_not_examined", jobs=len(self.unexamined), why=self.remedy)
+
+    @property
+    def remedy(self) -> str:
+        """Why jobs were not examined, and what to do about it."""
+        if self.selection.endpoint is not None:
+            return "Their handlers may not be webhook handlers. Use the app that has them, or also filter by handler."
+        return "Their handlers' parameters are unknown. Use the app that has them, or try both keyword and position."
 
     def _filter(self, outlines: list[Outline], *, decode: bool = False) -> list[Match]:
         selection, now_ms = self.selection, self._now_ms
@@ -130,11 +152,12 @@ class Scan:
             matching = {one.outline: one for one in self._filter([outline for _, outline in chunk])}
             for position, outline in chunk:
                 if examined == SEARCH_LIMIT or (outline in matching and len(found) == size):
-                    return ScanPage(self._with_small_jobs(found), "~".join(map(str, position)), examined)
+                    following = "~".join(map(str, position))
+                    return ScanPage(self._with_small_jobs(found), following, examined, len(self.unexamined))
                 examined += 1
                 if outline in matching:
                     found.append(matching[outline])
-        return ScanPage(self._with_small_jobs(found), "", examined)
+        return ScanPage(self._with_small_jobs(found), "", examined, len(self.unexamined))
 
     def _with_small_jobs(self, found: list[Match]) -> list[Match]:
         small = [one.outline for one in found if one.job is None and one.outline.size <= LARGE_BYTES]

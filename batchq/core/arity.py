@@ -5,12 +5,14 @@ from __future__ import annotations
 import inspect
 import sys
 from collections.abc import Callable, Mapping, Sequence
-from functools import partial
+from contextlib import suppress
+from functools import lru_cache, partial
 from typing import Any, NoReturn
 
 from batchq.core.hints import misplaced_option
 
 _POSITIONAL = (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
+_FORWARDING = [inspect.Parameter.VAR_POSITIONAL, inspect.Parameter.VAR_KEYWORD]
 
 
 def signature_of(function: Callable[..., Any], *, follow_wrapped: bool = True) -> inspect.Signature:
@@ -29,6 +31,33 @@ def innermost(function: Callable[..., Any]) -> Callable[..., Any]:
     if isinstance(function, partial):
         return innermost(function.func)
     return function if inspect.isroutine(function) else inspect.unwrap(type(function).__call__)
+
+
+def positional_names(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str] | None:
+    """Return the names of a function's positional parameters, or None if it has none that describe this call."""
+    # Callable objects need not be hashable.
+    signature = (_cached_signature if inspect.isfunction(function) else _named_signature)(function)
+    if signature is None:
+        return None
+    try:
+        signature.bind(*args, **kwargs)
+    except TypeError:
+        # The call is for another version of the function, or a decorator adds arguments.
+        return None
+    return [name for name, one in signature.parameters.items() if one.kind in _POSITIONAL]
+
+
+def _named_signature(function: Callable[..., Any]) -> inspect.Signature | None:
+    """Return the function's own signature or, if that is only (*args, **kwargs), that of the function it wraps."""
+    for follow_wrapped in (False, True):
+        with suppress(ValueError):
+            signature = signature_of(function, follow_wrapped=follow_wrapped)
+            if [one.kind for one in signature.parameters.values()] != _FORWARDING:
+                return signature
+    return None
+
+
+_cached_signature = lru_cache(maxsize=256)(_named_signature)
 
 
 class Arity:

@@ -6,16 +6,22 @@ import re
 from dataclasses import dataclass
 from functools import lru_cache
 from hashlib import sha256
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
+from batchq.core.arity import positional_names
 from batchq.core.json import orjson
 from batchq.core.masking import MASK
 from batchq.core.states import State
 from batchq.errors import ConfigError
 from batchq.job import Job
 
+if TYPE_CHECKING:
+    from batchq.core.registry import Registry
+
 #: This many characters of an error's first line distinguish groups of failures.
 MAX_SHAPE = 160
+#: The name that `webhooks.register` gives its handler by default.
+_DELIVERY_HANDLER = "deliver"
 
 # Ids come before numbers, so that a mix of digits and letters is replaced as a whole.
 _VARIES = re.compile(
@@ -87,16 +93,52 @@ def _as_text(value: object) -> str:
     return value if isinstance(value, str) else orjson.dumps(value, default=str).decode()
 
 
-def argument_of(job: Job, path: str) -> str | None:
-    """Return the argument at a path such as "tenant", "0" or "0.tenant", as JSON unless it is a string."""
-    value: Any = {str(position): one for position, one in enumerate(job.args)} | job.kwargs
-    for key in path.split("."):
+def argument_of(job: Job, path: str, registry: Registry | None = None) -> str | None:
+    """Return the argument at a path such as "tenant", "0" or "0.tenant", as JSON unless it is a string.
+
+    If `registry` has the handler, a parameter's name and its position both find it, however it was passed.
+    """
+    arguments = _as_passed(job)
+    if path.partition(".")[0] not in arguments:
+        for position, name in enumerate(_parameter_names(job, registry) or ()):
+            if position < len(job.args):
+                arguments[name] = job.args[position]
+            elif name in job.kwargs:
+                arguments[str(position)] = job.kwargs[name]
+    return _value_at(arguments, path.split("."))
+
+
+def possible_arguments(job: Job, path: str, registry: Registry | None = None) -> list[str]:
+    """Return the values that may be at a path, if only the handler's unknown parameters could tell."""
+    first, *rest = path.split(".")
+    if first in _as_passed(job) or _parameter_names(job, registry) is not None:
+        return []
+    values = (_value_at(one, rest) for one in (job.kwargs.values() if first.isdecimal() else job.args))
+    return [value for value in values if value is not None]
+
+
+def _as_passed(job: Job) -> dict[str, Any]:
+    return {str(position): one for position, one in enumerate(job.args)} | job.kwargs
+
+
+def _value_at(value: Any, keys: list[str]) -> str | None:
+    for key in keys:
         if isinstance(value, list):
             value = {str(position): one for position, one in enumerate(value)}
         if not isinstance(value, dict) or key not in value:
             return None
         value = value[key]
     return _as_text(value)
+
+
+def _parameter_names(job: Job, registry: Registry | None) -> list[str] | None:
+    """Return the names of the handler's positional parameters, or None if they are not known for this job."""
+    if registry is None or job.job not in registry:
+        return None
+    spec = registry.get(job.job)
+    if spec.batch and not spec.signature:
+        return []
+    return positional_names(spec.signature or spec.function, job.args, job.kwargs)
 
 
 def _contains(job: Job, text: str) -> bool:
@@ -157,6 +199,11 @@ class Selection:
         fields = self.host, self.due_ms, self.job_group, self.sequence, self.search, self.argument, self.endpoint
         return any(value is not None for value in fields)
 
+    @property
+    def needs_handlers(self) -> bool:
+        """Whether it may take the app's handlers to tell if a job matches."""
+        return self.argument is not None or self.endpoint is not None
+
     def wants_outline(self, job: Outline, now_ms: int) -> bool:
         """Apply the fields that need only an outline."""
         if self.job not in (None, job.job) and not (self.short_names and job.job.endswith(f".{self.job}")):
@@ -174,21 +221,43 @@ class Selection:
         return self.batch in (None, job.batch)
 
     def wants(self, job: Job, now_ms: int) -> bool:
-        """Return whether the job matches. `now_ms` is the store's time."""
+        """Return whether the job is known to match. `now_ms` is the store's time."""
+        return bool(self.examine(job, now_ms))
+
+    def examine(self, job: Job, now_ms: int, registry: Registry | None = None) -> bool | None:
+        """Return whether the job matches, or None if that depends on a handler that `registry` does not describe."""
+        if not self._wants_fields(job, now_ms):
+            return False
+        results = self._wants_argument(job, registry), self._wants_endpoint(job, registry)
+        return False if False in results else None if None in results else True
+
+    def _wants_argument(self, job: Job, registry: Registry | None) -> bool | None:
+        if self.argument is None:
+            return True
+        path, _, value = self.argument.partition("=")
+        if (found := argument_of(job, path, registry)) is not None:
+            return found == value
+        return None if value in possible_arguments(job, path, registry) else False
+
+    def _wants_endpoint(self, job: Job, registry: Registry | None) -> bool | None:
+        if self.endpoint is None:
+            return True
+        if self.endpoint != (job.args[0] if job.args else job.kwargs.get("url")):
+            return False
+        if registry is not None and job.job in registry:
+            return str(getattr(registry.get(job.job).function, "__module__", "")).startswith("batchq.webhooks.")
+        return True if job.job == _DELIVERY_HANDLER or self.job is not None else None
+
+    def _wants_fields(self, job: Job, now_ms: int) -> bool:
         outline = Outline.of(job)
         if self.due_ms is not None and (job.state is not State.DELAYED or job.blocked or self.is_past(job, now_ms)):
             return False
         if self.host is not None and self.host not in (host_of(outline.worker), host_of(job.worker)):
             return False
-        if self.argument is not None:
-            path, _, value = self.argument.partition("=")
-            if argument_of(job, path) != value:
-                return False
         return (
             self.wants_outline(outline, now_ms)
             and self.job_group in (None, job.group)
             and self.sequence in (None, job.sequence)
-            and self.endpoint in (None, job.args[0] if job.args else job.kwargs.get("url"))
             and (self.search is None or _contains(job, self.search))
         )
 

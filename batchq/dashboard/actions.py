@@ -11,6 +11,7 @@ from typing import NamedTuple
 
 from batchq.client import changes
 from batchq.client.jobs import PURGEABLE_STATES
+from batchq.client.scan import Scan
 from batchq.core.registry import DEFAULT_QUEUE
 from batchq.core.states import ResultCode, State
 from batchq.dashboard import forms
@@ -100,12 +101,12 @@ def change_jobs(name: changes.Action, context: Context) -> ActionResult | Confir
     if "count" not in context.params and not is_harmless:
         before_ms = context.now_ms
         if not (count := count or changes.count(scan, before_ms)):
-            return ActionResult("No jobs match.", changed=False)
+            return ActionResult(f"No jobs match.{_unexamined(scan)}", changed=False)
         where = f"queue {context.queue}" if "queue" in context.params else "all queues"
         scope = f"Job {job_id}." if job_id else "The selected jobs." if chosen else f"Jobs{scan.selection} in {where}."
         question = action.question.format(plural(count, noun))
         return ConfirmationPrompt(
-            question, clean(f"{scope} {action.consequence}"), {"count": count, "before": before_ms}
+            question, clean(f"{scope} {action.consequence}{_unexamined(scan)}"), {"count": count, "before": before_ms}
         )
     if chosen:
         apply = partial(changes.apply_to_ids, name, context.raw_store)
@@ -117,6 +118,10 @@ def change_jobs(name: changes.Action, context: Context) -> ActionResult | Confir
     done = "Asked {} to stop." if state == State.ACTIVE else action.done
     skipped = f" Skipped {count - changed:,}: {action.skipped}." if changed < count else ""
     return ActionResult((done.format(plural(changed, noun)) if changed else "Nothing changed.") + skipped, changed > 0)
+
+
+def _unexamined(scan: Scan) -> str:
+    return f" {plural(len(scan.unexamined), 'job')} could not be examined. {scan.remedy}" if scan.unexamined else ""
 
 
 def edit(context: Context) -> str:

@@ -120,7 +120,7 @@ class Context:
         """The jobs that the URL selects."""
         filters: dict[str, Any] = {name: self.params.get(name) for name in FILTERS}
         states = STATES[self.choice("state", STATES, default_state)]
-        return Scan(self.store, self.queues, states, Selection(**filters, short_names=True))
+        return Scan(self.store, self.queues, states, Selection(**filters, short_names=True), self.app.registry)
 
     def runs(self, wanted: runs.RunFilter, limit: int) -> list[Run]:
         return runs.find(self.store, wanted, limit, None if self.redactor.hook is None else self.redactor.run)

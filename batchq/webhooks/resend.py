@@ -17,6 +17,7 @@ def resend_failed(app: App, url: str, *, since: datetime | Duration | None = Non
     """Requeue the dead deliveries to exactly this URL in their original order, and return their number.
 
     `since` selects those that died after an aware datetime, or within that many seconds. Raises ConfigError.
+    A handler with another name than `deliver` must be registered in `app`.
     """
     since_ms = None
     if isinstance(since, datetime):
@@ -24,6 +25,6 @@ def resend_failed(app: App, url: str, *, since: datetime | Duration | None = Non
     elif since is not None:
         since_ms = check_duration(since, "since")
     selection = Selection(endpoint=str(url), since_ms=since_ms)
-    codes = changes.apply("requeue", Scan(app.store, app.store.queues(), [State.DEAD], selection=selection))
+    codes = changes.apply("requeue", Scan(app.store, app.store.queues(), [State.DEAD], selection, app.registry))
     app.producer.run_inline()
     return changes.changed(codes)

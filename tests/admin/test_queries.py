@@ -99,7 +99,7 @@ def test_backlog_can_be_counted_and_cancelled_by_argument(app, jobs):
     assert counted("handler") == [("echo", 5), ("die", 1)]
     assert counted("group") == [(None, 5), ("other", 1)]
     assert counted("arg:value.tenant") == [("acme", 3), ("7", 2), (None, 1)]
-    assert count_by(everything, "handler", limit=5)[1:] == (5, True)
+    assert count_by(everything, "handler", limit=5)[1:3] == (5, True)
     largest = Selection(**count_by(everything, "arg:value.tenant").rows[0].filter)
     assert apply("cancel", Scan(app.store, ["default"], COUNTED, largest)) == {ResultCode.CANCELLED: 3}
     assert counted("arg:value.tenant") == [("7", 2), (None, 1)]

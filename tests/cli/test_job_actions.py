@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from batchq.core.states import ResultCode, State
+from batchq.job import NewJob, pack_row
 from tests.contract.policies import with_policy
 from tests.support.commands import JobFactory, Run
 from tests.support.operations import a_job
@@ -163,3 +164,28 @@ def test_pausing_an_unknown_queue_succeeds_with_a_warning(run: Run, scene: JobFa
     run(command, "defualt").ended(0, "nothing was ever enqueued to queue defualt; known queues: default")
     run(command, "a b").refused(2, "queue")
     run(command).refused(2, "QUEUE")
+
+
+REPORTS = """
+from batchq import App
+
+app = App()
+
+
+@app.job(name="report")
+def report(tenant): ...
+"""
+
+
+@pytest.mark.parametrize("has_app", [True, False])
+def test_argument_filter_uses_the_app_or_counts_the_jobs_that_it_cannot_examine(run, scene, here, has_app):
+    rows = [pack_row("report", ["acme"]), pack_row("report", [], {"tenant": "acme"}), pack_row("report", ["other"])]
+    scene.store.enqueue("default", [NewJob(f"a{n}", row) for n, row in enumerate(rows)])
+    (here / "reports.py").write_text(REPORTS)
+    env = {"BATCHQ_APP": "reports:app"} if has_app else {}
+    counted = run("jobs", "--by", "arg:tenant", "--json", env=env).ended(0)
+    assert ('"value":"acme","jobs":2' in counted.out.replace(" ", "")) is has_app
+    assert ("2 jobs could not be examined" in counted.err) is not has_app
+    result = run("cancel", "--arg", "tenant=acme", "--json", env=env).ended(0)
+    assert (result.json["cancelled"], result.json.get("unexamined")) == ((2, None) if has_app else (1, 1))
+    assert ("1 job could not be examined" in result.err) is not has_app

@@ -171,6 +171,17 @@ def test_backlog_page_counts_and_cancels_a_tenants_jobs(app, jobs, client):
     assert [job.args for job in app.jobs()] == [["initech"]]
 
 
+def test_argument_filter_uses_the_handlers_and_counts_the_jobs_that_it_cannot_examine(app, jobs, client, invoice):
+    invoice.enqueue(7)
+    invoice.enqueue(customer=7)
+    app.enqueue("elsewhere", [7], queue="other")
+    for page in ("/jobs?argument=customer=7", "/backlog?arg=customer"):
+        assert "1 job could not be examined" in client.text(page)
+    prompt = client.ask("/actions/cancel?state=waiting&argument=customer=7")
+    assert prompt["params"]["count"] == 2
+    assert "1 job could not be examined" in prompt["detail"]
+
+
 def test_import_shows_its_failed_rows_and_can_be_cancelled(app, jobs, client, invoice, tmp_path):
     file = tmp_path / "invoices.csv"
     file.write_text("customer,code\n1,a\n-2,=SUM(A1)\n3,c,extra\n")

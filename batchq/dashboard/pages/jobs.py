@@ -86,6 +86,8 @@ def jobs(context: Context) -> Values:
         "counts": {state.value: sum(one.counts[state] for one in stats.values()) for state in COUNTED},
         "rows": _with_waits(context, found.jobs),
         "examined": found.examined,
+        "unexamined": found.unexamined,
+        "_remedy": scan.remedy,
         "next_page": {"cursor": found.cursor} if found.cursor else None,
         "_is_filtered": bool(scan.selection),
         "_queues": sorted({*store.queues(), *context.queues}),

@@ -101,5 +101,7 @@ def backlog(context: Context) -> Values:
         "state": context.params.get("state", "waiting"),
         "filters": context.filters,
         "examined": shares.examined,
+        "unexamined": shares.unexamined,
+        "_remedy": scan.remedy,
         "is_partial": shares.is_partial,
     }
