@@ -135,11 +135,28 @@ def random_name(characters: int = 13) -> str:
     return os.urandom(8).hex()[:characters]
 
 
+_SET_MEMBER = re.compile(r"(set:[0-9a-f]+-[0-9]+):([1-9][0-9]{0,2}|1000)")
+
+
 class IdempotencyKey(NamedTuple):
     """An idempotency key: a stream's id and a sequence number. A resent, delayed or spooled call keeps its key."""
 
     lane: str
     call: int
+
+    @classmethod
+    def in_set(cls, name: str, number: int) -> IdempotencyKey:
+        """Return one of many keys whose calls may arrive in any order. `name` is random, and `number` counts from 0.
+
+        Each is a stream with a single call. Redis remembers a thousand of them in one key.
+        """
+        return cls(f"set:{name}-{number // 1000}:{number % 1000 + 1}", 1)
+
+    def set_member(self) -> tuple[str, int] | None:
+        """For a key from `in_set`, return the name of its thousand and its position among them, from 1."""
+        if self.lane.startswith("set:") and self.call == 1 and (match := _SET_MEMBER.fullmatch(self.lane)):
+            return match[1], int(match[2])
+        return None
 
 
 class CarriedCounters(NamedTuple):

@@ -8,6 +8,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from functools import cache, partial
 from hashlib import blake2b
+from itertools import count
 from typing import Any
 from weakref import WeakKeyDictionary
 
@@ -26,9 +27,41 @@ from batchq.job import IdempotencyKey, Results, random_name
 #: After it finds the store unavailable, a producer leaves its jobs to the pools for this long.
 PAUSE_S = 5.0
 
-#: Idempotency keys that are ready for use. A store remembers the highest call number of each stream for days, so a
-#: stream for every job would fill it. A stream continues once its previous call is stored, and is otherwise abandoned.
-_next_keys: PerProcess[deque[IdempotencyKey]] = PerProcess(partial(deque, maxlen=1000))
+#: The number of streams of idempotency keys that a process starts.
+MAX_STREAMS = 100
+
+
+class _Keys:
+    """A process's idempotency keys. A store remembers each stream for days, so a stream for every job would fill it.
+
+    A stream continues once its previous call is stored, and is otherwise abandoned. A large transaction or an outage
+    uses up the streams. Its other keys come from a set, which is not the first choice because 0.3.0 does not know sets.
+    """
+
+    def __init__(self) -> None:
+        self._free: deque[IdempotencyKey] = deque()
+        self._name = _new_name()
+        self._numbers = count()
+
+    def take(self) -> IdempotencyKey:
+        try:
+            return self._free.pop()
+        except IndexError:
+            number = next(self._numbers)
+        if number < MAX_STREAMS:
+            return IdempotencyKey(f"outbox-{_new_name()}", 1)
+        return IdempotencyKey.in_set(self._name, number)
+
+    def release(self, key: IdempotencyKey) -> None:
+        if key.set_member() is None:
+            self._free.append(key._replace(call=key.call + 1))
+
+
+def _new_name() -> str:
+    return random_name(16) + random_name(16)
+
+
+_keys = PerProcess(_Keys)
 _paused_until: WeakKeyDictionary[Producer, float] = WeakKeyDictionary()
 _logged = PerProcess(partial(log.Throttle, 60.0))
 
@@ -48,10 +81,7 @@ def prepare(deferred: DeferredJob[Any]) -> OutboxEntry:
     from batchq.spool.inbox_format import pack_files
 
     producer, queue = deferred.producer, deferred.ref.queue
-    try:
-        mark = _next_keys.get().pop()
-    except IndexError:
-        mark = IdempotencyKey(f"outbox-{random_name(16)}{random_name(16)}", 1)
+    mark = _keys.get().take()
     now_us = producer.clock.now_us()
     [[body]] = pack_files([(queue, deferred.job)], mark, now_us, maybe=False)
     key = f"{mark.lane}:{mark.call}"
@@ -162,7 +192,10 @@ class _Page:
                 transfer.blocked[ref.queue] = error
             else:
                 transfer.stored.append(self._rows.pop(0))
-                [ref.id], [ref.created], ref.spooled = producer.result_of(ref.queue, [entry.deferred.job], results)
+                job = entry.deferred.job
+                # If a relay of 0.3.0 has sent a row with a key from a set, the store knows only the job's id.
+                job = job if entry.mark.set_member() is None else job._replace(given=True)
+                [ref.id], [ref.created], ref.spooled = producer.result_of(ref.queue, [job], results)
                 return
         if transfer.is_store_down and producer.harness is None:
             _paused_until[producer] = producer.clock.monotonic() + PAUSE_S
@@ -187,7 +220,7 @@ class _Page:
             self._transfer.record(self._table)
             for entry in self._entries:
                 if entry.row.call_key in stored:
-                    _next_keys.get().append(entry.mark._replace(call=entry.mark.call + 1))
+                    _keys.get().release(entry.mark)
 
     @contextmanager
     def _database_errors(self) -> Iterator[None]:

@@ -127,12 +127,14 @@ class RedisBase(Store):
             call["us"] = server_us = self._server_time_us(queue, host_us)
             call["offset_ms"] = server_us // 1000 - host_us // 1000
         argv = [self._limits.mark_ttl_ms, orjson.dumps(call) if call else b"", *job_args]
-        return lambda mark: self._redis.script_call(
-            "enqueue" if has_options or "batch" in call or max_pending else "enqueue:plain",
-            queue,
-            [mark.call, *argv],
-            mark.lane,
-        )
+        script = "enqueue" if has_options or "batch" in call or max_pending else "enqueue:plain"
+
+        def build(mark: IdempotencyKey) -> Command:
+            if (member := mark.set_member()) is not None:
+                return self._redis.script_call(script, queue, [-member[1], *argv], member[0])
+            return self._redis.script_call(script, queue, [mark.call, *argv], mark.lane)
+
+        return build
 
     def _announce(self, queue: str) -> None:
         self._redis.announce(("SADD", self._keys.top("queues"), queue))

@@ -4,6 +4,7 @@ import contextlib
 
 import pytest
 
+from batchq.core.forks import PerProcess
 from tests.support import mariadb
 from tests.support.dependencies import require, unavailable
 from tests.support.servers import flavours
@@ -35,8 +36,12 @@ def database_url(request, tmp_path, prefix):
 
 
 @pytest.fixture
-def new_shop(database_url, servers, prefix):
+def new_shop(database_url, servers, prefix, monkeypatch):
+    from batchq.features.outbox import sender
     from tests.features.outbox.shop import Shop
+
+    # As in a new process.
+    monkeypatch.setattr(sender, "_keys", PerProcess(sender._Keys))
 
     with contextlib.ExitStack() as stack:
 

@@ -9,6 +9,7 @@ from unittest import mock
 import pytest
 
 from batchq import Middleware, StoreError
+from batchq.core.states import State
 from batchq.features.outbox import checks, sender, tables_of
 from batchq.features.outbox.relay import PAGE_ROWS, Transfer
 from tests.support.dependencies import require
@@ -62,6 +63,24 @@ def test_jobs_share_their_idempotency_keys_in_redis(shop, servers, prefix):
         shop.commit(number)
     assert len(servers.get(flavours()[0]).client.keys(f"{prefix}:*outbox-*")) == 1
     assert shop.run_jobs() == list(range(30))
+
+
+@on_sqlite
+@pytest.mark.parametrize("url", [None, "memory:"])
+def test_a_large_transaction_leaves_few_keys_and_its_rows_are_stored_once_in_any_order(new_shop, servers, prefix, url):
+    shop = new_shop(url)
+    shop.commit_and_die(*range(1050))
+    rows = shop.rows()
+    shop.execute(shop.table.delete().where(shop.table.c.id % 2 == 1))
+    assert shop.relay() == 525
+    # Only the idempotency keys can now prevent duplicates.
+    assert shop.app.store.purge("default", State.PENDING, [job.id for job in shop.app.jobs(queue="default")]) == 525
+    shop.execute(shop.table.insert().values([row._asdict() for row in rows]))
+    assert shop.relay() == 1050
+    shop.commit(*range(150))
+    stats = shop.app.store.stats("default")
+    assert (stats.totals["enqueued"], shop.rows()) == (1200, [])
+    assert len(servers.get(flavours()[0]).client.keys(f"{prefix}:*:mark:*")) <= sender.MAX_STREAMS + 2
 
 
 def test_later_transaction_first_sends_the_unsent_rows_of_its_sequence(shop):
