@@ -10,7 +10,7 @@ splits a call that exceeds MAX_JOBS or MAX_BYTES. All times are by the store's c
 from __future__ import annotations
 
 from abc import ABC, abstractmethod
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol, Self, TypeVar
 
@@ -69,6 +69,8 @@ class OutagePolicy:
     #: Raise QueueUnavailable at once instead of retrying, because the caller has other queues to serve.
     isolate_queues: bool = False
     log: bool = True
+    #: Called before each round trip to a server, and may use the store. The master renews its leases in it.
+    before_call: Callable[[], None] | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -411,6 +413,10 @@ class Admin(ABC):
     @abstractmethod
     def cancel(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
         """Delete waiting jobs (CANCELLED), or request that for active ones (MARKED). Also FINISHED or UNKNOWN."""
+
+    def cancel_in_steps(self, queue: str, ids: Sequence[str]) -> Iterator[object]:
+        """Like `cancel`, but yield after each round trip. In a long backlog, it can take one per job."""
+        yield self.cancel(queue, ids)
 
     @abstractmethod
     def requeue(self, queue: str, ids: Sequence[str], edits: Mapping[str, Edit] | None = None) -> Results:

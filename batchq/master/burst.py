@@ -2,12 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from collections.abc import Callable, Generator, Iterator, Sequence
 from typing import Literal
 
 from batchq import log
-from batchq.client.jobs import Listing
+from batchq.client.jobs import PAGE, Listing
 from batchq.client.scan import Scan
 from batchq.core.clock import monotonic
 from batchq.core.config import Settings
@@ -20,6 +19,9 @@ from batchq.system import scoreboard
 
 #: "ready" does not wait for delayed jobs.
 BurstMode = Literal["all", "ready"]
+
+#: Yields None between its store calls, and then whether a queue has work.
+_Check = Iterator[bool | None]
 
 CHECK_S = 0.05
 #: A shorter wait is not logged.
@@ -73,9 +75,9 @@ class Burst(Sliced):
             return
         is_broken = False
         # Visitors come first: a workflow event is removed only after the jobs that follow from it are enqueued.
-        for has_work in (self._sweeper.run_visitors, self._has_jobs):
+        for has_work in (self._has_events, self._has_jobs):
             for queue in self._queues:
-                found = self._access.attempt(partial(has_work, queue), queue)
+                found = yield from self._attempt(has_work(queue), queue)
                 if found or (found is None and self._access.error is None):
                     return
                 is_broken |= found is None
@@ -85,30 +87,45 @@ class Burst(Sliced):
         if self._progress() == before and not any(task.has_work() for task in self._tasks):
             self._on_drained(is_broken)
 
+    def _attempt(self, check: _Check, queue: str) -> Generator[None, None, bool | None]:
+        """Run a check in steps. Return its answer, or None if a step failed."""
+        while step := self._access.attempt(lambda: [next(check)], queue):
+            if step[0] is not None:
+                return step[0]
+            yield
+        return None
+
+    def _has_events(self, queue: str) -> _Check:
+        yield self._sweeper.run_visitors(queue)
+
     def _progress(self) -> list[tuple[int, int]]:
         return [(child.slot.state, child.slot.claimed) for child in self._pool]
 
-    def _has_jobs(self, queue: str) -> bool:
+    def _has_jobs(self, queue: str) -> _Check:
         self._store.check_queue(queue)
         stats = self._store.stats(queue)
         counts = stats.counts
         if counts["active"] or (stats.dead_calls and self._app.has_dead_hooks):
-            return True
+            yield True
+            return
         if stats.paused or counts["pending"]:
-            return not stats.paused
+            yield not stats.paused
+            return
         if stats.halted and stats.blocked and self._logged.allows(("halted", queue)):
             why = "Jobs behind a dead job stay in the queue until it is requeued or purged. See `batchq groups`."
             log.event("warning", "sequence_halted", queue=queue, sequences=stats.halted, why=why)
         # Blocked jobs have no due time. They run only after another job of their sequence.
         delayed = counts["delayed"] - stats.blocked
-        return self._mode == "all" and delayed > 0 and self._awaits_delayed(queue, delayed)
+        yield self._mode == "all" and delayed > 0 and (yield from self._awaits_delayed(queue, delayed))
 
-    def _awaits_delayed(self, queue: str, count: int) -> bool:
+    def _awaits_delayed(self, queue: str, count: int) -> Generator[None, None, bool]:
         """Return False if none of the queue's `count` delayed jobs has a handler in this pool."""
         if monotonic() < self._recheck_at.get(queue, 0):
             return True
         unknown: list[str] = []
-        for job in Listing(Scan(self._store, [queue], [State.DELAYED])):
+        for n, job in enumerate(Listing(Scan(self._store, [queue], [State.DELAYED])), 1):
+            if n % PAGE == 0:
+                yield
             if job.blocked:
                 continue
             if self._waits_for_unknown or job.job in self._app.handlers:

@@ -25,7 +25,9 @@ MIN_RETRY_S, MAX_RETRY_S = 0.05, 60.0
 
 
 class Renewals(Task):
-    """Renews every lease three times per lease period. The loop runs this before each other task, and never slices it.
+    """Renews every lease three times per lease period, and is never sliced.
+
+    The loop runs this before each other task, and the store calls `renew_if_due` before each of their round trips.
 
     `listeners` get each queue's heartbeat, which tells them whether the queue needs attention. Between renewals, the
     queues of running jobs are polled for cancellation requests, and the `unwatched` queues for work.
@@ -48,6 +50,7 @@ class Renewals(Task):
         self._unwatched = unwatched
         self._renew_at = 0.0
         self._poll_at = 0.0
+        self._is_renewing = False
         #: These are renewed one by one, so that they do not fail the others' round trip.
         self._failed: set[str] = set()
         access.on_recovery.append(self._renew)
@@ -67,12 +70,26 @@ class Renewals(Task):
             running = {run.queue for child in self._busy() for run in child.runs() if not run.torn}
             self._renew(running.union(self._unwatched()))
 
+    def renew_if_due(self) -> None:
+        """Renew in the middle of another task's work."""
+        if monotonic() >= self._renew_at and not self._is_renewing:
+            error = self._access.error
+            self.renew_all()
+            self._access.error = error
+
     def renew_all(self, extra_ms: int = 0) -> None:
         now = monotonic()
         self._renew_at, self._poll_at = now + self._lease_ms / 3000, now + POLL_S
         self._renew(self._queues, extra_ms)
 
     def _renew(self, queues: Collection[str], extra_ms: int = 0) -> None:
+        self._is_renewing = True
+        try:
+            self._renew_in_chunks(queues, extra_ms)
+        finally:
+            self._is_renewing = False
+
+    def _renew_in_chunks(self, queues: Collection[str], extra_ms: int) -> None:
         # A suspended worker is not renewed, so it is reaped when its lease expires.
         children = {child.slot.worker: child for child in self._pool if child.slot.worker and not is_stopped(child.pid)}
         renew = partial(self._renew_together, children, self._lease_ms + extra_ms)

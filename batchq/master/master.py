@@ -148,7 +148,8 @@ class Master:
                 f"url: a {self._store.traits.kind} store is limited to one process; start needs redis://... or "
                 "spool:PATH"
             )
-        self._store.set_outage_policy(OutagePolicy(retry=False, log=False))
+        policy = OutagePolicy(retry=False, log=False)
+        self._store.set_outage_policy(policy)
         self._selector = selectors.DefaultSelector()
         self._selector.register(self._signals.fd, selectors.EVENT_READ)
         parts = PoolParts(
@@ -177,6 +178,7 @@ class Master:
         if (connected := startup.connect(parts, tasks)) is None:
             return NO_STORE
         server, warnings = connected
+        self._store.set_outage_policy(replace(policy, before_call=tasks.renewals.renew_if_due))
         if self._handover is None:
             self._tasks.reaper.finish(LAST_REAP_S)
             self._board.own(self._owner)

@@ -194,9 +194,10 @@ def _perform(graph: Graph) -> Iterator[None]:
                 for job_id, row, priority, delay_ms, fire_ms in jobs
             ]
             record.store.enqueue(queue, new_jobs, IdempotencyKey(f"workflow-{record.id}", call), accepted=True)
+            yield
         else:
-            record.store.cancel(queue, jobs)
-        yield
+            for _ in record.store.cancel_in_steps(queue, jobs):
+                yield
     if graph.operations:
         graph.operations = []
         record.put("o", b"")

@@ -58,6 +58,7 @@ class Executor:
         links = self.links
         links.patience_s = None if policy.retry_until else self._patience_s if policy.retry else 0
         links.give_up = policy.retry_until or (lambda: False)
+        links.before_call = policy.before_call
         links.fails_fast = policy.fail_fast
         links.isolates_queues = policy.isolate_queues
         links.outage.quiet = not policy.log

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import time
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Any
 
@@ -284,25 +284,31 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         self._command("circuit", queue, gate, "")
 
     def _remove(self, script: str, queue: str, ids: Sequence[str], *argv: Arg) -> list[ResultCode]:
-        """Run a script that scans the pending list. It skips the ids that it could not reach within its limit."""
-        codes = [ResultCode.UNKNOWN] * len(ids)
+        codes = {n: code for step in self._remove_in_steps(script, queue, ids, *argv) for n, code in step.items()}
+        return [codes[index] for index in range(len(ids))]
+
+    def _remove_in_steps(
+        self, script: str, queue: str, ids: Sequence[str], *argv: Arg
+    ) -> Iterator[dict[int, ResultCode]]:
+        """Run a script that scans the pending list, and yield each call's codes by position in `ids`.
+
+        The script skips the ids that it could not reach within its limit.
+        """
         chunks = deque(chunked(range(len(ids)), lambda index: len(ids[index])))
         while chunks:
             indexes = chunks.popleft()
             reply = self._redis.run_script(script, queue, [*argv, MAX_PENDING_SCAN, *(ids[n] for n in indexes)])
-            skipped = []
-            for index, code in zip(indexes, reply, strict=True):
-                if code:
-                    codes[index] = codec.CODES[code]
-                else:
-                    skipped.append(index)
+            codes = {index: codec.CODES[code] for index, code in zip(indexes, reply, strict=True) if code}
             # These are slow to find, so they go last. Workers would otherwise claim the others meanwhile.
-            if skipped:
+            if skipped := [index for index in indexes if index not in codes]:
                 chunks.append(skipped)
-        return codes
+            yield codes
 
     def cancel(self, queue: str, ids: Sequence[str]) -> list[ResultCode]:
         return self._remove("cancel", queue, ids)
+
+    def cancel_in_steps(self, queue: str, ids: Sequence[str]) -> Iterator[object]:
+        return self._remove_in_steps("cancel", queue, ids)
 
     def requeue(self, queue: str, ids: Sequence[str], edits: Mapping[str, Edit] | None = None) -> Results:
         members = self.memberships(queue, ids) if len(ids) > 1 else {}

@@ -55,6 +55,8 @@ class Links:
         self.patience_s = patience_s
         #: Polled during retries; True ends them.
         self.give_up: Callable[[], bool] = lambda: False
+        #: Called at the start of `run`, while the caller has no link.
+        self.before_call: Callable[[], None] | None = None
         #: During an outage, calls fail at once except for a periodic probe.
         self.fails_fast = False
         #: A call to a failed cluster node or slot is not retried.
@@ -144,6 +146,8 @@ class Links:
 
         Raises StoreUnavailable or StoreDenied.
         """
+        if self.before_call is not None:
+            self.before_call()
         pool = self._pool.get()
         link = pool.take()
         if link is None:
