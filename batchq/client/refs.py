@@ -137,7 +137,7 @@ class ResultGone(BatchqError):
 class JobRef(Generic[R]):
     """A reference to an enqueued job."""
 
-    __slots__ = ("_keeps", "_producer", "created", "id", "queue", "spooled")
+    __slots__ = ("_keeps", "_may_be_in_outbox", "_producer", "created", "id", "queue", "spooled")
 
     def __init__(
         self,
@@ -157,6 +157,7 @@ class JobRef(Generic[R]):
         self.spooled = spooled
         self._producer = producer_of(app)
         self._keeps = keeps
+        self._may_be_in_outbox = False
 
     def __repr__(self) -> str:
         return f"JobRef(id={self.id!r}, queue={self.queue!r}, created={self.created}, spooled={self.spooled})"
@@ -208,7 +209,9 @@ class JobRef(Generic[R]):
                 ".options(result=True) for one call"
             )
         job, may_arrive = self.get(), self.spooled
-        if job is None and may_arrive and poller.is_spool_drained():
+        if job is not None:
+            self._may_be_in_outbox = False
+        elif may_arrive and not self._may_be_in_outbox and poller.is_spool_drained():
             # It may have been forwarded since the first read.
             job, may_arrive = self.get(), False
         if job is not None and job.state is State.COMPLETED:
@@ -241,7 +244,11 @@ class DeferredJob(Generic[R]):
     around: Callable[[], AbstractContextManager[None]]
     batch: OpenBatch | None = field(default_factory=current_batch.get)
 
+    def __post_init__(self) -> None:
+        self.ref._may_be_in_outbox = True
+
     def send(self) -> None:
+        self.ref._may_be_in_outbox = False
         with self.around():
             result = self.producer.send(self.ref.queue, [self.job], self.when_full)
             [self.ref.id], [self.ref.created], self.ref.spooled = result
