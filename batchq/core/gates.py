@@ -1,8 +1,9 @@
 """Limiters: the concurrency limits, rate limits and circuit breakers that admit a job between its claim and its start.
 
 A limiter, also called a gate, has a name in its queue. Its state is in the store, so it is exact across workers and
-hosts. A job that is not admitted waits in the limiter's line as a delayed job, and no attempt is counted. When there is
-room, the limiter wakes the first waiting jobs by moving them to the front of the queue.
+hosts. A job that is not admitted waits in one of the limiter's lines as a delayed job, and no attempt is counted. When
+there is room, the limiter wakes waiting jobs by moving them to the front of the queue. It takes them as the queue does:
+the highest priority first, and within a priority, the groups in turns.
 
     closed    Jobs are admitted, and consecutive failures are counted.
     open      No job is admitted for a time.
@@ -40,6 +41,7 @@ MAX_DOUBLINGS, MAX_OPEN_MS = 5, 86_400_000
 CLOSED, OPEN, PROBING = "closed", "open", "probing"
 
 _NO_TEXT = re.compile(r"[\x00-\x1f\ud800-\udfff]")
+_LINE = re.compile(r"([^\x01]*)\x01([0-9]{3})(.*)", re.DOTALL)
 
 
 class Gate(NamedTuple):
@@ -65,6 +67,24 @@ class Admission(NamedTuple):
 
     claim: Claim
     gates: tuple[Gate, ...]
+
+
+class Line(NamedTuple):
+    """The jobs of one priority and group that wait for a limiter, in the order of their arrival."""
+
+    limiter: str
+    priority: int = 0
+    group: str = ""
+
+    @property
+    def name(self) -> str:
+        """The stored name. Releases up to 0.3.0 have only the line with the limiter's own name."""
+        return f"{self.limiter}\1{100 - self.priority:03}{self.group}" if self.priority or self.group else self.limiter
+
+    @classmethod
+    def parse(cls, name: str) -> Line:
+        match = _LINE.fullmatch(name)
+        return cls(match[1], 100 - int(match[2]), match[3]) if match else cls(name)
 
 
 class GateState(NamedTuple):
@@ -102,6 +122,11 @@ def in_short_windows(count: int, period_ms: int) -> tuple[int, int]:
 
 def open_time_ms(reset_ms: int, failed_probes: int) -> int:
     return min(MAX_OPEN_MS, reset_ms << min(failed_probes, MAX_DOUBLINGS))
+
+
+def line_ranges(limiter: str) -> list[tuple[str, str]]:
+    """Return the ranges of a limiter's line names, highest priority first. A range includes its start, not its end."""
+    return [(f"{limiter}\1", f"{limiter}\x01100"), (limiter, f"{limiter}\1"), (f"{limiter}\x01100", f"{limiter}\2")]
 
 
 def window_us(period_ms: int) -> int:

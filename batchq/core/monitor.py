@@ -41,7 +41,7 @@ class Monitor(Protocol):
         """Return those of the jobs that exist and, if `state` is given, are in that state."""
 
     def waiting(self, queue: str, gate: str, limit: int) -> list[str]:
-        """Return the ids of the first jobs that wait for a limiter or circuit breaker."""
+        """Return the ids of the first jobs that wait for a limiter, by priority and then by group."""
 
     def limiters_of(self, queue: str, ids: Sequence[str]) -> dict[str, str]:
         """Map those of the jobs that wait for a limiter or circuit breaker to its name."""

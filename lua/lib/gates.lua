@@ -41,7 +41,7 @@ end
 
 -- Returns the first waiting job, or false. Set `state.first` to nil after changing the limiter's waiters.
 function gates.first_waiter(state)
-  if state.first == nil then state.first = permits.next_waiter(state.name) or false end
+  if state.first == nil then state.first = require('lines').first(state.name) or false end
   return state.first
 end
 

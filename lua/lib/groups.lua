@@ -184,6 +184,12 @@ local function locate(id)
   return line and stored .. id, line
 end
 
+-- Returns a job's line and weight, or nil if it has no group.
+function groups.line_of(id)
+  local line, weight = string.match(redis.call('HGET', K.group_of, id) or '', ENTRY)
+  return line, weight and weight + 0
+end
+
 -- Returns whether the job was ready, or nil if it has no group.
 function groups.remove(id)
   local member, line = locate(id)

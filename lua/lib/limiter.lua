@@ -3,6 +3,7 @@
 -- Functions here change limiters in memory. A script ends with `update`, which wakes the waiting jobs that can now run
 -- and writes each changed limiter once. Jobs that `admit` made wait must be in `delayed` by then.
 local clock, meta, permits, gates = require('clock'), require('meta'), require('permits'), require('gates')
+local lines = require('lines')
 local limiter = {}
 
 local GIVE_UP_RECHECK_MS = 30000
@@ -13,7 +14,7 @@ local MAX_DOUBLINGS, MAX_OPEN_MS = 5, 86400000
 local NO_LIMITS = {limit = 0, rate = 0, period_ms = 0, threshold = 0, reset_ms = 0}
 
 function limiter.check()
-  check_types(K.gates, K.passes, K.attempts, K.waiters, K.passed, K.visits, K.delayed)
+  check_types(K.gates, K.passes, K.attempts, K.waiters, K.passed, K.visits, K.delayed, K.line_turns, K.notes)
   require('ready').check()
 end
 
@@ -40,6 +41,16 @@ local function capacity(state)
   return math.min(free, room) - state.woken, next_ms
 end
 
+-- After a failed probe, the second job goes first if it has failed less often. A bad job with a high priority would
+-- otherwise be every probe.
+local function next_to_wake(state)
+  local first = gates.first_waiter(state)
+  local second = first and state.phase == 'open' and state.failures > 0 and lines.second(state.name, first)
+  if not second then return first end
+  local found = require('notes').read({first.id, second.id})
+  return second.token - found[2].forgiven < first.token - found[1].forgiven and second or first
+end
+
 -- Moves the waiting jobs that can run to the front of the queue, and saves the limiter.
 local function wake(state)
   if clock.ms - state.since_ms > gates.WOKEN_MS then state.woken = 0 end
@@ -48,12 +59,12 @@ local function wake(state)
     local delayed = require('delayed')
     local free, next_ms = capacity(state)
     for _ = 1, free do
-      local first = gates.first_waiter(state)
-      if not first then break end
-      redis.call('ZREM', K.waiters, first.member)
-      redis.call('HSET', K.passes, first.id, permits.format('woken', first.token, first.position, {state.name}))
+      local job = next_to_wake(state)
+      if not job then break end
+      lines.take(job)
+      redis.call('HSET', K.passes, job.id, permits.format('woken', job.token, job.position, {state.name}))
       state.first, state.woken, state.since_ms = nil, state.woken + 1, clock.ms
-      if delayed.remove(first.id) then promoted[#promoted + 1] = first.id end
+      if delayed.remove(job.id) then promoted[#promoted + 1] = job.id end
     end
     local first = next_ms and gates.first_waiter(state)
     if first and (delayed.due_ms(first.id) or next_ms) ~= next_ms then delayed.add({first.id}, {next_ms}) end
@@ -89,6 +100,11 @@ end
 
 -- Permits
 
+-- Returns the limiter that a job waits for, or that woke it.
+local function awaited(permit)
+  return (lines.parse(permit.names[1]))
+end
+
 -- `succeeded`: the attempt shows that the remote service works.
 local function free_slots(names, succeeded)
   for _, name in ipairs(names) do
@@ -107,7 +123,7 @@ end
 -- Gives up whatever a job's record holds. The caller deletes or replaces the record.
 local function withdraw(id, permit)
   if permit.state == 'admitted' then return free_slots(permit.names, false) end
-  local state = change(permit.names[1])
+  local state = change(awaited(permit))
   if permit.state == 'woken' then
     state.woken = math.max(0, state.woken - 1)
   else
@@ -144,20 +160,35 @@ function limiter.read_permits(ids)
   return found
 end
 
--- Puts a job in a limiter's line, at its earlier position or at the back. Returns its outcome.
-local function park(state, id, token, position)
-  local permit = {token = token, number = position or meta.next('turns'), names = {state.name}}
+-- Puts a job in its line, at its earlier position or at the back. Returns its outcome.
+local function park(state, id, token, position, takes_next_turn)
+  local line = lines.of_job(state.name, id)
+  local permit = {token = token, number = position or meta.next('turns'), names = {line}}
   redis.call('ZADD', K.waiters, 0, permits.waiter(id, permit))
   redis.call('HSET', K.passes, id, permits.format('waiting', token, permit.number, permit.names))
+  lines.join(line, takes_next_turn)
   state.first = nil
   return {id = id, token = token, kind = 'parked', due_ms = clock.ms + RECHECK_MS}
 end
 
-local function has_room(state, position)
+local function has_room(state)
   if state.phase == 'probing' or state.phase == 'open' and clock.ms < state.open_until_ms then return false end
   if state.limit > 0 and state.running >= state.limit then return false end
+  return gates.rate_room(state) > 0
+end
+
+-- Whether a waiting job comes before this one. A job with a position has waited for its turn already, so it yields only
+-- to a higher priority and to its own line, and as a probe to no job.
+local function is_behind(state, id, position)
   local first = gates.first_waiter(state)
-  return not (first and first.position < (position or math.huge)) and gates.rate_room(state) > 0
+  if not first or position and state.phase == 'open' then return false end
+  local line = lines.of_job(state.name, id)
+  local _, rank = lines.parse(line)
+  local _, first_rank = lines.parse(first.line)
+  if rank ~= first_rank then return first_rank < rank end
+  if not position then return true end
+  local head = line == first.line and first or permits.next_waiter(line)
+  return head and head.position < position
 end
 
 -- Admits a job to all of `limits`, and returns its new record for the caller to store, or '' if it needs none.
@@ -169,7 +200,7 @@ function limiter.admit(id, token, limits, permit)
   if #limits == 0 then
     if position then
       -- The application no longer has the limiter that the job waited for, so let the others go too.
-      local state = change(permit.names[1])
+      local state = change(awaited(permit))
       gates.set_limits(state, NO_LIMITS)
       gates.set_phase(state, 'closed')
     end
@@ -182,14 +213,16 @@ function limiter.admit(id, token, limits, permit)
   end
   -- A kept turn counts as a woken job. Without it, a limiter with room would move its whole line to a full one.
   local keeper = limits[1].keeps_turn and position and gates.get(names[1])
-  local is_returning = keeper and permit.names[1] ~= keeper.name
+  local is_returning = keeper and awaited(permit) ~= keeper.name
   if is_returning then keeper.woken = math.max(0, keeper.woken - 1) end
   for i, name in ipairs(names) do
     local state = gates.get(name)
     if i == 2 and keeper and not is_returning then position = nil end
-    if not has_room(state, i == 1 and is_returning and 0 or position) then
+    if not has_room(state) or not (i == 1 and is_returning) and is_behind(state, id, position) then
       if keeper and i > 1 and state.phase == 'closed' then keeper.woken, keeper.since_ms = keeper.woken + 1, clock.ms end
-      return nil, park(state, id, token, position)
+      -- A job that this limiter has woken in vain gets its turn back.
+      local was_woken = position and permit.state == 'woken' and permit.names[1] == name
+      return nil, park(state, id, token, position, was_woken)
     end
   end
   for _, name in ipairs(names) do
@@ -263,7 +296,9 @@ function limiter.remove(ids)
   local found = limiter.read_permits(ids)
   if next(found) then
     for _, id in ipairs(ids) do
-      if found[id] then withdraw(id, found[id]) end
+      local permit = found[id]
+      if permit then withdraw(id, permit) end
+      if permit and permit.state == 'waiting' then lines.leave_if_empty(permit.names[1]) end
     end
     redis.call('HDEL', K.passes, unpack(ids))
   end
@@ -278,7 +313,7 @@ local function brings_new_limits(id, state)
   if state.second == nil then
     local registered_ms = require('numbers').parse(redis.call('HGET', K.meta, 'registered')) or 0
     local first = clock.ms - registered_ms <= 2 * RECHECK_MS and gates.first_waiter(state)
-    state.second = first and permits.next_waiter(state.name, first) or false
+    state.second = first and lines.second(state.name, first) or false
   end
   return state.second and state.second.id == id
 end
@@ -290,7 +325,12 @@ function limiter.postpone_waiting(ids)
     local permit = found[id]
     local is_waiting = permit and permit.state == 'waiting' and permits.is_waiting(id, redis.call('HGET', K.attempts, id))
       and redis.call('ZSCORE', K.waiters, permits.waiter(id, permit))
-    if is_waiting and not brings_new_limits(id, change(permit.names[1])) then
+    if is_waiting then
+      -- This restores a turn that was damaged, or that an older release did not add.
+      lines.join(permit.names[1])
+      change(awaited(permit)).first = nil
+    end
+    if is_waiting and not brings_new_limits(id, change(awaited(permit))) then
       waiting[#waiting + 1], due_times[#due_times + 1] = id, clock.ms + RECHECK_MS
     else
       others[#others + 1] = id
@@ -305,7 +345,7 @@ function limiter.next_give_up_ms(id, soon_ms)
   local permit = permits.read(id)
   if not permit then return clock.ms + GIVE_UP_RECHECK_MS end
   if permit.state ~= 'waiting' then return soon_ms end
-  local state = gates.get(permit.names[1])
+  local state = gates.get(awaited(permit))
   if state.phase == 'closed' then return clock.ms + GIVE_UP_RECHECK_MS end
   if state.failures == 0 then return math.max(soon_ms, math.min(state.open_until_ms, clock.ms + RECHECK_MS)) end
 end

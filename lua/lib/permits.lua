@@ -1,10 +1,10 @@
 -- Each job's record at the limiters, in `passes`:
 --
 --   a <token> <admission time, us>   admitted, followed by the limiters that it holds, one per line
---   w <token> <position>             waiting, followed by its limiter
---   c <token> <position>             woken by that limiter, and not admitted yet
+--   w <token> <position>             waiting, followed by its line (see lib/lines.lua)
+--   c <token> <position>             woken and not admitted yet, followed by its limiter
 --
--- A waiting job is also in the sorted set `waiters`, in lexical order, as '<limiter>\0<position>\0<token>\0<id>'.
+-- A waiting job is also in the sorted set `waiters`, in lexical order, as '<line>\0<position>\0<token>\0<id>'.
 local permits = {}
 
 -- A waiting job is delayed for this long at a time, unless its limiter knows when it can run.
@@ -53,7 +53,7 @@ function permits.waiter(id, permit)
   return string.format('%s\0%016.0f\0%s\0%s', permit.names[1], permit.number, permit.token, id)
 end
 
--- Returns the first waiter of a limiter, or the one behind `previous`. Removes entries of jobs that no longer wait.
+-- Returns the first waiter of a line, or the one behind `previous`. Removes entries of jobs that no longer wait.
 function permits.next_waiter(name, previous)
   local low, high = previous and '(' .. previous.member or '[' .. name .. '\0', '(' .. name .. '\1'
   while true do
@@ -61,13 +61,13 @@ function permits.next_waiter(name, previous)
     if not member then return nil end
     local position, token, id = string.match(member, '^(%d+)%z(%d+)%z(.*)$', #name + 2)
     if id and redis.call('HGET', K.attempts, id) == token then
-      return {id = id, token = token, position = position + 0, member = member}
+      return {id = id, token = token, position = position + 0, member = member, line = name}
     end
     redis.call('ZREM', K.waiters, member)
   end
 end
 
--- Returns how long the oldest of the first waiters of up to `count` limiters has waited, in ms. This does not write.
+-- Returns how long the oldest of the first waiters of up to `count` lines has waited, in ms. This does not write.
 function permits.longest_wait_ms(count)
   local low, oldest_id, oldest_position = '-', nil, math.huge
   for _ = 1, count do

@@ -8,12 +8,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.gates import CLOSED, GIVE_UP_RECHECK_MS, OPEN, PROBING, Admission, Gate, open_time_ms
+from batchq.core.gates import CLOSED, GIVE_UP_RECHECK_MS, OPEN, PROBING, Admission, Gate, Line, open_time_ms
 from batchq.job import Buried, Completed, Outcome, Retried
-from batchq.spool.engine import deadlines, delayed, limiter_state, permits
+from batchq.spool.engine import deadlines, delayed, limiter_state, lines, permits
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.limiter_state import WOKEN_MS, LimiterState
-from batchq.spool.engine.permits import ADMITTED, WAITING, WOKEN, Permit
+from batchq.spool.engine.permits import ADMITTED, WAITING, WOKEN, Permit, WaitingJob
 from batchq.spool.engine.schema import sql
 
 #: A waiting job is delayed for this long at a time, unless its limiter knows when it can run.
@@ -58,19 +58,29 @@ def _capacity(tx: QueueTransaction, state: LimiterState) -> tuple[int, int | Non
     return min(free, room) - state.woken, next_ms
 
 
+def _next_to_wake(tx: QueueTransaction, state: LimiterState, first: WaitingJob) -> WaitingJob:
+    """After a failed probe, return the second job if it has failed less often than the first.
+
+    A bad job with a high priority would otherwise be every probe.
+    """
+    second = lines.second(tx, state.name, first) if state.phase == OPEN and state.failures else None
+    return second if second and second.failed_attempts < first.failed_attempts else first
+
+
 def _wake(tx: QueueTransaction, state: LimiterState) -> None:
     """Move the waiting jobs that can run to the front of the queue, and save the limiter."""
     if tx.now - state.since_ms > WOKEN_MS:
         state.woken = 0
-    first, promoted = permits.next_waiter(tx, state.name), []
+    first, promoted = lines.first(tx, state.name), []
     free, next_ms = _capacity(tx, state) if first else (0, None)
     while first and free > 0:
-        permits.remove_waiter(tx, state.name, first.position)
-        permits.write(tx, first.id, Permit(WOKEN, first.token, first.position, state.name))
+        job = _next_to_wake(tx, state, first)
+        lines.take(tx, job)
+        permits.write(tx, job.id, Permit(WOKEN, job.token, job.position, state.name))
         state.woken, state.since_ms, free = state.woken + 1, tx.now, free - 1
-        if first.due_ms is not None:
-            promoted.append(first.seq)
-        first = permits.next_waiter(tx, state.name)
+        if job.due_ms is not None:
+            promoted.append(job.seq)
+        first = lines.first(tx, state.name)
     if first and next_ms is not None and first.due_ms not in (None, next_ms):
         delayed.reschedule(tx, [(first.seq, next_ms)])
     delayed.promote(tx, promoted, are_woken=True)
@@ -104,8 +114,8 @@ def admit(tx: QueueTransaction, admission: Admission, permit: Permit | None) -> 
     if not gates:
         if permit and position is not None:
             # The application no longer has the limiter that the job waited for, so let the others go too.
-            _change(tx, permit.awaited).set_limits(Gate(permit.awaited))
-            _change(tx, permit.awaited).set_phase(CLOSED)
+            _change(tx, permit.limiter).set_limits(Gate(permit.limiter))
+            _change(tx, permit.limiter).set_phase(CLOSED)
         return True
     states = [_change(tx, gate.name) for gate in gates]
     for state, gate in zip(states, gates, strict=True):
@@ -114,16 +124,21 @@ def admit(tx: QueueTransaction, admission: Admission, permit: Permit | None) -> 
         deadlines.add_if_missing(tx, claim.id, tx.now + give_up_ms)
     # A kept turn counts as a woken job. Without it, a limiter with room would move its whole line to a full one.
     first, keeps_turn = states[0], gates[0].keeps_turn and position is not None
-    is_returning = keeps_turn and permit is not None and permit.awaited != first.name
+    is_returning = keeps_turn and permit is not None and permit.limiter != first.name
     if is_returning:
         first.woken = max(0, first.woken - 1)
     for state in states:
         if state is not first and keeps_turn and not is_returning:
             position = None
-        if not _has_room(tx, state, 0 if state is first and is_returning else position):
+        has_turn = state is first and is_returning
+        if not _has_room(tx, state) or (not has_turn and _is_behind(tx, state, claim.id, position)):
             if state is not first and keeps_turn and state.phase == CLOSED:
                 first.woken, first.since_ms = first.woken + 1, tx.now
-            permits.add_waiter(tx, state.name, claim.id, claim.token, position)
+            line = lines.of_job(tx, state.name, claim.id)
+            permits.add_waiter(tx, line.name, claim.id, claim.token, position)
+            # A job that this limiter has woken in vain gets its turn back.
+            was_woken = permit is not None and permit.state == WOKEN and permit.awaited == state.name
+            lines.join(tx, line, takes_next_turn=was_woken and position is not None)
             return False
     for state in states:
         state.running += 1
@@ -135,14 +150,30 @@ def admit(tx: QueueTransaction, admission: Admission, permit: Permit | None) -> 
     return True
 
 
-def _has_room(tx: QueueTransaction, state: LimiterState, position: int | None) -> bool:
+def _has_room(tx: QueueTransaction, state: LimiterState) -> bool:
     if state.phase == PROBING or (state.phase == OPEN and tx.now < state.open_until_ms):
         return False
     if state.limit and state.running >= state.limit:
         return False
-    first = permits.next_waiter(tx, state.name)
-    is_behind = first is not None and (position is None or first.position < position)
-    return not is_behind and limiter_state.rate_room(tx, state)[0] > 0
+    return limiter_state.rate_room(tx, state)[0] > 0
+
+
+def _is_behind(tx: QueueTransaction, state: LimiterState, job_id: str, position: int | None) -> bool:
+    """Return whether a waiting job comes before this one.
+
+    A job with a position has waited for its turn already, so it yields only to a higher priority and to its own line,
+    and as a probe to no job.
+    """
+    first = lines.first(tx, state.name)
+    if first is None or (position is not None and state.phase == OPEN):
+        return False
+    line, first_priority = lines.of_job(tx, state.name, job_id), Line.parse(first.line).priority
+    if line.priority != first_priority:
+        return first_priority > line.priority
+    if position is None:
+        return True
+    head = permits.next_waiter(tx, line.name)
+    return head is not None and head.position < position
 
 
 def release(tx: QueueTransaction, outcome: Outcome, *, is_cancelled: bool = False) -> None:
@@ -168,6 +199,8 @@ def remove(tx: QueueTransaction, ids: Sequence[str]) -> None:
     for job_id in ids:
         if permit := read_permit(tx, job_id):
             _withdraw(tx, job_id, permit)
+            if permit.state == WAITING:
+                lines.leave_if_empty(tx, permit.awaited)
     update(tx)
 
 
@@ -177,11 +210,11 @@ def _withdraw(tx: QueueTransaction, job_id: str, permit: Permit) -> None:
     if permit.state == ADMITTED:
         _free_slots(tx, permit.held)
         return
-    state = _change(tx, permit.awaited)
+    state = _change(tx, permit.limiter)
     if permit.state == WOKEN:
         state.woken = max(0, state.woken - 1)
     else:
-        permits.remove_waiter(tx, state.name, permit.number)
+        permits.remove_waiter(tx, permit.awaited, permit.number)
 
 
 def _free_slots(tx: QueueTransaction, names: Sequence[str], *, has_succeeded: bool = False) -> None:
@@ -235,9 +268,11 @@ def postpone_waiting(tx: QueueTransaction, due: Sequence[tuple[int, str]]) -> li
     for seq, job_id in due:
         permit = read_permit(tx, job_id)
         if permit and permits.is_in_line(tx, job_id, permit):
-            name = _change(tx, permit.awaited).name
-            first = permits.next_waiter(tx, name) if is_deployment else None
-            second = first and permits.next_waiter(tx, name, first.position)
+            # This restores a turn that was damaged, or that an older release did not add.
+            lines.join(tx, Line.parse(permit.awaited))
+            name = _change(tx, permit.limiter).name
+            first = lines.first(tx, name) if is_deployment else None
+            second = first and lines.second(tx, name, first)
             if not (second and second.id == job_id):
                 waiting.append((seq, tx.now + RECHECK_MS))
                 continue
@@ -252,7 +287,7 @@ def next_give_up_ms(tx: QueueTransaction, job_id: str, soon_ms: int) -> int | No
         return tx.now + GIVE_UP_RECHECK_MS
     if permit.state != WAITING:
         return soon_ms
-    state = limiter_state.read(tx, permit.awaited)
+    state = limiter_state.read(tx, permit.limiter)
     if state is None or state.phase == CLOSED:
         return tx.now + GIVE_UP_RECHECK_MS
     return None if state.failures else max(soon_ms, min(state.open_until_ms, tx.now + RECHECK_MS))
@@ -267,7 +302,7 @@ def sweep(tx: QueueTransaction, limit: int) -> None:
         if (state := limiter_state.read(tx, name)) is None:
             limiter_state.delete_admissions(tx, name)
             continue
-        is_unused = not (state.running or state.woken or permits.next_waiter(tx, name))
+        is_unused = not (state.running or state.woken or lines.first(tx, name))
         if is_unused and (check_ms := state.next_check_ms()) is not None and check_ms <= tx.now:
             state.set_phase(CLOSED)
         _wake(tx, state)

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import sys
+from collections import Counter
 from dataclasses import dataclass
 
-from batchq.core.gates import CLOSED, OPEN, Gate, GateState, window_us
+from batchq.core.gates import CLOSED, OPEN, Gate, GateState, Line, window_us
 from batchq.core.json import orjson
-from batchq.spool.engine import permits
+from batchq.spool.engine import lines, permits
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
 
@@ -96,7 +97,7 @@ def save(tx: QueueTransaction, state: LimiterState) -> None:
         state.since_ms = tx.now
     if (check_ms := state.next_check_ms()) is not None:
         check_at(tx, state.name, check_ms)
-    if is_unused and state.phase == CLOSED and not state.failures and not permits.next_waiter(tx, state.name):
+    if is_unused and state.phase == CLOSED and not state.failures and not lines.first(tx, state.name):
         tx.db.execute(_DELETE, (tx.queue, state.name))
     else:
         fields = {key: getattr(state, attribute) for key, attribute in _ATTRIBUTES.items()}
@@ -141,11 +142,13 @@ def delete_admissions(tx: QueueTransaction, name: str) -> None:
 
 
 def list_all(database: Database, queue: str) -> list[GateState]:
-    waiting: dict[str, int] = dict(database.query(_WAITING, (queue,)))
+    waiting = Counter[str]()
+    for line, count in database.query(_WAITING, (queue,)):
+        waiting[Line.parse(line).limiter] += count
     found = []
     for name, text in database.query(_ALL, (queue,)):
         state = _parse(text) or LimiterState(name)
         circuit = state.phase, state.failures, state.open_until_ms if state.phase == OPEN else 0
         limits = state.limit, state.rate, state.period_ms
-        found.append(GateState(name, state.running, waiting.get(name, 0), *circuit, *limits))
+        found.append(GateState(name, state.running, waiting[name], *circuit, *limits))
     return found

@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Literal
 
+from batchq.core.gates import line_ranges
 from batchq.core.json import orjson
 from batchq.core.monitor import Backlog
 from batchq.core.record import HEAD_BYTES, enqueued_ms, outline
@@ -46,7 +47,7 @@ _IDS = {
     for state, (first, second) in reads.ORDER.items()
 }
 _OUTLINE = sql(f"SELECT state,{_outline_columns('at', 'seq')} FROM job WHERE queue=? AND id=?")
-_WAITING = sql("SELECT id FROM waiter WHERE queue=? AND gate=? ORDER BY place LIMIT ?")
+_WAITING = sql("SELECT id FROM waiter WHERE queue=? AND gate>=? AND gate<? ORDER BY gate,place LIMIT ?")
 _GROUP = "FROM group_member INDEXED BY group_member_ready WHERE queue=?1 AND place IS NOT NULL"
 _SEQUENCE = "FROM sequence_member INDEXED BY sequence_member_order WHERE queue=?1 AND position IS NOT NULL"
 #: Each finds the rank, name and first row id of the backlog after a rank and a name. The first match counts.
@@ -116,12 +117,14 @@ class SqlMonitor:
         return [job for job in reads.get_many(self.database, queue, ids) if state in (None, job.state)]
 
     def waiting(self, queue: str, gate: str, limit: int) -> list[str]:
-        return [job_id for (job_id,) in self.database.query(_WAITING, (queue, gate, limit))]
+        with self.database.read() as db:
+            rows = [row for names in line_ranges(gate) for row in db.execute(_WAITING, (queue, *names, limit))]
+        return [job_id for (job_id,) in rows[:limit]]
 
     def limiters_of(self, queue: str, ids: Sequence[str]) -> dict[str, str]:
         with self.database.read() as db:
             found = {one: permits.parse(text) for one in ids for (text,) in db.execute(permits.READ, (queue, one))}
-        return {job_id: one.awaited for job_id, one in found.items() if one and one.state == permits.WAITING}
+        return {job_id: one.limiter for job_id, one in found.items() if one and one.state == permits.WAITING}
 
     def backlogs(
         self, queue: str, kind: Literal["group", "sequence"], cursor: str, limit: int

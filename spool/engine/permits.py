@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from batchq.core.gates import Line
 from batchq.core.json import orjson
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import sql
@@ -27,7 +28,8 @@ _IS_WAITER = sql(
 )
 _REMOVE_WAITER = sql("DELETE FROM waiter WHERE queue=? AND gate=? AND place=?")
 _NEXT_WAITER = sql(
-    "SELECT attempts=token,w.id,token,w.place,seq,CASE WHEN state=1 THEN at END FROM waiter w "
+    "SELECT attempts=token,w.id,token,w.place,seq,CASE WHEN state=1 THEN at END,gate,attempts-forgiven "
+    "FROM waiter w "
     "LEFT JOIN job ON job.queue=w.queue AND job.id=w.id "
     "WHERE w.queue=? AND gate=? AND w.place>? ORDER BY w.place LIMIT 1"
 )
@@ -38,10 +40,15 @@ class Permit(NamedTuple):
     token: int
     #: An admitted job's admission time in us, and otherwise the job's position in line.
     number: int
-    #: The limiter that the job waits for, or that woke it.
+    #: The name of the line in which the job waits, or of the limiter that woke it.
     awaited: str = ""
     #: The limiters that admitted it.
     held: Sequence[str] = ()
+
+    @property
+    def limiter(self) -> str:
+        """The limiter that the job waits for, or that woke it."""
+        return Line.parse(self.awaited).limiter
 
 
 class WaitingJob(NamedTuple):
@@ -51,6 +58,8 @@ class WaitingJob(NamedTuple):
     seq: int
     #: None if the job is not delayed.
     due_ms: int | None
+    line: str
+    failed_attempts: int
 
 
 def any_exist(tx: QueueTransaction) -> bool:
@@ -92,7 +101,7 @@ def count_admitted(tx: QueueTransaction) -> Counter[str]:
 
 
 def add_waiter(tx: QueueTransaction, name: str, job_id: str, token: int, position: int | None) -> None:
-    """Put a job in a limiter's line, at its earlier position or at the back."""
+    """Put a job in a line, at its earlier position or at the back."""
     if position is None:
         [last] = tx.db.execute(_LAST_POSITION, (tx.queue,)).fetchone() or [0]
         # A position is also the time at which the job began to wait.
@@ -111,7 +120,7 @@ def remove_waiter(tx: QueueTransaction, name: str, position: int) -> None:
 
 
 def next_waiter(tx: QueueTransaction, name: str, after: int = 0) -> WaitingJob | None:
-    """Return a limiter's first waiter behind a position. Removes the entries of jobs that were claimed or deleted."""
+    """Return a line's first waiter behind a position. Removes the entries of jobs that were claimed or deleted."""
     while row := tx.db.execute(_NEXT_WAITER, (tx.queue, name, after)).fetchone():
         waiter = WaitingJob._make(row[1:])
         if row[0]:

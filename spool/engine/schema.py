@@ -195,6 +195,13 @@ ADDED_TABLES: Final[dict[str, tuple[str, ...]]] = {
  PRIMARY KEY(queue, rank, name)) WITHOUT ROWID""",
         "CREATE INDEX group_turn_order ON group_turn(queue, rank, position)",
     ),
+    "line_turn": (
+        """CREATE TABLE line_turn(
+ queue TEXT NOT NULL, line TEXT NOT NULL, gate TEXT NOT NULL, rank INTEGER NOT NULL, position INTEGER NOT NULL,
+ taken INTEGER NOT NULL,
+ PRIMARY KEY(queue, line)) WITHOUT ROWID""",
+        "CREATE INDEX line_turn_order ON line_turn(queue, gate, rank, position)",
+    ),
     "sequence_member": (
         """CREATE TABLE sequence_member(
  queue TEXT NOT NULL, seq INTEGER NOT NULL, id TEXT NOT NULL, name TEXT NOT NULL, due INTEGER NOT NULL,

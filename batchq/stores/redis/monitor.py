@@ -9,6 +9,7 @@ from itertools import chain
 from typing import Literal
 
 from batchq.core.chunks import chunked
+from batchq.core.gates import Line, line_ranges
 from batchq.core.json import orjson
 from batchq.core.monitor import Backlog, Monitor
 from batchq.core.record import HEAD_BYTES, outline
@@ -170,13 +171,15 @@ class RedisMonitor(RedisReads):
 
     def waiting(self, queue: str, gate: str, limit: int) -> list[str]:
         key = self._keys.of(queue, "waiters")
-        [members] = self._query(queue, ("ZRANGE", key, f"[{gate}\0", f"({gate}\1", "BYLEX", "LIMIT", 0, limit))
-        return [codec.text(member.rpartition(b"\0")[2]) for member in members]
+        ranges = (("ZRANGE", key, f"[{low}", f"({high}", "BYLEX", "LIMIT", 0, limit) for low, high in line_ranges(gate))
+        members = [member for found in self._query(queue, *ranges) for member in found]
+        return [codec.text(member.rpartition(b"\0")[2]) for member in members[:limit]]
 
     def limiters_of(self, queue: str, ids: Sequence[str]) -> dict[str, str]:
         # See lua/lib/permits.lua.
         permits = zip(ids, self._values(queue, "passes", ids), strict=True)
-        return {job_id: codec.text(one.partition(b"\n")[2]) for job_id, one in permits if one and one.startswith(b"w")}
+        lines = {job_id: one.partition(b"\n")[2] for job_id, one in permits if one and one.startswith(b"w")}
+        return {job_id: Line.parse(codec.text(line)).limiter for job_id, line in lines.items()}
 
     def backlogs(
         self, queue: str, kind: Literal["group", "sequence"], cursor: str, limit: int

@@ -246,7 +246,7 @@ class RedisReads(RedisBase):
         if not records:
             return []
         key = self._keys.of(queue, "waiters")
-        counts = self._query(queue, *(("ZLEXCOUNT", key, b"[%b\0" % name, b"(%b\1" % name) for name in records))
+        counts = self._query(queue, *(("ZLEXCOUNT", key, b"[%b\0" % name, b"(%b\2" % name) for name in records))
         return [
             codec.read_gate(codec.text(name), fields, int(waiting))
             for (name, fields), waiting in sorted(zip(records.items(), counts, strict=True))

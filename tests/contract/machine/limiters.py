@@ -5,6 +5,7 @@ import math
 from dataclasses import dataclass, field
 
 from batchq.core.gates import GIVE_UP_RECHECK_MS, Gate
+from tests.contract.machine.turns import line_of, lines_of
 
 #: A limiter wakes more jobs if those that it woke have not asked for admission within this time.
 WOKEN_MS = 5000
@@ -21,6 +22,8 @@ class Limiter:
     admissions: dict = field(default_factory=dict)
     running: set = field(default_factory=set)
     waiting: set = field(default_factory=set)
+    #: The lines that have waiting jobs, in the order of their turns, and how many jobs each has had in its turn.
+    turns: dict = field(default_factory=dict)
     woken: set = field(default_factory=set)
     woke_ms: int = 0
     #: Some of `woken` are late, and may no longer count.
@@ -28,6 +31,36 @@ class Limiter:
 
     def set_phase(self, phase, until_ms=0):
         self.phase, self.open_until_ms, self.failures = phase, until_ms, 0
+
+    def in_order(self):
+        """Return the waiting jobs, line by line."""
+        lines = lines_of(sorted(self.waiting, key=lambda job: job.position))
+        return [job for line in sorted(self.turns, key=lambda line: -line[0]) for job in lines[line]]
+
+    def is_behind(self, job, position):
+        if position and self.phase == "open":
+            return False
+        if not position:
+            return any(other.priority >= job.priority for other in self.waiting)
+        is_older = [other.position < position for other in self.waiting if line_of(other) == line_of(job)]
+        return any(is_older) or any(other.priority > job.priority for other in self.waiting)
+
+    def remove(self, job):
+        self.waiting.discard(job)
+        if line_of(job) not in lines_of(self.waiting):
+            self.turns.pop(line_of(job), None)
+
+    def wake_next(self):
+        candidates = self.in_order()[: 2 if self.phase == "open" and self.failures else 1]
+        job = min(candidates, key=lambda job: job.token - job.forgiven)
+        line = line_of(job)
+        self.turns[line] += 1
+        if self.turns[line] >= (job.weight if job.group else 1):
+            del self.turns[line]
+            self.turns[line] = 0
+        self.remove(job)
+        self.woken.add(job)
+        return job
 
     def count_failure(self, now_ms, open_ms):
         if self.phase == "probing":
@@ -76,11 +109,12 @@ class Limiters:
             if keeper and keeper is awaited and limiter is not keeper:
                 position = None
             has_kept_turn = limiter is keeper and keeper is not awaited
-            is_behind = any(other.position < (position or math.inf) for other in limiter.waiting)
-            if (is_behind and not has_kept_turn) or limiter.room(now_ms) <= 0:
+            if (limiter.is_behind(job, position) and not has_kept_turn) or limiter.room(now_ms) <= 0:
                 if keeper and limiter is not keeper and limiter.phase == "closed":
                     keeper.woke_ms = now_ms
                 self._join_line(job, limiter, position)
+                if position and limiter is awaited:
+                    limiter.turns = {line_of(job): 0} | limiter.turns | {line_of(job): 0}
                 return False
         for limiter in limiters:
             limiter.running.add(job)
@@ -124,11 +158,12 @@ class Limiters:
     def _join_line(self, job, limiter, position):
         job.position, job.parked_token = position or next(self._positions), job.token
         limiter.waiting.add(job)
+        limiter.turns.setdefault(line_of(job), 0)
 
     def leave_line(self, job):
         job.position = job.parked_token = None
         for limiter in self.by_name.values():
-            limiter.waiting.discard(job)
+            limiter.remove(job)
             limiter.woken.discard(job)
 
     def is_waiting(self, job):
@@ -137,16 +172,13 @@ class Limiters:
     def wake(self, jobs, now_ms):
         """Take the waiting jobs that the store has made ready. They must be first in line, and able to run."""
         for name, limiter in self.by_name.items():
-            line = sorted(limiter.waiting, key=lambda job: job.position)
-            woken = [job for job in line if job in jobs]
+            woken = limiter.waiting & set(jobs)
             if not woken:
                 continue
-            assert woken == line[: len(woken)], f"{name} woke a job out of turn"
             limiter.has_late = bool(limiter.woken) and (limiter.has_late or now_ms - limiter.woke_ms > WOKEN_MS)
             expected = 0 if limiter.has_late or limiter.gate.keeps_turn else len(limiter.woken)
             assert expected + len(woken) <= limiter.room(now_ms), f"{name} woke a job that cannot run"
-            limiter.waiting -= set(woken)
-            limiter.woken |= set(woken)
+            assert woken == {limiter.wake_next() for _ in woken}, f"{name} woke a job out of turn"
             limiter.woke_ms = now_ms
 
     def check_no_job_waits_needlessly(self, promoted_ms):
