@@ -24,6 +24,9 @@ _MARKUP = re.compile(rb"\s*(<(!doctype|!--|\?xml|(html|head|body|meta|style|tabl
 
 #: An element that opens on the first line and closes later. Column names such as <DATE> are never closed.
 _ELEMENT = re.compile(rb"<([A-Za-z_][\w:.-]*)(\s[^<>]*)?>\s*<.*(</\w[\w:.-]*>|/>)", re.DOTALL)
+#: After any comments, a document marker and a key, a YAML list has a line that starts with a dash and a space.
+_YAML_LIST = re.compile(rb"(?:(?:#.*|%YAML.*|---.*|[\w-]+: *| *)\n)*+ *-(?: +\S|\n +\S)")
+_YAML_LINE = re.compile(rb"[ #%]|-( |$)|---|[\w-]+:( |$)|$")
 
 _TABLE_OPTIONS = ("header", "columns", "skip_lines")
 _CSV_OPTIONS = ("delimiter", "quote", "escape", *_TABLE_OPTIONS)
@@ -77,10 +80,19 @@ def _named_format(source: InputSource) -> str | None:
     return _BY_NAME.get(suffix[1].lower()) if suffix else None
 
 
+def _is_yaml(source: InputSource) -> bool:
+    lines = source.head[:8192].lstrip().splitlines()
+    if _PACKED.sub("", source.member or source.path).lower().endswith((".yaml", ".yml")):
+        return bool(lines) and not lines[0].startswith((b"[", b"{"))
+    return bool(_YAML_LIST.match(b"\n".join(lines[:200]))) and all(map(_YAML_LINE.match, lines[:20]))
+
+
 def _format_of(source: InputSource, options: ReaderOptions) -> str:
     named, text = _named_format(source), source.head.lstrip()
     if _MARKUP.match(text) or _ELEMENT.match(text):
         raise InputRefused("The file is HTML or XML. Save it as CSV or xlsx, or specify --format if it is not markup.")
+    if _is_yaml(source):
+        raise InputRefused("The file is YAML. Convert it to JSON, or specify --format if it is not YAML.")
     if named in ("csv", "tsv"):
         if re.match(rb'(\[\s*)?\{\s*"[^"]*"\s*:', text):
             raise InputRefused(

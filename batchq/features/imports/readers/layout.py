@@ -9,7 +9,7 @@ from itertools import pairwise, takewhile
 
 from batchq.core.cells import is_null
 from batchq.features.imports.readers.dialect import DELIMITERS
-from batchq.features.imports.readers.header import RECORDS, SampleRow
+from batchq.features.imports.readers.header import RECORDS, SampleRow, is_numeric
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused, listed, shorten
 
@@ -43,6 +43,9 @@ def check_header(header: list[str], sample: Sequence[list[str]], options: Reader
             continue
         shape, column = _shape(cell), [row[place] for row in rows if row[place].strip()]
         shapes = Counter(map(_shape, column))
+        # If the only row is data, the file would be read as empty.
+        is_value = shape is not None or is_numeric(cell.strip(" €£$"))
+        is_possible |= not sample and is_value and not (place > 0 and _YEAR.fullmatch(cell))
         if shape is None:
             if not is_null(cell) and not re.search(r"[\d@]", cell) and shapes[None] < 0.2 * len(column):
                 # A word above a column of values is a name.

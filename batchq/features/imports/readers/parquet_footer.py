@@ -20,6 +20,10 @@ _UUID = 14
 _DELTA_BYTE_ARRAY = 7
 #: Two fields that override a column's type with FIXED_LEN_BYTE_ARRAY of length 12, which is stored like INT96.
 _AS_TWELVE_BYTES = b"\x05\x02\x0e\x05\x04\x18"
+#: The start of a field that overrides the file's total of rows.
+_TOTAL_ROWS = b"\x06\x06"
+#: A row is assumed to take at least this share of the size that the largest values of all its columns would have.
+_WORST_CASE_SHARE = 8
 #: The key under which a parsed structure has the position of its last byte.
 _END = 0
 
@@ -27,14 +31,25 @@ _END = 0
 class Footer(NamedTuple):
     #: For each column, which of "int96", "uuid" and "binary" it holds at any depth.
     kinds: list[set[str]]
-    #: An estimate of the largest value of one row in any column, in bytes.
-    value_size: int
+    #: An estimate of the size of one row, in bytes.
+    row_size: int
+    #: The number of rows in the row groups.
+    rows: int
     #: The largest pages of all columns together, in bytes. The library holds one page of each.
     pages_size: int
     #: Where the footer starts.
     offset: int
-    #: The rest of the file, changed so that the library returns INT96 timestamps as bytes. It would overflow them.
+    #: The rest of the file, changed so that the library returns INT96 timestamps as bytes, because it would overflow
+    #: them, and so that the total is that of the row groups.
     patched: bytes
+
+
+class _Page(NamedTuple):
+    #: Uncompressed, in bytes.
+    size: int
+    #: What it adds to one row: at most, and on average.
+    largest: int
+    typical: int
 
 
 def read_footer(file: BinaryIO) -> Footer:
@@ -53,15 +68,24 @@ def read_footer(file: BinaryIO) -> Footer:
     columns = [list(_leaves(element, elements)) for element in elements]
     kinds = [set(map(_kind, leaves)) - {"int96" if has_schema else ""} for leaves in columns]
     patched = [one for leaves, kind in zip(columns, kinds, strict=True) if is_decodable(kind) for one in leaves]
+    rows = sum(group[3] for group in metadata[4])
+    if any(group[3] <= 0 < chunk[3][5] or group[3] < 0 for group in metadata[4] for chunk in group[1]):
+        raise ValueError("a row group has values but no rows")
+    if metadata.get(3) != rows:
+        # The library reads no more rows at once than this total, so with 0 it would read none.
+        data[metadata[_END] - offset : metadata[_END] - offset] = _TOTAL_ROWS + _encoded(rows)
     for element in reversed(patched):
         if element.get(1) == _INT96 and not has_schema:
             data[element[_END] - offset : element[_END] - offset] = _AS_TWELVE_BYTES
-    value_size = pages_size = 0
+    row_size = pages_size = 0
     for group in metadata[4]:
-        sizes = [list(_page_sizes(file, chunk[3], group[3])) or [(0, 0)] for chunk in group[1]]
-        pages_size = max(pages_size, sum(max(pages)[0] for pages in sizes))
-        value_size = max([value_size, *(value for pages in sizes for _, value in pages)])
-    return Footer(kinds, value_size, pages_size, offset, bytes(data) + len(data).to_bytes(4, "little") + b"PAR1")
+        sizes = [list(_page_sizes(file, chunk[3], group[3])) or [_Page(0, 0, 0)] for chunk in group[1]]
+        pages_size = max(pages_size, sum(max(page.size for page in pages) for pages in sizes))
+        largest = [max(page.largest for page in pages) for pages in sizes]
+        typical = sum(max(page.typical for page in pages) for pages in sizes)
+        row_size = max(row_size, *largest, typical, sum(largest) // _WORST_CASE_SHARE)
+    rest = bytes(data) + len(data).to_bytes(4, "little") + b"PAR1"
+    return Footer(kinds, row_size, rows, pages_size, offset, rest)
 
 
 def is_decodable(kinds: set[str]) -> bool:
@@ -85,8 +109,7 @@ def _kind(element: dict[int, Any]) -> str:
     return "int96" if element.get(1) == _INT96 else ""
 
 
-def _page_sizes(file: BinaryIO, chunk: dict[int, Any], rows: int) -> Iterator[tuple[int, int]]:
-    """Yield the uncompressed size of each page of a column, and an estimate of what it adds to one row."""
+def _page_sizes(file: BinaryIO, chunk: dict[int, Any], rows: int) -> Iterator[_Page]:
     position = min(chunk.get(11) or chunk[9], chunk[9] or chunk.get(11, 0))
     end, values_per_row = position + chunk[7], chunk[5] / max(rows, 1)
     if not 0 <= position <= end:
@@ -103,9 +126,21 @@ def _page_sizes(file: BinaryIO, chunk: dict[int, Any], rows: int) -> Iterator[tu
         header = page.get(5) or page.get(8)
         if not isinstance(header, dict) or header.get(2 if 5 in page else 4) == _DELTA_BYTE_ARRAY:
             # In a dictionary, or with shared prefixes, every row can repeat one value that fills the page.
-            yield size, size if chunk[1] == _BYTE_ARRAY else 0
+            largest = size if chunk[1] == _BYTE_ARRAY else 0
+            entries = page[7].get(1, 1) if isinstance(page.get(7), dict) else 1
+            yield _Page(size, largest, int(max(1, values_per_row) * largest / max(entries, 1)))
         else:
-            yield size, int(values_per_row * max(32, size / max(header.get(1, 1), 1)))
+            average = int(values_per_row * max(32, size / max(header.get(1, 1), 1)))
+            yield _Page(size, average, average)
+
+
+def _encoded(number: int) -> bytes:
+    """Encode an integer that is not negative."""
+    number, encoded = 2 * number, bytearray()
+    while number >= 0x80:
+        encoded.append(number & 0x7F | 0x80)
+        number >>= 7
+    return bytes([*encoded, number])
 
 
 def _varint(file: BinaryIO) -> int:

@@ -25,7 +25,7 @@ from batchq.features.imports.readers.parquet_footer import Footer, is_decodable,
 from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, listed, shorten
 from batchq.features.imports.readers.source import InputSource
 
-#: The number of rows that are decoded at once is limited so that one column of them takes about BATCH_BYTES.
+#: The number of rows that are decoded at once is limited so that they take about BATCH_BYTES.
 BATCH_BYTES = 16 << 20
 MAX_BATCH = 512
 MAX_PAGES = 512 << 20
@@ -97,7 +97,7 @@ def open_parquet(source: InputSource, options: ReaderOptions) -> Opened:
         if footer.pages_size > MAX_PAGES:
             raise InputRefused(f"The file's pages need over {MAX_PAGES >> 20} MiB. Export it with smaller row groups.")
         file = _File(source.file.fileno(), footer.offset, footer.patched)
-        size = min(MAX_BATCH, BATCH_BYTES // (footer.value_size + 1) or 1)
+        size = min(MAX_BATCH, BATCH_BYTES // (footer.row_size + 1) or 1)
         with _without_panic_message():
             reader = call(lambda: read_parquet(file, batch_size=size))
     except Unreadable as error:
@@ -146,6 +146,8 @@ def open_parquet(source: InputSource, options: ReaderOptions) -> Opened:
                 except TypeError as error:
                     raw, faults = (repr(value).encode(),), [str(error)]
                 yield UnreadableRow(line, faults[0], raw) if faults else Row(line, value, raw)
+        if line < footer.rows and names:
+            raise Unreadable(f"the Parquet footer lists {footer.rows} rows, but the data ends after {line}")
 
     positional = bool(options.positional)
     return Opened(rows(), ignored, {"columns": names, "positional": positional}, names, positional)

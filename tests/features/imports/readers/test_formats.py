@@ -11,7 +11,7 @@ from datetime import date, datetime
 import pytest
 import xlsxwriter
 from arro3.core import Array, DataType, Table
-from arro3.io import write_parquet
+from arro3.io import read_parquet, write_parquet
 
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import ReaderOptions
@@ -239,3 +239,47 @@ def test_oversized_damaged_or_unsupported_archives_are_refused(read, monkeypatch
     for message, data in refusals.items():
         with pytest.raises(InputRefused, match=message):
             read("f", data)
+
+
+def test_parquet_rows_are_read_although_the_footer_says_there_are_none(read):
+    data = parquet(["a", "b", "c"])
+    # The file's total is the field between the schema and the row groups.
+    assert data.count(b"\x16\x06\x19\x1c") == 1
+    assert read.values("f", data.replace(b"\x16\x06\x19\x1c", b"\x16\x00\x19\x1c")) == [{"id": n} for n in "abc"]
+
+
+def test_parquet_batch_is_limited_for_all_columns_together(read, monkeypatch):
+    file, sizes = io.BytesIO(), []
+    column = Array([f"{n:01000}" for n in range(50)], DataType.string())
+    write_parquet(Table.from_pydict({f"c{n}": column for n in range(20)}), file, dictionary_enabled=False)
+    monkeypatch.setattr("batchq.features.imports.readers.parquet_rows.BATCH_BYTES", 100_000)
+    monkeypatch.setattr(
+        "arro3.io.read_parquet",
+        lambda file, batch_size: sizes.append(batch_size) or read_parquet(file, batch_size=batch_size),
+    )
+    assert (len(read("f", file.getvalue())), sizes) == (50, [4])
+
+
+@pytest.mark.parametrize(
+    ("name", "text"),
+    [
+        ("f.yaml", b"a: 1\nb: 2\n"),
+        ("f.txt", b"- name: Ann\n  age: 3\n- name: Bo\n  age: 4\n"),
+        ("f.csv", b"---\r\n# People\r\npeople:\r\n  - Ann\r\n  - Bo\r\n"),
+    ],
+)
+def test_yaml_is_refused_unless_a_format_is_given(read, name, text):
+    with pytest.raises(InputRefused, match="The file is YAML"):
+        read(name, text)
+    assert read(name, text, format="csv", header=False, skip_lines=0, delimiter=",")
+    assert len(read.values("f.csv", b"note\n- milk\n- tea\n")) == 2
+
+
+@pytest.mark.parametrize(
+    ("text", "warns"),
+    [("2026-03-04,Rent,950.00\n", True), ("Rent;1250 €\n", True), ("Date,Amount,Balance 2026,2027\n", False)],
+)
+def test_only_row_that_looks_like_data_causes_a_warning(read, text, warns):
+    warnings = []
+    assert read("f.csv", text.encode(), warn=warnings.append) == []
+    assert any("--no-header" in message for message in warnings) is warns
