@@ -65,6 +65,7 @@ nav:
       - Testing: testing.md
       - File imports: import.md
       - File formats: import-formats.md
+      - Correcting an import: import-corrections.md
       - Webhooks: webhooks.md
   - Workers:
       - Concurrency: concurrency.md

@@ -20,8 +20,8 @@ _COUNTS = ("rows", "rejected", "waiting", "completed", "dead")
 @click.command("imports")
 @click.argument("import_id", metavar="[ID]", required=False)
 @click.option("--follow", is_flag=True, help="Wait for the import's jobs. Exit with 1 if any row has failed.")
-@click.option("--failed", metavar="FILE", help="Write the rejected and dead rows to this CSV file.")
-@click.option("--results", metavar="FILE", help="Write the completed rows and their results to this CSV file.")
+@click.option("--failed", metavar="FILE", help="Write the rows that failed to this xlsx or CSV file.")
+@click.option("--results", metavar="FILE", help="Write the completed rows and their results to this xlsx or CSV file.")
 @click.option("--cancel", is_flag=True, help="Stop the import and cancel its unfinished jobs.")
 @click.option("--state-dir", metavar="DIR", help="Where this host's import state is.  [default: SPOOL.imports]")
 @takes_limit(100)
@@ -36,25 +36,34 @@ def imports(
 
     \b
     batchq imports
-    batchq imports import-5f0c2a91b7de --follow --failed failed.csv
+    batchq imports import-5f0c2a91b7de --follow --failed failed.xlsx
     """
     if import_id is None and any(value for name, value in flags.items() if name != "as_json"):
         raise click.UsageError("Name the import. `batchq imports` lists their ids", click.get_current_context())
     with open_app(url, prefix, only_look=True) as app:
         if import_id is not None:
-            return _act(app, import_id, **flags)
+            return _act(app, import_id, state_dir, **flags)
         _list(app, state_dir, limit or 2**31, as_json=flags["as_json"])
     return DONE
 
 
 def _act(
-    app: App, import_id: str, *, follow: bool, failed: str | None, results: str | None, cancel: bool, as_json: bool
+    app: App,
+    import_id: str,
+    state_dir: str | None,
+    *,
+    follow: bool,
+    failed: str | None,
+    results: str | None,
+    cancel: bool,
+    as_json: bool,
 ) -> int:
     from batchq.cli.import_.progress import choose_display
     from batchq.cli.import_.report import check_output, write_tables
     from batchq.cli.import_.wait import wait
     from batchq.features.imports.overview import describe
     from batchq.features.imports.queries import cancel_import, find_import
+    from batchq.features.imports.state import default_folder
 
     check_output(failed, "--failed")
     check_output(results, "--results")
@@ -71,7 +80,7 @@ def _act(
     elif not follow:
         shown = found.as_dict()
         fields((name, str(value)) for name, value in shown.items() if name != "part" and not name.endswith("_ms"))
-    write_tables(app.store, found, failed, results)
+    write_tables(app.store, found, failed, results, state_dir or default_folder(app.settings))
     return DONE if is_clean else FAILED
 
 

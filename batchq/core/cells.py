@@ -187,8 +187,8 @@ class Numbers(Regional):
         return _int(f"{number:.0f}")
 
 
-_CURRENCY = r"(?:[A-Z]{1,2})?[$]|[¢£¥₠-₿฿￥]|USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|BRL|SEK|NOK|DKK|PLN|CZK|kr[.]?|zł|Kč"
-_ONE_CURRENCY = re.compile(rf"^([-+(]?) ?(?:{_CURRENCY}) ?| ?(?:{_CURRENCY})(?=[-)]?$)")
+CURRENCY = r"(?:[A-Z]{1,2})?[$]|[¢£¥₠-₿฿￥]|USD|EUR|GBP|CHF|JPY|CNY|INR|CAD|AUD|BRL|SEK|NOK|DKK|PLN|CZK|kr[.]?|zł|Kč"
+_ONE_CURRENCY = re.compile(rf"^([-+(]?) ?(?:{CURRENCY}) ?| ?(?:{CURRENCY})(?=[-)]?$)")
 _FULL_WIDTH = {code + 0xFEE0: code for code in b"0123456789.,+-"}
 _NEGATIVE = re.compile(r"\(([\d.,][^()]*)\)|([\d.,][^()]*)-")
 
@@ -208,7 +208,7 @@ class Amounts(Numbers):
 
     def _number(self, text: str, expected: str) -> Decimal:
         number = super()._number(text, expected)
-        if found := re.search(_CURRENCY, text):
+        if found := re.search(CURRENCY, text):
             if self.currency is None:
                 self.currency = found[0]
             if found[0] != self.currency:

@@ -120,7 +120,7 @@ class Dashboard:
         if folder == "/static" and name in rendering.ASSETS:
             caching = {"Cache-Control": "private, max-age=86400"}
             return Response(rendering.asset(name), 200, security.HEADERS | caching, rendering.ASSETS[name])
-        if not folder and name in ("metrics", "failed-rows.csv"):
+        if not folder and name in ("metrics", "failed-rows.csv", "failed-rows.xlsx"):
             return _download(name, context)
         if not folder and (page := name.removesuffix(".json") or "overview") in PAGES:
             return self._show(page, context, as_json=name.endswith(".json"))
@@ -181,13 +181,18 @@ class Dashboard:
         return JSONResponse(result._replace(message=message)._asdict(), headers=security.HEADERS)
 
 
+_XLSX = "application/vnd.openxmlformats-officedocument.spreadsheetml.sheet"
+
+
 def _download(name: str, context: Context) -> Response:
     try:
         if name == "metrics":
             text = metrics.store_metrics(context.store, outboxes=context.outboxes)
             return Response(text, 200, security.HEADERS, metrics.CONTENT_TYPE)
         attachment = {"Content-Disposition": f"attachment; filename={name}"}
-        return Response(failed_rows(context), 200, security.HEADERS | attachment, "text/csv")
+        as_xlsx = name.endswith(".xlsx")
+        content_type = _XLSX if as_xlsx else "text/csv"
+        return Response(failed_rows(context, as_xlsx=as_xlsx), 200, security.HEADERS | attachment, content_type)
     except BatchqError as error:
         raise HTTPException(*_describe(error)) from error
 

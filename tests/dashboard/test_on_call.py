@@ -1,7 +1,9 @@
 """Dashboard pages and forms for investigating a job and acting on it."""
 
+import io
 import re
 
+import openpyxl
 import pytest
 
 from batchq import App, Breaker, Dead, State, current_job
@@ -194,10 +196,13 @@ def test_import_shows_its_failed_rows_and_can_be_cancelled(app, jobs, client, in
     )
     download = client.get(f"/failed-rows.csv?id={found['id']}")
     assert (len(download.text.splitlines()), "'=SUM(A1)" in download.text) == (3, True)
+    assert "./failed-rows.xlsx" in client.get(f"/imports?id={found['id']}").text.partition("failed-rows.csv")[0]
+    workbook = openpyxl.load_workbook(io.BytesIO(client.get(f"/failed-rows.xlsx?id={found['id']}").content))
+    assert [cell.value for cell in workbook.active[2][3:5]] == ["-2", "=SUM(A1)"]
     file.write_text('customer,headers\n1,"{""Authorization"": ""hunter2""}",extra\n')
     page = f"?id={app.import_file(file, app.job(name='call')(lambda customer, headers: None)).id}"
     assert "hunter2" not in client.text(f"/imports{page}")
-    assert client.get(f"/failed-rows.csv{page}").status_code == 403
+    assert [client.get(f"/failed-rows.{kind}{page}").status_code for kind in ("csv", "xlsx")] == [403, 403]
     file.write_text("customer\n5\n6\n")
     app.import_file(file, invoice, types="handler")
     assert client.press("/imports", "Cancel import") == "Cancelled the import and 2 jobs."

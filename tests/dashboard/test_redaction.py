@@ -55,7 +55,7 @@ def crawl(client):
     unread += [f"./backlog?state=all&by={by}" for by in ("arg:0", "arg:card", "group", "sequence")]
     for url in unread:
         page = re.match(r"\./([\w-]*)", url)[1]
-        if (key := (page, *re.findall(r"\b(?:id|key|state|by)=[^&]*", url))) not in seen and page != "static":
+        if (key := (page, *re.findall(r"\b(?:id|key|state|by)=[^&]*|\.xlsx", url))) not in seen and page != "static":
             seen.add(key)
             response = client.get(url[1:])
             assert response.status_code < 500, url

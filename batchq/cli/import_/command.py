@@ -104,8 +104,10 @@ def _pairs(context: click.Context, parameter: click.Parameter, values: tuple[str
 @click.option("--state-dir", metavar="DIR", help="Where import state is stored.  [default: SPOOL.imports]")
 @click.option("--follow", is_flag=True, help="After importing, wait until this import's jobs have ended.")
 @click.option("--wait", is_flag=True, help="Like --follow, but also wait until the queue is empty.")
-@click.option("--failed", metavar="FILE", help="At the end, write the rejected and dead rows to this CSV file.")
-@click.option("--results", metavar="FILE", help="At the end, write the rows and their results to this CSV file.")
+@click.option("--failed", metavar="FILE", help="At the end, write the rows that failed to this xlsx or CSV file.")
+@click.option(
+    "--results", metavar="FILE", help="At the end, write the rows and their results to this xlsx or CSV file."
+)
 @click.option("--on-complete", metavar="NAME", help="A handler to call once all of the import's jobs have ended.")
 @click.option(
     "--max-pending",
@@ -142,11 +144,12 @@ def import_(
     """Enqueue a job for each row of a CSV, JSON, xlsx or Parquet file. Use - for stdin.
 
     Text files can be compressed with gzip, bzip2, xz, zstd or zip. Run the same command again to resume an interrupted
-    import without losing or repeating a row. Invalid rows make the exit code 1. Correct the table from --failed and
-    import it with the same command to run only those rows. `batchq imports` shows the progress.
+    import without losing or repeating a row. Invalid rows make the exit code 1. Correct them in the file, or in the
+    table from --failed, and import that with the same command to run only those rows. `batchq imports` shows the
+    progress.
 
     \b
-    batchq import orders.csv --job load --follow --failed failed.csv
+    batchq import orders.csv --job load --follow --failed failed.xlsx
     zcat dump.ndjson.gz | batchq import - --job load
     """
     from batchq.cli.import_.progress import choose_display
@@ -155,6 +158,7 @@ def import_(
     from batchq.features.imports.queries import read_import
     from batchq.features.imports.request import Options
     from batchq.features.imports.session import ImportSession
+    from batchq.features.imports.state import default_folder, remember_table
 
     options = Options(columns=None if columns is None else columns.split(","), **given)
     has_table = failed is not None or results is not None
@@ -181,6 +185,10 @@ def import_(
             check_handled(loaded, options.on_complete, options.queue or loaded.registry.get(options.job).queue)
         session = ImportSession(loaded.producer, options, listener, True if rejects is None else rejects)
         summaries = _run_all(session, files, options, listener, as_json=as_json)
+        state_dir = options.state_dir or default_folder(loaded.settings)
+        for summary in summaries:
+            if summary.table_sha256 and not options.dry_run:
+                remember_table(state_dir, summary.table_sha256)
         is_clean = all(one.end == "done" and not one.counts.rejected for one in summaries)
         records = [one.record for one in summaries if one.record]
         if wait or follow:
@@ -190,7 +198,7 @@ def import_(
                 say("batchq: all rows are enqueued. Run the same command to keep waiting.")
                 raise
         if has_table and records and (found := read_import(loaded.store, *records[0])):
-            write_tables(loaded.store, found, failed, results, summaries[0].edited)
+            write_tables(loaded.store, found, failed, results, state_dir)
     return DONE if is_clean else FAILED
 
 

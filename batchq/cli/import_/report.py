@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import hashlib
 import os
 import tempfile
+from collections.abc import Iterator
 from contextlib import suppress
+from itertools import count
 
 from batchq.cli.exits import complain, say
 from batchq.cli.import_.progress import counts_as_dict, print_line
@@ -14,7 +17,9 @@ from batchq.errors import ConfigError
 from batchq.features.imports.part import InputSummary
 from batchq.features.imports.queries import ImportStats
 from batchq.features.imports.run import RowCounts
-from batchq.features.imports.tables import FAILED_COLUMNS, Table, failed_table, results_table
+from batchq.features.imports.state import is_known_table, remember_table
+from batchq.features.imports.table_file import is_table
+from batchq.features.imports.tables import SKIPPED, Table, failed_table, results_table
 
 
 def format_counts(counts: RowCounts, *, dry_run: bool) -> str:
@@ -49,8 +54,10 @@ def print_summary(summary: InputSummary, *, dry_run: bool, as_json: bool) -> Non
             say(clean(f"batchq: line {job['line']}: {job['job']}({shorten(', '.join(arguments), 1000)})"))
         print_line(f"{shown}: {format_counts(counts, dry_run=dry_run)}")
     if summary.rejects is not None:
-        advice = f" To correct them, run: batchq imports {import_id} --failed failed.csv" if import_id else ""
+        advice = f" To correct them, run: batchq imports {import_id} --failed failed.xlsx" if import_id else ""
         say(f"batchq: the rejected rows are in {clean(summary.rejects)}.{advice}")
+    if counts.duplicates and import_id:
+        say(f"batchq: to list the duplicates, run: batchq imports {import_id} --failed failed.xlsx")
     if summary.end in ("interrupted", "failed"):
         advice = "a stream cannot be resumed. Import the remaining rows separately."
         advice = "run the same command to resume" if summary.can_resume else advice
@@ -68,48 +75,71 @@ def check_output(path: str | None, flag: str) -> None:
     if not os.access(os.path.dirname(path) or ".", os.W_OK | os.X_OK):
         raise ConfigError(f"{flag}: cannot write to the folder of {path}")
     if os.path.lexists(path):
-        start = b"?"
+        is_replaceable = False
         with suppress(OSError):
             if os.path.isfile(path) and not os.path.islink(path):
-                with open(path, "rb") as file:
-                    start = file.read(64).replace(b"\0", b"")
-        if start and FAILED_COLUMNS[0].encode() not in start:
+                is_replaceable = not os.path.getsize(path) or is_table(path)
+        if not is_replaceable:
             raise ConfigError(f"{flag}: {path} exists and is not a table from batchq; move it, or use another path")
 
 
-def write_tables(
-    store: Store,
-    found: ImportStats,
-    failed: str | None,
-    results: str | None,
-    edited: dict[str, tuple[str, list[str]]] | None = None,
-) -> None:
+def write_tables(store: Store, found: ImportStats, failed: str | None, results: str | None, state_dir: str) -> None:
     if failed is not None:
-        count = _write(failed_table(store, found, edited=edited), failed)
-        advice = ". Correct them, and import that file with the same command." if count else ""
-        say(f"batchq: wrote {count} failed rows to {clean(failed)}{advice}")
-        if count < found.failed:
+        rows, skipped = _write(failed_table(store, found), failed, state_dir)
+        duplicates = f" and {skipped} duplicates" if skipped else ""
+        advice = ". Correct them, and import that file with the same command." if rows > skipped else ""
+        say(f"batchq: wrote {rows - skipped} failed rows{duplicates} to {clean(failed)}{advice}")
+        if rows - skipped < found.failed:
             say(
-                f"batchq: warning: {found.failed - count} are missing. They are dead jobs that were deleted, or "
-                "rejected rows beyond the store's limit, which are only in the rejects file."
+                f"batchq: warning: {found.failed - rows + skipped} are missing. They are dead jobs that were deleted, "
+                "or rejected rows beyond the store's limit, which are only in the rejects file."
+            )
+        if skipped < found.skipped and found.record.end:
+            say(
+                f"batchq: warning: {found.skipped - skipped} skipped rows are missing. They are beyond the store's "
+                "limit, or were read by an earlier release or by a run that was killed."
             )
     if results is not None:
-        count = _write(results_table(store, found), results)
-        say(f"batchq: wrote {count} results to {clean(results)}")
-        if count < found.completed:
-            say(f"batchq: warning: {found.completed - count} results have expired, or their handler has no result=")
+        rows, _ = _write(results_table(store, found), results, state_dir)
+        say(f"batchq: wrote {rows} results to {clean(results)}")
+        if rows < found.completed:
+            say(f"batchq: warning: {found.completed - rows} results have expired, or their handler has no result=")
     if found.waiting and (failed or results):
         say(f"batchq: {found.waiting} rows are still waiting. Use --follow to wait for them first.")
 
 
-def _write(table: Table, path: str) -> int:
-    """Replace the file atomically, with mode 0600. Return the number of rows."""
+def _write(table: Table, path: str, state_dir: str) -> tuple[int, int]:
+    """Replace the file atomically, with mode 0600. Return the number of rows, and of the duplicates among them."""
+    rows = skipped = 0
+
+    def counted(source: Iterator[list[str]]) -> Iterator[list[str]]:
+        nonlocal rows, skipped
+        for row in source:
+            rows, skipped = rows + 1, skipped + "".join(row[1:2]).startswith(f"{SKIPPED}: ")
+            yield row
+
+    table = table._replace(rows=counted(table.rows))
     fd, temporary = tempfile.mkstemp(dir=os.path.dirname(path) or ".", prefix=".batchq-")
     try:
         with open(fd, "wb") as file:
-            lines = sum(1 for line in table.csv() if file.write(line))
+            file.writelines(table.xlsx() if path.lower().endswith(".xlsx") else table.csv())
+        remember_table(state_dir, _sha256(temporary))
+        if os.path.isfile(path) and os.path.getsize(path) and not is_known_table(state_dir, _sha256(path)):
+            _set_aside(path)
         os.replace(temporary, path)
     except BaseException:
         os.unlink(temporary)
         raise
-    return lines - 1
+    return rows, skipped
+
+
+def _sha256(path: str) -> str:
+    with open(path, "rb") as file:
+        return hashlib.file_digest(file, "sha256").hexdigest()
+
+
+def _set_aside(path: str) -> None:
+    stem, suffix = os.path.splitext(path)
+    names = (f"{stem}.edited{number if number > 1 else ''}{suffix}" for number in count(1))
+    os.rename(path, name := next(name for name in names if not os.path.lexists(name)))
+    say(f"batchq: warning: {clean(path)} may have edits that were not imported, so it is now named {clean(name)}")

@@ -14,7 +14,7 @@ from batchq.dashboard.pages.jobs import waits_of
 from batchq.dashboard.rendering import mask_passwords
 from batchq.features.history import queries as runs
 from batchq.features.imports.queries import ImportStats, find_import, list_imports
-from batchq.features.imports.tables import failed_table, from_cell, to_cell
+from batchq.features.imports.tables import csv_line, failed_table, from_cell, to_cell
 from batchq.features.workflows.queries import (
     WorkflowStats,
     find_workflow,
@@ -68,24 +68,25 @@ def _masked(header: list[str], row: list[str]) -> list[str]:
     return list(map(mask_cell, chain(header, repeat("")), row))
 
 
-def failed_rows(context: Context) -> bytes:
+def failed_rows(context: Context, *, as_xlsx: bool) -> bytes:
     """The table must be exact to be imported again, so it is refused where it would have to be redacted."""
-    found, content = require_import(context), bytearray()
+    found = require_import(context)
     advice = f"Use batchq imports {found.id} --failed FILE."
     if context.redactor.hook:
         raise HTTPException(403, f"This dashboard hides job data, so it offers no downloads. {advice}")
     table = failed_table(context.raw_store, found)
+    size = 0
 
     def check(row: list[str]) -> list[str]:
+        nonlocal size
         if _masked(table.header, row) != row:
             raise HTTPException(403, f"Line {row[0]} may contain a credential, which the dashboard hides. {advice}")
+        if (size := size + len(csv_line(row))) > MAX_DOWNLOAD:
+            raise HTTPException(400, f"The table is larger than {MAX_DOWNLOAD >> 20} MiB. {advice}")
         return row
 
-    for part in table._replace(rows=map(check, table.rows)).csv():
-        content += part
-        if len(content) > MAX_DOWNLOAD:
-            raise HTTPException(400, f"The table is larger than {MAX_DOWNLOAD >> 20} MiB. {advice}")
-    return bytes(content)
+    checked = table._replace(rows=map(check, table.rows))
+    return b"".join(checked.xlsx() if as_xlsx else checked.csv())
 
 
 def workflows(context: Context) -> Values:

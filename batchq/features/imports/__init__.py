@@ -7,7 +7,15 @@ then:      mapping → build → run → Producer
 
 `session` sets this up for the command and for `api`, the Python API, from the options in `request`. `part` reports the
 progress of one input to the local state file (`state`), the rejects file (`rejects`) and the store's record
-(`tracker`). `queries` reads that record, `tables` writes the failed rows as a table, and `correction` reads it back.
+(`tracker`). `queries` reads that record, and `tables` writes the failed rows as a table. `holds` keeps the order of a
+sequence after a rejected row.
+
+A correction edits the stored rows, and `correction` runs them. It comes in one of two forms:
+
+```
+a table:            table_file → edits (with spreadsheet) → values → edited_table
+the original file:  the readers → original (with digests)
+```
 
 Each chunk is enqueued under an idempotency key, which is the only checkpoint. Chunk boundaries must therefore depend
 only on the file and the options. A change to which rows are accepted needs a new `state.READER` version.

@@ -58,8 +58,8 @@ class Import:
         return cancel_import(self._producer.store, self.progress())
 
     def failed(self) -> Table:
-        """Return the rejected and dead rows. `import_file` reads the table's `csv()` back."""
-        return failed_table(self._producer.store, self.progress(), edited=self.summary.edited)
+        """Return the rejected, dead and skipped rows. `import_file` reads the table's `xlsx()` or `csv()` back."""
+        return failed_table(self._producer.store, self.progress())
 
     def results(self) -> Table:
         """Return the completed rows whose results are still stored."""

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import cached_property
 
 from batchq.core.states import ResultCode
@@ -11,7 +11,7 @@ from batchq.core.store import Store
 from batchq.features.imports.queries import ImportRecord, ImportStats, list_imports
 from batchq.job import NewJob, Results
 
-_ADVICE = "Use --id-prefix to keep their ids apart."
+ID_ADVICE = "Use --id-prefix to keep their ids apart."
 
 
 @dataclass
@@ -23,10 +23,13 @@ class IdCheck:
     warn: Callable[[str], None]
     #: A correction is never resumed, and its chunks are not those of the record.
     is_correction: bool = False
+    #: The last chunk's duplicates whose id may come from another handler, with a description of it.
+    doubts: dict[str, str] = field(default_factory=dict)
     _has_warned: bool = False
 
     def conflicts(self, chunk: int, jobs: list[NewJob], results: Results) -> dict[int, str]:
         """Return the reason to reject each such job, by its position in the chunk."""
+        self.doubts = {}
         if results.codes[0] is ResultCode.AGAIN and not self.is_correction:
             # The store does not repeat its first reply.
             bits = int(self.record.conflicts.get(str(chunk), "0"), 16)
@@ -37,7 +40,7 @@ class IdCheck:
             if owners and not self.is_correction:
                 self.record.conflicts[str(chunk)] = f"{sum(1 << n for n in owners):x}"
                 self.record.save(self.store)
-        return {n: f"the id {jobs[n].id!r} {owner}. {_ADVICE}" for n, owner in owners.items()}
+        return {n: f"the id {jobs[n].id!r} {owner}. {ID_ADVICE}" for n, owner in owners.items()}
 
     def _owner(self, new: NewJob) -> str:
         if (job := self.store.get(self.queue, new.id)) is not None:
@@ -50,9 +53,10 @@ class IdCheck:
         if not any(one.job == self.record.job and not one.record.conflicts for one in self._imports):
             return owner
         # Both handlers have imported ids without a conflict, so this is probably a real duplicate.
+        self.doubts[new.id] = f"{owner}. {ID_ADVICE}"
         if not self._has_warned:
             self._has_warned = True
-            self.warn(f"the id {new.id!r} {owner}, but counts as a duplicate and was NOT enqueued. {_ADVICE}")
+            self.warn(f"the id {new.id!r} {owner}, but counts as a duplicate and was NOT enqueued. {ID_ADVICE}")
         return ""
 
     @cached_property

@@ -9,15 +9,19 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from batchq.client.producer import Producer
+from batchq.core.cells import Amounts
 from batchq.core.text import abridge
 from batchq.errors import ConfigError, StoreError
 from batchq.features.imports.build import Build
+from batchq.features.imports.digests import DigestWriter
+from batchq.features.imports.holds import Holds
+from batchq.features.imports.readers.columns import Converters
 from batchq.features.imports.readers.rows import REASON_MAX, Row, Unreadable, UnreadableRow
 from batchq.features.imports.readers.source import InputSource
 from batchq.features.imports.rejects import Rejects
 from batchq.features.imports.run import ChunkSender, RowCounts, Stopped, run
 from batchq.features.imports.state import LockedState
-from batchq.features.imports.tracker import Cancelled, ImportTracker, describe
+from batchq.features.imports.tracker import Cancelled, ImportTracker, cells_of, describe
 
 #: The most rejected rows, and warnings of one kind, that are reported.
 MAX_REPORTED = 20
@@ -63,8 +67,8 @@ class InputSummary:
     can_resume: bool = False
     #: In a dry run, the first jobs with their `line`, `queue`, `job`, `args` and `kwargs`.
     first_jobs: list[dict[str, Any]] = field(default_factory=list)
-    #: For a table of failed rows, the reason and the cells of each row that was rejected again, by `batchq_row`.
-    edited: dict[str, tuple[str, list[str]]] | None = None
+    #: For a table of failed rows whose edits are all in the store now, its SHA-256.
+    table_sha256: str = ""
 
 
 @dataclass(slots=True)
@@ -82,6 +86,9 @@ class InputRun:
     tracker: ImportTracker | None = None
     locked: LockedState | None = None
     rejects: Rejects | None = None
+    converters: Converters | None = None
+    holds: Holds | None = None
+    digests: DigestWriter | None = None
     _has_reported_full: bool = False
 
     def run(
@@ -122,7 +129,7 @@ class InputRun:
         self, rows: Iterator[Row | UnreadableRow], build: Build, sender: ChunkSender, *, strict: bool
     ) -> tuple[str, str]:
         try:
-            run(rows, build, sender, strict=strict)
+            run(rows, build, sender, strict=strict, holds=self.holds, digests=self.digests)
         except Stopped as stopped:
             return "strict", str(stopped)
         except Unreadable as error:
@@ -131,7 +138,12 @@ class InputRun:
             return "unreadable", f"{error}.{advice if count and self.producer is not None else ''}"
         if change := self.source.change():
             return "changed", f"the file changed during the import ({change}), so rows may be missing"
+        if self.digests is not None:
+            self.digests.commit()
         return "done", ""
+
+    def cells_of(self, row: Row | UnreadableRow) -> list[str]:
+        return cells_of(row, self.source, self.facts)
 
     def _finish(self, queue: str) -> None:
         if self.tracker is not None:
@@ -151,6 +163,10 @@ class InputRun:
             self.rejects.add(self.source, bad)
         if self.tracker is not None:
             self.tracker.reject(bad.line, lambda: describe(bad, self.source, self.facts))
+
+    def skipped(self, key: str, row: UnreadableRow) -> None:
+        if self.tracker is not None:
+            self.tracker.skip(key, row.line, lambda: describe(row, self.source, self.facts))
 
     def sending(self, queues: list[str]) -> None:
         if self.producer is None:
@@ -178,6 +194,11 @@ class InputRun:
             record = self.tracker.record
             record.rows, record.rejected = counts.rows, counts.rejected
             record.part = min(1.0, read / size) if size else None
+            for name, column in () if self.converters is None else self.converters.regional.items():
+                if column.style is not None:
+                    record.spellings[name] = column.style
+                if isinstance(column, Amounts) and column.currency:
+                    record.currencies[name] = column.currency
 
     def waiting(self, error: Exception, patience_s: float) -> None:
         self.listener.waiting(error, patience_s)

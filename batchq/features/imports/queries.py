@@ -1,13 +1,15 @@
 """Follows and cancels imports, from any host.
 
 An import is a batch, and a record with the same id in the same queue. Its page 0 is an `ImportRecord` as JSON.
-The later pages hold the rejected rows, with one `RejectedRow` as a JSON list on each line.
+The later pages hold the rejected rows, with one `RejectedRow` as a JSON list on each line. The pages of
+`batchq.features.imports.notes` follow them.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, field, fields
+from itertools import count
 from typing import Any, NamedTuple
 
 from batchq.client.changes import apply, changed
@@ -17,11 +19,14 @@ from batchq.core.json import orjson
 from batchq.core.selection import Selection
 from batchq.core.states import State
 from batchq.core.store import Store
+from batchq.features.imports.state import import_id as id_of_stream
 
 #: The keys in an imported job's metadata.
 FILE_KEY, LINE_KEY = "import_file", "import_line"
 #: An importer that has not saved its record for this long counts as stopped.
 SILENT_MS = 60_000
+#: The store keeps an import's first rejected rows, up to this size and this number, and as many skipped rows.
+MAX_STORED_BYTES, MAX_STORED_ROWS = 16 << 20, 100_000
 
 
 @dataclass(slots=True)
@@ -44,6 +49,7 @@ class ImportRecord:
     #: The number of rejected rows in the pages, and the number of those pages.
     stored: int = 0
     pages: int = 0
+    note_pages: int = 0
     #: A hexadecimal bit set with the numbers of the rejected rows that have been corrected.
     corrected: str = "0"
     #: "text" for CSV and xlsx, whose cells are text; "parquet"; or "json".
@@ -57,6 +63,9 @@ class ImportRecord:
     #: By column: its type, and its decimal mark or date order.
     types: dict[str, str] = field(default_factory=dict)
     spellings: dict[str, str | None] = field(default_factory=dict)
+    #: By column: the currency of its amounts, and the length of its codes that start with a zero.
+    currencies: dict[str, str] = field(default_factory=dict)
+    zero_padded: dict[str, int] = field(default_factory=dict)
     #: The text before each job id, or None if the ids do not come from a column.
     id_prefix: str | None = None
     #: By chunk number, a hexadecimal bit set with the positions of the rows whose id another handler had taken.
@@ -76,6 +85,11 @@ class RejectedRow(NamedTuple):
     line: int
     reason: str
     cells: list[str]
+
+
+def pack_line(row: tuple[Any, ...]) -> bytes:
+    """Serialize a line of a page. It is copied, because orjson's result keeps a buffer of several KiB."""
+    return memoryview(orjson.dumps(tuple(row))).tobytes()
 
 
 @dataclass(frozen=True, slots=True)
@@ -171,14 +185,21 @@ def list_imports(store: Store, queues: Sequence[str], limit: int = 100) -> list[
     return sorted(filter(None, found), key=lambda one: -one.began_ms)[:limit]
 
 
-def rejected_rows(store: Store, found: ImportStats) -> Iterator[RejectedRow]:
-    """Yield the stored rejected rows that have not been corrected."""
-    corrected = int(found.record.corrected, 16)
+def find_generation(store: Store, stream_id: str, queues: Sequence[str] | None) -> ImportStats | None:
+    """Return the latest import with this stream of idempotency keys. The first one may have expired."""
+    latest = None
+    for generation in count():
+        found = find_import(store, id_of_stream(stream_id, generation), queues)
+        if found is None and generation:
+            break
+        latest = found
+    return latest
+
+
+def rejected_lines(store: Store, found: ImportStats) -> Iterator[bytes]:
+    """Yield each stored `RejectedRow` as JSON, in the order of their numbers, including the corrected ones."""
     for page in range(1, found.record.pages + 1):
-        for line in store.import_page(found.queue, found.id, page).splitlines():
-            row = RejectedRow(*orjson.loads(line))
-            if not corrected >> row.number & 1:
-                yield row
+        yield from store.import_page(found.queue, found.id, page).splitlines()
 
 
 def cancel_import(store: Store, found: ImportStats) -> int:
@@ -189,8 +210,8 @@ def cancel_import(store: Store, found: ImportStats) -> int:
         store.conclude(queue, batch_id)
     states = (State.DELAYED, State.PENDING, State.ACTIVE)
     scans = (Scan(store, [queue], states, Selection(batch=batch_id)) for queue, batch_id in found.record.batches)
-    count = sum(changed(apply("cancel", scan)) for scan in scans)
+    cancelled = sum(changed(apply("cancel", scan)) for scan in scans)
     # A full store would refuse this write, so it comes last.
     found.record.end = "cancelled"
     found.record.save(store)
-    return count
+    return cancelled

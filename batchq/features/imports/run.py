@@ -9,7 +9,8 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from operator import itemgetter
-from typing import NamedTuple, Protocol, TypeVar
+from typing import TYPE_CHECKING, NamedTuple, Protocol, TypeVar
+from zlib import crc32
 
 from batchq.client.producer import Producer
 from batchq.core.chunks import chunked
@@ -21,10 +22,15 @@ from batchq.features.imports.build import Build
 from batchq.features.imports.ids import IdCheck
 from batchq.features.imports.queries import FILE_KEY, LINE_KEY
 from batchq.features.imports.readers.rows import Row, Unreadable, UnreadableRow, shorten
+from batchq.features.imports.tables import SKIPPED
 from batchq.job import IdempotencyKey, NewJob, Results
 
+if TYPE_CHECKING:
+    from batchq.features.imports.digests import DigestWriter
+    from batchq.features.imports.holds import Holds
+
 T = TypeVar("T")
-#: The size of a job, its line in the file, its queue, the job, and the row's text if its id may still be refused.
+#: The size of a job, its line in the file, its queue, the job, and the row's text if it may be a duplicate.
 RowJob = tuple[int, int, str, NewJob, Sequence[bytes]]
 #: The text of a longer row is not kept, because a chunk's size does not count the columns that are left out.
 MAX_KEPT_TEXT = 64 << 10
@@ -66,6 +72,11 @@ class Stopped(Exception):
 class Observer(Protocol):
     def rejected(self, bad: UnreadableRow) -> None: ...
 
+    def cells_of(self, row: UnreadableRow) -> list[str]: ...
+
+    def skipped(self, key: str, row: UnreadableRow) -> None:
+        """A row was a duplicate. Its key is the same in every run."""
+
     def sending(self, queues: list[str]) -> None:
         """A chunk for these queues is about to be sent. This is repeated if the store is unavailable."""
 
@@ -77,6 +88,15 @@ class Observer(Protocol):
 
     def full(self, queue: str, limit: int) -> None:
         """The queue has no room, and will be tried again."""
+
+
+class Dropped(NamedTuple):
+    """The rows of a chunk that the store did not enqueue, by position."""
+
+    chunk: int
+    #: The caller counts these.
+    rejected: dict[int, UnreadableRow]
+    skipped: dict[int, UnreadableRow]
 
 
 class _InFlight(NamedTuple):
@@ -105,8 +125,12 @@ class ChunkSender:
     has_envelopes: bool = False
     #: Set if the ids come from a column.
     ids: IdCheck | None = None
-    #: The last chunk, and the reason to reject each of its rows that `ids` found, by position.
+    #: Whether a job without a given id can be a duplicate.
+    has_unique_keys: bool = False
+    #: The last chunk, its number, and the reason to reject or skip each of its rows, by position.
     _chunk: Sequence[RowJob] = ()
+    _number: int = 0
+    _skipped: dict[int, str] = field(default_factory=dict)
     _conflicts: dict[int, str] = field(default_factory=dict)
     #: A chunk of this run is stored, so AGAIN now means that a reply was lost.
     _has_stored: bool = False
@@ -114,10 +138,10 @@ class ChunkSender:
 
     def send(self, chunk: Sequence[RowJob]) -> None:
         """Send one chunk, which `finish` must follow. Each queue has its own idempotency keys, so all use the same."""
-        self._chunk = chunk
+        self._chunk, self._number = chunk, self.counts.chunks + 1
         parts = self._label(chunk)
         self.retry_store_call(lambda: self.observer.sending(list(parts)))
-        key = IdempotencyKey(self.stream_id, self.counts.chunks + 1)
+        key = IdempotencyKey(self.stream_id, self._number)
         if len(parts) == 1:
             [(queue, jobs)] = parts.items()
             if self.producer is not None and not self.max_pending(queue):
@@ -129,21 +153,25 @@ class ChunkSender:
             self._enqueue(queue, jobs, key)
         self._count_chunk()
 
-    def finish(self) -> dict[int, UnreadableRow]:
-        """Wait until the last chunk is stored. Return its rows that must be rejected and counted, by position."""
+    def finish(self) -> Dropped:
+        """Wait until the last chunk is stored, and return its rows that were not enqueued."""
         if self._in_flight is not None:
             call, self._in_flight = self._in_flight, None
             self._enqueue(*call)
             self._count_chunk()
-        conflicts, self._conflicts = self._conflicts, {}
-        return {n: UnreadableRow(self._chunk[n][1], reason, self._chunk[n][4]) for n, reason in conflicts.items()}
+        rejected, skipped = (
+            {n: UnreadableRow(self._chunk[n][1], reason, self._chunk[n][4]) for n, reason in reasons.items()}
+            for reasons in (self._conflicts, self._skipped)
+        )
+        self._conflicts, self._skipped = {}, {}
+        return Dropped(self._number, rejected, skipped)
 
     def abandon(self) -> None:
         """Count the chunk in flight if its reply arrives, without waiting for an unavailable store."""
         if self._in_flight is not None:
             call, self._in_flight = self._in_flight, None
             with suppress(StoreError):
-                self._count(call.jobs, call.sent.answer())
+                self._count(call.queue, call.jobs, call.sent.answer())
                 self.counts.chunks += 1
 
     def retry_store_call(self, call: Callable[[], T]) -> T:
@@ -186,18 +214,31 @@ class ChunkSender:
         self.counts.chunks += 1
         self.observer.moved()
 
-    def _count(self, jobs: list[NewJob], results: Results) -> None:
+    def _count(self, queue: str, jobs: list[NewJob], results: Results) -> None:
         counts, codes = self.counts, results.codes
         self._has_stored |= codes[0] is not ResultCode.AGAIN
         if self.ids is not None:
             self._conflicts = self.ids.conflicts(counts.chunks + 1, jobs, results)
             codes = [code for n, code in enumerate(codes) if n not in self._conflicts]
         known = codes.count(ResultCode.KNOWN)
+        if known:
+            self._describe_duplicates(queue, jobs, results)
         if self._has_stored:
             counts.duplicates += known
             counts.enqueued += len(codes) - known
         else:
             counts.earlier += len(codes)
+
+    def _describe_duplicates(self, queue: str, jobs: list[NewJob], results: Results) -> None:
+        positions = (n for n, one in enumerate(self._chunk) if one[2] == queue)
+        doubts = {} if self.ids is None else self.ids.doubts
+        for n, job, code in zip(positions, jobs, results.codes, strict=True):
+            if code is not ResultCode.KNOWN or n in self._conflicts:
+                continue
+            if job.id in results.holders:
+                self._skipped[n] = f"{SKIPPED}: the job {results.holders[job.id]} has the same unique key"
+            else:
+                self._skipped[n] = f"{SKIPPED}: the id {job.id!r} {doubts.get(job.id, 'was used before')}"
 
     def _enqueue(self, queue: str, jobs: list[NewJob], key: IdempotencyKey, sent: Sent[Results] | None = None) -> None:
         producer, limit = self.producer, self.max_pending(queue)
@@ -218,10 +259,18 @@ class ChunkSender:
             pauses_s=(FULL_PAUSE_S, FULL_PAUSE_S),
         )
         assert results is not None
-        self.retry_store_call(lambda: self._count(jobs, results))
+        self.retry_store_call(lambda: self._count(queue, jobs, results))
 
 
-def run(rows: Iterator[Row | UnreadableRow], build: Build, sender: ChunkSender, *, strict: bool) -> None:
+def run(
+    rows: Iterator[Row | UnreadableRow],
+    build: Build,
+    sender: ChunkSender,
+    *,
+    strict: bool,
+    holds: Holds | None = None,
+    digests: DigestWriter | None = None,
+) -> None:
     """Send all rows. The counts are right however this ends, apart from a chunk whose reply was lost.
 
     Raises Unreadable after the rows before the damage are sent, and Stopped for a rejected row if `strict`.
@@ -236,21 +285,41 @@ def run(rows: Iterator[Row | UnreadableRow], build: Build, sender: ChunkSender, 
             finish()
             raise Stopped(f"stopped at line {rows[0].line} (--strict)")
 
+    def skip(dropped: Dropped) -> None:
+        for position, row in dropped.skipped.items():
+            sender.observer.skipped(f"#d{dropped.chunk}-{position}", row)
+
     def finish() -> None:
-        if conflicts := sender.finish():
-            reject(*conflicts.values())
+        skip(dropped := sender.finish())
+        if dropped.rejected:
+            reject(*dropped.rejected.values())
+
+    def refuse(bad: UnreadableRow, checksum: int = 0) -> None:
+        if digests is not None:
+            digests.add(bad.line, checksum)
+        if holds is not None and not checksum:
+            holds.add(bad.line, bad.reason, sender.observer.cells_of(bad))
+        reject(bad)
 
     def jobs() -> Iterator[RowJob]:
+        keeps_text = sender.has_unique_keys
         for row in rows:
             if isinstance(row, UnreadableRow):
-                reject(row)
+                refuse(row)
                 continue
+            checksum = 0
             try:
                 queue, job = build(row.value)
-                raw = row.raw if job.given and sum(map(len, row.raw)) <= MAX_KEPT_TEXT else ()
-                yield len(job.row), row.line, queue, job, raw
+                checksum = crc32(job.row)
+                if holds is not None:
+                    holds.check(job)
             except (ValueError, TypeError, ConfigError) as error:
-                reject(UnreadableRow(row.line, str(error), row.raw))
+                refuse(UnreadableRow(row.line, str(error), row.raw), checksum)
+                continue
+            if digests is not None:
+                digests.add(row.line, checksum)
+            raw = row.raw if (job.given or keeps_text) and sum(map(len, row.raw)) <= MAX_KEPT_TEXT else ()
+            yield len(job.row), row.line, queue, job, raw
 
     try:
         for chunk in chunked(jobs(), itemgetter(0), flush_on=Unreadable):
@@ -261,5 +330,6 @@ def run(rows: Iterator[Row | UnreadableRow], build: Build, sender: ChunkSender, 
         raise
     except BaseException:
         sender.abandon()
+        skip(sender.finish())
         raise
     finish()

@@ -43,6 +43,17 @@ class Sample:
         #: The names of the columns of a table without a header.
         self.numbers = [str(number + 1) for number in range(len(values[0]) if values else 0)]
 
+    def zero_padded(self) -> dict[str, int]:
+        """Return the length of the codes that start with a zero, by column."""
+        found: dict[str, int] = {}
+        for row in self.rows:
+            if isinstance(row, Row):
+                cells = row.value.values() if isinstance(row.value, dict) else row.value
+                for column, cell in zip(self.columns or self.numbers, cells, strict=False):
+                    if type(cell) is str and cell.startswith("0") and len(cell) > 1 and cell.isdecimal():
+                        found.setdefault(column, len(cell))
+        return found
+
     def _built(self, build: Build) -> Iterator[tuple[int, Placed | str]]:
         """Yield each row's line, with its job or the reason why it is rejected."""
         for row in self.rows:

@@ -6,7 +6,7 @@ import inspect
 import os
 import socket
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, fields, replace
 from itertools import chain
@@ -23,16 +23,20 @@ from batchq.core.registry import DEFAULT_QUEUE, HandlerSpec, Registry, check_nam
 from batchq.core.text import utf8
 from batchq.errors import ConfigError
 from batchq.features.imports.build import Build, JobTerms, arguments_builder, column_reader, envelope_builder, types_of
-from batchq.features.imports.correction import Correction
+from batchq.features.imports.correction import Correction, Entry
+from batchq.features.imports.digests import DigestWriter
+from batchq.features.imports.edited_table import EditedTable
+from batchq.features.imports.holds import Holds
 from batchq.features.imports.ids import IdCheck
 from batchq.features.imports.legacy import undecorated_arity, without_newer_keys, without_order_keys
 from batchq.features.imports.mapping import Mapper, find_column
+from batchq.features.imports.original import ChangedFile, CorrectedFile, checksums
 from batchq.features.imports.part import MAX_REPORTED, ImportListener, InputRun, InputSummary
 from batchq.features.imports.queries import ImportRecord
 from batchq.features.imports.readers.columns import read_types
 from batchq.features.imports.readers.formats import open_rows
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import InputRefused, Opened, Unreadable, listed
+from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, listed
 from batchq.features.imports.readers.source import InputSource, failing, open_source
 from batchq.features.imports.rejects import Rejects
 from batchq.features.imports.request import Options
@@ -41,6 +45,7 @@ from batchq.features.imports.sample import Sample
 from batchq.features.imports.state import READER, ImportState, LockedState, StateFile, default_folder, random_stream_id
 from batchq.features.imports.tables import FAILED_COLUMNS
 from batchq.features.imports.tracker import Cancelled, ImportTracker
+from batchq.features.imports.values import CellReader
 from batchq.handler import call_by_name
 from batchq.job import check_queue, random_name
 
@@ -65,7 +70,7 @@ class _Input:
     opened: Opened
     sample: Sample
     mapper: Mapper
-    correction: Correction | None
+    table: EditedTable | None
 
 
 class ImportSession:
@@ -124,7 +129,8 @@ class ImportSession:
                 part.producer, random_stream_id(), summary.counts, part, options.patience_ms / 1000, self._limit
             )
             sender.has_envelopes = options.envelope
-            if not options.dry_run and input_.correction is None:
+            sender.has_unique_keys = options.envelope or bool(terms.policy and terms.policy.unique)
+            if not options.dry_run and input_.table is None:
                 sender.stream_id, part.locked = self._identify(input_, terms)
                 if part.locked is not None:
                     stack.callback(part.locked.close)
@@ -135,16 +141,27 @@ class ImportSession:
                 summary.first_jobs = input_.sample.first_jobs(build)
                 if self._handler is not None and self._handler.validate:
                     input_.sample.check_arguments(build, self._handler, self._reader_options(source).warn)
-            if input_.correction is not None:
-                sender.ids = self._id_check(input_, terms, input_.correction.found.record)
-                self._correct(input_.correction, opened, build, sender, summary)
+            if (table := input_.table) is not None:
+                self._correct(table.correction, table.entries(opened.rows), input_, terms, sender, summary)
+                if table.correction.has_kept_edits and not source.change():
+                    summary.table_sha256 = str(source.fingerprint()["sha256"])
+                return
+            if part.locked is not None and (file := self._corrected_file(input_, build, part.locked, stack)):
+                # The state file continues to describe the import that is corrected.
+                part.locked, sender.stream_id = None, random_stream_id()
+                self._correct(file.correction, file.entries(opened.rows, part.cells_of), input_, terms, sender, summary)
+                file.record_changes()
                 return
             has_begun = part.locked is not None and part.locked.state.sent
             if not (has_begun or options.strict or options.allow_rejects):
                 input_.sample.check(build, opened.notes)
+            record = self._record(input_, terms)
+            part.converters, part.holds = opened.converters, self._holds(input_, terms, record)
             if not options.dry_run:
-                part.tracker = self._track(input_, terms, sender, part.locked)
-                sender.ids = self._id_check(input_, terms, part.tracker.record)
+                part.tracker = self._track(record, terms, sender, part.locked, source.shown)
+                sender.ids = self._id_check(input_, terms, record)
+            if part.locked is not None and not part.locked.was_finished:
+                part.digests = stack.enter_context(closing(DigestWriter(part.locked.digests_path, sender.stream_id)))
             # This removes the previous run's file, so it comes after everything that can refuse the import.
             part.rejects = self._rejects_file(source, opened.section)
             if part.rejects is not None:
@@ -156,23 +173,58 @@ class ImportSession:
             part.run(opened.rows, build, sender, terms.queue, strict=options.strict)
         producer.run_inline()
 
+    def _corrected_file(
+        self, input_: _Input, build: Build, locked: LockedState, resources: ExitStack
+    ) -> CorrectedFile | None:
+        """Return None unless the file corrects its last import. Raises InputRefused."""
+        if locked.previous is None:
+            return None
+
+        def read_again() -> Iterator[int]:
+            with self._open(input_.source.path) as again:
+                yield from checksums(again.opened.rows, build)
+                if input_.source.change() or again.source.fingerprint() != locked.state.content:
+                    raise Unreadable("the file changed while it was read")
+
+        store, warn = self._producer.store, self._reader_options(input_.source).warn
+        changed = ChangedFile(store, locked.previous, locked.state, locked.digests_path, resources, read_again, warn)
+        return changed.examine()
+
     def _correct(
-        self, correction: Correction, opened: Opened, build: Build, sender: ChunkSender, summary: InputSummary
+        self,
+        correction: Correction,
+        rows: Iterable[tuple[Entry, Row | UnreadableRow]],
+        input_: _Input,
+        terms: JobTerms,
+        sender: ChunkSender,
+        summary: InputSummary,
     ) -> None:
         found = correction.found
         self._watch.say(f"{summary.file}: corrects the failed rows of {found.source} ({found.id})")
+        sender.ids = self._id_check(input_, replace(terms, queue=found.queue), found.record, is_correction=True)
+        holds = self._holds(input_, terms, found.record)
         summary.end, summary.can_resume, summary.record = "failed", True, (found.queue, found.id)
         self._watch.begin(summary.file, None)
-        summary.edited = correction.apply(opened, build, sender)
+        correction.apply(rows, self._builder(input_, terms), sender, holds)
         summary.end = "done"
         self._producer.run_inline()
 
-    def _id_check(self, input_: _Input, terms: JobTerms, record: ImportRecord) -> IdCheck | None:
+    def _id_check(
+        self, input_: _Input, terms: JobTerms, record: ImportRecord, *, is_correction: bool = False
+    ) -> IdCheck | None:
         if terms.id_column is None or not record.job:
             return None
-        correction, warn = input_.correction, self._reader_options(input_.source).warn
-        queue = terms.queue if correction is None else correction.found.queue
-        return IdCheck(self._producer.store, queue, record, terms.id_prefix, warn, is_correction=correction is not None)
+        warn = self._reader_options(input_.source).warn
+        return IdCheck(self._producer.store, terms.queue, record, terms.id_prefix, warn, is_correction=is_correction)
+
+    def _holds(self, input_: _Input, terms: JobTerms, record: ImportRecord) -> Holds | None:
+        """An earlier release held back no rows, so doing that would shift the chunks of its import."""
+        policy, is_envelope = terms.options.policy, self._options.envelope
+        is_current = input_.opened.facts.get("reader", READER) == READER and not input_.opened.legacy
+        if not is_current or not (is_envelope or (policy and policy.halt and policy.sequence)):
+            return None
+        reader = CellReader(record, record.types, self._reader_options(input_.source))
+        return Holds(terms, reader, None if is_envelope else input_.mapper)
 
     def _limit(self, queue: str) -> int:
         return self._options.max_pending or self._producer.settings.pending_limit(queue)
@@ -192,28 +244,29 @@ class ImportSession:
                 raise ConfigError(f"{source.shown}: {error}") from error
 
     def _examine(self, source: InputSource) -> _Input:
-        options, correction = self._options, None
+        options, table = self._options, None
         self._use(self._producer.registry)
         try:
-            correction = Correction.open(source, lambda: self._producer.store, options.decimal)
-            opened = self._read(source) if correction is None else correction.read(self._reader_options(source))
+            table = EditedTable.open(source, lambda: self._producer.store)
+            opened = self._read(source) if table is None else table.read(self._reader_options(source))
         except Unreadable as error:
             # The damage is before the first row.
             opened = Opened(failing(error), [], {})
-        if correction is not None and correction.found.job != ("" if options.envelope else options.job):
-            flag = f"--job {correction.found.job}" if correction.found.job else "--envelope"
+        record = None if table is None else table.correction.found.record
+        if record is not None and record.job != ("" if options.envelope else options.job):
+            flag = f"--job {record.job}" if record.job else "--envelope"
             raise InputRefused(f"These rows were imported with {flag}. Use the same option to correct them.")
         if opened.names[: len(FAILED_COLUMNS)] == FAILED_COLUMNS:
-            raise InputRefused("This is a table of failed rows. Save it as an uncompressed CSV file, and import that.")
+            raise InputRefused("This is a table of failed rows. Save it as xlsx or uncompressed CSV, and import that.")
         sample = Sample(opened, is_stream=source.is_stream)
         # An earlier release rejected the JSON rows that need matching. Accepting them would shift its chunks.
-        is_current = opened.facts.get("reader", READER) == READER and not opened.legacy and not options.envelope
-        recorded = None if correction is None else correction.found.record.parameters
+        is_current = opened.facts.get("reader") != 2 and not opened.legacy and not options.envelope
+        recorded = None if record is None else record.parameters
         handler = self._handler if is_current else None
         mapper = Mapper(options, handler, recorded, positional=opened.positional)
         if (sample.rows or opened.names) and not options.envelope:
             mapper.start(sample.columns, is_table=bool(opened.names))
-        return _Input(source, replace(opened, rows=chain(sample.rows, sample.rest)), sample, mapper, correction)
+        return _Input(source, replace(opened, rows=chain(sample.rows, sample.rest)), sample, mapper, table)
 
     def _read(self, source: InputSource) -> Opened:
         """Open the rows. An import that an earlier release started keeps its rules, so its chunks are the same."""
@@ -388,12 +441,12 @@ class ImportSession:
         )
         return locked.state.lane, locked
 
-    def _track(self, input_: _Input, terms: JobTerms, sender: ChunkSender, locked: LockedState | None) -> ImportTracker:
+    def _record(self, input_: _Input, terms: JobTerms) -> ImportRecord:
         source, opened, options = input_.source, input_.opened, self._options
         facts: dict[str, Any] = opened.facts
         kind = {"json": "json", "ndjson": "json", "parquet": "parquet"}.get(facts.get("format", ""), "text")
         name = source.shown if source.is_stream else self._name(source, opened.section).removeprefix("name:")
-        record = ImportRecord(
+        return ImportRecord(
             source=name,
             job="" if options.envelope else terms.job or "",
             host=socket.gethostname(),
@@ -403,17 +456,22 @@ class ImportSession:
             positional=opened.positional,
             parameters=input_.mapper.parameters,
             types=read_types(types) if isinstance(types := facts.get("types"), str) else types or {},
-            spellings=facts.get("spellings", {}),
+            spellings=dict(facts.get("spellings", {})),
+            zero_padded={} if kind == "json" else input_.sample.zero_padded(),
             id_prefix=None if terms.id_column is None else terms.id_prefix,
         )
-        sender.file = os.path.basename(name)
+
+    def _track(
+        self, record: ImportRecord, terms: JobTerms, sender: ChunkSender, locked: LockedState | None, shown: str
+    ) -> ImportTracker:
+        sender.file = os.path.basename(record.source)
         was_finished = locked is not None and locked.was_finished
 
         def callback(batch_id: str) -> bytes:
             return b"" if was_finished else self._callback(batch_id, sender.file)
 
         tracker = ImportTracker(self._producer.store, record, sender.file, callback)
-        queues = None if options.envelope else [terms.queue]
+        queues = None if self._options.envelope else [terms.queue]
         try:
             sender.retry_store_call(
                 lambda: tracker.identify(sender.stream_id, queues, self._producer.settings.mark_ttl_ms)
@@ -423,6 +481,6 @@ class ImportSession:
                 "This import was cancelled. --restart would enqueue every row, including those that have run."
             ) from None
         if locked is not None and locked.state.sent and not tracker.is_resumed:
-            self._watch.say(f"{source.shown}: the jobs of the earlier run are in no batch, so they count as skipped")
+            self._watch.say(f"{shown}: the jobs of the earlier run are in no batch, so they count as skipped")
         sender.batch = tracker.id
         return tracker

@@ -27,8 +27,12 @@ MAX_UNUSED_S = 60 * 86_400
 WRITE_S = 0.5
 #: How much later the state file may be written than the last idempotency key.
 SLACK_MS = 3_600_000
-#: The version of the rules for accepting rows, stored as the option "reader". 0.1.0 stored none, and 0.2.0 stored 2.
-READER = 3
+#: The version of the rules for accepting rows, stored as the option "reader". 0.1.0 stored none, 0.2.0 stored 2 and
+#: 0.3.0 stored 3. Since 4, a rejected row holds back its sequence.
+READER = 4
+RESTART_ADVICE = "--restart would enqueue every row, including those already imported."
+#: The files in the state folder.
+_SUFFIXES = (".json", ".json.lock", ".json.new", ".json.rows", ".json.rows.new", ".table")
 
 
 @dataclass(slots=True)
@@ -121,6 +125,8 @@ class StateFile:
                 fresh.nonce = before.nonce
                 if before.sent and _should_resume(before, fresh, mark_ttl_ms, shown):
                     return LockedState(before, self._path, lock, was_finished=before.finished)
+                if before.sent:
+                    return LockedState(fresh, self._path, lock, was_finished=False, previous=before)
             return LockedState(fresh, self._path, lock, was_finished=False)
         except BaseException:
             os.close(lock)
@@ -163,20 +169,16 @@ class StateFile:
         oldest = SYSTEM.now_us() / 1e6 - MAX_UNUSED_S
         with suppress(OSError):
             for entry in os.scandir(self._folder):
-                if entry.name.endswith((".json", ".json.lock", ".json.new")) and entry.stat().st_mtime < oldest:
+                if entry.name.endswith(_SUFFIXES) and entry.stat().st_mtime < oldest:
                     os.unlink(entry.path)
 
 
 def _should_resume(before: ImportState, now: ImportState, mark_ttl_ms: int, shown: str) -> bool:
-    """Return True to resume the earlier import and False to start a new one. Raises ConfigError if neither is safe."""
+    """Return True to resume the earlier import and False if it finished with other content. Raises ConfigError."""
     same_content = before.content == now.content
     names = sorted(name for name in before.options | now.options if before.options.get(name) != now.options.get(name))
     changed = f"the options have changed ({', '.join(names)})" if same_content else "the file has changed"
     separately = "Import any missing rows from a separate file."
-    correct = (
-        f"To run only the failed rows, correct and import the table from `batchq imports {import_id(before.lane)} "
-        f"--failed FILE`. {separately}"
-    )
     if same_content and not names:
         if now.updated_ms - before.updated_ms <= mark_ttl_ms - min(SLACK_MS, mark_ttl_ms // 2):
             return True
@@ -189,19 +191,34 @@ def _should_resume(before: ImportState, now: ImportState, mark_ttl_ms: int, show
         )
     elif same_content:
         problem = f"This file was imported before, and {changed} since. {separately}"
-    elif before.rejected:
-        problem = f"The last import rejected {before.rejected} rows, and {changed} since. {correct}"
     else:
-        # New data under the name of a completed import, such as a daily export.
         return False
-    raise ConfigError(f"{shown}: {problem} --restart would enqueue every row, including those already imported.")
+    raise ConfigError(f"{shown}: {problem} {RESTART_ADVICE}")
+
+
+def remember_table(folder: str, sha256: str) -> None:
+    """Record that a table with this content has no edits that the store lacks, so that it can be replaced."""
+    with suppress(OSError):
+        os.makedirs(folder, mode=0o700, exist_ok=True)
+        flags = os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW
+        os.close(os.open(os.path.join(folder, f"{sha256}.table"), flags, 0o600))
+
+
+def is_known_table(folder: str, sha256: str) -> bool:
+    return os.path.exists(os.path.join(folder, f"{sha256}.table"))
 
 
 class LockedState:
     """The state of the running import. This process holds its lock, and saves it to the state file."""
 
-    def __init__(self, state: ImportState, path: str, lock: int, *, was_finished: bool) -> None:
+    def __init__(
+        self, state: ImportState, path: str, lock: int, *, was_finished: bool, previous: ImportState | None = None
+    ) -> None:
         self.state = state
+        #: The finished import of this file when it had other content.
+        self.previous = previous
+        #: See `batchq.features.imports.digests`.
+        self.digests_path = path + ".rows"
         #: Whether an earlier run read the whole file.
         self.was_finished = was_finished
         self._path = path

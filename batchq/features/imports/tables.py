@@ -1,4 +1,4 @@
-"""An import's failed rows and results as tables. `batchq.features.imports.correction` reads the first kind back."""
+"""An import's failed rows and results as tables. `batchq.features.imports.edited_table` reads the first kind back."""
 
 from __future__ import annotations
 
@@ -7,8 +7,11 @@ import csv
 import io
 import re
 import sqlite3
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from contextlib import closing
+from dataclasses import dataclass
+from functools import cached_property
+from itertools import chain
 from typing import Any, NamedTuple
 
 from batchq.client.jobs import Listing
@@ -18,16 +21,25 @@ from batchq.core.selection import Outline, Selection
 from batchq.core.states import State
 from batchq.core.store import Store
 from batchq.core.text import abridge
-from batchq.features.imports.queries import LINE_KEY, ImportRecord, ImportStats, rejected_rows
+from batchq.features.imports.notes import EDIT, Notes
+from batchq.features.imports.queries import LINE_KEY, ImportRecord, ImportStats, RejectedRow, rejected_lines
+from batchq.features.imports.readers.rows import shorten
+from batchq.features.imports.spreadsheet import ERROR_VALUE
 from batchq.job import Job
 
 #: The first columns of a table of failed rows. `batchq_row` is the import's id, a space, and then a job's id or `#`
-#: with the number of a rejected row.
+#: with the number of a rejected row, or `#d` with the chunk and position of a duplicate.
 FAILED_COLUMNS = ["batchq_line", "batchq_reason", "batchq_row"]
+
+#: The start of the reason of a duplicate.
+SKIPPED = "skipped"
 
 #: The start of a cell that a spreadsheet may evaluate, after any apostrophes that already protect it.
 _FORMULA = re.compile(r"'*(?:[\t\r\n]|\s*[-=+@\uff1d\uff0b\uff0d\uff20])")
 _NEGATIVE = re.compile(r"-[0-9][0-9.,]*")
+_WORD = re.compile(r"[^\W_]+")
+#: The reasons that point to no cell, although they may list the columns.
+_WHOLE_ROW = re.compile(r"expected \d+ cells|held back")
 
 _Keyed = tuple[int, str, list[str]]
 
@@ -44,6 +56,15 @@ class Table(NamedTuple):
         yield codecs.BOM_UTF8 + csv_line(map(protect, self.header), self.delimiter)
         for row in self.rows:
             yield csv_line(map(protect, row), self.delimiter)
+
+    def xlsx(self) -> Iterator[bytes]:
+        """Yield a workbook of text cells, which a spreadsheet leaves unchanged. The cells at fault are highlighted."""
+        from batchq.features.imports.table_xlsx import workbook
+
+        width = len(FAILED_COLUMNS)
+        columns = self.header[width:] if self.header[:width] == FAILED_COLUMNS else []
+        record = ImportRecord("", "", columns=columns)
+        return workbook(self.header, self.rows, lambda row: {width + n for n in faults(record, row[1], row[width:])})
 
 
 def csv_line(cells: Iterable[str], delimiter: str = ",") -> bytes:
@@ -73,30 +94,133 @@ def from_cell(cell: str) -> Any:
         return cell
 
 
-def failed_table(
-    store: Store,
-    found: ImportStats,
-    *,
-    rejected_cells: bool = True,
-    edited: Mapping[str, tuple[str, list[str]]] | None = None,
-) -> Table:
-    """Return the rejected and dead rows.
+def faults(record: ImportRecord, reason: str, cells: list[str]) -> set[int]:
+    """Return the positions of the cells that a reason points to, by naming their column or quoting their value."""
+    columns = record.columns
+    if named := {place for place, name in enumerate(columns) if reason.startswith(f"column {shorten(name)}:")}:
+        return named
+    if _WHOLE_ROW.match(reason):
+        return set()
+    words = _words(reason)
+    return {place for place, name in enumerate(columns) if _is_named(record, name, words)} or {
+        place
+        for place, cell in enumerate(cells[: len(columns)])
+        if cell and (f"'{cell}'" in reason or f'"{cell}"' in reason or (cell in reason and ERROR_VALUE.fullmatch(cell)))
+    }
 
-    Without `rejected_cells`, a rejected row shows only its line, because its reason may quote a cell.
-    `edited` has a newer reason and newer cells for the rows whose correction was rejected, by `batchq_row`.
+
+def _words(text: str) -> str:
+    return f" {' '.join(_WORD.findall(text.casefold()))} "
+
+
+def _is_named(record: ImportRecord, column: str, words: str) -> bool:
+    """A name of one letter or a number is more likely a part of the sentence."""
+    names = map(_words, (column, record.parameters.get(column, "")))
+    return any(len(name.strip()) > 1 and not name.strip().isdecimal() and name in words for name in names)
+
+
+@dataclass(frozen=True, slots=True)
+class FailedRow:
+    """A row that was rejected or skipped, or whose job is dead."""
+
+    #: The second part of `batchq_row`.
+    key: str
+    line: int
+    reason: str
+    cells: list[str]
+    #: The key of the note with its last refused correction, whose reason and cells the table shows instead.
+    edit_key: str
+    shown_reason: str
+    shown: list[str]
+    job: Job | None = None
+    #: Also true for a rejected row that was corrected, and whose job may then have died.
+    has_job: bool = False
+    is_skipped: bool = False
+
+
+class FailedRows:
+    """The stored rows of an import's table."""
+
+    def __init__(self, store: Store, found: ImportStats) -> None:
+        self._store, self._found = store, found
+        self._corrected = int(found.record.corrected, 16)
+        self.notes = Notes.read(store, found.record)
+
+    def rejected_and_dead(self) -> Iterator[FailedRow]:
+        for line in rejected_lines(self._store, self._found):
+            row = RejectedRow(*orjson.loads(line))
+            if not self._corrected >> row.number & 1:
+                yield self._row(f"#{row.number}", row.line, row.reason, row.cells)
+        yield from map(self._dead_row, _jobs(self._store, self._found, State.DEAD))
+
+    def skipped(self) -> Iterator[FailedRow]:
+        return (self._row(*note, is_skipped=True) for note in self.notes.skipped())
+
+    def get(self, key: str) -> FailedRow | None:
+        """Return None if the row no longer fails."""
+        if not key.startswith("#"):
+            job = self.dead_job(key)
+            return None if job is None else self._dead_row(job)
+        if (note := self.notes.get(key)) is not None:
+            return self._row(*note, is_skipped=True)
+        if not key[1:].isdecimal() or int(key[1:]) >= len(self._rejected):
+            return None
+        number, line, reason, cells = orjson.loads(self._rejected[int(key[1:])])
+        if not self._corrected >> number & 1:
+            return self._row(key, line, reason, cells)
+        return self._row(key, line, reason, cells, has_job=True) if line in self._dead_lines else None
+
+    def dead_job(self, job_id: str) -> Job | None:
+        for queue in {queue for queue, _ in self._found.record.batches}:
+            job = self._store.get(queue, job_id)
+            if job is not None and job.state is State.DEAD and job.batch.startswith(self._found.id):
+                return job
+        return None
+
+    @cached_property
+    def _rejected(self) -> list[bytes]:
+        return list(rejected_lines(self._store, self._found))
+
+    @cached_property
+    def _dead_lines(self) -> set[int]:
+        return set(map(_line, _jobs(self._store, self._found, State.DEAD)))
+
+    def _dead_row(self, job: Job) -> FailedRow:
+        reason = abridge(" ".join(Outline.of(job).failure.split()), 500) or job.reason
+        return self._row(job.id, _line(job), reason, _cells(self._found.record, job), job, has_job=True)
+
+    def _row(
+        self,
+        key: str,
+        line: int,
+        reason: str,
+        cells: list[str],
+        job: Job | None = None,
+        *,
+        has_job: bool = False,
+        is_skipped: bool = False,
+    ) -> FailedRow:
+        # An edit is outdated once the job has run again.
+        edit_key = EDIT + key if job is None else f"{EDIT}{key} {job.attempts}"
+        edit = self.notes.get(edit_key)
+        shown_reason, shown = (reason, cells) if edit is None else (edit.reason, edit.cells)
+        return FailedRow(key, line, reason, cells, edit_key, shown_reason, shown, job, has_job, is_skipped)
+
+
+def failed_table(store: Store, found: ImportStats, *, rejected_cells: bool = True) -> Table:
+    """Return the rejected, dead and skipped rows.
+
+    Without `rejected_cells`, a row without a job shows only its line, because its reason may quote a cell.
     """
 
-    def row(line: int, key: str, reason: str, cells: list[str]) -> _Keyed:
-        reference = f"{found.id} {key}"
-        reason, cells = (edited or {}).get(reference, (reason, cells))
-        return line, key, [str(line or ""), reason, reference, *cells]
-
     def rows() -> Iterator[_Keyed]:
-        for number, line, reason, cells in rejected_rows(store, found):
-            yield row(line, f"#{number}", *((reason, cells) if rejected_cells else ("rejected", [])))
-        for job in _jobs(store, found, State.DEAD):
-            reason = abridge(" ".join(Outline.of(job).failure.split()), 500) or job.reason
-            yield row(_line(job), job.id, reason, _cells(found.record, job))
+        failed = FailedRows(store, found)
+        for row in chain(failed.rejected_and_dead(), failed.skipped()):
+            reason, cells = row.shown_reason, row.shown
+            if not rejected_cells:
+                hidden = SKIPPED if row.is_skipped else "rejected"
+                reason, cells = (hidden, []) if row.job is None else (row.reason, row.cells)
+            yield row.line, row.key, [str(row.line or ""), reason, f"{found.id} {row.key}", *cells]
 
     return _table(found.record, [*FAILED_COLUMNS, *found.record.columns], rows())
 
@@ -134,15 +258,19 @@ def _line(job: Job) -> int:
     return line if type(line := job.metadata.get(LINE_KEY)) is int else 0
 
 
+def job_values(record: ImportRecord, job: Job) -> dict[str, Any]:
+    """Return a job's arguments by column."""
+    if record.positional:
+        return dict(zip(record.parameters or record.columns, job.args, strict=False))
+    columns = {parameter: column for column, parameter in record.parameters.items()}
+    return {columns.get(name, name): value for name, value in job.kwargs.items()}
+
+
 def _cells(record: ImportRecord, job: Job) -> list[str]:
     """Turn a job's arguments back into the row that they came from. Columns that were left out are empty."""
     if not record.job:
         return [to_cell({"job": job.job, "args": job.args, "kwargs": job.kwargs})]
-    if record.positional:
-        values = dict(zip(record.parameters or record.columns, job.args, strict=False))
-    else:
-        columns = {parameter: column for column, parameter in record.parameters.items()}
-        values = {columns.get(name, name): value for name, value in job.kwargs.items()}
+    values = job_values(record, job)
     # The rejected rows beside these are in the file's own style, and a column has one decimal mark.
     for column, value in values.items():
         if record.spellings.get(column) == "comma" and (type(value) is str or record.kind == "text"):

@@ -14,15 +14,23 @@ from batchq.core.batch import NewBatch
 from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.store import Store
-from batchq.features.imports.queries import ImportRecord, RejectedRow, cancel_import, find_import, read_import
+from batchq.features.imports.notes import Note, Notes
+from batchq.features.imports.queries import (
+    MAX_STORED_BYTES,
+    MAX_STORED_ROWS,
+    ImportRecord,
+    RejectedRow,
+    cancel_import,
+    find_import,
+    pack_line,
+    read_import,
+)
 from batchq.features.imports.readers.dialect import Dialect
-from batchq.features.imports.readers.rows import UnreadableRow
+from batchq.features.imports.readers.rows import Row, UnreadableRow
 from batchq.features.imports.readers.source import InputSource
 from batchq.features.imports.state import import_id
 from batchq.features.imports.tables import to_cell
 
-#: The store keeps an import's first rejected rows, up to this size and this number.
-MAX_STORED_BYTES, MAX_STORED_ROWS = 16 << 20, 100_000
 #: The time between saves of the record while the file is being read.
 SAVE_S = 0.5
 
@@ -35,6 +43,11 @@ def describe(bad: UnreadableRow, source: InputSource, facts: Mapping[str, Any]) 
     """Return the reason and the cells of a rejected row, as the table of failed rows shows them."""
     entry = orjson.loads(bad.record("", source.encoding, source.errors))
     reason, text = entry["reason"], entry["raw"]
+    if not bad.raw:
+        return reason, []
+    if "raw_is" in entry:
+        # Only the invalid bytes are replaced, so that the other cells stay right.
+        text = text.encode("latin-1").decode(source.encoding, "replace")
     if "raw_bytes" in entry:
         # Cells that were cut could be imported by mistake.
         return f"{reason} (the row is too long for this table; copy it from the file)", []
@@ -53,6 +66,11 @@ def describe(bad: UnreadableRow, source: InputSource, facts: Mapping[str, Any]) 
     return reason, [cell for place, cell in enumerate(cells) if place not in ignored] + unnamed
 
 
+def cells_of(row: Row | UnreadableRow, source: InputSource, facts: Mapping[str, Any]) -> list[str]:
+    """Return the cells of any row, as the table of failed rows would show them."""
+    return describe(UnreadableRow(row.line, "", row.raw) if isinstance(row, Row) else row, source, facts)[1]
+
+
 class ImportTracker:
     """The store's side of one run. Nothing is written before the first chunk, and every method can be repeated."""
 
@@ -68,6 +86,7 @@ class ImportTracker:
         self._begun: set[str] = set()
         self._unsaved: list[bytes] = []
         self._stored_bytes = 0
+        self._notes = Notes()
         self._save_at = 0.0
 
     def identify(self, stream_id: str, queues: Sequence[str] | None, mark_ttl_ms: int) -> None:
@@ -87,14 +106,20 @@ class ImportTracker:
         self.is_resumed, self._is_done = True, found.record.end == "done"
         self.record.batches, self.record.corrected = found.record.batches, found.record.corrected
         self.record.conflicts = found.record.conflicts
+        if not self._is_done:
+            self._notes = Notes.read(self._store, found.record)
 
     def reject(self, line: int, describe: Callable[[], tuple[str, list[str]]]) -> None:
         record = self.record
         if not self._is_done and self._stored_bytes < MAX_STORED_BYTES and record.stored < MAX_STORED_ROWS:
             row = RejectedRow(record.stored, line, *describe())
-            self._unsaved.append(orjson.dumps(tuple(row)))
+            self._unsaved.append(pack_line(row))
             self._stored_bytes += len(self._unsaved[-1])
             record.stored += 1
+
+    def skip(self, key: str, line: int, describe: Callable[[], tuple[str, list[str]]]) -> None:
+        if self._notes.has_room_for_skipped:
+            self._notes.put(Note(key, line, *describe()))
 
     def update(self, queues: Sequence[str] = ()) -> None:
         """Begin the batch in these queues, and save the record if that is due. Raises Cancelled."""
@@ -113,7 +138,7 @@ class ImportTracker:
         if end == "done" and not self.record.batches:
             self.update([queue])
         self.record.end = end
-        self._save()
+        self._save(with_notes=True)
         for key in self.record.batches if end == "done" else ():
             self._store.conclude(*key)
 
@@ -127,7 +152,8 @@ class ImportTracker:
             cancel_import(self._store, found)
             raise Cancelled
 
-    def _save(self) -> None:
+    def _save(self, *, with_notes: bool = False) -> None:
+        """The notes follow the rejected rows, so they can be saved only at the end of a run."""
         if self._is_done or not self.record.batches:
             return
         self.check_cancelled()
@@ -136,5 +162,7 @@ class ImportTracker:
             self._store.save_import(queue, self.id, self.record.pages + 1, b"\n".join(page))
             self.record.pages += 1
             del self._unsaved[: len(page)]
+        if with_notes:
+            self._notes.save(self._store, self.record)
         self.record.save(self._store)
         self._save_at = time.monotonic() + SAVE_S

@@ -226,17 +226,6 @@ def test_second_run_enqueues_nothing_even_after_the_jobs_are_gone(place: ImportF
     assert place.jobs() == []
 
 
-def test_rewritten_file_is_a_new_import_unless_the_last_one_rejected_rows(spool: ImportFolder) -> None:
-    """After rejected rows, the file may have been corrected in place, so the user must decide."""
-    name = spool.write("daily.csv", "n\n1\n2\n")
-    spool.imported(name, "--job", "echo")
-    spool.write("daily.csv", "n\n3\n4,4\n")
-    assert spool.imported(name, "--job", "echo")["enqueued"] == 1
-    spool.write("daily.csv", "n\n3\n4\n")
-    spool.run("import", name, "--job", "echo").refused(2, "rejected 1 rows", "--restart")
-    assert [job.kwargs["n"] for job in spool.jobs()] == ["1", "2", "3"]
-
-
 def test_named_import_resumes_after_the_file_is_moved(spool: ImportFolder) -> None:
     stop_after_first_chunk(spool, "rows.csv", "--name", "orders")
     (spool.folder / "rows.csv").rename(spool.folder / "moved.csv")

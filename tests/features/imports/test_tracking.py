@@ -256,7 +256,7 @@ def test_ids_of_another_handler_are_rejected_and_can_be_corrected(place):
     first = place.run("import", "orders.csv", *options).ended(1, "line 4: the id '2' belongs to a job of load_customer")
     assert "1 jobs enqueued + 2 duplicates + 1 rejected" in first.out
     place.run("import", "orders.csv", *options).ended(1, "line 4: the id '2'")
-    place.run("import", "f.csv", *options).ended(1, "line 2: the id '2'", "wrote 1 failed rows")
+    place.run("import", "f.csv", *options).ended(1, "line 3: the id '2'", "wrote 1 failed rows and 2 duplicates")
     place.run("import", "f.csv", *options, "--id-prefix", "order-").ended(0, "wrote 0 failed rows")
     assert {job.id: job.kwargs.get("note") for job in place.jobs()} == {"1": "a", "2": None, "order-2": "c"}
 

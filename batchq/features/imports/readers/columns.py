@@ -71,7 +71,9 @@ class Converters:
         self._reads_null_words = options.is_current
         #: The style of each column that is not in the standard spelling.
         self.facts: dict[str, str | None] = {}
-        regional: dict[str, Regional] = {}
+        #: The typed columns whose spelling depends on the region.
+        self.regional: dict[str, Regional] = {}
+        regional = self.regional
         cells: dict[str, list[str]] = {}
         kinds = {name: kind.removesuffix("?") for name, kind in types.items()}
         for name, kind in kinds.items():

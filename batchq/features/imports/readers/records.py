@@ -10,7 +10,7 @@ from decimal import Decimal
 from itertools import chain
 from typing import Any
 
-from batchq.core.cells import StoredNumber
+from batchq.core.cells import Cell, StoredNumber
 from batchq.core.json import orjson
 from batchq.features.imports.readers.columns import Converters, read_types
 from batchq.features.imports.readers.options import ReaderOptions
@@ -39,7 +39,7 @@ def convert_records(opened: Opened, options: ReaderOptions, *, is_json: bool) ->
     converters = Converters(types, names if sample else list(types), texts, options, ",", converts_str=True)
     facts = opened.facts | {"types": types} | ({"spellings": converters.facts} if converters.facts else {})
     rows = _rows(rows, converters, options.warn, is_json=is_json)
-    return replace(opened, rows=rows, notes=opened.notes + converters.notes, facts=facts)
+    return replace(opened, rows=rows, notes=opened.notes + converters.notes, facts=facts, converters=converters)
 
 
 def _sample(rows: Iterator[Row | UnreadableRow]) -> tuple[list[Row], Iterator[Row | UnreadableRow]]:
@@ -66,10 +66,10 @@ def _rows(
         if isinstance(row, UnreadableRow):
             yield row
             continue
-        long = _long_numbers(row.raw[0]) if is_json and _MANY_DIGITS.search(row.raw[0]) else {}
+        long = long_numbers(row.raw[0]) if is_json and _MANY_DIGITS.search(row.raw[0]) else {}
         if converters is not None:
             try:
-                _convert(row.value, converters, long)
+                convert_values(row.value, converters, long, converters.columns)
             except ValueError as error:
                 yield UnreadableRow(row.line, str(error), row.raw)
                 continue
@@ -79,7 +79,7 @@ def _rows(
         yield row
 
 
-def _long_numbers(text: bytes) -> dict[int | str, str]:
+def long_numbers(text: bytes) -> dict[int | str, str]:
     """Return the numbers with more digits than a float has, by key or position. A nested one has the key -1."""
     found: list[str] = []
 
@@ -97,9 +97,11 @@ def _long_numbers(text: bytes) -> dict[int | str, str]:
     return direct | {-1: min(nested)} if nested else direct
 
 
-def _convert(values: Any, converters: Converters, long: dict[int | str, str]) -> None:
+def convert_values(
+    values: Any, converters: Converters, long: dict[int | str, str], columns: list[tuple[int, str, Cell, bool]]
+) -> None:
     """Convert one row in place, and remove the columns that it converts from `long`. Raises ValueError."""
-    for place, name, read, is_optional in converters.columns:
+    for place, name, read, is_optional in columns:
         key = name if type(values) is dict else place
         if key not in (values if type(values) is dict else range(len(values))):
             continue

@@ -5,10 +5,13 @@ from __future__ import annotations
 import codecs
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from typing import Any, NamedTuple
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq.core.json import orjson
 from batchq.core.text import abridge
+
+if TYPE_CHECKING:
+    from batchq.features.imports.readers.columns import Converters
 
 #: The maximum bytes of text, and characters of the reason, that are kept for a rejected row.
 RAW_MAX = 64 << 10
@@ -23,6 +26,14 @@ class Unreadable(Exception):
 
 class InputRefused(Exception):
     """The whole input is unreadable or does not match the options. Raised before the first row."""
+
+
+class StoredText(str):
+    """A cell that the file stores as text, so that a spreadsheet has not read it as a number or a date."""
+
+
+class InvalidCell(str):
+    """A workbook's error value, or a formula whose result is not stored in the file."""
 
 
 class Row(NamedTuple):
@@ -83,6 +94,8 @@ class Opened:
     section: str = ""
     #: Whether the rows continue an import that 0.1.0 started.
     legacy: bool = False
+    #: Holds the styles and currencies of the typed columns, which any row can decide.
+    converters: Converters | None = None
 
 
 def listed(names: Iterable[str], max_length: int = 300) -> str:

@@ -12,8 +12,9 @@ from batchq.features.imports.readers.layout import check_header, check_widths
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused, Row, UnreadableRow, listed
 
-#: The reason for rejecting a row that has only delimiters.
+#: The reasons for rejecting a line that holds no data.
 EMPTY = "all cells are empty"
+REPEATED_HEADER = "the header is repeated"
 
 _TOTAL_WORDS = "Total,Totals,Subtotal,Grand Total,Grand total,Sum,Summe,Gesamt,Totale,Totaal,Razem,Итого,合計,合计"
 _TOTALS = frozenset(form for word in _TOTAL_WORDS.split(",") for form in (word, word.upper(), f"{word}:"))
@@ -62,7 +63,7 @@ class InputTable:
         self._suspects = self._first_names | {"", *self._ruler[:1]}
         self._totals = _TOTALS
         self._types: dict[str, str] = {}
-        self._converters: Converters | None = None
+        self.converters: Converters | None = None
         if self.names:
             self._set_types(self.names, sample)
         elif sample:
@@ -109,8 +110,8 @@ class InputTable:
             self._types = read_types(options.types)
         if self._types:
             rows = [[row[place] for place in self._kept] for row in sample if self._least <= len(row) <= self.width]
-            self._converters = Converters(self._types, names, rows, options, self._delimiter if self.width > 1 else "")
-            self.notes += self._converters.notes
+            self.converters = Converters(self._types, names, rows, options, self._delimiter if self.width > 1 else "")
+            self.notes += self.converters.notes
 
     @property
     def facts(self) -> dict[str, object]:
@@ -120,9 +121,17 @@ class InputTable:
         facts |= {"positional": bool(options.positional), "types": self._types if self.names else options.types}
         if self._dropped:
             facts["ignored_columns"] = sorted(self._dropped)
-        if self._converters is not None and self._converters.facts:
-            facts["spellings"] = self._converters.facts
+        if self.converters is not None and self.converters.facts:
+            facts["spellings"] = self.converters.facts
         return facts
+
+    @property
+    def comma_places(self) -> set[int]:
+        """The positions in the input of the columns that have a decimal comma."""
+        if self.converters is None:
+            return set()
+        commas = {name for name, column in self.converters.regional.items() if column.style == "comma"}
+        return {self._kept[place] for place, name, _, _ in self.converters.columns if name in commas}
 
     def row(self, line: int, cells: list[Any], raw: Sequence[bytes]) -> Row | UnreadableRow | None:
         """Return the row for these cells, or None for a blank line. `raw` holds its physical lines."""
@@ -136,8 +145,8 @@ class InputTable:
                 self._warn_of_totals(line, cells)
             if self._dropped:
                 cells = self._without_dropped(cells)
-            if self._converters is not None:
-                self._converters.convert(cells)
+            if self.converters is not None:
+                self.converters.convert(cells)
         except ValueError as error:
             return UnreadableRow(line, str(error), raw, line + len(raw) - 1)
         # The width is already checked. A strict zip and the named tuple's constructor would slow down every row.
@@ -156,7 +165,7 @@ class InputTable:
         if cells[0] in self._first_names:
             first = cells[0][1:].strip('"') if cells[0].startswith("\ufeff") else cells[0]
             if any(row in (self._header, self.names) for row in (cells, [first, *cells[1:]])):
-                raise ValueError("the header is repeated")
+                raise ValueError(REPEATED_HEADER)
 
     def _warn_of_totals(self, line: int, cells: list[str]) -> None:
         self._totals = frozenset()

@@ -5,7 +5,7 @@ from __future__ import annotations
 import csv
 import io
 import re
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 from datetime import datetime, time, timedelta
 from functools import lru_cache
@@ -20,7 +20,17 @@ from openpyxl.utils.datetime import from_excel, from_ISO8601
 from batchq.core.cells import StoredNumber
 from batchq.features.imports.readers.header import SampleRow, extent, first_records, header_line
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, listed, shorten
+from batchq.features.imports.readers.rows import (
+    InputRefused,
+    InvalidCell,
+    Opened,
+    Row,
+    StoredText,
+    Unreadable,
+    UnreadableRow,
+    listed,
+    shorten,
+)
 from batchq.features.imports.readers.source import SAMPLE, InputSource
 from batchq.features.imports.readers.table import InputTable
 from batchq.features.imports.readers.workbook import MAX_XML, Range, Workbook, parsing, string_of
@@ -30,10 +40,6 @@ _ESCAPE = re.compile(r"_x(00[01][0-9A-Fa-f]|005[Ff])_")
 #: A rounding error in the result of a formula, which some programs store as text.
 _NOISE = re.compile(r"-?(?=[\d.]{17})\d+\.\d*(0{6}|9{6})\d{1,2}")
 _CONDITION = re.compile(r"\[(<=?)(\d+)\]")
-
-
-class _Invalid(str):
-    """An error value, or a formula whose result is not stored in the file."""
 
 
 def open_xlsx(source: InputSource, options: ReaderOptions) -> Opened:
@@ -77,7 +83,28 @@ def open_xlsx(source: InputSource, options: ReaderOptions) -> Opened:
         table.names,
         table.positional,
         section="" if visible == [name] else name,
+        converters=table.converters,
     )
+
+
+def sheet_cells(source: InputSource, first_cell: str) -> Iterator[tuple[int, list[str]]]:
+    """Yield the rows of the first sheet that starts with this cell, padded to the width of its first row.
+
+    Text cells are `StoredText`. Raises InputRefused.
+    """
+    source.begin(None, lambda message: None)
+    if source.binary_format != "xlsx":
+        return
+    try:
+        with parsing():
+            workbook = Workbook(source, is_current=True)
+        sheets = (_records(workbook, name, ReaderOptions(), _marked_cell) for name in workbook.visible)
+        for records in sheets:
+            if (header := next(records, None)) is not None and header.cells[0] == first_cell:
+                yield from ((one.line, _padded(one.cells, len(header.cells))) for one in chain([header], records))
+                return
+    except Unreadable as error:
+        raise InputRefused(f"{error}. Save it again as xlsx or CSV.") from error
 
 
 def _sample(records: Iterator[SampleRow]) -> Iterator[SampleRow]:
@@ -96,17 +123,26 @@ def _padded(cells: list[str], width: int) -> list[str]:
 def _rows(records: Iterator[SampleRow], table: InputTable) -> Iterator[Row | UnreadableRow]:
     text = io.StringIO()
     writer = csv.writer(text)
+    commas = table.comma_places
     for line, _, filled in records:
         cells = _padded(filled, table.width)
         text.truncate(text.seek(0))
-        writer.writerow(cells)
+        # In the row's text, a number must have the decimal mark of its column.
+        writer.writerow(_with_commas(cells, commas) if commas else cells)
         raw = (text.getvalue().encode(),)
-        if _Invalid in map(type, cells):
-            cell = next(cell for cell in cells if type(cell) is _Invalid)
+        if InvalidCell in map(type, cells):
+            cell = next(cell for cell in cells if type(cell) is InvalidCell)
             reason = "a formula has no stored result" if cell[0] == "=" else f"a cell has the error {shorten(cell)}"
             yield UnreadableRow(line, reason, raw)
         elif row := table.row(line, cells, raw):
             yield row
+
+
+def _with_commas(cells: list[str], places: set[int]) -> list[str]:
+    return [
+        cell.replace(".", ",") if place in places and type(cell) is StoredNumber else cell
+        for place, cell in enumerate(cells)
+    ]
 
 
 def _filled_down(records: Iterator[SampleRow], merged: list[Range]) -> Iterator[SampleRow]:
@@ -136,9 +172,11 @@ def _without_totals(records: Iterator[SampleRow], totals: list[Range]) -> Iterat
             yield record
 
 
-def _records(workbook: Workbook, sheet: str, options: ReaderOptions) -> Iterator[SampleRow]:
+def _records(
+    workbook: Workbook, sheet: str, options: ReaderOptions, read_cell: Callable[..., str] | None = None
+) -> Iterator[SampleRow]:
     """Yield the non-empty rows, without their trailing empty cells."""
-    line, is_current = 0, options.is_current
+    line, is_current, read_cell = 0, options.is_current, read_cell or _cell
     with parsing():
         for row in workbook.elements(workbook.sheets[sheet], "row"):
             line = int(float(row.get("r", line + 1)))
@@ -147,13 +185,18 @@ def _records(workbook: Workbook, sheet: str, options: ReaderOptions) -> Iterator
             for node in row:
                 name = node.get("r")
                 column = column_index_from_string(name.rstrip("0123456789")) if name else column + 1
-                if text := _cell(node, workbook, is_current=is_current):
+                if text := read_cell(node, workbook, is_current=is_current):
                     if (size := size + len(text)) > MAX_XML:
                         raise Unreadable(f"row {line} exceeds the limit of {MAX_XML >> 20} MiB")
                     cells += [""] * (column - len(cells))
                     cells[column - 1] = text
             if width := extent(cells):
                 yield SampleRow(line, line, cells[:width])
+
+
+def _marked_cell(node: Element, workbook: Workbook, *, is_current: bool) -> str:
+    text = _cell(node, workbook, is_current=is_current)
+    return StoredText(text) if node.get("t") in ("s", "inlineStr") else text
 
 
 def _cell(node: Element, workbook: Workbook, *, is_current: bool) -> str:
@@ -163,13 +206,13 @@ def _cell(node: Element, workbook: Workbook, *, is_current: bool) -> str:
     value = node.findtext(f"{namespace}v")
     if not value:
         formula = node.findtext(f"{namespace}f")
-        return "" if formula is None or kind == "str" else _Invalid(f"={formula}")
+        return "" if formula is None or kind == "str" else InvalidCell(f"={formula}")
     if kind == "s":
         return _unescaped(workbook.strings[int(value)])
     if kind == "b":
         return "true" if int(value) else "false"
     if is_current and kind == "e":
-        return _Invalid(value)
+        return InvalidCell(value)
     if kind not in ("n", "d") and not (
         is_current and _NOISE.fullmatch(value) and node.find(f"{namespace}f") is not None
     ):

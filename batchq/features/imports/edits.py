@@ -1,0 +1,217 @@
+"""Compares the cells of a saved table with the stored ones, to tell a user's edits from a spreadsheet's changes."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import NamedTuple
+
+from batchq.core.cells import StoredNumber
+from batchq.features.imports.queries import ImportRecord
+from batchq.features.imports.readers.rows import InvalidCell, StoredText, shorten
+from batchq.features.imports.spreadsheet import (
+    ERROR_VALUE,
+    ISO_DATE,
+    MAX_CELL,
+    NUMERIC_DATE,
+    date_order,
+    is_reformatted,
+    is_same_text,
+    lost_digits,
+)
+from batchq.features.imports.tables import FailedRow, faults, from_cell, to_cell, unprotect
+
+ADVICE = "Enter it in the xlsx table, or with a text editor in a newly written CSV table."
+
+#: The reasons for which a row is rejected although its cells, as text, would be accepted. With each is the pattern of
+#: the cells that must change, or None if any cell may.
+_HIDDEN_FAULTS = [
+    (re.compile(reason), cell and re.compile(cell, re.DOTALL))
+    for reason, cell in (
+        ("a cell has the error|a formula has no stored result", f"{ERROR_VALUE.pattern}|=.*"),
+        (r"\S+ is not a valid JSON number", r'-?(nan|inf)|[\[{].*"-?(nan|inf)".*'),
+        (r"invalid \S+ at |a NUL byte", ".*[\0\ufffd].*"),
+        ("a quote is|a closing quote|a carriage return|not CSV|the header is repeated|a timestamp is outside", None),
+    )
+]
+_OTHER_CURRENCY = re.compile(r"column .*: expected a (\w+ )?number in \S+, found")
+_GROUPED = {"point": re.compile(r"-?[1-9]\d{0,2},\d{3}"), "comma": re.compile(r"-?[1-9]\d{0,2}\.\d{3}")}
+
+
+class Merged(NamedTuple):
+    """A row's stored cells with the user's edits."""
+
+    cells: list[str]
+    #: Why the row must stay failed, or "".
+    problem: str
+
+
+@dataclass(slots=True)
+class Comparison:
+    """Compares the rows of one table. Each is passed to `observe` before any is passed to `merge`."""
+
+    record: ImportRecord
+    #: The types and styles that apply to the correction, by column.
+    types: dict[str, str] = field(default_factory=dict)
+    styles: dict[str, str | None] = field(default_factory=dict)
+    #: The number of reformatted cells that got their stored value back, and the first of them.
+    restored: int = 0
+    example: str = ""
+    #: The orders in which ISO dates have come back. A spreadsheet uses only one, so a second one shows an edit.
+    _date_orders: set[str | None] = field(default_factory=set)
+
+    @staticmethod
+    def is_untouched(old: str, new: str) -> bool:
+        return is_same_text(old, new) or is_same_text(old, unprotect(new)) or is_reformatted(old, new)
+
+    def observe(self, row: FailedRow, saved: list[str]) -> None:
+        for column, old, new in zip(self.record.columns, row.shown, saved, strict=False):
+            if old != new and type(new) is not StoredText:
+                self._date_orders.add(date_order(old, new))
+            if re.fullmatch(r"0[0-9]+", old):
+                self.record.zero_padded.setdefault(column, len(old))
+
+    def merge(self, row: FailedRow, saved: list[str], *, is_from_editor: bool) -> Merged:
+        columns = self.record.columns
+        saved = saved if is_from_editor and saved == row.cells else trimmed(saved, len(columns))
+        cells: list[str] = []
+        problems: list[str] = []
+        reformatted: list[int] = []
+        for place, new in enumerate(saved):
+            known = self._known(row, place)
+            same = (old for old in known if is_same_text(old, new) or is_same_text(old, unprotect(new)))
+            similar = (old for old in known if type(new) is not StoredText and is_reformatted(old, new))
+            if (old := next(same, None)) is not None:
+                cells.append(old)
+            elif (old := next(similar, None)) is not None:
+                cells.append(old)
+                reformatted.append(place)
+            else:
+                old = row.shown[place] if place < len(row.shown) else ""
+                column = columns[place] if place < len(columns) else str(place + 1)
+                try:
+                    cells.append(self._edited(column, old, new))
+                except ValueError as error:
+                    cells.append(old)
+                    problems.append(f"column {shorten(column)}: {shorten(new)!r} {error}. {ADVICE}")
+        if not is_from_editor and trimmed(cells, 0) == trimmed(row.cells, 0):
+            # A spreadsheet gives every row the same number of cells.
+            cells = row.cells
+        problems += self._doubts(row, cells, saved, reformatted)
+        if not problems and (reason := self._hidden_fault(row, cells)):
+            problems.append(reason)
+        if reformatted and not problems:
+            self.restored += len(reformatted)
+            self.example = self.example or f"{shorten(cells[reformatted[0]])!r} as {shorten(saved[reformatted[0]])!r}"
+        return Merged(cells, problems[0] if problems else "")
+
+    def _known(self, row: FailedRow, place: int) -> list[str]:
+        """Return what the cell may have held when the table was written, the most likely first."""
+        known = [*row.shown[place : place + 1], *row.cells[place : place + 1]]
+        # The correction of a row with too many or too few cells moves the others.
+        return known if len(row.cells) == len(self.record.columns) else [*known, *row.cells[:200]]
+
+    def _doubts(self, row: FailedRow, cells: list[str], saved: list[str], reformatted: list[int]) -> list[str]:
+        """Describe the reformatted cells that the user may have changed on purpose."""
+        at_fault = faults(self.record, row.shown_reason, row.shown) if reformatted else set()
+        if any(cells[place : place + 1] != row.shown[place : place + 1] for place in at_fault):
+            at_fault = set()
+        has_both_orders = {"dmy", "mdy"} <= self._date_orders
+        return [
+            describe_doubt(column, cells[place], saved[place])
+            for place, column in enumerate(self.record.columns[: len(cells)])
+            if place in reformatted
+            and (place in at_fault or (has_both_orders and date_order(cells[place], saved[place])))
+        ]
+
+    def _edited(self, column: str, old: str, new: str) -> str:
+        """Return the text of a cell that the user has changed. Raises ValueError if it is probably not as typed."""
+        is_text, kind = type(new) is StoredText, self.types.get(column, "str").removesuffix("?")
+        holds_floats = kind == "float" or (self.record.kind == "parquet" and type(from_cell(old)) is float)
+        if type(new) is InvalidCell or (not is_text and ERROR_VALUE.fullmatch(new)):
+            raise ValueError("is a spreadsheet's error")
+        if "\ufffd" in new and "\ufffd" not in old:
+            raise ValueError("has a character that is invalid in the table's encoding")
+        if not holds_floats and lost_digits(new, is_text=is_text):
+            raise ValueError("looks like a number that a spreadsheet has rounded")
+        if len(old) > MAX_CELL and MAX_CELL // 2 < len(new) <= MAX_CELL:
+            raise ValueError(f"has lost the end of its {len(old)} characters")
+        if not is_text:
+            self._check_reading(column, kind, old, new)
+        if type(new) is StoredNumber and self.record.kind == "text" and kind != "str":
+            return new.replace(".", ",") if self.styles.get(column) == "comma" else new
+        text = str(unprotect(new))
+        return _like(old, text) if self.record.kind == "parquet" and kind == "str" else text
+
+    def _check_reading(self, column: str, kind: str, old: str, new: str) -> None:
+        """Raise ValueError if a spreadsheet may have written a typed value in a form that means something else here."""
+        date = NUMERIC_DATE.fullmatch(new)
+        if kind in ("date", "day", "datetime"):
+            is_day_first = date is not None and date[2] == "." and self.styles.get(column) == "dmy"
+            if date and not is_day_first and int(date[1]) != int(date[3]) and max(int(date[1]), int(date[3])) <= 12:
+                raise ValueError("may have the day or the month first, depending on the spreadsheet")
+        elif kind in ("int", "float", "decimal"):
+            grouped = _GROUPED.get(self.styles.get(column) or "")
+            if grouped and type(new) is not StoredNumber and grouped.fullmatch(new):
+                raise ValueError("may have a decimal mark or a thousands separator, depending on the spreadsheet")
+        elif new.isdecimal() and new[0] != "0" and len(new) < self.record.zero_padded.get(column, 0):
+            raise ValueError("may have lost leading zeros, which other values of this column have")
+        elif (date or (ISO_DATE.fullmatch(new) and NUMERIC_DATE.fullmatch(old))) and _layout(old) != _layout(new):
+            raise ValueError("is a date that a spreadsheet may have reformatted")
+
+    def _hidden_fault(self, row: FailedRow, cells: list[str]) -> str:
+        """Return the row's first reason if it still holds but cannot be found by reading the cells."""
+        if row.job is not None:
+            return ""
+        if not cells and not row.cells:
+            # The row was too long to be stored.
+            return row.reason
+        kept = [cell for cell, old in zip(cells, row.cells, strict=False) if cell == old]
+        for reason, pattern in _HIDDEN_FAULTS:
+            if reason.match(row.reason) and (cells == row.cells or (pattern and any(map(pattern.fullmatch, kept)))):
+                return row.reason
+        # 0.3.0 did not record a column's currency.
+        for place in faults(self.record, row.reason, row.cells) if _OTHER_CURRENCY.match(row.reason) else ():
+            column = self.record.columns[place]
+            is_same_type = self.types.get(column) == self.record.types.get(column)
+            if is_same_type and cells[place : place + 1] == row.cells[place : place + 1]:
+                return row.reason
+        return ""
+
+
+def describe_doubt(column: str, old: str, new: str) -> str:
+    return (
+        f"column {shorten(column)}: {shorten(old)!r} came back as {shorten(new)!r}, which may be an edit or a "
+        f"spreadsheet's reformatting. {ADVICE}"
+    )
+
+
+def trimmed(cells: Sequence[str], width: int) -> list[str]:
+    """Remove the empty cells after `width`, which a spreadsheet adds if another row is longer."""
+    end = len(cells)
+    while end > width and not cells[end - 1]:
+        end -= 1
+    return list(cells[:end])
+
+
+def _layout(text: str) -> tuple[str, int] | None:
+    """Return the separator of a numeric date, and the length of its year."""
+    date = NUMERIC_DATE.fullmatch(text)
+    return None if date is None else (date[2], len(date[4]))
+
+
+def _like(old: str, new: str) -> str:
+    """Return a Parquet cell that has the type of the one it replaces. Raises ValueError."""
+    before, after = from_cell(old), from_cell(new)
+    if after is None or before is None or type(before) is type(after):
+        return new
+    if type(before) is str:
+        return new if old in ("nan", "inf", "-inf") else to_cell(new)
+    if type(before) is bool and (word := next((one for one in ("true", "false") if is_reformatted(one, new)), None)):
+        return word
+    if type(before) is float and type(after) is int:
+        return to_cell(float(after))
+    if type(after) is str:
+        raise ValueError(f"is not a JSON value like {shorten(old)}")
+    return new

@@ -1,0 +1,201 @@
+"""Decides what a changed file is: a correction of its last import, new data, or neither."""
+
+from __future__ import annotations
+
+import mmap
+import tempfile
+from array import array
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from contextlib import ExitStack
+from dataclasses import dataclass, field
+from itertools import islice
+from zlib import crc32
+
+from batchq.core.chunks import chunked
+from batchq.core.store import Store
+from batchq.errors import ConfigError
+from batchq.features.imports.build import Build
+from batchq.features.imports.correction import Correction, Entry
+from batchq.features.imports.digests import Digests, checksum_of, line_of
+from batchq.features.imports.edits import describe_doubt
+from batchq.features.imports.queries import ImportRecord, find_generation
+from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable, UnreadableRow
+from batchq.features.imports.spreadsheet import is_reformatted
+from batchq.features.imports.state import RESTART_ADVICE, ImportState
+from batchq.features.imports.tables import FailedRow, faults
+
+#: The recorded options that affect a job but not its checksum.
+_JOB_OPTIONS = ("queue", "id", "id_prefix", "priority", "in", "envelope", "new_ids", "columns")
+#: The number of rows that show whether a file is new data.
+_COMPARED = 10_000
+
+Rows = Iterable[Row | UnreadableRow]
+
+
+@dataclass(slots=True)
+class CorrectedFile:
+    """A file in which only failed rows have changed."""
+
+    correction: Correction
+    _digests: Digests
+    #: By position in the file, the rows to run: their position in the digests, key and new checksum.
+    failed: dict[int, tuple[int, str, int]] = field(default_factory=dict)
+
+    def entries(
+        self, rows: Rows, cells_of: Callable[[Row | UnreadableRow], list[str]]
+    ) -> Iterator[tuple[Entry, Row | UnreadableRow]]:
+        correction = self.correction
+        for position, row in enumerate(rows):
+            if position not in self.failed or (stored := correction.failed.get(self.failed[position][1])) is None:
+                correction.counts.earlier += 1
+                continue
+            cells = cells_of(row)
+            if doubt := _doubt(correction.found.record, stored, cells):
+                yield Entry(row.line, stored, stored.shown), UnreadableRow(row.line, doubt, ())
+            else:
+                yield Entry(row.line, stored, cells), row
+
+    def record_changes(self) -> None:
+        """Make the rows that have run the basis of the next comparison."""
+        entries = self._digests.entries
+        for old, key, checksum in self.failed.values():
+            if key not in self.correction.rejected:
+                entries[old] = line_of(entries[old]) << 32 | checksum
+
+
+def _doubt(record: ImportRecord, stored: FailedRow, cells: list[str]) -> str:
+    """Describe a cell that a spreadsheet may have changed while the user corrected another one."""
+    at_fault = faults(record, stored.reason, stored.cells)
+    for place, (column, old, new) in enumerate(zip(record.columns, stored.cells, cells, strict=False)):
+        is_text = record.kind == "text" and record.types.get(column, "str").startswith("str")
+        if is_text and old != new and place not in at_fault and is_reformatted(old, new):
+            return describe_doubt(column, old, new)
+    return ""
+
+
+@dataclass(slots=True)
+class ChangedFile:
+    """A file whose content differs from that of its last import, which read it to the end."""
+
+    store: Store
+    before: ImportState
+    now: ImportState
+    digests_path: str
+    resources: ExitStack
+    #: Reads the file once more, and yields the checksum of each row.
+    checksums: Callable[[], Iterable[int]]
+    warn: Callable[[str], None]
+
+    def examine(self) -> CorrectedFile | None:
+        """Return None if the file is new data. Raises InputRefused if it is neither that nor a correction."""
+        before, content = self.before, str(self.now.content["sha256"])
+        digests = Digests.open(self.digests_path, before.lane, self.resources)
+        is_repeated = digests is not None and digests.corrected_content == content
+        queues = None if before.options.get("envelope") else [str(before.options["queue"])]
+        if (found := find_generation(self.store, before.lane, queues)) is None:
+            if is_repeated or (before.rejected and (digests is None or _is_mostly_same(digests.entries, self._read()))):
+                raise InputRefused(
+                    "The last import had failed rows, and the file has changed since. The store has no record of "
+                    f"that import, so import any missing rows from a separate file. {RESTART_ADVICE}"
+                )
+            return None
+        correction = Correction(self.store, found)
+        # The key of the failed row in each line, or "" if a line has several.
+        keys: dict[int, str] = {}
+        count = 0
+        for row in correction.failed.rejected_and_dead():
+            keys[row.line], count = "" if row.line in keys else row.key, count + 1
+        if not (count or found.rejected or is_repeated):
+            return None
+
+        def refusal(problem: str) -> InputRefused:
+            return InputRefused(
+                f"The last import has {max(count, found.rejected)} failed rows, and {problem}. To run only the failed "
+                f"rows, correct and import the table from `batchq imports {found.id} --failed failed.xlsx`. If the "
+                f"file is new data, use --restart, which enqueues every row."
+            )
+
+        if digests is None:
+            raise refusal("the file has changed since")
+        new, old = self._read(), digests.entries
+        has_other_length = not len(old) - count <= len(new) <= len(old)
+        if has_other_length and not (found.rejected or is_repeated or _is_mostly_same(old, new)):
+            # A dead job does not stop a daily export. Its correction would have kept the rows or their number.
+            self.warn(f"the file counts as new data, although its last import ({found.id}) has {count} dead rows.")
+            return None
+        if names := [name for name in _JOB_OPTIONS if before.options.get(name) != self.now.options.get(name)]:
+            raise refusal(f"both the file and the options have changed ({', '.join(names)})")
+        corrected = CorrectedFile(correction, digests)
+        # A repeated run has been checked before, and may have been killed before it recorded its changes.
+        if (problem := _match(old, new, keys, corrected.failed)) and not is_repeated:
+            raise refusal(problem)
+        digests.record_correction(content)
+        return corrected
+
+    def _read(self) -> Sequence[int]:
+        file = self.resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
+        try:
+            for chunk in chunked(self.checksums(), lambda _: 0):
+                array("I", chunk).tofile(file)
+        except Unreadable as error:
+            raise InputRefused(f"{error}. Nothing was enqueued.") from error
+        file.flush()
+        if not file.tell():
+            return ()
+        mapped = self.resources.enter_context(mmap.mmap(file.fileno(), 0))
+        return self.resources.enter_context(memoryview(mapped).cast("I"))
+
+
+def _is_mostly_same(old: Sequence[int], new: Sequence[int]) -> bool:
+    """Whether at least half of the rows of the shorter file are in the other one."""
+    before, after = set(map(checksum_of, islice(old, _COMPARED))), set(islice(new, _COMPARED))
+    return 2 * len(before & after) >= min(len(before), len(after))
+
+
+def checksums(rows: Rows, build: Build) -> Iterator[int]:
+    """Yield the checksum of each row, as `batchq.features.imports.run` records it."""
+    for row in rows:
+        try:
+            yield 0 if isinstance(row, UnreadableRow) else crc32(build(row.value)[1].row)
+        except (ValueError, TypeError, ConfigError):
+            yield 0
+
+
+def _match(
+    old: Sequence[int], new: Sequence[int], keys: dict[int, str], failed: dict[int, tuple[int, str, int]]
+) -> str:
+    """Find the failed rows in the new file, and add those to run to `failed`. Return why that is unsafe, or ""."""
+
+    def key_at(place: int) -> str:
+        line = line_of(old[place])
+        # JSON rows can share a line, which then identifies none of them.
+        is_shared = any(0 <= other < len(old) and line_of(old[other]) == line for other in (place - 1, place + 1))
+        return "" if is_shared else keys.get(line, "")
+
+    if len(new) > len(old):
+        return f"the file has {len(new) - len(old)} more rows than it had"
+    place = position = same = changed = 0
+    while place < len(old):
+        end, deleted = place, len(old) - place - (len(new) - position)
+        while end < len(old) and line_of(old[end]) in keys and key_at(end):
+            end += 1
+        if end == place:
+            is_same = position < len(new) and new[position] == checksum_of(old[place])
+            same, changed, place, position = same + is_same, changed + (not is_same), place + 1, position + 1
+            continue
+        # Adjacent failed rows are either all present, or have all been deleted.
+        following = new[position] if position < len(new) else None
+        is_followed = following == (checksum_of(old[end]) if end < len(old) else None)
+        if not (is_followed and deleted >= end - place):
+            if position + end - place > len(new):
+                return "some of several adjacent failed rows have been deleted"
+            for index in range(place, end):
+                key, checksum = key_at(index), new[position]
+                # A rejected row is read again in any case, so that it is reported or released.
+                if key.startswith("#") or checksum != checksum_of(old[index]):
+                    failed[position] = index, key, checksum
+                same, position = same + (0 != checksum == checksum_of(old[index])), position + 1
+        place = end
+    if changed:
+        return f"{changed} rows that did not fail have changed or moved too"
+    return "" if same else "no other row shows that this is the same file"

@@ -1,0 +1,104 @@
+"""Reads the cells of a table of failed rows from a CSV file or a workbook."""
+
+from __future__ import annotations
+
+import codecs
+import os
+import zipfile
+import zlib
+from collections.abc import Iterator
+from contextlib import closing, suppress
+from itertools import chain, starmap
+from typing import NamedTuple
+
+from batchq.features.imports.readers.formats import open_rows
+from batchq.features.imports.readers.options import ReaderOptions
+from batchq.features.imports.readers.rows import InputRefused, StoredText, Unreadable, UnreadableRow
+from batchq.features.imports.readers.source import InputSource, open_source
+from batchq.features.imports.tables import FAILED_COLUMNS
+from batchq.features.imports.tracker import describe
+
+_MARKER = FAILED_COLUMNS[0].encode()
+#: The parts of a workbook that start with the text of its first cell.
+_FIRST_TEXTS = ("xl/sharedStrings.xml", "xl/worksheets/sheet1.xml")
+
+
+class TableLine(NamedTuple):
+    number: int
+    #: A cell is a `StoredText` if no spreadsheet can have read it as a number or a date.
+    cells: list[str]
+    is_from_editor: bool = False
+
+
+Lines = Iterator[TableLine]
+
+
+def is_table(path: str) -> bool:
+    """Whether a regular file starts like a table of failed rows or results. Raises OSError."""
+    with open(path, "rb") as file:
+        start = file.read(64)
+        if not start.startswith(b"PK"):
+            return _MARKER in start.replace(b"\0", b"")
+        damaged = (zipfile.BadZipFile, zlib.error, EOFError, RuntimeError, ValueError)
+        with suppress(*damaged), zipfile.ZipFile(file) as archive:
+            for name in set(_FIRST_TEXTS).intersection(archive.namelist()):
+                with archive.open(name) as part:
+                    if _MARKER in part.read(1 << 20):
+                        return True
+    return False
+
+
+def table_lines(source: InputSource) -> Lines | None:
+    """Return the lines of a table of failed rows, from its header on, or None for any other input."""
+    if source.size is None:
+        return None
+    start = os.pread(source.file.fileno(), 64, 0)
+    # Dropping the zero bytes makes UTF-16 look like ASCII.
+    before, marker, after = start.replace(b"\0", b"").partition(_MARKER)
+    delimiter = after.lstrip(b'"')[:1].decode("latin-1")
+    is_csv = bool(marker) and len(before) <= 4 and delimiter in (",", ";", "\t")
+    if not is_csv and not (start.startswith(b"PK") and _is_workbook_table(source)):
+        return None
+    table = source.resources.enter_context(closing(open_source(source.path)))
+    if is_csv:
+        lines = _csv_lines(table, delimiter, has_bom=start.startswith(codecs.BOM_UTF8))
+    else:
+        from batchq.features.imports.readers.xlsx_rows import sheet_cells
+
+        lines = starmap(TableLine, sheet_cells(table, FAILED_COLUMNS[0]))
+    header = next(lines, TableLine(0, []))
+    return _whole(chain([header], lines)) if header.cells[: len(FAILED_COLUMNS)] == FAILED_COLUMNS else None
+
+
+def _is_workbook_table(source: InputSource) -> bool:
+    from batchq.features.imports.readers.archive import open_archive
+
+    # This applies the limits for archives, before `is_table` lists the files.
+    with closing(open_source(source.path)) as copy, open_archive(copy.file, copy.size or 0):
+        return is_table(source.path)
+
+
+def _csv_lines(table: InputSource, delimiter: str, *, has_bom: bool) -> Lines:
+    options = ReaderOptions(
+        format="csv",
+        delimiter=delimiter,
+        quote='"',
+        escape="none",
+        header=False,
+        skip_lines=0,
+        positional=True,
+        allow_rejects=True,
+    )
+    opened = open_rows(table, options)
+    for row in opened.rows:
+        cells = describe(row, table, opened.facts)[1] if isinstance(row, UnreadableRow) else list(row.value)
+        # An editor keeps the byte order mark and the quotes around the line number. A spreadsheet drops the quotes.
+        is_text = has_bom and bool(row.raw) and row.raw[0].startswith(b'"')
+        yield TableLine(row.line, list(map(StoredText, cells)) if is_text else cells, is_text)
+
+
+def _whole(lines: Lines) -> Lines:
+    try:
+        yield from lines
+    except Unreadable as error:
+        raise InputRefused(f"{error}. Save the table again.") from error

@@ -1,0 +1,107 @@
+"""Turns the cells of a failed row into values, with the types and spellings that its import recorded."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from contextlib import suppress
+from dataclasses import replace
+from typing import Any
+
+from batchq.core.cells import Amounts, Dates
+from batchq.core.json import orjson
+from batchq.features.imports.queries import ImportRecord
+from batchq.features.imports.readers.columns import Converters
+from batchq.features.imports.readers.json_rows import Shapes, read_ndjson
+from batchq.features.imports.readers.options import ReaderOptions
+from batchq.features.imports.readers.records import convert_values, long_numbers
+from batchq.features.imports.readers.rows import Row, listed
+from batchq.features.imports.tables import from_cell
+
+
+class CellReader:
+    """Each row is read alone, so that no row decides how another one is read. Raises InputRefused."""
+
+    def __init__(self, record: ImportRecord, types: dict[str, str], options: ReaderOptions) -> None:
+        self._record, self._options = record, options
+        self._converters = Converters(
+            {name: kind for name, kind in types.items() if record.kind == "json" or name in record.columns},
+            list(types) if record.kind == "json" else record.columns,
+            (),
+            replace(options, spellings=record.spellings, recorded=None),
+            record.delimiter,
+            converts_str=record.kind != "text",
+        )
+        self.styles = {name: column.style for name, column in self._converters.regional.items()}
+
+    def read(self, cells: list[str], kept: Mapping[Any, Any]) -> Any:
+        """Return a row's values. Those in `kept`, by column or JSON key, are not read again. Raises ValueError."""
+        values, long = self._parse(cells)
+        self._convert(values, long, {name for _, name, _, _ in self._converters.columns}.difference(kept))
+        for key in kept:
+            if type(values) is dict and key in values:
+                values[key] = kept[key]
+        return self._shaped(values)
+
+    def read_partly(self, cells: list[str], invalid: object) -> Any:
+        """Return a row's values, with `invalid` for those that cannot be converted. Raises ValueError."""
+        values, long = self._parse(cells)
+        for _, name, _, _ in self._converters.columns:
+            try:
+                self._convert(values, long, {name})
+            except ValueError:
+                values[name if type(values) is dict else int(name) - 1] = invalid
+        return self._shaped(values)
+
+    def _shaped(self, values: Any) -> Any:
+        return list(values.values()) if self._record.positional and self._record.kind != "json" else values
+
+    def _parse(self, cells: list[str]) -> tuple[Any, dict[int | str, str]]:
+        """Return the values before their conversion, and the JSON numbers that have more digits than a float."""
+        record = self._record
+        if not any(cells) and (len(record.columns) > 1 or record.kind == "json"):
+            raise ValueError("the row is empty")
+        if record.kind == "json":
+            text = " ".join(cells).replace("\r", " ").replace("\n", " ").encode()
+            kind = dict if not record.job else list if self._options.positional else None
+            shapes = Shapes(kind, "utf-8", "utf-8", allows_scalars=kind is list)
+            row = next(read_ndjson(iter([text]), shapes, self._options.limit), None)
+            if not isinstance(row, Row):
+                raise ValueError("the row is empty" if row is None else row.reason)
+            return row.value, long_numbers(text) if self._converters.columns else {}
+        width = len(record.columns)
+        if self._options.short_rows:
+            cells = cells + [""] * (width - len(cells))
+        if len(cells) != width:
+            raise ValueError(f"expected {width} cells ({listed(record.columns, 60)}), found {len(cells)}")
+        values = cells if record.kind == "text" else list(map(from_cell, cells))
+        return dict(zip(record.columns, values, strict=True)), {}
+
+    def _convert(self, values: Any, long: dict[int | str, str], names: set[str]) -> None:
+        for name, column in self._converters.regional.items():
+            column.style = self.styles[name]
+            if isinstance(column, Amounts):
+                column.currency = self._record.currencies.get(name)
+            elif isinstance(column, Dates):
+                column.is_explicit = self._options.date_order is not None
+        for place, name, read, is_optional in self._converters.columns:
+            if name not in names:
+                continue
+            if self._record.kind != "text":
+                position = int(name) - 1 if type(values) is list and name.isdecimal() else place
+                convert_values(values, self._converters, long, [(position, name, read, is_optional)])
+            elif not values[name] and is_optional:
+                values[name] = None
+            else:
+                try:
+                    values[name] = read(values[name])
+                except ValueError as error:
+                    values[name] = self._converters.null_or_raise(name, values[name], error, is_optional=is_optional)
+
+
+def unchanged_keys(before: str, after: str) -> list[str]:
+    """Return the keys that have the same value in two JSON objects."""
+    with suppress(ValueError):
+        old, new = orjson.loads(before), orjson.loads(after)
+        if type(old) is dict and type(new) is dict:
+            return [key for key in old if key in new and orjson.dumps(old[key]) == orjson.dumps(new[key])]
+    return []

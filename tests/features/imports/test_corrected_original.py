@@ -1,0 +1,138 @@
+"""The original file is corrected, and the same command is repeated."""
+
+import json
+import tracemalloc
+
+import pytest
+
+from batchq.job import Buried, Completed, pack_error
+from tests.support.imports import interrupt, on
+
+OPTIONS = ("--job", "load", "--types", "qty:int")
+ROWS = "id,zip,qty,state\n1,10115,1,ok\n2,02134,many,ok\n3,10115,3,ok\n4,10117,4,bad\n5,10115,5,ok\n"
+
+
+def work(place):
+    """Run the pending jobs, and return the ids of those that complete. A job with the state "bad" dies."""
+    place.store.register("default", "w", 60_000)
+    done = []
+    while claims := place.store.claim("default", "w", 100, 0).claims:
+        for claim in claims:
+            row, error = json.loads(claim.row)["kwargs"], pack_error("ValueError", "refused", attempt=1, at_ms=1)
+            is_bad = row.get("state") == "bad"
+            place.store.acknowledge("default", "w", [Buried(claim, "buried", error) if is_bad else Completed(claim)])
+            done += [] if is_bad else [int(row["id"])]
+    return sorted(done)
+
+
+def load(place, text, *flags):
+    return place.run("import", place.write("in.csv", text), *OPTIONS, *flags)
+
+
+@pytest.mark.parametrize("flags", [(), ("--id", "id")])
+def test_only_the_failed_rows_that_changed_run(place, flags):
+    load(place, ROWS, *flags).ended(1)
+    assert work(place) == [1, 3, 5]
+    load(place, first := ROWS.replace("bad", "ok"), *flags).ended(1, "line 3: column qty")
+    assert work(place) == [4]
+    for expected in ([2], []):
+        load(place, first.replace("many", "2").replace("\n", "\r\n"), *flags).ended(0)
+        assert work(place) == expected
+    listed = place.run("imports", "--json").json
+    assert [listed[key] for key in ("rows", "completed", "rejected", "dead")] == [5, 5, 0, 0]
+    load(place, "id,zip,qty,state\n7,1,1,ok\n", *flags).ended(0)
+    assert work(place) == [7]
+
+
+def test_failed_row_can_be_deleted_while_another_is_corrected(spool):
+    load(spool, ROWS)
+    work(spool)
+    load(spool, ROWS.replace("2,02134,many,ok\n", "").replace("bad", "ok")).ended(0)
+    assert (work(spool), spool.run("imports", "--json").json["rejected"]) == ([4], 1)
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "flags", "message"),
+    [
+        ("10115", "10116", (), "3 rows that did not fail have changed"),
+        ("3,10115,3,ok\n", "", (), "rows that did not fail have changed"),
+        ("5,ok\n", "5,ok\n6,1,1,ok\n", (), "1 more rows"),
+        ("bad", "ok", ("--priority", "5"), "the options have changed (priority)"),
+    ],
+)
+def test_other_changes_are_refused(spool, old, new, flags, message):
+    load(spool, ROWS)
+    work(spool)
+    load(spool, ROWS.replace("many", "2").replace(old, new), *flags).refused(2, message, "--failed", "--restart")
+    assert work(spool) == []
+
+
+def test_cell_that_a_spreadsheet_changed_in_the_original_is_not_imported(spool):
+    load(spool, ROWS)
+    work(spool)
+    load(spool, ROWS.replace("02134,many", "2134,2")).ended(1, "column zip: '02134' came back as '2134'")
+    assert work(spool) == []
+
+
+def test_next_file_is_new_once_the_table_has_been_imported(spool):
+    load(spool, ROWS.replace("bad", "ok"), "--failed", "f.csv")
+    spool.write("f.csv", (spool.folder / "f.csv").read_bytes().replace(b"many", b"2"))
+    spool.run("import", "f.csv", *OPTIONS).ended(0)
+    work(spool)
+    load(spool, "id,zip,qty,state\n7,1,1,ok\n").ended(0)
+    assert work(spool) == [7]
+
+
+def test_dead_row_does_not_stop_a_file_that_is_clearly_new(spool):
+    load(spool, ROWS.replace("many", "2"))
+    work(spool)
+    load(spool, "id,zip,qty,state\n7,1,1,ok\n8,1,1,ok\n").ended(0, "counts as new data", "1 dead rows")
+    assert work(spool) == [7, 8]
+
+
+def test_changed_file_of_an_earlier_release_is_refused(spool):
+    load(spool, ROWS)
+    [digests] = spool.folder.rglob("*.rows")
+    digests.unlink()
+    load(spool, ROWS.replace("many", "2")).refused(2, "1 failed rows", "--failed", "--restart")
+
+
+@pytest.mark.parametrize("name", ["f.csv", "f.xlsx"])
+def test_table_is_replaced_only_if_it_has_no_unsaved_edits(spool, name):
+    for _ in range(2):
+        load(spool, ROWS, "--failed", name).ended(1, "wrote 1 failed rows")
+    table = spool.folder / name
+    table.write_bytes(table.read_bytes() + b"\n")
+    spool.run("import", name, *OPTIONS, "--failed", name).ended(1, "line 2: column qty")
+    assert list(spool.folder.glob("f.*")) == [table]
+    table.write_bytes(edited := table.read_bytes() + b"\n\n")
+    load(spool, ROWS, "--failed", name).ended(1, "is now named f.edited")
+    assert (spool.folder / name.replace(".", ".edited.")).read_bytes() == edited
+
+
+def test_duplicates_of_an_interrupted_run_are_listed(spool):
+    text = "id,qty\n1,1\n" + "".join(f"{n},1\n" for n in range(1, 1000))
+    with on("moved", interrupt):
+        load(spool, text, "--id", "id")
+    load(spool, text, "--id", "id", "--failed", "f.csv").ended(0, "wrote 0 failed rows and 1 duplicates")
+
+
+def test_import_of_0_3_0_resumes_without_holding_back_rows(spool, monkeypatch):
+    text = "id,qty\n1,x\n" + "".join(f"{n},1\n" for n in range(2, 602))
+    flags = ("--sequence", "all", "--halt-on-dead")
+    with monkeypatch.context() as patch, on("sending", interrupt):
+        patch.setattr("batchq.features.imports.session.READER", 3)
+        patch.setattr("batchq.features.imports.session.ImportSession._holds", lambda *args: None)
+        load(spool, text, *flags)
+    assert "600 jobs enqueued" in load(spool, text, *flags).out
+
+
+def test_rejected_rows_take_little_memory(spool):
+    text = "id,qty\n" + "1,x\n" * 1000
+    load(spool, "id,qty\n1,x\n")
+    tracemalloc.start()
+    try:
+        load(spool, text, "--allow-rejects").ended(1)
+        assert tracemalloc.get_traced_memory()[1] < 2 << 20
+    finally:
+        tracemalloc.stop()
