@@ -5,11 +5,13 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 
 from batchq.core.clock import SYSTEM
 from batchq.core.json import orjson
 from batchq.core.record import has_policy
 from batchq.core.store import OutagePolicy, RetentionPeriods, Store
+from batchq.errors import StoreError
 from batchq.job import IdempotencyKey, NewJob
 from batchq.stores.redis import codec
 from batchq.stores.redis.clock import ServerClock
@@ -61,7 +63,8 @@ class RedisBase(Store):
         #: The current or most recent outage.
         self.outage = self._links.outage
         self.destination = self._redis.destination
-        self._announced: dict[str, float] = {}
+        #: For each queue: when it was last registered, and the number of lost replies by then.
+        self._announced: dict[str, tuple[float, int]] = {}
         #: By queue in a cluster, whose nodes have their own clocks.
         self._clocks: dict[str, ServerClock] = {}
         #: (queue, worker) pairs whose last acknowledgement failed but may have been executed.
@@ -136,11 +139,25 @@ class RedisBase(Store):
 
         return build
 
+    def _register_command(self, queue: str) -> Command:
+        return ("SADD", self._keys.top("queues"), queue)
+
     def _announce(self, queue: str) -> None:
-        self._redis.announce(("SADD", self._keys.top("queues"), queue))
+        self._redis.announce(self._register_command(queue))
 
     def _announcement(self, queue: str) -> Command | None:
-        """Return the command that registers the queue, if it is due: on the first enqueue, then once a minute."""
-        if time.monotonic() - self._announced.get(queue, -math.inf) < 60:
+        """Return the command that registers the queue, if it is due: at first, after a lost reply, and each minute."""
+        at, lost_replies = self._announced.get(queue, (-math.inf, 0))
+        if time.monotonic() - at < 60 and lost_replies == self._links.lost_replies:
             return None
-        return ("SADD", self._keys.top("queues"), queue)
+        return self._register_command(queue)
+
+    def _note_announced(self, queue: str) -> None:
+        self._announced[queue] = time.monotonic(), self._links.lost_replies
+
+    def _announce_if_resent(self, queue: str, lost_replies: int) -> None:
+        """Register a queue after an enqueue that may have reached a restarted server. `lost_replies` is from before."""
+        if lost_replies != self._links.lost_replies:
+            # The jobs are stored, so their call must not fail.
+            with suppress(StoreError):
+                self._announce(queue)

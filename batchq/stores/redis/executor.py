@@ -175,9 +175,16 @@ class Executor:
             link.until += reserved_s
 
     def enqueue_ahead(
-        self, build: Callable[[IdempotencyKey], Command], read: Callable[[Reply], _T], mark: IdempotencyKey | None
+        self,
+        build: Callable[[IdempotencyKey], Command],
+        read: Callable[[Reply], _T],
+        mark: IdempotencyKey | None,
+        announce: Command,
     ) -> SentAhead[_T] | None:
-        """Send an enqueue without waiting for its reply. Returns None if the caller must use `enqueue` instead."""
+        """Send an enqueue without waiting for its reply. Returns None if the caller must use `enqueue` instead.
+
+        `announce` is sent only if the call has to be resent.
+        """
         link = self.links.lend() if self._confirmation is None else None
         if link is None:
             return None
@@ -185,8 +192,9 @@ class Executor:
         used_key = mark or IdempotencyKey(link.lane, link.calls)
 
         def resend() -> _T:
+            self.links.record_lost_reply()
             try:
-                return self.enqueue(build, read, used_key, None)[0]
+                return self.enqueue(build, read, used_key, announce)[0]
             except StoreUnavailable as error:
                 # The first try may have been executed, whatever happened to the second.
                 error.maybe, error.mark = True, used_key

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 
@@ -62,7 +61,8 @@ class RedisForwarding(RedisBase):
         queues = list(dict.fromkeys(call.queue for call in calls))
         for queue in queues:
             if (announcement := self._announcement(queue)) and self._redis.announce(announcement):
-                self._announced[queue] = time.monotonic()
+                self._note_announced(queue)
+        lost_replies = self._links.lost_replies
         try:
             commands = [
                 self._enqueue_call(queue, jobs, max_pending, forwarded=True)(mark)
@@ -78,6 +78,8 @@ class RedisForwarding(RedisBase):
             # Send each queue's calls separately to find the unavailable one.
             apart = {queue: self._send_pipeline([call for call in calls if call.queue == queue]) for queue in queues}
             return [apart[call.queue].pop(0) for call in calls]
+        for queue in queues:
+            self._announce_if_resent(queue, lost_replies)
         return list(map(_read_result, calls, replies))
 
     def persistence_probe(self) -> PersistenceProbe:

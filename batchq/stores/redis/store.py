@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from collections import deque
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import suppress
@@ -118,7 +117,7 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
     def _enqueue(
         self, queue: str, jobs: Sequence[NewJob], mark: IdempotencyKey | None, max_pending: int, *, accepted: bool
     ) -> Results:
-        announce = self._announcement(queue)
+        announce, lost_replies = self._announcement(queue), self._links.lost_replies
         results, announced = self._redis.enqueue(
             self._enqueue_call(queue, jobs, max_pending, accepted=accepted),
             lambda reply: codec.read_enqueued(queue, jobs, reply, max_pending),
@@ -126,7 +125,9 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
             announce,
         )
         if announced:
-            self._announced[queue] = time.monotonic()
+            self._note_announced(queue)
+        else:
+            self._announce_if_resent(queue, lost_replies)
         return results
 
     def send_ahead(
@@ -135,7 +136,10 @@ class RedisStore(RedisMonitor, RedisRepair, RedisSchedules, RedisForwarding, Red
         if self._announcement(queue):
             return None
         return self._redis.enqueue_ahead(
-            self._enqueue_call(queue, jobs), lambda reply: codec.read_enqueued(queue, jobs, reply), mark
+            self._enqueue_call(queue, jobs),
+            lambda reply: codec.read_enqueued(queue, jobs, reply),
+            mark,
+            self._register_command(queue),
         )
 
     def register(self, queue: str, worker: str, lease_ms: int) -> ResultCode:

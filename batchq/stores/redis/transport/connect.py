@@ -67,6 +67,8 @@ class Links:
         self._probe_at = 0.0
         self._probe_s = PROBE_WAIT_S
         self._lost_reply_until = 0.0
+        #: The number of lost replies. After each, the server may be one that lacks the latest writes.
+        self.lost_replies = 0
 
     @property
     def where(self) -> str:
@@ -85,6 +87,7 @@ class Links:
     def record_lost_reply(self) -> None:
         """Record that a reply was lost."""
         self._lost_reply_until = monotonic() + LATE_ARRIVAL_S
+        self.lost_replies += 1
 
     @property
     def call_s(self) -> float:
