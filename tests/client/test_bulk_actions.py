@@ -5,6 +5,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from batchq import App
 from batchq.client import changes
 from batchq.client.scan import Scan
 from batchq.core.record import pack_row, with_policy
@@ -62,6 +63,17 @@ def test_cancel_follows_jobs_that_change_state_and_leaves_new_ones(store, clock,
     codes = changes.apply("cancel", Scan(store, [Q], UNFINISHED, selection))
     assert codes == {ResultCode.CANCELLED: 2, ResultCode.MARKED: 1}
     assert listed(store, State.PENDING) + listed(store, State.DELAYED) == ["new"]
+
+
+def test_cancelling_every_job_leaves_the_batch_callback_that_this_enqueues():
+    app = App()
+    report = app.job(name="report")(lambda summary: None)
+    send = app.job(name="send")(lambda: None)
+    with app.testing():
+        with app.batch(on_complete=report):
+            send.enqueue_in(60)
+        assert changes.changed(changes.apply("cancel", Scan(app.store, ["default"], UNFINISHED))) == 1
+        assert [one.job for one in app.jobs()] == ["report"]
 
 
 def test_requeue_skips_a_selected_job_that_has_completed_since(store):

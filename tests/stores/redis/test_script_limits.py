@@ -42,6 +42,18 @@ def test_cancel_and_purge_scan_a_long_queue_in_several_calls(redis_server, store
     assert nonzero(store) == {"enqueued": 6001, "cancelled": 5, "purged": 4}
 
 
+def test_neighbouring_jobs_behind_a_long_queue_share_one_scan(redis_server, store, prefix):
+    pending = f"{prefix}:{{{Q}}}:pending"
+    redis_server.client.rpush(pending, *(f"other{n}" for n in range(130_000)))
+    ids = [f"a{n}" for n in range(960)]
+    store.enqueue(Q, [a_job(id) for id in ids])
+    before = redis_server.client.info("commandstats").get("cmdstat_lrem", {"calls": 0})["calls"]
+    assert store.cancel(Q, ids) == [ResultCode.CANCELLED] * len(ids)
+    assert redis_server.client.info("commandstats")["cmdstat_lrem"]["calls"] - before == 2
+    assert redis_server.client.llen(pending) == 130_000
+    redis_server.client.delete(pending)
+
+
 def test_ids_misses_no_job_while_workers_claim(store, monkeypatch):
     monkeypatch.setattr("batchq.stores.redis.monitor._IDS_PER_CALL", 20)
     register_worker(store)
