@@ -2,6 +2,9 @@
 
 A file is deleted only after its jobs are stored under idempotency keys that depend on nothing but the file. After a
 crash at any point, the next drain therefore repeats the same calls, and the store ignores those that it has.
+
+Files are stored in order for each queue. A queue that refuses a file is blocked: its later files wait, and only the
+refused one is tried again. A run's work does not depend on the number of files that wait.
 """
 
 from __future__ import annotations
@@ -12,6 +15,9 @@ from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from dataclasses import dataclass, field
+from functools import partial
+from itertools import islice
 
 from batchq import log
 from batchq.core.clock import SYSTEM, Clock, monotonic
@@ -20,17 +26,42 @@ from batchq.core.store import EnqueueCall, Ingested, RetentionPeriods, Store
 from batchq.errors import BatchqError, ConfigError, InternalError, QueueFull, SpoolError
 from batchq.job import IdempotencyKey, NewJob, Results
 from batchq.spool.disk import fs, reserve, wake
+from batchq.spool.disk.folder import SMALL
 from batchq.spool.inbox import Inbox, InboxFile
-from batchq.spool.inbox_format import address_in
+from batchq.spool.inbox_census import RunningCensus
+from batchq.spool.inbox_format import address_in, tag_in, tag_of
 
 #: Files are sent to the store together until they have this many jobs or bytes.
 _GROUP_JOBS, _GROUP_BYTES = 1000, 1 << 20
-#: How long the files of a queue wait after the store refused one of them.
+#: How long the files of a queue wait after the store refused one of them. A full queue is tried at once.
 _RETRY_S = 5.0
 _TIDY_INTERVAL_S = 600.0
 
 #: A file's jobs by queue and by the idempotency key of their original call, in the order of their first lines.
 JobGroups = dict[tuple[str, IdempotencyKey | None], list[NewJob]]
+
+
+@dataclass
+class DrainRun:
+    """The limits of one run, and what it has done."""
+
+    files: int
+    jobs: int
+    size: int
+    deadline: float
+    count: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def files_left(self) -> int:
+        return self.files - self.count["files"] - self.count["bad"]
+
+    @property
+    def is_full(self) -> bool:
+        return self.files_left <= 0 or self.count["jobs"] >= self.jobs or self.count["bytes"] >= self.size
+
+    @property
+    def is_over(self) -> bool:
+        return self.is_full or monotonic() >= self.deadline
 
 
 class Drain(ABC):
@@ -43,39 +74,61 @@ class Drain(ABC):
         self, store: Store, path: str | os.PathLike[str], limits: RetentionPeriods, *, clock: Clock = SYSTEM
     ) -> None:
         self._store = store
-        self._inbox = Inbox(path, clock)
+        self._inbox = Inbox(path, clock, self._is_ours)
+        self.census = RunningCensus(path, self._is_ours)
         self.path = self._inbox.layout.root
         self._limits = limits
         self._clock = clock
         self._tidy_at = 0.0
-        #: For each queue that refuses jobs: when to try again, and its error.
+        #: For each queue that refuses jobs: when to try again, and its error. The latest to be tried is last.
         self._blocked: dict[str, tuple[float, BatchqError]] = {}
-        #: The queues of each file that waits for a blocked queue, so that the file is not read on every run.
+        #: The queues that each file in work/ waits for, so that the file is not read on every run.
         self._postponed: dict[str, set[str]] = {}
-        #: When the current run began. A queue stays blocked for a whole run, so that its files keep their order.
-        self._run_began = 0.0
+        #: Whether the latest run stopped at a limit, so that the next may have work even if this one stored nothing.
+        self.has_more = False
+        #: Whether that limit was the number of directory entries.
+        self.is_listing = False
 
-    def run(self, files: int = 500, jobs: int = 5000, *, size: int = 32 << 20, seconds: float = math.inf) -> Ingested:
-        """Store files until one of the limits is reached. Call it again at once if it stores or rejects any.
+    def run(
+        self,
+        files: int = 500,
+        jobs: int = 5000,
+        *,
+        size: int = 32 << 20,
+        seconds: float = math.inf,
+        entries: float = math.inf,
+    ) -> Ingested:
+        """Store files until a limit is reached. Call it again at once if it stores or rejects any, or if `has_more`.
 
-        Does nothing while another process drains the inbox. Raises SpoolError if the inbox is unusable, and
-        StoreUnavailable or StoreFull. The files then stay for the next run.
+        `entries` limits the directory entries that it reads in new/. Does nothing while another process drains the
+        inbox. Raises SpoolError if the inbox is unusable, and StoreUnavailable or StoreFull. The files then stay for
+        the next run.
         """
-        deadline = monotonic() + seconds
+        self.has_more = self.is_listing = False
         with self._disk_errors():
             if self._clock.monotonic() >= self._tidy_at:
                 self._tidy_at = self._clock.monotonic() + _TIDY_INTERVAL_S
                 self._tidy()
-            if not self.waiting() and not self.unconfirmed():
+            if not self.may_have_files():
+                self._postponed.clear()
                 return Ingested()
             self._check_directory()
-            with self._inbox.locked() as is_locked:
-                return self._run_locked(files, jobs, size, deadline) if is_locked else Ingested()
+            run = DrainRun(files, jobs, size, monotonic() + seconds)
+            with self._inbox.locked(entries) as is_locked:
+                if is_locked:
+                    self._run_locked(run)
+            return Ingested(run.count["files"], run.count["jobs"], run.count["bad"])
+
+    def may_have_files(self) -> bool:
+        """Return whether a run may have work, from a few directory entries. Raises SpoolError."""
+        with self._disk_errors():
+            sample = list(islice(self._waiting_names(), SMALL))
+            return len(sample) == SMALL or any(map(self._is_ours, sample))
 
     def waiting(self) -> int:
-        """Return the number of files that this drain has yet to store. Raises SpoolError."""
+        """Return the number of files that this drain has yet to store. This lists the inbox. Raises SpoolError."""
         with self._disk_errors():
-            return len(self._waiting_names())
+            return sum(map(self._is_ours, self._waiting_names()))
 
     def unconfirmed(self) -> int:
         """Return the number of stored files that are kept until the store confirms them. Raises SpoolError."""
@@ -91,8 +144,8 @@ class Drain(ABC):
 
     @property
     def blocked_by(self) -> BatchqError | None:
-        """The error of a queue that refuses jobs, if there is one."""
-        return next((error for _, error in self._blocked.values()), None)
+        """The error of a queue that refuses jobs although it has room, if there is one."""
+        return next((error for _, error in self._blocked.values() if not isinstance(error, QueueFull)), None)
 
     @abstractmethod
     def _is_ours(self, name: str) -> bool:
@@ -105,62 +158,108 @@ class Drain(ABC):
     @abstractmethod
     def _enqueue(self, calls: Sequence[EnqueueCall]) -> Sequence[Results | BatchqError]: ...
 
+    def _ends_group(self, calls: Sequence[EnqueueCall]) -> bool:
+        """Return whether the next file needs another round trip, before which the run's limits are checked."""
+        return False
+
     def _finish(self, file: InboxFile) -> None:
         """Dispose of a file whose jobs are stored."""
         self._inbox.delete(file.name)
         fs.passed(self._crash_points[3])
 
     def _tidy(self) -> None:
-        if fs.names(self._inbox.layout.tmp):
+        if fs.names(self._inbox.layout.tmp) or fs.is_there(self._inbox.layout.recent):
             self._check_directory()
             self._inbox.tidy()
 
-    def _waiting_names(self) -> list[str]:
-        return list(filter(self._is_ours, self._inbox.waiting()))
+    def _waiting_names(self) -> Iterator[str]:
+        return self._inbox.waiting()
 
-    def _run_locked(self, files: int, jobs: int, size: int, deadline: float) -> Ingested:
-        count: Counter[str] = Counter()
-        self._run_began = self._clock.monotonic()
-        while True:
-            names = self._inbox.take(files, lambda name: self._is_ours(name) and not self._must_wait(name))
-            fs.passed(self._crash_points[0])
-            for group in self._read_groups(names, count, deadline):
-                fs.passed(self._crash_points[1])
-                has_room = self._store_group(group, count)
-                if not has_room or count["jobs"] >= jobs or count["bytes"] >= size:
-                    break
-            # If every file was for a blocked queue, files for other queues may be waiting behind them.
-            if len(names) < files or not all(map(self._must_wait, names)) or monotonic() >= deadline:
-                return Ingested(count["files"], count["jobs"], count["bad"])
+    def _run_locked(self, run: DrainRun) -> None:
+        now = self._clock.monotonic()
+        due = [queue for queue, (retry_at, _) in self._blocked.items() if retry_at <= now]
+        # One blocked queue goes first and the rest last, so that neither they nor the open queues take all the time.
+        for queue in due[:1]:
+            self._retry(queue, run)
+        self._store_open_queues(run)
+        for queue in due[1:]:
+            if run.is_over:
+                break
+            self._retry(queue, run)
+            if queue not in self._blocked:
+                self._store_open_queues(run)
+        self.is_listing = self._inbox.backlog.is_interrupted
+        self.has_more |= self.is_listing
 
-    def _read_groups(
-        self, names: Sequence[str], count: Counter[str], deadline: float
-    ) -> Iterator[list[tuple[InboxFile, list[EnqueueCall]]]]:
-        """Yield the valid files with their calls, a group at a time. At least one file is read despite the deadline."""
+    def _store_open_queues(self, run: DrainRun) -> None:
+        while not run.is_full:
+            limit, held = run.files_left, set(map(tag_of, self._blocked))
+            names = self._inbox.take(limit, partial(self._may_store, held), held)
+            is_finished = self._store_files(names, run)
+            # Files of blocked queues may have filled the limit, with others waiting behind them.
+            if is_finished and len(names) < limit:
+                return
+            if run.is_over:
+                self.has_more = True
+                return
+
+    def _retry(self, queue: str, run: DrainRun) -> None:
+        """Try the oldest file of a blocked queue. A refused file is in work/, unless another process has stored it."""
+        tag = tag_of(queue)
+        for name in self._inbox.in_work():
+            if name not in self._postponed and not tag_in(name):
+                # This file must be read first, because it may belong to any queue.
+                return
+            if queue in self._postponed.get(name, ()) or tag_in(name) == tag:
+                break
+        else:
+            self._unblock(queue)
+            return
+        self._store_files(self._inbox.take(1, name.__eq__), run, retried=queue)
+
+    def _may_store(self, held: set[str], name: str) -> bool:
+        if name in self._postponed:
+            return not self._postponed[name] <= self._blocked.keys()
+        return tag_in(name) not in held
+
+    def _store_files(self, names: Sequence[str], run: DrainRun, retried: str | None = None) -> bool:
+        """Store files in groups, and return False if a limit left some. At least one is read despite the deadline."""
+        fs.passed(self._crash_points[0])
         group: list[tuple[InboxFile, list[EnqueueCall]]] = []
         jobs = size = 0
-        for name in names:
-            try:
-                file = self._inbox.read(name, self._limits.mark_ttl_ms)
-                calls = self._calls(file.id, self._group_jobs(file))
-            except FileNotFoundError:
-                continue
-            except ValueError as error:
-                self._reject(name, error, count)
-            else:
-                count["bytes"] += file.size
-                if any(map(self._is_blocked, file.queues)):
-                    self._postponed[name] = file.queues
-                else:
-                    group.append((file, calls))
-                    jobs, size = jobs + len(file.lines), size + file.size
-            if jobs >= _GROUP_JOBS or size >= _GROUP_BYTES:
-                yield group
+        blocked_before, held = self._blocked.keys() - {retried}, set[str]()
+        for number, name in enumerate(names, 1):
+            ends_group = False
+            if tag_in(name) not in held and (found := self._read(name, run, retried)):
+                group.append(found)
+                jobs, size = jobs + len(found[0].lines), size + found[0].size
+                ends_group = jobs >= _GROUP_JOBS or size >= _GROUP_BYTES or self._ends_group(found[1])
+            is_last = number == len(names)
+            if ends_group or is_last or monotonic() >= run.deadline:
+                self._store_group(group, run.count)
+                if run.is_over:
+                    return is_last
                 group, jobs, size = [], 0, 0
-            if monotonic() >= deadline:
-                break
-        if group:
-            yield group
+                held = set(map(tag_of, self._blocked.keys() - blocked_before))
+        return True
+
+    def _read(self, name: str, run: DrainRun, retried: str | None) -> tuple[InboxFile, list[EnqueueCall]] | None:
+        """Return a file and its calls for the open queues, or None if it is invalid or has none."""
+        try:
+            file = self._inbox.read(name, self._limits.mark_ttl_ms)
+            calls = self._calls(file.id, self._group_jobs(file))
+        except FileNotFoundError:
+            self._inbox.forget(name)
+            return None
+        except ValueError as error:
+            self._reject(name, error, run.count)
+            return None
+        run.count["bytes"] += file.size
+        self._postponed.pop(name, None)
+        if blocked := (file.queues & self._blocked.keys()) - {retried}:
+            self._postponed[name] = blocked
+            calls = [call for call in calls if call.queue not in blocked]
+        return (file, calls) if calls else None
 
     def _group_jobs(self, file: InboxFile) -> JobGroups:
         """Subtract the time that each job has waited by this host's clock. The store's clock counts the rest."""
@@ -170,49 +269,47 @@ class Drain(ABC):
             groups.setdefault((line.queue, line.mark), []).extend(backdate([line.job], line.called_ms * 1000, now_us))
         return groups
 
-    def _store_group(self, group: Sequence[tuple[InboxFile, list[EnqueueCall]]], count: Counter[str]) -> bool:
-        """Store some files, and finish, reject or postpone each. Return False if a queue or the store is full."""
+    def _store_group(self, group: Sequence[tuple[InboxFile, list[EnqueueCall]]], count: Counter[str]) -> None:
+        """Store some files, and finish, reject or postpone each."""
+        if not group:
+            return
+        fs.passed(self._crash_points[1])
         results = iter(self._enqueue([call for _, calls in group for call in calls]))
         fs.passed(self._crash_points[2])
-        has_room = True
+        refusing: set[str] = set()
         for file, calls in group:
             outcomes = [(call.queue, next(results)) for call in calls]
             errors = [(queue, result) for queue, result in outcomes if isinstance(result, BatchqError)]
-            if not errors:
-                self._unblock(file)
+            if invalid := [error for _, error in errors if isinstance(error, ConfigError | InternalError)]:
+                self._reject(file.name, invalid[0], count)
+                continue
+            for queue, error in errors:
+                refusing.add(queue)
+                self._postponed.setdefault(file.name, set()).add(queue)
+                self._block(queue, error)
+            for queue, _ in outcomes:
+                if queue in self._blocked and queue not in refusing:
+                    self._unblock(queue)
+            if file.name not in self._postponed:
                 self._finish(file)
                 count.update(files=1, jobs=len(file.lines))
-            elif any(isinstance(error, QueueFull) for _, error in errors):
-                has_room = False
-            elif invalid := [error for _, error in errors if isinstance(error, ConfigError | InternalError)]:
-                self._reject(file.name, invalid[0], count)
-            else:
-                self._block(file, errors)
-        return has_room
 
     def _reject(self, name: str, error: Exception, count: Counter[str]) -> None:
+        self._postponed.pop(name, None)
         self._inbox.reject(name, str(error))
         count["bad"] += 1
 
-    def _block(self, file: InboxFile, errors: Sequence[tuple[str, BatchqError]]) -> None:
-        self._postponed[file.name] = file.queues
-        for queue, error in errors:
-            if queue not in self._blocked:
-                why = "this queue's spooled jobs wait until the store accepts them"
-                log.event("error", "forwarding_stands", queue=queue, error=str(error), why=why)
-            self._blocked[queue] = self._clock.monotonic() + _RETRY_S, error
+    def _block(self, queue: str, error: BatchqError) -> None:
+        is_full, earlier = isinstance(error, QueueFull), self._blocked.pop(queue, None)
+        if not is_full and (earlier is None or isinstance(earlier[1], QueueFull)):
+            why = "this queue's spooled jobs wait until the store accepts them"
+            log.event("error", "forwarding_stands", queue=queue, error=str(error), why=why)
+        self._blocked[queue] = self._clock.monotonic() + (0 if is_full else _RETRY_S), error
 
-    def _unblock(self, file: InboxFile) -> None:
-        self._postponed.pop(file.name, None)
-        for queue in sorted(file.queues & self._blocked.keys()):
-            del self._blocked[queue]
+    def _unblock(self, queue: str) -> None:
+        _, error = self._blocked.pop(queue)
+        if not isinstance(error, QueueFull):
             log.event("warning", "forwarding_goes_on", queue=queue)
-
-    def _is_blocked(self, queue: str) -> bool:
-        return queue in self._blocked and self._run_began < self._blocked[queue][0]
-
-    def _must_wait(self, name: str) -> bool:
-        return any(map(self._is_blocked, self._postponed.get(name, ())))
 
     def _check_directory(self) -> None:  # noqa: B027
         """Raise SpoolError if the spool cannot be trusted. Opening its database has already checked that."""
@@ -245,11 +342,11 @@ class DatabaseDrain(Drain):
     def _calls(self, file_id: str, groups: JobGroups) -> list[EnqueueCall]:
         return [EnqueueCall(queue, jobs, mark or IdempotencyKey(file_id, 1)) for (queue, mark), jobs in groups.items()]
 
-    def _run_locked(self, files: int, jobs: int, size: int, deadline: float) -> Ingested:
+    def _run_locked(self, run: DrainRun) -> None:
         # A run syncs work/ before it stores anything.
         self._finished += self._deleted
         self._deleted = []
-        return super()._run_locked(files, jobs, size, deadline)
+        super()._run_locked(run)
 
     def _enqueue(self, calls: Sequence[EnqueueCall]) -> Sequence[Results | BatchqError]:
         results = self._store.enqueue_calls(calls, self._finished)

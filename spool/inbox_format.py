@@ -8,6 +8,7 @@ import os
 import re
 import sys
 from collections.abc import Iterable, Iterator, Sequence
+from functools import lru_cache
 from hashlib import sha256
 from typing import Any, NamedTuple
 
@@ -26,6 +27,7 @@ MAX_FILE_BYTES = 16 << 20
 _STREAM_ID = re.compile(r"[A-Za-z0-9._:-]{1,64}")
 _JOB_COUNT = re.compile(r"\.(\d{1,4})\.ndjson$")
 _ADDRESS = re.compile(r"\.to-([0-9a-f]{12})\.")
+_TAG = re.compile(r"\.q-([0-9a-f]{12})\.")
 
 #: The keys that format 1 has had from its first release, some with wider ranges than an import accepts.
 FORMAT_KEYS = {key: KEYS[key] for key in ("args", "kwargs", "id", "queue", "priority", "at", "delay_ms", "given")} | {
@@ -66,12 +68,24 @@ class Line(NamedTuple):
 # -- names
 
 
-def new_name(job_count: int, address: str, now_us: int) -> str:
+def new_name(job_count: int, address: str, tag: str, now_us: int) -> str:
     """Return a file name that is unique on this host and sorts by time, and after this process's earlier ones."""
     global _last_named_us
     now_us = _last_named_us = max(now_us, _last_named_us + 1)
     to = f".to-{address}" if address else ""
-    return f"{now_us:016x}-{os.getpid()}-{next(_file_numbers)}{to}.{job_count}.ndjson"
+    queue = f".q-{tag}" if tag else ""
+    return f"{now_us:016x}-{os.getpid()}-{next(_file_numbers)}{queue}{to}.{job_count}.ndjson"
+
+
+@lru_cache(maxsize=4096)
+def tag_of(queue: str) -> str:
+    """Return the hash that identifies a queue in file names."""
+    return sha256(queue.encode()).hexdigest()[:12]
+
+
+def tag_in(name: str) -> str:
+    """Return the tag in a file's name, or an empty string. Only a file whose jobs all have one queue has a tag."""
+    return match[1] if (match := _TAG.search(name)) else ""
 
 
 def address_of(destination: str) -> str:

@@ -143,7 +143,7 @@ class Producer(StoreHandle):
         if may_spool and self._fallback is not None:
             return self._fallback.enqueue(queue, jobs, mark, max_pending=max_pending, sent=sent, called_us=called_us)
         if self._fallback is not None and sent is None:
-            self._fallback.flush_before(jobs)
+            self._fallback.flush_before(queue, jobs, max_pending=max_pending)
         return store.enqueue(queue, jobs, mark, max_pending=max_pending) if sent is None else sent.answer()
 
     def write_ahead(
@@ -163,7 +163,7 @@ class Producer(StoreHandle):
 
     def _send_ahead(self, queue: str, jobs: Sequence[NewJob]) -> Sent[Results] | None:
         _ = self.store  # Opening the store also opens its fallback.
-        if not self._is_unconditional() or (self._fallback is not None and self._fallback.must_wait(jobs)):
+        if not self._is_unconditional() or (self._fallback is not None and self._fallback.must_wait(queue, jobs)):
             return None
         return self.write_ahead(queue, jobs)
 

@@ -28,6 +28,8 @@ FEW_QUEUES = 20
 #: How many queues without known work a sweep visits, to delete their expired bookkeeping.
 IDLE_PER_SWEEP = 4
 RETENTION_S = 60.0
+#: The most directory entries that one step of the inbox's drain reads.
+INBOX_ENTRIES = 10_000
 PUBLISH_S, STATUS_TTL_MS = 5.0, 15_000
 
 
@@ -198,12 +200,12 @@ class InboxDrain(Sliced):
         access.on_recovery.append(lambda queues: self.start_in(0))
 
     def steps(self) -> Iterator[None]:
-        while (taken := self._access.attempt(self._take_some)) and (taken.files or taken.bad):
+        while (taken := self._access.attempt(self._take_some)) and (any(taken) or self._drain.has_more):
             yield
 
     def _take_some(self) -> Ingested | None:
         try:
-            taken = self._drain.run(seconds=SLICE_S)
+            taken = self._drain.run(seconds=SLICE_S, entries=INBOX_ENTRIES)
         except StoreFull as error:
             if self._logged.allows("full"):
                 log.event("error", "inbox_stands", error=str(error), why="inbox files wait until the store has room")
@@ -221,6 +223,20 @@ class InboxDrain(Sliced):
             why = "invalid inbox files; run `batchq spool status` for the reasons"
             log.event("warning", "moved_aside", files=taken.bad, why=why)
         return taken
+
+
+class InboxCount(Sliced):
+    """Finishes the count of a large inbox that the status or the metrics have started."""
+
+    def __init__(self, drain: Drain, interval_s: float) -> None:
+        super().__init__(interval_s)
+        self._census = drain.census
+
+    def steps(self) -> Iterator[None]:
+        # The drain reports an unusable inbox.
+        with contextlib.suppress(OSError):
+            while self._census.advance():
+                yield
 
 
 class OfflinePool(Task):

@@ -6,7 +6,7 @@ import os
 import platform
 from collections.abc import Iterable, Sequence
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from batchq import log
 from batchq._version import __version__
@@ -15,10 +15,12 @@ from batchq.core.config import Settings, masked
 from batchq.master.application import AppDescription
 from batchq.master.pool import Child, is_stopped, run_keys
 from batchq.master.tasks import Access
-from batchq.stores.factory import spool_stats
 from batchq.system import scoreboard
 from batchq.system.scoreboard import HandlerCall
 from batchq.worker.recycle import cpu_ms, rss_bytes
+
+if TYPE_CHECKING:
+    from batchq.spool.inbox_census import RunningCensus
 
 
 def log_started(
@@ -85,10 +87,12 @@ def log_unfinished(settings: Settings, access: Access, queues: Sequence[str], un
         )
 
 
-def waiting_in_spool(settings: Settings) -> tuple[int, int, int] | None:
-    """Return the numbers of files, jobs and invalid files in this host's inbox, or None if it has none."""
-    found = spool_stats(settings.own_spool)
-    return None if "error" in found else (found["files"], found["jobs"], found["bad"])
+def waiting_in_spool(census: RunningCensus) -> tuple[int, int, int] | None:
+    """Return the numbers of files, jobs and invalid files in this host's inbox, or None if it cannot be read."""
+    try:
+        return census.read()[:3]
+    except OSError:
+        return None
 
 
 def workers_of(children: Iterable[Child]) -> list[dict[str, Any]]:

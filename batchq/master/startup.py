@@ -22,6 +22,7 @@ from batchq.master.exporter import Exporter
 from batchq.master.report import waiting_in_spool
 from batchq.master.task_set import PoolParts, TaskSet
 from batchq.master.tasks import Access
+from batchq.stores.factory import open_census
 from batchq.system.pidfile import PidFile
 
 
@@ -78,7 +79,7 @@ def open_exporter(parts: PoolParts, tasks: TaskSet) -> Exporter | None:
             tasks.meters,
             tasks.status.health,
             tasks.status.as_dict,
-            partial(waiting_in_spool, parts.settings),
+            partial(waiting_in_spool, tasks.drain.census if tasks.drain else open_census(parts.settings)),
             tasks.all,
         )
     except ConfigError as error:

@@ -131,6 +131,7 @@ class TaskSet:
             access,
             self.reaper,
             *([maintenance.InboxDrain(access, self.drain, sweep_s)] if self.drain else []),
+            *([maintenance.InboxCount(self.drain, sweep_s)] if self.drain else []),
             sweeper,
             expired,
             self.publisher,

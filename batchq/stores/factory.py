@@ -11,6 +11,7 @@ from batchq.errors import ConfigError
 
 if TYPE_CHECKING:
     from batchq.spool.drain import Drain
+    from batchq.spool.inbox_census import RunningCensus
     from batchq.stores.fallback.offline import Offline, OfflineSpool
     from batchq.stores.fallback.producer import Fallback
     from batchq.stores.redis.store import RedisStore
@@ -127,6 +128,13 @@ def make_offline(
     from batchq.stores.fallback.offline import Offline, OfflineSpool
 
     return Offline(OfflineSpool(spool_path(settings), store, handlers, queues), store, serve)
+
+
+def open_census(settings: Settings) -> RunningCensus:
+    """Return an object that counts the files in this host's inbox in steps."""
+    from batchq.spool.inbox_census import RunningCensus
+
+    return RunningCensus(settings.own_spool)
 
 
 def spool_stats(path: str) -> dict[str, Any]:

@@ -140,6 +140,45 @@ def names(path: str) -> list[str]:
         return []
 
 
+def scan(path: str) -> Iterator[str]:
+    """Yield the names in a directory as they are read, or none if it does not exist."""
+    with suppress(FileNotFoundError), os.scandir(path) as entries:
+        for entry in entries:
+            yield entry.name
+
+
+def append(path: str, data: bytes) -> None:
+    """Append to a private file in one write, without syncing it."""
+    fd = open_private(path, os.O_WRONLY | os.O_CREAT | os.O_APPEND)
+    try:
+        if os.write(fd, data) < len(data):
+            raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC), path)
+    finally:
+        os.close(fd)
+
+
+def read_from(path: str, offset: int) -> tuple[int, int, bytes]:
+    """Return a spool file's inode and size, and its content from an offset on."""
+    fd = open_private(path, os.O_RDONLY)
+    try:
+        fact = os.fstat(fd)
+        return fact.st_ino, fact.st_size, os.pread(fd, max(0, fact.st_size - offset), offset)
+    finally:
+        os.close(fd)
+
+
+def changed_ns(path: str) -> int | None:
+    """Return a directory's modification time, or None if it does not exist."""
+    try:
+        return os.stat(path).st_mtime_ns
+    except FileNotFoundError:
+        return None
+
+
+def set_changed_ns(path: str, time_ns: int) -> None:
+    os.utime(path, ns=(time_ns, time_ns))
+
+
 def is_there(path: str) -> bool:
     """Return whether a name exists, even as a broken link."""
     return os.path.lexists(path)

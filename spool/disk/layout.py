@@ -91,6 +91,11 @@ class Layout:
         return self.at("inbox", "sent")
 
     @property
+    def recent(self) -> str:
+        """One journal of new files per queue. Created on first use."""
+        return self.at("inbox", "recent")
+
+    @property
     def bad(self) -> str:
         return self.at("inbox", "bad")
 
@@ -150,7 +155,7 @@ def prepare(path: str, *, ledger: bool) -> Layout:
 
 def check_links(layout: Layout) -> None:
     """Raise ConfigError if another user's symbolic link replaces the spool, one of its folders or its database."""
-    inside = map(layout.at, (*_INBOX, "inbox/sent", "waiters", "waiting", "ballast", "queue.db"))
+    inside = map(layout.at, (*_INBOX, "inbox/sent", "inbox/recent", "waiters", "waiting", "ballast", "queue.db"))
     for path in (layout.root, *filter(fs.is_link, inside)):
         if link := fs.untrusted_link(path):
             raise ConfigError(

@@ -164,6 +164,7 @@ def _run_forward(drain: RedisDrain, report: Callable[[Ingested], None], *, watch
     """Forward until no file is left and return the totals, or with `watch` until interrupted."""
     from batchq.core.store import Ingested
     from batchq.errors import StoreUnavailable
+    from batchq.spool.disk.folder import pause_after
 
     total = Ingested()
     # A file may have to wait for the confirmation round before its own.
@@ -173,23 +174,28 @@ def _run_forward(drain: RedisDrain, report: Callable[[Ingested], None], *, watch
     while True:
         try:
             ingested = drain.run()
-            left, is_unavailable = drain.waiting() + drain.unconfirmed(), False
+            is_busy = any(ingested) or drain.has_more
+            # Counting lists the inbox, so it is done only to decide whether to give up.
+            left, is_unavailable = 0 if is_busy or watch else drain.waiting() + drain.unconfirmed(), False
         except StoreUnavailable as error:
             if not watch:
                 raise
             if not is_unavailable:
                 say(f"batchq: {error}")
-            ingested, left, is_unavailable = Ingested(), 0, True
+            ingested, left, is_busy, is_unavailable = Ingested(), 0, False, True
         total = Ingested(*map(sum, zip(total, ingested, strict=True)))
-        # Another forwarder's progress counts too.
-        if any(ingested) or left < fewest_left:
-            fewest_left, deadline = min(left, fewest_left), time.monotonic() + timeout_s
         if any(ingested):
             report(ingested)
-        elif not watch and not left:
+        if is_busy:
+            fewest_left = math.inf
+            continue
+        # Another forwarder's progress counts too.
+        if left < fewest_left:
+            fewest_left, deadline = left, time.monotonic() + timeout_s
+        if not watch and not left:
             return total
-        elif watch or time.monotonic() < deadline:
-            time.sleep(1.0 if watch else 0.05)
+        if watch or time.monotonic() < deadline:
+            time.sleep(1.0 if watch else max(0.05, pause_after(left) / 10))
         else:
             raise drain.blocked_by or StoreUnavailable(
                 f"spool: {drain.path}: {left} files can't be forwarded now: the server is full or has not "

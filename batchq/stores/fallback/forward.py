@@ -3,33 +3,40 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from itertools import islice
 
 from batchq import log
 from batchq.core.chunks import chunked, row_size
 from batchq.core.clock import SYSTEM, Clock
-from batchq.core.store import Concern, EnqueueCall, Ingested, RetentionPeriods
+from batchq.core.store import Concern, EnqueueCall, RetentionPeriods
 from batchq.errors import BatchqError, ConfigError, QueueFull, SpoolError, StoreError, StoreFull
 from batchq.job import IdempotencyKey, Results
 from batchq.spool.disk import fs
+from batchq.spool.disk.folder import SMALL
 from batchq.spool.disk.layout import prepare
-from batchq.spool.drain import Drain, JobGroups
+from batchq.spool.drain import Drain, DrainRun, JobGroups
 from batchq.spool.inbox import InboxFile
-from batchq.spool.inbox_format import address_in, address_of, jobs_in
+from batchq.spool.inbox_format import address_in, address_of, tag_in, tag_of
 from batchq.stores.fallback.confirm import SentFiles
+from batchq.stores.fallback.waiting import WaitingFiles
 from batchq.stores.redis.durability import ForwardConfirm
+from batchq.stores.redis.forwarding import needs_reply
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.outage import Outage
 
 #: The size of one call. Calls are numbered, so every release must split a file in the same way.
 CALL_JOBS, CALL_BYTES = 480, 1 << 20
+#: The most files that are counted for the warning about other servers.
+_MAX_OTHERS = 5000
 
 
 class RedisDrain(Drain):
     """Forwards the files addressed to one store, and those without an address unless the spool has a database.
 
-    With `everything`, it forwards all files. A file that exceeds its queue's `max_pending` waits, with all later files.
-    `confirm` is the `forward_confirm` setting, and `hold_s` overrides the time for which that keeps a file.
+    With `everything`, it forwards all files. A file that exceeds its queue's `max_pending` waits, with the later files
+    of that queue. `confirm` is the `forward_confirm` setting, and `hold_s` overrides the time for which that keeps a
+    file.
     """
 
     _crash_points = ("W1", "W2", "W3", "W5")
@@ -55,9 +62,43 @@ class RedisDrain(Drain):
         self._has_database = False
         self._has_logged_others = False
         self._full = Outage(store.destination, ("forwarding_stands", "forwarding_goes_on"))
-        self.sent = SentFiles(store, self._inbox.layout, confirm, clock, self._is_ours, hold_s)
-        #: The server that received the latest calls, if they need confirmation.
+        self.sent = SentFiles(store, self._inbox, confirm, clock, self._is_ours, hold_s)
+        self._waiting = WaitingFiles(self._inbox.layout, self._is_ours)
+        #: The server that receives this run's calls if they need confirmation, and the queues for which it was asked.
         self._server_id = ""
+        self._prepared: set[str] = set()
+
+    def may_have_files(self) -> bool:
+        with self._disk_errors():
+            has_files = super().may_have_files() or self.sent.may_have_files()
+            self._warn_of_others()
+            return has_files
+
+    def has_files_for(self, queue: str) -> bool:
+        """Return whether files of this queue wait to be forwarded. Threads may call this. Raises SpoolError."""
+        with self._disk_errors():
+            self._check_database()
+            return self._waiting.has_any(queue)
+
+    def has_lost_files(self) -> bool:
+        """Return whether forwarded files must be sent again. Raises SpoolError, StoreUnavailable or StoreFull."""
+        with self._disk_errors():
+            return self.sent.has_lost()
+
+    def may_have_unconfirmed(self) -> bool:
+        """Return whether sent/ may have files for this store. Threads may call this. Raises SpoolError."""
+        with self._disk_errors():
+            return self.sent.may_have_files()
+
+    def progress(self, queue: str) -> object:
+        """Return a value that changes as any process gets closer to the last file of a queue. Raises SpoolError."""
+        with self._disk_errors():
+            names = list(filter(self._is_ours, fs.names(self._inbox.layout.work)))
+            own = [name for name in names if tag_in(name) in ("", tag_of(queue))]
+            return own[:1] or fs.changed_ns(self._inbox.layout.work)
+
+    def path_in_new(self, name: str) -> str:
+        return os.path.join(self._inbox.layout.new, name)
 
     def unconfirmed(self) -> int:
         with self._disk_errors():
@@ -65,9 +106,11 @@ class RedisDrain(Drain):
 
     def jobs_waiting(self) -> int:
         try:
-            return sum(map(jobs_in, self._waiting_names()))
+            self._check_database()
+            self.census.read()
         except OSError:
             return 0
+        return self.census.our_jobs
 
     def warnings(self) -> list[str]:
         try:
@@ -82,14 +125,20 @@ class RedisDrain(Drain):
         address = address_in(name)
         return self._everything or address == self._address or not (address or self._has_database)
 
-    def _waiting_names(self) -> list[str]:
+    def _check_database(self) -> None:
         self._has_database = fs.size_of(self._inbox.layout.db) > 0
-        names = self._inbox.waiting()
-        ours = list(filter(self._is_ours, names))
-        if len(names) > len(ours) and not self._has_logged_others and not self._has_database:
+
+    def _waiting_names(self) -> Iterator[str]:
+        self._check_database()
+        return super()._waiting_names()
+
+    def _warn_of_others(self) -> None:
+        if self._has_logged_others or self._has_database:
+            return
+        if not all(map(self._is_ours, islice(self._inbox.waiting(), SMALL))):
             self._has_logged_others = True
-            log.event("warning", "spooled_for_others", path=self.path, files=len(names) - len(ours), ours=self._address)
-        return ours
+            files = sum(not self._is_ours(name) for name in islice(self._inbox.waiting(), _MAX_OTHERS))
+            log.event("warning", "spooled_for_others", path=self.path, files=files, ours=self._address)
 
     def _check_directory(self) -> None:
         try:
@@ -97,12 +146,24 @@ class RedisDrain(Drain):
         except (ConfigError, StoreError) as error:
             raise SpoolError(str(error)) from error
 
-    def _run_locked(self, files: int, jobs: int, size: int, deadline: float) -> Ingested:
+    def _run_locked(self, run: DrainRun) -> None:
+        self._prepared.clear()
         self.sent.check()
-        ingested = super()._run_locked(files, jobs, size, deadline)
-        if ingested.files:
-            self.sent.check()
-        return ingested
+        if not self.sent.is_returning:
+            super()._run_locked(run)
+            if run.count["files"]:
+                self.sent.check()
+        self.has_more |= self.sent.has_more
+        self._log_room()
+
+    def _log_room(self) -> None:
+        if full := next((error for _, error in self._blocked.values() if isinstance(error, QueueFull)), None):
+            self._full.begin(full)
+        else:
+            self._full.end()
+
+    def _ends_group(self, calls: Sequence[EnqueueCall]) -> bool:
+        return any(map(needs_reply, calls))
 
     def _calls(self, file_id: str, groups: JobGroups) -> list[EnqueueCall]:
         calls: list[EnqueueCall] = []
@@ -119,21 +180,17 @@ class RedisDrain(Drain):
         return calls
 
     def _enqueue(self, calls: Sequence[EnqueueCall]) -> Sequence[Results | BatchqError]:
-        results: Sequence[Results | BatchqError]
         try:
-            if self._confirm != "reply":
-                self._server_id = self.sent.prepare([call.queue for call in calls])
-            results = self._store.enqueue_calls(calls)
+            queues = [call.queue for call in calls]
+            if self._confirm != "reply" and not self._prepared.issuperset(queues):
+                self._server_id = self.sent.prepare(queues)
+                self._prepared.update(queues)
+            return self._store.enqueue_calls(calls)
         except StoreFull as error:
-            results = [error] * len(calls)
+            return [error] * len(calls)
         except ConfigError as error:
             # The server does not support enqueue_confirm.
             raise SpoolError(str(error)) from error
-        if full := next((result for result in results if isinstance(result, QueueFull)), None):
-            self._full.begin(full)
-        else:
-            self._full.end()
-        return results
 
     def _finish(self, file: InboxFile) -> None:
         if self._confirm == "reply":

@@ -10,6 +10,7 @@ import os
 import signal
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager, suppress
+from itertools import islice
 
 from batchq import log
 from batchq.core.clock import SYSTEM, monotonic
@@ -27,6 +28,8 @@ from batchq.stores.redis.store import RedisStore
 _MIN_OUTAGE_S = 1.0
 #: During an outage, up to this many files are moved at this interval.
 _FILL_FILES, _FILL_INTERVAL_S = 200, 0.2
+#: The most directory entries that are read to find them, and the most names of other files that are remembered.
+_FILL_ENTRIES, _MAX_INELIGIBLE = 20_000, 20_000
 #: How long a migration may block the master's loop.
 _MIGRATE_S = 0.2
 #: The wait after an error, or while another process has the offline spool.
@@ -37,13 +40,14 @@ class OfflineSpool:
     """The spool for one server's offline jobs, inside the fallback spool."""
 
     def __init__(self, fallback: str, store: RedisStore, handlers: Iterable[str], queues: Iterable[str]) -> None:
-        self._fallback = Inbox(fallback)
+        self._fallback = Inbox(fallback, is_ours=self._is_unread)
         self._address = address_of(store.destination)
         self.path = os.path.join(self._fallback.layout.root, f"offline-{self._address}")
         self._handlers = frozenset(handlers)
         self._queues = frozenset(queues)
-        #: Files that must wait for Redis, so that they are read only once.
+        #: Files that must wait for Redis, so that they are read only once: these, and those before that name.
         self._ineligible: set[str] = set()
+        self._read_up_to = ""
 
     @property
     def exists(self) -> bool:
@@ -52,17 +56,15 @@ class OfflineSpool:
     def fill(self) -> int:
         """Move in files whose jobs may all run offline, and return their number. Raises OSError or BatchqError."""
         source = self._fallback.layout
-        names = [name for name in fs.names(source.new) if address_in(name) == self._address]
-        self._ineligible.intersection_update(names)
-        unread = [name for name in names if name not in self._ineligible][:_FILL_FILES]
-        if not unread:
+        if not fs.is_there(source.new):
             return 0
         prepare(source.root, ledger=False)
-        with self._fallback.locked() as is_locked:
+        with self._fallback.locked(_FILL_ENTRIES) as is_locked:
             if not is_locked:
                 return 0
+            unread = list(dict.fromkeys(islice(self._fallback.backlog.names(), _FILL_FILES)))
             eligible = list(filter(self._is_eligible, unread))
-            self._ineligible.update(set(unread) - set(eligible))
+            self._remember(set(unread) - set(eligible))
             if eligible:
                 target = prepare(self.path, ledger=False)
                 for name in eligible:
@@ -80,6 +82,16 @@ class OfflineSpool:
             yield fs.try_lock(lock)
         finally:
             fs.close(lock)
+
+    def _is_unread(self, name: str) -> bool:
+        return name >= self._read_up_to and name not in self._ineligible and address_in(name) == self._address
+
+    def _remember(self, ineligible: set[str]) -> None:
+        self._ineligible |= ineligible
+        if len(self._ineligible) > _MAX_INELIGIBLE:
+            # Files are read in the order of their names, which begin with the time.
+            newer = sorted(self._ineligible)[_MAX_INELIGIBLE // 2 :]
+            self._read_up_to, self._ineligible = newer[0], set(newer)
 
     def _is_eligible(self, name: str) -> bool:
         directory = self._fallback.layout.new

@@ -3,25 +3,27 @@
 Only the first call of an outage waits for `enqueue_timeout`. A call that may have reached Redis is spooled with its
 idempotency key, so that its jobs run once. After a successful call, the producer forwards a few spooled files.
 
-An ordered call never overtakes spooled jobs. A call is ordered if it has a sequence, or with the `ordered` setting.
+An ordered call never overtakes the spooled jobs of its queue. A call is ordered if it has a sequence, or with the
+`ordered` setting.
 """
 
 from __future__ import annotations
 
 import os
-import sys
 import threading
 import time
+from collections import defaultdict, deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING
 
 from batchq import log
+from batchq.core.batch import queue_full_message
 from batchq.core.clock import SYSTEM, monotonic
 from batchq.core.envelope import backdate
 from batchq.core.forks import PerProcess, Stage, on_fork
 from batchq.core.record import has_sequence
 from batchq.core.store import OutagePolicy, RetentionPeriods, Sent
-from batchq.errors import BatchqError, QueueFull, StoreFull, StoreUnavailable
+from batchq.errors import BatchqError, QueueFull, StoreError, StoreFull, StoreUnavailable
 from batchq.job import IdempotencyKey, NewJob, Results
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.outage import Outage
@@ -30,11 +32,11 @@ if TYPE_CHECKING:
     from batchq.stores.fallback.forward import RedisDrain
     from batchq.stores.redis.durability import ForwardConfirm
 
-#: The most that a producer forwards after one call.
-_FORWARD_FILES, _FORWARD_JOBS = 32, 500
+#: The most that a producer forwards after one call, and the most directory entries that it reads to find the files.
+_FORWARD_FILES, _FORWARD_JOBS, _FORWARD_ENTRIES = 32, 500, 2000
 #: The pause after an attempt that forwarded nothing.
 _FORWARD_PAUSE_S = 0.5
-#: How long a call that cannot be spooled waits for the spool to shrink, and the pause between its checks.
+#: How long a call that cannot be spooled waits for progress in the spool, and the pause between its checks.
 _FLUSH_TIMEOUT_S, _FLUSH_PAUSE_S = 5.0, 0.02
 #: The disk space that is left for this host's workers.
 _RESERVE_BYTES = 16 << 20
@@ -58,6 +60,28 @@ def fault_of(path: str, *, ephemeral: bool) -> str:
     if not os.access(existing, os.W_OK | os.X_OK):
         return f"spool: {existing} can't be written by this user; set BATCHQ_SPOOL, or change its owner"
     return ""
+
+
+class _HeldJobs:
+    """The jobs that this process spooled behind earlier ones of a queue, although Redis was available."""
+
+    def __init__(self) -> None:
+        self._lock = threading.Lock()
+        #: The path of each file and its number of jobs, oldest first.
+        self._files: deque[tuple[str, int]] = deque()
+        self._jobs = 0
+
+    def add(self, path: str, jobs: int) -> None:
+        with self._lock:
+            self._files.append((path, jobs))
+            self._jobs += jobs
+
+    def count(self) -> int:
+        """Return the number of jobs that no forwarder has taken yet."""
+        with self._lock:
+            while self._files and not os.path.lexists(self._files[0][0]):
+                self._jobs -= self._files.popleft()[1]
+            return self._jobs
 
 
 class Fallback:
@@ -96,6 +120,7 @@ class Fallback:
         self._outage = self._refusal
         self._drain = PerProcess(open_drain)
         self._drain_lock = PerProcess(threading.Lock)
+        self._held: PerProcess[defaultdict[str, _HeldJobs]] = PerProcess(lambda: defaultdict(_HeldJobs))
         #: Initially true, because an earlier process may have left files.
         self._may_have_files = not self._fault
         self._forward_at = 0.0
@@ -117,11 +142,14 @@ class Fallback:
         the spool fails too, QueueFull with `max_pending`, and SpoolError if an ordered call cannot read the spool.
         """
         called_us = called_us or SYSTEM.now_us()
-        must_wait = sent is None and self.must_wait(jobs)
+        must_wait = sent is None and self.must_wait(queue, jobs)
         if must_wait:
-            self._forward()
-            if self._has_earlier_jobs():
-                self._drop(queue, jobs, mark, called_us)
+            self._forward(is_urgent=True)
+            if self._has_earlier_jobs(queue):
+                is_limited = self._check_room(queue, jobs, max_pending)
+                names = self._drop(queue, jobs, mark, called_us)
+                if is_limited:
+                    self._held.get()[queue].add(self._drain.get().path_in_new(names[-1]), len(jobs))
                 self._outage.spooled += len(jobs)
                 return None
         try:
@@ -144,29 +172,36 @@ class Fallback:
             self._forward()
         return results
 
-    def must_wait(self, jobs: Sequence[NewJob]) -> bool:
-        """Return whether this is an ordered call, and would overtake spooled jobs. Raises SpoolError."""
+    def must_wait(self, queue: str, jobs: Sequence[NewJob]) -> bool:
+        """Return whether this is an ordered call, and would overtake spooled jobs of its queue. Raises SpoolError."""
         for job in jobs:
             if self._orders_all_calls or has_sequence(job.row):
-                return not self._fault and self._has_earlier_jobs()
+                return not self._fault and self._has_earlier_jobs(queue)
         return False
 
-    def flush_before(self, jobs: Sequence[NewJob]) -> None:
-        """Empty the spool if these jobs, which cannot be spooled, have a sequence. Raises StoreUnavailable."""
+    def flush_before(self, queue: str, jobs: Sequence[NewJob], *, max_pending: int = 0) -> None:
+        """Forward the spooled jobs of a queue if these jobs, which cannot be spooled, have a sequence.
+
+        Raises StoreUnavailable if that makes no progress, QueueFull with `max_pending`, and SpoolError.
+        """
         if not any(has_sequence(job.row) for job in jobs):
             return
-        fewest, deadline = sys.maxsize, 0.0
-        while self.must_wait(jobs):
-            if (waiting := self._drain.get().waiting()) < fewest:
-                fewest, deadline = waiting, monotonic() + _FLUSH_TIMEOUT_S
+        progress: object = object()
+        deadline = 0.0
+        while self.must_wait(queue, jobs):
+            drain = self._drain.get()
+            self._check_room(queue, jobs, max_pending)
+            if (current := drain.progress(queue)) != progress or drain.is_listing:
+                progress, deadline = current, monotonic() + _FLUSH_TIMEOUT_S
             elif monotonic() >= deadline:
                 raise StoreUnavailable(
-                    f"Earlier jobs still wait in the fallback spool {self._path}. A job with a sequence must not "
-                    "overtake them, and a job in a batch cannot be spooled. Try again when they have been forwarded."
+                    f"Earlier jobs of queue {queue} still wait in the fallback spool {self._path}. A job with a "
+                    "sequence must not overtake them, and this one cannot be spooled. Try again when they have been "
+                    "forwarded."
                 )
             else:
                 time.sleep(_FLUSH_PAUSE_S)
-            self._forward()
+            self._forward(is_urgent=True)
 
     def spool(
         self,
@@ -185,42 +220,63 @@ class Fallback:
         except BatchqError as spool_error:
             raise _extended(error, f"and the fallback spool also failed: {spool_error}") from spool_error
 
-    def _drop(self, queue: str, jobs: Sequence[NewJob], mark: IdempotencyKey | None, called_us: int) -> None:
+    def _drop(self, queue: str, jobs: Sequence[NewJob], mark: IdempotencyKey | None, called_us: int) -> list[str]:
         from batchq.spool.inbox import drop
         from batchq.spool.inbox_format import address_of
 
         pairs = [(queue, job) for job in backdate(jobs, called_us, SYSTEM.now_us())]
         address = address_of(self._store.destination)
-        drop(self._path, pairs, mark=mark, maybe=mark is not None, to=address, room=_RESERVE_BYTES)
+        names = drop(self._path, pairs, mark=mark, maybe=mark is not None, to=address, room=_RESERVE_BYTES)
         self._may_have_files = True
+        return names
 
-    def _has_earlier_jobs(self) -> bool:
-        """Return whether a call that went to Redis now could overtake spooled jobs."""
+    def _check_room(self, queue: str, jobs: Sequence[NewJob], max_pending: int) -> bool:
+        """Apply `max_pending` to a call that waits behind spooled jobs, and return whether the limit applies to it.
+
+        It does not during an outage. Raises QueueFull.
+        """
+        ready = sum(job.delay_ms <= 0 and job.fire_ms is None for job in jobs) if max_pending else 0
+        if not ready:
+            return False
+        try:
+            stats = self._store.stats(queue)
+        except StoreError:
+            return False
+        waiting = stats.counts["pending"] + stats.blocked + self._held.get()[queue].count()
+        if waiting and waiting + ready > max_pending:
+            raise QueueFull(queue_full_message(queue, waiting, max_pending))
+        return True
+
+    def _has_earlier_jobs(self, queue: str) -> bool:
+        """Return whether a call that went to Redis now could overtake spooled jobs of its queue."""
         drain = self._drain.get()
         # Check sent/ first, so that a file that another process returns to work/ meanwhile is not missed.
-        if drain.unconfirmed():
+        if drain.may_have_unconfirmed():
             try:
                 with self._drain_lock.get():
-                    if drain.sent.lost():
+                    if drain.has_lost_files():
                         return True
             except (StoreUnavailable, StoreFull):
                 return True
-        return drain.waiting() > 0
+        return drain.has_files_for(queue)
 
-    def _forward(self) -> None:
-        """Forward a few files. This must not fail the caller's enqueue, or make it wait for another thread."""
+    def _forward(self, *, is_urgent: bool = False) -> None:
+        """Forward a few files. This must not fail the caller's enqueue, or make it wait for another thread.
+
+        A call that waits for these files is urgent, and continues a listing without the usual pause.
+        """
         lock = self._drain_lock.get()
-        if monotonic() < self._forward_at or not lock.acquire(blocking=False):
+        is_due = monotonic() >= self._forward_at or (is_urgent and self._drain.get().is_listing)
+        if not is_due or not lock.acquire(blocking=False):
             return
         try:
             drain = self._drain.get()
             # Cleared first, so that a file that another thread spools meanwhile sets it again.
             self._may_have_files = False
-            forwarded = drain.run(_FORWARD_FILES, _FORWARD_JOBS)
-            if drain.waiting() or drain.unconfirmed():
+            forwarded = drain.run(_FORWARD_FILES, _FORWARD_JOBS, entries=_FORWARD_ENTRIES)
+            if drain.may_have_files():
                 self._may_have_files = True
-            if not forwarded.files:
-                self._forward_at = monotonic() + _FORWARD_PAUSE_S
+            self._forward_at = 0.0 if forwarded.files else monotonic() + _FORWARD_PAUSE_S
         except BatchqError as error:
             self._may_have_files, self._forward_at = True, monotonic() + _FORWARD_PAUSE_S
             log.event("debug", "forwarding_failed", error=str(error))

@@ -7,12 +7,17 @@ from contextlib import closing
 
 from batchq.core.record import has_sequence
 from batchq.core.store import EnqueueCall
-from batchq.errors import BatchqError, ConfigError, InternalError, QueueFull, QueueUnavailable, SpoolError
+from batchq.errors import BatchqError, ConfigError, InternalError, QueueUnavailable, SpoolError
 from batchq.job import Results, random_name
 from batchq.stores.redis import codec
 from batchq.stores.redis.base import RedisBase
 from batchq.stores.redis.durability import SYNC_TIMEOUT_MS, ForwardConfirm, NotConfirmed, PersistenceProbe
 from batchq.stores.redis.transport.replies import Reply
+
+
+def needs_reply(call: EnqueueCall) -> bool:
+    """Return whether the calls after this one must wait for its result."""
+    return call.max_pending > 0 or any(has_sequence(job.row) for job in call.jobs)
 
 
 def _pipelines(calls: Sequence[EnqueueCall]) -> Iterator[list[EnqueueCall]]:
@@ -29,7 +34,7 @@ def _pipelines(calls: Sequence[EnqueueCall]) -> Iterator[list[EnqueueCall]]:
             yield list(pipeline.values())
             pipeline = {}
         pipeline[stream] = call
-        must_wait = call.max_pending > 0 or any(has_sequence(job.row) for job in call.jobs)
+        must_wait = needs_reply(call)
     yield list(pipeline.values())
 
 
@@ -41,7 +46,7 @@ class RedisForwarding(RedisBase):
     def enqueue_calls(
         self, calls: Sequence[EnqueueCall], finished: Sequence[tuple[str, str]] = ()
     ) -> list[Results | BatchqError]:
-        """Each call must fit one chunk. Keys are left to expire. A queue that fails gets none of the later calls."""
+        """Each call must fit one chunk. Keys are left to expire. A full or failed queue gets no later call."""
         results: list[Results | BatchqError] = []
         failed: dict[str, BatchqError] = {}
         for pipeline in _pipelines(calls):
@@ -49,8 +54,6 @@ class RedisForwarding(RedisBase):
             replies = [failed.get(call.queue) or next(sent) for call in pipeline]
             results += replies
             for call, result in zip(pipeline, replies, strict=True):
-                if isinstance(result, QueueFull):
-                    return results + [result] * (len(calls) - len(results))
                 if not isinstance(result, Results | ConfigError | InternalError):
                     failed[call.queue] = result
         return results

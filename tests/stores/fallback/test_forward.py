@@ -224,20 +224,20 @@ def test_spool_can_be_a_store_and_a_fallback_at_once(store: RedisStore, spool: P
     spool_store.close()
 
 
-def test_file_for_a_full_queue_holds_back_all_later_jobs(store: RedisStore, spool: Path) -> None:
+def test_file_for_a_full_queue_holds_back_only_the_later_jobs_of_that_queue(store: RedisStore, spool: Path) -> None:
     store.enqueue(Q, [a_job(f"there-{n}") for n in range(3)])
     drop(spool, [("first", a_job("0"))])
     drop(spool, [(Q, a_job("1")), (Q, a_job("2")), ("other", a_job("x"))])
     drop(spool, [(Q, a_job("3"))])
     drop(spool, [("other", a_job("y"))])
     forwarder = RedisDrain(store, spool, RetentionPeriods(), max_pending=lambda queue: 4)
-    assert forwarder.run() == Ingested(1, 1, 0)
+    assert forwarder.run() == Ingested(2, 2, 0)
     assert forwarder.run() == Ingested()
-    assert complete_all(store, "other") == []
-    assert len(complete_all(store)) == 3
-    assert forwarder.run() == Ingested(3, 5, 0)
-    assert complete_all(store) == ["1", "2", "3"]
     assert complete_all(store, "other") == ["x", "y"]
+    assert len(complete_all(store)) == 3
+    assert forwarder.run() == Ingested(2, 4, 0)
+    assert complete_all(store) == ["1", "2", "3"]
+    assert complete_all(store, "other") == []
     assert inbox.census(spool) == inbox.Census(0, 0, 0)
 
 

@@ -116,10 +116,10 @@ def test_ordered_enqueue_sees_files_that_another_forwarder_restores_during_its_c
     """The file moves from sent/ to work/ between the listings of the two folders."""
     server = valkey(*UNSYNCED)
     base: dict[str, object] = {"prefix": "c", "spool": str(spool), "fallback_ephemeral": True, "enqueue_timeout": 30}
-    names, restored = fs.names, []
+    names, restored = fs.scan, []
 
     def list_and_restore(path: str) -> list[str]:
-        found = names(path)
+        found = list(names(path))
         if path.endswith("work") and not restored:
             restored.extend(sent_files(spool))
             for name in restored:
@@ -131,7 +131,7 @@ def test_ordered_enqueue_sees_files_that_another_forwarder_restores_during_its_c
         before = aof_size(server)
         forwarder_to(server, spool, "grace", hold_s=60.0).run()
         cut_power(server, before)
-        monkeypatch.setattr(fs, "names", list_and_restore)
+        monkeypatch.setattr(fs, "scan", list_and_restore)
         app.enqueue("note", args=[2])
         wait_for(lambda: not app.enqueue("note", args=[3]).spooled, "the spool is empty")
         assert restored

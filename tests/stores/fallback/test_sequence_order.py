@@ -11,6 +11,7 @@ from batchq.core.clock import ManualClock
 from batchq.core.store import RetentionPeriods
 from batchq.errors import StoreFull
 from batchq.job import Completed
+from batchq.spool.disk import fs
 from batchq.spool.inbox import Inbox, drop
 from batchq.stores.fallback import producer
 from batchq.stores.fallback.forward import RedisDrain
@@ -106,7 +107,7 @@ def test_file_that_a_listing_missed_is_not_overtaken(spool, step, monkeypatch):
     inbox = Inbox(spool)
     names = sorted(os.listdir(inbox.layout.new))
     listings = iter([[names[0], names[2]], names])
-    monkeypatch.setattr(inbox, "_new_names", lambda: next(listings))
+    monkeypatch.setattr(fs, "scan", lambda path: next(listings) if path == inbox.layout.new else [])
     assert [name.partition("-")[2] for name in inbox.take(9, bool)] == names[:1]
 
 
