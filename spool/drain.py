@@ -17,7 +17,6 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import islice
 
 from batchq import log
 from batchq.core.clock import SYSTEM, Clock, monotonic
@@ -26,7 +25,7 @@ from batchq.core.store import EnqueueCall, Ingested, RetentionPeriods, Store
 from batchq.errors import BatchqError, ConfigError, InternalError, QueueFull, SpoolError
 from batchq.job import IdempotencyKey, NewJob, Results
 from batchq.spool.disk import fs, reserve, wake
-from batchq.spool.disk.folder import SMALL
+from batchq.spool.disk.folder import may_have
 from batchq.spool.inbox import Inbox, InboxFile
 from batchq.spool.inbox_census import RunningCensus
 from batchq.spool.inbox_format import address_in, tag_in, tag_of
@@ -122,8 +121,7 @@ class Drain(ABC):
     def may_have_files(self) -> bool:
         """Return whether a run may have work, from a few directory entries. Raises SpoolError."""
         with self._disk_errors():
-            sample = list(islice(self._waiting_names(), SMALL))
-            return len(sample) == SMALL or any(map(self._is_ours, sample))
+            return may_have(self._waiting_names(), self._is_ours)
 
     def waiting(self) -> int:
         """Return the number of files that this drain has yet to store. This lists the inbox. Raises SpoolError."""

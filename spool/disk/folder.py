@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Iterator
+from collections.abc import Callable, Iterable, Iterator
 
 from batchq.core.clock import monotonic
 from batchq.spool.disk import fs
@@ -19,6 +19,11 @@ _TIME_STEP_S = 2.0
 def pause_after(entries: int) -> float:
     """Return the seconds to wait before reading so many entries again, which keeps that to a few percent of a CPU."""
     return entries * 50e-6 if entries > _MANY else 0.0
+
+
+def may_have(names: Iterable[str], is_wanted: Callable[[str], bool]) -> bool:
+    """Return whether a name is wanted, or there are too many to check them all."""
+    return any(number == SMALL or is_wanted(name) for number, name in enumerate(names))
 
 
 class Folder:

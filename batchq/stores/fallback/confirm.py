@@ -16,7 +16,7 @@ from batchq import log
 from batchq.core.clock import Clock
 from batchq.errors import StoreFull
 from batchq.spool.disk import fs
-from batchq.spool.disk.folder import SMALL, Folder
+from batchq.spool.disk.folder import SMALL, Folder, may_have
 from batchq.spool.inbox import Inbox
 from batchq.stores.redis.durability import SYNC_TIMEOUT_MS, ForwardConfirm
 from batchq.stores.redis.store import RedisStore
@@ -83,8 +83,7 @@ class SentFiles:
         return sorted(filter(self._is_wanted, self._folder.scan()), reverse=True)
 
     def may_have_files(self) -> bool:
-        sample = list(islice(self._folder.scan(), SMALL))
-        return len(sample) == SMALL or any(map(self._is_wanted, sample))
+        return may_have(self._folder.scan(), self._is_wanted)
 
     def prepare(self, queues: Sequence[str]) -> str:
         """Return the id of the server that is about to receive jobs for these queues."""

@@ -13,7 +13,6 @@ from batchq.core.store import Concern, EnqueueCall, RetentionPeriods
 from batchq.errors import BatchqError, ConfigError, QueueFull, SpoolError, StoreError, StoreFull
 from batchq.job import IdempotencyKey, Results
 from batchq.spool.disk import fs
-from batchq.spool.disk.folder import SMALL
 from batchq.spool.disk.layout import prepare
 from batchq.spool.drain import Drain, DrainRun, JobGroups
 from batchq.spool.inbox import InboxFile
@@ -70,9 +69,7 @@ class RedisDrain(Drain):
 
     def may_have_files(self) -> bool:
         with self._disk_errors():
-            has_files = super().may_have_files() or self.sent.may_have_files()
-            self._warn_of_others()
-            return has_files
+            return super().may_have_files() or self.sent.may_have_files()
 
     def has_files_for(self, queue: str) -> bool:
         """Return whether files of this queue wait to be forwarded. Threads may call this. Raises SpoolError."""
@@ -130,15 +127,12 @@ class RedisDrain(Drain):
 
     def _waiting_names(self) -> Iterator[str]:
         self._check_database()
-        return super()._waiting_names()
-
-    def _warn_of_others(self) -> None:
-        if self._has_logged_others or self._has_database:
-            return
-        if not all(map(self._is_ours, islice(self._inbox.waiting(), SMALL))):
-            self._has_logged_others = True
-            files = sum(not self._is_ours(name) for name in islice(self._inbox.waiting(), _MAX_OTHERS))
-            log.event("warning", "spooled_for_others", path=self.path, files=files, ours=self._address)
+        for name in super()._waiting_names():
+            if not (self._has_logged_others or self._has_database or self._is_ours(name)):
+                self._has_logged_others = True
+                files = sum(not self._is_ours(other) for other in islice(self._inbox.waiting(), _MAX_OTHERS))
+                log.event("warning", "spooled_for_others", path=self.path, files=files, ours=self._address)
+            yield name
 
     def _check_directory(self) -> None:
         try:

@@ -234,7 +234,7 @@ def test_inbox_is_not_listed_again_for_each_forwarded_file(redis_rig: Rig) -> No
     )
     assert code == 0
     assert redis_rig.stats().counts["pending"] == size
-    assert 0 < len(lines) < size / 10
+    assert 0 < sum("/inbox/" in line for line in lines) < size / 10
 
 
 def test_forwarder_forwards_each_job_once_despite_kills_and_lost_replies(redis_rig: Rig) -> None:
