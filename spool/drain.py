@@ -11,10 +11,11 @@ from __future__ import annotations
 
 import math
 import os
+import time
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -118,6 +119,13 @@ class Drain(ABC):
                     self._run_locked(run)
             return Ingested(run.count["files"], run.count["jobs"], run.count["bad"])
 
+    def announce_backlog(self) -> None:
+        """After a run that stopped at a limit, tell producers to leave the forwarding to this process for a while."""
+        if self.has_more:
+            with suppress(OSError):
+                fs.create_empty(self._inbox.layout.busy)
+                fs.set_changed_ns(self._inbox.layout.busy, time.time_ns())
+
     def may_have_files(self) -> bool:
         """Return whether a run may have work, from a few directory entries. Raises SpoolError."""
         with self._disk_errors():
@@ -156,8 +164,8 @@ class Drain(ABC):
     @abstractmethod
     def _enqueue(self, calls: Sequence[EnqueueCall]) -> Sequence[Results | BatchqError]: ...
 
-    def _ends_group(self, calls: Sequence[EnqueueCall]) -> bool:
-        """Return whether the next file needs another round trip, before which the run's limits are checked."""
+    def _ends_group(self, calls: Sequence[EnqueueCall], *, is_first: bool) -> bool:
+        """Return whether a file adds a round trip to its group, so that the run's limits must be checked after it."""
         return False
 
     def _finish(self, file: InboxFile) -> None:
@@ -231,7 +239,8 @@ class Drain(ABC):
             if tag_in(name) not in held and (found := self._read(name, run, retried)):
                 group.append(found)
                 jobs, size = jobs + len(found[0].lines), size + found[0].size
-                ends_group = jobs >= _GROUP_JOBS or size >= _GROUP_BYTES or self._ends_group(found[1])
+                is_large = jobs >= _GROUP_JOBS or size >= _GROUP_BYTES
+                ends_group = is_large or self._ends_group(found[1], is_first=len(group) == 1)
             is_last = number == len(names)
             if ends_group or is_last or monotonic() >= run.deadline:
                 self._store_group(group, run.count)

@@ -214,6 +214,7 @@ class InboxDrain(Sliced):
             if self._logged.allows("unusable"):
                 log.event("error", "spool_unusable", error=str(error))
             return None
+        self._drain.announce_backlog()
         self._logged.reset("unusable")
         if self._logged.reset("full"):
             log.event("warning", "inbox_goes_on")

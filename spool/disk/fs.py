@@ -176,7 +176,7 @@ def changed_ns(path: str) -> int | None:
 
 
 def set_changed_ns(path: str, time_ns: int) -> None:
-    os.utime(path, ns=(time_ns, time_ns))
+    os.utime(path, ns=(time_ns, time_ns), follow_symlinks=False)
 
 
 def is_there(path: str) -> bool:

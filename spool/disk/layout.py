@@ -96,6 +96,11 @@ class Layout:
         return self.at("inbox", "recent")
 
     @property
+    def busy(self) -> str:
+        """An empty file whose modification time says when a drain last had a backlog."""
+        return self.at("inbox", "busy")
+
+    @property
     def bad(self) -> str:
         return self.at("inbox", "bad")
 

@@ -174,6 +174,7 @@ def _run_forward(drain: RedisDrain, report: Callable[[Ingested], None], *, watch
     while True:
         try:
             ingested = drain.run()
+            drain.announce_backlog()
             is_busy = any(ingested) or drain.has_more
             # Counting lists the inbox, so it is done only to decide whether to give up.
             left, is_unavailable = 0 if is_busy or watch else drain.waiting() + drain.unconfirmed(), False

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 
@@ -20,7 +21,7 @@ from batchq.spool.inbox_format import address_in, address_of, tag_in, tag_of
 from batchq.stores.fallback.confirm import SentFiles
 from batchq.stores.fallback.waiting import WaitingFiles
 from batchq.stores.redis.durability import ForwardConfirm
-from batchq.stores.redis.forwarding import needs_reply
+from batchq.stores.redis.forwarding import Pipeline
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.outage import Outage
 
@@ -28,6 +29,8 @@ from batchq.stores.redis.transport.outage import Outage
 CALL_JOBS, CALL_BYTES = 480, 1 << 20
 #: The most files that are counted for the warning about other servers.
 _MAX_OTHERS = 5000
+#: How long a drain counts as busy after `announce_backlog`. This exceeds the interval of a master's sweeps.
+_BUSY_S = 2.0
 
 
 class RedisDrain(Drain):
@@ -62,6 +65,7 @@ class RedisDrain(Drain):
         self._has_logged_others = False
         self._full = Outage(store.destination, ("forwarding_stands", "forwarding_goes_on"))
         self.sent = SentFiles(store, self._inbox, confirm, clock, self._is_ours, hold_s)
+        self._pipeline = Pipeline()
         self._waiting = WaitingFiles(self._inbox.layout, self._is_ours)
         #: The server that receives this run's calls if they need confirmation, and the queues for which it was asked.
         self._server_id = ""
@@ -93,6 +97,11 @@ class RedisDrain(Drain):
             names = list(filter(self._is_ours, fs.names(self._inbox.layout.work)))
             own = [name for name in names if tag_in(name) in ("", tag_of(queue))]
             return own[:1] or fs.changed_ns(self._inbox.layout.work)
+
+    def is_forwarded_elsewhere(self) -> bool:
+        """Return whether a master or a command is working through a backlog. Raises SpoolError."""
+        with self._disk_errors():
+            return 0 <= time.time() - fs.changed_s(self._inbox.layout.busy, 0.0) < _BUSY_S
 
     def path_in_new(self, name: str) -> str:
         return os.path.join(self._inbox.layout.new, name)
@@ -156,8 +165,10 @@ class RedisDrain(Drain):
         else:
             self._full.end()
 
-    def _ends_group(self, calls: Sequence[EnqueueCall]) -> bool:
-        return any(map(needs_reply, calls))
+    def _ends_group(self, calls: Sequence[EnqueueCall], *, is_first: bool) -> bool:
+        if is_first:
+            self._pipeline = Pipeline()
+        return not all(map(self._pipeline.add, calls))
 
     def _calls(self, file_id: str, groups: JobGroups) -> list[EnqueueCall]:
         calls: list[EnqueueCall] = []

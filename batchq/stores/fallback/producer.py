@@ -271,6 +271,9 @@ class Fallback:
             return
         try:
             drain = self._drain.get()
+            if drain.is_forwarded_elsewhere():
+                drain.is_listing, self._forward_at = False, monotonic() + _FORWARD_PAUSE_S
+                return
             # Cleared first, so that a file that another thread spools meanwhile sets it again.
             self._may_have_files = False
             forwarded = drain.run(_FORWARD_FILES, _FORWARD_JOBS, entries=_FORWARD_ENTRIES)

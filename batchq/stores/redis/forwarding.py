@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 
-from batchq.core.record import has_sequence
+from batchq.core.record import PolicyRow, has_sequence
 from batchq.core.store import EnqueueCall
 from batchq.errors import BatchqError, ConfigError, InternalError, QueueUnavailable, SpoolError
 from batchq.job import Results, random_name
@@ -15,27 +15,42 @@ from batchq.stores.redis.durability import SYNC_TIMEOUT_MS, ForwardConfirm, NotC
 from batchq.stores.redis.transport.replies import Reply
 
 
-def needs_reply(call: EnqueueCall) -> bool:
-    """Return whether the calls after this one must wait for its result."""
-    return call.max_pending > 0 or any(has_sequence(job.row) for job in call.jobs)
+class Pipeline:
+    """Calls that can be sent together, because none depends on the result of an earlier one.
+
+    No call may overtake one that finds its queue full, and no job of a sequence a failed one of that sequence. And if
+    only the later of two calls of a stream succeeded, its number would make the earlier one look done.
+    """
+
+    def __init__(self) -> None:
+        self.calls: list[EnqueueCall] = []
+        self._limited: set[str] = set()
+        #: The streams and the sequences of the calls, each with its queue.
+        self._orders: set[tuple[str, str, object]] = set()
+
+    def add(self, call: EnqueueCall) -> bool:
+        """Add a call, or return False if it must wait for the replies."""
+        orders: set[tuple[str, str, object]] = {(call.queue, "stream", call.mark.lane)}
+        for job in call.jobs:
+            if has_sequence(job.row):
+                policy = PolicyRow.parse(job.row)
+                orders.add((call.queue, "sequence", policy and policy.fields.get("sequence")))
+        if call.queue in self._limited or not orders.isdisjoint(self._orders):
+            return False
+        self.calls.append(call)
+        self._orders |= orders
+        if call.max_pending:
+            self._limited.add(call.queue)
+        return True
 
 
 def _pipelines(calls: Sequence[EnqueueCall]) -> Iterator[list[EnqueueCall]]:
-    """Split calls wherever one must not be sent before the result of an earlier one is known.
-
-    No call may overtake one that finds its queue full, and no job of a sequence one that fails. And if only the later
-    of two calls of a stream succeeded, its number would make the earlier one look done.
-    """
-    pipeline: dict[tuple[str, str], EnqueueCall] = {}
-    must_wait = False
+    pipeline = Pipeline()
     for call in calls:
-        stream = call.queue, call.mark.lane
-        if must_wait or stream in pipeline:
-            yield list(pipeline.values())
-            pipeline = {}
-        pipeline[stream] = call
-        must_wait = needs_reply(call)
-    yield list(pipeline.values())
+        while not pipeline.add(call):
+            yield pipeline.calls
+            pipeline = Pipeline()
+    yield pipeline.calls
 
 
 class RedisForwarding(RedisBase):

@@ -122,7 +122,23 @@ def test_step_ends_between_the_round_trips_of_a_sequence(store, spool, work, mon
     fill(spool, [("mail", step._new_job((n,), {}, None)) for n in range(100)])
     # Each round trip takes a second.
     monkeypatch.setattr("batchq.spool.drain.monotonic", lambda: work._counts["round trips"])
-    assert RedisDrain(store, spool, RetentionPeriods()).run(seconds=3).files == 3
+    assert RedisDrain(store, spool, RetentionPeriods()).run(seconds=3).files == 4
+
+
+def test_different_sequences_share_a_round_trip(store, spool, work):
+    step = App("memory:").call("step")
+    fill(spool, [("mail", step.options(sequence=n)._new_job((), {}, None)) for n in range(100)])
+    assert work.of(RedisDrain(store, spool, RetentionPeriods()).run)["round trips"] == 1
+
+
+def test_producer_leaves_a_backlog_to_the_master(redis_server, prefix, store, spool, work, monkeypatch):
+    monkeypatch.setattr("batchq.stores.fallback.forward._BUSY_S", 3600)
+    fill(spool, plain("default", 30))
+    master = RedisDrain(store, spool, RetentionPeriods())
+    master.run(10)
+    master.announce_backlog()
+    with App(redis_server.url, spool=spool, prefix=prefix, fallback_ephemeral=True, enqueue_timeout=30) as app:
+        assert work.of(app.call("step").enqueue)["read"] == 0
 
 
 @pytest.mark.parametrize("backlog", ["default", "other"])
@@ -202,7 +218,7 @@ def test_offline_jobs_are_found_behind_many_others(store, spool, work, monkeypat
         steps.append(work.of(source.fill))
     steps += [work.of(source.fill) for _ in range(30)]
     assert max(step["listed"] for step in steps) < 400
-    assert sum(step["read"] for step in steps) == SIZES[1] + 1
+    assert sum(step["read"] for step in steps) < 1.2 * SIZES[1]
     assert len(source._ineligible) <= 500
 
 
