@@ -175,6 +175,11 @@ class StoreHandle:
         return self.settings.eager and not self.is_command
 
     @property
+    def fallback(self) -> Fallback | None:
+        _ = self.store  # Opening the store also opens its fallback.
+        return self._fallback
+
+    @property
     def harness(self) -> Simulation | None:
         """The harness of `app.testing()` or of the `eager` setting, if either applies."""
         if self._test_harness is not None or not self._is_eager:

@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from itertools import groupby
+from typing import TYPE_CHECKING
 
 from batchq import log
 from batchq.core.clock import Clock, monotonic
@@ -25,12 +26,21 @@ from batchq.errors import (
     StoreUnavailable,
 )
 from batchq.features.outbox.table import OutboxTable, StoredCall
-from batchq.job import Results
+from batchq.job import NewJob, Results
+
+if TYPE_CHECKING:
+    from batchq.stores.fallback.producer import Fallback
 
 #: The number of rows that one query reads.
 PAGE_ROWS = 100
 #: What a store raises or returns instead of storing a job.
 REFUSALS = (StoreError, QueueFull, ConfigError, InternalError)
+
+
+def check_fallback(fallback: Fallback | None, queue: str, jobs: Sequence[NewJob]) -> None:
+    """Raise QueueUnavailable if these jobs have an order, and earlier ones wait in this host's fallback spool."""
+    if fallback is not None and fallback.must_wait(queue, jobs):
+        raise QueueUnavailable(f"Earlier jobs of queue {queue} still wait in the fallback spool.")
 
 
 @dataclass
@@ -41,6 +51,8 @@ class Transfer:
     store: Callable[[], Store]
     settings: Settings
     clock: Clock
+    #: Called with a queue and its jobs before they are sent. It raises a refusal if they must wait.
+    before_send: Callable[[str, Sequence[NewJob]], None] = lambda queue, jobs: None
     stored: list[StoredCall] = field(default_factory=list)
     invalid: list[tuple[StoredCall, str]] = field(default_factory=list)
     #: The queues that refused a job, with their errors. They get no later rows, which would overtake it.
@@ -81,6 +93,7 @@ class Transfer:
                 self.invalid.append((row, str(error)))
         if not calls:
             return
+        self.before_send(rows[0].queue, [job for _, call in calls for job in call.jobs])
         results = self.store().enqueue_calls([call for _, call in calls])
         for (row, call), result in zip(calls, results, strict=True):
             if isinstance(result, Results):

@@ -20,9 +20,9 @@ from batchq.core.forks import PerProcess
 from batchq.core.record import PolicyRow
 from batchq.errors import BatchqError, JobCancelled, JobTimeout, StoreError
 from batchq.features.outbox import memory
-from batchq.features.outbox.relay import PAGE_ROWS, REFUSALS, Transfer
+from batchq.features.outbox.relay import PAGE_ROWS, REFUSALS, Transfer, check_fallback
 from batchq.features.outbox.table import OutboxTable, StoredCall
-from batchq.job import IdempotencyKey, Results, random_name
+from batchq.job import IdempotencyKey, NewJob, Results, random_name
 
 #: After it finds the store unavailable, a producer leaves its jobs to the pools for this long.
 PAUSE_S = 5.0
@@ -148,7 +148,9 @@ class _Page:
         self._entries = entries
         self._errors = errors
         self._producer = producer = entries[0].deferred.producer
-        self._transfer = Transfer(lambda: producer.store, producer.settings, producer.clock)
+        self._transfer = Transfer(
+            lambda: producer.store, producer.settings, producer.clock, partial(_forward_earlier, producer)
+        )
         self._rows: list[StoredCall] = []
         #: Whether a job that is not in `_rows` has been sent by another process.
         self._has_all_rows = False
@@ -209,6 +211,7 @@ class _Page:
         jobs, called_us = [deferred.job._replace(batch=_join(deferred))], clock.now_us()
 
         def write() -> Results:
+            _forward_earlier(producer, queue, jobs)
             current = backdate(jobs, called_us, clock.now_us())
             return producer.store.enqueue(queue, current, entry.mark, max_pending=limit)
 
@@ -234,6 +237,13 @@ class _Page:
     def _log(self, error: Exception | None) -> None:
         if error is not None and _logged.get().allows(type(error).__name__):
             log.event("warning", "outbox_deferred", database=self._table.database, error=describe(error))
+
+
+def _forward_earlier(producer: Producer, queue: str, jobs: Sequence[NewJob]) -> None:
+    """Forward the spooled jobs that these must follow, because a pool on another host would not wait for them."""
+    if (fallback := producer.fallback) is not None:
+        fallback.flush_before(queue, jobs, max_pending=producer.settings.pending_limit(queue))
+        check_fallback(fallback, queue, jobs)
 
 
 def describe(error: Exception) -> str:

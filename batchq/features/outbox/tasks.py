@@ -12,6 +12,7 @@ import signal
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any
 
@@ -24,7 +25,7 @@ from batchq.features.outbox import tables_of
 from batchq.features.outbox.metrics import outbox_metrics
 from batchq.features.outbox.table import OutboxTable, Parameters
 from batchq.master.tasks import LOG_AGAIN_S, Task, TaskContext
-from batchq.stores.factory import open_store
+from batchq.stores.factory import open_fallback, open_store
 from batchq.system.pipes import pipe
 from batchq.system.titles import Title
 
@@ -178,16 +179,18 @@ class _TimedTable(OutboxTable):
 
 
 def _passes(table: OutboxTable, settings: Settings) -> Iterator[dict[str, Any]]:
-    from batchq.features.outbox.relay import Transfer
+    from batchq.features.outbox.relay import Transfer, check_fallback
     from batchq.features.outbox.sender import describe
 
     store = open_store(settings.store_url, settings)
+    # The master forwards the spool, so the relay only waits for it.
+    before_send = partial(check_fallback, open_fallback(store, settings))
     store.set_outage_policy(OutagePolicy(retry=False, log=False))
     logged = log.Throttle(LOG_AGAIN_S)
     # A pass sends only the rows up to the previous pass's last one. Newer ones are being sent by their producers.
     last_id = 0
     while True:
-        transfer, sent = Transfer(lambda: store, settings, SYSTEM), 0
+        transfer, sent = Transfer(lambda: store, settings, SYSTEM, before_send), 0
         errors: dict[str | None, Exception] = {}
         try:
             sent = transfer.run(table, last_id, PASS_S) if last_id else 0

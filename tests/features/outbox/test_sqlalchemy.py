@@ -4,13 +4,14 @@ import asyncio
 import contextlib
 import datetime
 import threading
+from itertools import islice
 from unittest import mock
 
 import pytest
 
-from batchq import Middleware, StoreError
+from batchq import Middleware, StoreError, StoreUnavailable
 from batchq.core.states import State
-from batchq.features.outbox import checks, sender, tables_of
+from batchq.features.outbox import checks, sender, tables_of, tasks
 from batchq.features.outbox.relay import PAGE_ROWS, Transfer
 from tests.support.dependencies import require
 from tests.support.servers import Server, flavours
@@ -88,6 +89,24 @@ def test_later_transaction_first_sends_the_unsent_rows_of_its_sequence(shop):
     shop.commit_and_die("other", sequence="A")
     [ref] = shop.commit(3, sequence="a")
     assert (ref.spooled, shop.run_jobs(), len(shop.rows())) == (False, [1, 2, 3], 1)
+
+
+@on_sqlite
+@pytest.mark.parametrize("sent_by", ["its producer", "a later producer", "a relay"])
+def test_a_row_does_not_overtake_its_sequence_in_the_fallback_spool(new_shop, tmp_path, monkeypatch, sent_by):
+    shop = new_shop(fallback=True, spool=str(tmp_path / "spool"))
+    with mock.patch.object(type(shop.app.store), "enqueue", side_effect=StoreUnavailable("down")):
+        assert shop.record.options(sequence="a").enqueue(1).spooled
+    if sent_by == "its producer":
+        shop.commit(2, sequence="a")
+    else:
+        shop.commit_and_die(2, sequence="a")
+    if sent_by == "a relay":
+        monkeypatch.setattr(tasks, "POLL_S", 0)
+        with contextlib.closing(tables_of(shop.app.producer)[0].open()) as table:
+            assert [report["waiting"] for report in islice(tasks._passes(table, shop.app.settings), 3)] == [1, 1, 1]
+    [ref] = shop.commit(3, sequence="a")
+    assert (ref.spooled, shop.run_jobs()) == (False, [1, 2, 3])
 
 
 @on_sqlite
