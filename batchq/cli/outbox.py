@@ -18,12 +18,15 @@ def attach_outbox(app: App) -> None:
     from batchq.errors import AppError, ConfigError
     from batchq.features import outbox
 
-    if (spec := app.settings.app) is None or outbox.tables_of(app.producer):
+    # Without a URL, `open_app` has already tried to import it.
+    if (spec := app.settings.app) is None or app.settings.url is None or outbox.tables_of(app.producer):
         return
     try:
         with redirect_stdout(sys.stderr):
             tables = outbox.tables_of(load_app(spec).producer)
     except (AppError, ConfigError) as error:
         say(f"batchq: warning: the app's outbox, if it has one, is not read, because {str(error).splitlines()[0]}")
-    else:
+        return
+    # Django's app may be this one, and must keep reading its settings.
+    if tables:
         outbox.sources[app.producer] = lambda: tables
