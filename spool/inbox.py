@@ -168,7 +168,7 @@ class Inbox:
         The files of the queues with a tag in `held` stay in new/.
         """
         taken = list(islice(filter(wanted, self.in_work()), limit))
-        moved = filter(None, map(self._move_to_work, self.backlog.names(held)))
+        moved = filter(None, map(self._move_to_work, filter(self._is_ours, self.backlog.names(held))))
         taken += islice(moved, limit - len(taken))
         if taken:
             # Otherwise a power failure could return a stored file to new/, and it would be stored again under a new id.

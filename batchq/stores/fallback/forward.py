@@ -96,7 +96,10 @@ class RedisDrain(Drain):
         with self._disk_errors():
             names = list(filter(self._is_ours, fs.names(self._inbox.layout.work)))
             own = [name for name in names if tag_in(name) in ("", tag_of(queue))]
-            return own[:1] or fs.changed_ns(self._inbox.layout.work)
+            if own:
+                return own[0]
+            # Its files are still being listed, or wait behind older ones of other queues.
+            return object() if self.is_listing else fs.changed_ns(self._inbox.layout.work)
 
     def is_forwarded_elsewhere(self) -> bool:
         """Return whether a master or a command is working through a backlog. Raises SpoolError."""

@@ -191,7 +191,7 @@ class Fallback:
         while self.must_wait(queue, jobs):
             drain = self._drain.get()
             self._check_room(queue, jobs, max_pending)
-            if (current := drain.progress(queue)) != progress or drain.is_listing:
+            if (current := drain.progress(queue)) != progress:
                 progress, deadline = current, monotonic() + _FLUSH_TIMEOUT_S
             elif monotonic() >= deadline:
                 raise StoreUnavailable(

@@ -3,15 +3,18 @@
 import json
 import shutil
 from contextlib import suppress
+from functools import partial
+from itertools import count
 
 import pytest
 
 from batchq import App, QueueFull, StoreUnavailable
 from batchq.core.clock import ManualClock
 from batchq.core.store import RetentionPeriods
-from batchq.spool import drop
+from batchq.spool import SpoolStore, drop
 from batchq.spool.inbox import Inbox, census
 from batchq.spool.inbox_format import address_of
+from batchq.stores.fallback import producer
 from batchq.stores.fallback.forward import RedisDrain
 from tests.stores.fallback.backlog import fill
 from tests.stores.redis.keys import pending
@@ -47,13 +50,37 @@ def test_sequence_does_not_wait_for_another_queue(redis_server, prefix, app, sto
     redis_server.client.delete(f"{prefix}:{{reports}}:version")
 
 
+def test_job_in_a_batch_gives_up_behind_a_damaged_queue(redis_server, prefix, app, spool, step, monkeypatch):
+    """Listing its files again and again is not progress."""
+    monkeypatch.setattr(producer, "_FORWARD_ENTRIES", 5)
+    monkeypatch.setattr(producer, "_FORWARD_PAUSE_S", 0)
+    monkeypatch.setattr(producer, "monotonic", partial(next, count()))
+    monkeypatch.setattr(producer, "_FLUSH_TIMEOUT_S", 50)
+    fill(spool, [("default", a_job()) for _ in range(20)])
+    redis_server.client.set(key := f"{prefix}:{{default}}:version", 99)
+    _ = app.store
+    with pytest.raises(StoreUnavailable, match="must not overtake"):
+        app.producer.write("default", [step._new_job((), {}, None)], may_spool=False)
+    redis_server.client.delete(key)
+
+
+def test_listed_file_without_an_address_is_left_to_a_new_database(store, spool):
+    fill(spool, [("mail", a_job()) for _ in range(2)])
+    fill(spool, [("mail", a_job())], to=address_of(store.destination))
+    drain = RedisDrain(store, spool, RetentionPeriods())
+    assert drain.run(1).files == 1
+    SpoolStore(spool).close()
+    assert drain.run().files == 1
+    assert census(spool).files == 1
+
+
 def accepted(call, attempts):
-    count = 0
+    total = 0
     for _ in range(attempts):
         with suppress(QueueFull):
             call.enqueue()
-            count += 1
-    return count
+            total += 1
+    return total
 
 
 @pytest.mark.parametrize(("stored", "room"), [(5, 0), (2, 3)])
