@@ -14,7 +14,7 @@ from batchq.core.config import Settings
 from batchq.core.forks import Stage, on_fork
 from batchq.core.store import Store
 from batchq.errors import JobCancelled, JobTimeout, StoreUnavailable, StoreVersion
-from batchq.job import Outcome, Released
+from batchq.job import Buried, Completed, Outcome, Released
 from batchq.system import scoreboard
 from batchq.system.identity import new_worker_id
 from batchq.system.scoreboard import Slot
@@ -170,6 +170,13 @@ class WorkerBase:
             # The store's descriptors may now refer to other files. The job is still on the scoreboard, so the crash
             # counts against it and not against a later one.
             os._exit(DESCRIPTORS_CLOSED)
+
+
+def is_ended_by_handler(order: int, ready: Prepared, outcome: Outcome) -> bool:
+    """Return whether an interrupted handler ended its job. Killing the worker for its threads would undo that."""
+    if isinstance(outcome, Completed):
+        return order != scoreboard.TIMED_OUT or ready.spec.catches_timeout
+    return isinstance(outcome, Buried) and outcome.reason == "buried"
 
 
 def error_of(order: int, timeout_ms: int) -> BaseException | None:

@@ -31,7 +31,7 @@ from batchq.system import scoreboard
 from batchq.system.pipes import drain
 from batchq.system.scoreboard import ScoreboardEntry, Slot
 from batchq.worker.admission import portion
-from batchq.worker.base import POLL_S, WorkerBase, error_of
+from batchq.worker.base import POLL_S, WorkerBase, error_of, is_ended_by_handler
 from batchq.worker.blocking import LoopWatch
 from batchq.worker.eventloop import new_loop, start_task
 from batchq.worker.executors import ExecutorCalls
@@ -320,7 +320,7 @@ class ConcurrentWorker(WorkerBase):
             calls = self._executor_calls.track(run.ready)
             outcome = await self._runner.acall(run.ready, run.enter, run.cancel_reason)
             self._exit_if_unusable()
-            if run.request and calls:
+            if run.request and calls and not is_ended_by_handler(run.request, run.ready, outcome):
                 run.entry.continue_on_thread()
                 await self._executor_calls.wait(calls)
         self._free_slot(run)

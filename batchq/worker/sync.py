@@ -27,7 +27,7 @@ from batchq.system import scoreboard
 from batchq.system.pipes import drain, wait_for
 from batchq.system.scoreboard import Slot
 from batchq.system.threads import working_threads
-from batchq.worker.base import POLL_S, WorkerBase, error_of
+from batchq.worker.base import POLL_S, WorkerBase, error_of, is_ended_by_handler
 from batchq.worker.batched import BatchCall, gather, run_batch
 from batchq.worker.prefetch import MAX_PREFETCH, OVERRUN_MS, Prefetch, Runtimes
 from batchq.worker.runner import Interrupted, Runner
@@ -307,7 +307,10 @@ class Worker(WorkerBase):
             # The interrupt arrived just after the handler returned.
             outcomes = [self._runner.outcome_of(one, late) for one in group]
         self._exit_if_unusable()
-        if self._request != scoreboard.NOTHING and any(is_exclusive(job, self._app.registry) for job in group):
+        if self._request != scoreboard.NOTHING and any(
+            is_exclusive(job, self._app.registry) and not is_ended_by_handler(self._request, job, outcome)
+            for job, outcome in zip(group, outcomes, strict=True)
+        ):
             # The run is still on the scoreboard, so the master kills this worker after the grace period.
             while working_threads(self._earlier_threads):
                 time.sleep(THREAD_CHECK_S)

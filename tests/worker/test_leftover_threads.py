@@ -96,3 +96,27 @@ def test_threads_of_other_jobs_do_not_hold_a_job_back(rig):
     rig.until_counts(dead=1, active=1)
     rig.release("other")
     assert not pool.lines("killed")
+
+
+HANDLES_TIMEOUT = """
+from batchq import Dead
+
+
+@app.job(limit=1, timeout=0.1, catches_timeout=True)
+async def handles(name):
+    try:
+        await asyncio.to_thread(block, name)
+    except BaseException:
+        if name == "gives up":
+            raise Dead("too slow") from None
+"""
+
+
+@pytest.mark.parametrize("flags", [("-c", "1"), ("-c", "4")], ids=["sync", "concurrent"])
+def test_handler_that_catches_its_timeout_and_ends_the_job_keeps_that_outcome(rig, flags):
+    rig.app(APP + HANDLES_TIMEOUT)
+    rig.start("--grace", "10m", *flags)
+    rig.enqueue("handles", "returns")
+    rig.until(lambda: rig.stats().totals["completed"] == 1, "the completion")
+    rig.enqueue("handles", "gives up")
+    rig.until_counts(dead=1)
