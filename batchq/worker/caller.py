@@ -120,6 +120,13 @@ class Caller:
         if running is not None and _origin.get() is coroutine:
             raise error
 
+    def abandon_threads(self) -> None:
+        """Keep `close` from waiting for `asyncio.to_thread` calls, which may never end."""
+        from concurrent.futures import ThreadPoolExecutor
+
+        if self._loop is not None:
+            self._loop.get_loop().set_default_executor(ThreadPoolExecutor())
+
     def close(self) -> None:
         loop, self._loop = self._loop, None
         if loop is not None:

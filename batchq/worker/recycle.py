@@ -59,6 +59,8 @@ class Recycling:
         self._look_at = 0.0
         self._background: list[threading.Thread] = []
         self._had_streams = False
+        #: Whether a job that timed out has left threads running.
+        self.has_leftover_threads = False
 
     def booted(self) -> None:
         """Record the state after the start hooks, which a replacement would also have. Raises ConfigError."""
@@ -77,6 +79,7 @@ class Recycling:
         if streams.are_closed() and self._had_streams:
             return _STREAM_CLOSED
         if request == scoreboard.TIMED_OUT and (names := working_threads(self._background)):
+            self.has_leftover_threads = True
             return f"threads are still running after a timeout: {', '.join(names)}"
         return None
 

@@ -93,6 +93,8 @@ class Worker(WorkerBase):
                 with self._lock:
                     self._feeder.stop_waiting()
                 self._runner.call_hooks(self._app.worker_stop_hooks)
+        if self._recycling.has_leftover_threads:
+            self._runner.caller.abandon_threads()
         self._runner.close()
         return self._exit_code()
 
