@@ -224,8 +224,8 @@ def _send(session: Session, waiting: list[_Waiting]) -> None:
                 run(partial(_send_directly, [one.job for one in group]))
             elif isinstance(table.bind, Connection) and table.bind.in_transaction():
                 # The session joined a transaction that is still open. A pool sends the rows after its commit.
-                for one in group:
-                    one.job.ref.created = one.job.ref.spooled = True
+                for entry in filter(None, (one.entry for one in group)):
+                    entry.deferred.leave_in_outbox(partial(table.may_have, entry.row.call_key))
             else:
                 sender.send(table, [one.entry for one in group if one.entry], run)
         except Exception as error:  # noqa: BLE001 - raised below

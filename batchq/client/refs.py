@@ -84,16 +84,12 @@ class ResultPoller:
         self._pause_s = min(self._pause_s * 1.5, LAST_WAIT_S)
         return pause
 
-    def is_spool_drained(self) -> bool:
-        """Return whether this host has no jobs left to forward. This lists the inbox, so most calls just say no."""
-        from batchq.spool.inbox import census
-
-        if (now := self._producer.clock.monotonic()) >= self._check_spool_at:
-            self._check_spool_at = now + CHECK_POOL_S
-            with suppress(OSError):
-                found = census(self._producer.settings.own_spool)
-                return not (found.files or found.sent)
-        return False
+    def may_arrive(self, is_waiting: Callable[[], bool]) -> bool:
+        """Return whether a job may still be on its way to the store. `is_waiting` is slow, so most calls skip it."""
+        if (now := self._producer.clock.monotonic()) < self._check_spool_at:
+            return True
+        self._check_spool_at = now + CHECK_POOL_S
+        return is_waiting()
 
     def _missing_pool(self) -> str:
         """Return the remedy if no pool serves the queue."""
@@ -137,7 +133,7 @@ class ResultGone(BatchqError):
 class JobRef(Generic[R]):
     """A reference to an enqueued job."""
 
-    __slots__ = ("_keeps", "_may_be_in_outbox", "_producer", "created", "id", "queue", "spooled")
+    __slots__ = ("_is_in_outbox", "_keeps", "_producer", "created", "id", "queue", "spooled")
 
     def __init__(
         self,
@@ -157,7 +153,8 @@ class JobRef(Generic[R]):
         self.spooled = spooled
         self._producer = producer_of(app)
         self._keeps = keeps
-        self._may_be_in_outbox = False
+        #: Set for a job that goes through an outbox. It returns whether the job's row may still be there.
+        self._is_in_outbox: Callable[[], bool] | None = None
 
     def __repr__(self) -> str:
         return f"JobRef(id={self.id!r}, queue={self.queue!r}, created={self.created}, spooled={self.spooled})"
@@ -209,9 +206,7 @@ class JobRef(Generic[R]):
                 ".options(result=True) for one call"
             )
         job, may_arrive = self.get(), self.spooled
-        if job is not None:
-            self._may_be_in_outbox = False
-        elif may_arrive and not self._may_be_in_outbox and poller.is_spool_drained():
+        if job is None and may_arrive and not poller.may_arrive(self._is_in_outbox or self._may_be_in_spool):
             # It may have been forwarded since the first read.
             job, may_arrive = self.get(), False
         if job is not None and job.state is State.COMPLETED:
@@ -221,6 +216,14 @@ class JobRef(Generic[R]):
         if job is not None and job.blocked:
             poller.state = f"it waits for sequence {job.sequence!r}"
         return []
+
+    def _may_be_in_spool(self) -> bool:
+        from batchq.spool.inbox_census import census
+
+        with suppress(OSError):
+            found = census(self._producer.settings.own_spool)
+            return bool(found.files or found.sent)
+        return True
 
     def _check_alive(self, job: Job | None, *, may_arrive: bool) -> None:
         if job is None and not may_arrive:
@@ -244,11 +247,12 @@ class DeferredJob(Generic[R]):
     around: Callable[[], AbstractContextManager[None]]
     batch: OpenBatch | None = field(default_factory=current_batch.get)
 
-    def __post_init__(self) -> None:
-        self.ref._may_be_in_outbox = True
+    def leave_in_outbox(self, has_row: Callable[[], bool]) -> None:
+        """Mark the job as accepted but not yet stored. `has_row` returns whether it may still be in the outbox."""
+        self.ref.created = self.ref.spooled = True
+        self.ref._is_in_outbox = has_row
 
     def send(self) -> None:
-        self.ref._may_be_in_outbox = False
         with self.around():
             result = self.producer.send(self.ref.queue, [self.job], self.when_full)
             [self.ref.id], [self.ref.created], self.ref.spooled = result

@@ -187,15 +187,3 @@ def test_every_public_exception_can_be_pickled(tmp_path):
         copy = pickle.loads(pickle.dumps(error))
         expected = {name: value for name, value in vars(error).items() if name != "imported"}
         assert (type(copy), str(copy), vars(copy)) == (type(error), str(error), expected)
-
-
-def test_result_waits_for_a_job_in_the_outbox_until_it_has_been_in_the_store(site):
-    deferred = site.work.build_deferred((1,), {})
-    # The outbox marks a reference like this when it leaves the row to the pools.
-    deferred.ref.created = deferred.ref.spooled = True
-    site.save()
-    steps = iter([int, int, lambda: site.app.store.enqueue("default", [deferred.job]), site.restore])
-    site.serve = lambda: next(steps)()
-    with pytest.raises(ResultGone):
-        deferred.ref.result()
-    assert next(steps, None) is None

@@ -105,6 +105,12 @@ class LocatedTable(OutboxTable):
     def on_new_connection(self, query: Callable[[LocatedTable], T]) -> T:
         return result_of(start_query(self, query), TIMEOUT_S)
 
+    def may_have(self, call_key: str) -> bool:
+        try:
+            return result_of(start_query(self, lambda own: own.has(call_key)), TIMEOUT_S)
+        except Exception:  # noqa: BLE001 - each driver has its own errors
+            return True
+
     def insert(self, rows: Iterable[StoredCall]) -> None:
         name = self.name
         try:

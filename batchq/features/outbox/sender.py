@@ -164,7 +164,7 @@ class _Page:
     def send(self) -> None:
         for entry in self._entries:
             deferred = entry.deferred
-            deferred.ref.created = deferred.ref.spooled = True
+            deferred.leave_in_outbox(partial(self._table.may_have, entry.row.call_key))
             try:
                 with deferred.around():
                     self._send_one(entry)

@@ -152,6 +152,11 @@ class SessionTable(_SqlAlchemyTable):
         with self.bind.connect() as connection:
             return self._execute_on(connection, sql, parameters)
 
+    def may_have(self, call_key: str) -> bool:
+        # Another connection would not see an uncommitted row, and a StaticPool has no other.
+        is_uncommitted = isinstance(self.bind, sa.Connection) and self.bind.in_transaction()
+        return is_uncommitted or isinstance(self.engine.pool, sa.StaticPool) or super().may_have(call_key)
+
     def on_new_connection(self, query: Callable[[LocatedTable], T]) -> T:
         if self.bind.dialect.is_async:
             return await_only(asyncio.to_thread(super().on_new_connection, query))

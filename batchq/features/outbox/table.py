@@ -85,6 +85,14 @@ class OutboxTable(ABC):
             condition, parameters = f"({condition} OR sequence_key IN {sequences})", parameters | more
         return self._select(condition, parameters, limit)
 
+    def has(self, call_key: str) -> bool:
+        """Return whether the row exists, with or without an error."""
+        return bool(self.execute(f"SELECT 1 FROM {self.sql_name()} WHERE call_key = :key", [{"key": call_key}]))
+
+    def may_have(self, call_key: str) -> bool:
+        """Like `has`, but for any thread of the application. Returns True if the database cannot tell."""
+        return self.has(call_key)
+
     def _select(self, condition: str, parameters: Parameters, limit: int) -> list[StoredCall]:
         columns = ", ".join(StoredCall._fields)
         sql = f"SELECT {columns} FROM {self.sql_name()} WHERE error IS NULL AND {condition} ORDER BY id"
