@@ -8,7 +8,7 @@ from collections import Counter
 from collections.abc import Sequence
 from dataclasses import fields, replace
 from functools import wraps
-from typing import TYPE_CHECKING, Any, NamedTuple, cast
+from typing import TYPE_CHECKING, Any, Literal, NamedTuple, cast
 
 import click
 
@@ -81,9 +81,9 @@ class JobFilterOptions(NamedTuple):
         return f"{self.what} in {f'queue {self.queue}' if self.queue else 'all queues'}"
 
     @property
-    def handlers(self) -> bool | None:
+    def handlers(self) -> Literal["read"] | None:
         """The argument for `open_app`."""
-        return self.what.needs_handlers or None
+        return "read" if self.what.needs_handlers else None
 
     def note_unknown(self, app: App) -> None:
         """Warn about a queue that was never used. Raises ConfigError for an invalid name."""

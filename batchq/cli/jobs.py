@@ -65,7 +65,7 @@ def jobs(
         state = "dead"
     elif state is None and chosen.what.due_ms is not None:
         state = "delayed"
-    handlers = True if by and by.startswith("arg:") else chosen.handlers
+    handlers = "read" if by and by.startswith("arg:") else chosen.handlers
     with open_app(url, prefix, only_look=True, handlers=handlers) as app:
         chosen.note_unknown(app)
         all_states = STATES if by is None else ("pending", "delayed")

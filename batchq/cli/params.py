@@ -7,7 +7,7 @@ import sys
 from collections.abc import Callable
 from contextlib import redirect_stdout
 from datetime import datetime
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any, Literal, TypeVar
 
 import click
 
@@ -253,36 +253,24 @@ def open_app(
     brief: bool = False,
     fallback: bool | None = None,
     spec: str | None = None,
-    handlers: bool | None = None,
+    handlers: bool | Literal["read"] | None = None,
 ) -> App:
     """Return an App on the store that the flags, the environment or the file name. Raises ConfigError or AppError.
 
     The configured app, or `spec`, is imported if none of them sets `url`, because its code may. For a command that
-    creates jobs, `handlers=True` imports it in any case, and False ignores its handlers. `only_look` does not create a
-    missing spool, and `brief` gives up sooner on a silent server.
+    creates jobs, `handlers=True` imports it in any case, and False ignores its handlers. "read" also imports it, but
+    does not let its code replace a configured `url`. `only_look` does not create a missing spool, and `brief` gives up
+    sooner on a silent server.
     """
     from batchq.app import App
-    from batchq.errors import AppError
 
     warn_of_password(url)
     quiet_events()
     flags: dict[str, object] = {"url": url, "prefix": prefix, "fallback": fallback, "app": spec}
     settings = _load_settings(flags)
     app = App()
-    if settings.app is not None and (handlers or settings.url is None):
-        from batchq.cli.loading import load_app
-
-        try:
-            # Output of the app's import must not mix with the command's.
-            with redirect_stdout(sys.stderr):
-                app = load_app(settings.app)
-        except AppError as error:
-            if settings.uses_default_store:
-                raise AppError(
-                    f"{error}\nThe app was loaded to find its store. To skip that, use --url or BATCHQ_URL"
-                ) from error
-            reason = str(error).splitlines()[0]
-            say(f"batchq: warning: the app's settings and handlers are not used, because {reason}")
+    if settings.app is not None and (handlers is True or settings.url is None):
+        app = _import_app(settings.app, settings) or app
         if not settings.uses_default_store:
             # Enqueue hooks expect the context of the application's own calls.
             app.registry.middleware = ()
@@ -293,4 +281,26 @@ def open_app(
     app.producer.set_flags(flags)
     if only_look:
         app.never_create_spool()
+    # This comes after the settings are read, because the import may change environment variables.
+    if handlers == "read" and settings.app is not None and settings.url is not None:
+        app.registry = (_import_app(settings.app, settings) or app).registry
     return app
+
+
+def _import_app(spec: str, settings: Settings) -> App | None:
+    """Return the app, or warn and return None if it cannot be imported and the store is known without it."""
+    from batchq.cli.loading import load_app
+    from batchq.errors import AppError
+
+    try:
+        # Output of the app's import must not mix with the command's.
+        with redirect_stdout(sys.stderr):
+            return load_app(spec)
+    except AppError as error:
+        if settings.uses_default_store:
+            raise AppError(
+                f"{error}\nThe app was loaded to find its store. To skip that, use --url or BATCHQ_URL"
+            ) from error
+        reason = str(error).splitlines()[0]
+        say(f"batchq: warning: the app's settings and handlers are not used, because {reason}")
+        return None
