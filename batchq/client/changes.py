@@ -8,12 +8,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from dataclasses import replace
 from typing import Literal
 
 from batchq.client.scan import Scan
 from batchq.core.chunks import chunked
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
+from batchq.errors import ConfigError
 
 Action = Literal["cancel", "purge", "requeue", "run"]
 #: The ids of the selected jobs, by their queue and the state in which they were found.
@@ -41,21 +43,28 @@ def apply_to_ids(action: Action, store: Store, queue: str, state: State, ids: Se
     return Counter(code for chunk in chunked(ids, len) for code in store.expedite(queue, chunk))
 
 
-def _list_ids(store: Store, queue: str, states: Sequence[State]) -> Targets:
+def _list_ids(scan: Scan, queue: str, states: Sequence[State]) -> Targets:
+    if scan.selection.due_ms is not None:
+        # Only the first delayed jobs can match, and a scan stops after them.
+        due = replace(scan, queues=[queue], states=[state for state in states if state is State.DELAYED])
+        return {(queue, State.DELAYED): list(dict.fromkeys(one.id for one, _ in due.matches()))}
     found: dict[str, State] = {}
     # A second pass finds the jobs that moved to a state that the first had already listed.
     for state in list(states) * min(2, len(states)):
-        for job_id in store.monitor().ids(queue, state):
+        for job_id in scan.store.monitor().ids(queue, state):
             found.setdefault(job_id, state)
     return {(queue, state): [job_id for job_id, listed in found.items() if listed is state] for state in states}
 
 
 def select(scan: Scan, before_ms: int | None = None) -> Targets:
-    """Return the jobs that match now, except those that were enqueued, or died, after `before_ms`."""
+    """Return the jobs that match now, except those that were enqueued, or died, after `before_ms`.
+
+    Raises ConfigError if a filter by endpoint finds jobs that may or may not be deliveries.
+    """
     began_ms = scan.store.now_ms()
     states = [state for state in _STATE_ORDER if state in scan.states]
     # Listing ids takes far less time than examining jobs, so it comes first for all queues.
-    listed = {key: ids for queue in scan.queues for key, ids in _list_ids(scan.store, queue, states).items()}
+    listed = {key: ids for queue in scan.queues for key, ids in _list_ids(scan, queue, states).items()}
     targets: Targets = {}
     for (queue, state), ids in listed.items():
         times = {one.id: (one.enqueued_ms, one.since_ms) for one in scan.among(queue, state, ids)}
@@ -63,6 +72,10 @@ def select(scan: Scan, before_ms: int | None = None) -> Targets:
         new_ms = range((before_ms or began_ms) + 1, scan.store.now_ms() + 1) if times else ()
         matches = [job_id for job_id, (_, since_ms) in times.items() if since_ms not in new_ms]
         targets[queue, state] = sorted(matches, key=lambda one: times[one][0]) if state is State.DEAD else matches
+    if scan.unexamined and scan.selection.endpoint is not None:
+        raise ConfigError(
+            f"Nothing was changed, because {len(scan.unexamined)} of the jobs could not be examined. {scan.remedy}"
+        )
     scan.log_unexamined()
     return targets
 

@@ -98,8 +98,6 @@ class Scan:
                 wanted = {job.id for job in jobs if self._wants(job)}
                 matches = [one for one in matches if one.id in wanted]
             yield from matches
-            if self._is_past(outlines):
-                return
 
     def _is_past(self, outlines: list[Outline]) -> bool:
         """Return whether no job after these can match."""

@@ -22,6 +22,8 @@ if TYPE_CHECKING:
 MAX_SHAPE = 160
 #: The name that `webhooks.register` gives its handler by default.
 _DELIVERY_HANDLER = "deliver"
+#: The errors that identify a delivery, whatever its handler is named.
+_DELIVERY_ERRORS = ("DeliveryFailed", "SenderFailed")
 
 # Ids come before numbers, so that a mix of digits and letters is replaced as a whole.
 _VARIES = re.compile(
@@ -244,9 +246,13 @@ class Selection:
             return True
         if self.endpoint != (job.args[0] if job.args else job.kwargs.get("url")):
             return False
+        if job.job == _DELIVERY_HANDLER or self.job is not None:
+            return True
         if registry is not None and job.job in registry:
             return str(getattr(registry.get(job.job).function, "__module__", "")).startswith("batchq.webhooks.")
-        return True if job.job == _DELIVERY_HANDLER or self.job is not None else None
+        if len(job.args) < 2 and "body" not in job.kwargs:
+            return False
+        return any(error.get("kind") in _DELIVERY_ERRORS for error in job.errors) or None
 
     def _wants_fields(self, job: Job, now_ms: int) -> bool:
         outline = Outline.of(job)

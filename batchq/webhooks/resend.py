@@ -13,18 +13,19 @@ from batchq.core.selection import Selection
 from batchq.core.states import State
 
 
-def resend_failed(app: App, url: str, *, since: datetime | Duration | None = None) -> int:
+def resend_failed(app: App, url: str, *, since: datetime | Duration | None = None, job: str | None = None) -> int:
     """Requeue the dead deliveries to exactly this URL in their original order, and return their number.
 
-    `since` selects those that died after an aware datetime, or within that many seconds. Raises ConfigError.
-    A handler with another name than `deliver` must be registered in `app`.
+    `since` selects those that died after an aware datetime, or within that many seconds.
+    `job` selects one handler by name. Raises ConfigError, also if a job with this URL may not be a delivery, because
+    `app` lacks its handler.
     """
     since_ms = None
     if isinstance(since, datetime):
         since_ms = app.store.now_ms() - fire_ms_of(since, "since")
     elif since is not None:
         since_ms = check_duration(since, "since")
-    selection = Selection(endpoint=str(url), since_ms=since_ms)
+    selection = Selection(job=job, endpoint=str(url), since_ms=since_ms)
     codes = changes.apply("requeue", Scan(app.store, app.store.queues(), [State.DEAD], selection, app.registry))
     app.producer.run_inline()
     return changes.changed(codes)

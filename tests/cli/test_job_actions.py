@@ -189,3 +189,19 @@ def test_argument_filter_uses_the_app_or_counts_the_jobs_that_it_cannot_examine(
     result = run("cancel", "--arg", "tenant=acme", "--json", env=env).ended(0)
     assert (result.json["cancelled"], result.json.get("unexamined")) == ((2, None) if has_app else (1, 1))
     assert ("1 job could not be examined" in result.err) is not has_app
+
+
+def test_filter_that_loads_the_app_stays_on_the_store_of_other_commands(run, scene, here):
+    scene.store.enqueue("default", [NewJob("a", pack_row("report", ["acme"]))])
+    (here / "elsewhere.py").write_text(REPORTS.replace("App()", f"App('spool:{here}/other')"))
+    env = {"BATCHQ_APP": "elsewhere:app"}
+    assert "acme" in run("jobs", "--by", "arg:tenant", env=env).ended(0).out
+    assert run("purge", "--state", "pending", "--arg", "tenant=acme", env=env).ended(0).out == "purged 1\n"
+
+
+def test_endpoint_action_refuses_to_guess_about_an_unknown_handler(run, scene):
+    url = "http://127.0.0.1/hook"
+    scene.store.enqueue("default", [NewJob(name, pack_row(name, [url, {}])) for name in ("deliver", "notify")])
+    run("cancel", "--endpoint", url).refused(2, "Nothing was changed")
+    assert run("cancel", "--endpoint", url, "--job", "notify").ended(0).out == "cancelled 1\n"
+    assert run("cancel", "--endpoint", url).ended(0).out == "cancelled 1\n"

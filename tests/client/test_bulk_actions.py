@@ -11,6 +11,7 @@ from batchq.client.scan import Scan
 from batchq.core.record import pack_row, with_policy
 from batchq.core.selection import Selection
 from batchq.core.states import ResultCode, State
+from batchq.core.store import MAX_JOBS
 from batchq.job import Buried, Completed, NewJob
 from batchq.spool.engine.store import SqlStore
 from batchq.stores import maintenance
@@ -163,3 +164,19 @@ def test_cost_per_job_is_the_same_for_30_times_as_many(backend, monkeypatch, pre
     small, large = costs
     assert small
     assert {name: (small[name], cost) for name, cost in large.items() if cost > 1.3 * small[name]} == {}
+
+
+def test_due_filter_continues_after_a_listed_job_is_postponed(store, clock, monkeypatch):
+    register_worker(store)
+    store.enqueue(Q, [job(f"a{n:03}", delay_ms=10 + n) for n in range(MAX_JOBS + 5)])
+    among = Scan.among
+
+    def postpone_first(*args):
+        store.expedite(Q, [f"a{MAX_JOBS - 1:03}"])
+        [running] = take(store)
+        acknowledge_one(store, retried(running, delay_ms=60_000))
+        return among(*args)
+
+    monkeypatch.setattr(Scan, "among", postpone_first)
+    scan = Scan(store, [Q], [State.DELAYED], Selection(due_ms=30_000))
+    assert changes.changed(changes.apply("cancel", scan)) == MAX_JOBS + 4

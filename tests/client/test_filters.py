@@ -4,10 +4,11 @@ from functools import wraps
 
 import pytest
 
-from batchq import App, Dead, webhooks
+from batchq import App, ConfigError, Dead, webhooks
 from batchq.client.scan import Scan
 from batchq.core.selection import Selection
 from batchq.core.states import State
+from batchq.webhooks.limits import DeliveryFailed
 
 URL = "http://127.0.0.1/hook"
 
@@ -69,9 +70,36 @@ def test_endpoint_selects_only_deliveries():
     with app.testing() as jobs:
         usual, named, other = deliver.enqueue(URL, {}).id, notify.enqueue(URL, {}).id, delete_endpoint.enqueue(URL).id
         assert matches(app, endpoint=URL) == ({usual, named}, set())
-        assert matches(app, registry=False, endpoint=URL) == ({usual}, {named, other})
+        assert matches(app, registry=False, endpoint=URL) == ({usual}, {named})
         assert matches(app, registry=False, endpoint=URL, job="notify") == ({named}, set())
         # The guard refuses a loopback address, so the deliveries die unsent.
         jobs.run_pending()
         assert webhooks.resend_failed(app, URL) == 2
         assert [job.id for job in app.jobs(state="dead")] == [other]
+
+
+@pytest.mark.parametrize("name", ["deliver", "send"])
+def test_endpoint_accepts_an_own_handler_by_its_name(name):
+    app = App()
+    handler = app.job(name=name)(lambda url, body: None)
+    with app.testing():
+        job_id = handler.enqueue(URL, {}).id
+        assert matches(app, endpoint=URL, job=None if name == "deliver" else name) == ({job_id}, set())
+
+
+@pytest.mark.parametrize("error", [Dead, DeliveryFailed])
+def test_resend_recognizes_an_unknown_handler_by_its_error_or_refuses(error):
+    app = App()
+
+    @app.job(name="notify", max_attempts=1)
+    def notify(url, body):
+        raise error("503")
+
+    with app.testing() as jobs:
+        notify.enqueue(URL, {})
+        jobs.run_pending()
+        app.registry.clear()
+        if error is Dead:
+            with pytest.raises(ConfigError, match="Nothing was changed"):
+                webhooks.resend_failed(app, URL)
+        assert webhooks.resend_failed(app, URL, **({"job": "notify"} if error is Dead else {})) == 1
