@@ -72,11 +72,10 @@ class ReaderOptions(FormatOptions):
     def resuming(self, recorded: dict[str, Any]) -> ReaderOptions:
         """Return the options that continue an import. An earlier release's decisions replace detection."""
         newer = (self.skip_lines, self.decimal, self.date_order, self.json_key)
-        if recorded.get("reader") == 3 and recorded["format"] == "csv":
-            # 0.3.0 read YAML as CSV.
-            return replace(self, format=self.format or "csv")
         if recorded.get("reader", 1) > 2 or ("reader" not in recorded and newer != (None,) * 4):
-            return self
+            # Releases differ in how they detect an encoding, and 0.3.0 read YAML as CSV.
+            format_ = self.format or ("csv" if recorded.get("format") == "csv" else None)
+            return replace(self, format=format_, encoding=self.encoding or recorded.get("encoding"))
         return replace(
             self,
             recorded=recorded,

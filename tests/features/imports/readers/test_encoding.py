@@ -142,3 +142,15 @@ def test_one_word_of_another_code_page_gives_a_warning(read, encoding, words):
     warnings = []
     read.values("f.csv", column(words, encoding), warn=warnings.append)
     assert ["cp1252 is a guess" in warning for warning in warnings] == [True]
+
+
+def test_resumed_import_keeps_an_encoding_that_detection_would_refuse(spool):
+    args = (spool.write("f.csv", column("Plzeň Děčín Přerov", "cp1250")), "--job", "echo")
+    spool.imported(*args, "--encoding", "cp1250")
+    assert spool.imported(*args)["earlier"] == 3
+
+
+@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "utf-16-be", "utf-32"])
+def test_import_resumes_with_its_recorded_encoding(spool, encoding):
+    args = (spool.write("f.csv", "name,n\nZoë,1\n".encode(encoding)), "--job", "echo")
+    assert [spool.imported(*args)["earlier"] for _ in range(2)] == [0, 1]
