@@ -12,6 +12,7 @@ from batchq.client.jobs import requeue_edited
 from batchq.core.batch import NewBatch
 from batchq.core.chunks import chunked
 from batchq.core.json import orjson
+from batchq.core.record import has_policy
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.core.text import abridge
@@ -67,12 +68,16 @@ class Correction:
         try:
             ready = self._built(rows, build, sender, holds)
             for chunk in chunked(ready, lambda one: len(one.job.row) + sum(map(len, one.entry.cells))):
-                new = []
+                new: list[_Ready] = []
                 for one in chunk:
-                    if one.entry.row.has_job:
-                        self._requeue(one.entry, one.job, sender)
-                    else:
+                    if not one.entry.row.has_job:
                         new.append(one)
+                        continue
+                    if new and has_policy(one.job.row):
+                        # The rows of a sequence must join it in the order of the file.
+                        self._enqueue(new, sender)
+                        new = []
+                    self._requeue(one.entry, one.job, sender)
                 if new:
                     self._enqueue(new, sender)
         finally:

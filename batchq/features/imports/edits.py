@@ -35,7 +35,7 @@ _HIDDEN_FAULTS = [
         ("a quote is|a closing quote|a carriage return|not CSV|the header is repeated|a timestamp is outside", None),
     )
 ]
-_OTHER_CURRENCY = re.compile(r"column .*: expected a (\w+ )?number in \S+, found")
+_OTHER_CURRENCY = re.compile(r"column .*: expected a [\w ]+ in \S+, found")
 _GROUPED = {"point": re.compile(r"-?[1-9]\d{0,2},\d{3}"), "comma": re.compile(r"-?[1-9]\d{0,2}\.\d{3}")}
 
 

@@ -29,7 +29,7 @@ from batchq.features.imports.edited_table import EditedTable
 from batchq.features.imports.holds import Holds
 from batchq.features.imports.ids import IdCheck
 from batchq.features.imports.legacy import undecorated_arity, without_newer_keys, without_order_keys
-from batchq.features.imports.mapping import Mapper, find_column
+from batchq.features.imports.mapping import Mapper, find_column, find_name
 from batchq.features.imports.original import ChangedFile, CorrectedFile, checksums
 from batchq.features.imports.part import MAX_REPORTED, ImportListener, InputRun, InputSummary
 from batchq.features.imports.queries import ImportRecord
@@ -256,8 +256,11 @@ class ImportSession:
         if record is not None and record.job != ("" if options.envelope else options.job):
             flag = f"--job {record.job}" if record.job else "--envelope"
             raise InputRefused(f"These rows were imported with {flag}. Use the same option to correct them.")
-        if opened.names[: len(FAILED_COLUMNS)] == FAILED_COLUMNS:
-            raise InputRefused("This is a table of failed rows. Save it as xlsx or uncompressed CSV, and import that.")
+        if opened.facts.get("reader") == READER and find_name(FAILED_COLUMNS[-1], opened.names):
+            raise InputRefused(
+                "This is a table of failed rows. It must be an xlsx or uncompressed CSV file that starts with the "
+                f"columns {listed(FAILED_COLUMNS)}. To import its rows as new ones, delete these columns."
+            )
         sample = Sample(opened, is_stream=source.is_stream)
         # An earlier release rejected the JSON rows that need matching. Accepting them would shift its chunks.
         is_current = opened.facts.get("reader") != 2 and not opened.legacy and not options.envelope

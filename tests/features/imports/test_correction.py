@@ -282,6 +282,15 @@ def test_unchanged_row_fails_again_for_the_same_reason(app, text, options):
     assert (reasons(imported), len(before)) == (before, 1)
 
 
+def test_other_currency_stays_failed_in_an_import_of_0_3_0(app):
+    imported = app.import_file(write("in.csv", "a,b\n€5.00,1\n$7.00,1\n"), "load", types="a:decimal")
+    record = imported.progress().record
+    record.currencies.clear()
+    record.save(app.store)
+    app.import_file(write("failed.csv", b"".join(imported.failed().csv())), "load")
+    assert (len(app.loaded), imported.progress().rejected) == (1, 1)
+
+
 def test_error_cell_stays_failed_when_another_cell_is_corrected(app):
     book = openpyxl.Workbook()
     for row in (["mail", "price"], ["a@example.org", "2,5"], ["#N/A", 1.125]):
@@ -335,6 +344,20 @@ def test_copied_row_is_refused(app):
     header, row = imported.failed().csv()
     with pytest.raises(ConfigError, match="Line 3 repeats"):
         app.import_file(write("failed.csv", header + row + row), "load")
+
+
+@pytest.mark.parametrize("header", ["Batchq Line,Batchq Reason,Batchq Row,a", "a,batchq_line,batchq_reason,batchq_row"])
+def test_table_with_changed_columns_is_not_imported_as_new_rows(app, header):
+    with pytest.raises(ConfigError, match="This is a table of failed rows"):
+        app.import_file(write("failed.csv", f"{header}\n1,2,3,4\n"), "load")
+
+
+def test_rejected_and_dead_rows_rejoin_their_sequence_in_the_order_of_the_file(app):
+    options = {"types": "n:int", "sequence": "all"}
+    imported = app.import_file(write("in.csv", "n,state\n1,bad\nx,ok\n3,bad\n"), "load", **options)
+    name = save(imported.failed(), lambda row: {"state": "ok", "n": row["n"].replace("x", "2")})
+    app.import_file(name, "load", **options)
+    assert [row["n"] for row in app.loaded] == [1, 2, 3]
 
 
 def test_duplicates_are_listed_and_run_only_if_they_are_edited(app):
