@@ -5,6 +5,7 @@
 PY := .venv/bin/python
 SECONDS ?= 60
 SEED ?=
+SEEDS ?= 0-199
 STORE ?=
 ROUNDS ?= 3
 BENCHMARKS ?= bulk celery_tasks cost crowd dashboard growth history idle mapping outage outbox promote schedules unique webhooks workflows
@@ -33,7 +34,8 @@ test: ## Run the default tests
 test-all: ## Run every test, including those that start processes and the slow ones
 	.venv/bin/pytest -m "slow or not slow"
 
-chaos: ## Run long tests that kill processes: make chaos SECONDS=60 SEED=7 STORE=spool
+chaos: ## Run a long simulation, and tests that kill processes: make chaos SEEDS=0-199 SECONDS=60 SEED=7 STORE=spool
+	BATCHQ__TEST_SEEDS=$(or $(SEED),$(SEEDS)) .venv/bin/pytest tests/guarantees $(if $(STORE),-k $(STORE))
 	CHAOS_SECONDS=$(SECONDS) CHAOS_SEED=$(SEED) .venv/bin/pytest -n 0 --timeout 1200 -m "slow or not slow" tests/chaos -s $(if $(STORE),-k $(STORE))
 
 bench: ## Run the benchmarks and write benchmarks/results: make bench BENCHMARKS="bulk idle"

@@ -46,6 +46,7 @@ nav:
       - Django: django.md
       - Flask: flask.md
       - FastAPI and SQLAlchemy: fastapi.md
+      - Guarantees: guarantees.md
       - Limitations: not-done.md
   - Guides:
       - Arguments and results: arguments.md

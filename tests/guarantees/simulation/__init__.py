@@ -1,0 +1,7 @@
+"""A seeded simulation of an application, its pool and its operators, which checks docs/guarantees.md.
+
+`world.py` runs it. Every other subject is a `Part`: it draws its options, adds its actions, and checks its promises
+against `calls.py`, the record of what callers and handlers saw. No check reads the store's internal state.
+
+To add a feature, write a `Part` in a new module and list it in `parts.py`. `batches.py` is a short example.
+"""

@@ -1,0 +1,88 @@
+"""Full queues and the fallback spool. Promise: a full queue affects no other, and spooled jobs are forwarded."""
+
+from batchq.stores.factory import open_drain
+from tests.guarantees.simulation.pool import Pool
+from tests.guarantees.simulation.store import StoreFaults
+from tests.guarantees.simulation.world import Part
+
+#: The time in which producers and pools notice that the store is back.
+NOTICE_MS = 7000
+
+
+class Backpressure(Part):
+    is_producer = True
+    must_happen = ("QueueFull",)
+    must_happen_on_redis = ("spooled", "forwarded", "spooled for a full queue")
+
+    def draw_settings(self, settings):
+        rng, chance = self.rng, self.world.chance
+        if chance(0.4):
+            settings["max_pending"] = {"a": rng.randint(2, 6)}
+        if self.world.is_redis:
+            settings.update(forward_confirm=rng.choice(("reply", "grace")), ordered=chance(0.2))
+            settings["when_full"] = rng.choice(("raise", "spool"))
+
+    def start(self):
+        pool = self.world.part(Pool)
+        self._drain = open_drain(pool.store, pool.app.settings) if self.world.is_redis else None
+        self._faults = self.world.part(StoreFaults)
+        #: The spooled calls that have not been seen in the store.
+        self._spooled = []
+
+    def actions(self):
+        return {self.spool_backlog: 0.7} if self.world.is_redis else {}
+
+    def spool_backlog(self):
+        """Make calls during an outage, and more before the workers have caught up."""
+        world = self.world
+        self._faults.outage()
+        for _ in range(self.rng.randint(3, 9)):
+            world.enqueue(world.new_call("enqueue"))
+        self._faults.before_time_passes(NOTICE_MS)
+        self._faults.heal()
+        world.advance(NOTICE_MS)
+        if world.chance(0.5):
+            world.part(Pool).tick()
+        for _ in range(3):
+            world.step_producer()
+
+    def _is_limited(self, queue):
+        return queue in self.world.settings.get("max_pending", ())
+
+    def on_answer(self, call):
+        world, is_spooled = self.world, call.ref is not None and call.ref.spooled
+        if is_spooled:
+            self._spooled.append(call)
+        if self._faults.healthy_for_ms < NOTICE_MS or call.route == "map":
+            return
+        if self._is_limited(call.queue):
+            world.seen["spooled for a full queue"] += is_spooled
+            if is_spooled and call.route == "enqueue" and world.settings["when_full"] == "raise":
+                has_room = world.operator.store.stats(call.queue).counts["pending"] < world.settings["max_pending"]["a"]
+                world.check(has_room, "when_full applies", f"{call} was spooled for a full queue")
+            return
+        world.check(
+            call.answer != "refused" or call.route == "outbox", "a full queue affects no other", f"{call} was refused"
+        )
+
+    def on_tick(self):
+        while self._drain is not None and (taken := self._drain.run()) and (taken.files or taken.bad):
+            self.world.log("forwarded", f"{taken.jobs} jobs")
+            self.world.check(not taken.bad, "spooled files are valid", f"{taken.bad} were rejected")
+
+    def after_tick(self):
+        """Look for the jobs that have had time to reach the store, from the fallback spool or the outbox."""
+        world = self.world
+        for call in list(self._spooled):
+            if call.was_stored or call.is_removed or call.may_be_lost or call.option("unique"):
+                self._spooled.remove(call)
+            elif self._faults.healthy_for_ms >= NOTICE_MS and world.now_ms >= call.answered_ms + NOTICE_MS:
+                if call.ref.id and world.operator.get(call.ref.id, call.queue) is not None:
+                    call.was_stored = True
+                    call.due_by_ms = world.now_ms + call.option("delay", 0) * 1000
+                elif not self._is_limited(call.queue):
+                    world.check(False, "a full queue affects no other", f"{call} has not been forwarded")
+                    self._spooled.remove(call)
+
+    def has_work(self):
+        return self._drain is not None and bool(self._drain.waiting() or self._drain.unconfirmed())

@@ -1,0 +1,31 @@
+"""The parts of the simulation. Their order is that in which they draw options and see events."""
+
+from tests.guarantees.simulation.backpressure import Backpressure
+from tests.guarantees.simulation.batches import Batches
+from tests.guarantees.simulation.delivery import Delivery
+from tests.guarantees.simulation.limits import Limits
+from tests.guarantees.simulation.maps import Maps
+from tests.guarantees.simulation.operators import Operators
+from tests.guarantees.simulation.outbox import Outbox
+from tests.guarantees.simulation.pool import Pool
+from tests.guarantees.simulation.retries import Retries
+from tests.guarantees.simulation.sequences import Sequences
+from tests.guarantees.simulation.store import StoreFaults
+from tests.guarantees.simulation.turns import Turns
+from tests.guarantees.simulation.unique import Unique
+
+PARTS = (
+    StoreFaults,
+    Operators,
+    Pool,
+    Delivery,
+    Unique,
+    Retries,
+    Sequences,
+    Turns,
+    Limits,
+    Backpressure,
+    Outbox,
+    Batches,
+    Maps,
+)

@@ -1,0 +1,101 @@
+"""Priorities and groups. Promise: a ready job is not passed over, in its queue or in a limiter's line."""
+
+from collections import Counter, defaultdict
+
+from tests.guarantees.simulation.limits import Limits, limiter_of
+from tests.guarantees.simulation.operators import Operators
+from tests.guarantees.simulation.pool import Pool
+from tests.guarantees.simulation.world import Part
+
+WEIGHTS = {"g": 1, "h": 2, None: 1}
+
+
+class Turns(Part):
+    must_happen = ("priority goes first", "groups take turns")
+
+    def __init__(self, world):
+        super().__init__(world)
+        self._priority_rate, self._group_rate = self.rng.choice((0, 0.3)), self.rng.choice((0, 0.9))
+        #: For each ready job, how often jobs have gone before it, by the promise that limits this.
+        self._passed = defaultdict(Counter)
+        #: The jobs that a limiter has refused since their last run.
+        self._in_line = set()
+
+    def draw_call(self, call):
+        if self.world.chance(self._priority_rate):
+            call.options["priority"] = self.rng.choice((-1, 1, 5))
+        if self.world.chance(self._group_rate):
+            group = self.rng.choice("gggh")
+            call.options.update(group=group, weight=WEIGHTS[group])
+
+    def _is_ready(self, call):
+        """Whether the job certainly waits for nothing but a worker or a limiter."""
+        if call.is_running or call.option("sequence") or not call.is_unfinished(self.world.now_ms):
+            return False
+        is_immediate = not call.runs and not call.option("delay")
+        return call.due_by_ms <= (self.world.now_ms if is_immediate else self.world.part(Pool).swept_ms)
+
+    def _is_claimed(self, call):
+        """A claim whose reply was lost holds a job for a while."""
+        return call.ref is None or self.world.operator.get(call.ref.id, call.queue).state == "active"
+
+    def on_start(self, run):
+        call, world = run.call, self.world
+        self._passed.pop(call, None)
+        for other in world.calls:
+            if other is call or other.queue != call.queue or not self._is_ready(other):
+                continue
+            # A debounced job keeps the priority and the group of its first call.
+            if call.option("debounce") or call.option("group") == other.option("group"):
+                self._note_turn(other)
+            if limiter_of(other) in (None, limiter_of(call)) and not call.option("debounce"):
+                self._compare(call, other)
+        self._in_line.discard(call)
+
+    def on_unstarted_claim(self, queue, call):
+        self._in_line.add(call)
+        for other in self._passed:
+            if other.queue == queue and other not in self._in_line:
+                self._note_turn(other)
+
+    def _note_turn(self, waiting):
+        """The job's group may have had its turn."""
+        for group in WEIGHTS:
+            del self._passed[waiting]["groups take turns", group]
+
+    def _compare(self, call, waiting):
+        world, passed = self.world, self._passed[waiting]
+        priority, group = call.option("priority", 0), call.option("group")
+        if priority > waiting.option("priority", 0):
+            world.seen["priority goes first"] += 1
+            return
+        if priority < waiting.option("priority", 0):
+            promise, allowed = "a higher priority goes first", 0
+        elif call in self._in_line and waiting not in self._in_line:
+            # A woken job goes to the front of its priority, before the jobs that have not reached the limiter.
+            return
+        elif group != waiting.option("group"):
+            world.seen["groups take turns"] += 1
+            promise, allowed = "groups take turns", WEIGHTS[group]
+        else:
+            is_first_run = not (call.runs or waiting.runs or call.requeued_ms or waiting.option("delay"))
+            if not (is_first_run and waiting.due_by_ms < call.called_ms):
+                return
+            promise, allowed = "equal jobs start in order", 0
+        key = promise, group if promise == "groups take turns" else None
+        passed[key] += 1
+        # A limiter may have woken jobs before this one reached it.
+        if passed[key] > allowed + world.part(Limits).capacity(call, waiting) and not self._is_claimed(waiting):
+            where = "behind a limiter" if limiter_of(call) else "in the queue"
+            world.check(False, f"{promise} {where}", f"{passed.pop(key)} jobs, lastly {call}, went before {waiting}")
+
+    def on_idle(self, queue):
+        world = self.world
+        if world.part(Operators).may_be_paused(queue):
+            return
+        for call in world.calls:
+            if call.queue == queue and limiter_of(call) is None and self._is_ready(call):
+                world.check(self._is_claimed(call), "a ready job is claimed", f"a worker is idle while {call} waits")
+
+    def on_fault(self):
+        self._passed.clear()

@@ -1,0 +1,65 @@
+"""The promises of docs/guarantees.md, under random features, faults and operators. See `simulation/__init__.py`.
+
+A run depends only on its seed and the kind of store. To try other seeds, set BATCHQ__TEST_SEEDS to a range such as
+100-600, or to the one seed that failed.
+"""
+
+import logging
+import os
+import shutil
+from collections import Counter
+
+import pytest
+
+from tests.guarantees.simulation.parts import PARTS
+from tests.guarantees.simulation.world import World
+from tests.support.dependencies import require
+from tests.support.servers import Servers, flavours
+from tests.support.stores import Backend
+
+ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
+#: The memory store and the spool share their engine, so the slower one gets only a few seeds.
+DEFAULT_SEEDS = {"memory": "0-29", "spool": "30-31"}
+REDIS_SEEDS = "0-9"
+
+
+@pytest.fixture
+def own_servers():
+    """The simulation restarts its Redis, so it cannot use the shared one."""
+    servers = Servers()
+    yield servers
+    servers.stop()
+
+
+def simulate(kind, seed, folder, servers):
+    """Run one seed, and return the events that happened. Print its trace if it fails."""
+    backend = Backend(kind, folder, "simulation", servers)
+    world = World(backend, folder / "fallback", seed, PARTS)
+    try:
+        world.run()
+        assert not world.broken, "\n".join(f"{promise}: {description}" for promise, description in world.broken)
+    except Exception as error:
+        print(*world.trace, sep="\n")
+        error.add_note(f"To repeat this run, set BATCHQ__TEST_SEEDS={seed} and select the {kind} store.")
+        raise
+    finally:
+        backend.close()
+    shutil.rmtree(folder, ignore_errors=True)
+    return world.seen
+
+
+@pytest.mark.timeout(0 if ASKED_SEEDS else 600)
+@pytest.mark.parametrize(
+    "kind", [*DEFAULT_SEEDS, *(pytest.param(flavour, marks=pytest.mark.process) for flavour in flavours())]
+)
+def test_promises_hold(kind, tmp_path, own_servers, caplog):
+    require("sqlalchemy")
+    caplog.set_level(logging.CRITICAL, "batchq")
+    first, _, last = (ASKED_SEEDS or DEFAULT_SEEDS.get(kind, REDIS_SEEDS)).partition("-")
+    seen = Counter()
+    for seed in range(int(first), int(last or first) + 1):
+        seen += simulate(kind, seed, tmp_path / str(seed), own_servers)
+
+    must_happen = {event for part in PARTS for event in (part.must_happen if kind == "memory" else ())}
+    must_happen |= {event for part in PARTS for event in (part.must_happen_on_redis if kind in flavours() else ())}
+    assert ASKED_SEEDS or {event for event in must_happen if not seen[event]} == set()
