@@ -9,7 +9,7 @@
 -- An outcome is '' for a plain completion, or '<JSON>\n<data>'. The kind 'completed' may have `keep` in ms, and its data
 -- is the result. lib/outcomes.lua describes the other kinds.
 --
--- Returns a code per job: 'ok', 'dead', 'cancelled', 'superseded', 'stale' or 'settled'.
+-- Returns a code per job: 'ok', 'dead', 'dead_behind_circuit', 'cancelled', 'superseded', 'stale' or 'settled'.
 local claims, finish = require('claims'), require('finish')
 
 local all_ids, tokens, is_plain = {}, {}, true

@@ -11,6 +11,10 @@ the highest priority first, and within a priority, the groups in turns.
 
 A limiter never changes the outcome of an attempt. A failed probe counts, and is retried, like any other failure.
 
+The probe is chosen among the first waiting jobs. It is the one with the lowest cost, or the first of several. A job
+costs LAST_ATTEMPT_COST if a failure would end it, and after a failed probe, 1 more for each of its failed attempts.
+Neither a bad job with a high priority nor the only job with attempts to spare is then every probe.
+
 The time at which a job gives up waiting is kept in the index of deadlines, unless the job has a deadline of its own.
 
 This module has the shared types. `spool/engine/limiter.py` and `lua/lib/limiter.lua` implement the rules.
@@ -37,6 +41,9 @@ MAX_NAME = 200
 MAX_PER_WINDOW = 1000
 #: A circuit's open time doubles with this many failed probes. No failure opens it for longer than MAX_OPEN_MS.
 MAX_DOUBLINGS, MAX_OPEN_MS = 5, 86_400_000
+#: A probe is chosen among this many waiting jobs.
+PROBE_CANDIDATES = 20
+LAST_ATTEMPT_COST = 5
 
 CLOSED, OPEN, PROBING = "closed", "open", "probing"
 
@@ -60,6 +67,8 @@ class Gate(NamedTuple):
     give_up_ms: int = 0
     #: For the first of a job's limiters: a woken job keeps its turn while it waits for room at a later one.
     keeps_turn: bool = False
+    #: For a limiter with a circuit breaker: the job is dead if this attempt fails.
+    is_last_attempt: bool = False
 
 
 class Admission(NamedTuple):

@@ -30,6 +30,8 @@ class ResultCode(StrEnum):
     SETTLED = "settled"
     #: The job had no attempt left, so it is dead instead of delayed.
     DEAD = "dead"
+    #: Like DEAD, for a failure as a circuit's probe or while the circuit was open.
+    DEAD_BEHIND_CIRCUIT = "dead_behind_circuit"
     #: The job was deleted, because it was waiting or its cancellation had been requested.
     CANCELLED = "cancelled"
     #: A newer debounced call does this job's work. An unfinished job was deleted, and counts as cancelled.

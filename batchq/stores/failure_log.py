@@ -18,6 +18,11 @@ from batchq.job import Buried, Claim, Outcome, Retried, error_kind
 BURST = 20
 WINDOW_S = 60.0
 
+_BEHIND_CIRCUIT = (
+    "The job's last attempt failed as a probe, or while its circuit was open. Such a failure counts as an attempt. "
+    "Raise max_attempts so that jobs outlast an outage, and use `batchq requeue` once the service is back."
+)
+
 
 class FailureLog:
     """Failures are similar if they have the same event, queue, handler and exception class."""
@@ -37,7 +42,7 @@ class FailureLog:
             for outcome in outcomes:
                 self._exceptions.pop(outcome.claim[:3], None)
 
-    def report(self, outcome: Retried | Buried, *, died: bool) -> None:
+    def report(self, outcome: Retried | Buried, *, died: bool, behind_circuit: bool = False) -> None:
         if not log.is_enabled("debug") and (not (died or log.is_enabled("info")) or self._is_repeated(outcome, died)):
             return
         if died:
@@ -45,6 +50,9 @@ class FailureLog:
             exception = self._exceptions.get(outcome.claim[:3])
             trace = "" if exception is None else self._format_trace(exception)
             log_death(outcome.claim, outcome.error, why, exception, trace)
+            if behind_circuit:
+                keys = failure_keys(outcome.claim, outcome.error, why=_BEHIND_CIRCUIT)
+                log.event("warning", "died_behind_circuit", **keys)
         elif isinstance(outcome, Retried):
             log.event(
                 "info",

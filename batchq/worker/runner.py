@@ -171,7 +171,11 @@ class Runner:
             error.add_note(f"key: the limit key function of handler {spec.name!r}")
             return self.outcome_of(job, error)
         found, limit = (*found, *job.gates), self._registry.queue_limits.get(queue)
-        return job._replace(gates=found if limit is None else (*found, limit.gate(f"queue {queue}")))
+        if limit is not None:
+            found = (*found, limit.gate(f"queue {queue}"))
+        if job.claim.attempt >= job.max_attempts:
+            found = tuple(gate._replace(is_last_attempt=True) if gate.threshold else gate for gate in found)
+        return job._replace(gates=found)
 
     def _park(self, claim: Claim, handler: str, ready_ms: int, error: Exception) -> Outcome:
         """Snooze a job that may need newer code than this worker has."""

@@ -43,6 +43,7 @@ HOOK_SLICE_S = 1.0
 #: A Redis script that fails on unexpected data raises InternalError.
 FAILURES = (StoreError, InternalError)
 _UNLOGGED = (Completed, Released, Snoozed)
+_DEATHS = (ResultCode.DEAD, ResultCode.DEAD_BEHIND_CIRCUIT)
 _EMPTY = Exchange((), Claims(ResultCode.OK))
 _key_of_claim, _key_of_outcome = attrgetter("id", "token"), attrgetter("claim.id", "claim.token")
 
@@ -335,7 +336,7 @@ class WorkerSession:
             if word is ResultCode.OK and type(outcome) in _UNLOGGED:
                 continue
             # SETTLED means that an earlier call, which appeared to fail, recorded the outcome.
-            died = word is ResultCode.DEAD or (word in (ResultCode.OK, ResultCode.SETTLED) and _is_fatal(outcome))
+            died = word in _DEATHS or (word in (ResultCode.OK, ResultCode.SETTLED) and _is_fatal(outcome))
             if word is ResultCode.STALE:
                 log.event("warning", "fenced", **claim_keys(outcome.claim))
             elif word is ResultCode.CANCELLED:
@@ -343,7 +344,7 @@ class WorkerSession:
             elif word is ResultCode.SUPERSEDED:
                 log.event("info", "superseded", **claim_keys(outcome.claim))
             elif isinstance(outcome, (Retried, Buried)):
-                self.failures.report(outcome, died=died)
+                self.failures.report(outcome, died=died, behind_circuit=word is ResultCode.DEAD_BEHIND_CIRCUIT)
             deaths += died
         self.failures.forget(outcomes)
         if deaths and self.dead_hooks:

@@ -11,6 +11,7 @@ local RECHECK_MS = permits.RECHECK_MS
 -- The most jobs that one limiter has woken at a time, and about the most that one call wakes.
 local MAX_WOKEN, MAX_WOKEN_PER_CALL = 100, 1000
 local MAX_DOUBLINGS, MAX_OPEN_MS = 5, 86400000
+local PROBE_CANDIDATES, LAST_ATTEMPT_COST = 20, 5
 local NO_LIMITS = {limit = 0, rate = 0, period_ms = 0, threshold = 0, reset_ms = 0}
 
 function limiter.check()
@@ -41,14 +42,24 @@ local function capacity(state)
   return math.min(free, room) - state.woken, next_ms
 end
 
--- After a failed probe, the second job goes first if it has failed less often. A bad job with a high priority would
--- otherwise be every probe.
+local function probe_cost(state, job)
+  local permit = permits.read(job.id)
+  local cost = permit and permit.names[2] == permits.LAST_ATTEMPT and LAST_ATTEMPT_COST or 0
+  return state.failures > 0 and cost + job.token - require('notes').read({job.id})[1].forgiven or cost
+end
+
+-- Returns the first waiting job or, for an open circuit, the best probe.
 local function next_to_wake(state)
-  local first = gates.first_waiter(state)
-  local second = first and state.phase == 'open' and state.failures > 0 and lines.second(state.name, first)
-  if not second then return first end
-  local found = require('notes').read({first.id, second.id})
-  return second.token - found[2].forgiven < first.token - found[1].forgiven and second or first
+  local job = gates.first_waiter(state)
+  if state.phase ~= 'open' then return job end
+  local best, lowest_cost = nil, math.huge
+  for _ = 1, PROBE_CANDIDATES do
+    if not job then break end
+    local cost = probe_cost(state, job)
+    if cost < lowest_cost then best, lowest_cost = job, cost end
+    job = cost > 0 and lines.after(state.name, job)
+  end
+  return best
 end
 
 -- Moves the waiting jobs that can run to the front of the queue, and saves the limiter.
@@ -161,9 +172,10 @@ function limiter.read_permits(ids)
 end
 
 -- Puts a job in its line, at its earlier position or at the back. Returns its outcome.
-local function park(state, id, token, position, takes_next_turn)
+local function park(state, id, token, position, takes_next_turn, is_last_attempt)
   local line = lines.of_job(state.name, id)
   local permit = {token = token, number = position or meta.next('turns'), names = {line}}
+  if is_last_attempt then permit.names[2] = permits.LAST_ATTEMPT end
   redis.call('ZADD', K.waiters, 0, permits.waiter(id, permit))
   redis.call('HSET', K.passes, id, permits.format('waiting', token, permit.number, permit.names))
   lines.join(line, takes_next_turn)
@@ -178,10 +190,11 @@ local function has_room(state)
 end
 
 -- Whether a waiting job comes before this one. A job with a position has waited for its turn already, so it yields only
--- to a higher priority and to its own line, and as a probe to no job.
+-- to a higher priority and to its own line, and as a probe to no job. A new job is no probe while others wait.
 local function is_behind(state, id, position)
   local first = gates.first_waiter(state)
-  if not first or position and state.phase == 'open' then return false end
+  if not first then return false end
+  if state.phase == 'open' then return not position end
   local line = lines.of_job(state.name, id)
   local _, rank = lines.parse(line)
   local _, first_rank = lines.parse(first.line)
@@ -222,7 +235,7 @@ function limiter.admit(id, token, limits, permit)
       if keeper and i > 1 and state.phase == 'closed' then keeper.woken, keeper.since_ms = keeper.woken + 1, clock.ms end
       -- A job that this limiter has woken in vain gets its turn back.
       local was_woken = position and permit.state == 'woken' and permit.names[1] == name
-      return nil, park(state, id, token, position, was_woken)
+      return nil, park(state, id, token, position, was_woken, limits[i].is_last_attempt)
     end
   end
   for _, name in ipairs(names) do
@@ -263,6 +276,7 @@ local function free_after_failure(names, outcome)
   for i, name in ipairs(names) do
     local is_spared = contains(outcome.spared, i - 1)
     if not is_spared and not contains(outcome.unrelated, i - 1) then
+      if change(name).phase ~= 'closed' then outcome.is_behind_circuit = true end
       count_failure(change(name), outcome.open_ms and outcome.open_ms[i] or 0)
     end
     free_slots({name}, is_spared)
@@ -313,7 +327,7 @@ local function brings_new_limits(id, state)
   if state.second == nil then
     local registered_ms = require('numbers').parse(redis.call('HGET', K.meta, 'registered')) or 0
     local first = clock.ms - registered_ms <= 2 * RECHECK_MS and gates.first_waiter(state)
-    state.second = first and lines.second(state.name, first) or false
+    state.second = first and lines.after(state.name, first) or false
   end
   return state.second and state.second.id == id
 end

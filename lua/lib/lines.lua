@@ -108,15 +108,15 @@ function lines.first(name)
   return next_head(name) or permits.next_waiter(name)
 end
 
--- Returns the job behind the first in its line, or else the first job of the next line.
-function lines.second(name, first)
-  local second = permits.next_waiter(first.line, first)
-  if not second then return first.turn and next_head(name, first.turn.member) end
-  second.turn = first.turn
-  return second
+-- Returns the job behind this one in its line, or else the first job of the next line.
+function lines.after(name, waiter)
+  local behind = permits.next_waiter(waiter.line, waiter)
+  if not behind then return waiter.turn and next_head(name, waiter.turn.member) end
+  behind.turn = waiter.turn
+  return behind
 end
 
--- Removes a job that `first` or `second` returned, and counts it towards its line's turn.
+-- Removes a job that `first` or `after` returned, and counts it towards its line's turn.
 function lines.take(waiter)
   redis.call('ZREM', K.waiters, waiter.member)
   local line, turn = waiter.line, waiter.turn

@@ -101,7 +101,7 @@ function outcomes.apply(list, in_use, on_dead)
       outcome.code, cancelled[#cancelled + 1] = 'cancelled', id
       meta.add('marks', -1)
     elseif note.reason then
-      if outcome.kind ~= 'buried' then outcome.code = 'dead' end
+      if outcome.kind ~= 'buried' then outcome.code = outcome.is_behind_circuit and 'dead_behind_circuit' or 'dead' end
       append(dead, id, note)
     elseif replaced[id] or outcome.kind == 'superseded' then
       outcome.code, cancelled[#cancelled + 1] = 'superseded', id

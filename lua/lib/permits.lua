@@ -1,7 +1,7 @@
 -- Each job's record at the limiters, in `passes`:
 --
 --   a <token> <admission time, us>   admitted, followed by the limiters that it holds, one per line
---   w <token> <position>             waiting, followed by its line (see lib/lines.lua)
+--   w <token> <position>             waiting, followed by its line (see lib/lines.lua), and perhaps by LAST_ATTEMPT
 --   c <token> <position>             woken and not admitted yet, followed by its limiter
 --
 -- A waiting job is also in the sorted set `waiters`, in lexical order, as '<line>\0<position>\0<token>\0<id>'.
@@ -9,6 +9,8 @@ local permits = {}
 
 -- A waiting job is delayed for this long at a time, unless its limiter knows when it can run.
 permits.RECHECK_MS = 300000
+-- Marks a job that waits at a circuit breaker for its last attempt. No limiter can have this name.
+permits.LAST_ATTEMPT = '\1last'
 
 local STATES = {a = 'admitted', w = 'waiting', c = 'woken'}
 local FLAGS = {admitted = 'a', waiting = 'w', woken = 'c'}

@@ -67,7 +67,8 @@ function runs.add(first, codes, max_bytes, has_room)
   local first_line, total = '', 0
   for _, code in ipairs(codes) do
     if code ~= 'ok' then
-      first_line = table.concat(codes, ' ')
+      -- Release 0.3.0 reads these codes too, and knows only 'dead'.
+      first_line = string.gsub(table.concat(codes, ' '), 'dead_behind_circuit', 'dead')
       break
     end
   end

@@ -39,6 +39,7 @@ def acknowledge(
     completed: list[JobColumns] = []
     with_details: dict[str, Completed] = {}
     unsuccessful: dict[int, tuple[JobRecord, Unsuccessful]] = {}
+    behind_circuit: set[int] = set()
     for position, job in enumerate(_verify(held, [outcome.claim for outcome in reported])):
         outcome = reported[position]
         if job is None:
@@ -53,15 +54,16 @@ def acknowledge(
                 with_details[job.id] = outcome
         else:
             assert isinstance(job, JobRecord)
-            if has_permits:
-                limiter.release(tx, outcome, is_cancelled=bool(job.cancel))
+            if has_permits and limiter.release(tx, outcome, is_cancelled=bool(job.cancel)):
+                behind_circuit.add(position)
             unsuccessful[position] = job, outcome
 
     tx.counters["n_active"] -= len(completed) + len(unsuccessful)
     if unsuccessful:
         applied = outcomes.apply(tx, unsuccessful.values(), limits, on_dead=on_dead)
         for position, code in zip(unsuccessful, applied, strict=True):
-            codes[position] = code
+            is_behind_circuit = code is ResultCode.DEAD and position in behind_circuit
+            codes[position] = ResultCode.DEAD_BEHIND_CIRCUIT if is_behind_circuit else code
     finish.completed(tx, completed, with_details, limits)
     if has_permits:
         limiter.update(tx)

@@ -30,6 +30,8 @@ DATA = sql("SELECT CAST(data AS BLOB) FROM run_chunk WHERE queue=? AND name=?")
 def add(
     db: sqlite3.Connection, queue: str, chunks: Sequence[Chunk], codes: Sequence[ResultCode], max_bytes: int
 ) -> None:
+    # Release 0.3.0 reads these codes too, and knows only DEAD.
+    codes = [ResultCode.DEAD if code is ResultCode.DEAD_BEHIND_CIRCUIT else code for code in codes]
     first_line = " ".join(codes).encode() if codes.count(ResultCode.OK) < len(codes) else b""
     for chunk in chunks:
         name = ChunkName.parse(chunk.name)

@@ -8,7 +8,18 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.gates import CLOSED, GIVE_UP_RECHECK_MS, OPEN, PROBING, Admission, Gate, Line, open_time_ms
+from batchq.core.gates import (
+    CLOSED,
+    GIVE_UP_RECHECK_MS,
+    LAST_ATTEMPT_COST,
+    OPEN,
+    PROBE_CANDIDATES,
+    PROBING,
+    Admission,
+    Gate,
+    Line,
+    open_time_ms,
+)
 from batchq.job import Buried, Completed, Outcome, Retried
 from batchq.spool.engine import deadlines, delayed, limiter_state, lines, permits
 from batchq.spool.engine.database import QueueTransaction
@@ -58,13 +69,22 @@ def _capacity(tx: QueueTransaction, state: LimiterState) -> tuple[int, int | Non
     return min(free, room) - state.woken, next_ms
 
 
-def _next_to_wake(tx: QueueTransaction, state: LimiterState, first: WaitingJob) -> WaitingJob:
-    """After a failed probe, return the second job if it has failed less often than the first.
+def _probe_cost(tx: QueueTransaction, state: LimiterState, job: WaitingJob) -> int:
+    permit = permits.read(tx, job.id)
+    cost = LAST_ATTEMPT_COST if permit and permits.LAST_ATTEMPT in permit.held else 0
+    return cost + job.failed_attempts if state.failures else cost
 
-    A bad job with a high priority would otherwise be every probe.
-    """
-    second = lines.second(tx, state.name, first) if state.phase == OPEN and state.failures else None
-    return second if second and second.failed_attempts < first.failed_attempts else first
+
+def _next_to_wake(tx: QueueTransaction, state: LimiterState, first: WaitingJob) -> WaitingJob:
+    """Return the first waiting job or, for an open circuit, the best probe."""
+    if state.phase != OPEN:
+        return first
+    costs: dict[WaitingJob, int] = {}
+    job: WaitingJob | None = first
+    while job and len(costs) < PROBE_CANDIDATES:
+        costs[job] = _probe_cost(tx, state, job)
+        job = lines.after(tx, state.name, job) if costs[job] > 0 else None
+    return min(costs, key=costs.__getitem__)
 
 
 def _wake(tx: QueueTransaction, state: LimiterState) -> None:
@@ -127,7 +147,7 @@ def admit(tx: QueueTransaction, admission: Admission, permit: Permit | None) -> 
     is_returning = keeps_turn and permit is not None and permit.limiter != first.name
     if is_returning:
         first.woken = max(0, first.woken - 1)
-    for state in states:
+    for state, gate in zip(states, gates, strict=True):
         if state is not first and keeps_turn and not is_returning:
             position = None
         has_turn = state is first and is_returning
@@ -135,7 +155,7 @@ def admit(tx: QueueTransaction, admission: Admission, permit: Permit | None) -> 
             if state is not first and keeps_turn and state.phase == CLOSED:
                 first.woken, first.since_ms = first.woken + 1, tx.now
             line = lines.of_job(tx, state.name, claim.id)
-            permits.add_waiter(tx, line.name, claim.id, claim.token, position)
+            permits.add_waiter(tx, line.name, claim.id, claim.token, position, is_last_attempt=gate.is_last_attempt)
             # A job that this limiter has woken in vain gets its turn back.
             was_woken = permit is not None and permit.state == WOKEN and permit.awaited == state.name
             lines.join(tx, line, takes_next_turn=was_woken and position is not None)
@@ -162,11 +182,13 @@ def _is_behind(tx: QueueTransaction, state: LimiterState, job_id: str, position:
     """Return whether a waiting job comes before this one.
 
     A job with a position has waited for its turn already, so it yields only to a higher priority and to its own line,
-    and as a probe to no job.
+    and as a probe to no job. A new job is no probe while others wait.
     """
     first = lines.first(tx, state.name)
-    if first is None or (position is not None and state.phase == OPEN):
+    if first is None:
         return False
+    if state.phase == OPEN:
+        return position is None
     line, first_priority = lines.of_job(tx, state.name, job_id), Line.parse(first.line).priority
     if line.priority != first_priority:
         return first_priority > line.priority
@@ -176,22 +198,23 @@ def _is_behind(tx: QueueTransaction, state: LimiterState, job_id: str, position:
     return head is not None and head.position < position
 
 
-def release(tx: QueueTransaction, outcome: Outcome, *, is_cancelled: bool = False) -> None:
-    """Free the permit of an acknowledged job, and update its circuits."""
+def release(tx: QueueTransaction, outcome: Outcome, *, is_cancelled: bool = False) -> bool:
+    """Free an acknowledged job's permit, and update its circuits. Returns whether it failed behind an open one."""
     claim = outcome.claim
     permit = read_permit(tx, claim.id)
     if permit is None or permit.state != ADMITTED:
-        return
-    has_run = permit.token == claim.token
+        return False
+    has_run, is_behind_circuit = permit.token == claim.token, False
     if has_run and isinstance(outcome, Buried) and outcome.reason == "expired":
         has_run = False
         for name in permit.held:
             limiter_state.refund_rate(tx, name, claim.id, permit)
     if has_run and isinstance(outcome, Retried) and outcome.cause != "crashed" and not is_cancelled:
-        _free_after_failure(tx, permit.held, outcome)
+        is_behind_circuit = _free_after_failure(tx, permit.held, outcome)
     else:
         _free_slots(tx, permit.held, has_succeeded=has_run and isinstance(outcome, Completed | Buried))
     permits.delete(tx, claim.id)
+    return is_behind_circuit
 
 
 def remove(tx: QueueTransaction, ids: Sequence[str]) -> None:
@@ -231,12 +254,15 @@ def _free_slots(tx: QueueTransaction, names: Sequence[str], *, has_succeeded: bo
             state.set_phase(OPEN, tx.now)
 
 
-def _free_after_failure(tx: QueueTransaction, names: Sequence[str], outcome: Retried) -> None:
-    open_ms = dict(enumerate(outcome.open_ms))
+def _free_after_failure(tx: QueueTransaction, names: Sequence[str], outcome: Retried) -> bool:
+    """Return whether one of the circuits that count this failure was open or probing."""
+    open_ms, is_behind_circuit = dict(enumerate(outcome.open_ms)), False
     for n, name in enumerate(names):
         if n not in outcome.spared and n not in outcome.unrelated:
+            is_behind_circuit |= _change(tx, name).phase != CLOSED
             _count_failure(tx, _change(tx, name), open_ms.get(n, 0))
         _free_slots(tx, [name], has_succeeded=n in outcome.spared)
+    return is_behind_circuit
 
 
 def _count_failure(tx: QueueTransaction, state: LimiterState, open_ms: int) -> None:
@@ -272,7 +298,7 @@ def postpone_waiting(tx: QueueTransaction, due: Sequence[tuple[int, str]]) -> li
             lines.join(tx, Line.parse(permit.awaited))
             name = _change(tx, permit.limiter).name
             first = lines.first(tx, name) if is_deployment else None
-            second = first and lines.second(tx, name, first)
+            second = first and lines.after(tx, name, first)
             if not (second and second.id == job_id):
                 waiting.append((seq, tx.now + RECHECK_MS))
                 continue

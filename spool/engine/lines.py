@@ -93,16 +93,16 @@ def first(tx: QueueTransaction, name: str) -> WaitingJob | None:
     return _next_head(tx, name, _START) or permits.next_waiter(tx, name)
 
 
-def second(tx: QueueTransaction, name: str, head: WaitingJob) -> WaitingJob | None:
-    """Take the result of `first`. Return the job behind it in its line, or else the first job of the next line."""
-    if behind := permits.next_waiter(tx, head.line, head.position):
+def after(tx: QueueTransaction, name: str, job: WaitingJob) -> WaitingJob | None:
+    """Return the job behind this one in its line, or else the first job of the next line."""
+    if behind := permits.next_waiter(tx, job.line, job.position):
         return behind
-    turn = _read_turn(tx, head.line)
+    turn = _read_turn(tx, job.line)
     return _next_head(tx, name, (turn.rank, turn.position)) if turn else None
 
 
 def take(tx: QueueTransaction, job: WaitingJob) -> None:
-    """Remove a job that `first` or `second` returned, and count it towards its line's turn."""
+    """Remove a job that `first` or `after` returned, and count it towards its line's turn."""
     permits.remove_waiter(tx, job.line, job.position)
     if (turn := _read_turn(tx, job.line)) is None:
         return

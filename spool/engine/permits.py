@@ -13,6 +13,8 @@ from batchq.spool.engine.schema import sql
 
 #: A woken job has been made ready by its limiter, and is not admitted yet.
 ADMITTED, WAITING, WOKEN = "a", "w", "c"
+#: Marks a job that waits at a circuit breaker for its last attempt. No limiter can have this name.
+LAST_ATTEMPT = "\1last"
 
 _ANY = sql("SELECT 1 FROM guest WHERE queue=? LIMIT 1")
 _ALL = sql("SELECT pass FROM guest WHERE queue=?")
@@ -42,7 +44,7 @@ class Permit(NamedTuple):
     number: int
     #: The name of the line in which the job waits, or of the limiter that woke it.
     awaited: str = ""
-    #: The limiters that admitted it.
+    #: The limiters that admitted it. For a waiting job, this is empty or has only LAST_ATTEMPT.
     held: Sequence[str] = ()
 
     @property
@@ -100,7 +102,9 @@ def count_admitted(tx: QueueTransaction) -> Counter[str]:
     return Counter(name for permit in found if permit for name in permit.held)
 
 
-def add_waiter(tx: QueueTransaction, name: str, job_id: str, token: int, position: int | None) -> None:
+def add_waiter(
+    tx: QueueTransaction, name: str, job_id: str, token: int, position: int | None, *, is_last_attempt: bool
+) -> None:
     """Put a job in a line, at its earlier position or at the back."""
     if position is None:
         [last] = tx.db.execute(_LAST_POSITION, (tx.queue,)).fetchone() or [0]
@@ -108,7 +112,7 @@ def add_waiter(tx: QueueTransaction, name: str, job_id: str, token: int, positio
         position = max(last + 1, tx.now_us)
         tx.db.execute(_SAVE_POSITION, (tx.queue, position))
     tx.db.execute(_ADD_WAITER, (tx.queue, name, position, token, job_id))
-    write(tx, job_id, Permit(WAITING, token, position, name))
+    write(tx, job_id, Permit(WAITING, token, position, name, [LAST_ATTEMPT] if is_last_attempt else ()))
 
 
 def is_in_line(tx: QueueTransaction, job_id: str, permit: Permit) -> bool:

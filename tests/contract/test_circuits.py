@@ -27,7 +27,7 @@ def test_circuit_opens_after_failures_and_closes_after_a_successful_probe(store:
     assert found is not None
     assert (found.phase, found.busy) == ("open", 2)
     # d was running when the circuit opened. Its failure counts like any other.
-    assert acknowledge(store, failed(running[3], max_attempts=1)) is ResultCode.DEAD
+    assert acknowledge(store, failed(running[3], max_attempts=1)) is ResultCode.DEAD_BEHIND_CIRCUIT
     assert acknowledge(store, Completed(running[4])) is ResultCode.OK
     # f never ran, and waits without using an attempt.
     assert claim_and_admit(store, host) == []

@@ -12,6 +12,7 @@ from tests.contract.admissions import acknowledge, claim_and_admit, failed, ids,
 from tests.support.operations import Q, a_job, put, register_worker, take
 
 ONE = Gate("one", limit=1)
+HOST = Gate("host", threshold=1, reset_ms=1000)
 RECHECK_MS = 300_000
 
 
@@ -98,19 +99,37 @@ def test_cancelled_groups_leave_nothing(backend, store):
     assert not [name for name in backend.stored(store) if name.startswith("line")]
 
 
-def test_bad_job_with_a_high_priority_is_not_every_probe(store, clock):
-    host = Gate("host", threshold=1, reset_ms=1000)
-    put(store, a_job("bad", priority=100), "good")
-    claims = claim_and_admit(store, host, want=1)
-    for open_ms in (1000, 2000):
-        assert ids(claims) == ["bad"]
-        acknowledge(store, failed(*claims)._replace(delay_ms=0))
-        assert claim_and_admit(store, host) == []
+def test_bad_jobs_with_a_high_priority_are_not_every_probe(store, clock):
+    store.trip(Q, "host", 1000)
+    make_wait(store, ["good"], HOST)
+    make_wait(store, [a_job(f"bad{n}", priority=100) for n in range(2)], HOST)
+    for open_ms, expected in ((1000, "bad0"), (2000, "bad1")):
         clock.advance(open_ms)
-        claims = claim_and_admit(store, host)
-    assert ids(claims) == ["good"]
-    acknowledge(store, Completed(*claims))
-    assert ids(claim_and_admit(store, host)) == ["bad"]
+        [probe] = claim_and_admit(store, HOST)
+        assert probe.id == expected
+        acknowledge(store, failed(probe)._replace(delay_ms=0))
+        assert claim_and_admit(store, HOST) == []
+    clock.advance(4000)
+    [probe] = claim_and_admit(store, HOST)
+    assert probe.id == "good"
+    acknowledge(store, Completed(probe))
+    assert ids(claim_and_admit(store, HOST)) == ["bad0", "bad1"]
+
+
+def test_job_on_its_last_attempt_is_not_the_probe_and_keeps_its_place(store, clock):
+    store.trip(Q, "host", 1000)
+    last = HOST._replace(is_last_attempt=True)
+    make_wait(store, ["a", "b"], last)
+    make_wait(store, [a_job("spare", priority=-1)], HOST)
+    assert store.monitor().limiters_of(Q, ["a"]) == {"a": "host"}
+    clock.advance(1000)
+    [probe] = take(store)
+    assert probe.id == "spare"
+    # An urgent job that arrives before the probe has started does not replace it.
+    make_wait(store, [a_job("urgent", priority=1)], last)
+    assert request_admission(store, [probe], HOST) == [ResultCode.OK]
+    acknowledge(store, Completed(probe))
+    assert ids(claim_and_admit(store, last)) == ["urgent", "a", "b"]
 
 
 def test_new_limits_reach_groups_that_have_one_waiting_job_each(store, clock):

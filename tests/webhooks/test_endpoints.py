@@ -96,9 +96,9 @@ def test_deliveries_to_an_endpoint_that_is_gone_die_after_the_retry_period(app, 
     run_hours(jobs, 35)
     late = deliver.enqueue(url, "late")
     assert dead == []
-    run_hours(jobs, 3)
-    # A delivery that is a probe, or waits for its backoff after one, goes on with its own attempts.
-    assert len(dead) >= 27
+    # Time must pass continuously here. After each jump, one delivery would be the probe when it is due to give up.
+    jobs.run_for(3 * 3600)
+    assert sorted(job.args[1] for job in dead) == list(range(30))
     assert {job.reason for job in dead} == {"circuit_open"}
     assert late.get().state is State.DELAYED
 

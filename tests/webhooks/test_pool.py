@@ -69,8 +69,8 @@ def check_host_isolation(rig: Rig, receivers: list[Receiver]) -> None:
     states = [rig.job(job, "webhooks") for job in jobs]
     assert {job.state for job in states} <= {State.DELAYED, State.PENDING, State.ACTIVE}
     [circuit] = [limiter for limiter in rig.store.gates("webhooks") if limiter.phase != "closed"]
-    # Three failures open the circuit, and three more attempts may have been admitted by then. The others are probes.
-    assert sum(len(job.errors) for job in states) <= 6 + circuit.failures
+    # Three failures open the circuit, and three more attempts may have been admitted by then. No probe is due yet.
+    assert 3 <= sum(len(job.errors) for job in states) <= 6
     assert circuit.name.endswith(dead_url.split("/")[2])
     assert all(got.headers["webhook-id"] for receiver in good for got in receiver.got)
     for pool in pools:

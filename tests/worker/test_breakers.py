@@ -5,7 +5,7 @@ from itertools import pairwise
 
 import pytest
 
-from batchq import App, Breaker, ConfigError, current_job
+from batchq import App, Breaker, ConfigError, current_job, log
 
 
 def test_breaker_never_runs_a_job_earlier_or_more_often_than_its_retry_policy():
@@ -23,6 +23,62 @@ def test_breaker_never_runs_a_job_earlier_or_more_often_than_its_retry_policy():
     assert [attempt for attempt, _ in runs] == [1, 2, 3, 4, 5]
     assert all(later - earlier >= 100_000 for (_, earlier), (_, later) in pairwise(runs))
     assert (job.reason, job.errors[0]["error"], job.errors[0]["attempt"]) == ("max_attempts", "run 5", 5)
+
+
+def fail_during_outage(app, runs, **options):
+    @app.job(breaker=Breaker(failures=1, reset=10), backoff=lambda attempt, error: 1, **options)
+    def call(name):
+        runs.append(name)
+        raise ValueError
+
+    return call
+
+
+@pytest.mark.parametrize("priority", [0, 5])
+def test_job_on_its_last_attempt_is_not_the_probe_while_another_waits(priority):
+    app, runs = App(), []
+    call = fail_during_outage(app, runs)
+    with app.testing() as jobs:
+        call.options(max_attempts=9).enqueue("opens")
+        jobs.run_for(0.5)
+        last = [call.options(max_attempts=1, priority=priority).enqueue("last") for _ in range(3)]
+        jobs.run_for(10 + 20 + 40)
+        assert [ref.get().state for ref in last] == ["delayed"] * 3
+    assert runs == ["opens"] * 4
+
+
+def test_bad_job_cannot_hold_the_circuit_open_against_jobs_on_their_last_attempt():
+    app, runs = App(), []
+
+    @app.job(breaker=Breaker(failures=1, reset=10), backoff=lambda attempt, error: 1)
+    def call(name):
+        runs.append(name)
+        if name == "bad":
+            raise ValueError
+
+    with app.testing() as jobs:
+        call.options(max_attempts=1000).enqueue("bad")
+        jobs.run_for(0.5)
+        call.options(max_attempts=1).enqueue("good")
+        jobs.run_for(700)
+    assert runs.index("good") == 5
+
+
+def test_death_of_a_probe_is_logged_with_the_remedy(monkeypatch):
+    app, runs, events = App(), [], []
+    monkeypatch.setattr(log, "event", lambda level, name, **keys: events.append((level, name, keys)))
+    call = fail_during_outage(app, runs, max_attempts=1)
+    with app.testing() as jobs:
+        call.enqueue("opens")
+        jobs.run_for(1)
+        probe = call.enqueue("probe")
+        jobs.run_for(60)
+        assert [run.outcome for run in app.runs()] == ["dead", "dead"]
+    assert [name for _, name, _ in events if "died" in name] == ["died", "died", "died_behind_circuit"]
+    [(level, _, keys)] = [event for event in events if event[1] == "died_behind_circuit"]
+    assert (level, keys["job"]) == ("warning", probe.id)
+    assert "max_attempts" in keys["why"]
+    assert "batchq requeue" in keys["why"]
 
 
 def test_bad_job_of_a_sequence_dies_and_the_others_run():

@@ -173,12 +173,17 @@ def test_open_circuit_saves_attempts_and_does_not_delay_other_keys(rig: Rig) -> 
     assert {entry.job for entry in rig.ledger.ends()} == set(alive)
     probes = len(rig.ledger.starts())
     rig.until(lambda: len(rig.ledger.starts()) >= probes + 2, "it is probed")
-    attempts = sum(job.attempt for job in map(rig.job, dead) if job.state is State.DELAYED)
+    runs = len(rig.ledger.starts()) - len(alive)
     [host] = [gate for gate in rig.store.gates("default") if gate.name == "posts:dead"]
     assert host.phase in ("open", "probing")
     # Three failures open the circuit, and each of the worker's ten slots may have had a job by then.
-    assert attempts <= 3 + 10 + host.failures
+    assert runs <= 3 + 10 + host.failures + (host.phase == "probing")
+    rig.store.trip("default", host.name, 3_600_000)
+    rig.until(lambda: [gate.waiting for gate in rig.store.gates("default")] == [40], "every job waits")
+    started = [entry.job for entry in rig.ledger.starts()]
+    assert [rig.job(job).attempt for job in dead] == [started.count(job) for job in dead]
     (rig.folder / "recovered").touch()
+    rig.store.trip("default", host.name, 1)
     rig.until_counts(done=80, dead=0)
     assert rig.store.gates("default") == []
     assert pool.stop() == 0

@@ -103,6 +103,8 @@ def record_attempt(store: Store, outcome: Outcome, word: ResultCode, duration_ms
 
 
 def _name_of(outcome: Outcome, word: ResultCode) -> str | None:
+    if word is ResultCode.DEAD_BEHIND_CIRCUIT:
+        return "dead"
     if word in (ResultCode.DEAD, ResultCode.CANCELLED):
         return word.value
     if word not in (ResultCode.OK, ResultCode.SETTLED):

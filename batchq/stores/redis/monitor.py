@@ -179,7 +179,7 @@ class RedisMonitor(RedisReads):
         # See lua/lib/permits.lua.
         permits = zip(ids, self._values(queue, "passes", ids), strict=True)
         lines = {job_id: one.partition(b"\n")[2] for job_id, one in permits if one and one.startswith(b"w")}
-        return {job_id: Line.parse(codec.text(line)).limiter for job_id, line in lines.items()}
+        return {job_id: Line.parse(codec.text(line).partition("\n")[0]).limiter for job_id, line in lines.items()}
 
     def backlogs(
         self, queue: str, kind: Literal["group", "sequence"], cursor: str, limit: int

@@ -22,6 +22,7 @@ class Limiter:
     admissions: dict = field(default_factory=dict)
     running: set = field(default_factory=set)
     waiting: set = field(default_factory=set)
+    on_last_attempt: set = field(default_factory=set)
     #: The lines that have waiting jobs, in the order of their turns, and how many jobs each has had in its turn.
     turns: dict = field(default_factory=dict)
     woken: set = field(default_factory=set)
@@ -38,8 +39,8 @@ class Limiter:
         return [job for line in sorted(self.turns, key=lambda line: -line[0]) for job in lines[line]]
 
     def is_behind(self, job, position):
-        if position and self.phase == "open":
-            return False
+        if self.phase == "open":
+            return not position and bool(self.waiting)
         if not position:
             return any(other.priority >= job.priority for other in self.waiting)
         is_older = [other.position < position for other in self.waiting if line_of(other) == line_of(job)]
@@ -47,12 +48,15 @@ class Limiter:
 
     def remove(self, job):
         self.waiting.discard(job)
+        self.on_last_attempt.discard(job)
         if line_of(job) not in lines_of(self.waiting):
             self.turns.pop(line_of(job), None)
 
+    def probe_cost(self, job):
+        return 5 * (job in self.on_last_attempt) + (job.token - job.forgiven if self.failures else 0)
+
     def wake_next(self):
-        candidates = self.in_order()[: 2 if self.phase == "open" and self.failures else 1]
-        job = min(candidates, key=lambda job: job.token - job.forgiven)
+        job = min(self.in_order()[: 20 if self.phase == "open" else 1], key=self.probe_cost)
         line = line_of(job)
         self.turns[line] += 1
         if self.turns[line] >= (job.weight if job.group else 1):
@@ -105,7 +109,7 @@ class Limiters:
         self.leave_line(job)
         limiters = [self.get(gate) for gate in gates]
         keeper = limiters[0] if awaited and gates and gates[0].keeps_turn else None
-        for limiter in limiters:
+        for limiter, gate in zip(limiters, gates, strict=True):
             if keeper and keeper is awaited and limiter is not keeper:
                 position = None
             has_kept_turn = limiter is keeper and keeper is not awaited
@@ -113,6 +117,8 @@ class Limiters:
                 if keeper and limiter is not keeper and limiter.phase == "closed":
                     keeper.woke_ms = now_ms
                 self._join_line(job, limiter, position)
+                if gate.is_last_attempt:
+                    limiter.on_last_attempt.add(job)
                 if position and limiter is awaited:
                     limiter.turns = {line_of(job): 0} | limiter.turns | {line_of(job): 0}
                 return False
@@ -137,8 +143,11 @@ class Limiters:
         return None if limiter.failures else max(soon_ms, min(limiter.open_until_ms, now_ms + RECHECK_MS))
 
     def release(self, job, job_result, now_ms, outcome):
-        """Free a job's permits. `job_result` is "answered", "failed", "expired" or None."""
-        limiters, job.permits = job.permits, []
+        """Free a job's permits. `job_result` is "answered", "failed", "expired" or None.
+
+        Returns whether the job failed behind a circuit that was not closed.
+        """
+        limiters, job.permits, is_behind_circuit = job.permits, [], False
         for n, limiter in enumerate(limiters):
             result = job_result
             if result == "failed" and n in outcome.spared + outcome.unrelated:
@@ -147,6 +156,7 @@ class Limiters:
             if result == "expired":
                 del limiter.admissions[job, job.token]
             if result == "failed":
+                is_behind_circuit |= limiter.phase != "closed"
                 limiter.count_failure(now_ms, outcome.open_ms[n] if outcome.open_ms else 0)
             elif result == "answered":
                 limiter.failures = 0
@@ -154,6 +164,7 @@ class Limiters:
                     limiter.set_phase("closed")
             elif limiter.phase == "probing" and not limiter.running:
                 limiter.set_phase("open", now_ms)
+        return is_behind_circuit
 
     def _join_line(self, job, limiter, position):
         job.position, job.parked_token = position or next(self._positions), job.token

@@ -276,16 +276,19 @@ class Model:
         return self.limiters.admit(job, limiters, self.now_ms)
 
     def acknowledge(self, worker, outcomes, again, on_dead):
-        codes, current = [], []
+        codes, current, behind_circuit = [], [], set()
         for outcome in outcomes:
             job = self.current(worker, outcome.claim)
             codes.append("ok" if job else "settled" if again else "stale")
             if job:
-                self.limiters.release(job, _result_for_limiters(job, outcome), self.now_ms, outcome)
+                if self.limiters.release(job, _result_for_limiters(job, outcome), self.now_ms, outcome):
+                    behind_circuit.add(len(codes) - 1)
                 current.append((len(codes) - 1, job, outcome))
         self.totals["fenced"] += codes.count("stale")
         self._apply(current, codes, on_dead)
-        return codes
+        return [
+            "dead_behind_circuit" if code == "dead" and n in behind_circuit else code for n, code in enumerate(codes)
+        ]
 
     def _apply(self, outcomes, codes, on_dead):
         """Take the position, job and outcome of each job that leaves its worker, and update `codes`."""

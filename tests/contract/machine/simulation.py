@@ -387,7 +387,12 @@ class Simulation:
         attempts = self.unstarted(worker := worker or self.rng.choice(self.live_workers()[:2]), admitted=False)
         if not (attempts := attempts if self.chance(0.6) else self.some(attempts)):
             return
-        admissions = [Admission(attempt.claim, attempt.limiters) for attempt in attempts]
+        admissions = [
+            Admission(
+                one.claim, tuple(gate._replace(is_last_attempt=one.claim.token % 3 == 1) for gate in one.limiters)
+            )
+            for one in attempts
+        ]
 
         def request(again):
             codes = self.store.admit(Q, worker, admissions, again=again)
