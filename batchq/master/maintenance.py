@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 from batchq import log
 from batchq.core.clock import monotonic
 from batchq.core.config import Settings
-from batchq.core.store import Ingested, Waiter
+from batchq.core.store import Ingested, Store, Waiter
 from batchq.errors import SpoolError, StoreError, StoreFull
 from batchq.job import Heartbeat
 from batchq.master.pool import Pool
 from batchq.master.tasks import LOG_AGAIN_S, SLICE_S, Access, Sliced, Task
-from batchq.stores.maintenance import delete_old, sweep
+from batchq.stores.maintenance import delete_old, discard_in_steps, sweep
 
 if TYPE_CHECKING:
     from batchq.spool.drain import Drain
@@ -53,6 +53,8 @@ class Sweeper(Task):
         self._timers: dict[str, float] = {}
         #: The queues to visit now, in order, and whether `visitors` visit them too.
         self._waiting: dict[str, bool] = {}
+        #: The remaining steps of deleting each abandoned batch, by its queue and id.
+        self._discards: dict[tuple[str, str], Iterator[None]] = {}
         #: The tasks whose `serve_queue` is called in a visit.
         self.visitors: Sequence[Task] = ()
         access.on_recovery.append(self.visit)
@@ -78,7 +80,7 @@ class Sweeper(Task):
         return self._with_work | ({run.queue for child in self._pool for run in child.last_runs()} & self._served)
 
     def due_at(self) -> float:
-        return 0.0 if self._waiting else min([self._sweep_at, *self._timers.values()])
+        return 0.0 if self._waiting or self._discards else min([self._sweep_at, *self._timers.values()])
 
     def run(self) -> None:
         now = monotonic()
@@ -96,11 +98,24 @@ class Sweeper(Task):
             # After a failure, the next sweep tries again.
             if self._waiting.pop(queue) and self._access.attempt(partial(self.run_visitors, queue), queue):
                 self._waiting[queue] = True
-            swept = self._access.attempt(partial(sweep, self._access.store, queue, on_dead=self._on_dead), queue)
+            call = partial(sweep, self._access.store, queue, on_dead=self._on_dead, discard=self._begin_discard)
+            swept = self._access.attempt(call, queue)
             if swept is not None and swept.has_more:
                 self._waiting.setdefault(queue, False)
             elif swept is not None and swept.next_in_ms is not None:
                 self._timers[queue] = monotonic() + swept.next_in_ms / 1000
+        self._continue_discards(now + SLICE_S)
+
+    def _begin_discard(self, store: Store, queue: str, batch_id: str) -> None:
+        steps = self._access.attempt_steps(discard_in_steps(store, queue, batch_id), queue)
+        self._discards.setdefault((queue, batch_id), steps)
+
+    def _continue_discards(self, until: float) -> None:
+        for key, steps in list(self._discards.items()):
+            for _ in steps:
+                if monotonic() >= until:
+                    return
+            del self._discards[key]
 
 
 class Notifications(Task):

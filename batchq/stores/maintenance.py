@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from math import inf
 from typing import NamedTuple
 
 from batchq import log
+from batchq.core.chunks import chunked
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, PROMOTE_LIMIT, Store
 from batchq.features import listeners
@@ -23,11 +24,30 @@ class Sweep(NamedTuple):
     next_in_ms: float | None
 
 
-def sweep(store: Store, queue: str, *, on_dead: bool) -> Sweep:
+def discard_in_steps(store: Store, queue: str, batch_id: str) -> Iterator[object]:
+    """Delete a leased batch and its jobs. Running jobs are asked to stop, and a later `sweep` finishes the work."""
+    if not (ids := store.abandon(queue, batch_id)):
+        return
+    for chunk in chunked(ids, len):
+        yield from store.cancel_in_steps(queue, chunk)
+    for chunk in chunked(store.abandon(queue, batch_id), len):
+        for state in (State.COMPLETED, State.DEAD):
+            yield store.purge(queue, state, chunk)
+    store.abandon(queue, batch_id)
+
+
+def discard_batch(store: Store, queue: str, batch_id: str) -> None:
+    for _ in discard_in_steps(store, queue, batch_id):
+        pass
+
+
+def sweep(
+    store: Store, queue: str, *, on_dead: bool, discard: Callable[[Store, str, str], None] = discard_batch
+) -> Sweep:
     """Promote some due jobs, end some whose deadline has passed, and delete batches whose lease has ended."""
     promoted = store.promote(queue)
     for batch_id in promoted.abandoned:
-        discard_batch(store, queue, batch_id)
+        discard(store, queue, batch_id)
     # Every master sees the same overdue jobs, so only the one that ended a job reports it.
     words = store.expire(queue, promoted.overdue, on_dead=on_dead) if promoted.overdue else ()
     if expired := words.count(ResultCode.OK):
@@ -37,17 +57,6 @@ def sweep(store: Store, queue: str, *, on_dead: bool) -> Sweep:
         )
     has_more = promoted.moved >= PROMOTE_LIMIT or expired > MAX_JOBS // 2
     return Sweep(expired, has_more, promoted.next_in_ms)
-
-
-def discard_batch(store: Store, queue: str, batch_id: str) -> None:
-    """Delete a leased batch and its jobs. Running jobs are asked to stop, and a later `sweep` finishes the work."""
-    if ids := store.abandon(queue, batch_id):
-        ended = [
-            job_id for job_id, code in zip(ids, store.cancel(queue, ids), strict=True) if code is ResultCode.FINISHED
-        ]
-        for state in (State.COMPLETED, State.DEAD) if ended else ():
-            store.purge(queue, state, ended)
-        store.abandon(queue, batch_id)
 
 
 def delete_old(store: Store, queue: str, *, dead_keep_ms: int, dead_limit: int) -> Iterator[int]:

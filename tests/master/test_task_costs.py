@@ -106,9 +106,9 @@ def reaping(site, size):
 def abandoned_map(site, size):
     site.enqueue(size, "backlog")
     site.store.begin(Q, NewBatch("map", "", lease_ms=600_000))
-    site.enqueue(size // 10, "map.", batch="map", given=False)
+    site.enqueue(size * 6, "map.", batch="map", given=False)
     site.store.abandon(Q, "map")
-    return site.sweeps(), lambda: site.count("cancelled") == size // 10
+    return site.sweeps(), lambda: site.count("cancelled") == size * 6
 
 
 def workflow_events(site, size):
@@ -231,8 +231,7 @@ def longest_gap(positions):
 def test_work_between_renewals_and_per_job_does_not_grow_with_the_backlog(measure, scenario):
     small, large = measure(scenario, SMALL), measure(scenario, 30 * SMALL)
     assert large.between_renewals <= LEASE_TRIPS / 3
-    # The sweep deletes a map's jobs in one step, but `MAX_IN_FLIGHT` bounds their number.
-    assert large.in_step <= MAX_STEP_TRIPS or scenario is abandoned_map
+    assert large.in_step <= MAX_STEP_TRIPS
     assert large.trips <= 30 * small.trips
     assert large.bytes <= 30 * small.bytes * 1.2
 
