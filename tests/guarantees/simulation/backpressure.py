@@ -57,7 +57,8 @@ class Backpressure(Part):
             return
         if self._is_limited(call.queue):
             world.seen["spooled for a full queue"] += is_spooled
-            if is_spooled and call.route == "enqueue" and world.settings["when_full"] == "raise":
+            counts_as_pending = not (call.option("delay") or call.option("debounce"))
+            if is_spooled and counts_as_pending and call.route == "enqueue" and world.settings["when_full"] == "raise":
                 has_room = world.operator.store.stats(call.queue).counts["pending"] < world.settings["max_pending"]["a"]
                 world.check(has_room, "when_full applies", f"{call} was spooled for a full queue")
             return

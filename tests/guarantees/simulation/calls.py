@@ -50,6 +50,7 @@ class Call:
     #: "accepted", "refused", or "unknown" if the caller cannot tell.
     answer: str = "unknown"
     ref: Any = None
+    has_caller: bool = True
     #: Whether it was ever known to be in the store.
     was_stored: bool = False
     is_duplicate: bool = False
@@ -98,6 +99,11 @@ class Call:
     @property
     def result(self):
         return self.number**2
+
+    @property
+    def can_wait(self):
+        """Whether a caller can wait for its result."""
+        return self.has_caller and self.ref is not None and self.option("result")
 
     @property
     def is_running(self):

@@ -57,7 +57,7 @@ class Delivery(Part):
     def wait(self):
         """Wait for a recent call's result while the pool works."""
         world = self.world
-        if calls := [call for call in world.calls[-4:] if call.ref is not None and call.option("result")]:
+        if calls := [call for call in world.calls[-4:] if call.can_wait]:
             call = self.rng.choice(calls)
             with world.waiting():
                 self._check_result(call, self._result_of(call, 8))
@@ -92,17 +92,11 @@ class Delivery(Part):
                 )
                 is_explained = has_completed or call.is_removed or call.may_be_lost or any(world.tell("explains", call))
                 world.check(is_explained, "an accepted call runs or ends visibly", f"{call} has disappeared")
-            if call.ref is not None and call.option("result"):
+            if call.can_wait:
                 result = self._result_of(call, 15)
-                is_waiting = isinstance(result, TimeoutError | StoreError) and not self._is_gone_unseen(call)
+                is_waiting = isinstance(result, TimeoutError | StoreError)
                 world.check(not is_waiting, "a wait for a result ends", f"{call} by {call.route} gave {result!r:.80}")
                 self._check_result(call, result)
-
-    @staticmethod
-    def _is_gone_unseen(call):
-        """A documented exception: a reference cannot tell a job in the outbox from one that left it and is gone."""
-        may_be_gone = call.is_removed or call.may_be_lost or call.option("unique")
-        return call.route == "outbox" and call.ref.spooled and may_be_gone and call.ref.get() is None
 
     def _is_true(self, reason, call):
         if reason in ("expired", "circuit_open"):

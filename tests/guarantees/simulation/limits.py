@@ -1,5 +1,7 @@
 """Concurrency limits, rates and circuit breakers. Promise: they hold. `retries.py` checks that they only delay."""
 
+from math import inf
+
 from batchq import Breaker
 from tests.guarantees.simulation.world import Part
 
@@ -22,6 +24,7 @@ class Limits(Part):
         self._runs = []
         #: Until when an operator has opened each circuit.
         self._open_until_ms = {}
+        self._may_have_opened = set()
 
     def draw_handler(self, options):
         rng, chance = self.rng, self.world.chance
@@ -38,8 +41,11 @@ class Limits(Part):
         """Return how many jobs like `call` a limiter may have let through before `waiting` could compete with them."""
         if limiter_of(waiting) is None:
             return 0
+        if limiter_of(call) in self._may_have_opened:
+            # A circuit chooses its probes by their failed attempts.
+            return inf
         options = call.handler.options
-        return min(options.get("limit", 1000), RATES[options["rate"]][0] if "rate" in options else 1000)
+        return min(options.get("limit", inf), RATES[options["rate"]][0] if "rate" in options else inf)
 
     def actions(self):
         return {self.open_circuit: 1, self.close_circuit: 0.5}
@@ -53,6 +59,7 @@ class Limits(Part):
             seconds = self.rng.choice((2, 10, 30))
             self.world.operator.open_circuit(limiter_of(call), call.queue, seconds)
             self._open_until_ms[limiter_of(call)] = self.world.now_ms + seconds * 1000
+            self._may_have_opened.add(limiter_of(call))
             self.world.log("circuit opened", f"{limiter_of(call)} for {seconds} s")
 
     def close_circuit(self):
@@ -78,6 +85,10 @@ class Limits(Part):
             started = 1 + sum(one.started_ms > run.started_ms - period_ms for one in runs)
             world.seen["rate reached"] += started == rate
             world.check(started <= rate, "a rate holds", f"{call} is start {started} of {rate}")
+
+    def on_end(self, run, how):
+        if run.call.option("breaker") and how in ("fail", "time out", "retry"):
+            self._may_have_opened.add(limiter_of(run.call))
 
     def on_data_loss(self, since_ms):
         self._runs = [run for run in self._runs if not run.call.is_disturbed]

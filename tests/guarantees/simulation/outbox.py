@@ -23,11 +23,13 @@ class Outbox(Part):
         return {self.transaction: 3}
 
     def _open_database(self):
-        from sqlalchemy import MetaData, create_engine
+        from sqlalchemy import MetaData, create_engine, event
 
         from batchq.sqlalchemy import use_outbox
 
-        self._engine, metadata = create_engine("sqlite://"), MetaData()
+        self.world.folder.parent.mkdir(exist_ok=True)
+        self._engine, metadata = create_engine(f"sqlite:///{self.world.folder.parent}/application.db"), MetaData()
+        event.listen(self._engine, "connect", lambda connection, record: connection.execute("PRAGMA synchronous=OFF"))
         self.world.exits.callback(self._engine.dispose)
         use_outbox(self.world.producer, self._engine, metadata)
         metadata.create_all(self._engine)
@@ -55,8 +57,8 @@ class Outbox(Part):
             world.log(ending)
             if ending == "producer dies after its commit":
                 patch.setattr(sender, "send", lambda *args: None)
-                for ref in refs.values():
-                    ref.spooled = True
+                for call, ref in refs.items():
+                    call.has_caller, ref.spooled = False, True
             (session.rollback if ending == "rollback" else session.commit)()
         for call, ref in refs.items():
             world.answer(call, *(("refused",) if ending == "rollback" else ("accepted", ref)))
