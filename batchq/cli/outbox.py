@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import sys
+import threading
+from concurrent.futures import Future, wait
 from contextlib import redirect_stdout
 from typing import TYPE_CHECKING
 
@@ -11,22 +13,43 @@ from batchq.cli.exits import say
 if TYPE_CHECKING:
     from batchq.app import App
 
+#: How long a command waits for the app's import, which may itself wait for a database.
+TIMEOUT_S = 10.0
+#: The errors of `signal.signal` and `asyncio.get_event_loop` outside the main thread.
+_MAIN_THREAD_ERRORS = ("only works in main thread", "no current event loop in thread")
+
 
 def attach_outbox(app: App) -> None:
-    """Give an app from `open_app` the outbox of the configured app, which it may not have imported."""
+    """Give an app from `open_app` the outbox of the configured app, which it may not have imported.
+
+    An import that is too slow continues in the background, so a server gets the outbox later.
+    """
+    # Without a URL, `open_app` has already tried to import it.
+    if (spec := app.settings.app) is None or app.settings.url is None:
+        return
+    result: Future[str | None] = Future()
+    thread = threading.Thread(target=lambda: result.set_result(_attach(app, spec)), name="batchq-import", daemon=True)
+    with redirect_stdout(sys.stderr):
+        thread.start()
+        problem = result.result() if wait([result], TIMEOUT_S).done else f"{spec} takes over {TIMEOUT_S:g} s to import"
+        if problem is not None and any(text in problem for text in _MAIN_THREAD_ERRORS):
+            problem = _attach(app, spec)
+    if problem is not None:
+        say(f"batchq: warning: the app's outbox, if it has one, is not read, because {problem}")
+
+
+def _attach(app: App, spec: str) -> str | None:
+    """Return the reason if this fails."""
     from batchq.cli.loading import load_app
-    from batchq.errors import AppError, ConfigError
     from batchq.features import outbox
 
-    # Without a URL, `open_app` has already tried to import it.
-    if (spec := app.settings.app) is None or app.settings.url is None or outbox.tables_of(app.producer):
-        return
     try:
-        with redirect_stdout(sys.stderr):
-            tables = outbox.tables_of(load_app(spec).producer)
-    except (AppError, ConfigError) as error:
-        say(f"batchq: warning: the app's outbox, if it has one, is not read, because {str(error).splitlines()[0]}")
-        return
+        if outbox.tables_of(app.producer):
+            return None
+        tables = outbox.tables_of(load_app(spec).producer)
+    except Exception as error:  # noqa: BLE001 - a framework has its own errors for wrong settings
+        return str(error).partition("\n")[0]
     # Django's app may be this one, and must keep reading its settings.
     if tables:
         outbox.sources[app.producer] = lambda: tables
+    return None

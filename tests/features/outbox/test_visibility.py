@@ -13,7 +13,8 @@ import pytest
 
 from batchq.cli import main
 from batchq.cli.metrics import _Server
-from batchq.features.outbox import queries
+from batchq.errors import AppError
+from batchq.features.outbox import queries, sources
 from tests.support.dependencies import require
 
 pytestmark = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
@@ -92,6 +93,39 @@ def test_a_database_that_hangs_is_reported_and_gets_one_query(shop):
             errors = [queries.read_outboxes(shop.app.producer, 0.1)[0].error for _ in range(2)]
         release.set()
     assert (start.call_count, all("no answer" in error for error in errors)) == (1, True)
+
+
+@pytest.mark.parametrize("name", ["status", "metrics"])
+@pytest.mark.parametrize("problem", ["hangs", "fails", "has a wrong outbox"])
+def test_a_command_works_without_the_app(shop, command, monkeypatch, name, problem):
+    require("prometheus_client")
+    release, warnings = threading.Event(), []
+
+    def load_app(spec):
+        if problem == "hangs":
+            assert release.wait(30)
+        if problem != "has a wrong outbox":
+            raise AppError("no database")
+        monkeypatch.setitem(sources, shop.app.producer, lambda: 1 / 0)
+        return shop.app
+
+    shop.commit(1)
+    monkeypatch.setattr("batchq.cli.loading.load_app", load_app)
+    monkeypatch.setattr("batchq.cli.outbox.say", warnings.append)
+    monkeypatch.setattr("batchq.cli.outbox.TIMEOUT_S", 0.01 if problem == "hangs" else 60)
+    assert "default" in command(name)
+    release.set()
+    assert ["is not read" in line for line in warnings] == [True]
+
+
+def test_an_app_that_needs_the_main_thread_is_imported(shop, command, monkeypatch, tmp_path):
+    source = "import signal\nsignal.signal(signal.SIGINT, signal.getsignal(signal.SIGINT))\nfrom outbox_shop import app"
+    (tmp_path / "outbox_signals.py").write_text(source)
+    monkeypatch.syspath_prepend(tmp_path)
+    monkeypatch.setenv("BATCHQ_APP", "outbox_signals:app")
+    shop.commit_and_die(1)
+    assert "1 waiting" in command("status")
+    del sys.modules["outbox_signals"]
 
 
 def test_the_overview_shows_waiting_rows(shop, monkeypatch):
