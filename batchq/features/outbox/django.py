@@ -126,7 +126,7 @@ def _write_and_send(table: DjangoTable, entry: sender.OutboxEntry) -> None:
 class _Undecided(Watched):
     """A job whose row waits for a commit, because it is not yet known which transaction holds its data.
 
-    The row goes into the last transaction that has an outbox and has changed data.
+    The row goes into the last transaction that has changed data. If an outer one is then rolled back, it is deleted.
     """
 
     def __init__(self, entry: sender.OutboxEntry, tables: dict[str, DjangoTable], connections: Sequence[Any]) -> None:
@@ -134,6 +134,8 @@ class _Undecided(Watched):
         self._entry = entry
         self._tables = tables
         self._table: DjangoTable | None = None
+        #: The transaction that took the row.
+        self._writer: CommitWatcher | None = None
         #: A database without an outbox in which data was changed.
         self._changed_alias: str | None = None
 
@@ -141,13 +143,28 @@ class _Undecided(Watched):
         if self._table is not None:
             return
         if not committing.has_written():
-            if not others and self._changed_alias is None:
-                # No data was changed, so the job is written as it is outside a transaction.
+            if not others and (self._changed_alias is None or committing.alias in self._tables):
+                # No transaction holds both data and an outbox, so the job is written as it is outside a transaction.
                 self._write(next(iter(self._tables.values())))
         elif committing.alias not in self._tables:
             self._changed_alias = committing.alias
-        elif not any(other.alias in self._tables and other.has_written() for other in others):
+        elif not any(self._must_wait_for(other, committing) for other in others):
             self._write(self._tables[committing.alias])
+            self._writer = committing
+        if not others and self._writer is None and self._changed_alias is not None:
+            sender.warn_of_missing_table(self._changed_alias)
+
+    def _must_wait_for(self, other: CommitWatcher, committing: CommitWatcher) -> bool:
+        return (other.alias in self._tables or not other.ends_with(committing)) and other.has_written()
+
+    def after_partial_commit(self, rolled_back: CommitWatcher) -> None:
+        table, writer = self._table, self._writer
+        if table is None or writer is None or writer in self.hooks:
+            return
+        # A request's other transaction is rolled back if a commit hook fails. The view's data is committed by then.
+        if rolled_back.has_seen_write or not rolled_back.ends_with(writer):
+            self._writer = None
+            sender.discard(table, self._entry)
 
     def _write(self, table: DjangoTable) -> None:
         _insert(table, self._entry)
@@ -157,7 +174,6 @@ class _Undecided(Watched):
         if self._table is not None:
             _send(self._table, self._entry)
         else:
-            sender.warn_of_missing_table(self._changed_alias)
             self._entry.deferred.send()
 
 

@@ -38,6 +38,10 @@ class Watched(ABC):
     def after_commits(self) -> None:
         """Called once all transactions have committed."""
 
+    @abstractmethod
+    def after_partial_commit(self, rolled_back: CommitWatcher) -> None:
+        """Called when a transaction ends without this work, although an inner one has committed."""
+
     @property
     def is_rolled_back(self) -> bool:
         return any(hook() is None for hook in self.hooks.values())
@@ -54,9 +58,11 @@ class CommitWatcher:
     def __init__(self, connection: Any) -> None:
         self.alias: str = connection.alias
         self.waiting: list[ref[Watched]] = []
+        #: Work whose inner transaction has committed. This keeps it alive if a savepoint drops its hook.
+        self._partly_committed: dict[Watched, None] = {}
         self._connection = connection
         # A transaction that is already open may have changed data.
-        self._has_written: bool = connection.in_atomic_block
+        self.has_seen_write: bool = connection.in_atomic_block
         self._has_asked = False
         self._commit, self._rollback = connection.commit, connection.rollback
         connection.commit, connection.rollback = self.commit, self.rollback
@@ -75,23 +81,27 @@ class CommitWatcher:
         watcher = vars(connection).get(_ATTRIBUTE)
         return watcher is not None and any(one() is not None for one in watcher.waiting)
 
+    def ends_with(self, other: CommitWatcher) -> bool:
+        """Whether Django opens a transaction on both for each request, and ends one right after the other."""
+        return all(one._connection.settings_dict["ATOMIC_REQUESTS"] for one in (self, other))
+
     def has_written(self) -> bool:
         from django.db import Error
 
-        if not self._has_written and not self._has_asked and self._connection.vendor == "postgresql":
+        if not self.has_seen_write and not self._has_asked and self._connection.vendor == "postgresql":
             try:
                 with self._connection.cursor() as cursor:
                     cursor.execute(HAS_WRITTEN_SQL)
-                    [self._has_written] = cursor.fetchone()
+                    [self.has_seen_write] = cursor.fetchone()
             except Error:
                 return False  # The transaction has failed, so it will commit nothing.
             self._has_asked = True
-        return self._has_written
+        return self.has_seen_write
 
     def _execute(self, execute: Callable[..., Any], sql: Any, *rest: Any) -> Any:
         self._has_asked = False
-        if not self._has_written and self._connection.in_atomic_block:
-            self._has_written = isinstance(sql, str) and WRITE_STATEMENT.match(sql) is not None
+        if not self.has_seen_write and self._connection.in_atomic_block:
+            self.has_seen_write = isinstance(sql, str) and WRITE_STATEMENT.match(sql) is not None
         return execute(sql, *rest)
 
     def commit(self) -> None:
@@ -106,13 +116,23 @@ class CommitWatcher:
             self.rollback()
             raise
         self._commit()
-        self._reset()
         for one in waiting:
             del one.hooks[self]
+            for other in one.hooks:
+                other._partly_committed[one] = None
+        self._end()
 
     def rollback(self) -> None:
-        self._rollback()
-        self._reset()
+        try:
+            self._rollback()
+        finally:
+            self._end()
 
-    def _reset(self) -> None:
-        self.waiting, self._has_written, self._has_asked = [], False, False
+    def _end(self) -> None:
+        try:
+            for one in self._partly_committed:
+                if self in one.hooks:
+                    one.after_partial_commit(self)
+        finally:
+            self.waiting, self._partly_committed = [], {}
+            self.has_seen_write = self._has_asked = False

@@ -106,8 +106,25 @@ def _join(deferred: DeferredJob[Any]) -> str:
 
 @cache
 def warn_of_missing_table(database: str) -> None:
-    why = "This database has no outbox, so a job is lost if the process dies right after the commit."
+    why = (
+        "This database has no outbox, so a job is lost if the process dies right after the commit. "
+        "Add the database to Django's OUTBOX setting, or call use_outbox() for its engine."
+    )
     log.event("warning", "outbox_missing", database=database, why=why)
+
+
+def discard(table: OutboxTable, entry: OutboxEntry) -> None:
+    """Delete a committed row whose job must not run, and warn if that comes too late."""
+    try:
+        if table.with_sequences([entry.row._replace(sequence_key=None)], 1):
+            table.delete([entry.row])
+            return
+        why = "Another process has already sent it."
+    except (JobTimeout, JobCancelled):
+        raise
+    except Exception as error:  # noqa: BLE001 - each driver has its own errors
+        why = describe(error)
+    log.event("warning", "outbox_not_discarded", database=table.database, job=entry.deferred.ref.id, why=why)
 
 
 def send(

@@ -38,6 +38,16 @@ def write(alias):
         )
 
 
+def add_order(value):
+    with transaction.atomic("orders"):
+        write("orders")
+        record.enqueue_on_commit(value)
+
+
+def atomic_requests(alias):
+    return mock.patch.dict(connections[alias].settings_dict, ATOMIC_REQUESTS=True)
+
+
 def stored():
     jobs = sorted(app.jobs(queue="default"), key=lambda job: job.blocked)
     return [job.args[0] for job in jobs]
@@ -62,6 +72,7 @@ class Transactions(TransactionTestCase):
 
     def setUp(self):
         app.close()
+        sender.warn_of_missing_table.cache_clear()
 
     def test_the_migration_matches_the_model(self):
         call_command("makemigrations", "batchq", "--check", "--dry-run", verbosity=0)
@@ -109,7 +120,7 @@ class Transactions(TransactionTestCase):
                 record.enqueue_on_commit("default")
         assert (rows(), relay(), stored()) == ([1, 1], 2, ["default", "orders"])
 
-    def test_an_outer_transaction_without_changes_or_an_outbox_does_not_take_the_row(self):
+    def test_an_outer_transaction_without_changes_does_not_take_the_row(self):
         with skip_sending():
             for outer, inner in (("legacy", "default"), ("orders", "default"), ("default", "orders")):
                 before = sum(rows())
@@ -117,9 +128,45 @@ class Transactions(TransactionTestCase):
                     with transaction.atomic(inner):
                         record.enqueue_on_commit(inner)
                         write(inner)
-                        write("legacy")
                     assert sum(rows()) == before + 1
         assert rows() == [2, 1]
+
+    def test_the_job_waits_for_an_outer_transaction_that_has_changed_data(self):
+        with transaction.atomic("legacy"):
+            write("legacy")
+            add_order(1)
+            assert (relay(), stored()) == (0, [])
+        assert stored() == [1]
+
+    def test_an_outer_rollback_discards_a_row_that_is_committed(self):
+        for outer in ("default", "legacy"):
+            with rolled_back(outer):
+                add_order("rolled back")
+                write(outer)
+            with transaction.atomic(outer):
+                with rolled_back(outer):
+                    add_order("savepoint")
+                add_order(outer)
+        assert (rows(), stored()) == ([0, 0], ["default", "legacy"])
+
+    def test_an_outer_rollback_that_comes_too_late_is_logged(self):
+        with self.assertLogs("batchq", "WARNING") as logs, rolled_back():
+            add_order(1)
+            assert relay() == 1
+        assert ["outbox_not_discarded" in line for line in logs.output] == [True]
+
+    def test_the_other_transaction_of_a_request_does_not_take_the_row(self):
+        with atomic_requests("orders"), atomic_requests("legacy"):
+            with skip_sending(), transaction.atomic("legacy"):
+                write("legacy")
+                add_order(1)
+            # As when one of the application's commit hooks fails.
+            with rolled_back("legacy"):
+                add_order(2)
+            with rolled_back("legacy"):
+                write("legacy")
+                add_order("undone")
+        assert (relay(), stored()) == (2, [1, 2])
 
     def test_jobs_keep_their_order_when_an_inner_transaction_ends_between_them(self):
         with transaction.atomic():
@@ -150,6 +197,12 @@ class Transactions(TransactionTestCase):
             record.enqueue_on_commit(1)
             write("legacy")
         assert (stored(), "outbox_missing" in logs.output[0]) == ([1], True)
+
+    def test_an_outer_outbox_takes_the_row_of_a_database_without_one(self):
+        with skip_sending(), transaction.atomic(), transaction.atomic("legacy"):
+            write("legacy")
+            record.enqueue_on_commit(1)
+        assert (rows(), stored()) == ([1, 0], [])
 
     def test_the_setting_selects_databases(self):
         for value, expected in ((True, ["default", "orders"]), (["orders"], ["orders"]), (False, [])):

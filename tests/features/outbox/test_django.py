@@ -38,7 +38,7 @@ def test_outbox_checks_pass_under_djangos_test_runner(database_url, tmp_path):
         "checks.py": Path(__file__).with_name("django_checks.py").read_text(),
     }
     done = Program(tmp_path, files, DJANGO_SETTINGS_MODULE="settings").run("-m", "django", "test", "checks")
-    assert "Ran 13 tests" in done.stderr
+    assert "Ran 18 tests" in done.stderr
 
 
 TENANT_SETTINGS = """
