@@ -16,6 +16,7 @@ from batchq.features.imports.spreadsheet import (
     MAX_CELL,
     NUMERIC_DATE,
     date_order,
+    decimal_style,
     is_reformatted,
     is_same_text,
     lost_digits,
@@ -36,6 +37,7 @@ _HIDDEN_FAULTS = [
     )
 ]
 _OTHER_CURRENCY = re.compile(r"column .*: expected a [\w ]+ in \S+, found")
+_ZERO_PADDED = re.compile(r"0[0-9]{1,13}")
 _GROUPED = {"point": re.compile(r"-?[1-9]\d{0,2},\d{3}"), "comma": re.compile(r"-?[1-9]\d{0,2}\.\d{3}")}
 
 
@@ -60,6 +62,10 @@ class Comparison:
     example: str = ""
     #: The orders in which ISO dates have come back. A spreadsheet uses only one, so a second one shows an edit.
     _date_orders: set[str | None] = field(default_factory=set)
+    #: The same for the decimal marks with which numbers were read.
+    _decimal_styles: set[str | None] = field(default_factory=set)
+    #: The columns in which a cell has kept its leading zeros. A spreadsheet removes all of them or none.
+    _kept_zeros: set[str] = field(default_factory=set)
 
     @staticmethod
     def is_untouched(old: str, new: str) -> bool:
@@ -69,6 +75,9 @@ class Comparison:
         for column, old, new in zip(self.record.columns, row.shown, saved, strict=False):
             if old != new and type(new) is not StoredText:
                 self._date_orders.add(date_order(old, new))
+                self._decimal_styles.add(decimal_style(old, new))
+            elif old == new and type(new) is not StoredText and _ZERO_PADDED.fullmatch(old):
+                self._kept_zeros.add(column)
             if re.fullmatch(r"0[0-9]+", old):
                 self.record.zero_padded.setdefault(column, len(old))
 
@@ -117,13 +126,19 @@ class Comparison:
         at_fault = faults(self.record, row.shown_reason, row.shown) if reformatted else set()
         if any(cells[place : place + 1] != row.shown[place : place + 1] for place in at_fault):
             at_fault = set()
-        has_both_orders = {"dmy", "mdy"} <= self._date_orders
         return [
             describe_doubt(column, cells[place], saved[place])
             for place, column in enumerate(self.record.columns[: len(cells)])
-            if place in reformatted
-            and (place in at_fault or (has_both_orders and date_order(cells[place], saved[place])))
+            if place in reformatted and (place in at_fault or self._is_inconsistent(column, cells[place], saved[place]))
         ]
+
+    def _is_inconsistent(self, column: str, old: str, new: str) -> bool:
+        """Whether other cells show that one spreadsheet cannot have made all changes of this kind."""
+        if column in self._kept_zeros and _ZERO_PADDED.fullmatch(old):
+            return True
+        if {"point", "comma"} <= self._decimal_styles and any(one.fullmatch(old) for one in _GROUPED.values()):
+            return True
+        return {"dmy", "mdy"} <= self._date_orders and date_order(old, new) is not None
 
     def _edited(self, column: str, old: str, new: str) -> str:
         """Return the text of a cell that the user has changed. Raises ValueError if it is probably not as typed."""

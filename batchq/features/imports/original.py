@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+import os
 import tempfile
 from array import array
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -18,9 +19,10 @@ from batchq.features.imports.build import Build
 from batchq.features.imports.correction import Correction, Entry
 from batchq.features.imports.digests import Digests, checksum_of, line_of
 from batchq.features.imports.edits import describe_doubt
-from batchq.features.imports.queries import ImportRecord, find_generation
+from batchq.features.imports.queries import ImportRecord, find_generation, list_imports
 from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable, UnreadableRow
-from batchq.features.imports.spreadsheet import is_reformatted
+from batchq.features.imports.resemblance import DeadRows
+from batchq.features.imports.spreadsheet import is_reformatted, lost_digits
 from batchq.features.imports.state import RESTART_ADVICE, ImportState
 from batchq.features.imports.tables import FailedRow, faults
 
@@ -28,6 +30,8 @@ from batchq.features.imports.tables import FailedRow, faults
 _JOB_OPTIONS = ("queue", "id", "id_prefix", "priority", "in", "envelope", "new_ids", "columns")
 #: The number of rows that show whether a file is new data.
 _COMPARED = 10_000
+#: The number of imports that are searched for an earlier version of a file that has no state file.
+_RECENT = 20
 
 Rows = Iterable[Row | UnreadableRow]
 
@@ -67,8 +71,11 @@ def _doubt(record: ImportRecord, stored: FailedRow, cells: list[str]) -> str:
     """Describe a cell that a spreadsheet may have changed while the user corrected another one."""
     at_fault = faults(record, stored.reason, stored.cells)
     for place, (column, old, new) in enumerate(zip(record.columns, stored.cells, cells, strict=False)):
-        is_text = record.kind == "text" and record.types.get(column, "str").startswith("str")
-        if is_text and old != new and place not in at_fault and is_reformatted(old, new):
+        kind = record.types.get(column, "str").removesuffix("?")
+        if record.kind != "text" or old == new or kind == "float":
+            continue
+        is_form_only = place not in at_fault and is_reformatted(old, new)
+        if lost_digits(new, is_text=not is_form_only) or (is_form_only and kind == "str"):
             return describe_doubt(column, old, new)
     return ""
 
@@ -82,9 +89,10 @@ class ChangedFile:
     now: ImportState
     digests_path: str
     resources: ExitStack
-    #: Reads the file once more, and yields the checksum of each row.
-    checksums: Callable[[], Iterable[int]]
+    #: Reads the file once more. See `jobs_of`.
+    jobs: Callable[[], Iterable[tuple[int, bytes]]]
     warn: Callable[[str], None]
+    _dead: DeadRows = field(default_factory=DeadRows)
 
     def examine(self) -> CorrectedFile | None:
         """Return None if the file is new data. Raises InputRefused if it is neither that nor a correction."""
@@ -105,6 +113,7 @@ class ChangedFile:
         count = 0
         for row in correction.failed.rejected_and_dead():
             keys[row.line], count = "" if row.line in keys else row.key, count + 1
+            self._dead.add(row)
         if not (count or found.rejected or is_repeated):
             return None
 
@@ -115,27 +124,47 @@ class ChangedFile:
                 f"file is new data, use --restart, which enqueues every row."
             )
 
+        new, old = self._read(), None if digests is None else digests.entries
+        if not (found.rejected or is_repeated) and self._is_new_data(old, new, found.rows, keys):
+            self.warn(
+                f"the file counts as new data, although its last import ({found.id}) has {count} dead rows. Every "
+                "row is enqueued."
+            )
+            return None
         if digests is None:
             raise refusal("the file has changed since")
-        new, old = self._read(), digests.entries
-        has_other_length = not len(old) - count <= len(new) <= len(old)
-        if has_other_length and not (found.rejected or is_repeated or _is_mostly_same(old, new)):
-            # A dead job does not stop a daily export. Its correction would have kept the rows or their number.
-            self.warn(f"the file counts as new data, although its last import ({found.id}) has {count} dead rows.")
-            return None
         if names := [name for name in _JOB_OPTIONS if before.options.get(name) != self.now.options.get(name)]:
             raise refusal(f"both the file and the options have changed ({', '.join(names)})")
         corrected = CorrectedFile(correction, digests)
         # A repeated run has been checked before, and may have been killed before it recorded its changes.
-        if (problem := _match(old, new, keys, corrected.failed)) and not is_repeated:
+        if (problem := _match(digests.entries, new, keys, corrected.failed)) and not is_repeated:
             raise refusal(problem)
         digests.record_correction(content)
         return corrected
 
+    def _is_new_data(self, old: Sequence[int] | None, new: Sequence[int], rows: int, keys: dict[int, str]) -> bool:
+        """Whether the file cannot be meant as a correction of the dead rows, which must not stop a daily export."""
+        has_same_length = rows - len(keys) <= len(new) <= rows
+        if old is None or not _is_mostly_same(old, new):
+            return not (has_same_length and self._dead.are_recognizable()) or self._dead.are_unchanged()
+        # A full export repeats most rows. It is new if it also repeats the dead ones, unless so few rows have changed
+        # that the user may have edited the wrong ones.
+        changed = sum(checksum_of(entry) != checksum for entry, checksum in zip(old, new, strict=False))
+        if len(old) == len(new) and changed <= len(keys):
+            return False
+        dead = {checksum_of(entry) for entry in old if line_of(entry) in keys}
+        return bool(dead) and not dead.difference(new)
+
+    def _checksums(self) -> Iterator[int]:
+        """Yield the checksum of each row, as `batchq.features.imports.run` records it."""
+        for line, job in self.jobs():
+            self._dead.observe(line, job)
+            yield crc32(job)
+
     def _read(self) -> Sequence[int]:
         file = self.resources.enter_context(tempfile.TemporaryFile())  # noqa: SIM115
         try:
-            for chunk in chunked(self.checksums(), lambda _: 0):
+            for chunk in chunked(self._checksums(), lambda _: 0):
                 array("I", chunk).tofile(file)
         except Unreadable as error:
             raise InputRefused(f"{error}. Nothing was enqueued.") from error
@@ -152,13 +181,26 @@ def _is_mostly_same(old: Sequence[int], new: Sequence[int]) -> bool:
     return 2 * len(before & after) >= min(len(before), len(after))
 
 
-def checksums(rows: Rows, build: Build) -> Iterator[int]:
-    """Yield the checksum of each row, as `batchq.features.imports.run` records it."""
+def uncompared_warning(store: Store, queue: str, record: ImportRecord) -> str:
+    """Without a state file, return a warning if the last import of that name has failed rows, or else nothing."""
+    name = os.path.basename(record.source)
+    same = (one for one in list_imports(store, [queue], _RECENT) if os.path.basename(one.source) == name)
+    last = next((one for one in same if one.job == record.job), None)
+    if last is None or not last.failed:
+        return ""
+    return (
+        f"the import {last.id} of {last.source} has {last.failed} failed rows, but it has no state file here, so every "
+        f"row is enqueued. To run only the failed rows, use the table from `batchq imports {last.id} --failed FILE`."
+    )
+
+
+def jobs_of(rows: Rows, build: Build) -> Iterator[tuple[int, bytes]]:
+    """Yield the line and the job of each row. The job is empty if the row is rejected."""
     for row in rows:
         try:
-            yield 0 if isinstance(row, UnreadableRow) else crc32(build(row.value)[1].row)
+            yield row.line, b"" if isinstance(row, UnreadableRow) else build(row.value)[1].row
         except (ValueError, TypeError, ConfigError):
-            yield 0
+            yield row.line, b""
 
 
 def _match(

@@ -30,7 +30,7 @@ from batchq.features.imports.holds import Holds
 from batchq.features.imports.ids import IdCheck
 from batchq.features.imports.legacy import undecorated_arity, without_newer_keys, without_order_keys
 from batchq.features.imports.mapping import Mapper, find_column, find_name
-from batchq.features.imports.original import ChangedFile, CorrectedFile, checksums
+from batchq.features.imports.original import ChangedFile, CorrectedFile, jobs_of, uncompared_warning
 from batchq.features.imports.part import MAX_REPORTED, ImportListener, InputRun, InputSummary
 from batchq.features.imports.queries import ImportRecord
 from batchq.features.imports.readers.columns import read_types
@@ -160,6 +160,8 @@ class ImportSession:
             if not options.dry_run:
                 part.tracker = self._track(record, terms, sender, part.locked, source.shown)
                 sender.ids = self._id_check(input_, terms, record)
+                if not (has_begun or part.tracker.is_resumed or (part.locked and part.locked.previous)):
+                    self._warn_uncompared(source, record, terms, sender)
             if part.locked is not None and not part.locked.was_finished:
                 part.digests = stack.enter_context(closing(DigestWriter(part.locked.digests_path, sender.stream_id)))
             # This removes the previous run's file, so it comes after everything that can refuse the import.
@@ -180,15 +182,22 @@ class ImportSession:
         if locked.previous is None:
             return None
 
-        def read_again() -> Iterator[int]:
+        def read_again() -> Iterator[tuple[int, bytes]]:
             with self._open(input_.source.path) as again:
-                yield from checksums(again.opened.rows, build)
+                yield from jobs_of(again.opened.rows, build)
                 if input_.source.change() or again.source.fingerprint() != locked.state.content:
                     raise Unreadable("the file changed while it was read")
 
         store, warn = self._producer.store, self._reader_options(input_.source).warn
         changed = ChangedFile(store, locked.previous, locked.state, locked.digests_path, resources, read_again, warn)
         return changed.examine()
+
+    def _warn_uncompared(self, source: InputSource, record: ImportRecord, terms: JobTerms, sender: ChunkSender) -> None:
+        """The file may be a correction that is imported on another host, or in a test."""
+        if source.is_stream or self._options.restart:
+            return
+        if warning := sender.retry_store_call(lambda: uncompared_warning(self._producer.store, terms.queue, record)):
+            self._watch.warn(f"{source.shown}: {warning}")
 
     def _correct(
         self,

@@ -81,6 +81,15 @@ def date_order(original: str, saved: str) -> str | None:
     return "mdy" if int(new[1]) == int(old[1]) else "dmy"
 
 
+def decimal_style(original: str, saved: str) -> str | None:
+    """Return the decimal mark with which a spreadsheet read a number, if the two cells show it."""
+    if not _PLAIN.fullmatch(saved):
+        return None
+    value = Decimal(saved.replace(",", "."))
+    styles = [style for style in Amounts.styles if Amounts(style).parse(original, style) == value]
+    return styles[0] if len(styles) == 1 else None
+
+
 def _numbers(text: str) -> Iterator[Decimal]:
     """Yield the values that a cell has in different locales."""
     if found := _FRACTION.fullmatch(text):

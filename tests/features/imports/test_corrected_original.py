@@ -136,3 +136,63 @@ def test_rejected_rows_take_little_memory(spool):
         assert tracemalloc.get_traced_memory()[1] < 2 << 20
     finally:
         tracemalloc.stop()
+
+
+def first_night(spool, release):
+    load(spool, text := ROWS.replace("many", "2"))
+    work(spool)
+    for digests in spool.folder.rglob("*.rows") if release == "0.3.0" else ():
+        digests.unlink()
+    return text
+
+
+@pytest.mark.parametrize("release", ["0.3.0", "current"])
+@pytest.mark.parametrize(
+    ("text", "expected"),
+    [
+        ("id,zip,qty,state\n7,1,1,ok\n", [7]),
+        ("id,zip,qty,state\n" + "".join(f"{n},20095,9,ok\n" for n in range(6, 11)), [6, 7, 8, 9, 10]),
+        (ROWS.replace("many", "2") + "6,1,1,ok\n", [1, 2, 3, 5, 6]),
+        (ROWS.replace("many", "2").replace("10115", "10116"), [1, 2, 3, 5]),
+    ],
+    ids=["shorter", "same length", "grown", "same dead row"],
+)
+def test_dead_row_does_not_stop_a_nightly_export(spool, release, text, expected):
+    first_night(spool, release)
+    load(spool, text).ended(0, "counts as new data", "1 dead rows")
+    assert work(spool) == expected
+
+
+@pytest.mark.parametrize("release", ["0.3.0", "current"])
+@pytest.mark.parametrize(
+    "edits",
+    [
+        {"bad": "ok", ",101": ",0101", "02134": "2134"},
+        {"bad": "ok", "1,10115,1,ok\n": "", "5,ok\n": "5,ok\n6,1,1,ok\n"},
+    ],
+    ids=["every row changed", "moved"],
+)
+def test_file_with_a_corrected_dead_row_is_not_new_data(spool, release, edits):
+    text = first_night(spool, release)
+    for old, new in edits.items():
+        text = text.replace(old, new)
+    load(spool, text).refused(2, "--failed", "--restart")
+
+
+def test_edit_of_the_wrong_row_is_not_new_data(spool):
+    load(spool, first_night(spool, "current").replace("3,ok", "4,ok")).refused(2, "1 rows that did not fail")
+
+
+@pytest.mark.parametrize("row", ["2,4.37E+17,2", "2,437000000000000000,2"])
+def test_rounded_number_in_the_original_is_not_imported(spool, row):
+    flags = ("--job", "load", "--types", "n:decimal,qty:int")
+    for last in ("2,437000000000000123,many", row):
+        done = spool.run("import", spool.write("in.csv", f"id,n,qty\n1,1.5,1\n{last}\n"), *flags)
+    done.ended(1, "column n:")
+    assert work(spool) == [1]
+
+
+def test_host_without_the_state_file_warns_about_failed_rows(place):
+    load(place, ROWS)
+    assert "failed rows" not in load(place, ROWS, "--state-dir", "second").err
+    load(place, ROWS.replace("many", "2"), "--state-dir", "third").ended(0, "warning", "has 1 failed rows", "--failed")

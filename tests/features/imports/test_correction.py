@@ -423,3 +423,23 @@ def test_rejected_row_holds_back_its_sequence(app, by_handler):
 def test_which_rows_are_held_back(app, name, text, options, loaded):
     stats = app.import_file(write(name, text), "load", **options).progress()
     assert (stats.completed, stats.rejected) == (loaded, 3 - loaded)
+
+
+def test_corrected_original_warns_in_tests(app):
+    app.import_file(write("in.csv", "id,state\n1,ok\n2,bad\n"), "load")
+    with pytest.warns(UserWarning, match="has 1 failed rows"):
+        app.import_file(write("in.csv", "id,state\n1,ok\n2,ok\n"), "load")
+
+
+@pytest.mark.parametrize(
+    ("cells", "saved"),
+    [(("02134", "01067"), ("2134", "01067")), (("1.200", "4.10"), ("1200", "4.1"))],
+    ids=["another cell kept its zero", "another cell shows the decimal mark"],
+)
+def test_edit_is_not_undone_if_the_table_shows_that_it_is_no_reformatting(app, cells, saved):
+    imported = app.import_file(write("in.csv", "id,code,state\n1,{},bad\n2,{},bad\n".format(*cells)), "load")
+    header, *rows = [(table := imported.failed()).header, *table.rows]
+    lines = [header, *([*row[:4], code, "ok"] for row, code in zip(rows, saved, strict=True))]
+    app.import_file(write("failed.csv", "".join(",".join(line) + "\n" for line in lines)), "load")
+    assert [row["code"] for row in app.loaded] == [cells[1]]
+    assert reasons(imported)[0].startswith(f"column code: {cells[0]!r} came back as {saved[0]!r}")
