@@ -122,8 +122,8 @@ def test_each_probe_is_a_new_attempt_with_its_own_error(app, jobs, receiver):
     assert ref.get().errors[0]["attempt"] == 4
 
 
-def run_recipe(monkeypatch, respond, *, is_database_down=False):
-    """Send five events, 12 hours apart, with the manual's code. Return whether the endpoint is enabled."""
+def run_recipe(monkeypatch, respond, *, is_database_down=False, ordered=False, hours_apart=12):
+    """Send five events with the manual's code. Return whether the endpoint is enabled."""
 
     async def post(self, url, content, headers):
         return Response(respond(int(content)), "Reason", {}, "")
@@ -132,14 +132,15 @@ def run_recipe(monkeypatch, respond, *, is_database_down=False):
     [code] = [block for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "def disable" in block]
     monkeypatch.setattr(Client, "post", post)
     recipe = {"__name__": __name__}
-    exec(code, recipe)
+    exec(code.replace("secrets=secrets_of", f"secrets=secrets_of, {ordered=}"), recipe)
     [url] = recipe["endpoints"]
     if is_database_down:
         monkeypatch.setattr("batchq.webhooks.handler._look_up", lambda secrets, url: database_is_down(url))
     with recipe["app"].testing() as jobs:
         for n in range(5):
             recipe["deliver"].enqueue(url, n)
-            jobs.run_for(12 * HOUR)
+            jobs.run_for(hours_apart * HOUR)
+        jobs.run_for(100 * HOUR)
         assert recipe["app"].store.stats("webhooks").counts[State.DEAD] > 0
     return url in recipe["endpoints"]
 
@@ -148,13 +149,17 @@ def run_recipe(monkeypatch, respond, *, is_database_down=False):
     ("respond", "stays_enabled"),
     [
         pytest.param(lambda n: 500 if n == 0 else 200, True, id="one bad event"),
+        pytest.param(lambda n: 500 if n in (0, 2) else 200, True, id="two bad events with a success between"),
         pytest.param(lambda n: 500, False, id="always failing"),
         pytest.param(lambda n: 200 if n == 0 else 500, False, id="failing after a success"),
         pytest.param(lambda n: 410, False, id="gone"),
     ],
 )
-def test_recipe_disables_an_endpoint_only_after_a_period_without_a_success(monkeypatch, respond, stays_enabled):
-    assert run_recipe(monkeypatch, respond) == stays_enabled
+@pytest.mark.parametrize(("ordered", "hours_apart"), [(False, 12), (False, 50), (True, 12), (True, 0)])
+def test_recipe_disables_only_an_endpoint_that_accepts_nothing(
+    monkeypatch, respond, stays_enabled, ordered, hours_apart
+):
+    assert run_recipe(monkeypatch, respond, ordered=ordered, hours_apart=hours_apart) == stays_enabled
 
 
 def test_recipe_keeps_an_endpoint_while_the_senders_database_is_down(monkeypatch):
