@@ -156,6 +156,8 @@ def _library(kind: str) -> tuple[Callable[[], Decoder], type[Exception]]:
                 else:
                     from backports import zstd
             except ImportError as error:
+                if sys.version_info < (3, 14):
+                    raise InputRefused("Reading zstd needs the `zstd` extra. Run pip install backports.zstd") from None
                 # Python 3.14 can be built without the module.
                 raise InputRefused(f"This Python cannot read zstd ({error}). Unpack the file first.") from error
             return zstd.ZstdDecompressor, zstd.ZstdError

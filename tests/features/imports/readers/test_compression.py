@@ -5,6 +5,7 @@ from __future__ import annotations
 import bz2
 import gzip
 import lzma
+import sys
 import zlib
 from collections.abc import Callable
 
@@ -12,7 +13,7 @@ import pytest
 import zstandard
 
 from batchq.features.imports.readers.compression import kind_of, unpacked
-from batchq.features.imports.readers.rows import Unreadable
+from batchq.features.imports.readers.rows import InputRefused, Unreadable
 from tests.support.imports import ImportFolder, Reader
 
 LINES = b"".join(b'{"n":%d,"r":"%064x"}\n' % (n, n * 7919) for n in range(2000))
@@ -104,3 +105,10 @@ def test_truncated_gzip_imports_the_complete_rows_and_fails(spool: ImportFolder)
     assert all(job.kwargs["b"] == str(zlib.crc32(job.kwargs["a"].encode())) for job in jobs)
     none = spool.imported(spool.write("none.csv.gz", data[:15]), "--job", "echo")
     assert (none["code"], none["rows"], none["end"]) == (1, 0, "unreadable")
+
+
+@pytest.mark.skipif(sys.version_info >= (3, 14), reason="zstd is in the standard library")
+def test_zstd_without_its_extra_is_refused_with_the_remedy(monkeypatch) -> None:
+    monkeypatch.setitem(sys.modules, "backports", None)
+    with pytest.raises(InputRefused, match=r"`zstd` extra.*pip install backports\.zstd"):
+        decompress(zstandard.compress(LINES))
