@@ -14,20 +14,20 @@ from batchq.features.imports.readers.rows import InputRefused, shorten
 
 #: For each code page, one pattern per language that matches a non-ASCII letter where that language uses it.
 _WESTERN = (
-    r"[àâçéêëîïôùûüÿœ]|è(?=[^aeiou]{1,2}e|s\b|gu|qu)",  # French
+    r"[àçéêëïôùüÿœ]|â(?![adjkvz])|î(?=[clmnt])|û(?=[clmnrt]|s?\b)|è(?=[^aeiou]{1,2}e|s\b|gu|qu)",  # French
     r"[äöüßé]",  # German
     r"[áéíóúñü]",  # Spanish
-    r"[áàâçéêíóôúü]|ã(?=[eo]|s?\b)|õ(?=e)",  # Portuguese
+    r"[áàçéêíóôúü]|â(?=[mn])|ã(?=[eo]|s?\b)|õ(?=e)",  # Portuguese
     r"[àèéìòù]\b",  # Italian
     r"[àçéíïóúü]|[èò](?![aeou]|\b)|(?<=qu)è|(?<=r)ò\b",  # Catalan
     r"[áéëíïóöúü]|(?<=[cr])è(?=[cmr])",  # Dutch
-    r"[åæøé]",  # Danish and Norwegian
+    r"[åøé]|(?<!i)æ",  # Danish and Norwegian
     r"[åäöéšž]",  # Swedish and Finnish
-    r"[äöõüšž]",  # Estonian
+    r"[äöüšž]|(?<!y)õ\B",  # Estonian
 )
-#: Also Faroese. The bytes of ð, ý and þ are Turkish letters too, so they count only in a text with one of the vowels.
-_ICELANDIC = r"[áæðéíóöøúýþ]"
-_ICELANDIC_VOWEL = re.compile(rb"[\xe1\xe6\xed\xf3\xfa]")
+#: Also Faroese. The bytes of ð, ý and þ are Turkish letters too, so they count only in a text with a typical spelling.
+_ICELANDIC = r"[áðéíóöøúýþ]|(?<!i)æ"
+_TYPICALLY_ICELANDIC = re.compile(rb"[\xe1\xed\xf3\xfa]|(?<!i)\xe6|r\xf0[au]r|(?:[Gg]u|[Aa]u|[Ee]i)\xf0|\xdeor")
 _OTHERS = {
     "cp1250": (
         r"[áčďéíňóřšťúůýž]|(?<=[bdfmnptv])ě",  # Czech
@@ -62,10 +62,13 @@ _SYMBOLS = re.compile(
     rb"""
     [\x80\x85\x91-\x97\x99\xa0\xa9\xab\xad\xae\xb0\xb4\xb7\xbb]
     | (?<![A-Za-z\xc0-\xff])(?:[\x82\x84\xa1\xbf] | [\xa2-\xbe\xd7\xf7](?![A-Za-z\xc0-\xff]{2}))
+    | (?<![A-Za-z\x80-\xff])[\x86\x87\x89]
     | \b(?:[NnMm][\xaa\xba] | [kcd]?m[\xb2\xb3])(?![A-Za-z])
     """,
     re.VERBOSE,
 )
+#: A symbol joined to a word, as in µmol, ½tsp or Avª. Other code pages have letters there, so it allows a warning.
+_WITH_SYMBOL = re.compile(rb"[\xa2\xa5\xaa\xb5\xba\xbc-\xbe][A-Za-z]+|[A-Za-z]+\xaa")
 _WORD = re.compile(rb"[A-Za-z\x80-\xff]+")
 _MAX_WORDS = 1000
 
@@ -102,11 +105,11 @@ def _find_rival(words: list[bytes]) -> _Rival | None:
     """Return the code page that fits the words best, among those that read them differently and fit well enough."""
     western = [_spelled(words, "cp1252", language) for language in _WESTERN]
     in_one_language, in_any_language = max(map(len, western)), set().union(*western)
-    explained = set(in_any_language)
-    if any(map(_ICELANDIC_VOWEL.search, words)):
+    explained = in_any_language | set(filter(_WITH_SYMBOL.fullmatch, words))
+    if any(map(_TYPICALLY_ICELANDIC.search, words)):
         icelandic = _spelled(words, "cp1252", _ICELANDIC)
         explained |= icelandic
-        in_any_language |= set(filter(_ICELANDIC_VOWEL.search, icelandic))
+        in_any_language |= set(filter(_TYPICALLY_ICELANDIC.search, icelandic))
         in_one_language = max(in_one_language, len(icelandic))
     readings = [(name, _spelled(words, name, language)) for name in _OTHERS for language in _OTHERS[name]]
     for name, spelled in sorted(readings, key=lambda reading: -len(reading[1])):

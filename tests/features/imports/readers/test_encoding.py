@@ -103,7 +103,19 @@ def test_western_text_is_read_without_a_warning(read, words):
     assert [row["name"] for row in rows] == words.split()
 
 
-@pytest.mark.parametrize("words", ["Niccolò Forlì Genève Tromsø Muñoz João Müller", "Sigurður Guðni Þór"])
+@pytest.mark.parametrize(
+    "words",
+    [
+        "Niccolò Forlì Genève Tromsø Muñoz João Müller",
+        "Sigurður Guðni Þór",
+        "Sigurður Hafnarfjörður Guðmundur",
+        "Auður Eiður Heiða Viðar",
+        "5‰ †1918 Häagen-Dazs",
+        "µmol/l µkat/l µg",
+        "½tsp ¼cup ¾lb",
+        "1ºandar 2ªfeira Avª",
+    ],
+)
 def test_western_names_that_fit_another_code_page_are_read(read, words):
     assert [row["name"] for row in read.values("f.csv", column(words, "cp1252"))] == words.split()
 
@@ -115,6 +127,9 @@ def test_western_names_that_fit_another_code_page_are_read(read, words):
         ("cp1250", "Łódź Gdańsk Białystok"),
         ("cp1250", "Győr Gödöllő Hódmezővásárhely"),
         ("cp1250", "Čakovec Poreč Kovačić"),
+        ("cp1250", "Marić Jurić Babić"),
+        ("cp1250", "Győr Gergő fűszer"),
+        ("cp1257", "Rīga Liepāja Cēsis"),
         ("cp1250", "Brăila Timişoara Constanţa"),
         ("cp1251", "Москва Київ София"),
         ("cp1253", "Αθήνα Πάτρα Βόλος"),
