@@ -36,6 +36,8 @@ class Maps(Part):
         results, self._queue, self._idle_ms, self._has_lost_writes = [], first.queue, inf, False
         loses_writes = world.is_redis and world.chance(0.5)
         timeout = 90 if loses_writes else 8
+        # With lost writes, the map must notice by itself, and not because its lease has ended.
+        world.patch.setattr(mapping, "LEASE_S", 600 if loses_writes else 60)
         try:
             with world.waiting():
                 for result in first.target.map(items, return_exceptions=True, timeout=timeout):
