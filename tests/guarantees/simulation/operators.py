@@ -120,6 +120,7 @@ class Operators(Part):
     def _note_removed(self, jobs, event):
         for job in jobs:
             self.world.removed_ids.add(job.id)
+            self.world.tell("on_removal", job.queue)
             self.world.log(event, self._call_of(job) or job.job)
             if call := self._call_of(job):
                 call.is_removed, call.changed_ms = True, self.world.now_ms

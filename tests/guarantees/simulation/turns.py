@@ -58,6 +58,12 @@ class Turns(Part):
             if other.queue == queue and other not in self._in_line:
                 self._note_turn(other)
 
+    def on_removal(self, queue):
+        """Jobs without a group give up their turn when they are left alone, as in the stores' contract."""
+        for call in self._passed:
+            if call.queue == queue and call.option("group") is None:
+                self._note_turn(call)
+
     def _note_turn(self, waiting):
         """The job's group may have had its turn."""
         for group in WEIGHTS:

@@ -76,6 +76,9 @@ class Part:
     def on_requeue(self, calls):
         """An operator has requeued these calls together. They still describe their dead jobs."""
 
+    def on_removal(self, queue):
+        """An operator has cancelled or purged a job."""
+
     def on_tick(self):
         """Do the master's work. May raise StoreError."""
 
