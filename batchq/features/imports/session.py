@@ -2,23 +2,19 @@
 
 from __future__ import annotations
 
-import inspect
 import os
 import socket
 from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
-from dataclasses import dataclass, fields, replace
+from dataclasses import dataclass, replace
 from itertools import chain
 from typing import Any
 from urllib.parse import quote as quote_name
 
 from batchq.client.producer import Producer
 from batchq.core.clock import SYSTEM
-from batchq.core.config import masked
-from batchq.core.json import orjson
 from batchq.core.options import ORDER_FIELDS, check_fire, check_options, options_in
-from batchq.core.policy import Policy
 from batchq.core.registry import DEFAULT_QUEUE, HandlerSpec, Registry, check_name
 from batchq.core.text import utf8
 from batchq.errors import ConfigError
@@ -27,6 +23,7 @@ from batchq.features.imports.correction import Correction, Entry
 from batchq.features.imports.digests import DigestWriter
 from batchq.features.imports.edited_table import EditedTable
 from batchq.features.imports.holds import Holds
+from batchq.features.imports.identity import job_facts, source_name, state_file
 from batchq.features.imports.ids import IdCheck
 from batchq.features.imports.legacy import undecorated_arity, without_newer_keys, without_order_keys
 from batchq.features.imports.mapping import Mapper, find_column, find_name
@@ -42,24 +39,12 @@ from batchq.features.imports.rejects import Rejects
 from batchq.features.imports.request import Options
 from batchq.features.imports.run import ChunkSender
 from batchq.features.imports.sample import Sample
-from batchq.features.imports.state import READER, ImportState, LockedState, StateFile, default_folder, random_stream_id
+from batchq.features.imports.state import READER, ImportState, LockedState, StateFile, random_stream_id
 from batchq.features.imports.tables import FAILED_COLUMNS
 from batchq.features.imports.tracker import Cancelled, ImportTracker
 from batchq.features.imports.values import CellReader
 from batchq.handler import call_by_name
 from batchq.job import check_queue, random_name
-
-#: The fields of a policy that 0.2.0 recorded. Newer ones are recorded only if they are set, so that its imports resume.
-_ALWAYS_RECORDED = ("unique", "until_start", "debounce_ms", "max_wait_ms", "ttl_ms", "deadline_ms")
-
-
-def _policy_facts(policy: Policy) -> dict[str, object]:
-    values = {field.name: getattr(policy, field.name) for field in fields(policy)}
-    return {
-        name: "function" if callable(value) else value
-        for name, value in values.items()
-        if value or name in _ALWAYS_RECORDED
-    }
 
 
 @dataclass(frozen=True, slots=True)
@@ -401,18 +386,8 @@ class ImportSession:
         suffix = f".{quote_name(section, safe=' ')[:100]}" if section else ""
         return Rejects(f"{'stdin' if source.path == '-' else source.path}{suffix}.rejects.ndjson")
 
-    def _name(self, source: InputSource, section: str) -> str:
-        name = self._options.name
-        name = utf8(os.path.realpath(source.path) if name is None else f"name:{name}")
-        return f"{name} [{utf8(section)}]" if section else name
-
     def _state_file(self, source: InputSource, section: str) -> StateFile:
-        settings, options = self._producer.settings, self._options
-        url = settings.store_url
-        # The password is left out, because it may change.
-        store = os.path.realpath(settings.own_spool) if url.startswith("spool:") else f"{masked(url)} {settings.prefix}"
-        folder = options.state_dir or default_folder(settings)
-        return StateFile(folder, self._name(source, section), options.job or "", utf8(store))
+        return state_file(self._producer.settings, self._options, source, section)
 
     def _identify(self, input_: _Input, terms: JobTerms) -> tuple[str, LockedState | None]:
         """Return the stream of idempotency keys, and the locked state. Raises ConfigError if it cannot be resumed."""
@@ -420,30 +395,11 @@ class ImportSession:
         if source.is_stream:
             self._watch.say(f"{source.shown} is a stream, so this import cannot be resumed if it is interrupted")
             return random_stream_id(), None
-        facts = input_.opened.facts | {
-            "v": 1,
-            "job": terms.job,
-            "queue": terms.queue,
-            "id": terms.id_column,
-            "priority": terms.priority,
-            "in": terms.delay_ms,
-            "max_attempts": terms.max_attempts,
-            "envelope": options.envelope,
-            "new_ids": options.new_ids,
-            "handler": "" if self._handler is None else str(inspect.signature(self._handler.function)),
-        }
-        if terms.handlers is not None:
-            facts["handler"] = "per line"
-        if (policy := terms.options.policy) is not None:
-            # A policy changes the size of each job, and with it the chunk boundaries.
-            facts["policy"] = _policy_facts(policy)
-        # Newer options are recorded only if they are set, so that the imports of earlier releases resume.
-        newer = ("group_column", "sequence_column", "id_prefix", "select", "drop", "rename")
-        facts |= orjson.loads(orjson.dumps({name: value for name in newer if (value := getattr(options, name))}))
+        facts = input_.opened.facts | job_facts(options, terms, self._handler)
         if self._producer.harness is not None:
             # The store of a test is in memory, so no state may outlive it.
             nonce = random_name() if options.restart else ""
-            return ImportState(self._name(source, section), source.fingerprint(), facts, nonce).lane, None
+            return ImportState(source_name(options, source, section), source.fingerprint(), facts, nonce).lane, None
         locked = self._state_file(source, section).begin(
             source.fingerprint(),
             facts,
@@ -457,7 +413,7 @@ class ImportSession:
         source, opened, options = input_.source, input_.opened, self._options
         facts: dict[str, Any] = opened.facts
         kind = {"json": "json", "ndjson": "json", "parquet": "parquet"}.get(facts.get("format", ""), "text")
-        name = source.shown if source.is_stream else self._name(source, opened.section).removeprefix("name:")
+        name = source.shown if source.is_stream else source_name(options, source, opened.section).removeprefix("name:")
         return ImportRecord(
             source=name,
             job="" if options.envelope else terms.job or "",

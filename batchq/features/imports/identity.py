@@ -1,0 +1,67 @@
+"""What identifies an import across runs. A change here stops the imports of earlier releases from resuming."""
+
+from __future__ import annotations
+
+import inspect
+import os
+from dataclasses import fields
+
+from batchq.core.config import Settings, masked
+from batchq.core.json import orjson
+from batchq.core.policy import Policy
+from batchq.core.registry import HandlerSpec
+from batchq.core.text import utf8
+from batchq.features.imports.build import JobTerms
+from batchq.features.imports.readers.source import InputSource
+from batchq.features.imports.request import Options
+from batchq.features.imports.state import StateFile, default_folder
+
+#: The fields of a policy that 0.2.0 recorded. Newer ones are recorded only if they are set, so that its imports resume.
+_ALWAYS_RECORDED = ("unique", "until_start", "debounce_ms", "max_wait_ms", "ttl_ms", "deadline_ms")
+
+
+def _policy_facts(policy: Policy) -> dict[str, object]:
+    values = {field.name: getattr(policy, field.name) for field in fields(policy)}
+    return {
+        name: "function" if callable(value) else value
+        for name, value in values.items()
+        if value or name in _ALWAYS_RECORDED
+    }
+
+
+def job_facts(options: Options, terms: JobTerms, handler: HandlerSpec | None) -> dict[str, object]:
+    """Return the options that affect the jobs, as the state file records them."""
+    facts: dict[str, object] = {
+        "v": 1,
+        "job": terms.job,
+        "queue": terms.queue,
+        "id": terms.id_column,
+        "priority": terms.priority,
+        "in": terms.delay_ms,
+        "max_attempts": terms.max_attempts,
+        "envelope": options.envelope,
+        "new_ids": options.new_ids,
+        "handler": "" if handler is None else str(inspect.signature(handler.function)),
+    }
+    if terms.handlers is not None:
+        facts["handler"] = "per line"
+    if (policy := terms.options.policy) is not None:
+        # A policy changes the size of each job, and with it the chunk boundaries.
+        facts["policy"] = _policy_facts(policy)
+    # Newer options are recorded only if they are set, so that the imports of earlier releases resume.
+    newer = ("group_column", "sequence_column", "id_prefix", "select", "drop", "rename")
+    facts |= orjson.loads(orjson.dumps({name: value for name in newer if (value := getattr(options, name))}))
+    return facts
+
+
+def source_name(options: Options, source: InputSource, section: str) -> str:
+    name = utf8(os.path.realpath(source.path) if options.name is None else f"name:{options.name}")
+    return f"{name} [{utf8(section)}]" if section else name
+
+
+def state_file(settings: Settings, options: Options, source: InputSource, section: str) -> StateFile:
+    url = settings.store_url
+    # The password is left out, because it may change.
+    store = os.path.realpath(settings.own_spool) if url.startswith("spool:") else f"{masked(url)} {settings.prefix}"
+    folder = options.state_dir or default_folder(settings)
+    return StateFile(folder, source_name(options, source, section), options.job or "", utf8(store))
