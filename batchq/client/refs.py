@@ -7,6 +7,7 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager, suppress
 from dataclasses import dataclass, field
 from datetime import timedelta
+from itertools import chain
 from typing import TYPE_CHECKING, Any, Generic, TypeVar, cast
 
 from batchq import log
@@ -218,11 +219,13 @@ class JobRef(Generic[R]):
         return []
 
     def _may_be_in_spool(self) -> bool:
-        from batchq.spool.inbox_census import census
+        from batchq.spool.disk import fs
+        from batchq.spool.inbox import Inbox
 
         with suppress(OSError):
-            found = census(self._producer.settings.own_spool)
-            return bool(found.files or found.sent)
+            inbox = Inbox(self._producer.settings.own_spool)
+            # Files move to sent/ and back, so it is read before and after the others.
+            return any(chain(fs.scan(inbox.layout.sent), inbox.waiting(), fs.scan(inbox.layout.sent)))
         return True
 
     def _check_alive(self, job: Job | None, *, may_arrive: bool) -> None:
