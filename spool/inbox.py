@@ -71,31 +71,34 @@ def drop(
     maybe: bool = False,
     to: str = "",
     room: int = 0,
+    tagged: bool = True,
     clock: Clock = SYSTEM,
 ) -> list[str]:
     """Write (queue, job) pairs to a spool's inbox, sync the files and return their names. Delays count from now.
 
     `mark` is the idempotency key of an enqueue that the jobs repeat, and `maybe` says that it may have succeeded. `to`
-    is the address of their server, if they have one. `room` is the number of bytes that must stay free.
+    is the address of their server, if they have one. `room` is the number of bytes that must stay free. Without
+    `tagged`, the names omit the queue, so that the files also keep their order across queues.
 
     Raises StoreFull or StoreUnavailable. Files that were written before the error remain.
     """
     called_us = clock.now_us()
     layout = prepare(os.fspath(path), ledger=False)
     queues = {queue for queue, _ in jobs}
-    names = []
+    journals, names = Journals(layout), []
     try:
         for lines in pack_files(jobs, mark, called_us, maybe=maybe):
             if room and fs.free_bytes(layout.new) < room + sum(map(len, lines)):
                 raise StoreFull(
                     f"spool: {layout.new}: less than {room >> 20} MiB would remain free; free some disk space"
                 )
-            tag = tag_of(*queues) if len(queues) == 1 else ""
-            name = new_name(len(lines), to, tag, clock.now_us())
+            tag = tag_of(*queues) if tagged and len(queues) == 1 else ""
+            now_us = clock.now_us()
+            name = new_name(len(lines), to, tag, journals.next_time_us(tag, now_us) if tag else now_us)
             fs.write_whole(os.path.join(layout.tmp, name), os.path.join(layout.new, name), b"".join(lines))
             names.append(name)
             for queue in queues:
-                Journals(layout).add(tag_of(queue), name if tag else "")
+                journals.add(tag_of(queue), name if tag else "")
     except OSError as error:
         kind = StoreFull if error.errno in (errno.ENOSPC, errno.EDQUOT) else StoreUnavailable
         raise kind(

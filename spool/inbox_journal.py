@@ -7,6 +7,7 @@ is never synced and other programs do not write it, so each process still lists 
 from __future__ import annotations
 
 import os
+import re
 from contextlib import suppress
 from typing import NamedTuple
 
@@ -17,6 +18,7 @@ from batchq.spool.disk.layout import Layout
 _MAX_BYTES, _MAX_IDLE_S = 16 << 20, 3600.0
 #: More than the length of one line.
 _TAIL_BYTES = 256
+_NAME_TIME = re.compile(r"[0-9a-f]{16}(?=-)")
 
 
 class Position(NamedTuple):
@@ -30,7 +32,7 @@ class Journals:
     """Methods take the tag of a queue. A journal that cannot be read counts as missing."""
 
     def __init__(self, layout: Layout) -> None:
-        self._folder = layout.recent
+        self._folder, self._new = layout.recent, layout.new
 
     def add(self, tag: str, name: str = "") -> None:
         """Record a file that is now in new/. Without a name, only record that the queue has waiting files again."""
@@ -71,6 +73,14 @@ class Journals:
         """Return the last few names. The first may be incomplete."""
         found = end.size and self.read(tag, end._replace(size=max(0, end.size - _TAIL_BYTES)))
         return found[0] if found else []
+
+    def next_time_us(self, tag: str, now_us: int) -> int:
+        """Return a time for a new name that sorts after the queue's waiting files, even if the clock went back."""
+        for name in self.newest(tag, self.end(tag)):
+            named_us = int(match[0], 16) if (match := _NAME_TIME.match(name)) else -1
+            if named_us >= now_us and os.path.lexists(os.path.join(self._new, name)):
+                now_us = named_us + 1
+        return now_us
 
     def tidy(self, now_s: float) -> None:
         for path in map(self._path, self.tags()):

@@ -261,7 +261,7 @@ class Settings:
         "Confirmation required before forwarded jobs leave the spool: reply, waitaof or grace.",
     )
     ordered: bool = _setting(
-        False, Flag(), "Keep spooling a queue's jobs until its earlier ones are forwarded, to preserve their order."
+        False, Flag(), "Keep spooling new jobs until earlier ones are forwarded, to preserve their order."
     )
 
     lease_ms: int = _setting(

@@ -39,7 +39,7 @@ REFUSALS = (StoreError, QueueFull, ConfigError, InternalError)
 
 def check_fallback(fallback: Fallback | None, queue: str, jobs: Sequence[NewJob]) -> None:
     """Raise QueueUnavailable if these jobs have an order, and earlier ones wait in this host's fallback spool."""
-    if fallback is not None and fallback.must_wait(queue, jobs):
+    if fallback is not None and fallback.must_wait(queue, jobs, other_queues=False):
         raise QueueUnavailable(f"Earlier jobs of queue {queue} still wait in the fallback spool.")
 
 

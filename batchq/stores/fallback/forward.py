@@ -75,10 +75,12 @@ class RedisDrain(Drain):
         with self._disk_errors():
             return super().may_have_files() or self.sent.may_have_files()
 
-    def has_files_for(self, queue: str) -> bool:
-        """Return whether files of this queue wait to be forwarded. Threads may call this. Raises SpoolError."""
+    def has_files_for(self, queue: str | None) -> bool:
+        """Return whether files of a queue, or of any, wait to be forwarded. Threads may call it. Raises SpoolError."""
         with self._disk_errors():
             self._check_database()
+            if queue is None:
+                return any(map(self._is_ours, self._inbox.waiting()))
             return self._waiting.has_any(queue)
 
     def has_lost_files(self) -> bool:

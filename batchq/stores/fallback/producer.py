@@ -3,8 +3,8 @@
 Only the first call of an outage waits for `enqueue_timeout`. A call that may have reached Redis is spooled with its
 idempotency key, so that its jobs run once. After a successful call, the producer forwards a few spooled files.
 
-An ordered call never overtakes the spooled jobs of its queue. A call is ordered if it has a sequence, or with the
-`ordered` setting.
+A call with a sequence never overtakes the spooled jobs of its queue. With the `ordered` setting, no call overtakes the
+spooled jobs of any queue. Both kinds are called ordered here.
 """
 
 from __future__ import annotations
@@ -145,7 +145,7 @@ class Fallback:
         must_wait = sent is None and self.must_wait(queue, jobs)
         if must_wait:
             self._forward(is_urgent=True)
-            if self._has_earlier_jobs(queue):
+            if self.must_wait(queue, jobs):
                 is_limited = self._check_room(queue, jobs, max_pending)
                 names = self._drop(queue, jobs, mark, called_us)
                 if is_limited:
@@ -172,11 +172,16 @@ class Fallback:
             self._forward()
         return results
 
-    def must_wait(self, queue: str, jobs: Sequence[NewJob]) -> bool:
-        """Return whether this is an ordered call, and would overtake spooled jobs of its queue. Raises SpoolError."""
+    def must_wait(self, queue: str, jobs: Sequence[NewJob], *, other_queues: bool = True) -> bool:
+        """Return whether this is an ordered call, and would overtake spooled jobs. Raises SpoolError.
+
+        The jobs of other queues count only with `other_queues` and the `ordered` setting.
+        """
         for job in jobs:
             if self._orders_all_calls or has_sequence(job.row):
-                return not self._fault and self._has_earlier_jobs(queue)
+                return not self._fault and self._has_earlier_jobs(
+                    None if self._orders_all_calls and other_queues else queue
+                )
         return False
 
     def flush_before(self, queue: str, jobs: Sequence[NewJob], *, max_pending: int = 0) -> None:
@@ -188,7 +193,7 @@ class Fallback:
             return
         progress: object = object()
         deadline = 0.0
-        while self.must_wait(queue, jobs):
+        while self.must_wait(queue, jobs, other_queues=False):
             drain = self._drain.get()
             self._check_room(queue, jobs, max_pending)
             if (current := drain.progress(queue)) != progress:
@@ -226,7 +231,11 @@ class Fallback:
 
         pairs = [(queue, job) for job in backdate(jobs, called_us, SYSTEM.now_us())]
         address = address_of(self._store.destination)
-        names = drop(self._path, pairs, mark=mark, maybe=mark is not None, to=address, room=_RESERVE_BYTES)
+        # Every forwarder keeps the files without a tag in one order, whatever its own settings are.
+        tagged = not self._orders_all_calls
+        names = drop(
+            self._path, pairs, mark=mark, maybe=mark is not None, to=address, room=_RESERVE_BYTES, tagged=tagged
+        )
         self._may_have_files = True
         return names
 
@@ -247,8 +256,8 @@ class Fallback:
             raise QueueFull(queue_full_message(queue, waiting, max_pending))
         return True
 
-    def _has_earlier_jobs(self, queue: str) -> bool:
-        """Return whether a call that went to Redis now could overtake spooled jobs of its queue."""
+    def _has_earlier_jobs(self, queue: str | None) -> bool:
+        """Return whether a call that went to Redis now could overtake spooled jobs of a queue, or of any."""
         drain = self._drain.get()
         # Check sent/ first, so that a file that another process returns to work/ meanwhile is not missed.
         if drain.may_have_unconfirmed():

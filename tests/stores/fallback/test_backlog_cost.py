@@ -150,7 +150,7 @@ def test_ordered_call_does_not_list_the_inbox(redis_server, prefix, spool, work,
     with App(redis_server.url, ordered=ordered, **settings) as app, Inbox(spool).locked():
         call = app.call("step") if ordered else app.call("step").options(sequence="s")
         # So many files without a tag are not read to find their queue.
-        assert call.enqueue().spooled == (backlog == "default" or not tagged)
+        assert call.enqueue().spooled == (ordered or backlog == "default" or not tagged)
         for _ in range(5):
             one = work.of(call.enqueue)
             assert one["listed"] < 400

@@ -10,9 +10,11 @@ import pytest
 from batchq import App
 from batchq.core.states import State
 from batchq.core.store import RetentionPeriods
+from batchq.features.outbox.relay import check_fallback
 from batchq.job import NewJob, new_id, pack_row
 from batchq.spool import drop
 from batchq.spool.disk import fs
+from batchq.spool.inbox import Inbox, census
 from batchq.spool.inbox_format import address_of
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.durability import ForwardConfirm
@@ -64,6 +66,40 @@ def test_ordered_enqueue_does_not_overtake_spooled_jobs(app: App, store: RedisSt
     found = pending_arguments(store)
     assert found[:1005] == list(range(1005))
     assert set(found[1005:]) == {-1}
+
+
+def test_ordered_jobs_reach_redis_in_order_across_queues(app, store, spool, monkeypatch):
+    monkeypatch.setattr("batchq.spool.inbox_backlog.MAX_NAMES", 8)
+    drop(spool, [("orders", a_job("first"))])
+    with Inbox(spool).locked():
+        refs = [app.enqueue("note", queue="orders" if n % 4 else "mail") for n in range(20)]
+        assert all(ref.spooled for ref in refs)
+        assert app.call("note").options(queue="bulk").enqueue_many([()] * 1500).spooled == 1500
+    received, enqueue_calls = [], store.enqueue_calls
+
+    def record(calls):
+        received.extend(job.id for call in calls for job in call.jobs)
+        return enqueue_calls(calls)
+
+    monkeypatch.setattr(store, "enqueue_calls", record)
+    drain = RedisDrain(store, spool, RetentionPeriods())
+    while drain.run().files:
+        pass
+    assert received[:21] == ["first", *(ref.id for ref in refs)]
+    assert not app.enqueue("note").spooled
+
+
+def test_ordered_job_is_forwarded_past_a_full_queue(app, store, spool):
+    app.configure(max_pending="reports:1")
+    store.enqueue("reports", [a_job()])
+    drop(spool, [("reports", a_job())])
+    app.enqueue("note", [1])
+    with app.batch():
+        app.enqueue("note", [2], sequence="s", queue="other")
+    check_fallback(app.producer._fallback, "outbox", [a_job()])
+    RedisDrain(store, spool, RetentionPeriods(), max_pending=lambda queue: int(queue == "reports")).run()
+    assert pending_arguments(store) == [1]
+    assert census(spool).files == 1
 
 
 def test_ordered_enqueue_ignores_unconfirmed_files_and_files_for_other_servers(

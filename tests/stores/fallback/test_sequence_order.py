@@ -13,8 +13,10 @@ from batchq.errors import StoreFull
 from batchq.job import Completed
 from batchq.spool.disk import fs
 from batchq.spool.inbox import Inbox, drop
+from batchq.spool.inbox_format import address_of
 from batchq.stores.fallback import producer
 from batchq.stores.fallback.forward import RedisDrain
+from tests.stores.fallback.backlog import fill
 from tests.support.proxy import Proxy
 from tests.support.rig import until
 
@@ -100,6 +102,25 @@ def test_files_keep_their_order_when_the_clock_goes_back(store, spool, step):
     spool_steps(spool, step, [0])
     spool_steps(spool, step, [1], clock=ManualClock(1_700_000_000_000))
     assert run_order(store, spool) == [0, 1]
+
+
+def test_next_process_continues_the_order_after_the_clock_goes_back(store, spool, step, monkeypatch):
+    for number in range(6):
+        monkeypatch.setattr("batchq.spool.inbox_format._last_named_us", 0)
+        spool_steps(spool, step, [number], clock=ManualClock(1_700_000_000_000 - 1000 * number))
+    assert run_order(store, spool) == list(range(6))
+
+
+def test_sequence_that_an_earlier_release_spooled_is_continued(app, store, spool, step, monkeypatch):
+    monkeypatch.setattr("batchq.spool.inbox_backlog.MAX_NAMES", 50)
+    monkeypatch.setattr(producer, "_FORWARD_PAUSE_S", 0)
+    for number in range(100):
+        calls = [("other", step._new_job((), {}, None))] * 2 + [("default", step._new_job((number,), {}, None))]
+        fill(spool, calls, to=address_of(store.destination), tagged=False)
+    assert step.enqueue(100).spooled
+    for number in range(101, 130):
+        step.enqueue(number)
+    assert run_order(store, spool) == list(range(130))
 
 
 def test_file_that_a_listing_missed_is_not_overtaken(spool, step, monkeypatch):
