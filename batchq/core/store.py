@@ -224,7 +224,7 @@ class Jobs(ABC):
     ) -> list[Results | BatchqError]:
         """Run enqueues from a spool in order, and store them as durably as the store is configured to.
 
-        The result of a refused call is its exception. The calls after a QueueFull are not run and get the same result.
+        The result of a refused call is its exception. After a QueueFull, that queue's later calls get the same result.
         An error that concerns the whole store is raised. The store may delete the idempotency keys of the `finished`
         (queue, stream) pairs.
         """

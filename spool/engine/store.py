@@ -139,8 +139,12 @@ class SqlStore(Store):
                 return [refusal]
         # The refusal rolled back every call, so run each one alone.
         results: list[Results | BatchqError] = []
+        full: dict[str, QueueFull] = {}
         for call in calls:
-            results += results[-1:] if results and isinstance(results[-1], QueueFull) else self.enqueue_calls([call])
+            [result] = [full[call.queue]] if call.queue in full else self.enqueue_calls([call])
+            results.append(result)
+            if isinstance(result, QueueFull):
+                full[call.queue] = result
         return results
 
     def register(self, queue: str, worker: str, lease_ms: int) -> ResultCode:

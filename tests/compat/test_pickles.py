@@ -38,6 +38,7 @@ print("loaded")
 
 
 @pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.process
 def test_released_pickles_load(tmp_path, release):
     if not has_commit(release):
         pytest.skip(f"needs git and a history that contains commit {release}")

@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 import batchq
 
 from .deployment import Deployment
@@ -9,6 +11,7 @@ from .deployment import Deployment
 PACKAGE = Path(batchq.__file__).parent
 REMOVE_AND_CANCEL = """
 import shutil
+import pytest
 from tasks import app, record
 job = record.enqueue("a")
 shutil.rmtree("site/batchq/lua")
@@ -16,6 +19,7 @@ print(app.cancel(job.id).name)
 """
 
 
+@pytest.mark.process
 def test_current_code_keeps_its_scripts_when_the_files_change(tmp_path, redis_server, prefix):
     deployment = Deployment(tmp_path, redis_server.url, prefix)
     deployment.env["BATCHQ_ENQUEUE_TIMEOUT"] = "30s"

@@ -35,7 +35,7 @@ def test_invalid_call_does_not_stop_the_others(store):
     assert pending(store) == ["a", "b"]
 
 
-def test_no_call_overtakes_one_that_finds_its_queue_full(store):
-    results = store.enqueue_calls([call("a"), call("b", max_pending=1), call("c", "other")])
-    assert [isinstance(result, QueueFull) for result in results] == [False, True, True]
-    assert (pending(store), pending(store, "other")) == (["a"], [])
+def test_full_queue_holds_back_only_its_own_later_calls(store):
+    results = store.enqueue_calls([call("a"), call("b", max_pending=1), call("c", "other"), call("d")])
+    assert [isinstance(result, QueueFull) for result in results] == [False, True, False, True]
+    assert (pending(store), pending(store, "other")) == (["a"], ["c"])

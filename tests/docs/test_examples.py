@@ -193,6 +193,7 @@ URL = 'https://example.org/it\'s a "hook"'
 
 
 @pytest.mark.parametrize("language", ["sh", "node"])
+@pytest.mark.process
 def test_shell_and_node_producers_enqueue_through_the_inbox(tmp_path: Path, language: str) -> None:
     if shutil.which(language) is None:
         pytest.skip(f"{language} is not on PATH")

@@ -81,6 +81,7 @@ def test_job_enqueued_without_a_span_starts_a_trace_and_retry_is_not_an_error(sp
     assert span.status.status_code.name == "UNSET"
 
 
+@pytest.mark.process
 def test_opentelemetry_is_not_imported_unless_the_program_uses_it() -> None:
     code = (
         "import sys; from batchq import App; app = App()\n"
@@ -93,6 +94,7 @@ def test_opentelemetry_is_not_imported_unless_the_program_uses_it() -> None:
     assert done.stdout == "[]\n"
 
 
+@pytest.mark.process
 def test_no_span_is_created_until_a_provider_is_set() -> None:
     code = (
         "from opentelemetry import trace\n"

@@ -12,7 +12,8 @@ from batchq.core.registry import HandlerSpec
 from batchq.core.store import MAX_JOBS
 from batchq.errors import ConfigError
 from batchq.features.imports.build import Build, Placed
-from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, listed, shorten
+from batchq.features.imports.readers.opened import Opened
+from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable, UnreadableRow, listed, shorten
 from batchq.features.imports.readers.source import SAMPLE, failing
 
 MAX_ROWS = 1000

@@ -32,8 +32,9 @@ from batchq.features.imports.part import MAX_REPORTED, ImportListener, InputRun,
 from batchq.features.imports.queries import ImportRecord
 from batchq.features.imports.readers.columns import read_types
 from batchq.features.imports.readers.formats import open_rows
+from batchq.features.imports.readers.opened import Opened
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, listed
+from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable, UnreadableRow, listed
 from batchq.features.imports.readers.source import InputSource, failing, open_source
 from batchq.features.imports.rejects import Rejects
 from batchq.features.imports.request import Options

@@ -19,7 +19,7 @@ def mariadb_port(starts_processes):
         yield port
 
 
-@pytest.fixture(params=["sqlite", "postgresql", "mysql"])
+@pytest.fixture(params=["sqlite", *(pytest.param(name, marks=pytest.mark.process) for name in ("postgresql", "mysql"))])
 def database_url(request, tmp_path, prefix):
     """The SQLAlchemy URL of a new, empty database."""
     require("sqlalchemy")

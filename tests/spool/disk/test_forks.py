@@ -196,6 +196,7 @@ def test_raw_fork_child_cannot_use_the_inherited_database(tmp_path):
     assert raw_fork_output(code, tmp_path).count("uWSGI, use --lazy-apps or --py-call-uwsgi-fork-hooks") == 2
 
 
+@pytest.mark.process
 def test_idle_raw_fork_child_does_not_keep_the_write_lock(tmp_path):
     code = """
     read, write = os.pipe()
@@ -207,6 +208,7 @@ def test_idle_raw_fork_child_does_not_keep_the_write_lock(tmp_path):
     assert raw_fork_output(code, tmp_path) == "free\n"
 
 
+@pytest.mark.process
 def test_raw_fork_children_use_a_closed_store_whose_lock_another_thread_held(tmp_path):
     code = """
     store.close()

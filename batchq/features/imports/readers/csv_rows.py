@@ -15,8 +15,9 @@ from batchq.features.imports.readers.dialect import DELIMITERS, Dialect, check_q
 from batchq.features.imports.readers.json_rows import too_long
 from batchq.features.imports.readers.layout import check_one_column
 from batchq.features.imports.readers.lines import LongLine, split_lines
+from batchq.features.imports.readers.opened import Opened
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import RAW_MAX, InputRefused, Opened, Row, UnreadableRow
+from batchq.features.imports.readers.rows import RAW_MAX, InputRefused, Row, UnreadableRow
 from batchq.features.imports.readers.source import InputSource
 from batchq.features.imports.readers.table import EMPTY, InputTable
 

@@ -12,9 +12,10 @@ from batchq.features.imports.readers.csv_rows import open_csv
 from batchq.features.imports.readers.encoding import check_encoding
 from batchq.features.imports.readers.json_objects import WHOLE, Objects, check_single_object, find_key, outline
 from batchq.features.imports.readers.json_rows import Shapes, read_array, read_ndjson
+from batchq.features.imports.readers.opened import Opened
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.records import convert_records
-from batchq.features.imports.readers.rows import InputRefused, Opened, listed
+from batchq.features.imports.readers.rows import InputRefused, listed
 from batchq.features.imports.readers.source import InputSource
 
 _BY_NAME = {"csv": "csv", "tsv": "tsv", "tab": "tsv", "ndjson": "ndjson", "jsonl": "ndjson", "json": "json"}

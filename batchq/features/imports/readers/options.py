@@ -6,7 +6,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from typing import Any
 
-from batchq.features.imports.readers.rows import TEXT_FACTOR
+#: A record's text may exceed `max_payload` by this factor, to allow for escapes, doubled quotes and whitespace.
+TEXT_FACTOR = 4
 
 
 @dataclass(frozen=True, slots=True)

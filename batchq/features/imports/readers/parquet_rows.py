@@ -20,9 +20,10 @@ from typing import Any
 from uuid import UUID
 
 from batchq.core.json import orjson
+from batchq.features.imports.readers.opened import Opened
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.parquet_footer import Footer, is_decodable, read_footer
-from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, listed, shorten
+from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable, UnreadableRow, listed, shorten
 from batchq.features.imports.readers.source import InputSource
 
 #: The number of rows that are decoded at once is limited so that they take about BATCH_BYTES.

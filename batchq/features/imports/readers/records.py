@@ -13,8 +13,9 @@ from typing import Any
 from batchq.core.cells import Cell, StoredNumber
 from batchq.core.json import orjson
 from batchq.features.imports.readers.columns import Converters, read_types
+from batchq.features.imports.readers.opened import Opened
 from batchq.features.imports.readers.options import ReaderOptions
-from batchq.features.imports.readers.rows import InputRefused, Opened, Row, Unreadable, UnreadableRow, shorten
+from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable, UnreadableRow, shorten
 from batchq.features.imports.readers.source import STREAM_SAMPLE, failing
 
 #: A float is written with up to 17 digits and a point.

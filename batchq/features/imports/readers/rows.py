@@ -3,21 +3,15 @@
 from __future__ import annotations
 
 import codecs
-from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Iterable, Sequence
+from typing import Any, NamedTuple
 
 from batchq.core.json import orjson
 from batchq.core.text import abridge
 
-if TYPE_CHECKING:
-    from batchq.features.imports.readers.columns import Converters
-
 #: The maximum bytes of text, and characters of the reason, that are kept for a rejected row.
 RAW_MAX = 64 << 10
 REASON_MAX = 500
-#: A record's text may exceed `max_payload` by this factor, to allow for escapes, doubled quotes and whitespace.
-TEXT_FACTOR = 4
 
 
 class Unreadable(Exception):
@@ -76,26 +70,6 @@ class UnreadableRow(NamedTuple):
         if size > len(kept):
             entry["raw_bytes"] = size
         return orjson.dumps(entry, option=orjson.OPT_APPEND_NEWLINE)
-
-
-@dataclass(frozen=True, slots=True)
-class Opened:
-    """The rows of an input, and how they are read."""
-
-    rows: Iterator[Row | UnreadableRow]
-    #: What was decided, for the user.
-    notes: list[str]
-    #: The decisions that identify the import. Newer ones are left out at their defaults, so that a plain file keeps
-    #: the idempotency keys that it had in 0.1.0.
-    facts: dict[str, object]
-    names: list[str] = field(default_factory=list)
-    positional: bool = False
-    #: The sheet or array, if the file has several. Each is a separate import.
-    section: str = ""
-    #: Whether the rows continue an import that 0.1.0 started.
-    legacy: bool = False
-    #: Holds the styles and currencies of the typed columns, which any row can decide.
-    converters: Converters | None = None
 
 
 def listed(names: Iterable[str], max_length: int = 300) -> str:

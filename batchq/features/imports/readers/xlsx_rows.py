@@ -19,11 +19,11 @@ from openpyxl.utils.datetime import from_excel, from_ISO8601
 
 from batchq.core.cells import StoredNumber
 from batchq.features.imports.readers.header import SampleRow, extent, first_records, header_line
+from batchq.features.imports.readers.opened import Opened
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import (
     InputRefused,
     InvalidCell,
-    Opened,
     Row,
     StoredText,
     Unreadable,

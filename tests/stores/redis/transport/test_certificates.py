@@ -58,6 +58,7 @@ def test_host_name_is_verified_by_default(redis_server, certs):
 
 
 @pytest.mark.skipif(redis.VERSION < (7,), reason="needs redis-py 7")
+@pytest.mark.process
 def test_strict_checks_can_be_disabled_without_disabling_verification(redis_server, certs):
     with tls_in_front_of(redis_server, certs / "server.pem") as port:
         url = f"rediss://localhost:{port}?ssl_ca_certs={certs}/ca.pem"

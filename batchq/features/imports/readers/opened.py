@@ -1,0 +1,29 @@
+"""The result of opening an input: its rows, and what the reader has detected."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from dataclasses import dataclass, field
+
+from batchq.features.imports.readers.columns import Converters
+from batchq.features.imports.readers.rows import Row, UnreadableRow
+
+
+@dataclass(frozen=True, slots=True)
+class Opened:
+    """The rows of an input, and how they are read."""
+
+    rows: Iterator[Row | UnreadableRow]
+    #: What was decided, for the user.
+    notes: list[str]
+    #: The decisions that identify the import. Newer ones are left out at their defaults, so that a plain file keeps
+    #: the idempotency keys that it had in 0.1.0.
+    facts: dict[str, object]
+    names: list[str] = field(default_factory=list)
+    positional: bool = False
+    #: The sheet or array, if the file has several. Each is a separate import.
+    section: str = ""
+    #: Whether the rows continue an import that 0.1.0 started.
+    legacy: bool = False
+    #: Holds the styles and currencies of the typed columns, which any row can decide.
+    converters: Converters | None = None
