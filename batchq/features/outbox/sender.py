@@ -73,6 +73,8 @@ class OutboxEntry:
     deferred: DeferredJob[Any]
     mark: IdempotencyKey
     row: StoredCall
+    #: A later debounced call of its transaction has the same key.
+    is_replaced: bool = False
 
 
 def prepare(deferred: DeferredJob[Any]) -> OutboxEntry:
@@ -137,6 +139,7 @@ def send(
     `run` makes the calls that wait for the store. Only an error of the application's own, such as a hook's, is raised.
     """
     errors: list[Exception] = []
+    _mark_replaced(entries)
     for start in range(0, len(entries), PAGE_ROWS):
         page = _Page(table, entries[start : start + PAGE_ROWS], errors)
         page.read()
@@ -145,6 +148,30 @@ def send(
     if errors:
         errors[0].add_note("The transaction was committed. A pool will enqueue its remaining jobs from the outbox.")
         raise errors[0]
+
+
+def _mark_replaced(entries: Sequence[OutboxEntry]) -> None:
+    later_keys: set[tuple[str, str | None]] = set()
+    for entry in reversed(entries):
+        if (policy := PolicyRow.parse(entry.deferred.job.row)) and "debounce" in policy.fields:
+            key = entry.row.queue, policy.key
+            entry.is_replaced = key in later_keys
+            later_keys.add(key)
+
+
+def _ordered_by_call(job: NewJob, called_ms: int, now_ms: int) -> NewJob:
+    """Order a debounced job by its call, as a pool does, while its debounce and deadline still count from now.
+
+    Ordered by the commit, it would seem newer than a later call of its transaction that is left to a pool. The last
+    call of a key is ordered by the commit, because a job that started before then has not seen the transaction's data.
+    """
+    policy = PolicyRow.parse(job.row)
+    assert policy is not None
+    policy.fields["since"] = called_ms
+    for name in ("debounce", "ttl"):
+        if policy.fields.get(name):
+            policy.fields[name] += max(0, now_ms - called_ms)
+    return job._replace(row=policy.pack())
 
 
 def send_simulated(deferred: DeferredJob[Any]) -> None:
@@ -226,6 +253,8 @@ class _Page:
         clock, limit = producer.clock, producer.settings.pending_limit(queue)
         when_full = producer.settings.when_full if deferred.when_full is None else deferred.when_full
         jobs, called_us = [deferred.job._replace(batch=_join(deferred))], clock.now_us()
+        if entry.is_replaced:
+            jobs = [_ordered_by_call(jobs[0], entry.row.created_ms, called_us // 1000)]
 
         def write() -> Results:
             _forward_earlier(producer, queue, jobs)
