@@ -1,6 +1,7 @@
 """Full queues and the fallback spool. Promise: a full queue affects no other, and spooled jobs are forwarded."""
 
 from batchq.stores.factory import open_drain
+from batchq.stores.redis.transport.connect import PROBE_EVERY_S
 from tests.guarantees.simulation.pool import Pool
 from tests.guarantees.simulation.store import StoreFaults
 from tests.guarantees.simulation.world import Part
@@ -28,6 +29,8 @@ class Backpressure(Part):
         self._faults = self.world.part(StoreFaults)
         #: The spooled calls that have not been seen in the store.
         self._spooled = []
+        #: Until then, the producer may take an outage that has ended for a current one.
+        self._next_probe_ms = 0
 
     def actions(self):
         return {self.spool_backlog: 0.7} if self.world.is_redis else {}
@@ -49,11 +52,16 @@ class Backpressure(Part):
     def _is_limited(self, queue):
         return queue in self.world.settings.get("max_pending", ())
 
+    def on_late_wakeup(self, late_ms):
+        """A retry that wakes after its deadline reports the outage that it last saw. The next probe ends that."""
+        if self.world.is_redis and self._faults.healthy_for_ms - late_ms < NOTICE_MS:
+            self._next_probe_ms = self.world.now_ms + PROBE_EVERY_S * 1000
+
     def on_answer(self, call):
         world, is_spooled = self.world, call.ref is not None and call.ref.spooled
         if is_spooled:
             self._spooled.append(call)
-        if self._faults.healthy_for_ms < NOTICE_MS or call.route == "map":
+        if self._faults.healthy_for_ms < NOTICE_MS or call.called_ms <= self._next_probe_ms or call.route == "map":
             return
         if self._is_limited(call.queue):
             world.seen["spooled for a full queue"] += is_spooled

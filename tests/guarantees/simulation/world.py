@@ -85,6 +85,9 @@ class Part:
     def after_tick(self):
         """The master has done all its work."""
 
+    def on_late_wakeup(self, late_ms):
+        """The producer has slept too long, as if suspended, because the other processes have let time pass."""
+
     def on_fault(self):
         """A connection or a worker has failed, so claimed jobs may return to their queues."""
 
@@ -168,10 +171,12 @@ class World:
     def _sleep(self, seconds):
         self.advance(seconds * 1000)
         if self._is_waiting:
-            self._is_waiting = False
+            self._is_waiting, due_ms = False, self.now_ms
             for _ in range(3):
                 self._step([part for part in self.parts if not part.is_producer])
             self._is_waiting = True
+            if self.now_ms > due_ms:
+                self.tell("on_late_wakeup", self.now_ms - due_ms)
 
     # -- the application
 
