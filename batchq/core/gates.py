@@ -3,7 +3,8 @@
 A limiter, also called a gate, has a name in its queue. Its state is in the store, so it is exact across workers and
 hosts. A job that is not admitted waits in one of the limiter's lines as a delayed job, and no attempt is counted. When
 there is room, the limiter wakes waiting jobs by moving them to the front of the queue. It takes them as the queue does:
-the highest priority first, and within a priority, the groups in turns.
+the highest priority first, and within a priority, the groups in turns. While a woken job is unclaimed, the limiter
+wakes only jobs of a higher priority.
 
     closed    Jobs are admitted, and consecutive failures are counted.
     open      No job is admitted for a time.

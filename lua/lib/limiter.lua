@@ -3,7 +3,7 @@
 -- Functions here change limiters in memory. A script ends with `update`, which wakes the waiting jobs that can now run
 -- and writes each changed limiter once. Jobs that `admit` made wait must be in `delayed` by then.
 local clock, meta, permits, gates = require('clock'), require('meta'), require('permits'), require('gates')
-local lines = require('lines')
+local lines, woken = require('lines'), require('woken')
 local limiter = {}
 
 local GIVE_UP_RECHECK_MS = 30000
@@ -15,7 +15,7 @@ local PROBE_CANDIDATES, LAST_ATTEMPT_COST = 20, 5
 local NO_LIMITS = {limit = 0, rate = 0, period_ms = 0, threshold = 0, reset_ms = 0}
 
 function limiter.check()
-  check_types(K.gates, K.passes, K.attempts, K.waiters, K.passed, K.visits, K.delayed, K.line_turns, K.notes)
+  check_types(K.gates, K.passes, K.attempts, K.waiters, K.passed, K.visits, K.delayed, K.line_turns, K.notes, K.woken)
   require('ready').check()
 end
 
@@ -63,16 +63,21 @@ local function next_to_wake(state)
 end
 
 -- Moves the waiting jobs that can run to the front of the queue, and saves the limiter.
+-- No job is woken while one of its priority or a higher one is woken and unclaimed, because it would go in front of it.
 local function wake(state)
   if clock.ms - state.since_ms > gates.WOKEN_MS then state.woken = 0 end
-  local promoted = {}
+  local promoted, unclaimed_rank, is_held_back = {}, woken.first_rank(state), false
   if gates.first_waiter(state) then
     local delayed = require('delayed')
     local free, next_ms = capacity(state)
     for _ = 1, free do
       local job = next_to_wake(state)
       if not job then break end
+      local _, rank = lines.parse(job.line)
+      is_held_back = unclaimed_rank and unclaimed_rank <= rank
+      if is_held_back then break end
       lines.take(job)
+      woken.add(job)
       redis.call('HSET', K.passes, job.id, permits.format('woken', job.token, job.position, {state.name}))
       state.first, state.woken, state.since_ms = nil, state.woken + 1, clock.ms
       if delayed.remove(job.id) then promoted[#promoted + 1] = job.id end
@@ -86,6 +91,8 @@ local function wake(state)
     require('notify').worker()
   end
   gates.save(state)
+  -- The unclaimed job may be claimed and never ask for admission.
+  if is_held_back and state.woken == 0 then gates.check_at(state.name, clock.ms + gates.WOKEN_MS + 1) end
   woken_count = woken_count + #promoted
 end
 
@@ -374,6 +381,8 @@ function limiter.sweep(count)
       local is_unused = state.running + state.woken == 0 and not gates.first_waiter(state)
       if is_unused and (gates.next_check_ms(state) or math.huge) <= clock.ms then gates.set_phase(state, 'closed') end
       wake(state)
+    else
+      woken.first_rank(state) -- removes obsolete entries
     end
     -- A limiter also has no rate if it was deleted, or if an operator opened its circuit after that.
     if state.rate == 0 then gates.delete_admissions(name) end

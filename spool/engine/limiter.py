@@ -21,7 +21,7 @@ from batchq.core.gates import (
     open_time_ms,
 )
 from batchq.job import Buried, Completed, Outcome, Retried
-from batchq.spool.engine import deadlines, delayed, limiter_state, lines, permits
+from batchq.spool.engine import deadlines, delayed, limiter_state, lines, permits, woken
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.limiter_state import WOKEN_MS, LimiterState
 from batchq.spool.engine.permits import ADMITTED, WAITING, WOKEN, Permit, WaitingJob
@@ -88,14 +88,22 @@ def _next_to_wake(tx: QueueTransaction, state: LimiterState, first: WaitingJob) 
 
 
 def _wake(tx: QueueTransaction, state: LimiterState) -> None:
-    """Move the waiting jobs that can run to the front of the queue, and save the limiter."""
+    """Move the waiting jobs that can run to the front of the queue, and save the limiter.
+
+    No job is woken while a woken one of at least its priority is unclaimed, because it would overtake that one.
+    """
     if tx.now - state.since_ms > WOKEN_MS:
         state.woken = 0
     first, promoted = lines.first(tx, state.name), []
     free, next_ms = _capacity(tx, state) if first else (0, None)
+    unclaimed_priority, is_held_back = woken.top_priority(tx, state.name), False
     while first and free > 0:
         job = _next_to_wake(tx, state, first)
+        is_held_back = unclaimed_priority is not None and unclaimed_priority >= Line.parse(job.line).priority
+        if is_held_back:
+            break
         lines.take(tx, job)
+        woken.add(tx, job)
         permits.write(tx, job.id, Permit(WOKEN, job.token, job.position, state.name))
         state.woken, state.since_ms, free = state.woken + 1, tx.now, free - 1
         if job.due_ms is not None:
@@ -106,6 +114,9 @@ def _wake(tx: QueueTransaction, state: LimiterState) -> None:
     delayed.promote(tx, promoted, are_woken=True)
     tx.woken += len(promoted)
     limiter_state.save(tx, state)
+    if is_held_back and not state.woken:
+        # The unclaimed job may be claimed and never ask for admission.
+        limiter_state.check_at(tx, state.name, tx.now + WOKEN_MS + 1)
 
 
 # -- permits
@@ -327,6 +338,7 @@ def sweep(tx: QueueTransaction, limit: int) -> None:
         limiter_state.clear_check(tx, name)
         if (state := limiter_state.read(tx, name)) is None:
             limiter_state.delete_admissions(tx, name)
+            woken.top_priority(tx, name)  # removes obsolete entries
             continue
         is_unused = not (state.running or state.woken or lines.first(tx, name))
         if is_unused and (check_ms := state.next_check_ms()) is not None and check_ms <= tx.now:

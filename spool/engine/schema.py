@@ -202,6 +202,11 @@ ADDED_TABLES: Final[dict[str, tuple[str, ...]]] = {
  PRIMARY KEY(queue, line)) WITHOUT ROWID""",
         "CREATE INDEX line_turn_order ON line_turn(queue, gate, rank, position)",
     ),
+    "woken": (
+        """CREATE TABLE woken(
+ queue TEXT NOT NULL, gate TEXT NOT NULL, rank INTEGER NOT NULL, id TEXT NOT NULL,
+ PRIMARY KEY(queue, gate, rank, id)) WITHOUT ROWID""",
+    ),
     "sequence_member": (
         """CREATE TABLE sequence_member(
  queue TEXT NOT NULL, seq INTEGER NOT NULL, id TEXT NOT NULL, name TEXT NOT NULL, due INTEGER NOT NULL,

@@ -5,6 +5,8 @@ import pytest
 from batchq.core.gates import Admission, Gate
 from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed
+from batchq.spool.engine.database import Flush
+from batchq.spool.engine.store import SqlStore
 from tests.contract.admissions import claim_and_admit, ids, request_admission
 from tests.contract.policies import with_policy
 from tests.support.operations import (
@@ -23,7 +25,7 @@ from tests.support.operations import (
 
 LIMIT_ONE = Gate("one", limit=1)
 RATE = Gate("rate", rate=1, period_ms=60_000)
-RECHECK_MS = 300_000
+RECHECK_MS, WOKEN_MS = 300_000, 5_000
 
 
 @pytest.fixture(autouse=True)
@@ -87,6 +89,61 @@ def test_woken_job_that_ends_passes_its_turn_on_at_once(store, clock, end):
     }
     ends[end]()
     assert listed(store, State.PENDING) == ["c"]
+
+
+def run_one_at_a_time(store, limiter):
+    ran = []
+    while claims := take(store, want=1):
+        if request_admission(store, claims, limiter) == [ResultCode.OK]:
+            acknowledge_one(store, Completed(*claims))
+            ran += ids(claims)
+    return ran
+
+
+@pytest.mark.parametrize("limit", [1, 2])
+@pytest.mark.parametrize("checks", [0, 3])
+def test_unclaimed_woken_job_is_not_overtaken(backend, store, clock, limit, checks):
+    limiter = Gate("some", limit=limit)
+    put(store, *"abcdef")
+    for claim in claim_and_admit(store, limiter):
+        acknowledge_one(store, Completed(claim))
+    for _ in range(checks):
+        clock.advance(WOKEN_MS + 1)
+        store.promote(Q)
+    assert run_one_at_a_time(store, limiter) == list("abcdef")[limit:]
+    assert not listed(store, State.DELAYED)
+    clock.advance(WOKEN_MS + 1)
+    store.promote(Q)
+    assert backend.limiter_entries(store, Q) == 0
+
+
+def test_late_woken_job_that_never_asks_for_admission_loses_its_turn(store, clock):
+    put(store, *"abc")
+    acknowledge_one(store, Completed(*claim_and_admit(store, LIMIT_ONE)))
+    clock.advance(WOKEN_MS + 1)
+    store.promote(Q)
+    assert ids(take(store, want=9)) == ["b"]
+    clock.advance(WOKEN_MS + 1)
+    store.promote(Q)
+    assert listed(store, State.PENDING) == ["c"]
+
+
+def test_woken_job_that_is_missing_from_the_queue_does_not_block_its_limiter(backend, store, clock):
+    put(store, *"abc")
+    acknowledge_one(store, Completed(*claim_and_admit(store, LIMIT_ONE)))
+    if isinstance(store, SqlStore):
+        store._run(Flush.ACCEPTED, lambda tx: tx.db.execute("UPDATE job SET state=1,at=1<<60 WHERE id='b'"))
+    else:
+        client, key = backend._servers.get(backend.kind).client, f"{backend.opened[store]}:{{{Q}}}:pending"
+        assert client.lpop(key)
+    clock.advance(WOKEN_MS + 1)
+    store.promote(Q)
+    assert listed(store, State.PENDING) == ["c"]
+    # Repair the damage, because the fixture checks the totals.
+    if isinstance(store, SqlStore):
+        store._run(Flush.ACCEPTED, lambda tx: tx.db.execute("UPDATE job SET state=0,at=0 WHERE id='b'"))
+    else:
+        client.rpush(key, "b")
 
 
 def test_cancelled_job_uses_no_permit(store):

@@ -26,7 +26,9 @@ def test_jobs_keep_their_order_at_the_first_limiter_while_the_second_is_full(bac
         started.append("".join(sorted(ids(claims))))
         for claim in claims:
             acknowledge(store, Completed(claim))
-        assert claim_and_admit(store, ENDPOINT, host) == []
+        # The endpoint wakes its second job once the first has been claimed.
+        for _ in claims:
+            assert claim_and_admit(store, ENDPOINT, host) == []
         assert store.stats(Q).counts["pending"] == 0
         advance(backend, store, 1100)
     assert started == ["ab", "cd", "ef", "gh"]

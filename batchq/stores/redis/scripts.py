@@ -41,6 +41,7 @@ QUEUE_KEYS = {
     **dict.fromkeys(("run_names", "run_sizes"), "ZSET"),
     "line_order": "ZSET",
     "line_turns": "HASH",
+    "woken": "ZSET",
     "runs": "HASH",
     "active": "SET",
     "imports": "ZSET",

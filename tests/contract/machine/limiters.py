@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from batchq.core.gates import GIVE_UP_RECHECK_MS, Gate
 from tests.contract.machine.turns import line_of, lines_of
 
-#: A limiter wakes more jobs if those that it woke have not asked for admission within this time.
+#: A limiter wakes more jobs if those that it woke were claimed and have not asked for admission within this time.
 WOKEN_MS = 5000
 RECHECK_MS = 300_000
 
@@ -29,6 +29,13 @@ class Limiter:
     woke_ms: int = 0
     #: Some of `woken` are late, and may no longer count.
     has_late: bool = False
+    #: Whether the next job was held back after the last call, and the time of the last call that may have held it back.
+    was_held_back: bool = False
+    held_back_ms: int = 0
+
+    def is_held_back(self, job):
+        """Return whether waking the job would put it in front of an unclaimed job that was woken earlier."""
+        return any(other.token == other.parked_token and other.priority >= job.priority for other in self.woken)
 
     def set_phase(self, phase, until_ms=0):
         self.phase, self.open_until_ms, self.failures = phase, until_ms, 0
@@ -55,8 +62,11 @@ class Limiter:
     def probe_cost(self, job):
         return 5 * (job in self.on_last_attempt) + (job.token - job.forgiven if self.failures else 0)
 
+    def next_to_wake(self):
+        return min(self.in_order()[: 20 if self.phase == "open" else 1], key=self.probe_cost)
+
     def wake_next(self):
-        job = min(self.in_order()[: 20 if self.phase == "open" else 1], key=self.probe_cost)
+        job = self.next_to_wake()
         line = line_of(job)
         self.turns[line] += 1
         if self.turns[line] >= (job.weight if job.group else 1):
@@ -189,15 +199,21 @@ class Limiters:
             limiter.has_late = bool(limiter.woken) and (limiter.has_late or now_ms - limiter.woke_ms > WOKEN_MS)
             expected = 0 if limiter.has_late or limiter.gate.keeps_turn else len(limiter.woken)
             assert expected + len(woken) <= limiter.room(now_ms), f"{name} woke a job that cannot run"
+            assert not any(map(limiter.is_held_back, woken)), f"{name} woke a job in front of an unclaimed one"
             assert woken == {limiter.wake_next() for _ in woken}, f"{name} woke a job out of turn"
             limiter.woke_ms = now_ms
 
-    def check_no_job_waits_needlessly(self, promoted_ms):
+    def check_no_job_waits_needlessly(self, promoted_ms, now_ms):
         """A limiter that had room at the last `promote` must have woken a job."""
         for name, limiter in self.by_name.items():
+            is_held_back = bool(limiter.waiting) and limiter.is_held_back(limiter.next_to_wake())
+            if is_held_back or limiter.was_held_back:
+                limiter.held_back_ms = now_ms
+            limiter.was_held_back = is_held_back
             if limiter.waiting and limiter.room(promoted_ms) > 0:
                 assert limiter.woken or limiter.gate.keeps_turn, f"{name} has room and woke no job"
-                assert promoted_ms - limiter.woke_ms <= WOKEN_MS, f"{name} waits too long for a woken job"
+                since_ms = max(limiter.woke_ms, limiter.held_back_ms)
+                assert promoted_ms - since_ms <= WOKEN_MS, f"{name} waits too long for a woken job"
 
     def states(self):
         """Return what `Store.gates` reports of the limiters in use."""

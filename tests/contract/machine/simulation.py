@@ -147,7 +147,7 @@ class Simulation:
         if not any(limiter.waiting for limiter in self.model.limiters.by_name.values()):
             return
         self.model.wake([claim.id for claim in claimed] + listed(self.store, State.PENDING))
-        self.model.limiters.check_no_job_waits_needlessly(self.promoted_ms)
+        self.model.limiters.check_no_job_waits_needlessly(self.promoted_ms, self.now_ms)
 
     # -- producers
 
