@@ -122,7 +122,7 @@ def test_directory_that_the_owner_cannot_reject_is_hidden_and_not_counted_as_wai
     try:
         [taken] = inbox.take(10, bool)
         inbox.delete(taken)
-        waiting, found = bool(inbox.waiting()), check(layout.root)
+        waiting, found = list(inbox.waiting()), check(layout.root)
     finally:
         os.seteuid(0)
     assert taken.endswith("-x")
