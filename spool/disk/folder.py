@@ -17,7 +17,7 @@ _TIME_STEP_S = 2.0
 
 
 def pause_after(entries: int) -> float:
-    """Return the seconds to wait before reading so many entries again, which keeps that to a few percent of a CPU."""
+    """Return the seconds to wait before reading these entries again, so that it takes a few percent of a CPU."""
     return entries * 50e-6 if entries > _MANY else 0.0
 
 

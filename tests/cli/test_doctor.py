@@ -96,7 +96,7 @@ def test_unsupported_forward_confirmation_fails_in_doctor_and_forward(
     drop(path, [("default", NewJob("a", b'{"job":"deliver"}'))])
     done = run("spool", "forward", "--spool", str(path), "--confirm", "waitaof", env=env).ended(1)
     assert "forward_confirm needs WAITAOF" in done.err
-    [waiting_file] = (path / "inbox").glob("*/*")
+    [waiting_file] = (file for file in (path / "inbox").glob("*/*") if file.parent.name != "recent")
     (path / "inbox" / "sent").mkdir()
     waiting_file.rename(path / "inbox" / "sent" / f"01234567-{waiting_file.name}")
     assert "1 (forwarded, not yet confirmed)" in run("spool", "status", "--spool", str(path)).out

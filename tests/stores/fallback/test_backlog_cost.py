@@ -149,7 +149,7 @@ def test_ordered_call_does_not_list_the_inbox(redis_server, prefix, spool, work,
     settings = {"spool": spool, "prefix": prefix, "fallback_ephemeral": True, "enqueue_timeout": 30}
     with App(redis_server.url, ordered=ordered, **settings) as app, Inbox(spool).locked():
         call = app.call("step") if ordered else app.call("step").options(sequence="s")
-        # So many files without a tag are not read to find their queue.
+        # There are too many untagged files to read each one for its queue.
         assert call.enqueue().spooled == (ordered or backlog == "default" or not tagged)
         for _ in range(5):
             one = work.of(call.enqueue)
