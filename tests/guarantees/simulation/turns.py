@@ -91,7 +91,11 @@ class Turns(Part):
         key = promise, group if promise == "groups take turns" else None
         passed[key] += 1
         # A limiter may have woken jobs before this one reached it.
-        if passed[key] > allowed + world.part(Limits).capacity(call, waiting) and not self._is_claimed(waiting):
+        woken = world.part(Limits).capacity(call, waiting)
+        if promise == "groups take turns":
+            # Jobs that are woken together start by the queue's turns, so a group can be first and then last among them.
+            woken = max(woken, 2 * (woken - 1))
+        if passed[key] > allowed + woken and not self._is_claimed(waiting):
             where = "behind a limiter" if limiter_of(call) else "in the queue"
             world.check(False, f"{promise} {where}", f"{passed.pop(key)} jobs, lastly {call}, went before {waiting}")
 
