@@ -12,7 +12,7 @@ from batchq.spool.engine import damage, dead_calls, delayed, lease, promotion, r
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
 
-#: The most due jobs that a claim promotes, so that a busy queue does not depend on a master.
+#: A claim promotes this many due jobs, or as many as it wants, so that a busy queue does not depend on a master.
 _PROMOTE_LIMIT = 100
 
 _WORKER = sql(
@@ -56,9 +56,10 @@ def claim(tx: QueueTransaction, worker: str, want: int, held: int) -> Claimed:
         return Claimed(ResultCode.HELD, listed, bool(calls))
     if tx.counters["paused"]:
         return Claimed(ResultCode.PAUSED, (), bool(calls))
+    want = min(want, MAX_JOBS)
     if tx.counters["n_delayed"]:
-        promotion.promote_due(tx, _PROMOTE_LIMIT)
-    taken = ready.pop(tx, worker, min(want, MAX_JOBS), damage.bury_damaged)
+        promotion.promote_due(tx, max(_PROMOTE_LIMIT, want))
+    taken = ready.pop(tx, worker, want, damage.bury_damaged)
     if not taken and ready.count(tx):
         damage.bury_stateless(tx)
     return Claimed(ResultCode.OK, taken, bool(calls))

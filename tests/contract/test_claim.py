@@ -169,6 +169,13 @@ def test_claim_promotes_due_jobs_behind_those_already_pending(store: Store, cloc
     assert totals(store)["promoted"] == 2
 
 
+def test_claim_promotes_as_many_jobs_as_it_wants(store: Store, clock: Backend) -> None:
+    register_worker(store)
+    put(store, *(a_job(f"j{n}", delay_ms=10_000) for n in range(150)))
+    clock.advance(60_000)
+    assert len(take(store, want=128)) == totals(store)["promoted"] == 128
+
+
 def test_delayed_job_is_not_claimed_early(store: Store, clock: Backend) -> None:
     register_worker(store)
     put(store, a_job("a", delay_ms=30_000))
