@@ -1,0 +1,90 @@
+"""The cost of a job, counted instead of timed. `pytest tests/budget -n 0 -s` prints the measured values."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import ROOT
+from tests.support.dependencies import require
+from tests.support.servers import Server, flavours
+
+pytestmark = [pytest.mark.process, pytest.mark.smoke]
+
+# Per job: executed lines of batchq, system calls and SQL statements, Redis commands including those in scripts, and
+# bytes sent to Redis. Last, the total of scripts that a worker links after the fork. Each budget is about 5% above the
+# value on Linux with Python 3.11, which executes the most lines. A commit that raises one must say why.
+COLUMNS = ("lines", "system", "commands", "bytes", "linked")
+# fmt: off
+BUDGETS = {
+    #                    lines  system  commands  bytes  linked
+    "enqueue":          (  248,    5.3,     11.6,   442,      0),
+    "aenqueue":         (  305,    7.4,     11.6,   442,      0),
+    "spool enqueue":    (  318,   15.9,        0,     0,      0),
+    "idle worker":      ( 1215,   31.5,     64.1,  5119,      0),
+    "drain":            (  198,   1.13,     1.37,   271,      0),
+    "async drain":      (  214,    1.1,     1.23,   261,      0),
+    "uneven run times": ( 7681,   8.02,      149,  8604,      0),
+    "fail once":        (  612,   2.22,     4.12,   934,      0),
+    "webhook":          (  688,   6.09,     8.03,  1059,      0),
+}
+# fmt: on
+MARGIN, MAX_MARGIN = 1.05, 1.12
+IS_LINUX = sys.platform == "linux"
+IS_REFERENCE = IS_LINUX and sys.version_info[:2] == (3, 11)
+
+
+@pytest.fixture(params=flavours())
+def measure(request, tmp_path):
+    """Returns the counts by path. The server is not shared, because its statistics include every client."""
+    server = Server(request.param)
+
+    def run(*paths):
+        command = [sys.executable, "-m", "tests.budget.measure", server.url, tmp_path, *paths]
+        done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True)
+        assert done.returncode == 0, done.stderr[-4000:]
+        counts = dict(map(json.loads, done.stdout.splitlines()))
+        assert tuple(counts) == paths
+        return counts
+
+    yield run
+    server.stop()
+
+
+def problems_of(path, counts):
+    for column, budget in zip(COLUMNS, BUDGETS[path], strict=True):
+        measured = counts[column]
+        found = f"{path}, {column}: measured {measured:.2f}, budget {budget}."
+        if measured > budget and (IS_LINUX or column != "system"):
+            yield f"{found} Remove the extra work. A commit that raises a budget must say why."
+        elif budget > measured * MAX_MARGIN and IS_REFERENCE:
+            yield f"{found} Lower the budget to about {measured * MARGIN:.2f} to keep this gain."
+    if counts["features"]:
+        yield f"{path}: this job uses no feature, but it calls {', '.join(counts['features'])}."
+
+
+def check_budgets(counts):
+    print(f"\n{'':18}", *(f"{column:>9}" for column in COLUMNS))
+    for path, row in counts.items():
+        print(f"{path:18}", *(f"{row[column]:9.2f}" for column in COLUMNS))
+    if problems := [problem for path, row in counts.items() for problem in problems_of(path, row)]:
+        pytest.fail("\n".join(problems), pytrace=False)
+
+
+def test_jobs_stay_within_their_budgets(measure):
+    check_budgets(measure(*(path for path in BUDGETS if path != "webhook")))
+
+
+def test_webhooks_stay_within_their_budget(measure):
+    require("aiohttp", "certifi")
+    check_budgets(measure("webhook"))
+
+
+def test_features_of_other_handlers_add_nothing(measure):
+    paths = ("enqueue", "idle worker", "drain", "async drain")
+    counts = measure(*paths, *(f"{path} with features" for path in paths))
+    # System calls are left out, because a long reply takes another read if its second part arrives late.
+    exact = ("lines", "commands", "bytes", "linked", "features")
+    plain = {(path, column): counts[path][column] for path in paths for column in exact}
+    assert {(path, column): counts[f"{path} with features"][column] for path, column in plain} == plain
