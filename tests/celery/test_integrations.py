@@ -127,3 +127,41 @@ def test_sentry_gets_one_event_in_the_callers_trace(tmp_path):
     program.burst()
     (task_id, trace_id), (kind, mechanism, tags, event_trace_id) = program.notes()
     assert (kind, mechanism, tags["celery_task_id"], event_trace_id) == ("OSError", "celery", task_id, trace_id)
+
+
+MONITORED = """
+import sentry_sdk
+from celery import Celery
+from notes import note
+from sentry_sdk.integrations.celery import CeleryIntegration
+
+from batchq.celery.pool import adapt
+
+class Recorder(sentry_sdk.transport.Transport):
+    def capture_envelope(self, envelope):
+        for item in envelope.items:
+            if item.type == "check_in":
+                note(*(item.payload.json[key] for key in ("monitor_slug", "status", "check_in_id")))
+
+integration = CeleryIntegration(monitor_beat_tasks=True)
+sentry_sdk.init("http://key@127.0.0.1:1/1", transport=Recorder, integrations=[integration])
+app = Celery()
+app.conf.broker_transport = "batchq.celery:Transport"
+app.conf.beat_schedule = {"each-minute": {"task": "report", "schedule": 60}}
+
+@app.task(name="report")
+def report():
+    pass
+
+with adapt(app).testing() as harness:
+    harness.run_for(120)
+"""
+
+
+def test_sentry_monitors_each_run_of_a_periodic_task(tmp_path):
+    require("celery", "sentry_sdk")
+    program = Program(tmp_path, {"tasks.py": MONITORED})
+    program.run("tasks.py")
+    slugs, statuses, ids = zip(*program.notes(), strict=True)
+    assert (set(slugs), statuses) == ({"each-minute"}, ("in_progress", "ok") * 2)
+    assert ids[0] == ids[1] != ids[2] == ids[3]

@@ -24,7 +24,8 @@ def append(site, source):
 
 
 def test_pool_sends_signals_follows_priorities_and_refuses_disallowed_content(site):
-    append(site, "app.conf.accept_content = ['json']")
+    append(site, override("batchq.celery.lifecycle", RECEIVER_WAIT_S=60))
+    append(site, "\napp.conf.accept_content = ['json']")
     for priority in (9, 0, 5):
         site.task("record").apply_async([priority, "order"], priority=priority)
     pickled = site.task("record").apply_async(serializer="pickle")
@@ -34,7 +35,7 @@ def test_pool_sends_signals_follows_priorities_and_refuses_disallowed_content(si
     assert site.job(pickled, "dead").errors[0]["kind"] == "ContentDisallowed"
     assert site.notes("signal pool") == [
         *("celeryd_init", "worker_init", "after_setup_logger", "celeryd_after_setup", "worker_ready"),
-        *("worker_process_init", "worker_process_shutdown", "worker_shutting_down", "worker_shutdown"),
+        *("worker_process_init", "worker_shutting_down", "worker_process_shutdown", "worker_shutdown"),
     ]
 
 
@@ -149,6 +150,7 @@ def test_check_lists_unsupported_settings(site):
     assert names == ["worker_send_task_events", "broker_transport_options['visibility_timeout']"]
     assert report["settings"]["max_jobs"]["value"] == "50"
     assert {handler["name"]: handler["queue"] for handler in report["handlers"]}["routed"] == "media_hd"
+    assert report["handlers"][0]["managed"] == {"attempts": "max_retries=3", "result": "in backend"}
 
 
 @pytest.mark.parametrize(

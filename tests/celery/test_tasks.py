@@ -208,7 +208,8 @@ def test_revoke_leaves_a_running_task_alone(live):
 def test_task_on_a_worker_that_the_pool_has_not_reported_yet_is_active(live, monkeypatch):
     result = live.task("blocked").delay("unreported")
     [pid] = live.until_noted(result.id)
-    monkeypatch.setattr("batchq.celery.control._workers", lambda pools: [{"id": "", "pid": pid}])
+    reports = [report | {"workers": []} for report in live.jobs.store.masters()]
+    monkeypatch.setattr("batchq.celery.inspection.Inspection._pools", reports)
     assert {task["id"]: task["worker_pid"] for task in live.app.control.inspect().active()[NODE]}[result.id] == pid
     live.app.release("unreported")
     assert result.get(WAIT) == "released"
@@ -240,7 +241,7 @@ def test_ping_and_inspect_report_the_pool(live):
     assert live.app.control.ping() == [{NODE: {"ok": "pong"}}]
     assert live.app.control.ping(destination=["celery@elsewhere"]) == []
     assert "add" in live.app.control.inspect().registered()[NODE]
-    assert {"name": "media_hd"} in live.app.control.inspect().active_queues()[NODE]
+    assert "media:hd" in [queue["name"] for queue in live.app.control.inspect().active_queues()[NODE]]
     assert "pong" in live.run("celery", "-A", "shop", "inspect", "ping", "-d", NODE)
 
 
