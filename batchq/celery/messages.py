@@ -70,7 +70,7 @@ def to_record(message: Mapping[str, Any]) -> Record:
     data = base64.b64encode(body.encode() if isinstance(body, str) else body).decode()
     return {
         "args": [],
-        "kwargs": {name: _printable(headers.get(f"{name}repr")) for name in ("args", "kwargs")},
+        "kwargs": {name: printable(headers.get(f"{name}repr")) for name in ("args", "kwargs")},
         "body": [data, message["content-type"], message["content-encoding"]],
         "envelope": envelope,
     }
@@ -80,7 +80,7 @@ def _without(usual: Mapping[str, Any], values: Mapping[str, Any]) -> dict[str, A
     return {key: value for key, value in values.items() if key not in usual or usual[key] != value}
 
 
-def _printable(value: object) -> str:
+def printable(value: object) -> str:
     return str(value).encode(errors="backslashreplace").decode()
 
 

@@ -17,7 +17,7 @@ from batchq.cli.output import Column, OutputTable, clean, json_line, shorten, sp
 from batchq.cli.params import STATES, open_app, takes_json, takes_limit, takes_store
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
-from batchq.core.masking import mask_text
+from batchq.core.masking import hide_arguments, mask_text
 from batchq.job import Job
 
 #: The number of rows that are printed at a time.
@@ -134,7 +134,7 @@ def _print_jobs(scan: Scan, limit: int | None, *, newest: bool, as_json: bool) -
     for page in _pages(islice(found, limit)):
         if as_json:
             for job in page:
-                json_line(job.as_dict(), indent=False)
+                json_line(hide_arguments(job).as_dict(), indent=False)
         else:
             table.page(_row(*pair, now_ms) for pair in zip(page, explain_waits(scan.store, page), strict=True))
         count += len(page)

@@ -14,6 +14,9 @@ from celery import Celery  # noqa: E402
 from kombu.common import Broadcast  # noqa: E402
 from kombu.exceptions import OperationalError  # noqa: E402
 
+from batchq.celery.options import priority_of  # noqa: E402
+from batchq.celery.settings import app_for, priority_warnings  # noqa: E402
+
 
 @pytest.fixture
 def new_app(tmp_path, monkeypatch):
@@ -135,3 +138,32 @@ def test_outage_uses_the_fallback_spool(new_app, monkeypatch):
     monkeypatch.setenv("BATCHQ_FALLBACK", "false")
     with pytest.raises(OperationalError):
         new_app(f"redis://127.0.0.1:{free_port()}/0").send_task("add")
+
+
+@pytest.mark.parametrize("options", [{}, {"batchq_app": App()}])
+def test_memory_broker_stays_in_memory(new_app, tmp_path, monkeypatch, options):
+    monkeypatch.setenv("BATCHQ_URL", f"spool:{tmp_path}/jobs")
+    app = new_app("memory://", broker_transport_options=options)
+    result = app.send_task("add", queue="in-memory")
+    with app.connection() as connection:
+        assert connection.default_channel.basic_get("in-memory", no_ack=True).headers["id"] == result.id
+        with pytest.raises(ConfigError, match="memory://"):
+            app_for(app, connection)
+    assert not (tmp_path / "jobs").exists()
+
+
+@pytest.mark.parametrize(
+    ("broker", "order", "stored", "warns"),
+    [
+        (None, None, 3, True),
+        (None, "redis", -3, False),
+        (None, "amqp", 3, False),
+        ("amqp://127.0.0.1:1/c", None, 3, False),
+        (["sentinel://127.0.0.1:1", "sentinel://127.0.0.1:2"], None, -3, False),
+    ],
+)
+def test_order_of_priorities_is_known_or_asked_for(new_app, tmp_path, monkeypatch, broker, order, stored, warns):
+    monkeypatch.setenv("BATCHQ_URL", f"spool:{tmp_path}/jobs")
+    app = new_app(broker, broker_transport_options={"batchq_priorities": order})
+    assert priority_of(app, 3) == stored
+    assert bool(priority_warnings(app, App("redis://127.0.0.1:1/0"))) == warns

@@ -1,0 +1,65 @@
+"""Arguments that a call hides with argsrepr or kwargsrepr."""
+
+import base64
+import json
+from datetime import UTC, datetime
+from uuid import UUID
+
+import pytest
+
+from batchq.core.masking import mask_job
+from batchq.dashboard.forms import why_not_copyable, why_not_editable
+from batchq.dashboard.redaction import Redactor
+
+SECRET = "made-up-4711"
+
+
+def shown(site, result):
+    return json.dumps(mask_job(site.jobs.get(result.id)).as_dict())
+
+
+@pytest.mark.parametrize(
+    "value", ["it's", 'a "b"\n', (1, (2,)), {1: None}, "x" * 5000, UUID(int=7), datetime(2030, 1, 2, tzinfo=UTC).date()]
+)
+def test_ordinary_arguments_are_shown(site, value):
+    job = site.jobs.get(site.task("describe").delay(value).id)
+    assert mask_job(job).args == list(job.args)
+
+
+def test_hidden_arguments_of_later_steps_and_other_serializers_are_not_shown(site):
+    hidden = site.task("describe").s(SECRET).set(argsrepr="(hidden,)")
+    assert SECRET not in shown(site, (site.task("add").s(1, 2) | hidden).delay().parent)
+
+    result = hidden.apply_async(serializer="pickle")
+    body = site.jobs.get(result.id).metadata["celery"]["body"][0]
+    assert SECRET.encode() in base64.b64decode(body)
+    assert body not in shown(site, result)
+
+
+def test_dashboard_neither_shows_nor_edits_hidden_arguments(site):
+    job = site.jobs.get(site.task("describe").apply_async([SECRET], argsrepr="(hidden,)").id)
+    redacted = Redactor(None).job(job)
+    assert SECRET not in json.dumps(redacted.as_dict())
+    assert why_not_editable(job, redacted)
+    assert why_not_copyable(redacted, is_redacted=False)
+
+
+def test_options_read_the_real_arguments(site):
+    results = [site.task("sync").apply_async([name], argsrepr="(hidden,)") for name in "aba"]
+    assert [result.state for result in results] == ["PENDING", "PENDING", "REVOKED"]
+
+
+@pytest.mark.process
+def test_commands_and_history_hide_the_arguments_of_every_attempt(site):
+    task, hide = site.task("count_up"), {"kwargsrepr": "{'padding': 'hidden'}"}
+    in_place = task.apply_async([0, 9], {"padding": SECRET}, **hide)
+    task.apply_async([0, 1], {"padding": SECRET, "priority": 3}, **hide)
+    text = site.burst("--log-level", "debug")
+    site.env["BATCHQ_APP"] = "shop:app"
+    for command in (["runs", "--json"], ["show", in_place.id], ["show", in_place.id, "--json"], ["jobs", "--json"]):
+        output = site.run("batchq", *command)
+        assert "'hidden'" in output
+        text += output
+    assert SECRET not in text
+    assert site.jobs.get(in_place.id).kwargs == {"padding": SECRET}
+    assert SECRET in site.run("batchq", "export", "--state", "dead")
