@@ -1,8 +1,12 @@
 """The replies to `inspect`, and how commands find a task."""
 
 import platform
+import time
+from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 
+from batchq import App
+from batchq.system.identity import new_worker_id
 from tests.support.dependencies import require
 from tests.support.rig import until
 
@@ -10,6 +14,8 @@ require("celery")
 
 from celery.contrib.testing.mocks import TaskMessage  # noqa: E402
 from celery.worker.request import Request  # noqa: E402
+
+from batchq.celery.inspection import TASKS_KEY, Inspection, describe_task  # noqa: E402
 
 NODE = f"celery@{platform.node()}"
 WAIT = 60
@@ -49,13 +55,32 @@ def test_stats_have_celerys_fields(live):
         stats = live.app.control.inspect().stats()[NODE]
         return stats if "total" in stats["total"] else None
 
+    running = live.task("blocked").delay("reported")
+    live.until_noted(running.id)
+    noted_at = time.time()
     live.task("total").delay([1]).get(WAIT)
     stats = until(read, "the pool has reported the task")
+    # This report is newer than the start of the running task, and has its time.
+    assert live.job(running, "active").since_ms / 1000 <= active(live, running.id)["time_start"] <= noted_at + 0.002
+    live.app.release("reported")
     assert stats.keys() == {"total", "pid", "clock", "uptime", "pool", "broker", "prefetch_count", "rusage"}
     assert (stats["total"]["total"], stats["pool"]["max-concurrency"]) == (1, 2)
     assert (stats["broker"]["hostname"], "password" in stats["broker"]) == ("127.0.0.1", False)
     assert stats["rusage"]["maxrss"] > 0
     assert live.app.control.inspect().clock()[NODE]["clock"] > stats["uptime"] >= 0
+
+
+def test_prefetched_tasks_are_reserved(site, monkeypatch):
+    results = [site.task("blocked_late").delay() for _ in range(3)]
+    worker = new_worker_id()
+    jobs = [replace(site.jobs.get(result.id), worker=worker) for result in results]
+    details = {TASKS_KEY: {"blocked_late": describe_task(site.task("blocked_late"))}, "started_ms": {jobs[1].id: 2**41}}
+    report = {"host": platform.node(), "concurrency": 1, "at_ms": 0, "workers": [], "details": details}
+    monkeypatch.setattr(Inspection, "_pools", [report])
+    monkeypatch.setattr(App, "jobs", lambda self, **filters: jobs)
+    [running], waiting = site.app.control.inspect().active()[NODE], site.app.control.inspect().reserved()[NODE]
+    assert (running["id"], running["time_start"], running["acknowledged"]) == (jobs[1].id, 2**41 / 1000, False)
+    assert [(task["id"], task["worker_pid"]) for task in waiting] == [(jobs[0].id, None), (jobs[2].id, None)]
 
 
 MONITOR = """

@@ -109,11 +109,16 @@ START_WORKER = """
 from celery.contrib.testing.worker import start_worker
 from shop import app
 
+app.conf.broker_url, url = "memory://", app.conf.broker_url
+with start_worker(app, perform_ping_check=False):
+    app.note("in memory", app.tasks["add"].delay(1, 2).get(60))
+app.conf.broker_url = url
 with start_worker(app, perform_ping_check=False):
     pass
 """
 
 
-def test_start_worker_fails_instead_of_hanging(site):
+def test_start_worker_works_in_memory_and_otherwise_fails_instead_of_hanging(site):
     (site.folder / "script.py").write_text(START_WORKER)
     assert "ConfigError: Celery cannot consume" in site.run("script", code=1)
+    assert site.notes("in memory") == [3]

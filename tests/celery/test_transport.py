@@ -92,7 +92,9 @@ def test_call_with_unsupported_options_is_refused(site, options, message):
 def test_purge_leaves_native_jobs(site):
     site.task("add").delay(1, 2)
     native = site.jobs.enqueue("native", queue="celery")
-    assert site.app.control.purge() == 1
+    # Like a periodic task's job, this one has no message.
+    site.jobs.enqueue("add", [1, 2], queue="celery")
+    assert site.app.control.purge() == 2
     assert [job.id for job in site.jobs.jobs()] == [native.id]
 
 
