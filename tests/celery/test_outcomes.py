@@ -8,7 +8,7 @@ from batchq.core.states import State
 from batchq.job import Job, Lost, pack_error
 from tests.support.celery_site import PATIENT_LIMITS, opened
 from tests.support.dependencies import require
-from tests.support.rig import until
+from tests.support.rig import kill, until
 
 require("celery")
 
@@ -27,6 +27,11 @@ def shop(servers, tmp_path_factory, starts_processes):
 @pytest.fixture
 def name():
     return uuid.uuid4().hex
+
+
+def add_faults(site):
+    with (site.folder / "shop.py").open("a") as file:
+        file.write(SOURCE)
 
 
 def send_order(shop, name, task="step", **kwargs):
@@ -96,6 +101,30 @@ def test_crash_after_sending_a_chords_body_does_not_repeat_it(shop, name):
     assert shop.notes(f"killed {name}")
 
 
+def test_two_tasks_that_find_their_chord_complete_send_one_body(shop, name):
+    """The first has been counted, and sends its outcome again while the second is about to clean up the chord."""
+    first = step(shop, f"{name} first", hold=f"{name} go", pause_at="task_postrun")
+    last = step(shop, name, hold=f"paused {name} first", pause_at="after_task_publish")
+    results = chord([first, last], step(shop, f"{name} next")).delay().parent
+    shop.app.note(f"{name} go")
+    shop.until_noted(f"paused {name}")
+    kill(shop.notes(f"{name} first")[0]["pid"])
+    # Celery 5.7 has locked the chord, so there the job waits.
+    until(lambda: getattr(shop.jobs.get(results[0].id), "attempt", 3) >= 3, "the outcome is sent again or postponed")
+    shop.app.note(f"resume {name}")
+    assert runs(shop, name) == (1, 1, 0)
+
+
+def test_frozen_chord_can_be_applied_again(shop, name):
+    frozen = chord([step(shop, name)], step(shop, f"{name} next"))
+    frozen.freeze()
+    for count in (1, 2):
+        frozen.tasks.tasks[0].kwargs["hold"] = f"{name} go {count}"
+        frozen.delay()
+        shop.app.note(f"{name} go {count}")
+        assert runs(shop, name) == (count, count, 0)
+
+
 @pytest.mark.parametrize("end", ["return", "raise", "retry", "retry elsewhere", "replace"])
 def test_worker_that_lost_its_job_sends_nothing(shop, name, end):
     result = send_order(shop, name, end=end, hold=f"{name} go")
@@ -137,7 +166,7 @@ def test_hard_limit_calls_the_errback_once(shop):
 
 @pytest.mark.process
 def test_crash_does_not_repeat_prefetched_tasks_that_had_finished(site):
-    (site.folder / "shop.py").write_text((site.folder / "shop.py").read_text() + SOURCE)
+    add_faults(site)
     members = [step(site, f"row {n}", "late_step", kill_at="task" if n % 20 == 19 else None) for n in range(60)]
     chord(members, step(site, "body")).delay()
     with site.pool("-n", "1"):
@@ -147,8 +176,17 @@ def test_crash_does_not_repeat_prefetched_tasks_that_had_finished(site):
 
 
 @pytest.mark.process
+def test_success_is_sent_although_the_job_dies_of_its_crash(site):
+    add_faults(site)
+    result = send_order(site, "order", kill_at="before_task_publish")
+    with site.pool("-n", "1", "--max-crashes", "1"):
+        until(result.ready, "the task has a result")
+        assert (runs(site, "order"), result.state, site.job(result, "dead").reason) == ((1, 1, 0), "SUCCESS", "poison")
+
+
+@pytest.mark.process
 def test_time_limit_on_a_thread_does_not_start_its_neighbours_twice(site):
-    (site.folder / "shop.py").write_text((site.folder / "shop.py").read_text() + SOURCE)
+    add_faults(site)
     early, _ = send_order(site, "early", hold="go"), send_order(site, "late", "late_step", hold="go")
     with site.pool("-n", "1", "--threads", "-c", "4"):
         site.until_noted("early"), site.until_noted("late")

@@ -24,14 +24,18 @@ def add_tasks(app):
         app.note(key)
         return len(app.notes(key)) == 1
 
+    def wait_for(key):
+        while not app.notes(key):
+            time.sleep(0.01)
+
     def note_run(name, value=None):
         job = batchq.current_job()
         app.note(name, {"job": [job.id, job.enqueued_ms], "pid": os.getpid(), "value": value})
 
-    def step(self, *received, name, end="return", hold=None, seconds=0, kill_at=None):
+    def step(self, *received, name, end="return", hold=None, seconds=0, kill_at=None, pause_at=None):
         note_run(name, list(received))
-        while hold and not app.notes(hold):
-            time.sleep(0.01)
+        if hold:
+            wait_for(hold)
         time.sleep(seconds)
         if kill_at == "task" and is_first(f"killed {name}"):
             os.kill(os.getpid(), signal.SIGKILL)
@@ -64,6 +68,8 @@ def add_tasks(app):
             kwargs = current_task.request.kwargs if current_task else {}
             if kwargs.get("kill_at") == moment and is_first(f"killed {kwargs['name']}"):
                 os.kill(os.getpid(), signal.SIGKILL)
+            if kwargs.get("pause_at") == moment and is_first(f"paused {kwargs['name']}"):
+                wait_for(f"resume {kwargs['name']}")
 
         getattr(signals, moment).connect(receiver, weak=False)
 
