@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Container, Iterable, Mapping
-from dataclasses import dataclass, field, replace
+from dataclasses import dataclass, field
 from itertools import islice, product
 from typing import Any, Literal
 
 from batchq.client.changes import Action, apply, changed
-from batchq.client.scan import Match, Scan
+from batchq.client.scan import Scan
 from batchq.core.selection import Outline, Selection, host_of
 from batchq.core.states import State
 from batchq.core.store import MAX_JOBS, Store
@@ -76,9 +76,9 @@ class Failures:
         """The groups, largest first."""
         return sorted(self._groups.values(), key=lambda one: (-one.count, -one.last_ms, one.id))
 
-    def add(self, matches: Iterable[Match], limited: Container[str] = ()) -> None:
+    def add(self, outlines: Iterable[Outline], limited: Container[str] = ()) -> None:
         """`limited` has the ids of the jobs that wait for a limit or a circuit."""
-        for job, _ in matches:
+        for job in outlines:
             if not job.kind:
                 continue
             key, at_ms = self._key(job), job.failed_ms or job.since_ms
@@ -90,7 +90,8 @@ class Failures:
             elif at_ms < group.first_ms:
                 group.first_ms = at_ms
             group.counts[job.state] += 1
-            group.limited += job.id in limited
+            if job.id in limited:
+                group.limited += 1
             group.workers.add(job.worker)
 
     def _key(self, job: Outline) -> tuple[str, str, str, str]:
@@ -109,12 +110,12 @@ def group_failures(scan: Scan, by: By = "error", limits: Mapping[State, int] | N
     """Group the failed jobs of a scan. `limits` bounds how many matches of each queue and state are examined."""
     failures = Failures(by)
     for queue, state in product(scan.queues, scan.states):
-        matches = replace(scan, queues=[queue], states=[state]).matches(newest_first=True)
-        failed = (match for match in islice(matches, limits[state] if limits else None) if match.outline.kind)
-        while page := list(islice(failed, MAX_JOBS)):
-            ids = [match.outline.id for match in page]
-            failures.add(page, scan.store.monitor().limiters_of(queue, ids) if state is State.DELAYED else ())
-        if next(matches, None):
+        outlines = scan.outlines(queue, state)
+        examined = islice(outlines, limits[state] if limits else None)
+        while page := list(islice(examined, MAX_JOBS)):
+            delayed = [job.id for job in page if job.kind] if state is State.DELAYED else []
+            failures.add(page, scan.store.monitor().limiters_of(queue, delayed) if delayed else ())
+        if next(outlines, None):
             failures.truncated.append((queue, state))
     return failures
 
@@ -137,7 +138,7 @@ class DeadJobs(Failures):
     def read_page(self, store: Store) -> None:
         queue, scan = self._unread[0], Scan(store, self.queues, [State.DEAD])
         matches, self._cursor = scan.read(queue, State.DEAD, self._cursor, MAX_JOBS, newest_first=True)
-        self.add(matches)
+        self.add(match.outline for match in matches)
         self.read += len(matches)
         new = {one.newest.id: one.id for one in self.groups if one.queue == queue and one.id not in self.examples}
         self.examples |= {new[job.id]: job for job in store.monitor().read(queue, list(new))}

@@ -76,16 +76,25 @@ class Scan:
         outlines, cursor = self.store.monitor().outlines(queue, state, cursor, limit, newest_first=newest_first)
         return self._filter(outlines, decode=decode), "" if self._is_past(outlines) else cursor
 
-    def matches(self, *, decode: bool = False, newest_first: bool = False) -> Iterator[Match]:
+    def matches(self, *, decode: bool = False) -> Iterator[Match]:
         """Yield every match, by queue and then by state."""
         for queue in self.queues:
             for state in self.states:
                 cursor = ""
                 while True:
-                    found, cursor = self.read(queue, state, cursor, MAX_JOBS, decode=decode, newest_first=newest_first)
+                    found, cursor = self.read(queue, state, cursor, MAX_JOBS, decode=decode)
                     yield from found
                     if not cursor:
                         break
+
+    def outlines(self, queue: str, state: State) -> Iterator[Outline]:
+        """Yield the outlines of the matches in one list, newest first."""
+        cursor = ""
+        while True:
+            page, cursor = self.store.monitor().outlines(queue, state, cursor, MAX_JOBS, newest_first=True)
+            yield from (match.outline for match in self._filter(page)) if self.selection else page
+            if not cursor or self._is_past(page):
+                return
 
     def among(self, queue: str, state: State, ids: Sequence[str]) -> Iterator[Outline]:
         """Yield the matches among jobs that were listed in `state`. Unfinished jobs may have changed state since."""
