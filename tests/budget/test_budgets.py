@@ -27,7 +27,7 @@ BUDGETS = {
     "async drain":      (  214,    1.1,     1.23,   261,      0),
     "uneven run times": ( 7681,   8.02,      149,  8604,      0),
     "fail once":        (  612,   2.22,     4.12,   934,      0),
-    "webhook":          (  688,   6.09,     8.03,  1059,      0),
+    "webhook":          (  608,   6.09,     8.03,  1059,      0),
 }
 # fmt: on
 MARGIN, MAX_MARGIN = 1.05, 1.12

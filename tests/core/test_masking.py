@@ -1,9 +1,13 @@
 """Masking of credentials in displayed URLs and job arguments."""
 
+import re
+
 import pytest
+from hypothesis import given, settings, strategies
 
 from batchq import App
-from batchq.core.masking import mask, mask_job, mask_text
+from batchq.core import masking
+from batchq.core.masking import mask, mask_job, mask_response, mask_text
 
 
 @pytest.mark.parametrize(
@@ -45,3 +49,20 @@ def test_job_is_shown_without_credentials_and_stored_with_them():
 def test_other_arguments_are_unchanged():
     value = {"query": "SELECT key=1", "headers": ["key"], "n": None}
     assert mask(value) == value
+
+
+PARTS = ("https://", "HTTP://", "redis://", "a1B2c3D4e5", "a1B2c3D4e5" * 2, "token=", "ann:pw@", *'a/:@?#&. "<é')
+texts = strategies.lists(strategies.sampled_from(PARTS), max_size=10).map("".join)
+
+
+@settings(max_examples=300)
+@given(texts, texts)
+def test_check_for_plain_urls_never_changes_what_is_masked(target, text):
+    def masked():
+        url = f"https://{target}"
+        return mask_text(text), mask_text(f"{text} {url}"), mask_response(f"{text} {target}", url, {})
+
+    with_check = masked()
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(masking, "_MAY_BE_SECRET", re.compile(""))
+        assert masked() == with_check
