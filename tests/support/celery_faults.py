@@ -20,6 +20,9 @@ MOMENTS = ("before_task_publish", "after_task_publish", "task_retry", "task_post
 
 
 def add_tasks(app):
+    # Celery 5.7 derives from these how long a dead worker keeps a chord locked.
+    app.conf.update(task_publish_retry=False, broker_connection_timeout=1)
+
     def is_first(key):
         app.note(key)
         return len(app.notes(key)) == 1
