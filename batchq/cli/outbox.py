@@ -1,4 +1,4 @@
-"""Finds the app's transactional outbox for commands that otherwise need only the store."""
+"""Finds the app's transactional outbox and job sources for commands that otherwise need only the store."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ _MAIN_THREAD_ERRORS = ("only works in main thread", "no current event loop in th
 
 
 def attach_outbox(app: App) -> None:
-    """Give an app from `open_app` the outbox of the configured app, which it may not have imported.
+    """Give an app from `open_app` the outbox and job sources of the configured app, which it may not have imported.
 
     An import that is too slow continues in the background, so a server gets the outbox later.
     """
@@ -46,7 +46,9 @@ def _attach(app: App, spec: str) -> str | None:
     try:
         if outbox.tables_of(app.producer):
             return None
-        tables = outbox.tables_of(load_app(spec).producer)
+        loaded = load_app(spec)
+        app.registry.sources = loaded.registry.sources
+        tables = outbox.tables_of(loaded.producer)
     except Exception as error:  # noqa: BLE001 - a framework has its own errors for wrong settings
         return str(error).partition("\n")[0]
     # Django's app may be this one, and must keep reading its settings.
