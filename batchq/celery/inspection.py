@@ -15,6 +15,7 @@ from celery.utils.functional import maybe_list
 from celery.worker import control
 
 from batchq.celery import revocations
+from batchq.celery.journal import Journal
 from batchq.celery.messages import METADATA_KEY, Record, envelope_of, handler_name, queue_name, record_of
 from batchq.celery.sender import Sender
 from batchq.core.states import State
@@ -105,7 +106,8 @@ class Inspection:
     def _broker(self) -> dict[str, Any]:
         """Describe the store. kombu's own hostname is a whole URL, with its password."""
         url = urlsplit(self._app.settings.store_url)
-        info = {**self._celery.connection_for_read().info(), "alternates": [], "transport_options": {}}
+        info = dict(self._celery.connection_for_read().info())
+        info |= {"transport": "batchq", "ssl": url.scheme == "rediss", "alternates": [], "transport_options": {}}
         del info["password"]
         host, _, port = url.netloc.rpartition("@")[2].split(",")[0].rpartition(":")
         address = {"hostname": host, "port": int(port)} if port.isdigit() else {"hostname": url.hostname, "port": None}
@@ -218,7 +220,7 @@ class Inspection:
         if METADATA_KEY not in job.metadata and job.job not in self._task_names:
             return None
         # A retry keeps the changed parts of its message in the checkpoint.
-        record = record_of(job.args, job.kwargs, job.metadata) | (job.cursor or {}).get("changes", {})
+        record = record_of(job.args, job.kwargs, job.metadata) | Journal.of(job).changes
         if "envelope" in record:
             return StoredTask(job, record, *envelope_of(record))
         # A schedule or batchq's own API enqueued it.
