@@ -47,8 +47,13 @@ def divides():
 
 @kind
 def eats_memory():
-    resource.setrlimit(resource.RLIMIT_AS, (1 << 30, 1 << 30))
-    return len(bytearray(2 << 30))
+    limits = resource.getrlimit(resource.RLIMIT_AS)
+    resource.setrlimit(resource.RLIMIT_AS, (1 << 30, limits[1]))
+    try:
+        return len(bytearray(2 << 30))
+    finally:
+        # Python can hang if the worker's next job runs out of memory.
+        resource.setrlimit(resource.RLIMIT_AS, limits)
 
 @kind
 def recurses_natively():
