@@ -129,7 +129,7 @@ def main() -> None:
     parser.add_argument("--workers", type=int, default=2)
     parser.add_argument("--mode", choices=("one", "many", "paced", "delayed", "csv", "tasks"), default="one")
     parser.add_argument("--file", type=Path)
-    parser.add_argument("--kind", choices=("noop", "wait", "fail", "heavy", "deliver"), default="noop")
+    parser.add_argument("--kind", choices=("noop", "wait", "fail", "heavy", "uneven", "deliver"), default="noop")
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--tasks", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=60.0)

@@ -20,6 +20,8 @@ FAILED, ENDED = 1 << 31, 1 << 30
 NUMBER = ENDED - 1
 #: CPU seconds of a heavy job.
 HEAVY_S = 0.020
+#: Of jobs of the kind `uneven`, one in this many takes HEAVY_S, and the others do nothing.
+SLOW_EVERY = 25
 #: How long a job of the kind `wait` sleeps.
 WAIT_S = 0.010
 #: Whether this run measures async handlers.
@@ -65,6 +67,9 @@ def run(job: dict[str, Any]) -> None:
         note(number)
         burn()
         note(number | ENDED)
+    elif kind == "uneven" and number % SLOW_EVERY == SLOW_EVERY - 1:
+        burn()
+        note(number)
     else:
         note(number, job["at_ns"])
 

@@ -128,6 +128,15 @@ def heavy(trial: Trial, args: argparse.Namespace) -> Figures:
     return {"heavy": _seconds(notes[0], notes[-1]) / (jobs * job.HEAVY_S / WORKERS)}
 
 
+def uneven(trial: Trial, args: argparse.Namespace) -> Figures:
+    """Two workers run no-op jobs, of which every 25th takes 20 ms of pure Python. Two cores allow 2,500 per second."""
+    jobs = trial.enqueue("many", jobs=args.heavy * job.SLOW_EVERY, seconds=2 * args.seconds, kind="uneven")["jobs"]
+    trial.start(WORKERS)
+    trial.expect(lambda: trial.count() > 0, "the first job began")
+    _wait_for_jobs(trial, jobs, args)
+    return {"uneven_per_s": _rate(trial)}
+
+
 def idle(trial: Trial, args: argparse.Namespace) -> Figures:
     """Memory of eight workers, and all that belongs to them, with nothing to do. Shared pages count once."""
     trial.start(8)
@@ -154,5 +163,6 @@ QUESTIONS: dict[str, Callable[[Trial, argparse.Namespace], Figures]] = {
     "times": times,
     "retry": retry,
     "heavy": heavy,
+    "uneven": uneven,
     "idle": idle,
 }

@@ -34,6 +34,7 @@ FIGURES = (
     Figure("one_per_s", "one", "Single enqueues/s", more_is_better=True),
     Figure("many_per_s", "drain", "Bulk enqueues/s", more_is_better=True),
     Figure("retry_per_s", "retry", "Jobs that fail once, per second", more_is_better=True),
+    Figure("uneven_per_s", "uneven", "Jobs/s if every 25th takes 20 ms", more_is_better=True),
     Figure("pickup_p50_ms", "times", "Start latency, p50 ms", 1),
     Figure("pickup_p99_ms", "times", "Start latency, p99 ms", 1),
     Figure("late_p50_ms", "times", "Lateness of delayed jobs, p50 ms", 1),

@@ -42,7 +42,8 @@ class System:
         return not self.asked or question in self.asked
 
     def configuration(self, question: str) -> str:
-        return self.best.get(question, next(iter(self.about)))
+        # Most of the uneven jobs do nothing.
+        return self.best.get("drain" if question == "uneven" else question, next(iter(self.about)))
 
     def install(self) -> list[str]:
         """Makes the environment where it is not there yet; answers how its child is started. Raises NotInstallable."""
