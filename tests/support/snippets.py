@@ -41,7 +41,11 @@ def held(name="release"):
 """
 
 #: Every handler counts as short after its first run, so workers claim as many jobs as they can.
-ALWAYS_SHORT = override("batchq.worker.prefetch", TARGET_MS=HOUR_MS, SHORT_MS=HOUR_MS, SUSTAINED_SHORT_MS=HOUR_MS)
+ALWAYS_SHORT = override(
+    "batchq.worker.prefetch",
+    **dict.fromkeys(("TARGET_MS", "SHORT_MS", "SUSTAINED_SHORT_MS"), HOUR_MS),
+    **dict.fromkeys(("FIRST_CREDIT", "CREDIT"), 1000),
+)
 
 #: In addition, workers keep their prefetched jobs however long one of them runs.
 FULL_PREFETCH = ALWAYS_SHORT + override("batchq.worker.sync", OVERRUN_MS=HOUR_MS)
