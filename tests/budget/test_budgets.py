@@ -19,10 +19,10 @@ COLUMNS = ("lines", "system", "commands", "bytes", "linked")
 # fmt: off
 BUDGETS = {
     #                    lines  system  commands  bytes  linked
-    "enqueue":          (  248,    5.3,     11.6,   442,      0),
-    "aenqueue":         (  305,    7.4,     11.6,   442,      0),
-    "spool enqueue":    (  318,   15.9,        0,     0,      0),
-    "idle worker":      ( 1215,   27.3,     53.6,  5119,      0),
+    "enqueue":          (  127,    4.2,     11.6,   430,      0),
+    "aenqueue":         (  158,    8.4,     11.6,   430,      0),
+    "spool enqueue":    (  188,   12.7,        0,     0,      0),
+    "idle worker":      ( 1103,   27.3,     53.6,  5119,      0),
     "drain":            (  145,   1.13,     1.33,   271,      0),
     "async drain":      (  178,    1.1,     1.21,   261,      0),
     "uneven run times": (  156,   1.23,     1.94,   336,      0),

@@ -74,14 +74,17 @@ def test_cancelled_calls_and_closed_loops_do_not_affect_other_calls() -> None:
         proceed.wait()
         return [job.id for job in jobs], [True] * len(jobs), False
 
-    bridge = Bridge(send)
+    bridge = Bridge(send, None)
 
     async def abandon():
-        bridge.send("q", NewJob("abandoned", b"{}"))
+        call = asyncio.create_task(bridge.send("q", NewJob("abandoned", b"{}")))
+        await asyncio.sleep(0)
         sending.wait()
+        assert not call.done()
 
     async def main():
-        cancelled, kept = (bridge.send("q", NewJob(name, b"{}")) for name in ("cancelled", "kept"))
+        cancelled, kept = (asyncio.create_task(bridge.send("q", NewJob(name, b"{}"))) for name in ("cancelled", "kept"))
+        await asyncio.sleep(0)
         cancelled.cancel()
         proceed.set()
         return await kept

@@ -26,6 +26,8 @@ def app_on(url: str, prefix: str, **settings: object) -> App:
     def work(n: int) -> None:
         """Never called."""
 
+    # A lone job has its own script, so this loads the one for chunks.
+    app.call("work").options(queue="other").enqueue_many([(0,), (0,)])
     app.enqueue("work", [0])
     return app
 

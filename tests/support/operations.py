@@ -48,9 +48,13 @@ def a_job(id: str | None = None, *args: Any, **options: Any) -> NewJob:
 
 
 def put(store: Store, *jobs: NewJob | str, queue: str = Q) -> list[str]:
-    """Enqueue jobs under a new idempotency key and return their ids. A string is the id of a plain job."""
+    """Enqueue jobs and return their ids. A string is the id of a plain job.
+
+    A single job has no idempotency key, so that a plain one takes the store's short path.
+    """
     batch = [a_job(job) if isinstance(job, str) else job for job in jobs]
-    assert store.enqueue(queue, batch, IdempotencyKey(random_name(), 1)).codes == [ResultCode.OK] * len(batch)
+    key = None if len(batch) == 1 else IdempotencyKey(random_name(), 1)
+    assert store.enqueue(queue, batch, key).codes == [ResultCode.OK] * len(batch)
     return [job.id for job in batch]
 
 

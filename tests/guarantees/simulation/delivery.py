@@ -14,7 +14,8 @@ class Delivery(Part):
         options["result"] = 10**6 if self.world.chance(0.5) else False
 
     def actions(self):
-        return {self.enqueue: 10, self.enqueue_burst: 1.5, self.enqueue_many: 1, self.wait: 0.4, self.restart: 0.3}
+        actions = {self.enqueue: 10, self.enqueue_burst: 1.5, self.enqueue_many: 1, self.wait: 0.4, self.restart: 0.3}
+        return {**actions, self.enqueue_plain: 3} if self.world.is_redis else actions
 
     def enqueue(self):
         self.world.enqueue(self.world.new_call("enqueue"))
@@ -23,6 +24,14 @@ class Delivery(Part):
         handler = self.rng.choice(self.world.handlers)
         for _ in range(self.rng.randint(4, 10)):
             self.world.enqueue(self.world.new_call("enqueue", handler))
+
+    def enqueue_plain(self):
+        """Few drawn calls have no options, and only those make a first try."""
+        world = self.world
+        if handlers := [handler for handler in world.handlers if "unique" not in handler.options]:
+            handler = self.rng.choice(handlers)
+            for _ in range(4):
+                world.enqueue(world.new_call("enqueue", handler, {}))
 
     def enqueue_many(self):
         """Jobs of one call share their options and their enqueue time."""

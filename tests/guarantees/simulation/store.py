@@ -1,14 +1,17 @@
 """The store and its faults. Redis is a real server, which producers and pools reach through a proxy."""
 
 from functools import cache
+from itertools import cycle
 
 import tenacity
 
 from batchq.core import config
 from batchq.spool.disk import fs
+from batchq.spool.engine import store as sql_store
 from batchq.stores.redis import base, executor, scripts
 from batchq.stores.redis.transport import connect
 from batchq.stores.redis.transport.connection import Connection
+from batchq.stores.redis.transport.first_try import RedisFirstTry
 from tests.guarantees.simulation.world import Part
 from tests.support.proxy import Proxy
 
@@ -23,8 +26,18 @@ def _load_script(name, replaced):
 
 
 class StoreFaults(Part):
-    must_happen = ("store fills",)
-    must_happen_on_redis = ("outage", "stall", "reply lost", "request delayed", "restart", "writes lost")
+    must_happen = ("store fills", "short insert")
+    must_happen_on_redis = (
+        "outage",
+        "stall",
+        "reply lost",
+        "request delayed",
+        "restart",
+        "writes lost",
+        "first try",
+        "first try: reply lost",
+        "first try: request delayed",
+    )
 
     def __init__(self, world):
         super().__init__(world)
@@ -34,6 +47,7 @@ class StoreFaults(Part):
         self._has_fault = False
         self._late_request = None
         self._saved_ms = None
+        self._first_try_faults = cycle(("reply lost", "request delayed", "stall"))
 
     @property
     def healthy_for_ms(self):
@@ -56,6 +70,12 @@ class StoreFaults(Part):
         else:
             settings["url"] = self._direct_url = "memory:"
             world.patch.setattr("batchq.stores.factory.open_store", lambda *args, **options: store)
+            insert_one = sql_store.insert_one
+            world.patch.setattr(sql_store, "insert_one", lambda *args: self._count_insert(insert_one(*args)))
+
+    def _count_insert(self, is_stored):
+        self.world.seen["short insert"] += is_stored
+        return is_stored
 
     def _use_redis(self, settings, prefix):
         world, patch = self.world, self.world.patch
@@ -68,6 +88,17 @@ class StoreFaults(Part):
         # Only the proxy makes calls fail, however slow this machine is.
         patch.setattr(Connection, "time_left", lambda connection: _REAL_TIMEOUT_S)
         patch.setattr(Connection, "set_timeout", lambda connection, seconds: None)
+        send = RedisFirstTry.send
+        patch.setattr(RedisFirstTry, "send", lambda *args: self._before_first_try() or send(*args))
+
+    def _before_first_try(self):
+        """A first try needs a healthy store, so a fault that is drawn earlier seldom hits one."""
+        self.world.log("first try")
+        if self._proxy.cut is None and self._late_request is None and self.world.chance(0.5):
+            faults = {"reply lost": self.lose_reply, "request delayed": self.delay_request, "stall": self.stall}
+            name = next(self._first_try_faults)
+            self.world.log(f"first try: {name}")
+            faults[name]()
 
     def start(self):
         # Operators reach the store by a route that does not fail, so that their results are exact.

@@ -10,10 +10,9 @@ import signal
 import sys
 import threading
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import count
 from types import FrameType
-from typing import Any
 
 import pytest
 
@@ -21,13 +20,10 @@ from batchq.core.states import State, unaccounted
 from batchq.job import NewJob, pack_row
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.connect import Links, connector_for
+from tests.support.interrupts import Interrupted, interrupt_at
 from tests.support.servers import Server
 
 Q = "mail"
-
-
-class Interrupted(Exception):
-    """Raised by the signal handler."""
 
 
 class Interrupter:
@@ -110,25 +106,6 @@ def test_calls_interrupted_at_random_never_get_the_reply_of_another_call(
     store.close()
 
 
-def _interrupt_at(line: int) -> Callable[[FrameType, str, Any], Any]:
-    """Return a trace function that raises Interrupted at the n-th executed line."""
-    seen = 0
-
-    def trace(frame: FrameType, event: str, arg: Any) -> Any:
-        nonlocal seen
-        if frame.f_code.co_name == "__del__":
-            # Python ignores exceptions in finalizers.
-            return None
-        if event == "line":
-            seen += 1
-            if seen == line:
-                sys.settrace(None)
-                raise Interrupted
-        return trace
-
-    return trace
-
-
 @pytest.fixture
 def gc_disabled() -> Iterator[None]:
     """Disable garbage collection, because Python ignores exceptions in its callbacks."""
@@ -151,7 +128,7 @@ def test_exception_at_any_line_of_a_call_leaves_no_unread_reply(redis_server: Se
         if not opened:
             links.forget()
         before = sys.gettrace()
-        sys.settrace(_interrupt_at(line))
+        sys.settrace(interrupt_at(line))
         try:
             replies = ask(f"a{line}", f"b{line}", f"c{line}")
             sys.settrace(before)

@@ -11,6 +11,7 @@ from typing import NamedTuple, Protocol, TypeVar
 from redis.crc import key_slot
 
 from batchq.core.clock import monotonic
+from batchq.stores.redis.transport.connection import Connection
 from batchq.stores.redis.transport.link import ConnectionSource, Link
 from batchq.stores.redis.transport.replies import AttemptFailed, Command, ErrorReply, Reply
 from batchq.stores.redis.transport.url import Address, format_address
@@ -29,6 +30,7 @@ class SlotMap(ConnectionSource, Protocol):
 
     def node(self, address: Address) -> ConnectionSource: ...
     def owner(self, slot: int | None, caller: Link) -> Address: ...
+    def healthy_owner(self, slot: int) -> Address | None: ...
     def moved(self, slot: int, address: Address) -> None: ...
     def why_down(self, address: Address) -> str: ...
     def note_failure(self, address: Address) -> None: ...
@@ -52,7 +54,7 @@ class ClusterLink(Link):
         self._cluster = cluster
         self._links: dict[Address, Link] = {}
         self._last_node: dict[int | None, Address] = {}
-        #: The route of the commands given to `send`, unless they went to a plain server.
+        #: The route of the commands whose replies `receive` reads, unless they went to a plain server.
         self._pending: _Route | None = None
 
     @property
@@ -71,6 +73,15 @@ class ClusterLink(Link):
         link = self._links[node]
         link.until = self.until
         return link
+
+    def ready_connection(self, slot: int) -> Connection | None:
+        if not self._cluster.is_cluster:
+            return self._connection
+        node = self._cluster.healthy_owner(slot)
+        if node is None or node not in self._links:
+            return None
+        self._pending = _Route(0, slot, node)
+        return self._links[node].ready_connection(slot)
 
     def ask(self, commands: Sequence[Command]) -> list[Reply]:
         replies = self._ask_cluster(commands) if self._cluster.is_cluster else self._ask_server(commands)
@@ -106,10 +117,13 @@ class ClusterLink(Link):
         self._last_node[route.slot] = route.node
         self._on_node(route, lambda link: link.send(*commands))
 
-    def receive(self) -> Reply:
+    def receive(self, read: Callable[[Connection], Reply] | None = None) -> Reply:
         route = self._pending
         try:
-            reply = super().receive() if route is None else self._on_node(route, Link.receive, is_reply=True)
+            if route is None:
+                reply = super().receive(read)
+            else:
+                reply = self._on_node(route, lambda link: link.receive(read), is_reply=True)
         except ErrorReply as error:
             if route is not None:
                 self._redirect(error, route)

@@ -66,6 +66,9 @@ class SentinelConnector(Connector):
                     self._poll_at = monotonic() + POLL_BACKOFF_S
         return self._primary != _address(connection)
 
+    def is_current(self, connection: Connection) -> bool:
+        return monotonic() < self._poll_at and self._primary == _address(connection)
+
     def live_replicas(self, deadline: float) -> int | None:
         """Return how many replicas the sentinels consider up, or None if no sentinel answers."""
         for sentinel, until in self._candidates(self.url.addresses, deadline):
