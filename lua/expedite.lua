@@ -1,30 +1,17 @@
 -- Makes delayed jobs ready before they are due. A job that waits for a limiter or its sequence keeps its position there.
 --
--- ARGV  the jobs' ids
+-- ARGV  the entry for the journal of a suspended job, and the jobs' ids
 --
 -- Returns a code per job: 'ok', 'parked', 'refused' or 'unknown'.
-local clock, delayed, meta, notes = require('clock'), require('delayed'), require('meta'), require('notes')
-local permits, ready, record, rows = require('permits'), require('ready'), require('record'), require('rows')
+local delayed, early, permits = require('delayed'), require('early'), require('permits')
+local rows, steps = require('rows'), require('steps')
 
--- Lag counts from the later of the row's due time and the note's retry time, so neither may be in the future.
-local function set_ready_time(id)
-  local found = notes.read({id})
-  if found[1].since > clock.ms then
-    found[1].since = clock.ms
-    notes.write({id}, found)
-  end
-  local row = rows.read(id)
-  local _, due_ms = record.times(row)
-  if due_ms and due_ms > clock.ms then rows.replace(id, record.with_due_time(row, clock.ms)) end
-end
-
-notes.check()
-delayed.check()
-ready.check()
-check_types(K.passes)
+early.check()
+check_types(K.passes, K.checkpoints, K.attempts)
 
 local codes, moved = {}, {}
-for n, id in ipairs(ARGV) do
+for n = 1, #ARGV - 1 do
+  local id = ARGV[n + 1]
   local permit = permits.read(id)
   if not rows.exists(id) then
     codes[n] = 'unknown'
@@ -35,14 +22,10 @@ for n, id in ipairs(ARGV) do
   elseif permit and permit.state == 'waiting' then
     codes[n] = 'parked'
   else
-    delayed.remove(id) -- allowed at maxmemory
-    set_ready_time(id)
+    early.remove(id)
+    if steps.is_suspended(id) then steps.append(id, ARGV[1]) end
     codes[n], moved[#moved + 1] = 'ok', id
   end
 end
-if #moved > 0 then
-  ready.push(moved)
-  meta.add('promoted', #moved)
-  require('notify').worker()
-end
+early.push(moved)
 return codes

@@ -1,11 +1,12 @@
 -- Makes dead or retained jobs ready again, with new attempt budgets and no deadline. Their tokens keep growing.
 --
--- ARGV  for each job: its id and, to replace its arguments, the SHA-1 of its row and a new row, or else '' and ''
+-- ARGV  the journal entry that discards all steps, and for each job: its id; to replace its arguments, the SHA-1 of its
+--       row and a new row, or else '' and ''; and a journal entry that says where it restarts, or ''
 --
 -- Returns for each job 'ok', 'refused', 'unknown', 'superseded', or {the id of the job that holds its unique key}.
 local batches, clock, finish, meta = require('batches'), require('clock'), require('finish'), require('meta')
 local notes, numbers, ready, record = require('notes'), require('numbers'), require('ready'), require('record')
-local rows, unique = require('rows'), require('unique')
+local rows, steps, unique = require('rows'), require('steps'), require('unique')
 
 -- Gives a job its unique key again. Returns the job's result if another call of that key prevents it from running.
 local function retake_key(id, policy)
@@ -36,7 +37,7 @@ end
 
 local requeued, previous, missing = {}, {dead = {}, completed = {}}, {}
 
-local function requeue(id, digest, edited)
+local function requeue(id, digest, edited, restart)
   if not rows.has_ended(id) then return rows.exists(id) and 'refused' or 'unknown' end
   local row = rows.read(id)
   if edited and redis.sha1hex(row) ~= digest then return 'refused' end
@@ -53,6 +54,13 @@ local function requeue(id, digest, edited)
   reset(id, row, edited)
   -- A completed or edited job starts from the beginning, and a dead one from its checkpoint.
   if state == 'completed' or edited then redis.call('HDEL', K.checkpoints, id) end
+  if not record.as_durable(row) then
+    if state == 'completed' and not restart then
+      steps.delete({id})
+      restart = ARGV[1]
+    end
+    if restart then steps.append(id, restart) end
+  end
   table.insert(previous[state], id)
   requeued[#requeued + 1] = id
   return 'ok'
@@ -66,7 +74,10 @@ check_types(K.attempts, K.delayed)
 
 meta.allow_writes()
 local results = {}
-for n = 1, #ARGV, 3 do results[#results + 1] = requeue(ARGV[n], ARGV[n + 1], ARGV[n + 2] ~= '' and ARGV[n + 2]) end
+for n = 2, #ARGV, 4 do
+  local id, digest, edited, restart = unpack(ARGV, n, n + 3)
+  results[#results + 1] = requeue(id, digest, edited ~= '' and edited, restart ~= '' and restart)
+end
 finish.delete(missing)
 if in_use[K.batched] then
   batches.count(previous.dead, 'dead', nil)

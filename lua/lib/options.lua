@@ -5,7 +5,7 @@
 --   given      the caller supplied the id
 --   batch      the batch that the job joins
 --   policy     the body starts with a policy, see lib/policies.lua
---   history    {attempts, note, checkpoint} of a job from another store, whose body starts with its times
+--   history    {attempts, note, checkpoint, journal} of a job from another store, whose body starts with its times
 local clock, record = require('clock'), require('record')
 local options = {}
 
@@ -128,6 +128,7 @@ end
 local function restore_history(id, history)
   if history.attempts ~= '0' then redis.call('HSET', K.attempts, id, history.attempts) end
   if history.checkpoint ~= '' then redis.call('HSET', K.checkpoints, id, history.checkpoint) end
+  if history.journal then require('steps').restore(id, history.journal) end
   if history.note ~= '' then
     local notes = require('notes')
     local note = notes.parse(history.note)

@@ -5,7 +5,7 @@
 -- Producers send the body, which starts after the store's times. Arguments are never parsed here.
 local record = {}
 
-local EXPIRES = '!expires'
+local EXPIRES, DURABLE = '!expires', '!durable'
 
 -- Returns the text that goes before a body.
 function record.head(enqueued_ms, due_ms)
@@ -68,6 +68,13 @@ function record.without_deadline(row)
   local name, after = string.match(row, '"job":"([^"]*)()')
   if not name or string.sub(name, -#EXPIRES) ~= EXPIRES then return nil end
   return string.sub(row, 1, after - #EXPIRES - 1) .. string.sub(row, after)
+end
+
+-- Returns nil if the job is already marked as durable.
+function record.as_durable(row)
+  local after = string.match(row, '"job":"[^"!]*()')
+  if not after or string.sub(row, after, after + #DURABLE - 1) == DURABLE then return nil end
+  return string.sub(row, 1, after - 1) .. DURABLE .. string.sub(row, after)
 end
 
 -- Completes the body of a batch callback with the batch's counts. Also returns its queue, if it names one, and the

@@ -72,7 +72,9 @@ function unique.describe(id, key)
     local due_ms, now_ms = require('delayed').due_ms(id), require('clock').ms
     -- A job that was claimed and is not delayed may be running, and then its deadline no longer applies.
     local may_be_running = token and not due_ms and not is_waiting
-    local start_ms = due_ms and not is_waiting and math.max(due_ms, now_ms) or now_ms
+    -- A signal can resume a suspended job before its due time.
+    local is_timed = due_ms and not is_waiting and not (token and require('steps').is_suspended(id))
+    local start_ms = is_timed and math.max(due_ms, now_ms) or now_ms
     if not may_be_running and policy.deadline <= start_ms then return job end
   end
   job.holds_key = not (token and policy.start)

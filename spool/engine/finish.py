@@ -1,7 +1,7 @@
 """Ends jobs.
 
-This is the one place that updates a job's batch, unique key, deadline, permits, group, sequence and checkpoint when it
-completes, dies or is deleted. The caller subtracts the jobs from the count of their state.
+This is the one place that updates a job's batch, unique key, deadline, permits, group, sequence, checkpoint and journal
+when it completes, dies or is deleted. The caller subtracts the jobs from the count of their state.
 """
 
 from __future__ import annotations
@@ -11,7 +11,18 @@ from typing import Literal, NamedTuple
 
 from batchq.core.store import RetentionPeriods
 from batchq.job import Completed
-from batchq.spool.engine import batches, checkpoints, dead_calls, deadlines, groups, limiter, records, sequences, unique
+from batchq.spool.engine import (
+    batches,
+    checkpoints,
+    dead_calls,
+    deadlines,
+    groups,
+    limiter,
+    records,
+    sequences,
+    steps,
+    unique,
+)
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.insert import insert
 from batchq.spool.engine.records import JobColumns
@@ -26,6 +37,7 @@ class _InUse(NamedTuple):
     deadline: int
     guest: int
     checkpoint: int
+    journal: int
 
 
 _IN_USE = sql("SELECT " + ",".join(f"EXISTS(SELECT 1 FROM {table} WHERE queue=?1)" for table in _InUse._fields))
@@ -127,6 +139,8 @@ def _delete(tx: QueueTransaction, jobs: Sequence[JobColumns], in_use: _InUse, li
         tx.db.executemany(_DELETE_NOTE, notes)
     if in_use.checkpoint:
         checkpoints.delete(tx, [job.id for job in jobs])
+    if in_use.journal:
+        steps.delete(tx, [job.id for job in jobs])
     _remember(tx, jobs, limits)
 
 

@@ -7,9 +7,10 @@ from typing import NamedTuple
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
 from batchq.core.states import ResultCode
+from batchq.core.steps import Suspension
 from batchq.core.store import RetentionPeriods
 from batchq.job import SNOOZE_MIN_MS, Buried, Lost, Released, Retried, Snoozed
-from batchq.spool.engine import delayed, finish, limiter, ready, records, unique
+from batchq.spool.engine import delayed, finish, limiter, ready, records, steps, unique
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.records import JobRecord
 
@@ -89,6 +90,8 @@ def _count(tx: QueueTransaction, job: JobRecord, outcome: Unsuccessful) -> _Effe
             return _Effect(error, None, "retried", _due_after(tx, delay_ms))
         case Buried(_, reason, error):
             return _Effect(error, reason)
+        case Snoozed(suspension=Suspension() as suspension):
+            return _Effect(total="snoozed", due_ms=steps.suspend(tx, job, suspension))
         case Snoozed(_, delay_ms, error):
             return _Effect(error, total="snoozed", due_ms=_due_after(tx, max(delay_ms, SNOOZE_MIN_MS)))
         case Released(_, error):

@@ -10,6 +10,7 @@ from batchq.core.checkpoint import parse_checkpoint
 from batchq.core.payload import is_typed_result
 from batchq.core.record import summarize
 from batchq.core.states import TOTALS, State
+from batchq.core.steps import parse_waits
 from batchq.errors import ConfigError
 from batchq.job import Job, Page, QueueStats
 from batchq.spool.engine import dead_calls, sequences
@@ -20,11 +21,12 @@ from batchq.spool.engine.delayed import BLOCKED
 from batchq.spool.engine.groups import PLACE_BOUNDARY
 from batchq.spool.engine.records import HISTORY
 from batchq.spool.engine.schema import COUNTERS, COUNTS, STATE, STATE_OF, sql
+from batchq.spool.engine.steps import WAITS
 
 _JOB = (
     "seq,id,state,rank,place,at,attempts,forgiven,crashes,lost,cancel,owner,CAST(row AS BLOB),batch,"
     "CASE WHEN noted THEN (SELECT reason FROM note WHERE note.seq=job.seq) END,"
-    f"{HISTORY},{CHECKPOINT},"
+    f"{HISTORY},{CHECKPOINT},CASE WHEN state=1 THEN {WAITS} END,"
     f"CASE WHEN at={BLOCKED} THEN (SELECT due FROM sequence_member m WHERE m.queue=job.queue AND m.seq=job.seq) END,"
     "CASE WHEN noted THEN (SELECT CAST(result AS BLOB) FROM note WHERE note.seq=job.seq) END"
 )
@@ -183,7 +185,7 @@ def _typed(value: object, kind: type, default: object = None) -> Any:
 
 def _job(queue: str, columns: tuple[Any, ...]) -> Job:
     """Build a Job. Damaged values read as defaults, so that the job can still be listed and purged."""
-    _, job_id, state, *numbers, owner, raw, batch, reason, errors, saved, own_due, result = columns
+    _, job_id, state, *numbers, owner, raw, batch, reason, errors, saved, waits, own_due, result = columns
     rank, _, at, attempts, forgiven, crashes, lost, cancel = (n if isinstance(n, int) else 0 for n in numbers)
     row = summarize(raw)
     return Job(
@@ -196,6 +198,7 @@ def _job(queue: str, columns: tuple[Any, ...]) -> Job:
         enqueued_ms=row.enqueued_ms,
         since_ms=_typed(own_due, int, row.ready_ms) if at == BLOCKED else at,
         blocked=at == BLOCKED,
+        waits_for=parse_waits(waits, attempts) if waits and row.fields["has_steps"] else None,
         forgiven=forgiven,
         crashes=crashes,
         lost=lost,

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from batchq.core.states import State
-from batchq.spool.engine import checkpoints, delayed, permits, records
+from batchq.spool.engine import checkpoints, delayed, permits, records, steps
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.records import JobRecord
 from batchq.spool.engine.schema import sql
@@ -57,7 +57,10 @@ def _describe(tx: QueueTransaction, job_id: str, key: str) -> Taker | None:
     # Redis cannot tell a job that is pending again from a running one, whose deadline no longer applies.
     is_timed = state is State.DELAYED and not is_waiting and isinstance(job.at, int) and job.at != delayed.BLOCKED
     may_be_running = job.attempts and not is_timed and not is_waiting
-    if job.cancel or (not may_be_running and policy.is_overdue(max(job.at, tx.now) if is_timed else tx.now)):
+    # A signal can resume a suspended job before its due time.
+    is_suspended = is_timed and job.attempts and policy.expires and steps.waits_for(tx, job) is not None
+    start_ms = max(job.at, tx.now) if is_timed and not is_suspended else tx.now
+    if job.cancel or (not may_be_running and policy.is_overdue(start_ms)):
         return taker
     taker.holds_key = not (job.attempts and "start" in policy.fields)
     taker.is_replaceable = not job.attempts or (

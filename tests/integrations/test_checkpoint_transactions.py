@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from batchq import App, current_job, fixed
+from batchq import App, ConfigError, current_job, fixed
 from tests.support.dependencies import require
 
 require("sqlalchemy", "aiosqlite")
@@ -119,3 +119,25 @@ def test_a_job_that_is_stopped_at_every_checkpoint_writes_every_row(engine):
         backfill.enqueue()
         assert len(jobs.run_pending()) == 3
     assert rows(engine) == [0, 1, 2]
+
+
+@pytest.mark.parametrize("end", ["commit", "rollback"])
+def test_a_step_is_saved_only_if_its_transaction_commits(engine, end):
+    app, saved = App("memory:"), []
+
+    @app.job(max_attempts=1)
+    def work():
+        job = current_job()
+        with orm.Session(engine) as session:
+            job.step("insert", session.add, Item(number=1))
+            saved.append(len(app.steps(job.id).steps))
+            with pytest.raises(ConfigError, match="Commit first"):
+                job.sleep("pause", 1)
+            getattr(session, end)()
+        raise OSError("the end")
+
+    with app.testing(inline=True):
+        job = work.enqueue().get()
+        saved.append(len(app.steps(job.id).steps))
+    assert (job.errors[0]["error"], saved) == ("the end", [0, len(rows(engine))])
+    assert bool(rows(engine)) == (end == "commit")

@@ -14,6 +14,7 @@ from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.record import has_policy
 from batchq.core.states import ResultCode
+from batchq.core.steps import RESTART
 from batchq.core.store import Store
 from batchq.core.text import abridge
 from batchq.errors import ConfigError
@@ -164,7 +165,7 @@ class Correction:
         if sender.producer is not None:
             sender.observer.sending([job.queue])
             row = orjson.loads(new.row)
-            edit = {job.id: Edit(row.get("args", []), row.get("kwargs", {}))}
+            edit = {job.id: Edit(row.get("args", []), row.get("kwargs", {}), RESTART)}
             [code] = requeue_edited(self._store, job.queue, edit, sender.producer.settings.max_payload_bytes).codes
             if code is not ResultCode.OK:
                 self._reject(entry, f"its job {job.id} cannot be requeued ({code.value})", sender)

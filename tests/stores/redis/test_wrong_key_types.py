@@ -11,6 +11,7 @@ from batchq.core import record
 from batchq.core.batch import NewBatch
 from batchq.core.gates import Admission, Gate
 from batchq.core.states import ResultCode, State, unaccounted
+from batchq.core.steps import NEVER_MS, NewSignal, NewSteps, Suspension
 from batchq.errors import StoreCorrupt
 from batchq.job import (
     Buried,
@@ -143,6 +144,18 @@ def changing_state(verb: str, state: State, **options: Any) -> Case:
     return prepare
 
 
+def appending_steps(*, is_signal: bool) -> Case:
+    def prepare(store: RedisStore) -> Act:
+        claim = claim_all(store)[0]
+        if not is_signal:
+            return lambda again: store.append_steps(Q, "a", NewSteps("w1", claim.token, [b"step"]))
+        store.append_steps(Q, "a", NewSteps("w1", claim.token, [b"wait"]))
+        store.acknowledge(Q, "w1", [OUTCOMES["suspend"](claim)])
+        return lambda again: store.append_steps(Q, "a", NewSignal("go", "0" * 16, b"signal"))
+
+    return prepare
+
+
 def concluding(store: RedisStore) -> Act:
     store.begin(Q, NewBatch("letters", on_complete=b'"job":"send","args":[{"batch":"letters"'))
     return lambda again: store.conclude(Q, "letters")
@@ -160,6 +173,7 @@ OUTCOMES: dict[str, Callable[[Claim], Outcome]] = {
     "die": lambda claim: Retried(claim, DAY_MS, 1, ERROR),
     "bury": lambda claim: Buried(claim, "buried", ERROR),
     "snooze": lambda claim: Snoozed(claim, DAY_MS),
+    "suspend": lambda claim: Snoozed(claim, 0, suspension=Suspension(NEVER_MS, ("go",))),
     "release": lambda claim: Released(claim, ERROR),
     "lose": lambda claim: Lost(claim, DAY_MS, 10, ERROR),
 }
@@ -171,6 +185,8 @@ CASES: dict[str, tuple[str, Case]] = {
     "enqueue in order": ("enqueue", enqueuing(ordered=True)),
     "enqueue with history": ("enqueue", migrating),
     "enqueue with a debounce": ("enqueue", debouncing),
+    "save steps": ("save_steps", appending_steps(is_signal=False)),
+    "signal": ("signal", appending_steps(is_signal=True)),
     "abandon": ("abandon", abandoning),
     "admit": ("admit", admitting),
     "conclude": ("conclude", concluding),

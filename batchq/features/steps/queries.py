@@ -1,0 +1,42 @@
+"""Reads a job's steps and signals for tools, and builds the entry that restarts a job."""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+from batchq.core.steps import pack_entry
+from batchq.core.store import Store
+from batchq.errors import ConfigError
+from batchq.features.steps.journal import Journal, SavedStep, Signal
+from batchq.job import Job
+
+
+class SavedSteps(NamedTuple):
+    """A job's steps in the order in which they were saved, and the signals that it has not received, oldest first."""
+
+    steps: list[SavedStep]
+    signals: list[Signal]
+    #: Whether a part of the journal cannot be read.
+    is_damaged: bool = False
+
+
+def saved_steps(store: Store, job: Job) -> SavedSteps:
+    if not job.has_steps:
+        return SavedSteps([], [])
+    now_ms, entries = store.steps(job.queue, job.id)
+    journal = Journal(entries)
+    steps = [
+        step._replace(state="completed") if key.kind == "sleep" and (step.ended_ms or 0) <= now_ms else step
+        for key, step in journal.steps.items()
+    ]
+    signals = sorted((one for some in journal.unreceived.values() for one in some), key=lambda one: one.sent_ms)
+    return SavedSteps(steps, signals, bool(journal.damaged))
+
+
+def restart_entry(store: Store, job: Job, from_step: str) -> bytes:
+    """Return the entry that discards a step and the later ones. Raises ConfigError for an unknown step."""
+    labels = [step.key.label for step in saved_steps(store, job).steps]
+    if from_step not in labels:
+        known = f"Its last steps are {', '.join(map(repr, labels[-10:]))}." if labels else "It has none."
+        raise ConfigError(f"Job {job.id} has no saved step {from_step!r:.250}. {known}")
+    return pack_entry("restart", step=from_step)

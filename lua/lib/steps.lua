@@ -1,0 +1,99 @@
+-- The journals of jobs with durable steps. batchq/core/steps.py describes the entries. They are kept in `checkpoints`,
+-- so that other jobs need no further key:
+--
+--   <id> length   the number of entries
+--   <id> <n>      '<time> <entry>', counting from 1
+--   <id> signals  the total size of the signals, and then their keys, separated by spaces
+--   <id> waits    the token of the claim that was suspended, and the signals that resume the job, one per line
+--
+-- A journal counts only if its job is marked as durable. An older release deletes a job without its journal.
+local clock, numbers = require('clock'), require('numbers')
+local steps = {}
+
+-- `unpack` is safe for fewer than 1,000 values.
+local CHUNK = 480
+
+local function get(id, name)
+  return redis.call('HGET', K.checkpoints, id .. ' ' .. name)
+end
+
+local function set(id, name, value)
+  redis.call('HSET', K.checkpoints, id .. ' ' .. name, value)
+end
+
+function steps.length(id)
+  return numbers.parse(get(id, 'length')) or 0
+end
+
+-- Returns '' for an entry that is missing.
+function steps.entry(id, position)
+  return get(id, position) or ''
+end
+
+-- Returns the new length.
+function steps.append(id, entry)
+  local length = redis.call('HINCRBY', K.checkpoints, id .. ' length', 1)
+  set(id, length, numbers.format(clock.ms) .. ' ' .. entry)
+  return length
+end
+
+function steps.delete(ids)
+  local fields = {}
+  for i, id in ipairs(ids) do fields[i] = id .. ' length' end
+  for i, length in ipairs(redis.call('HMGET', K.checkpoints, unpack(fields))) do
+    if length then
+      local id = ids[i]
+      local last = math.min(numbers.parse(length) or 0, redis.call('HLEN', K.checkpoints))
+      for first = 1, last, CHUNK do
+        local entries = {}
+        for n = first, math.min(last, first + CHUNK - 1) do entries[#entries + 1] = id .. ' ' .. n end
+        redis.call('HDEL', K.checkpoints, unpack(entries))
+      end
+      redis.call('HDEL', K.checkpoints, fields[i], id .. ' signals', id .. ' waits')
+    end
+  end
+end
+
+-- Marks a job as durable, which keeps older workers from running it.
+function steps.mark(id, row)
+  local marked = require('record').as_durable(row)
+  if not marked then return end
+  steps.delete({id})
+  require('rows').replace(id, marked)
+end
+
+-- Returns the total size of a job's signals, and their keys with a space before each.
+function steps.signals(id)
+  local size, keys = string.match(get(id, 'signals') or '0', '^(%d*)(.*)$')
+  return tonumber(size) or 0, keys
+end
+
+function steps.set_signals(id, size, keys)
+  set(id, 'signals', numbers.format(size) .. keys)
+end
+
+-- Records a suspension, and returns the job's due time.
+function steps.suspend(id, suspension)
+  set(id, 'waits', suspension.waits)
+  local _, keys = steps.signals(id)
+  local has_new_signal = suspension.last_signal and suspension.last_signal ~= string.sub(keys, -16)
+  return has_new_signal and clock.ms or math.max(clock.ms, suspension.until_ms)
+end
+
+-- Returns whether a delayed job is suspended and, if a signal is given, waits for it.
+function steps.is_suspended(id, signal)
+  local waits = get(id, 'waits')
+  if not waits or string.match(waits, '^%d+') ~= redis.call('HGET', K.attempts, id) then return false end
+  return not signal or string.find(waits, '\n' .. signal .. '\n', 1, true) ~= nil
+end
+
+-- Stores the journal of a job from another store.
+function steps.restore(id, journal)
+  steps.delete({id})
+  for position, entry in ipairs(journal.entries) do set(id, position, entry) end
+  set(id, 'length', #journal.entries)
+  if journal.signals ~= '' then set(id, 'signals', journal.signals) end
+  if journal.waits ~= '' then set(id, 'waits', journal.waits) end
+end
+
+return steps

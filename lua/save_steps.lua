@@ -1,0 +1,26 @@
+-- Adds entries to the journal of an active job, if the claim is current. A resent call adds them again, which is harmless.
+--
+-- ARGV  the job's id, its token, 1 if these may be the attempt's first entries, and the entries
+--
+-- Returns {'ok', the journal's length, the time} or {'stale'}.
+local steps = require('steps')
+local id, token = ARGV[1], ARGV[2]
+
+if require('claims').verify({id}, {token})[1] ~= 'ok' then return {'stale'} end
+check_types(K.checkpoints)
+require('meta').allow_writes()
+if ARGV[3] == '1' then
+  local notes = require('notes')
+  notes.check()
+  steps.mark(id, require('rows').read(id))
+  -- The job has made progress, so this becomes its first attempt.
+  local found = notes.read({id})
+  local note = found[1]
+  if token - note.forgiven > 1 or note.crashes + note.lost > 0 then
+    note.forgiven, note.crashes, note.lost = token - 1, 0, 0
+    notes.write({id}, found)
+  end
+end
+local length
+for n = 4, #ARGV do length = steps.append(id, ARGV[n]) end
+return {'ok', length, require('clock').ms}

@@ -1,0 +1,225 @@
+"""Journals of durable steps: fenced entries, signals, suspensions, and their end with the job."""
+
+import pytest
+
+from batchq import ResultCode, State, StoreFull
+from batchq.core import steps
+from batchq.core.record import as_step, handler_name, pack_row, parse_row, with_policy
+from batchq.core.steps import CONTINUE, NEVER_MS, NewSteps, Suspension, new_signal, pack_entry, parse_entry
+from batchq.job import Completed, Edit, Snoozed
+from batchq.spool import SpoolStore
+from batchq.stores.fallback.migration import migrate
+from batchq.stores.redis.store import RedisStore
+from tests.support.operations import (
+    OUTCOMES,
+    Q,
+    a_job,
+    acknowledge_one,
+    active,
+    lost,
+    put,
+    put_in_state,
+    read,
+    recover,
+    register_worker,
+    retried,
+    state_of,
+    take,
+)
+
+
+@pytest.fixture
+def store(store):
+    register_worker(store)
+    return store
+
+
+def save(store, claim, *names, worker="w1", value=b"1"):
+    entries = [pack_entry("step", value, name=name) for name in names]
+    return store.append_steps(Q, claim.id, NewSteps(worker, claim.token, entries))
+
+
+def send(store, name="go", key=None, id="a", value=None):
+    return store.append_steps(Q, id, new_signal(name, value, key)).code
+
+
+def journal(store, id="a", skip=0):
+    fields = [parse_entry(entry)[1] for entry in store.steps(Q, id, skip).entries]
+    return [one.get("name", one["kind"]) for one in fields]
+
+
+def suspend(store, claim, *signals, until_ms=NEVER_MS, last_signal=""):
+    return acknowledge_one(store, Snoozed(claim, 0, suspension=Suspension(until_ms, signals, last_signal)))
+
+
+def test_entries_get_the_stores_time_and_only_the_newest_claim_adds_them(store, clock):
+    first = active(store, "a")
+    assert save(store, first, "x", "y") == (ResultCode.OK, 2, store.now_ms())
+    assert parse_entry(store.steps(Q, "a").entries[1]) == (store.now_ms(), {"kind": "step", "name": "y"}, b"1")
+    recover(store, "w1", [lost(claim, 1000) for claim in store.seal(Q, "w1").claims])
+    clock.advance(2000)
+    [second] = take(store, register_worker(store, "w2"))
+    for claim, worker in [(first, "w1"), (first, "w2"), (second, "w1")]:
+        assert save(store, claim, "stale", worker=worker).code is ResultCode.STALE
+    assert save(store, second, "z", worker="w2").length == 3
+    assert (journal(store), journal(store, skip=2), journal(store, skip=3)) == (["x", "y", "z"], ["z"], [])
+
+
+def test_a_long_journal_is_read_and_deleted_whole(store, backend):
+    claim = active(store, "a")
+    names = [str(n) for n in range(1100)]
+    save(store, claim, *names)
+    save(store, claim, *"abcdef", value=b"1" * 250_000)
+    assert journal(store) == [*names, *"abcdef"]
+    acknowledge_one(store, Completed(claim))
+    assert not backend.stored(store) & {"checkpoints", "journal", "journal_entry"}
+
+
+@pytest.mark.parametrize("row", [pack_row("send", [1]), as_step(pack_row("send", ["x" * 2000], expires=True))])
+def test_the_first_entry_gives_the_job_a_name_that_older_workers_do_not_know(store, row):
+    claim = active(store, "a", row=row)
+    assert not read(store, "a").has_steps
+    for _ in range(2):
+        save(store, claim, "x")
+    acknowledge_one(store, OUTCOMES["release"](claim))
+    [again] = take(store)
+    before, after = parse_row(claim.row), parse_row(again.row)
+    assert after == before | {"job": before["job"].replace("send", "send!durable")}
+    assert (handler_name(after["job"]), read(store, "a").job, read(store, "a").has_steps) == ("send", "send", True)
+
+
+def test_progress_starts_the_attempts_afresh(store):
+    put(store, "a")
+    for _ in range(2):
+        acknowledge_one(store, retried(take(store)[0], cause="crashed", max_attempts=3))
+        store.expedite(Q, ["a"])
+    [claim] = take(store)
+    save(store, claim, "x")
+    assert acknowledge_one(store, retried(claim, cause="crashed", max_attempts=3)) is ResultCode.OK
+    job = read(store, "a")
+    assert (job.attempt, job.crashes, len(job.errors)) == (1, 1, 3)
+
+
+def test_only_an_awaited_signal_resumes_a_job(store):
+    claim = active(store, "a")
+    save(store, claim, "x")
+    suspend(store, claim, "go", "stop")
+    assert (read(store, "a").waits_for, read(store, "a").attempt) == (("go", "stop"), 0)
+    assert [send(store, name) for name in ("g", "going")] == [ResultCode.OK] * 2
+    assert state_of(store, "a") is State.DELAYED
+    send(store, "stop")
+    assert (state_of(store, "a"), read(store, "a").waits_for) == (State.PENDING, None)
+    assert store.stats(Q).lag_ms == 0
+    acknowledge_one(store, retried(take(store)[0]))
+    send(store, "go")
+    assert (state_of(store, "a"), read(store, "a").waits_for) == (State.DELAYED, None)
+
+
+def test_a_signal_does_not_shorten_a_delay_or_a_sleep(store, clock):
+    claim = active(store, "a")
+    save(store, claim, "x")
+    send(store)
+    suspend(store, claim, until_ms=store.now_ms() + 5000)
+    put(store, a_job("b", delay_ms=5000))
+    assert [send(store, id=id) for id in "ab"] == [ResultCode.OK] * 2
+    assert (take(store), read(store, "a").waits_for, read(store, "b").waits_for) == ([], (), None)
+    clock.advance(5001)
+    store.promote(Q)
+    assert {claim.id for claim in take(store, want=2)} == {"a", "b"}
+
+
+def test_a_signal_that_the_worker_has_not_read_cancels_the_suspension(store):
+    claim = active(store, "a")
+    send(store, key="seen")
+    send(store, key="unseen")
+    suspend(store, claim, "go", last_signal=new_signal("go", None, "seen").key)
+    [claim] = take(store)
+    suspend(store, claim, "go", last_signal=new_signal("go", None, "unseen").key)
+    assert take(store) == []
+
+
+def test_a_key_is_accepted_once_for_each_name(store):
+    claim = active(store, "a")
+    assert [send(store, name, "k") for name in ("go", "go", "stop")] == ["ok", "known", "ok"]
+    acknowledge_one(store, Completed(claim, b"1", 60_000))
+    assert (send(store, "go", "k"), journal(store)) == (ResultCode.KNOWN, ["go", "stop"])
+
+
+@pytest.mark.parametrize("state", [State.DEAD, State.COMPLETED])
+def test_an_ended_or_unknown_job_gets_no_signal(store, backend, state):
+    put_in_state(store, state)
+    assert (send(store), send(store, id="b")) == (ResultCode.FINISHED, ResultCode.UNKNOWN)
+    assert not backend.stored(store) & {"checkpoints", "journal", "journal_entry"}
+
+
+def test_the_number_and_size_of_signals_are_limited(store):
+    put(store, "a", "b")
+    large = "x" * (steps.MAX_SIGNAL_BYTES - 100)
+    assert [send(store, id="b", value=large) for _ in range(65)] == ["ok"] * 64 + ["refused"]
+    assert [send(store) for _ in range(steps.MAX_SIGNALS + 1)] == ["ok"] * steps.MAX_SIGNALS + ["refused"]
+
+
+def test_a_full_store_saves_steps_and_refuses_signals(store, backend):
+    claim = active(store, "a")
+    backend.set_full(True)
+    assert save(store, claim, "x").code is ResultCode.OK
+    with pytest.raises(StoreFull):
+        send(store)
+    assert suspend(store, claim, "go") is ResultCode.OK
+    assert store.expedite(Q, ["a"]) == [ResultCode.OK]
+    assert journal(store) == ["x", "run_now"]
+
+
+def test_a_suspended_job_keeps_its_key_although_it_is_due_after_its_deadline(store):
+    row = with_policy(pack_row("send", expires=True), {"key": "send k", "ttl": 60_000})
+    claim = active(store, "a", row=row)
+    save(store, claim, "x")
+    suspend(store, claim, "go")
+    assert store.enqueue(Q, [a_job("b", row=row)]).holders == {"b": "a"}
+
+
+@pytest.mark.parametrize(
+    ("outcome", "edit", "expected"),
+    [
+        (OUTCOMES["bury"], None, ["x"]),
+        (OUTCOMES["bury"], Edit([2], restart=CONTINUE), ["x", "continue"]),
+        (lambda claim: Completed(claim, b"1", 60_000), None, ["restart"]),
+        (lambda claim: Completed(claim, b"1", 60_000), Edit(restart=CONTINUE), ["x", "continue"]),
+    ],
+)
+def test_a_requeue_keeps_the_journal_of_a_dead_job(store, outcome, edit, expected):
+    claim = active(store, "a")
+    save(store, claim, "x")
+    acknowledge_one(store, outcome(claim))
+    assert store.requeue(Q, ["a"], edit and {"a": edit}).codes == [ResultCode.OK]
+    assert (journal(store), read(store, "a").has_steps) == (expected, True)
+
+
+def test_a_journal_is_deleted_with_its_job(store, backend):
+    claims = [active(store, id) for id in "abcd"]
+    for claim in claims:
+        save(store, claim, "x")
+        send(store, id=claim.id)
+    acknowledge_one(store, Completed(claims[0]))
+    acknowledge_one(store, OUTCOMES["bury"](claims[1]))
+    suspend(store, claims[2])
+    store.cancel(Q, ["c", "d"])
+    assert suspend(store, claims[3], "go") is ResultCode.CANCELLED
+    store.purge(Q, State.DEAD, ["b"])
+    assert not backend.stored(store) & {"checkpoints", "journal", "journal_entry"}
+
+
+def test_a_suspended_job_moves_to_redis_with_its_journal(tmp_path, redis_server, prefix):
+    spool, redis = SpoolStore(tmp_path / "old"), RedisStore(redis_server.url, prefix=f"{prefix}-new", patience_s=60)
+    claim = active(spool, "a", register_worker(spool))
+    save(spool, claim, "é")
+    send(spool, "other", "k")
+    suspend(spool, claim, "go", last_signal=new_signal("other", None, "k").key)
+    entries = spool.steps(Q, "a").entries
+    assert sum(migrate(spool, redis)) == 1
+    assert (redis.steps(Q, "a").entries, spool.steps(Q, "a").entries) == (entries, [])
+    assert (send(redis, "other", "k"), read(redis, "a").waits_for) == (ResultCode.KNOWN, ("go",))
+    send(redis)
+    assert state_of(redis, "a") is State.PENDING
+    spool.close()
+    redis.close()
