@@ -3,6 +3,7 @@
 --   delay, at  a delay from the call, or a due time
 --   priority   if not 0
 --   given      the caller supplied the id
+--   spare      the id to use if a stored job has the first one
 --   batch      the batch that the job joins
 --   policy     the body starts with a policy, see lib/policies.lua
 --   history    {attempts, note, checkpoint, journal} of a job from another store, whose body starts with its times
@@ -25,6 +26,7 @@ local function read_jobs(plan, args, first, stored, call)
     local id, body, text = unpack(args, first + 3 * n - 3, first + 3 * n - 1)
     decoded[text] = decoded[text] or cjson.decode(text)
     local given = decoded[text]
+    if row and given.spare then id, row = given.spare, redis.call('HGET', K.rows, given.spare) end
     if row or seen[id] or given.given and is_remembered(id, call.remember_ms) then
       plan.known[#plan.known + 1] = n
     else

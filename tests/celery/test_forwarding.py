@@ -4,6 +4,7 @@ import json
 import os
 import random
 from contextlib import suppress
+from contextvars import copy_context
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -11,6 +12,7 @@ import redis
 
 from batchq import App, ConfigError
 from batchq.errors import StoreUnavailable
+from batchq.job import IdempotencyKey
 from tests.support.dependencies import require
 from tests.support.rig import until
 from tests.support.servers import flavours, free_port
@@ -20,10 +22,11 @@ require("celery")
 from celery import Celery  # noqa: E402
 
 from batchq.celery import lists, revocations  # noqa: E402
+from batchq.celery.entries import task_message  # noqa: E402
 from batchq.celery.forwarding import Forwarder, ListSource  # noqa: E402
 from batchq.celery.messages import record_of, to_message  # noqa: E402
 from batchq.celery.other_apps import other_app_warnings  # noqa: E402
-from batchq.celery.sender import Sender  # noqa: E402
+from batchq.celery.sender import Sender, next_key  # noqa: E402
 
 FORWARD = 'app.conf.broker_transport_options["batchq_forward"] = True\n'
 KILL_RELAY = """
@@ -180,6 +183,36 @@ def test_pools_that_are_killed_or_overtaken_store_each_message_once(new_broker, 
         run_another_pool()
     assert seen == list(range(60))
     assert broker.redis.lrange(f"{broker.prefix}batchq.invalid:celery", 0, -1) == [b"invalid"]
+
+
+@pytest.mark.parametrize("store", ["redis", "spool"])
+@pytest.mark.parametrize("sender", ["forwarder", "outcome"])
+def test_message_survives_a_crash_after_its_id_was_taken(new_broker, monkeypatch, store, sender):
+    broker = new_broker(store)
+    broker.send([1], task_id="reused")
+    message = task_message(broker.redis.lindex(f"{broker.prefix}celery", 0), "celery", ())
+    write = broker.jobs.producer.write
+
+    def take_id_write_and_die(queue, jobs, *args, **kwargs):
+        monkeypatch.undo()
+        broker.jobs.enqueue("add", [0], queue=queue, job_id="reused")
+        write(queue, jobs, *args, **kwargs)
+        raise Killed
+
+    def send():
+        for key in broker.redis.keys(f"{broker.prefix}batchq.lock:*"):
+            broker.redis.delete(key)
+        if sender == "forwarder":
+            broker.forward()
+        else:
+            next_key.set(lambda outgoing: IdempotencyKey("outcome", 1))
+            broker.sender.publish("celery", message)
+
+    monkeypatch.setattr(broker.jobs.producer, "write", take_id_write_and_die)
+    with pytest.raises(Killed):
+        copy_context().run(send)
+    copy_context().run(send)
+    assert broker.pending() == [0, 1]
 
 
 def test_full_queue_leaves_messages_in_the_list(new_broker):

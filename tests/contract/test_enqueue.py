@@ -81,6 +81,12 @@ def test_existing_id_does_not_stop_the_other_jobs_of_a_call(store: Store) -> Non
     assert listed(store, State.PENDING) == ["b", "a", "c"]
 
 
+def test_job_takes_its_spare_id_only_if_its_id_is_stored(store: Store) -> None:
+    jobs = [a_job("a", n, spare_id=spare_id) for n, spare_id in enumerate("bcc")]
+    assert [store.enqueue(Q, [job]).codes for job in jobs] == [[ResultCode.OK], [ResultCode.OK], [ResultCode.KNOWN]]
+    assert (listed(store, State.PENDING), read(store, "c").args) == (["a", "c"], [1])
+
+
 def test_same_id_on_another_queue_is_another_job(store: Store) -> None:
     put(store, "a", queue="mail")
     put(store, "a", queue="images")

@@ -210,3 +210,8 @@ def test_migrated_job_keeps_its_history_and_runs_although_its_key_is_taken(store
     assert [error["error"] for error in job.errors] == ["old"]
     assert [offer(store, unique("new", unique=key)) for key in ("k", "free")] == ["a", "c"]
     assert [(claim.id, claim.token) for claim in take(store, want=3)] == [("a", 1), ("b", 4), ("c", 4)]
+
+
+def test_duplicate_with_a_spare_id_is_reported_by_its_own_id(store):
+    put(store, "taken", unique("old"))
+    assert store.enqueue(Q, [unique("taken")._replace(spare_id="spare")]).holders == {"taken": "old"}
