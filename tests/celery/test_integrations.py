@@ -132,6 +132,7 @@ def test_sentry_gets_one_event_in_the_callers_trace(tmp_path):
 MONITORED = """
 import sentry_sdk
 from celery import Celery
+from celery.exceptions import Reject
 from notes import note
 from sentry_sdk.integrations.celery import CeleryIntegration
 
@@ -149,16 +150,17 @@ app = Celery()
 app.conf.broker_transport = "batchq.celery:Transport"
 app.conf.beat_schedule = {"each-minute": {"task": "report", "schedule": 60}}
 
-@app.task(name="report")
-def report():
-    pass
+@app.task(name="report", bind=True, acks_late=True)
+def report(self):
+    if not self.request.delivery_info["redelivered"]:
+        raise Reject(requeue=True)
 
 with adapt(app).testing() as harness:
     harness.run_for(120)
 """
 
 
-def test_sentry_monitors_each_run_of_a_periodic_task(tmp_path):
+def test_sentry_monitors_each_periodic_run_once_although_it_is_redelivered(tmp_path):
     require("celery", "sentry_sdk")
     program = Program(tmp_path, {"tasks.py": MONITORED})
     program.run("tasks.py")
