@@ -62,6 +62,14 @@ def test_death_after_the_handler_returns_counts_as_a_crash(rig, flags):
         assert (totals["crashed"], totals["lost"]) == (2 * n, 0)
 
 
+@on_redis
+def test_closed_descriptors_are_noticed_after_their_numbers_are_reused(rig):
+    rig.app(APP)
+    job = rig.enqueue("run", "os.closerange(3, 1024); [os.pipe() for _ in range(32)]", max_attempts=1)
+    rig.run_burst()
+    assert "closed its file descriptors" in rig.job(job).errors[0]["error"]
+
+
 def test_job_that_kills_workers_before_its_handler_starts_dies(rig):
     rig.app("@app.job(limit=1, key=lambda: os._exit(9), backoff=[0])\ndef work(): pass")
     job = rig.enqueue("work")
