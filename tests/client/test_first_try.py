@@ -266,6 +266,8 @@ def test_exception_at_any_line_leaves_no_unread_reply(open_app, redis_server, mo
                 pass
             finally:
                 sys.settrace(tracer)
+            # With redis-py 5.0, a reference cycle can keep an abandoned link in the pool's count.
+            gc.collect(0)
             assert app.store.get("default", job_id).args == [1]
     finally:
         gc.enable()
