@@ -213,7 +213,8 @@ class Poller(threading.Thread):
         self._next_due += 1
         current = waiting[self._next_due % len(waiting)]
         jobs = self._store.jobs(current.name, State.DELAYED, limit=1).jobs
-        current.due_at = now + (jobs[0].since_ms - self._store.now_ms()) / 1000 if jobs else None
+        is_timed = jobs and not jobs[0].waits_indefinitely
+        current.due_at = now + (jobs[0].since_ms - self._store.now_ms()) / 1000 if is_timed else None
         self._spent += PAGE
         self._due_at = now + DUE_S
 

@@ -9,6 +9,7 @@ from typing import Any, Literal, NamedTuple
 
 from batchq.admin.overview import Limiter
 from batchq.core.gates import OPEN, PROBING, GateState
+from batchq.core.masking import mask_text
 from batchq.core.states import State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.core.text import span
@@ -24,6 +25,8 @@ Cause = Literal[
     "no_pool",
     "unknown_handler",
     "bad_arguments",
+    "sleep",
+    "signal",
     "retry",
     "delay",
     "ready",
@@ -64,7 +67,7 @@ def explain_waits(store: Store, jobs: Sequence[Job]) -> list[WaitReason | None]:
 
 def _delaying_error(job: Job) -> dict[str, Any] | None:
     """Return the last error of a delayed job, unless the job has been delayed again since."""
-    error = job.errors[0] if job.errors else {}
+    error = job.errors[0] if job.errors and job.waits_for is None else {}
     at_ms, delay_ms = error.get("at_ms"), error.get("delay_ms") or 0
     return error if isinstance(at_ms, int) and job.since_ms <= at_ms + delay_ms + _MAX_SKEW_MS else None
 
@@ -107,7 +110,7 @@ class _Queue:
             return own._replace(text=f"{own.text}.")
         if own.cause in ("ready", "retry", "delay"):
             return queue._replace(text=f"{own.text}, but {queue.text}.", can_run_now=own.can_run_now)
-        return own._replace(text=f"{own.text}, and {queue.text}.")
+        return own._replace(text=f"{own.text}, {'but' if own.cause in ('sleep', 'signal') else 'and'} {queue.text}.")
 
     def _own_cause(self, job: Job) -> WaitReason:
         if job.state is State.PENDING:
@@ -126,6 +129,16 @@ class _Queue:
             return WaitReason(missing, f"{text}, so it needs a deployment", "batchq check", can_run_now=True)
         left_ms = job.since_ms - self._now_ms
         when = f"in {span(left_ms)}" if left_ms > 0 else "now"
+        due_ms = None if job.waits_indefinitely else job.since_ms
+        if job.waits_for:
+            names = [mask_text(name) for name in job.waits_for]
+            text = f"Waits for the signal {' or '.join(map(repr, names[:3]))}"
+            text += f" or {len(names) - 3:,} more" if len(names) > 3 else ""
+            text += f", and resumes {when} at the latest" if due_ms else ", with no timeout"
+            return WaitReason("signal", text, shlex.join(["batchq", "signal", job.id, names[0]]), due_ms)
+        if job.waits_for is not None:
+            text = f"Sleeps, and resumes {when}" if due_ms else "Sleeps indefinitely"
+            return WaitReason("sleep", text, shlex.join(["batchq", "run-now", job.id]), due_ms, can_run_now=True)
         if job.attempt and _delaying_error(job):
             return WaitReason("retry", f"Attempt {job.attempt + 1} is due {when}", "", job.since_ms, can_run_now=True)
         return WaitReason("delay", f"Due {when}", "", job.since_ms, can_run_now=True)

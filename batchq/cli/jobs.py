@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from dataclasses import replace
 from itertools import islice
 
 import click
@@ -63,8 +64,10 @@ def jobs(
         raise click.UsageError("--newest lists dead jobs, so it cannot be combined with --by or another state")
     if newest:
         state = "dead"
-    elif state is None and chosen.what.due_ms is not None:
+    elif state is None and (chosen.what.due_ms is not None or chosen.what.suspended):
         state = "delayed"
+    elif state is None and by:
+        chosen = chosen._replace(what=replace(chosen.what, suspended=False))
     handlers = "read" if by and by.startswith("arg:") else chosen.handlers
     with open_app(url, prefix, only_look=True, handlers=handlers) as app:
         chosen.note_unknown(app)
@@ -154,7 +157,7 @@ def _row(job: Job, wait: WaitReason | None, now_ms: int) -> tuple[str, ...]:
 def _status(job: Job, wait: WaitReason | None, now_ms: int) -> str:
     error = shorten(mask_text(str(job.errors[0].get("error", ""))), 60) if job.errors else ""
     if wait:
-        return wait.text + (f" Last error: {error}" if error and job.attempt else "")
+        return wait.text + (f" Last error: {error}" if error and job.attempt and job.waits_for is None else "")
     match job.state:
         case "dead":
             return f"{span(now_ms - job.since_ms)} ago, {job.reason}" + (f": {error}" if error else "")

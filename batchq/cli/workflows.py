@@ -24,6 +24,8 @@ _CAUSES = {
     "circuit": "open circuit",
     "paused": "queue paused",
     "retry": "retry",
+    "sleep": "sleeps",
+    "signal": "waits for a signal",
     "unknown_handler": "unknown handler",
     "bad_arguments": "bad arguments",
 }

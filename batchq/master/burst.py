@@ -28,6 +28,8 @@ CHECK_S = 0.05
 LONG_WAIT_MS = 5_000
 #: With an `unknown_grace` up to this, the pool waits until jobs without a handler are dead.
 SHORT_GRACE_MS = 60_000
+#: The pool waits for a suspended job only if its sleep or its timeout ends within this time.
+SHORT_SUSPENSION_MS = 60_000
 #: How long a decision to wait for delayed jobs is reused, to avoid reading them in every check.
 RECHECK_S = 1.0
 
@@ -116,17 +118,27 @@ class Burst(Sliced):
             log.event("warning", "sequence_halted", queue=queue, sequences=stats.halted, why=why)
         # Blocked jobs have no due time. They run only after another job of their sequence.
         delayed = counts["delayed"] - stats.blocked
-        yield self._mode == "all" and delayed > 0 and (yield from self._awaits_delayed(queue, delayed))
+        yield self._mode == "all" and delayed > 0 and (yield from self._awaits_delayed(queue, delayed, counts))
 
-    def _awaits_delayed(self, queue: str, count: int) -> Generator[None, None, bool]:
-        """Return False if none of the queue's `count` delayed jobs has a handler in this pool."""
+    def _awaits_delayed(self, queue: str, count: int, counts: dict[str, int]) -> Generator[None, None, bool]:
+        """Return False if each of the queue's `count` delayed jobs is suspended for long, or has no handler here."""
         if monotonic() < self._recheck_at.get(queue, 0):
             return True
         unknown: list[str] = []
+        suspended, soon_ms = 0, self._store.now_ms() + SHORT_SUSPENSION_MS
         for n, job in enumerate(Listing(Scan(self._store, [queue], [State.DELAYED])), 1):
             if n % PAGE == 0:
                 yield
             if job.blocked:
+                continue
+            if job.waits_indefinitely:
+                # Jobs are listed by their due times, so the rest need not be read unless some have moved.
+                if self._store.stats(queue).counts != counts:
+                    return True
+                suspended = count - len(unknown)
+                break
+            if job.waits_for is not None and job.since_ms > soon_ms:
+                suspended += 1
                 continue
             if self._waits_for_unknown or job.job in self._app.handlers:
                 self._recheck_at[queue] = monotonic() + RECHECK_S
@@ -136,11 +148,14 @@ class Burst(Sliced):
                     log.event("info", "burst_waiting", queue=queue, jobs=count, next_in_ms=due_in_ms, why=why)
                 return True
             unknown.append(job.job)
-        if len(unknown) != count:
+        if len(unknown) + suspended != count:
             # Jobs moved since they were counted.
             return True
-        if self._logged.allows(("skipped", queue)):
+        if suspended and self._logged.allows(("suspended", queue)):
+            why = "These jobs sleep or wait for a signal. They stay in the queue."
+            log.event("info", "burst_suspended", queue=queue, jobs=suspended, why=why)
+        if unknown and self._logged.allows(("skipped", queue)):
             why = "This app has no handler for these jobs. They stay in the queue."
             handlers = ",".join(sorted(set(unknown))[:10])
-            log.event("warning", "burst_skipped", queue=queue, jobs=count, handlers=handlers, why=why)
+            log.event("warning", "burst_skipped", queue=queue, jobs=len(unknown), handlers=handlers, why=why)
         return False

@@ -19,6 +19,7 @@ from batchq.dashboard import Dashboard, local_only
 from tests.support.dashboard import HTML
 from tests.support.dependencies import require, unavailable
 from tests.support.servers import Server, flavours
+from tests.support.steps import add_handlers
 
 pytestmark = [pytest.mark.process, pytest.mark.timeout(300)]
 
@@ -67,6 +68,18 @@ def mounted(app, page):
             page.goto("about:blank")
             server.should_exit = True
             thread.join()
+
+
+def test_signal_form_sends_one_signal_for_a_double_click(app, page):
+    add_handlers(app, [])
+    with app.testing() as jobs, mounted(app, page):
+        ref = app.order.enqueue()
+        jobs.run_pending()
+        page.goto(f"{page.url}job?id={ref.id}")
+        page.fill("[name=value]", '{"by": "finance"}')
+        page.dblclick("text=Send signal")
+        page.get_by_text("Signals not yet received").wait_for()
+        assert [(one.name, one.value) for one in app.steps(ref.id).signals] == [("approval", {"by": "finance"})]
 
 
 def test_live_updates_keep_state_and_actions_work_by_keyboard(app, page):

@@ -168,7 +168,8 @@ def test_backlog_page_counts_and_cancels_a_tenants_jobs(app, jobs, client):
     app.echo.enqueue_many([("acme",)] * 3 + [("initech",)])
     app.echo.options(delay=60).enqueue("acme")
     assert re.search("acme 4 / 5 .* initech 1 / 5", client.text("/backlog?arg=0"))
-    assert "Jobs with argument '0=acme' in all" in client.ask("/actions/cancel?state=waiting&argument=0=acme")["detail"]
+    detail = client.ask("/actions/cancel?state=waiting&argument=0=acme")["detail"]
+    assert "Jobs with argument '0=acme' that are not suspended in all" in detail
     assert client.press("/backlog?arg=0", "Cancel") == "Cancelled 4 waiting jobs."
     assert [job.args for job in app.jobs()] == [["initech"]]
 

@@ -102,3 +102,26 @@ def test_burst_waits_for_a_job_that_another_pool_runs(rig: Rig) -> None:
 def test_burst_exits_when_the_queues_are_empty(rig: Rig) -> None:
     rig.app(APP)
     rig.run_burst(n=2)
+
+
+SUSPENDING = """
+@app.job
+def pause(seconds):
+    current_job().sleep("pause", seconds)
+
+
+@app.job
+def approve(timeout):
+    current_job().wait_for("approval", timeout=timeout)
+"""
+
+
+@on_spool
+def test_burst_waits_only_for_short_suspensions(rig: Rig) -> None:
+    rig.app(SUSPENDING)
+    rig.enqueue_many("pause", [(0.3,), (86400,)])
+    rig.enqueue_many("approve", [(3600,), (None,), (None,)])
+    pool = rig.run_burst(n=1)
+    assert (rig.stats().totals["completed"], rig.stats().counts["delayed"]) == (1, 4)
+    assert ["jobs=4" in line for line in pool.lines("burst_suspended")] == [True]
+    assert not pool.lines("burst_skipped")

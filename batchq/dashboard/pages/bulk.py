@@ -128,6 +128,8 @@ def workflow(context: Context) -> Values:
             "failures": list(islice(list_steps(store, flow, state="failed"), min(3, flow.counts["failed"]))),
             "rows": rows,
             "next_page": next_page,
+            "_from_ms": min((run.started_ms - run.wait_ms for run in last_runs.values()), default=0),
+            "_to_ms": max((run.ended_ms for run in last_runs.values()), default=0),
             "_graph": lay_out(list(read_graph(store, flow))),
         }
 

@@ -1,0 +1,73 @@
+"""A job's durable steps and signals, as `batchq show` and the dashboard present them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any, NamedTuple
+
+from batchq.core.masking import MASK, hidden_fields
+from batchq.core.steps import is_never
+from batchq.features.steps.journal import SavedStep, Signal
+from batchq.job import Job
+
+UNREADABLE = "The saved value cannot be read."
+
+
+class StepRow(NamedTuple):
+    """A step, sleep or wait. Times are by the store's clock."""
+
+    #: Counts from 1.
+    position: int
+    name: str
+    kind: str
+    state: str
+    started_ms: int
+    #: None while it waits.
+    ended_ms: int | None
+    #: While it waits, when it ends at the latest. None if it has no timeout.
+    until_ms: int | None
+    value: Any
+    error: str
+
+
+class SignalRow(NamedTuple):
+    name: str
+    sent_ms: int
+    value: Any
+
+
+class Timeline(NamedTuple):
+    """Builds the rows of a job's steps and signals."""
+
+    job: Job
+    #: Masks a job. It gets each value as the job's result, and each failure as its only error.
+    mask: Callable[[Job], Job]
+
+    def step(self, position: int, step: SavedStep) -> StepRow:
+        ended_ms, until_ms = (None, step.ended_ms) if step.state == "waiting" else (step.ended_ms, None)
+        if until_ms is not None and is_never(until_ms):
+            until_ms = None
+        try:
+            value, error = (None, self._error(step.value)) if step.state == "failed" else (self._value(step.value), "")
+        except (ValueError, LookupError, TypeError):
+            value, error = None, UNREADABLE
+        kind, state = step.key.kind, step.state
+        return StepRow(position, step.label, kind, state, step.started_ms, ended_ms, until_ms, value, error)
+
+    def signal(self, signal: Signal) -> SignalRow:
+        try:
+            return SignalRow(signal.name, signal.sent_ms, self._value(signal.value))
+        except ValueError:
+            return SignalRow(signal.name, signal.sent_ms, UNREADABLE)
+
+    def _value(self, value: Any) -> Any:
+        if value is None:
+            return None
+        # A value may repeat arguments that the job hides.
+        return MASK if hidden_fields(self.job.metadata) else self.mask(replace(self.job, result=value)).result
+
+    def _error(self, failure: dict[str, Any]) -> str:
+        error = {"kind": failure["classes"][0][1], "error": failure["message"], "attempt": 0, "at_ms": 0, "trace": ""}
+        shown = self.mask(replace(self.job, errors=(error,))).errors
+        return f"{shown[0].get('kind', 'Error')}: {shown[0].get('error', '')}" if shown else MASK

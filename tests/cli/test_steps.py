@@ -1,0 +1,131 @@
+"""The commands for durable steps, on jobs that are written directly to each store."""
+
+import re
+
+import pytest
+
+from batchq.admin.snapshot import Poller
+from batchq.core.states import State
+from batchq.core.steps import NEVER_MS, NewSteps, Suspension, pack_entry
+from batchq.features.steps.queries import saved_steps
+from batchq.job import Buried, Retried, Snoozed, pack_error
+from tests.support.rig import until
+from tests.support.steps import NEVER
+
+LINK = b'"https://user:hunter2@example.org"'
+
+
+@pytest.fixture
+def url(any_url):
+    return any_url
+
+
+def step(name, value=b"1", kind="step", duration=5):
+    return pack_entry(kind, value, name=name, number=1, duration=duration)
+
+
+def fail(scene, worker, claim, delay_ms):
+    error = pack_error("ValueError", "flaky", attempt=1, at_ms=scene.store.now_ms(), delay_ms=delay_ms, worker=worker)
+    scene.store.acknowledge("default", worker, [Retried(claim, delay_ms, 9, error)])
+
+
+def stop(scene, job_id, entries, suspension=None):
+    """Create a job that failed once, saved these entries, and is now suspended or dead."""
+    worker, claim = scene.active(job_id)
+    fail(scene, worker, claim, 0)
+    [claim] = until(lambda: scene.store.claim("default", worker, 1, 0).claims, "the retry is due")
+    scene.store.append_steps("default", job_id, NewSteps(worker, claim.token, entries))
+    error = pack_error("Dead", "no", attempt=1, at_ms=scene.store.now_ms())
+    outcome = Snoozed(claim, 0, suspension=suspension) if suspension else Buried(claim, "buried", error)
+    scene.store.acknowledge("default", worker, [outcome])
+
+
+def waiting(scene, job_id):
+    stop(scene, job_id, [step("charge", LINK), step("go", b"", "wait", None)], Suspension(NEVER_MS, ("go",)))
+
+
+def sleeping(scene, job_id):
+    stop(scene, job_id, [step("nap", b"", "sleep", 3_600_000)], Suspension(scene.store.now_ms() + 3_600_000))
+
+
+def saved(scene, job_id):
+    return saved_steps(scene.store, scene.store.get("default", job_id))
+
+
+def test_signal_is_sent_once_per_key_and_shown_until_it_is_received(run, scene):
+    waiting(scene, "w")
+    scene.dead("d")
+    run("signal", "w", "og", "-", stdin='{"by": "finance"}').ended(0, "waits for 'go'")
+    text, shown = run("show", "w").ended(0).out, run("show", "w", "--json").ended(0)
+    for part in ("Waits for the signal 'go', with no timeout", "batchq signal w go", "charge", '{"by":"finance"}'):
+        assert part in text
+    assert "hunter2" not in text
+    assert [(one["name"], one["state"], one["until_ms"]) for one in shown.json["steps"]] == [
+        ("charge", "completed", None),
+        ("go", "waiting", None),
+    ]
+    assert (shown.json["signals"][0]["value"], shown.json["waiting"]["cause"]) == ({"by": "finance"}, "signal")
+    assert not re.search(NEVER, text + shown.out + run("jobs").out + run("jobs", "--json").out)
+    answers = [run("signal", "w", "go", "--idempotency-key", "k", "--json").ended(0).json for _ in range(2)]
+    assert [(one["sent"], one.get("reason")) for one in answers] == [(True, None), (False, "duplicate")]
+    assert scene.store.get("default", "w").state is State.PENDING
+    run("signal", "w", "go", "yes").refused(2, "JSON")
+    run("signal", "w", "").refused(2, "expected a name")
+    run("signal", "missing", "go").refused(1, "not in any queue")
+    assert run("signal", "d", "go", "--json").ended(1, "has ended").json["reason"] == "finished"
+    assert len(saved(scene, "w").signals) == 2
+
+
+def test_filters_for_failures_and_backlog_leave_suspended_jobs_alone(run, scene):
+    sleeping(scene, "s")
+    waiting(scene, "w")
+    fail(scene, *scene.active("retry"), 3_600_000)
+    assert [one["count"] for one in run("dead", "--retrying", "--json").lines] == [1]
+    assert [one["jobs"] for one in run("jobs", "--by", "handler", "--json").lines] == [1]
+    listed = run("jobs", "--suspended").ended(0).out
+    assert ("Sleeps, and resumes in" in listed, "retry" in listed, "flaky" in listed) == (True, False, False)
+    assert run("run-now", "--error", "flaky", "--json").ended(0).json == {"moved": 1, "skipped": 0, "gone": 0}
+    assert saved(scene, "s").steps[0].state == "waiting"
+    assert run("run-now", "s", "w", "retry").ended(1, "w waits for a signal", "retry: not moved").out.count("\n") == 2
+    assert saved(scene, "s").steps[0].state == "completed"
+
+
+def test_requeue_keeps_or_discards_steps(run, scene):
+    for job_id in ("from", "keep", "discard"):
+        stop(scene, job_id, [step(f"s{n}") for n in range(60)])
+    assert "10 earlier steps" in run("show", "from").out
+    assert " s0 " in run("show", "from", "--all-steps").out
+    run("requeue", "from", "--from-step", "other").refused(2, "no saved step 'other'")
+    run("requeue", "from", "--args", "[1]").refused(2, "--steps")
+    run("requeue", "--all", "--steps", "discard").refused(2, "needs at least one ID")
+    run("requeue", "from", "--from-step", "s2", "--args", "[1]").ended(0)
+    run("requeue", "keep", "--steps", "keep", "--args", "[1]").ended(0)
+    run("requeue", "discard", "--steps", "discard").ended(0)
+    assert [len(saved(scene, job_id).steps) for job_id in ("from", "keep", "discard")] == [2, 60, 0]
+
+
+def test_damaged_values_do_not_hide_the_other_steps(run, scene):
+    stop(scene, "d", [step("a", b"{"), step("b", b"[]", "failed"), step("c")])
+    shown = run("show", "d", "--json").ended(0).json["steps"]
+    assert [one["error"] or one["value"] for one in shown] == ["The saved value cannot be read."] * 2 + [1]
+
+
+def test_top_and_doctor_do_not_expect_a_wait_without_a_timeout_to_end(run, scene, url):
+    waiting(scene, "w")
+    poller = Poller(scene.store, url, 1, lambda: None)
+    poller.poll()
+    assert (poller.snapshot.queues["default"].stats.counts["delayed"], poller.snapshot.queues["default"].due_at) == (
+        1,
+        None,
+    )
+    assert "no master serves it" not in run("doctor").out
+
+
+def test_exported_job_repeats_its_steps_only_on_request(run, scene, here):
+    sleeping(scene, "s")
+    (here / "kept.ndjson").write_text(run("export", "-s", "delayed").ended(0, "warning", "--discard-steps").out)
+    run("import", "kept.ndjson", "--envelope", "--new-ids").ended(1, "has durable steps")
+    assert scene.store.stats("default").totals["enqueued"] == 1
+    (here / "new.ndjson").write_text(run("export", "-s", "delayed", "--discard-steps").ended(0).out)
+    run("import", "new.ndjson", "--envelope", "--new-ids").ended(0)
+    assert scene.store.stats("default").counts["pending"] == 1

@@ -1,0 +1,134 @@
+"""Durable steps on the dashboard."""
+
+import re
+from dataclasses import replace
+
+import pytest
+
+from batchq.features.metrics import store_metrics
+from tests.support.dashboard import HTML, connect
+from tests.support.steps import NEVER, add_handlers
+
+SECRET = "cardQRSTUV"
+
+
+@pytest.fixture
+def calls(app):
+    add_handlers(app, calls := [])
+    return calls
+
+
+@pytest.fixture
+def jobs(app, calls):
+    with app.testing() as harness:
+        yield harness
+
+
+def start(jobs, handler, *args, **kwargs):
+    ref = handler.enqueue(*args, **kwargs)
+    jobs.run_pending()
+    return ref, f"/job?queue=default&id={ref.id}"
+
+
+def test_page_shows_steps_signals_and_the_wait_as_text(app, client, jobs):
+    ref, page = start(jobs, app.order, HTML, signal=HTML)
+    ref.signal("early", {"url": f"https://user:{SECRET}@example.org"})
+    text = client.text(page)
+    for part in ("with no timeout", "1 charge completed", f"ValueError: declined {HTML}", "not yet received", "early"):
+        assert part in text
+    assert "<img src=x" not in client.html(page)
+    for url in (page, page.replace("job?", "job.json?"), "/jobs?state=delayed", "/jobs.json?state=delayed"):
+        assert not re.search(f"{NEVER}|{SECRET}", client.get(url).text), url
+    assert "Until 2026-01-01 01:00:00 UTC" in client.text(start(jobs, app.order, timeout=3600)[1])
+
+
+def test_signal_form_sends_once_and_is_absent_in_read_only_mode(app, client, jobs, calls):
+    ref, page = start(jobs, app.order, signal=" padded ")
+    assert "actions/signal" not in connect(app, read_only=True).html(page)
+    form = {"form": re.search(r'name="form" value="(\w+)"', client.html(page))[1], "name": " padded "}
+    url = f"/actions/signal?queue=default&id={ref.id}"
+    assert client.submit(url, **form, value="{yes").status_code == 400
+    assert [client.submit(url, **form, value="[1]").json()["changed"] for _ in range(2)] == [True, False]
+    assert [one.name for one in app.steps(ref.id).signals] == [" padded "]
+    jobs.run_pending()
+    assert calls == ["x", [1]]
+    assert client.submit(url, **form, value="2").status_code == 400
+
+
+def test_restart_and_edit_choose_which_steps_run_again(app, client, jobs, calls):
+    ref, page = start(jobs, app.doomed, ["a", "b", "c"])
+    url = f"/actions/restart?queue=default&id={ref.id}&token=1&step=2"
+    assert url.split("?")[0] in client.html(page)
+    assert "2 saved steps from b on" in client.ask(url)["detail"]
+    assert client.ask(url, count=2)["message"] == "Restarted the job from b."
+    jobs.run_pending()
+    assert client.submit(f"{url}&count=2").status_code == 400
+    assert '<select name="steps" required>' in client.html(page)
+    edit = f"/actions/edit?queue=default&id={ref.id}"
+    assert client.submit(edit, args='[["a", "d"]]').status_code == 400
+    for steps in ("keep", "discard"):
+        assert client.submit(edit, args='[["a", "d"]]', steps=steps).status_code == 200
+        jobs.run_pending()
+    assert "".join(calls) == "abc" + "bc" + "d" + "ad"
+
+
+def test_long_timeline_is_paged(app, client, jobs):
+    _, page = start(jobs, app.doomed, ["page"] * 5000)
+    assert "4,951 to 5,000 of 5,000" in client.text(page)
+    assert client.html(page).count("<rect") == 50
+    rows = client.get(page.replace("job?", "job.json?step=51&")).json()["steps"]
+    assert [row["name"] for row in rows] == [f"page#{n}" for n in range(51, 101)]
+
+
+def scrub(job):
+    errors = tuple(error | {"error": error["error"].replace(SECRET, "*")} for error in job.errors)
+    return replace(job, args=[], result=str(job.result).replace(SECRET, "*"), errors=errors, show_steps=True)
+
+
+@pytest.mark.parametrize(
+    ("hook", "shown"),
+    [
+        (None, [SECRET, f"ValueError: declined {SECRET}", SECRET]),
+        (lambda job: job, ["(hidden)", "Error: (hidden)", "(hidden)"]),
+        (lambda job: 1 / 0, ["(hidden)", "Error: (hidden)", "(hidden)"]),
+        (scrub, ["*", "ValueError: declined *", "*"]),
+    ],
+)
+def test_redact_hook_must_ask_for_step_values(app, jobs, hook, shown):
+    ref, page = start(jobs, app.order, SECRET)
+    ref.signal("early", SECRET)
+    client = connect(app, redact=hook)
+    found = client.get(page.replace("job?", "job.json?")).json()
+    assert [found["steps"][0]["value"], found["steps"][1]["error"], found["signals"][0]["value"]] == shown
+
+
+@pytest.mark.parametrize("hook", [None, lambda job: job])
+def test_suspended_job_is_neither_a_failure_nor_backlog(app, jobs, calls, hook):
+    client = connect(app, redact=hook)
+    sleeper, _ = start(jobs, app.nap, "first")
+    jobs.run_for(61)
+    assert (sleeper.get().waits_for, len(sleeper.get().errors)) == ((), 1)
+    assert "No failures" in client.text("/failures")
+    assert 'batchq_queue_backlog{queue="default"} 0.0' in store_metrics(app.store)
+    start(jobs, app.nap, "second")
+    assert [client.get(f"/backlog.json?state={one}").json()["examined"] for one in ("waiting", "delayed")] == [1, 2]
+    assert client.press("/failures", "Retry now") == "Moved 1 delayed job to pending."
+    assert client.press("/backlog", "Cancel") == "Cancelled 1 waiting job."
+    jobs.run_pending()
+    assert "woke" not in calls
+    client.press(f"/job?id={sleeper.id}", "Run now")
+    jobs.run_pending()
+    assert calls[-1] == "woke"
+
+
+def test_workflow_steps_are_drawn_on_one_time_axis(app, client, jobs):
+    with app.workflow() as flow:
+        flow.add(app.echo, flow.add(app.echo, 1))
+    jobs.clock.advance(10_000)
+    jobs.run_pending()
+    bars = re.findall(r'<rect class="(\w*)" x="([\d.]+)%" width="([\d.]+)%"', client.html(f"/workflow?id={flow.id}"))
+    assert [(style, round(float(x)), round(float(width))) for style, x, width in bars][:2] == [
+        ("pale", 0, 98),
+        ("", 98, 2),
+    ]
+    assert len(bars) == 4
