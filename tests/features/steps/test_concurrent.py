@@ -1,6 +1,7 @@
 """Steps, sleeps and waits that an async handler runs at the same time."""
 
 import asyncio
+import gc
 
 import pytest
 
@@ -119,3 +120,92 @@ def test_tasks_cannot_share_a_name(app, harness, slow):
 
     with pytest.raises(JobDead, match="several tasks"):
         work.enqueue().result()
+
+
+async def race(**calls):
+    """Return the names of the calls that ended first, and cancel the others."""
+    tasks = {asyncio.create_task(call): name for name, call in calls.items()}
+    done, others = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+    for task in others:
+        task.cancel()
+    for task in done:
+        task.result()
+    return sorted(tasks[task] for task in done)
+
+
+@pytest.mark.parametrize(("sent_after", "expected"), [(5, ["signal"]), (15, ["sleep"])])
+@pytest.mark.parametrize("is_resumed_late", [False, True])
+def test_a_race_has_the_same_winner_on_every_replay(app, harness, calls, sent_after, expected, is_resumed_late):
+    @app.job
+    async def work():
+        job = current_job()
+        calls.append(await race(sleep=job.asleep("deadline", 10), signal=job.await_for("approve")))
+        await job.asleep("pause", 60)
+
+    ref = work.enqueue()
+    harness.run_pending()
+    (harness.advance if is_resumed_late else harness.run_for)(sent_after)
+    ref.signal("approve")
+    if is_resumed_late:
+        harness.advance(20)
+    harness.run_for(100)
+    assert calls == [expected, expected]
+
+
+def test_steps_that_raced_end_in_the_same_order_on_a_replay(app, harness, slow, calls):
+    winners = []
+
+    @app.job
+    async def work():
+        job = current_job()
+        tasks = [asyncio.create_task(job.astep(name, slow, name, turns)) for name, turns in (("a", 5000), ("b", 0))]
+        done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+        winners.append([task.result() for task in done])
+        await asyncio.gather(*tasks)
+        await job.asleep("pause", 1)
+
+    work.enqueue()
+    harness.run_for(10)
+    assert (winners, calls) == ([["b"], ["b"]], ["a", "b"])
+
+
+def test_a_step_that_lost_a_race_does_not_start_again(app, harness, slow, calls):
+    async def hang():
+        calls.append("hang")
+        await asyncio.Event().wait()
+
+    @app.job
+    async def work():
+        job = current_job()
+        await race(first=job.astep("hang", hang), second=job.astep("quick", slow, "quick"))
+        await job.asleep("pause", 1)
+
+    work.enqueue()
+    harness.run_for(10)
+    assert calls == ["hang", "quick"]
+
+
+@pytest.mark.parametrize("runs_between", [False, True])
+def test_a_wait_that_lost_a_race_takes_no_signal(app, harness, runs_between):
+    @app.job(result=True)
+    async def work():
+        job = current_job()
+        return [await race(add=job.await_for("add"), remove=job.await_for("remove")) for _ in range(4)]
+
+    ref, names = work.enqueue(), ["remove", "add", "add", "remove"]
+    for name in names:
+        ref.signal(name)
+        (harness.run_for if runs_between else harness.advance)(1)
+    harness.run_pending()
+    assert ref.result(timeout=0) == [[name] for name in names]
+
+
+def test_asyncio_logs_no_error_about_a_suspended_race(app, harness, caplog):
+    @app.job
+    async def work():
+        await race(yes=current_job().await_for("yes"), no=current_job().await_for("no"))
+
+    work.enqueue()
+    harness.run_pending()
+    gc.collect()
+    assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
