@@ -32,6 +32,11 @@ local function reset(id, row, edited)
   redis.call('HDEL', K.results, id)
   redis.call('ZREM', K.deadlines, id)
   local changed = edited and (record.without_deadline(edited) or edited) or record.without_deadline(row)
+  -- A job that expired while it was suspended is no longer due in the future.
+  local _, due_ms = record.times(changed or row)
+  if due_ms and due_ms > clock.ms and not record.as_durable(row) then
+    changed = record.with_due_time(changed or row, clock.ms)
+  end
   if changed then rows.replace(id, changed) end
 end
 

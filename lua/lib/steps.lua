@@ -80,6 +80,15 @@ function steps.suspend(id, suspension)
   return has_new_signal and clock.ms or math.max(clock.ms, suspension.until_ms)
 end
 
+-- Makes a suspended job's times count from when it resumes: its wait for a worker, its grace for an unknown handler, and
+-- a breaker's time to give up. Call this after its note is written.
+function steps.restart_times(id, due_ms)
+  local record, rows = require('record'), require('rows')
+  local row = rows.read(id)
+  if record.times(row) then rows.replace(id, record.with_due_time(row, due_ms)) end
+  if not record.without_deadline(row) then redis.call('ZREM', K.deadlines, id) end
+end
+
 -- Returns whether a delayed job is suspended and, if a signal is given, waits for it.
 function steps.is_suspended(id, signal)
   local waits = get(id, 'waits')

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from batchq.core.record import as_durable
+from batchq.core.record import as_durable, summarize, with_due_time, without_deadline
 from batchq.core.states import ResultCode, State
 from batchq.core.steps import (
     MAX_SIGNALS,
@@ -22,7 +22,7 @@ from batchq.core.steps import (
     parse_waits,
     stamp_entry,
 )
-from batchq.spool.engine import delayed, records
+from batchq.spool.engine import deadlines, delayed, records
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.records import JobRecord
 from batchq.spool.engine.schema import sql
@@ -70,6 +70,7 @@ def signal(tx: QueueTransaction, job_id: str, new: NewSignal) -> Appended:
     _mark(tx, job)
     tx.db.execute(_SET_SIGNALS, (tx.queue, job_id, " ".join((str(size + len(new.entry)), *keys, new.key))))
     if state is State.DELAYED and job.at != delayed.BLOCKED and new.name in (waits_for(tx, job) or ()):
+        resume_now(tx, job)
         delayed.promote(tx, [job.seq])
     return Appended(ResultCode.OK, append(tx, job_id, [new.entry]), tx.now)
 
@@ -109,10 +110,23 @@ def _signals(tx: QueueTransaction, job_id: str) -> tuple[int, list[str]]:
 
 
 def suspend(tx: QueueTransaction, job: JobRecord, suspension: Suspension) -> int:
-    """Record a suspension, and return the job's due time."""
+    """Record a suspension, and return the job's due time.
+
+    Its wait for a worker, its grace for an unknown handler and a breaker's time to give up then count from that time.
+    """
     tx.db.execute(_SET_WAITS, (tx.queue, job.id, pack_waits(job.attempts, suspension.signals)))
     has_new_signal = suspension.signals and suspension.last_signal != "".join(_signals(tx, job.id)[1][-1:])
-    return tx.now if has_new_signal else max(tx.now, suspension.until_ms)
+    due_ms, row = tx.now if has_new_signal else max(tx.now, suspension.until_ms), records.read_row(tx, job)
+    records.replace_row(tx, job, with_due_time(row, due_ms))
+    if without_deadline(row) == row:
+        deadlines.remove(tx, [job.id])
+    return due_ms
+
+
+def resume_now(tx: QueueTransaction, job: JobRecord) -> None:
+    """Move the due time that a suspension has left in the job's row to the present."""
+    if summarize(row := records.read_row(tx, job)).ready_ms > tx.now:
+        records.replace_row(tx, job, with_due_time(row, tx.now))
 
 
 def waits_for(tx: QueueTransaction, job: JobRecord) -> tuple[str, ...] | None:

@@ -4,7 +4,7 @@ import pytest
 
 from batchq import ResultCode, State, StoreFull
 from batchq.core import steps
-from batchq.core.record import as_step, handler_name, pack_row, parse_row, with_policy
+from batchq.core.record import as_step, handler_name, pack_row, parse_row, summarize, with_policy
 from batchq.core.steps import CONTINUE, NEVER_MS, NewSteps, Suspension, new_signal, pack_entry, parse_entry
 from batchq.job import Completed, Edit, Snoozed
 from batchq.spool import SpoolStore
@@ -223,3 +223,20 @@ def test_a_suspended_job_moves_to_redis_with_its_journal(tmp_path, redis_server,
     assert state_of(redis, "a") is State.PENDING
     spool.close()
     redis.close()
+
+
+@pytest.mark.parametrize("by", ["signal", "time", "expedite", "requeue"])
+def test_a_resumed_job_counts_as_ready_since_it_resumed(store, clock, by):
+    """Workers of every release compute a job's wait, and its grace for an unknown handler, from the row."""
+    day_ms = 86_400_000
+    row = with_policy(pack_row("send", expires=True), {"ttl": day_ms}) if by == "requeue" else pack_row("send")
+    claim = active(store, "a", row=row)
+    save(store, claim, "x")
+    suspend(store, claim, "go", until_ms=store.now_ms() + day_ms if by == "time" else NEVER_MS)
+    clock.advance(day_ms)
+    if by == "requeue":
+        store.expire(Q, ["a"])
+    resume = {"signal": lambda: send(store), "time": lambda: store.promote(Q)}
+    resume.get(by, lambda: getattr(store, by)(Q, ["a"]))()
+    [claim] = take(store, register_worker(store, "w2"))
+    assert (claim.ready_ms or summarize(claim.row).ready_ms) == summarize(claim.row).ready_ms == store.now_ms()

@@ -141,3 +141,23 @@ def test_a_step_is_saved_only_if_its_transaction_commits(engine, end):
         saved.append(len(app.steps(job.id).steps))
     assert (job.errors[0]["error"], saved) == ("the end", [0, len(rows(engine))])
     assert bool(rows(engine)) == (end == "commit")
+
+
+def test_a_step_that_commits_just_before_the_last_attempt_fails_is_progress(engine, caplog):
+    app = App("memory:")
+
+    @app.job(max_attempts=2, backoff=fixed(1))
+    def work():
+        job = current_job()
+        if job.token == 2:
+            with orm.Session(engine) as session:
+                job.step("insert", session.add, Item(number=1))
+                session.commit()
+        if job.token <= 2:
+            raise OSError
+
+    with app.testing(inline=False, raises=False) as harness:
+        ref = work.enqueue()
+        harness.run_for(1.5)
+        assert (ref.status(), rows(engine)) == ("delayed", [1])
+    assert [record.getMessage() for record in caplog.records] == []

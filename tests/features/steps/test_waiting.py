@@ -6,7 +6,7 @@ from datetime import date, timedelta
 
 import pytest
 
-from batchq import ConfigError, JobDead, ResultCode, SignalRefused, SignalTimeout, State, current_job
+from batchq import Breaker, ConfigError, JobDead, ResultCode, SignalRefused, SignalTimeout, State, current_job
 from batchq.core.steps import MAX_SIGNAL_BYTES, NewSteps
 
 
@@ -181,3 +181,21 @@ def test_a_waiting_job_can_be_cancelled_or_expire(app, harness, receive):
     app.requeue(expired.id)
     expired.signal("go", 1)
     assert expired.result() == [1]
+
+
+def test_a_breaker_gives_a_resumed_job_its_whole_time_again(app, harness):
+    @app.job(name="work", breaker=Breaker(failures=1, reset=300, give_up=200), max_attempts=1)
+    def work(fails):
+        if fails:
+            raise OSError
+        current_job().sleep("pause", 86400)
+
+    ref = work.enqueue(False)
+    # One failure opens the circuit, and another is its failed probe.
+    for seconds in (86400 - 320, 310):
+        harness.run_for(seconds)
+        work.enqueue(True)
+    harness.run_for(150)
+    assert ref.status() is State.DELAYED
+    harness.run_for(200)
+    assert ref.get().reason == "circuit_open"
