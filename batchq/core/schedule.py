@@ -18,10 +18,17 @@ from batchq.job import ID, PRIORITY_MAX, NewJob
 REFRESH_MS = 30_000
 #: The age at which a record is listed as inactive, and the age at which it is deleted.
 INACTIVE_MS, DELETE_MS = 3 * REFRESH_MS, 7 * 86_400_000
+#: Used in place of a queue for the records that say which queue has each stored schedule. No queue can have this name.
+DIRECTORY = "_schedules"
+#: A missing stored record reads as this prefix and a token that every deletion in its queue replaces. A delayed
+#: duplicate of a creation therefore never matches again, although nothing remains of the deleted schedule.
+MISSING = b"-"
+#: What the computation of a tick raises if the record is damaged, or this host lacks its time zone.
+TIMING_ERRORS = (ConfigError, ValueError, OverflowError, OSError)
 
 
 class Schedule(NamedTuple):
-    """What `app.schedule` declares."""
+    """What `app.schedule` declares or `app.save_schedule` stores."""
 
     name: str
     queue: str
@@ -98,26 +105,57 @@ class ScheduleRecord(NamedTuple):
     last_queue: str = ""
     #: The workflows that the last run submitted, each as `<queue>:<id>`. Kept only if `overlap` is false.
     workflows: tuple[str, ...] = ()
+    # Only stored schedules have the remaining fields.
+    #: Tells the schedule from an earlier one with the same name.
+    stored_id: str = ""
+    max_lateness_ms: int = 0
+    #: The packed `Outcomes`, which move and are deleted with the record.
+    outcomes: str = ""
 
     @property
     def timing(self) -> Timing:
         return Timing(self.cron, self.timezone, self.every_ms)
 
+    def definition(self, name: str, queue: str) -> Schedule:
+        options = self.priority, self.overlap, self.max_lateness_ms, self.spread_ms
+        return Schedule(name, queue, self.timing, self.handler, self.row, *options)
+
+    def with_definition(self, schedule: Schedule) -> ScheduleRecord:
+        return self._replace(
+            **schedule.timing._asdict(),
+            handler=schedule.handler,
+            row=schedule.row,
+            priority=schedule.priority,
+            overlap=schedule.overlap,
+            spread_ms=schedule.spread_ms,
+            max_lateness_ms=schedule.max_lateness_ms,
+        )
+
+    def has_timing_of(self, schedule: Schedule) -> bool:
+        return (self.timing, self.spread_ms) == (schedule.timing, schedule.spread_ms)
+
     def change(self, name: str, expected: bytes) -> ScheduleChange:
         """Return the change that stores this as the next revision."""
         fields = self._asdict()
         fields["revision"] += 1
-        return ScheduleChange(name, expected, orjson.dumps(fields))
+        if not self.stored_id:
+            del fields["stored_id"], fields["max_lateness_ms"], fields["outcomes"]
+            return ScheduleChange(name, expected, orjson.dumps(fields))
+        # If this host cannot compute the timing, the schedule is due at once, and a master computes it.
+        due_ms = None if self.paused else self.next_run_ms(name, max(self.through_ms, self.since_ms)) or 0
+        return ScheduleChange(name, expected, orjson.dumps(fields), is_stored=True, due_ms=due_ms)
 
     def next_run_ms(self, name: str, after_ms: int) -> int | None:
         """Return when the first tick after this time is due, or None if this host cannot compute the timing."""
-        with suppress(ConfigError, ValueError):
+        with suppress(*TIMING_ERRORS):
             return self.timing.next_after(after_ms) + spread_offset_ms(name, self.since_ms, self.spread_ms)
         return None
 
     def run(self, name: str, expected: bytes, tick_ms: int, job_id: str) -> ScheduleChange:
         """Return the change that also enqueues and counts a run."""
         fields: dict[str, object] = {"schedule": name, "tick": tick_ms}
+        if self.stored_id:
+            fields["stored"] = True
         if not self.overlap:
             fields["next_run"] = self.next_run_ms(name, max(self.through_ms, self.since_ms))
         job = NewJob(job_id, with_fields(self.row.encode(), fields), self.priority)
@@ -161,6 +199,14 @@ class ScheduleChange(NamedTuple):
     after: str = ""
     #: Change the schedule's outcomes, which are a separate record.
     of_outcomes: bool = False
+    #: Change a stored schedule. No record is then written as MISSING and a token.
+    is_stored: bool = False
+    #: When a master must next read the stored record.
+    due_ms: int | None = None
+
+    @property
+    def creates_stored(self) -> bool:
+        return self.is_stored and self.expected.startswith(MISSING) and not self.record.startswith(MISSING)
 
 
 class Changed(NamedTuple):

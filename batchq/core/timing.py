@@ -70,7 +70,7 @@ def _next_second(cron: str, timezone: str, after: int) -> int:
     from cronsim import CronSim, CronSimError
 
     try:
-        ticks = CronSim(ALIASES.get(cron, cron), datetime.fromtimestamp(after, _zone(timezone)))
+        ticks = CronSim(ALIASES.get(cron, cron), datetime.fromtimestamp(after, zone_of(timezone)))
     except CronSimError as error:
         raise ConfigError(
             f"invalid cron expression {cron!r:.100} ({str(error).lower()}). "
@@ -83,7 +83,7 @@ def _next_second(cron: str, timezone: str, after: int) -> int:
     raise ConfigError(f"the cron expression {cron!r:.100} never matches. Check its day, month and weekday.")
 
 
-def _zone(name: str) -> tzinfo:
+def zone_of(name: str) -> tzinfo:
     if name == "UTC":
         return UTC
     from zoneinfo import ZoneInfo

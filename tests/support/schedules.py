@@ -7,7 +7,7 @@ from batchq.features.schedules.outcomes import record_attempt
 from batchq.features.schedules.queries import (
     list_schedules,
 )
-from batchq.features.schedules.scheduler import Scheduler
+from batchq.features.schedules.scheduler import Scheduler, run_stored
 from batchq.job import Buried, Completed
 from tests.support.operations import Q, register_worker, take
 
@@ -24,6 +24,12 @@ def master(store, names=("s",), queue=Q, **options):
 
     run()
     return run
+
+
+def run_all_stored(store):
+    """Do everything that is due for stored schedules, as a master does."""
+    for queue in store.scheduled_queues(stored=True):
+        assert any(run_stored(store, queue) != 0 for _ in range(50))
 
 
 def tick(clock, *masters, ms=1000):

@@ -1,7 +1,8 @@
 """The outcomes of each schedule's latest runs, and its last success.
 
-They are stored apart from the schedule's record, which 0.2.0 masters rewrite without the fields that they do not know,
-and apart from the run history, which is bounded. The process that has ended an attempt writes its outcome afterwards.
+They are kept apart from the run history, which is bounded. A stored schedule has them in its record. A declared one
+does not, because 0.2.0 masters rewrite its record without the fields that they do not know. The process that has ended
+an attempt writes its outcome afterwards.
 """
 
 from __future__ import annotations
@@ -14,11 +15,12 @@ from typing import NamedTuple
 from batchq import log
 from batchq.core.json import orjson
 from batchq.core.record import MAX_DISPLAY_MS
-from batchq.core.schedule import ScheduleChange, scheduled_run, tick_job_id
+from batchq.core.schedule import ScheduleChange, ScheduleRecord, scheduled_run, tick_job_id
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.errors import InternalError, StoreError
-from batchq.job import Buried, Completed, Lost, Outcome, Retried
+from batchq.features.schedules import stored
+from batchq.job import Buried, Completed, Lost, Outcome, Retried, Snoozed
 
 #: The number of runs that are kept for each schedule.
 KEPT = 10
@@ -94,12 +96,27 @@ def add_outcomes(store: Store, queue: str, name: str, runs: Sequence[RunOutcome]
 def record_attempt(store: Store, outcome: Outcome, word: ResultCode, duration_ms: float | None = None) -> None:
     """Record an outcome that the store has answered with `word`, if its job is a scheduled run."""
     claim = outcome.claim
-    if (run := scheduled_run(claim.row)) and (name := _name_of(outcome, word)):
+    if (run := scheduled_run(claim.row)) is None:
+        return
+    is_stored = "stored" in orjson.loads(claim.row)
+    # No deployment checks a stored schedule's handler, so a run that waits for newer code counts as a failure.
+    is_parked = is_stored and isinstance(outcome, Snoozed) and outcome.error and word is ResultCode.OK
+    if name := "retried" if is_parked else _name_of(outcome, word):
         schedule, tick_ms = run
         duration = None if duration_ms is None else round(duration_ms)
         with _logging_failure(claim.queue):
             ended = RunOutcome(tick_ms, claim.id, name, store.estimate_now_ms(claim.queue), duration)
-            add_outcomes(store, claim.queue, schedule, [ended])
+            if is_stored:
+                _add_stored_outcome(store, claim.queue, schedule, ended)
+            else:
+                add_outcomes(store, claim.queue, schedule, [ended])
+
+
+def _add_stored_outcome(store: Store, queue: str, name: str, run: RunOutcome) -> None:
+    def add(record: ScheduleRecord) -> ScheduleRecord:
+        return record._replace(outcomes=parse_outcomes(record.outcomes.encode()).with_runs([run]).pack().decode())
+
+    stored.update(store, name, add, queue)
 
 
 def _name_of(outcome: Outcome, word: ResultCode) -> str | None:
@@ -120,10 +137,13 @@ def record_expired(store: Store, queue: str, ids: Sequence[str]) -> None:
         return
     with _logging_failure(queue):
         names = {tick_job_id(name, max(ticks.values())).rpartition("@")[0]: name for name in store.schedules(queue)}
-        now_ms = store.estimate_now_ms(queue)
+        now_ms, stored_queues = store.estimate_now_ms(queue), stored.stored_queues(store)
         for job_id, tick_ms in ticks.items():
-            if name := names.get(job_id.rpartition("@")[0]):
-                add_outcomes(store, queue, name, [RunOutcome(tick_ms, job_id, "dead", now_ms)])
+            stem, run = job_id.rpartition("@")[0], RunOutcome(tick_ms, job_id, "dead", now_ms)
+            if name := names.get(stem):
+                add_outcomes(store, queue, name, [run])
+            elif queue in stored_queues:
+                _add_stored_outcome(store, queue, stem, run)
 
 
 @contextmanager
