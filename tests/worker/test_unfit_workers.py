@@ -38,14 +38,14 @@ async def overrun(code):
 
 
 def die_at_acknowledgement():
-    exchange = WorkerSession._exchange
+    complete = WorkerSession._complete
 
-    def fatal(self, queue, outcomes, *rest):
+    def fatal(self, queue, outcomes, call):
         if outcomes:
             os.kill(os.getpid(), signal.SIGKILL)
-        return exchange(self, queue, outcomes, *rest)
+        return complete(self, queue, outcomes, call)
 
-    WorkerSession._exchange = fatal
+    WorkerSession._complete = fatal
 """
 
 
