@@ -8,7 +8,7 @@ import time
 from contextlib import closing
 from pathlib import Path
 
-from batchq import App, BatchJob, Retry, fixed
+from batchq import App, BatchJob, Retry, current_job, fixed
 
 app = App()
 
@@ -51,6 +51,34 @@ def compute(cpu_ms: float) -> float:
     while time.thread_time() < end:
         sum(range(1000))
     return cpu_ms
+
+
+STEPS = 10
+
+
+@app.job
+def checkpoints(n: int, pad: str) -> None:
+    job = current_job()
+    for number in range(STEPS):
+        job.checkpoint(number)
+
+
+@app.job
+def steps(n: int, pad: str) -> None:
+    job = current_job()
+    for number in range(STEPS):
+        job.step(f"step {number}", int)
+
+
+async def zero() -> int:
+    return 0
+
+
+@app.job
+async def async_steps(n: int, pad: str) -> None:
+    job = current_job()
+    for number in range(STEPS):
+        await job.astep(f"step {number}", zero)
 
 
 class Table:

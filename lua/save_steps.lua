@@ -7,19 +7,24 @@ local steps = require('steps')
 local id, token = ARGV[1], ARGV[2]
 
 if require('claims').verify({id}, {token})[1] ~= 'ok' then return {'stale'} end
-check_types(K.checkpoints)
-require('meta').allow_writes()
-if ARGV[3] == '1' then
+
+-- The job has made progress, so this becomes its first attempt.
+local function reset_attempts()
   local notes = require('notes')
-  notes.check()
-  steps.mark(id, require('rows').read(id))
-  -- The job has made progress, so this becomes its first attempt.
   local found = notes.read({id})
   local note = found[1]
   if token - note.forgiven > 1 or note.crashes + note.lost > 0 then
     note.forgiven, note.crashes, note.lost = token - 1, 0, 0
     notes.write({id}, found)
   end
+end
+
+require('meta').allow_writes()
+if ARGV[3] == '1' then
+  check_types(K.checkpoints)
+  require('notes').check()
+  steps.mark(id, require('rows').read(id))
+  if token ~= '1' then reset_attempts() end
 end
 local length
 for n = 4, #ARGV do length = steps.append(id, ARGV[n]) end

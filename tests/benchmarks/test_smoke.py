@@ -29,6 +29,7 @@ NAMES = (
     "promote",
     "schedules",
     "soak",
+    "steps",
     "unique",
     "webhooks",
     "workflows",

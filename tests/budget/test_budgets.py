@@ -12,9 +12,9 @@ from tests.support.servers import Server, flavours
 
 pytestmark = [pytest.mark.process, pytest.mark.smoke]
 
-# Per job: executed lines of batchq, system calls and SQL statements, Redis commands including those in scripts, and
-# bytes sent to Redis. Last, the total of scripts that a worker links after the fork. Each budget is about 5% above the
-# value on Linux with Python 3.11, which executes the most lines. A commit that raises one must say why.
+# Per job or step: executed lines of batchq, system calls and SQL statements, Redis commands including those in scripts,
+# and bytes sent to Redis. Last, the total of scripts that a worker links after the fork. Each budget is about 5% above
+# the value on Linux with Python 3.11, which executes the most lines. A commit that raises one must say why.
 COLUMNS = ("lines", "system", "commands", "bytes", "linked")
 # fmt: off
 BUDGETS = {
@@ -28,6 +28,7 @@ BUDGETS = {
     "uneven run times": (  156,   1.23,     1.94,   336,      0),
     "fail once":        (  447,   2.22,     2.65,   875,      0),
     "webhook":          (  608,   6.09,     8.03,  1059,      0),
+    "step":             (  204,    4.2,      8.4,   423,      1),
 }
 # fmt: on
 MARGIN, MAX_MARGIN = 1.05, 1.12
@@ -60,7 +61,7 @@ def problems_of(path, counts):
             yield f"{found} Remove the extra work. A commit that raises a budget must say why."
         elif budget > measured * MAX_MARGIN and IS_REFERENCE:
             yield f"{found} Lower the budget to about {measured * MARGIN:.2f} to keep this gain."
-    if counts["features"]:
+    if counts["features"] and path != "step":
         yield f"{path}: this job uses no feature, but it calls {', '.join(counts['features'])}."
 
 
@@ -79,6 +80,14 @@ def test_jobs_stay_within_their_budgets(measure):
 def test_webhooks_stay_within_their_budget(measure):
     require("aiohttp", "certifi")
     check_budgets(measure("webhook"))
+
+
+def test_the_1000th_step_costs_the_same_as_the_10th(measure):
+    counts = measure("step", "step 1000", "spool step", "spool step 1000")
+    for path in ("step", "spool step"):
+        for column in ("lines", "system", "commands", "bytes"):
+            # The spool does some upkeep once in many transactions.
+            assert counts[f"{path} 1000"][column] == pytest.approx(counts[path][column], rel=0.02), (path, column)
 
 
 def test_features_of_other_handlers_add_nothing(measure):
