@@ -7,11 +7,13 @@ from itertools import islice
 from typing import Literal, NamedTuple
 
 from batchq.core.store import Store
+from batchq.features.schedules.queries import list_stored
 from batchq.features.workflows.queries import list_workflows, look_up_workflow
 from batchq.job import ID
 
 #: Part of an id or name is looked for in this many of each queue's newest batches, and as many workflows.
 RECENT = 200
+MAX_STORED_SCHEDULES = 10
 
 
 class Named(NamedTuple):
@@ -26,6 +28,8 @@ def find_named(store: Store, text: str, queues: Sequence[str]) -> list[Named]:
     if not text:
         return []
     exact = [one for queue in queues for one in _with_id(store, queue, text)]
+    # There may be too many stored schedules to search, so only the start of a name finds them.
+    exact += [Named("schedule", one.queue, one.name) for one in islice(list_stored(store, text), MAX_STORED_SCHEDULES)]
     part = text.casefold()
     recent = (one for queue in queues for one in _recent(store, queue))
     return list(dict.fromkeys(exact + [one for one in recent if part in f"{one.id}\n{one.name}".casefold()]))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 from itertools import islice
@@ -24,7 +25,12 @@ from batchq.job import Job
 #: The number of rows that are printed at a time.
 PAGE = 100
 #: The command that shows each kind of thing that a search finds besides jobs.
-_COMMANDS = {"queue": "jobs -q {id}", "batch": "batch {id}", "workflow": "workflow {id}", "schedule": "schedules"}
+_COMMANDS = {
+    "queue": "jobs -q {id}",
+    "batch": "batch {id}",
+    "workflow": "workflow {id}",
+    "schedule": "schedules show {id}",
+}
 
 
 @click.command("jobs")
@@ -90,7 +96,7 @@ def jobs(
 def note_named(app: App, text: str, queues: Sequence[str]) -> None:
     """Name the first few queues, batches, workflows and schedules that match a text."""
     for one in [one for one in find_named(app.store, text, queues) if one.kind in _COMMANDS][:10]:
-        command = _COMMANDS[one.kind].format(id=one.id)
+        command = _COMMANDS[one.kind].format(id=shlex.quote(one.id))
         say(clean(f"batchq: the {one.kind} {one.name or one.id!r} matches; see `batchq {command}`"))
 
 

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import shlex
 from collections.abc import Sequence
+from itertools import islice
 
 import click
 
 from batchq.cli.exits import flush, say
-from batchq.cli.output import Column, OutputTable, json_line, span, write
-from batchq.cli.params import open_app, takes_json, takes_queue, takes_store
+from batchq.cli.output import Column, OutputTable, clean, json_line, span, write
+from batchq.cli.params import open_app, takes_json, takes_limit, takes_queue, takes_store
 from batchq.features.schedules.queries import (
-    ScheduleError,
     ScheduleInfo,
+    UnknownSchedule,
     delete_schedule,
+    get_schedules,
     list_schedules,
+    list_stored,
     pause_schedule,
     resume_schedule,
     run_schedule,
@@ -26,40 +30,61 @@ _ACTIONS = {
     "run": run_schedule,
     "delete": delete_schedule,
 }
+_CHOICES = ["list", *_ACTIONS]
 _SYMBOLS = {"completed": "+", "dead": "x", "retried": "r", "cancelled": "c"}
 
 
 @click.command("schedules")
-@click.argument("action", type=click.Choice(list(_ACTIONS)), required=False, metavar=f"[{'|'.join(_ACTIONS)}]")
+@click.argument("action", type=click.Choice(_CHOICES), required=False, metavar=f"[{'|'.join(_CHOICES)}]")
 @click.argument("name", required=False, metavar="[NAME]")
 @takes_queue
+@takes_limit(100, "Maximum number of stored schedules to list; 0 for all.")
+@click.option("--after", default="", metavar="NAME", help="List only the stored schedules that follow this name.")
 @takes_json
 @takes_store
 def schedules(
-    action: str | None, name: str | None, queue: str | None, as_json: bool, url: str | None, prefix: str | None
+    action: str | None,
+    name: str | None,
+    queue: str | None,
+    limit: int,
+    after: str,
+    as_json: bool,
+    url: str | None,
+    prefix: str | None,
 ) -> None:
     """List schedules with their last outcomes and next runs, or act on one.
+
+    The schedules that apps declare come first, and then the stored ones, by name. `list` takes the start of a name.
 
     A schedule is inactive if no running master declares it, failing if its latest run failed, and overdue if a run has
     not started a minute after its time. RECENT shows the last runs, newest first: + completed, x dead, r to be retried,
     c cancelled. With --json, each line is one schedule.
 
-    `show` lists the last runs. `run` enqueues an extra run and prints its job id. `delete` forgets a schedule that has
-    been removed from the app.
+    `show` lists the last runs. `run` enqueues an extra run and prints its job id. `delete` deletes a stored schedule,
+    or forgets one that has been removed from the app.
 
     \b
     batchq schedules
+    batchq schedules list digest:
     batchq schedules show report
     batchq schedules pause report
     """
-    if action is not None and name is None:
+    if action in _ACTIONS and name is None:
         raise click.UsageError(f"Missing schedule name. Use `batchq schedules {action} NAME`.")
+    job_id, has_more = None, False
     with open_app(url, prefix, only_look=True) as app:
-        job_id = _ACTIONS[action](app.store, name, queue) if action is not None and name is not None else None
-        found = [one for one in list_schedules(app.store, queue) if name in (None, one.name)]
+        if action is not None and action in _ACTIONS and name is not None:
+            job_id = _ACTIONS[action](app.store, name, queue)
+            found = get_schedules(app.store, name, queue)
+            if action == "show" and not found:
+                raise UnknownSchedule(name)
+        else:
+            start = name or ""
+            found = [] if after else [one for one in list_schedules(app.store, queue) if one.name.startswith(start)]
+            stored = list_stored(app.store, start, queue, after)
+            found += islice(stored, limit or None)
+            has_more = next(stored, None) is not None
         now_ms = app.store.now_ms()
-    if action == "show" and not found:
-        raise ScheduleError(f"No schedule is named {name!r:.100}. Schedules appear once a master has loaded them.")
     if as_json:
         for one in found:
             json_line(one.as_dict(), indent=False)
@@ -70,15 +95,20 @@ def schedules(
         if action == "show":
             _runs(found, now_ms)
     flush()
-    if not found and action is None:
-        say("batchq: no schedules. They appear once a master has loaded them.")
+    for one in found:
+        if one.error:
+            say(clean(f"batchq: schedule {one.name!r} cannot run: {one.error}"))
+    if has_more:
+        say(clean(f"batchq: there are more; continue with --after={shlex.quote(found[-1].name)}"))
+    if not found and action not in _ACTIONS:
+        say("batchq: no schedules. A declared one appears once a master has loaded it.")
 
 
 def _timing(one: ScheduleInfo) -> str:
     offset = f" +{span(one.offset_ms)}" if one.offset_ms else ""
     if one.every_ms:
         return f"every {span(one.every_ms, tenths=bool(one.every_ms % 1000))}{offset}"
-    return f"{one.cron} {one.timezone}{offset}"
+    return f"{one.cron} {one.timezone}{offset}" if one.cron else "-"
 
 
 def _relative(ms: int | None, now_ms: int) -> str:

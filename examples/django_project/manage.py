@@ -1,9 +1,11 @@
-"""A Django project that sends a receipt after an order is committed. It needs no broker.
+"""A Django project that sends a receipt after an order is committed, and digests on a schedule. It needs no broker.
 
     python manage.py migrate --run-syncdb
     python manage.py batchq start -n 1                             # terminal 1
     python manage.py runserver                                     # terminal 2
     curl -d email=ada@example.org http://127.0.0.1:8000/orders
+
+Open http://127.0.0.1:8000/digest to choose when you get a digest.
 
 See settings.py, shop/tasks.py and shop/views.py.
 """

@@ -1,6 +1,7 @@
 """Stored schedules: their records and indexes, and saves, moves and deletions that fail or overtake each other."""
 
-from contextlib import suppress
+import select
+from contextlib import closing, suppress
 from functools import partial
 from itertools import count
 
@@ -230,3 +231,24 @@ def test_a_full_store_refuses_new_schedules_but_pauses_and_deletes(store, backen
     finally:
         backend.set_full(False)
     assert list(queries.list_stored(store)) == []
+
+
+def test_a_transfer_keeps_the_state_and_leaves_names_that_are_taken(store, clock):
+    with App("memory:") as app:
+        for name in ("s", "taken"):
+            save(app.store, name, every=120)
+        queries.pause_schedule(app.store, "s")
+        save(store, "taken")
+        with pytest.raises(StoreUnavailable):
+            stored.transfer(Interrupted(app.store, 0, fail), store)
+        assert stored.transfer(app.store, store) == (1, 1)
+        assert [one.name for one in app.schedules()] == ["taken"]
+    assert (info(store).paused, info(store, "taken").every_ms) == (True, 60_000)
+
+
+def test_a_master_is_notified_of_a_new_first_schedule(store):
+    with closing(store.timer_waiter([Q])) as waiter:
+        waiter.arm()
+        save(store)
+        assert select.select([waiter], [], [], 30)[0]
+        assert list(waiter.take()) == [Q]

@@ -226,6 +226,20 @@ def test_failing_schedule_is_flagged(app, client):
         assert re.search("backup active failing .* ✕", client.text("/schedules"))
 
 
+def test_stored_schedules_are_filtered_paged_found_and_deleted(app, client, jobs):
+    for name in (HTML, *(f"digest:{n:02}" for n in range(60))):
+        app.save_schedule(app.echo, name=name, every=60)
+    assert HTML not in client.html("/schedules")
+    first = client.get("/schedules?prefix=digest").text
+    assert ("digest:49" in first, "digest:50" in first, "cursor=digest%3A49" in first) == (True, False, True)
+    assert re.findall(r"digest:\d+", client.text("/schedules?cursor=digest:57")) == ["digest:58", "digest:59"]
+    assert "digest:07" in client.text("/search?search=digest:0")
+    client.press("/schedules?prefix=digest:07", "Pause")
+    assert app.get_schedule("digest:07").paused
+    client.press("/schedules?prefix=digest:07", "Delete")
+    assert app.get_schedule("digest:07") is None
+
+
 def test_queue_metrics_are_served(app, client):
     app.echo.enqueue()
     assert re.search(r'queue="default",state="pending"} 1', client.get("/metrics").text)

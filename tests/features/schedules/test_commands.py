@@ -7,6 +7,7 @@ from click.testing import CliRunner
 
 from batchq import App
 from batchq.cli.schedules import schedules
+from batchq.core.schedule import ScheduleChange
 from batchq.features.schedules.queries import run_schedule
 from batchq.features.schedules.scheduler import schedulers
 from tests.support.operations import Q
@@ -57,3 +58,38 @@ def test_command_lists_pauses_runs_and_resumes_schedules(tmp_path):
         shown = json.loads(run("resume", "report", "--json"))
         assert (shown["state"], shown["runs"], shown["last_job"]) == ("active", 1, job_id)
         assert "Missing schedule name" in run("pause", code=2)
+
+
+def test_command_pages_through_stored_schedules_and_deletes_them(tmp_path):
+    url = f"spool:{tmp_path / 'spool'}"
+
+    def run(*args):
+        return CliRunner().invoke(schedules, [*args, "--url", url], catch_exceptions=False)
+
+    def names(*args):
+        return [json.loads(line)["name"] for line in run(*args, "--json").stdout.splitlines()]
+
+    with App(url) as app:
+        app.schedule(app.call("report"), cron="@yearly")
+        schedulers(app.store, app.registry.schedules.values())[0].run()
+        for name in ("d:1", "d:2 [red]$(x)", "d:3", "e"):
+            app.save_schedule(app.call("digest"), name=name, cron="@yearly")
+        assert names() == ["report", "d:1", "d:2 [red]$(x)", "d:3", "e"]
+        assert "--after='d:2 [red]$(x)'" in run("list", "d:", "-n", "2").stderr
+        assert names("list", "d:", "--after", "d:2 [red]$(x)") == ["d:3"]
+        assert "paused" in run("pause", "e").stdout
+        assert app.get(run("run", "e").stdout.strip()).job == "digest"
+        run("delete", "e")
+        assert app.get_schedule("e") is None
+
+
+def test_doctor_and_metrics_report_stored_schedules_per_queue(run, url):
+    with App(url, fallback=False, enqueue_timeout=30) as app:
+        app.save_schedule(app.call("send").options(queue=Q), name="digest:1", cron="@yearly")
+        [data] = app.store.stored_schedules(Q, ["digest:1"])
+        app.store.schedule(Q, [ScheduleChange("digest:1", data, data, is_stored=True, due_ms=1)])
+    assert f"stored schedules of queue {Q} are overdue" in run("doctor").out
+    metrics = run("metrics").out
+    assert f'batchq_queue_backlog{{queue="{Q}"}} 1.0' in metrics
+    assert f'batchq_queue_schedules_overdue_seconds{{queue="{Q}"}} 1.' in metrics
+    assert "digest:1" not in metrics

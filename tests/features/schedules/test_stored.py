@@ -8,6 +8,8 @@ from itertools import pairwise
 import pytest
 
 from batchq import App, ConfigError, InvalidSchedule, ScheduleError, StoreUnavailable, current_job
+from batchq.features.schedules.tasks import ScheduleCleanup, StoredSchedules
+from batchq.master.tasks import Access
 from tests.support.servers import free_port
 
 
@@ -193,3 +195,16 @@ def beat(): ...
         app.pause_schedule("s")
         runs = app.get_schedule("s").runs
         assert runs == sum(app.store.stats(queue).totals["enqueued"] for queue in ("default", "unserved"))
+
+
+def test_an_idle_master_reads_only_the_first_schedule_of_a_queue(app, monkeypatch):
+    for n in range(30):
+        app.save_schedule(app.digest, name=f"s{n}", cron="@yearly")
+    statements = []
+    query = app.store._database.query
+    monkeypatch.setattr(app.store._database, "query", lambda *args: statements.append(rows := query(*args)) or rows)
+    access = Access(app.store, ["default"], lambda: 0)
+    for task in (StoredSchedules(access), ScheduleCleanup(access)):
+        list(task.steps())
+    # Two queues, including the directory, and one schedule.
+    assert sum(map(len, statements)) == 3

@@ -48,6 +48,13 @@ def test_features_work_across_cluster_nodes(tmp_path, prefix):
         rig.until(lambda: rig.stats(second).totals["completed"] >= 2, "two ticks")
         assert (holder.get().result, late.get().reason) == (500, "expired")
 
+        for queue in (first, third):
+            app.save_schedule(app.call("tick").options(queue=queue), name="stored", every=0.2)
+            runs = app.get_schedule("stored").runs
+            rig.until(lambda runs=runs: app.get_schedule("stored").runs > runs, "a tick of the stored schedule")
+        assert [one.queue for one in app.schedules("stored")] == [third]
+        assert app.delete_schedule("stored")
+
         client = TestClient(Dashboard(app, auth=lambda request: True), base_url="http://localhost")
         for page, text in {"/": first, "/jobs?state=dead": late.id, "/failures": "tick", "/schedules": "tick"}.items():
             assert text in client.get(page).raise_for_status().text
