@@ -150,9 +150,9 @@ def test_a_run_without_overlap_includes_its_workflow(app):
 
 
 def test_saving_raises_while_redis_is_down(tmp_path):
-    with App(f"redis://127.0.0.1:{free_port()}", spool=tmp_path, enqueue_timeout=0.05) as app:  # noqa: SIM117
-        with pytest.raises(StoreUnavailable):
-            app.save_schedule(app.call("digest"), name="s", every=60)
+    app = App(f"redis://127.0.0.1:{free_port()}", spool=tmp_path, enqueue_timeout=0.05)
+    with app, pytest.raises(StoreUnavailable):
+        app.save_schedule(app.call("digest"), name="s", every=60)
 
 
 def test_declaring_warns_only_in_a_request_or_a_job(app):
