@@ -8,7 +8,7 @@ from typing import NamedTuple
 from batchq.core.states import ResultCode
 from batchq.core.store import MAX_JOBS
 from batchq.job import Claim, Claims
-from batchq.spool.engine import damage, dead_calls, delayed, lease, promotion, ready
+from batchq.spool.engine import damage, dead_calls, delayed, lease, overrides, promotion, ready
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
 
@@ -19,6 +19,7 @@ _WORKER = sql(
     f"SELECT ({lease.LEASE_END}),(SELECT count(*) FROM job WHERE state=2 AND queue=?1 AND owner=?2),"
     + dead_calls.ANY_PENDING
 )
+_WORKER_AND_TAGS = sql(f"{_WORKER},({overrides.TAGS})")
 _PROBE = sql(f"{_WORKER},n_pending,paused,({delayed.EARLIEST}) FROM tally WHERE queue=?1")
 
 
@@ -28,13 +29,15 @@ class Claimed(NamedTuple):
     code: ResultCode
     jobs: Sequence[ready.Candidate] = ()
     has_dead_calls: bool = False
+    #: The tags of the queue's overrides, one per line.
+    tags: str | None = None
 
     def as_claims(self, queue: str) -> Claims:
         claims = [
             Claim(queue, job_id, token, row, forgiven, crashes, lost, "", ready_ms)
             for job_id, token, row, forgiven, crashes, lost, ready_ms, _ in self.jobs
         ]
-        return Claims(self.code, tuple(claims), self.has_dead_calls)
+        return Claims(self.code, tuple(claims), self.has_dead_calls, frozenset((self.tags or "").splitlines()))
 
 
 def probe(database: Database, queue: str, worker: str, held: int) -> Claims | None:
@@ -47,7 +50,7 @@ def probe(database: Database, queue: str, worker: str, held: int) -> Claims | No
 
 
 def claim(tx: QueueTransaction, worker: str, want: int, held: int) -> Claimed:
-    [[lease_end, really_held, calls]] = tx.db.execute(_WORKER, (tx.queue, worker))
+    [[lease_end, really_held, calls, tags]] = tx.db.execute(_WORKER_AND_TAGS, (tx.queue, worker))
     if not lease_end:
         return Claimed(ResultCode.UNKNOWN if lease_end is None else ResultCode.SEALED)
     if really_held != held:
@@ -62,4 +65,4 @@ def claim(tx: QueueTransaction, worker: str, want: int, held: int) -> Claimed:
     taken = ready.pop(tx, worker, want, damage.bury_damaged)
     if not taken and ready.count(tx):
         damage.bury_stateless(tx)
-    return Claimed(ResultCode.OK, taken, bool(calls))
+    return Claimed(ResultCode.OK, taken, bool(calls), tags if taken else None)

@@ -22,6 +22,7 @@ _PROBE = sql(
     "OR EXISTS(SELECT 1 FROM gone WHERE queue=?1 AND until<=?2) "
     "OR EXISTS(SELECT 1 FROM job WHERE state=4 AND queue=?1 AND at<=?2) "
     "OR EXISTS(SELECT 1 FROM visit WHERE queue=?1 AND at<=?2) "
+    "OR EXISTS(SELECT 1 FROM limit_override WHERE queue=?1 AND until<=?2) "
     "OR EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND ended<=?2-?3) "
     "OR EXISTS(SELECT 1 FROM batch_lease WHERE queue=?1 AND until<=?2) "
     "OR EXISTS(SELECT 1 FROM import_page WHERE queue=?1 AND page=0 AND at<=?2-?3 "
@@ -62,6 +63,7 @@ def promote(tx: QueueTransaction, limit: int, limits: RetentionPeriods) -> Promo
     retained = records.past_retention(tx, _DELETE_LIMIT)
     tx.counters["n_completed"] -= len(retained)
     finish.delete(tx, retained, limits)
+    limiter.end_overrides(tx, _CHECK_LIMIT)
     limiter.sweep(tx, _CHECK_LIMIT)
     moved = promote_due(tx, limit) + tx.woken
     # This also replaces a notification that was lost with the worker that took it.

@@ -32,6 +32,7 @@ _JOB = (
 )
 _QUEUES = sql(
     "SELECT queue FROM tally WHERE enqueued>0 OR EXISTS(SELECT 1 FROM batch WHERE batch.queue=tally.queue) "
+    "OR EXISTS(SELECT 1 FROM limit_override WHERE limit_override.queue=tally.queue) "
     "OR EXISTS(SELECT 1 FROM workflow WHERE workflow.queue=tally.queue) ORDER BY queue"
 )
 _NEXT_HEAD = sql(

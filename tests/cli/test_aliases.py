@@ -19,7 +19,7 @@ def test_circuit_commands_work_under_both_names(run, tmp_path, open_, show, clos
     assert json.loads(run(show, "--json", *url).ended(0).out)["phase"] == "open"
     run(*close.split(), "mail", "send", *url).ended(0)
     assert '"open"' not in run(show, "--json", *url).ended(0).out
-    run("limits", *url, "open", "mail", "send").refused(2, "after open or close")
+    run("limits", *url, "open", "mail", "send").refused(2, "after set, reset, open or close")
 
 
 def test_settings_are_accepted_under_their_aliases(tmp_path):

@@ -1,7 +1,9 @@
-"""The circuit commands `batchq gates`, `trip` and `mend`."""
+"""`batchq limits`, and its other names `gates`, `trip` and `mend`."""
 
 from __future__ import annotations
 
+from batchq import App
+from batchq.client.overrides import declared_limiters
 from batchq.core.config import Settings
 from batchq.core.gates import Admission, Gate
 from batchq.job import NewJob, pack_row
@@ -26,3 +28,32 @@ def test_circuit_can_be_opened_listed_and_closed_manually(run: Run, url: str) ->
     assert run("mend", "mail", "send:host").out == "mail  send:host  closed\n"
     assert store.stats("mail").counts["pending"] == 1
     assert "circuits" not in run("status", "--json").json["queues"]["mail"]
+
+
+def test_limit_can_be_set_listed_and_reset(run: Run, url: str) -> None:
+    refused = run("limits", "set", "mail", "send", "--limit", "2")
+    assert refused.code != 0
+    assert "No handlers are known" in refused.err
+    app, store = App(), open_store(url, Settings())
+    app.job(name="send", queue="mail", rate="5/s", key=str)(lambda host: None)
+    store.publish("pool", {"queues": ["mail"], "limiters": list(map(list, declared_limiters(app.registry)))}, 600_000)
+
+    done = run("limits", "set", "mail", "send:acme", "--rate", "500/m", "--for", "2h")
+    assert (done.code, done.out) == (0, "mail  send:acme  rate 500/1m for 2h (code: rate 5/1s)\n")
+    assert "Check that the key is right" in done.err
+    assert "each key keeps its own limit" in run("limits", "set", "mail", "send", "--limit", "2").out
+    assert run("limits", "set", "mail", "--limit", "9").code == 0
+    listed = run("limits").out
+    assert "left (code: rate 5/1s)" in listed
+    assert "until reset (code: no limit)" in listed
+    assert [(line["name"], line["limit"], line["override"]["code_rate"]) for line in run("limits", "--json").lines] == [
+        ("queue mail", 9, 0),
+        ("send", 2, 0),
+        ("send:acme", 0, 5),
+    ]
+
+    assert run("limits", "reset", "mail").out == "mail  queue mail  reset\n"
+    again = run("limits", "reset", "mail")
+    assert again.code != 0
+    assert "has no override" in again.err
+    assert "Did you mean send?" in run("limits", "set", "mail", "sned", "--limit", "2").err

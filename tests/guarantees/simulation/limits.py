@@ -1,6 +1,7 @@
-"""Concurrency limits, rates and circuit breakers. Promise: they hold. `retries.py` checks that they only delay."""
+"""Limits, their overrides, and circuit breakers. Promise: they hold. `retries.py` checks that they only delay."""
 
 from math import inf
+from typing import NamedTuple
 
 from batchq import Breaker
 from tests.guarantees.simulation.world import Part
@@ -16,12 +17,35 @@ def limiter_of(call):
     return f"{call.handler.name}:{call.key}" if "key" in options else call.handler.name
 
 
+def width(options):
+    return min(options.get("limit", inf), RATES[options["rate"]][0] if "rate" in options else inf)
+
+
+def shared_limiters(call):
+    """Return the names of the limiters that apply to the call only while they have an override."""
+    return [name for name in (call.handler.name, f"queue {call.queue}") if name != limiter_of(call)]
+
+
+class Override(NamedTuple):
+    queue: str
+    #: "limit", "rate" or both. Empty after a reset.
+    values: dict
+    since_ms: int
+    until_ms: float = inf
+
+
 class Limits(Part):
-    must_happen = ("limit reached", "rate reached", "circuit opened", "circuit closed", "dead as circuit_open")
+    must_happen = (
+        *("limit reached", "rate reached", "circuit opened", "circuit closed", "dead as circuit_open"),
+        *("overridden limit reached", "overridden rate reached", "override wakes jobs", "start after an override"),
+    )
 
     def __init__(self, world):
         super().__init__(world)
+        #: Each run, with the names of the limiters that admitted it.
         self._runs = []
+        #: The last override of each limiter, and the most jobs that any of them let through at once.
+        self._overrides, self._widest = {}, {}
         #: Until when an operator has opened each circuit.
         self._open_until_ms = {}
         self._may_have_opened = set()
@@ -39,16 +63,69 @@ class Limits(Part):
 
     def capacity(self, call, waiting):
         """Return how many jobs like `call` a limiter may have let through before `waiting` could compete with them."""
+        if self.may_have_shared_limiter(waiting) or self.may_have_shared_limiter(call):
+            # Each limiter orders only the jobs that have reached it.
+            return inf
         if limiter_of(waiting) is None:
             return 0
         if limiter_of(call) in self._may_have_opened:
             # A circuit chooses its probes by their failed attempts.
             return inf
-        options = call.handler.options
-        return min(options.get("limit", inf), RATES[options["rate"]][0] if "rate" in options else inf)
+        return max(width(call.handler.options), self._widest.get(limiter_of(call), 0))
+
+    def may_have_shared_limiter(self, call):
+        return not self._overrides.keys().isdisjoint(shared_limiters(call))
 
     def actions(self):
-        return {self.open_circuit: 1, self.close_circuit: 0.5}
+        return {self.open_circuit: 1, self.close_circuit: 0.5, self.set_limit: 1.5, self.reset_limit: 0.7}
+
+    def set_limit(self):
+        rng, world = self.rng, self.world
+        if not world.calls:
+            return
+        call = rng.choice(world.calls)
+        name = limiter_of(call) if limiter_of(call) and world.chance(0.7) else rng.choice(shared_limiters(call))
+        drawn = {"limit": rng.randint(1, 3), "rate": rng.choice(list(RATES))}
+        values = {kind: drawn[kind] for kind in rng.sample(sorted(drawn), rng.choice((1, 1, 2)))}
+        seconds = rng.choice((None, 3, 20))
+        self._widest[name] = max(self._widest.get(name, 0), width(call.handler.options | values))
+        self._change(name, Override(call.queue, values, world.now_ms, world.now_ms + (seconds or inf) * 1000), seconds)
+
+    def reset_limit(self):
+        if self._overrides:
+            name = self.rng.choice(sorted(self._overrides))
+            self._change(name, Override(self._overrides[name].queue, {}, self.world.now_ms))
+
+    def _change(self, name, override, seconds=None):
+        world, queue = self.world, override.queue
+        before = self._state(name, queue)
+        if override.values:
+            world.operator.set_limit(name, queue=queue, for_s=seconds, **override.values)
+        else:
+            world.operator.reset_limit(name, queue=queue)
+        self._overrides[name] = override
+        world.log("override", f"{name} {override.values or 'reset'} {seconds or ''}")
+        after = self._state(name, queue)
+        if not (before and before.waiting and after):
+            return
+        world.seen["override wakes jobs"] += after.waiting < before.waiting
+        if after.phase == "closed" and not after.rate and after.busy < (after.limit or inf):
+            # It may wait for jobs that it has woken earlier.
+            counts = world.operator.store.stats(queue).counts
+            follows = counts["pending"] or counts["active"] > after.busy
+            world.check(follows, "waiting jobs follow an override", f"{name} has room, and woke no job")
+
+    def _state(self, name, queue):
+        return next((state for state in self.world.operator.limits(queue) if state.name == name), None)
+
+    def _override_of(self, name):
+        """Return the overridden values that are in force, and since when that has been so."""
+        if (override := self._overrides.get(name)) is None:
+            return {}, -inf
+        if self.world.now_ms < override.until_ms:
+            return override.values, override.since_ms
+        self.world.seen["start after an override"] += 1
+        return {}, override.until_ms
 
     def _some_circuit(self):
         calls = [call for call in self.world.calls if call.option("breaker")]
@@ -69,27 +146,36 @@ class Limits(Part):
             self.world.log("circuit closed", limiter_of(call))
 
     def on_start(self, run):
+        call, own = run.call, limiter_of(run.call)
+        is_open = run.started_ms < self._open_until_ms.get(own, 0)
+        self.world.check(not is_open, "an open circuit starts no job", f"{call} started")
+        names = [name for name in (own, *shared_limiters(call)) if name and (name == own or self._override_of(name)[0])]
+        for name in names:
+            self._check_limits(run, name, call.handler.options if name == own else {})
+        self._runs.append((run, names))
+
+    def _check_limits(self, run, name, code):
         call, world = run.call, self.world
-        if (name := limiter_of(call)) is None:
-            return
-        runs = [one for one in self._runs if limiter_of(one.call) == name]
-        self._runs.append(run)
-        is_open = run.started_ms < self._open_until_ms.get(name, 0)
-        world.check(not is_open, "an open circuit starts no job", f"{call} started")
-        if limit := call.option("limit"):
+        values, since_ms = self._override_of(name)
+        runs, options = [one for one, names in self._runs if name in names], code | values
+        if limit := options.get("limit"):
             running = 1 + sum(one.ended_ms is None for one in runs)
-            world.seen["limit reached"] += running == limit
-            world.check(running <= limit, "a limit holds", f"{call} is job {running} of {limit}")
-        if call.option("rate"):
-            rate, period_ms = RATES[call.option("rate")]
-            started = 1 + sum(one.started_ms > run.started_ms - period_ms for one in runs)
-            world.seen["rate reached"] += started == rate
-            world.check(started <= rate, "a rate holds", f"{call} is start {started} of {rate}")
+            world.seen["overridden limit reached" if "limit" in values else "limit reached"] += running == limit
+            world.check(running <= limit, "a limit holds", f"{call} is job {running} of {limit} at {name}")
+        if options.get("rate"):
+            rate, period_ms = RATES[options["rate"]]
+            started = 1 + sum(one.started_ms > max(since_ms, run.started_ms - period_ms) for one in runs)
+            world.seen["overridden rate reached" if "rate" in values else "rate reached"] += started == rate
+            world.check(started <= rate, "a rate holds", f"{call} is start {started} of {rate} at {name}")
 
     def on_end(self, run, how):
         if run.call.option("breaker") and how in ("fail", "time out", "retry"):
             self._may_have_opened.add(limiter_of(run.call))
 
     def on_data_loss(self, since_ms):
-        self._runs = [run for run in self._runs if not run.call.is_disturbed]
+        self._runs = [(run, names) for run, names in self._runs if not run.call.is_disturbed]
+        for name, override in self._overrides.items():
+            # The store may have returned to an earlier override.
+            self.world.operator.reset_limit(name, queue=override.queue)
+            self._overrides[name] = Override(override.queue, {}, self.world.now_ms)
         self._open_until_ms.clear()

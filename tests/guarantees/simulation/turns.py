@@ -104,7 +104,8 @@ class Turns(Part):
         if world.part(Operators).may_be_paused(queue):
             return
         for call in world.calls:
-            if call.queue == queue and limiter_of(call) is None and self._is_ready(call):
+            is_limited = limiter_of(call) or world.part(Limits).may_have_shared_limiter(call)
+            if call.queue == queue and not is_limited and self._is_ready(call):
                 world.check(self._is_claimed(call), "a ready job is claimed", f"a worker is idle while {call} waits")
 
     def on_fault(self):

@@ -11,6 +11,7 @@ import redis
 
 from batchq.admin.doctor import check_permissions
 from batchq.core.config import load
+from batchq.core.overrides import Override
 from batchq.core.states import COUNTED, ResultCode
 from batchq.errors import StoreDenied
 from batchq.job import IdempotencyKey, NewJob, Released, new_id, pack_row
@@ -52,6 +53,9 @@ def test_documented_acl_is_sufficient_and_minimal(serve: Serve, prefix: str) -> 
     store.publish("m1", {"id": "m1"}, 3_600_000)
     assert store.masters() == [{"id": "m1"}]
     store.publish("m1", {}, 0)
+    store.request_quiet("m1", quiet=True)
+    store.override("mail", "send", Override(limit=1), "send", 1000)
+    store.gates("mail")
     for state in COUNTED:
         page = store.jobs("mail", state, limit=1)
         if page.cursor:
