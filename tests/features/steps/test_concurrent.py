@@ -2,6 +2,7 @@
 
 import asyncio
 import gc
+from unittest import mock
 
 import pytest
 
@@ -209,3 +210,21 @@ def test_asyncio_logs_no_error_about_a_suspended_race(app, harness, caplog):
     harness.run_pending()
     gc.collect()
     assert [record.getMessage() for record in caplog.records if record.name == "asyncio"] == []
+
+
+def test_the_cost_of_a_replay_grows_with_its_calls_and_not_with_their_square(app, harness, slow):
+    @app.job
+    async def work(count):
+        job = current_job()
+        waits = [job.await_for(f"signal {n}") for n in range(count)]
+        await asyncio.gather(*waits, *(job.astep("x", slow, n) for n in range(count)))
+
+    def callbacks_of_a_replay(count):
+        ref = work.enqueue(count)
+        harness.run_pending()
+        ref.signal("signal 0")
+        with mock.patch.object(asyncio.Handle, "_run", autospec=True, side_effect=asyncio.Handle._run) as run:
+            harness.run_pending()
+        return run.call_count
+
+    assert callbacks_of_a_replay(40) < 5 * callbacks_of_a_replay(10)
