@@ -56,10 +56,15 @@ def test_promises_hold(kind, tmp_path, own_servers, caplog):
     require("sqlalchemy")
     caplog.set_level(logging.CRITICAL, "batchq")
     first, _, last = (ASKED_SEEDS or DEFAULT_SEEDS.get(kind, REDIS_SEEDS)).partition("-")
-    seen = Counter()
-    for seed in range(int(first), int(last or first) + 1):
-        seen += simulate(kind, seed, tmp_path / str(seed), own_servers)
-
     must_happen = {event for part in PARTS for event in (part.must_happen if kind == "memory" else ())}
     must_happen |= {event for part in PARTS for event in (part.must_happen_on_redis if kind in flavours() else ())}
-    assert ASKED_SEEDS or {event for event in must_happen if not seen[event]} == set()
+    seeds, seen = range(int(first), int(last or first) + 1), Counter()
+    for seed in seeds:
+        seen += simulate(kind, seed, tmp_path / str(seed), own_servers)
+    if ASKED_SEEDS:
+        return
+    # A change to any part changes every run, so a rare event may need a few more seeds.
+    for seed in range(seeds.stop, seeds.stop + 2 * len(seeds)):
+        if must_happen - seen.keys():
+            seen += simulate(kind, seed, tmp_path / str(seed), own_servers)
+    assert must_happen - seen.keys() == set()

@@ -10,7 +10,7 @@ QUEUES = ("a", "b")
 
 
 class Behavior(NamedTuple):
-    """What one run does: return, fail, time out, raise Retry, raise Snooze or raise Dead."""
+    """What one run does: return, fail, time out, raise Retry, raise Snooze, raise Dead or suspend."""
 
     kind: str
     after_s: float = 0

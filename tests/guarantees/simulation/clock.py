@@ -13,6 +13,7 @@ LAZY_MODULES = (
     "batchq.stores.fallback.forward",
     "batchq.stores.fallback.producer",
     "batchq.features.batches.mapping",
+    "batchq.features.steps.concurrent",
 )
 
 

@@ -106,7 +106,7 @@ class Operators(Part):
                 kind = "argument" if selection.argument else "other"
                 world.check(False, f"{action} changes every match ({kind} filter)", f"{name} is still {job.state}")
         if action == "requeue":
-            self._note_requeued(changed)
+            self.note_requeued(changed)
         else:
             self._note_removed(changed, "cancelled" if action == "cancel" else "purged")
 
@@ -125,7 +125,7 @@ class Operators(Part):
             if call := self._call_of(job):
                 call.is_removed, call.changed_ms = True, self.world.now_ms
 
-    def _note_requeued(self, jobs, event="requeued"):
+    def note_requeued(self, jobs, event="requeued"):
         calls, now_ms = [call for call in map(self._call_of, jobs) if call], self.world.now_ms
         for call in calls:
             call.was_stored = True
@@ -141,11 +141,9 @@ class Operators(Part):
         if dead and not self.world.backend.is_full and (call := self._call_of(job := self.rng.choice(dead))):
             self.world.advance(1)
             call.by_keyword = not call.by_keyword
-            if (
-                self.world.operator.requeue(job.id, queue=job.queue, args=call.args, kwargs=call.kwargs)
-                is ResultCode.OK
-            ):
-                self._note_requeued([job], "corrected")
+            edit = {"args": call.args, "kwargs": call.kwargs, "steps": "keep" if job.has_steps else None}
+            if self.world.operator.requeue(job.id, queue=job.queue, **edit) is ResultCode.OK:
+                self.note_requeued([job], "corrected")
 
     def recover(self):
         """Resume the queues, and requeue or purge the jobs that halt sequences."""
@@ -161,7 +159,7 @@ class Operators(Part):
             can_resume = code is ResultCode.OK or self._may_be_refused(job)
             self.world.check(can_resume, "a halted sequence can resume", f"{self._call_of(job)}: {code}")
             if code is ResultCode.OK:
-                self._note_requeued([job])
+                self.note_requeued([job])
             else:
                 operator.purge(state="dead", queue=job.queue, selection=Selection(search=job.id))
                 self._note_removed([job], "purged")

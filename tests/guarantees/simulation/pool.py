@@ -65,7 +65,14 @@ class Pool(Part):
         runner = Runner(self.app.registry, self.app.settings, closes_connections=False)
         self.world.exits.callback(runner.close)
         session = WorkerSession(
-            self._worker_store, runner, self.world.queues, LEASE_MS, lambda: f"w{next(self._ids)}", self.app.dead_hooks
+            self._worker_store,
+            runner,
+            self.world.queues,
+            LEASE_MS,
+            lambda: f"w{next(self._ids)}",
+            self.app.dead_hooks,
+            # A handler's store call ends during an outage only if its worker stops.
+            is_stopping=lambda: self._faults.is_down,
         )
         return Worker(session)
 

@@ -57,7 +57,7 @@ class Retries(Part):
             call.ended = "completed"
         elif how == "die":
             call.ended = "dead"
-        elif how != "lost":
+        elif how not in ("lost", "suspend"):
             call.failures += how != "snooze"
             call.not_before_ms = run.ended_ms + self._delay_ms(run, how)
             if call.failures >= call.option("max_attempts"):

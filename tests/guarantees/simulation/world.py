@@ -64,6 +64,9 @@ class Part:
     def on_start(self, run):
         """A handler has started. `run` is not in `run.call.runs` yet."""
 
+    def in_handler(self, run, error):
+        """Do the handler's work. It then raises `error`, or returns if that is None."""
+
     def on_end(self, run, how):
         """A run has ended as its behavior says, or by "crash" or "lost"."""
 
@@ -200,15 +203,18 @@ class World:
             self.tell("on_start", run)
             call.runs.append(run)
             call.was_stored, call.changed_ms = True, self.now_ms
-            if behavior.kind == "return":
-                return call.result
-            raise {
+            error = {
+                "return": None,
                 "fail": ValueError("failed"),
                 "time out": JobTimeout("timed out"),
                 "retry": Retry(after=behavior.after_s),
                 "snooze": Snooze(behavior.after_s),
                 "die": Dead("refused"),
             }[behavior.kind]
+            self.tell("in_handler", run, error)
+            if error is not None:
+                raise error
+            return call.result
 
         return work
 
