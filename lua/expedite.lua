@@ -1,6 +1,6 @@
 -- Makes delayed jobs ready before they are due. A job that waits for a limiter or its sequence keeps its position there.
 --
--- ARGV  the entry for the journal of a suspended job, and the jobs' ids
+-- ARGV  the entry for the journal of a suspended job or '' to refuse such jobs, and the jobs' ids
 --
 -- Returns a code per job: 'ok', 'parked', 'refused' or 'unknown'.
 local delayed, early, permits = require('delayed'), require('early'), require('permits')
@@ -21,6 +21,8 @@ for n = 1, #ARGV - 1 do
     codes[n] = 'refused'
   elseif permit and permit.state == 'waiting' then
     codes[n] = 'parked'
+  elseif ARGV[1] == '' and steps.is_suspended(id) then
+    codes[n] = 'refused'
   else
     early.remove(id)
     if steps.is_suspended(id) then steps.append(id, ARGV[1]) end

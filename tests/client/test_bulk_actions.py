@@ -81,10 +81,10 @@ def test_requeue_skips_a_selected_job_that_has_completed_since(store):
     register_worker(store)
     store.enqueue(Q, [job("a")])
     acknowledge_one(store, Buried(*take(store), "buried", an_error()))
-    targets = changes.select(Scan(store, [Q], [State.DEAD]))
+    targets = changes.select(scan := Scan(store, [Q], [State.DEAD]))
     store.requeue(Q, ["a"])
     acknowledge_one(store, Completed(*take(store), b"1", 60_000))
-    assert changes.apply_to_targets("requeue", store, targets) == {ResultCode.REFUSED: 1}
+    assert changes.apply_to_targets("requeue", scan, targets) == {ResultCode.REFUSED: 1}
     assert listed(store, State.COMPLETED) == ["a"]
 
 

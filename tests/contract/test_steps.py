@@ -240,3 +240,12 @@ def test_a_resumed_job_counts_as_ready_since_it_resumed(store, clock, by):
     resume.get(by, lambda: getattr(store, by)(Q, ["a"]))()
     [claim] = take(store, register_worker(store, "w2"))
     assert (claim.ready_ms or summarize(claim.row).ready_ms) == summarize(claim.row).ready_ms == store.now_ms()
+
+
+def test_expedite_can_leave_suspended_jobs_alone(store):
+    claim = active(store, "a")
+    save(store, claim, "x")
+    suspend(store, claim)
+    put(store, a_job("b", delay_ms=5000))
+    assert store.expedite(Q, ["a", "b"], suspended=False) == [ResultCode.REFUSED, ResultCode.OK]
+    assert (state_of(store, "a"), journal(store)) == (State.DELAYED, ["x"])

@@ -6,7 +6,20 @@ from datetime import date, timedelta
 
 import pytest
 
-from batchq import Breaker, ConfigError, JobDead, ResultCode, SignalRefused, SignalTimeout, State, current_job
+from batchq import (
+    Breaker,
+    ConfigError,
+    JobDead,
+    ResultCode,
+    Selection,
+    SignalRefused,
+    SignalTimeout,
+    State,
+    current_job,
+    fixed,
+)
+from batchq.client import changes
+from batchq.client.scan import Scan
 from batchq.core.steps import MAX_SIGNAL_BYTES, NewSteps
 
 
@@ -199,3 +212,28 @@ def test_a_breaker_gives_a_resumed_job_its_whole_time_again(app, harness):
     assert ref.status() is State.DELAYED
     harness.run_for(200)
     assert ref.get().reason == "circuit_open"
+
+
+def test_retrying_failed_jobs_now_does_not_end_a_sleep_that_began_after_they_were_selected(app, harness, monkeypatch):
+    @app.job(backoff=fixed(1))
+    def work():
+        if current_job().token == 1:
+            raise OSError("down")
+        current_job().sleep("cooling off", 3600)
+
+    def select_slowly(*args, select=changes.select):
+        targets = select(*args)
+        assert targets["default", State.DELAYED] == [ref.id]
+        harness.run_for(1)
+        return targets
+
+    ref = work.enqueue()
+    harness.run_pending()
+    monkeypatch.setattr(changes, "select", select_slowly)
+    assert (
+        changes.changed(
+            changes.apply("run", Scan(harness.store, ["default"], [State.DELAYED], Selection(error="down")))
+        )
+        == 0
+    )
+    assert ref.get().waits_for == ()
