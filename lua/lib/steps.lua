@@ -43,11 +43,12 @@ function steps.delete(ids)
   for i, length in ipairs(redis.call('HMGET', K.checkpoints, unpack(fields))) do
     if length then
       local id = ids[i]
-      local last = math.min(numbers.parse(length) or 0, redis.call('HLEN', K.checkpoints))
+      local last = numbers.parse(length) or 0
       for first = 1, last, CHUNK do
         local entries = {}
         for n = first, math.min(last, first + CHUNK - 1) do entries[#entries + 1] = id .. ' ' .. n end
-        redis.call('HDEL', K.checkpoints, unpack(entries))
+        -- A damaged length must not keep the server busy.
+        if redis.call('HDEL', K.checkpoints, unpack(entries)) == 0 then break end
       end
       redis.call('HDEL', K.checkpoints, fields[i], id .. ' signals', id .. ' waits')
     end
