@@ -17,7 +17,7 @@ local record, until_ms, is_known = nil, 0, overrides.get(name)
 if ARGV[2] ~= '' then
   if for_ms > 0 then until_ms = require('clock').ms + for_ms end
   record = string.gsub(ARGV[2], '^(%d+ %d+ %d+) 0', string.format('%%1 %d', until_ms))
-  is_known = is_known or redis.call('HEXISTS', K.gates, name) == 1 or redis.call('ZSCORE', K.visits, name)
+  is_known = redis.call('HEXISTS', K.gates, name) == 1 or redis.call('ZSCORE', K.visits, name)
 end
 limiter.set_override(name, record, until_ms)
 return is_known and 'ok' or 'unknown'

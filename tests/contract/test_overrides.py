@@ -102,7 +102,8 @@ def test_override_of_one_value_keeps_the_other_and_the_circuit(store):
 
 
 def test_idle_override_is_listed_with_the_codes_latest_values(store, clock):
-    assert store.override(Q, "api", Override(limit=7, code_limit=1), "api") is ResultCode.UNKNOWN
+    for limit in (8, 7):
+        assert store.override(Q, "api", Override(limit=limit, code_limit=1), "api") is ResultCode.UNKNOWN
     assert store.queues() == [Q]
     assert store.gates(Q) == [("api", 0, 0, "closed", 0, 0, 7, 0, 0, Override(limit=7, code_limit=1))]
     assert store.gates(Q, closed=False) == []

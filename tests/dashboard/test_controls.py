@@ -16,6 +16,7 @@ def test_limit_is_set_by_name_changed_on_its_page_and_reset(app, client):
     with app.testing():
         reply = client.submit("/actions/set-limit", name=f"limited:{HTML}", rate="5/s", **{"for": "2h"}).json()
         assert "rate 5/1s for 2h (code: rate 1/1h). Warning: No job with this key" in reply["message"]
+        assert reply["changed"] is False
         assert "rate 5/1s, ends in 2h code: rate 1/1h" in client.text("/limits")
         assert "<img src=x" not in client.html("/limits")
         [row] = client.get("/limits.json").json()["rows"]
