@@ -187,6 +187,9 @@ class Steps(Part):
     def on_end(self, run, how):
         if how != "suspend":
             self._reached.pop(run, None)
+        elif run in self._reached and self.world.chance(0.2):
+            # A drawn action seldom falls between the worker's last read and its outcome.
+            self._send(self.world.operator, run.call, self.rng.choice(NAMES), has_key=True)
 
     def on_recorded(self, run):
         if (position := self._reached.pop(run, None)) is not None and run is run.call.runs[-1]:
@@ -247,7 +250,7 @@ class Steps(Part):
         if signal.key:
             procedure.keyed.append(signal)
         seen["signal before the wait"] += not call.runs
-        seen["signal during the suspension"] += call.is_running and call.runs[-1] in self._reached
+        seen["signal during the suspension"] += any(run.call is call for run in self._reached)
         if procedure.suspended_at is not None and procedure.lines[procedure.suspended_at].name == signal.name:
             seen["signal resumes a job"] += 1
             call.due_by_ms = min(call.due_by_ms, self.world.now_ms)

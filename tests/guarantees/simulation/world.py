@@ -298,5 +298,8 @@ class World:
             self.tell("recover")
             if not any(part.has_work() for part in self.parts):
                 return
+            if self.broken:
+                # A job may be stuck, and hours of schedules would take minutes to simulate.
+                until_ms = min(until_ms, self.now_ms + 60_000)
             pause_ms = 1000 if self.seen.total() > runs else pause_ms * 3
-        self.check(False, "work ends", f"jobs still wait {RECOVERY_MS // 3_600_000} hours after the last fault")
+        self.check(False, "work ends", "jobs still wait long after the last fault")
