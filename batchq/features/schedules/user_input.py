@@ -72,8 +72,8 @@ def _check_interval(interval_ms: float, min_interval_ms: int, field: str) -> Non
 
 def _check_timezone(name: str) -> None:
     try:
-        # These two files describe the host, so masters could disagree about them.
-        if len(name) <= MAX_TIMEZONE and name not in ("localtime", "posixrules"):
+        # These files depend on the host, so masters could disagree about them.
+        if len(name) <= MAX_TIMEZONE and not name.startswith(("localtime", "posix", "right/")):
             zone_of(name)
             return
     except ConfigError:

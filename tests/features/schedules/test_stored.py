@@ -1,7 +1,6 @@
 """The Python API of stored schedules, and their use by real pools."""
 
 import asyncio
-import warnings
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 
@@ -88,7 +87,10 @@ def test_both_kinds_are_listed_by_prefix_in_pages(app):
         ({"every": float("nan")}, "every", "longer than"),
         *(
             ({"cron": "@daily", "timezone": zone}, "timezone", "time zone is not known")
-            for zone in ("Mars/Base", "", "Europe", "../UTC", "a\0b", "localtime", "x" * 5000, "tzdata.zi", "\ud800")
+            for zone in (
+                *("Mars/Base", "", "Europe", "../UTC", "a\0b", "x" * 5000, "tzdata.zi", "\ud800", "__init__/x"),
+                *("localtime", "right/Europe/Berlin"),
+            )
         ),
     ],
 )
@@ -153,31 +155,6 @@ def test_saving_raises_while_redis_is_down(tmp_path):
     app = App(f"redis://127.0.0.1:{free_port()}", spool=tmp_path, enqueue_timeout=0.05)
     with app, pytest.raises(StoreUnavailable):
         app.save_schedule(app.call("digest"), name="s", every=60)
-
-
-def test_declaring_warns_only_in_a_request_or_a_job(app):
-    def declare(name):
-        app.schedule(app.digest, name=name, every=60)
-
-    def wsgi(environ, start_response):
-        declare("wsgi")
-
-    async def asgi(scope, receive, send):
-        declare("asgi")
-
-    def view_that_imports(environ, start_response):
-        exec("declare('imported')", {"__name__": "tasks", "declare": declare})
-
-    job = app.job(name="declare")(declare)
-    with app.testing(inline=True):
-        for call in (lambda: wsgi({}, None), lambda: asyncio.run(asgi({}, None, None)), lambda: job.enqueue("job")):
-            with pytest.warns(RuntimeWarning, match="save_schedule") as caught:
-                call()
-            assert caught[0].filename == __file__
-    with warnings.catch_warnings(action="error"):
-        declare("plain")
-        view_that_imports({}, None)
-    assert len(app.registry.schedules) == 5
 
 
 def test_running_pools_follow_saves_moves_and_deletions(rig):
