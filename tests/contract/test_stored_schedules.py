@@ -107,6 +107,16 @@ def test_an_edit_neither_repeats_nor_skips_a_due_tick(store, clock, edit, is_enq
     assert (enqueued(store), info(store).runs, info(store).missed) == (1, 1, 0)
 
 
+def test_a_new_timing_keeps_a_run_that_spread_is_delaying(store, clock):
+    save(store, every=86_400, spread=86_400, max_lateness=1)
+    first = info(store)
+    tick_ms = first.next_ms - first.offset_ms
+    clock.advance(tick_ms + first.offset_ms // 2 - store.now_ms())
+    save(store, every=2 * 86_400)
+    run_all_stored(store)
+    assert (enqueued(store), info(store).last_ms, info(store).missed) == (1, tick_ms, 0)
+
+
 CHANGES = {
     "save": lambda store, name, every: save(store, name, every=every),
     "move": lambda store, name, every: save(store, name, OTHER, every=every),

@@ -88,7 +88,12 @@ def test_doctor_and_metrics_report_stored_schedules_per_queue(run, url):
         app.save_schedule(app.call("send").options(queue=Q), name="digest:1", cron="@yearly")
         [data] = app.store.stored_schedules(Q, ["digest:1"])
         app.store.schedule(Q, [ScheduleChange("digest:1", data, data, is_stored=True, due_ms=1)])
-    assert f"stored schedules of queue {Q} are overdue" in run("doctor").out
+        app.save_schedule(app.call("send").options(queue=Q), name="digest:2", cron="@yearly")
+        app.run_schedule("digest:2")
+        end(app.store, BURY)
+    findings = run("doctor").out
+    assert f"stored schedules of queue {Q} are overdue" in findings
+    assert "1 of 2 stored schedules failing, such as digest:2" in findings
     metrics = run("metrics").out
     assert f'batchq_queue_backlog{{queue="{Q}"}} 1.0' in metrics
     assert f'batchq_queue_schedules_overdue_seconds{{queue="{Q}"}} 1.' in metrics
