@@ -1,18 +1,32 @@
--- The jobs that limiters have woken and that no worker has claimed yet. spool/engine/woken.py has the same rules.
+-- The jobs that limiters have woken and that have not asked for admission. spool/engine/woken.py has the same rules.
 --
---   woken  in lexical order, as '<limiter>\0<100 - priority, 3 digits><id>'. Obsolete entries are removed when read.
+--   woken  in lexical order, as '<limiter>\0<100 - priority, 3 digits><id>'. Once a job is found to be claimed, its entry
+--          has a 'c' before the digits. Obsolete entries are removed when read.
 local lines, permits = require('lines'), require('permits')
 local woken = {}
 
+local UNCLAIMED, CLAIMED = '\0', '\0c'
+
 function woken.add(job)
   local name, rank = lines.parse(job.line)
-  redis.call('ZADD', K.woken, 0, name .. '\0' .. rank .. job.id)
+  redis.call('ZADD', K.woken, 0, name .. UNCLAIMED .. rank .. job.id)
 end
 
-local function is_unclaimed(name, id)
-  local permit = permits.read(id)
-  if not permit or permit.state ~= 'woken' or permit.names[1] ~= name then return false end
-  return permit.token == redis.call('HGET', K.attempts, id)
+function woken.remove(name, id)
+  local _, rank = lines.parse(lines.of_job(name, id))
+  redis.call('ZREM', K.woken, name .. UNCLAIMED .. rank .. id, name .. CLAIMED .. rank .. id)
+end
+
+-- Returns the rank, id and permit of the first entry from `start` on, and whether it is marked as claimed.
+local function first_entry(name, start)
+  while true do
+    local member = redis.call('ZRANGEBYLEX', K.woken, '[' .. name .. start, '(' .. name .. '\1', 'LIMIT', '0', '1')[1]
+    if not member then return nil end
+    local mark, rank, id = string.match(member, '^(c?)(%d%d%d)(.+)$', #name + 2)
+    local permit = id and permits.read(id)
+    if permit and permit.state == 'woken' and permit.names[1] == name then return rank, id, permit, mark ~= '' end
+    redis.call('ZREM', K.woken, member)
+  end
 end
 
 -- The limiters of a call share one scan of `pending`. Woken jobs are near its front.
@@ -35,12 +49,22 @@ end
 function woken.first_rank(state)
   local name = state.name
   while true do
-    local member = redis.call('ZRANGEBYLEX', K.woken, '[' .. name .. '\0', '(' .. name .. '\1', 'LIMIT', '0', '1')[1]
-    if not member then return nil end
-    local id = string.sub(member, #name + 5)
-    if is_unclaimed(name, id) and (state.woken > 0 or is_ready(id)) then return string.sub(member, #name + 2, #name + 4) end
-    redis.call('ZREM', K.woken, member)
+    local rank, id, permit, is_claimed = first_entry(name, UNCLAIMED)
+    if not rank or is_claimed then return nil end
+    if permit.token == redis.call('HGET', K.attempts, id) and (state.woken > 0 or is_ready(id)) then return rank end
+    redis.call('ZREM', K.woken, name .. UNCLAIMED .. rank .. id)
+    redis.call('ZADD', K.woken, 0, name .. CLAIMED .. rank .. id)
   end
+end
+
+-- Returns whether the limiter has woken a job, claimed or not, with at least the priority of this one.
+function woken.has_peer(name, id)
+  local first_rank = first_entry(name, UNCLAIMED)
+  if not first_rank then return false end
+  local _, rank = lines.parse(lines.of_job(name, id))
+  if first_rank <= rank then return true end
+  local claimed_rank = first_entry(name, CLAIMED)
+  return claimed_rank ~= nil and claimed_rank <= rank
 end
 
 return woken

@@ -1,19 +1,32 @@
-"""The jobs that limiters have woken and that no worker has claimed yet (the table `woken`)."""
+"""The jobs that limiters have woken and that have not asked for admission (the table `woken`)."""
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from batchq.core.gates import Line
-from batchq.spool.engine import permits
+from batchq.spool.engine import lines, permits
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import sql
+
+#: A rank is a negated priority. Once a job is found to be claimed, this is added, which puts it behind the others.
+_CLAIMED = 1000
+_LOWEST_RANK = -100
 
 _ADD = sql("INSERT OR REPLACE INTO woken(queue,gate,rank,id) VALUES(?,?,?,?)")
 _REMOVE = sql("DELETE FROM woken WHERE queue=? AND gate=? AND rank=? AND id=?")
 _FIRST = sql(
     "SELECT w.rank,w.id,CASE WHEN state=0 THEN attempts END FROM woken w "
     "LEFT JOIN job ON job.queue=w.queue AND job.id=w.id "
-    "WHERE w.queue=? AND gate=? ORDER BY w.rank,w.id LIMIT 1"
+    "WHERE w.queue=? AND gate=? AND w.rank>=? ORDER BY w.rank,w.id LIMIT 1"
 )
+
+
+class _Entry(NamedTuple):
+    priority: int
+    id: str
+    is_claimed: bool
+    is_marked: bool
 
 
 def add(tx: QueueTransaction, job: permits.WaitingJob) -> None:
@@ -21,12 +34,36 @@ def add(tx: QueueTransaction, job: permits.WaitingJob) -> None:
     tx.db.execute(_ADD, (tx.queue, line.limiter, -line.priority, job.id))
 
 
-def top_priority(tx: QueueTransaction, name: str) -> int | None:
-    """Return the highest priority of a limiter's unclaimed jobs. Removes the obsolete entries before it."""
-    while row := tx.db.execute(_FIRST, (tx.queue, name)).fetchone():
+def remove(tx: QueueTransaction, name: str, job_id: str) -> None:
+    rank = -lines.of_job(tx, name, job_id).priority
+    tx.db.executemany(_REMOVE, [(tx.queue, name, rank + mark, job_id) for mark in (0, _CLAIMED)])
+
+
+def _first(tx: QueueTransaction, name: str, lowest_rank: int = _LOWEST_RANK) -> _Entry | None:
+    """Return a limiter's first entry from a rank on. Removes the obsolete entries before it."""
+    while row := tx.db.execute(_FIRST, (tx.queue, name, lowest_rank)).fetchone():
         rank, job_id, pending_token = row
-        permit = None if pending_token is None else permits.read(tx, job_id)
-        if permit and (permit.state, permit.awaited, permit.token) == (permits.WOKEN, name, pending_token):
-            return -int(rank)
+        permit = permits.read(tx, job_id)
+        if permit and (permit.state, permit.awaited) == (permits.WOKEN, name):
+            is_marked = rank >= _CLAIMED + _LOWEST_RANK
+            return _Entry(_CLAIMED * is_marked - rank, job_id, permit.token != pending_token, is_marked)
         tx.db.execute(_REMOVE, (tx.queue, name, rank, job_id))
     return None
+
+
+def top_priority(tx: QueueTransaction, name: str) -> int | None:
+    """Return the highest priority of a limiter's unclaimed jobs."""
+    while (entry := _first(tx, name)) and not entry.is_marked:
+        if not entry.is_claimed:
+            return entry.priority
+        tx.db.execute(_REMOVE, (tx.queue, name, -entry.priority, entry.id))
+        tx.db.execute(_ADD, (tx.queue, name, _CLAIMED - entry.priority, entry.id))
+    return None
+
+
+def has_peer(tx: QueueTransaction, name: str, job_id: str) -> bool:
+    """Return whether the limiter has woken a job, claimed or not, with at least the priority of this one."""
+    if (first := _first(tx, name)) is None:
+        return False
+    claimed = _first(tx, name, _CLAIMED + _LOWEST_RANK) or first
+    return max(first.priority, claimed.priority) >= lines.of_job(tx, name, job_id).priority

@@ -91,6 +91,43 @@ def test_group_keeps_its_turn_when_an_urgent_job_takes_its_room(store):
     assert run_after(store, urgent, 4, ONE) == "a0 b0 a1 b1"
 
 
+@pytest.mark.parametrize("limiter", [ONE, Gate("rate", rate=1, period_ms=1000)], ids=["limit", "rate"])
+@pytest.mark.parametrize("is_claimed", [False, True])
+@pytest.mark.parametrize("late_ms", [0, 6000])
+def test_new_job_does_not_take_the_last_permit_from_a_woken_one(backend, store, limiter, is_claimed, late_ms):
+    running = occupy(store, limiter)
+    make_wait(store, grouped("a", 1), limiter)
+    put(store, *grouped("b", 1))
+    [new] = take(store)
+    acknowledge(store, Completed(running))
+    backend.advance(1100)
+    store.promote(Q)
+    woken = take(store) if is_claimed else None
+    backend.advance(late_ms)
+    store.promote(Q)
+    assert request_admission(store, [new], limiter) == [ResultCode.PARKED]
+    [woken] = woken or take(store)
+    assert (woken.id, request_admission(store, [woken], limiter)) == ("a0", [ResultCode.OK])
+    acknowledge(store, Completed(woken))
+    backend.advance(1100)
+    store.promote(Q)
+    [last] = claim_and_admit(store, limiter)
+    acknowledge(store, Completed(last))
+    backend.advance(10_000)
+    store.promote(Q)
+    assert backend.limiter_entries(store, Q) == 0
+
+
+def test_new_job_takes_a_permit_that_no_woken_job_needs(store):
+    two = Gate("two", limit=2)
+    put(store, "first", "second", "woken")
+    for claim in claim_and_admit(store, two):
+        acknowledge(store, Completed(claim))
+    put(store, "new")
+    woken, new = take(store, want=2)
+    assert request_admission(store, [new, woken], two) == [ResultCode.OK] * 2
+
+
 def test_cancelled_groups_leave_nothing(backend, store):
     running = occupy(store, ONE)
     make_wait(store, ["x", *grouped("a", 2), *grouped("b", 1)], ONE)
