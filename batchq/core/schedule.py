@@ -25,6 +25,8 @@ DIRECTORY = "_schedules"
 MISSING = b"-"
 #: What the computation of a tick raises if the record is damaged, or this host lacks its time zone.
 TIMING_ERRORS = (ConfigError, ValueError, OverflowError, OSError)
+#: Starts the job ids of a stored schedule's ticks. No declared name has a plus sign, so the two kinds share no id.
+STORED_PREFIX = "stored+"
 
 
 class Schedule(NamedTuple):

@@ -15,7 +15,7 @@ from typing import NamedTuple
 from batchq import log
 from batchq.core.json import orjson
 from batchq.core.record import MAX_DISPLAY_MS
-from batchq.core.schedule import ScheduleChange, ScheduleRecord, scheduled_run, tick_job_id
+from batchq.core.schedule import STORED_PREFIX, ScheduleChange, ScheduleRecord, scheduled_run, tick_job_id
 from batchq.core.states import ResultCode
 from batchq.core.store import Store
 from batchq.errors import InternalError, StoreError
@@ -143,7 +143,7 @@ def record_expired(store: Store, queue: str, ids: Sequence[str]) -> None:
             if name := names.get(stem):
                 add_outcomes(store, queue, name, [run])
             elif queue in stored_queues:
-                _add_stored_outcome(store, queue, stem, run)
+                _add_stored_outcome(store, queue, stem.removeprefix(STORED_PREFIX), run)
 
 
 @contextmanager

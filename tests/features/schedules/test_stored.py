@@ -7,6 +7,7 @@ from itertools import pairwise
 import pytest
 
 from batchq import App, ConfigError, InvalidSchedule, ScheduleError, StoreUnavailable, current_job
+from batchq.features.schedules.scheduler import schedulers
 from batchq.features.schedules.tasks import ScheduleCleanup, StoredSchedules
 from batchq.master.tasks import Access
 from tests.support.servers import free_port
@@ -185,3 +186,15 @@ def test_an_idle_master_reads_only_the_first_schedule_of_a_queue(app, monkeypatc
         list(task.steps())
     # Two queues, including the directory, and one schedule.
     assert sum(map(len, statements)) == 3
+
+
+def test_a_stored_schedule_takes_no_tick_from_one_that_is_later_declared_under_its_name(app):
+    with app.testing() as harness:
+        app.save_schedule(app.digest, name="digest", every=60, args=["stored"])
+        app.schedule(app.digest, name="digest", every=60, args=["declared"])
+        [deployed] = schedulers(harness.store, app.registry.schedules.values())
+        deployed.run()
+        harness.advance(60)
+        deployed.run()
+        harness.run_pending()
+    assert sorted(user for user, _ in app.seen) == ["declared", "stored"]
