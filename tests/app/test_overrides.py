@@ -1,6 +1,8 @@
 """`set_limit` and `reset_limit` with the real worker session, in `app.testing()`."""
 
 import asyncio
+import json
+import pickle
 
 import pytest
 
@@ -76,6 +78,14 @@ def test_listing_shows_the_code_and_the_override_without_any_job(app):
     assert (state.override.text, state.override.code_text) == ("limit 3", "rate 1/1h")
     assert state.override.until_ms == app.store.now_ms() + 60_000
     assert asyncio.run(app.areset_limit("api:a")) is True
+
+
+def test_listed_limiter_is_still_a_tuple_of_nine_json_values(app):
+    app.set_limit("api:a", limit=3)
+    [state] = app.limits("calls")
+    assert state == ("api:a", 0, 0, "closed", 0, 0, 3, 1, 3_600_000)
+    assert list(json.loads(json.dumps(state._asdict())).values()) == list(state)
+    assert pickle.loads(pickle.dumps(state)).override.limit == 3
 
 
 def test_circuit_breaker_still_counts_failures_under_added_limiters(app):

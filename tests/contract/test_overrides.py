@@ -56,7 +56,8 @@ def test_reset_restores_the_codes_values_for_waiting_jobs(store):
     assert ids(claim_and_admit(store, Gate("api", limit=3))) == ["a"]
     assert store.override(Q, "api", None) is ResultCode.OK
     assert pending(store) == ["b", "c"]
-    assert limiter_state(store, "api")[6:] == (3, 0, 0, None)
+    state = limiter_state(store, "api")
+    assert (*state[6:], state.override) == (3, 0, 0, None)
     assert store.override(Q, "api", None) is ResultCode.UNKNOWN
 
 
@@ -105,11 +106,13 @@ def test_idle_override_is_listed_with_the_codes_latest_values(store, clock):
     for limit in (8, 7):
         assert store.override(Q, "api", Override(limit=limit, code_limit=1), "api") is ResultCode.UNKNOWN
     assert store.queues() == [Q]
-    assert store.gates(Q) == [("api", 0, 0, "closed", 0, 0, 7, 0, 0, Override(limit=7, code_limit=1))]
+    [state] = store.gates(Q)
+    assert (*state, state.override) == ("api", 0, 0, "closed", 0, 0, 7, 0, 0, Override(limit=7, code_limit=1))
     assert store.gates(Q, closed=False) == []
     put(store, "a")
     acknowledge(store, Completed(*claim_and_admit(store, HOURLY)))
-    assert store.gates(Q)[0][6:] == (7, 1, 3_600_000, Override(limit=7, code_rate=1, code_period_ms=3_600_000))
+    [state] = store.gates(Q)
+    assert (*state[6:], state.override) == (7, 1, 3_600_000, Override(limit=7, code_rate=1, code_period_ms=3_600_000))
 
 
 def test_admissions_under_an_overridden_rate_are_deleted_after_their_window(store, clock):

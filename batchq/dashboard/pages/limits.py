@@ -43,8 +43,12 @@ def show_limiter(context: Context, limiter: Limiter) -> ShownLimiter:
         ids = store.monitor().waiting(queue, gate.name, 1)
         if not any(context.redactor.reveals(job, key) for job in store.monitor().read(queue, ids)):
             # `limiter.key` is a digest, which would confirm a guess.
-            return ShownLimiter(queue, gate._replace(name=f"{handler}:{HIDDEN}"), {"id": ids[0]} if ids else {})
-    return ShownLimiter(queue, gate._replace(name=mask_text(gate.name)), {"key": limiter.key})
+            return ShownLimiter(queue, _renamed(gate, f"{handler}:{HIDDEN}"), {"id": ids[0]} if ids else {})
+    return ShownLimiter(queue, _renamed(gate, mask_text(gate.name)), {"key": limiter.key})
+
+
+def _renamed(gate: GateState, name: str) -> GateState:
+    return gate._replace(name=name).with_override(gate.override)
 
 
 def require_limiter(context: Context) -> Limiter:
