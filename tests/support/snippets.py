@@ -56,6 +56,7 @@ FAST_STATUS = override("batchq.master.maintenance", PUBLISH_S=0.1)
 #: With NO_POLLING_FLAGS, an idle pool checks its store once an hour. A job starts only if its notification arrives.
 NO_POLLING = (
     override("batchq.master.master", TICK_S=3600)
+    + override("batchq.master.commands", REQUEST_POLL_S=3600)
     + override("batchq.stores.redis.waiting", WAIT_S=3600)
     + """
 import dataclasses
