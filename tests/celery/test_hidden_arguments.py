@@ -8,8 +8,12 @@ from uuid import UUID
 import pytest
 
 from batchq.core.masking import mask_job
-from batchq.dashboard.forms import why_not_copyable, why_not_editable
-from batchq.dashboard.redaction import Redactor
+from tests.support.dependencies import require
+
+require("starlette", "jinja2")
+
+from batchq.dashboard.forms import why_not_copyable, why_not_editable  # noqa: E402
+from batchq.dashboard.redaction import Redactor  # noqa: E402
 
 SECRET = "made-up-4711"
 
