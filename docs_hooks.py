@@ -109,7 +109,7 @@ def on_page_markdown(markdown: str, page: Any, config: Any, files: Files) -> str
     up = "../" * page.file.src_uri.count("/")
 
     def lead(match: re.Match[str]) -> str:
-        target, hash_, anchor = match[1].partition("#")
+        target, hash_, anchor = match[1].removeprefix(up).partition("#")
         if target in _ELSEWHERE:
             return f"]({up}{_ELSEWHERE[target]}{hash_}{anchor})"
         if target.startswith(("../deploy", "../examples")):

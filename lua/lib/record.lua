@@ -30,7 +30,7 @@ local function is_name(value)
   return type(value) == 'string' and value ~= '' and not string.find(value, '[%z\1-\31]')
 end
 
--- Returns the valid fields of the policy at `position`, or nil. docs/redis-layout.md describes them.
+-- Returns the valid fields of the policy at `position`, or nil. docs/internals/redis-layout.md describes them.
 -- `deadline` is set only while it applies.
 function record.policy(text, position)
   local key = string.match(text, '^"policy":{"key":"([^"\\]*)"},', position)

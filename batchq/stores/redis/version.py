@@ -1,4 +1,4 @@
-"""The format version of a queue's data. See docs/redis-layout.md for how to raise it."""
+"""The format version of a queue's data. See docs/internals/redis-layout.md for how to raise it."""
 
 from __future__ import annotations
 
