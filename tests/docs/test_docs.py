@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import ast
+import contextlib
 import gzip
+import io
 import json
 import re
 import shlex
@@ -47,6 +49,7 @@ def on_event(**event):
 
 #: The setup of each page that needs any.
 SETUPS = {
+    "jobs.md": Page(pools={"tasks:app": "tasks.py"}),
     "coming-from.md": Page(clicks=("Failures", "FileNotFoundError", "Workflows", "sales")),
     "batches.md": Page(given="rows = [{'n': 1}, {'n': 2}]\nmore = [{'n': 3}]", pools={"tasks:app": "tasks.py"}),
     "celery.md": Page(pools={"shop:app": "shop.py"}, after_jobs=("batchq show",)),
@@ -138,6 +141,18 @@ def check_tutorial(reader: Reader, receiver: Receiver) -> None:
     assert "invalid address" in out["Failures"]
 
 
+def check_jobs(reader: Reader, receiver: Receiver) -> None:
+    """The page lists every state, and its hooks run."""
+    text = (DOCS / "jobs.md").read_text("utf-8")
+    diagram = (DOCS / "images" / "job-states.svg").read_text("utf-8")
+    assert [state for state in batchq.State if f"| `{state}` |" not in text or f">{state}<" not in diagram] == []
+    app = reader.namespace["app"]
+    with contextlib.redirect_stdout(io.StringIO()) as out, app.testing(inline=True):
+        reader.namespace["add"].options(max_attempts=1).enqueue(1, None)
+        assert reader.namespace["db"].execute("SELECT 1").fetchone() == (1,)
+    assert "add[1, None] is dead: max_attempts" in out.getvalue()
+
+
 def check_readme(reader: Reader, receiver: Receiver) -> None:
     reader.type("batchq start -n 1 --burst=ready")
     reader.type("batchq status --json")
@@ -193,6 +208,7 @@ CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
     "webhooks.md": check_webhooks,
     "flask.md": check_flask,
     "tutorial.md": check_tutorial,
+    "jobs.md": check_jobs,
     "README.md": check_readme,
     "coming-from.md": check_migration,
     "batches.md": check_batches,
