@@ -193,14 +193,15 @@ class Inbox:
         oldest_ms = self._now_ms() - mark_ttl_ms
         if taken_ms <= oldest_ms:
             raise ValueError(
-                "the file was in work/ for longer than mark_ttl, so duplicates cannot be detected; drop it again"
+                "the file was in work/ for longer than idempotency_ttl, so duplicates cannot be detected; drop it again"
             )
         lines = parse_file(data, file_id, self._dropped_ms.get(name, taken_ms))
         for line in lines:
             if line.mark is not None and line.called_ms <= oldest_ms:
                 raise ValueError(
-                    f"job {line.job.id}: its enqueue call ({line.called_ms} ms since 1970) is older than mark_ttl, "
-                    "so duplicates cannot be detected; if the job has not run, drop it again without its mark"
+                    f"job {line.job.id}: its enqueue call ({line.called_ms} ms since 1970) is older than "
+                    "idempotency_ttl, so duplicates cannot be detected; if the job has not run, drop it again without "
+                    "its `mark` key"
                 )
         if ignored := describe_ignored_keys(lines):
             log.event("warning", "inbox_keys_ignored", file=name, error=ignored)

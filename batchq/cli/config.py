@@ -23,20 +23,21 @@ def config(names: tuple[str, ...], changed: bool, as_json: bool) -> None:
     batchq config lease url
     batchq config --changed --json
     """
-    from batchq.core.config import rules, unknown
+    from batchq.core.config import ALIASES, rules, standard_name, unknown
 
     for name in names:
-        if name not in rules():
-            raise unknown(name, "the command line", list(rules()))
+        if ALIASES.get(name, name) not in rules():
+            raise unknown(name, "the command line", list(map(standard_name, rules())))
+    asked = {ALIASES.get(name, name): name for name in names}
     with open_app() as app:
         found = {key: (value, source) for key, value, source in app.settings.effective()}
     shown = [
         (key, value, source)
         for key, (value, source) in found.items()
-        if (not names or key in names) and not (changed and source == "default")
+        if (not names or key in asked) and not (changed and source == "default")
     ]
     if as_json:
-        json_line({key: {"value": value, "source": source} for key, value, source in shown})
+        json_line({asked.get(key, key): {"value": value, "source": source} for key, value, source in shown})
         return
     table = OutputTable(
         Column("SETTING", whole=True),
@@ -45,4 +46,9 @@ def config(names: tuple[str, ...], changed: bool, as_json: bool) -> None:
         Column("FLAG", whole=True, spare=2),
         Column("VARIABLE", whole=True, spare=1),
     )
-    table.page((key, value, source, rules()[key].flag, f"BATCHQ_{key.upper()}") for key, value, source in shown)
+    rows = []
+    for key, value, source in shown:
+        name = standard_name(key)
+        flag = rules()[key].flag if name == key else f"--{name.replace('_', '-')}"
+        rows.append((name, value, source, flag, f"BATCHQ_{name.upper()}"))
+    table.page(rows)

@@ -18,7 +18,7 @@ if TYPE_CHECKING:
 
 #: The columns after the counts, for each way of grouping.
 _COLUMNS = {
-    "error": ("HANDLER", "QUEUE", "ERROR", "HOSTS", "LAST", "GROUP"),
+    "error": ("HANDLER", "QUEUE", "ERROR", "HOSTS", "LAST", "ERROR GROUP"),
     "job": ("HANDLER", "LATEST ERROR", "HOSTS", "LAST"),
     "queue": ("QUEUE", "LATEST ERROR", "HOSTS", "LAST"),
     "host": ("HOST", "LATEST ERROR", "LAST"),
@@ -32,7 +32,7 @@ _SHAPED = {
         Column("LATEST ERROR", least=30),
         Column("HOSTS", spare=1),
         Column("LAST", whole=True),
-        Column("GROUP", whole=True),
+        Column("ERROR GROUP", whole=True),
     )
 }
 
@@ -43,7 +43,7 @@ _SHAPED = {
 )
 @click.option("--retrying", is_flag=True, help="Include failed jobs that will be retried.")
 @takes_filter
-@takes_limit(20, "Maximum number of groups; 0 for all.")
+@takes_limit(20, "Maximum number of rows; 0 for all.")
 @takes_json
 @takes_store
 def dead(
@@ -51,15 +51,15 @@ def dead(
 ) -> None:
     """Summarize dead jobs by handler and error, most frequent first.
 
-    Errors that differ only in numbers and ids form one group. Pass its GROUP to `requeue`, `purge`, `jobs` or `export`
-    with --group. --json prints one object per line.
+    Errors that differ only in numbers and ids form one error group. Pass its id to `requeue`, `purge`, `jobs` or
+    `export` with --error-group. --json prints one object per line.
 
     \b
     batchq dead                          which handler fails most, and how
     batchq dead --by host --since 1h     which host
     batchq dead --retrying               include jobs that will be retried
-    batchq requeue --group 3f2a91bc      send one group back
-    batchq purge -s dead --group 3f2a91bc
+    batchq requeue --error-group 3f2a91bc
+    batchq purge -s dead --error-group 3f2a91bc
     """
     from batchq.admin.failures import FAILED, group_failures
 
@@ -82,7 +82,7 @@ def dead(
         table.page(_row(one, by, now_ms, retrying=retrying) for one in shown)
     flush()
     if len(shown) < len(groups):
-        say(f"batchq: {len(groups) - len(shown)} more groups; --limit 0 shows all")
+        say(f"batchq: {len(groups) - len(shown)} more rows; --limit 0 shows all")
     if not groups:
         say(f"batchq: no dead job{' or retry' if retrying else ''}{chosen}")
 
@@ -97,7 +97,7 @@ def _row(one: FailureGroup, by: str, now_ms: int, *, retrying: bool) -> tuple[st
         "LATEST ERROR": error,
         "HOSTS": _hosts(one),
         "LAST": f"{span(now_ms - one.last_ms)} ago",
-        "GROUP": one.id,
+        "ERROR GROUP": one.id,
     }
     counts = (f"{one.count:,}", *((f"{one.counts[State.DEAD]:,}",) if retrying else ()))
     return (*counts, *(cells[title] for title in _COLUMNS[by]))

@@ -27,7 +27,7 @@ def purge(state: str, chosen: JobFilterOptions, yes: bool, as_json: bool, url: s
 
     \b
     batchq purge --state dead --older-than 7d
-    batchq purge --state dead --group 3f2a91bc --yes
+    batchq purge --state dead --error-group 3f2a91bc --yes
     """
     with open_app(url, prefix, handlers=chosen.handlers) as app:
         chosen.note_unknown(app)

@@ -118,7 +118,7 @@ FAULTS: Final = (
         (full_scan(f"UPDATE sequence_member SET position=NULL,blocked=0 WHERE {_ENDED_IN_PLACE}"),),
     ),
     Fault(
-        "{n} blocked jobs with no job before them in their sequence (repair: let them run)",
+        "{n} jobs that wait for their sequence with no job before them (repair: let them run)",
         full_scan(f"SELECT count(*) FROM job WHERE {_BLOCKED_BY_NOTHING}"),
         (
             full_scan(f"UPDATE job SET at=coalesce((SELECT due {_MEMBER}),:now) WHERE {_BLOCKED_BY_NOTHING}"),
@@ -129,7 +129,7 @@ FAULTS: Final = (
         ),
     ),
     Fault(
-        "{n} incorrect counts of blocked jobs",
+        "{n} incorrect counts of jobs that wait for their sequence",
         full_scan(
             f"SELECT (SELECT count(*) FROM ({_BLOCKED_COUNTS} EXCEPT {_STORED_COUNTS}))+"
             f"(SELECT count(*) FROM ({_STORED_COUNTS} EXCEPT {_BLOCKED_COUNTS}))"

@@ -39,3 +39,23 @@ def test_python_api_accepts_the_standard_names():
     assert [job.uncounted_claims for job in app.jobs(selection=Selection("send"))] == [0]
     assert app.purge(state="pending", selection=Selection("other")) == 0
     assert app.cancel(ref.id) is batchq.ResultCode.CANCELLED
+
+
+def test_config_shows_standard_names_and_keeps_its_json_keys(run):
+    env = {"BATCHQ_REMEMBER": "2h"}
+    rows = [line.split() for line in run("config", "job_id_ttl", "mark_ttl", env=env).ended(0).out.splitlines()[1:]]
+    assert rows == [
+        ["job_id_ttl", "2h", "BATCHQ_REMEMBER", "--job-id-ttl", "BATCHQ_JOB_ID_TTL"],
+        ["idempotency_ttl", "7d", "default", "--idempotency-ttl", "BATCHQ_IDEMPOTENCY_TTL"],
+    ]
+    assert {"remember", "mark_ttl"} <= set(run("config", "--json").json)
+    assert set(run("config", "job_id_ttl", "mark_ttl", "--json").json) == {"job_id_ttl", "mark_ttl"}
+
+
+@pytest.mark.parametrize("flag", ["--error-group", "--group"])
+def test_error_group_is_selected_under_both_flags(run, scene, flag):
+    scene.dead("a", error="one")
+    scene.dead("b", error="two")
+    [group] = [one["id"] for one in run("dead", "--json").lines if one["error"] == "two"]
+    assert [job["id"] for job in run("jobs", flag, group, "--json").ended(0).lines] == ["b"]
+    run("jobs", flag, "acme").ended(0, "use --job-group", "no job in error group acme")

@@ -29,9 +29,11 @@ def test_check_lists_handlers_settings_and_store(run: Run, shop: Path, url: str)
     assert report["settings"]["lease"] == {"value": "9s", "source": "BATCHQ_LEASE"}
     assert report["settings"]["grace"] == {"value": "5s", "source": "default"}
     assert report["store"]["url"] == url
-    text = run("check", "shop:app").ended(0).out
-    for word in ("deliver", "mail", "30s", "fetch", "lease", "15s", "BATCHQ_URL"):
+    text = run("check", "shop:app", env={"BATCHQ_REMEMBER": "2h"}).ended(0).out
+    for word in ("deliver", "mail", "30s", "fetch", "job_id_ttl", "2h", "BATCHQ_URL", "batchq config"):
         assert word in text
+    assert "lease" not in text
+    assert "\n  check " in run("--help").out
 
 
 @pytest.mark.parametrize("source", ["flag", "variable", "file"])

@@ -33,10 +33,10 @@ def test_check_passes_on_a_healthy_spool(run: Run, scene: JobFactory) -> None:
 def test_check_reports_problems_and_repair_fixes_them(run: Run, scene: JobFactory) -> None:
     scene.pending("p")
     run("spool", "sql", "--write", "UPDATE tally SET n_pending=5").ended(0)
-    broken = run("spool", "check").ended(1, "--repair to fix the problems marked mendable")
-    assert "mendable  1 queues with incorrect job counts" in broken.out
-    assert "mended    1 queues with incorrect job counts" in run("spool", "check", "--repair").ended(0).out
-    assert "mend" not in run("spool", "check").ended(0).out
+    broken = run("spool", "check").ended(1, "--repair to fix the problems marked repairable")
+    assert "repairable  1 queues with incorrect job counts" in broken.out
+    assert "repaired    1 queues with incorrect job counts" in run("spool", "check", "--repair").ended(0).out
+    assert "repair" not in run("spool", "check").ended(0).out
 
 
 def test_commands_refuse_a_missing_spool_without_creating_it(run: Run, tmp_path: Path) -> None:

@@ -159,7 +159,7 @@ def test_file_in_progress_for_longer_than_mark_ttl_is_rejected(path: Path, clock
     inbox.Inbox(path, clock).take(10, bool)
     clock.advance(HOUR_MS)
     assert ingest(store) == Ingested(0, 0, 1)
-    assert "longer than mark_ttl" in rejection_reasons(path)["a.json"]
+    assert "longer than idempotency_ttl" in rejection_reasons(path)["a.json"]
     store.close()
 
 

@@ -34,6 +34,10 @@ def open_database(path: str | None, *, make: bool = False) -> Iterator[FileDatab
         database.close()
 
 
+#: The JSON output keeps the released names.
+_LEVELS = {"mendable": "repairable", "mended": "repaired"}
+
+
 @click.command("check")
 @takes_spool
 @click.option("--repair", is_flag=True, help="Repair problems that can be fixed automatically.")
@@ -42,8 +46,8 @@ def open_database(path: str | None, *, make: bool = False) -> Iterator[FileDatab
 def check(path: str | None, repair: bool, quick: bool, as_json: bool) -> int:
     """Check a spool's location, permissions, files, database, counters, inbox and free disk space.
 
-    The spool can be in use. A `note` is informational, a `mendable` problem can be fixed with --repair, and a `fault`
-    needs manual repair. Exits with 0 if no problems remain, 1 if some do, and 4 if there is no spool.
+    The spool can be in use. A `note` is informational, a `repairable` problem can be fixed with --repair, and a
+    `fault` needs manual repair. Exits with 0 if no problems remain, 1 if some do, and 4 if there is no spool.
 
     \b
     batchq spool check
@@ -59,11 +63,11 @@ def check(path: str | None, repair: bool, quick: bool, as_json: bool) -> int:
         json_line({"path": where, "well": well, "findings": [{"level": one.level, "text": one.text} for one in found]})
     else:
         for one in found:
-            write(f"{one.level:<8}  {clean(one.text)}\n")
+            write(f"{_LEVELS.get(one.level, one.level):<10}  {clean(one.text)}\n")
         write("no problems remain\n" if well else "")
     flush()
     if not well and not repair and any(one.level == "mendable" for one in found):
-        say("batchq: run with --repair to fix the problems marked mendable")
+        say("batchq: run with --repair to fix the problems marked repairable")
     return DONE if well else FAILED
 
 

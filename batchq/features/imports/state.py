@@ -183,7 +183,7 @@ def _should_resume(before: ImportState, now: ImportState, mark_ttl_ms: int, show
         if now.updated_ms - before.updated_ms <= mark_ttl_ms - min(SLACK_MS, mark_ttl_ms // 2):
             return True
         ended = "finished" if before.finished else "was interrupted"
-        problem = f"An import of this file {ended} too long ago to be resumed (see mark_ttl). {separately}"
+        problem = f"An import of this file {ended} too long ago to be resumed (see idempotency_ttl). {separately}"
     elif not before.finished:
         problem = (
             f"An import was interrupted, and {changed} since. Finish it with the original file and options, or import "

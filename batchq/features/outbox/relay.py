@@ -113,7 +113,7 @@ class Transfer:
         body = row.body.encode() if isinstance(row.body, str) else bytes(row.body)
         line, *others = parse_file(body, row.call_key, row.created_ms)
         if others or line.mark is None or line.queue != row.queue:
-            raise ValueError(f"expected one job for queue {row.queue}, with a mark")
+            raise ValueError(f"expected one job for queue {row.queue}, with a `mark` key")
         if line.key_error:
             raise ValueError(line.key_error)
         jobs = backdate([line.job._replace(batch=row.batch)], line.called_ms * 1000, self.clock.now_us())

@@ -28,7 +28,7 @@ def decode(entry: EventEntry) -> WorkflowEvent:
         _, kind, target, job_id, data = entry.text.split(b" ", 4)
         return WorkflowEvent(entry.seq, kind.decode(), target.decode(), job_id.decode(), data)
     except ValueError:
-        raise StoreCorrupt(f"Outbox entry {entry.seq} is damaged. Delete it from the queue's outbox.") from None
+        raise StoreCorrupt(f"Workflow event {entry.seq} is damaged. Delete it from the queue's `outbox`.") from None
 
 
 def events_for(storage: WorkflowStore, queue: str, target: str) -> Iterator[list[WorkflowEvent]]:

@@ -246,11 +246,11 @@ def test_import_older_than_mark_ttl_is_refused(spool: ImportFolder) -> None:
     stop_after_first_chunk(spool)
     backdate_state_files(spool, 8 * 86_400_000)
     args = ("rows.csv", "--job", "echo", "--types", "n:int")
-    spool.run("import", *args).refused(2, "mark_ttl", "--restart")
+    spool.run("import", *args).refused(2, "idempotency_ttl", "--restart")
     done = spool.write("done.csv", "n\n1\n")
     spool.imported(done, "--job", "echo")
     backdate_state_files(spool, 8 * 86_400_000)
-    spool.run("import", done, "--job", "echo").refused(2, "mark_ttl", "--restart")
+    spool.run("import", done, "--job", "echo").refused(2, "idempotency_ttl", "--restart")
 
 
 def backdate_state_files(place: ImportFolder, ms: int) -> None:

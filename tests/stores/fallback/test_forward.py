@@ -168,7 +168,7 @@ def test_file_with_an_unknown_outcome_is_rejected_after_mark_ttl(store: RedisSto
     assert drain(store, spool) == Ingested(2, 2, 1)
     assert {job.id for job in store.jobs(Q, State.PENDING).jobs} == {"plain", "young"}
     [why] = (spool / "inbox" / "bad").glob("*.why")
-    assert "older than mark_ttl" in why.read_text()
+    assert "older than idempotency_ttl" in why.read_text()
 
 
 def test_idempotency_key_on_more_jobs_than_one_call_holds_is_rejected(store: RedisStore, spool: Path) -> None:
