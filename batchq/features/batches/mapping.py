@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import atexit
 import os
-import sys
 import threading
-from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterable, Iterator, Sized
+from collections.abc import AsyncGenerator, AsyncIterable, Callable, Generator, Iterable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from contextvars import copy_context
 from dataclasses import dataclass
 from itertools import islice
 from math import inf
@@ -26,6 +26,8 @@ from batchq.core.registry import Duration
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.errors import ConfigError, QueueFull, StoreError, StoreFull, StoreUnavailable
+from batchq.features.batches.map_input import END, Input, open_async_input, open_input
+from batchq.features.batches.map_progress import progress_bar
 from batchq.job import Job, NewJob, random_name
 from batchq.stores.maintenance import discard_batch
 
@@ -47,8 +49,8 @@ MAX_WAITING_RESULTS = 1000
 COUNT_POOLS_S = 2.0
 #: If the batch reports no ended job for this long, all jobs in flight are read.
 READ_ALL_S = 30.0
-
-_END = object()
+#: The map warns if its input has held back finished jobs for this long.
+BLOCKED_INPUT_S = 5.0
 
 
 class MapOptions(TypedDict, total=False):
@@ -57,11 +59,15 @@ class MapOptions(TypedDict, total=False):
     ordered: bool
     progress: bool
     timeout: Duration | None
+    background_input: bool
 
 
 @dataclass(eq=False)
 class Map:
-    """One call of `map` or `amap`. It alternates between reading input, polling the store and yielding results."""
+    """One call of `map` or `amap`. It alternates between reading input, polling the store and yielding results.
+
+    `add` and `has_room` may run in another thread than the polls, and take no lock. So each counter has one writer.
+    """
 
     producer: Producer
     handler: str
@@ -74,30 +80,35 @@ class Map:
     return_exceptions: bool
     progress: bool
     timeout: Duration | None
+    background_input: bool
 
     def __post_init__(self) -> None:
         self._id = f"map-{random_name(16)}"
         #: The store that has the batch, once it has begun.
         self._store: Store | None = None
         self._pid = os.getpid()
-        # A cancelled task can close the map while a thread still polls.
+        # Held during store calls. The map's thread also sends jobs, and a cancelled task may close the map in a poll.
         self._lock = threading.Lock()
         self._closed = threading.Event()
+        self._thread: threading.Thread | None = None
+        self._input = Input(self, ())
         self._has_input = True
-        self._input_error: Exception | None = None
+        self._input_error: BaseException | None = None
+        #: Since when the caller has been reading an input that may block. Infinite at other times.
+        self._reading_since = inf
+        self._callers_context = copy_context()
         self._unsent: list[NewJob] = []
         #: The sizes of the jobs in the store, oldest first.
         self._in_flight: dict[str, int] = {}
-        #: The total size of the jobs that are unsent or in flight.
-        self._bytes = 0
+        self._bytes_read = self._bytes_ended = 0
         #: The jobs that have ended and have not been yielded. None is a job that was deleted.
         self._ended: dict[str, Job | None] = {}
-        self._n_read = self._n_ended = self._n_yielded = 0
+        self._n_read = self._n_sent = self._n_ended = self._n_yielded = 0
         self._slots, self._jobs_per_s = 1, 0.0
         self._started_at = self._collected_at = self._count_pools_at = self._now()
         self._give_up_at = inf
         self._read_all_at = self._started_at + READ_ALL_S
-        self._warned_of_shared_pool = False
+        self._warned_of_shared_pool = self._warned_of_input = False
         running = context.job_here()
         self._callers_queue = running and running.queue
         if self._callers_queue == self.queue:
@@ -107,42 +118,65 @@ class Map:
             )
 
     def run(self, items: Iterable[Any]) -> Generator[Any, None, None]:
-        source = iter(items)
+        self._input = open_input(self, items, in_background=self.background_input)
         try:
-            with self._showing_progress(items) as show:
+            with progress_bar(self.handler, items, is_shown=self.progress) as show:
                 while not self._is_over:
-                    self._read(source)
-                    self._look().until(self._poll, f"{self.handler}.map", ": no job ended")
-                    show(self._n_ended)
+                    with self._reading():
+                        self._input.read()
+                    if self._has_jobs:
+                        self._poller().until(self._poll, f"{self.handler}.map", ": no job ended")
+                    elif self._waits_for_input:
+                        self._closed.wait(self._interval_s)
+                    show(self._n_ended, self._total)
                     yield from self._results()
+                show(self._n_ended, self._total)
         finally:
             self._close()
+            self._input.close()
         if self._input_error is not None:
             raise self._input_error
 
     async def arun(self, items: Iterable[Any] | AsyncIterable[Any]) -> AsyncGenerator[Any, None]:
-        source = aiter(items) if isinstance(items, AsyncIterable) else await self.producer.arun(lambda: iter(items))
+        import asyncio
+
+        self._input = open_async_input(self, items, in_background=self.background_input)
         try:
-            with self._showing_progress(items) as show:
+            with progress_bar(self.handler, items, is_shown=self.progress) as show:
                 while not self._is_over:
-                    if isinstance(source, Iterator):
-                        await self.producer.arun(lambda: self._read(source))
-                    else:
-                        with self._ending_input_on_error():
-                            for _ in self._room():
-                                self._add(await anext(source, _END))
-                    await self._look().auntil(self._poll, f"{self.handler}.map", ": no job ended")
-                    show(self._n_ended)
+                    with self._reading():
+                        await self._input.aread()
+                    if self._has_jobs:
+                        await self._poller().auntil(self._poll, f"{self.handler}.map", ": no job ended")
+                    elif self._waits_for_input:
+                        await asyncio.sleep(self._interval_s)
+                    show(self._n_ended, self._total)
                     for result in self._results():
                         yield result
+                show(self._n_ended, self._total)
         finally:
-            await self.producer.arun(self._close)
+            try:
+                await self.producer.arun(self._close)
+            finally:
+                await self._input.aclose()
         if self._input_error is not None:
             raise self._input_error
 
     @property
+    def _has_jobs(self) -> bool:
+        return self._n_yielded < self._n_read
+
+    @property
+    def _waits_for_input(self) -> bool:
+        return self._has_input and not self._input.is_ready()
+
+    @property
     def _is_over(self) -> bool:
-        return not self._has_input and self._n_yielded == self._n_read
+        return not self._has_input and not self._has_jobs
+
+    @property
+    def _total(self) -> int | None:
+        return None if self._has_input else self._n_read
 
     def _now(self) -> float:
         return self.producer.clock.monotonic()
@@ -152,42 +186,82 @@ class Map:
 
     # -- input
 
-    def _read(self, source: Iterator[Any]) -> None:
-        with self._ending_input_on_error():
-            for _ in self._room():
-                self._add(next(source, _END))
-
     @contextmanager
-    def _ending_input_on_error(self) -> Iterator[None]:
-        """Postpone an error until the results of the earlier items have been yielded, as the built-in `map` does."""
+    def _reading(self) -> Iterator[None]:
+        """Let the map's thread send jobs if the input blocks."""
+        if self._input.may_block:
+            self._start_thread()
+            self._callers_context, self._reading_since = copy_context(), self._now()
         try:
             yield
-        except Exception as error:  # noqa: BLE001 - raised at the end of the map
-            error.add_note(f"{self.handler}.map: item {self._n_read} (from 0)")
-            self._has_input, self._input_error = False, error
+        finally:
+            self._reading_since = inf
 
-    def _room(self) -> Iterator[None]:
+    def fail_input(self, error: BaseException) -> None:
+        """Postpone an error until the results of the earlier items have been yielded, as the built-in `map` does."""
+        error.add_note(f"{self.handler}.map: item {self._n_read} (from 0)")
+        self._input_error, self._has_input = error, False
+
+    def room(self) -> Iterator[None]:
         """Yield once for each item that may be read now. Slow input is interrupted for a poll."""
         poll_at = self._now() + POLL_S
-        while self._has_room():
+        while self.has_room():
             yield
             if self._now() >= poll_at:
                 return
 
-    def _has_room(self) -> bool:
-        jobs = len(self._in_flight) + len(self._unsent)
-        if not self._has_input or (self._bytes >= MAX_IN_FLIGHT_BYTES and jobs >= 2 * self._slots):
+    def has_room(self) -> bool:
+        jobs, size = self._n_read - self._n_ended, self._bytes_read - self._bytes_ended
+        if not self._has_input or self._closed.is_set() or (size >= MAX_IN_FLIGHT_BYTES and jobs >= 2 * self._slots):
             return False
-        waiting = len(self._ended) if self._next_id() else max(0, len(self._ended) - MAX_WAITING_RESULTS)
+        waiting = len(self._ended)
+        if self.ordered and self._job_id(self._n_yielded) not in self._ended:
+            waiting = max(0, waiting - MAX_WAITING_RESULTS)
         return jobs + waiting < min(MAX_IN_FLIGHT, JOBS_PER_SLOT * self._slots + AHEAD_S * self._jobs_per_s)
 
-    def _add(self, item: object) -> None:
-        if item is _END:
+    def add(self, item: object) -> None:
+        if item is END:
             self._has_input = False
         else:
-            self._unsent.append(self.new_job(item, self._job_id(self._n_read))._replace(batch=self._id, given=False))
+            job = self.new_job(item, self._job_id(self._n_read))._replace(batch=self._id, given=False)
             self._n_read += 1
-            self._bytes += row_size(self._unsent[-1])
+            self._bytes_read += row_size(job)
+            self._unsent.append(job)
+
+    # -- the map's thread
+
+    def _start_thread(self) -> None:
+        if self._thread is None and self.producer.harness is None:
+            atexit.register(self._close)
+            self._thread = threading.Thread(target=self._maintain, name="batchq-map", daemon=True)
+            self._thread.start()
+
+    def _maintain(self) -> None:
+        """Renew the lease, and send the jobs that the caller read before its input blocked."""
+        renew_at = self._now() + RENEW_S
+        while not self._closed.wait(max(POLL_S, FIRST_WAIT_S) if self._input.may_block else RENEW_S):
+            is_due = self._now() >= renew_at or not self._input.may_block
+            if is_due and self._store is not None:
+                renew_at = self._now() + RENEW_S
+                with suppress(StoreError):
+                    self._renew(self._store)
+                    self._warn_if_input_blocks(self._store)
+            if self._unsent and self._now() >= self._reading_since + POLL_S:
+                # The caller's next poll sends the jobs again, and raises the error.
+                with self._lock, suppress(Exception):
+                    if not self._closed.is_set():
+                        self._callers_context.run(self._send, self._begin())
+
+    def _warn_if_input_blocks(self, store: Store) -> None:
+        if self._warned_of_input or self._now() < self._reading_since + BLOCKED_INPUT_S:
+            return
+        if (batch := store.batch(self.queue, self._id)) and batch.total - batch.pending > self._n_yielded:
+            self._warned_of_input = True
+            why = (
+                "Jobs have ended, but the map cannot yield their results while it waits for its next item. Pass "
+                "background_input=True if the input can be read in another thread or task."
+            )
+            log.event("warning", "map_input_blocks", queue=self.queue, handler=self.handler, why=why)
 
     # -- the store
 
@@ -195,16 +269,16 @@ class Map:
     def _interval_s(self) -> float:
         return min(POLL_S, max(FIRST_WAIT_S, (self._now() - self._started_at) / 20))
 
-    def _look(self) -> ResultPoller:
-        look = ResultPoller(self.producer, self.timeout, self.queue, first_wait_s=self._interval_s)
-        look.state = f"{self._n_read - self._n_ended} are unfinished"
-        return look
+    def _poller(self) -> ResultPoller:
+        poller = ResultPoller(self.producer, self.timeout, self.queue, first_wait_s=self._interval_s)
+        poller.state = f"{self._n_read - self._n_ended} are unfinished"
+        return poller
 
     def _poll(self) -> list[bool]:
         """Send new jobs and collect ended ones. Return an empty list if the map can only wait."""
         ended, has_new_jobs = self._n_ended, bool(self._unsent)
         with self._lock:
-            if self._closed.is_set() or self._is_over:
+            if self._closed.is_set():
                 return [True]
             try:
                 store = self._begin()
@@ -217,16 +291,15 @@ class Map:
                 self._give_up_at = min(self._give_up_at, self._now() + LEASE_S)
                 if self._store is None or self._now() >= self._give_up_at:
                     raise
-        return [True] if self._n_ended > ended or self._next_id() or self._has_room() else []
+        can_read = self.has_room() and self._input.is_ready()
+        return [True] if self._n_ended > ended or self._next_id() or can_read else []
 
     def _begin(self) -> Store:
         store = self.producer.store
         if self._store is None:
             store.begin(self.queue, NewBatch(self._id, f"{self.handler}.map", lease_ms=self._lease_ms))
             self._store = store
-            if self.producer.harness is None:
-                atexit.register(self._close)
-                threading.Thread(target=self._keep_lease, args=(store,), name="batchq-map", daemon=True).start()
+            self._start_thread()
         return store
 
     @property
@@ -236,11 +309,6 @@ class Map:
 
     def _renew(self, store: Store) -> bool:
         return store.renew_batch(self.queue, self._id, self._lease_ms) is ResultCode.OK
-
-    def _keep_lease(self, store: Store) -> None:
-        while not self._closed.wait(RENEW_S):
-            with suppress(StoreError):
-                self._renew(store)
 
     def _count_pools(self, store: Store) -> None:
         """Find how many jobs the pools of the queue can run at once."""
@@ -262,7 +330,7 @@ class Map:
     def _send(self, store: Store) -> None:
         """Enqueue the unsent jobs that the queue has room for. Repeating this after an error adds no job twice."""
         limit = self.producer.settings.pending_limit(self.queue)
-        for jobs in list(chunked(self._unsent, row_size, min(limit or MAX_JOBS, MAX_JOBS))):
+        for jobs in chunked(self._unsent.copy(), row_size, min(limit or MAX_JOBS, MAX_JOBS)):
             try:
                 with self.around():
                     self.producer.write(self.queue, jobs, max_pending=limit, may_spool=False)
@@ -275,18 +343,19 @@ class Map:
                     raise self._gone() from None
                 raise
             self._in_flight.update((job.id, row_size(job)) for job in jobs)
+            self._n_sent += len(jobs)
             del self._unsent[: len(jobs)]
 
     def _collect(self, store: Store) -> None:
         """Read and delete ended jobs. The batch tells how many there are, and they are mostly the oldest."""
         batch = store.batch(self.queue, self._id)
         # A batch that counts fewer jobs than were sent has lost writes.
-        if batch is None or batch.total < self._n_read - len(self._unsent):
+        if batch is None or batch.total < self._n_sent:
             raise self._gone()
         before, ended, unread = self._n_ended, batch.total - batch.pending, iter(list(self._in_flight))
         if self._now() >= self._read_all_at:
             # After lost writes, the batch may count a job as unfinished whose result has already been read.
-            ended = self._n_read
+            ended = self._n_sent
         while self._n_ended < ended and (ids := list(islice(unread, ended - self._n_ended + self._slots))):
             jobs = {job.id: job for job in store.monitor().read(self.queue, ids)}
             if len(jobs) < len(ids) and not self._renew(store):
@@ -294,7 +363,7 @@ class Map:
             for job_id in ids:
                 if (job := jobs.get(job_id)) is None or job.state in (State.COMPLETED, State.DEAD):
                     self._ended[job_id] = job
-                    self._bytes -= self._in_flight.pop(job_id)
+                    self._bytes_ended += self._in_flight.pop(job_id)
                     self._n_ended += 1
             for state in (State.COMPLETED, State.DEAD):
                 if finished := [job.id for job in jobs.values() if job.state is state]:
@@ -344,24 +413,3 @@ class Map:
                 yield error
             if self._now() >= poll_at:
                 return
-
-    @contextmanager
-    def _showing_progress(self, items: object) -> Iterator[Callable[[int], None]]:
-        """Provide a function that shows the number of ended jobs on stderr."""
-        if not self.progress:
-            yield lambda ended: None
-            return
-        from rich import progress
-        from rich.console import Console
-
-        columns = (
-            progress.TextColumn("{task.description}", markup=False),
-            progress.BarColumn(),
-            progress.MofNCompleteColumn(),
-            progress.TimeElapsedColumn(),
-            progress.TimeRemainingColumn(),
-        )
-        # Redirected output is printed above the bar, on stderr, so a piped stdout must be left alone.
-        with progress.Progress(*columns, console=Console(stderr=True), redirect_stdout=sys.stdout.isatty()) as bar:
-            task = bar.add_task(self.handler, total=len(items) if isinstance(items, Sized) else None)
-            yield lambda ended: bar.update(task, completed=ended, total=None if self._has_input else self._n_read)
