@@ -336,7 +336,7 @@ class _CopyToHistory(logging.Filter):
         self._handler = handler
 
     def filter(self, record: logging.LogRecord) -> bool:
-        if context.output_notes() is not None and not _is_ours(record):
+        if not _is_ours(record):
             _add_to_history(record, self._handler)
         return True
 
@@ -345,9 +345,11 @@ _SHORT_FORMAT = logging.Formatter("%(levelname)s %(message)s")
 
 
 def _add_to_history(record: logging.LogRecord, formatter: logging.Formatter | logging.Handler) -> None:
+    if (notes := context.output_notes()) is None:
+        return
     # The handler itself reports a record that cannot be formatted. Formatting changes a record, hence the copy.
     with suppress(TypeError, ValueError, LookupError):
-        context.add_output(f"{formatter.format(copy(record))}\n".encode(errors="backslashreplace"))
+        context.transcript_of(notes).log(formatter.format(copy(record)).encode(errors="backslashreplace"))
 
 
 class _Handler(logging.StreamHandler[IO[str]]):
@@ -359,13 +361,13 @@ class _Handler(logging.StreamHandler[IO[str]]):
         self.set_name("batchq")
 
     def emit(self, record: logging.LogRecord) -> None:
-        notes = context.output_notes()
-        earlier = b"" if notes is None else notes.get("output", b"")
-        super().emit(record)
-        if notes is not None:
-            # The history needs neither the time nor the job's keys, so a shorter line replaces the written one.
-            notes["output"] = earlier
-            _add_to_history(record, _SHORT_FORMAT)
+        token = context.is_own_output.set(True)
+        try:
+            super().emit(record)
+        finally:
+            context.is_own_output.reset(token)
+        # The history needs neither the time nor the job's keys, so it gets a shorter line.
+        _add_to_history(record, _SHORT_FORMAT)
 
 
 def _terminal(stream: IO[str]) -> int | None:

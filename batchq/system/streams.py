@@ -42,8 +42,9 @@ class _LossyFile(io.FileIO):
         self._lost = 0
         self._why = ""
         self._recovered = False
-        #: Whether the last write ended in the middle of a line.
+        #: Whether the last write ended in the middle of a line, and the `id()` of its job's notes.
         self._mid_line = False
+        self._last_owner = 0
         #: The lines that have not ended, by the `id()` of their jobs' notes, so that jobs do not mix their text.
         self._unfinished: dict[int, bytes] = {}
 
@@ -55,28 +56,33 @@ class _LossyFile(io.FileIO):
     def write(self, data: object) -> int:
         """Add the data to the running job's output, and write it once its line has ended."""
         added = bytes(memoryview(data))  # type: ignore[arg-type]
-        context.add_output(added)
-        owner = id(context.output_notes())
+        if (notes := context.output_notes()) is not None:
+            context.transcript_of(notes).write(added)
+        owner = id(notes)
         line = self._unfinished.pop(owner, b"") + added
         if b"\n" in added or len(line) >= MAX_UNFINISHED_BYTES:
-            self._send(line)
+            self._send(line, owner)
         elif line:
             self._unfinished[owner] = line
         return len(added)
 
     def flush(self) -> None:
         if self._unfinished:
-            self._send(self._unfinished.pop(id(context.output_notes()), b""))
+            owner = id(context.output_notes())
+            self._send(self._unfinished.pop(owner, b""), owner)
 
     def end_line(self, notes: object) -> None:
-        if line := self._unfinished.pop(id(notes), b""):
-            self._send(line + b"\n")
+        line = self._unfinished.pop(id(notes), b"")
+        if line or (self._mid_line and self._last_owner == id(notes)):
+            self._send(line + b"\n", id(notes))
 
-    def _send(self, wanted: bytes) -> None:
+    def _send(self, wanted: bytes, owner: int) -> None:
         """Write as much of the data as possible, and count the rest as lost."""
         if not wanted:
             return
-        left = b"\n" + wanted if self._mid_line and self._lost and not self._recovered else wanted
+        # A log event must not continue a job's progress bar, or a line whose end was lost.
+        starts_line = owner != self._last_owner or (self._lost and not self._recovered)
+        left, self._last_owner = b"\n" + wanted if self._mid_line and starts_line else wanted, owner
         try:
             while left:
                 done = self._write_some(left)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from batchq.context import transcript_of
 from batchq.worker import recorder
 from tests.dashboard.apps import make_app
 from tests.support.dashboard import connect
@@ -21,7 +22,7 @@ def logs_arguments(monkeypatch):
     describe = recorder._extra
 
     def with_log(job, outcome, **options):
-        job.notes["output"] = f"called with {[*job.args, *job.kwargs.values()]}".encode()
+        transcript_of(job.notes).log(f"called with {[*job.args, *job.kwargs.values()]}".encode())
         return describe(job, outcome, **options)
 
     monkeypatch.setattr(recorder, "_extra", with_log)

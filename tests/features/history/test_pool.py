@@ -98,14 +98,25 @@ def tail(name):
     print(name, end="")
 
 @app.job(threads=True)
+def bar(name):
+    import logging, sys
+    print("skipped page 7")
+    for percent in range(101):
+        sys.stderr.write(f"\\r{percent}%")
+        if percent == 50:
+            logging.getLogger("shop").warning("half")
+
+@app.job(threads=True)
 def long(name):
     print("https://ann:" + "hunter2" * 400 + "@example.org failed")
 """
     )
-    for handler, name in (("tail", "t"), ("dots", "a"), ("dots", "b"), ("long", "l")):
+    for handler, name in (("tail", "t"), ("dots", "a"), ("dots", "b"), ("long", "l"), ("bar", "p")):
         rig.enqueue(handler, name)
     rig.run_burst("-n", "1", "-c", concurrency)
     found = {run.args[0]: run.logs for run in find(rig.store, RunFilter())}
+    assert found.pop("p") == ("skipped page 7", "WARNING half", "100%")
+    assert b"50%\n" in rig.pools[0].log_path.read_bytes()
     assert found == {"t": ("t",), "a": ("a works",), "b": ("b works",), "l": ("… failed",)}
 
 
