@@ -17,6 +17,7 @@ from datetime import timedelta
 from typing import Protocol
 
 from batchq.core.functions import check_sync
+from batchq.core.scalars import plain_scalar
 from batchq.errors import ConfigError, milliseconds
 
 Duration = float | timedelta
@@ -101,13 +102,14 @@ BackoffLike = Backoff | Sequence[Duration] | Callable[[int, BaseException | None
 
 
 def _checked(value: Duration, name: str) -> int:
-    seconds = value.total_seconds() if isinstance(value, timedelta) else value
+    seconds = value.total_seconds() if isinstance(value, timedelta) else plain_scalar(value)
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds) or seconds < 0:
         raise ConfigError(f"backoff: {name} must be a finite number of seconds >= 0, found {value!r}")
     return milliseconds(value, f"backoff {name}")
 
 
 def _jitter(value: float) -> float:
+    value = plain_scalar(value)
     if isinstance(value, bool) or not isinstance(value, int | float) or not 0 <= value <= 1:
         raise ConfigError(f"backoff: jitter must be a fraction from 0 to 1, found {value!r}; 0.2 means 20 % either way")
     return float(value)

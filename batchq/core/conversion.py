@@ -16,9 +16,10 @@ import msgspec
 from msgspec import inspect
 
 from batchq.core.cells import MIN_UNIX_TIME, convert_alone, is_null
-from batchq.core.hints import model_hint
+from batchq.core.hints import unsendable_hint
 from batchq.core.json import orjson
 from batchq.core.payload import MAX_DEPTH, pack
+from batchq.core.scalars import is_numpy_scalar, numpy_scalar, plain_scalar
 
 _NUMBER = re.compile(r"[+]?[0-9]+(?:[.][0-9]*)?")
 
@@ -70,7 +71,9 @@ class Converter:
 
     def dump(self, value: Any) -> Any:
         if self._adapter is not None:
-            return self._adapter.dump_python(value, mode="json", round_trip=True, by_alias=False, warnings=False)
+            return self._adapter.dump_python(
+                value, mode="json", round_trip=True, by_alias=False, warnings=False, fallback=_from_numpy
+            )
         return _without_tuples(msgspec.to_builtins(value, enc_hook=_encode_hook, str_keys=True))
 
     def read_text(self, plain: Any, path: str) -> Any:
@@ -222,12 +225,21 @@ def _encode_hook(value: Any) -> Any:
     for base in (int, float):
         if isinstance(value, base):
             return base(value)
-    raise TypeError(model_hint(kind) or f"{kind.__name__} cannot be converted to JSON")
+    return _from_numpy(value)
+
+
+def _from_numpy(value: Any) -> Any:
+    """Convert a value that the serializer does not know. Raises TypeError unless it is a NumPy scalar."""
+    if (plain := plain_scalar(value)) is value:
+        raise TypeError(unsendable_hint(type(value)) or f"{type(value).__name__} cannot be converted to JSON")
+    return plain
 
 
 def _decode_hook(kind: Any, plain: Any) -> Any:
     if _mentions_pydantic(kind):
         return _converter_of(kind).decode(plain, "$")
+    if is_numpy_scalar(kind):
+        return numpy_scalar(kind, plain)
     if isinstance(kind, type) and type(plain) in (str, int, float) and issubclass(kind, (PurePath, type(plain))):
         return kind(plain)
     # msgspec checks that the result is an instance of `kind`.
@@ -244,6 +256,7 @@ def _without_tuples(value: Any) -> Any:
 
 def _first_change(sent: Any, decoded: Any, path: str) -> Exception | None:
     """Return an error for the first part of `sent` that would arrive changed."""
+    sent, decoded = plain_scalar(sent), plain_scalar(decoded)
     try:
         if (sent == decoded) is True:
             return None
@@ -251,9 +264,6 @@ def _first_change(sent: Any, decoded: Any, path: str) -> Exception | None:
         return ValueError(f"{path}: NaN cannot be sent")
     if isinstance(sent, datetime) and isinstance(decoded, datetime) and sent.isoformat() == decoded.isoformat():
         # During a daylight saving change, a datetime is unequal to the same instant in any other time zone.
-        return None
-    if isinstance(sent, float) and type(decoded) is float and float(sent) == decoded:
-        # NumPy's comparison returns its own boolean type.
         return None
     if isinstance(sent, dict) and isinstance(decoded, dict) and (lost := [key for key in sent if key not in decoded]):
         return TypeError(f"{path}: the key {lost[0]!r:.60} would be changed or dropped. Annotate the exact type.")

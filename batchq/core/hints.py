@@ -67,6 +67,19 @@ SETTINGS = {
     "include": "import those modules in the module that the app setting names",
     "max_retries": "use max_attempts, which includes the first attempt",
 }
+_OR_PATH = "or save large data to a file and send its path"
+_DATA_TYPES = {
+    **dict.fromkeys(
+        ("numpy.ndarray", "pandas.Series", "pandas.Index", "pandas.ExtensionArray"), f"send value.tolist(), {_OR_PATH}"
+    ),
+    **dict.fromkeys(("pandas.NAType", "pandas.NaTType", "numpy.MaskedConstant"), "send None"),
+    "pandas.DataFrame": f'send value.to_dict("records"), {_OR_PATH}',
+    "numpy.datetime64": "send str(value)",
+    "numpy.timedelta64": 'send its seconds, value / numpy.timedelta64(1, "s")',
+    "numpy.complexfloating": "send [value.real, value.imag]",
+    "numpy.longdouble": "send str(value), or float(value) to round it",
+    "numpy.bytes_": "send value.decode() or base64 text",
+}
 
 
 def missing_attribute(owner: object, attribute: str, hints: Mapping[str, str], name: str = "") -> Any:
@@ -112,8 +125,11 @@ def misplaced_option(handler: str, keywords: Iterable[str]) -> str:
     return ""
 
 
-def model_hint(kind: type) -> str:
-    """Return a hint if this is the class of an ORM object or query."""
+def unsendable_hint(kind: type) -> str:
+    """Return the remedy for a class that no annotation makes sendable, such as an ORM object or an array."""
+    for base in kind.__mro__:
+        if remedy := _DATA_TYPES.get(f"{base.__module__.partition('.')[0]}.{base.__name__}"):
+            return f"{kind.__name__} is not a JSON type; {remedy}"
     if hasattr(kind, "_sa_class_manager") or (hasattr(kind, "_meta") and hasattr(kind, "pk")):
         return f"{kind.__name__} is a database object; pass its primary key, and load it in the handler"
     if any(base.__name__ in ("QuerySet", "Query") for base in kind.__mro__):

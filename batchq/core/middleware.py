@@ -16,6 +16,7 @@ from batchq.core.payload import pack_fields
 from batchq.core.policy import Ambient, check_label
 from batchq.core.record import MAX_WEIGHT
 from batchq.core.registry import HandlerSpec, check_count
+from batchq.core.scalars import plain_scalar
 from batchq.errors import ConfigError
 
 if TYPE_CHECKING:
@@ -48,7 +49,7 @@ class OutgoingJob:
         """Apply `unique` and `debounce` only among jobs with the same scope, such as a tenant. None adds no scope."""
         if scope is None:
             return
-        if not isinstance(scope, str | int):
+        if not isinstance(plain_scalar(scope), str | int):
             from uuid import UUID  # Slow to import, and most producers do not need it.
 
             if not isinstance(scope, UUID):

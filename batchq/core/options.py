@@ -22,6 +22,7 @@ from batchq.core.limits import Limit
 from batchq.core.policy import Policy, check_label
 from batchq.core.record import MAX_WEIGHT
 from batchq.core.registry import Duration, HandlerSpec, Keep, check_count, check_duration, check_name, place
+from batchq.core.scalars import plain_scalar
 from batchq.core.setting_types import MAX_COUNT, UNLIMITED
 from batchq.errors import ConfigError, milliseconds
 from batchq.job import check_id, check_priority, check_queue
@@ -276,7 +277,7 @@ def options_in(arguments: Mapping[str, Any]) -> dict[str, Any]:
 
 def check_options(given: Mapping[str, Any]) -> dict[str, Any]:
     """Return the internal value of each option. Raises ConfigError."""
-    return {name: OPTIONS[name].check(value, name) for name, value in given.items()}
+    return {name: OPTIONS[name].check(plain_scalar(value), name) for name, value in given.items()}
 
 
 # -- applying options -------------------------------------------------------------------------------------------------

@@ -1,6 +1,7 @@
 """Strict JSON for arguments and results: a value arrives unchanged, or it is refused with its path.
 
 The check is a round trip through orjson. Members of int and str enums equal their value, so they pass it.
+`pack` also accepts NumPy scalars, which it looks for only after the check has failed.
 """
 
 from __future__ import annotations
@@ -13,8 +14,9 @@ from codecs import BOM_UTF8
 from collections.abc import Mapping, Sequence
 from typing import Any, NoReturn
 
-from batchq.core.hints import model_hint
+from batchq.core.hints import unsendable_hint
 from batchq.core.json import orjson
+from batchq.core.scalars import without_numpy
 
 #: The maximum nesting of arguments, within orjson's limit.
 MAX_DEPTH = 250
@@ -40,7 +42,7 @@ def pack(value: Any, name: str = "args") -> bytes:
 
     Raises TypeError for other types, and ValueError for NaN, integers beyond 64 bits, surrogates and deep nesting.
     """
-    if (data := try_pack(value)) is None:
+    if (data := try_pack(value)) is None and (data := try_pack(value := without_numpy(value))) is None:
         raise _error_for(value, name)
     return data
 
@@ -121,7 +123,7 @@ def _problem_with(item: Any) -> tuple[type[Exception], str] | None:
         return None
     if kind is tuple:
         return TypeError, "a tuple would arrive as a list; send a list, or annotate the type in the handler"
-    if hint := model_hint(kind):
+    if hint := unsendable_hint(kind):
         return TypeError, hint
     hints = {
         "datetime": "send isoformat()",

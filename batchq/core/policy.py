@@ -9,6 +9,7 @@ from hashlib import blake2b
 from typing import TYPE_CHECKING, Any, Literal, NamedTuple, TypeAlias
 
 from batchq.core.json import orjson
+from batchq.core.scalars import plain_scalar
 from batchq.job import pack_error
 
 if TYPE_CHECKING:
@@ -106,7 +107,7 @@ class Policy:
                 row.pop("typed", None)
                 arguments = orjson.dumps(row, option=orjson.OPT_SORT_KEYS)
             return _digest(arguments)
-        key = self.unique(*args, **kwargs) if callable(self.unique) else self.unique
+        key = plain_scalar(self.unique(*args, **kwargs)) if callable(self.unique) else self.unique
         if isinstance(key, bool) or not isinstance(key, str | int) or key == "":
             from uuid import UUID  # Slow to import, and most producers do not need it.
 
@@ -120,6 +121,7 @@ class Policy:
 
 def check_label(value: object, option: str) -> str:
     """Return the name of a group or a sequence as text. Raises TypeError or ValueError."""
+    value = value if type(value) is str else plain_scalar(value)
     if isinstance(value, bool) or not isinstance(value, str | int):
         from uuid import UUID  # Slow to import, and most producers do not need it.
 

@@ -8,6 +8,8 @@ from typing import Any
 import django
 from django.conf import settings
 
+from batchq.core.scalars import without_numpy
+
 _is_backport = django.VERSION < (6,) or any(name.split(".")[0] == "django_tasks" for name in settings.INSTALLED_APPS)
 _package = "django_tasks" if _is_backport else "django.tasks"
 if find_spec(_package) is None:
@@ -25,4 +27,4 @@ Task: Any = base.Task
 
 def normalize_json(value: object) -> Any:
     """Convert a value as Django documents for tasks. The round trip also converts SafeString and integer keys."""
-    return json.loads(json.dumps(_normalize(value), allow_nan=False))
+    return json.loads(json.dumps(_normalize(without_numpy(value)), allow_nan=False))

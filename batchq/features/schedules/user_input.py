@@ -6,6 +6,7 @@ import re
 from datetime import UTC, datetime, timedelta
 from itertools import pairwise, takewhile
 
+from batchq.core.scalars import plain_scalar
 from batchq.core.timing import ALIASES, Timing, zone_of
 from batchq.errors import ConfigError, InvalidSchedule
 
@@ -55,7 +56,7 @@ def checked_timing(cron: str, timezone: str, now_ms: int, min_interval_ms: int) 
 
 def check_every(every: object, min_interval_ms: int) -> None:
     """Raise InvalidSchedule if an interval is out of range. Other types are the developer's mistake, and pass."""
-    seconds = every.total_seconds() if isinstance(every, timedelta) else every
+    seconds = every.total_seconds() if isinstance(every, timedelta) else plain_scalar(every)
     if isinstance(seconds, int | float):
         _check_interval(seconds * 1000, min_interval_ms, "every")
         if not seconds <= _MAX_EVERY_DAYS * _DAY_S:

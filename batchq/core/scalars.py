@@ -1,0 +1,58 @@
+"""Converts NumPy scalars to the Python values that equal them. NumPy is never imported."""
+
+from __future__ import annotations
+
+import math
+import sys
+from collections.abc import Callable
+from typing import Any
+
+#: By the kind of a dtype. Dates, durations and complex numbers have no equivalent in JSON.
+_CONVERTERS: dict[str, Callable[[Any], Any]] = {"b": bool, "i": int, "u": int, "f": float, "U": str.__str__}
+
+
+def is_numpy_scalar(kind: object) -> bool:
+    """Whether this is one of NumPy's own scalar classes."""
+    return isinstance(kind, type) and kind.__module__ == "numpy" and issubclass(kind, sys.modules["numpy"].generic)
+
+
+def plain_scalar(value: Any) -> Any:
+    """Return the bool, int, float or str that equals a NumPy scalar. Any other value is returned unchanged."""
+    if not is_numpy_scalar(type(value)) or (convert := _CONVERTERS.get(value.dtype.kind)) is None:
+        return value
+    plain = convert(value)
+    # A long double can have more digits than a float.
+    return value if type(plain) is float and plain != value and not math.isnan(plain) else plain
+
+
+def without_numpy(value: Any) -> Any:
+    """Apply `plain_scalar` to a value and the contents of its built-in containers, without changing the original."""
+    try:
+        return _copy(value) if "numpy" in sys.modules else value
+    except RecursionError:
+        # The serializer reports cycles and deep nesting.
+        return value
+
+
+def _copy(value: Any) -> Any:
+    kind = type(value)
+    if kind in (str, int, float):
+        return value
+    if kind is dict:
+        return {_copy(key): _copy(item) for key, item in value.items()}
+    if kind in (list, tuple, set, frozenset):
+        return kind([_copy(item) for item in value])
+    return plain_scalar(value)
+
+
+def numpy_scalar(kind: Any, plain: object) -> object:
+    """Convert a JSON value to an annotated NumPy class, if it is of that kind. Raises ValueError if it is too large."""
+    numpy = sys.modules["numpy"]
+    bases = {bool: numpy.bool_, int: (numpy.integer, numpy.floating), float: numpy.floating, str: numpy.str_}
+    if not issubclass(kind, bases.get(type(plain), ())):
+        return plain
+    try:
+        with numpy.errstate(over="raise"):
+            return kind(plain)
+    except ArithmeticError:
+        raise ValueError(f"the number is out of range for {kind.__name__}") from None
