@@ -30,6 +30,7 @@ STARTED = "(info|INFO/MainProcess]) started"
 SERVERS = (
     (re.compile(r"batchq start(?!.*--(burst|help))"), STARTED, (0,)),
     (re.compile(r"batchq (ingress|dashboard)\b"), "listening on", (0,)),
+    (re.compile(r"python receiver\.py"), "listening on", (-signal.SIGTERM,)),
     (re.compile(r"batchq spool forward.*--watch"), "", (130, -signal.SIGTERM)),
 )
 #: Commands that may exit with 1 to report a finding.

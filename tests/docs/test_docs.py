@@ -75,8 +75,8 @@ def name_of(page: Path) -> str:
     return str(page.relative_to(ROOT if page.name == "README.md" else DOCS))
 
 
-#: Pages that show code or commands.
-RUNNABLE_PAGES = [page for page in PAGES if any(block.kind in ("python", "sh") for block in blocks(page))]
+#: Pages that show code or commands. The recipes have their own tests.
+RUNNABLE_PAGES = [page for page in PAGES if page.name != "recipes.md" and any(blocks(page, "python", "sh"))]
 
 
 @pytest.fixture

@@ -1,0 +1,102 @@
+"""Each recipe runs on its own in an empty folder, and has the outcome that its page describes."""
+
+from __future__ import annotations
+
+import json
+import sys
+from collections import Counter, defaultdict
+from contextlib import ExitStack
+
+import pytest
+
+from batchq import App
+from tests.docs.pages import DOCS, blocks
+from tests.docs.reader import Page, Reader
+from tests.support.dependencies import require
+from tests.support.servers import flavours, free_port
+from tests.support.topology import Cluster
+
+PAGE = DOCS / "recipes.md"
+#: Heading -> its line number.
+HEADINGS = {
+    line.removeprefix("## "): number
+    for number, line in enumerate(PAGE.read_text("utf-8").splitlines(), 1)
+    if line.startswith("## ")
+}
+
+
+@pytest.fixture
+def follow(tmp_path, monkeypatch, starts_processes):
+    """Yield a function that runs the blocks under a heading, and returns the reader."""
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.syspath_prepend(str(tmp_path))
+
+    def follow(heading, replacements=None):
+        start = HEADINGS[heading]
+        end = min((line for line in HEADINGS.values() if line > start), default=sys.maxsize)
+        reader = stack.enter_context(Reader(tmp_path, Page(), replacements or {}))
+        for block in blocks(PAGE):
+            if start < block.line < end:
+                reader.read(block)
+        return reader
+
+    with ExitStack() as stack:
+        yield follow
+    for path in tmp_path.glob("*.py"):
+        sys.modules.pop(path.stem, None)
+
+
+def test_every_recipe_has_a_test():
+    assert len(HEADINGS) == len([name for name in globals() if name.startswith("test_")]) - 1
+
+
+def test_expense_is_paid_after_approval_and_expires_without_one(follow, capsys):
+    reader = follow("Wait for an approval")
+    # This is the output of the second pool, so the first step has not run again.
+    assert reader.outputs["batchq start -n 1 --burst expenses:app"] == "Paid expense 7.\n"
+    assert capsys.readouterr().out == "Please review expense 8.\nExpense 8 has expired.\n"
+
+
+def test_digest_follows_the_valid_changes_of_its_schedule(follow, capsys):
+    follow("Let a user choose a schedule")
+    first, refusal, second = capsys.readouterr().out.splitlines()
+    assert first == "Digest for user 42 at Mon 00:00 UTC"
+    assert refusal.startswith("{'cron': ")
+    assert second == "Digest for user 42 at Fri 09:00 UTC"
+
+
+def test_each_account_is_billed_once_although_the_scheduled_job_is_retried(follow, capsys):
+    # The first attempt fails after it has enqueued two jobs.
+    follow("Run a nightly job for every account", {"[1, 2, 3]": "[1, 2, 3 if current_job().attempt > 1 else object()]"})
+    assert capsys.readouterr().out.splitlines() == [f"Billed account {n} for 2026-01-01." for n in (1, 2, 3)]
+
+
+def test_only_committed_webhooks_arrive_and_a_retry_keeps_their_order(follow, tmp_path):
+    require("sqlalchemy", "aiohttp")
+    shorter_backoff = {"ordered=True,": "ordered=True, backoff=[0.2],"}
+    reader = follow("Send webhooks in order", {"8080": str(free_port()), **shorter_backoff})
+    received = [json.loads(line) for line in reader.outputs["cat received.txt"].splitlines()]
+    assert received == [{"order": "A7", "status": "paid"}, {"order": "A7", "status": "shipped"}]
+    with App(spool=str(tmp_path / "var" / "shop")) as app:
+        assert Counter(run.outcome for run in app.runs()) == {"retried": 1, "completed": 2}
+
+
+def test_routed_jobs_use_every_primary_and_keep_their_order(follow, tmp_path):
+    cluster = Cluster(flavours()[0])
+    try:
+        for node in cluster.nodes:
+            node.client.config_set("cluster-node-timeout", 3_600_000)
+        reader = follow("Outgrowing one primary", {"7000": str(cluster.nodes[0].port)})
+        stored = {f"127.0.0.1:{node.port}": node.client.keys("bq:{events.*") for node in cluster.nodes}
+    finally:
+        cluster.stop()
+
+    placement = {line.split()[0]: line.split()[-1] for line in reader.outputs["python placement.py"].splitlines()}
+    assert Counter(placement.values()) == dict.fromkeys(stored, 2)
+    for queue, node in placement.items():
+        assert any(key.startswith(f"bq:{{{queue}}}:".encode()) for key in stored[node])
+
+    events = defaultdict(list)
+    for account, event in map(str.split, (tmp_path / "applied.txt").read_text().splitlines()):
+        events[account].append(int(event))
+    assert events == {f"account-{number}": [0, 1, 2] for number in range(100)}
