@@ -45,6 +45,12 @@ def note(n: int, pad: str) -> None:
 
 
 @app.job
+def event(n: int, pad: str) -> None:
+    """Record that this job has run."""
+    os.write(_out, b"%d\n" % n)
+
+
+@app.job
 def compute(cpu_ms: float) -> float:
     """Use this much CPU time."""
     end = time.thread_time() + cpu_ms / 1000

@@ -37,7 +37,7 @@ NAMES = (
 pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
 
 
-@pytest.mark.parametrize("name", [*NAMES, "celery_tasks", "outage", "compare"])
+@pytest.mark.parametrize("name", [*NAMES, "celery_tasks", "cluster", "outage", "compare"])
 def test_benchmark_states_its_question_and_is_listed_in_the_readme(name: str) -> None:
     doc = ast.get_docstring(ast.parse((BENCHMARKS / f"{name}.py").read_text()))
     assert doc is not None
@@ -63,6 +63,17 @@ def test_outage_benchmark_loses_no_job(tmp_path: Path) -> None:
     [extra, workers] = re.findall(r"\d+", figures["run twice"])
     assert int(extra) <= int(workers)
     assert {"first job done", "full rate again", "first enqueue while it is away", "those after it"} <= figures.keys()
+
+
+@pytest.mark.process
+def test_cluster_benchmark_shows_that_six_queues_use_every_primary(tmp_path: Path) -> None:
+    shares = {
+        line[8:42].strip(): sorted(map(int, re.findall(r"(\d+)%", line.partition("CPU")[0])))
+        for line in smoke("cluster", tmp_path, "--kinds", "sequences")
+        if line.startswith("redis   ")
+    }
+    assert shares["sequences, 1 queue"] == [0, 0, 100]
+    assert [25 < share < 42 for share in shares["sequences, 6 queues"]] == [True] * 3
 
 
 @pytest.mark.process
