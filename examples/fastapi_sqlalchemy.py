@@ -18,7 +18,7 @@ from sqlalchemy.ext.asyncio import async_sessionmaker, create_async_engine
 from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 
 from batchq import App
-from batchq.sqlalchemy import enqueue_on_commit
+from batchq.sqlalchemy import enqueue_on_commit, use_outbox
 
 app = App(spool="./var/fastapi")
 # An engine connects on first use, so importing this module opens nothing.
@@ -36,6 +36,10 @@ class Order(Base):
     id: Mapped[int] = mapped_column(primary_key=True)
     email: Mapped[str]
     receipt_sent: Mapped[bool] = mapped_column(default=False)
+
+
+# With the outbox, a job is written in the order's transaction, so a crash after the commit cannot lose it.
+use_outbox(app, engine, Base.metadata)
 
 
 class NewOrder(BaseModel):

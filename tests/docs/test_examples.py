@@ -14,7 +14,6 @@ import sys
 import time
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any
 
 import psutil
 import pytest
@@ -36,7 +35,7 @@ class Shell:
         # As in an activated venv.
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         kept = {name: value for name, value in os.environ.items() if not name.startswith("BATCHQ_")}
-        self._environment = kept | {"PATH": path, "RECEIVER": f"http://127.0.0.1:{self.port}"}
+        self._environment = kept | {"PATH": path, "RECEIVER_PORT": str(self.port)}
         if url is not None:
             self._environment["BATCHQ_URL"] = url
         self._background: list[subprocess.Popen[bytes]] = []
@@ -133,17 +132,16 @@ def test_webhooks_example_delivers_each_event_exactly_once(shell: Shell) -> None
     assert where.startswith("terminal 1")
     shell.start(receive)
     shell.wait_for_receiver()
-    enqueue, start, dead, counts = (command for command, _ in rest)
-    assert shell.run(enqueue) == "200 enqueued, 0 known already\n"
+    enqueue, start, dead, runs = (command for command, _ in rest)
+    assert shell.run(enqueue) == "100 deliveries enqueued\n"
     shell.run(start)
-    assert shell.run(dead).count("is gone (410)") == 5
-    counted: dict[str, Any] = json.loads(shell.run(counts))
-    assert counted["gone"] == 5
-    assert counted["taken"] + counted["taken, answer lost"] == 195
-    assert counted["known already"] == counted["taken, answer lost"] > 0
-    assert counted["busy"] > 30
+    gone = range(13, 100, 20)
+    assert set(re.findall(r"evt-\d+", shell.run(dead))) == {f"evt-{number}" for number in gone}
+    assert re.findall(r"completed|retried", shell.run(runs)) == ["completed", "retried"]
+    accepted = (shell.folder / "background.log").read_text().splitlines()
+    assert sorted(accepted) == sorted(f"accepted evt-{number}" for number in range(100) if number not in gone)
     # The ids of delivered jobs still prevent duplicates.
-    assert shell.run(enqueue) == "0 enqueued, 200 known already\n"
+    assert shell.run(enqueue) == "0 deliveries enqueued\n"
 
 
 @pytest.mark.parametrize("shell", ["spool"], indirect=True)
