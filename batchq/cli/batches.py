@@ -41,7 +41,7 @@ def batches(queue: str | None, limit: int, as_json: bool, url: str | None, prefi
     elif found:
         numbers = [Column(name, right=True) for name in ("TOTAL", "PENDING", "DONE", "DEAD", "CANCELLED")]
         OutputTable(
-            Column("ID", whole=True), Column("NAME"), Column("QUEUE", spare=1), *numbers, Column("STATE", least=14)
+            Column("ID", fixed=True), Column("NAME"), Column("QUEUE", optional=1), *numbers, Column("STATE")
         ).page((one.id, one.name, one.queue, *map(str, _numbers(one)), _state(one, now_ms)) for one in found)
     flush()
     if not found:

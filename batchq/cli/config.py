@@ -40,11 +40,11 @@ def config(names: tuple[str, ...], changed: bool, as_json: bool) -> None:
         json_line({asked.get(key, key): {"value": value, "source": source} for key, value, source in shown})
         return
     table = OutputTable(
-        Column("SETTING", whole=True),
-        Column("VALUE", fold=True, least=16),
-        Column("FROM", fold=True),
-        Column("FLAG", whole=True, spare=2),
-        Column("VARIABLE", whole=True, spare=1),
+        Column("SETTING", fixed=True),
+        Column("VALUE", wrap=True, min_width=16),
+        Column("FROM", wrap=True),
+        Column("FLAG", fixed=True, optional=2),
+        Column("VARIABLE", fixed=True, optional=1),
     )
     rows = []
     for key, value, source in shown:

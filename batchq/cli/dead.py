@@ -8,7 +8,7 @@ import click
 
 from batchq.cli.exits import flush, say
 from batchq.cli.filters import JobFilterOptions, note_unexamined, takes_filter
-from batchq.cli.output import Column, OutputTable, json_line, shorten, span
+from batchq.cli.output import Column, OutputTable, first_line, json_line, span
 from batchq.cli.params import open_app, takes_json, takes_limit, takes_store
 from batchq.core.masking import mask_text
 from batchq.core.states import State
@@ -28,11 +28,9 @@ _COLUMNS = {
 _SHAPED = {
     one.title: one
     for one in (
-        Column("ERROR", least=30),
-        Column("LATEST ERROR", least=30),
-        Column("HOSTS", spare=1),
-        Column("LAST", whole=True),
-        Column("ERROR GROUP", whole=True),
+        Column("HOSTS", optional=1),
+        Column("LAST", fixed=True),
+        Column("ERROR GROUP", fixed=True),
     )
 }
 
@@ -88,7 +86,7 @@ def dead(
 
 
 def _row(one: FailureGroup, by: str, now_ms: int, *, retrying: bool) -> tuple[str, ...]:
-    error = shorten(mask_text(one.newest.failure), 90)
+    error = first_line(mask_text(one.newest.failure))
     cells = {
         "HANDLER": one.job,
         "QUEUE": one.queue,

@@ -66,9 +66,7 @@ def _print_backlogs(kind: str, counted: str, rankings: dict[str, Ranking], order
     ]
     if rows:
         numbers = Column(counted, right=True), Column("AGE", right=True)
-        OutputTable(Column("QUEUE"), Column(kind, least=16), *numbers, Column("FIRST JOB", whole=True, spare=1)).page(
-            rows
-        )
+        OutputTable(Column("QUEUE"), Column(kind), *numbers, Column("FIRST JOB", fixed=True, optional=1)).page(rows)
         write("\n")
     flush()
     for queue, ranking in rankings.items():
@@ -83,8 +81,8 @@ def _print_halted(found: dict[str, Backlogs], now_ms: int) -> None:
         for one in backlogs.halted
     ]
     if rows:
-        job = Column("DEAD JOB", whole=True), Column("SINCE", right=True), Column("ERROR", least=16, spare=1)
-        OutputTable(Column("QUEUE"), Column("HALTED SEQUENCE", least=16), *job).page(rows)
+        job = Column("DEAD JOB", fixed=True), Column("SINCE", right=True), Column("ERROR")
+        OutputTable(Column("QUEUE"), Column("HALTED SEQUENCE"), *job).page(rows)
         flush()
         total = sum(backlogs.halted_count for backlogs in found.values())
         say(f"batchq: {total} halted. A sequence continues when its dead job is requeued or purged.")

@@ -60,14 +60,16 @@ def _cells(figures: Figures) -> tuple[str, ...]:
 
 
 def _totals(report: Report) -> None:
-    OutputTable(Column("HANDLER", least=20), Column("QUEUE", spare=1), *_FIGURES, Column("CHANGE", right=True)).page(
+    OutputTable(
+        Column("HANDLER", min_width=20), Column("QUEUE", optional=1), *_FIGURES, Column("CHANGE", right=True)
+    ).page(
         (one.handler, one.queue, *_cells(one.total), "-" if one.p95_change is None else f"{one.p95_change - 1:+.0%}")
         for one in report.handlers
     )
 
 
 def _over_time(report: Report) -> None:
-    OutputTable(Column("FROM", whole=True), Column("HANDLER", spare=2), Column("QUEUE", spare=1), *_FIGURES).page(
+    OutputTable(Column("FROM", fixed=True), Column("HANDLER", optional=2), Column("QUEUE", optional=1), *_FIGURES).page(
         (when(report.start_ms + step * report.step_ms)[:16], one.handler, one.queue, *_cells(figures))
         for one in report.handlers
         for step, figures in enumerate(one.series)

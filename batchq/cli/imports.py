@@ -102,12 +102,12 @@ def _list(app: App, state_dir: str | None, limit: int, *, as_json: bool) -> None
             json_line(one, indent=False)
     elif found:
         table = OutputTable(
-            Column("ID", whole=True),
-            Column("FILE", least=12),
-            Column("STATE", whole=True),
-            Column("READ", right=True, spare=2),
+            Column("ID", fixed=True),
+            Column("FILE"),
+            Column("STATE", fixed=True),
+            Column("READ", right=True, optional=2),
             *(Column(name.upper(), right=True) for name in _COUNTS),
-            Column("UPDATED", whole=True, spare=1),
+            Column("UPDATED", fixed=True, optional=1),
         )
         table.page(
             (

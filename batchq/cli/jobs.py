@@ -15,11 +15,12 @@ from batchq.admin.waits import WaitReason, explain_waits
 from batchq.app import App
 from batchq.cli.exits import flush, say
 from batchq.cli.filters import JobFilterOptions, note_unexamined, takes_filter
-from batchq.cli.output import Column, OutputTable, clean, json_line, shorten, span
+from batchq.cli.output import Column, OutputTable, clean, first_line, json_line, span
 from batchq.cli.params import STATES, open_app, takes_json, takes_limit, takes_store
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
 from batchq.core.masking import hide_arguments, mask_text
+from batchq.core.selection import Outline
 from batchq.job import Job
 
 #: The number of rows that are printed at a time.
@@ -108,7 +109,7 @@ def _print_counts(scan: Scan, by: str, limit: int | None, *, as_json: bool) -> t
         for one in shown:
             json_line(one._asdict(), indent=False)
     elif shown:
-        OutputTable(Column("JOBS", right=True), Column("OLDEST", right=True), Column(by.upper(), least=16)).page(
+        OutputTable(Column("JOBS", right=True), Column("OLDEST", right=True), Column(by.upper())).page(
             (f"{one.jobs:,}", span(now_ms - one.oldest_ms), "-" if one.value is None else mask_text(one.value))
             for one in shown
         )
@@ -131,14 +132,14 @@ def _print_jobs(scan: Scan, limit: int | None, *, newest: bool, as_json: bool) -
     found = _newest_first(scan) if newest else Listing(scan, limit=wanted)
     now_ms, count = scan.store.now_ms(), 0
     table = OutputTable(
-        Column("ID", whole=True),
+        Column("ID", fixed=True),
         Column("QUEUE"),
         Column("JOB"),
-        Column("STATE", whole=True),
-        Column("ATTEMPT", right=True, spare=3),
-        Column("PRI", right=True, spare=1),
-        Column("AGE", right=True, spare=2),
-        Column("STATUS", least=24),
+        Column("STATE", fixed=True),
+        Column("ATTEMPT", right=True, optional=3),
+        Column("PRI", right=True, optional=1),
+        Column("AGE", right=True, optional=2),
+        Column("STATUS"),
     )
     for page in _pages(islice(found, limit)):
         if as_json:
@@ -161,7 +162,7 @@ def _row(job: Job, wait: WaitReason | None, now_ms: int) -> tuple[str, ...]:
 
 
 def _status(job: Job, wait: WaitReason | None, now_ms: int) -> str:
-    error = shorten(mask_text(str(job.errors[0].get("error", ""))), 60) if job.errors else ""
+    error = first_line(mask_text(Outline.of(job).failure)) if job.errors else ""
     if wait:
         return wait.text + (f" Last error: {error}" if error and job.attempt and job.waits_for is None else "")
     match job.state:

@@ -10,64 +10,25 @@ import shutil
 import sys
 from collections.abc import Iterable, Sequence
 from datetime import datetime
-from typing import Any, NamedTuple
+from itertools import zip_longest
+from typing import TYPE_CHECKING, Any
 
 from batchq.cli.exits import OutputFailed
+from batchq.cli.layout import GAP, Layout, lay_out
+from batchq.cli.layout import Column as Column
 from batchq.core.text import escape_controls, utf8
 from batchq.core.text import span as span
 
-#: The minimum terminal width for a fitted table. Narrower terminals get plain columns.
+if TYPE_CHECKING:
+    from rich.console import Console
+    from rich.text import Text
+
+#: Narrower terminals get the same table as a pipe.
 MIN_TABLE_WIDTH = 40
-
-
-class Column(NamedTuple):
-    """One column of a table. Numbers are right-aligned and never truncated.
-
-    Text that does not fit is truncated to keep each row on one line. Pipes and --json get the full text.
-    """
-
-    title: str
-    right: bool = False
-    #: Never truncate. For values that users copy.
-    whole: bool = False
-    #: Wrap instead of truncating. For sentences, and values that are shown nowhere else.
-    fold: bool = False
-    #: The order in which columns are dropped if space is short, lowest first. 0 means never.
-    spare: int = 0
-    #: The width to which this column may shrink before other columns are dropped.
-    least: int = 10
-
-
-#: The gap between columns, and the same as rich padding.
-_GAP = 2
-_PADDING = (0, _GAP, 0, 0)
-
-
-def fit(columns: Sequence[Column], widths: Sequence[int], room: int) -> list[int]:
-    """Return the width of each column, or 0 for a dropped one. `widths` are the widths of their contents.
-
-    Optional columns are dropped, lowest `spare` first, until the others have their minimum width. Then the widest text
-    shrinks first. The total only exceeds `room` if the columns that cannot be truncated do.
-    """
-    wanted = list(widths)
-    fixed = [column.right or column.whole for column in columns]
-    low = [
-        width if is_fixed else min(width, max(column.least, len(column.title)))
-        for column, width, is_fixed in zip(columns, widths, fixed, strict=True)
-    ]
-    last = [width if is_fixed else min(width, 1) for width, is_fixed in zip(widths, fixed, strict=True)]
-    for _, at in sorted((column.spare, at) for at, column in enumerate(columns) if column.spare):
-        if _total_width(low) <= room:
-            break
-        low[at] = wanted[at] = last[at] = 0
-    for least in (low, last):
-        while _total_width(wanted) > room and (wide := [at for at in range(len(wanted)) if wanted[at] > least[at]]):
-            wanted[max(wide, key=lambda at: wanted[at])] -= 1
-    return wanted
-
-
-def _total_width(widths: Sequence[int]) -> int:
-    return sum(widths) + _GAP * (sum(map(bool, widths)) - 1)
+#: A terminal shows this many characters of a text that has moved to a second line.
+MAX_MOVED_LENGTH = 600
+#: In a pipe, a longer cell does not widen its column for the other rows.
+MAX_PADDED_WIDTH = 100
 
 
 def on_terminal() -> bool:
@@ -124,79 +85,120 @@ def _all_utf8(value: Any) -> Any:
     if isinstance(value, str):
         return utf8(value)
     if isinstance(value, dict):
-        return {_all_utf8(key): _all_utf8(one) for key, one in value.items()}
-    return [_all_utf8(one) for one in value] if isinstance(value, list | tuple) else value
+        return {_all_utf8(key): _all_utf8(item) for key, item in value.items()}
+    return [_all_utf8(item) for item in value] if isinstance(value, list | tuple) else value
 
 
 class OutputTable:
     """A table that is printed a page at a time, so that any number of rows uses constant memory.
 
-    Plain columns take their widths from the first page, and can only grow.
+    A pipe gets one line per row, with every cell in full. See `Column` for terminals. Columns never get narrower.
     """
 
     def __init__(self, *columns: Column) -> None:
         self._columns = columns
         self._widths = [len(column.title) for column in columns]
-        #: The columns that fit the terminal, as decided by the first page.
-        self._kept: set[int] | None = None
-        self._has_header = False
+        #: The positions of the columns whose titles were printed last.
+        self._header: list[int] = []
 
     def page(self, rows: Iterable[Sequence[str]]) -> None:
-        """Print the rows, preceded by the headings on the first page."""
-        cells = [[clean(cell) for cell in row] for row in rows]
-        room = shutil.get_terminal_size().columns
-        widths = self._fits(cells, room) if on_terminal() and room >= MIN_TABLE_WIDTH else None
-        if widths is None:
-            self._plain(cells)
-        else:
-            self._rich(cells, widths)
-        self._has_header = True
+        """Print the rows, after the titles if this is the first page or the columns have changed."""
+        cells = [list(map(clean, row)) for row in rows]
+        if (console := _console()) is None:
+            self._write_plain(cells)
+            return
+        layout = self._lay_out(cells, console.width)
+        lines = [line for row in cells for line in self._lines(row, layout, console)]
+        if self._header != list(layout.widths):
+            self._header = list(layout.widths)
+            [header] = self._lines([column.title for column in self._columns], layout._replace(moved=[]), console)
+            header.stylize("bold")
+            lines.insert(0, header)
+        for line in lines:
+            console.print(line, soft_wrap=True)
 
-    def _plain(self, rows: list[list[str]]) -> None:
+    def heights(self, rows: Iterable[Sequence[str]]) -> list[int]:
+        """Return the number of lines that each row would take."""
+        cells = [list(map(clean, row)) for row in rows]
+        if (console := _console()) is None:
+            return [1] * len(cells)
+        layout = self._lay_out(cells, console.width)
+        return [len(self._lines(row, layout, console)) for row in cells]
+
+    def _write_plain(self, rows: list[list[str]]) -> None:
         for row in rows:
-            self._widths = [max(width, len(cell)) for width, cell in zip(self._widths, row, strict=True)]
-        titles = [] if self._has_header else [[column.title for column in self._columns]]
+            pairs = zip(self._widths, row, strict=True)
+            self._widths = [max(width, min(len(cell), MAX_PADDED_WIDTH)) for width, cell in pairs]
+        titles = [] if self._header else [[column.title for column in self._columns]]
+        self._header = list(range(len(self._columns)))
         for row in titles + rows:
             cells = [
                 cell.rjust(width) if column.right else cell.ljust(width)
                 for cell, width, column in zip(row, self._widths, self._columns, strict=True)
             ]
-            write("  ".join(cells).rstrip() + "\n")
+            write((" " * GAP).join(cells).rstrip() + "\n")
 
-    def _fits(self, rows: list[list[str]], room: int) -> list[int] | None:
-        """Return the width of each column, or None if the columns that cannot be truncated do not fit."""
+    def _lay_out(self, rows: list[list[str]], line_width: int) -> Layout:
         from rich.cells import cell_len
 
-        need = [
-            max([len(column.title), *(cell_len(row[at]) for row in rows)])
-            if self._kept is None or at in self._kept
-            else 0
-            for at, column in enumerate(self._columns)
-        ]
-        widths = fit(self._columns, need, room)
-        return widths if _total_width(widths) <= room else None
+        for row in rows:
+            self._widths = [max(width, cell_len(cell)) for width, cell in zip(self._widths, row, strict=True)]
+        return lay_out(self._columns, self._widths, line_width)
 
-    def _rich(self, rows: list[list[str]], widths: list[int]) -> None:
-        from rich.console import Console
-        from rich.table import Table as RichTable
+    def _lines(self, row: Sequence[str], layout: Layout, console: Console) -> list[Text]:
+        """Return the lines of one row on a terminal."""
         from rich.text import Text
 
-        self._kept = {at for at, width in enumerate(widths) if width}
-        table = RichTable(
-            box=None, pad_edge=False, show_header=not self._has_header, header_style="bold", padding=_PADDING
-        )
-        for at in sorted(self._kept):
+        lines: list[Text] = []
+        parts: dict[int, list[Text]] = {}
+        for at, width in layout.widths.items():
+            cell = Text.assemble((row[at], _STYLES.get(row[at], "")))
+            if cell.cell_len <= width:
+                parts[at] = [cell]
+            elif self._columns[at].wrap:
+                parts[at] = list(cell.wrap(console, width))
+            else:
+                lines.append(cell)
+                parts[at] = []
+        for cells in zip_longest(*parts.values()):
+            line = Text()
+            for (at, width), part in zip(layout.widths.items(), cells, strict=True):
+                padded = part or Text()
+                padded.align("right" if self._columns[at].right else "left", width)
+                line += padded + " " * GAP
+            lines.append(line)
+        lines += self._moved_lines(row, layout.moved, console)
+        for line in lines:
+            line.rstrip()
+        return list(filter(None, lines))
+
+    def _moved_lines(self, row: Sequence[str], moved: list[int], console: Console) -> list[Text]:
+        """Return indented `title: text` pairs. Short ones share a line, and long ones wrap."""
+        from rich.text import Text
+
+        width, lines = console.width - GAP, list[Text]()
+        for at in moved:
+            if row[at] in ("", "-"):
+                continue
             column = self._columns[at]
-            table.add_column(
-                column.title,
-                justify="right" if column.right else "left",
-                width=widths[at],
-                overflow="fold" if column.fold else "ellipsis",
-                no_wrap=not column.fold,
-            )
-        for row in rows:
-            table.add_row(*(Text(row[at], style=_STYLES.get(row[at], "")) for at in sorted(self._kept)))
-        Console(file=sys.stdout, highlight=False, markup=False, emoji=False).print(table)
+            label = f"{column.title.lower()}: " if column.title else ""
+            text = row[at] if column.wrap else shorten(row[at], MAX_MOVED_LENGTH)
+            pair = Text.assemble((label, "dim"), (text, _STYLES.get(text, "")))
+            if lines and lines[-1].cell_len + GAP + pair.cell_len <= width:
+                lines[-1] += Text(" " * GAP) + pair
+            else:
+                lines += pair.wrap(console, width)
+        return [Text(" " * GAP) + line for line in lines]
+
+
+def _console() -> Console | None:
+    """Return None unless stdout is a terminal that is wide enough for a table."""
+    size = shutil.get_terminal_size()
+    if not on_terminal() or size.columns < MIN_TABLE_WIDTH:
+        return None
+    from rich.console import Console
+
+    return Console(file=sys.stdout, width=size.columns, height=size.lines, highlight=False, markup=False, emoji=False)
 
 
 #: Words that a terminal shows in colour.
@@ -214,9 +216,9 @@ _STYLES = {
 
 def fields(pairs: Iterable[tuple[str, str]]) -> None:
     """Print `name  value` lines with the values aligned."""
-    known = [(name, clean(value)) for name, value in pairs]
-    width = max((len(name) for name, _ in known), default=0)
-    for name, value in known:
+    cleaned = [(name, clean(value)) for name, value in pairs]
+    width = max((len(name) for name, _ in cleaned), default=0)
+    for name, value in cleaned:
         write(f"{name.ljust(width)}  {value}\n".replace("  \n", "\n"))
 
 
@@ -227,9 +229,13 @@ def clean(text: str) -> str:
     return "".join(c if c.isprintable() else c.encode("unicode_escape").decode("ascii") for c in text)
 
 
+def first_line(text: str) -> str:
+    return text.strip().partition("\n")[0]
+
+
 def shorten(text: str, width: int) -> str:
     """Return the first line of the text, truncated to `width`."""
-    line = text.strip().partition("\n")[0]
+    line = first_line(text)
     return line if len(line) <= width else line[: width - 1] + "…"
 
 
@@ -238,7 +244,7 @@ def precise_span(ms: float) -> str:
     return f"{ms:.2g}ms" if 0.001 <= ms < 9.95 else span(round(ms), tenths=True)
 
 
-def named(kind: str, version: str) -> str:
+def store_version(kind: str, version: str) -> str:
     """Format a store's kind and version, omitting the kind if the version already starts with it."""
     return version if version.startswith(kind) else f"{kind} {version}"
 

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 import click
 
 from batchq.cli.exits import flush, say
-from batchq.cli.output import Column, OutputTable, clean, fields, json_line, precise_span, shorten, when, write
+from batchq.cli.output import Column, OutputTable, clean, fields, first_line, json_line, precise_span, when, write
 from batchq.cli.params import (
     instant,
     note_unknown_queue,
@@ -100,20 +100,20 @@ def search_hint(text: str) -> str:
 
 def _table(found: Sequence[Run]) -> None:
     OutputTable(
-        Column("STARTED", whole=True),
-        Column("ID", whole=True),
+        Column("STARTED", fixed=True),
+        Column("ID", fixed=True),
         Column("HANDLER"),
-        Column("OUTCOME", whole=True),
-        Column("TRY", right=True, spare=3),
-        Column("WAIT", right=True, spare=2),
+        Column("OUTCOME", fixed=True),
+        Column("TRY", right=True, optional=3),
+        Column("WAIT", right=True, optional=2),
         Column("TOOK", right=True),
-        Column("HOST", spare=1),
-        Column("DETAILS", least=20, spare=4),
+        Column("HOST", optional=1),
+        Column("DETAILS"),
     ).page(
         (
             *(when(run.started_ms)[:19], run.job_id, run.handler, run.outcome, str(run.attempt)),
             *(precise_span(run.wait_ms), precise_span(run.duration_ms), run.host),
-            shorten(" | ".join(filter(None, (shorten(_error(run), 100), _pairs(run.details), _arguments(run)))), 200),
+            " | ".join(filter(None, (first_line(_error(run)), _pairs(run.details), _arguments(run)))),
         )
         for run in found
     )

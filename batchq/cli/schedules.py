@@ -121,10 +121,10 @@ def _duration(ms: int | None) -> str:
 
 def _table(found: Sequence[ScheduleInfo], now_ms: int) -> None:
     OutputTable(
-        *(Column("NAME"), Column("QUEUE", spare=4), Column("WHEN", spare=5), Column("STATE", whole=True)),
-        *(Column("LAST", whole=True, spare=6), Column("RECENT", whole=True), Column("TOOK", whole=True, spare=3)),
-        *(Column("SUCCESS", whole=True), Column("NEXT", whole=True)),
-        *(Column("RUNS", right=True, spare=1), Column("SKIPPED", right=True, spare=2)),
+        *(Column("NAME"), Column("QUEUE", optional=4), Column("WHEN", optional=5), Column("STATE", fixed=True)),
+        *(Column("LAST", fixed=True, optional=6), Column("RECENT", fixed=True), Column("TOOK", fixed=True, optional=3)),
+        *(Column("SUCCESS", fixed=True), Column("NEXT", fixed=True)),
+        *(Column("RUNS", right=True, optional=1), Column("SKIPPED", right=True, optional=2)),
     ).page(
         (
             *(one.name, one.queue, _timing(one), ",".join([one.state, *one.marks])),
@@ -139,7 +139,7 @@ def _table(found: Sequence[ScheduleInfo], now_ms: int) -> None:
 
 def _runs(found: Sequence[ScheduleInfo], now_ms: int) -> None:
     write("\n")
-    OutputTable(*(Column(title, whole=True) for title in ("JOB", "OUTCOME", "ENDED", "TOOK"))).page(
+    OutputTable(*(Column(title, fixed=True) for title in ("JOB", "OUTCOME", "ENDED", "TOOK"))).page(
         (run.job_id, run.outcome, _relative(run.ended_ms, now_ms), _duration(run.duration_ms))
         for one in found
         for run in one.outcomes

@@ -52,7 +52,7 @@ def workflows(queue: str | None, limit: int, as_json: bool, url: str | None, pre
         for one in found:
             json_line(one.as_dict(), indent=False)
     elif found:
-        names = Column("ID", whole=True), Column("NAME"), Column("QUEUE", spare=1), Column("STATE", whole=True)
+        names = Column("ID", fixed=True), Column("NAME"), Column("QUEUE", optional=1), Column("STATE", fixed=True)
         numbers = (Column(name, right=True) for name in ("STEPS", "DONE", "FAILED", "AGE"))
         OutputTable(*names, *numbers).page(_summary(one, now_ms) for one in found)
     flush()
@@ -138,7 +138,7 @@ def _show(
         if watch and on_terminal():
             write("", control="\x1b[H\x1b[J")
         if steps:
-            columns = Column("JOB"), Column("QUEUE", spare=1), Column("STATE", whole=True), Column("AFTER")
+            columns = Column("JOB"), Column("QUEUE", optional=1), Column("STATE", fixed=True), Column("AFTER")
             waits = _causes(store, steps)
             OutputTable(Column("STEP", right=True), *columns).page(_row(step, waits.get(step.id)) for step in steps)
             write("\n")
@@ -163,7 +163,7 @@ def _causes(store: Store, steps: Sequence[StepInfo]) -> dict[str, str]:
 def _row(step: StepInfo, cause: str | None) -> list[str]:
     after = _ranges(step.after) + ("" if step.added_by is None else f" (added by {step.added_by})")
     state = step.job_state if step.state == "enqueued" and step.job_state else step.state
-    return [str(step.index), step.job, step.queue, f"{state} ({cause})" if cause else state, shorten(after, 60)]
+    return [str(step.index), step.job, step.queue, f"{state} ({cause})" if cause else state, after]
 
 
 def _ranges(indexes: Sequence[int]) -> str:

@@ -8,13 +8,15 @@ import signal
 import subprocess
 import sys
 from pathlib import Path
+from random import Random
 
 import pytest
 from rich.cells import cell_len
 
-from batchq.cli import output
+from batchq.admin.waits import explain_waits
+from batchq.cli import main, output
 from batchq.cli.exits import flush
-from batchq.cli.output import Column, fit
+from batchq.cli.layout import Column, lay_out
 from tests.support.commands import BATCHQ, DEADLINE_S, JobFactory, Run, environment
 from tests.support.terminal import Terminal
 
@@ -28,36 +30,72 @@ ERROR = "日本語 テスト: the server of user@example.org is busy, and what f
 
 
 COLUMNS = (
-    Column("ID", whole=True),
-    Column("QUEUE", spare=2),
-    Column("PRI", right=True, spare=1),
+    Column("ID", fixed=True),
+    Column("QUEUE"),
+    Column("PRI", right=True, optional=1),
     Column("COUNT", right=True),
-    Column("ERROR", least=20),
+    Column("ERROR"),
 )
 
 
 @pytest.mark.parametrize(
-    ("needs", "room", "widths"),
+    ("needed", "line_width", "widths", "moved"),
     [
-        ((26, 4, 3, 5, 9), 80, [26, 4, 3, 5, 9]),  # everything fits
-        ((26, 4, 3, 5, 90), 80, [26, 4, 3, 5, 34]),  # the widest column shrinks
-        ((26, 40, 3, 5, 90), 80, [26, 18, 3, 5, 20]),  # but not below its minimum
-        ((26, 40, 3, 5, 90), 70, [26, 13, 0, 5, 20]),  # the first optional column is dropped
-        ((26, 40, 3, 5, 90), 60, [26, 0, 0, 5, 25]),  # then the second
-        ((26, 40, 3, 5, 90), 40, [26, 0, 0, 5, 5]),  # then the minimum is ignored
-        ((26, 40, 3, 5, 90), 30, [26, 0, 0, 5, 1]),  # ids and numbers are never cut
-        ((26, 4, 3, 5, 0), 80, [26, 4, 3, 5, 0]),
+        ((26, 5, 3, 5, 9), 80, {0: 26, 1: 5, 2: 3, 3: 5, 4: 9}, []),
+        ((26, 5, 3, 5, 36), 80, {0: 26, 1: 5, 3: 5, 4: 36}, []),  # an optional column makes room
+        ((26, 5, 3, 5, 90), 80, {0: 26, 1: 5, 2: 3, 3: 5}, [4]),  # the longest text moves
+        ((26, 40, 3, 5, 90), 60, {0: 26, 3: 5}, [1, 4]),
+        ((26, 5, 3, 15, 9), 40, {0: 26}, [1, 3, 4]),  # numbers move last
+        ((200, 5, 3, 5, 9), 60, {0: 35, 1: 5, 3: 5, 4: 9}, []),  # a very long id gets its own line
     ],
 )
-def test_columns_shrink_or_disappear_but_ids_and_numbers_stay_whole(
-    needs: tuple[int, ...], room: int, widths: list[int]
-) -> None:
-    assert fit(COLUMNS, needs, room) == widths
+def test_columns_that_do_not_fit_move_to_a_second_line(needed, line_width, widths, moved) -> None:
+    assert lay_out(COLUMNS, needed, line_width) == (widths, moved)
+
+
+@pytest.fixture
+def printed(monkeypatch, capsys):
+    """Return a function that calls another, and returns its output on a terminal with this many columns."""
+
+    def call(columns, function, *args):
+        monkeypatch.setattr(output, "on_terminal", lambda: True)
+        monkeypatch.setenv("COLUMNS", str(columns))
+        function(*args)
+        return capsys.readouterr().out
+
+    return call
+
+
+@pytest.mark.parametrize("columns", [40, 60, 80, 120])
+def test_no_required_cell_is_lost_in_any_table(printed, columns) -> None:
+    random = Random(columns)
+    for _ in range(60):
+        kinds = [random.choice([{}, {"right": True}, {"fixed": True}]) for _ in range(random.randint(1, 9))]
+        table = output.OutputTable(*(Column(f"C{at}", **kind) for at, kind in enumerate(kinds)))
+        rows = [[f"<{row}.{at}{'日' * random.randint(0, 14)}>" for at in range(len(kinds))] for row in range(4)]
+        text = printed(columns, table.page, rows[:2])
+        assert text.count("\n") == 1 + sum(table.heights(rows[:2]))
+        text += printed(columns, table.page, rows[2:])
+        assert all(text.count(cell) == 1 for row in rows for cell in row), text
+        assert max(map(cell_len, text.splitlines())) <= columns, text
+
+
+@pytest.mark.parametrize("columns", [60, 80, None])
+def test_commands_keep_ids_errors_and_reasons(scene: JobFactory, url: str, printed, capsys, columns) -> None:
+    error = "The provider refused the card, " * 5 + "because it has expired"
+    dead, waiting = scene.dead("01m8ngny1h0007rxkcqrr56kxd", error=error), scene.pending("01m8ngny1h0017rxkcqrr56kxd")
+    scene.store.pause("default")
+    [reason] = explain_waits(scene.store, [scene.store.get("default", waiting)])
+    for command, answers in {"jobs": (dead, waiting, f"ValueError: {error}", reason.text), "dead": (error,)}.items():
+        args = [command, "--url", url]
+        text = printed(columns, main, args) if columns else (main(args), capsys.readouterr().out)[1]
+        assert all(answer in " ".join(text.split()) for answer in answers), text
+        assert not columns or max(map(len, text.splitlines())) <= columns, text
 
 
 @pytest.mark.parametrize("columns", [80, 160])
 @pytest.mark.process
-def test_table_rows_do_not_wrap_and_ids_stay_whole(scene: JobFactory, url: str, here: Path, columns: int) -> None:
+def test_tables_fit_the_terminal_and_ids_stay_whole(scene: JobFactory, url: str, here: Path, columns: int) -> None:
     for number in range(4):
         scene.dead(f"01m8ngny1h00{number}7rxkcqrr56kxd", NAME, HANDLER, ERROR)
     scene.pending("01m8ngny1h0077rxkcqrr56kxd", NAME, HANDLER)
@@ -81,9 +119,9 @@ def test_table_rows_do_not_wrap_and_ids_stay_whole(scene: JobFactory, url: str, 
     # URLs may exceed the width.
     lines = [line for part in outputs.values() for line in part if url not in line]
     assert max(map(cell_len, lines)) <= columns, max(lines, key=cell_len)
-    assert sum("kxd" in line for line in outputs["jobs"]) == len([line for line in outputs["jobs"] if line]) - 1 == 6
+    assert sum("kxd" in line for line in outputs["jobs"]) == 6
     assert sum("01m8ngny1h00" in line and "7rxkcqrr56kxd" in line for line in outputs["jobs -s dead"]) == 4
-    assert len([line for line in outputs["dead"] if line]) == 2
+    assert ERROR.strip() in " ".join(" ".join(outputs["dead"]).split())
 
 
 @pytest.mark.process
