@@ -34,7 +34,7 @@ SERVERS = (
     (re.compile(r"batchq spool forward.*--watch"), "", (130, -signal.SIGTERM)),
 )
 #: Commands that may exit with 1 to report a finding.
-MAY_EXIT_WITH_1 = re.compile(r"batchq doctor\b")
+MAY_EXIT_WITH_1 = re.compile(r"batchq doctor\b|batchq import .*--failed failed\.xlsx")
 
 
 class Page(NamedTuple):
@@ -171,9 +171,12 @@ class Reader:
                 self.env = dict(one.split("=", 1) for one in after if "=" in one)
 
     def _check_extra(self, line: str) -> None:
-        """Check that the project declares each package, instead of installing it."""
-        for package in line.split()[2:]:
-            assert f'"{package}>=' in (ROOT / "pyproject.toml").read_text(), line
+        """Check that the project declares each extra or package, instead of installing it."""
+        project = (ROOT / "pyproject.toml").read_text()
+        if extras := re.search(r"\[([\w,-]+)\]", line):
+            assert all(f"\n{extra} = [" in project for extra in extras[1].split(",")), line
+        else:
+            assert all(f'"{package}>=' in project for package in line.split()[2:]), line
 
     def _serve(self, line: str, up: str, codes: tuple[int, ...]) -> None:
         log = self.folder / f".log-{time.monotonic_ns()}"

@@ -10,6 +10,7 @@ import json
 import re
 import shlex
 import sys
+import zipfile
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -31,7 +32,6 @@ from tests.support.receiver import Receiver
 from tests.support.rig import until
 from tests.support.servers import Servers, flavours, free_port
 
-ROWS = "number,paid,note\n1,true,x\n2,false,\n3,true,z\n"
 APP = """
 from batchq import App, Dead
 
@@ -53,15 +53,10 @@ SETUPS = {
     "coming-from.md": Page(clicks=("Failures", "FileNotFoundError", "Workflows", "sales")),
     "batches.md": Page(given="rows = [{'n': 1}, {'n': 2}]\nmore = [{'n': 3}]", pools={"tasks:app": "tasks.py"}),
     "celery.md": Page(pools={"shop:app": "shop.py"}, after_jobs=("batchq show",)),
-    "webhooks.md": Page(pools={"--concurrency 200 tasks:app": "tasks.py"}, after_jobs=("batchq runs",)),
+    "import-corrections.md": Page(pools={"tasks:app": "tasks.py"}),
     "workflows.md": Page(pools={"tasks:app": "tasks.py"}),
     "import.md": Page(
-        files={
-            "app.py": APP,
-            "orders.csv": ROWS,
-            "orders.csv.gz": gzip.compress(ROWS.encode()),
-            "events.ndjson": '{"event_id": "e1", "kind": "paid"}\n{"event_id": "e2", "kind": "sent"}\n',
-        },
+        files={"orders.csv.gz": gzip.compress(b"number,paid,note\n-1,true,x\n-2,false,\n")},
         pools={"app:app": "app.py"},
         after_jobs=("batchq export",),
     ),
@@ -185,8 +180,29 @@ def check_batches(reader: Reader, receiver: Receiver) -> None:
 
 
 def check_import(reader: Reader, receiver: Receiver) -> None:
-    """The dead jobs are exported and imported again."""
+    """The rows complete, and the dead jobs are exported and imported again."""
+    assert "2 completed" in reader.outputs["batchq import orders.csv --job load --types handler --follow"]
     assert "2 jobs enqueued" in reader.outputs["batchq import dead.ndjson --envelope --new-ids"]
+
+
+def check_corrections(reader: Reader, receiver: Receiver) -> None:
+    """The edits that the page describes complete the import."""
+    command = "batchq import {} --job load --types handler --follow --failed failed.xlsx"
+    assert "1 completed, 1 dead, 1 rejected" in reader.outputs[command.format("customers.csv")]
+    path = reader.folder / "failed.xlsx"
+    with zipfile.ZipFile(path) as workbook:
+        parts = {name: workbook.read(name) for name in workbook.namelist()}
+    with zipfile.ZipFile(path, "w") as workbook:
+        for name, part in parts.items():
+            workbook.writestr(name, part.replace(b">many<", b">7.50<").replace(b">bo.example", b">bo@example"))
+    reader.type(command.format("failed.xlsx"))
+    assert "3 completed, 0 dead, 0 rejected" in reader.outputs[command.format("failed.xlsx")]
+
+
+def check_schedules(reader: Reader, receiver: Receiver) -> None:
+    """The stored schedule runs, and is deleted."""
+    assert "digest for user 42" in reader.outputs["batchq start --burst"]
+    assert reader.namespace["app"].get_schedule("digest:42") is None
 
 
 def check_flask(reader: Reader, receiver: Receiver) -> None:
@@ -196,16 +212,26 @@ def check_flask(reader: Reader, receiver: Receiver) -> None:
 
 
 def check_webhooks(reader: Reader, receiver: Receiver) -> None:
-    """One pool has received the event and delivered it, and the history links the two."""
-    app = reader.namespace["app"]
-    until(lambda: {run.handler for run in app.runs("order-7")} == {"order_event", "deliver"}, "both runs are recorded")
-    bodies = {b'{"type":"order.paid","data":{"id":"order-7"}}', b'{"event":"paid"}', b"<paid/>"}
-    until(lambda: {got.body for got in receiver.got} == bodies, "all three have arrived")
+    """The page's receiver accepts the first delivery, and the other two arrive as they were given."""
+    [run] = reader.namespace["attempts"]
+    assert (run.handler, run.outcome) == ("deliver", "completed")
     assert "deliver" in reader.outputs["batchq runs --search evt-3"]
+    reader.type("batchq start -n 1 --concurrency 200 --burst")
+    assert {got.body for got in receiver.got} == {b'{"event":"paid"}', b"<paid/>"}
+
+
+def check_ingress(reader: Reader, receiver: Receiver) -> None:
+    """The event is stored under the documented id, and its handler runs."""
+    [response] = [output for line, output in reader.outputs.items() if line.startswith("curl")]
+    assert json.loads(response) == {"id": "order_event:default:order-7", "created": True, "spooled": False}
+    assert "received order-7" in reader.outputs["batchq start -n 1 --burst"]
 
 
 CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
     "webhooks.md": check_webhooks,
+    "receiving-webhooks.md": check_ingress,
+    "schedules.md": check_schedules,
+    "import-corrections.md": check_corrections,
     "flask.md": check_flask,
     "tutorial.md": check_tutorial,
     "jobs.md": check_jobs,
