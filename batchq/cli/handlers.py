@@ -27,7 +27,8 @@ def handlers(
 ) -> None:
     """Show each handler's attempts, failures, run time, wait and CPU time. With NAME, show one handler over time.
 
-    CHANGE compares the p95 run time under the newest release of the application with that under the one before.
+    CHANGE compares the p95 run time under the newest release of the application with that under the one before. It
+    is shown if both have 50 runs, and one time exceeds the other by at least 25% and 5 ms.
 
     \b
     batchq handlers --since 1h

@@ -27,6 +27,9 @@ RINGS = (Ring(60_000, range(1000, 1061)), Ring(600_000, range(1100, 1245)), Ring
 MAX_PERIOD_MS = 7 * 86_400_000
 #: How often a master tries to change a slot that other masters keep changing.
 MAX_TRIES = 10
+#: A change in run time is reported only if both releases have this many attempts, and it is at least this large. A
+#: smaller ratio can come from the width of the histogram's buckets alone.
+MIN_CHANGE_RUNS, MIN_CHANGE_RATIO, MIN_CHANGE_MS = 50, 1.25, 5
 
 _FAILURES = [ENDS.index(end) for end in ("failed", "timed_out", "buried", "crashed")]
 
@@ -124,9 +127,14 @@ class HandlerSummary:
 
     @property
     def p95_change(self) -> float | None:
-        """The p95 run time under the newest release, divided by that under the one before."""
-        times = [figures.p95_ms for figures in self.releases.values() if figures.p95_ms]
-        return times[-1] / times[-2] if len(times) > 1 else None
+        """The p95 run time under the newest release, divided by that under the one before.
+
+        None if there are too few attempts to tell, or the difference is small.
+        """
+        times = [one.p95_ms for one in list(self.releases.values())[-2:] if one.p95_ms and one.count >= MIN_CHANGE_RUNS]
+        if len(times) < 2 or max(times) < max(min(times) * MIN_CHANGE_RATIO, min(times) + MIN_CHANGE_MS):
+            return None
+        return times[1] / times[0]
 
     def as_dict(self) -> dict[str, Any]:
         return asdict(self) | {"p95_change": self.p95_change}
