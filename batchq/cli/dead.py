@@ -49,8 +49,8 @@ def dead(
 ) -> None:
     """Summarize dead jobs by handler and error, most frequent first.
 
-    Errors that differ only in numbers and ids form one error group. Pass its id to `requeue`, `purge`, `jobs` or
-    `export` with --error-group. --json prints one object per line.
+    Errors that differ only in numbers, ids, addresses and file names form one error group. Pass its id to `requeue`,
+    `purge`, `jobs` or `export` with --error-group. --json prints one object per line.
 
     \b
     batchq dead                          which handler fails most, and how
