@@ -9,6 +9,7 @@ from datetime import datetime, timedelta
 import click
 
 from batchq.cli.exits import flush, say
+from batchq.cli.gaps import note_gaps, write_gaps
 from batchq.cli.output import Column, OutputTable, clean, fields, first_line, json_line, precise_span, when, write
 from batchq.cli.params import (
     instant,
@@ -40,6 +41,7 @@ def _time(text: str) -> datetime | timedelta:
 @click.option(
     "-n", "--limit", type=whole(1, 1_000_000), default="50", metavar="N", help="At most N runs.  [default: 50]"
 )
+@click.option("--gaps", is_flag=True, help="List how far back the history reaches, instead of the runs.")
 @takes_json
 @takes_store
 def runs(
@@ -52,6 +54,7 @@ def runs(
     since: datetime | timedelta | None,
     until: datetime | timedelta | None,
     limit: int,
+    gaps: bool,
     as_json: bool,
     url: str | None,
     prefix: str | None,
@@ -77,6 +80,9 @@ def runs(
             until=until,
             limit=limit,
         )
+    if gaps:
+        write_gaps(found.gaps, as_json=as_json)
+        return
     if as_json:
         for run in found:
             json_line(run.as_dict(), indent=False)
@@ -84,13 +90,14 @@ def runs(
         _table(found)
     flush()
     if not found:
-        say("batchq: no matching runs. The history is limited by the history_keep and history_size settings.")
+        say("batchq: no matching runs")
         if job_id:
             say(f"batchq: {search_hint(job_id)}")
         elif search:
             say("batchq: a job that has not started has no run; find it with `batchq jobs --search`")
     elif len(found) == limit:
         say(f"batchq: these are the newest {limit}; use --limit or --until for more")
+    note_gaps(found.gaps)
 
 
 def search_hint(text: str) -> str:

@@ -75,5 +75,8 @@ class Monitor(Protocol):
     def run_chunks(self, queue: str, names: Sequence[str]) -> list[bytes]:
         """Return these chunks, or empty bytes for one that has been deleted."""
 
+    def run_gaps(self, queue: str) -> dict[str, int]:
+        """Map each stream that has lost runs to the time of the newest of them."""
+
     def trim_runs(self, queue: str) -> bool:
         """Delete some runs that are too old or too many, or any if Redis is full. Returns whether more may be due."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal
 
@@ -61,3 +62,29 @@ class Run:
         """Return the run as a JSON-serializable dict with stable keys."""
         values = {one.name: getattr(self, one.name) for one in fields(self)}
         return values | {"host": self.host, "logs": list(self.logs)}
+
+
+@dataclass(frozen=True, slots=True)
+class HistoryGap:
+    """Runs that the history has dropped, because of its size or their age. It has all later runs of the same kind."""
+
+    queue: str
+    handler: str
+    #: "completed", or "other" for the attempts that did not complete.
+    kind: str
+    #: The dropped runs ended at or before this time.
+    until_ms: int
+
+    @property
+    def subject(self) -> str:
+        runs = "completed runs" if self.kind == "completed" else "failed and other runs"
+        return f"{runs} of {self.handler} in queue {self.queue}"
+
+
+class Runs(list[Run]):
+    """What `App.runs` returns. `gaps` is empty unless runs that might have matched have been dropped."""
+
+    def __init__(self, runs: Iterable[Run] = (), gaps: Iterable[HistoryGap] = ()) -> None:
+        super().__init__(runs)
+        #: The most recent first.
+        self.gaps = list(gaps)

@@ -3,6 +3,7 @@
 --   runs       hash        name -> chunk
 --   run_names  sorted set  the names, all with score 0, so that each stream's are adjacent and ordered by time
 --   run_sizes  sorted set  stream -> its bytes, and '' -> minus the total
+--   run_gaps   sorted set  stream -> the time of its newest chunk that was deleted
 local runs = {}
 
 -- The most chunks that one step deletes, and the most steps in one call.
@@ -30,6 +31,7 @@ local function delete_oldest(stream, stop, bytes)
   if #names > 0 then
     redis.call('HDEL', K.runs, unpack(names))
     redis.call('ZREM', K.run_names, unpack(names))
+    redis.pcall('ZADD', K.run_gaps, 'GT', string.match(names[#names], '^%S+ %S+ (%d+)') or 0, stream)
   end
   return #names, freed
 end

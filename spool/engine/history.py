@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import sqlite3
 from collections.abc import Sequence
+from contextlib import suppress
 
 from batchq.core.history import Chunk, ChunkName
 from batchq.core.states import ResultCode
@@ -22,6 +23,10 @@ _ADD_BYTES = sql(
 )
 _DELETE_EMPTY = sql("DELETE FROM run_stream WHERE queue=? AND name=? AND size<=0")
 _TOTAL = sql("SELECT total(size) FROM run_stream WHERE queue=?")
+_ADD_GAP = sql(
+    "INSERT INTO run_gap(queue,name,at) VALUES(?,?,?) ON CONFLICT(queue,name) DO UPDATE SET at=max(at,excluded.at)"
+)
+GAPS = sql("SELECT name,CAST(at AS INTEGER) FROM run_gap WHERE queue=?")
 STREAMS = sql("SELECT name,size FROM run_stream WHERE queue=?")
 NAMES = sql("SELECT name FROM run_chunk WHERE queue=?")
 DATA = sql("SELECT CAST(data AS BLOB) FROM run_chunk WHERE queue=? AND name=?")
@@ -74,6 +79,8 @@ def _delete_oldest(db: sqlite3.Connection, queue: str, stream: str, stop: str, w
     if count:
         db.execute(_DELETE, (queue, f"{stream} ", last))
         _subtract(db, queue, stream, freed)
+        with suppress(ValueError):
+            db.execute(_ADD_GAP, (queue, stream, ChunkName.parse(last).at_ms))
     return count
 
 

@@ -96,7 +96,7 @@ def test_many_runs_stay_within_the_size_limit_without_evicting_rare_ones(store, 
     assert {rare, "failed", *newest} <= outcomes_by_id(store).keys()
 
 
-def test_old_runs_are_deleted_and_nothing_is_left(backend, store, clock):
+def test_old_runs_are_deleted_and_only_their_gap_is_left(backend, store, clock):
     run_jobs(store, 2)
     clock.advance(4 * DAY_MS)
     newer = run_jobs(store, 1)
@@ -105,7 +105,26 @@ def test_old_runs_are_deleted_and_nothing_is_left(backend, store, clock):
     assert list(outcomes_by_id(store)) == newer
     clock.advance(4 * DAY_MS)
     assert not store.monitor().trim_runs(Q)
-    assert not [name for name in backend.stored(store) if name.startswith("run")]
+    assert not [name for name in backend.stored(store) if name.startswith("run") and "gap" not in name]
+    assert [(gap.handler, gap.kind) for gap in find(store, RunFilter()).gaps] == [("send", "completed")]
+
+
+def test_search_reports_the_gaps_that_could_have_had_a_match(store, clock):
+    run_jobs(store, 1, "rare")
+    assert find(store, RunFilter()).gaps == []
+    times = []
+    for _ in range(30):
+        clock.advance(1000)
+        run_jobs(store, 50, "flood")
+        times.append(store.now_ms())
+    found = find(store, RunFilter(), 10_000)
+    [gap] = found.gaps
+    assert (gap.queue, gap.handler, gap.kind) == (Q, "flood", "completed")
+    assert len(found) - 1 == 50 * sum(at_ms > gap.until_ms + 500 for at_ms in times)
+    assert find(store, RunFilter("4711", since_ms=times[0])).gaps == [gap]
+    for wanted in ({"handler": "rare"}, {"outcome": "failed"}, {"since_ms": gap.until_ms + 500}):
+        assert find(store, RunFilter(**wanted), 10_000).gaps == []
+    assert find(store, RunFilter(), limit=10).gaps == []
 
 
 def test_full_store_drains_without_growing_its_history(backend, store):

@@ -44,6 +44,7 @@ def runs(context: Context) -> Values:
             values["next_page"] = {"skip": 0, "before": found[-1].ended_ms + 1}
     return values | {
         "filters": {name: params[name] for name in RUN_FILTERS if name in params},
+        "gaps": found.gaps,
         "_outcomes": ("failed", *OUTCOMES),
         "_queues": context.store.queues(),
     }

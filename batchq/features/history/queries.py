@@ -16,10 +16,11 @@ from batchq.core.history import ChunkName
 from batchq.core.json import orjson
 from batchq.core.masking import digest, mask_text
 from batchq.core.registry import Duration
-from batchq.core.run import OUTCOMES, Run
+from batchq.core.run import OUTCOMES, HistoryGap, Run, Runs
+from batchq.core.states import State
 from batchq.core.store import Store
 from batchq.errors import ConfigError, milliseconds
-from batchq.job import check_queue
+from batchq.job import Job, check_queue
 
 FAILED = ("retried", "dead")
 
@@ -108,7 +109,7 @@ class _Stored(NamedTuple):
     parts: ChunkName
 
 
-def find(store: Store, wanted: RunFilter, limit: int = 100, visible: Callable[[Run], Run] | None = None) -> list[Run]:
+def find(store: Store, wanted: RunFilter, limit: int = 100, visible: Callable[[Run], Run] | None = None) -> Runs:
     """Return the runs that match and ended last, newest first.
 
     `visible` removes what the reader must not see. The search and the group then apply only to what is left.
@@ -132,7 +133,35 @@ def find(store: Store, wanted: RunFilter, limit: int = 100, visible: Callable[[R
                 shown = run if visible is None else visible(run)
                 if visible is None or wanted.matches(shown):
                     (heapq.heappush if len(newest) < limit else heapq.heapreplace)(newest, (*key, shown))
-    return [entry[-1] for entry in sorted(newest, reverse=True)]
+    # Runs that are older than a full list would not have been in it.
+    searched = replace(wanted, since_ms=newest[0][0] + 2) if len(newest) == limit else wanted
+    return Runs((entry[-1] for entry in sorted(newest, reverse=True)), gaps(store, searched))
+
+
+def gaps(store: Store, wanted: RunFilter) -> list[HistoryGap]:
+    """Return the gaps in which a run may have matched, the most recent first."""
+    found = []
+    for queue in [wanted.queue] if wanted.queue else store.queues():
+        for stream, until_ms in store.monitor().run_gaps(queue).items():
+            handler, _, kind = stream.partition(" ")
+            if wanted.may_be_in(ChunkName(handler, kind == "ok", until_ms, 0)):
+                found.append(HistoryGap(queue, handler, "completed" if kind == "ok" else kind, until_ms))
+    return sorted(found, key=lambda gap: (-gap.until_ms, gap.subject))
+
+
+def gaps_of_job(job: Job | None, runs: Runs) -> list[HistoryGap]:
+    """Return the gaps that may contain earlier attempts of a job, given the result of a search for its id."""
+    if runs:
+        handler, queue, enqueued_ms = runs[0].handler, runs[0].queue, runs[0].enqueued_ms
+    elif job is not None:
+        handler, queue, enqueued_ms = job.job, job.queue, job.enqueued_ms
+    else:
+        return runs.gaps
+    ended = 0 if job is None else job.attempt - (job.state is State.ACTIVE)
+    recorded = {run.attempt for run in runs}
+    if recorded.issuperset(range(1, max([ended, *recorded]) + 1)):
+        return []
+    return [gap for gap in runs.gaps if (gap.handler, gap.queue) == (handler, queue) and gap.until_ms >= enqueued_ms]
 
 
 def _candidates(store: Store, wanted: RunFilter) -> list[_Stored]:
