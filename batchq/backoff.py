@@ -16,11 +16,10 @@ from dataclasses import dataclass, replace
 from datetime import timedelta
 from typing import Protocol
 
+from batchq.core.durations import Duration
 from batchq.core.functions import check_sync
 from batchq.core.scalars import plain_scalar
 from batchq.errors import ConfigError, milliseconds
-
-Duration = float | timedelta
 
 #: Where doubling stops, unless a cap is given.
 DEFAULT_CAP_MS = 3_600_000
@@ -102,6 +101,8 @@ BackoffLike = Backoff | Sequence[Duration] | Callable[[int, BaseException | None
 
 
 def _checked(value: Duration, name: str) -> int:
+    if isinstance(value, str):
+        return milliseconds(value, f"backoff {name}")
     seconds = value.total_seconds() if isinstance(value, timedelta) else plain_scalar(value)
     if isinstance(seconds, bool) or not isinstance(seconds, int | float) or not math.isfinite(seconds) or seconds < 0:
         raise ConfigError(f"backoff: {name} must be a finite number of seconds >= 0, found {value!r}")

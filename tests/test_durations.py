@@ -16,6 +16,7 @@ from batchq.errors import ConfigError, Retry, Snooze, milliseconds
     ("duration", "expected"),
     [
         (0, 0),
+        ("1.5m", 90_000),
         (1, 1000),
         (1.5, 1500),
         (0.0001, 1),
@@ -43,7 +44,7 @@ def test_duration_is_never_rounded_down_by_a_microsecond(seconds: float) -> None
     assert seconds * 1000 - 0.001 <= made <= seconds * 1000 + 1.001
 
 
-@pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf"), "5", None, True, b"1", [1]])
+@pytest.mark.parametrize("bad", [float("nan"), float("inf"), float("-inf"), "5", "5 weeks", None, True, b"1", [1]])
 def test_invalid_duration_is_refused_with_the_option_name(bad: Any) -> None:
     with pytest.raises(ConfigError, match=r"^timeout: "):
         milliseconds(bad, "timeout")

@@ -101,7 +101,8 @@ def _when_full(value: object, name: str) -> str | int:
 
 
 def _linger(value: object, name: str) -> int:
-    if (linger_ms := 0 if value == 0 else check_duration(value, name)) > MAX_LINGER_MS:
+    is_zero = value in (0, timedelta()) or (isinstance(value, str) and not milliseconds(value, name))
+    if (linger_ms := 0 if is_zero else check_duration(value, name)) > MAX_LINGER_MS:
         raise _invalid(name, f"at most {MAX_LINGER_MS // 1000} s", value)
     return linger_ms
 
@@ -237,10 +238,10 @@ OPTIONS: dict[str, Option] = {
     ),
     "sequence": Option(_label, None, {"sequence": _LABEL}),
     "halt_on_dead": Option(_flag, None, {"halt_on_dead": BOOLEAN}),
-    # For calls only.
     "priority": Option(
         lambda value, _: check_priority(value), "priority", {"priority": integer(-100, 100)}, ("callback",)
     ),
+    # For calls only.
     "job_id": Option(
         lambda value, _: check_id(value), "job_id", {"id": STRING}, ("step", "schedule", "callback", "map")
     ),
@@ -281,6 +282,11 @@ def check_options(given: Mapping[str, Any]) -> dict[str, Any]:
 
 
 # -- applying options -------------------------------------------------------------------------------------------------
+
+
+def default_options(spec: HandlerSpec) -> JobOptions:
+    """Return the handler's options that are stored with each job. The worker applies the others."""
+    return JobOptions(priority=spec.priority, policy=spec.policy)
 
 
 def call_options(base: JobOptions, checked: Mapping[str, Any]) -> JobOptions:
@@ -435,6 +441,8 @@ def check_use(options: JobOptions, use: Use, handler: str) -> None:
         for name, option in OPTIONS.items()
         if use in option.refused_in and option.field and getattr(options, option.field)
     ]
+    if refused == ["priority"]:
+        raise ConfigError(f"a {what} cannot have a priority. Pass {handler}.options(priority=0).")
     if refused:
         raise ConfigError(f"{handler} has options for {', '.join(refused)}, which a {what} cannot have. Remove them.")
     if (policy := options.policy) is None:

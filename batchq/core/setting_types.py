@@ -15,21 +15,23 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
+from batchq.core.durations import DAY as DAY
+from batchq.core.durations import HOUR as HOUR
+from batchq.core.durations import MINUTE as MINUTE
+from batchq.core.durations import SECOND as SECOND
+from batchq.core.durations import parse_duration_ms
 from batchq.errors import ConfigError, milliseconds
 from batchq.job import check_queue
 
-SECOND, MINUTE, HOUR, DAY = 1000, 60_000, 3_600_000, 86_400_000
 KIB, MIB = 1 << 10, 1 << 20
 #: The maximum number of attempts, crashes or jobs.
 MAX_COUNT = 2**31 - 1
 #: A value of `max_attempts`. It is stored as MAX_COUNT.
 UNLIMITED = "unlimited"
 
-_DURATION = re.compile(r"(\d+(?:\.\d+)?) ?(ms|s|m|h|d)?", re.ASCII)
 _SIZE = re.compile(r"(\d+(?:\.\d+)?) ?([KMGkmg]i?)?[Bb]?", re.ASCII)
 # No leading zero, which other programs read as octal, and no more digits than int() accepts.
 _COUNT = re.compile(r"0|[1-9]\d{0,18}", re.ASCII)
-_UNITS_MS = {"ms": 1, "s": SECOND, "m": MINUTE, "h": HOUR, "d": DAY}
 _UNITS_BYTES = {"": 1, "k": KIB, "m": MIB, "g": 1 << 30}
 
 
@@ -47,11 +49,7 @@ def duration_ms(value: object) -> int:
     Raises ValueError for an invalid duration.
     """
     if isinstance(value, str):
-        match = _DURATION.fullmatch(value.strip())
-        if match is None:
-            raise ValueError("invalid duration")
-        count, denominator = _as_fraction(match[1])
-        return -(-count * _UNITS_MS[match[2] or "s"] // denominator)
+        return parse_duration_ms(value)
     if isinstance(value, timedelta) or (isinstance(value, int | float) and not isinstance(value, bool)):
         seconds = value.total_seconds() if isinstance(value, timedelta) else value
         if not math.isfinite(seconds) or seconds < 0:

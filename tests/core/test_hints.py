@@ -26,7 +26,7 @@ def send(to):
         (lambda: app.job(max_retries=3), TypeError, "Use max_attempts"),
         (lambda: app.job(bind=True), TypeError, "current_job()"),
         (lambda: app.job(max_atempts=3), TypeError, "Did you mean 'max_attempts'"),
-        (lambda: app.job(priority=3), TypeError, "only to handler.options()"),
+        (lambda: app.job(delay=3), TypeError, "only to handler.options()"),
         (lambda: app.job(max_attempts=0)(print), ConfigError, '"unlimited"'),
         (lambda: send.options(countdown=5), TypeError, "options(delay=seconds)"),
         (lambda: app.enqueue("send", [1], eta=None), TypeError, "options(at=datetime)"),

@@ -113,7 +113,7 @@ def a_function() -> None: ...
         ({"max_attempts": 2.0}, "max_attempts"),
         ({"timeout": -1}, "timeout: expected more than 0 seconds"),
         ({"timeout": 0}, "timeout"),
-        ({"timeout": "30"}, "timeout: expected seconds (a number) or a timedelta, found '30'"),
+        ({"timeout": "30"}, """timeout: expected seconds, a timedelta or text such as "30s", found '30'"""),
         ({"timeout": float("nan")}, "timeout"),
         ({"timeout": float("inf")}, "timeout"),
         ({"timeout": True}, "timeout"),

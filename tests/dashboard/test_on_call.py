@@ -136,6 +136,13 @@ def test_dead_step_is_edited_and_its_workflow_continues(app, jobs, client, invoi
     assert client.submit(action, args="[7]").text == "Only a dead job can be edited."
 
 
+def test_enqueue_form_defaults_to_the_priority_of_the_handler(app, client):
+    app.job(name="urgent", priority=5)(lambda: None)
+    client.submit("/actions/enqueue", job="urgent", priority="")
+    client.submit("/actions/enqueue", job="urgent", priority="0")
+    assert sorted(job.priority for job in app.jobs()) == [0, 5]
+
+
 def test_enqueue_form_validates_and_enqueues_a_job(app, jobs, client, invoice, caplog):
     assert re.search("customer int code str copies", client.text("/enqueue?job=billing.invoice"))
     fields = {"job": "billing.invoice", "arg.customer": "4711", "arg.code": "007", "arg.copies": '["a"]'}

@@ -41,6 +41,11 @@ def test_event_becomes_a_job_with_its_raw_body(app: App) -> None:
     assert (base64.b64decode(job.kwargs["body"]), job.kwargs["base64"]) == (raw, True)
 
 
+def test_event_gets_the_priority_of_its_handler(app: App) -> None:
+    app.job(name="urgent", priority=5)(lambda body, headers: None)
+    assert app.get(web(app).post("/q/mail/urgent", content=b"x").json()["id"]).priority == 5
+
+
 def test_repeated_idempotency_key_returns_the_same_job(app: App) -> None:
     client = web(app)
     for key in ("k-1", "sp ace / \x7f" + "x" * 300):

@@ -30,7 +30,7 @@ plain.enqueue("u", {}, 3)  # E
 plain.enqueue("u", {}, retry=3)  # E
 plain.enqueue("u", {}, retries="3")  # E
 plain.enqueue_in(60, 3, {})  # E
-plain.enqueue_in("60", "u", {})  # E
+plain.enqueue_in([60], "u", {})  # E
 plain.enqueue_at(60, "u", {})  # E
 plain.options(priority=1).enqueue("u", 3)  # E
 plain.options(prio=1)  # E
@@ -43,7 +43,7 @@ text: str = fetch("u")  # E
 deliver.enqueue_many([["u"]])  # E
 app.enqueue(3)  # E
 app.job(queue=3)  # E
-app.job(timeout="30s")  # E
+app.job(timeout=[30])  # E
 
 
 async def main() -> None:
@@ -100,7 +100,7 @@ with app.workflow() as flow:
     flow.add(merge, [count.output], "title")  # E
     flow.add(merge, pages, title=count.output)  # E
 title: str = count.result()  # E
-app.schedule(deliver.bind("u"), every=5, spread="1h")  # E
+app.schedule(deliver.bind("u"), every=5, spread=[1])  # E
 deliver.map([3])  # E
 deliver.options(priority=1).amap([3])  # E
 deliver.map(["u"], order=False)  # E

@@ -83,7 +83,12 @@ def _pairs(context: click.Context, parameter: click.Parameter, values: tuple[str
 @click.option("--new-ids", is_flag=True, help="With --envelope: generate new job ids.")
 @click.option("--id", "id_column", metavar="COLUMN", help="The column or key to use as the job id.")
 @click.option("--id-prefix", metavar="TEXT", default="", help="Put this before each id, such as order-.")
-@click.option("--priority", type=whole(-100, 100), default="0", metavar="N", help="-100 to 100, higher runs first.")
+@click.option(
+    "--priority",
+    type=whole(-100, 100),
+    metavar="N",
+    help="-100 to 100, higher runs first. Default: the handler's, or 0.",
+)
 @click.option(
     "--in", "delay_ms", type=read_delay, default="0", metavar="DURATION", help="Delay the jobs: 10s, 5m, 2h, 1d."
 )

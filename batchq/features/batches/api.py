@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator
 from contextvars import Token
-from datetime import timedelta
 from types import TracebackType
 from typing import Any, NamedTuple, Self
 
@@ -15,6 +14,7 @@ from batchq.client.producer import HasProducer, OpenBatch, Producer, current_bat
 from batchq.client.refs import ResultGone, ResultPoller
 from batchq.client.scan import Scan
 from batchq.core.batch import BatchStats, NewBatch
+from batchq.core.durations import Duration
 from batchq.core.registry import DEFAULT_QUEUE
 from batchq.core.selection import Selection
 from batchq.core.states import COUNTED, ResultCode, State
@@ -149,7 +149,7 @@ class Batch:
             raise self._gone()
         return stats
 
-    def wait(self, timeout: float | timedelta | None = None) -> BatchStats:
+    def wait(self, timeout: Duration | None = None) -> BatchStats:
         """Wait until the batch is closed and all its jobs have ended, and return the counts.
 
         Dead and cancelled jobs count as ended. Raises TimeoutError after `timeout` seconds, BatchGone, or ConfigError
@@ -158,7 +158,7 @@ class Batch:
         look = ResultPoller(self._producer, timeout, self.queue)
         return look.until(lambda: self._poll(look), f"batch {self.id}", ": not finished")
 
-    async def await_finished(self, timeout: float | timedelta | None = None) -> BatchStats:
+    async def await_finished(self, timeout: Duration | None = None) -> BatchStats:
         """The async form of `wait`."""
         look = ResultPoller(self._producer, timeout, self.queue)
         return await look.auntil(lambda: self._poll(look), f"batch {self.id}", ": not finished")
@@ -181,7 +181,7 @@ class Batch:
         states = COUNTED if state is None else (check_state(state),)
         return Listing(Scan(self._producer.store, [self._queue()], states, Selection(batch=self.id)))
 
-    def results(self, timeout: float | timedelta | None = None) -> Iterator[Result]:
+    def results(self, timeout: Duration | None = None) -> Iterator[Result]:
         """Wait for the batch, then yield the results of its completed jobs, in the order in which they expire.
 
         Raises ResultGone at the end if some results were not retained.
@@ -193,7 +193,7 @@ class Batch:
             yield Result(job.id, self._producer.registry.result_of(job))
         self._check_results(found, stats)
 
-    async def aresults(self, timeout: float | timedelta | None = None) -> AsyncIterator[Result]:
+    async def aresults(self, timeout: Duration | None = None) -> AsyncIterator[Result]:
         """The async form of `results`."""
         stats = await self.await_finished(timeout)
         found = 0

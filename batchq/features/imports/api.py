@@ -5,12 +5,12 @@ from __future__ import annotations
 import os
 import warnings
 from collections.abc import Mapping
-from datetime import timedelta
 from typing import Any
 
 from batchq.client.asynchronous import async_form
 from batchq.client.producer import Producer
 from batchq.client.refs import ResultPoller
+from batchq.core.durations import Duration
 from batchq.core.options import check_options
 from batchq.errors import BatchqError, ConfigError, milliseconds
 from batchq.features.batches.api import BatchGone
@@ -42,7 +42,7 @@ class Import:
             raise BatchGone(f"import {self.id}: not in this store. It was a dry run, or ended more than 7 days ago.")
         return found
 
-    def wait(self, timeout: float | timedelta | None = None) -> ImportStats:
+    def wait(self, timeout: Duration | None = None) -> ImportStats:
         """Wait until the file has been read and all its jobs have ended. Raises TimeoutError or BatchGone."""
         poller = ResultPoller(self._producer, timeout, self.queue)
 

@@ -50,8 +50,9 @@ class JobTerms:
     order: Mapping[str, object] = field(default_factory=dict)
     #: For envelopes: the app's handlers, which check each line and supply its defaults.
     handlers: Registry | None = None
-    #: Whether `queue` overrides a handler's queue.
+    #: Whether `queue` and `priority` override those of a handler.
     is_queue_given: bool = False
+    is_priority_given: bool = False
 
     @property
     def options(self) -> JobOptions:
@@ -110,7 +111,8 @@ def envelope_builder(terms: JobTerms) -> Build:
             return plain_defaults, None
         spec = handlers.get(name)
         queue = terms.queue if terms.is_queue_given else spec.queue
-        return replace(terms, queue=queue, policy=spec.policy).options, spec.arity()
+        priority = terms.priority if terms.is_priority_given else spec.priority
+        return replace(terms, queue=queue, priority=priority, policy=spec.policy).options, spec.arity()
 
     def parse(value: Any, defaults: JobOptions) -> Placed:
         return parse_envelope(value, defaults, now_ms=terms.began_ms, max_payload=terms.max_payload, handler=terms.job)

@@ -34,7 +34,8 @@ class Options(FormatOptions):
     new_ids: bool = False
     id_column: str | None = None
     id_prefix: str = ""
-    priority: int = 0
+    #: None uses the handler's.
+    priority: int | None = None
     delay_ms: int = 0
     max_attempts: int | None = None
     group: str | None = None

@@ -339,6 +339,7 @@ class ImportSession:
     def _terms(self, input_: _Input, began_ms: int) -> JobTerms:
         options, handler, is_legacy = self._options, self._handler, input_.opened.legacy
         queue = DEFAULT_QUEUE if handler is None else handler.queue
+        priority = 0 if handler is None or is_legacy else handler.priority
         order = check_options(options_in({name: getattr(options, name) for name in ORDER_FIELDS}))
         for name, column in (("group", options.group_column), ("sequence", options.sequence_column)):
             if column is not None:
@@ -349,7 +350,7 @@ class ImportSession:
             queue=check_queue(queue if options.queue is None else options.queue),
             id_column=None if options.id_column is None else self._locate(options.id_column, input_, "--id"),
             id_prefix=options.id_prefix,
-            priority=options.priority,
+            priority=priority if options.priority is None else options.priority,
             delay_ms=options.delay_ms,
             max_attempts=options.max_attempts,
             max_payload=self._producer.settings.max_payload_bytes,
@@ -360,6 +361,7 @@ class ImportSession:
             order=order,
             handlers=self._envelope_handlers,
             is_queue_given=options.queue is not None,
+            is_priority_given=options.priority is not None,
         )
 
     def _builder(self, input_: _Input, terms: JobTerms) -> Build:

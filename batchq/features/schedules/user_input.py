@@ -8,7 +8,7 @@ from itertools import pairwise, takewhile
 
 from batchq.core.scalars import plain_scalar
 from batchq.core.timing import ALIASES, Timing, zone_of
-from batchq.errors import ConfigError, InvalidSchedule
+from batchq.errors import ConfigError, InvalidSchedule, milliseconds
 
 MAX_CRON, MAX_TIMEZONE = 200, 64
 _DAY_S = 86_400
@@ -55,7 +55,12 @@ def checked_timing(cron: str, timezone: str, now_ms: int, min_interval_ms: int) 
 
 
 def check_every(every: object, min_interval_ms: int) -> None:
-    """Raise InvalidSchedule if an interval is out of range. Other types are the developer's mistake, and pass."""
+    """Raise InvalidSchedule if an interval is invalid. Other types are the developer's mistake, and pass."""
+    if isinstance(every, str):
+        try:
+            every = milliseconds(every) / 1000
+        except (ConfigError, OverflowError):
+            raise InvalidSchedule("Invalid interval. Use a value such as 30m, 12h or 7d.", "every") from None
     seconds = every.total_seconds() if isinstance(every, timedelta) else plain_scalar(every)
     if isinstance(seconds, int | float):
         _check_interval(seconds * 1000, min_interval_ms, "every")

@@ -49,7 +49,7 @@ def test_newest_tick_is_found_after_years_of_downtime():
         ({"cron": "@daily", "every": 5}, "pass either"),
         ({}, "pass either"),
         ({"every": 0.01}, "at least 0.1"),
-        ({"every": "5s"}, "every"),
+        ({"every": "5 weeks"}, "every"),
         ({"every": 5, "timezone": "UTC"}, "Use cron"),
         ({"every": 5, "args": "x"}, "args must be a list"),
         ({"every": 5, "args": [object()]}, "object"),

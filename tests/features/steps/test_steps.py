@@ -224,7 +224,7 @@ def in_threads():
         (lambda: current_job().step("", int), {}, "expected a name"),
         (lambda: current_job().wait_for("a\nb"), {}, "expected a name"),
         (lambda: current_job().step("x", 5), {}, "expected a function"),
-        (lambda: current_job().sleep("x", "1h"), {}, "expected seconds"),
+        (lambda: current_job().sleep("x", "an hour"), {}, "expected seconds"),
         (lambda: current_job().step("x", coroutine), {}, "astep"),
         (lambda: current_job().step("x", current_job().sleep, "y", 1), {}, "cannot be nested"),
         (lambda: current_job().step_key, {}, "only inside"),

@@ -1,0 +1,93 @@
+"""Durations given as text, and a handler's default priority on every way of enqueueing."""
+
+import json
+from datetime import timedelta
+
+import pytest
+
+from batchq import App, Breaker, ConfigError, InvalidSchedule, Limit, Retry, Snooze, current_job, exponential, fixed
+from batchq.backoff import as_backoff
+
+
+@pytest.fixture
+def app():
+    app = App()
+    with app.testing():
+        yield app
+
+
+@pytest.fixture
+def urgent(app):
+    return app.job(name="urgent", priority=5)(lambda n=0: n)
+
+
+def test_text_means_the_same_as_seconds(app):
+    def make(name, minute, hour, zero):
+        handler = app.job(name=name, timeout=minute, result=hour, expires=hour, batch=2, linger=zero)(lambda jobs: 0)
+        spec, breaker = handler.spec, Breaker(reset=minute, give_up=hour, open_for=lambda error: hour)
+        return (
+            (spec.timeout_ms, spec.keep_ms, spec.policy, spec.linger_ms),
+            handler.options(debounce=minute, max_wait=hour, when_full=minute)._options,
+            handler.options(delay=minute)._options,
+            (Retry(after=minute).after_ms, Snooze(hour).after_ms),
+            (fixed(minute), exponential(minute, cap=hour), as_backoff([zero, minute])),
+            as_backoff(lambda attempt, error: minute).delay_ms(1),
+            (Limit(breaker=breaker).gate("a"), breaker.open_ms(OSError())),
+            app.preview_schedule(every=hour),
+        )
+
+    expected = make("numbers", 60, 3600, 0)
+    assert make("text", "1m", "1h", "0s") == expected
+    assert make("deltas", timedelta(minutes=1), timedelta(hours=1), timedelta()) == expected
+
+
+def test_delays_sleeps_and_waits_take_text(app):
+    @app.job(result="1d")
+    def nap():
+        current_job().sleep("nap", "5s")
+        return "awake"
+
+    ref = nap.enqueue_in("5s")
+    with pytest.raises(TimeoutError, match="within 9 s"):
+        ref.result("9s")
+    assert ref.result("2m") == "awake"
+
+
+def test_invalid_text_names_the_option_and_the_format(app, urgent):
+    with pytest.raises(ConfigError, match=r'^timeout: .*"30s".*30 seconds'):
+        urgent.options(timeout="30 seconds")
+    with pytest.raises(ConfigError, match=r"^when_full \(raise, spool"):
+        urgent.options(when_full="rase")
+    for every in ("1ms", "often", "99999d"):
+        with pytest.raises(InvalidSchedule) as caught:
+            app.save_schedule(urgent, name="mine", every=every)
+        assert caught.value.field == "every"
+
+
+def test_handler_priority_applies_unless_the_call_has_one(app, urgent):
+    app.save_schedule(urgent, name="tick", every=3600)
+    with app.workflow() as flow:
+        flow.add(urgent)
+    urgent.enqueue()
+    urgent.options(queue="other").enqueue_many([(1,)])
+    app.enqueue("urgent")
+    app.run_schedule("tick")
+    assert [job.priority for job in app.jobs()] == [5] * 5
+    assert app.enqueue("urgent", priority=0).get().priority == 0
+    assert urgent.options(priority=-1).enqueue().get().priority == -1
+
+
+@pytest.mark.parametrize(("given", "expected"), [({}, 5), ({"priority": 0}, 0)])
+def test_handler_priority_applies_to_imports(app, urgent, tmp_path, given, expected):
+    (tmp_path / "rows.csv").write_text("n\n1\n")
+    lines = [{"job": "urgent", "args": [2]}, {"job": "urgent", "args": [3], "priority": 9}]
+    (tmp_path / "jobs.jsonl").write_text("\n".join(map(json.dumps, lines)))
+    app.import_file(tmp_path / "rows.csv", urgent, **given)
+    app.import_file(tmp_path / "jobs.jsonl", None, envelope=True, **given)
+    assert sorted(job.priority for job in app.jobs()) == [expected, expected, 9]
+
+
+def test_callback_refuses_a_handler_priority_with_the_remedy(app, urgent):
+    with pytest.raises(ConfigError, match=r"urgent\.options\(priority=0\)"):
+        app.batch(on_complete=urgent)
+    app.batch(on_complete=urgent.options(priority=0))
