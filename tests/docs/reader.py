@@ -25,11 +25,12 @@ from tests.support.terminal import Terminal
 #: A command that takes longer is considered hung.
 DEADLINE_S = 60
 #: A pool for a Celery app logs in Celery's format.
-STARTED = "(info|INFO/MainProcess]) started"
+STARTED = '(info|INFO/MainProcess]) started|"event": ?"started"'
 #: Long-running commands: a pattern for the command, its output once it is ready, and its exit codes after SIGTERM.
 SERVERS = (
     (re.compile(r"batchq start(?!.*--(burst|help))"), STARTED, (0,)),
     (re.compile(r"batchq (ingress|dashboard)\b"), "listening on", (0,)),
+    (re.compile(r"batchq metrics.*--port"), "serving http", (0,)),
     (re.compile(r"python receiver\.py"), "listening on", (-signal.SIGTERM,)),
     (re.compile(r"batchq spool forward.*--watch"), "", (130, -signal.SIGTERM)),
 )

@@ -63,6 +63,9 @@ SETUPS = {
     "tutorial.md": Page(clicks=("Failures",)),
     "configuration.md": Page(files={"tasks.py": APP}),
     "metrics.md": Page(files={"tasks.py": APP}),
+    "deploy.md": Page(files={"tasks.py": APP}),
+    "scaling.md": Page(files={"tasks.py": APP}),
+    "logging.md": Page(files={"tasks.py": APP}),
 }
 
 
