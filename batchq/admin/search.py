@@ -1,19 +1,22 @@
-"""Finds queues, batches, workflows and schedules by part of an id or name. `Selection.search` finds jobs."""
+"""Finds queues, batches, workflows and schedules by part of an id or name, and orders the jobs that a search finds."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import islice
 from typing import Literal, NamedTuple
 
+from batchq.core.selection import is_exact_match
 from batchq.core.store import Store
 from batchq.features.schedules.queries import list_stored
 from batchq.features.workflows.queries import list_workflows, look_up_workflow
-from batchq.job import ID
+from batchq.job import ID, Job
 
 #: Part of an id or name is looked for in this many of each queue's newest batches, and as many workflows.
 RECENT = 200
 MAX_STORED_SCHEDULES = 10
+#: How many partial matches are kept in memory while the exact ones are looked for.
+MAX_HELD = 200
 
 
 class Named(NamedTuple):
@@ -32,7 +35,9 @@ def find_named(store: Store, text: str, queues: Sequence[str]) -> list[Named]:
     exact += [Named("schedule", one.queue, one.name) for one in islice(list_stored(store, text), MAX_STORED_SCHEDULES)]
     part = text.casefold()
     recent = (one for queue in queues for one in _recent(store, queue))
-    return list(dict.fromkeys(exact + [one for one in recent if part in f"{one.id}\n{one.name}".casefold()]))
+    found = [one for one in recent if part in f"{one.id}\n{one.name}".casefold()]
+    found.sort(key=lambda one: part not in (one.id.casefold(), one.name.casefold()))
+    return list(dict.fromkeys(exact + found))
 
 
 def _with_id(store: Store, queue: str, text: str) -> Iterator[Named]:
@@ -51,3 +56,17 @@ def _recent(store: Store, queue: str) -> Iterator[Named]:
     yield from (Named("schedule", queue, name) for name in store.schedules(queue))
     yield from (Named("batch", queue, one.id, one.name) for one in store.batches(queue, limit=RECENT))
     yield from (Named("workflow", queue, one.id, one.name) for one in islice(list_workflows(store, queue), RECENT))
+
+
+def exact_first(read: Callable[[], Iterator[Job]], text: str) -> Iterator[Job]:
+    """Yield the jobs that have the text as a whole word, and then the others. `read` may be called twice."""
+    held: list[Job] = []
+    for job in read():
+        if is_exact_match(job, text):
+            yield job
+        elif len(held) < MAX_HELD:
+            held.append(job)
+    yield from held
+    if len(held) == MAX_HELD:
+        shown = {(job.queue, job.id) for job in held}
+        yield from (job for job in read() if (job.queue, job.id) not in shown and not is_exact_match(job, text))

@@ -10,7 +10,7 @@ from itertools import islice
 import click
 
 from batchq.admin.backlog import count_by
-from batchq.admin.search import find_named
+from batchq.admin.search import exact_first, find_named
 from batchq.admin.waits import WaitReason, explain_waits
 from batchq.app import App
 from batchq.cli.exits import flush, say
@@ -58,7 +58,8 @@ def jobs(
 ) -> None:
     """List jobs by queue and state, in the order in which they will run or have finished, and say why they wait.
 
-    Completed jobs are listed only while they are retained. --json prints one object per line.
+    Completed jobs are listed only while they are retained. --search lists exact matches first, except with --newest
+    or --json. --json prints one object per line.
 
     \b
     batchq jobs --state dead --job deliver --error timeout --since 1h
@@ -129,7 +130,12 @@ def _print_jobs(scan: Scan, limit: int | None, *, newest: bool, as_json: bool) -
     """Return the number of jobs that were printed, and whether there are more."""
     # With a filter, a small limit would make the listing read small pages.
     wanted = limit + 1 if limit and not scan.selection else None
-    found = _newest_first(scan) if newest else Listing(scan, limit=wanted)
+
+    def read() -> Iterator[Job]:
+        return _newest_first(scan) if newest else Listing(scan, limit=wanted)
+
+    search = scan.selection.search
+    found = exact_first(read, search) if search and not (as_json or newest) else read()
     now_ms, count = scan.store.now_ms(), 0
     table = OutputTable(
         Column("ID", fixed=True),

@@ -32,6 +32,7 @@ def _time(text: str) -> datetime | timedelta:
 @click.command("runs")
 @click.argument("job_id", metavar="[ID]", required=False)
 @click.option("--search", default="", metavar="TEXT", help="Text in an id, argument, result, error, log or detail.")
+@click.option("--arg", "argument", metavar="NAME=VALUE", help="Only runs with this argument: tenant=acme, 0=42.")
 @click.option("--handler", "--job", metavar="NAME", help="Only runs of this handler.")
 @click.option("--outcome", type=click.Choice(("failed", *OUTCOMES)), help="failed includes retried and dead.")
 @click.option("--group", "--job-group", metavar="NAME", help="Only jobs that were enqueued with this group.")
@@ -47,6 +48,7 @@ def _time(text: str) -> datetime | timedelta:
 def runs(
     job_id: str | None,
     search: str,
+    argument: str | None,
     handler: str | None,
     outcome: str | None,
     group: str | None,
@@ -61,13 +63,15 @@ def runs(
 ) -> None:
     """Search the history of attempts, newest first. `batchq show ID` has a job's arguments and log lines.
 
-    --json prints one object per line.
+    --search lists exact matches first, so 4711 comes before 14711. --json prints one object per line, always newest
+    first.
 
     \b
     batchq runs --search 4711 --since 1d
+    batchq runs --arg customer=4711
     batchq runs --handler send_invoice --outcome failed
     """
-    with open_app(url, prefix, only_look=True) as app:
+    with open_app(url, prefix, only_look=True, handlers="read" if argument else None) as app:
         note_unknown_queue(app, queue)
         found = app.runs(
             search,
@@ -79,6 +83,8 @@ def runs(
             since=since,
             until=until,
             limit=limit,
+            argument=argument,
+            exact_first=not as_json,
         )
     if gaps:
         write_gaps(found.gaps, as_json=as_json)
@@ -96,7 +102,13 @@ def runs(
         elif search:
             say("batchq: a job that has not started has no run; find it with `batchq jobs --search`")
     elif len(found) == limit:
-        say(f"batchq: these are the newest {limit}; use --limit or --until for more")
+        which = f"first {limit}, with exact matches first" if search and not as_json else f"newest {limit}"
+        say(f"batchq: these are the {which}; use --limit or --until for more")
+    if count := found.unexamined:
+        say(
+            f"batchq: warning: {count} {'run' if count == 1 else 'runs'} could not be examined, because of an unknown "
+            "handler or shortened or masked arguments. Set BATCHQ_APP to name the app, or use --search."
+        )
     note_gaps(found.gaps)
 
 

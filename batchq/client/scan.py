@@ -13,7 +13,7 @@ from typing import NamedTuple
 from batchq import log
 from batchq.core.chunks import chunked
 from batchq.core.registry import Registry
-from batchq.core.selection import Outline, Selection
+from batchq.core.selection import Outline, Selection, is_exact_match
 from batchq.core.states import State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.errors import ConfigError
@@ -26,6 +26,7 @@ LARGE_BYTES = 32 << 10
 
 # The lookahead rejects offsets that are too large for Redis.
 _CURSOR = re.compile(r"([a-z]+)~([^~]*)~([0-9]{1,7})~(?!(?:\d:)?\d{18})([ -~\n]*)")
+_SEARCH_CURSOR = re.compile(r"([0-9]{1,7})~(.*)", re.DOTALL)
 
 
 class Match(NamedTuple):
@@ -165,6 +166,31 @@ class Scan:
                 if outline in matching:
                     found.append(matching[outline])
         return ScanPage(self._with_small_jobs(found), "", examined, len(self.unexamined))
+
+    def search_page(self, cursor: str, size: int) -> ScanPage:
+        """Like `page`, but among each SEARCH_LIMIT jobs, the exact matches of a search come first.
+
+        The cursor is that of the first of those jobs, after the number of their matches to skip.
+        """
+        if (text := self.selection.search) is None:
+            return self.page(cursor, size)
+        parts = _SEARCH_CURSOR.fullmatch(cursor)
+        skip, start = (int(parts[1]), parts[2]) if parts else (0, cursor)
+        walk = self._walk(self._parse(start), MAX_JOBS)
+        exact: list[Outline] = []
+        partial: list[Outline] = []
+        examined = 0
+        for chunk in chunked((one for _, one in islice(walk, SEARCH_LIMIT)), lambda one: one.size):
+            examined += len(chunk)
+            for outline, job in self._filter(chunk):
+                (exact if job and is_exact_match(job, text) else partial).append(outline)
+            if len(exact) > skip + size:
+                break
+        if len(exact) + len(partial) > skip + size:
+            following = f"{skip + size}~{start}"
+        else:
+            following = next(("~".join(map(str, position)) for position, _ in walk), "")
+        return ScanPage(self._decode((exact + partial)[skip : skip + size]), following, examined, len(self.unexamined))
 
     def _with_small_jobs(self, found: list[Match]) -> list[Match]:
         small = [one.outline for one in found if one.job is None and one.outline.size <= LARGE_BYTES]

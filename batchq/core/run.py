@@ -84,7 +84,9 @@ class HistoryGap:
 class Runs(list[Run]):
     """What `App.runs` returns. `gaps` is empty unless runs that might have matched have been dropped."""
 
-    def __init__(self, runs: Iterable[Run] = (), gaps: Iterable[HistoryGap] = ()) -> None:
+    def __init__(self, runs: Iterable[Run] = (), gaps: Iterable[HistoryGap] = (), unexamined: int = 0) -> None:
         super().__init__(runs)
         #: The most recent first.
         self.gaps = list(gaps)
+        #: How many runs `argument` left out because their handler is unknown, or their arguments are incomplete.
+        self.unexamined = unexamined

@@ -8,12 +8,14 @@ from functools import partial
 from batchq.core.masking import mask_text
 from batchq.core.run import OUTCOMES
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
+from batchq.dashboard.redaction import job_of
+from batchq.dashboard.suggestions import suggestions
 from batchq.features.history.handlers import HandlerSummary, summaries
 from batchq.features.history.queries import RunFilter
 
 #: How far the list of runs can be paged.
 MAX_SKIP = 5000
-RUN_FILTERS = ("search", "job", "outcome", "queue", "job_group", "since", "until")
+RUN_FILTERS = ("search", "argument", "job", "outcome", "queue", "job_group", "since", "until")
 PERIODS = {"1h": 3_600_000, "24h": 86_400_000, "7d": 7 * 86_400_000}
 ORDERS: dict[str, Callable[[HandlerSummary], float | None]] = {
     "cpu": lambda one: one.total.cpu_ms,
@@ -35,16 +37,24 @@ def runs(context: Context) -> Values:
         since_ms=context.time_ms("since"),
         # `before` keeps new runs from shifting the later pages.
         until_ms=context.number("before") or context.time_ms("until"),
+        argument=params.get("argument"),
+        registry=context.app.registry,
+        exact_first=True,
     )
     found = context.cached(("runs", *params.items()), partial(context.runs, wanted, skip + PAGE_SIZE + 1), max_age_s=10)
     values = context.paged(found)
     if values["next_page"]:
         values["next_page"]["before"] = found[0].ended_ms + 1
+        if wanted.search:
+            # Partial matches may be newer than all exact ones.
+            values["next_page"]["before"] = wanted.until_ms or max(context.now_ms, *(run.ended_ms for run in found)) + 1
         if skip >= MAX_SKIP:
             values["next_page"] = {"skip": 0, "before": found[-1].ended_ms + 1}
     return values | {
         "filters": {name: params[name] for name in RUN_FILTERS if name in params},
         "gaps": found.gaps,
+        "unexamined": found.unexamined,
+        "_suggestions": suggestions(context, map(job_of, found)),
         "_outcomes": ("failed", *OUTCOMES),
         "_queues": context.store.queues(),
     }

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import heapq
+import re
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
@@ -12,17 +13,22 @@ from typing import NamedTuple
 
 from batchq.core import history
 from batchq.core.chunks import chunked
+from batchq.core.excerpts import ELLIPSIS
 from batchq.core.history import ChunkName
 from batchq.core.json import orjson
 from batchq.core.masking import digest, mask_text
-from batchq.core.registry import Duration
+from batchq.core.registry import Duration, Registry
 from batchq.core.run import OUTCOMES, HistoryGap, Run, Runs
+from batchq.core.selection import CallArguments, argument_of, check_argument_filter, has_argument
 from batchq.core.states import State
 from batchq.core.store import Store
+from batchq.core.text_search import as_json, fold_case, whole_word
 from batchq.errors import ConfigError, milliseconds
 from batchq.job import Job, check_queue
 
 FAILED = ("retried", "dead")
+#: What a run's stored text has in place of items that were left out.
+_OMITTED = orjson.dumps(ELLIPSIS)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +51,12 @@ class RunFilter:
     id_prefix: str = ""
     #: If `search` is a masked URL, the digest of the real one. It excludes deliveries to URLs with other credentials.
     url_digest: str = ""
+    #: An argument's keyword or position and its value, as in `Selection`.
+    argument: str | None = None
+    #: The app's handlers, whose parameters name the positional arguments.
+    registry: Registry | None = None
+    #: Whether the runs that have `search` as a whole word come before newer ones.
+    exact_first: bool = False
 
     def __post_init__(self) -> None:
         if self.outcome and self.outcome not in (*OUTCOMES, "failed"):
@@ -53,6 +65,8 @@ class RunFilter:
             raise ConfigError(f"search: expected text, found {self.search!r:.100}")
         if self.queue:
             check_queue(self.queue)
+        if self.argument is not None:
+            check_argument_filter(self.argument)
 
     def may_be_in(self, chunk: ChunkName) -> bool:
         return (
@@ -69,23 +83,37 @@ class RunFilter:
             and (not self.group or run.group == self.group)
             and (self.since_ms is None or run.ended_ms >= self.since_ms)
             and (self.until_ms is None or run.ended_ms < self.until_ms)
-            and (not self.search or _folded(_as_json(self.search)) in _folded(_searched_text(run)))
+            and (not self.search or fold_case(as_json(self.search)) in fold_case(_searched_text(run)))
             and not self._is_other_url(run)
         )
+
+    def has_argument(self, run: Run) -> bool | None:
+        """Return None if that depends on an unknown handler, or on a part of the arguments that was not recorded."""
+        if self.argument is None:
+            return True
+        call = CallArguments(run.handler, run.args, run.kwargs)
+        if (is_match := has_argument(call, self.argument, self.registry)) is not False:
+            return is_match
+        path, _, value = self.argument.partition("=")
+        if (found := argument_of(call, path, self.registry)) is not None:
+            # The same URL with other credentials is masked alike.
+            may_match = found == mask_text(value) or (found.endswith(ELLIPSIS) and value.startswith(found[:-1]))
+        elif "." in path:
+            may_match = _OMITTED in orjson.dumps(call[1:])
+        else:
+            may_match = ELLIPSIS in run.args or ELLIPSIS in run.kwargs
+        return None if may_match else False
+
+    def is_preferred(self, run: Run) -> bool:
+        """Return whether a matching run belongs before the partial matches."""
+        if not (self.exact_first and self.search):
+            return True
+        return bool(whole_word(self.search).search(fold_case(_searched_text(run))))
 
     def _is_other_url(self, run: Run) -> bool:
         if not self.url_digest or run.details.get("url") != self.search:
             return False
         return bool(run.details.get("url_digest", self.url_digest) != self.url_digest)
-
-
-def _as_json(text: str) -> bytes:
-    """Return text as it appears inside a stored JSON string."""
-    return orjson.dumps(text.encode(errors="replace").decode())[1:-1]
-
-
-def _folded(data: bytes) -> bytes:
-    return data.lower() if data.isascii() else data.decode(errors="replace").casefold().encode()
 
 
 def _searched_text(run: Run) -> bytes:
@@ -110,32 +138,36 @@ class _Stored(NamedTuple):
 
 
 def find(store: Store, wanted: RunFilter, limit: int = 100, visible: Callable[[Run], Run] | None = None) -> Runs:
-    """Return the runs that match and ended last, newest first.
+    """Return the runs that match and ended last, newest first, unless the filter has `exact_first`.
 
-    `visible` removes what the reader must not see. The search and the group then apply only to what is left.
+    `visible` removes what the reader must not see. The search, group and argument then apply only to what is left.
     """
     # Credentials in URLs are masked before they are stored.
     if (masked := mask_text(wanted.search)) != wanted.search:
         wanted = replace(wanted, search=masked, url_digest=digest(wanted.search))
     # Testing the stored text first would reveal what it contains.
-    before = wanted if visible is None else replace(wanted, search="", group=None)
-    #: A heap of the newest matches. Its second field keeps the order of attempts that ended in the same millisecond.
-    newest: list[tuple[int, int, Run]] = []
-    count = 0
+    before = wanted if visible is None else replace(wanted, search="", group=None, argument=None)
+    #: A heap of the best matches. Its third field keeps the order of attempts that ended in the same millisecond.
+    best: list[tuple[bool, int, int, Run]] = []
+    count = unexamined = 0
     for stored, data in _read(store, _candidates(store, wanted)):
         # Rounding may put a run's end just after the time of its chunk.
-        if len(newest) == limit and stored.at_ms + 1 < newest[0][0]:
+        is_too_old = len(best) == limit and stored.at_ms + 1 < best[0][1]
+        if is_too_old and best[0][0]:
             break
-        for run in reversed(_unpack(stored, data, before)):
+        for run in reversed(_unpack(stored, data, before, only_exact=is_too_old)):
             count += 1
-            key = (run.ended_ms, -count)
-            if (len(newest) < limit or key > newest[0][:2]) and before.matches(run):
-                shown = run if visible is None else visible(run)
-                if visible is None or wanted.matches(shown):
-                    (heapq.heappush if len(newest) < limit else heapq.heapreplace)(newest, (*key, shown))
+            if (len(best) == limit and (True, run.ended_ms, -count) < best[0][:3]) or not before.matches(run):
+                continue
+            shown = run if visible is None else visible(run)
+            is_match = (visible is None or wanted.matches(shown)) and wanted.has_argument(shown)
+            unexamined += is_match is None
+            if is_match:
+                entry = (wanted.is_preferred(shown), run.ended_ms, -count, shown)
+                (heapq.heappush if len(best) < limit else heapq.heappushpop)(best, entry)
     # Runs that are older than a full list would not have been in it.
-    searched = replace(wanted, since_ms=newest[0][0] + 2) if len(newest) == limit else wanted
-    return Runs((entry[-1] for entry in sorted(newest, reverse=True)), gaps(store, searched))
+    searched = replace(wanted, since_ms=best[0][1] + 2) if len(best) == limit and best[0][0] else wanted
+    return Runs((entry[-1] for entry in sorted(best, reverse=True)), gaps(store, searched), unexamined)
 
 
 def gaps(store: Store, wanted: RunFilter) -> list[HistoryGap]:
@@ -184,17 +216,32 @@ def _read(store: Store, chunks: list[_Stored]) -> Iterator[tuple[_Stored, bytes]
         yield from ((one, data[one.name]) for one in page)
 
 
-def _unpack(stored: _Stored, data: bytes, wanted: RunFilter) -> list[Run]:
+def _unpack(stored: _Stored, data: bytes, wanted: RunFilter, *, only_exact: bool) -> list[Run]:
     """Decode only the runs whose stored text contains the filter's, which is much faster than decoding all."""
     texts = [wanted.job_id or wanted.id_prefix, wanted.group or ""]
+    patterns: list[re.Pattern[bytes]] = []
     if wanted.search.casefold() not in stored.parts.handler.casefold():
         texts.append(wanted.search)
+    if only_exact and wanted.search and not {"{", "}"} & set(wanted.search):
+        # A host is stored inside its worker's id, where a dot follows it.
+        word = whole_word(wanted.search, joiners=b"")
+        patterns += [] if word.search(fold_case(stored.parts.handler.encode())) else [word]
+    # The start of a value is stored even if it is shortened or masked.
+    if wanted.argument and (start := re.match(r"[\w-]{1,20}", wanted.argument.partition("=")[2], re.ASCII)):
+        patterns.append(re.compile(start[0].lower().encode() + b"|" + _OMITTED))
     # The braces in a group's name are stored as escapes.
-    needles = [_folded(_as_json(text)) for text in texts if text and "{" not in text and "}" not in text]
+    needles = [fold_case(as_json(text)) for text in texts if text and "{" not in text and "}" not in text]
 
     def keeps(text: bytes) -> bool:
-        return all(map(_folded(text).__contains__, needles))
+        folded = fold_case(text)
+        return all(map(folded.__contains__, needles)) and all(pattern.search(folded) for pattern in patterns)
 
-    if needles and not keeps(data):
+    is_filtered = bool(needles or patterns)
+    if is_filtered and not keeps(data):
         return []
-    return history.unpack(stored.queue, stored.parts.handler, data, keeps if needles else None)
+    return history.unpack(stored.queue, stored.parts.handler, data, keeps if is_filtered else None)
+
+
+def recorded_handlers(store: Store, queue: str) -> set[str]:
+    """Return the names of the handlers that have runs in a queue's history."""
+    return {name.partition(" ")[0] for name in store.monitor().run_names(queue)}
