@@ -59,6 +59,8 @@ class StoreHandle:
         self.new_eager_harness: Callable[[], Simulation] | None = None
         #: Commands and their workers always use the store.
         self.is_command = False
+        #: One for each running `app.pool()`. It raises PoolFailed if that pool has stopped.
+        self.pool_checks: PerProcess[list[Callable[[], None]]] = PerProcess(list)
         self._test_harness: Simulation | None = None
         #: The event loop and threads of an eager harness do not survive a fork.
         self._eager: PerProcess[list[Simulation]] = PerProcess(list)
@@ -93,6 +95,31 @@ class StoreHandle:
         if self._eager_harness is not None:
             self.close()
         return self._reload(flags, self._configured)
+
+    @property
+    def flags(self) -> Mapping[str, object]:
+        return self._flags
+
+    @contextmanager
+    def overriding(self, flags: Mapping[str, object]) -> Iterator[None]:
+        """Use other flags inside the block."""
+        before, opened_ms = self._flags, self.opened_ms
+        self._reload(flags, self._configured)
+        try:
+            yield
+        finally:
+            self._reload(before, self._configured)
+            self.opened_ms = opened_ms
+
+    def refuse_during_pool(self, what: str) -> None:
+        """Raise ConfigError inside `with app.pool()`, whose workers would not see a change to the app."""
+        if self.pool_checks.get():
+            raise ConfigError(f"{what} must be defined before `with app.pool()`, which has already forked its workers.")
+
+    def check_pools(self) -> None:
+        """Raise PoolFailed if a pool that this program started has stopped. Call this while waiting for jobs."""
+        for check in self.pool_checks.get().copy():
+            check()
 
     def forget_settings(self) -> None:
         """Read the settings again on their next use."""
@@ -200,6 +227,7 @@ class StoreHandle:
     def sleep(self, seconds: float) -> None:
         """Wait. Under the test harness, advance its clock and run the jobs that are due instead."""
         if self.harness is None:
+            self.check_pools()
             time.sleep(seconds)
         else:
             self.harness.run_for(seconds)

@@ -17,11 +17,12 @@ from batchq.backoff import as_backoff
 from batchq.core.arguments import ArgumentTypes
 from batchq.core.arity import Arity
 from batchq.core.clock import MAX_FIRE_MS
+from batchq.core.definitions import place
 from batchq.core.functions import check_sync, is_async, is_generator
 from batchq.core.limits import Limit
 from batchq.core.policy import Policy, check_label
 from batchq.core.record import MAX_WEIGHT
-from batchq.core.registry import Duration, HandlerSpec, Keep, check_count, check_duration, check_name, place
+from batchq.core.registry import Duration, HandlerSpec, Keep, check_count, check_duration, check_name
 from batchq.core.scalars import plain_scalar
 from batchq.core.setting_types import MAX_COUNT, UNLIMITED
 from batchq.errors import ConfigError, milliseconds

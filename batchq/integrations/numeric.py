@@ -30,9 +30,15 @@ class ThreadLimit:
         if threads == self._threads or _OPENMP not in ours:
             return
         os.environ.update(dict.fromkeys(ours, threads))
-        with contextlib.suppress(ImportError):
-            only = "openmp" if any(map(os.environ.get, _BLAS)) else None
-            import_module("threadpoolctl").threadpool_limits(int(threads), only)
+        self._threads = threads
+        self.apply_to_loaded()
+
+    def apply_to_loaded(self) -> None:
+        """Limit the libraries that have already been loaded, if threadpoolctl is installed."""
+        if self._variables:
+            with contextlib.suppress(ImportError):
+                only = "openmp" if any(map(os.environ.get, _BLAS)) else None
+                import_module("threadpoolctl").threadpool_limits(int(self._threads), only)
 
 
 def _share(processes: int) -> str:

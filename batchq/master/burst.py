@@ -1,4 +1,4 @@
-"""Decides when a pool that was started with --burst has nothing left to do."""
+"""Decides when a pool that was started with --burst, or whose `app.pool()` block is ending, has nothing left to do."""
 
 from __future__ import annotations
 
@@ -17,8 +17,8 @@ from batchq.master.pool import Pool
 from batchq.master.tasks import Access, Sliced, Task
 from batchq.system import scoreboard
 
-#: "ready" does not wait for delayed jobs.
-BurstMode = Literal["all", "ready"]
+#: "ready" does not wait for delayed jobs, and "soon" only for those that are due within SOON_MS.
+BurstMode = Literal["all", "soon", "ready"]
 
 #: Yields None between its store calls, and then whether a queue has work.
 _Check = Iterator[bool | None]
@@ -29,7 +29,7 @@ LONG_WAIT_MS = 5_000
 #: With an `unknown_grace` up to this, the pool waits until jobs without a handler are dead.
 SHORT_GRACE_MS = 60_000
 #: The pool waits for a suspended job only if its sleep or its timeout ends within this time.
-SHORT_SUSPENSION_MS = 60_000
+SOON_MS = 60_000
 #: How long a decision to wait for delayed jobs is reused, to avoid reading them in every check.
 RECHECK_S = 1.0
 
@@ -118,20 +118,20 @@ class Burst(Sliced):
             log.event("warning", "sequence_halted", queue=queue, sequences=stats.halted, why=why)
         # Blocked jobs have no due time. They run only after another job of their sequence.
         delayed = counts["delayed"] - stats.blocked
-        yield self._mode == "all" and delayed > 0 and (yield from self._awaits_delayed(queue, delayed, counts))
+        yield self._mode != "ready" and delayed > 0 and (yield from self._awaits_delayed(queue, delayed, counts))
 
     def _awaits_delayed(self, queue: str, count: int, counts: dict[str, int]) -> Generator[None, None, bool]:
         """Return False if each of the queue's `count` delayed jobs is suspended for long, or has no handler here."""
         if monotonic() < self._recheck_at.get(queue, 0):
             return True
         unknown: list[str] = []
-        suspended, soon_ms = 0, self._store.now_ms() + SHORT_SUSPENSION_MS
+        suspended, soon_ms = 0, self._store.now_ms() + SOON_MS
         for n, job in enumerate(Listing(Scan(self._store, [queue], [State.DELAYED])), 1):
             if n % PAGE == 0:
                 yield
             if job.blocked:
                 continue
-            if job.waits_indefinitely:
+            if job.waits_indefinitely or (self._mode == "soon" and job.since_ms > soon_ms):
                 # Jobs are listed by their due times, so the rest need not be read unless some have moved.
                 if self._store.stats(queue).counts != counts:
                     return True
@@ -144,18 +144,25 @@ class Burst(Sliced):
                 self._recheck_at[queue] = monotonic() + RECHECK_S
                 due_in_ms = job.since_ms - self._store.now_ms()
                 if due_in_ms >= LONG_WAIT_MS and self._logged.allows(("waiting", queue)):
-                    why = "Waiting for delayed jobs. Use --burst=ready to exit without them."
-                    log.event("info", "burst_waiting", queue=queue, jobs=count, next_in_ms=due_in_ms, why=why)
+                    self._log_waiting(queue, count, due_in_ms)
                 return True
             unknown.append(job.job)
         if len(unknown) + suspended != count:
             # Jobs moved since they were counted.
             return True
         if suspended and self._logged.allows(("suspended", queue)):
-            why = "These jobs sleep or wait for a signal. They stay in the queue."
+            why = "These jobs are due later or wait for a signal. They stay in the queue."
             log.event("info", "burst_suspended", queue=queue, jobs=suspended, why=why)
         if unknown and self._logged.allows(("skipped", queue)):
             why = "This app has no handler for these jobs. They stay in the queue."
             handlers = ",".join(sorted(set(unknown))[:10])
             log.event("warning", "burst_skipped", queue=queue, jobs=len(unknown), handlers=handlers, why=why)
         return False
+
+    def _log_waiting(self, queue: str, jobs: int, next_in_ms: int) -> None:
+        if self._mode == "soon":
+            why = "Waiting for delayed jobs. Use app.pool(wait=False) to leave without them."
+            log.event("warning", "burst_waiting", queue=queue, jobs=jobs, next_in_ms=next_in_ms, why=why)
+        else:
+            why = "Waiting for delayed jobs. Use --burst=ready to exit without them."
+            log.event("info", "burst_waiting", queue=queue, jobs=jobs, next_in_ms=next_in_ms, why=why)

@@ -3,14 +3,17 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import random
 import socket
 import stat
+import sys
 import time
 from functools import cache
 
 from batchq import backoff, log
+from batchq.errors import ConfigError
 from batchq.integrations import django, numeric, sqlalchemy
 from batchq.system.threads import app_threads, native_threads
 
@@ -36,7 +39,7 @@ def reset_in_child() -> None:
 
 def warn_about_sockets() -> None:
     """Call before the master opens connections of its own."""
-    if peers := _peers():
+    if peers := sorted(set(_peers().values())):
         why = f"All workers inherit these connections, and may read each other's replies. {_REMEDY}"
         log.event("warning", "fork_unsafe", sockets=",".join(peers), why=why)
 
@@ -52,17 +55,55 @@ def warn_about_threads() -> None:
         log.event("warning", "fork_unsafe", threads=",".join(sorted(names)), why=why)
 
 
-def _peers() -> list[str]:
-    """Return the remote addresses of this process's stream sockets."""
+def refuse_sqlite_transactions() -> None:
+    """Call before forking from a running program. Closing the child's copy would roll the file back."""
+    if (sqlite3 := sys.modules.get("sqlite3")) and (django.is_loaded() or sqlalchemy.is_loaded()):
+        for one in gc.get_objects():
+            with contextlib.suppress(sqlite3.Error):
+                # isinstance() would evaluate lazy proxies.
+                if issubclass(type(one), sqlite3.Connection) and one.in_transaction:
+                    raise ConfigError(
+                        "app.pool cannot start during a transaction on an SQLite database. Commit it first. In Django "
+                        "tests, use TransactionTestCase."
+                    )
+
+
+def detach_from_caller() -> None:
+    """Cut a child off from the input and the connections of the program that forked it, which still uses them.
+
+    Each connection is replaced with one that the other side has closed. A library then reconnects or raises, instead of
+    reading the program's replies or ending its session.
+    """
+    with open(os.devnull, "rb") as nothing:
+        os.dup2(nothing.fileno(), 0)
+    closed, other_side = socket.socketpair()
+    other_side.close()
+    with closed:
+        closed.setblocking(False)
+        for fd in _peers():
+            os.dup2(closed.fileno(), fd, inheritable=False)
+
+
+@cache
+def warn_about_native_threads() -> None:
+    """Warn once about a running program's thread pools. Call after a fork, like `warn_about_threads`."""
+    # Jupyter's messaging threads are not needed by jobs.
+    if names := {name for name in native_threads() if not name.startswith("ZMQbg")}:
+        why = "Workers do not have these threads, so a job that uses their library may hang. Use it after the block."
+        log.event("warning", "fork_unsafe", threads=",".join(sorted(names)), why=why)
+
+
+def _peers() -> dict[int, str]:
+    """Return the remote address of each of this process's stream sockets, by descriptor."""
     try:
         descriptors = [fd for fd in map(int, os.listdir("/dev/fd")) if fd > 2]
     except OSError:
-        return []
+        return {}
     # With a default timeout, wrapping a descriptor would make it non-blocking.
     timeout = socket.getdefaulttimeout()
     socket.setdefaulttimeout(None)
     try:
-        return sorted(set(filter(None, map(_peer, descriptors))))
+        return {fd: peer for fd in descriptors if (peer := _peer(fd))}
     finally:
         socket.setdefaulttimeout(timeout)
 

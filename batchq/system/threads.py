@@ -38,7 +38,8 @@ def working_threads(background: Collection[threading.Thread]) -> list[str]:
 
 def native_threads() -> list[str]:
     """Name the threads that extension modules have started. Finds none outside Linux."""
-    known = {str(thread.native_id) for thread in threading.enumerate()}
+    # After a fork, the current thread's object may still have its parent's id.
+    known = {str(threading.get_native_id()), *(str(thread.native_id) for thread in threading.enumerate())}
     names = []
     with contextlib.suppress(OSError):
         for task in Path("/proc/self/task").iterdir():

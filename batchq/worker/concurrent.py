@@ -21,9 +21,10 @@ from batchq.app import App
 from batchq.core.attempt import Prepared
 from batchq.core.clock import monotonic_ns
 from batchq.core.config import Settings
+from batchq.core.definitions import place
 from batchq.core.functions import awaited
 from batchq.core.gates import LATE_MS
-from batchq.core.registry import Registry, place
+from batchq.core.registry import Registry
 from batchq.core.store import Store
 from batchq.errors import ConfigError, StoreUnavailable
 from batchq.job import Claim, Outcome, Released

@@ -1,0 +1,111 @@
+"""Connects a master to the program that forked it with `app.pool()`. The pool stops at once if that program ends."""
+
+from __future__ import annotations
+
+import os
+import platform
+import selectors
+import socket
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+import psutil
+
+from batchq.core.clock import monotonic
+from batchq.master.lifecycle import FAILED, Lifecycle
+from batchq.master.tasks import Access, Task
+from batchq.system.identity import boot_id
+
+#: From the master: a worker is up. Anything else that it sends is the reason why it stops.
+READY = b"\0"
+#: From the caller: stop when the queues are empty.
+FINISH = b"f"
+#: The interval between checks for other pools.
+CHECK_S = 1.0
+
+
+class Caller(NamedTuple):
+    pid: int
+    channel: socket.socket
+    #: The queues that no other pool may serve, each with the name of a handler that only the caller has.
+    exclusive_queues: dict[str, str]
+
+    def send(self, data: bytes) -> None:
+        with suppress(OSError):
+            self.channel.send(data[:4096])
+
+
+class CallerLink(Task):
+    """Reports that the pool is ready, and follows the caller's requests.
+
+    It must run after the master has published its status, so that two pools that start together see each other.
+    """
+
+    def __init__(
+        self, caller: Caller, selector: selectors.BaseSelector, lifecycle: Lifecycle, access: Access, burst: Task
+    ) -> None:
+        self._caller = caller
+        self._selector = selector
+        self._lifecycle = lifecycle
+        self._access = access
+        self._burst = burst
+        self._is_finishing = False
+        self._has_reported = False
+        self._check_at = 0.0
+        selector.register(caller.channel, selectors.EVENT_READ, self._read)
+
+    def _read(self, mask: int) -> None:
+        with suppress(OSError):
+            if self._caller.channel.recv(1) == FINISH:
+                self._is_finishing = True
+                return
+        self._selector.unregister(self._caller.channel)
+        self._lifecycle.stop("the caller has left", at_once=True)
+
+    def due_at(self) -> float:
+        return self._burst.due_at() if self._is_finishing and not self._lifecycle.stop_reason else super().due_at()
+
+    def run(self) -> None:
+        # The channel stays open if the caller has other forked children.
+        if os.getppid() != self._caller.pid:
+            self._lifecycle.stop("the caller has left", at_once=True)
+        if self._lifecycle.stop_reason:
+            return
+        if self._lifecycle.is_ready and not self._has_reported:
+            self._has_reported = True
+            self._caller.send(READY)
+        if self._is_finishing:
+            self._burst.run()
+        if self._caller.exclusive_queues and monotonic() >= self._check_at:
+            self._check_other_pools()
+            self._check_at = monotonic() + CHECK_S
+
+    def _check_other_pools(self) -> None:
+        for other in self._access.attempt(self._access.store.masters) or ():
+            shared = sorted(self._caller.exclusive_queues.keys() & set(other.get("queues", ())))
+            # A pool without workers may be about to give way to this one.
+            if shared and (other.get("workers") or not self._check_at) and self._is_foreign(other):
+                why = (
+                    f"Another pool (pid {other['pid']} on {other['host']}) serves the queue {shared[0]}, and would run "
+                    f"{self._caller.exclusive_queues[shared[0]]} with its own code or not at all. Pass isolated=True "
+                    "to use a temporary spool, use another queue, or pass isolated=False if it has the same code."
+                )
+                self._caller.send(why.encode(errors="replace"))
+                self._lifecycle.exit_code = FAILED
+                self._lifecycle.stop("another pool serves its queue", at_once=True)
+                return
+
+    def _is_foreign(self, master: dict[str, Any]) -> bool:
+        """Whether a master is still running, and was not forked by the same caller."""
+        if not master["id"].startswith(f"{platform.node()}.{boot_id()}."):
+            return True
+        try:
+            process = psutil.Process(master["pid"])
+            return process.ppid() != self._caller.pid and process.status() != psutil.STATUS_ZOMBIE
+        except psutil.NoSuchProcess:
+            return False
+        except psutil.Error:
+            return True
+
+    def close_in_child(self) -> None:
+        self._caller.channel.close()

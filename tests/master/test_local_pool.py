@@ -1,0 +1,326 @@
+"""`with app.pool()` in real scripts."""
+
+import os
+import signal
+import subprocess
+import sys
+import textwrap
+
+import pytest
+
+from batchq import App, ConfigError
+from tests.support.dependencies import require
+from tests.support.pools import on_spool
+from tests.support.rig import die_with_pytest, kill
+from tests.support.snippets import override
+
+SQUARE = """
+@app.job(result=True, backoff=[0.01])
+def square(x):
+    return x * x
+
+@app.job
+def stuck():
+    subprocess.Popen(["sleep", "3600"])
+    note("S")
+    hold()
+"""
+
+
+def start(rig, source, handlers=SQUARE, *, names_store=True):
+    """Start a script whose handlers are in `__main__`."""
+    (rig.folder / "tmp").mkdir(exist_ok=True)
+    rig.app(textwrap.dedent(handlers) + textwrap.dedent(source))
+    script = (rig.folder / "app.py").rename(rig.folder / f"script{len(list(rig.folder.glob('script*')))}.py")
+    env = rig.env(TMPDIR=str(rig.folder / "tmp"))
+    if not names_store:
+        del env["BATCHQ_URL"], env["BATCHQ_SPOOL"]
+    return subprocess.Popen(
+        [sys.executable, script],
+        cwd=rig.folder,
+        env=env,
+        stdin=subprocess.DEVNULL,
+        stdout=subprocess.PIPE,
+        stderr=subprocess.PIPE,
+        text=True,
+        start_new_session=True,
+        preexec_fn=die_with_pytest,
+    )
+
+
+def run(rig, source, handlers=SQUARE, **options):
+    process = start(rig, source, handlers, **options)
+    out, err = process.communicate()
+    assert process.returncode == 0, err
+    return out.splitlines(), err
+
+
+def until_stuck(rig):
+    rig.until(lambda: rig.ledger.starts(), "the job has started")
+
+
+def temporary_spools(rig):
+    return list((rig.folder / "tmp").glob("batchq-pool-*"))
+
+
+def test_map_has_retries_time_limits_and_crash_recovery(rig):
+    handlers = """
+    @app.job(backoff=[0.01], max_attempts=3)
+    def work(kind):
+        if current_job().attempt == 1:
+            if kind == "crash":
+                os.kill(os.getpid(), signal.SIGKILL)
+            if kind == "raise":
+                raise ValueError(kind)
+            if kind == "hang":
+                hold()
+        return [kind, current_job().attempt, os.getpid() != CALLER]
+    """
+    source = """
+    CALLER = os.getpid()
+    with app.pool(2):
+        print(list(work.map(["plain", "crash", "raise"])))
+        print(next(work.options(timeout=0.2, max_attempts=50).map(["hang"]))[1] > 1)
+    """
+    out, _ = run(rig, source, handlers)
+    assert out == ["[['plain', 1, True], ['crash', 2, True], ['raise', 2, True]]", "True"]
+
+
+@on_spool
+def test_block_waits_for_its_jobs_but_not_for_distant_ones(rig):
+    source = """
+    before = square.enqueue(2)
+    with app.pool(1):
+        soon = square.enqueue_in(0.2, 3)
+        later = square.enqueue_in(3600, 4)
+    print(before.result(0), soon.result(0), later.status().value, app.store.masters())
+    """
+    assert run(rig, source) == (["4 9 delayed []"], "")
+
+
+@on_spool
+def test_wait_false_leaves_waiting_jobs(rig):
+    run(rig, "with app.pool(1, wait=False):\n    square.enqueue_in(50, 3)")
+    assert rig.stats().counts["delayed"] == 1
+
+
+@on_spool
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM, signal.SIGKILL], ids=lambda number: number.name)
+def test_signal_to_the_script_leaves_no_process_and_releases_the_job(rig, number):
+    process = start(rig, "with app.pool(2):\n    stuck.enqueue()")
+    until_stuck(rig)
+    os.killpg(process.pid, number)
+    process.communicate()
+    assert process.returncode == -number
+    rig.until_clean()
+    assert rig.stats().counts["active"] == 0
+    assert rig.stats().counts["pending"] + rig.stats().counts["delayed"] == 1
+
+
+@on_spool
+def test_pool_stops_although_another_child_of_the_killed_script_remains(rig):
+    source = """
+    with app.pool(1):
+        if os.fork() == 0:
+            os.closerange(1, 3)
+            hold("sibling")
+            os._exit(0)
+        stuck.enqueue()
+    """
+    process = start(rig, source, names_store=False)
+    until_stuck(rig)
+    kill(process.pid)
+    process.communicate()
+    assert temporary_spools(rig) == []
+    rig.release("sibling")
+
+
+@on_spool
+def test_exception_stops_the_workers_before_it_leaves_the_block(rig):
+    source = """
+    import psutil
+    try:
+        with app.pool(2) as pool:
+            ref = stuck.enqueue()
+            while not os.path.exists(os.environ["LEDGER"]) or not os.path.getsize(os.environ["LEDGER"]):
+                time.sleep(0.01)
+            processes = [psutil.Process(pool.pid), *psutil.Process(pool.pid).children()]
+            raise KeyError
+    except KeyError:
+        print(len(processes), any(one.is_running() for one in processes))
+    """
+    assert run(rig, source)[0] == ["3 False"]
+
+
+@on_spool
+def test_wait_raises_if_the_master_is_killed(rig):
+    source = """
+    try:
+        with app.pool(1) as pool:
+            os.kill(pool.pid, signal.SIGKILL)
+            square.enqueue_in(3600, 1).result()
+    except PoolFailed as error:
+        print(error)
+    """
+    assert "its master was killed by SIGKILL" in run(rig, source)[0][0]
+
+
+@on_spool
+def test_failing_start_hook_raises_on_entry(rig):
+    source = """
+    app.on_worker_start(lambda: 1 / 0)
+    try:
+        with app.pool(1):
+            print("entered")
+    except PoolFailed as error:
+        print(error)
+    """
+    out, err = run(rig, textwrap.dedent(source), override("batchq.master.pool", MAX_BOOT_FAILURES=1) + SQUARE)
+    assert out == ["The pool has stopped: its workers cannot start. Its log is on standard error."]
+    assert "ZeroDivisionError" in err
+
+
+@on_spool
+def test_scripts_without_a_store_do_not_run_each_others_jobs(rig):
+    source = """
+    @app.job(result=True)
+    def name(n):
+        return NAME
+
+    with app.pool(1):
+        open(NAME, "w").close()
+        hold("a"), hold("b")
+        names, ref = set(name.map(range(50))), name.enqueue(0)
+    print(names, ref.result(0))
+    """
+    processes = {name: start(rig, source, f"NAME = {name!r}\n", names_store=False) for name in "ab"}
+    for name, process in processes.items():
+        assert process.communicate() == (f"{{'{name}'}} {name}\n", "")
+    assert temporary_spools(rig) == []
+
+
+@on_spool
+def test_temporary_spool_with_unfinished_jobs_is_kept(rig):
+    _, err = run(rig, "with app.pool(1):\n    square.enqueue_in(3600, 1)", names_store=False)
+    [path] = temporary_spools(rig)
+    assert f"temporary_spool_kept jobs=1 path={path}" in err
+    with App(spool=path) as app:
+        assert app.store.stats("default").counts["delayed"] == 1
+
+
+@on_spool
+def test_isolated_pool_runs_no_schedules(rig):
+    source = """
+    app.schedule(square, every=1, args=[1])
+    with app.pool(1, isolated=True):
+        print(list(square.map([3])), list(app.schedules()))
+    """
+    assert run(rig, source)[0] == ["[9] []"]
+    assert rig.store.queues() == []
+
+
+def test_another_pool_never_runs_a_scripts_handler(rig):
+    rig.app("@app.job\ndef square(x):\n    return 'other'")
+    rig.start()
+    rig.until(rig.store.masters, "the pool has published its status")
+    source = """
+    try:
+        with app.pool(1):
+            print("entered")
+    except ConfigError as error:
+        print(error)
+    with app.pool(1, isolated=True):
+        print(list(square.map(range(4))))
+    """
+    refusal, results = run(rig, source)[0]
+    assert "serves the queue default" in refusal
+    assert "isolated=True" in refusal
+    assert results == "[0, 1, 4, 9]"
+
+
+@on_spool
+def test_pool_stops_if_another_starts_on_its_queue(rig):
+    process = start(rig, "with app.pool(1):\n    square.enqueue_in(3600, 1).result()")
+    rig.until_counts(delayed=1)
+    rig.app("@app.job\ndef square(x): ...")
+    rig.start(ready=False)
+    assert "PoolFailed: Another pool" in process.communicate()[1]
+
+
+@on_spool
+def test_nested_async_pools_take_settings_and_refuse_late_handlers(rig):
+    source = """
+    import asyncio
+
+    @app.job(queue="io")
+    async def meet(n):
+        arrived.add(n)
+        while len(arrived) < 3:
+            await asyncio.sleep(0.01)
+        return n
+
+    async def main():
+        async with app.pool(1, queues="io", concurrency=3), app.pool(1, queues="default"):
+            print([n async for n in meet.amap(range(3))], await (await square.aenqueue(4)).aresult())
+            try:
+                app.job(name="late")(print)
+            except ConfigError as error:
+                print(error)
+
+    arrived = set()
+    asyncio.run(main())
+    """
+    out, _ = run(rig, source, names_store=False)
+    assert out[0] == "[0, 1, 2] 16"
+    assert out[1].startswith("The handler late must be defined before `with app.pool()`")
+
+
+@on_spool
+def test_script_keeps_its_transaction_and_its_exit_functions(rig, postgres):
+    require("sqlalchemy")
+    source = f"""
+    import atexit
+    from sqlalchemy import create_engine, text
+    from sqlalchemy.orm import Session
+
+    engine = create_engine({postgres.url!r})
+    with engine.begin() as connection:
+        connection.execute(text("create table t (n int)"))
+
+    @app.job
+    def count(_):
+        with engine.connect() as connection:
+            return connection.scalar(text("select count(*) from t"))
+
+    atexit.register(print, "exit")
+    with Session(engine) as session:
+        session.execute(text("insert into t values (1)"))
+        with app.pool(2):
+            print(list(count.map(range(2))))
+            session.commit()
+            print(list(count.map(range(2))))
+    """
+    assert run(rig, source) == (["[0, 0]", "[1, 1]", "exit"], "")
+
+
+def test_open_sqlite_transaction_is_refused(tmp_path):
+    require("sqlalchemy")
+    from sqlalchemy import create_engine, text
+
+    engine = create_engine(f"sqlite:///{tmp_path}/db")
+    with engine.begin() as connection:
+        connection.execute(text("create table t (n int)"))
+        connection.execute(text("insert into t values (1)"))
+        with pytest.raises(ConfigError, match="Commit it first"), App(spool=tmp_path / "spool").pool(1):
+            pass
+    engine.dispose()
+
+
+def test_invalid_uses_are_refused(tmp_path):
+    app = App(spool=tmp_path)
+    with pytest.raises(ConfigError, match="processes"):
+        app.pool(0)
+    with pytest.raises(ConfigError, match="does not take url"):
+        app.pool(1, url="memory:")
+    with app.testing(), pytest.raises(ConfigError, match="needs a real store"), app.pool(1):
+        pass
