@@ -19,7 +19,6 @@ from dataclasses import replace
 from typing import NoReturn
 
 from batchq import context, log
-from batchq.app import App
 from batchq.core import config
 from batchq.core.clock import monotonic
 from batchq.core.definitions import is_importable
@@ -37,6 +36,7 @@ from batchq.master.pool import death_of, signal_one
 from batchq.master.signals import blocked, unblock
 from batchq.master.temporary_spool import TemporarySpool
 from batchq.system import streams
+from batchq.worker.app_interface import PoolApp
 
 POLL_S = 0.005
 #: A master that has not stopped this long after it was told to stop at once is killed.
@@ -48,7 +48,7 @@ _REASONS = {CANT_START: "its workers cannot start", NO_STORE: "the store is unav
 class LocalPool:
     """Runs workers during a `with` or `async with` block. See `App.pool`."""
 
-    def __init__(self, app: App, settings: Mapping[str, object], *, isolated: bool | None, wait: bool) -> None:
+    def __init__(self, app: PoolApp, settings: Mapping[str, object], *, isolated: bool | None, wait: bool) -> None:
         config.check_code(settings)
         if chosen := sorted({"url", "spool", "prefix", "preload", "eager"} & set(settings)):
             raise ConfigError(f"app.pool does not take {chosen[0]}, because the program and its pool must agree on it.")

@@ -10,6 +10,7 @@
 Handlers run through the workers' own code, but without time or memory limits.
 """
 
-from batchq.testing.harness import Application, Harness, Ran
+from batchq.testing.harness import Harness, Ran
+from batchq.worker.app_interface import Runnable as Application
 
 __all__ = ["Application", "Harness", "Ran"]

@@ -10,7 +10,8 @@ from typing import Any, TypeVar, cast
 
 from batchq.client.producer import Producer
 from batchq.testing.clock import HarnessClock, Start
-from batchq.testing.harness import Application, Harness
+from batchq.testing.harness import Harness
+from batchq.worker.app_interface import Runnable
 
 F = TypeVar("F", bound=Callable[..., Any])
 
@@ -20,7 +21,7 @@ class Testing:
 
     __test__ = False
 
-    def __init__(self, app: Application, producer: Producer, start: Start, patch_time: bool, **options: Any) -> None:
+    def __init__(self, app: Runnable, producer: Producer, start: Start, patch_time: bool, **options: Any) -> None:
         self._producer = producer
         self._new_clock = functools.partial(HarnessClock, start, patch_time=patch_time)
         self._new_harness = functools.partial(Harness, app, **options)

@@ -17,7 +17,6 @@ from types import FrameType
 from typing import Any, TypeVar
 
 from batchq import log
-from batchq.app import App
 from batchq.core.attempt import Prepared
 from batchq.core.clock import monotonic_ns
 from batchq.core.config import Settings
@@ -32,6 +31,7 @@ from batchq.system import scoreboard
 from batchq.system.pipes import drain
 from batchq.system.scoreboard import ScoreboardEntry, Slot
 from batchq.worker.admission import portion
+from batchq.worker.app_interface import PoolApp
 from batchq.worker.base import POLL_S, WorkerBase, error_of, is_ended_by_handler
 from batchq.worker.blocking import LoopWatch
 from batchq.worker.eventloop import new_loop, start_task
@@ -116,7 +116,13 @@ class ConcurrentWorker(WorkerBase):
     """Runs up to `concurrency` jobs at a time."""
 
     def __init__(
-        self, app: App, store: Store, settings: Settings, slot: Slot, queues: Sequence[tuple[str, int]], wakeup_fd: int
+        self,
+        app: PoolApp,
+        store: Store,
+        settings: Settings,
+        slot: Slot,
+        queues: Sequence[tuple[str, int]],
+        wakeup_fd: int,
     ) -> None:
         super().__init__(app, store, settings, slot, queues, wakeup_fd)
         self._threads_for_all = settings.threads

@@ -230,7 +230,13 @@ def check_ingress(reader: Reader, receiver: Receiver) -> None:
     assert "received order-7" in reader.outputs["batchq start -n 1 --burst"]
 
 
+def check_cpu(reader: Reader, receiver: Receiver) -> None:
+    assert reader.outputs["python crunch.py"] == "4203\n"
+    assert reader.namespace["result"].job.args == [{}]
+
+
 CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
+    "cpu.md": check_cpu,
     "webhooks.md": check_webhooks,
     "receiving-webhooks.md": check_ingress,
     "schedules.md": check_schedules,
