@@ -6,9 +6,10 @@ from dataclasses import replace
 
 import pytest
 
-from batchq import Dead, current_job, fixed
+from batchq import Dead, Middleware, current_job, fixed
 from batchq.admin.overview import list_limiters
 from batchq.dashboard.pages import PAGES
+from tests.docs.pages import DOCS, blocks
 from tests.support.dashboard import connect
 
 SECRET, OTHER = "cardQRSTUV", "cardABCDEF"
@@ -79,6 +80,37 @@ def test_no_page_shows_what_the_hook_removes(app, secrets):
     assert client.get(f"/limit?queue=default&key={digest}").status_code == 404
     assert client.get(f"/failed-rows.csv?id={client.get('/imports.json').json()['rows'][0]['id']}").status_code == 403
     assert client.press("/limits", "Open circuit") == "Opened limited:(hidden) for an hour."
+
+
+def test_documented_hook_clears_every_field_with_user_data(app, logs_arguments):
+    [example] = [block.text for block in blocks(DOCS / "dashboard.md", "python") if "def redact" in block.text]
+    exec(example, namespace := {})
+
+    class AddCard(Middleware):
+        def before_enqueue(self, job):
+            job.metadata["card"] = SECRET
+
+    app.add_middleware(AddCard())
+
+    @app.job(name="pay", queue="payments", result=True, max_attempts=2, backoff=fixed(60))
+    def pay(card, outcome):
+        current_job().annotate(card=card)
+        current_job().progress(1, 2, card)
+        current_job().checkpoint(card)
+        if outcome != "completed":
+            raise (Dead if outcome == "dead" else ValueError)(f"declined {card}")
+        return card
+
+    with app.testing() as jobs:
+        for outcome in ("completed", "dead", "retried"):
+            pay.options(group=SECRET).enqueue(SECRET, outcome)
+        pay.options(sequence=SECRET, halt_on_dead=True).enqueue(card=SECRET, outcome="dead")
+        pay.options(unique=SECRET).enqueue(SECRET, "retried")
+        jobs.run_pending()
+        assert any(SECRET in text for text in crawl(connect(app)).values())
+        pages = crawl(connect(app, redact=namespace["redact"]))
+    assert sum(url.startswith("./job?") for url in pages) >= 5
+    assert [url for url, text in pages.items() if SECRET in text] == []
 
 
 def test_filters_cannot_confirm_a_guess_of_a_hidden_value(app, secrets):
