@@ -63,6 +63,7 @@ SETUPS = {
     "tutorial.md": Page(clicks=("Failures",)),
     "configuration.md": Page(files={"tasks.py": APP}),
     "metrics.md": Page(files={"tasks.py": APP}),
+    "dashboard.md": Page(given="import batchq\nwith batchq.App() as app: app.enqueue('deliver')", clicks=("Failures",)),
     "deploy.md": Page(files={"tasks.py": APP}),
     "scaling.md": Page(files={"tasks.py": APP}),
     "logging.md": Page(files={"tasks.py": APP}),
