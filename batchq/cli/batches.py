@@ -73,6 +73,8 @@ def batch(
     \b
     batchq batch 01h2x... --watch
     """
+    from batchq.client.diagnosis import Diagnosis, sample_queue
+
     with open_app(url, prefix) as app:
         found = app.get_batch(batch_id, queue) if batch_id.isprintable() else None
         if found is None:
@@ -81,18 +83,22 @@ def batch(
             raise Failed
         if close:
             found.close()
-        warned_open = warned_halted = False
+        warned_open = False
+        diagnosis = Diagnosis(
+            app.producer,
+            found.queue,
+            lambda: sample_queue(app.store, stats.queue, [stats.id]),
+            warn=lambda finding: say(f"batchq: {finding.text}"),
+            warns_at_once=True,
+        )
         while True:
             stats = found.progress()
             _show(stats, app.store.now_ms(), as_json=as_json, watch=watch)
             if not (warned_open or stats.closed or stats.pending):
                 warned_open = True
                 say("batchq: the batch is still open but has no pending jobs; if its producer has exited, use --close")
-            if stats.pending and not warned_halted and app.store.stats(stats.queue).halted:
-                warned_halted = True
-                say(
-                    f"batchq: queue {stats.queue} has a halted sequence, which may hold up the batch; see batchq groups"
-                )
+            if stats.pending:
+                diagnosis.warn_if_due()
             if not watch or stats.finished:
                 break
             time.sleep(every_ms / 1000)

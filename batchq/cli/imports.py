@@ -73,7 +73,7 @@ def _act(
     if cancel:
         say(f"batchq: cancelled {cancel_import(app.store, found)} jobs")
     key = found.queue, found.id
-    is_clean = not follow or wait(app.store, [key], {}, choose_display(as_json=as_json), as_json=as_json)
+    is_clean = not follow or wait(app.producer, [key], {}, choose_display(as_json=as_json), as_json=as_json)
     found = find_import(app.store, import_id, [found.queue]) or found
     if as_json and not follow:
         json_line(describe(found))

@@ -11,7 +11,6 @@ import click
 
 from batchq.admin.backlog import count_by
 from batchq.admin.search import exact_first, find_named
-from batchq.admin.waits import WaitReason, explain_waits
 from batchq.app import App
 from batchq.cli.exits import flush, say
 from batchq.cli.filters import JobFilterOptions, note_unexamined, takes_filter
@@ -19,6 +18,7 @@ from batchq.cli.output import Column, OutputTable, clean, first_line, json_line,
 from batchq.cli.params import STATES, open_app, takes_json, takes_limit, takes_store
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
+from batchq.client.waits import WaitReason, explain_waits
 from batchq.core.masking import hide_arguments, mask_text
 from batchq.core.selection import Outline
 from batchq.job import Job

@@ -97,6 +97,9 @@ def workflow(
     batchq workflow ID --watch
     batchq workflow ID --resume
     """
+    from batchq.client.diagnosis import Diagnosis
+    from batchq.features.workflows.queries import sample_steps
+
     if resume and cancel:
         raise click.UsageError("Use either --resume or --cancel.")
     with open_app(url, prefix) as app:
@@ -110,6 +113,12 @@ def workflow(
             say(f"batchq: error: Workflow {flow.id} is {flow.progress().state} and has no steps to {verb}.")
             raise Failed
         shown = None
+        diagnosis = Diagnosis(
+            app.producer,
+            flow.progress().queue,
+            lambda: sample_steps(app.store, stats),
+            warn=lambda finding: say(f"batchq: {finding.text}"),
+        )
         while True:
             stats, steps = flow.progress(), list(islice(flow.steps(state), limit or None))
             if (stats, steps) != shown:
@@ -117,6 +126,7 @@ def workflow(
                 _show(app.store, flow, stats, steps, as_json=as_json, watch=watch)
             if not watch or stats.finished:
                 break
+            diagnosis.warn_if_due()
             time.sleep(every_ms / 1000)
     total = next((count for name, count in stats.counts.items() if name == state), stats.total)
     if 0 < limit < total:
@@ -152,7 +162,7 @@ def _show(
 
 def _causes(store: Store, steps: Sequence[StepInfo]) -> dict[str, str]:
     """Return why the steps' jobs wait, by id, if the cause is worth naming."""
-    from batchq.admin.waits import explain_waits
+    from batchq.client.waits import explain_waits
 
     waiting = (step for step in steps if step.job_state in ("pending", "delayed"))
     jobs = [job for step in waiting if (job := store.get(step.queue, step.id))]

@@ -90,6 +90,11 @@ class Arity:
                 frozenset(one.name for one in positional[:given] if one.kind is not inspect.Parameter.POSITIONAL_ONLY)
             )
 
+    @property
+    def takes_one(self) -> bool:
+        """Whether a call with one positional argument fits."""
+        return (self._last > 0 or self._open) and not self._missing[min(1, self._last)]
+
     def check(self, args: Sequence[Any], kwargs: Mapping[str, Any]) -> None:
         """Raise TypeError if the arguments do not fit."""
         given = len(args)

@@ -53,6 +53,7 @@ KEYWORDS = {
     **dict.fromkeys(("link", "link_error"), "Use a workflow, or @app.on_dead for failures."),
     **dict.fromkeys(("base", "headers"), "Use a batchq.Middleware."),
     "bind": "Remove it and the `self` parameter, and call batchq.current_job() in the handler.",
+    "chunksize": "Remove it. A map sends its jobs in chunks. For very short jobs, pass a list of values as each item.",
     "autoretry_for": "Use retry_on.",
     "rate_limit": 'Use rate="100/s".',
     "ignore_result": "Remove it. Results are kept only with result=True.",
@@ -106,6 +107,21 @@ def explains_keywords(function: F) -> F:
         return function(*args, **kwargs)
 
     return cast("F", checked)
+
+
+def refuses_arguments(remedy: str) -> Callable[[F], F]:
+    """Add a remedy to the TypeError of a method that takes no arguments."""
+
+    def decorate(method: F) -> F:
+        @functools.wraps(method)
+        def checked(self: object, /, *args: Any, **kwargs: Any) -> Any:
+            if args or kwargs:
+                raise TypeError(f"{method.__qualname__}() takes no arguments. {remedy}")
+            return method(self)
+
+        return cast("F", checked)
+
+    return decorate
 
 
 def _closest(keyword: str, known: Iterable[str]) -> str:

@@ -4,8 +4,8 @@ from batchq import Snooze
 from batchq.admin.failures import FAILED, group_failures
 from batchq.admin.overview import queue_health
 from batchq.admin.search import find_named
-from batchq.admin.waits import explain_waits
 from batchq.client.scan import Scan
+from batchq.client.waits import explain_waits
 from batchq.core.gates import Admission, Gate
 from tests.support.operations import register_worker, take
 

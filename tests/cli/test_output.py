@@ -13,10 +13,10 @@ from random import Random
 import pytest
 from rich.cells import cell_len
 
-from batchq.admin.waits import explain_waits
 from batchq.cli import main, output
 from batchq.cli.exits import flush
 from batchq.cli.layout import Column, lay_out
+from batchq.client.waits import explain_waits
 from tests.support.commands import BATCHQ, DEADLINE_S, JobFactory, Run, environment
 from tests.support.terminal import Terminal
 

@@ -50,7 +50,7 @@ def site(redis_server, prefix, tmp_path, monkeypatch):
         site, sleep = Site(app, redis_server.client, prefix), asyncio.sleep
         monkeypatch.setattr(Producer, "sleep", lambda self, seconds: site.serve())
         monkeypatch.setattr(asyncio, "sleep", lambda seconds: site.serve() or sleep(0))
-        monkeypatch.setattr(refs, "CHECK_POOL_S", 0.0)
+        monkeypatch.setattr(refs, "CHECK_ARRIVAL_S", 0.0)
         yield site
 
 

@@ -66,7 +66,7 @@ def test_orm_objects_are_refused_with_or_without_an_annotation():
 
 
 def test_waiting_without_a_pool_explains_how_to_start_one(monkeypatch, caplog):
-    monkeypatch.setattr(refs, "CHECK_POOL_S", 0)
+    monkeypatch.setattr("batchq.client.diagnosis.FIRST_CHECK_S", 0)
     ref = send.enqueue(1)
     with pytest.raises(TimeoutError, match=r"it is pending\. No pool serves queue mail .*`batchq start -q mail`"):
         ref.result(0)

@@ -198,7 +198,9 @@ def import_(
         records = [one.record for one in summaries if one.record]
         if wait or follow:
             try:
-                is_clean &= wait_for(loaded.store, records, session.baseline if wait else {}, listener, as_json=as_json)
+                is_clean &= wait_for(
+                    loaded.producer, records, session.baseline if wait else {}, listener, as_json=as_json
+                )
             except KeyboardInterrupt:
                 say("batchq: all rows are enqueued. Run the same command to keep waiting.")
                 raise

@@ -7,9 +7,12 @@ from collections.abc import Mapping, Sequence
 
 from batchq.cli.import_.progress import Lines, import_counts, print_line
 from batchq.cli.output import clean
+from batchq.client.diagnosis import Diagnosis, sample_queue
+from batchq.client.producer import Producer
 from batchq.core.store import Store
 from batchq.errors import StoreDenied, StoreUnavailable
-from batchq.features.imports.queries import ImportStats, read_import
+from batchq.features.imports.queries import ImportStats, read_import, sample_jobs
+from batchq.job import Job
 
 #: The pause between polls.
 POLL_S = 0.2
@@ -20,10 +23,12 @@ WAITING_STATES = ("pending", "active", "delayed")
 Totals = Mapping[str, dict[str, int]]
 
 
-def wait(store: Store, records: Sequence[tuple[str, str]], baseline: Totals, listener: Lines, *, as_json: bool) -> bool:
+def wait(
+    producer: Producer, records: Sequence[tuple[str, str]], baseline: Totals, listener: Lines, *, as_json: bool
+) -> bool:
     """Wait for the imports and for the queues in `baseline`, and print their counts. Return whether all went well."""
     try:
-        imports, queues = _poll(store, records, baseline, listener)
+        imports, queues = _poll(producer, records, baseline, listener)
     finally:
         listener.close()
     for one in imports:
@@ -43,9 +48,19 @@ def wait(store: Store, records: Sequence[tuple[str, str]], baseline: Totals, lis
 
 
 def _poll(
-    store: Store, records: Sequence[tuple[str, str]], baseline: Totals, listener: Lines
+    producer: Producer, records: Sequence[tuple[str, str]], baseline: Totals, listener: Lines
 ) -> tuple[list[ImportStats], Totals]:
+    store = producer.store
+    imports: list[ImportStats] = []
     reported: set[str] = set()
+
+    def sample() -> list[Job]:
+        return sample_jobs(store, imports) or [job for queue in baseline for job in sample_queue(store, queue)]
+
+    first_queue = next(iter(baseline), records[0][0] if records else None)
+    diagnosis = Diagnosis(
+        producer, first_queue, sample, warn=lambda found: listener.say(found.text), warns_at_once=True
+    )
 
     def report_once(kind: str, message: str) -> None:
         if kind not in reported:
@@ -64,8 +79,7 @@ def _poll(
                 report_once(
                     "others", f"waiting for {others} other jobs in the queue. --follow would not wait for them."
                 )
-            if "idle" not in reported and not store.masters():
-                report_once("idle", "no workers are running on this store. Start them with batchq start.")
+            diagnosis.warn_if_due()
             reported.discard("unavailable")
         except StoreDenied:
             raise

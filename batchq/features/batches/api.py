@@ -9,9 +9,11 @@ from typing import Any, NamedTuple, Self
 
 from batchq.client.asynchronous import async_form, async_iterator
 from batchq.client.changes import apply, changed
+from batchq.client.diagnosis import Diagnosis, Finding, sample_queue
+from batchq.client.failures import ResultGone
 from batchq.client.jobs import Listing, check_state, queues_of
+from batchq.client.polling import ResultPoller
 from batchq.client.producer import HasProducer, OpenBatch, Producer, current_batch, producer_of
-from batchq.client.refs import ResultGone, ResultPoller
 from batchq.client.scan import Scan
 from batchq.core.batch import BatchStats, NewBatch
 from batchq.core.durations import Duration
@@ -140,8 +142,6 @@ class Batch:
         self._producer.store.begin(self.queue, NewBatch(self.id, self.name, on_complete, on_success))
         self._is_stored = True
 
-    # -- looking -------------------------------------------------------------------------------------------------
-
     def progress(self) -> BatchStats:
         """Return the current counts. Raises BatchGone."""
         stats = self._producer.store.batch(self._queue(), self.id)
@@ -155,15 +155,20 @@ class Batch:
         Dead and cancelled jobs count as ended. Raises TimeoutError after `timeout` seconds, BatchGone, or ConfigError
         inside its own `with` block.
         """
-        look = ResultPoller(self._producer, timeout, self.queue)
-        return look.until(lambda: self._poll(look), f"batch {self.id}", ": not finished")
+        poller = self._poller(timeout)
+        return poller.until(lambda: self._poll(poller), f"batch {self.id}", ": not finished")
 
     async def await_finished(self, timeout: Duration | None = None) -> BatchStats:
         """The async form of `wait`."""
-        look = ResultPoller(self._producer, timeout, self.queue)
-        return await look.auntil(lambda: self._poll(look), f"batch {self.id}", ": not finished")
+        poller = self._poller(timeout)
+        return await poller.auntil(lambda: self._poll(poller), f"batch {self.id}", ": not finished")
 
-    def _poll(self, look: ResultPoller) -> list[BatchStats]:
+    def _poller(self, timeout: Duration | None) -> ResultPoller:
+        producer = self._producer
+        diagnosis = Diagnosis(producer, self.queue, lambda: sample_queue(producer.store, self._queue(), [self.id]))
+        return ResultPoller(producer, timeout, diagnosis)
+
+    def _poll(self, poller: ResultPoller) -> list[BatchStats]:
         if self._tokens:
             raise ConfigError(f"batch {self.id}: wait() inside its `with` would never end. Call it after the block.")
         was_closed, stats = self._was_closed, self.progress()
@@ -173,7 +178,9 @@ class Batch:
                 "Enqueue the missing jobs in it, or call close() to accept it as it is."
             )
         self._was_closed |= stats.closed
-        look.state = f"{stats.pending} of {stats.total} jobs are pending"
+        poller.state = f"{stats.pending} of {stats.total} jobs are pending"
+        text = f"The batch is still open. If its producer has exited, use `batchq batch {self.id} --close`."
+        poller.diagnosis.obstacle = None if stats.closed or stats.pending else Finding("open_batch", text, self.queue)
         return [stats] if stats.finished else []
 
     def jobs(self, state: State | str | None = None) -> Listing:

@@ -18,8 +18,10 @@ from math import inf
 from typing import Any, TypedDict
 
 from batchq import context, log
+from batchq.client.diagnosis import SAMPLE_SIZE, Diagnosis, Finding
+from batchq.client.failures import JobDead, ResultGone
+from batchq.client.polling import FIRST_WAIT_S, ResultPoller
 from batchq.client.producer import Producer
-from batchq.client.refs import FIRST_WAIT_S, JobDead, ResultGone, ResultPoller
 from batchq.core.batch import NewBatch
 from batchq.core.chunks import chunked, row_size
 from batchq.core.registry import Duration
@@ -109,6 +111,7 @@ class Map:
         self._give_up_at = inf
         self._read_all_at = self._started_at + READ_ALL_S
         self._warned_of_shared_pool = self._warned_of_input = False
+        self._diagnosis = Diagnosis(self.producer, self.queue, self._oldest_jobs)
         running = context.job_here()
         self._callers_queue = running and running.queue
         if self._callers_queue == self.queue:
@@ -189,6 +192,8 @@ class Map:
     @contextmanager
     def _reading(self) -> Iterator[None]:
         """Let the map's thread send jobs if the input blocks."""
+        if not self._has_jobs:
+            self._diagnosis.postpone()
         if self._input.may_block:
             self._start_thread()
             self._callers_context, self._reading_since = copy_context(), self._now()
@@ -270,9 +275,14 @@ class Map:
         return min(POLL_S, max(FIRST_WAIT_S, (self._now() - self._started_at) / 20))
 
     def _poller(self) -> ResultPoller:
-        poller = ResultPoller(self.producer, self.timeout, self.queue, first_wait_s=self._interval_s)
+        poller = ResultPoller(self.producer, self.timeout, self._diagnosis, first_wait_s=self._interval_s)
         poller.state = f"{self._n_read - self._n_ended} are unfinished"
         return poller
+
+    def _oldest_jobs(self) -> list[Job]:
+        with self._lock:
+            ids = list(islice(self._in_flight, SAMPLE_SIZE))
+        return self.producer.store.monitor().read(self.queue, ids) if ids else []
 
     def _poll(self) -> list[bool]:
         """Send new jobs and collect ended ones. Return an empty list if the map can only wait."""
@@ -281,16 +291,21 @@ class Map:
             if self._closed.is_set():
                 return [True]
             try:
+                self._diagnosis.obstacle = None
                 store = self._begin()
                 self._count_pools(store)
                 self._send(store)
                 if not has_new_jobs or self._now() >= self._collected_at + self._interval_s:
                     self._collect(store)
                 self._give_up_at = inf
-            except StoreUnavailable:
+            except StoreUnavailable as error:
+                self._diagnosis.obstacle = Finding("unavailable", f"The store is unavailable: {error}.", self.queue)
                 self._give_up_at = min(self._give_up_at, self._now() + LEASE_S)
                 if self._store is None or self._now() >= self._give_up_at:
                     raise
+        # Later jobs may keep ending while an ordered map waits for an earlier one.
+        if not self._next_id():
+            self._diagnosis.warn_if_due()
         can_read = self.has_room() and self._input.is_ready()
         return [True] if self._n_ended > ended or self._next_id() or can_read else []
 
@@ -337,6 +352,9 @@ class Map:
             except StoreFull:
                 raise
             except QueueFull:
+                if not self._in_flight:
+                    text = f"Queue {self.queue} has reached max_pending ({limit:,}), so the map cannot send its jobs."
+                    self._diagnosis.obstacle = Finding("queue_full", text, self.queue)
                 return
             except ConfigError:
                 if not self._renew(store):
@@ -400,7 +418,7 @@ class Map:
 
     def _results(self) -> Iterator[Any]:
         """Yield the results that are ready. A slow loop is interrupted for a poll, which keeps the pools busy."""
-        poll_at = self._now() + POLL_S
+        poll_at, before = self._now() + POLL_S, self._n_yielded
         while job_id := self._next_id():
             job = self._ended.pop(job_id)
             self._n_yielded += 1
@@ -412,4 +430,6 @@ class Map:
                     raise error
                 yield error
             if self._now() >= poll_at:
-                return
+                break
+        if self._n_yielded > before:
+            self._diagnosis.postpone()

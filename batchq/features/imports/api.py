@@ -8,18 +8,20 @@ from collections.abc import Mapping
 from typing import Any
 
 from batchq.client.asynchronous import async_form
+from batchq.client.diagnosis import Diagnosis, Finding
+from batchq.client.polling import ResultPoller
 from batchq.client.producer import Producer
-from batchq.client.refs import ResultPoller
 from batchq.core.durations import Duration
 from batchq.core.options import check_options
 from batchq.errors import BatchqError, ConfigError, milliseconds
 from batchq.features.batches.api import BatchGone
 from batchq.features.imports.part import ImportListener, InputSummary
-from batchq.features.imports.queries import ImportStats, cancel_import, read_import
+from batchq.features.imports.queries import ImportStats, cancel_import, read_import, sample_jobs
 from batchq.features.imports.request import Options
 from batchq.features.imports.session import ImportSession
 from batchq.features.imports.tables import Table, failed_table, results_table
 from batchq.handler import AsyncHandler, BatchHandler, Call, Handler
+from batchq.job import Job
 
 
 class Import:
@@ -44,14 +46,20 @@ class Import:
 
     def wait(self, timeout: Duration | None = None) -> ImportStats:
         """Wait until the file has been read and all its jobs have ended. Raises TimeoutError or BatchGone."""
-        poller = ResultPoller(self._producer, timeout, self.queue)
+        poller = ResultPoller(self._producer, timeout, Diagnosis(self._producer, self.queue, self._sample))
 
         def poll() -> list[ImportStats]:
             found = self.progress()
             poller.state = f"{found.waiting} of {found.rows} rows are waiting"
+            is_reading = found.state == "reading" and not found.waiting
+            text = f"The file is still being read on host {found.host}."
+            poller.diagnosis.obstacle = Finding("reading", text, self.queue) if is_reading else None
             return [] if found.waiting or found.state == "reading" else [found]
 
         return poller.until(poll, f"import {self.id}", ": not finished")
+
+    def _sample(self) -> list[Job]:
+        return sample_jobs(self._producer.store, [self.progress()])
 
     def cancel(self) -> int:
         """Stop the import, cancel its unfinished jobs, and return their number."""

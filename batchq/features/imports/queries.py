@@ -13,6 +13,7 @@ from itertools import count
 from typing import Any, NamedTuple
 
 from batchq.client.changes import apply, changed
+from batchq.client.diagnosis import sample_queue
 from batchq.client.scan import Scan
 from batchq.core.batch import BatchStats
 from batchq.core.json import orjson
@@ -20,6 +21,7 @@ from batchq.core.selection import Selection
 from batchq.core.states import State
 from batchq.core.store import Store
 from batchq.features.imports.state import import_id as id_of_stream
+from batchq.job import Job
 
 #: The keys in an imported job's metadata.
 FILE_KEY, LINE_KEY = "import_file", "import_line"
@@ -127,6 +129,13 @@ class ImportStats:
     def as_dict(self) -> dict[str, Any]:
         """Return the import as a JSON-serializable dict with stable keys."""
         return {one.name: getattr(self, one.name) for one in fields(self) if one.repr}
+
+
+def sample_jobs(store: Store, imports: Sequence[ImportStats]) -> list[Job]:
+    """Return a few unfinished jobs of these imports, from each of their queues."""
+    batches = [batch for one in imports for batch in one.batches if batch.pending]
+    ids = {batch.id for batch in batches}
+    return [job for queue in sorted({batch.queue for batch in batches}) for job in sample_queue(store, queue, ids)]
 
 
 def read_import(store: Store, queue: str, import_id: str) -> ImportStats | None:

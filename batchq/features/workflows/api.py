@@ -7,7 +7,6 @@ from typing import Any, Self
 
 from batchq.client.asynchronous import async_form, async_iterator
 from batchq.client.producer import Producer
-from batchq.client.refs import ResultPoller
 from batchq.context import job_here
 from batchq.core.registry import DEFAULT_QUEUE, Duration, check_duration
 from batchq.errors import ConfigError, StoreUnavailable
@@ -132,9 +131,7 @@ class Workflow(StepBuilder):
 
     def wait(self, timeout: Duration | None = None) -> WorkflowStats:
         """Wait until it completes. Raises WorkflowFailed if it fails or is cancelled, or TimeoutError."""
-        return ResultPoller(self._producer, timeout, self._queue).until(
-            self._submitted().poll_end, f"Workflow {self.id}"
-        )
+        return self._submitted().poller(timeout).until(self._submitted().poll_end, f"Workflow {self.id}")
 
     def cancel(self) -> bool:
         """Cancel all unfinished steps, permanently. Return False if it was already completed or cancelled."""
@@ -156,9 +153,7 @@ class Workflow(StepBuilder):
 
     async def await_finished(self, timeout: Duration | None = None) -> WorkflowStats:
         """The async form of `wait`."""
-        return await ResultPoller(self._producer, timeout, self._queue).auntil(
-            self._submitted().poll_end, f"Workflow {self.id}"
-        )
+        return await self._submitted().poller(timeout).auntil(self._submitted().poll_end, f"Workflow {self.id}")
 
     async def acancel(self) -> bool:
         """The async form of `cancel`."""

@@ -6,8 +6,10 @@ import heapq
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import asdict, dataclass, replace
+from itertools import islice
 from typing import Any
 
+from batchq.client.diagnosis import SAMPLE_SIZE
 from batchq.client.jobs import queues_of
 from batchq.core.json import orjson
 from batchq.core.record import summarize
@@ -144,6 +146,12 @@ def read_graph(store: Store, stats: WorkflowStats, state: str | None = None, sta
             yield StepInfo(
                 index, job_id, node.job, node.queue, status.state, node.after, added_by, reason=status.reason
             )
+
+
+def sample_steps(store: Store, stats: WorkflowStats) -> list[Job]:
+    """Return the jobs of the first few enqueued steps."""
+    steps = islice(read_graph(store, stats, "enqueued"), min(SAMPLE_SIZE, stats.counts["enqueued"]))
+    return [job for step in steps if (job := store.get(step.queue, step.id))]
 
 
 def step_jobs(store: Store, stats: WorkflowStats, steps: Sequence[StepInfo]) -> Iterator[Job]:

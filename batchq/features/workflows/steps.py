@@ -6,8 +6,9 @@ import graphlib
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, TypeAlias, TypeVar, cast, overload
 
+from batchq.client.failures import ResultGone
+from batchq.client.polling import ResultPoller
 from batchq.client.producer import Producer
-from batchq.client.refs import ResultGone, ResultPoller
 from batchq.context import current_job, running_step
 from batchq.core.attempt import NO_RESULT
 from batchq.core.json import orjson
@@ -71,16 +72,17 @@ class Step(_AnyArgument, Generic[R_co]):  # type: ignore[misc]
 
     def result(self, timeout: Duration | None = None) -> R_co:
         """Wait for the step and return its result. Raises WorkflowFailed if it cannot complete, or TimeoutError."""
-        return cast(
-            "R_co", ResultPoller(self._builder._producer, timeout, self.queue).until(self._poll, f"Step {self.id}")
-        )
+        return cast("R_co", self._poller(timeout).until(self._poll, f"Step {self.id}"))
 
     async def aresult(self, timeout: Duration | None = None) -> R_co:
         """The async form of `result`."""
         return cast(
             "R_co",
-            await ResultPoller(self._builder._producer, timeout, self.queue).auntil(self._poll, f"Step {self.id}"),
+            await self._poller(timeout).auntil(self._poll, f"Step {self.id}"),
         )
+
+    def _poller(self, timeout: Duration | None) -> ResultPoller:
+        return self._builder._submitted().poller(timeout, (self.queue, self.id))
 
     def _poll(self) -> list[Any]:
         found = self._builder._submitted().poll_result(self.index, self.name)

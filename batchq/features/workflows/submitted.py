@@ -6,32 +6,49 @@ from dataclasses import dataclass
 from itertools import islice
 from typing import Any
 
+from batchq.client.diagnosis import Diagnosis
+from batchq.client.failures import JobFailure
+from batchq.client.polling import ResultPoller
 from batchq.client.producer import Producer
 from batchq.core.attempt import NO_RESULT
+from batchq.core.durations import Duration
 from batchq.core.json import orjson
+from batchq.core.masking import mask_text
 from batchq.core.payload import TYPED_RESULT
 from batchq.errors import BatchqError, ConfigError
-from batchq.features.workflows.queries import StepInfo, WorkflowStats, find_workflow, list_steps, refresh_workflow
+from batchq.features.workflows.queries import (
+    StepInfo,
+    WorkflowStats,
+    find_workflow,
+    list_steps,
+    refresh_workflow,
+    sample_steps,
+)
 from batchq.features.workflows.record import WorkflowRecord
+from batchq.job import Job
 
 
 class WorkflowGone(BatchqError):
     """The workflow is not in this store. Its retention time may have passed."""
 
 
-class WorkflowFailed(BatchqError):
-    """The workflow failed or was cancelled. `stats` describes it, and `steps` has up to ten of its failed steps."""
+class WorkflowFailed(JobFailure):
+    """The workflow failed or was cancelled. `stats` describes it, and `steps` has up to ten of its failed steps.
 
-    def __init__(self, stats: WorkflowStats, steps: list[StepInfo]) -> None:
+    The message and `__cause__` describe the job of the first failed step, as those of JobDead do.
+    """
+
+    def __init__(self, stats: WorkflowStats, steps: list[StepInfo], job: Job | None = None) -> None:
         super().__init__(stats, steps)
         self.stats, self.steps = stats, steps
+        self._describe(job)
 
     def __str__(self) -> str:
         name = f"Workflow {self.stats.id}" + (f" ({self.stats.name})" if self.stats.name else "")
         if self.stats.state == "cancelled":
             return f"{name} was cancelled."
         where = "".join(f" at step {step.job} (job {step.id}, {step.reason}): {step.error}" for step in self.steps[:1])
-        return f"{name} failed{where}"
+        return self._with_call(f"{name} failed{mask_text(where)}")
 
 
 @dataclass(frozen=True)
@@ -48,6 +65,15 @@ class Submitted:
         if (stats := find_workflow(self.producer.store, self.id, self.queue)) is None:
             raise self._gone()
         return stats
+
+    def poller(self, timeout: Duration | None, step: tuple[str, str] | None = None) -> ResultPoller:
+        """Return the poller for a wait for the workflow, or for the step with this queue and job id."""
+
+        def sample() -> list[Job]:
+            store = self.producer.store
+            return [job] if step and (job := store.get(*step)) else sample_steps(store, self.stats())
+
+        return ResultPoller(self.producer, timeout, Diagnosis(self.producer, step[0] if step else self.queue, sample))
 
     def poll_end(self) -> list[WorkflowStats]:
         stats = self.stats()
@@ -87,7 +113,9 @@ class Submitted:
 
     def _failure(self, stats: WorkflowStats, start: int = 0) -> WorkflowFailed:
         failed = list_steps(self.producer.store, stats, state="failed", start=start)
-        return WorkflowFailed(stats, list(islice(failed, min(10, stats.counts["failed"]))))
+        steps = list(islice(failed, min(10, stats.counts["failed"])))
+        has_job = steps and steps[0].job_state and stats.state != "cancelled"
+        return WorkflowFailed(stats, steps, self.producer.store.get(steps[0].queue, steps[0].id) if has_job else None)
 
     def _gone(self) -> WorkflowGone:
         return WorkflowGone(f"Workflow {self.id} is not in queue {self.queue}. Its retention time may have passed.")

@@ -341,3 +341,25 @@ def test_lease_is_renewed_while_the_caller_is_busy_and_a_missing_pool_is_reporte
     assert renewed.is_set()
     assert is_empty(rig)
     app.close()
+
+
+def test_handler_with_several_parameters_takes_tuples_dicts_and_several_iterables(app, double):
+    add = app.job(name="add")(lambda a, b: a + b)
+
+    async def collect():
+        return [n async for n in add.amap([1, 2], [10, 20])]
+
+    assert list(add.map([(1, 2), {"a": 3, "b": 4}, add.bind(5, 6)])) == [3, 7, 11]
+    assert list(add.map([1, 2], itertools.repeat(10))) == [11, 12]
+    assert (list(double.map([1, 2], [3, 4])), asyncio.run(collect())) == ([3, 8], [11, 22])
+    with pytest.raises(TypeError, match="must be a tuple of arguments"):
+        list(add.map([1]))
+    with pytest.raises(TypeError, match="Pass options by keyword"):
+        add.map([1], False)
+
+
+def test_chunksize_and_get_with_a_timeout_name_the_remedy(double):
+    with pytest.raises(TypeError, match=r"'chunksize'\. Remove it"):
+        double.map([1], chunksize=10)
+    with pytest.raises(TypeError, match=r"use ref\.result\(timeout"):
+        double.enqueue(1).get(timeout=1)

@@ -24,7 +24,7 @@ def test_result_ends_when_the_row_has_left_the_outbox_and_the_job_is_gone(new_sh
             shop.app.store.cancel("default", [ref.id])
 
         steps = iter([int, connection.commit, shop.run_jobs, relay_and_cancel])
-        monkeypatch.setattr(refs, "CHECK_POOL_S", 0.0)
+        monkeypatch.setattr(refs, "CHECK_ARRIVAL_S", 0.0)
         monkeypatch.setattr(Producer, "sleep", lambda self, seconds: next(steps)())
         with pytest.raises(ResultGone):
             ref.result()

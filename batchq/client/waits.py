@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from functools import cached_property
 from typing import Any, Literal, NamedTuple
 
-from batchq.admin.overview import Limiter
-from batchq.core.gates import OPEN, PROBING, GateState
+from batchq.core.gates import OPEN, PROBING, GateState, Limiter
 from batchq.core.masking import mask_text
 from batchq.core.states import State
 from batchq.core.store import MAX_JOBS, Store
@@ -47,17 +46,27 @@ class WaitReason(NamedTuple):
     limiter: Limiter | None = None
     #: Whether skipping the job's delay would make it pending.
     can_run_now: bool = False
+    #: Whether a dead job has halted its sequence.
+    is_halted: bool = False
 
     def as_dict(self) -> dict[str, Any]:
-        return self._asdict() | {"limiter": self.limiter and self.limiter.gate.name}
+        fields = {name: value for name, value in self._asdict().items() if name != "is_halted"}
+        return fields | {"limiter": self.limiter and self.limiter.gate.name}
 
 
-def explain_waits(store: Store, jobs: Sequence[Job]) -> list[WaitReason | None]:
-    """Return why each job waits, or None if it is neither pending nor delayed. This reads each queue a few times."""
+def served_queues(store: Store) -> set[str]:
+    return {name for master in store.masters() for name in master.get("queues", ())}
+
+
+def explain_waits(store: Store, jobs: Sequence[Job], served: Collection[str] | None = None) -> list[WaitReason | None]:
+    """Return why each job waits, or None if it is neither pending nor delayed. This reads each queue a few times.
+
+    `served` has the queues that count as having a pool, if the caller knows them.
+    """
     waiting = [job for job in jobs if job.state in (State.PENDING, State.DELAYED)]
     if not waiting:
         return [None] * len(jobs)
-    now_ms, served = store.now_ms(), {name for master in store.masters() for name in master.get("queues", ())}
+    now_ms, served = store.now_ms(), served_queues(store) if served is None else served
     queues = {
         name: _Queue(store, name, [job for job in waiting if job.queue == name], now_ms, is_served=name in served)
         for name in {job.queue for job in waiting}
@@ -117,7 +126,8 @@ class _Queue:
             return WaitReason("ready", "Waits for a worker", "batchq workers")
         if job.blocked:
             if dead := self._halting.get(job.sequence):
-                return WaitReason("sequence", f"Its sequence is halted by the dead job {dead}", f"batchq show {dead}")
+                text = f"Its sequence is halted by the dead job {dead}"
+                return WaitReason("sequence", text, f"batchq show {dead}", is_halted=True)
             command = f"batchq jobs -q {self._name} --sequence={shlex.quote(job.sequence)}"
             return WaitReason("sequence", "Waits for the earlier jobs of its sequence", command)
         if job.id in self._awaited and (gate := self._limiters.get(self._awaited[job.id])):

@@ -1,0 +1,143 @@
+"""Tells a caller that waits for jobs why they have not ended, from a few of them. `waits` finds each job's cause."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Sequence
+from contextlib import suppress
+from typing import NamedTuple
+
+from batchq import log
+from batchq.client.producer import Producer
+from batchq.client.waits import WaitReason, explain_waits, served_queues
+from batchq.core.config import masked
+from batchq.core.masking import mask_text
+from batchq.core.selection import Outline
+from batchq.core.states import State
+from batchq.core.store import MAX_JOBS, Store
+from batchq.core.text import abridge, escape_controls
+from batchq.job import Job
+
+#: The time before the first warning. The interval between checks then doubles, up to the maximum.
+FIRST_CHECK_S, MAX_CHECK_S = 5.0, 60.0
+#: The number of jobs that are examined, at most.
+SAMPLE_SIZE = 24
+_MAX_ERROR_LENGTH = 300
+#: These causes need no warning.
+_NORMAL = ("ready", "running")
+
+
+class Finding(NamedTuple):
+    cause: str
+    #: Complete sentences, with the remedy if there is one.
+    text: str
+    queue: str | None = None
+
+
+def _log(finding: Finding) -> None:
+    if finding.cause == "no_pool":
+        log.event("warning", "no_pool", queue=finding.queue, why=finding.text)
+    elif finding.cause == "halted":
+        log.event("warning", "sequence_halted", queue=finding.queue, why=finding.text)
+    else:
+        log.event("warning", "still_waiting", queue=finding.queue, cause=finding.cause, why=finding.text)
+
+
+class Diagnosis:
+    """Explains one wait. `sample` returns some of the unfinished jobs, and `queue` is examined if it finds none."""
+
+    def __init__(
+        self,
+        producer: Producer,
+        queue: str | None,
+        sample: Callable[[], Sequence[Job]],
+        *,
+        warn: Callable[[Finding], None] = _log,
+        warns_at_once: bool = False,
+    ) -> None:
+        self._producer, self._queue, self._sample, self._warn = producer, queue, sample, warn
+        self._warned: set[str] = set()
+        #: A cause that the jobs in the store do not show. A poll may set it.
+        self.obstacle: Finding | None = None
+        self._interval_s = FIRST_CHECK_S
+        self._check_at = producer.clock.monotonic() + (0 if warns_at_once else FIRST_CHECK_S)
+
+    def postpone(self) -> None:
+        """Start the time before a warning again, because the wait has made progress."""
+        self._interval_s = FIRST_CHECK_S
+        self._check_at = self._producer.clock.monotonic() + FIRST_CHECK_S
+
+    def warn_if_due(self) -> None:
+        """Warn once of each cause."""
+        if (now := self._producer.clock.monotonic()) < self._check_at:
+            return
+        self._check_at, self._interval_s = now + self._interval_s, min(2 * self._interval_s, MAX_CHECK_S)
+        for finding in self._findings():
+            if finding.cause not in self._warned and finding.cause not in _NORMAL:
+                self._warned.add(finding.cause)
+                self._warn(finding)
+
+    def explain(self, *, with_normal: bool) -> str:
+        """Return the causes as sentences. If there is no other, `with_normal` adds that jobs run or are ready."""
+        findings = self._findings()
+        unusual = [finding for finding in findings if finding.cause not in _NORMAL]
+        return " ".join(finding.text for finding in (unusual or (findings if with_normal else [])))
+
+    def _findings(self) -> list[Finding]:
+        """Return one finding for each cause. An error only shortens the list, so that it cannot hide a timeout."""
+        found = {} if self.obstacle is None else {self.obstacle.cause: self.obstacle}
+        with suppress(Exception):
+            for finding in self._examine():
+                found.setdefault(finding.cause, finding)
+        return list(found.values())
+
+    def _examine(self) -> Iterator[Finding]:
+        store = self._producer.store
+        jobs = [job for job in self._sample() if job.state not in (State.COMPLETED, State.DEAD)]
+        queues = sorted({job.queue for job in jobs} or filter(None, [self._queue]))
+        # The test harness runs the jobs of every queue.
+        served = queues if self._producer.harness is not None else served_queues(store)
+        for queue in queues:
+            if queue not in served:
+                url = masked(self._producer.settings.store_url)
+                text = f"No pool serves queue {queue} in {url}. Start one with `batchq start -q {queue}`."
+                yield Finding("no_pool", text, queue)
+            if not jobs:
+                yield from _queue_findings(store, queue)
+        # A missing pool has been reported above, with the store's address.
+        for job, reason in zip(jobs, explain_waits(store, jobs, served=queues), strict=True):
+            yield _job_finding(job, reason)
+
+
+def _job_finding(job: Job, reason: WaitReason | None) -> Finding:
+    cause: str
+    if reason is None:
+        cause, text = "retry" if job.attempt > 1 and job.errors else "running", f"Attempt {job.attempt} is running."
+    elif reason.is_halted:
+        cause, text = "halted", f"{reason.text} A halted sequence waits until that job is requeued or purged."
+    else:
+        # A retry that has become due is pending again.
+        cause, text = "retry" if reason.cause == "ready" and job.errors else reason.cause, reason.text
+    if cause in ("retry", "bad_arguments", "circuit") and (failure := Outline.of(job).failure):
+        text += f" Last error: {escape_controls(abridge(mask_text(failure), _MAX_ERROR_LENGTH)).rstrip('.')}."
+    if reason is not None and reason.command:
+        text += f" Next step: `{reason.command}`."
+    return Finding(cause, f"Job {job.id} ({job.job}): {text}", job.queue)
+
+
+def _queue_findings(store: Store, queue: str) -> Iterator[Finding]:
+    stats = store.stats(queue)
+    if stats.paused:
+        yield Finding("paused", f"Queue {queue} is paused. Next step: `batchq resume {queue}`.", queue)
+    if stats.halted and stats.blocked:
+        text = f"Queue {queue} has a halted sequence, whose jobs wait until its dead job is requeued or purged."
+        yield Finding("halted", f"{text} Next step: `batchq groups`.", queue)
+
+
+def sample_queue(store: Store, queue: str, batch_ids: Collection[str] | None = None) -> list[Job]:
+    """Return a few unfinished jobs of these batches, or of any. This reads only the first page of each state."""
+    monitor, states = store.monitor(), (State.DELAYED, State.PENDING, State.ACTIVE)
+    ids: list[str] = []
+    for state in states:
+        outlines, _ = monitor.outlines(queue, state, "", MAX_JOBS)
+        ids += [one.id for one in outlines if batch_ids is None or one.batch in batch_ids][: SAMPLE_SIZE // len(states)]
+    return monitor.read(queue, ids) if ids else []
