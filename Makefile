@@ -1,6 +1,6 @@
 # `make help` lists the targets. They run in .venv, which `make setup` creates.
 .DEFAULT_GOAL := help
-.PHONY: help setup check lint types test test-all docs chaos bench bench-peers demo dist clean
+.PHONY: help setup check lint types test test-all reference docs chaos bench bench-peers demo dist clean
 
 PY := .venv/bin/python
 SECONDS ?= 60
@@ -45,6 +45,9 @@ bench: ## Run the benchmarks and write benchmarks/results: make bench BENCHMARKS
 bench-peers: ## Install other job queues and compare batchq with them: make bench-peers ROUNDS=2
 	$(PY) benchmarks/compare.py --rounds $(ROUNDS) --json benchmarks/results/peers.json
 	$(PY) benchmarks/compare.py --report benchmarks/results/peers.json
+
+reference: ## Generate the API, command and settings pages in docs/reference
+	$(PY) -m docs_reference
 
 docs: ## Build the documentation in ./site and check its links
 	.venv/bin/pip install -q -e '.[docs]'

@@ -22,7 +22,6 @@ import redis
 
 import batchq
 from batchq.cli.group import cli
-from batchq.core import config
 from batchq.core.states import TOTALS
 from tests.docs.pages import DOCS, PAGES, ROOT, blocks, commands
 from tests.docs.reader import Page, Reader, skipped_blocks
@@ -269,7 +268,7 @@ def test_readme_figures_match_the_benchmark_results() -> None:
 
 
 def test_entry_pages_link_to_existing_files() -> None:
-    """These pages are read in a checkout, where generated pages do not exist."""
+    """These pages are read in a checkout, which lacks the pages that MkDocs adds."""
     for page in (*ROOT.glob("*.md"), DOCS / "index.md"):
         for target in re.findall(r"\]\((?!https?:)([^)#]+)", page.read_text("utf-8")):
             assert (page.parent / target).exists(), (page.name, target)
@@ -323,21 +322,6 @@ def test_option_check_detects_unknown_options_and_commands() -> None:
         check_options("batchq stats")
 
 
-def test_generated_pages_list_the_settings_and_commands() -> None:
-    pytest.importorskip("mkdocs")
-    sys.path.insert(0, str(ROOT))
-    try:
-        import docs_hooks
-    finally:
-        sys.path.remove(str(ROOT))
-    settings = docs_hooks.settings_page()
-    assert all(f"`{key}`" in settings for key in (*config.rules(), *config.ALIASES))
-    assert "| `lease` | `--lease` | `BATCHQ_LEASE` | 15s |" in settings
-    shown = docs_hooks.cli_page()
-    assert "## batchq spool forward" in shown
-    assert "--herd N" in shown
-
-
 def logged_events() -> dict[str, set[str]]:
     """Map each event that the source code logs to its levels."""
     found: dict[str, set[str]] = defaultdict(set)
@@ -372,13 +356,6 @@ def test_log_reference_matches_the_logged_events_and_levels() -> None:
     documented = {name: set(levels.split(", ")) for name, levels in rows}
     assert documented.pop("message") == {"any"}
     assert documented == logged_events()
-
-
-def test_api_reference_covers_every_public_name() -> None:
-    shown = re.findall(r"^::: batchq\.([\w.]+)$", (DOCS / "reference" / "api.md").read_text("utf-8"), re.M)
-    for name in set(batchq.__all__) - {"__version__"}:
-        module = getattr(batchq, name).__module__.removeprefix("batchq.")
-        assert {module, f"{module}.{name}"} & set(shown), name
 
 
 def test_architecture_names_every_package_and_only_existing_paths() -> None:

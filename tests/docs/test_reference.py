@@ -1,0 +1,72 @@
+"""The generated reference pages are current and complete."""
+
+import importlib.util
+import re
+import subprocess
+import sys
+
+import pytest
+
+import batchq
+from batchq.cli.group import COMMANDS
+from batchq.core import config
+from tests.docs.pages import DOCS, ROOT
+from tests.support.commands import environment
+from tests.support.dependencies import unavailable
+
+
+def page(name):
+    return (DOCS / "reference" / name).read_text("utf-8")
+
+
+@pytest.fixture
+def generator():
+    if importlib.util.find_spec("griffe") is None:
+        unavailable("griffe is not installed; run pip install -e '.[dev]'")
+    return importlib.import_module("docs_reference")
+
+
+def test_generated_pages_are_current(generator):
+    stale = [path.name for path, text in generator.pages().items() if path.read_text("utf-8") != text]
+    assert not stale, "Run `make reference`, and commit the result."
+
+
+@pytest.mark.process
+def test_commands_and_settings_do_not_depend_on_the_machine(generator, tmp_path):
+    code = """
+import os
+os.cpu_count = os.process_cpu_count = lambda: 77
+os.sched_getaffinity = lambda pid: set(range(77))
+from docs_reference import commands_page, settings_page
+print(commands_page() + settings_page(), end="")
+"""
+    env = environment(COLUMNS="40", HOME=str(tmp_path), BATCHQ_LEASE="1m", BATCHQ_SPOOL=str(tmp_path), TZ="Asia/Tokyo")
+    done = subprocess.run([sys.executable, "-c", code], cwd=ROOT, env=env, capture_output=True, text=True, check=True)
+    assert done.stdout == generator.commands_page() + generator.settings_page()
+
+
+def test_api_page_has_every_public_name():
+    missing = set(batchq.__all__) - {"__version__", *re.findall(r"^### (\w+)$", page("api.md"), re.M)}
+    assert not missing, "Add these names to docs_reference/api_outline.py, and run `make reference`."
+
+
+def test_api_page_shows_signatures_inherited_methods_and_field_comments():
+    text = page("api.md")
+    assert "def enqueue_at(at: datetime, /, *args: P.args, **kwargs: P.kwargs) -> JobRef[R]" in text
+    assert "#### App.save_schedule\n" in text
+    assert "The async form is `asave_schedule`." in text
+    assert "- `attempt` (`int`): The attempt number" in text
+    assert "build_deferred" not in text
+
+
+def test_settings_page_has_every_setting():
+    text = page("settings.md")
+    assert [key for key in (*config.rules(), *config.ALIASES) if f"`{key}`" not in text] == []
+    assert "| `lease` | `--lease` | `15s` |" in text
+
+
+def test_command_page_has_every_command_with_its_complete_help():
+    text = page("cli.md")
+    assert set(COMMANDS) - set(re.findall(r"^## batchq (\S+)$", text, re.M)) == {"gates", "trip", "mend"}
+    assert "## batchq spool forward" in text
+    assert "--herd N" in text
