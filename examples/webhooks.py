@@ -3,8 +3,7 @@
 In this folder, with batchq and its `webhooks` extra installed:
 
     python webhooks.py receive                            # terminal 1: a receiver that is often busy, on port 8765
-    python webhooks.py                                    # terminal 2: enqueues 100 deliveries
-    batchq start -n 1 -c 20 webhooks:app --burst          # sends them, with their retries, and exits
+    python webhooks.py                                    # terminal 2: sends 100 events
     BATCHQ_APP=webhooks:app batchq jobs --state dead      # deliveries whose endpoint is gone
     BATCHQ_APP=webhooks:app batchq runs --search evt-42   # the attempts of one delivery
 
@@ -76,4 +75,6 @@ if __name__ == "__main__":
     if sys.argv[1:] == ["receive"]:
         Server(("127.0.0.1", PORT), Receiver).serve_forever()
     else:
-        send_events()
+        # The block ends when the deliveries and their retries have run. In production, use `batchq start`.
+        with app.pool(1, concurrency=20):
+            send_events()

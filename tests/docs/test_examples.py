@@ -7,7 +7,6 @@ import json
 import os
 import re
 import shutil
-import signal
 import socket
 import subprocess
 import sys
@@ -15,7 +14,6 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 
-import psutil
 import pytest
 
 from batchq import App
@@ -120,7 +118,9 @@ def test_every_example_documents_its_commands() -> None:
     assert names == ["bulk_import.py", "cpu_heavy.py", *producers, "webhooks.py"]
     for name in names:
         shown = commands(name)
-        assert any(command.startswith("batchq start ") for command, _ in shown), name
+        has_own_pool = "with app.pool(" in (EXAMPLES / name).read_text()
+        assert shown, name
+        assert has_own_pool or any(command.startswith("batchq start ") for command, _ in shown), name
         web = ("pip ", "uvicorn ", "flask ", "curl ") if name in producers else ()
         known = ("python ", "batchq ", "BATCHQ_APP=", *web)
         assert all(command.startswith(known) for command, _ in shown), name
@@ -132,16 +132,15 @@ def test_webhooks_example_delivers_each_event_exactly_once(shell: Shell) -> None
     assert where.startswith("terminal 1")
     shell.start(receive)
     shell.wait_for_receiver()
-    enqueue, start, dead, runs = (command for command, _ in rest)
-    assert shell.run(enqueue) == "100 deliveries enqueued\n"
-    shell.run(start)
+    send, dead, runs = (command for command, _ in rest)
+    assert shell.run(send) == "100 deliveries enqueued\n"
     gone = range(13, 100, 20)
     assert set(re.findall(r"evt-\d+", shell.run(dead))) == {f"evt-{number}" for number in gone}
     assert re.findall(r"completed|retried", shell.run(runs)) == ["completed", "retried"]
     accepted = (shell.folder / "background.log").read_text().splitlines()
     assert sorted(accepted) == sorted(f"accepted evt-{number}" for number in range(100) if number not in gone)
     # The ids of delivered jobs still prevent duplicates.
-    assert shell.run(enqueue) == "0 deliveries enqueued\n"
+    assert shell.run(send) == "0 deliveries enqueued\n"
 
 
 @pytest.mark.parametrize("shell", ["spool"], indirect=True)
@@ -162,16 +161,9 @@ def test_bulk_import_example_accounts_for_every_row_and_is_idempotent(shell: She
 
 
 @pytest.mark.parametrize("shell", ["spool"], indirect=True)
-def test_cpu_example_counts_primes_and_stops_on_ctrl_c(shell: Shell) -> None:
-    (start, where), (enqueue, _) = commands("cpu_heavy.py")
-    assert where.startswith("terminal 1")
-    master = shell.start(start)
-    assert shell.run(enqueue) == "20 ranges enqueued\n348513 primes below 5000000\n"
-    workers = psutil.Process(master.pid).children()
-    assert len(workers) == 2
-    master.send_signal(signal.SIGINT)
-    assert master.wait(DEADLINE_S) == 0
-    assert not psutil.wait_procs(workers, timeout=10)[1]
+def test_cpu_example_counts_primes_with_one_command(shell: Shell) -> None:
+    [(command, _)] = commands("cpu_heavy.py")
+    assert shell.run(command) == "348513 primes below 5000000\n"
 
 
 CONSUMER_APP = """
