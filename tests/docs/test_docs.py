@@ -154,9 +154,10 @@ def check_jobs(reader: Reader, receiver: Receiver) -> None:
 def check_readme(reader: Reader, receiver: Receiver) -> None:
     reader.type("batchq start -n 1 --burst=ready")
     reader.type("batchq status --json")
-    mail = json.loads(reader.outputs["batchq status --json"])["queues"]["mail"]
-    assert mail["totals"]["completed"] in (101, 102)  # the schedule adds one at 06:00
-    assert mail["counts"]["delayed"] == 1
+    queue = json.loads(reader.outputs["batchq status --json"])["queues"]["default"]
+    assert (queue["totals"]["completed"], queue["counts"]["delayed"]) == (100, 1)
+    reader.type("batchq jobs --suspended")
+    assert "Sleeps, and resumes in 6d23h" in reader.outputs["batchq jobs --suspended"]
 
 
 def check_migration(reader: Reader, receiver: Receiver) -> None:
