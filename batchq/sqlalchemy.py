@@ -21,6 +21,7 @@ from sqlalchemy.orm import Session, SessionTransaction
 from sqlalchemy.util import await_only
 
 from batchq.app import App
+from batchq.client.awaiting import warns_if_awaited
 from batchq.client.producer import Producer
 from batchq.client.refs import DeferredJob, JobRef
 from batchq.features import outbox
@@ -53,6 +54,7 @@ def use_outbox(app: App, engine: Engine | AsyncEngine, metadata: MetaData, *, na
     return added.table
 
 
+@warns_if_awaited
 def enqueue_on_commit(
     session: Session | AsyncSession | scoped_session[Any] | async_scoped_session[Any],
     handler: Call[P, R],

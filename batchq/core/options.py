@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import inspect
 import math
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from typing import Any, Literal, NamedTuple
@@ -75,7 +75,14 @@ def _expect(expected: str, accepts: Callable[[Any], object]) -> Callable[[Any, s
 
 
 _flag = _expect("True or False", lambda value: isinstance(value, bool))
-_limits = _expect("a list of Limit(...)", lambda value: all(isinstance(one, Limit) for one in value))
+
+
+def _limits(value: object, name: str) -> list[Limit]:
+    if isinstance(value, Iterable) and not isinstance(value, str):
+        value = list(value)
+        if all(isinstance(one, Limit) for one in value):
+            return value
+    raise _invalid(name, "a list of Limit(...)", value)
 
 
 def _checked_by_limit(value: object, name: str) -> object:
@@ -268,7 +275,7 @@ OPTIONS: dict[str, Option] = {
     "key": Option(_checked_by_limit, None),
     "breaker": Option(_checked_by_limit, None),
     "concurrency": Option(check_count, None),
-    "limits": Option(lambda value, name: _limits(list(value), name), None),
+    "limits": Option(_limits, None),
 }
 
 

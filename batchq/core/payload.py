@@ -22,7 +22,7 @@ from batchq.core.scalars import without_numpy
 MAX_DEPTH = 250
 
 _OPTIONS = orjson.OPT_PASSTHROUGH_SUBCLASS | orjson.OPT_PASSTHROUGH_DATACLASS | orjson.OPT_PASSTHROUGH_DATETIME
-
+_OR_ANNOTATE = ", or annotate the type in the handler"
 
 #: Starts a stored result that was converted from its annotated type. JSON parsers skip it.
 TYPED_RESULT = b" "
@@ -69,6 +69,11 @@ def pack_parsed_arguments(args: Sequence[Any], kwargs: Mapping[str, Any]) -> byt
         return b"," + orjson.dumps(body)[1:] if body else b"}"
     except TypeError:
         raise _error_for(body, "arguments") from None
+
+
+def plain_message(error: Exception) -> str:
+    """Return the message of an error from `pack`, for a value that no annotation can describe."""
+    return str(error).removesuffix(_OR_ANNOTATE)
 
 
 def is_typed_result(stored: object) -> bool:
@@ -122,7 +127,7 @@ def _problem_with(item: Any) -> tuple[type[Exception], str] | None:
     if item is None or kind in (bool, list):
         return None
     if kind is tuple:
-        return TypeError, "a tuple would arrive as a list; send a list, or annotate the type in the handler"
+        return TypeError, f"a tuple would arrive as a list; send a list{_OR_ANNOTATE}"
     if hint := unsendable_hint(kind):
         return TypeError, hint
     hints = {
@@ -136,7 +141,7 @@ def _problem_with(item: Any) -> tuple[type[Exception], str] | None:
         "UUID": "send str(value)",
     }
     hint = hints.get(kind.__name__, "send plain JSON values")
-    return TypeError, f"{kind.__name__} is not a JSON type; {hint}, or annotate the type in the handler"
+    return TypeError, f"{kind.__name__} is not a JSON type; {hint}{_OR_ANNOTATE}"
 
 
 def _walk(value: Any, name: str) -> Any:

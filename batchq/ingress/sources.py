@@ -94,6 +94,8 @@ class Source:
         for key, values in (("secrets", self.secrets), ("tokens", self.tokens)):
             if isinstance(values, str) or not all(value.strip() for value in values):
                 raise ConfigError(f"Invalid {key}. Use a list of non-empty strings.")
+        if isinstance(self.headers, str):
+            raise ConfigError('Invalid headers. Use a list of names, such as ["x-event"].')
         if self.signature in ("standard", "svix"):
             for secret in self.secrets:
                 standard_key(secret)

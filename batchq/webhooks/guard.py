@@ -37,8 +37,10 @@ class Blocked(BatchqError):
     """The URL is invalid or resolves to a private address."""
 
 
-def networks(names: Iterable[str]) -> tuple[Network, ...]:
-    """Networks such as 10.1.0.0/16. Raises ConfigError."""
+def networks(names: str | Network | Iterable[str | Network]) -> tuple[Network, ...]:
+    """Parse one or more networks, such as 10.1.0.0/16. Raises ConfigError."""
+    if isinstance(names, str | Network):
+        names = [names] if names else []
     try:
         return tuple(ipaddress.ip_network(name) for name in names)
     except ValueError as error:

@@ -8,16 +8,18 @@ from batchq.app import App
 from batchq.client import changes
 from batchq.client.scan import Scan
 from batchq.core.options import fire_ms_of
-from batchq.core.registry import Duration, check_duration
+from batchq.core.registry import Duration, Named, check_duration, name_of
 from batchq.core.selection import Selection
 from batchq.core.states import State
 
 
-def resend_failed(app: App, url: str, *, since: datetime | Duration | None = None, job: str | None = None) -> int:
+def resend_failed(
+    app: App, url: str, *, since: datetime | Duration | None = None, job: str | Named | None = None
+) -> int:
     """Requeue the dead deliveries to exactly this URL in their original order, and return their number.
 
     `since` selects those that died after an aware datetime, or within that many seconds.
-    `job` selects one handler by name. Raises ConfigError, also if a job with this URL may not be a delivery, because
+    `job` selects one handler. Raises ConfigError, also if a job with this URL may not be a delivery, because
     `app` lacks its handler.
     """
     since_ms = None
@@ -25,7 +27,7 @@ def resend_failed(app: App, url: str, *, since: datetime | Duration | None = Non
         since_ms = app.store.now_ms() - fire_ms_of(since, "since")
     elif since is not None:
         since_ms = check_duration(since, "since")
-    selection = Selection(job=job, endpoint=str(url), since_ms=since_ms)
+    selection = Selection(job=name_of(job), endpoint=str(url), since_ms=since_ms)
     codes = changes.apply("requeue", Scan(app.store, app.store.queues(), [State.DEAD], selection, app.registry))
     app.producer.run_inline()
     return changes.changed(codes)

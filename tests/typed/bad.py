@@ -62,7 +62,9 @@ app.schedule(deliver.bind(3), every=5)  # E
 deliver.enqueue_many(deliver.bind(n) for n in range(3))  # E
 deliver.delay("u")  # E
 app.task(print)  # E
-hook = register(app)
+register(app, max_atempts=3)  # E
+register(app, weight="high")  # E
+hook = register(app, allow="127.0.0.1", priority=1, group=lambda url, body: url, expires="1h")
 hook.enqueue("https://example.org")  # E
 hook.options(priority=1).enqueue("https://example.org", {}, header={})  # E
 hook.enqueue("https://example.org", {}, headers={"a": "b"})

@@ -116,3 +116,13 @@ async def mapping(urls: AsyncIterator[str]) -> None:
         assert_type(body, bytes)
     async for size in scale.amap([1], return_exceptions=True):
         assert_type(size, float | JobDead | ResultGone)
+
+
+@app.job(priority=5, timeout="30s", backoff=["1s", 5])
+def urgent(size: int) -> int:
+    return size
+
+
+assert_type(urgent.enqueue_in("5m", 1).result("1m"), int)
+app.enqueue(urgent, [1])
+app.runs(handler=urgent, since="1h")

@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from batchq.client.asynchronous import async_form
+from batchq.client.awaiting import warns_of_awaited_methods
 from batchq.client.diagnosis import Diagnosis, Finding
 from batchq.client.polling import ResultPoller
 from batchq.client.producer import Producer
@@ -24,6 +25,7 @@ from batchq.handler import AsyncHandler, BatchHandler, Call, Handler
 from batchq.job import Job
 
 
+@warns_of_awaited_methods
 class Import:
     """An import, from `app.import_file()` or `app.get_import()`."""
 
@@ -76,6 +78,18 @@ class Import:
     aprogress = async_form(progress)
     acancel = async_form(cancel)
 
+    async def afailed(self) -> Table:
+        """The async form of `failed`. It reads all rows into memory."""
+        return await self._producer.arun(lambda: _in_memory(self.failed()))
+
+    async def aresults(self) -> Table:
+        """The async form of `results`. It reads all rows into memory."""
+        return await self._producer.arun(lambda: _in_memory(self.results()))
+
+
+def _in_memory(table: Table) -> Table:
+    return table._replace(rows=iter(list(table.rows)))
+
 
 class ImportStopped(BatchqError):
     """A file was not read to its end. The rows before that point may have been enqueued."""
@@ -121,7 +135,7 @@ def import_file(
     # The command reads "-" as stdin.
     ImportSession(producer, options, listener).run(os.path.abspath(path), summary)
     for message in listener.messages:
-        warnings.warn(message, stacklevel=3)
+        warnings.warn(message, stacklevel=4)
     imported = Import(producer, *(summary.record or ("", "")), summary)
     if summary.problem:
         error = ImportStopped(f"{summary.file}: {summary.problem}")
