@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import os
 import warnings
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from typing import Any
 
 from batchq.client.asynchronous import async_form
@@ -48,6 +48,15 @@ class Import:
 
     def wait(self, timeout: Duration | None = None) -> ImportStats:
         """Wait until the file has been read and all its jobs have ended. Raises TimeoutError or BatchGone."""
+        poller, poll = self._polling(timeout)
+        return poller.until(poll, f"import {self.id}", ": not finished")
+
+    async def await_finished(self, timeout: Duration | None = None) -> ImportStats:
+        """The async form of `wait`."""
+        poller, poll = self._polling(timeout)
+        return await poller.auntil(poll, f"import {self.id}", ": not finished")
+
+    def _polling(self, timeout: Duration | None) -> tuple[ResultPoller, Callable[[], list[ImportStats]]]:
         poller = ResultPoller(self._producer, timeout, Diagnosis(self._producer, self.queue, self._sample))
 
         def poll() -> list[ImportStats]:
@@ -58,7 +67,7 @@ class Import:
             poller.diagnosis.obstacle = Finding("reading", text, self.queue) if is_reading else None
             return [] if found.waiting or found.state == "reading" else [found]
 
-        return poller.until(poll, f"import {self.id}", ": not finished")
+        return poller, poll
 
     def _sample(self) -> list[Job]:
         return sample_jobs(self._producer.store, [self.progress()])
