@@ -24,7 +24,8 @@ a type checker reports wrong arguments to `.enqueue` and misspelt settings and o
 `app.schedule` and `flow.add`, pass `handler.bind(...)` to have the arguments checked.
 
 Methods that wait for the store have async forms, whose names start with `a`. Use `async for` with those that return an
-iterator, and `async with` for batches and workflows."""
+iterator, and `async with` for batches and workflows. Awaiting a blocking method by mistake gives a `RuntimeWarning`.
+The call takes effect, and an enqueue returns its usual result."""
 
 #: Heading -> its entries, and the paragraphs between them. Exported exceptions that are not listed go under "Errors".
 SECTIONS: dict[str, list[Entry | str]] = {
@@ -155,5 +156,7 @@ SECTIONS: dict[str, list[Entry | str]] = {
         Entry("core.registry.WhenFull"),
         Entry("backoff.BackoffLike"),
         Entry("handler.Item"),
+        Entry("core.registry.Named", only=()),
+        Entry("webhooks.handler.DeliveryOptions"),
     ],
 }

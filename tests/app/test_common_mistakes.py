@@ -112,6 +112,12 @@ def test_what_cannot_stand_for_a_name_is_refused_with_the_remedy(app, send):
         app.enqueue(send.bind(1))
     with pytest.raises(ConfigError, match="another app"):
         App("memory:").enqueue(send)
+    for call in (app.get_schedule, app.delete_schedule, app.run_schedule, lambda gate: app.open_circuit(gate, "mail")):
+        with pytest.raises(ConfigError, match=r"handler\.name"):
+            call(send)
+    for call in (app.get, app.ref, app.cancel, app.run_now, lambda ref: app.requeue([ref])):
+        with pytest.raises(ConfigError, match=r"ref\.id"):
+            call(send.enqueue())
 
 
 @pytest.mark.parametrize("limits", ["100/s", Limit("100/s")])
