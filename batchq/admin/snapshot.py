@@ -5,20 +5,25 @@ from __future__ import annotations
 import queue
 import threading
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import chain
 from typing import Any
 
+from batchq.admin.checks.inspection import Inspection
+from batchq.admin.checks.problems import READ_INTERVAL_S, Step, list_problems, plan
 from batchq.admin.failures import DeadJobs
 from batchq.admin.overview import QueueHealth
 from batchq.admin.stats import workers_of
 from batchq.core.checkpoint import parse_checkpoint
 from batchq.core.clock import SYSTEM
-from batchq.core.config import masked
+from batchq.core.config import Settings, masked
+from batchq.core.finding import Finding
 from batchq.core.states import COUNTED, TOTALS, State
 from batchq.core.store import Store
 from batchq.errors import BatchqError, StoreCorrupt, StoreError, StoreVersion
+from batchq.features.outbox.queries import OutboxStatus
 from batchq.job import QueueStats
 
 #: Store commands per second. Queues that do not fit into one poll are read in the next.
@@ -27,6 +32,10 @@ BUDGET = 16
 STATS, QUEUES, MASTERS, PAGE = 3, 1, 3, 16
 #: How often to read the list of queues, the masters' reports, and one queue's next due time.
 QUEUES_S, MASTERS_S, DUE_S = 5.0, 2.5, 3.0
+#: A poll starts no further check once its checks have sent this many commands.
+CHECK_COMMANDS = 8
+#: The checks use about this share of the budget.
+CHECK_SHARE = 0.25
 #: The number of throughput samples to keep.
 POINTS = 400
 
@@ -49,6 +58,9 @@ class Snapshot:
     masters_at: float = 0.0
     #: Whether `masters` came from the local control socket instead of the store.
     by_socket: bool = False
+    #: Worst first. The list is incomplete until `is_checked`.
+    problems: list[Finding] = field(default_factory=list)
+    is_checked: bool = False
     #: Completed jobs per second, one sample per poll.
     throughput: deque[float] = field(default_factory=lambda: deque(maxlen=POINTS))
     #: The result of the last action, or the error of a broken queue.
@@ -68,7 +80,16 @@ class Poller(threading.Thread):
     `local` returns the status of this host's master. It is used while the store is unavailable.
     """
 
-    def __init__(self, store: Store, url: str, every_s: float, local: Callable[[], dict[str, Any] | None]) -> None:
+    def __init__(
+        self,
+        store: Store,
+        url: str,
+        every_s: float,
+        local: Callable[[], dict[str, Any] | None],
+        *,
+        settings: Settings | None = None,
+        read_outboxes: Callable[[], Sequence[OutboxStatus]] = tuple,
+    ) -> None:
         super().__init__(name="batchq-poller", daemon=True)
         self.snapshot = Snapshot(masked(url), store.traits.kind)
         #: If set, each poll reads one more page of these dead jobs.
@@ -81,6 +102,13 @@ class Poller(threading.Thread):
         self._next_queue = self._next_due = 0
         self._last_sample: tuple[float, int] | None = None
         self._spent = 0.0
+        self._settings = settings or Settings()
+        self._read_outboxes = read_outboxes
+        self._broken: dict[str, str] = {}
+        #: The rest of the current round of checks that read, the latest findings, and when the next round may start.
+        self._steps: deque[Step] = deque()
+        self._findings: dict[Step, list[Finding]] = {}
+        self._checks_at = 0.0
         #: Worker id -> (report time, CPU time, CPU percentage).
         self._cpu: dict[str, tuple[int, int, float | None]] = {}
 
@@ -127,6 +155,7 @@ class Poller(threading.Thread):
             snapshot.version = ""
             self._masters_at = self._queues_at = 0.0
             self._last_sample = None
+            snapshot.problems = []
             if (local := self._local()) is not None:
                 self._set_masters([local], by_socket=True)
         snapshot.revision += 1
@@ -146,6 +175,7 @@ class Poller(threading.Thread):
             self._spent += MASTERS
             self._masters_at = now + MASTERS_S
         self._read_queues()
+        self._find_problems()
         self._sample_throughput()
         with self._reporting_damage():
             self._read_due_time()
@@ -154,12 +184,36 @@ class Poller(threading.Thread):
             self._spent += PAGE
 
     @contextmanager
-    def _reporting_damage(self) -> Iterator[None]:
+    def _reporting_damage(self, name: str = "") -> Iterator[None]:
         """Report an error that affects one queue as a message, so that the other queues are still read."""
         try:
             yield
         except (StoreCorrupt, StoreVersion) as error:
             self.snapshot.message, self.snapshot.message_at = str(error), SYSTEM.monotonic()
+            if name:
+                self._broken[name] = str(error)
+
+    def _find_problems(self) -> None:
+        """Run the checks that cost nothing, and the next few of those that read."""
+        snapshot, now = self.snapshot, SYSTEM.monotonic()
+        broken = {name: error for name, error in self._broken.items() if name in snapshot.queues}
+        stats = {name: one.stats for name, one in snapshot.queues.items() if one.seen and name not in broken}
+        inspection = Inspection(self._store, self._settings, snapshot.masters, stats, broken, self._read_outboxes)
+        if not self._steps and now >= self._checks_at:
+            self._steps.extend(plan(snapshot.queues, reads=True))
+            self._checks_at = now + READ_INTERVAL_S
+        while self._steps and inspection.commands < CHECK_COMMANDS:
+            step = self._steps[0]
+            if not step.queue or step.queue in stats:
+                self._findings[step] = step.run(inspection)
+            elif step.queue in snapshot.queues and step.queue not in broken:
+                break  # The queue's statistics have not been read yet.
+            self._steps.popleft()
+        self._spent += inspection.commands
+        self._checks_at += inspection.commands / (BUDGET * CHECK_SHARE)
+        current = (found for step, found in self._findings.items() if not step.queue or step.queue in stats)
+        snapshot.problems = list_problems(inspection, chain.from_iterable(current))
+        snapshot.is_checked = snapshot.is_checked or not self._steps
 
     def _with_progress(self, masters: list[dict[str, Any]]) -> list[dict[str, Any]]:
         """Add the progress, as text, to each worker whose job has run for at least a second."""
@@ -196,7 +250,8 @@ class Poller(threading.Thread):
         for _ in queues:
             current = queues[self._next_queue % len(queues)]
             self._next_queue += 1
-            with self._reporting_damage():
+            self._broken.pop(current.name, None)
+            with self._reporting_damage(current.name):
                 current.update(self._store.stats(current.name), SYSTEM.monotonic())
             self._spent += STATS
             if not current.stats.counts["delayed"]:

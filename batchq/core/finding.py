@@ -13,3 +13,20 @@ class Finding(NamedTuple):
     text: str
     #: What to do, or "" if nothing is needed.
     advice: str = ""
+    #: The kind of problem, if the overview, `status` and `top` show it too. Otherwise it is only advice.
+    kind: str = ""
+    #: The queue, and the schedule, handler, host or database, that a problem is about.
+    queue: str = ""
+    subject: str = ""
+    #: How long a problem has lasted at least, or 0 if that is unknown.
+    age_ms: int = 0
+
+    def summary(self) -> dict[str, str]:
+        """Return the fields that `batchq doctor --json` prints."""
+        return {"level": self.level, "about": self.about, "text": self.text, "advice": self.advice}
+
+    @property
+    def sentences(self) -> tuple[str, str]:
+        """The text and the advice, each with a capital letter and a full stop."""
+        text, advice = (part and f"{part[0].upper()}{part[1:].rstrip('.')}." for part in (self.text, self.advice))
+        return text, advice

@@ -31,6 +31,10 @@ def utf8(text: str) -> str:
     return text.encode("utf-8", "backslashreplace").decode()
 
 
+def plural(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
+
+
 def span(ms: float, *, tenths: bool = False) -> str:
     """Format a duration with at most two units: 850ms, 12s, 5m10s, 4d2h. `tenths` gives 1.2s below ten seconds."""
     ms = max(0, int(ms))

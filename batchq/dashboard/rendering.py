@@ -18,7 +18,7 @@ from jinja2 import Environment, PackageLoader, StrictUndefined
 
 from batchq.core.json import orjson
 from batchq.core.run import Run
-from batchq.core.text import escape_controls, utf8
+from batchq.core.text import escape_controls, plural, utf8
 from batchq.dashboard.charts import line_chart
 from batchq.job import Job
 
@@ -144,10 +144,6 @@ def relative(at_ms: int, now_ms: int) -> str:
 
 def timestamp(at_ms: int) -> str:
     return datetime.fromtimestamp(max(0, min(at_ms, 2**47)) // 1000, UTC).strftime("%Y-%m-%d %H:%M:%S UTC")
-
-
-def plural(count: int, noun: str) -> str:
-    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def url(path: str, /, **params: object) -> str:

@@ -85,8 +85,9 @@ def test_ingress_stores_an_event_for_an_unknown_handler_and_warns_once(caplog):
 
 def test_doctor_reports_jobs_in_the_default_spool(run, tmp_path, monkeypatch):
     from batchq.admin import doctor
+    from batchq.admin.checks import spool
 
-    monkeypatch.setattr(doctor, "default_spool", lambda: tmp_path / "default")
+    monkeypatch.setattr(spool, "default_spool", lambda: tmp_path / "default")
     with App(f"spool:{tmp_path}/default") as stray, App(f"spool:{tmp_path}/own") as app:
 
         def found(app):

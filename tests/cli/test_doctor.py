@@ -149,15 +149,18 @@ def test_unserved_queues_orphaned_leases_and_inbox_files_are_reported(
     inbox = tmp_path / "spool" / "inbox" / "new"
     (inbox / "x.json").write_text('{"job": "deliver"}')
     lines = run("doctor", app, "--json").ended(1).lines
-    reported = [(finding["level"], finding["text"]) for finding in findings_about(lines, "queues")]
-    assert ("warn", "mail is paused") in reported
-    assert ("bad", "mail: 1 jobs are waiting and no master serves it") in reported
+    reported = [
+        (finding["level"], finding["text"].partition(" for ")[0]) for finding in findings_about(lines, "queues")
+    ]
+    assert ("warn", "queue mail is paused, with 1 job waiting") in reported
+    assert ("bad", "no pool serves queue mail, which has 1 job waiting") in reported
     [leases] = findings_about(lines, "leases")
-    assert (leases["level"], leases["text"].startswith("held: 1 workers on host")) == ("bad", True)
+    assert (leases["level"], "queue held has expired leases of 1 worker on host" in leases["text"]) == ("bad", True)
     assert any(
-        "1 jobs are waiting in" in finding["text"] and finding["level"] == "bad"
+        "has 1 job that no pool on that host collects" in finding["text"] and finding["level"] == "bad"
         for finding in findings_about(lines, "spool")
     )
+    assert {tuple(finding) for finding in lines} == {("level", "about", "text", "advice")}
     assert all(finding["advice"] for finding in lines if finding["level"] != "ok")
 
 
@@ -172,5 +175,5 @@ def test_job_with_an_unknown_handler_is_reported(run, scene):
     worker, claim = scene.active("new", job="missing")
     error = pack_error("UnknownHandler", "missing", attempt=0, at_ms=scene.store.now_ms(), delay_ms=60_000)
     scene.store.acknowledge("default", worker, [Snoozed(claim, 60_000, error)])
-    assert "1 waiting for the handler missing, which the workers do not know" in run("doctor").ended(1).out
+    assert "1 job parked for the handler missing, which the workers do not know" in run("doctor").ended(1).out
     assert run("dead", "--retrying", "--json").ended(0).json["kind"] == "UnknownHandler"

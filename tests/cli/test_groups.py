@@ -46,7 +46,7 @@ def test_backlogs_and_halted_sequences_are_shown(run, app):
     text = run("groups", "--by", "oldest").ended(0, "1 halted").out
     assert text.index("early") < text.index("noisy") < text.index("order-1") < text.index("Dead: no")
     status = run("status").out
-    assert "1 halted: batchq groups" in status
+    assert "has 1 sequence halted" in status
     assert "default: largest noisy (4), oldest early (1)" in status
     assert run("jobs", "--sequence", "order-1").out.count("Its sequence is halted by the dead job") == 2
     assert run("jobs", "--due", "1h").out == ""
@@ -102,5 +102,5 @@ def test_doctor_reports_a_halted_sequence(run, app):
     app.call("send").options(sequence="order-1", halt_on_dead=True).enqueue_many([()] * 3)
     kill_first_job(app)
     [finding] = [one for one in run("doctor", "--json").lines if one["about"] == "queues"]
-    assert (finding["level"], finding["text"]) == ("warn", "default: 1 sequence is halted by a dead job")
+    assert (finding["level"], finding["text"]) == ("warn", "queue default has 1 sequence halted by a dead job")
     assert "batchq groups" in finding["advice"]

@@ -118,7 +118,7 @@ def test_top_and_doctor_do_not_expect_a_wait_without_a_timeout_to_end(run, scene
         1,
         None,
     )
-    assert "no master serves it" not in run("doctor").out
+    assert "no pool serves" not in run("doctor").out
 
 
 def test_exported_job_repeats_its_steps_only_on_request(run, scene, here):

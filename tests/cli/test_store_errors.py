@@ -55,6 +55,7 @@ def test_unavailable_store_exits_with_4_and_hides_the_password(
 
 def test_status_still_prints_json_when_the_store_is_unavailable(run: Run, closed_address: str) -> None:
     done = run("status", "--json", env={"BATCHQ_URL": f"redis://{closed_address}/0"}).ended(4, closed_address)
+    assert [problem["kind"] for problem in done.json["problems"]] == ["store_down"]
     assert done.json["store"]["up"] is False
 
 

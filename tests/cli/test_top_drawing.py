@@ -120,7 +120,8 @@ def test_queues_beyond_the_polling_budget_are_polled_in_turn(app: App) -> None:
         poller.poll()
         assert poller._spent <= 16 + 13
         seen.append(sum(bool(health.seen) for health in poller.snapshot.queues.values()))
-        sums = screen(poller.snapshot, View(), 80, 24, 1.0)[1].plain
+        lines = [line.plain for line in screen(poller.snapshot, View(), 80, 24, 1.0)]
+        [sums] = [line for line in lines if line.startswith("pending")]
         assert sums.startswith(f"pending {seen[-1]} ")
         assert (f"in {seen[-1]} of 40 queues so far" in sums) == (seen[-1] < 40), "partial totals must be labelled"
     assert seen == sorted(seen)

@@ -158,7 +158,9 @@ def test_forms_and_selected_rows_work_and_are_accessible(app, page):
         page.click("#confirm:text-is('Cancel 2 pending jobs')")
         page.get_by_text("Cancelled 2 pending jobs.").wait_for()
         assert [job.job for job in app.jobs()] == ["die"]
+        page.set_viewport_size({"width": 390, "height": 664})
         page.goto(f"{base}?queue=default")
+        assert page.get_by_role("region", name="No pool is running").bounding_box()["y"] < 220
         assert_accessible()
 
 

@@ -92,7 +92,7 @@ def test_rate_limited_job_shows_why_it_waits(app, jobs, client):
     reply = client.ask(f"/actions/run?state=delayed&queue=default&id={waiting.id}")
     assert (reply["changed"], reply["message"][:16]) == (False, "Nothing changed.")
     client.press("/limits", "Open circuit")
-    assert re.search("default 1 open circuit 0 0 1 0 1 .* limited", client.text("/"))
+    assert re.search("default no pool open circuit 0 0 1 0 1 .* limited", client.text("/"))
 
 
 def test_retry_now_is_disabled_for_failures_behind_a_circuit(app, jobs, client):

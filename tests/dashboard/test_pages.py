@@ -57,8 +57,8 @@ def test_overview_shows_rates_drain_time_and_spools(app, jobs, backend, client):
     app.cancel([ref.id for ref in refs[:2]])
     backend.advance(10_000)
     app.store.publish("master", {"host": "web-1", "spooled": 1200}, 3_600_000)
-    assert "default no workers 6 0 0 0 0 0 0 10s 30s" in client.text("/")
-    assert "1,200 jobs waiting in the spool on web-1" in client.text("/")
+    assert "default no pool 6 0 0 0 0 0 0 10s 30s" in client.text("/")
+    assert client.get("/overview.json").json()["spooled"]["web-1"] == 1200
     client.press("/", "Pause")
     assert jobs.run_pending() == []
     client.press("/", "Resume")
@@ -239,7 +239,7 @@ def test_groups_page_leads_to_backlogs_and_resumes_a_halted_sequence(app, jobs, 
     jobs.run_pending()
     app.echo.options(group=HTML).enqueue_many([()] * 3)
     app.echo.options(group="quiet").enqueue()
-    assert "1 halted sequence" in client.text("/")
+    assert "1 sequence halted" in client.text("/")
     assert client.text("/groups").count(HTML) == 3
     assert "<img src=x" not in client.html("/groups") + client.html(f"/job?id={blocked.id}")
     assert "Its sequence is halted by the dead job" in client.text(f"/job?id={blocked.id}")

@@ -44,7 +44,7 @@ def test_doctor_names_the_cause_of_each_stall_and_passes_after_recovery(
     rig.app(APP + FAST_STATUS)
     rig.enqueue("work")
     # The same happens while a master is still importing the app.
-    until_doctor_reports(rig, 1, "1 jobs are waiting and no master serves it")
+    until_doctor_reports(rig, 1, "no pool serves queue default, which has 1 job waiting")
     pool = rig.start("--lease", "500ms", "--fallback-ephemeral", "--pid-file", "pool.pid", n=2)
     rig.until_counts(done=1)
     # A paused queue is a warning, not a failure.
@@ -54,7 +54,7 @@ def test_doctor_names_the_cause_of_each_stall_and_passes_after_recovery(
     # The master hangs, so delayed jobs would never be promoted.
     freeze(pool.pid)
     later = rig.enqueue("work", delay_ms=3_600_000)
-    until_doctor_reports(rig, 1, "have expired leases")
+    until_doctor_reports(rig, 1, "has expired leases")
     pool.send(signal.SIGCONT)
     call(rig, "cancel", later).ended(0)
     until_doctor_reports(rig, 0)

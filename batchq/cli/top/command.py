@@ -8,6 +8,7 @@ import click
 
 from batchq.cli.control import local_status, takes_pid_file
 from batchq.cli.exits import ended_by_sigterm
+from batchq.cli.outbox import attach_outbox
 from batchq.cli.output import on_terminal
 from batchq.cli.params import open_app, takes_store
 from batchq.cli.status import takes_interval
@@ -20,9 +21,9 @@ from batchq.cli.status import takes_interval
 def top(every_ms: int, pid_file: str | None, url: str | None, prefix: str | None) -> None:
     """Watch queues, workers and throughput live. Pause queues, and inspect, requeue or delete dead jobs.
 
-    The longest-running jobs are listed first. It sends the store fewer than 20 commands per second, so with many queues
-    each is refreshed less often. If the store is unavailable and a pid file is configured, it shows this host's
-    workers.
+    Problems come first, as in `batchq status`. The longest-running jobs are listed first. It sends the store fewer than
+    20 commands per second, so with many queues each is refreshed less often. If the store is unavailable and a pid file
+    is configured, it shows this host's workers.
 
     \b
     batchq top
@@ -33,4 +34,6 @@ def top(every_ms: int, pid_file: str | None, url: str | None, prefix: str | None
     from batchq.cli.top.screen import run
 
     with ended_by_sigterm(), open_app(url, prefix, only_look=True, brief=True) as app:
+        if url is None:
+            attach_outbox(app)
         run(app, every_s=every_ms / 1000, local=lambda: local_status(pid_file))

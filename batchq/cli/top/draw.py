@@ -8,10 +8,14 @@ from typing import Any
 
 from rich.text import Text
 
+from batchq.admin.checks.problems import shortlist
 from batchq.admin.failures import DeadJobs, FailureGroup
 from batchq.admin.overview import QueueHealth
 from batchq.admin.snapshot import Poller, Snapshot
+from batchq.admin.stats import slots_of
 from batchq.cli.output import clean, shorten, span
+from batchq.cli.problems import describe, omitted
+from batchq.core.finding import Finding
 
 #: The smallest terminal in which anything useful fits.
 MIN_COLUMNS, MIN_ROWS = 40, 8
@@ -57,6 +61,8 @@ def screen(snapshot: Snapshot, view: View, columns: int, rows: int, now: float) 
     if columns < MIN_COLUMNS or rows < MIN_ROWS:
         return _fit([Text(f"too small: {columns}x{rows}"[:columns])], columns, rows)
     lines = _header(snapshot, columns, now, blocks=view.blocks)
+    if view.page == "main":
+        lines[1:1] = _problems(snapshot.problems, columns, max(1, (rows - 4) // 2))
     body = rows - len(lines) - 1
     if view.page == "main":
         lines += _main(snapshot, view, columns, body, now)
@@ -116,11 +122,29 @@ def rate(number: float | None) -> str:
 def _header(snapshot: Snapshot, columns: int, now: float, *, blocks: bool) -> list[Text]:
     if snapshot.down_since is None:
         state = Text(snapshot.version or "connecting", style="green")
+        if snapshot.version and not snapshot.is_checked:
+            state.append("  checking...", style="yellow")
     else:
         state = Text(f"DOWN for {span((now - snapshot.down_since) * 1000)}", style="bold red")
     url = cell(snapshot.url, max(10, columns - state.cell_len - 14)).plain.rstrip()
     first = Text.assemble(("batchq top", "bold"), "  ", url, "  ", state)
     return [first, _sums(snapshot), _sparkline(snapshot, columns, blocks=blocks)]
+
+
+def _problems(problems: Sequence[Finding], columns: int, rows: int) -> list[Text]:
+    """Draw the worst problems in at most `rows` lines. Each gets one line, and its remedy if there is room."""
+    shown = shortlist(problems, rows if len(problems) <= rows else max(1, rows - 1))
+    spare = max(0, rows - len(problems))
+    lines = []
+    for problem in shown:
+        text = describe(problem, columns)
+        if len(text) - 1 > spare:
+            text = describe(problem._replace(advice=""), None)
+        spare -= len(text) - 1
+        lines += [cell(line, columns, style="bold red" if problem.level == "bad" else "yellow") for line in text]
+    if len(shown) < len(problems):
+        lines.append(Text(omitted(len(problems) - len(shown))))
+    return lines[:rows]
 
 
 def _sums(snapshot: Snapshot) -> Text:
@@ -252,7 +276,9 @@ def _workers(snapshot: Snapshot, workers: Sequence[dict[str, Any]], columns: int
         if snapshot.masters_at and now - snapshot.masters_at >= 4
         else ""
     )
-    title = f"{len(workers)} workers, {busy} busy, on {hosts} host{'' if hosts == 1 else 's'}{source}{age}"
+    slots = slots_of(snapshot.masters)
+    use = f"{slots.busy} of {slots.total} slots busy" if slots.total > len(workers) else f"{busy} busy"
+    title = f"{len(workers)} workers, {use}, on {hosts} host{'' if hosts == 1 else 's'}{source}{age}"
     if not workers:
         title = f"no workers{source}{age}"
     lines = [Text(title, style="bold")]

@@ -9,6 +9,7 @@ import sys
 import termios
 import tty
 from collections.abc import Callable, Iterator
+from functools import partial
 from typing import Any
 
 from rich.console import Console, Group
@@ -21,6 +22,7 @@ from batchq.cli.top.draw import View, screen, selected_group
 from batchq.client.changes import Action
 from batchq.core.clock import SYSTEM
 from batchq.core.store import Store
+from batchq.features.outbox.queries import BRIEF_TIMEOUT_S, read_outboxes
 
 #: The longest time between redraws, which keeps timers current, and the polling interval for keys and resizes.
 DRAW_S, TICK_S = 1.0, 0.1
@@ -32,7 +34,8 @@ _NAMES = {"k": "up", "j": "down", "\r": "enter", "\n": "enter", "\x7f": "esc"}
 
 def run(app: App, *, every_s: float, local: Callable[[], dict[str, Any] | None]) -> None:
     """Run until the user quits. `local` returns the status of this host's master while the store is unavailable."""
-    poller = Poller(app.store, app.settings.store_url, every_s, local)
+    outboxes = partial(read_outboxes, app.producer, BRIEF_TIMEOUT_S)
+    poller = Poller(app.store, app.settings.store_url, every_s, local, settings=app.settings, read_outboxes=outboxes)
     poller.start()
     console = Console(highlight=False, markup=False, emoji=False)
     view = View(blocks=console.encoding.lower().startswith("utf"))

@@ -1,15 +1,16 @@
-"""What `batchq doctor` reports about the outbox."""
+"""Checks of the outbox. Only `batchq doctor` runs those of its layout."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 
 from batchq.client.producer import Producer
 from batchq.core.finding import Finding
-from batchq.core.setting_types import show_duration
+from batchq.core.text import plural, span
 from batchq.features.outbox import tables_of
 from batchq.features.outbox.location import LocatedTable
-from batchq.features.outbox.queries import STALE_MS, age_ms, read_outboxes
+from batchq.features.outbox.queries import STALE_MS, OutboxStatus, age_ms, read_outboxes
 from batchq.features.outbox.sender import describe
 
 #: The tables of the same name in PostgreSQL's other schemas, if they have ever had a row.
@@ -22,22 +23,27 @@ AND has_schema_privilege(n.oid, 'USAGE') AND has_table_privilege(c.oid, 'SELECT'
 """
 
 
+def problems_of(status: OutboxStatus) -> Iterator[Finding]:
+    problem = partial(Finding, "bad", "outbox", kind="outbox", subject=status.database)
+    outbox = f"the outbox of {status.database}"
+    if status.error is not None:
+        yield problem(f"{outbox} cannot be read: {status.error}", "check the database, and run its migrations")
+    if status.lag_ms >= STALE_MS:
+        text = f"{outbox} has {plural(status.waiting, 'job')} waiting, the oldest for {span(status.lag_ms)}"
+        advice = "start a pool of this app, or look for `outbox_blocked` in its log"
+        yield problem(text, advice, age_ms=status.lag_ms)
+    if status.failed:
+        text = f"{outbox} has {plural(status.failed, 'invalid row')} that cannot be enqueued"
+        yield problem(text, "the error column says why; correct a row and set its error to NULL, or delete it")
+
+
 def examine(producer: Producer) -> Iterator[Finding]:
     for table, status in zip(tables_of(producer), read_outboxes(producer), strict=False):
+        if status.error is None and status.lag_ms < STALE_MS:
+            yield Finding("ok", "outbox", f"{table.database}: {status.waiting} jobs wait in {table.name}")
+        yield from problems_of(status)
         if status.error is not None:
-            text = f"{table.database}: cannot read {table.name}: {status.error}"
-            yield Finding("bad", "outbox", text, "check the database, and run its migrations")
             continue
-        text = f"{table.database}: {status.waiting} jobs wait in {table.name}"
-        if status.lag_ms < STALE_MS:
-            yield Finding("ok", "outbox", text)
-        else:
-            text += f", the oldest for {show_duration(status.lag_ms // 1000 * 1000)}"
-            yield Finding("bad", "outbox", text, "start a pool of this app, or look for outbox_blocked in its log")
-        if status.failed:
-            text = f"{table.database}: {status.failed} rows of {table.name} cannot be enqueued"
-            advice = "their error column says why; correct a row and set its error to NULL, or delete it"
-            yield Finding("bad", "outbox", text, advice)
         try:
             yield from table.on_new_connection(lambda own: list(_examine_layout(own)))
         except Exception as error:  # noqa: BLE001 - each driver has its own errors

@@ -2,12 +2,27 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 from batchq.core.store import Concern, StoreInfo
 from batchq.errors import QueueUnavailable, StoreDenied, StoreVersion
 from batchq.stores.redis.base import RedisBase
 
 #: The oldest supported server version.
 MIN_VERSION = (7, 0)
+
+
+def _memory_concerns(memory: dict[str, str]) -> Iterator[Concern]:
+    policy = memory.get("maxmemory_policy", "noeviction")
+    limit, used = (int(memory.get(name, 0)) for name in ("maxmemory", "used_memory"))
+    if policy != "noeviction":
+        problem = f"Redis can evict jobs when it is full, because maxmemory-policy is {policy}"
+        # Without a limit, the policy has no effect yet.
+        yield Concern(problem, "set it to noeviction", grave=True, urgent=limit > 0)
+    if limit and used > limit * 0.9:
+        effect = "refuses enqueues" if policy == "noeviction" else "evicts keys"
+        problem = f"{used * 100 // limit}% of maxmemory is in use, and Redis {effect} when it is full"
+        yield Concern(problem, "raise maxmemory, or purge jobs that you do not need", urgent=True)
 
 
 class RedisDiagnostics(RedisBase):
@@ -30,21 +45,14 @@ class RedisDiagnostics(RedisBase):
         """Raise ConfigError if the server does not support the `enqueue_confirm` setting."""
         self._redis.check_confirmation()
 
-    def warnings(self) -> list[str]:
-        out: list[str] = []
-        memory, persistence = self._fields("memory"), self._fields("persistence")
+    def warnings(self, *, only_urgent: bool = False) -> list[str]:
+        memory = self._fields("memory")
+        if only_urgent:
+            return [concern for concern in _memory_concerns(memory or {}) if concern.urgent]
+        persistence = self._fields("persistence")
         if memory is None or persistence is None:
-            return [
-                *out,
-                "INFO is forbidden or disabled, so version, eviction and persistence were not checked (+info)",
-            ]
-        policy = memory.get("maxmemory_policy", "noeviction")
-        if policy != "noeviction":
-            text = f"maxmemory-policy is {policy}: the server can evict jobs when it is full; set it to noeviction"
-            out.append(Concern(text, grave=True))
-        limit, used = (int(memory.get(name, 0)) for name in ("maxmemory", "used_memory"))
-        if limit and used > limit * 0.9:
-            out.append(f"{used * 100 // limit}% of maxmemory is in use: enqueues are refused when it is full")
+            return ["INFO is forbidden or disabled, so version, eviction and persistence were not checked (+info)"]
+        out: list[str] = list(_memory_concerns(memory))
         if persistence.get("aof_enabled", "0") == "0":
             saves = self._saves()
             if saves is None:

@@ -159,7 +159,7 @@ def test_doctor_reports_old_rows_and_a_missing_table(shop):
     shop.commit_and_die(1)
     shop.execute(shop.table.update().values(created_ms=1))
     [finding] = checks.examine(shop.app.producer)
-    assert (finding.level, "1 jobs wait" in finding.text) == ("bad", True)
+    assert (finding.level, "has 1 job waiting" in finding.text) == ("bad", True)
     shop.table.drop(shop.engine)
     [finding] = checks.examine(shop.app.producer)
     assert "no such table" in finding.text

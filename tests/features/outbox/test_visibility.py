@@ -128,7 +128,7 @@ def test_an_app_that_needs_the_main_thread_is_imported(shop, command, monkeypatc
     del sys.modules["outbox_signals"]
 
 
-def test_the_overview_shows_waiting_rows(shop, monkeypatch):
+def test_the_overview_and_status_start_with_a_stuck_outbox(shop, command, monkeypatch):
     require("starlette", "jinja2")
     from starlette.testclient import TestClient
 
@@ -136,7 +136,9 @@ def test_the_overview_shows_waiting_rows(shop, monkeypatch):
 
     monkeypatch.setattr("batchq.dashboard.context.BRIEF_TIMEOUT_S", 60)
     client = TestClient(Dashboard(shop.app, auth=lambda request: "operator"), base_url="http://localhost")
-    assert "in the outbox" not in client.get("/").text
     shop.commit_and_die(1, 2)
-    assert "<strong>2 jobs</strong> waiting in the outbox" in client.get("/").text
+    assert "The outbox" not in client.get("/").text
+    shop.execute(shop.table.update().values(created_ms=1))
+    for output in (client.get("/").text, command("status").splitlines()[0]):
+        assert "shop.db has 2 jobs waiting, the oldest for" in output
     assert client.get("/overview.json").json()["outbox"][0]["waiting"] == 2

@@ -31,7 +31,7 @@ def test_failing_schedule_is_reported_by_schedules_doctor_and_metrics(run, url):
     _, row, _, _, newest, _ = map(str.split, run("schedules", "show", "report").out.splitlines())
     assert {"active,failing", "x+", "1.5s"} <= set(row)
     assert newest[:2] == [job_id, "dead"]
-    assert f"report is failing: job {job_id} is dead" in run("doctor").out
+    assert f"its last run died see the error with `batchq show {job_id}`" in " ".join(run("doctor").out.split())
     assert f'batchq_schedule_failing{{queue="{Q}",schedule="report"}} 1.0' in run("metrics").out
     assert "Remove it from the app first" in run("schedules", "delete", "report").err
     assert "No schedule is named 'other'" in run("schedules", "show", "other").err
@@ -93,7 +93,7 @@ def test_doctor_and_metrics_report_stored_schedules_per_queue(run, url):
         end(app.store, BURY)
     findings = run("doctor").out
     assert f"stored schedules of queue {Q} are overdue" in findings
-    assert "1 of 2 stored schedules failing, such as digest:2" in findings
+    assert "stored schedule digest:2 is failing" in findings
     metrics = run("metrics").out
     assert f'batchq_queue_backlog{{queue="{Q}"}} 1.0' in metrics
     assert f'batchq_queue_schedules_overdue_seconds{{queue="{Q}"}} 1.' in metrics

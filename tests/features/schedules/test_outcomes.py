@@ -4,7 +4,9 @@ import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from batchq import ResultCode
-from batchq.admin.doctor import _schedules
+from batchq.admin.checks.inspection import Inspection
+from batchq.admin.checks.schedules import declared_schedules
+from batchq.core.config import Settings
 from batchq.core.gates import Admission, Gate
 from batchq.core.schedule import DELETE_MS, INACTIVE_MS, ScheduleChange
 from batchq.features.metrics import store_metrics
@@ -35,6 +37,10 @@ def run(store, clock):
     return master(store, every=3600)
 
 
+def check(store):
+    return declared_schedules(Inspection(store, Settings()))
+
+
 def schedule(store):
     [one] = list_schedules(store)
     return one
@@ -55,7 +61,7 @@ def test_the_last_success_outlives_the_list_of_outcomes(store, clock, run):
     first = schedule(store)
     assert [(one.job_id, one.outcome, one.duration_ms) for one in first.outcomes] == [(job_id, "completed", 1500)]
     assert (first.marks, first.last_success_ms) == ([], first.outcomes[0].ended_ms)
-    assert [finding.level for finding in _schedules(store)] == ["ok"]
+    assert [finding.level for finding in check(store)] == ["ok"]
     for _ in range(KEPT + 1):
         tick(clock, run, ms=HOUR_MS)
         job_id = end(store, BURY)
@@ -65,8 +71,9 @@ def test_the_last_success_outlives_the_list_of_outcomes(store, clock, run):
     found = metrics(store)
     assert (found["schedule_failing", "s"], found["schedule_last_duration_seconds", "s"]) == (1, 0.25)
     assert found["schedule_last_success_timestamp_seconds", "s"] == first.last_success_ms / 1000
-    [finding] = _schedules(store)
-    assert (finding.level, finding.text) == ("warn", f"s is failing: job {job_id} is dead")
+    [finding] = check(store)
+    assert (finding.level, finding.text) == ("warn", "schedule s is failing: its last run died")
+    assert job_id in finding.advice
 
     store.requeue(Q, [job_id])
     end(store, COMPLETE)
@@ -96,7 +103,7 @@ def test_a_schedule_is_overdue_without_a_pool_and_raises_the_backlog(store, cloc
     clock.advance(600_000)
     assert schedule(store).marks == ["overdue"]
     assert metrics(store)["schedule_overdue_seconds", "s"] > 600
-    assert "no master declares it" in next(_schedules(store)).text
+    assert "no running pool declares it" in next(check(store)).text
     pause_schedule(store, "s")
     assert (schedule(store).marks, metrics(store)["queue_backlog", Q]) == ([], 0)
 
@@ -106,7 +113,7 @@ def test_runs_that_no_worker_starts_are_overdue_although_the_newest_is_recent(st
     assert (schedule(store).last_state, schedule(store).marks) == ("pending", [])
     tick(clock, run, ms=HOUR_MS)
     assert round(schedule(store).overdue_ms / HOUR_MS) == 1
-    assert f"no worker of queue {Q} has started it" in next(_schedules(store)).text
+    assert "no worker has started it" in next(check(store)).text
     end(store, COMPLETE)
     end(store, COMPLETE)
     assert schedule(store).marks == []

@@ -197,7 +197,7 @@ def test_status_and_doctor_report_a_broken_queue_and_the_others(store, client, k
     [(level, text)] = findings(examined)
     assert level == "bad"
     assert key(name) in text
-    assert findings(examined, "queues")[0][1].startswith("working:")
+    assert findings(examined, "queues")[0][1].startswith("no pool serves queue working")
     client.delete(key(name))
 
 

@@ -9,7 +9,7 @@ from contextlib import ExitStack
 import pytest
 
 from batchq import App, ConfigError, StoreUnavailable
-from batchq.admin.doctor import check_permissions
+from batchq.admin.checks.permissions import check_permissions
 from batchq.core.clock import ManualClock
 from batchq.core.states import ResultCode
 from batchq.core.store import RetentionPeriods

@@ -9,7 +9,7 @@ from contextlib import closing
 import pytest
 import redis
 
-from batchq.admin.doctor import check_permissions
+from batchq.admin.checks.permissions import check_permissions
 from batchq.core.config import load
 from batchq.core.overrides import Override
 from batchq.core.states import COUNTED, ResultCode

@@ -1,0 +1,53 @@
+"""The input of the checks."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from typing import Any
+
+from batchq.core.config import Settings
+from batchq.core.store import Store
+from batchq.errors import StoreCorrupt, StoreVersion
+from batchq.features.outbox.queries import OutboxStatus
+from batchq.job import QueueStats
+
+
+@dataclass
+class Inspection:
+    """A store, and what the caller has already read from it."""
+
+    store: Store
+    settings: Settings
+    masters: Sequence[dict[str, Any]] = ()
+    stats: dict[str, QueueStats] = field(default_factory=dict)
+    #: The errors of the queues that could not be read.
+    broken: dict[str, str] = field(default_factory=dict)
+    read_outboxes: Callable[[], Sequence[OutboxStatus]] = tuple
+    #: Whether to read more jobs, and to raise errors instead of reporting them. `doctor` sets it.
+    is_thorough: bool = False
+    #: An estimate of the Redis commands that the checks have sent, by which `top` limits its load.
+    commands: int = 0
+
+    @classmethod
+    def read(cls, store: Store, settings: Settings) -> Inspection:
+        """Read the masters' reports and the statistics of every queue."""
+        stats, broken = {}, {}
+        for queue in store.queues():
+            try:
+                store.check_queue(queue)
+                stats[queue] = store.stats(queue)
+            except (StoreCorrupt, StoreVersion) as error:
+                broken[queue] = str(error)
+        return cls(store, settings, store.masters(), stats, broken)
+
+    @cached_property
+    def pools(self) -> dict[str, list[dict[str, Any]]]:
+        """The reports of the masters that serve each queue."""
+        pools = defaultdict(list)
+        for master in self.masters:
+            for queue in master.get("queues", ()):
+                pools[queue].append(master)
+        return dict(pools)

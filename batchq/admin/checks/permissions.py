@@ -1,0 +1,106 @@
+"""Checks a Redis user's permissions, for `batchq doctor`. This is the only check that writes without --repair."""
+
+from __future__ import annotations
+
+import contextlib
+from dataclasses import replace
+
+from batchq.core.batch import NewBatch
+from batchq.core.config import Settings
+from batchq.core.finding import Finding
+from batchq.core.gates import Admission, Gate
+from batchq.core.states import COUNTED, State
+from batchq.core.store import Store
+from batchq.errors import (
+    StoreDenied,
+    StoreError,
+)
+from batchq.job import (
+    Buried,
+    Completed,
+    NewJob,
+    Outcome,
+    Released,
+    Retried,
+    Snoozed,
+    new_id,
+    pack_error,
+    pack_row,
+    random_name,
+)
+from batchq.stores.factory import is_redis, open_store
+from batchq.system.pipes import wait_for
+
+
+def check_permissions(settings: Settings) -> Finding:
+    """Check permissions by running every store operation once under a temporary prefix, and then clean up."""
+    from batchq.stores.redis.durability import NotConfirmed
+
+    trial = replace(settings, prefix=f"{settings.prefix}:doctor-{random_name(8)}", mark_ttl_ms=60_000, remember_ms=0)
+    store = open_store(settings.store_url, trial)
+    assert is_redis(store)
+    try:
+        _try_operations(store)
+        return Finding("ok", "rights", "this user can run every store operation")
+    except NotConfirmed as error:
+        return Finding("bad", "store", str(error), "enqueue_confirm keeps jobs in the spool until this is fixed")
+    except StoreError as error:
+        return Finding("bad", "rights", str(error), "see docs/redis.md for the required ACL permissions")
+    finally:
+        with contextlib.suppress(StoreError):  # The finding already reports the error.
+            store.forget("doctor")
+        store.close()
+
+
+def _try_operations(store: Store) -> None:
+    """Run every store operation, both writes and reads."""
+    queue, worker, batch = "doctor", f"doctor.{random_name(8)}.0.{random_name(8)}", new_id()
+    error = pack_error("Trial", "batchq doctor", attempt=1, at_ms=0, trace="traceback\n" * 100)
+    row = pack_row("doctor")
+    store.begin(queue, NewBatch(batch))
+    jobs = [NewJob(new_id(), row, priority, given=True, batch=batch) for priority in (0, 0, 0, 0, 0, 1)]
+    store.enqueue(queue, jobs)
+    store.conclude(queue, batch)
+    store.register(queue, worker, 60_000)
+    waiter = store.wake_waiter([queue])
+    waiter.arm()
+    wait_for(waiter.fileno(), seconds=1.0)
+    notified = waiter.take()
+    waiter.close()
+    if not notified:
+        raise StoreDenied("blpop: no enqueue notification arrived; this user needs that permission (see docs/redis.md)")
+    claims = store.claim(queue, worker, len(jobs), 0).claims
+    store.renew(queue, [worker], 60_000)
+    # The limiter admits one job and makes the other wait.
+    gates = (Gate("doctor", limit=1, rate=1, period_ms=1000, threshold=1, reset_ms=1000),)
+    store.admit(queue, worker, [Admission(claim, gates) for claim in claims[:2]])
+    retried, _, buried, snoozed, released, completed = claims
+    outcomes: list[Outcome] = [
+        Retried(retried, 60_000, 5, error),
+        Buried(buried, "trial", error),
+        Snoozed(snoozed, 60_000),
+        Released(released),
+        Completed(completed, b"1", 60_000),
+    ]
+    store.acknowledge(queue, worker, outcomes)
+    for state in COUNTED:
+        if cursor := store.jobs(queue, state, limit=1).cursor:
+            store.jobs(queue, state, cursor=cursor, limit=1)
+    store.gates(queue)
+    store.trip(queue, "doctor", 1000)
+    store.mend(queue, "doctor")
+    store.promote(queue)
+    store.get(queue, buried.id)
+    store.requeue(queue, [buried.id])
+    store.pause(queue)
+    store.resume(queue)
+    store.leases(queue)
+    store.seal(queue, worker)
+    store.reap(queue, worker)
+    store.cancel(queue, [claim.id for claim in claims])
+    store.purge(queue, State.COMPLETED, [completed.id])
+    store.batch(queue, batch)
+    store.batches(queue)
+    store.stats(queue)
+    store.publish(worker, {"id": worker}, 1000)
+    store.publish(worker, {}, 0)

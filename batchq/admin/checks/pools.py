@@ -1,0 +1,56 @@
+"""Checks of the workers, and of the places where jobs wait before they reach the store."""
+
+from __future__ import annotations
+
+import platform
+from collections.abc import Iterator
+
+from batchq.admin.checks.inspection import Inspection
+from batchq.admin.overview import reported_spools
+from batchq.admin.stats import workers_of
+from batchq.core.finding import Finding
+from batchq.core.text import plural
+from batchq.features.outbox.checks import problems_of
+from batchq.stores.factory import spool_stats
+
+
+def stopped_workers(inspection: Inspection) -> Iterator[Finding]:
+    workers = workers_of(inspection.masters)
+    if stopped := [worker for worker in workers if worker.get("state") == "stopped"]:
+        pids = ", ".join(f"{worker['pid']} on {worker['host']}" for worker in stopped[:5])
+        text = f"{len(stopped)} of {len(workers)} workers are stopped by a signal: {pids}"
+        advice = "resume them with `kill -CONT`, or use `kill -KILL` so that the master replaces them"
+        yield Finding("bad" if len(stopped) == len(workers) else "warn", "workers", text, advice, "stopped_workers")
+
+
+def fallback_spools(inspection: Inspection) -> Iterator[Finding]:
+    """Report the jobs that masters have yet to forward. If the store is a spool, jobs in its inbox are normal."""
+    if inspection.store.traits.kind == "spool":
+        return
+    for host, jobs in reported_spools(inspection.masters).items():
+        text = f"the fallback spool on {host} has {plural(jobs, 'job')} waiting to be forwarded"
+        advice = "if this does not fall, run `batchq doctor` on that host"
+        yield Finding("warn", "spool", text, advice, "spooled_jobs", subject=host)
+
+
+def uncollected_inbox(inspection: Inspection) -> Iterator[Finding]:
+    """Report the jobs in this host's inbox if no master here collects them."""
+    from batchq.spool.disk import fs
+
+    settings, kind, host = inspection.settings, inspection.store.traits.kind, platform.node()
+    if kind == "memory":
+        return
+    root = fs.real_path(settings.own_spool)
+    local = [master for master in inspection.masters if master.get("host") == host]
+    if any(kind == "spool" or (master.get("spool") and fs.real_path(master["spool"]) == root) for master in local):
+        return
+    if (inbox := spool_stats(root))["files"]:
+        text = f"the spool {root} on {host} has {plural(inbox['jobs'], 'job')} that no pool on that host collects"
+        advice = "start a pool there" if kind == "spool" else "run `batchq spool forward` or start a pool there"
+        level = "bad" if kind == "spool" or settings.fallback else "warn"
+        yield Finding(level, "spool", text, advice, "spooled_jobs", subject=host)
+
+
+def stuck_outboxes(inspection: Inspection) -> Iterator[Finding]:
+    for status in inspection.read_outboxes():
+        yield from problems_of(status)

@@ -1,0 +1,149 @@
+"""The checks that `doctor`, `status`, `top` and the overview share, and the order of the problems that they find."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from typing import Any, NamedTuple
+
+from batchq.admin.checks import pools, queues, schedules
+from batchq.admin.checks.inspection import Inspection
+from batchq.core.finding import Finding
+from batchq.core.masking import mask_text
+from batchq.core.store import Concern
+from batchq.errors import BatchqError, StoreDenied, StoreUnavailable
+
+#: The kinds of problems. Within a level, the earlier ones come first.
+KINDS = (
+    "store_down",
+    "all_pools_down",
+    "check_failed",
+    "damaged_queue",
+    "memory",
+    "no_pool",
+    "expired_leases",
+    "stopped_workers",
+    "quiet_pools",
+    "outbox",
+    "spooled_jobs",
+    "parked_jobs",
+    "full",
+    "overdue_schedule",
+    "failing_schedule",
+    "halted_sequences",
+    "open_circuits",
+    "paused",
+    "source",
+)
+#: A view that keeps updating repeats the checks that read at most this often.
+READ_INTERVAL_S = 10.0
+
+
+class Check(NamedTuple):
+    #: Completes "The check for ...".
+    name: str
+    #: Takes an `Inspection`, and a queue's name if `per_queue` is true.
+    function: Callable[..., Iterable[Finding]]
+    per_queue: bool = False
+    #: Whether it reads the store, a disk or a database. The others use only the `Inspection`, and cost nothing.
+    reads: bool = False
+
+
+def damaged_queues(inspection: Inspection) -> Iterator[Finding]:
+    for queue, error in inspection.broken.items():
+        advice = "fix this, then run `batchq doctor --repair`"
+        yield Finding("bad", "data", f"queue {queue} cannot be read: {error}", advice, "damaged_queue", queue)
+
+
+def store_memory(inspection: Inspection) -> Iterator[Finding]:
+    inspection.commands += 1
+    for concern in inspection.store.warnings(only_urgent=True):
+        assert isinstance(concern, Concern)
+        yield Finding("bad" if concern.grave else "warn", "store", concern.problem, concern.remedy, "memory")
+
+
+CHECKS = (
+    Check("damaged queues", damaged_queues),
+    Check("the store's memory", store_memory, reads=True),
+    Check("stopped workers", pools.stopped_workers),
+    Check("fallback spools", pools.fallback_spools),
+    Check("this host's spool", pools.uncollected_inbox, reads=True),
+    Check("the outbox", pools.stuck_outboxes, reads=True),
+    Check("declared schedules", schedules.declared_schedules, reads=True),
+    Check("stored schedules", schedules.stored_schedules, reads=True),
+    Check("a pool", queues.without_pool, per_queue=True),
+    Check("quiet pools", queues.quiet_pools, per_queue=True),
+    Check("a pause", queues.paused, per_queue=True),
+    Check("room", queues.full, per_queue=True),
+    Check("halted sequences", queues.halted_sequences, per_queue=True),
+    Check("open circuits", queues.open_circuits, per_queue=True, reads=True),
+    Check("parked jobs", queues.parked_jobs, per_queue=True, reads=True),
+    Check("expired leases", queues.expired_leases, per_queue=True, reads=True),
+)
+
+
+class Step(NamedTuple):
+    """One call of a check."""
+
+    check: Check
+    queue: str = ""
+
+    def run(self, inspection: Inspection) -> list[Finding]:
+        """Return the findings. An error is also a finding, but an outage raises StoreUnavailable."""
+        arguments = (inspection, self.queue) if self.check.per_queue else (inspection,)
+        findings: list[Finding] = []
+        try:
+            findings.extend(self.check.function(*arguments))
+        except Exception as error:
+            is_outage = isinstance(error, StoreUnavailable) and not isinstance(error, StoreDenied)
+            if inspection.is_thorough or is_outage:
+                raise
+            # The message of an unexpected error may quote a job's data.
+            reason = mask_text(str(error)) if isinstance(error, BatchqError) else type(error).__name__
+            where = f" in queue {self.queue}" if self.queue else ""
+            text = f"the check for {self.check.name}{where} failed, so problems may be missing: {reason}"
+            findings.append(Finding("warn", "checks", text, "run `batchq doctor`", "check_failed", self.queue))
+        return findings
+
+
+def plan(queue_names: Iterable[str], *, reads: bool) -> Iterator[Step]:
+    """Yield the steps of the checks that read, or of those that do not."""
+    checks = [check for check in CHECKS if check.reads == reads]
+    yield from (Step(check) for check in checks if not check.per_queue)
+    yield from (Step(check, queue) for queue in queue_names for check in checks if check.per_queue)
+
+
+def run_checks(inspection: Inspection, *, reads: bool) -> list[Finding]:
+    return [finding for step in plan(inspection.stats, reads=reads) for finding in step.run(inspection)]
+
+
+def store_down(error: object) -> Finding:
+    advice = "start the store, or check its URL (`batchq config url`), the network and the permissions"
+    return Finding("bad", "store", str(error), advice, "store_down")
+
+
+def all_pools_down(findings: Iterable[Finding], masters: Sequence[dict[str, Any]]) -> list[Finding]:
+    """Return the common cause of these findings, if work is waiting while no pool runs at all."""
+    effects = [one for one in findings if one.kind in ("no_pool", "expired_leases", "overdue_schedule")]
+    if masters or not effects:
+        return []
+    level = "bad" if any(one.level == "bad" for one in effects) else "warn"
+    text, advice = "no pool is running, so no job can start", "start one with `batchq start`"
+    return [Finding(level, "masters", text, advice, "all_pools_down", age_ms=max(one.age_ms for one in effects))]
+
+
+def list_problems(inspection: Inspection, findings: Iterable[Finding]) -> list[Finding]:
+    """Run the checks that cost nothing, add the `findings` of those that read, and return the problems, worst first."""
+    problems = [finding for finding in (*run_checks(inspection, reads=False), *findings) if finding.kind]
+    problems.sort(key=lambda one: (one.level != "bad", KINDS.index(one.kind), -one.age_ms))
+    return all_pools_down(problems, inspection.masters) + problems
+
+
+def shortlist(problems: Sequence[Finding], limit: int) -> list[Finding]:
+    """Return up to `limit` problems in the same order. Kinds take turns, so that a frequent one hides no other."""
+    seen: Counter[str] = Counter()
+    turns = []
+    for index, problem in enumerate(problems):
+        turns.append((seen[problem.kind], index))
+        seen[problem.kind] += 1
+    return [problems[index] for index in sorted(index for _, index in sorted(turns)[:limit])]

@@ -1,0 +1,148 @@
+"""Checks of one queue."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator
+from itertools import islice
+
+from batchq.admin.checks.inspection import Inspection
+from batchq.client.jobs import Listing
+from batchq.client.scan import Scan
+from batchq.client.waits import needs_deployment
+from batchq.core.finding import Finding
+from batchq.core.selection import Selection, host_of
+from batchq.core.states import State
+from batchq.core.store import Store
+from batchq.core.text import plural, span
+from batchq.job import Job, QueueStats
+
+#: `doctor` counts this many parked jobs of a queue. The other tools examine this many of its next delayed jobs.
+MAX_PARKED, MAX_DELAYED = 10_000, 500
+#: A job that is due later than this needs no pool yet.
+DUE_SOON_MS = 30 * 86_400_000
+
+
+def _ready(stats: QueueStats) -> int:
+    """Return the number of jobs that could run now, or as soon as their limits allow."""
+    return stats.counts["pending"] + stats.due + stats.limited
+
+
+def _backlog(stats: QueueStats) -> str:
+    if stats.lag_ms < 1000:
+        return f"{plural(_ready(stats), 'job')} waiting"
+    return f"{plural(_ready(stats), 'job')} waiting for {'up to ' * (_ready(stats) > 1)}{span(stats.lag_ms)}"
+
+
+def without_pool(inspection: Inspection, queue: str) -> Iterator[Finding]:
+    stats = inspection.stats[queue]
+    if queue in inspection.pools:
+        return
+    advice = f"run `batchq start -q {queue}`"
+    if _ready(stats):
+        text = f"no pool serves queue {queue}, which has {_backlog(stats)}"
+        level = "bad" if stats.counts["pending"] else "warn"
+        yield Finding(level, "queues", text, advice, "no_pool", queue, age_ms=stats.lag_ms)
+    # A pool cannot start a blocked job before the one ahead of it.
+    elif inspection.is_thorough and stats.counts["delayed"] > stats.blocked and _is_due_soon(inspection.store, queue):
+        text = f"no pool serves queue {queue}, which has {plural(stats.counts['delayed'], 'delayed job')}"
+        yield Finding("warn", "queues", text, advice)
+
+
+def _is_due_soon(store: Store, queue: str) -> bool:
+    return any(job.since_ms < store.now_ms() + DUE_SOON_MS for job in store.jobs(queue, State.DELAYED, limit=1).jobs)
+
+
+def quiet_pools(inspection: Inspection, queue: str) -> Iterator[Finding]:
+    stats, pools = inspection.stats[queue], inspection.pools.get(queue)
+    if pools and _ready(stats) and all(master.get("state") == "quiet" for master in pools):
+        text = f"every pool of queue {queue} is quiet, with {_backlog(stats)}"
+        advice = f"run `batchq unquiet` on {pools[0].get('host', 'its host')}"
+        yield Finding("warn", "queues", text, advice, "quiet_pools", queue, age_ms=stats.lag_ms)
+
+
+def paused(inspection: Inspection, queue: str) -> Iterator[Finding]:
+    stats, advice = inspection.stats[queue], f"run `batchq resume {queue}`"
+    if stats.paused and _ready(stats):
+        text = f"queue {queue} is paused, with {_backlog(stats)}"
+        yield Finding("warn", "queues", text, advice, "paused", queue, age_ms=stats.lag_ms)
+    elif stats.paused:
+        yield Finding("warn", "queues", f"queue {queue} is paused", advice)
+
+
+def full(inspection: Inspection, queue: str) -> Iterator[Finding]:
+    pending, limit = inspection.stats[queue].counts["pending"], inspection.settings.pending_limit(queue)
+    if limit and pending >= limit:
+        text = f"queue {queue} is full, with {plural(pending, 'pending job')}, so enqueues fail or wait"
+        yield Finding("warn", "queues", text, f"add workers, or raise `max_pending` above {limit:,}", "full", queue)
+
+
+def halted_sequences(inspection: Inspection, queue: str) -> Iterator[Finding]:
+    if halted := inspection.stats[queue].halted:
+        text = f"queue {queue} has {plural(halted, 'sequence')} halted by a dead job"
+        advice = f"find the job with `batchq groups -q {queue}`, then requeue or purge it"
+        yield Finding("warn", "queues", text, advice, "halted_sequences", queue)
+
+
+def open_circuits(inspection: Inspection, queue: str) -> Iterator[Finding]:
+    """Count the circuits without naming them, because a name can contain a job's arguments."""
+    circuits = inspection.store.gates(queue, closed=False)
+    inspection.commands += 1 + bool(circuits) + len(circuits)
+    if circuits:
+        text = f"queue {queue} has {plural(len(circuits), 'open circuit')}"
+        if waiting := sum(circuit.waiting for circuit in circuits):
+            text += f", with {plural(waiting, 'job')} waiting"
+        advice = f"find the failing service with `batchq limits -q {queue}`"
+        yield Finding("warn", "queues", text, advice, "open_circuits", queue)
+
+
+def parked_jobs(inspection: Inspection, queue: str) -> Iterator[Finding]:
+    """Report the jobs that workers keep postponing, because their code cannot run them."""
+    jobs, is_partial = _postponed(inspection, queue)
+    for (cause, handler), count in Counter((needs_deployment(job), job.job) for job in jobs).most_common():
+        if cause:
+            reason = "the workers do not know" if cause == "unknown_handler" else "does not accept the arguments"
+            parked = f"{'at least ' * is_partial}{plural(count, 'job')}"
+            text = f"queue {queue} has {parked} parked for the handler {handler}, which {reason}"
+            advice = "deploy code that can run them, or cancel them; `batchq dead --retrying` shows the errors"
+            yield Finding("bad", "handlers", text, advice, "parked_jobs", queue, handler)
+
+
+def _postponed(inspection: Inspection, queue: str) -> tuple[list[Job], bool]:
+    """Return the delayed jobs that have an error and are due within a minute, and whether there may be more."""
+    stats = inspection.stats[queue]
+    scan = Scan(inspection.store, [queue], [State.DELAYED], Selection(error="", due_ms=61_000))
+    if inspection.is_thorough:
+        jobs = list(islice(Listing(scan), MAX_PARKED))
+        return jobs, len(jobs) == MAX_PARKED
+    # A worker parks a job by snoozing it.
+    if not stats.totals["snoozed"] or stats.counts["delayed"] <= stats.blocked + stats.limited:
+        return [], False
+    inspection.commands += 32
+    matches, cursor = scan.read(queue, State.DELAYED, "", MAX_DELAYED, decode=True)
+    return [match.job for match in matches if match.job], bool(cursor)
+
+
+def expired_leases(inspection: Inspection, queue: str) -> Iterator[Finding]:
+    counts = inspection.stats[queue].counts
+    waiting = counts["pending"] + counts["delayed"]
+    if not (counts["active"] or waiting or inspection.is_thorough):
+        return
+    inspection.commands += 2
+    leases = inspection.store.leases(queue)
+    expired = {worker: end_ms for worker, end_ms in leases.ends.items() if end_ms <= leases.now_ms}
+    if not expired:
+        return
+    hosts = sorted({host_of(worker) for worker in expired})
+    where = ", ".join(hosts[:3]) + (f" and {len(hosts) - 3:,} more" if len(hosts) > 3 else "")
+    text = (
+        f"queue {queue} has expired leases of {plural(len(expired), 'worker')} on {where}, "
+        f"and {plural(counts['active'], 'active job')}"
+    )
+    advice = "start a pool for this queue to recover them, and look for a suspended master or a lost host"
+    # If every lease has expired, the master that renews them is stuck, and waiting jobs will never run.
+    if counts["active"] or (waiting and len(expired) == len(leases.ends)):
+        age_ms = leases.now_ms - max(expired.values())
+        yield Finding("bad", "leases", text, advice, "expired_leases", queue, age_ms=age_ms)
+    else:
+        yield Finding("warn", "leases", text, advice)

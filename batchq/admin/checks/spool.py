@@ -1,0 +1,99 @@
+"""Checks of this host's spool directories, for `batchq doctor`."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+
+from batchq.core.config import Settings, default_spool
+from batchq.core.finding import Finding
+from batchq.core.text import plural
+from batchq.errors import (
+    StoreError,
+)
+from batchq.stores.factory import open_store
+
+#: Free space below which a spool is nearly full, and below which it refuses jobs.
+LOW_BYTES, MIN_BYTES = 1 << 30, 64 << 20
+LOW_INODES, MIN_INODES = 10_000, 500
+
+
+def check_spool(settings: Settings, kind: str) -> Iterator[Finding]:
+    from batchq.spool.disk import fs
+    from batchq.stores.fallback.producer import fault_of
+
+    is_store = kind == "spool"
+    path = settings.own_spool
+    if not is_store and not settings.fallback:
+        yield Finding(
+            "warn", "spool", "there is no fallback", "producers get StoreUnavailable while Redis is unavailable"
+        )
+        return
+    fault = fault_of(path, ephemeral=is_store or settings.fallback_ephemeral)
+    if fault:
+        yield Finding("bad", "spool", fault.removeprefix("spool: "), "there is no fallback until this is fixed")
+        return
+    root = fs.real_path(path)
+    if not os.path.exists(root):
+        yield Finding("ok", "spool", f"{root}: will be created on first use")
+        return
+    if fault := fs.fault_of_dir(root):
+        yield Finding("bad", "spool", f"{root}: {fault}", "batchq cannot use the spool until this is fixed")
+        return
+    filesystem = fs.kind_of_fs(root)
+    if fs.is_remote(filesystem):
+        yield Finding(
+            "bad", "spool", f"{root} is on {filesystem}", "the spool database needs a local disk; set BATCHQ_SPOOL"
+        )
+    yield _check_disk_space(root)
+    yield from _check_inbox(root)
+
+
+def _check_disk_space(root: str) -> Finding:
+    from batchq.spool.disk import fs
+
+    free, inodes = fs.free_bytes(root), fs.free_inodes(root)
+    level = "ok"
+    if free < LOW_BYTES or (inodes is not None and inodes < LOW_INODES):
+        level = "warn"
+    if free < MIN_BYTES or (inodes is not None and inodes < MIN_INODES):
+        level = "bad"
+    text = f"{root}: {free / (1 << 30):.1f}GiB free" + (f", {inodes:,} inodes" if inodes is not None else "")
+    return Finding(
+        level, "spool", text, "free some space, or set BATCHQ_SPOOL to another path" if level != "ok" else ""
+    )
+
+
+def _check_inbox(root: str) -> Iterator[Finding]:
+    from batchq.spool import inbox
+
+    try:
+        census = inbox.census(root)
+    except OSError as error:
+        yield Finding("bad", "spool", f"{root} cannot be read ({error.strerror})", "check its owner and permissions")
+        return
+    if census.bad:
+        text = f"{root} has {plural(census.bad, 'rejected file')}"
+        yield Finding("warn", "spool", text, "`batchq spool status` shows why")
+
+
+def check_default_spool(settings: Settings) -> Iterator[Finding]:
+    """Report jobs that a producer without settings left in the default spool, unless a pool serves them."""
+    path = os.path.realpath(default_spool())
+    if not os.path.exists(path) or (settings.stores_in_spool and os.path.realpath(settings.own_spool) == path):
+        return
+    with (
+        contextlib.suppress(StoreError),
+        contextlib.closing(open_store(f"spool:{path}", settings, make=False)) as spool,
+    ):
+        served = {name for master in spool.masters() for name in master.get("queues", [])}
+        counts = {name: spool.stats(name).counts for name in spool.queues() if name not in served}
+        waiting = {name: jobs for name, count in counts.items() if (jobs := count["pending"] + count["delayed"])}
+        if waiting:
+            text = f"{sum(waiting.values())} jobs wait in the default spool {path}, in {', '.join(waiting)}"
+            advice = (
+                "a producer ran without this project's settings; set BATCHQ_URL for it, and run these jobs with "
+                f"`batchq start --burst --url spool:{path}`"
+            )
+            yield Finding("warn", "spool", text, advice)

@@ -1,0 +1,70 @@
+"""The problems at the top of the overview, and the pages that they link to."""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Sequence
+from functools import partial
+from typing import Any
+
+from batchq.admin.checks.inspection import Inspection
+from batchq.admin.checks.problems import list_problems, run_checks, shortlist
+from batchq.core.finding import Finding
+from batchq.dashboard.context import Context, Values
+from batchq.dashboard.rendering import url
+from batchq.job import QueueStats
+
+MAX_PROBLEMS = 8
+#: Automatic refreshes share the results of the checks that read for at most this long.
+MAX_AGE_S = 30
+#: The problems that also mark their queue's row.
+BADGES = {
+    "no_pool": "no pool",
+    "quiet_pools": "quiet pools",
+    "full": "full",
+    "parked_jobs": "parked jobs",
+    "halted_sequences": "halted",
+    "open_circuits": "open circuit",
+}
+
+
+def problem_values(context: Context, masters: Sequence[dict[str, Any]], stats: dict[str, QueueStats]) -> Values:
+    inspection = Inspection(
+        context.store, context.app.settings, masters, stats, dict(context.broken), lambda: context.outboxes
+    )
+    findings = context.cached(("problems", *stats), partial(run_checks, inspection, reads=True), MAX_AGE_S)
+    only = context.params.get("queue")
+    problems = [one for one in list_problems(inspection, findings) if only is None or one.queue in ("", only)]
+    badges: dict[str, dict[str, Finding]] = defaultdict(dict)
+    for problem in problems:
+        if problem.kind in BADGES:
+            badges[problem.queue].setdefault(BADGES[problem.kind], problem)
+    return {
+        "problems": shortlist(problems, MAX_PROBLEMS),
+        "problem_count": len(problems),
+        "_badges": badges,
+        "_link": link,
+    }
+
+
+def link(problem: Finding) -> tuple[str, str] | None:
+    """Return the label and URL of the page that shows a problem, if there is one."""
+    queue, subject = problem.queue, problem.subject
+    match problem.kind:
+        case "all_pools_down" | "no_pool" | "quiet_pools" | "stopped_workers" | "spooled_jobs" | "outbox":
+            return "Workers", url("workers")
+        case "expired_leases":
+            return "Active jobs", url("jobs", state="active", queue=queue)
+        case "parked_jobs":
+            return "Parked jobs", url("jobs", state="delayed", queue=queue, job=subject)
+        case "full" | "memory":
+            return "Backlog", url("backlog", queue=queue)
+        case "overdue_schedule" | "failing_schedule":
+            return "Schedules", url("schedules", queue=queue, prefix=subject)
+        case "halted_sequences":
+            return "Sequences", url("groups", queue=queue)
+        case "open_circuits":
+            return "Circuits", url("limits", queue=queue)
+        case "paused":
+            return "Queue", url("", queue=queue)
+    return None
