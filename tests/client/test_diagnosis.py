@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from batchq import App
+from batchq import App, JobRef
 from batchq.client import diagnosis
 
 
@@ -142,3 +142,8 @@ def test_batch_behind_a_backlog_reads_a_bounded_number_of_jobs(app):
     assert diagnosis.sample_queue(app.store, "default", [second.id]) == []
     with pytest.raises(TimeoutError, match="Queue default is paused"):
         second.wait(0)
+
+
+def test_job_in_the_fallback_spool_is_named(app):
+    with pytest.raises(TimeoutError, match="waits in this host's fallback spool"):
+        JobRef(app, "a", "default", spooled=True).result(0)
