@@ -16,6 +16,7 @@ from batchq.celery.inspection import Inspection, Pools, Reply, StoredTask, node_
 from batchq.celery.sender import Sender
 from batchq.core.states import State
 from batchq.errors import ConfigError
+from batchq.stores import removals
 
 _NOT_STARTED = (states.PENDING, states.RECEIVED, states.RETRY, states.REJECTED)
 
@@ -60,7 +61,7 @@ def _is_addressed(node: str, command: Mapping[str, Any]) -> bool:
 def purge(sender: Sender, queue: str) -> int:
     """Delete a queue's pending Celery tasks, and leave its other jobs."""
     ids = [task.job.id for task in Commands(sender)._tasks(State.PENDING, queue)]
-    return sender.app.store.purge(queue, State.PENDING, ids) if ids else 0
+    return removals.purge(sender.app.store, queue, State.PENDING, ids) if ids else 0
 
 
 class Commands(Inspection):
@@ -121,7 +122,7 @@ class Commands(Inspection):
     def _terminate(self, task: StoredTask) -> None:
         # The worker cannot record the state if it has to be killed.
         self._celery.backend.mark_as_revoked(task.id, "terminated")
-        self._app.cancel(task.job.id, queue=task.job.queue)
+        removals.cancel(self._app.store, task.job.queue, [task.job.id], by="a Celery revoke")
 
 
 def _as_list(value: object) -> list[Any]:

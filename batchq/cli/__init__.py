@@ -11,6 +11,7 @@ from collections.abc import Sequence
 
 from batchq.cli import exits
 from batchq.cli.group import cli
+from batchq.core.actor import acting_as
 
 #: The variable that the script from `batchq completion` sets to request completions.
 COMPLETE = "_BATCHQ_COMPLETE"
@@ -29,5 +30,5 @@ def _command(args: list[str]) -> object:
 
         return shell_complete(cli, {}, "batchq", COMPLETE, instruction)
     # cli.main() would treat a pipe that the reader has closed as a failure.
-    with cli.make_context("batchq", args) as ctx:
+    with cli.make_context("batchq", args) as ctx, acting_as("the command line"):
         return cli.invoke(ctx)

@@ -22,7 +22,7 @@ from batchq.cli.params import (
     whole,
 )
 from batchq.core.json import orjson
-from batchq.core.run import OUTCOMES, Run
+from batchq.core.run import OUTCOMES, Run, final_state
 
 
 def _time(text: str) -> datetime | timedelta:
@@ -100,7 +100,7 @@ def runs(
         if job_id:
             say(f"batchq: {search_hint(job_id)}")
         elif search:
-            say("batchq: a job that has not started has no run; find it with `batchq jobs --search`")
+            say("batchq: a job that is still waiting has no run; find it with `batchq jobs --search`")
     elif len(found) == limit:
         which = f"first {limit}, with exact matches first" if search and not as_json else f"newest {limit}"
         say(f"batchq: these are the {which}; use --limit or --until for more")
@@ -154,18 +154,19 @@ def _arguments(run: Run) -> str:
     return " ".join([*map(_json, run.args), _pairs(run.kwargs)]).strip()
 
 
-def final_state(run: Run) -> str:
-    """Return how a job that is no longer stored ended, given its last run."""
-    return run.outcome if run.outcome in ("completed", "cancelled", "superseded") else "cancelled or deleted"
+def state_of(found: Sequence[Run]) -> str:
+    """Return how a job that is no longer stored ended, given its runs, oldest first."""
+    return final_state(found[::-1]) or "cancelled or deleted"
 
 
-def write_finished(run: Run) -> None:
-    """Describe a job that is no longer stored, given its last run."""
+def write_finished(found: Sequence[Run]) -> None:
+    """Describe a job that is no longer stored, given its runs, oldest first."""
+    run = found[-1]
     pairs = {
         "id": run.job_id,
         "queue": run.queue,
         "handler": run.handler,
-        "state": final_state(run),
+        "state": state_of(found),
         "enqueued": when(run.enqueued_ms),
     }
     optional = {"group": run.group, "sequence": run.sequence, "arguments": _arguments(run)}
@@ -175,6 +176,9 @@ def write_finished(run: Run) -> None:
 def write_runs(found: Sequence[Run]) -> None:
     """Describe each run of one job, with its log lines."""
     for run in found:
+        if not run.is_attempt:
+            write(f"\n{when(run.started_ms)}: {clean(run.removal)}\n")
+            continue
         cpu = "" if run.cpu_ms is None else f" ({precise_span(run.cpu_ms)} of CPU)"
         write(
             f"\nattempt {run.attempt}: {run.outcome}, started {when(run.started_ms)} on {clean(run.host)}, "

@@ -7,13 +7,14 @@ import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager, contextmanager, suppress
-from functools import cached_property
+from functools import cached_property, partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from batchq import context, log
 from batchq.core import config
 from batchq.core.clock import SYSTEM, Clock
 from batchq.core.forks import PerProcess, Stage, on_fork
+from batchq.core.registry import Registry
 from batchq.core.store import OutagePolicy, Store
 from batchq.errors import ConfigError
 
@@ -43,7 +44,8 @@ class Simulation(Protocol):
 class StoreHandle:
     """Owns the settings, the store and its fallback spool."""
 
-    def __init__(self, code: Mapping[str, object]) -> None:
+    def __init__(self, registry: Registry, code: Mapping[str, object]) -> None:
+        self.registry = registry
         #: Returns the settings that were passed to `App`. A framework replaces it to supply its own on first use.
         self.read_code: Callable[[], Mapping[str, object]] = lambda: code
         #: The source file that created the app. Its project supplies settings if the working directory does not.
@@ -172,6 +174,7 @@ class StoreHandle:
 
                 opened = open_store(self.settings.store_url, self.settings, make=self.creates_spool)
                 opened.set_outage_policy(OutagePolicy(log=self.logs_outages))
+                opened.history_level = partial(self.registry.history_level, default=self.settings.history)
                 self._fallback = open_fallback(opened, self.settings)
                 self.opened_ms = self.clock.now_us() // 1000
                 # Assigned last, because other threads read it without the lock.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import Literal, NamedTuple, Protocol
 
+from batchq.core.history import Chunk
 from batchq.core.selection import Outline
 from batchq.core.sequences import Membership
 from batchq.core.states import State
@@ -74,6 +75,9 @@ class Monitor(Protocol):
 
     def run_chunks(self, queue: str, names: Sequence[str]) -> list[bytes]:
         """Return these chunks, or empty bytes for one that has been deleted."""
+
+    def add_removals(self, queue: str, chunks: Sequence[Chunk], *, gap_ms: int | None = None) -> None:
+        """Store chunks of removals, unless the store is full. `gap_ms` is the time of others that are not recorded."""
 
     def run_gaps(self, queue: str) -> dict[str, int]:
         """Map each stream that has lost runs to the time of the newest of them."""

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass, field, fields
 from typing import Any, Literal
 
@@ -13,18 +13,23 @@ HistoryLevel = Literal["full", "minimal", "off"]
 
 #: "interrupted" attempts were stopped by a shutdown. The outcome of a "discarded" one came after its job had been
 #: given to another worker.
-OUTCOMES = ("completed", "retried", "dead", "snoozed", "interrupted", "cancelled", "superseded", "discarded")
+OUTCOMES = (
+    *("completed", "retried", "dead", "snoozed", "interrupted", "cancelled", "superseded", "discarded"),
+    *("purged", "cancel_requested"),
+)
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One attempt. Long values are shortened, and end with "…"."""
+    """One attempt, or the removal of a job. Long values are shortened, and end with "…"."""
 
     job_id: str
     queue: str
     handler: str
-    #: "completed", "retried", "dead", "snoozed", "interrupted", "cancelled", "superseded" or "discarded".
+    #: "completed", "retried", "dead", "snoozed", "interrupted", "cancelled", "superseded" or "discarded". A removal can
+    #: also be "purged", or "cancel_requested" if a worker had the job.
     outcome: str
+    #: 0 for a removal.
     attempt: int
     #: The fencing token, which is different for each run of a job.
     token: int
@@ -51,6 +56,26 @@ class Run:
     details: dict[str, Any] = field(default_factory=dict)
 
     @property
+    def is_attempt(self) -> bool:
+        """False if the job was cancelled, purged, superseded or expired outside an attempt. See `details["by"]`."""
+        return self.token > 0
+
+    @property
+    def removal(self) -> str:
+        """Describes a removal, as in "purged while dead by the dashboard (ann)". Empty for an attempt."""
+        if self.is_attempt:
+            return ""
+        details = self.details
+        verb = {"cancel_requested": "asked to stop", "dead": "ended"}.get(self.outcome, self.outcome)
+        parts = (
+            f"{verb} while {details['state']}" if "state" in details else verb,
+            f" with {details['part_of']}" if "part_of" in details else "",
+            f" by {details['by']}" if "by" in details else "",
+            f", as one of {details['jobs']:,} jobs" if isinstance(details.get("jobs"), int) else "",
+        )
+        return "".join(parts)
+
+    @property
     def host(self) -> str:
         return host_of(self.worker)
 
@@ -69,16 +94,17 @@ class HistoryGap:
     """Runs that the history has dropped, because of its size or their age. It has all later runs of the same kind."""
 
     queue: str
+    #: "*" if one command removed more jobs than are recorded.
     handler: str
-    #: "completed", or "other" for the attempts that did not complete.
+    #: "completed", "other" for the attempts that did not complete, or "removed" for cancelled, purged and expired jobs.
     kind: str
     #: The dropped runs ended at or before this time.
     until_ms: int
 
     @property
     def subject(self) -> str:
-        runs = "completed runs" if self.kind == "completed" else "failed and other runs"
-        return f"{runs} of {self.handler} in queue {self.queue}"
+        runs = {"completed": "completed runs", "removed": "removed jobs"}.get(self.kind, "failed and other runs")
+        return f"{runs}{'' if self.handler == '*' else f' of {self.handler}'} in queue {self.queue}"
 
 
 class Runs(list[Run]):
@@ -90,3 +116,14 @@ class Runs(list[Run]):
         self.gaps = list(gaps)
         #: How many runs `argument` left out because their handler is unknown, or their arguments are incomplete.
         self.unexamined = unexamined
+
+
+def final_state(runs: Sequence[Run]) -> str | None:
+    """Return how a job that is no longer stored ended, given its runs, newest first. None means unknown."""
+    # An earlier job may have had the same id.
+    outcomes = [run.outcome for run in runs if run.enqueued_ms == runs[0].enqueued_ms]
+    # A job can complete although it was asked to stop.
+    last = next((outcome for outcome in outcomes if outcome != "cancel_requested"), None)
+    if last in ("completed", "cancelled", "superseded", "purged"):
+        return last
+    return "cancelled" if "cancel_requested" in outcomes and last != "dead" else None

@@ -20,6 +20,7 @@ from starlette.websockets import WebSocketClose
 from batchq import log
 from batchq.admin.overview import spooled_jobs
 from batchq.app import App
+from batchq.core.actor import acting_as
 from batchq.core.config import masked
 from batchq.core.functions import awaited, check_function, check_sync
 from batchq.dashboard import rendering, security
@@ -156,7 +157,8 @@ class Dashboard:
     def _act(self, action: str, context: Context, user: str) -> Response:
         status = 200
         try:
-            result = ACTIONS[action](context)
+            with acting_as("the dashboard", user):
+                result = ACTIONS[action](context)
         except (BatchqError, HTTPException) as error:
             status, result = _describe(error)
         if isinstance(result, ConfirmationPrompt):

@@ -11,6 +11,7 @@ from batchq.core.chunks import chunked
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, PROMOTE_LIMIT, Store
 from batchq.features import listeners
+from batchq.stores import removals
 
 #: The most jobs that one step of `delete_old` deletes.
 DELETE_LIMIT = 200
@@ -52,9 +53,9 @@ def sweep(
     words = store.expire(queue, promoted.overdue, on_dead=on_dead) if promoted.overdue else ()
     if expired := words.count(ResultCode.OK):
         log.event("warning", "jobs_expired", queue=queue, jobs=expired)
-        listeners.after_expiry(
-            store, queue, [one for one, word in zip(promoted.overdue, words, strict=True) if word is ResultCode.OK]
-        )
+        ids = [one for one, word in zip(promoted.overdue, words, strict=True) if word is ResultCode.OK]
+        listeners.after_expiry(store, queue, ids)
+        removals.record_expiry(store, queue, ids)
     has_more = promoted.moved >= PROMOTE_LIMIT or expired > MAX_JOBS // 2
     return Sweep(expired, has_more, promoted.next_in_ms)
 

@@ -7,8 +7,9 @@ import sqlite3
 from collections.abc import Sequence
 from contextlib import suppress
 
-from batchq.core.history import Chunk, ChunkName
+from batchq.core.history import REMOVED, UNRECORDED, Chunk, ChunkName
 from batchq.core.states import ResultCode
+from batchq.core.store import RetentionPeriods
 from batchq.spool.engine.schema import sql
 
 #: The most chunks that one step deletes, and the most steps in one transaction.
@@ -22,7 +23,9 @@ _ADD_BYTES = sql(
     "ON CONFLICT(queue,name) DO UPDATE SET size=size+excluded.size"
 )
 _DELETE_EMPTY = sql("DELETE FROM run_stream WHERE queue=? AND name=? AND size<=0")
-_TOTAL = sql("SELECT total(size) FROM run_stream WHERE queue=?")
+_OF_KIND = f"FROM run_stream WHERE queue=? AND (name GLOB '* {REMOVED}')=?"
+_TOTAL = sql(f"SELECT total(size) {_OF_KIND}")
+_LARGEST = sql(f"SELECT name,size {_OF_KIND} ORDER BY size DESC,name DESC LIMIT 1")
 _ADD_GAP = sql(
     "INSERT INTO run_gap(queue,name,at) VALUES(?,?,?) ON CONFLICT(queue,name) DO UPDATE SET at=max(at,excluded.at)"
 )
@@ -38,14 +41,27 @@ def add(
     # Release 0.3.0 reads these codes too, and knows only DEAD.
     codes = [ResultCode.DEAD if code is ResultCode.DEAD_BEHIND_CIRCUIT else code for code in codes]
     first_line = " ".join(codes).encode() if codes.count(ResultCode.OK) < len(codes) else b""
+    _insert(db, queue, chunks, first_line)
+    _shrink(db, queue, max_bytes, removals=False)
+
+
+def add_removals(
+    db: sqlite3.Connection, queue: str, chunks: Sequence[Chunk], gap_ms: int | None, limits: RetentionPeriods
+) -> None:
+    if gap_ms is not None:
+        db.execute(_ADD_GAP, (queue, UNRECORDED, gap_ms))
+    _insert(db, queue, chunks, b"")
+    _shrink(db, queue, limits.removal_bytes, removals=True)
+
+
+def _insert(db: sqlite3.Connection, queue: str, chunks: Sequence[Chunk], first_line: bytes) -> None:
     for chunk in chunks:
         name = ChunkName.parse(chunk.name)
         if db.execute(_INSERT, (queue, chunk.name, name.size, first_line + chunk.data)).rowcount:
             db.execute(_ADD_BYTES, (queue, name.stream, name.size))
-    _shrink(db, queue, max_bytes)
 
 
-def trim(db: sqlite3.Connection, queue: str, cutoff_ms: int, max_bytes: int) -> bool:
+def trim(db: sqlite3.Connection, queue: str, cutoff_ms: int, limits: RetentionPeriods) -> bool:
     """Delete some chunks that are too old or over the limit. Returns whether there may be more."""
     steps = 0
     for stream, _ in db.execute(STREAMS, (queue,)).fetchall():
@@ -53,16 +69,17 @@ def trim(db: sqlite3.Connection, queue: str, cutoff_ms: int, max_bytes: int) -> 
         steps += count > 0
         if count == _STEP or steps == _MAX_STEPS:
             return True
-    return _shrink(db, queue, max_bytes)
+    has_more = _shrink(db, queue, limits.history_bytes, removals=False)
+    return has_more or _shrink(db, queue, limits.removal_bytes, removals=True)
 
 
-def _shrink(db: sqlite3.Connection, queue: str, max_bytes: int) -> bool:
+def _shrink(db: sqlite3.Connection, queue: str, max_bytes: int, *, removals: bool) -> bool:
     """Take from the largest stream, so that a busy handler cannot erase a rare one's runs."""
     for _ in range(_MAX_STEPS):
-        [[total]] = db.execute(_TOTAL, (queue,))
+        [[total]] = db.execute(_TOTAL, (queue, removals))
         if total <= max_bytes:
             return False
-        stream, size = max(db.execute(STREAMS, (queue,)), key=lambda row: row[::-1])
+        [[stream, size]] = db.execute(_LARGEST, (queue, removals))
         # Deleting a little more than necessary spares the next calls this work.
         if not _delete_oldest(db, queue, stream, f"{stream}!", min(total - max_bytes, size / 4) + size / 100):
             _subtract(db, queue, stream, size)

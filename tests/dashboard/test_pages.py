@@ -75,7 +75,7 @@ def test_job_can_be_retried_requeued_and_cancelled(app, jobs, client):
     assert re.search("Died.*Attempt 2.*Attempt 1.*Enqueued", client.text(page))
     assert client.press(page, "Requeue") == "Requeued 1 dead job."
     assert client.press(page, "Cancel") == "Cancelled 1 pending job."
-    assert "It was cancelled or purged after its last recorded run" in client.text(page)
+    assert "This job was cancelled by the dashboard (operator)" in client.text(page)
 
 
 def test_bulk_actions_change_only_what_was_confirmed(app, jobs, backend, client):

@@ -29,6 +29,7 @@ from batchq.job import Job, check_queue
 FAILED = ("retried", "dead")
 #: What a run's stored text has in place of items that were left out.
 _OMITTED = orjson.dumps(ELLIPSIS)
+_ONLY_ATTEMPTS = ("retried", "snoozed", "interrupted", "discarded")
 
 
 @dataclass(frozen=True, slots=True)
@@ -72,6 +73,7 @@ class RunFilter:
         return (
             (not self.handler or self.handler in (chunk.handler, chunk.handler.rpartition(".")[2]))
             and (self.outcome in (None, "", "discarded") or chunk.is_completed == (self.outcome == "completed"))
+            and (chunk.kind != history.REMOVED or self.outcome not in _ONLY_ATTEMPTS)
             and (self.since_ms is None or chunk.at_ms + 1 >= self.since_ms)
         )
 
@@ -176,7 +178,8 @@ def gaps(store: Store, wanted: RunFilter) -> list[HistoryGap]:
     for queue in [wanted.queue] if wanted.queue else store.queues():
         for stream, until_ms in store.monitor().run_gaps(queue).items():
             handler, _, kind = stream.partition(" ")
-            if wanted.may_be_in(ChunkName(handler, kind == "ok", until_ms, 0)):
+            name = wanted.handler if handler == history.ANY_HANDLER and wanted.handler else handler
+            if wanted.may_be_in(ChunkName(name, kind, until_ms, 0)):
                 found.append(HistoryGap(queue, handler, "completed" if kind == "ok" else kind, until_ms))
     return sorted(found, key=lambda gap: (-gap.until_ms, gap.subject))
 
@@ -193,7 +196,8 @@ def gaps_of_job(job: Job | None, runs: Runs) -> list[HistoryGap]:
     recorded = {run.attempt for run in runs}
     if recorded.issuperset(range(1, max([ended, *recorded]) + 1)):
         return []
-    return [gap for gap in runs.gaps if (gap.handler, gap.queue) == (handler, queue) and gap.until_ms >= enqueued_ms]
+    own = (gap for gap in runs.gaps if (gap.handler, gap.queue) == (handler, queue) and gap.kind != history.REMOVED)
+    return [gap for gap in own if gap.until_ms >= enqueued_ms]
 
 
 def _candidates(store: Store, wanted: RunFilter) -> list[_Stored]:

@@ -14,6 +14,7 @@ from batchq.features.workflows.events import WorkflowEvent, events_for
 from batchq.features.workflows.graph import Graph, Operation
 from batchq.features.workflows.record import Conflict, NewStep, WorkflowHeader, WorkflowRecord
 from batchq.job import IdempotencyKey, NewJob
+from batchq.stores import removals
 
 #: A submission that has made no progress for this long is deleted.
 ABANDONED_MS = 600_000
@@ -196,8 +197,7 @@ def _perform(graph: Graph) -> Iterator[None]:
             record.store.enqueue(queue, new_jobs, IdempotencyKey(f"workflow-{record.id}", call), accepted=True)
             yield
         else:
-            for _ in record.store.cancel_in_steps(queue, jobs):
-                yield
+            yield from removals.cancel_in_steps(record.store, queue, jobs, by=f"workflow {record.id}")
     if graph.operations:
         graph.operations = []
         record.put("o", b"")

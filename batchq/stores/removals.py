@@ -1,0 +1,139 @@
+"""Cancels and purges jobs, and records in the history who removed them.
+
+The record is written after the change, in a call of its own, so it is missing if that call fails. batchq's own
+clean-up calls the store directly, and leaves no record.
+"""
+
+from __future__ import annotations
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import Any
+
+from batchq import context
+from batchq.core import history
+from batchq.core.actor import current_actor
+from batchq.core.attempt import Prepared
+from batchq.core.chunks import chunked
+from batchq.core.excerpts import shorten_text
+from batchq.core.history import Removal
+from batchq.core.selection import Outline
+from batchq.core.states import ResultCode, State
+from batchq.core.store import Store
+from batchq.core.text import utf8
+from batchq.errors import InternalError, StoreCorrupt, StoreError
+from batchq.job import Job
+
+#: The most jobs that one call examines and records, so that removing millions takes no longer.
+MAX_RECORDED = 1000
+#: The same for jobs that expire together. A master does this between its other tasks, and they stay as dead jobs.
+MAX_EXPIRED = 100
+#: The arguments of a larger job are not read.
+MAX_READ_BYTES = 64 << 10
+
+_OUTCOMES = {ResultCode.CANCELLED: "cancelled", ResultCode.MARKED: "cancel_requested"}
+
+
+def _actor() -> str:
+    job = context.job_here()
+    return current_actor() if job is None else f"job {job.id} ({job.name})"
+
+
+def cancel(store: Store, queue: str, ids: Sequence[str], *, by: str = "", part_of: str = "") -> list[ResultCode]:
+    """Like `Store.cancel`. `by` replaces the caller's name, and `part_of` names what was cancelled as a whole."""
+    removals = _Removals(store, queue, State.PENDING, ids, with_arguments=True)
+    codes = store.cancel(queue, ids)
+    removals.record(_outcomes(ids, dict(enumerate(codes))), by or _actor(), part_of)
+    return codes
+
+
+def cancel_in_steps(store: Store, queue: str, ids: Sequence[str], *, by: str) -> Iterator[None]:
+    removals = _Removals(store, queue, State.PENDING, ids, with_arguments=True)
+    codes: dict[int, ResultCode] = {}
+    for step in store.cancel_in_steps(queue, ids):
+        codes |= step
+        yield
+    removals.record(_outcomes(ids, codes), by)
+
+
+def _outcomes(ids: Sequence[str], codes: Mapping[int, ResultCode]) -> dict[str, str]:
+    return {ids[position]: _OUTCOMES[code] for position, code in codes.items() if code in _OUTCOMES}
+
+
+def purge(store: Store, queue: str, state: State, ids: Sequence[str], *, by: str = "") -> int:
+    """Like `Store.purge`. A purge may be meant to erase data, so only ids, handlers and times are recorded."""
+    removals = _Removals(store, queue, state, ids, with_arguments=False)
+    purged = store.purge_ids(queue, state, ids)
+    removals.record(dict.fromkeys(purged, "purged"), by or _actor())
+    return len(purged)
+
+
+def record_expiry(store: Store, queue: str, ids: Sequence[str]) -> None:
+    """Record jobs that have died while they waited."""
+    with suppress(StoreError, InternalError):
+        removals = _Removals(store, queue, State.DEAD, ids[:MAX_EXPIRED], with_arguments=True)
+        removals.record(dict.fromkeys(ids, "dead"), "its deadline")
+
+
+def record_superseded(store: Store, job: Prepared) -> None:
+    """Record a claimed job that was deleted before it started."""
+    [row] = history.stored_rows([job.claim.row], with_arguments=store.history_level(job.handler) == "full")
+    fields = {"outcome": "superseded", "details": {"by": "a newer debounced call"}}
+    save(store, job.claim.queue, [Removal(job.claim.id, job.handler, row, fields)])
+
+
+def save(store: Store, queue: str, removals: Sequence[Removal], *, has_more: bool = False) -> None:
+    """Add removals to the history. `has_more` says that others took place and are not recorded."""
+    by_handler: defaultdict[str, list[Removal]] = defaultdict(list)
+    for removal in removals:
+        if store.history_level(removal.handler) != "off":
+            by_handler[removal.handler].append(removal)
+    if not by_handler and not (has_more and store.history_level("") != "off"):
+        return
+    # The jobs are gone, and the caller must learn that even if this fails.
+    with suppress(StoreError, InternalError):
+        now_ms = store.estimate_now_ms(queue)
+        chunks = [
+            history.pack_removals(some[start : start + history.MAX_RUNS], now_ms)
+            for some in by_handler.values()
+            for start in range(0, len(some), history.MAX_RUNS)
+        ]
+        store.monitor().add_removals(queue, chunks, gap_ms=now_ms if has_more else None)
+
+
+class _Removals:
+    """Reads the first of some jobs while they still exist."""
+
+    def __init__(self, store: Store, queue: str, state: State, ids: Sequence[str], *, with_arguments: bool) -> None:
+        self._store, self._queue, self._state = store, queue, state
+        self._outlines: dict[str, Outline] = {}
+        self._jobs: dict[str, Job] = {}
+        monitor, first = store.monitor(), list(dict.fromkeys(ids[:MAX_RECORDED]))
+        # Removing a damaged job is the remedy for it.
+        with suppress(StoreCorrupt, InternalError):
+            for chunk in chunked(first, len):
+                self._outlines |= {one.id: one for one in monitor.outlines_of(queue, state, chunk)}
+            full = [one for one in self._outlines.values() if with_arguments and store.history_level(one.job) == "full"]
+            for small in chunked((one for one in full if one.size <= MAX_READ_BYTES), lambda one: one.size):
+                self._jobs |= {job.id: job for job in monitor.read(queue, [one.id for one in small])}
+
+    def record(self, outcomes: Mapping[str, str], by: str, part_of: str = "") -> None:
+        details: dict[str, Any] = {"by": shorten_text(utf8(by), 300)} | ({"part_of": part_of} if part_of else {})
+        details |= {"jobs": len(outcomes)} if len(outcomes) > 1 else {}
+        known = [one for one in self._outlines.values() if one.id in outcomes]
+        removals = [self._removal(one, outcomes[one.id], details) for one in known]
+        save(self._store, self._queue, removals, has_more=len(known) < len(outcomes))
+
+    def _removal(self, one: Outline, outcome: str, details: dict[str, Any]) -> Removal:
+        fields: dict[str, Any] = {"outcome": outcome, "details": details}
+        if outcome == "dead":
+            fields |= {"error_kind": one.kind, "error": one.error}
+        elif outcome == "purged":
+            fields["details"] = details | {"state": self._state.value}
+        job = self._jobs.get(one.id)
+        return Removal(one.id, one.job, history.short_row(one.enqueued_ms, {} if job is None else _fields(job)), fields)
+
+
+def _fields(job: Job) -> dict[str, Any]:
+    return {name: getattr(job, name) for name in ("group", "sequence", "args", "kwargs", "metadata")}

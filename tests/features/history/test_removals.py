@@ -1,0 +1,161 @@
+"""Cancelled, purged and expired jobs can still be found."""
+
+import getpass
+from dataclasses import replace
+
+import pytest
+
+from batchq import App, Dead
+from batchq.core.masking import HIDDEN_KEY
+from batchq.core.states import State
+from batchq.core.store import RetentionPeriods
+from batchq.features.history.queries import RunFilter, find
+from batchq.job import Completed, NewJob, pack_row
+from batchq.stores import removals
+from batchq.stores.maintenance import delete_old
+from tests.support.dashboard import connect
+from tests.support.operations import DAY_MS, Q, active, chunk_of, put, register_worker
+
+
+@pytest.fixture
+def store(backend):
+    store = backend.open(RetentionPeriods(history_bytes=64 << 10))
+    store.history_level = lambda handler: "full"
+    register_worker(store)
+    return store
+
+
+def stored_text(store, queue=Q):
+    return b"".join(store.monitor().run_chunks(queue, store.monitor().run_names(queue)))
+
+
+def test_only_jobs_that_were_changed_are_recorded(store):
+    active(store, "running")
+    row = pack_row("bill", [4711], {})
+    hidden = b'{"job":"bill","args":["secret"],"metadata":{"%b":{}}}' % HIDDEN_KEY.encode()
+    store.enqueue(Q, [NewJob("now", row), NewJob("later", row, delay_ms=DAY_MS), NewJob("hidden", hidden)])
+    store.enqueue(Q, [NewJob("erased", pack_row("bill", ["secret"], {}))])
+    removals.cancel(store, Q, ["now", "later", "hidden", "running", "unknown", "now"])
+    assert removals.purge(store, Q, State.PENDING, ["erased", "running"]) == 1
+    runs = {run.job_id: run for run in find(store, RunFilter())}
+    outcomes = dict.fromkeys(("now", "later", "hidden"), "cancelled") | {"running": "cancel_requested"}
+    assert {job_id: run.outcome for job_id, run in runs.items()} == outcomes | {"erased": "purged"}
+    assert (runs["later"].handler, runs["later"].args, runs["later"].is_attempt) == ("bill", [4711], False)
+    assert runs["erased"].removal.startswith(f"purged while pending by Python ({getpass.getuser()}@")
+    assert b"secret" not in stored_text(store)
+    assert find(store, RunFilter()).gaps == []
+
+
+def test_removals_are_bounded_and_displace_no_attempt(store, clock, monkeypatch):
+    monkeypatch.setattr(removals, "MAX_RECORDED", 20)
+    outcomes = [Completed(active(store, "done"))] * 50
+    chunks = [chunk_of(outcomes, store.now_ms()) for _ in range(30)]
+    store.acknowledge(Q, "w1", outcomes[:1], runs=chunks)
+    attempts = find(store, RunFilter(outcome="completed"), 10_000)
+    assert attempts.gaps
+    for turn in range(10):
+        clock.advance(1)
+        ids = put(store, *(f"j{turn}-{n}" for n in range(50)))
+        removals.purge(store, Q, State.PENDING, ids)
+    assert not store.monitor().trim_runs(Q)
+    assert find(store, RunFilter(outcome="completed"), 10_000) == attempts
+    purged = find(store, RunFilter(outcome="purged"), 10_000)
+    assert 20 <= len(purged) < 100
+    assert purged[0].details["jobs"] == 50
+    assert "*" in [gap.handler for gap in find(store, RunFilter(job_id=ids[-1], handler="send")).gaps]
+    clock.advance(8 * DAY_MS)
+    assert not store.monitor().trim_runs(Q)
+    assert store.monitor().run_names(Q) == []
+
+
+def test_full_store_can_be_purged(backend, store):
+    ids = put(store, "a")
+    backend.set_full(True)
+    assert removals.purge(store, Q, State.PENDING, ids) == 1
+    assert store.monitor().run_names(Q) == []
+
+
+def make_app(option=None, **settings):
+    app = App("memory:", **settings)
+
+    @app.job(name="bill", history=option)
+    def bill(card):
+        if card == "bad":
+            raise Dead("declined")
+
+    return app, bill
+
+
+@pytest.mark.parametrize(
+    ("setting", "option", "arguments"),
+    [
+        ("full", None, [["4242"]]),
+        ("full", "minimal", [[]]),
+        ("minimal", None, [[]]),
+        ("full", "off", []),
+        ("off", None, []),
+    ],
+)
+def test_history_level_applies(setting, option, arguments):
+    app, bill = make_app(option, history=setting)
+    with app.testing():
+        app.cancel(bill.enqueue("4242").id)
+        assert [run.args for run in app.runs()] == arguments
+
+
+def test_cause_of_each_removal_is_named():
+    app, bill = make_app()
+    with app.testing() as harness:
+
+        def removal(job_id):
+            [run] = app.runs(job_id=job_id)
+            return run.removal
+
+        with app.batch() as batch:
+            member = bill.enqueue(1)
+        batch.cancel()
+        assert removal(member.id).startswith(f"cancelled with batch {batch.id} by Python")
+
+        with app.workflow() as flow:
+            flow.add(bill, 2)
+        app.get_workflow(flow.id).cancel()
+        assert app.runs()[0].removal == f"cancelled by workflow {flow.id}"
+
+        swept = bill.options(expires=5).enqueue(3)
+        harness.advance(10)
+        harness.run_pending()
+        assert removal(swept.id) == "ended by its deadline"
+
+        # The worker finds this one overdue, because no sweep comes between the two jobs.
+        app.job(name="slow")(lambda: harness.clock.advance(10_000)).enqueue()
+        claimed = bill.options(expires=5).enqueue(4)
+        harness.run_pending()
+        assert [run.error_kind for run in app.runs(job_id=claimed.id)] == ["Expired"]
+        assert app.runs(outcome="failed")[0].error_kind == "Expired"
+
+
+def test_clean_up_leaves_no_record():
+    app, bill = make_app()
+    with app.testing() as harness:
+        assert list(bill.map(range(3))) == [None] * 3
+        bill.enqueue("bad")
+        harness.run_pending()
+        assert sum(delete_old(app.store, "default", dead_keep_ms=0, dead_limit=0)) == 1
+        assert [run.is_attempt for run in app.runs()] == [True] * 4
+
+
+def test_dashboard_names_its_user_and_redacts_the_arguments():
+    app, bill = make_app()
+    with app.testing(), connect(app, redact=lambda job: replace(job, args=["(card)"])) as client:
+        page = f"/job?id={bill.enqueue('card-4242').id}"
+        client.press(page, "Cancel")
+        for text in (client.text(page), client.text("/runs")):
+            assert "cancelled by the dashboard (operator)" in text
+            assert "card-4242" not in text
+
+
+def test_command_line_names_its_user(run, scene):
+    scene.pending("p")
+    run("cancel", "p").ended(0)
+    assert f"cancelled by the command line ({getpass.getuser()}@" in run("show", "p").ended(0).out
+    assert run("show", "p", "--json").ended(0).json["state"] == "cancelled"
