@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from batchq.core.json import orjson
@@ -37,9 +38,21 @@ class Checkpoint(NamedTuple):
 _NONE = Checkpoint()
 
 
-def pack_checkpoint(enqueued_ms: int, cursor: bytes, progress: Progress | None) -> bytes:
-    """`cursor` is already JSON."""
-    return b'{"t":%d,"progress":%b,"cursor":%b}' % (enqueued_ms, orjson.dumps(progress and [*progress]), cursor)
+def pack_checkpoint(enqueued_ms: int, cursor: bytes, progress: Progress | None, logs: Sequence[str] = ()) -> bytes:
+    """`cursor` is already JSON. `logs` are the latest lines of the running attempt."""
+    data = b'{"t":%d,"progress":%b,"cursor":%b' % (enqueued_ms, orjson.dumps(progress and [*progress]), cursor)
+    return b'%b,"logs":%b}' % (data, orjson.dumps(logs)) if logs else data + b"}"
+
+
+def parse_logs(record: bytes, enqueued_ms: int, token: int) -> tuple[str, ...]:
+    """Return the log lines that the attempt with this token has saved."""
+    head, _, data = record.partition(b"\n")
+    try:
+        fields = orjson.loads(data)
+        is_own = int(head.split()[1]) == token and fields["t"] == enqueued_ms
+        return tuple(map(str, fields["logs"])) if is_own else ()
+    except (ValueError, LookupError, TypeError):
+        return ()
 
 
 def parse_checkpoint(record: bytes | None, enqueued_ms: int | None = None) -> Checkpoint:

@@ -22,6 +22,9 @@ from batchq.worker.recycle import cpu_ms, rss_bytes
 if TYPE_CHECKING:
     from batchq.spool.inbox_census import RunningCensus
 
+#: How many of a worker's longest handler calls are described.
+MAX_CALLS = 100
+
 
 def log_started(
     verb: str,
@@ -115,9 +118,14 @@ def _worker(child: Child) -> dict[str, Any]:
         "queue": oldest.queue if oldest else None,
         "running_ms": _running_ms(oldest) if oldest else 0,
         "running": len(runs),
+        "calls": [_call(run) for run in runs[:MAX_CALLS] if not run.torn],
         "rss": rss_bytes(child.pid),
         "cpu_ms": cpu_ms(child.pid),
     }
+
+
+def _call(run: HandlerCall) -> dict[str, Any]:
+    return {"queue": run.queue, "job": run.id, "token": run.token, "batch": run.whole, "running_ms": _running_ms(run)}
 
 
 def log_workers(children: Iterable[Child]) -> None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextvars import copy_context
 from functools import partial
@@ -248,6 +248,8 @@ class ConcurrentWorker(WorkerBase):
         feeder = self._feeder
         if self._slot.reconnects != self._reconnects:
             self._reconnect()
+        if trackers := self._live_logs.due(self._running()):
+            self._live_logs.save(trackers)
         if self._is_quiet:
             feeder.stop_waiting()
         elif want:
@@ -256,6 +258,11 @@ class ConcurrentWorker(WorkerBase):
         feeder.pass_on()
         feeder.release_strays()
         return Wait(feeder.armed_fds, min(POLL_S, feeder.retry_in_s))
+
+    def _running(self) -> Iterator[tuple[Prepared, int]]:
+        # The event loop changes the dict meanwhile.
+        for run in self._runs.copy().values():
+            yield run.ready, run.started_ns
 
     @property
     def _want(self) -> int:

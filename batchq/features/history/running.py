@@ -1,0 +1,50 @@
+"""The attempt that is running: its start from its master's report, and its log from the job's checkpoint record."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any, NamedTuple
+
+from batchq.core.checkpoint import parse_logs
+from batchq.core.states import State
+from batchq.core.store import Store
+from batchq.job import Job
+
+
+class Running(NamedTuple):
+    #: By the worker's clock. None until the master has reported the start, which it does every five seconds.
+    started_ms: int | None
+    running_ms: int | None
+    logs: tuple[str, ...]
+
+
+def running_attempt(store: Store, job: Job) -> Running | None:
+    """Return None unless the job is active."""
+    if job.state is not State.ACTIVE:
+        return None
+    [record] = store.checkpoints(job.queue, [job.id])
+    logs = parse_logs(record, job.enqueued_ms, job.attempts)
+    if (times := _reported(store, job)) is None:
+        return Running(None, None, logs)
+    at_ms, running_ms = times
+    return Running(at_ms - running_ms, running_ms + max(0, store.now_ms() - at_ms), logs)
+
+
+def _reported(store: Store, job: Job) -> tuple[int, int] | None:
+    """Return the time of the report that has the job, and how long it had run by then."""
+    for master in store.masters():
+        # Releases before 0.4.0 report no calls.
+        with suppress(LookupError, TypeError, ValueError):
+            calls = (call for worker in master["workers"] if worker["id"] == job.worker for call in worker["calls"])
+            for call in calls:
+                # A batch handler's call is named after its first job, and covers all that its worker holds.
+                is_same = (call["job"], call["token"]) == (job.id, job.attempts)
+                if call["queue"] == job.queue and (is_same or (call["batch"] and _is_active(store, job, call))):
+                    return int(master["at_ms"]), int(call["running_ms"])
+    return None
+
+
+def _is_active(store: Store, job: Job, call: dict[str, Any]) -> bool:
+    """Return whether a reported call is still running."""
+    first = store.get(job.queue, call["job"])
+    return first is not None and first.state is State.ACTIVE and first.attempts == call["token"]

@@ -1,0 +1,80 @@
+"""The start and the latest log lines of a running job."""
+
+from dataclasses import replace
+
+import pytest
+
+from batchq import App
+from batchq.core.checkpoint import pack_checkpoint
+from batchq.features.history.running import running_attempt
+from batchq.job import Released
+from tests.support.dashboard import connect
+from tests.support.pools import on_spool
+from tests.support.rig import until
+
+APP = """
+import asyncio
+from batchq.master import maintenance
+from batchq.worker import live_logs
+live_logs.INTERVAL_S = maintenance.PUBLISH_S = 0.1
+
+async def work(text):
+    if text:
+        print(text)
+    while not os.path.exists("done"):
+        await asyncio.sleep(0.02)
+
+talks = app.job(name="talks")(work)
+private = app.job(name="private", history="minimal")(work)
+"""
+
+
+@on_spool
+@pytest.mark.parametrize("options", [("-n", "3"), ("-n", "1", "-c", "3")])
+def test_pool_reports_the_start_and_log_of_long_jobs(rig, options):
+    rig.app(APP)
+    before_ms = rig.store.now_ms()
+    rig.start(*options)
+    ids = [rig.enqueue("private", "secret"), rig.enqueue("talks", ""), rig.enqueue("talks", "https://a:b@c page 7")]
+
+    def attempts():
+        found = [running_attempt(rig.store, rig.store.get("default", one)) for one in ids]
+        return all(one and (one.running_ms or 0) > 300 for one in found) and found[-1].logs and found
+
+    found = until(attempts, "the jobs are reported")
+    assert [one.logs for one in found] == [(), (), ("https://***@c page 7",)]
+    assert all(before_ms <= one.started_ms <= rig.store.now_ms() for one in found)
+    assert rig.store.checkpoints("default", ids[:2]) == [b"", b""]
+    (rig.folder / "done").touch()
+
+
+def report(store, worker, claim):
+    job, now_ms = store.get("default", claim.id), store.now_ms()
+    store.checkpoint("default", worker, claim, 1, pack_checkpoint(job.enqueued_ms, b"null", None, ["page 7"]))
+    call = {"queue": "default", "job": claim.id, "token": claim.token, "batch": False, "running_ms": 3_600_000}
+    store.publish("m", {"at_ms": now_ms, "workers": [{"id": worker, "calls": [call]}]}, 60_000)
+
+
+def test_show_describes_only_the_current_attempt(run, scene):
+    worker, claim = scene.active("j")
+    report(scene.store, worker, claim)
+    out = run("show", "j").ended(0).out
+    assert "attempt 1: running for 1h" in out
+    assert "page 7" in out
+    scene.store.acknowledge("default", worker, [Released(claim)])
+    scene.store.claim("default", worker, 1, 0)
+    assert run("show", "j", "--json").ended(0).json["running"] == {"started_ms": None, "running_ms": None, "logs": []}
+
+
+def test_job_page_hides_the_log_if_the_hook_redacts_the_job():
+    app = App("memory:")
+    with app.testing():
+        app.enqueue("convert", ["card"])
+        app.store.register("default", "w", 60_000)
+        [claim] = app.store.claim("default", "w", 1, 0).claims
+        report(app.store, "w", claim)
+        for hook, is_shown in ((None, True), (lambda job: replace(job, args=[]), False)):
+            with connect(app, redact=hook) as client:
+                text = client.text(f"/job?id={claim.id}")
+                assert "Running for 1h" in text
+                assert ("page 7" in text) == ("page 7" in client.get(f"/job.json?id={claim.id}").text) == is_shown
