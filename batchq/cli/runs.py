@@ -128,13 +128,16 @@ def _table(found: Sequence[Run]) -> None:
         Column("TOOK", right=True),
         Column("HOST", optional=1),
         Column("DETAILS"),
-    ).page(
-        (
-            *(when(run.started_ms)[:19], run.job_id, run.handler, run.outcome, str(run.attempt)),
-            *(precise_span(run.wait_ms), precise_span(run.duration_ms), run.host),
-            " | ".join(filter(None, (first_line(_error(run)), _pairs(run.details), _arguments(run)))),
-        )
-        for run in found
+    ).page(map(_row, found))
+
+
+def _row(run: Run) -> tuple[str, ...]:
+    figures = str(run.attempt), precise_span(run.wait_ms), precise_span(run.duration_ms), run.host
+    details = first_line(_error(run)), run.removal or _pairs(run.details), _arguments(run)
+    return (
+        *(when(run.started_ms)[:19], run.job_id, run.handler, run.outcome),
+        *(figures if run.is_attempt else ["-"] * len(figures)),
+        " | ".join(filter(None, details)),
     )
 
 

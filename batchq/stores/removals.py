@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from typing import Any
 
 from batchq import context
@@ -70,15 +71,17 @@ def purge(store: Store, queue: str, state: State, ids: Sequence[str], *, by: str
 
 
 def record_expiry(store: Store, queue: str, ids: Sequence[str]) -> None:
-    """Record jobs that have died while they waited."""
+    """Record jobs that have died while they waited. The dead jobs still have their arguments."""
     with suppress(StoreError, InternalError):
-        removals = _Removals(store, queue, State.DEAD, ids[:MAX_EXPIRED], with_arguments=True)
+        removals = _Removals(store, queue, State.DEAD, ids[:MAX_EXPIRED], with_arguments=False)
         removals.record(dict.fromkeys(ids, "dead"), "its deadline")
 
 
 def record_superseded(store: Store, job: Prepared) -> None:
     """Record a claimed job that was deleted before it started."""
-    [row] = history.stored_rows([job.claim.row], with_arguments=store.history_level(job.handler) == "full")
+    if (level := store.history_level(job.handler)) == "off":
+        return
+    [row] = history.stored_rows([job.claim.row], with_arguments=level == "full")
     fields = {"outcome": "superseded", "details": {"by": "a newer debounced call"}}
     save(store, job.claim.queue, [Removal(job.claim.id, job.handler, row, fields)])
 
@@ -87,9 +90,8 @@ def save(store: Store, queue: str, removals: Sequence[Removal], *, has_more: boo
     """Add removals to the history. `has_more` says that others took place and are not recorded."""
     by_handler: defaultdict[str, list[Removal]] = defaultdict(list)
     for removal in removals:
-        if store.history_level(removal.handler) != "off":
-            by_handler[removal.handler].append(removal)
-    if not by_handler and not (has_more and store.history_level("") != "off"):
+        by_handler[removal.handler].append(removal)
+    if not by_handler and not has_more:
         return
     # The jobs are gone, and the caller must learn that even if this fails.
     with suppress(StoreError, InternalError):
@@ -102,6 +104,16 @@ def save(store: Store, queue: str, removals: Sequence[Removal], *, has_more: boo
         store.monitor().add_removals(queue, chunks, gap_ms=now_ms if has_more else None)
 
 
+def _levels(store: Store, handlers: set[str]) -> dict[str, str]:
+    """Return each handler's `history`. If this process lacks a handler, the strictest running pool decides."""
+    levels = {name: store.history_level(name) for name in handlers}
+    unknown = {name for name, level in levels.items() if level == "unknown"}
+    reports = [master.get("history") or {} for master in store.masters()] if unknown else []
+    for level, report in product(("full", "minimal", "off"), reports):
+        levels |= dict.fromkeys(unknown.intersection(report.get(level, ())), level)
+    return levels
+
+
 class _Removals:
     """Reads the first of some jobs while they still exist."""
 
@@ -109,12 +121,14 @@ class _Removals:
         self._store, self._queue, self._state = store, queue, state
         self._outlines: dict[str, Outline] = {}
         self._jobs: dict[str, Job] = {}
+        self._levels: dict[str, str] = {}
         monitor, first = store.monitor(), list(dict.fromkeys(ids[:MAX_RECORDED]))
         # Removing a damaged job is the remedy for it.
         with suppress(StoreCorrupt, InternalError):
             for chunk in chunked(first, len):
                 self._outlines |= {one.id: one for one in monitor.outlines_of(queue, state, chunk)}
-            full = [one for one in self._outlines.values() if with_arguments and store.history_level(one.job) == "full"]
+            self._levels = _levels(store, {one.job for one in self._outlines.values()})
+            full = [one for one in self._outlines.values() if with_arguments and self._levels[one.job] == "full"]
             for small in chunked((one for one in full if one.size <= MAX_READ_BYTES), lambda one: one.size):
                 self._jobs |= {job.id: job for job in monitor.read(queue, [one.id for one in small])}
 
@@ -122,8 +136,11 @@ class _Removals:
         details: dict[str, Any] = {"by": shorten_text(utf8(by), 300)} | ({"part_of": part_of} if part_of else {})
         details |= {"jobs": len(outcomes)} if len(outcomes) > 1 else {}
         known = [one for one in self._outlines.values() if one.id in outcomes]
-        removals = [self._removal(one, outcomes[one.id], details) for one in known]
-        save(self._store, self._queue, removals, has_more=len(known) < len(outcomes))
+        removals = [
+            self._removal(one, outcomes[one.id], details) for one in known if self._levels.get(one.job) != "off"
+        ]
+        has_more = len(known) < len(outcomes) and bool(removals or self._store.history_level("") != "off")
+        save(self._store, self._queue, removals, has_more=has_more)
 
     def _removal(self, one: Outline, outcome: str, details: dict[str, Any]) -> Removal:
         fields: dict[str, Any] = {"outcome": outcome, "details": details}

@@ -181,7 +181,14 @@ def gaps(store: Store, wanted: RunFilter) -> list[HistoryGap]:
             name = wanted.handler if handler == history.ANY_HANDLER and wanted.handler else handler
             if wanted.may_be_in(ChunkName(name, kind, until_ms, 0)):
                 found.append(HistoryGap(queue, handler, "completed" if kind == "ok" else kind, until_ms))
-    return sorted(found, key=lambda gap: (-gap.until_ms, gap.subject))
+    # The gap of a command that removed too many jobs to record includes the earlier ones of single handlers.
+    covered = {(gap.queue, gap.kind): gap.until_ms for gap in found if gap.handler == history.ANY_HANDLER}
+    distinct = (
+        gap
+        for gap in found
+        if gap.handler == history.ANY_HANDLER or gap.until_ms > covered.get((gap.queue, gap.kind), -1)
+    )
+    return sorted(distinct, key=lambda gap: (-gap.until_ms, gap.subject))
 
 
 def gaps_of_job(job: Job | None, runs: Runs) -> list[HistoryGap]:

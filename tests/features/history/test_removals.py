@@ -159,3 +159,12 @@ def test_command_line_names_its_user(run, scene):
     run("cancel", "p").ended(0)
     assert f"cancelled by the command line ({getpass.getuser()}@" in run("show", "p").ended(0).out
     assert run("show", "p", "--json").ended(0).json["state"] == "cancelled"
+
+
+def test_running_pools_decide_for_a_process_without_the_handler():
+    app = App("memory:")
+    with app.testing():
+        app.store.publish("new", {"history": {"full": ["open", "changed"], "off": ["quiet"]}}, 60_000)
+        app.store.publish("old", {"history": {"minimal": ["changed"]}}, 60_000)
+        app.cancel([app.enqueue(name, [1]).id for name in ("open", "changed", "quiet", "other")])
+        assert {run.handler: run.args for run in app.runs()} == {"open": [1], "changed": [], "other": []}

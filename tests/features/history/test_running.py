@@ -45,6 +45,7 @@ def test_pool_reports_the_start_and_log_of_long_jobs(rig, options):
     assert [one.logs for one in found] == [(), (), ("https://***@c page 7",)]
     assert all(before_ms <= one.started_ms <= rig.store.now_ms() for one in found)
     assert rig.store.checkpoints("default", ids[:2]) == [b"", b""]
+    assert rig.store.masters()[0]["history"]["minimal"] == ["private"]
     (rig.folder / "done").touch()
 
 
