@@ -13,6 +13,8 @@ from batchq.features.history.queries import RunFilter, find
 from batchq.job import Completed, NewJob, pack_row
 from batchq.stores import removals
 from batchq.stores.maintenance import delete_old
+from batchq.worker.admission import admit
+from batchq.worker.runner import Runner
 from tests.support.dashboard import connect
 from tests.support.operations import DAY_MS, Q, active, chunk_of, put, register_worker
 
@@ -168,3 +170,19 @@ def test_running_pools_decide_for_a_process_without_the_handler():
         app.store.publish("old", {"history": {"minimal": ["changed"]}}, 60_000)
         app.cancel([app.enqueue(name, [1]).id for name in ("open", "changed", "quiet", "other")])
         assert {run.handler: run.args for run in app.runs()} == {"open": [1], "changed": [], "other": []}
+
+
+def test_debounced_call_that_is_superseded_before_it_starts_is_recorded():
+    app = App("memory:")
+    refresh = app.job(name="refresh", debounce=5, unique=lambda number: "one")(lambda number: None)
+    with app.testing() as harness:
+        old = refresh.enqueue(1)
+        harness.advance(6)
+        app.store.register("default", "slow", DAY_MS)
+        app.store.promote("default")
+        [claim] = app.store.claim("default", "slow", 1, 0).claims
+        refresh.enqueue(2)
+        harness.run_for(10)
+        assert admit(app.store, "default", "slow", [Runner(app.registry, app.settings).prepare(claim)]) == []
+        [run] = app.runs(job_id=old.id)
+        assert (run.removal, run.args) == ("superseded by a newer debounced call", [1])
