@@ -9,9 +9,9 @@ from docs_reference.markdown import escape, table
 INTRODUCTION = """\
 # Settings
 
-Settings come from flags of `batchq start`, `App(...)` arguments, environment variables and `[tool.batchq]` in
-`pyproject.toml`, in that order of precedence. `batchq config` shows each value and its source. Unknown names are
-errors.
+Settings come from flags of `batchq start`, `app.configure`, `App(...)` arguments, environment variables and
+`[tool.batchq]` in `pyproject.toml`, in that order of precedence. `batchq config` shows each value and its source.
+Unknown names are errors.
 
 A setting's variable is `BATCHQ_` and its name in capitals, such as `BATCHQ_MAX_ATTEMPTS`. Write durations as `500ms`,
 `30s`, `5m`, `1h`, `7d` or a number of seconds, and sizes as `64KiB` or a number of bytes."""

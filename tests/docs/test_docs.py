@@ -46,6 +46,8 @@ def on_event(**event):
     raise Dead("not today")
 """
 
+ONE_JOB = "import batchq\nwith batchq.App() as app: app.enqueue('deliver')"
+
 #: The setup of each page that needs any.
 SETUPS = {
     "jobs.md": Page(pools={"tasks:app": "tasks.py"}),
@@ -62,10 +64,11 @@ SETUPS = {
     "tutorial.md": Page(clicks=("Failures",)),
     "configuration.md": Page(files={"tasks.py": APP}),
     "metrics.md": Page(files={"tasks.py": APP}),
-    "dashboard.md": Page(given="import batchq\nwith batchq.App() as app: app.enqueue('deliver')", clicks=("Failures",)),
+    "dashboard.md": Page(given=ONE_JOB, clicks=("Failures",)),
     "deploy.md": Page(files={"tasks.py": APP}),
     "scaling.md": Page(files={"tasks.py": APP}),
     "logging.md": Page(files={"tasks.py": APP}),
+    "repair.md": Page(given=ONE_JOB),
 }
 
 

@@ -1,4 +1,4 @@
-"""Batches: groups of jobs in one queue that the store counts together. See docs/batches.md."""
+"""Batches: sets of jobs in one queue that the store counts together. See docs/batches.md."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ class Result(NamedTuple):
 
 @warns_of_awaited_methods
 class Batch:
-    """A group of jobs, from `app.batch()` or `app.get_batch()`. Jobs enqueued in its `with` block join it."""
+    """A set of jobs, from `app.batch()` or `app.get_batch()`. Jobs enqueued in its `with` block join it."""
 
     def __init__(
         self,
