@@ -2,24 +2,19 @@
 
 An iterator may depend on the caller's thread or task, as a database cursor does, and may share a connection with the
 body of the caller's loop. So by default the caller reads it, and returns to its loop during a wait only if the input
-is known to be idle. `background_input=True` reads any input in a thread or task of its own.
+is an empty queue. `background_input=True` reads any input in a thread or task of its own.
 """
 
 from __future__ import annotations
 
 import sys
 import threading
-import types
-from collections.abc import AsyncIterable, Callable, Collection, Generator, Iterable, Iterator
-from contextlib import contextmanager, suppress
+from collections.abc import AsyncIterable, Callable, Collection, Iterable, Iterator
+from contextlib import contextmanager
 from contextvars import copy_context
-from functools import cache
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from batchq.client.producer import Producer
-
-if TYPE_CHECKING:
-    import asyncio
 
 END = object()
 _NOT_READY = object()
@@ -108,9 +103,10 @@ class _ThreadInput(Input):
         self.may_block = self._is_closed = False
         self._wake = threading.Event()
         self._thread: threading.Thread | None = None
+        self._waits_for_room = False
 
     def is_ready(self) -> bool:
-        return False
+        return self._waits_for_room and not self._wake.is_set()
 
     def read(self) -> None:
         self._wake.set()
@@ -130,62 +126,26 @@ class _ThreadInput(Input):
     def _run(self) -> None:
         try:
             while self._wake.wait() and not self._is_closed:
+                self._waits_for_room = False
                 self._wake.clear()
                 while self._consumer.has_room():
                     super().read()
+                self._waits_for_room = True
         except BaseException as error:  # noqa: BLE001 - raised at the end of the map
             self._consumer.fail_input(error)
 
 
 class _AsyncInput(Input):
-    """An async iterable that the caller's task reads. An idle generator is left suspended while the map continues."""
+    """An async iterable that the caller's task reads."""
 
     def __init__(self, consumer: Consumer, items: Any) -> None:
         super().__init__(consumer, items)
         self._source = aiter(items)
-        #: The unfinished `anext` call of an idle generator, and the future that it waits for.
-        self._suspended: tuple[Generator[Any, None, Any], asyncio.Future[Any]] | None = None
-
-    def is_ready(self) -> bool:
-        return self._suspended is None or self._suspended[1].done()
 
     async def aread(self) -> None:
         with self._reporting_errors():
             for _ in self._consumer.room():
-                if not self.is_ready() or (item := await self._anext()) is _NOT_READY:
-                    return
-                self._consumer.add(item)
-
-    async def aclose(self) -> None:
-        import asyncio
-
-        if self._suspended is not None:
-            self._suspended[1].cancel()
-            # Errors of items that the caller did not reach are never raised.
-            with suppress(asyncio.CancelledError, Exception):
-                await self._anext(asyncio.CancelledError())
-
-    async def _get(self) -> object:
-        return await anext(self._source, END)
-
-    @types.coroutine
-    def _anext(self, error: BaseException | None = None) -> Generator[Any, None, object]:
-        """Do the same as `await anext(source)`, but return _NOT_READY if the source becomes idle."""
-        call = self._get().__await__() if self._suspended is None else self._suspended[0]
-        self._suspended = None
-        while True:
-            try:
-                future = call.send(None) if error is None else call.throw(error)
-            except StopIteration as stop:
-                return stop.value
-            if future is not None and _is_idle(self._source):
-                self._suspended = call, future
-                return _NOT_READY
-            try:
-                yield future
-                error = None
-            except BaseException as thrown:  # noqa: BLE001 - passed on to the source
-                error = thrown
+                self._consumer.add(await anext(self._source, END))
 
 
 class _TaskInput(Input):
@@ -197,10 +157,11 @@ class _TaskInput(Input):
         super().__init__(consumer, items)
         self.may_block = False
         self._source, self._wake = aiter(items), asyncio.Event()
+        self._waits_for_room = False
         self._task = asyncio.create_task(self._run())
 
     def is_ready(self) -> bool:
-        return False
+        return self._waits_for_room and not self._wake.is_set()
 
     async def aread(self) -> None:
         if self._task.done():
@@ -216,24 +177,26 @@ class _TaskInput(Input):
     async def _run(self) -> None:
         with self._reporting_errors():
             while await self._wake.wait():
+                self._waits_for_room = False
                 self._wake.clear()
                 while self._consumer.has_room():
                     self._consumer.add(await anext(self._source, END))
+                self._waits_for_room = True
 
 
 def open_input(consumer: Consumer, items: Iterable[Any], *, in_background: bool) -> Input:
     """Return the reader for the items of `map`."""
-    if (queue := _queue_of(items)) is not None:
-        return _QueueInput(consumer, items, queue.empty)
-    return _ThreadInput(consumer, items) if in_background else Input(consumer, items)
+    if in_background:
+        return _ThreadInput(consumer, items)
+    queue = _queue_of(items)
+    return Input(consumer, items) if queue is None else _QueueInput(consumer, items, queue.empty)
 
 
 def open_async_input(consumer: Consumer, items: Iterable[Any] | AsyncIterable[Any], *, in_background: bool) -> Input:
     """Return the reader for the items of `amap`, which never reads a plain iterator in the thread of the loop."""
     if isinstance(items, AsyncIterable):
         return _TaskInput(consumer, items) if in_background else _AsyncInput(consumer, items)
-    needs_thread = not isinstance(items, Collection) and consumer.producer.harness is None
-    return open_input(consumer, items, in_background=in_background or needs_thread)
+    return open_input(consumer, items, in_background=in_background)
 
 
 def _queue_of(items: Any) -> Any:
@@ -248,21 +211,3 @@ def _queue_of(items: Any) -> Any:
             if isinstance(queue, kind) and type(queue).get is kind.get and function == queue.get:
                 return queue
     return None
-
-
-def _is_idle(source: object) -> bool:
-    """Return whether an async generator itself awaits a queue, an event or a sleep, and so has no I/O in progress."""
-    import asyncio
-
-    if not isinstance(source, types.AsyncGeneratorType):
-        return False
-    waits = (asyncio.Queue.get.__code__, asyncio.Event.wait.__code__, asyncio.sleep.__code__)
-    return getattr(source.ag_await, "cr_code", None) in waits and not _has_with_block(source.ag_code)
-
-
-@cache
-def _has_with_block(code: types.CodeType) -> bool:
-    """Such a block may hold a lock that the caller's loop needs, or a timeout that would cancel the caller's task."""
-    import dis
-
-    return any(instruction.opname == "WITH_EXCEPT_START" for instruction in dis.get_instructions(code))

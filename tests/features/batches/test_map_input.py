@@ -6,10 +6,11 @@ import multiprocessing
 import queue
 import sqlite3
 import threading
+import time
 
 import pytest
 
-from batchq import App
+from batchq import App, ResultGone
 from batchq.features.batches import mapping
 from tests.support.rig import until
 
@@ -65,8 +66,7 @@ def test_results_can_feed_a_generator_in_the_background(links):
     until(lambda: all(thread.name != "batchq-map-input" for thread in threading.enumerate()), "the reader has ended")
 
 
-@pytest.mark.parametrize("background", [False, True])
-def test_results_can_feed_an_async_generator(links, background):
+def test_results_can_feed_an_async_generator_in_the_background(links):
     crawler, tasks = Crawler(asyncio.Queue()), set()
 
     async def pages():
@@ -75,9 +75,9 @@ def test_results_can_feed_an_async_generator(links, background):
             yield page
 
     async def main():
-        async for result in links.amap(pages(), background_input=background):
+        async for result in links.amap(pages(), background_input=True):
             crawler.visit(*result)
-        assert (len(tasks), asyncio.current_task() in tasks) == (1, not background)
+        assert (len(tasks), asyncio.current_task() in tasks) == (1, False)
 
     asyncio.run(main())
     assert crawler.seen == PAGES
@@ -95,29 +95,63 @@ def test_generator_is_read_in_the_callers_thread_and_context(links):
     connection.close()
 
 
-@pytest.mark.parametrize("holds_lock", [False, True])
-def test_loop_body_does_not_run_during_the_inputs_io(links, holds_lock):
+def test_loop_body_does_not_run_while_an_async_input_is_read(links):
     connection = asyncio.Lock()
 
-    async def query():
-        async with connection:
+    async def pages():
+        for page in range(8, 20):
+            await connection.acquire()
             await asyncio.sleep(0.002)
-
-    async def queried():
-        for page in range(8, 20):
-            await query()
-            yield page
-
-    async def locked():
-        for page in range(8, 20):
-            async with connection:
-                await asyncio.sleep(0.002)
+            connection.release()
             yield page
 
     async def main():
-        return [connection.locked() async for _ in links.amap(locked() if holds_lock else queried())]
+        return [connection.locked() async for _ in links.amap(pages())]
 
     assert asyncio.run(main()) == [False] * 12
+
+
+def test_loop_body_of_amap_does_not_run_while_a_plain_input_is_read(idle_app):
+    connection = threading.Lock()
+
+    def pages():
+        yield 1
+        with connection:
+            until(lambda: idle_app.store.stats("default").counts["pending"], "the job is sent")
+            idle_app.cancel(f"{idle_app.store.batches('default')[0].id}.0")
+            time.sleep(0.3)
+
+    async def main():
+        return [connection.locked() async for _ in idle_app.job(find_links).amap(pages(), return_exceptions=True)]
+
+    assert asyncio.run(main()) == [False]
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_background_input_fills_a_large_pool_before_any_job_ends(idle_app, monkeypatch, is_async):
+    store, links = idle_app.store, idle_app.job(find_links)
+    has_pool = threading.Event()
+
+    def masters():
+        if store.stats("default").counts["pending"] == mapping.JOBS_PER_SLOT:
+            has_pool.set()
+        return [{"queues": ["default"], "processes": 3}] if has_pool.is_set() else []
+
+    def pages():
+        yield from range(3 * mapping.JOBS_PER_SLOT - 1)
+        idle_app.cancel(f"{store.batches('default')[0].id}.0")
+
+    async def async_pages():
+        for page in pages():
+            yield page
+
+    async def main():
+        await anext(links.amap(async_pages(), background_input=True, timeout=5))
+
+    monkeypatch.setattr(mapping, "COUNT_POOLS_S", 0)
+    monkeypatch.setattr(type(store), "masters", lambda self: masters())
+    with pytest.raises(ResultGone):
+        asyncio.run(main()) if is_async else next(links.map(pages(), background_input=True, timeout=5))
 
 
 def test_leaving_the_loop_takes_no_later_item(links):
@@ -129,8 +163,7 @@ def test_leaving_the_loop_takes_no_later_item(links):
     assert todo.get_nowait() == 2
 
 
-@pytest.mark.parametrize("background", [False, True])
-def test_closing_cancels_the_wait_of_an_async_input(links, background):
+def test_closing_cancels_the_wait_of_a_background_task(links):
     ended = []
 
     async def pages():
@@ -142,7 +175,7 @@ def test_closing_cancels_the_wait_of_an_async_input(links, background):
             ended.append(True)
 
     async def main():
-        results = links.amap(pages(), background_input=background)
+        results = links.amap(pages(), background_input=True)
         await anext(results)
         await results.aclose()
         assert (ended, len(asyncio.all_tasks())) == ([True], 1)
@@ -156,7 +189,7 @@ def test_timeout_does_not_run_without_jobs(idle_app):
     assert list(idle_app.job(find_links).map(iter(todo.get, None), timeout=0.001)) == []
 
 
-def test_timeout_runs_while_the_input_of_amap_blocks(idle_app):
+def test_timeout_runs_while_a_background_input_blocks(idle_app):
     released = threading.Event()
 
     def pages():
@@ -165,7 +198,7 @@ def test_timeout_runs_while_the_input_of_amap_blocks(idle_app):
 
     async def main():
         with pytest.raises(TimeoutError, match="1 are unfinished"):
-            await anext(idle_app.job(find_links).amap(pages(), timeout=0.01))
+            await anext(idle_app.job(find_links).amap(pages(), timeout=0.01, background_input=True))
 
     asyncio.run(main())
     released.set()
