@@ -87,6 +87,15 @@ def test_handler_priority_applies_to_imports(app, urgent, tmp_path, given, expec
     assert sorted(job.priority for job in app.jobs()) == [expected, expected, 9]
 
 
+def test_import_is_recognized_after_its_handler_gets_a_priority(tmp_path):
+    (tmp_path / "rows.csv").write_text("n\n1\n")
+    for priority in (0, 5):
+        app = App(spool=str(tmp_path / "spool"))
+        app.import_file(tmp_path / "rows.csv", app.job(name="work", priority=priority)(lambda n: n))
+        assert [job.priority for job in app.jobs()] == [0]
+        app.close()
+
+
 def test_callback_refuses_a_handler_priority_with_the_remedy(app, urgent):
     with pytest.raises(ConfigError, match=r"urgent\.options\(priority=0\)"):
         app.batch(on_complete=urgent)

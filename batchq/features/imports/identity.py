@@ -36,7 +36,8 @@ def job_facts(options: Options, terms: JobTerms, handler: HandlerSpec | None) ->
         "job": terms.job,
         "queue": terms.queue,
         "id": terms.id_column,
-        "priority": terms.priority,
+        # A handler's own priority may change between the runs of an import.
+        "priority": options.priority or 0,
         "in": terms.delay_ms,
         "max_attempts": terms.max_attempts,
         "envelope": options.envelope,

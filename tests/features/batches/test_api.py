@@ -215,7 +215,7 @@ def test_unstarted_or_expired_batch_raises_batch_gone(jobs: Harness) -> None:
 @pytest.mark.parametrize(
     ("callback", "error", "message"),
     [
-        (lambda: square.options(priority=5), ConfigError, "on_complete: square has options for priority"),
+        (lambda: square.options(priority=5), ConfigError, "on_complete: a callback cannot have a priority"),
         (lambda: square.options(delay=5), ConfigError, "options for delay"),
         (lambda: fan_out, TypeError, "on_complete: the callback must accept one argument"),
         (lambda: print, ConfigError, "on_complete: expected a handler or its name"),
