@@ -75,6 +75,7 @@ _DATA_TYPES = {
     ),
     **dict.fromkeys(("pandas.NAType", "pandas.NaTType", "numpy.MaskedConstant"), "send None"),
     "pandas.DataFrame": f'send value.to_dict("records"), {_OR_PATH}',
+    "pandas.Timestamp": "send value.isoformat(), or value.to_pydatetime() for a parameter of type datetime",
     "numpy.datetime64": "send str(value)",
     "numpy.timedelta64": 'send its seconds, value / numpy.timedelta64(1, "s")',
     "numpy.complexfloating": "send [value.real, value.imag]",

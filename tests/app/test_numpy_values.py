@@ -61,6 +61,7 @@ def test_arguments_and_results_arrive_as_equal_python_values(app, echo, scalar, 
     [
         (np.array([1.0]), r"\.tolist\(\)"),
         (pd.Series([1.0]), r"\.tolist\(\)"),
+        (pd.Timestamp("2020-01-01"), r"\.isoformat\(\)"),
         (pd.DataFrame({"a": [1]}), r'\.to_dict\("records"\)'),
         (pd.NA, "send None"),
         (np.datetime64("2026-01-01T00:00:00.000000001"), r"send str\(value\)"),
