@@ -15,6 +15,7 @@ from batchq.core.selection import Outline
 from batchq.core.states import State
 from batchq.core.store import MAX_JOBS, Store
 from batchq.core.text import abridge, escape_controls
+from batchq.errors import BatchqError
 from batchq.job import Job
 
 #: The time before the first warning. The interval between checks then doubles, up to the maximum.
@@ -24,6 +25,8 @@ SAMPLE_SIZE = 24
 _MAX_ERROR_LENGTH = 300
 #: These causes need no warning.
 _NORMAL = ("ready", "running")
+#: These need none while jobs keep ending.
+_PACING = ("rate", "concurrency", "sequence", "delay", "sleep", "reading")
 
 
 class Finding(NamedTuple):
@@ -43,7 +46,10 @@ def _log(finding: Finding) -> None:
 
 
 class Diagnosis:
-    """Explains one wait. `sample` returns some of the unfinished jobs, and `queue` is examined if it finds none."""
+    """Explains one wait. `sample` returns some of the unfinished jobs, and `queue` is examined if it finds none.
+
+    While `count_ended` keeps growing, limits and delays are working as intended, and cause no warning.
+    """
 
     def __init__(
         self,
@@ -51,10 +57,12 @@ class Diagnosis:
         queue: str | None,
         sample: Callable[[], Sequence[Job]],
         *,
+        count_ended: Callable[[], int] = lambda: 0,
         warn: Callable[[Finding], None] = _log,
         warns_at_once: bool = False,
     ) -> None:
         self._producer, self._queue, self._sample, self._warn = producer, queue, sample, warn
+        self._count_ended, self._n_ended = count_ended, 0
         self._warned: set[str] = set()
         #: A cause that the jobs in the store do not show. A poll may set it.
         self.obstacle: Finding | None = None
@@ -71,10 +79,17 @@ class Diagnosis:
         if (now := self._producer.clock.monotonic()) < self._check_at:
             return
         self._check_at, self._interval_s = now + self._interval_s, min(2 * self._interval_s, MAX_CHECK_S)
+        expected = _NORMAL + _PACING if self._has_progressed() else _NORMAL
         for finding in self._findings():
-            if finding.cause not in self._warned and finding.cause not in _NORMAL:
+            if finding.cause not in self._warned and finding.cause not in expected:
                 self._warned.add(finding.cause)
                 self._warn(finding)
+
+    def _has_progressed(self) -> bool:
+        before = self._n_ended
+        with suppress(BatchqError):
+            self._n_ended = self._count_ended()
+        return self._n_ended > before
 
     def explain(self, *, with_normal: bool) -> str:
         """Return the causes as sentences. If there is no other, `with_normal` adds that jobs run or are ready."""
@@ -120,7 +135,7 @@ def _job_finding(job: Job, reason: WaitReason | None) -> Finding:
     if cause in ("retry", "bad_arguments", "circuit") and (failure := Outline.of(job).failure):
         text += f" Last error: {escape_controls(abridge(mask_text(failure), _MAX_ERROR_LENGTH)).rstrip('.')}."
     if reason is not None and reason.command:
-        text += f" Next step: `{reason.command}`."
+        text += f" Next step: `{escape_controls(mask_text(reason.command))}`."
     return Finding(cause, f"Job {job.id} ({job.job}): {text}", job.queue)
 
 

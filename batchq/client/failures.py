@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Self
 
 from batchq import context
-from batchq.core.masking import mask_job, mask_text
+from batchq.client.producer import Producer
+from batchq.core.masking import mask_job, mask_named, mask_text
 from batchq.core.selection import Outline
 from batchq.core.text import abridge, escape_controls
 from batchq.errors import BatchqError
@@ -23,15 +24,23 @@ class JobFailure(BatchqError):
     """An error that shows a dead job's arguments and its worker's traceback."""
 
     _failed_job: Job | None = None
-    _is_inside_job = False
+    _hides_arguments = False
 
     def _describe(self, job: Job | None) -> None:
         self._failed_job = job
-        self._is_inside_job |= context.job_here() is not None
+        self._hides_arguments |= context.job_here() is not None
         if job is not None and job.errors and (trace := job.errors[0].get("trace")):
             worker = job.errors[0].get("worker") or "unknown"
             text = f"job {job.id} failed in worker {worker}\n{mask_text(str(trace)).rstrip()}"
             self.__cause__ = RemoteTraceback(escape_controls(text))
+
+    def _for_caller(self, producer: Producer) -> Self:
+        """Leave out the arguments if the history may not record them either, and return this error."""
+        if (job := self._failed_job) is not None:
+            self._hides_arguments |= (
+                producer.registry.history_level(job.job, default=producer.settings.history) != "full"
+            )
+        return self
 
     def __setstate__(self, state: dict[str, Any] | None) -> None:
         """Restore `__cause__`, which pickle leaves out."""
@@ -41,11 +50,12 @@ class JobFailure(BatchqError):
     def _with_call(self, message: str) -> str:
         """Add the job's arguments, except inside another job, whose error is logged and stored."""
         # The error may come from one of the handler's threads. A worker formats it before it logs it outside the job.
-        self._is_inside_job |= context.job_here() is not None
-        if self._failed_job is None or self._is_inside_job:
+        self._hides_arguments |= context.job_here() is not None
+        if self._failed_job is None or self._hides_arguments:
             return message
         job = mask_job(self._failed_job)
-        arguments = [*map(repr, job.args), *(f"{name}={value!r}" for name, value in job.kwargs.items())]
+        args, kwargs = mask_named(job.args), mask_named(job.kwargs)
+        arguments = [*map(repr, args), *(f"{name}={value!r}" for name, value in kwargs.items())]
         text = abridge(", ".join(abridge(one, _MAX_ARGUMENT) for one in arguments), _MAX_ARGUMENTS)
         return f"{message}\nThe call was {escape_controls(f'{job.job}({text})')}"
 
@@ -53,8 +63,9 @@ class JobFailure(BatchqError):
 class JobDead(JobFailure):
     """The job died, so it has no result. `job` holds its arguments and errors, and `reason` says why it died.
 
-    The message has the class and text of its last error and, except inside another job, its arguments. `__cause__` has
-    the worker's traceback.
+    The message has the class and text of its last error, and `__cause__` has the worker's traceback. The message also
+    has the arguments, except inside another job, or if the handler is unknown or its `history` is not "full".
+    Credentials in URLs are masked, and so are keywords and keys with names such as `password`.
     """
 
     def __init__(self, job: Job) -> None:

@@ -147,3 +147,31 @@ def test_batch_behind_a_backlog_reads_a_bounded_number_of_jobs(app):
 def test_job_in_the_fallback_spool_is_named(app):
     with pytest.raises(TimeoutError, match="waits in this host's fallback spool"):
         JobRef(app, "a", "default", spooled=True).result(0)
+
+
+def test_credentials_in_a_sequence_are_masked(app, caplog):
+    call = app.job(name="work", result=True, sequence="https://user:hunter2@example.org/", backoff=[3600])(
+        lambda: 1 / 0
+    )
+    call.enqueue()
+    with pytest.raises(TimeoutError, match=r"example\.org") as caught:
+        call.enqueue().result(7)
+    [warning] = warnings_of(caplog)
+    assert "hunter2" not in f"{caught.value} {warning}"
+
+
+@pytest.mark.parametrize("kind", ["batch", "workflow", "import"])
+def test_wait_that_makes_progress_does_not_warn(app, tmp_path, caplog, kind):
+    work = app.job(name="work", rate="1/s")(lambda n: n)
+    if kind == "import":
+        (tmp_path / "rows.ndjson").write_text("".join(f"[{n}]\n" for n in range(20)))
+        group = app.import_file(tmp_path / "rows.ndjson", work)
+    elif kind == "batch":
+        with app.batch() as group:
+            work.enqueue_many((n,) for n in range(20))
+    else:
+        with app.workflow() as group:
+            for n in range(20):
+                group.add(work, n)
+    group.wait(60)
+    assert warnings_of(caplog) == []

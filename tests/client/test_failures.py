@@ -78,3 +78,18 @@ def test_arguments_are_not_logged_or_stored_by_an_enclosing_job(app, price, capl
     stored = str(dead_error(outer).job.errors)
     assert "KeyError" in stored
     assert "4111-secret" not in stored + caplog.text
+
+
+def test_arguments_with_secret_names_are_masked(app):
+    login = app.job(name="login", result=True, max_attempts=1)(lambda user, password: 1 / 0)
+    error = dead_error(login, {"name": "ada", "keys": [1], "api": [{"token": "t"}]}, password="hunter2")
+    assert str(error).endswith("login({'name': 'ada', 'keys': '***', 'api': [{'token': '***'}]}, password='***')")
+
+
+@pytest.mark.parametrize("run", [by_result, by_map, by_workflow])
+def test_arguments_that_the_history_may_not_record_are_left_out(app, run):
+    private = app.job(name="private", result=True, max_attempts=1, history="minimal")(lambda name: 1 / 0)
+    with pytest.raises((JobDead, WorkflowFailed)) as caught:
+        run(app, private, "Ada Lovelace")
+    for error in (caught.value, pickle.loads(pickle.dumps(caught.value))):
+        assert str(error).endswith("division by zero")

@@ -167,7 +167,12 @@ class Batch:
 
     def _poller(self, timeout: Duration | None) -> ResultPoller:
         producer = self._producer
-        diagnosis = Diagnosis(producer, self.queue, lambda: sample_queue(producer.store, self._queue(), [self.id]))
+        diagnosis = Diagnosis(
+            producer,
+            self.queue,
+            lambda: sample_queue(producer.store, self._queue(), [self.id]),
+            count_ended=lambda: (stats := self.progress()).total - stats.pending,
+        )
         return ResultPoller(producer, timeout, diagnosis)
 
     def _poll(self, poller: ResultPoller) -> list[BatchStats]:

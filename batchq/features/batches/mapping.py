@@ -425,7 +425,11 @@ class Map:
             if job is not None and job.state is State.COMPLETED:
                 yield self.producer.registry.result_of(job)
             else:
-                error = ResultGone(f"job {job_id}: it was cancelled or purged") if job is None else JobDead(job)
+                error = (
+                    ResultGone(f"job {job_id}: it was cancelled or purged")
+                    if job is None
+                    else JobDead(job)._for_caller(self.producer)
+                )
                 if not self.return_exceptions:
                     raise error
                 yield error

@@ -57,7 +57,8 @@ class Import:
         return await poller.auntil(poll, f"import {self.id}", ": not finished")
 
     def _polling(self, timeout: Duration | None) -> tuple[ResultPoller, Callable[[], list[ImportStats]]]:
-        poller = ResultPoller(self._producer, timeout, Diagnosis(self._producer, self.queue, self._sample))
+        diagnosis = Diagnosis(self._producer, self.queue, self._sample, count_ended=lambda: self.progress().completed)
+        poller = ResultPoller(self._producer, timeout, diagnosis)
 
         def poll() -> list[ImportStats]:
             found = self.progress()

@@ -73,7 +73,11 @@ class Submitted:
             store = self.producer.store
             return [job] if step and (job := store.get(*step)) else sample_steps(store, self.stats())
 
-        return ResultPoller(self.producer, timeout, Diagnosis(self.producer, step[0] if step else self.queue, sample))
+        def count_ended() -> int:
+            return self.stats().counts["completed"]
+
+        diagnosis = Diagnosis(self.producer, step[0] if step else self.queue, sample, count_ended=count_ended)
+        return ResultPoller(self.producer, timeout, diagnosis)
 
     def poll_end(self) -> list[WorkflowStats]:
         stats = self.stats()
@@ -115,7 +119,8 @@ class Submitted:
         failed = list_steps(self.producer.store, stats, state="failed", start=start)
         steps = list(islice(failed, min(10, stats.counts["failed"])))
         has_job = steps and steps[0].job_state and stats.state != "cancelled"
-        return WorkflowFailed(stats, steps, self.producer.store.get(steps[0].queue, steps[0].id) if has_job else None)
+        job = self.producer.store.get(steps[0].queue, steps[0].id) if has_job else None
+        return WorkflowFailed(stats, steps, job)._for_caller(self.producer)
 
     def _gone(self) -> WorkflowGone:
         return WorkflowGone(f"Workflow {self.id} is not in queue {self.queue}. Its retention time may have passed.")
