@@ -104,7 +104,9 @@ def run(here: Path, url: str, starts_processes: None) -> Run:
         *args: str, stdin: str | bytes = "", env: dict[str, str] | None = None, python: tuple[str, ...] = ()
     ) -> CommandResult:
         data = stdin.encode() if isinstance(stdin, str) else stdin
-        variables = environment(**(defaults | (env or {})))
+        # An import keeps its state beside the `spool` setting, whose default is outside the test's folder.
+        own = {"BATCHQ_SPOOL": str(here / "import-state")} if args[:1] in (("import",), ("imports",)) else {}
+        variables = environment(**(defaults | own | (env or {})))
         # A master re-executes its interpreter, and other variables may affect how the interpreter starts.
         if not python and not {"start", "demo"} & set(args) and all(name.startswith("BATCHQ_") for name in env or {}):
             code, out, err = run_forked(args, data, here, variables, DEADLINE_S)
