@@ -73,7 +73,8 @@ def enqueue_on_commit(
     if not isinstance(sync, Session) or not isinstance(handler, Call):
         raise TypeError("Expected a session and a handler, as in enqueue_on_commit(session, send_mail, 7).")
     job = handler.build_deferred(args, kwargs)
-    entry = sender.prepare(job) if _tables_of(job.producer) and job.producer.harness is None else None
+    uses_own_store = job.producer.harness is None and job.producer.temporary_reader is None
+    entry = sender.prepare(job) if _tables_of(job.producer) and uses_own_store else None
     transaction = _innermost(sync) or sync.begin()
     sync.info.setdefault(__name__, {}).setdefault(transaction, []).append(_Waiting(job, entry))
     if entry is not None and transaction in _committing:

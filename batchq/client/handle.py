@@ -105,13 +105,16 @@ class StoreHandle:
     @contextmanager
     def overriding(self, flags: Mapping[str, object]) -> Iterator[None]:
         """Use other flags inside the block."""
-        before, opened_ms = self._flags, self.opened_ms
-        self._reload(flags, self._configured)
+        # Without the lock, another thread could reopen the store just before its settings change.
+        with self.lock:
+            before, opened_ms = self._flags, self.opened_ms
+            self._reload(flags, self._configured)
         try:
             yield
         finally:
-            self._reload(before, self._configured)
-            self.opened_ms = opened_ms
+            with self.lock:
+                self._reload(before, self._configured)
+                self.opened_ms = opened_ms
 
     def refuse_during_pool(self, what: str) -> None:
         """Raise ConfigError inside `with app.pool()`, whose workers would not see a change to the app."""

@@ -268,6 +268,11 @@ def _first_change(sent: Any, decoded: Any, path: str) -> Exception | None:
     if isinstance(sent, dict) and isinstance(decoded, dict) and (lost := [key for key in sent if key not in decoded]):
         return TypeError(f"{path}: the key {lost[0]!r:.60} would be changed or dropped. Annotate the exact type.")
     before, after = _parts(sent), _parts(decoded)
+    if not isinstance(sent, type(decoded)) and repr(type(sent)) == repr(type(decoded)):
+        return TypeError(
+            f"{path}: {type(sent).__name__} was defined again, and the annotation names another version of it. Define "
+            "the class, the handler and the value again, in that order."
+        )
     if not isinstance(sent, type(decoded)) or before.keys() != after.keys():
         return TypeError(
             f"{path}: {type(sent).__name__} would arrive changed, as {type(decoded).__name__}. Annotate its exact type."

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Callable
-from types import CodeType
+from types import CodeType, FrameType
 from typing import Any
 
 Function = Callable[..., Any]
+
+_CELL = "_batchq_cell"
 
 
 def _code(function: Function) -> CodeType | None:
@@ -32,8 +34,16 @@ def is_interactive(function: Function) -> bool:
     return code.co_filename != getattr(inspect.unwrap(function), "__globals__", {}).get("__file__")
 
 
+def note_caller(function: Function, caller: FrameType) -> None:
+    """Let a notebook cell that runs again replace a function that batchq has built for it."""
+    if caller.f_globals.get("__name__") == "__main__" and caller.f_code.co_filename != caller.f_globals.get("__file__"):
+        vars(function)[_CELL] = caller.f_code
+
+
 def redefines(new: Function, old: Function) -> bool:
     """Whether `new` comes from running the interactive definition of `old` again, possibly after an edit."""
+    if (cell := getattr(new, _CELL, None)) is not None:
+        return getattr(old, _CELL, cell) is not cell
     return (
         is_interactive(new)
         and not is_importable(old)

@@ -15,7 +15,7 @@ from batchq.integrations import opentelemetry, sentry
 def drop_inherited_records() -> None:
     """Empty the log buffers after a fork, or every worker would write the master's records again."""
     if module := sys.modules.get("logging.handlers"):
-        for handler in _handlers():
+        for handler in log_handlers():
             if isinstance(handler, module.BufferingHandler):
                 handler.buffer.clear()
 
@@ -40,7 +40,7 @@ def _start(calls: Iterable[Callable[[], object]]) -> list[threading.Thread]:
     return threads
 
 
-def _handlers() -> list[logging.Handler]:
+def log_handlers() -> list[logging.Handler]:
     """Return all handlers, newest first, so that a buffer comes before its target."""
     references = reversed(logging._handlerList)  # type: ignore[attr-defined]
     return [handler for reference in references if (handler := reference()) is not None]
@@ -52,6 +52,6 @@ def _flush_logging() -> None:
             owner = getattr(getattr(thread, "_target", None), "__self__", None)
             if owner is not None and isinstance(owner, module.QueueListener):
                 owner.stop()
-    for handler in _handlers():
+    for handler in log_handlers():
         with contextlib.suppress(Exception):
             handler.flush()

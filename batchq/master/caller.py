@@ -16,8 +16,10 @@ from batchq.master.lifecycle import FAILED, Lifecycle
 from batchq.master.tasks import Access, Task
 from batchq.system.identity import boot_id
 
-#: From the master: a worker is up. Anything else that it sends is the reason why it stops.
+#: From the master: a worker is up. Any text that it sends is the reason why it stops.
 READY = b"\0"
+#: From the master: it is about to exit without an error.
+SUCCEEDED = b"\1"
 #: From the caller: stop when the queues are empty.
 FINISH = b"f"
 #: The interval between checks for other pools.

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import contextlib
 import gc
+import io
+import logging
 import os
 import random
 import socket
@@ -14,10 +16,14 @@ from functools import cache
 
 from batchq import backoff, log
 from batchq.errors import ConfigError
-from batchq.integrations import django, numeric, sqlalchemy
+from batchq.integrations import django, exits, numeric, sqlalchemy
+from batchq.system import streams
 from batchq.system.threads import app_threads, native_threads
 
 _REMEDY = "Create them in an @app.on_worker_start hook, or start with --no-preload."
+
+#: Kept alive, because closing a stream takes its lock and writes the program's buffered text again.
+_inherited_streams: list[object] = []
 
 
 def close_connections() -> None:
@@ -82,6 +88,27 @@ def detach_from_caller() -> None:
         closed.setblocking(False)
         for fd in _peers():
             os.dup2(closed.fileno(), fd, inheritable=False)
+
+
+def renew_streams() -> None:
+    """Give a child its own standard streams and log files. Another thread may have held their locks at the fork."""
+    outputs, errors = (sys.stdout, sys.__stdout__), (sys.stderr, sys.__stderr__)
+    _inherited_streams.extend((*outputs, *errors))
+    streams.secure()
+    for handler in exits.log_handlers():
+        if not isinstance(handler, logging.StreamHandler) or (stream := vars(handler).get("stream")) is None:
+            continue
+        _inherited_streams.append(stream)
+        if stream in errors or stream in outputs:
+            handler.stream = sys.stderr if stream in errors else sys.stdout
+        elif _is_plain_file(stream):
+            handler.stream = os.fdopen(os.dup(stream.fileno()), "w", encoding=stream.encoding, errors=stream.errors)
+
+
+def _is_plain_file(stream: object) -> bool:
+    with contextlib.suppress(AttributeError, ValueError):
+        return type(stream) is io.TextIOWrapper and type(stream.buffer.raw) is io.FileIO and stream.writable()
+    return False
 
 
 @cache

@@ -12,6 +12,7 @@ import shutil
 import signal
 import socket
 import sys
+import threading
 import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
@@ -27,22 +28,33 @@ from batchq.features.tasks import FeatureDescription
 from batchq.integrations.numeric import ThreadLimit
 from batchq.master import fork_safety
 from batchq.master.application import prepare
-from batchq.master.caller import FINISH, READY, Caller
+from batchq.master.caller import FINISH, READY, SUCCEEDED, Caller
 from batchq.master.exiting import ChildExit
 from batchq.master.hooks import around_pool
 from batchq.master.lifecycle import CANT_START, DONE, FAILED, NO_STORE
 from batchq.master.master import LAST_REAP_S, Master
 from batchq.master.pool import death_of, signal_one
 from batchq.master.signals import blocked, unblock
-from batchq.master.temporary_spool import TemporarySpool
-from batchq.system import streams
+from batchq.master.temporary_spool import temporary_store
 from batchq.worker.app_interface import PoolApp
 
 POLL_S = 0.005
 #: A master that has not stopped this long after it was told to stop at once is killed.
 STOP_S = 2 * LAST_REAP_S
 
-_REASONS = {CANT_START: "its workers cannot start", NO_STORE: "the store is unavailable"}
+#: Stands for the exit code of a failed master that something else has reaped.
+_UNKNOWN = 256
+
+_REASONS = {
+    CANT_START: "its workers cannot start",
+    NO_STORE: "the store is unavailable",
+    _UNKNOWN: "its master has failed or was killed",
+}
+
+
+def _reap(pid: int) -> None:
+    with suppress(ChildProcessError):
+        os.waitpid(pid, 0)
 
 
 class LocalPool:
@@ -101,9 +113,8 @@ class LocalPool:
         if producer.harness is not None:
             raise ConfigError("app.pool needs a real store. Use it outside app.testing(), and without eager mode.")
         fork_safety.refuse_sqlite_transactions()
-        self._temporary = TemporarySpool(producer) if self._needs_own_store() else None
-        if self._temporary is not None:
-            self._stack.enter_context(self._temporary.as_store())
+        with producer.lock:
+            self._temporary = self._stack.enter_context(temporary_store(producer)) if self._needs_own_store() else None
         self._caller_pid, self._exit_code, self._received = os.getpid(), None, b""
         self._channel, theirs = socket.socketpair()
         self._stack.enter_context(self._channel)
@@ -120,6 +131,8 @@ class LocalPool:
         fork_safety.warn_about_native_threads()
 
     def _needs_own_store(self) -> bool:
+        if self._app.producer.temporary_reader is not None:
+            return True
         if self._isolated is not None:
             return self._isolated
         # Every program of this user that names no store shares the default spool.
@@ -148,7 +161,7 @@ class LocalPool:
 
     def _failure(self) -> BatchqError:
         received, code = self._read(), self._exit_code or 0
-        if message := received.removeprefix(READY).decode(errors="replace"):
+        if message := received.removeprefix(READY).removesuffix(SUCCEEDED).decode(errors="replace"):
             return PoolFailed(message) if received.startswith(READY) else ConfigError(message)
         why = _REASONS.get(code) or death_of(code).text.replace("the worker", "its master")
         return PoolFailed(f"The pool has stopped: {why}. Its log is on standard error.")
@@ -164,19 +177,22 @@ class LocalPool:
             yield POLL_S
         if self._exit_code != DONE:
             raise self._failure()
-        if self._temporary is not None:
-            self._temporary.keep_if_unfinished()
 
     def _stop(self) -> None:
         """Stop the master at once, and wait for it. After another Ctrl-C, it still stops by itself."""
         with suppress(OSError):
             self._channel.shutdown(socket.SHUT_WR)
         kill_at = monotonic() + STOP_S
-        while self.pid and not self._has_exited():
-            if monotonic() > kill_at:
-                signal_one(self.pid, signal.SIGKILL)
-            time.sleep(POLL_S)
-        self.pid = 0
+        try:
+            while self.pid and not self._has_exited():
+                if monotonic() > kill_at:
+                    signal_one(self.pid, signal.SIGKILL)
+                time.sleep(POLL_S)
+        except BaseException:
+            threading.Thread(target=_reap, args=(self.pid,), name="batchq-reap", daemon=True).start()
+            raise
+        finally:
+            self.pid = 0
 
     def _has_exited(self) -> bool:
         if self._exit_code is None:
@@ -184,9 +200,9 @@ class LocalPool:
                 pid, status = os.waitpid(self.pid, os.WNOHANG)
             except ChildProcessError:
                 # The program ignores SIGCHLD, or another thread was faster.
-                pid, status = self.pid, 0
-            if pid:
-                self._exit_code = os.waitstatus_to_exitcode(status)
+                self._exit_code = DONE if self._read().endswith(SUCCEEDED) else _UNKNOWN
+            else:
+                self._exit_code = os.waitstatus_to_exitcode(status) if pid else None
         return self._exit_code is not None
 
     # -- in the master
@@ -202,10 +218,12 @@ class LocalPool:
             os.setsid()
             self._channel.close()
             fork_safety.detach_from_caller()
-            streams.secure()
+            fork_safety.renew_streams()
             unblock()
             # The caller's open batch and trace do not apply to jobs.
             code = contextvars.Context().run(self._serve, caller)
+            if code == DONE:
+                caller.send(SUCCEEDED)
             if self._temporary is not None and os.getppid() != caller.pid:
                 shutil.rmtree(self._temporary.path, ignore_errors=True)
         except BaseException as error:  # noqa: BLE001 - the child must never return into the caller's code

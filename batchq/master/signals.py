@@ -118,11 +118,12 @@ def _mask_others(number: int) -> None:
 @contextlib.contextmanager
 def blocked() -> Iterator[None]:
     """Keep signals pending until the block ends."""
-    block()
+    before = signal.pthread_sigmask(signal.SIG_BLOCK, ())
     try:
+        block()
         yield
     finally:
-        unblock()
+        signal.pthread_sigmask(signal.SIG_SETMASK, before)
 
 
 def block() -> None:

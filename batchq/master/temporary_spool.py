@@ -7,7 +7,7 @@ import shutil
 import tempfile
 import weakref
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 
 from batchq import log
 from batchq.client.producer import Producer
@@ -24,26 +24,49 @@ class TemporarySpool:
         self._delete = weakref.finalize(self._reader, _delete, self.path, os.getpid())
         self._reader.pool_checks = producer.pool_checks
         self._reader.set_flags(self._flags)
+        self._blocks = 0
+        self._undo = ExitStack()
 
-    @contextmanager
-    def as_store(self) -> Iterator[None]:
-        """Make this the app's store inside the block."""
-        producer = self._producer
-        outer_reader, producer.temporary_reader = producer.temporary_reader, self._reader
-        try:
-            with producer.overriding(self._flags):
-                yield
-        finally:
-            producer.temporary_reader = outer_reader
+    def _join(self) -> None:
+        if not self._blocks:
+            self._undo.enter_context(self._producer.overriding(self._flags))
+            self._producer.temporary_reader, _in_use[self._producer] = self._reader, self
+        self._blocks += 1
 
-    def keep_if_unfinished(self) -> None:
+    def _leave(self) -> None:
+        with self._producer.lock:
+            self._blocks -= 1
+            if self._blocks:
+                return
+            self._undo.close()
+            self._producer.temporary_reader = None
+            del _in_use[self._producer]
+        self._keep_if_unfinished()
+
+    def _keep_if_unfinished(self) -> None:
         """Keep the spool, and log its path, if it has jobs that have yet to run."""
-        store = self._producer.store
-        counts = [store.stats(queue).counts for queue in store.queues()]
+        with closing(self._reader):
+            store = self._reader.store
+            counts = [store.stats(queue).counts for queue in store.queues()]
         if jobs := sum(one[state] for one in counts for state in ("pending", "delayed", "active")):
             self._delete.detach()
             why = "The pool has ended before these jobs ran. To run them, use App(spool=...) with this path."
             log.event("warning", "temporary_spool_kept", jobs=jobs, path=self.path, why=why)
+
+
+_in_use: dict[Producer, TemporarySpool] = {}
+
+
+@contextmanager
+def temporary_store(producer: Producer) -> Iterator[TemporarySpool]:
+    """Make a temporary spool the app's store. Blocks that overlap, in any order, share it until the last one ends."""
+    with producer.lock:
+        spool = _in_use.get(producer) or TemporarySpool(producer)
+        spool._join()
+    try:
+        yield spool
+    finally:
+        spool._leave()
 
 
 def _delete(path: str, owner_pid: int) -> None:

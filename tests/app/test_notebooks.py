@@ -65,6 +65,22 @@ def test_other_duplicates_are_still_refused(session, source):
         run_cell(session, source)
 
 
+def test_running_a_cell_again_replaces_its_webhook_handler(session):
+    require("aiohttp")
+    for attempts in (2, 3):
+        run_cell(session, f"from batchq import webhooks\nwebhooks.register(app, max_attempts={attempts})")
+    assert session["app"].registry.get("deliver").max_attempts == 3
+    with pytest.raises(ConfigError, match="registered twice"):
+        run_cell(session, "webhooks.register(app)\nwebhooks.register(app)")
+
+
+def test_class_that_was_defined_again_is_explained(session):
+    point = "import dataclasses\nPoint = dataclasses.make_dataclass('Point', [('x', int)])\n"
+    run_cell(session, point + "@app.job\ndef plot(point: Point): ...")
+    with pytest.raises(TypeError, match="Point was defined again"):
+        run_cell(session, point + "plot.enqueue(Point(1))")
+
+
 def test_enqueue_outside_a_pool_warns_once(session, caplog):
     with caplog.at_level(logging.WARNING, "batchq"):
         run_cell(session, "@app.job\ndef one(): ...\none.enqueue()\none.options(priority=1).enqueue()")
@@ -108,6 +124,7 @@ def test_jupyter_kernel_maps_redefines_and_interrupts(rig):
             assert execute(f"@app.job\ndef scale(x):\n    return x * {factor}") == ""
             results = execute("with app.pool(2):\n    print(list(scale.map(numpy.arange(3))))")
             assert results == f"{[0, factor, 2 * factor]}\n"
+        assert "2/2" in execute("with app.pool(1):\n    list(scale.map([1, 2], progress=True))")
         execute("@app.job\ndef scale(x):\n    print('running')\n    time.sleep(3600)")
         assert execute("with app.pool(1):\n    list(scale.map([1]))", interrupt_when_running) == "KeyboardInterrupt"
         assert psutil.Process(manager.provisioner.pid).children() == []

@@ -5,6 +5,7 @@ import signal
 import subprocess
 import sys
 import textwrap
+import threading
 
 import pytest
 
@@ -324,3 +325,176 @@ def test_invalid_uses_are_refused(tmp_path):
         app.pool(1, url="memory:")
     with app.testing(), pytest.raises(ConfigError, match="needs a real store"), app.pool(1):
         pass
+
+
+@on_spool
+def test_overlapping_blocks_share_one_temporary_spool(rig):
+    source = """
+    from contextlib import ExitStack
+    before = app.settings.store_url
+    with ExitStack() as first:
+        first.enter_context(app.pool(1, isolated=True))
+        with app.pool(1, isolated=True):
+            first.close()
+            assert app.settings.store_url != before
+            print(list(square.map([3])))
+    print(app.settings.store_url == before)
+    """
+    assert run(rig, source) == (["[9]", "True"], "")
+
+
+@on_spool
+def test_what_an_isolated_block_started_never_uses_the_apps_store(rig):
+    source = """
+    open("rows.jsonl", "w").write('{"x": 4}')
+    with app.pool(1, isolated=True):
+        with app.batch() as batch:
+            square.enqueue(2)
+        with app.workflow() as flow:
+            flow.add(square.bind(3))
+        imported = app.import_file("rows.jsonl", square)
+        unread, half_read = square.map([1], timeout=5), square.map(range(10**6), timeout=5)
+        next(half_read)
+    print([one.value for one in batch.results(0)], flow.wait(0).state, imported.progress().completed)
+    for results in (unread, half_read):
+        try:
+            list(results)
+        except PoolFailed as error:
+            print("inside the block" in str(error))
+    print(app.producer.opened_ms)
+    """
+    assert run(rig, source) == (["[4] completed 1", "True", "True", "0"], "")
+
+
+@on_spool
+def test_isolated_block_leaves_the_outbox_to_the_apps_pools(rig):
+    require("sqlalchemy")
+    source = """
+    from sqlalchemy import MetaData, create_engine, text
+    from sqlalchemy.orm import Session
+    from batchq.sqlalchemy import enqueue_on_commit, use_outbox
+
+    engine, metadata = create_engine("sqlite:///shop.db"), MetaData()
+    use_outbox(app, engine, metadata)
+    metadata.create_all(engine)
+    ordered = square.options(sequence="a")
+    with Session(engine) as early, Session(engine) as session:
+        enqueue_on_commit(early, ordered, 2)
+        with app.pool(1, isolated=True):
+            early.commit()
+            inside = enqueue_on_commit(session, ordered, 3)
+            session.commit()
+            late = enqueue_on_commit(session, square, 4)
+        session.commit()
+        print(inside.result(0), late.get().args, session.scalar(text("select count(*) from batchq_outbox")))
+    """
+    out, err = run(rig, source)
+    assert out == ["9 [4] 1"]
+    assert "The commit came after the end of `with app.pool()`" in err
+
+
+@on_spool
+def test_exception_keeps_a_temporary_spool_with_jobs(rig):
+    source = """
+    from contextlib import suppress
+    with suppress(KeyError), app.pool(1, isolated=True):
+        square.enqueue_in(30, 1)
+        raise KeyError
+    """
+    assert "temporary_spool_kept jobs=1" in run(rig, source)[1]
+    assert len(temporary_spools(rig)) == 1
+
+
+def test_other_thread_cannot_reopen_the_store_that_is_being_replaced(tmp_path):
+    with App(spool=tmp_path / "real") as app:
+        store, thread = app.store, threading.Thread(target=lambda: app.enqueue("other"))
+
+        def close_slowly(close=store.close):
+            close()
+            thread.start()
+            thread.join(0.2)
+
+        store.close = close_slowly
+        with app.producer.overriding({"spool": str(tmp_path / "temporary")}):
+            thread.join()
+        assert app.store.queues() == []
+
+
+@on_spool
+def test_workers_log_although_another_thread_was_writing_at_the_fork(rig):
+    source = """
+    import logging, threading
+    read_end, write_end = os.pipe()
+    stream = open(write_end, "w")
+    logging.basicConfig(stream=stream)
+    # This thread holds the stream's lock until the pipe is read.
+    threading.Thread(target=logging.warning, args=["x" * 200_000]).start()
+    os.read(read_end, 1)
+
+    @app.job
+    def logs(x):
+        logging.warning("job")
+        return x
+
+    with app.pool(1):
+        threading.Thread(target=open(read_end).read, daemon=True).start()
+        print(list(logs.map([1], timeout=20)))
+    """
+    assert run(rig, source) == (["[1]"], "")
+
+
+@on_spool
+def test_script_keeps_its_signal_settings_and_still_sees_a_killed_master(rig):
+    source = """
+    @app.job
+    def kills_master():
+        time.sleep(0.2)
+        os.kill(os.getppid(), signal.SIGKILL)
+        hold()
+
+    signal.signal(signal.SIGCHLD, signal.SIG_IGN)
+    signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGUSR1])
+    with app.pool(1):
+        print(signal.SIGUSR1 in signal.pthread_sigmask(signal.SIG_BLOCK, []))
+    try:
+        with app.pool(1):
+            kills_master.enqueue()
+    except PoolFailed:
+        print("failed")
+    """
+    assert run(rig, source)[0] == ["True", "failed"]
+
+
+@on_spool
+def test_second_interrupt_leaves_no_zombie(rig):
+    source = """
+    import psutil
+    from unittest import mock
+    try:
+        with app.pool(1) as pool:
+            master = psutil.Process(pool.pid)
+            master.suspend()
+            interrupts = mock.patch("time.sleep", side_effect=KeyboardInterrupt)
+            interrupts.start()
+            raise KeyboardInterrupt
+    except KeyboardInterrupt:
+        interrupts.stop()
+    master.resume()
+    while master.is_running():
+        time.sleep(0.01)
+    print(psutil.Process().children())
+    """
+    assert run(rig, source)[0] == ["[]"]
+
+
+@on_spool
+def test_first_celery_task_can_be_sent_inside_a_block(rig):
+    require("celery")
+    source = """
+    from celery import Celery
+    celery = Celery(broker_transport="batchq.celery:Transport", broker_transport_options={"batchq_app": app})
+    with app.pool(1):
+        celery.send_task("other")
+    """
+    run(rig, source)
+    assert rig.store.stats("celery").counts["pending"] == 1

@@ -59,6 +59,7 @@ class Batch:
         #: Where its jobs are; None until the first one says so.
         self.queue = None if queue is None else check_queue(queue)
         self._producer = producer_of(app)
+        self._reader = self._producer.reader
         self._heads = [
             b"" if call is None else _call_of(self._producer, call, word).callback_head(word, id, name)
             for word, call in (("on_complete", on_complete), ("on_success", on_success))
@@ -142,11 +143,11 @@ class Batch:
         # Several threads may get here. Beginning a batch again changes nothing.
         on_complete, on_success = self._heads
         self._producer.store.begin(self.queue, NewBatch(self.id, self.name, on_complete, on_success))
-        self._is_stored = True
+        self._reader, self._is_stored = self._producer.reader, True
 
     def progress(self) -> BatchStats:
         """Return the current counts. Raises BatchGone."""
-        stats = self._producer.store.batch(self._queue(), self.id)
+        stats = self._reader.store.batch(self._queue(), self.id)
         if stats is None:
             raise self._gone()
         return stats
@@ -166,7 +167,7 @@ class Batch:
         return await poller.auntil(lambda: self._poll(poller), f"batch {self.id}", ": not finished")
 
     def _poller(self, timeout: Duration | None) -> ResultPoller:
-        producer = self._producer
+        producer = self._reader
         diagnosis = Diagnosis(
             producer,
             self.queue,
@@ -193,7 +194,7 @@ class Batch:
     def jobs(self, state: State | str | None = None) -> Listing:
         """Iterate over its unfinished, dead and retained jobs. This scans its queue."""
         states = COUNTED if state is None else (check_state(state),)
-        return Listing(Scan(self._producer.store, [self._queue()], states, Selection(batch=self.id)))
+        return Listing(Scan(self._reader.store, [self._queue()], states, Selection(batch=self.id)))
 
     def results(self, timeout: Duration | None = None) -> Iterator[Result]:
         """Wait for the batch, then yield the results of its completed jobs, in the order in which they expire.
@@ -226,7 +227,7 @@ class Batch:
     def cancel(self) -> int:
         """Cancel its unfinished jobs, including running ones, and return their number."""
         states = (State.DELAYED, State.PENDING, State.ACTIVE)
-        return changed(apply("cancel", Scan(self._producer.store, [self._queue()], states, Selection(batch=self.id))))
+        return changed(apply("cancel", Scan(self._reader.store, [self._queue()], states, Selection(batch=self.id))))
 
     aclose = async_form(close)
     conclude, aconclude = close, aclose

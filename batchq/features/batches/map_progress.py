@@ -23,7 +23,13 @@ def progress_bar(name: str, items: object, *, is_shown: bool) -> Iterator[Callab
         progress.TimeElapsedColumn(),
         progress.TimeRemainingColumn(),
     )
+    console = Console(stderr=True)
+    if in_notebook := console.is_jupyter:
+        # Rich's own notebook display needs ipywidgets, but a cell's output also understands carriage returns.
+        console = Console(stderr=True, force_jupyter=False, force_terminal=True, force_interactive=True)
     # Redirected output is printed above the bar, on stderr, so a piped stdout must be left alone.
-    with progress.Progress(*columns, console=Console(stderr=True), redirect_stdout=sys.stdout.isatty()) as bar:
+    with progress.Progress(
+        *columns, console=console, redirect_stdout=sys.stdout.isatty(), redirect_stderr=not in_notebook
+    ) as bar:
         task = bar.add_task(name, total=len(items) if isinstance(items, Sized) else None)
         yield lambda ended, total: bar.update(task, completed=ended, total=total)

@@ -27,7 +27,7 @@ from batchq.core.chunks import chunked, row_size
 from batchq.core.registry import Duration
 from batchq.core.states import ResultCode, State
 from batchq.core.store import MAX_JOBS, Store
-from batchq.errors import ConfigError, QueueFull, StoreError, StoreFull, StoreUnavailable
+from batchq.errors import ConfigError, PoolFailed, QueueFull, StoreError, StoreFull, StoreUnavailable
 from batchq.features.batches.map_input import END, Input, open_async_input, open_input
 from batchq.features.batches.map_progress import progress_bar
 from batchq.job import Job, NewJob, random_name
@@ -88,6 +88,7 @@ class Map:
         self._id = f"map-{random_name(16)}"
         #: The store that has the batch, once it has begun.
         self._store: Store | None = None
+        self._temporary_reader = self.producer.temporary_reader
         self._pid = os.getpid()
         # Held during store calls. The map's thread also sends jobs, and a cancelled task may close the map in a poll.
         self._lock = threading.Lock()
@@ -310,6 +311,13 @@ class Map:
         return [True] if self._n_ended > ended or self._next_id() or can_read else []
 
     def _begin(self) -> Store:
+        if self._store is None:
+            self._temporary_reader = self.producer.temporary_reader or self._temporary_reader
+        if self._temporary_reader is not self.producer.temporary_reader:
+            raise PoolFailed(
+                f"{self.handler}.map: a map cannot continue across the start or the end of `with app.pool()` with a "
+                "temporary spool. Read all its results inside the block, for example with list()."
+            )
         store = self.producer.store
         if self._store is None:
             store.begin(self.queue, NewBatch(self._id, f"{self.handler}.map", lease_ms=self._lease_ms))

@@ -30,7 +30,7 @@ class Import:
     """An import, from `app.import_file()` or `app.get_import()`."""
 
     def __init__(self, producer: Producer, queue: str, id: str, summary: InputSummary | None = None) -> None:
-        self._producer = producer
+        self._producer = producer.reader
         self.queue = queue
         #: Empty for a dry run, which has only a summary.
         self.id = id

@@ -89,7 +89,7 @@ class DjangoTable(LocatedTable):
 
 def enqueue_on_commit(job: DeferredJob[Any]) -> None:
     tables = {table.database: table for table in tables_of(job.producer) if isinstance(table, DjangoTable)}
-    if not tables:
+    if not tables or job.producer.temporary_reader is not None:
         after_commit(job.send)
         return
     if job.producer.harness is not None:

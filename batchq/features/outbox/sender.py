@@ -226,6 +226,9 @@ class _Page:
         if entry.row.call_key not in keys:
             ref.spooled = not self._has_all_rows
             return
+        if producer.temporary_reader is not None:
+            # Rows belong to the app's own store, and its pools send them.
+            return
         if producer.clock.monotonic() < _paused_until.get(producer, 0.0) and current_batch.get() is None:
             return
         transfer, position = self._transfer, keys.index(entry.row.call_key)

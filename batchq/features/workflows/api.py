@@ -66,7 +66,7 @@ class Workflow(StepBuilder):
     def _find(cls, producer: Producer, workflow_id: str, queue: str | None) -> Self | None:
         if (stats := look_up_workflow(producer.store, workflow_id, queue)) is None:
             return None
-        flow = cls(producer)
+        flow = cls(producer.reader)
         flow.id, flow.name, flow._queue, flow._steps = stats.id, stats.name, stats.queue, None
         return flow
 
@@ -90,6 +90,7 @@ class Workflow(StepBuilder):
 
     def _submit(self) -> None:
         steps = self._close()
+        self._producer = self._producer.reader
         self._queue = queue = steps[0].queue if steps else DEFAULT_QUEUE
         self._join_scheduled_run(queue)
         try:
