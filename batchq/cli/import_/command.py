@@ -189,7 +189,7 @@ def import_(
         if isinstance(options.on_complete, str) and options.job is not None and options.job in loaded.registry:
             check_handled(loaded, options.on_complete, options.queue or loaded.registry.get(options.job).queue)
         session = ImportSession(loaded.producer, options, listener, True if rejects is None else rejects)
-        summaries = _run_all(session, files, options, listener, as_json=as_json)
+        summaries = _run_all(session, files, options, listener, as_json=as_json, writes_failed=failed is not None)
         state_dir = options.state_dir or default_folder(loaded.settings)
         for summary in summaries:
             if summary.table_sha256 and not options.dry_run:
@@ -210,7 +210,13 @@ def import_(
 
 
 def _run_all(
-    session: ImportSession, files: Sequence[str], options: Options, listener: Lines, *, as_json: bool
+    session: ImportSession,
+    files: Sequence[str],
+    options: Options,
+    listener: Lines,
+    *,
+    as_json: bool,
+    writes_failed: bool,
 ) -> list[InputSummary]:
     from batchq.cli.import_.progress import counts_as_dict, print_line
     from batchq.cli.import_.report import format_counts, print_summary
@@ -227,7 +233,7 @@ def _run_all(
         finally:
             listener.close()
             if summary.end:
-                print_summary(summary, dry_run=options.dry_run, as_json=as_json)
+                print_summary(summary, dry_run=options.dry_run, as_json=as_json, writes_failed=writes_failed)
         total.add(summary.counts)
         if options.strict and (summary.end != "done" or summary.counts.rejected):
             break

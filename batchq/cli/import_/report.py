@@ -32,8 +32,8 @@ def format_counts(counts: RowCounts, *, dry_run: bool) -> str:
     )
 
 
-def print_summary(summary: InputSummary, *, dry_run: bool, as_json: bool) -> None:
-    """Print the counts of one input on stdout, and any advice on stderr."""
+def print_summary(summary: InputSummary, *, dry_run: bool, as_json: bool, writes_failed: bool) -> None:
+    """Print the counts of one input on stdout, and any advice on stderr. `writes_failed` is true with --failed."""
     shown, counts = clean(summary.file), summary.counts
     import_id = summary.record and summary.record[1]
     if summary.problem:
@@ -53,12 +53,14 @@ def print_summary(summary: InputSummary, *, dry_run: bool, as_json: bool) -> Non
             arguments = [*map(repr, job["args"]), *(f"{name}={value!r}" for name, value in job["kwargs"].items())]
             say(clean(f"batchq: line {job['line']}: {job['job']}({shorten(', '.join(arguments), 1000)})"))
         print_line(f"{shown}: {format_counts(counts, dry_run=dry_run)}")
+    has_stopped = summary.end in ("interrupted", "failed")
+    needs_table = import_id and (has_stopped or not writes_failed)
     if summary.rejects is not None:
-        advice = f" To correct them, run: batchq imports {import_id} --failed failed.xlsx" if import_id else ""
+        advice = f" To correct them, run: batchq imports {import_id} --failed failed.xlsx" if needs_table else ""
         say(f"batchq: the rejected rows are in {clean(summary.rejects)}.{advice}")
-    if counts.duplicates and import_id:
+    if counts.duplicates and needs_table:
         say(f"batchq: to list the duplicates, run: batchq imports {import_id} --failed failed.xlsx")
-    if summary.end in ("interrupted", "failed"):
+    if has_stopped:
         advice = "a stream cannot be resumed. Import the remaining rows separately."
         advice = "run the same command to resume" if summary.can_resume else advice
         say(f"batchq: {shown}: {'nothing was changed' if dry_run else advice}")

@@ -261,6 +261,13 @@ def test_ids_of_another_handler_are_rejected_and_can_be_corrected(place):
     assert {job.id: job.kwargs.get("note") for job in place.jobs()} == {"1": "a", "2": None, "order-2": "c"}
 
 
+@pytest.mark.parametrize(("table", "advised"), [((), 2), (("--results", "r.csv"), 2), (("--failed", "f.csv"), 0)])
+def test_import_advises_a_command_for_the_failed_rows_unless_it_writes_them(spool, table, advised):
+    path = spool.write("a.csv", "n\n1\n1\nx\n2\n")
+    done = spool.run("import", path, "--job", "load", "--types", "n:int", "--id", "n", *table)
+    assert done.ended(1, "the rejected rows are in").err.count("run: batchq imports") == advised
+
+
 def test_resumed_import_still_rejects_the_ids_of_another_handler(spool):
     spool.imported(spool.write("customers.csv", "id\n7\n"), "--job", "load_customer", "--id", "id")
     orders = spool.write("orders.csv", "id\n" + "".join(f"{n}\n" for n in range(1000)))
