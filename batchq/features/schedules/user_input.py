@@ -20,6 +20,14 @@ _EXAMPLE = 'Enter the minute, hour, day, month and weekday, such as "0 8 * * MON
 _UNITS = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1000}
 
 
+def check_choice(cron: object, every: object, timezone: object) -> None:
+    """Raise InvalidSchedule if a value is missing, or if the values exclude each other."""
+    if (cron is None) == (every is None):
+        raise InvalidSchedule("Enter either a cron expression or an interval.", "cron")
+    if every is not None and timezone is not None:
+        raise InvalidSchedule("A time zone applies only to a cron expression, and not to an interval.", "timezone")
+
+
 def checked_timing(cron: str, timezone: str, now_ms: int, min_interval_ms: int) -> Timing:
     """Return the timing of a cron expression. Raises InvalidSchedule, whose message never repeats the input."""
     from cronsim import CronSim, CronSimError

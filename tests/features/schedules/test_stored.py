@@ -84,6 +84,9 @@ def test_both_kinds_are_listed_by_prefix_in_pages(app):
         ({"cron": "² * * * *"}, "cron", "character"),
         ({"cron": "1," * 200 + "1 * * * *"}, "cron", "200 characters"),
         ({"cron": "* * * * *"}, "cron", "at least 5 minutes"),
+        ({"cron": None}, "cron", "either a cron expression or an interval"),
+        ({"cron": "@daily", "every": "1h"}, "cron", "either a cron expression or an interval"),
+        ({"every": "1h", "timezone": "Europe/Paris"}, "timezone", "only to a cron expression"),
         ({"every": 299}, "every", "at least 5 minutes"),
         ({"every": float("nan")}, "every", "longer than"),
         *(
