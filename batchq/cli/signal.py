@@ -39,6 +39,8 @@ def signal(
     batchq signal order-42 approval '{"by": "finance"}'
     batchq signal order-42 paid --idempotency-key evt_81
     """
+    from batchq.features.steps.queries import has_timed_out
+
     value = read_json("JSON", value_text, object, "a value", MAX_SIGNAL_BYTES)
     answer = {"id": clean(job_id), "name": clean(name)}
     with open_app(url, prefix) as app:
@@ -50,6 +52,7 @@ def signal(
                     f"The signal was not sent, because job {clean(job_id):.200} is not in {where}. "
                     "It has ended, it was never enqueued, or it still waits in a fallback spool or an outbox."
                 )
+            is_late = has_timed_out(app.store, job, name)
             is_sent = app.ref(job.id, job.queue).signal(name, value, idempotency_key=idempotency_key)
         except SignalRefused as error:
             if as_json:
@@ -60,6 +63,9 @@ def signal(
         json_line(answer | ({"sent": True} if is_sent else {"sent": False, "reason": "duplicate"}))
     else:
         write(f"{job_id}  {'sent' if is_sent else 'already sent with this key'}\n")
-    if is_sent and job.waits_for and name not in job.waits_for:
+    if is_sent and is_late:
+        flush()
+        say(f"batchq: the wait for {name!r} has timed out, so only a later wait can receive this signal")
+    elif is_sent and job.waits_for and name not in job.waits_for:
         flush()
         say(f"batchq: the job waits for {' or '.join(map(repr, job.waits_for))}, so this signal is kept for later")

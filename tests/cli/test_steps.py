@@ -69,11 +69,19 @@ def test_signal_is_sent_once_per_key_and_shown_until_it_is_received(run, scene):
     answers = [run("signal", "w", "go", "--idempotency-key", "k", "--json").ended(0).json for _ in range(2)]
     assert [(one["sent"], one.get("reason")) for one in answers] == [(True, None), (False, "duplicate")]
     assert scene.store.get("default", "w").state is State.PENDING
-    run("signal", "w", "go", "yes").refused(2, "JSON")
+    run("signal", "w", "go", "yes").refused(2, "JSON", """'"yes"'""")
     run("signal", "w", "").refused(2, "expected a name")
     run("signal", "missing", "go").refused(1, "not in any queue")
     assert run("signal", "d", "go", "--json").ended(1, "has ended").json["reason"] == "finished"
     assert len(saved(scene, "w").signals) == 2
+
+
+@pytest.mark.parametrize(("timeout_ms", "is_late"), [(-1000, True), (3_600_000, False)])
+def test_signal_warns_if_its_wait_has_timed_out(run, scene, timeout_ms, is_late):
+    """The sleep makes the job due in both cases."""
+    entries = [step("go", b"", "wait", timeout_ms), step("nap", b"", "sleep", -1000)]
+    stop(scene, "w", entries, Suspension(scene.store.now_ms() - 1000, ("go",)))
+    assert ("has timed out" in run("signal", "w", "go").ended(0).err) == is_late
 
 
 def test_filters_for_failures_and_backlog_leave_suspended_jobs_alone(run, scene):

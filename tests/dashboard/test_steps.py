@@ -55,6 +55,14 @@ def test_signal_form_sends_once_and_is_absent_in_read_only_mode(app, client, job
     assert client.submit(url, **form, value="2").status_code == 400
 
 
+@pytest.mark.parametrize(("sent_after", "is_late"), [(10, False), (11, True)])
+def test_signal_form_warns_if_the_wait_has_timed_out(app, client, jobs, sent_after, is_late):
+    ref, _ = start(jobs, app.order, signal="go", timeout=10)
+    jobs.advance(sent_after)
+    answer = client.submit(f"/actions/signal?queue=default&id={ref.id}", form="f", name="go")
+    assert ("Sent the signal go" in answer.text, "has timed out" in answer.text) == (True, is_late)
+
+
 def test_restart_and_edit_choose_which_steps_run_again(app, client, jobs, calls):
     ref, page = start(jobs, app.doomed, ["a", "b", "c"])
     url = f"/actions/restart?queue=default&id={ref.id}&token=1&step=2"

@@ -33,6 +33,17 @@ def saved_steps(store: Store, job: Job) -> SavedSteps:
     return SavedSteps(steps, signals, bool(journal.damaged))
 
 
+def has_timed_out(store: Store, job: Job, name: str) -> bool:
+    """Return whether the job's latest wait of this name has passed its timeout, even if no worker has noticed yet."""
+    waits = [step for step in saved_steps(store, job).steps if (step.key.kind, step.key.name) == ("wait", name)]
+    if not waits:
+        return False
+    last = waits[-1]
+    if last.state == "waiting":
+        return last.ended_ms is not None and last.ended_ms < store.now_ms()
+    return last.state == "timed_out"
+
+
 def restart_entry(store: Store, job: Job, from_step: str) -> bytes:
     """Return the entry that discards a step and the later ones. Raises ConfigError for an unknown step."""
     labels = [step.key.label for step in saved_steps(store, job).steps]
