@@ -107,7 +107,8 @@ def runs(
     if count := found.unexamined:
         say(
             f"batchq: warning: {count} {'run' if count == 1 else 'runs'} could not be examined, because of an unknown "
-            "handler or shortened or masked arguments. Set BATCHQ_APP to name the app, or use --search."
+            "handler, or arguments that are shortened, masked or not recorded. Set BATCHQ_APP to name the app, or "
+            "use --search."
         )
     note_gaps(found.gaps)
 

@@ -54,6 +54,8 @@ class Run:
     logs: tuple[str, ...] = ()
     #: What the handler added with `current_job().annotate`.
     details: dict[str, Any] = field(default_factory=dict)
+    #: False if `args` and `kwargs` were not recorded, as with `history="minimal"`.
+    has_arguments: bool = True
 
     @property
     def is_attempt(self) -> bool:

@@ -93,6 +93,8 @@ class RunFilter:
         """Return None if that depends on an unknown handler, or on a part of the arguments that was not recorded."""
         if self.argument is None:
             return True
+        if not run.has_arguments:
+            return None
         call = CallArguments(run.handler, run.args, run.kwargs)
         if (is_match := has_argument(call, self.argument, self.registry)) is not False:
             return is_match
@@ -239,7 +241,9 @@ def _unpack(stored: _Stored, data: bytes, wanted: RunFilter, *, only_exact: bool
         patterns += [] if word.search(fold_case(stored.parts.handler.encode())) else [word]
     # The start of a value is stored even if it is shortened or masked.
     if wanted.argument and (start := re.match(r"[\w-]{1,20}", wanted.argument.partition("=")[2], re.ASCII)):
-        patterns.append(re.compile(start[0].lower().encode() + b"|" + _OMITTED))
+        patterns.append(
+            re.compile(b"|".join((start[0].lower().encode(), _OMITTED, history.ROW_WITHOUT_ARGUMENTS.pattern)))
+        )
     # The braces in a group's name are stored as escapes.
     needles = [fold_case(as_json(text)) for text in texts if text and "{" not in text and "}" not in text]
 

@@ -53,6 +53,21 @@ def test_runs_that_cannot_be_examined_are_counted(app):
         app.runs(argument="4711")
 
 
+@pytest.mark.parametrize("group", [None, "acme"])
+@pytest.mark.parametrize("argument", ["customer=4711", "0=/orders"])
+def test_runs_without_recorded_arguments_are_counted(app, group, argument):
+    private = app.job(name="private", history="minimal", group=group)(lambda customer: None)
+    no_arguments = app.job(name="no_arguments", group=group)(lambda: None)
+    private.enqueue(4711)
+    no_arguments.enqueue()
+    app.cancel(no_arguments.enqueue().id)
+    app.bill.enqueue(1)
+    app.harness.run_pending()
+    found = app.runs(argument=argument)
+    assert (found, found.unexamined) == ([], 1)
+    assert app.runs(argument=argument, handler="bill").unexamined == 0
+
+
 @pytest.mark.parametrize("search", ["4711", "EVT_8"])
 def test_old_exact_match_comes_first_without_decoding_every_partial_one(app, monkeypatch, search):
     exact = app.bill.enqueue(4711, "evt_8").id
