@@ -17,6 +17,8 @@ RECENT = 200
 MAX_STORED_SCHEDULES = 10
 #: How many partial matches are kept in memory while the exact ones are looked for.
 MAX_HELD = 200
+#: Exact matches are looked for among this many matches, so that a common text does not decode every job.
+MAX_RANKED = 5_000
 
 
 class Named(NamedTuple):
@@ -58,15 +60,23 @@ def _recent(store: Store, queue: str) -> Iterator[Named]:
     yield from (Named("workflow", queue, one.id, one.name) for one in islice(list_workflows(store, queue), RECENT))
 
 
-def exact_first(read: Callable[[], Iterator[Job]], text: str) -> Iterator[Job]:
-    """Yield the jobs that have the text as a whole word, and then the others. `read` may be called twice."""
+def exact_first(read: Callable[[], Iterator[Job]], text: str, on_limit: Callable[[int], None]) -> Iterator[Job]:
+    """Yield the jobs that have the text as a whole word, and then the others. `read` may be called twice.
+
+    Only the first MAX_RANKED jobs are reordered. If there are more, `on_limit` is called with that number.
+    """
+    jobs = read()
     held: list[Job] = []
-    for job in read():
+    shown: set[tuple[str, str]] = set()
+    for job in islice(jobs, MAX_RANKED):
         if is_exact_match(job, text):
+            shown.add((job.queue, job.id))
             yield job
         elif len(held) < MAX_HELD:
+            shown.add((job.queue, job.id))
             held.append(job)
+    if has_more := next(jobs, None) is not None:
+        on_limit(MAX_RANKED)
     yield from held
-    if len(held) == MAX_HELD:
-        shown = {(job.queue, job.id) for job in held}
-        yield from (job for job in read() if (job.queue, job.id) not in shown and not is_exact_match(job, text))
+    if has_more or len(held) == MAX_HELD:
+        yield from (job for job in read() if (job.queue, job.id) not in shown)

@@ -135,7 +135,7 @@ def _print_jobs(scan: Scan, limit: int | None, *, newest: bool, as_json: bool) -
         return _newest_first(scan) if newest else Listing(scan, limit=wanted)
 
     search = scan.selection.search
-    found = exact_first(read, search) if search and not (as_json or newest) else read()
+    found = exact_first(read, search, _note_partly_ranked) if search and not (as_json or newest) else read()
     now_ms, count = scan.store.now_ms(), 0
     table = OutputTable(
         Column("ID", fixed=True),
@@ -155,6 +155,10 @@ def _print_jobs(scan: Scan, limit: int | None, *, newest: bool, as_json: bool) -
             table.page(_row(*pair, now_ms) for pair in zip(page, explain_waits(scan.store, page), strict=True))
         count += len(page)
     return count, next(found, None) is not None
+
+
+def _note_partly_ranked(count: int) -> None:
+    say(f"batchq: exact matches come first only among the first {count:,} matches; --arg finds one exact value")
 
 
 def _pages(found: Iterator[Job]) -> Iterator[list[Job]]:

@@ -31,3 +31,15 @@ def test_runs_are_found_by_argument_and_exact_matches_come_first(run: Run, url, 
     run("runs", "--arg", "4711").refused(2, "tenant=acme")
     assert exact in run("runs", "--search", "4711", "-n", "1").out
     assert run("runs", "--search", "4711", "-n", "1", "--json").json["job_id"] == partial
+
+
+def test_jobs_looks_for_exact_matches_among_a_limited_number_and_says_so(scene, url, capsys, monkeypatch):
+    monkeypatch.setattr(search, "MAX_RANKED", 3, raising=False)
+    for number, event in enumerate(["evt_80", "evt_8", "evt_81", "evt_82", "evt_8"]):
+        scene.pending(f"j{number}", event=event)
+    assert main(["jobs", "--search", "evt_8", "--url", url]) == 0
+    out, err = capsys.readouterr()
+    assert [line.split()[0] for line in out.splitlines()[1:]] == ["j1", "j0", "j2", "j3", "j4"]
+    assert "only among the first 3 matches" in err
+    main(["jobs", "--search", "evt_81", "--url", url])
+    assert "only among" not in capsys.readouterr().err
