@@ -209,7 +209,8 @@ class Poller(threading.Thread):
             elif step.queue in snapshot.queues and step.queue not in broken:
                 break  # The queue's statistics have not been read yet.
             self._steps.popleft()
-        self._spent += inspection.commands
+        # A costly check delays the next round of checks. It must not freeze the queues and workers.
+        self._spent += min(inspection.commands, CHECK_COMMANDS)
         self._checks_at += inspection.commands / (BUDGET * CHECK_SHARE)
         current = (found for step, found in self._findings.items() if not step.queue or step.queue in stats)
         snapshot.problems = list_problems(inspection, chain.from_iterable(current))
