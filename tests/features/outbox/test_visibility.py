@@ -34,7 +34,8 @@ def command(shop, monkeypatch, capsys):
 
     def run(*args):
         assert main(args) == 0
-        return capsys.readouterr().out
+        out, err = capsys.readouterr()
+        return out if "--json" in args else err + out
 
     return run
 
