@@ -142,8 +142,11 @@ class _Queue:
         due_ms = None if job.waits_indefinitely else job.since_ms
         if job.waits_for:
             names = [mask_text(name) for name in job.waits_for]
-            text = f"Waits for the signal {' or '.join(map(repr, names[:3]))}"
-            text += f" or {len(names) - 3:,} more" if len(names) > 3 else ""
+            signal = f"the signal {' or '.join(map(repr, names[:3]))}"
+            signal += f" or {len(names) - 3:,} more" if len(names) > 3 else ""
+            if due_ms and left_ms <= 0:
+                return WaitReason("signal", f"Its wait for {signal} has timed out, so it resumes now", "", due_ms)
+            text = f"Waits for {signal}"
             text += f", and resumes {when} at the latest" if due_ms else ", with no timeout"
             return WaitReason("signal", text, shlex.join(["batchq", "signal", job.id, names[0]]), due_ms)
         if job.waits_for is not None:

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from batchq import App, JobRef
+from batchq import App, JobRef, current_job
 from batchq.client import diagnosis
 
 
@@ -175,3 +175,13 @@ def test_wait_that_makes_progress_does_not_warn(app, tmp_path, caplog, kind):
                 group.add(work, n)
     group.wait(60)
     assert warnings_of(caplog) == []
+
+
+def test_wait_for_a_signal_that_has_timed_out_is_due(app, monkeypatch):
+    ref = app.job(name="work", result=True)(lambda: current_job().wait_for("ok", timeout=60)).enqueue()
+    with pytest.raises(TimeoutError, match="at the latest"):
+        ref.result(1)
+    job = ref.get()
+    monkeypatch.setattr(type(app.store), "now_ms", lambda self: job.since_ms)
+    [reason] = diagnosis.explain_waits(app.store, [job], served=["default"])
+    assert (reason.text, reason.command) == ("Its wait for the signal 'ok' has timed out, so it resumes now.", "")
