@@ -42,6 +42,7 @@ def _time(text: str) -> datetime | timedelta:
 @click.option(
     "-n", "--limit", type=whole(1, 1_000_000), default="50", metavar="N", help="At most N runs.  [default: 50]"
 )
+@click.option("--removals", is_flag=True, help="With --json, also list cancelled, purged and expired jobs.")
 @click.option("--gaps", is_flag=True, help="List how far back the history reaches, instead of the runs.")
 @takes_json
 @takes_store
@@ -56,6 +57,7 @@ def runs(
     since: datetime | timedelta | None,
     until: datetime | timedelta | None,
     limit: int,
+    removals: bool,
     gaps: bool,
     as_json: bool,
     url: str | None,
@@ -85,6 +87,7 @@ def runs(
             limit=limit,
             argument=argument,
             exact_first=not as_json,
+            removals=removals or not as_json,
         )
     if gaps:
         write_gaps(found.gaps, as_json=as_json)

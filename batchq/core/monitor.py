@@ -77,7 +77,10 @@ class Monitor(Protocol):
         """Return these chunks, or empty bytes for one that has been deleted."""
 
     def add_removals(self, queue: str, chunks: Sequence[Chunk], *, gap_ms: int | None = None) -> None:
-        """Store chunks of removals, unless the store is full. `gap_ms` is the time of others that are not recorded."""
+        """Store chunks of removals, unless the store is full. `gap_ms` is the time of others that are not recorded.
+
+        This deletes no attempts, because the caller may not know the pools' size limit. The pools apply that limit.
+        """
 
     def run_gaps(self, queue: str) -> dict[str, int]:
         """Map each stream that has lost runs to the time of the newest of them."""

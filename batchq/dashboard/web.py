@@ -129,6 +129,7 @@ class Dashboard:
 
     def _show(self, page: str, context: Context, *, as_json: bool) -> Response:
         template, status = page, 200
+        context.shows_removals = not as_json or context.params.get("removals") == "1"
         try:
             # Reading the store's clock first keeps cached results from hiding an outage.
             values: Values = {"now_ms": context.now_ms} | PAGES[page](context)

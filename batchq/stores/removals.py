@@ -9,7 +9,6 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import suppress
-from itertools import product
 from typing import Any
 
 from batchq import context
@@ -33,6 +32,10 @@ MAX_EXPIRED = 100
 #: The arguments of a larger job are not read.
 MAX_READ_BYTES = 64 << 10
 
+#: The strictest first.
+_LEVELS = ("off", "minimal", "full")
+#: A pool's handlers, by their level.
+_Report = dict[str, list[str]]
 _OUTCOMES = {ResultCode.CANCELLED: "cancelled", ResultCode.MARKED: "cancel_requested"}
 
 
@@ -104,14 +107,13 @@ def save(store: Store, queue: str, removals: Sequence[Removal], *, has_more: boo
         store.monitor().add_removals(queue, chunks, gap_ms=now_ms if has_more else None)
 
 
-def _levels(store: Store, handlers: set[str]) -> dict[str, str]:
-    """Return each handler's `history`. If this process lacks a handler, the strictest running pool decides."""
-    levels = {name: store.history_level(name) for name in handlers}
-    unknown = {name for name, level in levels.items() if level == "unknown"}
-    reports = [master.get("history") or {} for master in store.masters()] if unknown else []
-    for level, report in product(("full", "minimal", "off"), reports):
-        levels |= dict.fromkeys(unknown.intersection(report.get(level, ())), level)
-    return levels
+def _level(store: Store, handler: str, reports: Sequence[_Report]) -> str:
+    """Return a handler's strictest `history`, among this process and the pools.
+
+    A pool's level may come from its command line, so the result is "full" only if the pools say so.
+    """
+    reported = [next((one for one in _LEVELS if handler in report.get(one, ())), "minimal") for report in reports]
+    return min(store.history_level(handler), *(reported or ["minimal"]), key=_LEVELS.index)
 
 
 class _Removals:
@@ -121,14 +123,12 @@ class _Removals:
         self._store, self._queue, self._state = store, queue, state
         self._outlines: dict[str, Outline] = {}
         self._jobs: dict[str, Job] = {}
-        self._levels: dict[str, str] = {}
         monitor, first = store.monitor(), list(dict.fromkeys(ids[:MAX_RECORDED]))
         # Removing a damaged job is the remedy for it.
         with suppress(StoreCorrupt, InternalError):
             for chunk in chunked(first, len):
                 self._outlines |= {one.id: one for one in monitor.outlines_of(queue, state, chunk)}
-            self._levels = _levels(store, {one.job for one in self._outlines.values()})
-            full = [one for one in self._outlines.values() if with_arguments and self._levels[one.job] == "full"]
+            full = [one for one in self._outlines.values() if with_arguments and store.history_level(one.job) == "full"]
             for small in chunked((one for one in full if one.size <= MAX_READ_BYTES), lambda one: one.size):
                 self._jobs |= {job.id: job for job in monitor.read(queue, [one.id for one in small])}
 
@@ -136,11 +136,21 @@ class _Removals:
         details: dict[str, Any] = {"by": shorten_text(utf8(by), 300)} | ({"part_of": part_of} if part_of else {})
         details |= {"jobs": len(outcomes)} if len(outcomes) > 1 else {}
         known = [one for one in self._outlines.values() if one.id in outcomes]
-        removals = [
-            self._removal(one, outcomes[one.id], details) for one in known if self._levels.get(one.job) != "off"
-        ]
+        # Only a pool expires jobs, and it knows its own level.
+        reports = [] if "dead" in outcomes.values() else self._reports(known)
+        levels = {name: _level(self._store, name, reports) for name in {one.job for one in known}}
+        self._jobs = {job_id: job for job_id, job in self._jobs.items() if levels.get(job.job) == "full"}
+        removals = [self._removal(one, outcomes[one.id], details) for one in known if levels[one.job] != "off"]
         has_more = len(known) < len(outcomes) and bool(removals or self._store.history_level("") != "off")
         save(self._store, self._queue, removals, has_more=has_more)
+
+    def _reports(self, jobs: Sequence[Outline]) -> list[_Report]:
+        """Return the levels of the pools that serve the queue. In a cluster, they may be on a node that is down."""
+        if any(self._store.history_level(one.job) != "off" for one in jobs):
+            with suppress(StoreError, InternalError):
+                pools = self._store.masters()
+                return [pool.get("history") or {} for pool in pools if self._queue in pool.get("queues", ())]
+        return []
 
     def _removal(self, one: Outline, outcome: str, details: dict[str, Any]) -> Removal:
         fields: dict[str, Any] = {"outcome": outcome, "details": details}

@@ -7,9 +7,8 @@ import sqlite3
 from collections.abc import Sequence
 from contextlib import suppress
 
-from batchq.core.history import REMOVED, UNRECORDED, Chunk, ChunkName
+from batchq.core.history import UNRECORDED, Chunk, ChunkName
 from batchq.core.states import ResultCode
-from batchq.core.store import RetentionPeriods
 from batchq.spool.engine.schema import sql
 
 #: The most chunks that one step deletes, and the most steps in one transaction.
@@ -23,9 +22,8 @@ _ADD_BYTES = sql(
     "ON CONFLICT(queue,name) DO UPDATE SET size=size+excluded.size"
 )
 _DELETE_EMPTY = sql("DELETE FROM run_stream WHERE queue=? AND name=? AND size<=0")
-_OF_KIND = f"FROM run_stream WHERE queue=? AND (name GLOB '* {REMOVED}')=?"
-_TOTAL = sql(f"SELECT total(size) {_OF_KIND}")
-_LARGEST = sql(f"SELECT name,size {_OF_KIND} ORDER BY size DESC,name DESC LIMIT 1")
+_TOTAL = sql("SELECT total(size) FROM run_stream WHERE queue=?")
+_SIZE = sql("SELECT total(size) FROM run_stream WHERE queue=? AND name=?")
 _ADD_GAP = sql(
     "INSERT INTO run_gap(queue,name,at) VALUES(?,?,?) ON CONFLICT(queue,name) DO UPDATE SET at=max(at,excluded.at)"
 )
@@ -41,27 +39,33 @@ def add(
     # Release 0.3.0 reads these codes too, and knows only DEAD.
     codes = [ResultCode.DEAD if code is ResultCode.DEAD_BEHIND_CIRCUIT else code for code in codes]
     first_line = " ".join(codes).encode() if codes.count(ResultCode.OK) < len(codes) else b""
-    _insert(db, queue, chunks, first_line)
-    _shrink(db, queue, max_bytes, removals=False)
+    for chunk in chunks:
+        _insert(db, queue, chunk, first_line)
+    _shrink(db, queue, max_bytes)
 
 
 def add_removals(
-    db: sqlite3.Connection, queue: str, chunks: Sequence[Chunk], gap_ms: int | None, limits: RetentionPeriods
+    db: sqlite3.Connection, queue: str, chunks: Sequence[Chunk], gap_ms: int | None, max_bytes: int
 ) -> None:
+    """Store chunks of removals, and keep each of their streams within `max_bytes`."""
     if gap_ms is not None:
         db.execute(_ADD_GAP, (queue, UNRECORDED, gap_ms))
-    _insert(db, queue, chunks, b"")
-    _shrink(db, queue, limits.removal_bytes, removals=True)
-
-
-def _insert(db: sqlite3.Connection, queue: str, chunks: Sequence[Chunk], first_line: bytes) -> None:
     for chunk in chunks:
-        name = ChunkName.parse(chunk.name)
-        if db.execute(_INSERT, (queue, chunk.name, name.size, first_line + chunk.data)).rowcount:
-            db.execute(_ADD_BYTES, (queue, name.stream, name.size))
+        stream = _insert(db, queue, chunk, b"")
+        [[size]] = db.execute(_SIZE, (queue, stream))
+        if size > max_bytes:
+            _delete_oldest(db, queue, stream, f"{stream}!", size - max_bytes)
 
 
-def trim(db: sqlite3.Connection, queue: str, cutoff_ms: int, limits: RetentionPeriods) -> bool:
+def _insert(db: sqlite3.Connection, queue: str, chunk: Chunk, first_line: bytes) -> str:
+    """Return the chunk's stream."""
+    name = ChunkName.parse(chunk.name)
+    if db.execute(_INSERT, (queue, chunk.name, name.size, first_line + chunk.data)).rowcount:
+        db.execute(_ADD_BYTES, (queue, name.stream, name.size))
+    return name.stream
+
+
+def trim(db: sqlite3.Connection, queue: str, cutoff_ms: int, max_bytes: int) -> bool:
     """Delete some chunks that are too old or over the limit. Returns whether there may be more."""
     steps = 0
     for stream, _ in db.execute(STREAMS, (queue,)).fetchall():
@@ -69,17 +73,16 @@ def trim(db: sqlite3.Connection, queue: str, cutoff_ms: int, limits: RetentionPe
         steps += count > 0
         if count == _STEP or steps == _MAX_STEPS:
             return True
-    has_more = _shrink(db, queue, limits.history_bytes, removals=False)
-    return has_more or _shrink(db, queue, limits.removal_bytes, removals=True)
+    return _shrink(db, queue, max_bytes)
 
 
-def _shrink(db: sqlite3.Connection, queue: str, max_bytes: int, *, removals: bool) -> bool:
+def _shrink(db: sqlite3.Connection, queue: str, max_bytes: int) -> bool:
     """Take from the largest stream, so that a busy handler cannot erase a rare one's runs."""
     for _ in range(_MAX_STEPS):
-        [[total]] = db.execute(_TOTAL, (queue, removals))
+        [[total]] = db.execute(_TOTAL, (queue,))
         if total <= max_bytes:
             return False
-        [[stream, size]] = db.execute(_LARGEST, (queue, removals))
+        stream, size = max(db.execute(STREAMS, (queue,)), key=lambda row: row[::-1])
         # Deleting a little more than necessary spares the next calls this work.
         if not _delete_oldest(db, queue, stream, f"{stream}!", min(total - max_bytes, size / 4) + size / 100):
             _subtract(db, queue, stream, size)

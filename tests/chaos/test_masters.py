@@ -124,17 +124,7 @@ def test_each_job_completes_once_despite_random_signals(rig: Rig, rng: random.Ra
         rig.store.promote("default")
         client = redis.Redis.from_url(rig.url, decode_responses=True)
         left = {name.split(":")[-1] for name in client.scan_iter(f"{rig.prefix}:{{default}}:*") if ":mark:" not in name}
-        assert left <= {
-            "meta",
-            "wake",
-            "timer",
-            "history",
-            "runs",
-            "run_names",
-            "run_sizes",
-            "run_gaps",
-            "removal_sizes",
-        }
+        assert left <= {"meta", "wake", "timer", "history", "runs", "run_names", "run_sizes", "run_gaps"}
     print(
         f"{rig.kind}: {len(ids)} jobs, {len(actions)} actions ({actions.count('kill-master')} masters and "
         f"{actions.count('kill-worker')} workers killed), {len(rig.pools)} masters in all, exit codes {codes}, "

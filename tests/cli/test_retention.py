@@ -52,7 +52,7 @@ def assert_only_dead_jobs_remain(rig: Rig, dead: int) -> None:
             f"{{default}}:{name}"
             for name in ("meta", "rows", "attempts", "notes", "dead", "wake", "timer", "leases", "given", "history")
         ),
-        *(f"{{default}}:{name}" for name in ("runs", "run_names", "run_sizes", "run_gaps", "removal_sizes")),
+        *(f"{{default}}:{name}" for name in ("runs", "run_names", "run_sizes", "run_gaps")),
     }, left
     assert all(client.hlen(key(rig, name)) == dead for name in ("rows", "attempts"))
     assert set(client.hkeys(key(rig, "notes"))) <= set(client.hkeys(key(rig, "rows")))

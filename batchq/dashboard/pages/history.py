@@ -41,7 +41,8 @@ def runs(context: Context) -> Values:
         registry=context.app.registry,
         exact_first=True,
     )
-    found = context.cached(("runs", *params.items()), partial(context.runs, wanted, skip + PAGE_SIZE + 1), max_age_s=10)
+    key = "runs", context.shows_removals, *params.items()
+    found = context.cached(key, partial(context.runs, wanted, skip + PAGE_SIZE + 1), max_age_s=10)
     values = context.paged(found)
     if values["next_page"]:
         values["next_page"]["before"] = found[0].ended_ms + 1

@@ -30,6 +30,7 @@ FAILED = ("retried", "dead")
 #: What a run's stored text has in place of items that were left out.
 _OMITTED = orjson.dumps(ELLIPSIS)
 _ONLY_ATTEMPTS = ("retried", "snoozed", "interrupted", "discarded")
+_ONLY_REMOVALS = ("purged", "cancel_requested")
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +59,8 @@ class RunFilter:
     registry: Registry | None = None
     #: Whether the runs that have `search` as a whole word come before newer ones.
     exact_first: bool = False
+    #: Whether removals match too. An outcome that only they can have implies it.
+    removals: bool = False
 
     def __post_init__(self) -> None:
         if self.outcome and self.outcome not in (*OUTCOMES, "failed"):
@@ -69,11 +72,15 @@ class RunFilter:
         if self.argument is not None:
             check_argument_filter(self.argument)
 
+    @property
+    def _wants_removals(self) -> bool:
+        return self.outcome in _ONLY_REMOVALS or (self.removals and self.outcome not in _ONLY_ATTEMPTS)
+
     def may_be_in(self, chunk: ChunkName) -> bool:
         return (
             (not self.handler or self.handler in (chunk.handler, chunk.handler.rpartition(".")[2]))
             and (self.outcome in (None, "", "discarded") or chunk.is_completed == (self.outcome == "completed"))
-            and (chunk.kind != history.REMOVED or self.outcome not in _ONLY_ATTEMPTS)
+            and (chunk.kind != history.REMOVED or self._wants_removals)
             and (self.since_ms is None or chunk.at_ms + 1 >= self.since_ms)
         )
 

@@ -1,5 +1,7 @@
 """Operators. Promise: an action changes exactly the jobs that its filter matched when it began."""
 
+from collections import Counter
+
 from batchq import ResultCode, Selection
 from batchq.cli.filters import JobFilterOptions
 from tests.guarantees.simulation.calls import QUEUES
@@ -95,6 +97,9 @@ class Operators(Part):
         if not before:
             return
         world.log(action, f"{'/'.join(states)} jobs{selection} in {queue}")
+        # The simulated pools have no history, and on the memory store they share this handle.
+        world.operator.store.history_level = lambda handler: "full"
+        recorded = self._recorded(queue)
         JobFilterOptions(queue, selection).apply(world.operator, action, states, yes=True)
         after = self._list(queue, sorted(listed))
         changed = [job for job in before.values() if job.id not in after or after[job.id].cancel != job.cancel]
@@ -108,7 +113,17 @@ class Operators(Part):
         if action == "requeue":
             self.note_requeued(changed)
         else:
+            self._check_recorded(changed, before, self._recorded(queue) - recorded)
             self._note_removed(changed, "cancelled" if action == "cancel" else "purged")
+
+    def _recorded(self, queue):
+        return Counter(run.job_id for run in self.world.operator.runs(queue=queue, removals=True, limit=100_000))
+
+    def _check_recorded(self, changed, before, added):
+        expected = Counter(() if self.world.backend.is_full else (job.id for job in changed))
+        # A running job can be asked to stop again.
+        added -= Counter(job.id for job in before.values() if job.cancel and job not in changed)
+        self.world.check(added == expected, "each removal leaves one run", f"{added} instead of {expected}")
 
     def _may_be_refused(self, job):
         """Another job may hold its unique key. If that job waits behind it in a halted sequence, it must resume."""
