@@ -34,8 +34,7 @@ def command(shop, monkeypatch, capsys):
 
     def run(*args):
         assert main(args) == 0
-        out, err = capsys.readouterr()
-        return out if "--json" in args else err + out
+        return capsys.readouterr().out
 
     return run
 
