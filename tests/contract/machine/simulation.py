@@ -32,8 +32,8 @@ DELAYS_MS = [100, 1000, 5000, 30_000]
 STEPS_MS = [1, 100, 999, 1000, 1000, 2000, 5001, 20_000, 60_000, 300_000]
 #: Redis stores a traceback once for all the jobs that have it.
 TRACES = ["", 'File "a.py", line 1, in f\n' * 4, 'File "b.py", line 2, in g\n' * 50]
-#: The keys and tables that an empty queue keeps: its counters, its version and notifications.
-PERMANENT = {"meta", "version", "wake", "timer", "tally", "turn", "registration", "blocked"}
+#: The keys and tables that an empty queue keeps: its counters, its version, notifications and its history's reach.
+PERMANENT = {"meta", "version", "wake", "timer", "tally", "turn", "registration", "blocked", "run_gap", "run_gaps"}
 
 #: The methods of `Simulation` that make one step, and their weights.
 OPERATIONS = {
