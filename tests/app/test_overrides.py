@@ -115,7 +115,7 @@ def test_circuit_breaker_still_counts_failures_under_added_limiters(app):
         (None, {"queue": "defualt"}, "no queue defualt"),
         ("queue calls", {"queue": "default"}, "matches no handler"),
         (None, {}, "expected a handler"),
-        (7, {}, "expected a handler"),
+        (7, {}, "Expected a handler"),
     ],
 )
 def test_unknown_names_are_refused(app, name, options, message):
