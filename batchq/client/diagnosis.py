@@ -29,20 +29,20 @@ _NORMAL = ("ready", "running")
 _PACING = ("rate", "concurrency", "sequence", "delay", "sleep", "reading")
 
 
-class Finding(NamedTuple):
+class Explanation(NamedTuple):
     cause: str
     #: Complete sentences, with the remedy if there is one.
     text: str
     queue: str | None = None
 
 
-def _log(finding: Finding) -> None:
-    if finding.cause == "no_pool":
-        log.event("warning", "no_pool", queue=finding.queue, why=finding.text)
-    elif finding.cause == "halted":
-        log.event("warning", "sequence_halted", queue=finding.queue, why=finding.text)
+def _log(explanation: Explanation) -> None:
+    if explanation.cause == "no_pool":
+        log.event("warning", "no_pool", queue=explanation.queue, why=explanation.text)
+    elif explanation.cause == "halted":
+        log.event("warning", "sequence_halted", queue=explanation.queue, why=explanation.text)
     else:
-        log.event("warning", "still_waiting", queue=finding.queue, cause=finding.cause, why=finding.text)
+        log.event("warning", "still_waiting", queue=explanation.queue, cause=explanation.cause, why=explanation.text)
 
 
 class Diagnosis:
@@ -58,14 +58,14 @@ class Diagnosis:
         sample: Callable[[], Sequence[Job]],
         *,
         count_ended: Callable[[], int] = lambda: 0,
-        warn: Callable[[Finding], None] = _log,
+        warn: Callable[[Explanation], None] = _log,
         warns_at_once: bool = False,
     ) -> None:
         self._producer, self._queue, self._sample, self._warn = producer, queue, sample, warn
         self._count_ended, self._n_ended = count_ended, 0
         self._warned: set[str] = set()
         #: A cause that the jobs in the store do not show. A poll may set it.
-        self.obstacle: Finding | None = None
+        self.obstacle: Explanation | None = None
         self._interval_s = FIRST_CHECK_S
         self._check_at = producer.clock.monotonic() + (0 if warns_at_once else FIRST_CHECK_S)
 
@@ -80,10 +80,10 @@ class Diagnosis:
             return
         self._check_at, self._interval_s = now + self._interval_s, min(2 * self._interval_s, MAX_CHECK_S)
         expected = _NORMAL + _PACING if self._has_progressed() else _NORMAL
-        for finding in self._findings():
-            if finding.cause not in self._warned and finding.cause not in expected:
-                self._warned.add(finding.cause)
-                self._warn(finding)
+        for explanation in self._explanations():
+            if explanation.cause not in self._warned and explanation.cause not in expected:
+                self._warned.add(explanation.cause)
+                self._warn(explanation)
 
     def _has_progressed(self) -> bool:
         before = self._n_ended
@@ -93,19 +93,19 @@ class Diagnosis:
 
     def explain(self, *, with_normal: bool) -> str:
         """Return the causes as sentences. If there is no other, `with_normal` adds that jobs run or are ready."""
-        findings = self._findings()
-        unusual = [finding for finding in findings if finding.cause not in _NORMAL]
-        return " ".join(finding.text for finding in (unusual or (findings if with_normal else [])))
+        explanations = self._explanations()
+        unusual = [explanation for explanation in explanations if explanation.cause not in _NORMAL]
+        return " ".join(explanation.text for explanation in (unusual or (explanations if with_normal else [])))
 
-    def _findings(self) -> list[Finding]:
-        """Return one finding for each cause. An error only shortens the list, so that it cannot hide a timeout."""
+    def _explanations(self) -> list[Explanation]:
+        """Return one explanation for each cause. An error only shortens the list, so that it cannot hide a timeout."""
         found = {} if self.obstacle is None else {self.obstacle.cause: self.obstacle}
         with suppress(Exception):
-            for finding in self._examine():
-                found.setdefault(finding.cause, finding)
+            for explanation in self._examine():
+                found.setdefault(explanation.cause, explanation)
         return list(found.values())
 
-    def _examine(self) -> Iterator[Finding]:
+    def _examine(self) -> Iterator[Explanation]:
         store = self._producer.store
         jobs = [job for job in self._sample() if job.state not in (State.COMPLETED, State.DEAD)]
         queues = sorted({job.queue for job in jobs} or filter(None, [self._queue]))
@@ -115,15 +115,15 @@ class Diagnosis:
             if queue not in served:
                 url = masked(self._producer.settings.store_url)
                 text = f"No pool serves queue {queue} in {url}. Start one with `batchq start -q {queue}`."
-                yield Finding("no_pool", text, queue)
+                yield Explanation("no_pool", text, queue)
             if not jobs:
-                yield from _queue_findings(store, queue)
+                yield from _queue_explanations(store, queue)
         # A missing pool has been reported above, with the store's address.
         for job, reason in zip(jobs, explain_waits(store, jobs, served=queues), strict=True):
-            yield _job_finding(job, reason)
+            yield _job_explanation(job, reason)
 
 
-def _job_finding(job: Job, reason: WaitReason | None) -> Finding:
+def _job_explanation(job: Job, reason: WaitReason | None) -> Explanation:
     cause: str
     if reason is None:
         cause, text = "retry" if job.attempt > 1 and job.errors else "running", f"Attempt {job.attempt} is running."
@@ -136,16 +136,16 @@ def _job_finding(job: Job, reason: WaitReason | None) -> Finding:
         text += f" Last error: {escape_controls(abridge(mask_text(failure), _MAX_ERROR_LENGTH)).rstrip('.')}."
     if reason is not None and reason.command:
         text += f" Next step: `{escape_controls(mask_text(reason.command))}`."
-    return Finding(cause, f"Job {job.id} ({job.job}): {text}", job.queue)
+    return Explanation(cause, f"Job {job.id} ({job.job}): {text}", job.queue)
 
 
-def _queue_findings(store: Store, queue: str) -> Iterator[Finding]:
+def _queue_explanations(store: Store, queue: str) -> Iterator[Explanation]:
     stats = store.stats(queue)
     if stats.paused:
-        yield Finding("paused", f"Queue {queue} is paused. Next step: `batchq resume {queue}`.", queue)
+        yield Explanation("paused", f"Queue {queue} is paused. Next step: `batchq resume {queue}`.", queue)
     if stats.halted and stats.blocked:
         text = f"Queue {queue} has a halted sequence, whose jobs wait until its dead job is requeued or purged."
-        yield Finding("halted", f"{text} Next step: `batchq groups`.", queue)
+        yield Explanation("halted", f"{text} Next step: `batchq groups`.", queue)
 
 
 def sample_queue(store: Store, queue: str, batch_ids: Collection[str] | None = None) -> list[Job]:

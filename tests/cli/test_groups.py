@@ -45,7 +45,8 @@ def test_backlogs_and_halted_sequences_are_shown(run, app):
     assert [(one["sequence"], one["id"], one["error"]) for one in found["halted"]] == [("order-1", dead, "Dead: no")]
     text = run("groups", "--by", "oldest").ended(0, "1 halted").out
     assert text.index("early") < text.index("noisy") < text.index("order-1") < text.index("Dead: no")
-    status = run("status").ended(0, "has 1 sequence halted").out
+    status = run("status").ended(0).out
+    assert "has 1 sequence halted" in status
     assert "1 halted: batchq groups" in status
     assert "default: largest noisy (4), oldest early (1)" in status
     assert run("jobs", "--sequence", "order-1").out.count("Its sequence is halted by the dead job") == 2

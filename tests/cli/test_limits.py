@@ -24,7 +24,8 @@ def test_circuit_can_be_opened_listed_and_closed_manually(run: Run, url: str) ->
     assert "open, " in run("gates", "-q", "mail").out
     status = run("status", "--json").json
     assert [circuit["name"] for circuit in status["queues"]["mail"]["circuits"]] == ["send:host"]
-    assert "1 circuit open" in run("status").ended(0, "has 1 open circuit").out
+    shown = run("status").ended(0).out
+    assert shown.index("has 1 open circuit") < shown.index("1 circuit open")
     assert run("mend", "mail", "send:host").out == "mail  send:host  closed\n"
     assert store.stats("mail").counts["pending"] == 1
     assert "circuits" not in run("status", "--json").json["queues"]["mail"]

@@ -10,7 +10,7 @@ from typing import Any, NamedTuple, Self
 from batchq.client.asynchronous import async_form, async_iterator
 from batchq.client.awaiting import warns_of_awaited_methods
 from batchq.client.changes import apply, changed
-from batchq.client.diagnosis import Diagnosis, Finding, sample_queue
+from batchq.client.diagnosis import Diagnosis, Explanation, sample_queue
 from batchq.client.failures import ResultGone
 from batchq.client.jobs import Listing, check_state, queues_of
 from batchq.client.polling import ResultPoller
@@ -188,7 +188,9 @@ class Batch:
         self._was_closed |= stats.closed
         poller.state = f"{stats.pending} of {stats.total} jobs are pending"
         text = f"The batch is still open. If its producer has exited, use `batchq batch {self.id} --close`."
-        poller.diagnosis.obstacle = None if stats.closed or stats.pending else Finding("open_batch", text, self.queue)
+        poller.diagnosis.obstacle = (
+            None if stats.closed or stats.pending else Explanation("open_batch", text, self.queue)
+        )
         return [stats] if stats.finished else []
 
     def jobs(self, state: State | str | None = None) -> Listing:

@@ -18,7 +18,7 @@ from math import inf
 from typing import Any, TypedDict
 
 from batchq import context, log
-from batchq.client.diagnosis import SAMPLE_SIZE, Diagnosis, Finding
+from batchq.client.diagnosis import SAMPLE_SIZE, Diagnosis, Explanation
 from batchq.client.failures import JobDead, ResultGone
 from batchq.client.polling import FIRST_WAIT_S, ResultPoller
 from batchq.client.producer import Producer
@@ -300,7 +300,7 @@ class Map:
                     self._collect(store)
                 self._give_up_at = inf
             except StoreUnavailable as error:
-                self._diagnosis.obstacle = Finding("unavailable", f"The store is unavailable: {error}.", self.queue)
+                self._diagnosis.obstacle = Explanation("unavailable", f"The store is unavailable: {error}.", self.queue)
                 self._give_up_at = min(self._give_up_at, self._now() + LEASE_S)
                 if self._store is None or self._now() >= self._give_up_at:
                     raise
@@ -362,7 +362,7 @@ class Map:
             except QueueFull:
                 if not self._in_flight:
                     text = f"Queue {self.queue} has reached max_pending ({limit:,}), so the map cannot send its jobs."
-                    self._diagnosis.obstacle = Finding("queue_full", text, self.queue)
+                    self._diagnosis.obstacle = Explanation("queue_full", text, self.queue)
                 return
             except ConfigError:
                 if not self._renew(store):

@@ -9,7 +9,7 @@ from typing import Any
 
 from batchq.client.asynchronous import async_form
 from batchq.client.awaiting import warns_of_awaited_methods
-from batchq.client.diagnosis import Diagnosis, Finding
+from batchq.client.diagnosis import Diagnosis, Explanation
 from batchq.client.polling import ResultPoller
 from batchq.client.producer import Producer
 from batchq.core.durations import Duration
@@ -65,7 +65,7 @@ class Import:
             poller.state = f"{found.waiting} of {found.rows} rows are waiting"
             is_reading = found.state == "reading" and not found.waiting
             text = f"The file is still being read on host {found.host}."
-            poller.diagnosis.obstacle = Finding("reading", text, self.queue) if is_reading else None
+            poller.diagnosis.obstacle = Explanation("reading", text, self.queue) if is_reading else None
             return [] if found.waiting or found.state == "reading" else [found]
 
         return poller, poll
