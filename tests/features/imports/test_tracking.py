@@ -3,6 +3,7 @@
 import csv
 import io
 import json
+import re
 from datetime import date
 from decimal import Decimal
 
@@ -121,7 +122,9 @@ def test_failed_rows_form_one_table_that_can_be_corrected_and_imported(app, ids)
 )
 def test_correction_restores_the_arguments(app, name, text, options, expected):
     imported = app.import_file(write(name, text), "keep", **options)
-    app.import_file(write("failed.csv", as_text(imported.failed()).replace("bad", "good")), "keep", **options)
+    # The import's id is hexadecimal, so it can contain "bad" too.
+    corrected = re.sub(r"\bbad\b", "good", as_text(imported.failed()))
+    app.import_file(write("failed.csv", corrected), "keep", **options)
     assert (app.loaded, imported.progress().dead) == (expected, 0)
 
 
@@ -134,7 +137,7 @@ def test_parquet_rows_keep_their_types_when_corrected_in_a_workbook(app):
     table = app.import_file("a.parquet", "keep", rename={"a": "z"}).failed()
     book = openpyxl.Workbook()
     for row in (table.header, *table.rows):
-        book.active.append([cell.replace("bad", "good") for cell in row])
+        book.active.append(["good" if cell == "bad" else cell for cell in row])
     book.save("failed.xlsx")
     app.import_file("failed.xlsx", "keep", rename={"a": "z"})
     assert app.loaded == [{"z": "good", "zip": "12", "n": 12}]
@@ -209,7 +212,7 @@ def test_another_host_follows_and_corrects_an_import(place):
     done = place.run("imports", import_id, "--follow", "--failed", "failed.csv").ended(1, "wrote 2 failed rows")
     assert done.out.endswith("a.csv: 1 completed, 1 dead, 1 rejected, 0 waiting\n")
     table = place.folder / "failed.csv"
-    table.write_bytes(table.read_bytes().replace(b'"x"', b"2").replace(b"bad", b"good"))
+    table.write_bytes(table.read_bytes().replace(b'"x"', b"2").replace(b'"bad"', b'"good"'))
     assert place.imported("failed.csv", *args, "--dry-run")["enqueued"] == 2
     assert place.jobs() == []
     assert place.imported("failed.csv", *args)["enqueued"] == 2
