@@ -28,7 +28,7 @@ CHECK_S = 0.05
 LONG_WAIT_MS = 5_000
 #: With an `unknown_grace` up to this, the pool waits until jobs without a handler are dead.
 SHORT_GRACE_MS = 60_000
-#: The pool waits for a suspended job only if its sleep or its timeout ends within this time.
+#: The pool waits for a suspended job, or in "soon" mode for any delayed job, only if it is due within this time.
 SOON_MS = 60_000
 #: How long a decision to wait for delayed jobs is reused, to avoid reading them in every check.
 RECHECK_S = 1.0
@@ -121,7 +121,7 @@ class Burst(Sliced):
         yield self._mode != "ready" and delayed > 0 and (yield from self._awaits_delayed(queue, delayed, counts))
 
     def _awaits_delayed(self, queue: str, count: int, counts: dict[str, int]) -> Generator[None, None, bool]:
-        """Return False if each of the queue's `count` delayed jobs is suspended for long, or has no handler here."""
+        """Return False if each of the queue's `count` delayed jobs is due too late, or has no handler here."""
         if monotonic() < self._recheck_at.get(queue, 0):
             return True
         unknown: list[str] = []

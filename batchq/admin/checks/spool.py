@@ -6,12 +6,11 @@ import contextlib
 import os
 from collections.abc import Iterator
 
+from batchq.client.waits import served_queues
 from batchq.core.config import Settings, default_spool
 from batchq.core.finding import Finding
 from batchq.core.text import plural
-from batchq.errors import (
-    StoreError,
-)
+from batchq.errors import StoreError
 from batchq.stores.factory import open_store
 
 #: Free space below which a spool is nearly full, and below which it refuses jobs.
@@ -87,7 +86,7 @@ def check_default_spool(settings: Settings) -> Iterator[Finding]:
         contextlib.suppress(StoreError),
         contextlib.closing(open_store(f"spool:{path}", settings, make=False)) as spool,
     ):
-        served = {name for master in spool.masters() for name in master.get("queues", [])}
+        served = served_queues(spool)
         counts = {name: spool.stats(name).counts for name in spool.queues() if name not in served}
         waiting = {name: jobs for name, count in counts.items() if (jobs := count["pending"] + count["delayed"])}
         if waiting:

@@ -106,7 +106,7 @@ class Map:
         self._bytes_read = self._bytes_ended = 0
         #: The jobs that have ended and have not been yielded. None is a job that was deleted.
         self._ended: dict[str, Job | None] = {}
-        self._n_read = self._n_sent = self._n_ended = self._n_yielded = 0
+        self._n_read = self._n_ended = self._n_yielded = 0
         self._slots, self._jobs_per_s = 1, 0.0
         self._started_at = self._collected_at = self._count_pools_at = self._now()
         self._give_up_at = inf
@@ -369,19 +369,18 @@ class Map:
                     raise self._gone() from None
                 raise
             self._in_flight.update((job.id, row_size(job)) for job in jobs)
-            self._n_sent += len(jobs)
             del self._unsent[: len(jobs)]
 
     def _collect(self, store: Store) -> None:
         """Read and delete ended jobs. The batch tells how many there are, and they are mostly the oldest."""
-        batch = store.batch(self.queue, self._id)
+        batch, n_sent = store.batch(self.queue, self._id), self._n_ended + len(self._in_flight)
         # A batch that counts fewer jobs than were sent has lost writes.
-        if batch is None or batch.total < self._n_sent:
+        if batch is None or batch.total < n_sent:
             raise self._gone()
         before, ended, unread = self._n_ended, batch.total - batch.pending, iter(list(self._in_flight))
         if self._now() >= self._read_all_at:
             # After lost writes, the batch may count a job as unfinished whose result has already been read.
-            ended = self._n_sent
+            ended = n_sent
         while self._n_ended < ended and (ids := list(islice(unread, ended - self._n_ended + self._slots))):
             jobs = {job.id: job for job in store.monitor().read(self.queue, ids)}
             if len(jobs) < len(ids) and not self._renew(store):

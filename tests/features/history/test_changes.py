@@ -18,7 +18,7 @@ from batchq.features.history.handlers import Figures, HandlerSummary
     ],
 )
 def test_change_needs_enough_runs_and_a_real_difference(before, after, change):
-    # The oldest release must not stand in for one with too few runs.
+    # v0 has enough runs, but must not be compared when v1 or v2 has too few.
     counts = {"v0": (5000, 1), "v1": before, "v2": after}
     releases = {name: Figures(count, 0, p95_ms, p95_ms, 0, 0) for name, (count, p95_ms) in counts.items()}
     assert HandlerSummary("default", "send", releases["v2"], [], releases).as_dict()["p95_change"] == change
