@@ -14,7 +14,8 @@ import pytest
 
 from tests.support.benchmarks import BENCHMARKS, DEADLINE_S, smoke
 from tests.support.dependencies import require
-from tests.support.rig import is_running, until
+from tests.support.rig import is_running
+from tests.support.waiting import until
 
 NAMES = (
     "bulk",

@@ -15,7 +15,7 @@ import pytest
 from tests.support.celery_site import opened
 from tests.support.dependencies import require
 from tests.support.proxy import Proxy
-from tests.support.rig import until
+from tests.support.waiting import until
 
 require("celery")
 

@@ -14,8 +14,8 @@ from batchq import App, ConfigError
 from batchq.errors import StoreUnavailable
 from batchq.job import IdempotencyKey
 from tests.support.dependencies import require
-from tests.support.rig import until
 from tests.support.servers import flavours, free_port
+from tests.support.waiting import until
 
 require("celery")
 

@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from batchq import App
 from batchq.system.identity import new_worker_id
 from tests.support.dependencies import require
-from tests.support.rig import until
+from tests.support.waiting import until
 
 require("celery")
 

@@ -7,7 +7,8 @@ import pytest
 
 from tests.support.dependencies import require
 from tests.support.program import Program
-from tests.support.rig import die_with_pytest, until
+from tests.support.servers import die_with_parent
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 
@@ -79,7 +80,7 @@ def test_django_celery_results_and_beat_work_with_a_pool(tmp_path):
     program.run("prepare.py")
     command = [sys.executable, "-m", "celery", "-A", "shop", "beat", "-S", "django"]
     with App(f"spool:{tmp_path / 'spool'}") as app:
-        beat = subprocess.Popen(command, cwd=tmp_path, env=program.env, preexec_fn=die_with_pytest)
+        beat = subprocess.Popen(command, cwd=tmp_path, env=program.env, preexec_fn=die_with_parent)
         try:
             until(lambda: any(job.args == [40, 2] for job in app.jobs()), "beat has sent the task", 90)
         finally:

@@ -9,8 +9,8 @@ import pytest
 
 from tests.support.celery_site import opened
 from tests.support.dependencies import require
-from tests.support.rig import until
 from tests.support.snippets import override
+from tests.support.waiting import until
 
 require("celery")
 

@@ -8,7 +8,8 @@ from batchq.core.states import State
 from batchq.job import Job, Lost, pack_error
 from tests.support.celery_site import PATIENT_LIMITS, opened
 from tests.support.dependencies import require
-from tests.support.rig import kill, until
+from tests.support.rig import kill
+from tests.support.waiting import until
 
 require("celery")
 

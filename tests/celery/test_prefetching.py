@@ -9,8 +9,8 @@ from batchq.job import Lost, pack_error
 from batchq.system.identity import new_worker_id
 from tests.support.dependencies import require
 from tests.support.proxy import Proxy
-from tests.support.rig import until
 from tests.support.snippets import override
+from tests.support.waiting import until
 
 require("celery")
 

@@ -8,7 +8,7 @@ import pytest
 
 from batchq import ConfigError
 from tests.support.dependencies import require
-from tests.support.rig import until
+from tests.support.waiting import until
 
 require("celery")
 

@@ -10,8 +10,8 @@ from collections import Counter
 import pytest
 
 from batchq import App
-from tests.support.rig import until
 from tests.support.servers import Server, die_with_parent, flavours
+from tests.support.waiting import until
 
 TASKS = """
 import functools, os, time

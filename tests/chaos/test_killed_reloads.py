@@ -10,7 +10,8 @@ import pytest
 
 from tests.chaos.judge import runs_of
 from tests.support.pools import on_redis
-from tests.support.rig import Rig, let_pass
+from tests.support.rig import Rig
+from tests.support.waiting import let_pass
 
 APP = """
 @app.job(backoff=fixed(0.05), max_attempts=1)

@@ -14,7 +14,9 @@ import pytest
 import redis
 
 from tests.chaos.judge import runs_of
-from tests.support.rig import DEADLINE_S, Pool, Rig, die_with_pytest, is_running
+from tests.support.rig import Pool, Rig, is_running
+from tests.support.servers import die_with_parent
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 @app.job(backoff=fixed(0.05), max_attempts=1000)
@@ -78,7 +80,7 @@ def test_each_job_completes_once_despite_random_signals(rig: Rig, rng: random.Ra
     actions: list[str] = []
     accepted = rig.folder / "accepted"
     command = [sys.executable, "-c", PRODUCER, rig.url, rig.prefix, str(accepted)]
-    producer = subprocess.Popen(command, stdin=subprocess.PIPE, preexec_fn=die_with_pytest)
+    producer = subprocess.Popen(command, stdin=subprocess.PIPE, preexec_fn=die_with_parent)
     rig.until(rig.ledger.starts, "jobs are running")
     began = time.monotonic()
     next_action = began

@@ -17,8 +17,8 @@ import pytest
 from tests.chaos.judge import runs_of
 from tests.support.pool_commands import call
 from tests.support.pools import url_of
-from tests.support.rig import Pool, Rig, check_spool, die_with_pytest, is_running, opened
-from tests.support.servers import Servers
+from tests.support.rig import Pool, Rig, check_spool, is_running, opened
+from tests.support.servers import Servers, die_with_parent
 
 APP = """
 @app.job(backoff=fixed(0.05), max_attempts=1000)
@@ -125,7 +125,7 @@ class SpoolUsers:
                 self.producers[kind] = subprocess.Popen(
                     [sys.executable, "-c", HEAD + code, self.path, str(self.accepted), f"p{self._producers_started}"],
                     env=self.rig.env(),
-                    preexec_fn=die_with_pytest,
+                    preexec_fn=die_with_parent,
                 )
         self.pools = [pool for pool in self.pools if is_running(pool.pid)]
         while len(self.pools) < 2:

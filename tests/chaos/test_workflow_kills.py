@@ -10,9 +10,10 @@ import pytest
 from batchq import App
 from tests.support.cluster import queues_apart
 from tests.support.pools import url_of
-from tests.support.rig import let_pass, opened
+from tests.support.rig import opened
 from tests.support.servers import flavours
 from tests.support.topology import Cluster
+from tests.support.waiting import let_pass
 
 APP = """
 @app.job(max_attempts=1000, backoff=fixed(0.02))

@@ -14,9 +14,9 @@ from batchq.ingress.sources import make_source
 from batchq.ingress.web import make_web
 from tests.support.commands import environment
 from tests.support.metrics import get
-from tests.support.rig import until
 from tests.support.servers import flavours
 from tests.support.snippets import override
+from tests.support.waiting import until
 
 APP = """
 from batchq import App, Middleware

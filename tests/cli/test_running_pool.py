@@ -16,8 +16,9 @@ import pytest
 from batchq.core.states import State
 from tests.cli.apps import POOL_APP
 from tests.support.pool_commands import app_on, call, key, server_of
-from tests.support.rig import Rig, let_pass
+from tests.support.rig import Rig
 from tests.support.servers import Server
+from tests.support.waiting import let_pass
 
 
 @pytest.mark.parametrize("rounds", [40, pytest.param(1000, marks=pytest.mark.slow)])

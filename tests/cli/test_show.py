@@ -9,7 +9,7 @@ import pytest
 from batchq.core.gates import Admission, LimiterSpec
 from batchq.job import Retried, pack_error
 from tests.support.commands import JobFactory, Run
-from tests.support.rig import until
+from tests.support.waiting import until
 
 
 def test_show_lists_the_latest_failed_attempts(run: Run, scene: JobFactory) -> None:

@@ -11,8 +11,8 @@ from batchq.core.steps import NEVER_MS, NewSteps, Suspension, pack_entry
 from batchq.features.steps.queries import saved_steps
 from batchq.job import Buried, Retried, Snoozed, pack_error
 from tests.support.operations import a_job
-from tests.support.rig import until
 from tests.support.steps import NEVER
+from tests.support.waiting import until
 
 LINK = b'"https://user:hunter2@example.org"'
 

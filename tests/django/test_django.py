@@ -12,8 +12,8 @@ import pytest
 
 from tests.support.dependencies import require
 from tests.support.program import Program
-from tests.support.rig import until
 from tests.support.servers import flavours
+from tests.support.waiting import until
 
 HERE = Path(__file__).parent
 MANAGE = ("-m", "django")
@@ -102,7 +102,7 @@ DIGEST = """
 from django.core.management import call_command
 from django.test import Client
 from batchq.django import app
-from tests.support.rig import until
+from tests.support.waiting import until
 call_command("migrate", run_syncdb=True)
 client = Client(HTTP_HOST="127.0.0.1")
 

@@ -20,8 +20,8 @@ import httpx
 
 from tests.docs.pages import ROOT, Block, commands
 from tests.support.commands import environment
-from tests.support.rig import until
 from tests.support.terminal import Terminal
+from tests.support.waiting import until
 
 #: A command that takes longer is considered hung.
 DEADLINE_S = 60

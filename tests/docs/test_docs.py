@@ -28,8 +28,8 @@ from tests.docs.reader import Page, Reader, skipped_blocks
 from tests.support.commands import Run
 from tests.support.dependencies import require
 from tests.support.receiver import Receiver
-from tests.support.rig import until
 from tests.support.servers import Servers, flavours, free_port
+from tests.support.waiting import until
 
 APP = """
 from batchq import App, Dead

@@ -19,8 +19,9 @@ import pytest
 from batchq.cli.ingress import listen_at
 from batchq.errors import ConfigError
 from tests.support.commands import environment
-from tests.support.rig import Rig, die_with_pytest, opened, until
-from tests.support.servers import Server, flavours, free_port
+from tests.support.rig import Rig, opened
+from tests.support.servers import Server, die_with_parent, flavours, free_port
+from tests.support.waiting import until
 
 APP = """
 @app.job(queue="events")
@@ -40,7 +41,7 @@ def test_signal_right_after_startup_stops_the_ingress_cleanly(tmp_path: Path) ->
             cwd=tmp_path,
             env=environment(BATCHQ_SPOOL=str(tmp_path / "spool")),
             stderr=subprocess.PIPE,
-            preexec_fn=die_with_pytest,
+            preexec_fn=die_with_parent,
         ) as process:
             assert process.stderr is not None
             while b"listening on" not in (line := process.stderr.readline()):
@@ -70,7 +71,7 @@ class IngressProcess:
             cwd=self._rig.folder,
             env=self._rig.env(BATCHQ_FALLBACK_EPHEMERAL="true", BATCHQ_ENQUEUE_TIMEOUT="1s"),
             stderr=subprocess.DEVNULL,
-            preexec_fn=die_with_pytest,
+            preexec_fn=die_with_parent,
         )
 
     def kill(self) -> None:
@@ -173,7 +174,7 @@ def test_command_prints_its_url_accepts_an_event_and_stops_on_sigterm(tmp_path: 
         env=env | {"BATCHQ_URL": f"spool:{tmp_path / 'spool'}", "TOKEN": "t"},
         stderr=subprocess.PIPE,
         text=True,
-        preexec_fn=die_with_pytest,
+        preexec_fn=die_with_parent,
     )
     try:
         assert process.stderr is not None

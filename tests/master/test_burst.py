@@ -6,8 +6,9 @@ import pytest
 
 from batchq.core.states import State
 from tests.support.pools import on_spool
-from tests.support.rig import Rig, let_pass
+from tests.support.rig import Rig
 from tests.support.snippets import HELD
+from tests.support.waiting import let_pass
 
 APP = """
 @app.job

@@ -18,9 +18,10 @@ from batchq.master.control import MAX_CLIENTS, ask
 from batchq.system.pidfile import PidFile
 from tests.support.commands import CommandResult
 from tests.support.pool_commands import call
-from tests.support.rig import DEADLINE_S, Pool, Rig, opened
+from tests.support.rig import Pool, Rig, opened
 from tests.support.servers import Server, flavours
 from tests.support.snippets import HELD
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 @app.job

@@ -109,7 +109,7 @@ from batchq import log
 from batchq.master.orphans import Guardian
 from batchq.system.parent import start_time_of
 from batchq.system.scoreboard import Owner, Scoreboard
-from tests.support.rig import until
+from tests.support.waiting import until
 
 log.setup("text", "info")
 me = Owner(os.getpid(), start_time_of(os.getpid()), os.getsid(0), "boot")

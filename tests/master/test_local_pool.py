@@ -12,7 +12,8 @@ import pytest
 from batchq import App, ConfigError
 from tests.support.dependencies import require
 from tests.support.pools import on_spool
-from tests.support.rig import die_with_pytest, kill
+from tests.support.rig import kill
+from tests.support.servers import die_with_parent
 from tests.support.snippets import override
 
 SQUARE = """
@@ -45,7 +46,7 @@ def start(rig, source, handlers=SQUARE, *, names_store=True):
         stderr=subprocess.PIPE,
         text=True,
         start_new_session=True,
-        preexec_fn=die_with_pytest,
+        preexec_fn=die_with_parent,
     )
 
 

@@ -11,7 +11,8 @@ import pytest
 
 from batchq.core.states import State
 from batchq.system.memory import WORKER_OOM_OFFSET
-from tests.support.rig import Rig, until
+from tests.support.rig import Rig
+from tests.support.waiting import until
 
 APP = """
 @app.job(max_attempts=1)

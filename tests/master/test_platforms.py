@@ -14,7 +14,8 @@ from pathlib import Path
 import pytest
 
 from tests.support.pools import on_spool
-from tests.support.rig import Rig, is_running, until
+from tests.support.rig import Rig, is_running
+from tests.support.waiting import until
 
 APP = """
 @app.job(backoff=fixed(0.2))

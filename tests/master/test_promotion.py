@@ -16,8 +16,9 @@ from batchq.core.store import PROMOTE_LIMIT
 from batchq.job import NewJob, new_id, pack_row
 from tests.support.pool_commands import all_jobs, key, server_of, stays
 from tests.support.pools import on_redis, on_spool
-from tests.support.rig import Rig, let_pass
+from tests.support.rig import Rig
 from tests.support.snippets import FULL_PREFETCH, HELD, NO_POLLING, NO_POLLING_FLAGS, SERVERS_CLOCK
+from tests.support.waiting import let_pass
 from tests.support.wallclock import WallClock
 
 APP = """

@@ -16,8 +16,9 @@ from batchq.system import scoreboard
 from batchq.system.parent import start_time_of
 from batchq.system.scoreboard import Scoreboard
 from tests.support.pools import on_redis, on_spool
-from tests.support.rig import Pool, Rig, let_pass, opened
+from tests.support.rig import Pool, Rig, opened
 from tests.support.servers import Server, flavours
+from tests.support.waiting import let_pass
 
 APP = """
 VERSION = %r

@@ -12,9 +12,10 @@ import pytest
 
 from batchq.core.states import State
 from tests.support.pools import on_spool
-from tests.support.rig import Pool, Rig, freeze, is_running, let_pass, opened
+from tests.support.rig import Pool, Rig, freeze, is_running, opened
 from tests.support.servers import Server, flavours
 from tests.support.snippets import HELD
+from tests.support.waiting import let_pass
 
 APP = (
     HELD

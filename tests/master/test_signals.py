@@ -13,8 +13,9 @@ import pytest
 from batchq.core.states import State
 from batchq.master.control import ask
 from tests.support.pools import on_redis, on_spool
-from tests.support.rig import Rig, freeze, let_pass
+from tests.support.rig import Rig, freeze
 from tests.support.snippets import FAST_STATUS, HELD, override
+from tests.support.waiting import let_pass
 
 APP = """
 import hashlib, re, threading

@@ -14,9 +14,10 @@ import pytest
 from batchq.master.control import ask
 from tests.support.pools import STORES, url_of
 from tests.support.proxy import Proxy
-from tests.support.rig import DEADLINE_S, opened
+from tests.support.rig import opened
 from tests.support.servers import Servers
 from tests.support.stage import EXIT, PHASES, Stage
+from tests.support.waiting import DEADLINE_S
 
 #: Signals after which the master keeps running.
 CONTROL_SIGNALS = {

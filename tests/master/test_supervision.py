@@ -18,8 +18,9 @@ import pytest
 from batchq.core.config import Settings
 from batchq.worker.recycle import Recycling
 from tests.support.pools import on_redis, on_spool
-from tests.support.rig import DEADLINE_S, Rig, let_pass
+from tests.support.rig import Rig
 from tests.support.snippets import HELD
+from tests.support.waiting import DEADLINE_S, let_pass
 
 APP = """
 @app.job

@@ -29,7 +29,7 @@ from batchq.stores.redis.executor import Executor
 from batchq.system import scoreboard
 from batchq.system.meters import Meters
 from tests.support.pools import on_redis
-from tests.support.rig import until
+from tests.support.waiting import until
 
 Q = "default"
 #: A renewal is due after a third of this many round trips.

@@ -7,7 +7,8 @@ import signal
 from batchq.master.health import Remedy, Watchdog
 from batchq.system.scoreboard import IDLE, Scoreboard
 from tests.support.pools import on_redis
-from tests.support.rig import Rig, freeze, let_pass
+from tests.support.rig import Rig, freeze
+from tests.support.waiting import let_pass
 
 
 def drive(watchdog: Watchdog, start: float, seconds: float, claimed: int = 0, *, idle: bool = True, ready: bool = True):

@@ -11,8 +11,8 @@ import pytest
 
 from tests.support.commands import environment
 from tests.support.dependencies import require
-from tests.support.rig import die_with_pytest, until
-from tests.support.servers import flavours
+from tests.support.servers import die_with_parent, flavours
+from tests.support.waiting import until
 
 MODULE = """
 from tests.support import celery_project as project
@@ -93,7 +93,7 @@ class Site:
     @contextmanager
     def pool(self, *flags):
         command = [sys.executable, "-m", "batchq", "start", "--shutdown-timeout", "1s", "--grace", "200ms", *flags]
-        process = subprocess.Popen([*command, "shop:app"], cwd=self.folder, env=self.env, preexec_fn=die_with_pytest)
+        process = subprocess.Popen([*command, "shop:app"], cwd=self.folder, env=self.env, preexec_fn=die_with_parent)
         try:
             yield process
         finally:

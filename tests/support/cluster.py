@@ -9,9 +9,10 @@ from contextlib import contextmanager
 import pytest
 from redis.crc import key_slot
 
-from tests.support.rig import freeze, until
+from tests.support.rig import freeze
 from tests.support.servers import flavours
 from tests.support.topology import Cluster
+from tests.support.waiting import until
 
 
 def queues_apart(cluster: Cluster, prefix: str) -> list[str]:

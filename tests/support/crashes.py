@@ -4,8 +4,8 @@ import os
 import sys
 
 from batchq.spool.disk import fs
-from tests.support.rig import DEADLINE_S
 from tests.support.spools import ENDED_THERE, fork, wait
+from tests.support.waiting import DEADLINE_S
 
 
 def crash_at(point: str, code: str, *args: str) -> None:

@@ -22,8 +22,9 @@ from batchq.core.states import State
 from batchq.job import Job
 from tests.support.commands import CommandResult
 from tests.support.ledger import Entry
-from tests.support.rig import DEADLINE_S, Rig
+from tests.support.rig import Rig
 from tests.support.spools import fork
+from tests.support.waiting import DEADLINE_S
 
 #: The polling interval of `stays`.
 LOOK_S = 0.02

@@ -12,7 +12,6 @@ Tests must pass on a machine of any speed:
 from __future__ import annotations
 
 import contextlib
-import ctypes
 import os
 import signal
 import subprocess
@@ -33,44 +32,19 @@ from batchq.master import orphans
 from batchq.spool.tools.check import Level, check
 from batchq.stores.factory import open_store
 from tests.support.ledger import WRITER, Ledger
+from tests.support.servers import die_with_parent
+from tests.support.waiting import DEADLINE_S, until
 
 T = TypeVar("T")
 
 #: Found in the environment of every process of a rig.
 MARK = "BATCHQ__RIG"
-#: A wait that takes longer than this is considered to hang.
-DEADLINE_S = 60.0
 
 _HOLD = """
 def hold(name="release"):
     while not os.path.exists(os.path.join(os.path.dirname(os.environ["LEDGER"]), name)):
         time.sleep(0.01)
 """
-
-
-def die_with_pytest() -> None:
-    """Make the kernel kill this child when its parent exits (Linux). Call it before exec."""
-    if sys.platform == "linux":
-        ctypes.CDLL(None).prctl(1, signal.SIGKILL)  # PR_SET_PDEATHSIG
-
-
-def until(condition: Callable[[], T], what: str, within: float = DEADLINE_S) -> T:
-    """Return the first true result of the condition. Raise AssertionError after `within` seconds."""
-    deadline = time.monotonic() + within
-    while True:
-        cpu_before = time.thread_time()
-        answer = condition()
-        if answer:
-            return answer
-        if time.monotonic() > deadline:
-            raise AssertionError(f"not within {within:g} s: {what}; the last answer was {answer!r}")
-        # Poll expensive conditions less often, to leave the CPU to the processes under test.
-        time.sleep(min(0.1, 0.005 + 20 * (time.thread_time() - cpu_before)))
-
-
-def let_pass(seconds: float) -> None:
-    """Sleep to pick an arbitrary moment, or to give a fault time to show. A longer sleep must also pass."""
-    time.sleep(seconds)
 
 
 def _states(pid: int) -> set[str]:
@@ -129,7 +103,7 @@ class Pool:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                preexec_fn=die_with_pytest,
+                preexec_fn=die_with_parent,
             )
 
     @property

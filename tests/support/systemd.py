@@ -19,7 +19,8 @@ from pathlib import Path
 
 import psutil
 
-from tests.support.rig import die_with_pytest, until
+from tests.support.servers import die_with_parent
+from tests.support.waiting import until
 
 _PROGRAMS = ("/usr/lib/systemd/systemd", "/lib/systemd/systemd")
 _TOOLS = ("systemctl", "unshare", "nsenter", "setpriv", "mount", "umount", "awk")
@@ -99,7 +100,7 @@ def systemd(folder: Path, name: str) -> Iterator[Systemd]:
     group = (_cgroups() or Path()) / f"batchq-test-{name}"
     group.mkdir()
     command = ["sh", "-euc", _ENTER, "sh", str(group), _BOOT, str(folder), _program()]
-    outer = subprocess.Popen(command, stdin=subprocess.DEVNULL, preexec_fn=die_with_pytest)
+    outer = subprocess.Popen(command, stdin=subprocess.DEVNULL, preexec_fn=die_with_parent)
     try:
         first = until(lambda: _systemd_pid(outer), "systemd is process 1", within=20)
         made = Systemd(first)

@@ -8,8 +8,8 @@ from pathlib import Path
 import redis
 from redis.crc import key_slot
 
-from tests.support.rig import until
 from tests.support.servers import Server, binary, free_port
+from tests.support.waiting import until
 
 NODES = 3
 #: Sentinels consider a primary down after it has been silent this long.

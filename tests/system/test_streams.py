@@ -15,7 +15,8 @@ import pytest
 from batchq.master.control import ask
 from batchq.master.spawn import SPARE_FDS
 from tests.support.pools import on_redis, on_spool
-from tests.support.rig import DEADLINE_S, Pool, Rig
+from tests.support.rig import Pool, Rig
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 print("imported")

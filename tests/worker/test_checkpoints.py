@@ -22,7 +22,7 @@ from batchq.worker import checkpoints
 from tests.support.operations import OUTCOMES, Q, acknowledge_one, active, lost, register_worker, save
 from tests.support.pools import on_redis
 from tests.support.proxy import Proxy
-from tests.support.rig import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -10,8 +10,9 @@ from batchq.core.states import State
 from batchq.job import Job
 from tests.support.pool_commands import all_jobs, app_on, call
 from tests.support.pools import on_redis, on_spool
-from tests.support.rig import DEADLINE_S, Rig
+from tests.support.rig import Rig
 from tests.support.snippets import time_limits_after
+from tests.support.waiting import DEADLINE_S
 from tests.worker.faulty_app import HEAD
 
 CRASHES = """

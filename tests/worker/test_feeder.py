@@ -24,8 +24,8 @@ from tests.support.cluster import cluster as cluster
 from tests.support.cluster import hanging, killed, migrating
 from tests.support.cluster import queues as queues
 from tests.support.cluster import slow_node_is_not_down as slow_node_is_not_down
-from tests.support.rig import DEADLINE_S, until
 from tests.support.servers import free_port
+from tests.support.waiting import DEADLINE_S, until
 
 
 @pytest.fixture

@@ -12,7 +12,8 @@ import pytest
 from batchq import App
 from batchq.core.states import State
 from tests.support.pools import on_spool
-from tests.support.rig import DEADLINE_S, Rig, is_running
+from tests.support.rig import Rig, is_running
+from tests.support.waiting import DEADLINE_S
 
 BAD = """
 import ctypes, resource

@@ -12,7 +12,7 @@ import pytest
 from batchq import App, ConfigError, Dead, JobDead, ResultGone, Snooze, StoreUnavailable, current_job
 from batchq.features.batches import mapping
 from tests.support.pools import on_spool
-from tests.support.rig import until
+from tests.support.waiting import until
 
 
 @dataclass

@@ -12,7 +12,7 @@ import pytest
 
 from batchq import App, ResultGone
 from batchq.features.batches import mapping
-from tests.support.rig import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.timeout(30)
 PAGES = list(range(1, 16))

@@ -10,7 +10,7 @@ from batchq.features.history.running import running_attempt
 from batchq.job import Released
 from tests.support.dashboard import connect
 from tests.support.pools import on_spool
-from tests.support.rig import until
+from tests.support.waiting import until
 
 APP = """
 import asyncio

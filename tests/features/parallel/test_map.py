@@ -9,7 +9,7 @@ import pytest
 import batchq
 from tests.support.dependencies import require
 from tests.support.program import Program
-from tests.support.rig import until
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 

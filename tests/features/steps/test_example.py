@@ -13,8 +13,8 @@ import pytest
 from batchq import App
 from tests.support.cluster import cluster  # noqa: F401
 from tests.support.program import Program
-from tests.support.rig import until
 from tests.support.servers import die_with_parent, flavours, free_port
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 

@@ -37,10 +37,10 @@ from tests.stores.fallback.confirmation import (
 from tests.support.cluster import queues_apart
 from tests.support.outages import complete_all
 from tests.support.proxy import Proxy
-from tests.support.rig import let_pass
 from tests.support.servers import Server, free_port
 from tests.support.spools import Q, a_job, wait_for
 from tests.support.topology import Cluster
+from tests.support.waiting import let_pass
 
 
 def forward_all(forwarder: RedisDrain) -> None:

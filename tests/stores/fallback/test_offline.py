@@ -19,9 +19,10 @@ from batchq.stores.fallback.offline import OfflineSpool
 from batchq.stores.redis.store import RedisStore
 from tests.support.outages import DURABLE
 from tests.support.proxy import Proxy
-from tests.support.rig import Pool, Rig, let_pass
+from tests.support.rig import Pool, Rig
 from tests.support.servers import Server
 from tests.support.spools import ingest
+from tests.support.waiting import let_pass
 
 Serve = Callable[..., Server]
 RigOn = Callable[[Server], Rig]

@@ -28,10 +28,10 @@ from tests.stores.fallback.confirmation import (
     spool_jobs,
 )
 from tests.support.proxy import Proxy
-from tests.support.rig import let_pass
 from tests.support.servers import Server
 from tests.support.spools import a_job, wait_for
 from tests.support.timeouts import HOUR_S, set_timeout
+from tests.support.waiting import let_pass
 
 
 @pytest.fixture

@@ -21,10 +21,11 @@ from batchq.stores.redis.store import RedisStore
 from tests.support.commands import CommandResult
 from tests.support.outages import DURABLE
 from tests.support.pool_commands import call
-from tests.support.rig import Rig, until
+from tests.support.rig import Rig
 from tests.support.servers import Server, free_port
 from tests.support.snippets import FAST_STATUS
 from tests.support.timeouts import start_without_timeouts
+from tests.support.waiting import until
 
 Serve = Callable[..., Server]
 RigOn = Callable[[Server], Rig]

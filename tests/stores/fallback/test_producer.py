@@ -21,9 +21,9 @@ from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.fallback.producer import Fallback
 from batchq.stores.redis.store import RedisStore
 from tests.support.proxy import Proxy
-from tests.support.rig import DEADLINE_S, until
 from tests.support.servers import Server, free_port
 from tests.support.timeouts import HOUR_S, set_timeout
+from tests.support.waiting import DEADLINE_S, until
 
 Q = "default"
 

@@ -18,7 +18,7 @@ from batchq.stores.fallback import producer
 from batchq.stores.fallback.forward import RedisDrain
 from tests.stores.fallback.backlog import fill
 from tests.support.proxy import Proxy
-from tests.support.rig import until
+from tests.support.waiting import until
 
 
 @pytest.fixture

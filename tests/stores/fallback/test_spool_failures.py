@@ -21,9 +21,10 @@ from batchq.spool.disk.layout import prepare
 from tests.support.outages import DURABLE
 from tests.support.pool_commands import call
 from tests.support.proxy import Proxy
-from tests.support.rig import Rig, is_stopped, let_pass
+from tests.support.rig import Rig, is_stopped
 from tests.support.servers import Server
 from tests.support.snippets import ALWAYS_SHORT
+from tests.support.waiting import let_pass
 from tests.support.wallclock import WallClock
 
 APP = """

@@ -20,11 +20,12 @@ from batchq.stores.redis.transport.connect import connector_for
 from tests.support.cluster import queues_apart
 from tests.support.drive import check, drive
 from tests.support.outages import APP, documented_rights
-from tests.support.rig import Rig, opened, until
+from tests.support.rig import Rig, opened
 from tests.support.servers import free_port
 from tests.support.snippets import NO_POLLING, NO_POLLING_FLAGS
 from tests.support.spools import a_job
 from tests.support.topology import Cluster
+from tests.support.waiting import until
 
 RigOn = Callable[[Cluster], Rig]
 

@@ -16,8 +16,8 @@ from tests.support.cluster import cluster as cluster
 from tests.support.cluster import hanging, killed, migrating
 from tests.support.cluster import queues as queues
 from tests.support.cluster import slow_node_is_not_down as slow_node_is_not_down
-from tests.support.rig import until
 from tests.support.timeouts import retry_once, set_timeout
+from tests.support.waiting import until
 
 POLICIES = {
     "master": OutagePolicy(retry=False),

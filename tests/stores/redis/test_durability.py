@@ -21,9 +21,9 @@ from batchq.stores.redis import durability
 from tests.stores.redis.keys import pending
 from tests.support.ingress import web
 from tests.support.outages import DURABLE
-from tests.support.rig import until
 from tests.support.spools import a_job
 from tests.support.topology import AT_ONCE
+from tests.support.waiting import until
 
 
 @pytest.fixture

@@ -10,8 +10,8 @@ import redis
 from batchq import App
 from batchq.core.store import RetentionPeriods
 from batchq.stores.fallback.forward import RedisDrain
-from tests.support.rig import until
 from tests.support.topology import Cluster, Replicated
+from tests.support.waiting import until
 
 PENDING = "bq:{default}:pending"
 

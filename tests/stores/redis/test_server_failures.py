@@ -18,9 +18,10 @@ from tests.stores.redis.users import url_of
 from tests.support.outages import DURABLE, documented_rights
 from tests.support.pool_commands import app_on, call, server_of, stays
 from tests.support.proxy import Proxy
-from tests.support.rig import Pool, Rig, freeze, until
+from tests.support.rig import Pool, Rig, freeze
 from tests.support.servers import Server
 from tests.support.snippets import ALWAYS_SHORT, SERVERS_CLOCK
+from tests.support.waiting import until
 from tests.support.wallclock import WallClock
 
 Serve = Callable[..., Server]

@@ -19,9 +19,9 @@ from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport import connect
 from tests.support.drive import check, drive
 from tests.support.proxy import Proxy
-from tests.support.rig import until
 from tests.support.servers import free_port
 from tests.support.timeouts import HOUR_S, retry_once
+from tests.support.waiting import until
 
 
 @pytest.fixture

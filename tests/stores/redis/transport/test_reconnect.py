@@ -10,10 +10,11 @@ from batchq import App
 from batchq.stores.redis.transport.connect import PROBE_WAIT_S
 from batchq.stores.redis.transport.connector import DISCOVERY_TIMEOUT_S
 from tests.support.outages import APP
-from tests.support.rig import freeze, opened, until
+from tests.support.rig import freeze, opened
 from tests.support.servers import free_port
 from tests.support.tls_proxy import CA_PEM, tls_in_front_of
 from tests.support.topology import Cluster, Watched
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.process
 

@@ -1,0 +1,31 @@
+"""Waits for conditions, with one deadline for all tests. It imports only the standard library."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Callable
+from typing import TypeVar
+
+T = TypeVar("T")
+
+#: A wait that takes longer than this is considered to hang.
+DEADLINE_S = 60.0
+
+
+def until(condition: Callable[[], T], what: str, within: float = DEADLINE_S) -> T:
+    """Return the first true result of the condition. Raise AssertionError after `within` seconds."""
+    deadline = time.monotonic() + within
+    while True:
+        cpu_before = time.thread_time()
+        answer = condition()
+        if answer:
+            return answer
+        if time.monotonic() > deadline:
+            raise AssertionError(f"not within {within:g} s: {what}; the last answer was {answer!r}")
+        # Poll expensive conditions less often, to leave the CPU to the processes under test.
+        time.sleep(min(0.1, 0.005 + 20 * (time.thread_time() - cpu_before)))
+
+
+def let_pass(seconds: float) -> None:
+    """Sleep to pick an arbitrary moment, or to give a fault time to show. A longer sleep must also pass."""
+    time.sleep(seconds)
