@@ -17,6 +17,7 @@ from batchq.app import App
 from batchq.core.config import Settings
 from batchq.errors import ConfigError
 from batchq.stores.factory import open_store
+from tests.support.waiting import DEADLINE_S
 
 
 def test_url_selects_the_store_and_an_invalid_url_is_refused_without_its_password(tmp_path: Any) -> None:
@@ -95,11 +96,11 @@ def test_fork_calls_before_fork_and_gives_the_child_a_new_lock() -> None:
     def hold() -> None:
         with app.producer.lock:
             held.set()
-            done.wait(30)
+            done.wait(DEADLINE_S)
 
     thread = threading.Thread(target=hold)
     thread.start()
-    assert held.wait(30)
+    assert held.wait(DEADLINE_S)
     read, write = os.pipe()
     pid = os.fork()
     if pid == 0:
@@ -126,7 +127,7 @@ def test_a_fork_waits_for_a_store_that_another_thread_is_opening(
 
     def open_slowly(*given: Any, **more: Any) -> Any:
         opens.set()
-        assert forks.wait(30)
+        assert forks.wait(DEADLINE_S)
         return open_store(*given, **more)
 
     def produce() -> None:
@@ -136,18 +137,18 @@ def test_a_fork_waits_for_a_store_that_another_thread_is_opening(
     monkeypatch.setattr("batchq.stores.factory.open_store", open_slowly)
     thread = threading.Thread(target=produce)
     thread.start()
-    assert opens.wait(30)
+    assert opens.wait(DEADLINE_S)
     # Hooks that run before a fork are called in reverse order of registration.
     os.register_at_fork(before=forks.set)
     pid = os.fork()
     if pid == 0:
-        signal.alarm(30)
+        signal.alarm(int(DEADLINE_S))
         opened = app.producer._store is not None
         app.enqueue("send")
         os._exit(0 if opened else 1)
     assert os.waitpid(pid, 0)[1] == 0
     done.set()
-    thread.join(30)
+    thread.join(DEADLINE_S)
     assert not thread.is_alive()
     # The fork released the lock, so the app still works.
     app.close()
@@ -164,7 +165,7 @@ def test_import_does_not_load_heavy_dependencies() -> None:
         "assert 'sqlite3' not in sys.modules; job.enqueue(); "
         f"found = {heavy} & set(sys.modules); assert not found, found"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 0, done.stderr
 
 

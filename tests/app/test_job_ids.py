@@ -19,6 +19,7 @@ from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig
 from tests.support.servers import Server, flavours
 from tests.support.snippets import time_limits_after
+from tests.support.waiting import DEADLINE_S
 
 IDS = [
     "",
@@ -180,7 +181,7 @@ def test_same_ids_from_several_producers_run_once_despite_an_outage(
     producers = send_all()
     rig.until(lambda: rig.ledger.starts(), "the first jobs start")
     server.kill()
-    outputs = [producer.communicate(timeout=60)[0] for producer in producers]
+    outputs = [producer.communicate(timeout=DEADLINE_S)[0] for producer in producers]
     assert all(producer.returncode == 0 for producer in producers), outputs
     server.start()
     rig.until(lambda: len({entry.job for entry in rig.ledger.ends()}) == 60, "all jobs have run")

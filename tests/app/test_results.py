@@ -13,6 +13,7 @@ from batchq.core.clock import SYSTEM
 from batchq.core.states import State
 from batchq.errors import Dead
 from tests.app.helpers import RecordingStore, complete_one, last_row
+from tests.support.waiting import DEADLINE_S
 
 
 def test_result_can_be_read_repeatedly(app: App, recorder: RecordingStore) -> None:
@@ -38,7 +39,7 @@ def test_result_waits_until_the_job_completes(app: App, recorder: RecordingStore
         return get(queue, job_id)
 
     recorder.get = counting_get  # type: ignore[method-assign]
-    assert ref.result(timeout=10) == 7
+    assert ref.result(timeout=DEADLINE_S) == 7
     assert polls >= 3
 
 

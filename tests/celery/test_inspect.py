@@ -8,7 +8,7 @@ from datetime import UTC, datetime, timedelta
 from batchq import App
 from batchq.system.identity import new_worker_id
 from tests.support.dependencies import require
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 require("celery")
 
@@ -18,7 +18,6 @@ from celery.worker.request import Request  # noqa: E402
 from batchq.celery.inspection import TASKS_KEY, Inspection, describe_task  # noqa: E402
 
 NODE = f"celery@{platform.node()}"
-WAIT = 60
 
 
 def active(site, task_id):
@@ -35,7 +34,7 @@ def test_active_task_has_celerys_fields(live):
     assert task["time_start"] >= job.enqueued_ms / 1000
     assert live.app.control.inspect().query_task(result.id, "unknown")[NODE][result.id][0] == "active"
     live.app.release("described")
-    assert result.get(WAIT) == "released"
+    assert result.get(DEADLINE_S) == "released"
 
 
 def test_scheduled_task_has_its_eta_and_a_retry_its_own(live):
@@ -58,7 +57,7 @@ def test_stats_have_celerys_fields(live):
     running = live.task("blocked").delay("reported")
     live.until_noted(running.id)
     noted_at = time.time()
-    live.task("total").delay([1]).get(WAIT)
+    live.task("total").delay([1]).get(DEADLINE_S)
     stats = until(read, "the pool has reported the task")
     # This report is newer than the start of the running task, and has its time.
     assert live.job(running, "active").since_ms / 1000 <= active(live, running.id)["time_start"] <= noted_at + 0.002

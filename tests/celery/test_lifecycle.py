@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.dependencies import require
+from tests.support.waiting import DEADLINE_S
 
 require("celery")
 
@@ -93,7 +94,7 @@ def test_task_hears_of_the_stop_although_a_heartbeat_receiver_hangs(site):
         result = site.task("blocked").delay("stopping")
         site.until_noted(result.id)
         site.until_noted("heartbeat", 2)
-    assert (result.get(60), site.notes("stopping")) == ("released", [["SIGTERM", "Warm"]])
+    assert (result.get(DEADLINE_S), site.notes("stopping")) == ("released", [["SIGTERM", "Warm"]])
     assert (site.notes("pool"), len(site.notes("heartbeat"))) == ([["prefork", 1]], 2)
 
 

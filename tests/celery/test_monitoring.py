@@ -10,7 +10,7 @@ import pytest
 from tests.support.celery_site import opened
 from tests.support.dependencies import require
 from tests.support.snippets import override
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 require("celery")
 
@@ -96,7 +96,7 @@ def test_monitor_sees_the_pool_and_its_tasks_and_revokes_one(shop, has_app):
         blocked = shop.task("blocked").delay()
         shop.until_noted(blocked.id)
         until(lambda: events[-1].get("active") == 1, "a heartbeat counts the running task")
-        inspect = monitor.control.inspect([NODE], timeout=60)
+        inspect = monitor.control.inspect([NODE], timeout=DEADLINE_S)
         assert [task["id"] for task in inspect.active()[NODE]] == [blocked.id]
         assert inspect.conf()[NODE]["broker_transport"] == "batchq.celery:Transport"
         monitor.control.revoke(blocked.id, terminate=True)
@@ -115,7 +115,7 @@ def test_producer_sends_its_event_and_workers_none_once_they_are_off(shop):
     with listening(shop.app) as events:
         assert shop.app.control.disable_events(reply=True) == [{NODE: {"ok": "task events disabled"}}]
         sent = shop.app.send_task("add", [1, 2])
-        sent.get(60)
+        sent.get(DEADLINE_S)
         with shop.app.events.default_dispatcher() as dispatcher:
             dispatcher.send("task-progress", uuid=sent.id)
         until(lambda: any(event["type"] == "task-progress" for event in events), "the last event has arrived")
@@ -123,7 +123,7 @@ def test_producer_sends_its_event_and_workers_none_once_they_are_off(shop):
 
 
 def test_unsupported_command_for_the_pool_gets_an_error_as_its_reply(shop):
-    [reply] = without_the_app(shop).control.pool_grow(destination=[NODE], reply=True, timeout=60)
+    [reply] = without_the_app(shop).control.pool_grow(destination=[NODE], reply=True, timeout=DEADLINE_S)
     assert "TTIN" in reply[NODE]["error"]
 
 
@@ -158,7 +158,7 @@ def test_terminate_with_sigkill_kills_the_worker_and_does_not_repeat_the_task(sh
     result.revoke(terminate=True, signal=9)
     assert shop.until_noted(f"revoked {result.id}") == [[True, "9"]]
     shop.until_gone(result)
-    assert isinstance(result.get(60, propagate=False), exceptions.TaskRevokedError)
+    assert isinstance(result.get(DEADLINE_S, propagate=False), exceptions.TaskRevokedError)
     later = shop.task("blocked").delay("killed")
     assert (shop.until_noted(later.id) != [pid], shop.notes(result.id)) == (True, [pid])
     shop.app.release("killed")

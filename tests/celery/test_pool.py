@@ -10,6 +10,7 @@ from batchq import App
 from tests.support.dependencies import require
 from tests.support.rig import kill
 from tests.support.snippets import override
+from tests.support.waiting import DEADLINE_S
 
 require("celery")
 
@@ -43,7 +44,7 @@ def test_pool_sends_signals_follows_priorities_and_refuses_disallowed_content(si
 def test_tasks_run_without_preloading_and_in_threads(site, flags):
     result = site.task("count_up").delay(0, 2)
     with site.pool("-n", "1", *flags):
-        assert result.get(60) == 2
+        assert result.get(DEADLINE_S) == 2
     assert site.notes("signal pool").count("worker_init") == 1
 
 
@@ -62,7 +63,7 @@ def test_revoked_task_that_was_delayed_does_not_run_on_a_busy_worker(site):
 def test_unknown_task_fails_after_the_grace_period(site):
     result = site.app.send_task("missing")
     with site.pool("-n", "1", "--unknown-grace", "0"):
-        assert isinstance(result.get(60, propagate=False), exceptions.NotRegistered)
+        assert isinstance(result.get(DEADLINE_S, propagate=False), exceptions.NotRegistered)
 
 
 def test_crash_does_not_repeat_the_tasks_before_it(site):
@@ -86,8 +87,8 @@ def test_only_acks_late_repeats_an_unfinished_task(site, how):
                 kill(pid)
     site.app.release("go")
     with site.pool("-n", "1", "--lease", "2s"):
-        assert late.get(60) == "released"
-        assert isinstance(early.get(60, propagate=False), exceptions.WorkerLostError)
+        assert late.get(DEADLINE_S) == "released"
+        assert isinstance(early.get(DEADLINE_S, propagate=False), exceptions.WorkerLostError)
         site.job(early, "dead")
     assert (len(site.notes(early.id)), len(site.notes(late.id))) == (1, 2)
 

@@ -8,24 +8,23 @@ import pytest
 
 from batchq import ConfigError
 from tests.support.dependencies import require
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 require("celery")
 
 from celery import Task, chord, exceptions  # noqa: E402
 
-WAIT = 60
 NODE = f"celery@{socket.gethostname()}"
 
 
 def failure(result):
-    return result.get(WAIT, propagate=False)
+    return result.get(DEADLINE_S, propagate=False)
 
 
 def test_chains_chords_and_replaced_tasks_return_their_results(live):
     add, total = live.task("add"), live.task("total")
-    assert (add.s(1, 2) | chord([add.s(10), add.s(20)], total.s()) | add.s(1)).delay().get(WAIT) == 37
-    assert live.task("replaced").delay().get(WAIT) == 42
+    assert (add.s(1, 2) | chord([add.s(10), add.s(20)], total.s()) | add.s(1)).delay().get(DEADLINE_S) == 37
+    assert live.task("replaced").delay().get(DEADLINE_S) == 42
 
 
 @pytest.mark.parametrize(
@@ -43,20 +42,20 @@ def test_chains_chords_and_replaced_tasks_return_their_results(live):
     ids=["datetime", "decimal", "big", "inf", "surrogate", "pickle", "zlib", "large"],
 )
 def test_arguments_arrive_unchanged(live, value, options):
-    received = live.task("describe").apply_async([value], **options).get(WAIT)
+    received = live.task("describe").apply_async([value], **options).get(DEADLINE_S)
     assert received.replace("zoneinfo.ZoneInfo(key='UTC')", "datetime.timezone.utc") == repr((value,))
 
 
 def test_request_has_the_headers_hostname_and_id(live):
     result = live.task("request").apply_async(["headers", "hostname", "id"], headers={"price": Decimal(3)})
-    headers, hostname, task_id = result.get(WAIT)
+    headers, hostname, task_id = result.get(DEADLINE_S)
     assert (headers["price"], hostname, task_id) == (Decimal(3), NODE, result.id)
 
 
 def test_tasks_follow_routes_and_topic_exchanges(live):
-    assert live.task("routed").delay().get(WAIT) == "media_hd"
+    assert live.task("routed").delay().get(DEADLINE_S) == "media_hd"
     by_topic = live.task("request").apply_async(["delivery_info"], exchange="media", routing_key="video.cut")
-    assert by_topic.get(WAIT)[0]["routing_key"] == "video.cut"
+    assert by_topic.get(DEADLINE_S)[0]["routing_key"] == "video.cut"
 
 
 def test_failed_task_is_dead_and_can_be_requeued(live):
@@ -128,7 +127,7 @@ def test_long_retry_waits_in_the_store_and_can_be_revoked(live):
 
 
 def test_reject_requeues_or_fails_the_task(live):
-    assert live.task("reject").delay(True).get(WAIT) == "redelivered"
+    assert live.task("reject").delay(True).get(DEADLINE_S) == "redelivered"
     assert live.job(live.task("reject").delay(False), "dead").errors[0]["kind"] == "Reject"
 
 
@@ -139,13 +138,13 @@ def test_expired_task_is_revoked(live):
 
 
 def test_rate_limit_delays_the_next_task(live):
-    assert live.task("hourly").delay().get(WAIT) == "ran"
+    assert live.task("hourly").delay().get(DEADLINE_S) == "ran"
     assert live.job(live.task("hourly").delay(), "delayed").attempt == 0
 
 
 def test_task_survives_its_soft_limit(live):
     result = live.task("blocked").apply_async(soft_time_limit=0.3, time_limit=50)
-    assert result.get(WAIT) == "soft limit"
+    assert result.get(DEADLINE_S) == "soft limit"
     live.until_gone(result)
 
 
@@ -180,13 +179,13 @@ def test_crash_fails_the_task_and_its_chord(live, name, how):
 
 def test_crash_repeats_the_task_if_celery_would(live):
     result = live.task("crash_requeue").delay()
-    assert result.get(WAIT) == "survived"
+    assert result.get(DEADLINE_S) == "survived"
     assert live.notes(result.id) == [False, True]
 
 
 @pytest.mark.skipif(not hasattr(Task, "retry_on_worker_lost"), reason="needs a newer Celery")
 def test_retry_on_worker_lost_retries_a_crashed_task(live):
-    assert live.task("crash_retry").delay().get(WAIT) == "survived"
+    assert live.task("crash_retry").delay().get(DEADLINE_S) == "survived"
 
 
 def test_task_that_always_crashes_fails_at_max_crashes(live):
@@ -202,7 +201,7 @@ def test_revoke_leaves_a_running_task_alone(live):
     active = {task["id"]: task for task in live.app.control.inspect().active()[NODE]}[result.id]
     assert (active["name"], active["args"], active["worker_pid"]) == ("blocked", ["finish"], pid)
     live.app.release("finish")
-    assert result.get(WAIT) == "released"
+    assert result.get(DEADLINE_S) == "released"
 
 
 def test_task_on_a_worker_that_the_pool_has_not_reported_yet_is_active(live, monkeypatch):
@@ -212,7 +211,7 @@ def test_task_on_a_worker_that_the_pool_has_not_reported_yet_is_active(live, mon
     monkeypatch.setattr("batchq.celery.inspection.Inspection._pools", reports)
     assert {task["id"]: task["worker_pid"] for task in live.app.control.inspect().active()[NODE]}[result.id] == pid
     live.app.release("unreported")
-    assert result.get(WAIT) == "released"
+    assert result.get(DEADLINE_S) == "released"
 
 
 def test_revoke_with_terminate_stops_a_running_task(live):
@@ -225,7 +224,7 @@ def test_revoke_with_terminate_stops_a_running_task(live):
 
 
 def test_task_revoked_before_it_is_sent_does_not_run(live):
-    live.task("add").delay(1, 1).get(WAIT)
+    live.task("add").delay(1, 1).get(DEADLINE_S)
     by_id, by_stamp = live.task("record").si(), live.task("record").si()
     by_stamp.stamp(order="o-1")
     results = [by_id.freeze(), by_stamp.freeze()]
@@ -247,7 +246,7 @@ def test_ping_and_inspect_report_the_pool(live):
 
 def test_batchq_can_enqueue_a_task(live):
     ref = live.jobs.enqueue("add", [2, 3], queue="celery")
-    assert live.app.AsyncResult(ref.id).get(WAIT) == 5
+    assert live.app.AsyncResult(ref.id).get(DEADLINE_S) == 5
 
 
 def last_run(live, result):

@@ -42,7 +42,7 @@ def test_kill_during_a_reload_loses_no_job_and_uses_no_attempt(rig: Rig, rng: ra
         killed += 1
         rig.until_clean()
     last = rig.start(*options, n=3)
-    stats = rig.until_counts(within=60, done=len(ids), pending=0, delayed=0, active=0)
+    stats = rig.until_counts(done=len(ids), pending=0, delayed=0, active=0)
     assert (stats.totals["dead"], stats.totals["crashed"], stats.totals["retried"]) == (0, 0, 0)
     assert stats.totals["lost"] <= killed * 6
     runs = runs_of(rig.ledger)

@@ -105,7 +105,7 @@ def test_each_job_completes_once_despite_random_signals(rig: Rig, rng: random.Ra
     codes = [pool.wait() for pool in pools]
     rig.until_clean()
     last = rig.start(*OPTIONS, n=4)
-    stats = rig.until_counts(within=60, done=len(ids), pending=0, delayed=0, active=0)
+    stats = rig.until_counts(done=len(ids), pending=0, delayed=0, active=0)
     rig.until(lambda: len(rig.store.leases("default").ends) == 4, "only the leases of live workers remain")
     assert last.stop() == 0
     rig.until_clean()

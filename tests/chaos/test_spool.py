@@ -19,6 +19,7 @@ from tests.support.pool_commands import call
 from tests.support.pools import url_of
 from tests.support.rig import Pool, Rig, check_spool, is_running, opened
 from tests.support.servers import Servers, die_with_parent
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 @app.job(backoff=fixed(0.05), max_attempts=1000)
@@ -151,9 +152,9 @@ class SpoolUsers:
                 with contextlib.suppress(ProcessLookupError):
                     os.kill(pid, signal.SIGKILL)
         for producer in self.producers.values():
-            producer.wait(10)
+            producer.wait(DEADLINE_S)
         for pool in self.rig.pools:
-            pool.process.wait(10)
+            pool.process.wait(DEADLINE_S)
         self.rig.until_clean()
 
 

@@ -22,6 +22,7 @@ from batchq.cli.demo.workspace import Workspace
 from batchq.core.clock import ManualClock
 from batchq.core.states import COUNTED, TOTALS
 from batchq.errors import ConfigError
+from tests.support.waiting import DEADLINE_S
 
 # -- the plan ---------------------------------------------------------------------------------------------------------
 
@@ -47,7 +48,7 @@ def test_every_kind_of_job_has_a_queue_with_a_handler() -> None:
 def _post(url: str, event: str) -> int:
     request = urllib.request.Request(url, b"{}", {"Event-Id": event})
     try:
-        with urllib.request.urlopen(request, timeout=10) as response:
+        with urllib.request.urlopen(request, timeout=DEADLINE_S) as response:
             return int(response.status)
     except urllib.error.HTTPError as error:
         error.close()

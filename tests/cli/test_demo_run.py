@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -20,8 +19,7 @@ import redis
 from batchq.cli.demo import summary, workspace
 from tests.support.commands import Run, environment
 from tests.support.servers import Server
-
-DEADLINE_S = 100.0
+from tests.support.waiting import DEADLINE_S, until
 
 
 def _environment(tmp: Path) -> dict[str, str]:
@@ -35,7 +33,7 @@ def _batchq(tmp: Path, *args: str, cwd: Path | None = None) -> subprocess.Comple
         [sys.executable, "-m", "batchq", *args],
         capture_output=True,
         text=True,
-        timeout=DEADLINE_S,
+        timeout=2 * DEADLINE_S,
         cwd=cwd or tmp,
         env=_environment(tmp),
         check=False,
@@ -121,7 +119,7 @@ def test_quiet_tenants_wait_for_only_one_job_of_the_noisy_tenant(here: Path, any
         "planned = plan.draw(1); plan.prepare(planned, Path()); plan.enqueue(planned, Path(), 'unused')"
     )
     env = environment(BATCHQ_URL=any_url, BATCHQ_ENQUEUE_TIMEOUT="60s")
-    subprocess.run([sys.executable, "-c", enqueue], cwd=here, env=env, timeout=DEADLINE_S, check=True)
+    subprocess.run([sys.executable, "-c", enqueue], cwd=here, env=env, timeout=2 * DEADLINE_S, check=True)
     run("start", workspace.APP, "-n", "1", "-q", "tenants", "--burst", "--url", any_url).ended(0)
     assert summary._noisy_first(here) == 1
 
@@ -154,17 +152,16 @@ def _started(tmp: Path) -> Iterator[tuple[subprocess.Popen[str], psutil.Process]
 
 def _wait_for_pool(demo: subprocess.Popen[str]) -> psutil.Process:
     """Return the master once it has started all its workers."""
-    deadline = time.monotonic() + 30
-    while time.monotonic() < deadline and demo.poll() is None:
-        for child in psutil.Process(demo.pid).children():
-            if len(child.children()) >= 8:
-                return child
-        time.sleep(0.02)
-    raise AssertionError(f"no pool: {demo.communicate()}")
+
+    def master() -> psutil.Process | None:
+        assert demo.poll() is None, f"no pool: {demo.communicate()}"
+        return next((child for child in psutil.Process(demo.pid).children() if len(child.children()) >= 8), None)
+
+    return until(master, "the demo's pool has started")
 
 
 def _have_exited(processes: list[psutil.Process]) -> bool:
-    _, alive = psutil.wait_procs(processes, timeout=DEADLINE_S)
+    _, alive = psutil.wait_procs(processes, timeout=2 * DEADLINE_S)
     return not alive
 
 
@@ -173,7 +170,7 @@ def test_sigterm_stops_the_workers_and_removes_the_store(tmp_path: Path) -> None
     with _started(tmp_path) as (demo, master):
         pool = [master, *master.children()]
         demo.send_signal(signal.SIGTERM)
-        assert demo.wait(30) == 128 + signal.SIGTERM
+        assert demo.wait(DEADLINE_S) == 128 + signal.SIGTERM
         assert _have_exited(pool)
     assert list(tmp_path.iterdir()) == []
 
@@ -183,7 +180,7 @@ def test_killed_master_is_reported_and_exits_with_1(tmp_path: Path) -> None:
     with _started(tmp_path) as (demo, master):
         pool = master.children()
         master.kill()
-        out, _ = demo.communicate(timeout=60)
+        out, _ = demo.communicate(timeout=DEADLINE_S)
         assert _have_exited(pool)
         assert demo.returncode == 1
     found = json.loads(out)

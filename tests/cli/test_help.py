@@ -14,6 +14,7 @@ from batchq.cli.group import COMMANDS, RARE, cli
 from batchq.cli.spool import SpoolGroup
 from batchq.core.config import Settings, rules
 from tests.support.commands import Run
+from tests.support.waiting import DEADLINE_S
 
 
 def test_help_does_not_import_heavy_libraries(run: Run) -> None:
@@ -33,7 +34,7 @@ for module in {modules}:
     importlib.import_module("batchq.cli." + module)
 print(*sys.modules)
 """
-    imported = set(subprocess.check_output([sys.executable, "-c", code], text=True, timeout=60).split())
+    imported = set(subprocess.check_output([sys.executable, "-c", code], text=True, timeout=DEADLINE_S).split())
     optional = {"starlette", "uvicorn", "jinja2", "prometheus_client", "matplotlib", "aiohttp", "sqlalchemy", "django"}
     assert not imported & {*optional, "arro3", "openpyxl", "redis"}
 

@@ -10,7 +10,8 @@ import pytest
 
 from batchq.core.batch import NewBatch
 from batchq.job import NewJob, pack_row
-from tests.support.commands import BATCHQ, DEADLINE_S, JobFactory, Run, environment
+from tests.support.commands import BATCHQ, JobFactory, Run, environment
+from tests.support.waiting import DEADLINE_S
 
 
 def test_search_and_short_names_do_not_widen_a_purge(run, scene):

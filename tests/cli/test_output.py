@@ -17,8 +17,9 @@ from batchq.cli import main, output
 from batchq.cli.exits import flush
 from batchq.cli.layout import Column, lay_out
 from batchq.client.waits import explain_waits
-from tests.support.commands import BATCHQ, DEADLINE_S, JobFactory, Run, environment
+from tests.support.commands import BATCHQ, JobFactory, Run, environment
 from tests.support.terminal import Terminal
+from tests.support.waiting import DEADLINE_S
 
 NAME = "a-queue-with-quite-a-long-name.of-many-parts_and_more.63-chars"
 
@@ -152,7 +153,7 @@ def test_full_disk_on_stdout_exits_with_1(run: Run, url: str, args: tuple[str, .
             stderr=subprocess.PIPE,
             text=True,
             env=environment(BATCHQ_URL=url),
-            timeout=30,
+            timeout=DEADLINE_S,
             check=False,
         )
     assert (done.returncode, done.stderr) == (1, "batchq: error: stdout: No space left on device\n")
@@ -170,7 +171,7 @@ def test_closed_stdout_pipe_exits_quietly(url: str, args: tuple[str, ...]) -> No
             stderr=subprocess.PIPE,
             text=True,
             env=environment(BATCHQ_URL=url),
-            timeout=30,
+            timeout=DEADLINE_S,
             check=False,
         )
     finally:
@@ -190,7 +191,7 @@ def test_too_many_open_files_is_not_blamed_on_stdout(url: str, tmp_path: Path) -
             text=True,
             env=environment(BATCHQ_URL=url),
             cwd=tmp_path,
-            timeout=30,
+            timeout=DEADLINE_S,
             check=False,
         )
         errors += done.stderr

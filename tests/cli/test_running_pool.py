@@ -18,7 +18,7 @@ from tests.cli.apps import POOL_APP
 from tests.support.pool_commands import app_on, call, key, server_of
 from tests.support.rig import Rig
 from tests.support.servers import Server
-from tests.support.waiting import let_pass
+from tests.support.waiting import DEADLINE_S, let_pass
 
 
 @pytest.mark.parametrize("rounds", [40, pytest.param(1000, marks=pytest.mark.slow)])
@@ -94,7 +94,7 @@ def test_concurrent_requeue_all_commands_requeue_each_job_once(rig: Rig) -> None
     assert shells[0].stdout.readline() == b"ready\n"
     shells += [start("-m", "batchq") for _ in range(2)]
     rig.until(lambda: rig.store.stats("default").totals["requeued"], "another command has requeued jobs")
-    outputs = [shell.communicate(timeout=60) for shell in shells]
+    outputs = [shell.communicate(timeout=DEADLINE_S) for shell in shells]
     assert [shell.returncode for shell in shells] == [130, 0, 0], outputs
     assert not any(b"Traceback" in err for _, err in outputs), outputs
     call(rig, "requeue", "--all", "--yes", "--json").ended(0)

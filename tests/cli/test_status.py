@@ -10,7 +10,8 @@ from pathlib import Path
 import pytest
 
 from batchq.core.states import TOTALS, unaccounted
-from tests.support.commands import BATCHQ, DEADLINE_S, JobFactory, Run, environment
+from tests.support.commands import BATCHQ, JobFactory, Run, environment
+from tests.support.waiting import DEADLINE_S
 
 
 def test_status_succeeds_on_an_empty_store(run: Run, url: str) -> None:

@@ -20,6 +20,7 @@ from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.store import RedisStore
 from tests.support.rig import freeze
 from tests.support.timeouts import set_timeout
+from tests.support.waiting import DEADLINE_S
 
 HOUR_MS = 3_600_000
 #: A call takes this long to fail, by the producer's clock. Times that count from the failure are off by as much.
@@ -132,7 +133,7 @@ def test_delay_includes_the_wait_behind_another_async_call(redis_server, app_on,
 
     def stall(*args, **kwargs):
         is_stalled.set()
-        may_continue.wait(60)
+        may_continue.wait(DEADLINE_S)
         return enqueue(*args, **kwargs)
 
     async def main():

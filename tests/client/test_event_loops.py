@@ -18,6 +18,7 @@ from batchq.job import NewJob
 from tests.support.rig import freeze
 from tests.support.servers import Server
 from tests.support.timeouts import HOUR_S, set_timeout
+from tests.support.waiting import DEADLINE_S
 
 Serve = Callable[..., Server]
 
@@ -118,7 +119,7 @@ def test_calls_that_wait_for_room_hold_up_no_other_and_stop_when_cancelled(tmp_p
 
     async def main():
         last, *others = [asyncio.create_task(WAITING_CALLS[form](app, export)) for _ in range(2 * THREADS)]
-        async with asyncio.timeout(60):
+        async with asyncio.timeout(DEADLINE_S):
             while len(tried) < 2 * THREADS:
                 await asyncio.sleep(0.01)
             await mail.aenqueue()
@@ -156,7 +157,7 @@ def test_calls_that_keep_asking_for_room_leave_threads_for_other_calls(tmp_path,
     async def main():
         calls = [asyncio.create_task(export.aenqueue()) for _ in range(2 * THREADS)]
         try:
-            async with asyncio.timeout(30):
+            async with asyncio.timeout(DEADLINE_S):
                 while len(stuck) < THREADS // 2:
                     await asyncio.sleep(0.01)
                 # Each call's pause ends before this one.

@@ -4,6 +4,7 @@ import subprocess
 import sys
 
 from batchq.stores.redis.transport.pool import MAX_LINKS
+from tests.support.waiting import DEADLINE_S
 
 PRELUDE = """
 from gevent import monkey, spawn
@@ -16,7 +17,7 @@ app = App(sys.argv[1], spool=sys.argv[2], fallback_ephemeral=True, enqueue_timeo
 
 def run(code, server, spool, enqueue_timeout):
     command = [sys.executable, "-c", PRELUDE + code, server.url, spool, enqueue_timeout]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run(command, capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert done.returncode == 0, done.stderr
     return done.stdout.split()
 

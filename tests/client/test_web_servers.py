@@ -15,6 +15,7 @@ import pytest
 
 from batchq import App
 from tests.support.servers import Server, die_with_parent, flavours
+from tests.support.waiting import DEADLINE_S
 
 WEB = """
 import os
@@ -111,7 +112,7 @@ def post(program, count):
         command = [Path(sys.executable).with_name(program), *COMMANDS[program].format(fd=fd).split()]
         process = subprocess.Popen(command, pass_fds=[fd], start_new_session=True, preexec_fn=die_with_parent)
     try:
-        with httpx.Client(timeout=60, trust_env=False) as client, ThreadPoolExecutor(8) as threads:
+        with httpx.Client(timeout=DEADLINE_S, trust_env=False) as client, ThreadPoolExecutor(8) as threads:
             return list(threads.map(client.post, [url] * count))
     finally:
         os.killpg(process.pid, signal.SIGKILL)

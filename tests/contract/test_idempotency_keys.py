@@ -5,19 +5,9 @@ from __future__ import annotations
 from batchq.core.states import ResultCode, State
 from batchq.core.store import RetentionPeriods, Store
 from batchq.job import Completed, IdempotencyKey
-from tests.support.operations import (
-    Q,
-    a_job,
-    acknowledge_one,
-    listed,
-    put,
-    register_worker,
-    snapshot,
-    state_of,
-    take,
-    wait_for,
-)
+from tests.support.operations import Q, a_job, acknowledge_one, listed, put, register_worker, snapshot, state_of, take
 from tests.support.stores import Backend
+from tests.support.waiting import until
 
 
 def test_resent_call_writes_nothing(store: Store) -> None:
@@ -68,7 +58,7 @@ def test_key_expires_after_its_ttl(backend: Backend) -> None:
     store = backend.open(RetentionPeriods(idempotency_ttl_ms=50))
     assert store.enqueue(Q, [a_job("a")], IdempotencyKey("stream", 1)).codes == [ResultCode.OK]
     backend.advance(60_000)
-    wait_for(
+    until(
         lambda: store.enqueue(Q, [a_job("b")], IdempotencyKey("stream", 1)).codes != [ResultCode.AGAIN],
         "the idempotency key expires",
     )

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 from batchq.core.store import Store
-from tests.support.operations import (
-    wait_for,
-)
 from tests.support.stores import Backend
+from tests.support.waiting import until
 
 
 def test_latest_status_of_each_master_is_listed(store: Store) -> None:
@@ -30,4 +28,4 @@ def test_status_expires_after_its_ttl(store: Store, clock: Backend) -> None:
     store.publish("silent", {"pid": 1}, 50)
     store.publish("alive", {"pid": 2}, 3_600_000)
     clock.advance(60_000)
-    wait_for(lambda: store.masters() == [{"pid": 2}], "the silent master's status expires")
+    until(lambda: store.masters() == [{"pid": 2}], "the silent master's status expires")

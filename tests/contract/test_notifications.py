@@ -10,7 +10,6 @@ import pytest
 from batchq.core.store import Store, Waiter
 from batchq.job import Completed
 from tests.support.operations import (
-    DEADLINE_S,
     OUTCOMES,
     Q,
     a_job,
@@ -22,6 +21,7 @@ from tests.support.operations import (
     take,
 )
 from tests.support.stores import Backend
+from tests.support.waiting import DEADLINE_S
 
 
 def drained(waiter: Waiter) -> Waiter:

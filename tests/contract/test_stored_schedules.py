@@ -15,6 +15,7 @@ from batchq.features.schedules.tasks import StoredSchedules
 from batchq.master.tasks import Access
 from tests.support.operations import DAY_MS, Q, a_job
 from tests.support.schedules import BURY, end, master, run_all_stored
+from tests.support.waiting import DEADLINE_S
 
 OTHER = "other"
 
@@ -262,7 +263,7 @@ def test_a_master_is_notified_of_a_new_first_schedule(store):
     with closing(store.timer_waiter([Q])) as waiter:
         waiter.arm()
         save(store)
-        assert select.select([waiter], [], [], 30)[0]
+        assert select.select([waiter], [], [], DEADLINE_S)[0]
         assert list(waiter.take()) == [Q]
 
 

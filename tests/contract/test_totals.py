@@ -26,6 +26,7 @@ from tests.support.operations import (
     totals,
 )
 from tests.support.stores import Backend
+from tests.support.waiting import DEADLINE_S
 
 
 def test_each_operation_increments_its_total(store: Store, clock: Backend) -> None:
@@ -141,9 +142,9 @@ def test_concurrent_workers_run_each_job_once_and_totals_stay_consistent(store: 
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(60)
+        thread.join(DEADLINE_S)
     done.set()
-    checker.join(10)
+    checker.join(DEADLINE_S)
     assert failures == []
     assert Counter(id for taken in got.values() for id in taken) == Counter(ids)
     assert totals(store)["completed"] == 400
@@ -163,6 +164,6 @@ def test_concurrent_producers_store_each_id_once(store: Store) -> None:
     for thread in threads:
         thread.start()
     for thread in threads:
-        thread.join(60)
+        thread.join(DEADLINE_S)
     assert Counter(codes) == {ResultCode.OK: 300, ResultCode.KNOWN: 100}
     assert len(listed(store, State.PENDING)) == 300

@@ -13,7 +13,7 @@ import pytest
 from tests.support.dependencies import require
 from tests.support.program import Program
 from tests.support.servers import flavours
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 HERE = Path(__file__).parent
 MANAGE = ("-m", "django")
@@ -56,11 +56,11 @@ def test_a_pool_runs_tasks_and_follows_djangos_settings(site, store, servers):
     start = (*MANAGE, "batchq", "start") if store == "spool" else ("-m", "batchq", "start", "batchq.django.worker")
     with subprocess.Popen([sys.executable, *start, "-n", "1"], cwd=site.folder, env=site.env) as pool:
         try:
-            until(lambda: len({name for name, *_ in site.notes()}) == 5, "all tasks have finished", 60)
+            until(lambda: len({name for name, *_ in site.notes()}) == 5, "all tasks have finished")
             if store == "spool":
                 site.run(*MANAGE, "batchq", "reload")
             site.run(*MANAGE, "batchq", "stop", "--wait", "0", "--settings", "django_site.settings")
-            assert pool.wait(60) == 0
+            assert pool.wait(DEADLINE_S) == 0
         finally:
             pool.kill()
     assert {name: rest for name, *rest in site.notes()} == {

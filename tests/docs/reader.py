@@ -21,10 +21,8 @@ import httpx
 from tests.docs.pages import ROOT, Block, commands
 from tests.support.commands import environment
 from tests.support.terminal import Terminal
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
-#: A command that takes longer is considered hung.
-DEADLINE_S = 60
 #: A pool for a Celery app logs in Celery's format.
 STARTED = '(info|INFO/MainProcess]) started|"event": ?"started"'
 #: Long-running commands: a pattern for the command, its output once it is ready, and its exit codes after SIGTERM.
@@ -200,7 +198,7 @@ class Reader:
             assert process.poll() is None, (line, process.returncode, log.read_text())
             return re.search(up, log.read_text()) is not None
 
-        until(is_up, f"{line} is up", DEADLINE_S)
+        until(is_up, f"{line} is up")
         if dashboard := re.search(r"Dashboard listening on (http\S+)", log.read_text()):
             self._browse(dashboard[1])
 

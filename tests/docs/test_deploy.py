@@ -17,6 +17,7 @@ from batchq.core.config import Settings, load, rules
 from batchq.core.timing import zone_of
 from batchq.master.lifecycle import CANT_START, GAVE_UP, NO_STORE
 from batchq.master.pool import LAST_GRACE_S
+from tests.support.waiting import DEADLINE_S
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 UNIT = DEPLOY / "batchq.service"
@@ -73,7 +74,7 @@ def test_systemd_analyze_accepts_the_unit(tmp_path: Path) -> None:
         ["systemd-analyze", "verify", "--man=no", "--recursive-errors=no", str(copy)],
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     complaints = [line for line in done.stderr.splitlines() if "batchq.service" in line]

@@ -10,7 +10,6 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -19,9 +18,9 @@ import pytest
 from batchq import App
 from tests.support.pools import STORES
 from tests.support.servers import Servers, free_port
+from tests.support.waiting import DEADLINE_S, until
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
-DEADLINE_S = 60.0
 
 
 class Shell:
@@ -65,15 +64,12 @@ class Shell:
         return process
 
     def wait_for_receiver(self) -> None:
-        deadline = time.monotonic() + DEADLINE_S
-        while True:
-            try:
-                socket.create_connection(("127.0.0.1", self.port), timeout=1).close()
-            except OSError:
-                assert time.monotonic() < deadline, (self.folder / "background.log").read_text()
-                time.sleep(0.02)
-            else:
-                return
+        def is_listening() -> bool:
+            assert all(one.poll() is None for one in self._background), (self.folder / "background.log").read_text()
+            with socket.socket() as probe:
+                return probe.connect_ex(("127.0.0.1", self.port)) == 0
+
+        until(is_listening, "the receiver listens")
 
     def close(self) -> None:
         for process in self._background:

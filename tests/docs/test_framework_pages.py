@@ -7,8 +7,9 @@ from textwrap import indent
 import pytest
 
 from tests.docs.pages import DOCS, blocks
-from tests.support.commands import DEADLINE_S, environment
+from tests.support.commands import environment
 from tests.support.dependencies import require
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.process
 

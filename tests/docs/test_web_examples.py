@@ -9,6 +9,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.support.waiting import DEADLINE_S
+
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 
 REQUESTS = {
@@ -43,7 +45,7 @@ def test_request_returns_202_and_its_job_runs(name: str, tmp_path: Path) -> None
         env=env,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     count = 2 if name == "producer_django" else 1
@@ -55,7 +57,7 @@ def test_request_returns_202_and_its_job_runs(name: str, tmp_path: Path) -> None
         env=env,
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert burst.returncode == 0, burst.stderr

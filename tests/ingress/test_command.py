@@ -21,7 +21,7 @@ from batchq.errors import ConfigError
 from tests.support.commands import environment
 from tests.support.rig import Rig, opened
 from tests.support.servers import Server, die_with_parent, flavours, free_port
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 APP = """
 @app.job(queue="events")
@@ -47,7 +47,7 @@ def test_signal_right_after_startup_stops_the_ingress_cleanly(tmp_path: Path) ->
             while b"listening on" not in (line := process.stderr.readline()):
                 assert line, process.wait()
             process.send_signal(number)
-            assert process.wait(30) == 0
+            assert process.wait(DEADLINE_S) == 0
 
 
 DURABLE = ("--appendonly", "yes", "--appendfsync", "always")
@@ -84,7 +84,7 @@ async def send_events(
     ingress: IngressProcess, numbers: Iterator[int], acked: set[int], done: Callable[[], bool]
 ) -> None:
     """Post events, and repeat each with its idempotency key until it is acknowledged, as providers do."""
-    async with httpx.AsyncClient(timeout=10) as client:
+    async with httpx.AsyncClient(timeout=DEADLINE_S) as client:
         for number in numbers:
             while True:
                 try:
@@ -129,32 +129,32 @@ def _run_load(rig: Rig, server: Server) -> None:
     thread = threading.Thread(target=lambda: asyncio.run(load()))
     thread.start()
     try:
-        rig.until(lambda: len(acked) > 100, "events are acknowledged", 60)
+        rig.until(lambda: len(acked) > 100, "events are acknowledged")
         ingress.kill()
         ingress.start()
         count = len(acked)
-        rig.until(lambda: len(acked) > count + 100, "the ingress is back", 60)
+        rig.until(lambda: len(acked) > count + 100, "the ingress is back")
         server.kill()
         count = len(acked)
-        rig.until(lambda: len(acked) > count + 50, "events are accepted while Redis is down", 60)
+        rig.until(lambda: len(acked) > count + 50, "events are accepted while Redis is down")
         ingress.kill()
         ingress.start()
         count = len(acked)
-        rig.until(lambda: len(acked) > count + 50, "an ingress started during the outage accepts events", 60)
+        rig.until(lambda: len(acked) > count + 50, "an ingress started during the outage accepts events")
         server.start()
         os.kill(pool.workers()[0], signal.SIGKILL)
         count = len(acked)
-        rig.until(lambda: len(acked) > count + 100, "the server is back", 60)
+        rig.until(lambda: len(acked) > count + 100, "the server is back")
     finally:
         finished.set()
-        thread.join(20)
+        thread.join(DEADLINE_S)
         ingress.kill()
     ran = rig.folder / "ran"
 
     def missing() -> set[int]:
         return acked - {int(line) for line in ran.read_text().split()}
 
-    rig.until(lambda: not missing(), "every acknowledged event has run", 60)
+    rig.until(lambda: not missing(), "every acknowledged event has run")
     rig.until_counts("events", pending=0, active=0, delayed=0)
     # The killed worker may have run jobs that it had not acknowledged. No other job runs twice.
     assert pool.stop() == 0
@@ -192,7 +192,7 @@ def test_command_prints_its_url_accepts_an_event_and_stops_on_sigterm(tmp_path: 
         assert posted.status_code == 202
         assert posted.json().keys() == {"id", "created", "spooled"}
         process.send_signal(signal.SIGTERM)
-        assert process.wait(10) == 0
+        assert process.wait(DEADLINE_S) == 0
     finally:
         process.kill()
         process.wait()
@@ -233,7 +233,7 @@ def test_broken_configuration_prevents_the_start(tmp_path, redis_server, path, s
         env=environment(BATCHQ_URL=url, BATCHQ_SPOOL=str(tmp_path / "spool"), **settings),
         capture_output=True,
         text=True,
-        timeout=60,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert ended.returncode != 0

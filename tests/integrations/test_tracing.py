@@ -15,6 +15,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 from batchq import App, Retry, current_job, fixed
+from tests.support.waiting import DEADLINE_S
 
 _EXPORTED = InMemorySpanExporter()
 
@@ -90,7 +91,7 @@ def test_opentelemetry_is_not_imported_unless_the_program_uses_it() -> None:
         "with app.testing() as jobs: f.enqueue(); jobs.run_pending()\n"
         "print([name for name in sys.modules if name.startswith('opentelemetry')])"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=True)
     assert done.stdout == "[]\n"
 
 
@@ -109,7 +110,7 @@ def test_no_span_is_created_until_a_provider_is_set() -> None:
         "        f.enqueue(); jobs.run_pending(); print(len(made))\n"
         "        trace.set_tracer_provider(TracerProvider())\n"
     )
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=True)
     assert done.stdout == "0\n1\n"
 
 

@@ -11,6 +11,7 @@ import time
 import pytest
 
 from tests.support.rig import Rig
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 @app.job
@@ -63,7 +64,7 @@ def test_autoreload_without_watchfiles_names_the_package_to_install(redis_rig: R
         env=redis_rig.env(),
         capture_output=True,
         text=True,
-        timeout=30,
+        timeout=DEADLINE_S,
         check=False,
     )
     assert done.returncode == 2

@@ -15,6 +15,7 @@ from tests.support.pools import on_redis
 from tests.support.rig import Rig, freeze, is_stopped, opened
 from tests.support.servers import Server, flavours
 from tests.support.snippets import FULL_PREFETCH
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 @app.job(backoff=fixed(0.1))
@@ -176,7 +177,7 @@ def test_sweep_finishes_the_work_of_a_killed_reaper(rig: Rig) -> None:
     rig.store.register("default", gone, 600_000)
     jobs = rig.enqueue_many("short", [()] * 2)
     assert len(rig.store.claim("default", gone, 2, 0).claims) == 2
-    reaper = subprocess.run([sys.executable, "-c", REAPER, rig.url, rig.prefix, gone], timeout=30, check=False)
+    reaper = subprocess.run([sys.executable, "-c", REAPER, rig.url, rig.prefix, gone], timeout=DEADLINE_S, check=False)
     assert reaper.returncode == -signal.SIGKILL
     assert rig.store.leases("default").ends[gone] == 0
     assert (rig.stats().counts["active"], rig.stats().counts["pending"]) == (1, 1)

@@ -12,6 +12,7 @@ import pytest
 
 from tests.support.rig import Pool, Rig, is_running
 from tests.support.snippets import override
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 if os.path.exists("hold-imports"):
@@ -132,7 +133,11 @@ assert len(os.listdir("/dev/fd")) == before
 @pytest.mark.process
 def test_guardian_that_cannot_start_is_logged_and_retried_without_leaking_descriptors() -> None:
     done = subprocess.run(
-        [sys.executable, "-c", WITHOUT_FREE_DESCRIPTORS], capture_output=True, text=True, timeout=60, check=False
+        [sys.executable, "-c", WITHOUT_FREE_DESCRIPTORS],
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        check=False,
     )
     assert done.returncode == 0, done.stderr
     assert done.stderr.count(" no_guardian ") == 1

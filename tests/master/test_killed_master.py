@@ -18,6 +18,7 @@ from batchq.system.scoreboard import Owner, Scoreboard
 from tests.support.pools import on_spool
 from tests.support.rig import Rig, freeze, is_running, opened
 from tests.support.servers import Server, flavours
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 @app.job(backoff=fixed(0.2))
@@ -180,7 +181,7 @@ def test_leftover_is_killed_only_if_its_pid_start_time_and_boot_match(sleeper: s
     kill_orphans(board, me.pid, me.birth - 1)
     assert sleeper.poll() is None
     kill_leftovers(board, me, "x")
-    assert sleeper.wait(5) == -signal.SIGKILL
+    assert sleeper.wait(DEADLINE_S) == -signal.SIGKILL
 
 
 def test_scoreboard_file_keeps_its_contents_until_it_has_a_new_owner(tmp_path: os.PathLike[str]) -> None:

@@ -7,6 +7,8 @@ import sys
 
 import pytest
 
+from tests.support.waiting import DEADLINE_S
+
 #: These take megabytes of memory, and synchronous handlers do not need them.
 UNWANTED = (
     "asyncio",
@@ -25,7 +27,7 @@ MASTER = "import batchq.cli.start, batchq.master.master, batchq.spool.store, sys
 def test_master_of_synchronous_handlers_does_not_import_unneeded_modules() -> None:
     """This uses a spool, because redis-py imports several of these modules."""
     code = f"{MASTER}; print(*(name for name in {UNWANTED!r} if name in sys.modules))"
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=True)
     assert done.stdout.split() == []
 
 
@@ -45,7 +47,7 @@ async def waits(): ...
 prepare(lambda: app, load({{}}, environ={{}}))
 print(before, "asyncio" in sys.modules)
 """
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=True)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=True)
     assert done.stdout.split() == ["False", "True"]
 
 
@@ -66,7 +68,7 @@ try:
 except KeyboardInterrupt:
     print("interrupted")
 """
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=60, check=False)
+    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, timeout=DEADLINE_S, check=False)
     assert (done.returncode, done.stdout) == (0, "interrupted\n"), done.stderr
 
 

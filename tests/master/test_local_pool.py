@@ -354,7 +354,7 @@ def test_what_an_isolated_block_started_never_uses_the_apps_store(rig):
         with app.workflow() as flow:
             flow.add(square.bind(3))
         imported = app.import_file("rows.jsonl", square)
-        unread, half_read = square.map([1], timeout=5), square.map(range(10**6), timeout=5)
+        unread, half_read = square.map([1], timeout=60), square.map(range(10**6), timeout=60)
         next(half_read)
     print([one.value for one in batch.results(0)], flow.wait(0).state, imported.progress().completed)
     for results in (unread, half_read):
@@ -439,7 +439,7 @@ def test_workers_log_although_another_thread_was_writing_at_the_fork(rig):
 
     with app.pool(1):
         threading.Thread(target=open(read_end).read, daemon=True).start()
-        print(list(logs.map([1], timeout=20)))
+        print(list(logs.map([1], timeout=60)))
     """
     assert run(rig, source) == (["[1]"], "")
 

@@ -22,6 +22,7 @@ from tests.support.metrics import address, get, of, scrape
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig, kill
 from tests.support.servers import free_port
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 @app.job(queue="mail", max_attempts=2, backoff=fixed(0))
@@ -103,7 +104,7 @@ def test_health_and_readiness_endpoints_follow_the_state_of_the_pool(metrics_rig
     assert rig.until(lambda: get(f"{url}/readyz") == (200, "ready\n"), "the pool is ready")
     assert get(f"{url}/nowhere")[0] == 404
     with pytest.raises(urllib.error.HTTPError, match="405"):
-        urllib.request.urlopen(f"{url}/metrics", data=b"x", timeout=10)
+        urllib.request.urlopen(f"{url}/metrics", data=b"x", timeout=DEADLINE_S)
     job = rig.enqueue("stay", str(rig.folder / "go"), queue="slow")
     rig.until_started(job)
     rig.until(lambda: of(scrape(url), "batchq_workers", state="busy") == 1, "the master has noticed")

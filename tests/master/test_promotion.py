@@ -18,7 +18,7 @@ from tests.support.pool_commands import all_jobs, key, server_of, stays
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig
 from tests.support.snippets import FULL_PREFETCH, HELD, NO_POLLING, NO_POLLING_FLAGS, SERVERS_CLOCK
-from tests.support.waiting import let_pass
+from tests.support.waiting import DEADLINE_S, let_pass
 from tests.support.wallclock import WallClock
 
 APP = """
@@ -135,7 +135,7 @@ def _busy_script(rig: Rig) -> Callable[[], None]:
 
     def end() -> None:
         rig.until(lambda: _killed(rig), "the script is killed")
-        thread.join(5)
+        thread.join(DEADLINE_S)
 
     return end
 

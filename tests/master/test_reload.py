@@ -232,7 +232,7 @@ def test_reloads_under_load_run_each_job_once_and_keep_capacity(rig: Rig, reload
             least = min(least, claimers(board))
             assert pool.process.poll() is None, rig.logs()
             let_pass(0.05)
-    stats = rig.until_counts(within=60, done=len(ids))
+    stats = rig.until_counts(done=len(ids))
     assert not any(stats.totals[name] for name in ("lost", "crashed", "fenced", "dead", "retried")), stats
     entries = rig.ledger.entries()
     assert sorted(entry.job for entry in entries if entry.kind == "S") == sorted(ids)

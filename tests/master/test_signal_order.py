@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 
 from batchq.master.signals import Signals, blocked
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -149,7 +150,7 @@ def test_signals_received_by_another_thread_survive_an_exec(tmp_path: Path) -> N
     count = tmp_path / "sent"
     count.write_bytes(bytes(8))
     done = subprocess.run(
-        [sys.executable, "-c", RELOADED, str(count)], capture_output=True, text=True, timeout=30, check=True
+        [sys.executable, "-c", RELOADED, str(count)], capture_output=True, text=True, timeout=DEADLINE_S, check=True
     )
     before, received, sent = map(int, done.stdout.split())
     # The last signal may have arrived before the sender counted it.

@@ -227,7 +227,7 @@ def test_signals_in_any_order_and_number_disturb_no_job(rig: Rig, number: int) -
         time.sleep(rng.choice((0.0, 0.001, 0.05, 0.2)))
         assert pool.process.poll() is None, f"{sent}\n{rig.logs()}"
     pool.send(signal.SIGCONT)
-    stats = rig.until_counts(within=60, done=len(ids), active=0)
+    stats = rig.until_counts(done=len(ids), active=0)
     assert not any(stats.totals[name] for name in ("lost", "crashed", "fenced", "dead", "retried")), stats
     entries = rig.ledger.entries()
     begun = Counter(entry.job for entry in entries if entry.kind == "S")

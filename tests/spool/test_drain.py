@@ -186,7 +186,7 @@ def test_concurrent_producers_and_drains_ingest_each_job_once(path: Path) -> Non
             ingest(store)
 
     children = [fork(lambda n=n: produce(f"p{n}")) for n in range(3)] + [fork(ingest_all) for _ in range(3)]
-    assert [wait(child, 60) for child in children] == [0] * 6
+    assert [wait(child) for child in children] == [0] * 6
     store = SpoolStore(path)
     assert store.stats(Q).totals["enqueued"] == len(set(job_ids(store))) == 600
     store.close()

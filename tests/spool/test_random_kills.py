@@ -15,7 +15,8 @@ from batchq.core.clock import SYSTEM
 from batchq.core.states import ResultCode, State
 from batchq.job import Claim, Completed, IdempotencyKey, Lost, NewJob, Outcome, Released, Retried, pack_error, pack_row
 from batchq.spool import SpoolStore, drop
-from tests.support.spools import check_counters, fork, ingest, wait_for
+from tests.support.spools import check_counters, fork, ingest
+from tests.support.waiting import DEADLINE_S, until
 
 QUEUE = "torture"
 #: The names of the log files, which have one job id per line.
@@ -131,7 +132,7 @@ def run_with_kills(folder: Path, kills: int, seed: int) -> None:
                 reap(store, name, rng)
             start(kind)
         accepted = folder / ACCEPTED
-        wait_for(lambda: accepted.exists() and len(accepted.read_text().split()) > 100, "enough jobs are accepted")
+        until(lambda: accepted.exists() and len(accepted.read_text().split()) > 100, "enough jobs are accepted")
     finally:
         for pid in running:
             os.kill(pid, signal.SIGKILL)
@@ -147,7 +148,7 @@ def finish(folder: Path) -> None:
     store = SpoolStore(folder / "s")
     id_log = IdLog(folder / STARTED)
     store.register(QUEUE, "last", 60_000)
-    deadline = SYSTEM.monotonic() + 60
+    deadline = SYSTEM.monotonic() + DEADLINE_S
     while ingest(store).files:
         pass
     while True:

@@ -12,7 +12,7 @@ import pytest
 from tests.support.commands import environment
 from tests.support.dependencies import require
 from tests.support.servers import die_with_parent, flavours
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 MODULE = """
 from tests.support import celery_project as project
@@ -98,7 +98,7 @@ class Site:
             yield process
         finally:
             process.send_signal(signal.SIGTERM)
-            process.wait(60)
+            process.wait(DEADLINE_S)
 
 
 @contextmanager

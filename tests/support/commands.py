@@ -20,9 +20,7 @@ from batchq.job import Buried, Claim, Completed, NewJob, pack_error, pack_row
 from batchq.stores.factory import open_store
 from tests.support.forked import run_forked
 from tests.support.servers import Servers, flavours
-
-#: A command that takes longer is considered to hang.
-DEADLINE_S = 60
+from tests.support.waiting import DEADLINE_S
 
 BATCHQ = (sys.executable, "-m", "batchq")
 

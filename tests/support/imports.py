@@ -31,9 +31,9 @@ from tests.support import ROOT
 from tests.support.commands import CommandResult, environment
 from tests.support.pools import STORES, url_of
 from tests.support.servers import Servers
+from tests.support.waiting import DEADLINE_S
 
 INPUTS = ROOT / "tests/features/imports/inputs"
-DEADLINE_S = 60
 
 
 @dataclass(frozen=True, slots=True)

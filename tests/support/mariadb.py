@@ -6,10 +6,10 @@ import os
 import shutil
 import subprocess
 import tempfile
-import time
 from pathlib import Path
 
 from tests.support.servers import die_with_parent, free_port
+from tests.support.waiting import until
 
 
 def find_program():
@@ -35,9 +35,8 @@ def serve(program):
         with log.open("w") as output:
             server = subprocess.Popen(command, stdout=output, stderr=output, preexec_fn=die_with_parent)
         try:
-            while "ready for connections" not in log.read_text():
-                assert server.poll() is None, log.read_text()
-                time.sleep(0.02)
+            until(lambda: "ready for connections" in log.read_text() or server.poll() is not None, "MariaDB is ready")
+            assert server.poll() is None, log.read_text()
             yield port
         finally:
             server.kill()

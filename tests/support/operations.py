@@ -30,14 +30,13 @@ from batchq.job import (
     pack_row,
     random_name,
 )
+from tests.support.waiting import DEADLINE_S
 
 #: The queue of most tests.
 Q = "mail"
 LEASE_MS = 15_000
 #: Stores round times to whole milliseconds, some up and some down.
 DRIFT_MS = 2
-#: A wait that takes longer is considered to hang.
-DEADLINE_S = 10.0
 DAY_MS = 86_400_000
 
 
@@ -203,14 +202,6 @@ def put_in_state(store: Store, state: State, id: str = "a", worker: str = "w1", 
         elif state is State.COMPLETED:
             assert acknowledge_one(store, Completed(claim, b'"done"', 3_600_000), worker) is ResultCode.OK
     assert state_of(store, id) is state
-
-
-def wait_for(condition: Callable[[], object], what: str) -> None:
-    """Wait until the condition is true, and fail after the deadline."""
-    deadline = time.monotonic() + DEADLINE_S
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {DEADLINE_S} s: {what}"
-        time.sleep(0.005)
 
 
 def is_notified(waiter: Waiter, timeout_s: float = DEADLINE_S) -> bool:

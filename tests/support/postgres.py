@@ -7,11 +7,11 @@ import shutil
 import signal
 import subprocess
 import tempfile
-import time
 from dataclasses import dataclass
 from pathlib import Path
 
 from tests.support.servers import die_with_parent, free_port
+from tests.support.waiting import until
 
 HOST, USER = "127.0.0.1", "postgres"
 
@@ -64,9 +64,8 @@ def _running(command, folder, ready_text):
     with log.open("w") as output:
         server = subprocess.Popen(command, stdout=output, preexec_fn=die_with_parent, **_process_options(folder))
     try:
-        while ready_text not in log.read_text():
-            assert server.poll() is None, log.read_text()
-            time.sleep(0.02)
+        until(lambda: ready_text in log.read_text() or server.poll() is not None, "the server is ready")
+        assert server.poll() is None, log.read_text()
         yield
     finally:
         server.send_signal(signal.SIGQUIT)

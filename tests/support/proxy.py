@@ -13,8 +13,7 @@ from collections.abc import Callable, Iterator
 
 import hiredis
 
-#: A held request is released after this time, so that a test that forgets it does not hang.
-HELD_S = 30.0
+from tests.support.waiting import DEADLINE_S
 
 
 def _end_of(data: bytes, start: int) -> int:
@@ -60,6 +59,8 @@ class Held:
         self.after = after
         self.caught = threading.Event()
         self.answered = threading.Event()
+        #: Nothing released the request before the deadline, which fails the test.
+        self.is_overdue = False
         self._free = threading.Event()
         self._seen_at = 0
 
@@ -68,7 +69,10 @@ class Held:
         self.caught.set()
         if self.hang_up:
             client.shutdown(socket.SHUT_RDWR)
-        self._free.wait(HELD_S)
+        self.is_overdue = not self._free.wait(DEADLINE_S)
+
+    def check(self) -> None:
+        assert not self.is_overdue, f"a held request was not released within {DEADLINE_S:g} s"
 
     def replied(self, replies: int) -> None:
         if self.caught.is_set() and self.after is not None and replies - self._seen_at >= self.after:
@@ -77,8 +81,9 @@ class Held:
     def release(self) -> None:
         """Forward the request, if one was caught, and wait for the server's reply."""
         self._free.set()
-        if self.caught.is_set() and not self.answered.wait(10):
-            raise AssertionError("the late request was not answered within 10 s")
+        if self.caught.is_set() and not self.answered.wait(DEADLINE_S):
+            raise AssertionError(f"the late request was not answered within {DEADLINE_S:g} s")
+        self.check()
 
 
 class Proxy:
@@ -97,6 +102,7 @@ class Proxy:
         #: Called with each reply. True closes the connection, so the command has run but its reply is lost.
         self.cut: Callable[[bytes], bool] | None = None
         self.held: Held | None = None
+        self._holds: list[Held] = []
         #: Forward nothing but keep connections open, like an unreachable peer.
         self.silent = False
         #: Connections up to this number forward nothing.
@@ -123,6 +129,7 @@ class Proxy:
         With `hang_up`, its sender is disconnected, so it gives up without a timeout.
         """
         self.held = Held(wanted, after, hang_up)
+        self._holds.append(self.held)
         return self.held
 
     def forget_all(self) -> None:
@@ -136,14 +143,16 @@ class Proxy:
                 one.shutdown(socket.SHUT_RDWR)
 
     def close(self) -> None:
+        """Close all connections. Raise AssertionError if a request was held beyond the deadline."""
         self._closed.set()
-        if self.held is not None:
-            self.held._free.set()
         # Closing the listener does not interrupt accept().
         with contextlib.suppress(OSError):
             self._listener.shutdown(socket.SHUT_RDWR)
         self._listener.close()
         self.cut_all()
+        for held in self._holds:
+            held._free.set()
+            held.check()
 
     def __enter__(self) -> Proxy:
         return self
@@ -163,7 +172,7 @@ class Proxy:
                 client.close()
                 continue
             try:
-                server = socket.create_connection(("127.0.0.1", self._target), timeout=5)
+                server = socket.create_connection(("127.0.0.1", self._target), timeout=DEADLINE_S)
             except OSError:
                 client.close()
                 continue

@@ -19,16 +19,16 @@ import socket
 import subprocess
 import sys
 import tempfile
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
 import redis
 
+from tests.support.waiting import until
+
 FLAVOURS = ("valkey", "redis")
 #: Two underscores mark a variable that is not a setting. Apps refuse other unknown BATCHQ_* variables.
 _REQUESTED = os.environ.get("BATCHQ__TEST_SERVERS")
-READY_WITHIN_S = 60.0
 #: Below the ranges from which Linux and macOS assign ports to clients and to servers that ask for port 0.
 PORTS = range(12_000, 32_000)
 PORTS_PER_PROCESS = 400
@@ -134,15 +134,13 @@ class Server:
                 stderr=log,
                 preexec_fn=die_with_parent,
             )
-        deadline = time.monotonic() + READY_WITHIN_S
-        while not self.answers():
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                output = self.log()
-                self.stop()
-                raise RuntimeError(
-                    f"{self.flavour} on port {self.port}: no answer within {READY_WITHIN_S:.0f} s; its log:\n{output}"
-                )
-            time.sleep(0.01)
+        with contextlib.suppress(AssertionError):
+            until(lambda: self.process.poll() is not None or self.answers(), "the server answers")
+            if self.process.poll() is None:
+                return
+        output = self.log()
+        self.stop()
+        raise RuntimeError(f"{self.flavour} on port {self.port} did not start; its log:\n{output}")
 
     def command(self, *more: str) -> list[str]:
         """Return the command line that starts the server."""

@@ -8,7 +8,6 @@ import sqlite3
 import subprocess
 import sys
 import textwrap
-import time
 import traceback
 from collections.abc import Callable
 from pathlib import Path
@@ -19,6 +18,7 @@ from batchq.job import Claim, NewJob, new_id, pack_row
 from batchq.spool import SpoolStore
 from batchq.spool.drain import DatabaseDrain
 from batchq.spool.engine.schema import COUNTS, STATE
+from tests.support.waiting import until
 
 Q = "mail"
 LEASE_MS = 15_000
@@ -80,25 +80,20 @@ def fork(work: Callable[[], object]) -> int:
     os._exit(0)
 
 
-def wait(pid: int, timeout_s: float = 20.0) -> int:
+def wait(pid: int) -> int:
     """Return a child's exit code. Kill it and fail if it does not exit in time."""
-    deadline = time.monotonic() + timeout_s
-    while True:
-        done, status = os.waitpid(pid, os.WNOHANG)
-        if done:
-            return os.waitstatus_to_exitcode(status)
-        if time.monotonic() > deadline:
-            os.kill(pid, signal.SIGKILL)
-            os.waitpid(pid, 0)
-            raise AssertionError(f"child {pid} did not end within {timeout_s} s")
-        time.sleep(0.002)
 
+    def ended() -> tuple[int, int] | None:
+        answer = os.waitpid(pid, os.WNOHANG)
+        return answer if answer[0] else None
 
-def wait_for(condition: Callable[[], object], what: str, timeout_s: float = 20.0) -> None:
-    deadline = time.monotonic() + timeout_s
-    while not condition():
-        assert time.monotonic() < deadline, f"not within {timeout_s} s: {what}"
-        time.sleep(0.002)
+    try:
+        _, status = until(ended, f"child {pid} has ended")
+    except AssertionError:
+        os.kill(pid, signal.SIGKILL)
+        os.waitpid(pid, 0)
+        raise
+    return os.waitstatus_to_exitcode(status)
 
 
 def check_counters(path: Path) -> None:

@@ -13,7 +13,6 @@ import os
 import shutil
 import subprocess
 import sys
-import time
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -102,9 +101,9 @@ def systemd(folder: Path, name: str) -> Iterator[Systemd]:
     command = ["sh", "-euc", _ENTER, "sh", str(group), _BOOT, str(folder), _program()]
     outer = subprocess.Popen(command, stdin=subprocess.DEVNULL, preexec_fn=die_with_parent)
     try:
-        first = until(lambda: _systemd_pid(outer), "systemd is process 1", within=20)
+        first = until(lambda: _systemd_pid(outer), "systemd is process 1")
         made = Systemd(first)
-        until(made.is_up, "systemd is up", within=20)
+        until(made.is_up, "systemd is up")
         yield made
     finally:
         outer.kill()
@@ -134,10 +133,11 @@ def _cgroups() -> Path | None:
 
 def _remove(group: Path) -> None:
     """Remove the control group once its last process has exited."""
-    latest = time.monotonic() + 10
-    while group.is_dir():
+
+    def is_removed() -> bool:
         for path, _, _ in os.walk(group, topdown=False):
             with contextlib.suppress(OSError):
                 os.rmdir(path)
-        assert time.monotonic() < latest, f"{group} is not empty"
-        time.sleep(0.01)
+        return not group.is_dir()
+
+    until(is_removed, f"{group} is empty")

@@ -16,8 +16,7 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Self
 
-#: Only detects a hang.
-DEADLINE_S = 100.0
+from tests.support.waiting import DEADLINE_S
 
 _ESCAPES = re.compile(rb"\x1b\[[0-9;?]*[ -/]*[@-~]|\x1b[@-Z\\^_]|\x1b\][^\x07]*\x07|\x1b[()][0-9A-Za-z]")
 
@@ -81,7 +80,7 @@ class Terminal:
         self.raw += got
         return got
 
-    def until(self, words: str, within: float = DEADLINE_S) -> None:
+    def until(self, words: str, within: float = 2 * DEADLINE_S) -> None:
         """Wait until this text has been written since the last `forget`."""
         deadline = time.monotonic() + within
         while words not in self.text:
@@ -92,7 +91,7 @@ class Terminal:
         """Discard the output so far."""
         self.raw = b""
 
-    def wait(self, within: float = DEADLINE_S) -> int:
+    def wait(self, within: float = 2 * DEADLINE_S) -> int:
         """Wait for the program and return its exit code."""
         deadline = time.monotonic() + within
         while self.process.poll() is None:

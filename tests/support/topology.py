@@ -192,15 +192,14 @@ class Watched:
         self.primary.client.execute_command("CLIENT", "KILL", "TYPE", "replica")
         until(lambda: not _in_sync(self.replica), "the replica is cut off")
 
-    def until_promoted(self, within: float = 15.0) -> None:
-
+    def until_promoted(self) -> None:
         def is_primary() -> bool:
             # Sentinels disconnect its clients during the promotion.
             with suppress(redis.ConnectionError):
                 return bool(self.replica.client.info("replication")["role"] == "master")
             return False
 
-        until(is_primary, "the replica is promoted", within)
+        until(is_primary, "the replica is promoted")
 
     def stop(self) -> None:
         for server in (*self.sentinels, self.replica, self.primary):

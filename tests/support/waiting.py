@@ -16,11 +16,13 @@ def until(condition: Callable[[], T], what: str, within: float = DEADLINE_S) -> 
     """Return the first true result of the condition. Raise AssertionError after `within` seconds."""
     deadline = time.monotonic() + within
     while True:
+        # The clock is read first, so that the condition is checked again after a stall.
+        is_late = time.monotonic() > deadline
         cpu_before = time.thread_time()
         answer = condition()
         if answer:
             return answer
-        if time.monotonic() > deadline:
+        if is_late:
             raise AssertionError(f"not within {within:g} s: {what}; the last answer was {answer!r}")
         # Poll expensive conditions less often, to leave the CPU to the processes under test.
         time.sleep(min(0.1, 0.005 + 20 * (time.thread_time() - cpu_before)))

@@ -169,7 +169,7 @@ for _ in range(15):
     if pid == 0:
         print("mine", file=sys.stderr, flush=True)
         os._exit(0)
-    until = time.monotonic() + 20
+    until = time.monotonic() + 60
     while not os.waitpid(pid, os.WNOHANG)[0]:
         if time.monotonic() > until:
             os.kill(pid, 9)

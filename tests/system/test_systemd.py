@@ -128,7 +128,7 @@ def test_unit_starts_reloads_restarts_and_stops(rig: Rig, service: Service) -> N
     job = rig.enqueue("long")
     rig.until_started(job)
     service.run("kill", "-s", "KILL", "--kill-whom=main")
-    rig.until(lambda: service.pid not in (0, first) and service.is_active(), "the unit has restarted", within=30)
+    rig.until(lambda: service.pid not in (0, first) and service.is_active(), "the unit has restarted")
     rig.until_counts(done=3, lost=1)
     assert [entry.attempt for entry in rig.ledger.starts(job)] == [1, 1]
     service.run("stop")

@@ -8,6 +8,7 @@ from datetime import UTC, datetime, timedelta
 import pytest
 
 from batchq import App, BatchqError, Snooze, current_job
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -91,11 +92,11 @@ def test_async_jobs_run_on_the_callers_loop_without_waiting_for_each_other(app):
 
 def test_threads_run_their_jobs_concurrently(app):
     started, release = threading.Event(), threading.Event()
-    wait = app.job(name="wait", result=True)(lambda: started.set() or release.wait(60))
+    wait = app.job(name="wait", result=True)(lambda: started.set() or release.wait(DEADLINE_S))
     wake = app.job(name="wake")(release.set)
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(wait.enqueue)
-        started.wait(60)
+        started.wait(DEADLINE_S)
         wake.enqueue()
     assert waiting.result().result() is True
 

@@ -58,9 +58,7 @@ def check_host_isolation(rig: Rig, receivers: list[Receiver]) -> None:
         for receiver in good:
             rig.enqueue("deliver", f"{receiver.url}/hook", {}, queue="webhooks")
     pools = [rig.start("-c", "10", queue="webhooks") for _ in range(2)]
-    rig.until(
-        lambda: all(len(receiver.got) == 10 for receiver in good), "the healthy hosts have all their deliveries", 60
-    )
+    rig.until(lambda: all(len(receiver.got) == 10 for receiver in good), "the healthy hosts have all their deliveries")
     rig.until(lambda: any(limiter.phase == "open" for limiter in rig.store.gates("webhooks")), "the circuit opens")
     rig.until(lambda: sum(got.path == "/healthy" for got in slow.got) == 10, "the slow host's other endpoint is served")
     rig.until(lambda: any(got.path != "/healthy" for got in slow.got), "the slow endpoint has a request")

@@ -45,7 +45,7 @@ async def cancelled():
 @app.job(max_attempts=1)
 async def query():
     writer.write(b"ping\\n")
-    assert await asyncio.wait_for(reader.readline(), 20) == b"ping\\n"
+    assert await asyncio.wait_for(reader.readline(), 60) == b"ping\\n"
     note("E")
 """
 

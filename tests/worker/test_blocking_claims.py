@@ -12,8 +12,9 @@ from batchq.core.store import ClaimRequest
 from batchq.job import Claims, Completed
 from batchq.stores.redis import waiting
 from batchq.stores.redis.store import RedisStore
-from tests.support.operations import DEADLINE_S, LEASE_MS, Q, active, put, register_worker, take
+from tests.support.operations import LEASE_MS, Q, active, put, register_worker, take
 from tests.support.servers import Server
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture

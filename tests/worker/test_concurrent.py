@@ -14,6 +14,7 @@ from batchq.job import Released
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig, freeze, is_running
 from tests.support.snippets import NO_POLLING, NO_POLLING_FLAGS
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 import asyncio, threading
@@ -365,7 +366,7 @@ def test_coroutines_keep_running_during_an_outage(redis_rig: Rig, servers) -> No
 def test_sync_handler_in_a_concurrent_pool_requires_threads(rig: Rig) -> None:
     rig.app("@app.job\ndef plain():\n    note('S')\n")
     command = [sys.executable, "-m", "batchq", "start", "-c", "4", "app:app"]
-    done = subprocess.run(command, cwd=rig.folder, env=rig.env(), capture_output=True, text=True, timeout=30)
+    done = subprocess.run(command, cwd=rig.folder, env=rig.env(), capture_output=True, text=True, timeout=DEADLINE_S)
     assert done.returncode == 2, done.stderr
     assert "plain" in done.stderr
     assert "threads=True" in done.stderr

@@ -21,6 +21,7 @@ from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig
 from tests.support.servers import Server
 from tests.support.snippets import time_limits_after
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 import ctypes
@@ -218,7 +219,7 @@ def test_client_reconnects_after_more_than_1024_attempts(serve: Callable[..., Se
     tried, most, least = process.stdout.readline().split()
     assert (tried, 0 <= float(least) <= float(most) <= 2.0) == ("tried", True)
     server.start()
-    assert process.communicate(timeout=30)[0].startswith("back ")
+    assert process.communicate(timeout=DEADLINE_S)[0].startswith("back ")
     assert process.returncode == 0
 
 

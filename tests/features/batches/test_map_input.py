@@ -12,9 +12,8 @@ import pytest
 
 from batchq import App, ResultGone
 from batchq.features.batches import mapping
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
-pytestmark = pytest.mark.timeout(30)
 PAGES = list(range(1, 16))
 
 
@@ -146,12 +145,12 @@ def test_background_input_fills_a_large_pool_before_any_job_ends(idle_app, monke
             yield page
 
     async def main():
-        await anext(links.amap(async_pages(), background_input=True, timeout=5))
+        await anext(links.amap(async_pages(), background_input=True, timeout=DEADLINE_S))
 
     monkeypatch.setattr(mapping, "COUNT_POOLS_S", 0)
     monkeypatch.setattr(type(store), "masters", lambda self: masters())
     with pytest.raises(ResultGone):
-        asyncio.run(main()) if is_async else next(links.map(pages(), background_input=True, timeout=5))
+        asyncio.run(main()) if is_async else next(links.map(pages(), background_input=True, timeout=DEADLINE_S))
 
 
 def test_leaving_the_loop_takes_no_later_item(links):

@@ -11,6 +11,7 @@ import pytest
 from batchq.core.states import State
 from tests.features.imports.helpers import APP
 from tests.support.imports import ImportFolder
+from tests.support.waiting import DEADLINE_S
 
 
 def test_every_row_is_counted_as_enqueued_duplicate_or_rejected(place: ImportFolder) -> None:
@@ -77,7 +78,7 @@ def test_closed_stdout_does_not_stop_the_import(spool: ImportFolder) -> None:
             stderr=subprocess.PIPE,
             cwd=spool.folder,
             env=spool.env(),
-            timeout=30,
+            timeout=DEADLINE_S,
             check=False,
         )
         assert done.returncode == 1, done

@@ -15,6 +15,7 @@ import pytest
 from tests.support.dependencies import require
 from tests.support.program import Program
 from tests.support.servers import die_with_parent, flavours, free_port
+from tests.support.waiting import DEADLINE_S
 
 EXAMPLE = Path(__file__).resolve().parents[3] / "examples" / "multi_tenant"
 
@@ -73,7 +74,7 @@ def test_committed_events_arrive_once_and_in_order_after_the_producer_is_killed(
         def post(path, **data):
             headers = {"Content-Type": "application/json"}
             request = urllib.request.Request(f"http://127.0.0.1:{port}{path}", json.dumps(data).encode(), headers)
-            with urllib.request.urlopen(request, timeout=60) as response:
+            with urllib.request.urlopen(request, timeout=DEADLINE_S) as response:
                 return json.load(response)
 
         with server(site, port, "-m", "uvicorn", "killable:web", "--port") as process:

@@ -18,6 +18,7 @@ from tests.support.pools import on_redis
 from tests.support.program import Program
 from tests.support.rig import is_running
 from tests.support.servers import free_port
+from tests.support.waiting import DEADLINE_S
 
 APP = """
 import sqlalchemy as sa
@@ -57,7 +58,7 @@ def test_a_pool_survives_a_database_that_hangs_and_replaces_its_relay(rig, postg
     port = free_port()
 
     def metric(name):
-        text = urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=60).read().decode()
+        text = urllib.request.urlopen(f"http://127.0.0.1:{port}/metrics", timeout=DEADLINE_S).read().decode()
         return [float(value) for value in re.findall(rf"^batchq_outbox_{name}{{.*}} (.*)$", text, re.MULTILINE)]
 
     def waits_for_the_lock():

@@ -16,6 +16,7 @@ from batchq.cli.metrics import _Server
 from batchq.errors import AppError
 from batchq.features.outbox import queries, sources
 from tests.support.dependencies import require
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.parametrize("database_url", ["sqlite"], indirect=True)
 
@@ -74,7 +75,7 @@ def test_the_metrics_server_reads_the_outbox(shop, monkeypatch):
     with selectors.DefaultSelector() as selector, closing(_Server(("127.0.0.1", 0), selector, shop.app, ())) as server:
 
         def scrape():
-            with urllib.request.urlopen(f"http://127.0.0.1:{server.port}/metrics", timeout=60) as response:
+            with urllib.request.urlopen(f"http://127.0.0.1:{server.port}/metrics", timeout=DEADLINE_S) as response:
                 pages.append(response.read().decode())
 
         scraper = threading.Thread(target=scrape)
@@ -103,7 +104,7 @@ def test_a_command_works_without_the_app(shop, command, monkeypatch, name, probl
 
     def load_app(spec):
         if problem == "hangs":
-            assert release.wait(30)
+            assert release.wait(DEADLINE_S)
         if problem != "has a wrong outbox":
             raise AppError("no database")
         monkeypatch.setitem(sources, shop.app.producer, lambda: 1 / 0)

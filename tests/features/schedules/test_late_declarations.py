@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 
 from batchq import App
+from tests.support.waiting import DEADLINE_S
 
 pytestmark = pytest.mark.filterwarnings("error:app.schedule")
 
@@ -118,5 +119,5 @@ def test_fastapi_views_warn_but_startup_code_does_not(app):
 def test_django_views_warn_but_ready_and_tests_do_not():
     pytest.importorskip("django")
     pytest.importorskip("httpx")
-    out = subprocess.check_output([sys.executable, "-c", DJANGO_PROJECT], text=True, timeout=60)
+    out = subprocess.check_output([sys.executable, "-c", DJANGO_PROJECT], text=True, timeout=DEADLINE_S)
     assert out.splitlines() == ["ready 0", "wsgi-sync 1", "asgi-sync 1", "wsgi-async 1", "asgi-async 1", "test 0"]

@@ -13,6 +13,7 @@ import pytest
 
 from batchq import App, BatchqError, JobTimeout, SignalTimeout, State, context, current_job, fixed
 from batchq.core.status import needs_deployment
+from tests.support.waiting import DEADLINE_S, until
 
 
 def state(ref):
@@ -116,7 +117,7 @@ def test_threads_with_a_copied_context_are_not_parked(app, harness, calls):
     def flaky():
         calls.append("a")
         if calls.count("a") == 1:
-            has_saved.wait(5)
+            has_saved.wait(DEADLINE_S)
             raise ConnectionError
 
     def second():
@@ -336,8 +337,7 @@ def test_a_background_task_does_not_use_up_the_time_limit(tmp_path):
 
     with app.pool(1, wait=False, isolated=False):
         ref = work.enqueue()
-        while ref.status() in (State.PENDING, State.ACTIVE):
-            time.sleep(0.1)
+        until(lambda: ref.status() not in (State.PENDING, State.ACTIVE), "the job is suspended")
         assert ref.get().waits_for == ("approval",), state(ref)
 
 

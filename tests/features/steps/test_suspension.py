@@ -8,6 +8,7 @@ import pytest
 
 from batchq import State, current_job
 from batchq.features.steps import concurrent
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture(params=["asyncio", "uvloop"])
@@ -55,7 +56,7 @@ async def by_timeout(*parts):
 def test_a_request_is_sent_before_the_job_waits_for_its_answer(run, note, calls, join, caplog):
     async def request():
         await asyncio.sleep(0.01)
-        await asyncio.wait_for(asyncio.get_running_loop().run_in_executor(None, int), 60)
+        await asyncio.wait_for(asyncio.get_running_loop().run_in_executor(None, int), DEADLINE_S)
         await current_job().astep("send", note, "sent")
 
     async def work():

@@ -15,6 +15,7 @@ from batchq.errors import StoreError
 from batchq.spool import SpoolStore
 from batchq.spool.disk import fs
 from tests.support.spools import LEASE_MS, Q, a_job, check_counters, fork, run, wait
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -91,7 +92,7 @@ def test_fork_waits_for_the_transaction_of_another_thread(store: SpoolStore, pat
     finally:
         stop.set()
         for thread in threads:
-            thread.join(20)
+            thread.join(DEADLINE_S)
     assert store.stats(Q).counts["pending"] == sum(counts) + 10
     check_counters(path)
 
@@ -161,10 +162,11 @@ from batchq.errors import StoreError
 from batchq.job import NewJob, pack_row
 from batchq.spool import SpoolStore, drop
 from tests.support.spools import ingest
+from tests.support.waiting import DEADLINE_S
 
 def in_child(work):
     if ctypes.PyDLL(None).fork() == 0:
-        signal.alarm(20)
+        signal.alarm(int(DEADLINE_S))
         try:
             work()
         except StoreError as error:

@@ -20,7 +20,8 @@ from batchq.spool.disk.database import Durability
 from batchq.spool.tools.check import Level, check
 from tests.support.mounts import mounted
 from tests.support.rig import freeze
-from tests.support.spools import Q, check_counters, fork, ingest, wait_for
+from tests.support.spools import Q, check_counters, fork, ingest
+from tests.support.waiting import until
 
 MIB = 96
 
@@ -95,10 +96,9 @@ def test_power_failure_loses_no_more_than_the_durability_mode_allows(tmp_path: P
         children = [fork(lambda n=n: produce(spool, logs, f"p{n}", durability)) for n in range(2)]
         children.append(fork(lambda: consume(spool, logs, durability)))
         try:
-            wait_for(
+            until(
                 lambda: len(read_ids(logs / "completed")) > 150 and len(read_ids(logs / "dropped")) > 20,
                 "enough jobs",
-                60,
             )
             for pid in children:
                 freeze(pid)

@@ -15,7 +15,8 @@ import pytest
 from batchq.errors import StoreError, StoreUnavailable
 from batchq.spool import SpoolStore
 from batchq.spool.disk import fs, wake
-from tests.support.spools import Q, a_job, fork, wait_for
+from tests.support.spools import Q, a_job, fork
+from tests.support.waiting import until
 
 
 @pytest.fixture
@@ -72,7 +73,7 @@ def test_killed_waiter_is_skipped_and_removed(store: SpoolStore) -> None:
 
     waiting = Path(store.path) / "waiting"
     pid = fork(child)
-    wait_for(lambda: len(os.listdir(waiting)) == 3, "the child is armed")
+    until(lambda: len(os.listdir(waiting)) == 3, "the child is armed")
     os.kill(pid, signal.SIGKILL)
     os.waitpid(pid, 0)
     mine = store.wake_waiter([Q])

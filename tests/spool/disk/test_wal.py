@@ -16,7 +16,8 @@ from batchq.errors import ConfigError, StoreError
 from batchq.job import Completed, IdempotencyKey
 from batchq.spool import SpoolStore
 from batchq.spool.disk import database, fs, wal, writelock
-from tests.support.spools import Q, a_job, check_counters, claim_all, wait_for
+from tests.support.spools import Q, a_job, check_counters, claim_all
+from tests.support.waiting import DEADLINE_S, until
 
 
 @pytest.fixture
@@ -76,22 +77,22 @@ def test_commits_during_a_flush_share_the_next_flush(path: Path, monkeypatch: py
         nonlocal n
         n += 1
         flushing.set()
-        assert proceed.wait(20)
+        assert proceed.wait(DEADLINE_S)
 
     monkeypatch.setattr(fs, "flush", flush)
     threads = [threading.Thread(target=store.enqueue, args=(Q, [a_job(f"a{i}")])) for i in range(6)]
     earlier = store._database._states.get().wal._commits
     threads[0].start()
-    assert flushing.wait(20)
+    assert flushing.wait(DEADLINE_S)
     for thread in threads[1:]:
         thread.start()
     # A reader can see a commit before the store has counted it.
-    wait_for(lambda: store._database._states.get().wal._commits == earlier + 6, "all threads have committed")
+    until(lambda: store._database._states.get().wal._commits == earlier + 6, "all threads have committed")
     reader = SpoolStore(path)
     assert reader.stats(Q).counts["pending"] == 6
     proceed.set()
     for thread in threads:
-        thread.join(20)
+        thread.join(DEADLINE_S)
     assert n == 2
     reader.close()
     store.close()

@@ -19,7 +19,8 @@ from batchq.errors import StoreFull, StoreUnavailable
 from batchq.spool import SpoolStore
 from batchq.spool.disk import wal, writelock
 from batchq.spool.tools.check import Level, check
-from tests.support.spools import Q, a_job, check_counters, fork, wait, wait_for
+from tests.support.spools import Q, a_job, check_counters, fork, wait
+from tests.support.waiting import DEADLINE_S, until
 
 #: Stops itself while it holds the write lock, as if a debugger had paused it.
 STOPS_WITH_LOCK = """
@@ -51,7 +52,7 @@ def stopped(path: Path) -> Iterator[int]:
         yield process.pid
     finally:
         process.send_signal(signal.SIGCONT)
-        assert process.wait(20) == 0
+        assert process.wait(DEADLINE_S) == 0
 
 
 linux = pytest.mark.skipif(sys.platform != "linux", reason="needs /proc/locks to identify the lock holder")
@@ -72,7 +73,7 @@ def test_waiting_writer_logs_the_stopped_lock_holder(
     writer = threading.Thread(target=lambda: codes.extend(store.enqueue(Q, [a_job("waits")]).codes))
     writer.start()
     try:
-        wait_for(lambda: "gate_held" in caplog.text, "the holder is logged")
+        until(lambda: "gate_held" in caplog.text, "the holder is logged")
         assert f"pid {process.pid} ({sys.executable}" in caplog.text
         assert ", stopped)" in caplog.text
         assert "holds the spool's write lock" in caplog.text
@@ -80,8 +81,8 @@ def test_waiting_writer_logs_the_stopped_lock_holder(
         assert caplog.text.count("gate_held") == 1
     finally:
         process.send_signal(signal.SIGCONT)
-        assert process.wait(20) == 0
-        writer.join(20)
+        assert process.wait(DEADLINE_S) == 0
+        writer.join(DEADLINE_S)
     assert codes == [ResultCode.OK]
     assert "gate_free" in caplog.text
     store.close()
@@ -112,7 +113,7 @@ def test_timed_out_attempts_do_not_keep_the_lock_after_the_holder_resumes(
         with pytest.raises(StoreUnavailable, match="held for more than"):
             SpoolStore(path)
     process.send_signal(signal.SIGCONT)
-    assert process.wait(20) == 0
+    assert process.wait(DEADLINE_S) == 0
     monkeypatch.undo()
     store = SpoolStore(path)
     assert store.enqueue(Q, [a_job("after")]).codes == [ResultCode.OK]
@@ -130,9 +131,9 @@ def test_lock_watcher_thread_stops_before_a_fork(path: Path, monkeypatch: pytest
     other.lock()
     writer = threading.Thread(target=lambda: store.enqueue(Q, [a_job()]))
     writer.start()
-    wait_for(lambda: writelock._watcher.get().thread is not None, "the writer waits")
+    until(lambda: writelock._watcher.get().thread is not None, "the writer waits")
     other.unlock()
-    writer.join(20)
+    writer.join(DEADLINE_S)
 
     def child() -> None:
         assert writelock._watcher.get().thread is None

@@ -38,9 +38,9 @@ from tests.support.cluster import queues_apart
 from tests.support.outages import complete_all
 from tests.support.proxy import Proxy
 from tests.support.servers import Server, free_port
-from tests.support.spools import Q, a_job, wait_for
+from tests.support.spools import Q, a_job
 from tests.support.topology import Cluster
-from tests.support.waiting import let_pass
+from tests.support.waiting import let_pass, until
 
 
 def forward_all(forwarder: RedisDrain) -> None:
@@ -48,7 +48,7 @@ def forward_all(forwarder: RedisDrain) -> None:
         forwarder.run()
         return not forwarder.waiting() + forwarder.unconfirmed()
 
-    wait_for(is_empty, "all files are forwarded and confirmed")
+    until(is_empty, "all files are forwarded and confirmed")
 
 
 @pytest.mark.parametrize("confirm", ["waitaof", "grace", "reply"])

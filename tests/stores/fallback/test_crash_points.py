@@ -19,7 +19,8 @@ from batchq.stores.redis.durability import ForwardConfirm
 from batchq.stores.redis.store import RedisStore
 from tests.support.crashes import crash_at
 from tests.support.servers import Server
-from tests.support.spools import ingest, wait_for
+from tests.support.spools import ingest
+from tests.support.waiting import until
 
 Q = "mail"
 N = 60
@@ -105,9 +106,7 @@ def test_spool_is_consistent_and_recovers_after_two_crashes(
         assert is_healthy(found), found
         if meanwhile == "completed":
             ran += complete_pending(store)
-    wait_for(
-        lambda: (sweep(), inbox.census(path))[1][:2] == (0, 0) and not inbox.census(path).sent, "the inbox is empty"
-    )
+    until(lambda: (sweep(), inbox.census(path))[1][:2] == (0, 0) and not inbox.census(path).sent, "the inbox is empty")
     ran += complete_pending(store)
     found = check(str(path), repair=True)
     assert {one.level for one in found} <= {Level.NOTE, Level.MENDED}, found

@@ -29,9 +29,9 @@ from tests.stores.fallback.confirmation import (
 )
 from tests.support.proxy import Proxy
 from tests.support.servers import Server
-from tests.support.spools import a_job, wait_for
+from tests.support.spools import a_job
 from tests.support.timeouts import HOUR_S, set_timeout
-from tests.support.waiting import let_pass
+from tests.support.waiting import let_pass, until
 
 
 @pytest.fixture
@@ -62,7 +62,7 @@ def test_ordered_enqueue_does_not_overtake_spooled_jobs(app: App, store: RedisSt
     assert note.enqueue(4).spooled
     assert note.enqueue_many((n,) for n in range(5, 1005)).spooled == 1000
     fs.close(lock)
-    wait_for(lambda: not note.enqueue(-1).spooled, "the spool is empty")
+    until(lambda: not note.enqueue(-1).spooled, "the spool is empty")
     found = pending_arguments(store)
     assert found[:1005] == list(range(1005))
     assert set(found[1005:]) == {-1}
@@ -140,7 +140,7 @@ def test_ordered_enqueue_follows_forwarded_jobs_that_redis_lost(
         cut_power(server, before)
         server.client.config_set("appendfsync", "no")
         app.enqueue("note", args=[3])
-        wait_for(lambda: not app.enqueue("note", args=[4]).spooled, "the spool is empty")
+        until(lambda: not app.enqueue("note", args=[4]).spooled, "the spool is empty")
         found = pending_arguments(RedisStore(server.url, prefix="c", patience_s=30))
     assert found[:2] == [1, 3], "the job that was enqueued directly is lost"
     assert set(found[2:]) == {4}
@@ -169,7 +169,7 @@ def test_ordered_enqueue_sees_files_that_another_forwarder_restores_during_its_c
         cut_power(server, before)
         monkeypatch.setattr(fs, "scan", list_and_restore)
         app.enqueue("note", args=[2])
-        wait_for(lambda: not app.enqueue("note", args=[3]).spooled, "the spool is empty")
+        until(lambda: not app.enqueue("note", args=[3]).spooled, "the spool is empty")
         assert restored
         assert pending_arguments(RedisStore(server.url, prefix="c", patience_s=30))[:2] == [1, 2]
 

@@ -25,7 +25,7 @@ from tests.support.rig import Rig
 from tests.support.servers import Server, free_port
 from tests.support.snippets import FAST_STATUS
 from tests.support.timeouts import start_without_timeouts
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 Serve = Callable[..., Server]
 RigOn = Callable[[Server], Rig]
@@ -222,7 +222,7 @@ def test_forward_watch_waits_for_redis_and_resumes_after_a_kill(serve: Serve, ri
         spool_jobs(10)
         until(lambda: inbox.census(folder).files == 0, "all files are forwarded")
         os.kill(second.pid, signal.SIGINT)
-        assert second.wait(10) == 130
+        assert second.wait(DEADLINE_S) == 130
     finally:
         second.kill()
         second.wait()

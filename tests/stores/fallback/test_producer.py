@@ -8,6 +8,7 @@ import os
 import threading
 import time
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -366,13 +367,13 @@ def test_result_of_a_spooled_job_is_available_after_forwarding(
         direct.register(Q, "w", 60_000)
         [claim] = direct.claim(Q, "w", 1, 0).claims
         assert direct.acknowledge(Q, "w", [Completed(claim, b"7", 60_000)]) == [ResultCode.OK]
-        while True:
-            try:
-                assert ref.result(timeout=DEADLINE_S) == 7
-                break
-            except StoreUnavailable:
-                # The circuit breaker probes Redis once a second.
-                time.sleep(0.05)
+
+        def result() -> int | None:
+            # The circuit breaker probes Redis once a second.
+            with suppress(StoreUnavailable):
+                return ref.result(timeout=DEADLINE_S)
+
+        assert until(result, "Redis is available") == 7
 
 
 # -- a full queue ------------------------------------------------------------------------------------------------------

@@ -24,7 +24,7 @@ from tests.support.proxy import Proxy
 from tests.support.rig import Rig, is_stopped
 from tests.support.servers import Server
 from tests.support.snippets import ALWAYS_SHORT
-from tests.support.waiting import let_pass
+from tests.support.waiting import DEADLINE_S, let_pass
 from tests.support.wallclock import WallClock
 
 APP = """
@@ -76,7 +76,13 @@ def traced(
         "batchq",
     ]
     ran = subprocess.run(
-        [*command, *args], cwd=rig.folder, env=rig.env(**env), capture_output=True, text=True, timeout=60, umask=umask
+        [*command, *args],
+        cwd=rig.folder,
+        env=rig.env(**env),
+        capture_output=True,
+        text=True,
+        timeout=DEADLINE_S,
+        umask=umask,
     )
     assert "Traceback" not in ran.stderr, ran
     lines = out.read_text().splitlines()
@@ -347,7 +353,7 @@ def test_killed_or_stopped_producers_leave_no_partial_jobs(rig: Rig) -> None:
     if stopped is not None:
         assert len(set(os.listdir(tmp)) - recent) == 1
         stopped.send_signal(signal.SIGCONT)
-        late = stopped.communicate(timeout=20)[0].strip()
+        late = stopped.communicate(timeout=DEADLINE_S)[0].strip()
         assert stopped.returncode == 0
         call(rig, "spool", "forward", "--all", **local_env).ended(0)
         rig.until(lambda: rig.ledger.ends(late), "the resumed producer's job has run")

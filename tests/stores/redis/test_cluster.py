@@ -25,7 +25,7 @@ from tests.support.servers import free_port
 from tests.support.snippets import NO_POLLING, NO_POLLING_FLAGS
 from tests.support.spools import a_job
 from tests.support.topology import Cluster
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 RigOn = Callable[[Cluster], Rig]
 
@@ -74,7 +74,7 @@ def producing(rig: Rig, url: str) -> Iterator[list[str]]:
         yield ids
     finally:
         done.set()
-        producer.join(30)
+        producer.join(DEADLINE_S)
 
 
 def test_every_store_operation_works_on_a_cluster(cluster: Cluster, prefix: str) -> None:

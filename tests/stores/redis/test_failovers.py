@@ -11,18 +11,21 @@ from batchq import App
 from batchq.core.store import RetentionPeriods
 from batchq.stores.fallback.forward import RedisDrain
 from tests.support.topology import Cluster, Replicated
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 
 PENDING = "bq:{default}:pending"
+#: A failover includes several of the servers' own timeouts.
+FAILOVER_S = 2 * DEADLINE_S
 
 
-def eventually(condition, description):
+def ignoring_refusals(condition):
+    """Servers disconnect their clients and refuse commands while they change roles."""
+
     def attempt():
-        # Servers disconnect their clients and refuse commands while they change roles.
         with suppress(redis.RedisError):
             return condition()
 
-    return until(attempt, description, 90)
+    return attempt
 
 
 def primary_of(nodes):
@@ -78,7 +81,11 @@ def topology(request, flavour, starts_processes):
 
 
 def stable_primary(topology):
-    return eventually(lambda: (p := primary_of(topology.nodes)) and topology.is_stable(p) and p, "one primary")
+    return until(
+        ignoring_refusals(lambda: (p := primary_of(topology.nodes)) and topology.is_stable(p) and p),
+        "one primary",
+        FAILOVER_S,
+    )
 
 
 def fail_over(topology, refs, *, kill):
@@ -98,10 +105,10 @@ def fail_over(topology, refs, *, kill):
         before = len(refs)
         until(lambda: len(refs) >= before + 5, "more jobs are accepted")
         old.kill()
-        topology.restart(old, eventually(promoted, "a replica is promoted"))
+        topology.restart(old, until(ignoring_refusals(promoted), "a replica is promoted", FAILOVER_S))
     else:
-        eventually(lambda: promoted() or topology.switch(others[0]), "the failover starts")
-        eventually(promoted, "a replica is promoted")
+        until(ignoring_refusals(lambda: promoted() or topology.switch(others[0])), "the failover starts", FAILOVER_S)
+        until(ignoring_refusals(promoted), "a replica is promoted", FAILOVER_S)
 
 
 @pytest.mark.process

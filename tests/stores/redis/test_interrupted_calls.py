@@ -22,6 +22,7 @@ from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.connect import Links, connector_for
 from tests.support.interrupts import Interrupted, interrupt_at
 from tests.support.servers import Server
+from tests.support.waiting import DEADLINE_S
 
 Q = "mail"
 
@@ -52,7 +53,7 @@ class Interrupter:
 
     def close(self) -> None:
         self._delays.put(None)
-        self._thread.join(5)
+        self._thread.join(DEADLINE_S)
 
 
 @pytest.fixture

@@ -18,6 +18,7 @@ from tests.support.outages import DURABLE
 from tests.support.rig import Rig, freeze
 from tests.support.servers import Server, free_port
 from tests.support.timeouts import start_without_timeouts
+from tests.support.waiting import DEADLINE_S
 
 Serve = Callable[..., Server]
 RigOn = Callable[[Server], Rig]
@@ -140,7 +141,7 @@ def test_pool_waits_while_redis_is_busy_with_a_script(serve: Serve, rig_on: RigO
     rig.release()
     rig.until(lambda: rig.ledger.ends(job), "the job has ended")
     server.client.script_kill()
-    script.join(10)
+    script.join(DEADLINE_S)
     rig.until_counts(done=1, active=0)
     assert len(rig.ledger.starts(job)) == 1
     check_outage_logged_once(rig)

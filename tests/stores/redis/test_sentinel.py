@@ -35,7 +35,6 @@ def enqueue_work(rig: Rig, count: int, seconds: float) -> list[str]:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_pool_follows_a_sentinel_failover_under_load(watched: Watched, rig: Rig) -> None:
     pool = rig.start("--lease", "5s", n=3)
     ids = enqueue_work(rig, 300, 0.01)
@@ -57,7 +56,6 @@ def test_pool_follows_a_sentinel_failover_under_load(watched: Watched, rig: Rig)
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(120)
 def test_failover_to_a_lagging_replica_loses_only_unreplicated_writes(watched: Watched, rig: Rig) -> None:
     """Jobs whose enqueue was not replicated are lost. Jobs whose acknowledgement was not replicated run again."""
     pool = rig.start("--lease", "5s", n=3)

@@ -21,7 +21,7 @@ from tests.support.proxy import Proxy
 from tests.support.rig import Pool, Rig, freeze
 from tests.support.servers import Server
 from tests.support.snippets import ALWAYS_SHORT, SERVERS_CLOCK
-from tests.support.waiting import until
+from tests.support.waiting import DEADLINE_S, until
 from tests.support.wallclock import WallClock
 
 Serve = Callable[..., Server]
@@ -123,7 +123,7 @@ def _killed(server: Server, proxy: Proxy, pool: Pool) -> None:
 
 def _shut_down(server: Server, proxy: Proxy, pool: Pool) -> None:
     server.client.shutdown(nosave=True)
-    server.process.wait(10)
+    server.process.wait(DEADLINE_S)
     server.start()
 
 
@@ -213,7 +213,7 @@ def test_script_flushed_between_load_and_call_is_reloaded(serve: Serve, rig_on: 
         held = proxy.hold(follows_script_load)
 
         def flush() -> None:
-            assert held.caught.wait(20)
+            assert held.caught.wait(DEADLINE_S)
             server.client.script_flush()
             held.release()
 

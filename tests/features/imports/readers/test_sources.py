@@ -12,6 +12,7 @@ import pytest
 
 from batchq.features.imports.readers.rows import InputRefused, Row
 from tests.support.imports import ImportFolder, Reader, on
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.mark.parametrize(
@@ -130,7 +131,7 @@ def test_memory_stays_bounded_for_huge_records(spool: ImportFolder) -> None:
             env=spool.env(),
             capture_output=True,
             text=True,
-            timeout=60,
+            timeout=DEADLINE_S,
             check=True,
         )
         summary, rss = done.stdout.strip().splitlines()

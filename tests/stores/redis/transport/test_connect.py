@@ -31,6 +31,7 @@ from batchq.stores.redis.transport.outage import Outage
 from batchq.stores.redis.transport.replies import AttemptFailed, ErrorReply, raise_for
 from tests.support.proxy import Proxy
 from tests.support.servers import Server, free_port
+from tests.support.waiting import DEADLINE_S
 
 SOURCES = Path(connect.__file__).parent
 PING = [("PING",)]
@@ -347,7 +348,7 @@ def test_acknowledgement_repeated_after_an_unknown_outcome_is_not_fenced(redis_s
         done = [Completed(claim)]
         with patch.object(Links, "call_s", 0.2), pytest.raises(StoreUnavailable):
             store.acknowledge("mail", "w", done)
-        assert held.caught.wait(20)
+        assert held.caught.wait(DEADLINE_S)
         proxy.refusing = False
         held.release()
         assert store.acknowledge("mail", "w", done) == [ResultCode.SETTLED]

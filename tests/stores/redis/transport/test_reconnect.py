@@ -30,7 +30,7 @@ def frozen(server):
 
 
 def until_direct(app, queue="default"):
-    until(lambda: not app.enqueue("work", queue=queue).spooled, "an enqueue reaches Redis", 60)
+    until(lambda: not app.enqueue("work", queue=queue).spooled, "an enqueue reaches Redis")
 
 
 @pytest.fixture
