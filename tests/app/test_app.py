@@ -17,12 +17,13 @@ from batchq.app import App
 from batchq.core.config import Settings
 from batchq.errors import ConfigError
 from batchq.stores.factory import open_store
+from tests.support.servers import free_port
 from tests.support.waiting import DEADLINE_S
 
 
 def test_url_selects_the_store_and_an_invalid_url_is_refused_without_its_password(tmp_path: Any) -> None:
     assert open_store("memory:", Settings()).traits.kind == "memory"
-    redis = open_store("redis://127.0.0.1:1/0", Settings())
+    redis = open_store(f"redis://127.0.0.1:{free_port()}/0", Settings())
     assert redis.traits.kind == "redis"
     redis.close()
     spool = open_store(f"spool:{tmp_path}/spool", Settings())

@@ -25,7 +25,7 @@ from tests.app.helpers import APP, error_from
 from tests.support.pool_commands import all_jobs, app_on, call, key, server_of
 from tests.support.pools import on_redis
 from tests.support.rig import Rig
-from tests.support.servers import flavours
+from tests.support.servers import flavours, free_port
 from tests.support.wallclock import WallClock
 
 DAY_S = 86_400
@@ -334,7 +334,11 @@ def test_every_entry_point_validates_queue_names_alike_even_during_an_outage(rig
     outage_env = (
         {}
         if up
-        else {"BATCHQ_URL": "redis://127.0.0.1:1/0", "BATCHQ_FALLBACK_EPHEMERAL": "1", "BATCHQ_ENQUEUE_TIMEOUT": "50ms"}
+        else {
+            "BATCHQ_URL": f"redis://127.0.0.1:{free_port()}/0",
+            "BATCHQ_FALLBACK_EPHEMERAL": "1",
+            "BATCHQ_ENQUEUE_TIMEOUT": "50ms",
+        }
     )
     url = rig.url if up else outage_env["BATCHQ_URL"]
     (rig.folder / "one.ndjson").write_text('{"n": 1}\n')

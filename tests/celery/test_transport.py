@@ -212,4 +212,4 @@ def test_order_of_priorities_is_known_or_asked_for(new_app, tmp_path, monkeypatc
     monkeypatch.setenv("BATCHQ_URL", f"spool:{tmp_path}/jobs")
     app = new_app(broker, broker_transport_options={"batchq_priorities": order})
     assert priority_of(app, 3) == stored
-    assert bool(priority_warnings(app, App("redis://127.0.0.1:1/0"))) == warns
+    assert bool(priority_warnings(app, App(f"redis://127.0.0.1:{free_port()}/0"))) == warns

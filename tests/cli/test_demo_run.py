@@ -18,7 +18,7 @@ import redis
 
 from batchq.cli.demo import summary, workspace
 from tests.support.commands import Run, environment
-from tests.support.servers import Server
+from tests.support.servers import Server, free_port
 from tests.support.waiting import DEADLINE_S, until
 
 
@@ -126,7 +126,7 @@ def test_quiet_tenants_wait_for_only_one_job_of_the_noisy_tenant(here: Path, any
 
 @pytest.mark.process
 def test_unreachable_server_exits_with_4(tmp_path: Path) -> None:
-    done = _batchq(tmp_path, "demo", "--url", "redis://127.0.0.1:1/0")
+    done = _batchq(tmp_path, "demo", "--url", f"redis://127.0.0.1:{free_port()}/0")
     assert done.returncode == 4, done
     assert "Traceback" not in done.stderr
     assert list(tmp_path.iterdir()) == []

@@ -12,7 +12,7 @@ from batchq.job import NewJob, Snoozed, pack_error
 from batchq.spool import drop
 from tests.cli.apps import APP
 from tests.support.commands import JobFactory, Run
-from tests.support.servers import Servers, flavours
+from tests.support.servers import Servers, flavours, free_port
 
 
 def findings_about(findings: list[Any], about: str) -> list[Any]:
@@ -104,7 +104,7 @@ def test_unsupported_forward_confirmation_fails_in_doctor_and_forward(
 
 
 def test_unavailable_store_fails_and_the_app_is_still_checked(run: Run, app: str) -> None:
-    done = run("doctor", app, "--json", env={"BATCHQ_URL": "redis://127.0.0.1:1/0"}).ended(1)
+    done = run("doctor", app, "--json", env={"BATCHQ_URL": f"redis://127.0.0.1:{free_port()}/0"}).ended(1)
     assert [finding["level"] for finding in findings_about(done.lines, "store")] == ["bad"]
     assert findings_about(done.lines, "app")
 
@@ -122,8 +122,9 @@ def test_app_whose_store_differs_from_the_configured_url_fails(run: Run, here: P
     [bad] = [finding for finding in findings_about(done.lines, "app") if finding["level"] == "bad"]
     assert str(tmp_path / "its") in bad["text"]
     # Two spellings of one address are the same store.
-    (here / "shop.py").write_text(APP.replace("App()", "App('redis://localhost:1')"))
-    same = run("doctor", "shop:app", "--json", env={"BATCHQ_URL": "redis://127.0.0.1:1/0"}).lines
+    port = free_port()
+    (here / "shop.py").write_text(APP.replace("App()", f"App('redis://localhost:{port}')"))
+    same = run("doctor", "shop:app", "--json", env={"BATCHQ_URL": f"redis://127.0.0.1:{port}/0"}).lines
     assert not [finding for finding in findings_about(same, "app") if finding["level"] == "bad"]
 
 

@@ -18,6 +18,7 @@ from batchq.cli.exits import flush
 from batchq.cli.layout import Column, lay_out
 from batchq.client.waits import explain_waits
 from tests.support.commands import BATCHQ, JobFactory, Run, environment
+from tests.support.servers import free_port
 from tests.support.terminal import Terminal
 from tests.support.waiting import DEADLINE_S
 
@@ -200,7 +201,7 @@ def test_too_many_open_files_is_not_blamed_on_stdout(url: str, tmp_path: Path) -
 
 
 def test_verbose_option_adds_the_traceback_to_an_error(run: Run) -> None:
-    env = {"BATCHQ_URL": "redis://127.0.0.1:1/0"}
+    env = {"BATCHQ_URL": f"redis://127.0.0.1:{free_port()}/0"}
     assert "Traceback" not in run("jobs", env=env).ended(4).err
     done = run("-v", "jobs", env=env)
     assert done.code == 4

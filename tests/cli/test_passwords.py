@@ -13,7 +13,7 @@ from batchq.core.states import State
 from tests.cli.apps import POOL_APP
 from tests.support.pool_commands import call, server_of
 from tests.support.rig import Rig
-from tests.support.servers import Server
+from tests.support.servers import Server, free_port
 
 SECRET = "p@ss:w/rd%ü?#&"
 
@@ -55,7 +55,7 @@ def test_password_appears_in_no_output_log_or_stored_value(
         shown += ran.out + ran.err
     for wrong in (
         url.replace(encoded, encoded + "x"),
-        url.replace(str(server.port), "1"),
+        url.replace(str(server.port), str(free_port())),
         url.replace("redis:", "rediss:"),
     ):
         ran = call(rig, "status", BATCHQ_URL=wrong, BATCHQ_DEBUG="0", BATCHQ_ENQUEUE_TIMEOUT="300ms")

@@ -14,6 +14,7 @@ from tests.support.dependencies import require
 from tests.support.logs import bare_root
 from tests.support.logs import restore_logging as restore_logging
 from tests.support.program import Program
+from tests.support.servers import free_port
 
 
 def plain(*args):
@@ -41,7 +42,7 @@ def test_each_attempt_is_logged_and_the_death_has_the_traceback(caplog, function
 
 
 def test_a_traceback_has_no_store_password_control_characters_or_forged_events(caplog):
-    app = App("redis://:hunter2@127.0.0.1:1/0")
+    app = App(f"redis://:hunter2@127.0.0.1:{free_port()}/0")
 
     @app.job
     def fail(text):

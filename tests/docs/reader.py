@@ -126,8 +126,9 @@ class Reader:
             self._end(*self._serving.pop())
 
     def _substitute(self, text: str) -> str:
-        for old, new in self.replacements.items():
-            text = text.replace(old, new)
+        if self.replacements:
+            # One pass, because a port that was put in, such as 18080, may contain one that is to be replaced.
+            text = re.sub("|".join(map(re.escape, self.replacements)), lambda old: self.replacements[old[0]], text)
         if "batch" in self.namespace:
             text = re.sub(r"\bID\b", str(self.namespace["batch"].id), text)
         return text

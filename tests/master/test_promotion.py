@@ -17,6 +17,7 @@ from batchq.job import NewJob, new_id, pack_row
 from tests.support.pool_commands import all_jobs, key, server_of, stays
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Rig
+from tests.support.servers import free_port
 from tests.support.snippets import FULL_PREFETCH, HELD, NO_POLLING, NO_POLLING_FLAGS, SERVERS_CLOCK
 from tests.support.waiting import DEADLINE_S, let_pass
 from tests.support.wallclock import WallClock
@@ -192,7 +193,7 @@ def _config(**values: str) -> Callable[[Rig], Callable[[], None]]:
 
 def _replica(rig: Rig) -> Callable[[], None]:
     client = server_of(rig)
-    client.replicaof("127.0.0.1", "1")
+    client.replicaof("127.0.0.1", free_port())
     return lambda: client.replicaof("NO", "ONE")
 
 

@@ -7,7 +7,7 @@ import subprocess
 import sys
 from pathlib import Path
 
-from tests.support.servers import flavours
+from tests.support.servers import flavours, free_port
 
 BENCHMARKS = Path(__file__).resolve().parents[2] / "benchmarks"
 
@@ -24,7 +24,7 @@ def smoke(name: str, tmp: Path, *options: str) -> list[str]:
         text=True,
         timeout=DEADLINE_S,
         # The benchmark must ignore the user's settings, so this URL is unreachable.
-        env=os.environ | {"TMPDIR": str(tmp), "BATCHQ_URL": "redis://127.0.0.1:1/0"},
+        env=os.environ | {"TMPDIR": str(tmp), "BATCHQ_URL": f"redis://127.0.0.1:{free_port()}/0"},
         check=False,
     )
     assert done.returncode == 0, done

@@ -13,11 +13,12 @@ from batchq.core.states import ResultCode, State, unaccounted
 from batchq.errors import BatchqError, ConfigError
 from batchq.job import Buried, Completed, Job, Retried, Snoozed
 from batchq.testing import Harness
+from tests.support.servers import free_port
 
 
 @pytest.fixture
 def app() -> App:
-    return App("redis://127.0.0.1:1/0", max_attempts=3)
+    return App(f"redis://127.0.0.1:{free_port()}/0", max_attempts=3)
 
 
 @pytest.fixture

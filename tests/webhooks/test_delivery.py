@@ -53,7 +53,7 @@ def test_response_status_completes_retries_or_fails_the_job(
     app = App("memory:")
     deliver = register(app, private=True)
     with app.testing() as jobs:
-        ref = deliver.enqueue(f"{receiver.url}/status/{status}?location=http://127.0.0.1:1/", {})
+        ref = deliver.enqueue(f"{receiver.url}/status/{status}?location=http://127.0.0.1:{free_port()}/", {})
         jobs.run_pending()
         job = app.get(ref.id)
         assert (job.state if job else None) is state

@@ -22,7 +22,7 @@ from tests.support.outages import DURABLE
 from tests.support.pool_commands import call
 from tests.support.proxy import Proxy
 from tests.support.rig import Rig, is_stopped
-from tests.support.servers import Server
+from tests.support.servers import Server, free_port
 from tests.support.snippets import ALWAYS_SHORT
 from tests.support.waiting import DEADLINE_S, let_pass
 from tests.support.wallclock import WallClock
@@ -35,8 +35,14 @@ def work(*args):
 """
 
 #: Redis refuses connections, so jobs go to the fallback spool.
-REDIS_DOWN = {"BATCHQ_URL": "redis://127.0.0.1:1/0", "BATCHQ_FALLBACK_EPHEMERAL": "1", "BATCHQ_ENQUEUE_TIMEOUT": "50ms"}
 CALLS = "openat,write,pwrite64,fsync,fdatasync,rename,renameat,renameat2,link,linkat,unlink"
+
+
+@pytest.fixture
+def redis_down() -> dict[str, str]:
+    """The environment of a producer whose Redis is unreachable."""
+    url = f"redis://127.0.0.1:{free_port()}/0"
+    return {"BATCHQ_URL": url, "BATCHQ_FALLBACK_EPHEMERAL": "1", "BATCHQ_ENQUEUE_TIMEOUT": "50ms"}
 
 
 def can_trace() -> bool:
@@ -95,7 +101,9 @@ def matching_lines(lines: list[str], pattern: str) -> list[int]:
 
 @pytest.mark.skipif(not can_trace(), reason="needs strace and permission to trace")
 @pytest.mark.parametrize("jobs", ["one", "many"])
-def test_accepted_job_is_synced_to_disk_before_the_command_succeeds(rig: Rig, jobs: str) -> None:
+def test_accepted_job_is_synced_to_disk_before_the_command_succeeds(
+    rig: Rig, jobs: str, redis_down: dict[str, str]
+) -> None:
     (rig.folder / "rows.ndjson").write_text('{"n": 1}\n' * 100)
     args = ["enqueue", "work"] if jobs == "one" else ["import", "rows.ndjson", "--job", "work"]
     if rig.kind == "spool":
@@ -111,7 +119,7 @@ def test_accepted_job_is_synced_to_disk_before_the_command_succeeds(rig: Rig, jo
         return
     if jobs == "many":
         pytest.skip("an import waits for Redis instead of spooling")
-    code, lines = traced(rig, *args, **REDIS_DOWN)
+    code, lines = traced(rig, *args, **redis_down)
     assert code == 0
     [moved] = matching_lines(lines, r"(rename|link)[a-z0-9]*\(.*inbox/new/")
     [written] = matching_lines(lines, r"write\(\d+<[^>]*inbox/tmp/")
@@ -121,8 +129,8 @@ def test_accepted_job_is_synced_to_disk_before_the_command_succeeds(rig: Rig, jo
 
 
 @pytest.mark.skipif(not can_trace(), reason="needs strace and permission to trace")
-def test_enqueue_fails_if_fsync_fails(rig: Rig) -> None:
-    env = {} if rig.kind == "spool" else REDIS_DOWN
+def test_enqueue_fails_if_fsync_fails(rig: Rig, redis_down: dict[str, str]) -> None:
+    env = {} if rig.kind == "spool" else redis_down
     assert call(rig, "enqueue", "work", **env).code == 0
     code, _ = traced(rig, "enqueue", "work", inject="fsync,fdatasync:error=EIO", **env)
     assert code not in (0, 2)
@@ -144,7 +152,9 @@ def small_disk(tmp_path: Path) -> Iterator[Path]:
     subprocess.run(["umount", "-l", str(folder)], check=True)
 
 
-def test_full_disk_rejects_new_jobs_and_keeps_accepted_ones(redis_rig: Rig, small_disk: Path) -> None:
+def test_full_disk_rejects_new_jobs_and_keeps_accepted_ones(
+    redis_rig: Rig, small_disk: Path, redis_down: dict[str, str]
+) -> None:
     rig = redis_rig
     rig.app(APP + "\nimport sys\n")
     spool = small_disk / "spool"
@@ -166,7 +176,7 @@ for _ in range(2000):
 print(good, bad, *errors, sep="\\n")
 """
     )
-    env = {**REDIS_DOWN, "BATCHQ_SPOOL": str(spool)}
+    env = {**redis_down, "BATCHQ_SPOOL": str(spool)}
     ran = subprocess.run(
         [sys.executable, "fill.py"], cwd=rig.folder, env=rig.env(**env), capture_output=True, text=True
     )
@@ -205,7 +215,9 @@ def count_files(folder: Path) -> int:
 
 
 @pytest.mark.parametrize("size", [400, pytest.param(100_000, marks=[pytest.mark.slow, pytest.mark.timeout(1000)])])
-def test_concurrent_masters_and_forwarders_forward_a_backlog_once(redis_rig: Rig, size: int) -> None:
+def test_concurrent_masters_and_forwarders_forward_a_backlog_once(
+    redis_rig: Rig, size: int, redis_down: dict[str, str]
+) -> None:
     rig = redis_rig
     rig.app(APP)
     inbox = write_inbox_files(rig, (f"backlog-{n:06}" for n in range(size)))
@@ -214,7 +226,7 @@ def test_concurrent_masters_and_forwarders_forward_a_backlog_once(redis_rig: Rig
     command = [sys.executable, "-m", "batchq", "spool", "forward", "--all"]
     forwarder = subprocess.Popen(command, cwd=rig.folder, env=rig.env(**extra), stderr=subprocess.PIPE)
     for n in range(5):
-        call(rig, "enqueue", "work", **REDIS_DOWN)
+        call(rig, "enqueue", "work", **redis_down)
         write_inbox_files(rig, [f"late-{n}"])
     _, stderr = forwarder.communicate(timeout=900)
     assert b"Traceback" not in stderr
@@ -306,11 +318,11 @@ for n in range(1 if len(sys.argv) > 1 else 10**6):
 """
 
 
-def test_killed_or_stopped_producers_leave_no_partial_jobs(rig: Rig) -> None:
+def test_killed_or_stopped_producers_leave_no_partial_jobs(rig: Rig, redis_down: dict[str, str]) -> None:
     """A recent temporary file is left alone, and one that is days old is removed."""
     rig.app(APP)
     (rig.folder / "producer.py").write_text(PRODUCER)
-    env = rig.env(**({} if rig.kind == "spool" else REDIS_DOWN))
+    env = rig.env(**({} if rig.kind == "spool" else redis_down))
     rng = random.Random(11)
     accepted: set[str] = set()
     producers = [
@@ -327,7 +339,7 @@ def test_killed_or_stopped_producers_leave_no_partial_jobs(rig: Rig) -> None:
         producer.wait()
     root = rig.folder / ("spool" if rig.kind == "spool" else "fallback")
     tmp = root / "inbox" / "tmp"
-    call(rig, "enqueue", "work", **({} if rig.kind == "spool" else REDIS_DOWN)).ended(0)
+    call(rig, "enqueue", "work", **({} if rig.kind == "spool" else redis_down)).ended(0)
     old = [tmp / "0006530c1a2b3c4d-77-1.1.ndjson", tmp / "somebodys.json"]
     for path in old:
         path.write_text('{"job": "wo')
@@ -415,12 +427,12 @@ def creation_modes(lines: Iterable[str]) -> dict[str, str]:
 
 
 @pytest.mark.skipif(not can_trace(), reason="needs strace and permission to trace")
-def test_files_with_job_data_are_created_private_even_with_umask_0(rig: Rig) -> None:
+def test_files_with_job_data_are_created_private_even_with_umask_0(rig: Rig, redis_down: dict[str, str]) -> None:
     rig.app(APP.replace("*args", "*args, **kwargs"))
     (rig.folder / "rows.csv").write_text("a,b\n1,2\n3\n")
     calls = "openat,mkdir,mkdirat,mknod,mknodat,rename,link"
     runs: list[tuple[list[str], int, dict[str, str]]] = [
-        (["enqueue", "work"], 0, REDIS_DOWN if rig.kind != "spool" else {}),
+        (["enqueue", "work"], 0, redis_down if rig.kind != "spool" else {}),
         (["import", "rows.csv", "--job", "work"], 1, {}),
         (["start", "app:app", "-n", "1", "--burst", "--pid-file", "pool.pid"], 0, {"BATCHQ_FALLBACK": "0"}),
     ]

@@ -19,7 +19,7 @@ from tests.support.outages import DURABLE, documented_rights
 from tests.support.pool_commands import app_on, call, server_of, stays
 from tests.support.proxy import Proxy
 from tests.support.rig import Pool, Rig, freeze
-from tests.support.servers import Server
+from tests.support.servers import Server, free_port
 from tests.support.snippets import ALWAYS_SHORT, SERVERS_CLOCK
 from tests.support.waiting import DEADLINE_S, until
 from tests.support.wallclock import WallClock
@@ -233,7 +233,7 @@ def test_jobs_refused_by_a_read_only_replica_are_spooled_and_run_later(serve: Se
     pool = rig.start(n=2, **env)
     with app_on(rig, fallback_ephemeral=True, enqueue_timeout=0.2) as app:
         refs = [app.enqueue("work") for _ in range(10)]
-        server.client.replicaof("127.0.0.1", 1)
+        server.client.replicaof("127.0.0.1", free_port())
         while not refs[-1].spooled:
             refs.append(app.enqueue("work"))
         spooled = call(rig, "enqueue", "work", **env).ended(0).out.strip()

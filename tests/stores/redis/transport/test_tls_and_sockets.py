@@ -50,9 +50,12 @@ def test_pool_runs_over_tls(tls_url: str, prefix: str, tmp_path: Path) -> None:
         assert {entry.job for entry in rig.ledger.ends()} >= set(ids)
 
 
-def test_untrusted_or_mismatched_certificate_is_refused(redis_server: Server, prefix: str) -> None:
+def test_untrusted_or_mismatched_certificate_is_refused(
+    redis_server: Server, prefix: str, resolver: threading.Event
+) -> None:
+    resolver.set()
     with tls_in_front_of(redis_server) as port:
-        for url in (f"rediss://127.0.0.1:{port}/0", f"rediss://127.0.0.2:{port}/0?ssl_ca_certs={CA_PEM}"):
+        for url in (f"rediss://127.0.0.1:{port}/0", f"rediss://db.example:{port}/0?ssl_ca_certs={CA_PEM}"):
             store = RedisStore(url, prefix=prefix, patience_s=0.2)
             with pytest.raises(StoreUnavailable) as caught:
                 store.enqueue("mail", [NewJob(new_id(), pack_row("work"))])
