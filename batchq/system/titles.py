@@ -2,18 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
 from functools import cache
+from types import ModuleType
 
 
 @cache
-def _setter() -> Callable[[str], None] | None:
+def _library() -> ModuleType | None:
     try:
-        from setproctitle import setproctitle
+        import setproctitle
     except ImportError:
         return None
-    setter: Callable[[str], None] = setproctitle
-    return setter
+    library: ModuleType = setproctitle
+    return library
 
 
 class Title:
@@ -25,6 +25,8 @@ class Title:
 
     def say(self, activity: str) -> None:
         """Set the activity in the title, if it has changed."""
-        if activity != self._activity and (set_title := _setter()) is not None:
+        if activity != self._activity and (library := _library()) is not None:
             self._activity = activity
-            set_title(f"batchq: {self._role}: {activity}")
+            library.setproctitle(f"batchq: {self._role}: {activity}")
+            # On Linux, the title also becomes the process's name. Python miscounts its threads if that has a space.
+            library.setthreadtitle("batchq")

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import signal
+import subprocess
+import sys
 
 import psutil
+import pytest
 
 from tests.support.rig import Rig
 
@@ -41,3 +44,15 @@ def test_titles_name_state_and_job(redis_rig: Rig) -> None:
         lambda: {title(pid) for pid in pool.workers()} == {"batchq: worker of batchq: quiet"}, "the workers are quiet"
     )
     assert pool.stop() == 0
+
+
+@pytest.mark.process
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux takes a process's name from its title")
+def test_title_leaves_the_thread_count_where_python_reads_it():
+    """Python 3.12 and later split this file at spaces, and warn at a fork if the 20th field is above 1."""
+    code = """
+from batchq.system.titles import Title
+Title("master of shop").say("running")
+print(open("/proc/self/stat").read())
+"""
+    assert subprocess.check_output([sys.executable, "-c", code], text=True).split()[19] == "1"
