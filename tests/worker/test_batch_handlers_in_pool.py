@@ -33,7 +33,7 @@ def poison(jobs):
 @app.job(batch=50, linger=0.2, backoff=fixed(0.1), timeout=0.3, max_attempts=2)
 def late(jobs):
     if 1 in record_call(jobs):
-        time.sleep(10)
+        time.sleep(3600)
 
 
 @app.job(batch=50, linger=0.2)

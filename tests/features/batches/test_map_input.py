@@ -6,13 +6,12 @@ import multiprocessing
 import queue
 import sqlite3
 import threading
-import time
 
 import pytest
 
 from batchq import App, ResultGone
 from batchq.features.batches import mapping
-from tests.support.waiting import DEADLINE_S, until
+from tests.support.waiting import DEADLINE_S, let_pass, until
 
 PAGES = list(range(1, 16))
 
@@ -110,7 +109,9 @@ def test_loop_body_does_not_run_while_an_async_input_is_read(links):
     assert asyncio.run(main()) == [False] * 12
 
 
-def test_loop_body_of_amap_does_not_run_while_a_plain_input_is_read(idle_app):
+def test_loop_body_of_amap_does_not_run_while_a_plain_input_is_read(idle_app, monkeypatch, caplog):
+    monkeypatch.setattr(mapping, "RENEW_S", 0.01)
+    monkeypatch.setattr(mapping, "BLOCKED_INPUT_S", 0)
     connection = threading.Lock()
 
     def pages():
@@ -118,7 +119,7 @@ def test_loop_body_of_amap_does_not_run_while_a_plain_input_is_read(idle_app):
         with connection:
             until(lambda: idle_app.store.stats("default").counts["pending"], "the job is sent")
             idle_app.cancel(f"{idle_app.store.batches('default')[0].id}.0")
-            time.sleep(0.3)
+            until(lambda: "map_input_blocks" in caplog.text, "the map holds back the ended job")
 
     async def main():
         return [connection.locked() async for _ in idle_app.job(find_links).amap(pages(), return_exceptions=True)]
@@ -183,8 +184,19 @@ def test_closing_cancels_the_wait_of_a_background_task(links):
 
 
 def test_timeout_does_not_run_without_jobs(idle_app):
-    todo = queue.Queue()
-    threading.Timer(0.05, todo.put, [None]).start()
+    class LateQueue(queue.Queue):
+        """Gets its sentinel when the map has found it empty ten times, each for longer than the timeout."""
+
+        checks = 0
+
+        def empty(self):
+            let_pass(0.002)
+            self.checks += 1
+            if self.checks > 10:
+                self.put(None)
+            return super().empty()
+
+    todo = LateQueue()
     assert list(idle_app.job(find_links).map(iter(todo.get, None), timeout=0.001)) == []
 
 

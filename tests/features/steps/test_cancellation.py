@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from batchq import Dead, JobCancelled, ResultCode, State, current_job, fixed
+from tests.support.ordering import work_until_waited_for
 
 
 @pytest.fixture
@@ -116,7 +117,7 @@ async def race(*tasks):
 
 
 async def gather_after_other_work(*tasks):
-    await asyncio.sleep(0.05)
+    await work_until_waited_for()
     await gather(*tasks)
 
 

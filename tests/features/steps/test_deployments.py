@@ -9,6 +9,7 @@ import pytest
 
 from batchq import BatchqError, ResultCode, Retry, State, current_job, fixed
 from batchq.client.waits import needs_deployment
+from tests.support.ordering import work_until_waited_for
 
 
 @pytest.fixture
@@ -148,7 +149,7 @@ def test_a_task_lets_the_others_reach_the_position(app, harness, note, calls):
         await job.astep("last", note, "last")
 
     async def slow():
-        await asyncio.sleep(0.02)
+        await work_until_waited_for()
         await current_job().await_for("other")
 
     @app.job(durable=True, result=True)

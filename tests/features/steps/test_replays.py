@@ -4,7 +4,6 @@ import asyncio
 import contextvars
 import json
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass
@@ -13,6 +12,7 @@ import pytest
 
 from batchq import App, BatchqError, JobTimeout, SignalTimeout, State, context, current_job, fixed
 from batchq.core.status import needs_deployment
+from tests.support.ordering import let_other_tasks_run
 from tests.support.waiting import DEADLINE_S, until
 
 
@@ -112,16 +112,18 @@ def test_without_durable_a_polling_loop_goes_on(app, harness):
 
 
 def test_threads_with_a_copied_context_are_not_parked(app, harness, calls):
-    has_saved = threading.Event()
+    has_begun, has_saved = threading.Event(), threading.Event()
 
     def flaky():
         calls.append("a")
+        has_begun.set()
         if calls.count("a") == 1:
-            has_saved.wait(DEADLINE_S)
+            assert has_saved.wait(DEADLINE_S)
             raise ConnectionError
 
     def second():
-        time.sleep(0.05)
+        assert has_begun.wait(DEADLINE_S)
+        has_begun.clear()
         current_job().step("b", calls.append, "b")
         has_saved.set()
 
@@ -164,23 +166,29 @@ def test_a_failure_in_a_thread_is_final_once_the_handler_has_refunded(app, harne
 
 
 def test_the_handler_sees_no_error_of_a_second_step_that_will_be_retried(app, harness, calls):
-    seen = []
+    seen, has_ended = [], {}
 
-    async def flaky(name, delay):
+    async def flaky(name):
         calls.append(name)
-        await asyncio.sleep(delay)
+        # Both steps begin before either fails.
+        await let_other_tasks_run()
+        if name == "b":
+            await has_ended["a"].wait()
+            await let_other_tasks_run()
+        has_ended[name].set()
         if calls.count(name) == 1:
             raise ConnectionError
 
-    async def branch(name, delay):
+    async def branch(name):
         try:
-            await current_job().astep(name, flaky, name, delay)
+            await current_job().astep(name, flaky, name)
         except ConnectionError:
             seen.append(name)
 
     @app.job(durable=True, result=True, backoff=fixed(1))
     async def work():
-        await asyncio.gather(branch("a", 0.01), branch("b", 0.05))
+        has_ended.update(a=asyncio.Event(), b=asyncio.Event())
+        await asyncio.gather(branch("a"), branch("b"))
 
     work.enqueue().result()
     assert seen == []
@@ -195,8 +203,12 @@ def test_freeing_a_job_from_a_removed_wait_repeats_no_step(app, harness, calls):
         legal = [job.await_for("legal")] if old else []
         await asyncio.gather(*legal, charge())
 
+    async def reserve():
+        if old:
+            await asyncio.to_thread(until, lambda: ref.get().has_steps, "the wait is saved")
+
     async def charge():
-        await current_job().astep("reserve", asyncio.sleep, 0.05)
+        await current_job().astep("reserve", reserve)
         await current_job().astep("charge", calls.append, "charge")
 
     ref = work.enqueue()
@@ -396,7 +408,9 @@ def test_a_retried_step_beside_a_wait_lets_a_running_step_finish(app, harness, c
 
     async def charge():
         calls.append("charge")
-        await asyncio.sleep(0.2)
+        while "flaky" not in calls:
+            await asyncio.sleep(0)
+        await let_other_tasks_run()
 
     @app.job(durable=True, backoff=fixed(1))
     async def work():
@@ -417,7 +431,7 @@ def test_a_race_of_a_failing_and_a_slower_step_keeps_its_winner(app, harness):
     @app.job(durable=True, result=True, dead_on=LookupError)
     async def work():
         job = current_job()
-        tasks = [asyncio.create_task(one) for one in (job.astep("a", decline), job.astep("b", asyncio.sleep, 0.02))]
+        tasks = [asyncio.create_task(one) for one in (job.astep("a", decline), job.astep("b", let_other_tasks_run))]
         done, pending = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
         for task in pending:
             task.cancel()

@@ -8,6 +8,7 @@ import pytest
 
 from batchq import State, current_job
 from batchq.features.steps import concurrent
+from tests.support.ordering import work_until_waited_for
 from tests.support.waiting import DEADLINE_S
 
 
@@ -55,7 +56,7 @@ async def by_timeout(*parts):
 @pytest.mark.parametrize("join", [by_gather, by_wait, by_group, by_completion, by_timeout])
 def test_a_request_is_sent_before_the_job_waits_for_its_answer(run, note, calls, join, caplog):
     async def request():
-        await asyncio.sleep(0.01)
+        await work_until_waited_for()
         await asyncio.wait_for(asyncio.get_running_loop().run_in_executor(None, int), DEADLINE_S)
         await current_job().astep("send", note, "sent")
 
