@@ -18,6 +18,7 @@ from batchq.cli.exits import flush
 from batchq.cli.layout import Column, lay_out
 from batchq.client.waits import explain_waits
 from tests.support.commands import BATCHQ, JobFactory, Run, environment
+from tests.support.facilities import needs_dev_full
 from tests.support.servers import free_port
 from tests.support.terminal import Terminal
 from tests.support.waiting import DEADLINE_S
@@ -146,6 +147,7 @@ def test_status_watch_draws_complete_frames_that_fit_the_screen(scene: JobFactor
 
 
 @pytest.mark.parametrize("args", [("--help",), ("status",), ("status", "--json"), ("--version",)])
+@needs_dev_full
 def test_full_disk_on_stdout_exits_with_1(run: Run, url: str, args: tuple[str, ...]) -> None:
     with open("/dev/full", "w") as full:
         done = subprocess.run(

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable
-from pathlib import Path
 from urllib.parse import quote
 
+import psutil
 import pytest
 
 from batchq.core.states import State
@@ -63,7 +63,7 @@ def test_password_appears_in_no_output_log_or_stored_value(
         shown += ran.out + ran.err
     if source != "flag":
         for pid in rig.processes():
-            shown += Path(f"/proc/{pid}/cmdline").read_bytes().decode(errors="replace")
+            shown += " ".join(psutil.Process(pid).cmdline())
     assert pool.stop() == 0
     shown += pool.log()
     for name in admin.keys("*"):

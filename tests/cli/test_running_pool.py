@@ -15,6 +15,7 @@ import pytest
 
 from batchq.core.states import State
 from tests.cli.apps import POOL_APP
+from tests.support.facilities import needs_proc
 from tests.support.pool_commands import app_on, call, key, server_of
 from tests.support.rig import Rig
 from tests.support.servers import Server
@@ -108,6 +109,7 @@ def test_concurrent_requeue_all_commands_requeue_each_job_once(rig: Rig) -> None
 
 
 @pytest.mark.parametrize("size", [20_000, pytest.param(500_000, marks=[pytest.mark.slow, pytest.mark.timeout(300)])])
+@needs_proc
 def test_pool_keeps_running_jobs_during_an_import_with_bounded_memory(
     serve: Callable[..., Server], rig_on: Callable[..., Rig], size: int
 ) -> None:

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.commands import JobFactory, Run
+from tests.support.facilities import accepts_non_utf8_names
 from tests.support.spools import ingest
 
 
@@ -75,10 +76,10 @@ def test_ls_and_cat_show_jobs_and_inbox_files(run: Run, scene: JobFactory, path:
     assert "inbox/new/order.json" in run("spool", "ls", "inbox/new").ended(0).out
     assert "default/dead/d" in run("spool", "ls", "default").ended(0).out
     run("spool", "ls", "nowhere").refused(2, "no such location")
-    # A name may be any bytes.
-    (path / "inbox" / "new" / os.fsdecode(b"a\xff")).touch()
-    assert "inbox/new/a\\udcff" in [one["path"] for one in run("spool", "ls", "inbox/new", "--json").ended(0).lines]
-    (path / "inbox" / "new" / os.fsdecode(b"a\xff")).unlink()
+    if accepts_non_utf8_names(path):
+        (path / "inbox" / "new" / os.fsdecode(b"a\xff")).touch()
+        assert "inbox/new/a\\udcff" in [one["path"] for one in run("spool", "ls", "inbox/new", "--json").ended(0).lines]
+        (path / "inbox" / "new" / os.fsdecode(b"a\xff")).unlink()
     assert run("spool", "cat", "inbox/new/order.json").ended(0).out == '{"job":"send"}\n'
     assert run("spool", "cat", "mail/pending/p").ended(0).json["kwargs"] == {"n": 1}
     # The output of `cat` can be dropped into the inbox to recreate the job.

@@ -19,6 +19,7 @@ from batchq.job import Completed, IdempotencyKey, NewJob, pack_row
 from batchq.spool import SpoolStore, drop, inbox
 from batchq.spool.disk import fs
 from tests.spool.helpers import HOUR_MS, job_ids, leftovers, put_file, rejection_reasons
+from tests.support.facilities import accepts_non_utf8_names
 from tests.support.spools import Q, a_job, check_counters, claim_all, ingest
 
 
@@ -337,21 +338,21 @@ UNUSUAL_NAMES = [
     "-rf",
     "x" * 255,
     "ümläut",
-    b"not-utf8-\xff".decode("utf-8", "surrogateescape"),
     "queue.db",
     "a.why",
 ]
 
 
 def test_unusual_file_names_are_accepted_and_hidden_files_ignored(store: SpoolStore, path: Path) -> None:
-    for n, name in enumerate(UNUSUAL_NAMES):
+    names = [*UNUSUAL_NAMES, os.fsdecode(b"not-utf8-\xff")] if accepts_non_utf8_names(path) else UNUSUAL_NAMES
+    for n, name in enumerate(names):
         put_file(path, name, json.dumps({"job": "send", "queue": Q, "id": f"a{n}"}))
     put_file(path, "bad name\n", "{")
     put_file(path, ".hidden", '{"job":"send","queue":"mail","id":"hidden"}')
     found = ingest(store)
-    seen = [name for name in UNUSUAL_NAMES if not name.startswith(".")]
+    seen = [name for name in names if not name.startswith(".")]
     assert found == Ingested(len(seen), len(seen), 1)
-    assert sorted(job_ids(store)) == sorted(f"a{n}" for n, name in enumerate(UNUSUAL_NAMES) if name in seen)
+    assert sorted(job_ids(store)) == sorted(f"a{n}" for n, name in enumerate(names) if name in seen)
     assert list(rejection_reasons(path)) == ["bad_name_"]
 
 

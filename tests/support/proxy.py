@@ -178,7 +178,9 @@ class Proxy:
                 continue
             server.settimeout(None)
             for one in (client, server):
-                one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                # macOS refuses this if the peer has already reset the connection.
+                with contextlib.suppress(OSError):
+                    one.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
             self.connections += 1
             self._open |= {client, server}
             #: Held requests, by their position on this connection.

@@ -49,4 +49,6 @@ def tls_in_front_of(server: Server, pem: Path = SERVER_PEM, *, delay_s: float = 
 
         threading.Thread(target=accept, daemon=True).start()
         yield listener.getsockname()[1]
-        listener.shutdown(socket.SHUT_RDWR)
+        # This ends accept() on Linux. macOS refuses it, and ends accept() when the listener is closed.
+        with suppress(OSError):
+            listener.shutdown(socket.SHUT_RDWR)

@@ -12,6 +12,7 @@ from contextlib import suppress
 
 import pytest
 
+from tests.support.facilities import linux_only
 from tests.support.rig import Rig
 
 APP = """
@@ -87,6 +88,7 @@ def test_manager_receives_ready_reloading_watchdog_and_stopping_in_order(redis_r
     assert kinds == ["READY", "RELOADING", "READY", "RELOADING", "READY", "STOPPING"]
 
 
+@linux_only  # abstract sockets
 def test_no_watchdog_ping_is_sent_if_watchdog_pid_names_another_process(redis_rig: Rig) -> None:
     redis_rig.app(APP)
     manager = Manager(redis_rig, f"@batchq-{redis_rig.mark}")

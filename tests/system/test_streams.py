@@ -14,6 +14,7 @@ import pytest
 
 from batchq.master.control import ask
 from batchq.master.spawn import SPARE_FDS
+from tests.support.facilities import needs_dev_full, needs_proc
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Pool, Rig
 from tests.support.waiting import DEADLINE_S
@@ -86,6 +87,7 @@ def start(rig: Rig, how: str) -> Pool:
 
 @on_spool
 @pytest.mark.parametrize("how", ["<&-", "<&- >&- 2>&-"], ids=["no-stdin", "none"])
+@needs_proc
 def test_descriptors_of_closed_streams_are_not_reused_for_other_files(rig: Rig, how: str) -> None:
     pool = start(rig, how)
     rig.enqueue("reads_and_opens")
@@ -109,6 +111,7 @@ def test_pool_works_after_the_log_reader_exits(rig: Rig) -> None:
 
 
 @on_spool
+@needs_dev_full
 def test_pool_works_when_the_log_is_on_a_full_disk(rig: Rig) -> None:
     exercise_pool(rig, start(rig, ">/dev/full 2>&1"))
 

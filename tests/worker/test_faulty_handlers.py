@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import signal
+import sys
 
 from batchq.core.states import State
 from batchq.job import Job
@@ -100,7 +101,9 @@ def run_bad(rig: Rig, app: str, names: list[str], good: int = 60) -> dict[str, J
 
 @on_spool
 def test_crash_is_a_failed_attempt_that_names_its_cause(rig: Rig) -> None:
-    for name, dead in run_bad(rig, CRASHES, list(CRASH_MESSAGES)).items():
+    # Only Linux enforces RLIMIT_AS.
+    names = [name for name in CRASH_MESSAGES if name != "eats_memory" or sys.platform == "linux"]
+    for name, dead in run_bad(rig, CRASHES, names).items():
         error = dead.errors[0]["error"]
         assert CRASH_MESSAGES[name] in error, (name, error)
         assert error.strip(), name

@@ -12,6 +12,7 @@ import sys
 import psutil
 import pytest
 
+from tests.support.facilities import needs_dev_full, needs_proc
 from tests.support.pool_commands import server_of
 from tests.support.pools import on_spool
 from tests.support.rig import Rig, is_running
@@ -178,6 +179,7 @@ def starts_one():
 """
 
 
+@needs_proc
 def test_detached_grandchild_inherits_no_descriptor_of_the_pool(rig: Rig) -> None:
     rig.app(HEAD + GRANDCHILD)
     pid_file = str(rig.folder / "pool.pid")
@@ -225,7 +227,9 @@ def fill_pipe(pipe: int) -> None:
 
 
 @on_spool
-@pytest.mark.parametrize("kind", ["reader leaves", "nobody reads", "all closed", "full disk"])
+@pytest.mark.parametrize(
+    "kind", ["reader leaves", "nobody reads", "all closed", pytest.param("full disk", marks=needs_dev_full)]
+)
 def test_unwritable_stdout_and_stderr_stop_no_job(rig: Rig, kind: str) -> None:
     rig.app(HEAD + PRINTS)
     ids = [*rig.enqueue_many("prints", [()] * 10), *rig.enqueue_many("work", [()] * 60)]

@@ -184,7 +184,7 @@ def test_running_out_of_descriptors_fails_the_call_without_lasting_damage(tmp_pa
     assert 3 < failed < 12, failed
     assert os.listdir(path + "/inbox/bad") == []
     pending = store.stats("mail").counts["pending"]
-    print(pending, len(os.listdir("/proc/self/fd")))
+    print(pending, len(os.listdir("/dev/fd")))
     """
     done = run(code, str(tmp_path / "s"))
     assert done.returncode == 0, done.stderr

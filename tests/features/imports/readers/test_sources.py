@@ -11,6 +11,7 @@ import sys
 import pytest
 
 from batchq.features.imports.readers.rows import InputRefused, Row
+from tests.support.facilities import accepts_non_utf8_names
 from tests.support.imports import ImportFolder, Reader, on
 from tests.support.waiting import DEADLINE_S
 
@@ -43,6 +44,8 @@ def test_every_invalid_path_is_reported_before_the_first_row(spool: ImportFolder
 
 
 def test_paths_that_are_not_utf8_work_and_are_shown_escaped(spool: ImportFolder) -> None:
+    if not accepts_non_utf8_names(spool.folder):
+        pytest.skip("the file system allows only UTF-8 names")
     name = os.fsdecode(b"caf\xe9.csv")
     (spool.folder / name).write_text("a,b\n1,2\n3\n")
     done = spool.imported(name, "--job", "echo", "--state-dir", str(spool.folder / os.fsdecode(b"st\xe4te")))

@@ -18,6 +18,7 @@ from batchq.stores.factory import open_store
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport import connection
 from tests.support.drive import check, drive
+from tests.support.facilities import linux_only
 from tests.support.outages import APP
 from tests.support.rig import opened
 from tests.support.servers import Server
@@ -80,6 +81,7 @@ def test_unknown_ciphers_are_a_config_error() -> None:
         RedisStore("rediss://127.0.0.1/0?ssl_ciphers=NONE-SUCH")
 
 
+@linux_only  # macOS takes a backlog of 0 for the default
 def test_unresponsive_address_leaves_time_to_try_the_next(
     redis_server: Server, monkeypatch: pytest.MonkeyPatch
 ) -> None:
