@@ -1,5 +1,6 @@
 """Messages that Celery's own Redis transport has written."""
 
+import gc
 import json
 import os
 import random
@@ -96,6 +97,8 @@ def new_broker(servers, tmp_path):
         made.append(Broker(url, jobs, **options))
         return made[-1]
 
+    # Earlier brokers keep their connections until they are collected, and macOS allows only 256 open files.
+    gc.collect()
     made = []
     yield create
     for broker in made:
@@ -150,6 +153,7 @@ def test_pools_that_are_killed_or_overtaken_store_each_message_once(new_broker, 
         with suppress(Killed):
             broker.forwarder().run()
         depth.pop()
+        gc.collect()  # closes the pool's connections
         # Finished jobs no longer hold their ids.
         jobs = list(broker.jobs.jobs(state="pending"))
         seen.extend(job.args[0] for job in jobs)

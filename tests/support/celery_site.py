@@ -104,8 +104,13 @@ class Site:
 @contextmanager
 def opened(servers, folder, source=""):
     require("celery")
+    from celery._state import _get_active_apps
+
+    # The apps of earlier tests exist until they are collected, and batchq would warn of them.
+    earlier = set(_get_active_apps())
     site = Site(servers.get(flavours()[0]).url, folder, source)
     with pytest.MonkeyPatch.context() as patch, site.app:
+        patch.setattr("batchq.celery.other_apps._get_active_apps", lambda: set(_get_active_apps()) - earlier)
         for name, value in site.settings.items():
             patch.setenv(name, value)
         yield site
