@@ -7,7 +7,6 @@ import shutil
 import subprocess
 import sys
 import tempfile
-import time
 from pathlib import Path
 
 import psutil
@@ -15,13 +14,15 @@ import psutil
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 #: The commits of the releases, oldest first.
-RELEASES = V0_1, V0_2, V0_3, V0_4 = "1680c62", "304bdf9", "8499bda", "6c74185"
+RELEASES = V0_1, V0_2, V0_3, V0_4, V0_5 = "1680c62", "304bdf9", "8499bda", "6c74185", "e239c0e"
 #: The application modules that each deployment gets.
 APPS = (
     "tasks.py",
     "scheduled.py",
     "tasks_0_3.py",
     "tasks_0_4.py",
+    "tasks_0_5.py",
+    "tagged_tasks.py",
     "value_tasks.py",
     "outbox_tasks.py",
     "celery_tasks.py",
@@ -36,13 +37,6 @@ def releases_since(commit):
 def has_commit(commit):
     command = ["git", "cat-file", "-e", f"{commit}^{{commit}}"]
     return bool(shutil.which("git")) and subprocess.run(command, cwd=ROOT, capture_output=True).returncode == 0
-
-
-def wait_for(condition):
-    deadline = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline, "Timed out waiting for the condition."
-        time.sleep(0.02)
 
 
 def enqueue(app, handler, label, *args, **options):

@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.support.servers import Server
 
 from . import scenario_0_4, snapshot
-from .deployment import HERE, RELEASES, V0_4, Deployment, releases_since
+from .deployment import HERE, RELEASES, V0_4, V0_5, Deployment, releases_since
 from .surface import LIBRARIES
 
 SNAPSHOTS = (
@@ -23,13 +23,14 @@ SNAPSHOTS = (
         for commit in RELEASES
         for kind in ("spool", "redis", "surface", "spool-values", "redis-values")
     ),
+    *(f"{commit}-{store}-0_5" for commit in releases_since(V0_5) for store in ("spool", "redis")),
 )
 #: Worker ids, imports and Celery messages contain the host name.
 HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"
 
 
 def generate(name):
-    commit, kind, *values = name.split("-")
+    commit, kind, *suffix = name.split("-")
     with tempfile.TemporaryDirectory() as folder, contextlib.ExitStack() as stack:
         server = Server("redis") if kind == "redis" else None
         deployment = Deployment(Path(folder), server and server.url)
@@ -37,16 +38,16 @@ def generate(name):
             stack.callback(server.stop)
             deployment.env["BATCHQ_FALLBACK_EPHEMERAL"] = "true"
         deployment.install_commit(commit)
-        (deployment.site / "compat").symlink_to(HERE)
+        (deployment.site / "tests").symlink_to(HERE.parent)
         (deployment.site / "sitecustomize.py").write_text(HIDE_HOST)
         if kind == "surface":
-            (snapshot.DATA / f"{name}.txt").write_text(deployment.python("-m", "compat.surface", *LIBRARIES))
+            (snapshot.DATA / f"{name}.txt").write_text(deployment.python("-m", "tests.compat.surface", *LIBRARIES))
             return
-        scenario = "compat.scenario_values" if values else "compat.scenario"
+        scenario = "_".join(["tests.compat.scenario", *suffix])
         deployment.python("-m", scenario, str(server.pid if server else 0), timeout=600)
         expected = json.loads((deployment.folder / "expected.json").read_text())
         snapshot.save(name, deployment, server and server.client, expected)
-        if not values and commit in releases_since(V0_4):
+        if not suffix and commit in releases_since(V0_4):
             # The release continues its own jobs, to show the keys of the steps that have not run yet.
             first = scenario_0_4.read_step_keys(deployment)
             keys = scenario_0_4.finish_durable_jobs(deployment)

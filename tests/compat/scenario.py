@@ -9,8 +9,10 @@ from decimal import Decimal
 from pathlib import Path
 from unittest.mock import patch
 
+from tests.support.waiting import until
+
 from . import scenario_0_3, scenario_0_4
-from .deployment import Deployment, enqueue, wait_for
+from .deployment import Deployment, enqueue
 from .report import describe
 
 DAY = 86_400
@@ -37,7 +39,7 @@ def write_jobs(app, deployment):
     enqueue(app, "block", "active")
     enqueue(app, "block", "cancelling")
     with deployment.running("start", "tasks:app", "-n", "2"):
-        wait_for(lambda: Path("active.started").exists() and Path("cancelling.started").exists())
+        until(lambda: Path("active.started").exists() and Path("cancelling.started").exists(), "both jobs start")
     app.cancel("cancelling")
 
     enqueue(app, "record", "pending", VALUE, result=DAY, timeout=300)
@@ -64,17 +66,20 @@ def write_limits(app, deployment):
     app.trip("guarded", "limits", DAY)
     enqueue(app, "limited", "limited-1", queue="limits")
     with deployment.running("start", "tasks:app", "-n", "2", "-q", "limits"):
-        wait_for(Path("limited-1.started").exists)
+        until(Path("limited-1.started").exists, "the limited job starts")
         for label in ("limited-2", "rated-1", "rated-2", "guarded-1"):
             enqueue(app, label[:-2], label, queue="limits")
-        wait_for(lambda: sum(gate.waiting for gate in app.gates("limits")) == 3 and app.get("rated-1") is None)
+        until(
+            lambda: sum(gate.waiting for gate in app.gates("limits")) == 3 and app.get("rated-1") is None,
+            "three jobs wait at their limits",
+        )
 
 
 def write_import(app, deployment):
     """Kill an import after its first chunk of 480 rows, and run those rows."""
     Path("rows.csv").write_text("\n".join(["label", *ROWS, ""]))
     with deployment.running(*IMPORT, "--max-pending", "480"):
-        wait_for(lambda: len(list(app.jobs(queue="rows"))) == 480)
+        until(lambda: len(list(app.jobs(queue="rows"))) == 480, "the first chunk is enqueued")
     # Their runs would double the size of the snapshot.
     with patch.dict(deployment.env, {"BATCHQ_HISTORY": "off"} if hasattr(app, "runs") else {}):
         drain(deployment, "rows")
@@ -108,17 +113,20 @@ def write_workflows(app, deployment):
         unreported = flow.add(step("wait_for_file"), "release").after(first)
         flow.add(step("record"), "last", {"first": first, "added": added, "unreported": unreported})
     with deployment.running("start", "tasks:app", "-n", "2", "-q", "steps") as master:
-        wait_for(lambda: len(list(app.jobs(queue="added"))) == 2 and failed.progress().finished)
-        wait_for(Path("release.started").exists)
+        until(
+            lambda: len(list(app.jobs(queue="added"))) == 2 and failed.progress().finished,
+            "one workflow fails and the other adds its steps",
+        )
+        until(Path("release.started").exists, "the blocking step starts")
         master.suspend()
         Path("release").touch()
-        wait_for(lambda: app.get(unreported.id) is None)
+        until(lambda: app.get(unreported.id) is None, "the blocking step ends")
 
 
 def write_schedules(app, deployment):
     """Pause one schedule after some runs, and leave the other with an unfinished run."""
     with deployment.running("start", "scheduled:app", "-n", "1", "-q", "idle"):
-        wait_for(lambda: len(list(app.jobs(queue="ticks"))) >= 3)
+        until(lambda: len(list(app.jobs(queue="ticks"))) >= 3, "three ticks are enqueued")
         deployment.cli("schedules", "pause", "paused")
 
 

@@ -4,7 +4,9 @@ import subprocess
 import sys
 from pathlib import Path
 
-from .deployment import enqueue, wait_for
+from tests.support.waiting import until
+
+from .deployment import enqueue
 
 START = ("start", "tasks_0_3:app", "-n", "1", "-q")
 WEBHOOK_URL = "http://receiver.invalid/hook"
@@ -21,7 +23,7 @@ def write_groups(app, deployment):
             enqueue(app, "record", f"{name}-{number}", queue="groups", group=group)
     enqueue(app, "record", "minor", queue="groups", group="initech", priority=-1)
     with deployment.running(*START, "groups") as master:
-        wait_for(lambda: app.get("acme-0") is None)
+        until(lambda: app.get("acme-0") is None, "the first job ends")
         master.terminate()
         master.wait(60)
 
@@ -45,9 +47,11 @@ def write_history(app, deployment):
 
 def write_schedule_outcome(app, deployment):
     with deployment.running(*START, "outcomes"):
-        wait_for(lambda: any(one["name"] == "failing" for one in deployment.json("schedules")))
+        until(
+            lambda: any(one["name"] == "failing" for one in deployment.json("schedules")), "the schedule is registered"
+        )
         deployment.cli("schedules", "run", "failing")
-        wait_for(lambda: any(one["outcomes"] for one in deployment.json("schedules")))
+        until(lambda: any(one["outcomes"] for one in deployment.json("schedules")), "the run has an outcome")
 
 
 def write_failed_rows(app, deployment):
@@ -65,7 +69,7 @@ def write_limits(app, deployment):
     enqueue(app, "impatient", "impatient", queue="named")
     enqueue(app, "daily", "acme-second", queue="named")
     with deployment.running(*START, "named"):
-        wait_for(lambda: sum(gate.waiting for gate in app.gates("named")) == 2)
+        until(lambda: sum(gate.waiting for gate in app.gates("named")) == 2, "two jobs wait at their limits")
 
 
 def write_debounced(app, deployment):
@@ -78,7 +82,7 @@ def write_dead_calls(app, deployment):
     """Kill a pool during an `on_dead` call."""
     enqueue(app, "die_while_held", "hooked", queue="hooks")
     with deployment.running(*START, "hooks"):
-        wait_for(Path("on_dead-hooked.started").exists)
+        until(Path("on_dead-hooked.started").exists, "the hook starts")
 
 
 def write_keyed_workflow(app):
@@ -91,7 +95,7 @@ def write_abandoned_map(app):
     script = "from tasks import record; list(record.options(queue='mapped').map(['mapped-1', 'mapped-2']))"
     with subprocess.Popen([sys.executable, "-c", script]) as caller:
         try:
-            wait_for(lambda: len(list(app.jobs(queue="mapped"))) == 2)
+            until(lambda: len(list(app.jobs(queue="mapped"))) == 2, "the map enqueues its jobs")
         finally:
             caller.kill()
 

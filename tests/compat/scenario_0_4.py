@@ -2,7 +2,9 @@
 
 from pathlib import Path
 
-from .deployment import enqueue, wait_for
+from tests.support.waiting import until
+
+from .deployment import enqueue
 
 DAY = 86_400
 START = ("start", "tasks_0_4:app", "-n", "1", "--sweep", "50ms", "-q")
@@ -74,8 +76,10 @@ def write_overrides(app, deployment):
         for number in (1, 2):
             enqueue(app, handler, f"{label}-{number}")
     with deployment.running(*START, "overridden") as master:
-        wait_for(lambda: len(list(app.jobs(queue="overridden"))) == 2)
-        wait_for(lambda: sum(limiter.waiting for limiter in app.limits("overridden")) == 2)
+        until(lambda: len(list(app.jobs(queue="overridden"))) == 2, "two jobs end")
+        until(
+            lambda: sum(limiter.waiting for limiter in app.limits("overridden")) == 2, "two jobs wait at their limits"
+        )
         master.terminate()
         master.wait(60)
 

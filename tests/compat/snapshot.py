@@ -13,6 +13,7 @@ import json
 import re
 import sqlite3
 import time
+import zlib
 from contextlib import closing
 from urllib.parse import urlsplit
 
@@ -32,6 +33,7 @@ def store_hashes(deployment):
     """Compute the hashes in file names as the releases do. Later versions must find files under these names."""
     url = deployment.url
     store = str(deployment.spool) if url.startswith("spool:") else f"{url} {deployment.prefix}"
+    blob_store = store.removeprefix("redis://")
     address = f"localhost:{urlsplit(url).port}/0 {deployment.prefix}"
 
     def import_hash(name, handler):
@@ -42,6 +44,9 @@ def store_hashes(deployment):
         "<import>": import_hash("rows", "record"),
         "<by-table>": import_hash("by-table", "load"),
         "<by-file>": import_hash("by-file", "load"),
+        "<by-day>": import_hash("by-day", "stock"),
+        "<by-hour>": import_hash("by-hour", "stock"),
+        "<blobs>": hashlib.sha256(blob_store.encode()).hexdigest()[:8],
         "<address>": hashlib.sha256(address.encode()).hexdigest()[:12],
     }
 
@@ -79,12 +84,18 @@ def dump_database(path):
 def save(name, deployment, client, expected):
     folder = deployment.folder
     data = {"saved_ms": time.time_ns() // 1_000_000, "expected": expected}
-    data["folders"] = sorted(str(path.relative_to(folder)) for path in folder.glob("queue*/**/"))
+    data["folders"] = sorted(
+        str(path.relative_to(folder)) for p in ("queue*/**/", "blobs/", "resume/") for path in folder.glob(p)
+    )
     patterns = ("queue/FORMAT", "queue/gate", "queue/inbox/*/*", "queue.imports/*.json", "rows.csv")
     patterns += ("queue.corrections/*.json", "queue.corrections/*.table")
     data["files"] = {str(path.relative_to(folder)): path.read_text() for p in patterns for path in folder.glob(p)}
     binary = (path for p in ("queue.corrections/*.rows", "by-*.csv") for path in folder.glob(p))
     data["binary_files"] = {str(path.relative_to(folder)): base64.b64encode(path.read_bytes()) for path in binary}
+    large = (path for p in ("blobs/*", "resume/*", "queue.corrections/*.rows.new") for path in folder.glob(p))
+    data["compressed_files"] = {
+        str(path.relative_to(folder)): base64.b64encode(zlib.compress(path.read_bytes())) for path in large
+    }
     if client:
         data["keys"] = {
             key.decode().removeprefix(deployment.prefix): [ttl_ms, *dump_key(client, key)]
@@ -138,6 +149,8 @@ def restore(name, deployment, client=None, *, keep_times=False, part="expected")
         (deployment.folder / path).write_text(content)
     for path, content in data.get("binary_files", {}).items():
         (deployment.folder / path).write_bytes(base64.b64decode(content))
+    for path, content in data.get("compressed_files", {}).items():
+        (deployment.folder / path).write_bytes(zlib.decompress(base64.b64decode(content)))
     for key, (ttl_ms, command, *args) in data.get("keys", {}).items():
         client.execute_command(command, deployment.prefix + key, *args)
         if ttl_ms > 0:

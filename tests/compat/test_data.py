@@ -8,8 +8,9 @@ import pytest
 
 from batchq import App, State, Word
 from batchq.features.schedules.queries import list_schedules, resume_schedule
+from tests.support.waiting import until
 
-from .deployment import V0_2, releases_since, wait_for
+from .deployment import V0_2, releases_since
 from .report import describe
 from .scenario import IMPORT, ROWS, VALUE
 from .snapshot import restore
@@ -71,10 +72,13 @@ def test_batches_finish_and_call_back_once(released, app, deployment):
 
 def test_waiting_jobs_run_only_when_allowed(released, app, deployment):
     with deployment.running(*RECOVER, "-q", "limits,later,paused"):
-        wait_for(lambda: [job.id for job in app.jobs(queue="limits")] == ["guarded-1"] and len(deployment.runs()) >= 3)
+        until(
+            lambda: [job.id for job in app.jobs(queue="limits")] == ["guarded-1"] and len(deployment.runs()) >= 3,
+            "only the guarded job is left",
+        )
         assert sorted(deployment.runs()) == ["limited-1", "limited-2", "rated-2"]
         app.mend("guarded", "limits")
-        wait_for(lambda: app.get("guarded-1") is None)
+        until(lambda: app.get("guarded-1") is None, "the guarded job ends")
     assert deployment.runs()[3:] == ["guarded-1"]
     assert app.get("later").state is State.DELAYED
     assert not any(gate.busy or gate.waiting for gate in app.gates("limits"))
@@ -144,15 +148,18 @@ def test_schedules_keep_their_pause_and_their_unfinished_run(released, app, depl
     paused, single = released["schedules"]["paused"], released["schedules"]["single"]
     waiting = sorted(job.id for job in app.jobs(queue="ticks"))
     with deployment.running("start", "scheduled:app", "-n", "1", "-q", "idle"):
-        wait_for(
-            lambda: current("single").overlapped > single["overlapped"] + 1 and current("paused").state == "paused"
+        until(
+            lambda: current("single").overlapped > single["overlapped"] + 1 and current("paused").state == "paused",
+            "two more ticks overlap",
         )
         assert sorted(job.id for job in app.jobs(queue="ticks")) == waiting
         deployment.cli(*START, "-q", "ticks", "--burst")
         assert deployment.runs().count("paused") == paused["runs"] == current("paused").runs
         assert "single" in deployment.runs()
         resume_schedule(app.store, "paused")
-        wait_for(lambda: current("paused").runs > paused["runs"] and current("single").runs > 1)
+        until(
+            lambda: current("paused").runs > paused["runs"] and current("single").runs > 1, "both schedules run again"
+        )
 
 
 def read_schema(path):

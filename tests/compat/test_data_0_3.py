@@ -11,8 +11,9 @@ import pytest
 
 from batchq import State, Word
 from tests.support.dependencies import require
+from tests.support.waiting import until
 
-from .deployment import V0_3, releases_since, wait_for
+from .deployment import V0_3, releases_since
 from .scenario import IMPORT
 from .scenario_0_3 import WEBHOOK_URL
 
@@ -114,8 +115,10 @@ def test_named_limit_still_applies_and_job_gives_up_on_its_circuit(app, deployme
     for label in ("acme-third", "initech-first"):
         app.enqueue("daily", [label], queue="named")
     with deployment.running(*START, "named"):
-        wait_for(lambda: app.get("impatient").state is State.DEAD and deployment.runs())
-        wait_for(lambda: sum(gate.waiting for gate in app.gates("named")) == 2)
+        until(
+            lambda: app.get("impatient").state is State.DEAD and deployment.runs(), "one job gives up and another runs"
+        )
+        until(lambda: sum(gate.waiting for gate in app.gates("named")) == 2, "two jobs wait at their limit")
     assert app.get("impatient").reason == "circuit_open"
     assert deployment.runs() == ["initech-first"]
 
@@ -132,7 +135,7 @@ def test_older_debounced_call_does_not_run(deployment):
 
 def test_interrupted_on_dead_call_is_repeated(deployment):
     with deployment.running(*START, "hooks", "--lease", "3s"):
-        wait_for(deployment.runs)
+        until(deployment.runs, "the hook runs")
     assert deployment.runs() == ["on_dead-hooked"]
 
 
@@ -159,7 +162,7 @@ def test_jobs_of_an_abandoned_map_are_deleted(app, deployment):
     assert len(list(app.jobs(queue="mapped"))) == 2
     app.pause("mapped")
     with deployment.running(*START, "mapped"):
-        wait_for(lambda: not list(app.jobs(queue="mapped")))
+        until(lambda: not list(app.jobs(queue="mapped")), "the map's jobs are deleted")
     assert deployment.runs() == []
 
 

@@ -3,8 +3,9 @@
 import pytest
 
 from batchq import Selection, State
+from tests.support.waiting import until
 
-from .deployment import V0_4, releases_since, wait_for
+from .deployment import V0_4, releases_since
 from .scenario_0_4 import START, edit, finish_durable_jobs, import_stock
 from .snapshot import restore
 
@@ -56,7 +57,7 @@ def test_steps_keep_the_keys_that_the_release_gave_them(deployment, server, rele
 def test_stored_schedules_run_and_keep_their_pause(released, app, deployment):
     assert [one.name for one in app.schedules("digest:")] == ["digest:due", "digest:paused", "digest:東京"]
     with deployment.running(*START, "digests"):
-        wait_for(lambda: "due" in deployment.runs())
+        until(lambda: "due" in deployment.runs(), "the due schedule runs")
     assert (app.get_schedule("digest:paused").state, app.get_schedule("digest:paused").runs) == ("paused", 0)
 
     job = app.get(app.run_schedule("digest:東京"))
@@ -75,11 +76,14 @@ def test_overrides_apply_until_they_are_reset_or_end(released, app, deployment):
     app.enqueue("keyed", ["acme-3"], queue="overridden")
     app.enqueue("metered", ["metered-3"], queue="overridden")
     with deployment.running(*START, "overridden,lapsed"):
-        wait_for(lambda: len(deployment.runs()) >= 4 and sum(one.waiting for one in app.limits("overridden")) == 4)
+        until(
+            lambda: len(deployment.runs()) >= 4 and sum(one.waiting for one in app.limits("overridden")) == 4,
+            "four jobs run and four wait",
+        )
         assert sorted(deployment.runs()) == ["initech-1", "initech-2", "lapsed-1", "lapsed-2"]
         for name in ("metered", "keyed:acme"):
             app.reset_limit(name, queue="overridden")
-        wait_for(lambda: not list(app.jobs(queue="overridden")))
+        until(lambda: not list(app.jobs(queue="overridden")), "the waiting jobs end")
     assert sorted(deployment.runs()[4:]) == ["acme-2", "acme-3", "metered-2", "metered-3"]
 
 

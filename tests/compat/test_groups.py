@@ -7,8 +7,9 @@ import sys
 import pytest
 
 from batchq import State
+from tests.support.waiting import until
 
-from .deployment import V0_2, has_commit, wait_for
+from .deployment import V0_2, has_commit
 
 pytestmark = [
     pytest.mark.process,
@@ -21,7 +22,7 @@ def test_0_2_pool_stops_at_the_first_job_with_a_sequence(deployment, app):
     with deployment.running("start", "tasks:app", "-n", "1") as master:
         app.enqueue("record", ["plain"], result=True).result(60)
         app.call("record").options(sequence="s").enqueue_many([("first",), ("second",)])
-        wait_for(lambda: master.poll() is not None)
+        until(lambda: master.poll() is not None, "the master exits")
         assert master.returncode == 1
     with pytest.raises(AssertionError, match=r"version|schema"):
         deployment.cli("start", "tasks:app", "--burst")

@@ -8,8 +8,9 @@ import pytest
 import batchq
 from batchq.features.workflows.keys import key_record
 from tests.support.servers import flavours
+from tests.support.waiting import until
 
-from .deployment import V0_2, V0_3, V0_4, releases_since, wait_for
+from .deployment import V0_2, V0_3, V0_4, releases_since
 
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("server", flavours(), indirect=True)]
 
@@ -68,10 +69,13 @@ def test_both_versions_produce_and_run_every_kind_of_job(deployment, previous, a
     with previous.running(*START), deployment.running(*START):
         flows += [produce(previous, "e", "e"), produce(deployment, "f", "e")]
         expected += [*labels("e"), *labels("f"), "e-unique", "f-debounced-9"]
-        wait_for(lambda: len({worker["pid"] for worker in app.stats()["workers"]}) == 2)
+        until(lambda: len({worker["pid"] for worker in app.stats()["workers"]}) == 2, "both pools have a worker")
         app.resume("default")
-        wait_for(lambda: len(runs()) >= len(expected) and all(flow.progress().finished for flow in flows))
-        wait_for(lambda: not list(app.jobs()))
+        until(
+            lambda: len(runs()) >= len(expected) and all(flow.progress().finished for flow in flows),
+            "all jobs and workflows run",
+        )
+        until(lambda: not list(app.jobs()), "no job is left")
     assert sorted(runs()) == sorted(expected)
     assert [flow.step(2).result(0) for flow in flows] == [[0, 1, 2]] * 6
     assert not any(gate.busy or gate.waiting for gate in app.gates("default"))
@@ -122,9 +126,9 @@ def test_both_versions_run_the_same_schedules(deployment, previous, app, server)
 
     idle = ("start", "scheduled:app", "-n", "1", "-q", "idle")
     with previous.running(*idle), deployment.running(*idle):
-        wait_for(lambda: len({worker["pid"] for worker in app.stats()["workers"]}) == 2)
+        until(lambda: len({worker["pid"] for worker in app.stats()["workers"]}) == 2, "both pools have a worker")
         before = len(ticks())
-        wait_for(lambda: len(ticks()) >= before + 10)
+        until(lambda: len(ticks()) >= before + 10, "ten more ticks are enqueued")
         previous.cli("schedules", "pause", "paused")
         for host in (previous, deployment):
             paused, single = host.json("schedules")

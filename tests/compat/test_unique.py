@@ -6,8 +6,9 @@ import pytest
 
 from batchq.core.clock import SYSTEM, ManualClock
 from batchq.spool.inbox import drop
+from tests.support.waiting import until
 
-from .deployment import V0_1, has_commit, wait_for
+from .deployment import V0_1, has_commit
 
 pytestmark = [
     pytest.mark.process,
@@ -30,7 +31,10 @@ def test_released_worker_frees_keys_and_leaves_deadlines_to_newer_workers(deploy
         unique.result(60)
         again = app.enqueue("record", ["again"], unique="k", result=True)
         again.result(60)
-        wait_for(lambda: all((job := app.get(job_id)) and job.forgiven for job_id in (timely.id, late.id)))
+        until(
+            lambda: all((job := app.get(job_id)) and job.forgiven for job_id in (timely.id, late.id)),
+            "the jobs with deadlines are postponed",
+        )
         master.terminate()
         assert master.wait(60) == 0
     assert deployment.runs() == ["unique", "again"]
@@ -38,6 +42,6 @@ def test_released_worker_frees_keys_and_leaves_deadlines_to_newer_workers(deploy
     shutil.rmtree(deployment.site)
     with deployment.running("start", "tasks:app", "-n", "1"):
         timely.result(60)
-        wait_for(lambda: app.get(late.id).reason == "expired")
+        until(lambda: app.get(late.id).reason == "expired", "the late job expires")
         app.requeue(late.id)
-        wait_for(lambda: deployment.runs() == ["unique", "again", "timely", "late"])
+        until(lambda: deployment.runs() == ["unique", "again", "timely", "late"], "the requeued job runs")

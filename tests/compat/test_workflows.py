@@ -4,7 +4,9 @@ import shutil
 
 import pytest
 
-from .deployment import V0_1, has_commit, wait_for
+from tests.support.waiting import until
+
+from .deployment import V0_1, has_commit
 
 
 @pytest.mark.skipif(not has_commit(V0_1), reason=f"needs git and a history that contains commit {V0_1}")
@@ -15,7 +17,7 @@ def test_released_workers_leave_steps_to_current_ones(deployment, app):
         first = flow.add("record", "first")
         flow.add("record", "second").after(first)
     with deployment.running("start", "tasks:app", "-n", "1") as master:
-        wait_for(lambda: app.get(first.id).forgiven)
+        until(lambda: app.get(first.id).forgiven, "the first step is postponed")
         master.terminate()
         master.wait(60)
     assert deployment.runs() == []
