@@ -131,7 +131,8 @@ def move_timestamps(text):
 
     # The name of an inbox file in `work/` starts with the time at which it was picked up, in hexadecimal.
     text = re.sub(r"(?<=inbox/work/)[0-9a-f]{12}", lambda match: f"{int(match[0], 16) + shift_ms:012x}", text)
-    return re.sub(r"[1-9]\d{12,}", move, text)
+    # The digits of an escaped control character are not part of a number that follows it.
+    return re.sub(r"(?<!\\u000)[1-9]\d{12,}", move, text)
 
 
 def restore(name, deployment, client=None, *, keep_times=False, part="expected"):
