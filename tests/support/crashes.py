@@ -5,7 +5,6 @@ import sys
 
 from batchq.spool.disk import fs
 from tests.support.spools import ENDED_THERE, fork, wait
-from tests.support.waiting import DEADLINE_S
 
 
 def crash_at(point: str, code: str, *args: str) -> None:
@@ -16,4 +15,4 @@ def crash_at(point: str, code: str, *args: str) -> None:
         sys.argv[1:] = args
         exec(code, {})
 
-    assert wait(fork(run), DEADLINE_S) == ENDED_THERE, point
+    assert wait(fork(run)) == ENDED_THERE, point
