@@ -47,7 +47,7 @@ def test_benchmark_states_its_question_and_is_listed_in_the_readme(name: str) ->
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("name", NAMES)
+@pytest.mark.parametrize("name", [NAMES[0], *(pytest.param(name, marks=pytest.mark.slow) for name in NAMES[1:])])
 def test_smoke_run_gives_figures_for_both_stores(name: str, tmp_path: Path) -> None:
     lines = smoke(name, tmp_path, *(("--jobs", "20") if name == "webhooks" else ()))
     assert lines[0].endswith("?")
@@ -64,7 +64,8 @@ def test_parallel_benchmark_has_a_figure_for_each_library(tmp_path: Path) -> Non
 
 
 @pytest.mark.process
-def test_outage_benchmark_loses_no_job(tmp_path: Path) -> None:
+def test_outage_benchmark_loses_no_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONPATH")  # The benchmark measures the real default timeouts.
     figures = {line[8:42].strip(): line[42:] for line in smoke("outage", tmp_path) if line.startswith("redis   ")}
     assert figures["lost"].split() == ["0"]
     [extra, workers] = re.findall(r"\d+", figures["run twice"])

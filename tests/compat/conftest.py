@@ -5,6 +5,7 @@ from tests.support.servers import flavours
 
 from .deployment import RELEASES, V0_2, Deployment, has_commit, releases_since
 from .snapshot import restore
+from .variants import newest_in_gate
 
 
 @pytest.fixture(params=["spool", *flavours()])
@@ -15,9 +16,7 @@ def server(request, servers):
 
 @pytest.fixture
 def deployment(tmp_path, server, prefix, starts_processes):
-    deployment = Deployment(tmp_path, server and server.url, prefix)
-    deployment.env["BATCHQ_ENQUEUE_TIMEOUT"] = "30s"
-    return deployment
+    return Deployment(tmp_path, server and server.url, prefix)
 
 
 @pytest.fixture(params=RELEASES)
@@ -26,18 +25,17 @@ def released(request, deployment, server):
     return restore(f"{request.param}-{'redis' if server else 'spool'}", deployment, server and server.client)
 
 
-@pytest.fixture(params=releases_since(V0_2))
+@pytest.fixture(params=newest_in_gate(releases_since(V0_2)))
 def previous(request, tmp_path, deployment):
     """Another host that runs a release on the same store."""
     if not has_commit(request.param):
         pytest.skip(f"needs git and a history that contains commit {request.param}")
     host = Deployment(tmp_path / "previous", deployment.url, deployment.prefix)
-    host.env["BATCHQ_ENQUEUE_TIMEOUT"] = "30s"
     host.install_commit(request.param)
     return host
 
 
 @pytest.fixture
 def app(deployment):
-    with App(deployment.url, prefix=deployment.prefix, spool=str(deployment.spool), enqueue_timeout=30) as app:
+    with App(deployment.url, prefix=deployment.prefix, spool=str(deployment.spool)) as app:
         yield app

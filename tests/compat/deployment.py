@@ -1,6 +1,9 @@
 """Run any version of batchq from the command line, in a directory of its own."""
 
+import atexit
+import compileall
 import contextlib
+import functools
 import json
 import os
 import shutil
@@ -10,6 +13,8 @@ import tempfile
 from pathlib import Path
 
 import psutil
+
+from tests.support.waiting import DEADLINE_S
 
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
@@ -39,6 +44,17 @@ def has_commit(commit):
     return bool(shutil.which("git")) and subprocess.run(command, cwd=ROOT, capture_output=True).returncode == 0
 
 
+@functools.cache
+def _compiled_package(commit):
+    """Return a release's package with its bytecode, because the processes that tests start write none."""
+    tree = Path(tempfile.mkdtemp(prefix=f"batchq-{commit}-"))
+    atexit.register(shutil.rmtree, tree, ignore_errors=True)
+    archive = subprocess.check_output(["git", "archive", commit, "batchq", "lua", "spool"], cwd=ROOT)
+    subprocess.run(["tar", "-xf", "-", "-C", tree], input=archive, check=True)
+    compileall.compile_dir(tree, quiet=2)
+    return tree / "batchq"
+
+
 def enqueue(app, handler, label, *args, **options):
     """Enqueue a job whose id and first argument are the label."""
     return app.enqueue(handler, [label, *args], job_id=label, **options)
@@ -58,6 +74,9 @@ class Deployment:
             "BATCHQ_URL": self.url,
             "BATCHQ_PREFIX": prefix,
             "BATCHQ_SPOOL": str(self.spool),
+            # The tests' patient defaults are written for the current code's modules, so a release needs settings.
+            "BATCHQ_ENQUEUE_TIMEOUT": f"{DEADLINE_S:g}s",
+            "BATCHQ_SOCKET_TIMEOUT": f"{DEADLINE_S:g}s",
         }
         self.folder.mkdir(exist_ok=True)
         for module in APPS:
@@ -69,10 +88,7 @@ class Deployment:
         shutil.copytree(package, self.site / "batchq")
 
     def install_commit(self, commit):
-        archive = subprocess.check_output(["git", "archive", commit, "batchq", "lua", "spool"], cwd=ROOT)
-        with tempfile.TemporaryDirectory() as tree:
-            subprocess.run(["tar", "-xf", "-", "-C", tree], input=archive, check=True)
-            self.install(Path(tree) / "batchq")
+        self.install(_compiled_package(commit))
         assert self.python("-c", "import batchq; print(batchq.__file__)").startswith(str(self.site))
 
     def python(self, *args, codes=(0,), timeout=100):

@@ -14,12 +14,13 @@ from .deployment import V0_2, releases_since
 from .report import describe
 from .scenario import IMPORT, ROWS, VALUE
 from .snapshot import restore
+from .variants import oldest_in_gate
 
 START = ("start", "tasks:app", "-n", "1", "--sweep", "50ms")
 #: A master waits for a third of its `lease` setting before it recovers the jobs of an expired lease.
 RECOVER = (*START, "--lease", "3s")
 
-since_0_2 = pytest.mark.parametrize("released", releases_since(V0_2), indirect=True)
+since_0_2 = pytest.mark.parametrize("released", oldest_in_gate(releases_since(V0_2)), indirect=True)
 
 
 def without_new_fields(found, expected):

@@ -16,11 +16,12 @@ from tests.support.waiting import until
 from .deployment import V0_3, releases_since
 from .scenario import IMPORT
 from .scenario_0_3 import WEBHOOK_URL
+from .variants import oldest_in_gate
 
 START = ("start", "tasks_0_3:app", "-n", "1", "--sweep", "50ms", "-q")
 
 pytestmark = [
-    pytest.mark.parametrize("released", releases_since(V0_3), indirect=True),
+    pytest.mark.parametrize("released", oldest_in_gate(releases_since(V0_3)), indirect=True),
     pytest.mark.usefixtures("released"),
 ]
 

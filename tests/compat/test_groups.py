@@ -19,7 +19,7 @@ pytestmark = [
 
 def test_0_2_pool_stops_at_the_first_job_with_a_sequence(deployment, app):
     deployment.install_commit(V0_2)
-    with deployment.running("start", "tasks:app", "-n", "1") as master:
+    with deployment.running("start", "tasks:app", "-n", "1", "--shutdown-timeout", "1s") as master:
         app.enqueue("record", ["plain"], result=True).result(60)
         app.call("record").options(sequence="s").enqueue_many([("first",), ("second",)])
         until(lambda: master.poll() is not None, "the master exits")

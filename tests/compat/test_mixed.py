@@ -11,6 +11,7 @@ from tests.support.servers import flavours
 from tests.support.waiting import until
 
 from .deployment import V0_2, V0_3, V0_4, releases_since
+from .variants import newest_in_gate
 
 pytestmark = [pytest.mark.process, pytest.mark.parametrize("server", flavours(), indirect=True)]
 
@@ -85,7 +86,7 @@ def test_both_versions_produce_and_run_every_kind_of_job(deployment, previous, a
         assert sum(queue["totals"]["completed"] for queue in queues) == len(expected) + len(flows)
 
 
-@pytest.mark.parametrize("previous", releases_since(V0_3), indirect=True)
+@pytest.mark.parametrize("previous", newest_in_gate(releases_since(V0_3)), indirect=True)
 def test_both_versions_share_groups_sequences_and_the_history(deployment, previous, app):
     for pool, other in ((previous, deployment), (deployment, previous)):
         pool.env["NO_PREFETCH"] = "1"
@@ -108,7 +109,7 @@ def test_both_versions_share_groups_sequences_and_the_history(deployment, previo
         assert sorted(run["args"][0] for run in host.json("runs")) == sorted(previous.runs() + deployment.runs())
 
 
-@pytest.mark.parametrize("previous", releases_since(V0_4), indirect=True)
+@pytest.mark.parametrize("previous", newest_in_gate(releases_since(V0_4)), indirect=True)
 def test_step_that_failed_on_a_previous_worker_is_retried_with_the_same_key(deployment, previous, app):
     start = ("start", "tasks_0_4:app", "-n", "1", "-q", "durable", "--burst=ready")
     ref = app.enqueue("ship", ["parcel"], queue="durable")

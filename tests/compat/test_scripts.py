@@ -22,6 +22,5 @@ print(app.cancel(job.id).name)
 @pytest.mark.process
 def test_current_code_keeps_its_scripts_when_the_files_change(tmp_path, redis_server, prefix):
     deployment = Deployment(tmp_path, redis_server.url, prefix)
-    deployment.env["BATCHQ_ENQUEUE_TIMEOUT"] = "30s"
     deployment.install(PACKAGE)
     assert deployment.python("-c", REMOVE_AND_CANCEL) == "CANCELLED\n"
