@@ -9,6 +9,7 @@ import gc
 import itertools
 import os
 import re
+import resource
 import signal
 import sys
 from collections.abc import Generator, Iterator
@@ -17,19 +18,29 @@ from pathlib import Path
 import pytest
 from hypothesis import HealthCheck, settings
 
+# This must come before the modules that it changes.
+import tests.support.startup.sitecustomize  # noqa: F401
+
+# isort: split
 import batchq
 from tests.support import caches
 from tests.support.servers import Server, Servers, flavours
+from tests.support.startup import python_path
 
 pytest_plugins = [
-    f"tests.support.{name}" for name in ("pools", "outages", "commands", "stores", "harness", "databases")
+    f"tests.support.{name}" for name in ("pools", "outages", "commands", "stores", "harness", "databases", "results")
 ]
+
+os.environ["PYTHONPATH"] = python_path(*filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)))
 
 # Python misses a change to a file that keeps its size and is made within a second, so children write no bytecode.
 os.environ["PYTHONDONTWRITEBYTECODE"] = "1"
 sys.dont_write_bytecode = False
 # Tests find processes by their environment, which setproctitle would overwrite.
 os.environ["SPT_NOENV"] = "1"
+if sys.platform == "darwin":
+    # The default temporary folder leaves too few of the 104 bytes that the path of a socket may have.
+    os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
 
 # With the default threshold, the garbage collector keeps scanning the collected tests and the imported modules.
 gc.set_threshold(50_000)
@@ -45,10 +56,19 @@ def pytest_configure(config: pytest.Config) -> None:
     for number, handler in ((signal.SIGINT, signal.default_int_handler), (signal.SIGQUIT, signal.SIG_DFL)):
         if signal.getsignal(number) is signal.SIG_IGN:
             signal.signal(number, handler)
+    _allow_open_files(1024)
     _select_default_tests(config)
     caches.install()
     if not hasattr(config, "workerinput"):
         _compile_package()
+
+
+def _allow_open_files(count: int) -> None:
+    """Raise a low limit, such as the 256 of macOS."""
+    soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+    if 0 <= soft < count:
+        with contextlib.suppress(ValueError):
+            resource.setrlimit(resource.RLIMIT_NOFILE, (count, hard))
 
 
 def _select_default_tests(config: pytest.Config) -> None:

@@ -154,7 +154,7 @@ def test_lost_replies_do_not_duplicate_jobs(redis_rig: Rig) -> None:
             lost += drops_reply
             return drops_reply
 
-        with App(proxy.url, prefix=rig.prefix, fallback=None, enqueue_timeout=20) as app:
+        with App(proxy.url, prefix=rig.prefix, fallback=None) as app:
             app.call("work").enqueue_in(0)
             proxy.cut = cut
             sent = app.call("work").enqueue_many(((n,) for n in range(2000)), ids=True)

@@ -26,6 +26,7 @@ from tests.support.pool_commands import all_jobs, app_on, call, key, server_of
 from tests.support.pools import on_redis
 from tests.support.rig import Rig
 from tests.support.servers import flavours, free_port
+from tests.support.startup.sitecustomize import PATIENT_S
 from tests.support.wallclock import WallClock
 
 DAY_S = 86_400
@@ -347,7 +348,7 @@ def test_every_entry_point_validates_queue_names_alike_even_during_an_outage(rig
         prefix=rig.prefix,
         spool=str(rig.folder / "fallback"),
         fallback_ephemeral=True,
-        enqueue_timeout=30 if up else 0.05,
+        enqueue_timeout=PATIENT_S if up else 0.05,
     ) as app:
         for name, good in QUEUES.items():
             message = error_from(lambda name=name: app.enqueue("work", queue=name), ConfigError)  # type: ignore[misc]

@@ -284,7 +284,7 @@ import json, multiprocessing
 from batchq import App
 
 def produce(n):
-    call = App(enqueue_timeout=30).call("sync").options(unique=True)
+    call = App().call("sync").options(unique=True)
     kwargs = {"a": 1, "b": 2} if n % 2 else {"b": 2, "a": 1}
     barrier.wait()
     if n < 4:
@@ -308,7 +308,7 @@ def test_racing_producers_create_one_job_and_the_master_expires_paused_jobs(rig)
     [holder] = {job_id for ids, _ in results for job_id in ids}
     assert sum(created for _, created in results) == rig.stats().totals["enqueued"] == 1
 
-    with App(rig.url, prefix=rig.prefix, fallback=False, enqueue_timeout=30) as app:
+    with App(rig.url, prefix=rig.prefix, fallback=False) as app:
         app.pause("default")
         late, timely = (app.enqueue("notify", expires=seconds) for seconds in (0.01, 3600))
         log = rig.folder / "dead.log"

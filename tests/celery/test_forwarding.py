@@ -93,7 +93,7 @@ def new_broker(servers, tmp_path):
     def create(store="redis", settings=None, **options):
         url = servers.get(flavours()[0]).url
         store_url = url if store == "redis" else f"spool:{tmp_path}/jobs"
-        jobs = App(store_url, prefix=f"t{os.urandom(6).hex()}", fallback=False, enqueue_timeout=30, **settings or {})
+        jobs = App(store_url, prefix=f"t{os.urandom(6).hex()}", fallback=False, **settings or {})
         made.append(Broker(url, jobs, **options))
         return made[-1]
 

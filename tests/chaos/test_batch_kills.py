@@ -62,7 +62,7 @@ def test_large_batch_counts_each_job_once_despite_kills(
 def run(rig: Rig, *, jobs: int, kills: int, seed: int) -> None:
     rng = random.Random(seed)
     rig.app(APP)
-    app = App(rig.url, prefix=rig.prefix, fallback=None, enqueue_timeout=30)
+    app = App(rig.url, prefix=rig.prefix, fallback=None)
     work = app.call("work")
     pool = rig.start("--max-crashes", "1000", "--max-lost", "1000", n=2)
     try:

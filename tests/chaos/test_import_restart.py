@@ -46,7 +46,7 @@ def test_every_row_is_accounted_for(rows, tmp_path):
     with contextlib.ExitStack() as stack:
         server = Server(flavours()[0], "--appendonly", "yes", "--appendfsync", "always")
         stack.callback(server.stop)
-        app = stack.enter_context(App(server.url, fallback=None, enqueue_timeout=60))
+        app = stack.enter_context(App(server.url, fallback=None))
         # The limit keeps the import from finishing before the failures happen.
         limit = str(rows // 10)
         env = os.environ | {"BATCHQ_URL": server.url, "BATCHQ_SPOOL": str(tmp_path / "spool")}

@@ -38,7 +38,7 @@ from batchq.job import NewJob, new_id, pack_row
 from batchq.stores.factory import open_store
 
 url, prefix, accepted = sys.argv[1:]
-store = open_store(url, load({"url": url, "prefix": prefix, "enqueue_timeout": "30s"}, environ={}))
+store = open_store(url, load({"url": url, "prefix": prefix}, environ={}))
 with open(accepted, "w") as file:
     while not select.select([sys.stdin], [], [], 0.01)[0]:
         if store.stats("default").counts["pending"] < 500:

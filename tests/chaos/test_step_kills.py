@@ -62,7 +62,7 @@ def deployment(tmp_path, prefix, starts_processes):
         stack.callback(server.stop)
         rig = stack.enter_context(opened(tmp_path, "redis", server.url, prefix))
         rig.app(APP)
-        yield rig, server, stack.enter_context(App(server.url, prefix=prefix, fallback=None, enqueue_timeout=60))
+        yield rig, server, stack.enter_context(App(server.url, prefix=prefix, fallback=None))
 
 
 @pytest.mark.parametrize("jobs", [60, pytest.param(1000, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])])

@@ -39,7 +39,7 @@ def deployment(request, tmp_path, prefix, servers, starts_processes):
             kind, url, queues = request.param, url_of(request.param, tmp_path, servers), ["a", "b", "c"]
         rig = stack.enter_context(opened(tmp_path, kind, url, prefix))
         rig.app(APP)
-        yield rig, stack.enter_context(App(url, prefix=prefix, fallback=None, enqueue_timeout=60)), queues
+        yield rig, stack.enter_context(App(url, prefix=prefix, fallback=None)), queues
 
 
 def submit_random(app, queues, rng):

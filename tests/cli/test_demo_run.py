@@ -118,14 +118,15 @@ def test_quiet_tenants_wait_for_only_one_job_of_the_noisy_tenant(here: Path, any
         "from pathlib import Path; from batchq.cli.demo import plan; "
         "planned = plan.draw(1); plan.prepare(planned, Path()); plan.enqueue(planned, Path(), 'unused')"
     )
-    env = environment(BATCHQ_URL=any_url, BATCHQ_ENQUEUE_TIMEOUT="60s")
+    env = environment(BATCHQ_URL=any_url)
     subprocess.run([sys.executable, "-c", enqueue], cwd=here, env=env, timeout=2 * DEADLINE_S, check=True)
     run("start", workspace.APP, "-n", "1", "-q", "tenants", "--burst", "--url", any_url).ended(0)
     assert summary._noisy_first(here) == 1
 
 
 @pytest.mark.process
-def test_unreachable_server_exits_with_4(tmp_path: Path) -> None:
+def test_unreachable_server_exits_with_4(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.delenv("PYTHONPATH")  # The demo ignores the user's settings, so use its real timeouts.
     done = _batchq(tmp_path, "demo", "--url", f"redis://127.0.0.1:{free_port()}/0")
     assert done.returncode == 4, done
     assert "Traceback" not in done.stderr

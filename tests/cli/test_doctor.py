@@ -104,7 +104,8 @@ def test_unsupported_forward_confirmation_fails_in_doctor_and_forward(
 
 
 def test_unavailable_store_fails_and_the_app_is_still_checked(run: Run, app: str) -> None:
-    done = run("doctor", app, "--json", env={"BATCHQ_URL": f"redis://127.0.0.1:{free_port()}/0"}).ended(1)
+    env = {"BATCHQ_URL": f"redis://127.0.0.1:{free_port()}/0", "BATCHQ_ENQUEUE_TIMEOUT": "50ms"}
+    done = run("doctor", app, "--json", env=env).ended(1)
     assert [finding["level"] for finding in findings_about(done.lines, "store")] == ["bad"]
     assert findings_about(done.lines, "app")
 
@@ -124,7 +125,8 @@ def test_app_whose_store_differs_from_the_configured_url_fails(run: Run, here: P
     # Two spellings of one address are the same store.
     port = free_port()
     (here / "shop.py").write_text(APP.replace("App()", f"App('redis://localhost:{port}')"))
-    same = run("doctor", "shop:app", "--json", env={"BATCHQ_URL": f"redis://127.0.0.1:{port}/0"}).lines
+    env = {"BATCHQ_URL": f"redis://127.0.0.1:{port}/0", "BATCHQ_ENQUEUE_TIMEOUT": "50ms"}
+    same = run("doctor", "shop:app", "--json", env=env).lines
     assert not [finding for finding in findings_about(same, "app") if finding["level"] == "bad"]
 
 

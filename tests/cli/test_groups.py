@@ -13,7 +13,7 @@ def url(any_url):
 
 @pytest.fixture
 def app(url):
-    with App(url, fallback=False, enqueue_timeout=30) as app:
+    with App(url, fallback=False) as app:
         yield app
 
 

@@ -203,7 +203,7 @@ def test_too_many_open_files_is_not_blamed_on_stdout(url: str, tmp_path: Path) -
 
 
 def test_verbose_option_adds_the_traceback_to_an_error(run: Run) -> None:
-    env = {"BATCHQ_URL": f"redis://127.0.0.1:{free_port()}/0"}
+    env = {"BATCHQ_URL": f"redis://127.0.0.1:{free_port()}/0", "BATCHQ_ENQUEUE_TIMEOUT": "50ms"}
     assert "Traceback" not in run("jobs", env=env).ended(4).err
     done = run("-v", "jobs", env=env)
     assert done.code == 4

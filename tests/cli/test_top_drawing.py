@@ -198,7 +198,7 @@ def test_dead_jobs_are_listed_requeued_and_deleted(app: App) -> None:
 
 
 def test_a_broken_queue_is_not_shown_as_an_outage(redis_server, prefix):
-    with App(redis_server.url, prefix=prefix, fallback=None, enqueue_timeout=60) as app:
+    with App(redis_server.url, prefix=prefix, fallback=None) as app:
         for queue in ("broken", "good"):
             app.enqueue("work", queue=queue, delay=3600)
         key = f"{prefix}:{{broken}}:pending"

@@ -39,7 +39,7 @@ def move_clock(monkeypatch):
 @pytest.fixture
 def app_on(spool, prefix):
     with ExitStack() as stack:
-        defaults = {"spool": spool, "prefix": prefix, "fallback_ephemeral": True, "enqueue_timeout": 30}
+        defaults = {"spool": spool, "prefix": prefix, "fallback_ephemeral": True}
         yield lambda server, **settings: stack.enter_context(App(server.url, **defaults | settings))
 
 
@@ -55,7 +55,7 @@ def stalled(server, app):
 
 
 def forward(server, prefix, spool, clocks_of=None):
-    store = RedisStore(server.url, prefix=prefix, patience_s=30)
+    store = RedisStore(server.url, prefix=prefix)
     if clocks_of is not None:
         store._clocks = clocks_of._clocks
     drain = RedisDrain(store, spool, RetentionPeriods())

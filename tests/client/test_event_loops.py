@@ -52,7 +52,7 @@ def test_aenqueue_does_not_block_the_loop_while_redis_hangs(serve: Serve, tmp_pa
 
 
 def test_invalid_aenqueue_does_not_fail_concurrent_calls(serve: Serve, tmp_path: Path) -> None:
-    app = App(serve().url, spool=str(tmp_path / "spool"), fallback_ephemeral=True, enqueue_timeout=30)
+    app = App(serve().url, spool=str(tmp_path / "spool"), fallback_ephemeral=True)
 
     @app.job
     async def deliver(number: int) -> None: ...

@@ -39,7 +39,7 @@ def open_app(prefix, spool, tries):
     apps = []
 
     def open_app(url, **settings):
-        defaults = {"fallback_ephemeral": True, "enqueue_timeout": 60, "socket_timeout": 60}
+        defaults = {"fallback_ephemeral": True}
         apps.append(app := App(url, prefix=prefix, spool=str(spool), **defaults | settings))
         app.work = app.job(name="work")(lambda number: None)
         app.work.enqueue(0)

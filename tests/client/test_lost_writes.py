@@ -46,7 +46,7 @@ class Site:
 
 @pytest.fixture
 def site(redis_server, prefix, tmp_path, monkeypatch):
-    with App(redis_server.url, prefix=prefix, spool=str(tmp_path / "spool"), enqueue_timeout="30s") as app:
+    with App(redis_server.url, prefix=prefix, spool=str(tmp_path / "spool")) as app:
         site, sleep = Site(app, redis_server.client, prefix), asyncio.sleep
         monkeypatch.setattr(Producer, "sleep", lambda self, seconds: site.serve())
         monkeypatch.setattr(asyncio, "sleep", lambda seconds: site.serve() or sleep(0))

@@ -20,7 +20,7 @@ CHUNK = 480
 
 
 def app_on(url: str, prefix: str, **settings: object) -> App:
-    app = App(url, prefix=prefix, fallback=None, **{"enqueue_timeout": 30, **settings})  # type: ignore[arg-type]
+    app = App(url, prefix=prefix, fallback=None, **settings)  # type: ignore[arg-type]
 
     @app.job
     def work(n: int) -> None:

@@ -94,9 +94,11 @@ def server(tmp_path, monkeypatch):
 @contextlib.contextmanager
 def redis_is(state, server):
     """Run the block with Redis up or down, then forward what was spooled."""
-    if state == "down":
-        server.kill()
-    yield
+    with pytest.MonkeyPatch.context() as patch:
+        if state == "down":
+            server.kill()
+            patch.setenv("BATCHQ_ENQUEUE_TIMEOUT", "50ms")
+        yield
     if state == "down":
         server.start()
     subprocess.run([sys.executable, "-m", "batchq", "spool", "forward"], check=True)
@@ -120,7 +122,7 @@ def post(program, count):
 
 
 def stored_ids():
-    with App(enqueue_timeout=60) as app:
+    with App() as app:
         return sorted(job.id for job in app.jobs(queue="default"))
 
 

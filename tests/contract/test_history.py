@@ -139,7 +139,7 @@ def test_full_store_drains_without_growing_its_history(backend, store):
 
 @pytest.mark.parametrize("key", ["runs", "run_names", "run_sizes"])
 def test_damaged_history_does_not_keep_a_job_from_finishing(redis_server, prefix, key):
-    store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+    store = RedisStore(redis_server.url, prefix=prefix)
     register_worker(store)
     redis_server.client.set(f"{prefix}:{{{Q}}}:{key}", "not ours")
     assert acknowledge(store, [Completed(active(store, "a"))]) == [ResultCode.OK]

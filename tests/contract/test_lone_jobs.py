@@ -69,7 +69,7 @@ def proxy(redis_server):
 @pytest.fixture
 def proxied(proxy, prefix):
     """A Redis store behind the proxy, which has enqueued the job `a`."""
-    store = RedisStore(proxy.url, prefix=prefix, patience_s=60)
+    store = RedisStore(proxy.url, prefix=prefix)
     put(store, "a")
     yield store
     check_totals(store)

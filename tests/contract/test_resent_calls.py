@@ -327,7 +327,7 @@ def run_case(server, prefix, operation, fault):
     command, set_up = CASES[operation]
     server.client.set(f"{prefix}:clock-frozen", NOW_MS * 1000)
     with Proxy(server.port) as proxy:
-        options = {"prefix": prefix, "clock_offset": True, "patience_s": 60, "socket_timeout_s": 60}
+        options = {"prefix": prefix, "clock_offset": True}
         store, other = RedisStore(proxy.url, **options), RedisStore(server.url, **options)
         if command.islower():
             script = store._redis._script(command)

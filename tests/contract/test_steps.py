@@ -252,7 +252,7 @@ def test_a_journal_is_deleted_with_its_job(store, backend):
 
 
 def test_a_suspended_job_moves_to_redis_with_its_journal(tmp_path, redis_server, prefix):
-    spool, redis = SpoolStore(tmp_path / "old"), RedisStore(redis_server.url, prefix=f"{prefix}-new", patience_s=60)
+    spool, redis = SpoolStore(tmp_path / "old"), RedisStore(redis_server.url, prefix=f"{prefix}-new")
     claim = active(spool, "a", register_worker(spool))
     save(spool, claim, "é")
     send(spool, "other", "k")
@@ -366,7 +366,7 @@ def test_a_wait_for_a_child_lifts_the_deadline(store, name, expires):
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_a_parent_that_moves_to_redis_gets_the_end_of_its_child(tmp_path, redis_server, prefix, has_ended):
-    spool, redis = SpoolStore(tmp_path / "old"), RedisStore(redis_server.url, prefix=f"{prefix}-new", patience_s=60)
+    spool, redis = SpoolStore(tmp_path / "old"), RedisStore(redis_server.url, prefix=f"{prefix}-new")
     claim = active(spool, "a", register_worker(spool))
     save(spool, claim, "invoke")
     suspend(spool, claim, name := child_signal(Q, CHILD_ID))

@@ -167,7 +167,7 @@ def test_forms_and_selected_rows_work_and_are_accessible(app, page):
 def test_outage_keeps_the_last_figures_and_the_page_recovers(page):
     server = Server(flavours()[0])
     try:
-        producer = App(server.url, fallback=False, enqueue_timeout=30)
+        producer = App(server.url, fallback=False)
         with producer, App(server.url, fallback=False, enqueue_timeout=1) as app, mounted(app, page):
             producer.enqueue("job")
             server.client.save()

@@ -57,7 +57,7 @@ def test_running_pool_follows_the_dashboard(rig):
     rig.start("--concurrency", "4" if rig.kind == "spool" else "1")
     until_pool(state="running")
     # This app has no handlers, as on a host that runs only the dashboard.
-    with App(rig.url, prefix=rig.prefix, enqueue_timeout=30, fallback=False) as app, connect(app) as client:
+    with App(rig.url, prefix=rig.prefix, fallback=False) as app, connect(app) as client:
         assert client.submit("/actions/set-limit", name="work", rate="2/h").status_code == 200
         ids = rig.enqueue_many("work", [(number,) for number in range(6)])
         rig.until_counts(done=2, delayed=4)

@@ -212,7 +212,8 @@ def test_import_shows_its_failed_rows_and_can_be_cancelled(app, jobs, client, in
     assert "hunter2" not in client.text(f"/imports{page}")
     assert [client.get(f"/failed-rows.{kind}{page}").status_code for kind in ("csv", "xlsx")] == [403, 403]
     file.write_text("customer\n5\n6\n")
-    app.import_file(file, invoice, types="handler")
+    with pytest.warns(UserWarning, match="has 2 failed rows"):
+        app.import_file(file, invoice, types="handler")
     assert client.press("/imports", "Cancel import") == "Cancelled the import and 2 jobs."
 
 

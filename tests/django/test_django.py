@@ -50,7 +50,7 @@ print(*(task_backends["default"].get_result(one).return_value for one in sys.arg
 @pytest.mark.parametrize("store", ["spool", "redis"])
 def test_a_pool_runs_tasks_and_follows_djangos_settings(site, store, servers):
     if store == "redis":
-        site.env |= {"SITE_URL": servers.get(flavours()[0]).url, "BATCHQ_ENQUEUE_TIMEOUT": "30s"}
+        site.env |= {"SITE_URL": servers.get(flavours()[0]).url}
     ids = site.run("-c", ENQUEUE).stdout.split()
     (site.folder / "notes.ndjson").touch()
     start = (*MANAGE, "batchq", "start") if store == "spool" else ("-m", "batchq", "start", "batchq.django.worker")

@@ -20,6 +20,7 @@ import httpx
 
 from tests.docs.pages import ROOT, Block, commands
 from tests.support.commands import environment
+from tests.support.startup import python_path
 from tests.support.terminal import Terminal
 from tests.support.waiting import DEADLINE_S, until
 
@@ -69,7 +70,7 @@ class Reader:
             PATH=f"{found}:{os.environ['PATH']}",
             HOME=str(folder),
             PYTHONDONTWRITEBYTECODE="1",
-            PYTHONPATH=str(folder),
+            PYTHONPATH=python_path(folder),
             BATCHQ_SPOOL=str(folder / "var" / "spool"),
             GITHUB_SECRET="secret",
             INGRESS_TOKEN="token",

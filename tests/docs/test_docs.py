@@ -109,7 +109,7 @@ def server(servers: Servers) -> Iterator[str]:
 
 
 @pytest.mark.process
-@pytest.mark.timeout(300)
+@pytest.mark.filterwarnings("ignore:.*rows repeat the import")  # import.md imports one file in several ways
 @pytest.mark.parametrize("page", RUNNABLE_PAGES, ids=name_of)
 def test_page_code_blocks_run_successfully(
     page: Path, tmp_path: Path, server: str, monkeypatch: pytest.MonkeyPatch

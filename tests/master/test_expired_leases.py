@@ -126,7 +126,7 @@ def test_worker_that_resumes_before_it_is_reaped_keeps_its_new_jobs(tmp_path: Pa
     try:
         with opened(tmp_path, server.flavour, server.url, prefix) as rig:
             rig.app(APP)
-            pool = rig.start("--lease", "1h", "--pid-file", str(rig.folder / "pool.pid"), n=2)
+            pool = rig.start("--lease", "1h", "--socket-timeout", "2s", "--pid-file", str(rig.folder / "pool.pid"), n=2)
             board = Scoreboard.at(str(rig.folder / "pool.pid.board"))
             rig.until(lambda: [board.slot(place).state for place in (0, 1)] == [IDLE, IDLE], "both are idle")
             rig.store.pause("default")
@@ -163,7 +163,7 @@ from batchq.job import Released
 from batchq.stores.factory import open_store
 
 url, prefix, worker = sys.argv[1:]
-store = open_store(url, load({"url": url, "prefix": prefix, "enqueue_timeout": "30s"}, environ={}))
+store = open_store(url, load({"url": url, "prefix": prefix}, environ={}))
 sealed = store.seal("default", worker)
 assert len(sealed.claims) == 2
 store.acknowledge("default", worker, [Released(sealed.claims[0])], again=True)

@@ -18,7 +18,7 @@ def post(n):
 def ids(rig):
     """Three jobs of one sequence. The second halts it."""
     rig.app(APP)
-    with App(rig.url, prefix=rig.prefix, fallback=False, enqueue_timeout=30) as app:
+    with App(rig.url, prefix=rig.prefix, fallback=False) as app:
         return [app.enqueue("post", [n], sequence="ledger", halt_on_dead=True).id for n in range(3)]
 
 

@@ -72,7 +72,8 @@ def test_offline_handlers_run_during_an_outage(tmp_path, prefix, request):
         rig.app("@app.job(offline=True)\ndef work(): note('S')")
         rig.start("--no-preload")
         server.kill()
-        with App(server.url, prefix=prefix, spool=str(tmp_path / "fallback"), fallback_ephemeral=True) as app:
+        spool = tmp_path / "fallback"
+        with App(server.url, prefix=prefix, spool=spool, fallback_ephemeral=True, enqueue_timeout=0.05) as app:
             assert rig.until_started(app.enqueue("work").id)
 
 

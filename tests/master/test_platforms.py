@@ -15,6 +15,7 @@ import pytest
 
 from tests.support.pools import on_spool
 from tests.support.rig import Rig, is_running
+from tests.support.startup import python_path
 from tests.support.waiting import until
 
 APP = """
@@ -70,7 +71,7 @@ def macos(tmp_path: Path) -> dict[str, str]:
     shim = tmp_path / "macos"
     shim.mkdir()
     (shim / "sitecustomize.py").write_text(MACOS)
-    return {"PYTHONPATH": str(shim)}
+    return {"PYTHONPATH": python_path(shim)}
 
 
 def can_hide_proc() -> bool:

@@ -18,6 +18,7 @@ from batchq.system.scoreboard import Scoreboard
 from tests.support.pools import on_redis, on_spool
 from tests.support.rig import Pool, Rig, opened
 from tests.support.servers import Server, flavours
+from tests.support.startup import python_path
 from tests.support.waiting import let_pass
 
 APP = """
@@ -323,7 +324,7 @@ def start_by_link(rig: Rig) -> tuple[Pool, Path]:
     python = rig.folder / "python"
     python.symlink_to(os.path.realpath(sys.executable))
     root = str(Path(batchq.__file__).parents[1])
-    paths = os.pathsep.join([root, *(path for path in sys.path if path.endswith("site-packages"))])
+    paths = python_path(root, *(path for path in sys.path if path.endswith("site-packages")))
     enter = f'shift; exec {python} "$@"'
     return rig.start(n=2, before=("sh", "-c", enter, "sh"), PYTHONPATH=paths), python
 

@@ -202,7 +202,7 @@ def measure(redis_server, prefix, tmp_path, monkeypatch):
 
     def measure(scenario, size):
         name = f"{prefix}-{size}"
-        with closing(App(redis_server.url, prefix=name, spool=str(tmp_path), enqueue_timeout="30s")) as app:
+        with closing(App(redis_server.url, prefix=name, spool=str(tmp_path))) as app:
             site = Site(app)
             site.client, site.prefix = redis_server.client, name
             slices, is_done = scenario(site, size)

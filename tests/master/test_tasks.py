@@ -28,7 +28,7 @@ LEASE_MS = 60_000
 
 @pytest.fixture
 def store(redis_server, prefix):
-    with closing(RedisStore(redis_server.url, prefix=prefix, patience_s=30)) as store:
+    with closing(RedisStore(redis_server.url, prefix=prefix)) as store:
         yield store
 
 

@@ -9,6 +9,7 @@ import pytest
 from batchq import App, QueueFull
 from tests.support.dependencies import require
 from tests.support.program import Program
+from tests.support.startup import python_path
 
 
 @pytest.fixture
@@ -133,7 +134,7 @@ with TestClient(web) as client:
 @pytest.mark.process
 def test_fastapi_example_enqueues_and_runs_its_job(tmp_path):
     require("fastapi", "sqlalchemy", "aiosqlite")
-    program = Program(tmp_path, {}, PYTHONPATH=str(Path(__file__).parents[2] / "examples"))
+    program = Program(tmp_path, {}, PYTHONPATH=python_path(Path(__file__).parents[2] / "examples"))
     program.run("-c", REQUEST)
     assert program.burst("-c", "10", app="fastapi_sqlalchemy:app").stdout == "receipt to ada@example.org\n"
 

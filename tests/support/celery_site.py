@@ -12,6 +12,7 @@ import pytest
 from tests.support.commands import environment
 from tests.support.dependencies import require
 from tests.support.servers import die_with_parent, flavours
+from tests.support.startup import python_path
 from tests.support.waiting import DEADLINE_S, until
 
 MODULE = """
@@ -55,9 +56,8 @@ class Site:
         self.folder = folder
         self.app = project.create(url, prefix, folder)
         self.notes = self.app.notes
-        # With the default of one second, a slow reply would count as an outage.
-        self.settings = {"BATCHQ_SPOOL": str(folder / "spool"), "BATCHQ_ENQUEUE_TIMEOUT": "30s"}
-        self.env = environment(**self.settings, PYTHONPATH=str(Path(__file__).parents[2]))
+        self.settings = {"BATCHQ_SPOOL": str(folder / "spool")}
+        self.env = environment(**self.settings, PYTHONPATH=python_path(Path(__file__).parents[2]))
         (folder / "shop.py").write_text(MODULE.format(url=url, prefix=prefix, folder=str(folder)) + source)
 
     @property

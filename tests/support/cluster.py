@@ -11,6 +11,7 @@ from redis.crc import key_slot
 
 from tests.support.rig import freeze
 from tests.support.servers import flavours
+from tests.support.startup.sitecustomize import PATIENT_S
 from tests.support.topology import Cluster
 from tests.support.waiting import until
 
@@ -42,8 +43,7 @@ def queues(cluster, prefix):
 
 @pytest.fixture(autouse=True)
 def slow_node_is_not_down(monkeypatch):
-    monkeypatch.setattr("batchq.stores.redis.transport.connect.SINGLE_ATTEMPT_S", 30)
-    monkeypatch.setattr("batchq.stores.redis.transport.topology.DISCOVERY_TIMEOUT_S", 30)
+    monkeypatch.setattr("batchq.stores.redis.transport.topology.DISCOVERY_TIMEOUT_S", PATIENT_S)
 
 
 @contextmanager

@@ -20,6 +20,7 @@ from batchq.job import Buried, Claim, Completed, NewJob, pack_error, pack_row
 from batchq.stores.factory import open_store
 from tests.support.forked import run_forked
 from tests.support.servers import Servers, flavours
+from tests.support.startup import python_path
 from tests.support.waiting import DEADLINE_S
 
 BATCHQ = (sys.executable, "-m", "batchq")
@@ -62,7 +63,7 @@ class CommandResult:
 def environment(**more: str) -> dict[str, str]:
     """Return this process's environment without batchq settings."""
     kept = {name: value for name, value in os.environ.items() if not name.startswith(("BATCHQ_", "PYTHON", "NO_COLOR"))}
-    return kept | {"LC_ALL": "C.UTF-8"} | more
+    return kept | {"LC_ALL": "C.UTF-8", "PYTHONPATH": python_path()} | more
 
 
 Run = Callable[..., CommandResult]
@@ -96,7 +97,6 @@ def here(tmp_path: Path) -> Path:
 @pytest.fixture
 def run(here: Path, url: str, starts_processes: None) -> Run:
     """A function that runs `batchq ARGS...` in an empty folder, by default on the test's spool."""
-    defaults = {"BATCHQ_URL": url} | ({"BATCHQ_ENQUEUE_TIMEOUT": "30s"} if url.startswith("redis") else {})
 
     def call(
         *args: str, stdin: str | bytes = "", env: dict[str, str] | None = None, python: tuple[str, ...] = ()
@@ -104,7 +104,7 @@ def run(here: Path, url: str, starts_processes: None) -> Run:
         data = stdin.encode() if isinstance(stdin, str) else stdin
         # An import keeps its state beside the `spool` setting, whose default is outside the test's folder.
         own = {"BATCHQ_SPOOL": str(here / "import-state")} if args[:1] in (("import",), ("imports",)) else {}
-        variables = environment(**(defaults | own | (env or {})))
+        variables = environment(**({"BATCHQ_URL": url} | own | (env or {})))
         # A master re-executes its interpreter, and other variables may affect how the interpreter starts.
         if not python and not {"start", "demo"} & set(args) and all(name.startswith("BATCHQ_") for name in env or {}):
             code, out, err = run_forked(args, data, here, variables, DEADLINE_S)
@@ -164,6 +164,6 @@ class JobFactory:
 
 @pytest.fixture
 def scene(url: str) -> Iterator[JobFactory]:
-    store = open_store(url, Settings(enqueue_timeout_ms=30_000))
+    store = open_store(url, Settings())
     yield JobFactory(store)
     store.close()

@@ -9,7 +9,7 @@ import subprocess
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import chdir, contextmanager, redirect_stderr, redirect_stdout
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 from unittest.mock import patch
@@ -47,7 +47,7 @@ class ImportFolder:
 
     def env(self, **more: str) -> dict[str, str]:
         mine = {"BATCHQ_URL": self.url, "BATCHQ_PREFIX": self.prefix, "BATCHQ_SPOOL": str(self.folder / "fallback")}
-        return environment(**(mine | {"BATCHQ_ENQUEUE_TIMEOUT": "30s"} | more))
+        return environment(**(mine | more))
 
     def command(self, *args: str) -> list[str]:
         return [sys.executable, "-m", "batchq", *args]
@@ -116,7 +116,7 @@ def spool(tmp_path: Path, prefix: str, servers: Servers) -> Iterator[ImportFolde
 def _place(kind: str, folder: Path, prefix: str, servers: Servers) -> Iterator[ImportFolder]:
     url = url_of(kind, folder, servers)
     settings = load({"url": url, "prefix": prefix, "spool": str(folder / "fallback")}, environ={})
-    store = open_store(url, replace(settings, enqueue_timeout_ms=30_000))
+    store = open_store(url, settings)
     yield ImportFolder(folder, url, prefix, store)
     store.close()
 

@@ -12,12 +12,10 @@ import pytest
 from batchq.job import Completed, random_name
 from batchq.stores.redis.durability import Confirmation
 from batchq.stores.redis.store import RedisStore
-from batchq.stores.redis.transport import connect
 from tests.support.operations import check_totals
 from tests.support.rig import Rig, opened
 from tests.support.servers import Server, flavours
 from tests.support.snippets import HELD
-from tests.support.timeouts import HOUR_S
 
 APP = (
     HELD
@@ -85,10 +83,9 @@ def rig_on(tmp_path: Path, flavour: str, prefix: str, starts_processes: None) ->
 
 
 @pytest.fixture
-def single_attempt(monkeypatch: pytest.MonkeyPatch) -> Callable[..., RedisStore]:
-    """Opens a store that does not retry, and waits for a reply however long it takes."""
-    monkeypatch.setattr(connect, "SINGLE_ATTEMPT_S", HOUR_S)
-    return partial(RedisStore, patience_s=0, socket_timeout_s=HOUR_S)
+def single_attempt() -> Callable[..., RedisStore]:
+    """Opens a store that does not retry."""
+    return partial(RedisStore, patience_s=0)
 
 
 @pytest.fixture
@@ -121,7 +118,7 @@ def spool(tmp_path: Path) -> Path:
 @pytest.fixture
 def redis_store(redis_server: Server, prefix: str) -> Iterator[RedisStore]:
     """A store with a direct connection. Teardown checks that its totals account for every job."""
-    store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+    store = RedisStore(redis_server.url, prefix=prefix)
     yield store
     check_totals(store)
     store.close()

@@ -32,7 +32,7 @@ LOOK_S = 0.02
 
 def app_on(rig: Rig, **settings: Any) -> App:
     """Return a producer's App on the rig's store. Use it as a context manager."""
-    return App(rig.url, prefix=rig.prefix, spool=str(rig.folder / "fallback"), **{"enqueue_timeout": 30, **settings})
+    return App(rig.url, prefix=rig.prefix, spool=str(rig.folder / "fallback"), **settings)
 
 
 def call(rig: Rig, *args: str, stdin: str | bytes = "", **env: str) -> CommandResult:

@@ -18,7 +18,6 @@ import subprocess
 import sys
 import time
 from collections.abc import Callable, Iterable, Iterator
-from dataclasses import replace
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -199,7 +198,7 @@ class Rig:
         self.ledger = Ledger(folder / "ledger")
         self.pools: list[Pool] = []
         self.settings: Settings = load({"url": url, "prefix": prefix, "spool": str(folder / "fallback")}, environ={})
-        self.store: Store = open_store(url, replace(self.settings, enqueue_timeout_ms=30_000))
+        self.store: Store = open_store(url, self.settings)
 
     # -- app and pools
 
@@ -225,8 +224,6 @@ class Rig:
             "BATCHQ_URL": self.url,
             "BATCHQ_PREFIX": self.prefix,
             "BATCHQ_SPOOL": str(self.folder / "fallback"),
-            # With the default of one second, a slow reply would count as an outage.
-            "BATCHQ_ENQUEUE_TIMEOUT": "30s",
             "LEDGER": str(self.ledger.path),
             MARK: self.mark,
             **more,

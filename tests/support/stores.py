@@ -59,7 +59,7 @@ class Backend:
             return SpoolStore(self._folder / name, retention=retention, clock=self._clock)
         server = self._servers.get(self.kind)
         server.client.set(f"{name}:clock-frozen", self._clock.now_us(), nx=True)
-        return RedisStore(server.url, prefix=name, retention=retention, clock_offset=True, patience_s=60)
+        return RedisStore(server.url, prefix=name, retention=retention, clock_offset=True)
 
     def advance(self, ms: float) -> None:
         """Move the clock of every store in this test. No clock moves otherwise."""

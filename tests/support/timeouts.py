@@ -1,8 +1,6 @@
-"""Controls timeouts, so that only calls that are meant to fail have a short one."""
+"""Lowers timeouts for the calls that are meant to fail. `startup/sitecustomize.py` raises the defaults."""
 
 from batchq import App
-from tests.support.rig import Pool, Rig
-from tests.support.snippets import override
 
 HOUR_S = 3600
 
@@ -17,10 +15,3 @@ def set_timeout(app: App, seconds: float) -> None:
 def retry_once(monkeypatch) -> None:
     """Make a refused call give up after one retry, however long its timeout is."""
     monkeypatch.setattr("batchq.stores.redis.transport.connect.PAUSES", lambda state: HOUR_S)
-
-
-def start_without_timeouts(rig: Rig, *args: str, **options) -> Pool:
-    """Start a pool that does not take a slow reply for an outage. Use it in tests that count outages."""
-    with (rig.folder / "app.py").open("a") as app:
-        app.write(override("batchq.stores.redis.transport.connect", SINGLE_ATTEMPT_S=HOUR_S))
-    return rig.start("--socket-timeout", "1h", *args, **options)

@@ -9,6 +9,8 @@ from __future__ import annotations
 import os
 from pathlib import Path
 
+from tests.support.startup import python_path
+
 _SHIM = """
 import os as _os, time as _time
 
@@ -49,4 +51,4 @@ class WallClock:
         os.replace(new, self._file)
 
     def env(self) -> dict[str, str]:
-        return {"PYTHONPATH": str(self._shim), "WALLCLOCK_OFFSET": str(self._file)}
+        return {"PYTHONPATH": python_path(self._shim), "WALLCLOCK_OFFSET": str(self._file)}

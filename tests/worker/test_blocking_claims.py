@@ -19,7 +19,7 @@ from tests.support.waiting import DEADLINE_S
 
 @pytest.fixture
 def store(redis_server: Server, prefix: str) -> Iterator[RedisStore]:
-    handle = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+    handle = RedisStore(redis_server.url, prefix=prefix)
     register_worker(handle)
     # Claim once, as a worker does before it waits, so that the server has the script.
     assert take(handle) == []

@@ -172,7 +172,7 @@ def test_show_and_top_display_progress(tmp_path):
 
 
 def test_a_job_keeps_its_cursor_when_it_moves_to_redis(tmp_path, redis_server, prefix):
-    spool, redis = SpoolStore(tmp_path / "spool"), RedisStore(redis_server.url, prefix=prefix, patience_s=60)
+    spool, redis = SpoolStore(tmp_path / "spool"), RedisStore(redis_server.url, prefix=prefix)
     claim = active(spool, "a", register_worker(spool))
     save(spool, claim, 500)
     acknowledge_one(spool, OUTCOMES["release"](claim))

@@ -202,7 +202,7 @@ def test_refused_blpop_keeps_the_connection_pauses_and_is_logged_once(serve, sta
 
 
 def test_wake_key_of_the_wrong_type_affects_only_its_queue(redis_server, prefix, logged):
-    with closing(RedisStore(redis_server.url, prefix=prefix, patience_s=30)) as store:
+    with closing(RedisStore(redis_server.url, prefix=prefix)) as store:
         redis_server.client.set(f"{prefix}:{{a}}:wake", "other")
         with closing(store.wake_waiter(["a", "b"])) as waiter:
             store.notify("b")

@@ -54,7 +54,7 @@ async def endless():
 @pytest.mark.parametrize("concurrency", ["1", "4"])
 def test_metadata_and_types_reach_every_kind_of_handler(rig, concurrency):
     rig.app(SOURCE)
-    with App(rig.url, prefix=rig.prefix, fallback=False, enqueue_timeout=30) as app:
+    with App(rig.url, prefix=rig.prefix, fallback=False) as app:
         exec(SOURCE, {"app": app})
         refs = [app.enqueue(f"work{n % 4}", [date(2030, 1, 2)]) for n in range(8)]
         endless = app.enqueue("endless")

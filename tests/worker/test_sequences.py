@@ -8,7 +8,7 @@ from tests.support.sequences import APP, check_order, enqueue_sequences
 
 def test_order_holds_through_crashes_retries_limits_and_a_reload(rig):
     rig.app(APP)
-    with App(rig.url, prefix=rig.prefix, fallback=False, enqueue_timeout=30) as app:
+    with App(rig.url, prefix=rig.prefix, fallback=False) as app:
         sequences = enqueue_sequences(app)
     pool = rig.start(n=2, ready=False)
     rig.until(lambda: any(rig.ledger.starts(ids[10]) for ids in sequences), "a job is held")

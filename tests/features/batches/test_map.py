@@ -279,7 +279,7 @@ def work(n):
 
 
 def make_caller(rig):
-    app = App(rig.url, prefix=rig.prefix, spool=str(rig.folder / "fallback"), enqueue_timeout="30s")
+    app = App(rig.url, prefix=rig.prefix, spool=str(rig.folder / "fallback"))
     return app, app.job(name="work")(lambda n: None)
 
 

@@ -145,7 +145,7 @@ def test_chunk_in_flight_is_counted_when_the_import_stops(place: ImportFolder, e
         return "default", NewJob(new_id(), pack_row("load", value))
 
     counts = RowCounts()
-    with App(url=place.url, prefix=place.prefix, fallback=False, enqueue_timeout=30) as app, pytest.raises(type(end)):
+    with App(url=place.url, prefix=place.prefix, fallback=False) as app, pytest.raises(type(end)):
         run(
             rows(),
             build,
@@ -292,7 +292,7 @@ def test_store_outage_ends_or_pauses_the_import(spool, monkeypatch):
         with on("moved", kill), on("waiting", start):
             done = spool.imported(*args, "--patience", "1h")
         assert (done["code"], done["earlier"], done["enqueued"]) == (0, 480, 1020)
-        with App(url=server.url, prefix=spool.prefix, fallback=False, enqueue_timeout=30) as app:
+        with App(url=server.url, prefix=spool.prefix, fallback=False) as app:
             assert [int(job.kwargs["n"]) for job in app.jobs()] == list(range(1500))
     finally:
         server.stop()

@@ -17,7 +17,7 @@ from batchq.sqlalchemy import enqueue_on_commit, use_outbox
 
 class Shop:
     def __init__(self, database_url, url, engine_options=None, **settings):
-        self.app = App(url, **{"fallback": False, "enqueue_timeout": 30} | settings)
+        self.app = App(url, **{"fallback": False} | settings)
         self.record = self.app.job(name="record")(lambda value: None)
         self.engine = sa.create_engine(database_url, **engine_options or {})
         metadata = sa.MetaData()

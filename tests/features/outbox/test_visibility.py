@@ -69,7 +69,6 @@ def test_metrics_count_waiting_rows_in_the_backlog_of_their_queue(shop, command)
 
 def test_the_metrics_server_reads_the_outbox(shop, monkeypatch):
     require("prometheus_client")
-    monkeypatch.setattr("batchq.cli.metrics.BRIEF_TIMEOUT_S", 60)
     shop.commit_and_die(1)
     pages = []
     with selectors.DefaultSelector() as selector, closing(_Server(("127.0.0.1", 0), selector, shop.app, ())) as server:
@@ -135,7 +134,6 @@ def test_the_overview_and_status_start_with_a_stuck_outbox(shop, command, monkey
 
     from batchq.dashboard import Dashboard
 
-    monkeypatch.setattr("batchq.dashboard.context.BRIEF_TIMEOUT_S", 60)
     client = TestClient(Dashboard(shop.app, auth=lambda request: "operator"), base_url="http://localhost")
     shop.commit_and_die(1, 2)
     assert "The outbox" not in client.get("/").text

@@ -15,7 +15,7 @@ from tests.support.schedules import BURY, COMPLETE, end
 
 
 def test_failing_schedule_is_reported_by_schedules_doctor_and_metrics(run, url):
-    with App(url, fallback=False, enqueue_timeout=30) as app:
+    with App(url, fallback=False) as app:
         app.schedule(app.call("send").options(queue=Q), name="report", cron="@yearly")
         schedulers(app.store, app.registry.schedules.values())[0].run()
         for outcome in (COMPLETE, BURY):
@@ -84,7 +84,7 @@ def test_command_pages_through_stored_schedules_and_deletes_them(tmp_path):
 
 
 def test_doctor_and_metrics_report_stored_schedules_per_queue(run, url):
-    with App(url, fallback=False, enqueue_timeout=30) as app:
+    with App(url, fallback=False) as app:
         app.save_schedule(app.call("send").options(queue=Q), name="digest:1", cron="@yearly")
         [data] = app.store.stored_schedules(Q, ["digest:1"])
         app.store.schedule(Q, [ScheduleChange("digest:1", data, data, is_stored=True, due_ms=1)])

@@ -227,7 +227,7 @@ def beat(): ...
 """)
     for _ in range(2):
         rig.start()
-    with App(rig.url, prefix=rig.prefix, fallback=False, enqueue_timeout=30) as app:
+    with App(rig.url, prefix=rig.prefix, fallback=False) as app:
         app.save_schedule(app.call("beat"), name="s", every=0.2)
         rig.until(lambda: len(app.get_schedule("s").outcomes) >= 3, "three runs")
         app.save_schedule(app.call("beat").options(queue="unserved"), name="s", every=0.2)

@@ -31,7 +31,7 @@ async def is_ordered(parts):
 def test_pool_joins_ten_thousand_steps_in_order(rig):
     rig.app(APP)
     rig.release("fixed")
-    with App(rig.url, prefix=rig.prefix, fallback=None, enqueue_timeout=60) as app:
+    with App(rig.url, prefix=rig.prefix, fallback=None) as app:
         with app.workflow() as flow:
             joined = flow.add("is_ordered", [flow.add("part", n) for n in range(10_000)])
         rig.start()

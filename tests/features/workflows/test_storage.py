@@ -28,7 +28,7 @@ def test_workflow_stops_at_a_newer_queue_version_but_continues_on_a_full_server(
     server = serve()
     client = server.client
     client.execute_command("ACL", "SETUSER", "batchq", *documented_rights())
-    with App(server.url.replace("//", "//batchq:change-me@"), fallback=None, enqueue_timeout=60) as app:
+    with App(server.url.replace("//", "//batchq:change-me@"), fallback=None) as app:
         flow = start_chain(app)
         client.set("bq:{other}:version", 99)
         with pytest.raises(StoreError, match=r"Cannot continue.*version 99"):
@@ -49,7 +49,7 @@ def test_workflow_stops_at_a_newer_queue_version_but_continues_on_a_full_server(
 
 @pytest.mark.process
 def test_submission_is_confirmed_like_an_enqueue(redis_server, prefix, short_wait):
-    with App(redis_server.url, prefix=prefix, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=60) as app:
+    with App(redis_server.url, prefix=prefix, fallback=None, enqueue_confirm="replicas:1") as app:
         with pytest.raises(StoreError, match="did not confirm") as caught:
             start_chain(app)
         assert "may have been submitted" in caught.value.__notes__[0]

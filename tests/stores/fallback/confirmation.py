@@ -21,9 +21,7 @@ SYNCED = ("--appendfsync", "always")
 
 
 def forwarder_to(server: Server, spool: Path, confirm: ForwardConfirm, hold_s: float = 0.0) -> RedisDrain:
-    return RedisDrain(
-        RedisStore(server.url, prefix="c", patience_s=30), spool, RetentionPeriods(), confirm=confirm, hold_s=hold_s
-    )
+    return RedisDrain(RedisStore(server.url, prefix="c"), spool, RetentionPeriods(), confirm=confirm, hold_s=hold_s)
 
 
 def spool_jobs(spool: Path, *ids: str) -> list[str]:

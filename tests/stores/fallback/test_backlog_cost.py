@@ -137,7 +137,7 @@ def test_producer_leaves_a_backlog_to_the_master(redis_server, prefix, store, sp
     master = RedisDrain(store, spool, RetentionPeriods())
     master.run(10)
     master.announce_backlog()
-    with App(redis_server.url, spool=spool, prefix=prefix, fallback_ephemeral=True, enqueue_timeout=30) as app:
+    with App(redis_server.url, spool=spool, prefix=prefix, fallback_ephemeral=True) as app:
         assert work.of(app.call("step").enqueue)["read"] == 0
 
 
@@ -146,7 +146,7 @@ def test_producer_leaves_a_backlog_to_the_master(redis_server, prefix, store, sp
 @pytest.mark.parametrize("ordered", [True, False])
 def test_ordered_call_does_not_list_the_inbox(redis_server, prefix, spool, work, backlog, tagged, ordered):
     fill(spool, plain(backlog, SIZES[1]), tagged=tagged)
-    settings = {"spool": spool, "prefix": prefix, "fallback_ephemeral": True, "enqueue_timeout": 30}
+    settings = {"spool": spool, "prefix": prefix, "fallback_ephemeral": True}
     with App(redis_server.url, ordered=ordered, **settings) as app, Inbox(spool).locked():
         call = app.call("step") if ordered else app.call("step").options(sequence="s")
         # There are too many untagged files to read each one for its queue.
@@ -163,7 +163,7 @@ def test_producer_forwards_a_large_inbox_in_small_steps(redis_server, prefix, tm
     for size in SIZES:
         path = tmp_path / str(size)
         fill(path, plain("default", size))
-        with App(redis_server.url, spool=path, prefix=prefix, fallback_ephemeral=True, enqueue_timeout=30) as app:
+        with App(redis_server.url, spool=path, prefix=prefix, fallback_ephemeral=True) as app:
             call, steps, refs = app.call("step").options(sequence="s"), [], []
             while not refs or refs[-1].spooled:
                 steps.append(work.of(lambda call=call, refs=refs: refs.append(call.enqueue())))

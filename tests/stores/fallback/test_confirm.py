@@ -59,7 +59,7 @@ def test_jobs_lost_before_the_aof_sync_are_resent_unless_confirm_is_reply(
     ids = spool_jobs(spool, "a", "b")
     before = aof_size(server)
     assert forwarder_to(server, spool, confirm, hold_s=60.0).run() == Ingested(2, 2, 0)
-    store = RedisStore(server.url, prefix="c", patience_s=30)
+    store = RedisStore(server.url, prefix="c")
     assert store.stats(Q).counts["pending"] == 2
     assert len(sent_files(spool)) == (0 if confirm == "reply" else 2)
     cut_power(server, before)
@@ -82,7 +82,7 @@ def test_resent_jobs_come_before_newly_spooled_jobs(
     server.client.config_set("appendfsync", "no")
     spool_jobs(spool, "c")
     forwarder.run()
-    store = RedisStore(server.url, prefix="c", patience_s=30)
+    store = RedisStore(server.url, prefix="c")
     assert [job.id for job in store.jobs(Q, State.PENDING).jobs] == ["a", "b", "c"]
 
 
@@ -93,7 +93,7 @@ def test_jobs_resent_after_a_restart_do_not_run_twice(
     server = valkey(*UNSYNCED)
     ids = spool_jobs(spool, "a", "b")
     forwarder_to(server, spool, confirm, hold_s=60.0).run()
-    store = RedisStore(server.url, prefix="c", patience_s=30)
+    store = RedisStore(server.url, prefix="c")
     assert sorted(complete_all(store)) == ids
     server.kill()
     server.start(*SYNCED)
@@ -108,7 +108,7 @@ def test_new_connection_does_not_confirm_unsynced_writes(valkey: Callable[..., S
     server = valkey(*UNSYNCED)
     spool_jobs(spool, "a")
     forwarder_to(server, spool, "waitaof").run()
-    store = RedisStore(server.url, prefix="c", patience_s=30)
+    store = RedisStore(server.url, prefix="c")
     probe = store.persistence_probe()
     probe.write(store.probe_keys())
     assert not probe.is_synced(300)
@@ -142,7 +142,7 @@ def test_file_is_not_confirmed_before_the_hold_time(
     valkey: Callable[..., Server], spool: Path, confirm: ForwardConfirm, hold_ms: int
 ) -> None:
     """With `appendfsync everysec`, some servers report a sync too early."""
-    store, clock = RedisStore(valkey(*AOF, *SYNCED).url, prefix="c", patience_s=30), ManualClock()
+    store, clock = RedisStore(valkey(*AOF, *SYNCED).url, prefix="c"), ManualClock()
     spool_jobs(spool, "a")
     forwarder = RedisDrain(store, spool, RetentionPeriods(), confirm=confirm, clock=clock)
     forwarder.run()
@@ -170,7 +170,7 @@ def test_demoted_primary_does_not_confirm(
     assert len(sent_files(spool)) == 1
     server.client.replicaof("NO", "ONE")
     forward_all(forwarder_to(server, spool, confirm))
-    assert complete_all(RedisStore(server.url, prefix="c", patience_s=30)) == ["a"]
+    assert complete_all(RedisStore(server.url, prefix="c")) == ["a"]
 
 
 def test_unconfirmed_files_are_cleared_after_switching_to_reply(store: RedisStore, spool: Path) -> None:
@@ -207,7 +207,7 @@ def test_server_that_cannot_confirm_gets_no_jobs_and_causes_a_warning(
         server.client.acl_setuser("some", enabled=True, passwords=["+p"], keys=["*"], commands=["+@all", user])
         url = url.replace("//", "//some:p@")
     spool_jobs(spool, "a")
-    store = RedisStore(url, prefix="c", patience_s=30)
+    store = RedisStore(url, prefix="c")
     with pytest.raises(SpoolError, match=message):
         RedisDrain(store, spool, RetentionPeriods(), confirm=confirm).run()
     assert store.stats(Q).totals["enqueued"] == 0
@@ -229,10 +229,8 @@ def test_slow_server_that_cannot_confirm_gets_no_jobs(valkey: Callable[..., Serv
     with Proxy(server.port) as proxy:
         proxy.cut = delay_error
         with pytest.raises(SpoolError, match="Set appendonly yes"):
-            RedisDrain(
-                RedisStore(proxy.url, prefix="c", patience_s=30), spool, RetentionPeriods(), confirm="waitaof"
-            ).run()
-    assert RedisStore(server.url, prefix="c", patience_s=30).stats(Q).totals["enqueued"] == 0
+            RedisDrain(RedisStore(proxy.url, prefix="c"), spool, RetentionPeriods(), confirm="waitaof").run()
+    assert RedisStore(server.url, prefix="c").stats(Q).totals["enqueued"] == 0
 
 
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
@@ -241,7 +239,7 @@ def test_forwarding_waits_for_a_full_server_and_logs_once(
 ) -> None:
     server = valkey(*AOF, "--maxmemory-policy", "noeviction")
     ids = spool_jobs(spool, "a", "b")
-    store = RedisStore(server.url, prefix="c", patience_s=30)
+    store = RedisStore(server.url, prefix="c")
     holding = RedisDrain(store, spool, RetentionPeriods(), confirm="grace", hold_s=60.0)
     assert holding.run(files=1).files == 1
     server.client.config_set("maxmemory", 1)
@@ -259,7 +257,7 @@ def test_forwarding_waits_for_a_full_server_and_logs_once(
 
 
 def test_check_confirm_reports_a_server_that_never_syncs(valkey: Callable[..., Server]) -> None:
-    store = RedisStore(valkey(*UNSYNCED).url, patience_s=30)
+    store = RedisStore(valkey(*UNSYNCED).url)
     with pytest.raises(SpoolError, match="did not sync within 2 s; set appendfsync everysec"):
         store.check_confirm("waitaof", syncs=True)
 
@@ -270,7 +268,7 @@ def test_file_with_jobs_for_three_cluster_nodes_is_confirmed(spool: Path) -> Non
     try:
         for node in cluster.nodes:
             node.client.config_set("appendonly", "yes")
-        store = RedisStore(cluster.url, prefix="c", patience_s=10.0)
+        store = RedisStore(cluster.url, prefix="c")
         queues = queues_apart(cluster, "c")
         modes: tuple[ForwardConfirm, ...] = ("waitaof", "grace")
         for confirm in modes:
@@ -353,5 +351,5 @@ def test_random_kills_of_server_and_forwarders_lose_and_duplicate_no_job(
         server.start()
     server.client.config_set("appendfsync", "always")
     forward_all(forwarder_to(server, spool, confirm))
-    assert sorted(complete_all(RedisStore(server.url, prefix="c", patience_s=30))) == sorted(ids)
+    assert sorted(complete_all(RedisStore(server.url, prefix="c"))) == sorted(ids)
     assert inbox.census(spool) == inbox.Census(0, 0, 0)

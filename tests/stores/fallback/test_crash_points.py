@@ -42,7 +42,7 @@ import sys
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.store import RedisStore
 from batchq.core.store import RetentionPeriods
-store = RedisStore(sys.argv[1], prefix=sys.argv[2], patience_s=30)
+store = RedisStore(sys.argv[1], prefix=sys.argv[2])
 forwarder = RedisDrain(store, sys.argv[3], RetentionPeriods(), confirm=sys.argv[5], hold_s=0.0)
 while forwarder.waiting() + forwarder.unconfirmed():
     forwarder.run()
@@ -85,7 +85,7 @@ def test_spool_is_consistent_and_recovers_after_two_crashes(
     redis_server: Server, syncing_server: Server, prefix: str, path: Path, operation: str, point: str, meanwhile: str
 ) -> None:
     server = syncing_server if operation == "waitaof" else redis_server
-    remote = RedisStore(server.url, prefix=prefix, patience_s=30)
+    remote = RedisStore(server.url, prefix=prefix)
     address = "" if operation == "ingest" else address_of(remote.destination)
     args = (server.url, prefix, str(path), address, operation)
     code = {"drop": DROP, "ingest": INGEST}.get(operation, FORWARD)

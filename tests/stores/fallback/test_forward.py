@@ -29,7 +29,7 @@ import sys
 from batchq.stores.fallback.forward import RedisDrain
 from batchq.stores.redis.store import RedisStore
 from batchq.core.store import RetentionPeriods
-RedisDrain(RedisStore(sys.argv[1], prefix=sys.argv[2], patience_s=30), sys.argv[3], RetentionPeriods()).run()
+RedisDrain(RedisStore(sys.argv[1], prefix=sys.argv[2]), sys.argv[3], RetentionPeriods()).run()
 """
 
 
@@ -76,7 +76,7 @@ def test_concurrent_forwarders_forward_each_job_once(
         drop(spool, [(Q, a_job(id))])
 
     def run() -> None:
-        child_store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+        child_store = RedisStore(redis_server.url, prefix=prefix)
         forwarder = RedisDrain(child_store, spool, RetentionPeriods())
         while inbox.census(spool).files:
             forwarder.run(20, 20)
@@ -103,7 +103,7 @@ def test_repeatedly_killed_forwarder_loses_and_duplicates_no_job(
     rng = random.Random(7)
 
     def run() -> None:
-        child_store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+        child_store = RedisStore(redis_server.url, prefix=prefix)
         forwarder = RedisDrain(child_store, spool, RetentionPeriods())
         while forwarder.run(7, 7).files:
             pass
@@ -200,7 +200,7 @@ def test_file_written_by_another_program_is_forwarded(store: RedisStore, spool: 
 def test_files_for_another_server_or_prefix_are_forwarded_only_on_request(
     redis_server: Server, store: RedisStore, spool: Path, prefix: str
 ) -> None:
-    other = RedisStore(redis_server.url, prefix=f"{prefix}-other", patience_s=30)
+    other = RedisStore(redis_server.url, prefix=f"{prefix}-other")
     drop(spool, [(Q, a_job("mine"))], to=address_of(store.destination))
     drop(spool, [(Q, a_job("theirs"))], to=address_of(other.destination))
     assert drain(store, spool) == Ingested(1, 1, 0)

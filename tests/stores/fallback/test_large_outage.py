@@ -18,6 +18,7 @@ from batchq.spool.inbox_format import address_of
 from tests.compat.deployment import has_commit
 from tests.stores.fallback.backlog import fill
 from tests.stores.redis.keys import pending
+from tests.support.startup import python_path
 
 FILES = int(os.environ.get("BATCHQ__TEST_FILES", "200000"))
 #: The cost per file of 0.2.0 grows with the number of files, so this size favors it.
@@ -42,7 +43,7 @@ class Outage:
         self.server, self.prefix, self.folder, self.files = server, prefix, folder, files
         folder.mkdir()
         (folder / "tasks.py").write_text(TASKS)
-        self.app = App(server.url, prefix=prefix, spool=folder / "spool", fallback_ephemeral=True, enqueue_timeout=30)
+        self.app = App(server.url, prefix=prefix, spool=folder / "spool", fallback_ephemeral=True)
         self.plain_ids = []
 
     def spool(self):
@@ -61,7 +62,7 @@ class Outage:
     @contextmanager
     def pool(self, source):
         env = os.environ | {
-            "PYTHONPATH": str(source),
+            "PYTHONPATH": python_path(source),
             "BATCHQ_URL": self.server.url,
             "BATCHQ_PREFIX": self.prefix,
             "BATCHQ_SPOOL": str(self.folder / "spool"),

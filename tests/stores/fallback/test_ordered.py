@@ -37,9 +37,7 @@ from tests.support.waiting import let_pass, until
 @pytest.fixture
 def app(redis_server: Server, prefix: str, spool: Path) -> Iterator[App]:
     # On a busy machine, too, nothing is spooled for want of an answer.
-    app = App(
-        redis_server.url, prefix=prefix, spool=str(spool), fallback_ephemeral=True, enqueue_timeout=30, ordered=True
-    )
+    app = App(redis_server.url, prefix=prefix, spool=str(spool), fallback_ephemeral=True, ordered=True)
     yield app
     app.close()
 
@@ -129,7 +127,6 @@ def test_ordered_enqueue_follows_forwarded_jobs_that_redis_lost(
         prefix="c",
         spool=str(spool),
         fallback_ephemeral=True,
-        enqueue_timeout=30,
         ordered=True,
         forward_confirm=confirm,
     ) as app:
@@ -141,7 +138,7 @@ def test_ordered_enqueue_follows_forwarded_jobs_that_redis_lost(
         server.client.config_set("appendfsync", "no")
         app.enqueue("note", args=[3])
         until(lambda: not app.enqueue("note", args=[4]).spooled, "the spool is empty")
-        found = pending_arguments(RedisStore(server.url, prefix="c", patience_s=30))
+        found = pending_arguments(RedisStore(server.url, prefix="c"))
     assert found[:2] == [1, 3], "the job that was enqueued directly is lost"
     assert set(found[2:]) == {4}
 
@@ -151,7 +148,7 @@ def test_ordered_enqueue_sees_files_that_another_forwarder_restores_during_its_c
 ) -> None:
     """The file moves from sent/ to work/ between the listings of the two folders."""
     server = valkey(*UNSYNCED)
-    base: dict[str, object] = {"prefix": "c", "spool": str(spool), "fallback_ephemeral": True, "enqueue_timeout": 30}
+    base: dict[str, object] = {"prefix": "c", "spool": str(spool), "fallback_ephemeral": True}
     names, restored = fs.scan, []
 
     def list_and_restore(path: str) -> list[str]:
@@ -171,7 +168,7 @@ def test_ordered_enqueue_sees_files_that_another_forwarder_restores_during_its_c
         app.enqueue("note", args=[2])
         until(lambda: not app.enqueue("note", args=[3]).spooled, "the spool is empty")
         assert restored
-        assert pending_arguments(RedisStore(server.url, prefix="c", patience_s=30))[:2] == [1, 2]
+        assert pending_arguments(RedisStore(server.url, prefix="c"))[:2] == [1, 2]
 
 
 @pytest.mark.parametrize("confirm", ["waitaof", "grace"])
@@ -179,7 +176,7 @@ def test_unresponsive_server_delays_only_the_first_ordered_enqueue(
     valkey: Callable[..., Server], spool: Path, confirm: ForwardConfirm
 ) -> None:
     server = valkey(*UNSYNCED)
-    base: dict[str, object] = {"prefix": "c", "spool": str(spool), "fallback_ephemeral": True, "enqueue_timeout": 30}
+    base: dict[str, object] = {"prefix": "c", "spool": str(spool), "fallback_ephemeral": True}
     with Proxy(server.port) as proxy, App(proxy.url, ordered=True, forward_confirm=confirm, **base) as app:
         to = address_of(app.store.destination)  # type: ignore[attr-defined]
         drop(spool, [("default", a_job())], to=to)

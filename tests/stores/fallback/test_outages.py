@@ -24,7 +24,6 @@ from tests.support.pool_commands import call
 from tests.support.rig import Rig
 from tests.support.servers import Server, free_port
 from tests.support.snippets import FAST_STATUS
-from tests.support.timeouts import start_without_timeouts
 from tests.support.waiting import DEADLINE_S, until
 
 Serve = Callable[..., Server]
@@ -86,7 +85,7 @@ def test_pool_logs_an_outage_once_while_its_handlers_enqueue(serve: Serve, rig_o
     server = serve(*DURABLE)
     rig = rig_on(server)
     rig.app(ENQUEUEING + FAST_STATUS)
-    pool = start_without_timeouts(rig, n=3, BATCHQ_FALLBACK_EPHEMERAL="yes", BATCHQ_ENQUEUE_TIMEOUT="100ms")
+    pool = rig.start(n=3, BATCHQ_FALLBACK_EPHEMERAL="yes", BATCHQ_ENQUEUE_TIMEOUT="100ms")
     for job in [rig.enqueue("go") for _ in range(3)]:
         rig.until_started(job)
     server.kill()
@@ -238,7 +237,7 @@ def test_world_writable_spool_is_logged_once_and_the_pool_keeps_working(serve: S
     folder = rig.folder / "fallback"
     drop(folder, [("default", NewJob(new_id(), pack_row("work")))])
     folder.chmod(0o777)
-    pool = start_without_timeouts(rig, "--sweep", "50ms", n=1)
+    pool = rig.start("--sweep", "50ms", n=1)
     rig.until(lambda: pool.lines("spool_unusable"), "the unusable spool is logged")
     for n in range(1, 4):
         rig.enqueue("work", 0.1)

@@ -23,6 +23,7 @@ from batchq.stores.fallback.producer import Fallback
 from batchq.stores.redis.store import RedisStore
 from tests.support.proxy import Proxy
 from tests.support.servers import Server, free_port
+from tests.support.startup.sitecustomize import PATIENT_S
 from tests.support.timeouts import HOUR_S, set_timeout
 from tests.support.waiting import DEADLINE_S, until
 
@@ -87,7 +88,7 @@ def test_unresponsive_server_delays_only_the_first_enqueue(
     redis_server: Server, app_on: Callable[..., App], spool: Path
 ) -> None:
     with Proxy(redis_server.port) as proxy:
-        app = app_on(proxy.url, enqueue_timeout=30)
+        app = app_on(proxy.url, enqueue_timeout=PATIENT_S)
         assert not app.enqueue("work").spooled
         proxy.silent = True
         set_timeout(app, 1)
@@ -168,7 +169,7 @@ def test_error_reports_an_unknown_outcome_when_the_spool_is_unusable(
         with pytest.raises(StoreUnavailable) as not_sent:
             app.enqueue("work")
         proxy.refusing = False
-        app = app_on(proxy.url, enqueue_timeout=30)
+        app = app_on(proxy.url, enqueue_timeout=PATIENT_S)
         app.enqueue("work")
         proxy.cut = lambda reply: True
         set_timeout(app, 0.3)
@@ -193,15 +194,15 @@ def test_jobs_are_spooled_at_maxmemory_and_forwarded_when_memory_is_free(
 ) -> None:
     server = Server(flavour, "--maxmemory-policy", "noeviction")
     try:
-        app = app_on(server.url, enqueue_timeout=30)
+        app = app_on(server.url, enqueue_timeout=PATIENT_S)
         app.enqueue("work")
         server.client.config_set("maxmemory", 1)
         refs = [app.enqueue("work") for _ in range(5)]
         assert all(ref.spooled for ref in refs)
-        store = RedisStore(server.url, prefix=prefix, patience_s=30)
+        store = RedisStore(server.url, prefix=prefix)
         assert forward_all(store, spool) == 0
         assert inbox.census(spool).jobs == 5
-        strict = app_on(server.url, enqueue_timeout=30, fallback=False)
+        strict = app_on(server.url, enqueue_timeout=PATIENT_S, fallback=False)
         with pytest.raises(StoreFull, match="maxmemory"):
             strict.enqueue("work")
         server.client.config_set("maxmemory", 0)
@@ -244,7 +245,7 @@ def test_new_producer_forwards_jobs_spooled_by_an_earlier_one(
         proxy.refusing = True
         ref = first.enqueue("work")
         proxy.refusing = False
-        other = app_on(proxy.url, enqueue_timeout=30)
+        other = app_on(proxy.url, enqueue_timeout=PATIENT_S)
         other.enqueue("work")
         assert ref.id in pending_ids(direct)
 
@@ -275,7 +276,7 @@ def test_enqueue_with_an_unknown_outcome_runs_once(
     redis_server: Server, app_on: Callable[..., App], direct: RedisStore, spool: Path, done: bool, finished: bool
 ) -> None:
     with Proxy(redis_server.port) as proxy:
-        app = app_on(proxy.url, enqueue_timeout=30)
+        app = app_on(proxy.url, enqueue_timeout=PATIENT_S)
         app.enqueue("warm")
         direct.register(Q, "w", 60_000)
         [warm] = direct.claim(Q, "w", 1, 0).claims
@@ -340,7 +341,7 @@ def test_flapping_server_gets_each_job_once(
         stop.set()
         breaker.join()
         proxy.cut_before, proxy.refusing = None, False
-        last = RedisStore(proxy.url, prefix=direct.destination.split(" ")[1], patience_s=30)
+        last = RedisStore(proxy.url, prefix=direct.destination.split(" ")[1])
         while RedisDrain(last, spool, RetentionPeriods()).run().files:
             pass
         proxied.close()
@@ -363,7 +364,7 @@ def test_result_of_a_spooled_job_is_available_after_forwarding(
         proxy.refusing = True
         ref = work.enqueue()
         proxy.refusing = False
-        forward_all(RedisStore(proxy.url, prefix=direct.destination.split(" ")[1], patience_s=30), spool)
+        forward_all(RedisStore(proxy.url, prefix=direct.destination.split(" ")[1]), spool)
         direct.register(Q, "w", 60_000)
         [claim] = direct.claim(Q, "w", 1, 0).claims
         assert direct.acknowledge(Q, "w", [Completed(claim, b"7", 60_000)]) == [ResultCode.OK]
@@ -382,7 +383,7 @@ def test_result_of_a_spooled_job_is_available_after_forwarding(
 def test_when_full_spool_forwards_jobs_in_order_within_max_pending(
     app_on: Callable[..., App], redis_server: Server, direct: RedisStore, spool: Path
 ) -> None:
-    app = app_on(redis_server.url, enqueue_timeout=30, max_pending=3, when_full="spool")
+    app = app_on(redis_server.url, enqueue_timeout=PATIENT_S, max_pending=3, when_full="spool")
     call = app.call("work")
     assert [call.enqueue(n).spooled for n in range(5)] == [False] * 3 + [True] * 2
     with pytest.raises(QueueFull):

@@ -23,7 +23,7 @@ from tests.support.spools import a_job
 
 @pytest.fixture
 def app(redis_server, spool, prefix):
-    with App(redis_server.url, spool=spool, prefix=prefix, fallback_ephemeral=True, enqueue_timeout=30) as app:
+    with App(redis_server.url, spool=spool, prefix=prefix, fallback_ephemeral=True) as app:
         yield app
 
 
@@ -55,7 +55,6 @@ def test_job_in_a_batch_gives_up_behind_a_damaged_queue(redis_server, prefix, ap
     monkeypatch.setattr(producer, "_FORWARD_ENTRIES", 5)
     monkeypatch.setattr(producer, "_FORWARD_PAUSE_S", 0)
     monkeypatch.setattr(producer, "monotonic", partial(next, count()))
-    monkeypatch.setattr(producer, "_FLUSH_TIMEOUT_S", 50)
     fill(spool, [("default", a_job()) for _ in range(20)])
     redis_server.client.set(key := f"{prefix}:{{default}}:version", 99)
     _ = app.store

@@ -23,7 +23,7 @@ from tests.support.waiting import until
 
 @pytest.fixture
 def app(redis_server, spool, prefix):
-    with App(redis_server.url, spool=spool, prefix=prefix, fallback_ephemeral=True, enqueue_timeout=30) as app:
+    with App(redis_server.url, spool=spool, prefix=prefix, fallback_ephemeral=True) as app:
         yield app
 
 

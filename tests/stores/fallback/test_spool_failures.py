@@ -222,7 +222,7 @@ def test_concurrent_masters_and_forwarders_forward_a_backlog_once(
     rig.app(APP)
     inbox = write_inbox_files(rig, (f"backlog-{n:06}" for n in range(size)))
     pools = [rig.start("--fallback-ephemeral", n=1, ready=False) for _ in range(2)]
-    extra = {"BATCHQ_FALLBACK_EPHEMERAL": "1", "BATCHQ_ENQUEUE_TIMEOUT": "30s"}
+    extra = {"BATCHQ_FALLBACK_EPHEMERAL": "1"}
     command = [sys.executable, "-m", "batchq", "spool", "forward", "--all"]
     forwarder = subprocess.Popen(command, cwd=rig.folder, env=rig.env(**extra), stderr=subprocess.PIPE)
     for n in range(5):
@@ -248,9 +248,7 @@ def test_concurrent_masters_and_forwarders_forward_a_backlog_once(
 def test_inbox_is_not_listed_again_for_each_forwarded_file(redis_rig: Rig) -> None:
     size = 1200
     write_inbox_files(redis_rig, (f"backlog-{n:06}" for n in range(size)))
-    code, lines = traced(
-        redis_rig, "spool", "forward", trace="getdents64", BATCHQ_FALLBACK_EPHEMERAL="1", BATCHQ_ENQUEUE_TIMEOUT="30s"
-    )
+    code, lines = traced(redis_rig, "spool", "forward", trace="getdents64", BATCHQ_FALLBACK_EPHEMERAL="1")
     assert code == 0
     assert redis_rig.stats().counts["pending"] == size
     assert 0 < sum("/inbox/" in line for line in lines) < size / 10

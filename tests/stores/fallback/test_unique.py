@@ -17,7 +17,7 @@ HOUR_MS = 3_600_000
 
 
 def test_lost_reply_keeps_the_id_and_created(redis_server, prefix):
-    with Proxy(redis_server.port) as proxy, App(proxy.url, prefix=prefix, fallback=False, enqueue_timeout=30) as app:
+    with Proxy(redis_server.port) as proxy, App(proxy.url, prefix=prefix, fallback=False) as app:
         app.enqueue("send", unique="loads the script")
         refs = []
         for _ in range(2):

@@ -43,7 +43,7 @@ def store_with_clock(
     else:
         server = servers.get(request.param)
         result = StoreWithClock(
-            RedisStore(server.url, prefix=prefix, clock_offset=True, patience_s=30),
+            RedisStore(server.url, prefix=prefix, clock_offset=True),
             lambda ms: server.client.incrby(f"{prefix}:clock-offset", ms * 1000),
         )
     yield result

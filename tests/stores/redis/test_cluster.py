@@ -91,7 +91,7 @@ def test_every_store_operation_works_on_a_cluster(cluster: Cluster, prefix: str)
 def test_documented_acl_is_sufficient_on_a_cluster(cluster: Cluster) -> None:
     for node in cluster.nodes:
         node.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights(), "+cluster|slots", "+asking")
-    store = RedisStore(cluster.url.replace("://", "://batchq:change-me@"), prefix="bq", patience_s=30)
+    store = RedisStore(cluster.url.replace("://", "://batchq:change-me@"), prefix="bq")
     drive(store)
     check(store, "a cluster with minimal permissions")
     store.close()
@@ -173,9 +173,7 @@ def inbox_is_empty(rig: Rig) -> bool:
 
 
 def test_unreachable_seed_node_is_skipped(cluster: Cluster, prefix: str) -> None:
-    store = RedisStore(
-        f"redis+cluster://127.0.0.1:{free_port()},127.0.0.1:{cluster.nodes[0].port}", prefix=prefix, patience_s=30
-    )
+    store = RedisStore(f"redis+cluster://127.0.0.1:{free_port()},127.0.0.1:{cluster.nodes[0].port}", prefix=prefix)
     assert store.queues() == []
     store.close()
 
@@ -213,7 +211,7 @@ def test_invalid_cluster_urls_are_rejected() -> None:
 def test_plain_url_follows_redirects(cluster: Cluster, prefix: str) -> None:
     """The destination of spooled files must not change when the server turns out to be a cluster."""
     for index, node in enumerate(cluster.nodes):
-        store = RedisStore(node.url, prefix=f"{prefix}{index}", patience_s=30)
+        store = RedisStore(node.url, prefix=f"{prefix}{index}")
         destination = store.destination
         drive(store)
         check(store, "a cluster behind a plain URL")

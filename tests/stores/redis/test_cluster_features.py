@@ -37,7 +37,7 @@ def test_features_work_across_cluster_nodes(tmp_path, prefix):
         stack.callback(cluster.stop)
         first, second, third = queues_apart(cluster, prefix)
         rig = stack.enter_context(opened(tmp_path, "redis", cluster.url, prefix))
-        app = stack.enter_context(App(cluster.url, prefix=prefix, fallback=None, enqueue_timeout=60))
+        app = stack.enter_context(App(cluster.url, prefix=prefix, fallback=None))
         rig.app(APP.format(first, second))
         holder, duplicate = (app.call("resumes").options(queue=first, unique="key").enqueue() for _ in range(2))
         assert (duplicate.id, duplicate.created) == (holder.id, False)
@@ -67,7 +67,7 @@ def test_groups_and_sequences_work_on_a_cluster(tmp_path, prefix):
         stack.callback(cluster.stop)
         queues = queues_apart(cluster, prefix)[:2]
         rig = stack.enter_context(opened(tmp_path, "redis", cluster.url, prefix))
-        app = stack.enter_context(App(cluster.url, prefix=prefix, fallback=None, enqueue_timeout=60))
+        app = stack.enter_context(App(cluster.url, prefix=prefix, fallback=None))
         rig.app(SEQUENCES_APP)
         rig.release()
         sequences = [ids for queue in queues for ids in enqueue_sequences(app, queue)]

@@ -45,7 +45,7 @@ def enqueue(store, queue):
 def test_failure_affects_only_its_queue(cluster, queues, prefix, events, failure, caller, monkeypatch):
     bad, good = queues
     retry_once(monkeypatch)
-    with closing(RedisStore(cluster.url, prefix=prefix, socket_timeout_s=30, patience_s=30)) as store:
+    with closing(RedisStore(cluster.url, prefix=prefix)) as store:
         store.set_outage_policy(POLICIES[caller])
         assert enqueue(store, bad)
         with failure(cluster, bad) as part:
@@ -88,7 +88,7 @@ def test_slot_migration_does_not_use_up_connections_or_idempotency_keys(cluster,
 
 def test_workflow_with_a_step_on_an_unavailable_queue_does_not_hold_up_others(cluster, queues, prefix):
     bad, good = queues
-    with App(cluster.url, prefix=prefix, fallback=False, enqueue_timeout=30) as app:
+    with App(cluster.url, prefix=prefix, fallback=False) as app:
         store = app.store
         app.enqueue("work", queue=bad)
         for queue in (bad, good):
@@ -106,7 +106,7 @@ def test_workflow_with_a_step_on_an_unavailable_queue_does_not_hold_up_others(cl
 def test_producer_spools_only_the_jobs_of_the_failed_node(cluster, queues, prefix, spool, events):
     """The healthy queue is first used while the registry of queues is unreachable."""
     bad, good = queues
-    with App(cluster.url, prefix=prefix, spool=spool, fallback_ephemeral=True, enqueue_timeout=30) as app:
+    with App(cluster.url, prefix=prefix, spool=spool, fallback_ephemeral=True) as app:
         app.enqueue("work", queue=bad)
         with hanging(cluster, bad):
             set_timeout(app, 0.3)

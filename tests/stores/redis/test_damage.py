@@ -38,7 +38,6 @@ def key(prefix):
 @pytest.fixture
 def cli(redis_server, prefix, tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
-    monkeypatch.setenv("BATCHQ_ENQUEUE_TIMEOUT", "30s")
     monkeypatch.setenv("BATCHQ_SPOOL", str(tmp_path / "spool"))
 
     def invoke(command, *args, url=redis_server.url):
@@ -124,9 +123,7 @@ def test_every_script_refuses_a_newer_version_before_writing(store, client, key)
 
 def test_a_producer_does_not_spool_for_a_newer_version(redis_server, client, prefix, key, spool):
     client.set(key("version"), 3)
-    with closing(
-        App(url=redis_server.url, prefix=prefix, spool=str(spool), fallback_ephemeral=True, enqueue_timeout=30)
-    ) as app:
+    with closing(App(url=redis_server.url, prefix=prefix, spool=str(spool), fallback_ephemeral=True)) as app:
 
         @app.job(name="send", queue=Q)
         def send():
@@ -210,7 +207,7 @@ def test_the_scan_permissions_are_optional(store, cli, restricted_url):
 
 
 def test_register_detects_each_missing_permission(client, prefix, key, restricted_url):
-    with closing(RedisStore(restricted_url, prefix=prefix, patience_s=30)) as store:
+    with closing(RedisStore(restricted_url, prefix=prefix)) as store:
         for command in scripts.commands():
             client.execute_command("ACL", "SETUSER", prefix, f"-{command}")
             with pytest.raises(StoreDenied, match=rf"\b{command.lower()}\b"):

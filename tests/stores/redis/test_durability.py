@@ -22,6 +22,7 @@ from tests.stores.redis.keys import pending
 from tests.support.ingress import web
 from tests.support.outages import DURABLE
 from tests.support.spools import a_job
+from tests.support.startup.sitecustomize import PATIENT_S
 from tests.support.topology import AT_ONCE
 from tests.support.waiting import until
 
@@ -31,7 +32,6 @@ def app_on(spool):
     """Open apps that wait 0.25 s for a confirmation, unless a test that expects one passes more time."""
     with ExitStack() as stack:
         defaults = {"spool": spool, "fallback_ephemeral": True, "enqueue_confirm": "replicas:1", "enqueue_timeout": 0.5}
-        defaults["socket_timeout"] = 60
         yield lambda server, **settings: stack.enter_context(App(server.url, **defaults | settings))
 
 
@@ -56,14 +56,14 @@ def enqueue_with_every_method(app):
 def test_confirmed_jobs_are_on_the_replica(serve, app_on):
     primary = serve(*AT_ONCE)
     replica = replicate(primary, serve())
-    assert enqueue_with_every_method(app_on(primary, enqueue_timeout=30)) == 0
+    assert enqueue_with_every_method(app_on(primary, enqueue_timeout=PATIENT_S)) == 0
     assert len(pending(replica)) == 1002
 
 
 def test_full_server_accepts_and_confirms_a_signal(serve, app_on):
     primary = serve(*AT_ONCE)
     replica = replicate(primary, serve())
-    ref = app_on(primary, enqueue_timeout=30).enqueue("work")
+    ref = app_on(primary, enqueue_timeout=PATIENT_S).enqueue("work")
     primary.client.config_set("maxmemory", 1)
     assert ref.signal("go")
     assert replica.client.hget("bq:{default}:checkpoints", f"{ref.id} length") == b"1"
@@ -73,7 +73,7 @@ def test_full_server_accepts_and_confirms_a_signal(serve, app_on):
 def test_unconfirmed_jobs_stay_in_the_spool_until_confirmed(serve, app_on, spool, short_wait, monkeypatch, lost):
     primary, clock = serve(*AT_ONCE), ManualClock()
     assert enqueue_with_every_method(app_on(primary)) == 1002
-    app = app_on(primary, enqueue_timeout=30)
+    app = app_on(primary, enqueue_timeout=PATIENT_S)
     forwarder = RedisDrain(app.store, spool, RetentionPeriods(), clock=clock)
     assert forwarder.run().jobs == 0
     assert forwarder.jobs_waiting() == 1002
@@ -93,14 +93,14 @@ def test_aof_is_confirmed_on_the_primary_and_a_replica(serve, app_on):
     if primary.client.info()["redis_version"].startswith("7.0"):
         pytest.skip("WAITAOF needs Redis 7.2")
     replica = replicate(primary, serve(*DURABLE))
-    app = app_on(primary, enqueue_confirm="aof,replicas:1", enqueue_timeout=60, socket_timeout=60)
+    app = app_on(primary, enqueue_confirm="aof,replicas:1", enqueue_timeout=PATIENT_S)
     refs = [app.enqueue("work") for _ in range(20)]
     assert not any(ref.spooled for ref in refs)
     assert pending(replica) == [ref.id for ref in refs]
 
 
 def test_doctor_blames_the_replicas_and_not_the_permissions(serve, app_on, short_wait):
-    finding = check_permissions(app_on(serve(), enqueue_timeout=30).settings)
+    finding = check_permissions(app_on(serve(), enqueue_timeout=PATIENT_S).settings)
     assert "0 of 1 replicas" in str(finding)
     assert "ACL" not in str(finding)
 
@@ -126,15 +126,15 @@ def test_deduplicated_resend_is_not_confirmed_by_a_stalled_replica(serve, app_on
     primary = serve(*AT_ONCE)
     replicate(primary, serve()).client.execute_command("CLIENT", "PAUSE", 60_000, "WRITE")
     jobs, key = [a_job()], IdempotencyKey("stream", 1)
-    app_on(primary, enqueue_confirm="reply", enqueue_timeout=30).store.enqueue("default", jobs, key)
+    app_on(primary, enqueue_confirm="reply", enqueue_timeout=PATIENT_S).store.enqueue("default", jobs, key)
     with pytest.raises(StoreUnavailable, match="0 of 1 replicas") as caught:
-        app_on(primary, fallback=None, enqueue_timeout=30).store.enqueue("default", jobs, key)
+        app_on(primary, fallback=None, enqueue_timeout=PATIENT_S).store.enqueue("default", jobs, key)
     assert (caught.value.maybe, caught.value.mark) == (True, key)
 
 
 def test_later_enqueue_does_not_hide_a_lost_one(serve, app_on, short_wait):
     primary = serve(*AT_ONCE)
-    store = app_on(primary, fallback=None, enqueue_timeout=30).store
+    store = app_on(primary, fallback=None, enqueue_timeout=PATIENT_S).store
     with pytest.raises(StoreUnavailable) as caught:
         store.enqueue("default", [a_job("lost")])
     primary.client.flushall()
@@ -145,7 +145,7 @@ def test_later_enqueue_does_not_hide_a_lost_one(serve, app_on, short_wait):
 
 def test_later_enqueue_does_not_hide_a_resend_that_found_the_queue_full(serve, app_on):
     server = serve()
-    store = app_on(server, enqueue_confirm="reply", enqueue_timeout=30).store
+    store = app_on(server, enqueue_confirm="reply", enqueue_timeout=PATIENT_S).store
     store.enqueue("default", [a_job()])
     server.client.execute_command("CLIENT", "KILL", "TYPE", "normal")
     with pytest.raises(QueueFull) as caught:
@@ -164,7 +164,7 @@ def test_write_is_repeated_if_the_connection_ends_before_the_wait(serve, app_on,
         primary.client.execute_command("CLIENT", "KILL", "TYPE", "normal")
         self.wait(*args, **kwargs)
 
-    app = app_on(primary, enqueue_timeout=30)
+    app = app_on(primary, enqueue_timeout=PATIENT_S)
     monkeypatch.setattr(durability.Confirmation, "wait", lose_the_write)
     ref = app.enqueue("work")
     assert pending(replica) == [ref.id]
@@ -172,7 +172,7 @@ def test_write_is_repeated_if_the_connection_ends_before_the_wait(serve, app_on,
 
 def test_aof_is_confirmed_or_the_server_is_too_old(serve, app_on):
     server = serve(*DURABLE)
-    app = app_on(server, enqueue_confirm="aof", enqueue_timeout=30)
+    app = app_on(server, enqueue_confirm="aof", enqueue_timeout=PATIENT_S)
     if server.client.info()["redis_version"].startswith("7.0."):
         with pytest.raises(ConfigError, match=r"Redis 7\.2 or newer"):
             app.enqueue("work")
@@ -181,13 +181,13 @@ def test_aof_is_confirmed_or_the_server_is_too_old(serve, app_on):
     assert not app.enqueue("work").spooled
     assert app_on(server, enqueue_confirm="aof,replicas:1").enqueue("work").spooled
     with pytest.raises(ConfigError, match="appendonly yes"):
-        app_on(serve(), enqueue_confirm="aof", enqueue_timeout=30).enqueue("work")
+        app_on(serve(), enqueue_confirm="aof", enqueue_timeout=PATIENT_S).enqueue("work")
 
 
 def test_missing_permission_is_reported_before_anything_is_stored(serve, app_on, spool):
     server = serve()
     server.client.execute_command("ACL", "SETUSER", "default", "-wait")
-    app = app_on(server, enqueue_timeout=30)
+    app = app_on(server, enqueue_timeout=PATIENT_S)
     with pytest.raises(ConfigError, match=r"\+wait permission"):
         app.enqueue("work")
     drop(spool, [("default", a_job())])

@@ -119,7 +119,7 @@ def test_replica_that_is_down_is_not_waited_for(flavour, request):
     topology.nodes[-1].kill()
     sentinel = topology.servers.sentinels[0].client
     until(lambda: any(one["is_sdown"] for one in sentinel.sentinel_slaves("main")), "the replica is seen as down")
-    with App(topology.servers.url, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=30) as app:
+    with App(topology.servers.url, fallback=None, enqueue_confirm="replicas:1") as app:
         app.enqueue("work")
     assert topology.nodes[1].client.llen(PENDING) == 1
 
@@ -130,7 +130,8 @@ def test_replica_that_is_down_is_not_waited_for(flavour, request):
 )
 def test_no_accepted_job_is_lost(topology, failovers, spool):
     refs, stop = [], threading.Event()
-    with App(topology.servers.url, spool=spool, fallback_ephemeral=True, enqueue_confirm="replicas:1") as app:
+    settings = {"fallback_ephemeral": True, "enqueue_confirm": "replicas:1", "enqueue_timeout": 1}
+    with App(topology.servers.url, spool=spool, **settings) as app:
 
         def produce():
             while not stop.wait(0.03):
@@ -147,7 +148,7 @@ def test_no_accepted_job_is_lost(topology, failovers, spool):
                 for producer in producers:
                     producer.result()
 
-    with App(topology.servers.url, fallback=None, enqueue_confirm="replicas:1", enqueue_timeout=30) as app:
+    with App(topology.servers.url, fallback=None, enqueue_confirm="replicas:1") as app:
         forwarder = RedisDrain(app.store, spool, RetentionPeriods())
         until(lambda: not forwarder.run().files and not forwarder.waiting(), "the spool is empty", 120)
 

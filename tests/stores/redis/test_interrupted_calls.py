@@ -22,6 +22,7 @@ from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.connect import Links, connector_for
 from tests.support.interrupts import Interrupted, interrupt_at
 from tests.support.servers import Server
+from tests.support.startup.sitecustomize import PATIENT_S
 from tests.support.waiting import DEADLINE_S
 
 Q = "mail"
@@ -69,7 +70,7 @@ def interrupter() -> Iterator[Interrupter]:
 def test_calls_interrupted_at_random_never_get_the_reply_of_another_call(
     redis_server: Server, prefix: str, interrupter: Interrupter
 ) -> None:
-    store = RedisStore(redis_server.url, prefix=prefix, patience_s=30)
+    store = RedisStore(redis_server.url, prefix=prefix)
     rng = random.Random(20260101)
     enqueued, interrupts = [], 0
     store.enqueue(Q, [NewJob("first", pack_row("send"))])
@@ -118,7 +119,7 @@ def gc_disabled() -> Iterator[None]:
 @pytest.mark.usefixtures("gc_disabled")
 @pytest.mark.parametrize("opened", [True, False], ids=["open", "opened by the call"])
 def test_exception_at_any_line_of_a_call_leaves_no_unread_reply(redis_server: Server, opened: bool) -> None:
-    links = Links(connector_for(redis_server.url, socket_timeout_s=5.0), patience_s=5.0)
+    links = Links(connector_for(redis_server.url, socket_timeout_s=PATIENT_S), patience_s=PATIENT_S)
 
     def ask(*texts: str) -> list[bytes]:
         return links.run(lambda link, again: link.ask([("ECHO", text) for text in texts]))

@@ -33,7 +33,7 @@ def _run(
         finally:
             store.close()
         end()
-    direct = RedisStore(server.url, prefix=prefix, patience_s=30)
+    direct = RedisStore(server.url, prefix=prefix)
     try:
         check(direct, description)
     finally:

@@ -13,7 +13,7 @@ OLDER = "host.boot.12.abcdefgh"
 
 @pytest.fixture
 def store(redis_server, prefix):
-    store = RedisStore(redis_server.url, prefix=prefix, clock_offset=True, patience_s=60, socket_timeout_s=60)
+    store = RedisStore(redis_server.url, prefix=prefix, clock_offset=True)
     yield store
     store.close()
 

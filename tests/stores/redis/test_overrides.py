@@ -14,7 +14,7 @@ from tests.support.proxy import Proxy
 @pytest.fixture
 def proxied(redis_server, prefix):
     with Proxy(redis_server.port) as proxy:
-        store = RedisStore(proxy.url, prefix=prefix, patience_s=30)
+        store = RedisStore(proxy.url, prefix=prefix)
         yield proxy, store
         store.close()
 

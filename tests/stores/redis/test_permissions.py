@@ -34,7 +34,7 @@ def test_wrong_password_is_reported_without_showing_it(serve: Serve, prefix: str
     server = serve()
     server.client.config_set("requirepass", "right")
     for url in (server.url, url_of(server, ":wrong-one")):
-        store = RedisStore(url, prefix=prefix, patience_s=5.0)
+        store = RedisStore(url, prefix=prefix)
         with pytest.raises(StoreDenied, match=r"user and password") as denied:
             store.enqueue("mail", [a_job()])
         assert "wrong-one" not in str(denied.value)
@@ -45,7 +45,7 @@ def test_documented_acl_is_sufficient_and_minimal(serve: Serve, prefix: str) -> 
     server = serve()
     rules = documented_rights()
     server.client.execute_command("ACL", "SETUSER", "batchq", *rules)
-    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq", patience_s=30)
+    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq")
     drive(store)
     check(store, "with minimal permissions")
     assert store.info().version == "unknown"
@@ -80,7 +80,7 @@ def test_doctor_detects_each_missing_permission(serve: Serve) -> None:
     """PING and SISMEMBER are optional, and SCRIPT LOAD is not needed once the scripts are loaded."""
     server = serve()
     rules = documented_rights()
-    settings = load({"url": url_of(server, "batchq:change-me"), "enqueue_timeout": "30s"}, environ={})
+    settings = load({"url": url_of(server, "batchq:change-me")}, environ={})
     mismatches = []
     for missing in ["", *(permission[1:] for permission in rules if permission.startswith("+"))]:
         revoked = [f"-{missing}"] if missing else []
@@ -114,7 +114,7 @@ def test_pool_runs_with_the_documented_acl(serve: Serve, rig_on: RigOn) -> None:
 def test_error_names_the_missing_command_permission(serve: Serve, revoked: str, named: str) -> None:
     server = serve()
     server.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights(), revoked)
-    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq", patience_s=30)
+    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq")
     with pytest.raises(StoreDenied, match=rf"(?i){named}.*docs/redis\.md"):
         store.enqueue("mail", [a_job()])
     store.close()
@@ -125,7 +125,7 @@ def test_enqueue_denied_by_the_acl_can_be_repeated_with_the_same_key(serve: Serv
     server = serve()
     job, key = [a_job()], IdempotencyKey("stream", 1)
     server.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights(), f"-{permission}")
-    with closing(RedisStore(url_of(server, "batchq:change-me"), prefix="bq", patience_s=30)) as store:
+    with closing(RedisStore(url_of(server, "batchq:change-me"), prefix="bq")) as store:
         with pytest.raises(StoreDenied):
             store.enqueue("mail", job, key)
         server.client.execute_command("ACL", "SETUSER", "batchq", f"+{permission}")
@@ -139,7 +139,7 @@ def test_error_names_a_denied_command_without_arguments(
 ) -> None:
     server = serve()
     server.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights(), f"-{permission}")
-    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq", patience_s=30)
+    store = RedisStore(url_of(server, "batchq:change-me"), prefix="bq")
     with pytest.raises(StoreDenied, match=rf"(?i){permission}.*docs/redis\.md"):
         act(store)
     store.close()
@@ -168,7 +168,7 @@ def test_worker_with_a_missing_permission_claims_no_job(serve: Serve, rig_on: Ri
 def test_error_names_a_missing_key_permission(serve: Serve) -> None:
     server = serve()
     server.client.execute_command("ACL", "SETUSER", "batchq", *documented_rights())
-    store = RedisStore(url_of(server, "batchq:change-me"), prefix="other", patience_s=30)
+    store = RedisStore(url_of(server, "batchq:change-me"), prefix="other")
     with pytest.raises(StoreDenied, match=r"(?i)\bkeys?\b"):
         store.enqueue("mail", [a_job()])
     store.close()

@@ -17,7 +17,6 @@ from batchq.stores.redis.store import RedisStore
 from tests.support.outages import DURABLE
 from tests.support.rig import Rig, freeze
 from tests.support.servers import Server, free_port
-from tests.support.timeouts import start_without_timeouts
 from tests.support.waiting import DEADLINE_S
 
 Serve = Callable[..., Server]
@@ -52,7 +51,7 @@ def test_each_job_runs_once_when_redis_is_killed_under_load(serve: Serve, rig_on
 def test_job_that_finishes_during_an_outage_is_acknowledged_afterwards(serve: Serve, rig_on: RigOn) -> None:
     server = serve(*DURABLE)
     rig = rig_on(server)
-    start_without_timeouts(rig, n=3)
+    rig.start(n=3)
     job = rig.enqueue("held")
     rig.until_started(job)
     server.kill()
@@ -84,7 +83,7 @@ def test_demotion_to_a_replica_is_one_outage_although_reads_succeed(
 ) -> None:
     server = serve()
     rig = rig_on(server)
-    pool = start_without_timeouts(rig, n=2)
+    pool = rig.start(n=2)
     job = rig.enqueue("held")
     rig.until_started(job)
     server.client.replicaof("127.0.0.1", free_port())
@@ -105,7 +104,7 @@ def test_demotion_to_a_replica_is_one_outage_although_reads_succeed(
 def test_pool_waits_while_redis_loads_its_data(serve: Serve, rig_on: RigOn) -> None:
     server = serve(*DURABLE)
     rig = rig_on(server)
-    start_without_timeouts(rig, n=2)
+    rig.start(n=2)
     rig.enqueue_many("work", [(0.001,)] * 100)
     rig.until_counts(done=100)
     # While loading, Redis serves its clients once every 1024 commands.
@@ -127,7 +126,7 @@ def test_pool_waits_while_redis_loads_its_data(serve: Serve, rig_on: RigOn) -> N
 def test_pool_waits_while_redis_is_busy_with_a_script(serve: Serve, rig_on: RigOn) -> None:
     server = serve("--busy-reply-threshold", "50")
     rig = rig_on(server)
-    pool = start_without_timeouts(rig, n=2)
+    pool = rig.start(n=2)
     job = rig.enqueue("held")
     rig.until_started(job)
 

@@ -19,7 +19,7 @@ SENDS = {
 @pytest.mark.parametrize("send", SENDS.values(), ids=SENDS)
 def test_queue_is_listed_again_after_the_server_restarts_empty(redis_server, prefix, send):
     with Proxy(redis_server.port) as proxy:
-        store = RedisStore(proxy.url, prefix=prefix, patience_s=60)
+        store = RedisStore(proxy.url, prefix=prefix)
         store.enqueue(Q, [a_job("a")])
         redis_server.client.delete(*redis_server.client.keys(f"{prefix}:*"))
         proxy.cut_all()

@@ -29,7 +29,7 @@ def test_cancel_and_purge_scan_a_long_queue_in_several_calls(redis_server, store
         return int(client.info("commandstats")["cmdstat_evalsha"]["calls"])
 
     cancelled, purged = ["a5999", "a3000", "a10", "a11", "a1500"], ["a2", "a4500", "a5998", "a5990"]
-    with closing(RedisStore(redis_server.url.replace("//", f"//{prefix}:pw@"), prefix=prefix, patience_s=60)) as user:
+    with closing(RedisStore(redis_server.url.replace("//", f"//{prefix}:pw@"), prefix=prefix)) as user:
         before = script_calls()
         codes = user.cancel(Q, ["running", *cancelled, "a10", "missing"])
         assert codes == [ResultCode.MARKED, *[ResultCode.CANCELLED] * 5, ResultCode.UNKNOWN, ResultCode.UNKNOWN]
@@ -95,7 +95,7 @@ class CountingStore(RedisStore):
 
 
 def test_retention_does_not_load_jobs(redis_server: Server, prefix: str) -> None:
-    store = CountingStore(redis_server.url, prefix=prefix, patience_s=30)
+    store = CountingStore(redis_server.url, prefix=prefix)
     register_worker(store)
     for n in range(20):
         store.acknowledge(Q, "w1", [Buried(active(store, f"dead-{n}"), "buried", b"")])

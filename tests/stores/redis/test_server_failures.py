@@ -201,7 +201,7 @@ def test_repeated_script_flushes_do_not_affect_a_pool_or_an_import(serve: Serve,
 def test_script_flushed_between_load_and_call_is_reloaded(serve: Serve, rig_on: RigOn) -> None:
     server = serve()
     rig = rig_on(server)
-    with Proxy(server.port) as proxy, App(proxy.url, prefix=rig.prefix, fallback=None, enqueue_timeout=20) as app:
+    with Proxy(server.port) as proxy, App(proxy.url, prefix=rig.prefix, fallback=None) as app:
         server.client.script_flush()
         loaded = False
 

@@ -223,7 +223,7 @@ def test_key_of_the_wrong_type_leaves_no_operation_half_done(redis_server: Serve
     for n, key in enumerate(load(script).keys):
         if key in ("mark", "duplicates"):
             continue  # Scripts overwrite these keys, whatever their type.
-        store = RedisStore(redis_server.url, prefix=f"{prefix}-{n}", patience_s=30)
+        store = RedisStore(redis_server.url, prefix=f"{prefix}-{n}")
         act = case(store)
         full_key = f"{prefix}-{n}:{{{Q}}}:{key}" + (":w1" if key == "active" else "")
         existed = bool(client.exists(full_key))

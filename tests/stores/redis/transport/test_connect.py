@@ -70,7 +70,7 @@ def test_job_retries_do_not_use_connection_retries(
         raise AssertionError("the connection was retried")
 
     monkeypatch.setattr(Links, "_retry", fail_on_retry)
-    store = RedisStore(redis_server.url, prefix=prefix, patience_s=60)
+    store = RedisStore(redis_server.url, prefix=prefix)
     store.register("mail", "w", 15_000)
     store.enqueue("mail", [NewJob("j", pack_row("send"))])
     for attempt in range(1, 4):
@@ -318,7 +318,7 @@ def test_unknown_database_number_is_a_config_error(redis_server: Server, prefix:
 
 
 def test_outcomes_sent_again_after_a_failed_call_are_not_fenced(redis_server: Server, prefix: str) -> None:
-    store = RedisStore(redis_server.url, prefix=prefix, patience_s=60)
+    store = RedisStore(redis_server.url, prefix=prefix)
     store.register("mail", "w", 15_000)
     store.enqueue("mail", [NewJob("a", pack_row("send")), NewJob("b", pack_row("send"))])
     first, second = store.claim("mail", "w", 2, 0).claims
@@ -336,7 +336,7 @@ def test_outcomes_sent_again_after_a_failed_call_are_not_fenced(redis_server: Se
 
 def test_acknowledgement_repeated_after_an_unknown_outcome_is_not_fenced(redis_server: Server, prefix: str) -> None:
     with Proxy(redis_server.port) as proxy:
-        store = RedisStore(proxy.url, prefix=prefix, patience_s=60)
+        store = RedisStore(proxy.url, prefix=prefix)
         store.register("mail", "w", 15_000)
         store.enqueue("mail", [NewJob("first", pack_row("send")), NewJob("j", pack_row("send"))])
         [first, claim] = store.claim("mail", "w", 2, 0).claims

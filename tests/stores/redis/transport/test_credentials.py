@@ -9,7 +9,7 @@ from batchq import App, ConfigError, StoreDenied, StoreUnavailable, log
 from batchq.stores.redis.store import RedisStore
 from batchq.stores.redis.transport.connect import Links, connector_for
 from batchq.stores.redis.transport.replies import AttemptFailed
-from tests.support.timeouts import start_without_timeouts
+from tests.support.startup.sitecustomize import PATIENT_S
 from tests.support.topology import Watched
 
 provider = UsernamePasswordCredentialProvider("app", "first")
@@ -44,7 +44,7 @@ def test_password_is_read_for_each_connection(server, source, tmp_path, monkeypa
     file = tmp_path / "password"
     file.write_text("first\n")
     query = f"password_file={file}" if source == "file" else f"credential_provider={__name__}:{source}"
-    with closing(App(url_of(server, query=query), fallback=False, enqueue_timeout=30)) as app:
+    with closing(App(url_of(server, query=query), fallback=False)) as app:
         app.enqueue("work")
         set_password(server, "second")
         with pytest.raises(StoreDenied, match="WRONGPASS"):
@@ -79,14 +79,14 @@ def test_wrong_sentinel_password_is_named(flavour, request):
         sentinel.client.execute_command("ACL", "SETUSER", "default", ">right")
     for query in ("", "?sentinel_password=wrong"):
         with pytest.raises(StoreDenied, match="sentinel_password"):
-            RedisStore(watched.url + query, patience_s=30).ping()
-    with closing(RedisStore(f"{watched.url}?sentinel_password=right", patience_s=30)) as store:
+            RedisStore(watched.url + query).ping()
+    with closing(RedisStore(f"{watched.url}?sentinel_password=right")) as store:
         assert store.now_ms() > 0
 
 
 def test_blocking_wait_reports_a_wrong_password(server):
     with pytest.raises(StoreDenied):
-        RedisStore(url_of(server, "app:wrong"), patience_s=30).wake_waiter(["default"]).arm()
+        RedisStore(url_of(server, "app:wrong")).wake_waiter(["default"]).arm()
 
 
 def test_denial_after_a_lost_reply_keeps_the_outcome_unknown(redis_server):
@@ -95,7 +95,7 @@ def test_denial_after_a_lost_reply_keeps_the_outcome_unknown(redis_server):
     def exchange(link, again):
         raise AttemptFailed("failed", sent=not again, denied=again)
 
-    links = Links(connector_for(redis_server.url, socket_timeout_s=5), patience_s=None)
+    links = Links(connector_for(redis_server.url, socket_timeout_s=PATIENT_S), patience_s=None)
     links.give_up = lambda: True
     with pytest.raises(StoreDenied) as caught:
         links.run(exchange)
@@ -119,7 +119,7 @@ def test_denial_after_an_outage_is_logged(server, single_attempt, monkeypatch):
 
 def test_pool_reports_a_changed_password_and_recovers(server, rig_on):
     rig = rig_on(server)
-    pool = start_without_timeouts(rig, n=1, BATCHQ_URL=url_of(server, "app:first"))
+    pool = rig.start(n=1, BATCHQ_URL=url_of(server, "app:first"))
     set_password(server, "second")
     rig.until(lambda: len(pool.lines("store_denied")) >= 2, "the master and the worker log the denial")
     assert not pool.lines("store_unavailable")
@@ -130,6 +130,6 @@ def test_pool_reports_a_changed_password_and_recovers(server, rig_on):
 
 def test_wrong_password_is_reported_when_the_fallback_is_unusable(server, tmp_path):
     (tmp_path / "file").touch()
-    app = App(url_of(server, "app:wrong"), spool=tmp_path / "file", enqueue_timeout=30)
+    app = App(url_of(server, "app:wrong"), spool=tmp_path / "file")
     with closing(app), pytest.raises(StoreDenied, match="fallback"):
         app.enqueue("work")

@@ -20,6 +20,7 @@ from batchq.stores.redis.transport import connect
 from tests.support.drive import check, drive
 from tests.support.proxy import Proxy
 from tests.support.servers import free_port
+from tests.support.startup.sitecustomize import PATIENT_S
 from tests.support.timeouts import HOUR_S, retry_once
 from tests.support.waiting import until
 
@@ -34,7 +35,7 @@ def proxy(redis_server):
 def app(proxy, prefix, spool, monkeypatch):
     monkeypatch.setattr(connect, "PROBE_EVERY_S", 0)
     retry_once(monkeypatch)
-    with App(proxy.url, prefix=prefix, spool=spool, fallback_ephemeral=True, enqueue_timeout=30) as app:
+    with App(proxy.url, prefix=prefix, spool=spool, fallback_ephemeral=True) as app:
         yield app
 
 
@@ -106,13 +107,13 @@ def test_single_endpoint_in_cluster_mode(serve, prefix):
         drive(store)
         check(store, "one endpoint")
     with pytest.raises(ConfigError, match=r"database.*found 1"):
-        RedisStore(node.url.removesuffix("0") + "1", patience_s=30).ping()
+        RedisStore(node.url.removesuffix("0") + "1").ping()
 
 
 def test_reads_of_many_jobs_stay_below_the_argument_limit(proxy, prefix):
     proxy.refuse = lambda request: int(request[1 : request.index(b"\r")]) > 3999 and "ERR too many arguments"
     ids = [f"job{number}" for number in range(4100)]
-    with closing(RedisStore(proxy.url, prefix=prefix, patience_s=30)) as store:
+    with closing(RedisStore(proxy.url, prefix=prefix)) as store:
         store.enqueue("mail", [NewJob(one, pack_row("send")) for one in ids])
         assert [job.id for job in store.jobs("mail", State.PENDING, limit=5000).jobs] == ids
         assert len(store.outlines("mail", State.PENDING, "", 5000)[0]) == len(ids)
@@ -152,7 +153,7 @@ def test_credential_provider_does_not_use_up_the_timeout(redis_server, monkeypat
             f"batchq.stores.redis.transport.{module}.monotonic", lambda: time.monotonic() + sum(delays_s)
         )
     monkeypatch.setitem(globals(), "slow_token", slow_token)
-    with closing(RedisStore(f"{redis_server.url}?credential_provider={__name__}:slow_token", patience_s=30)) as store:
+    with closing(RedisStore(f"{redis_server.url}?credential_provider={__name__}:slow_token")) as store:
         assert store.now_ms() > 0
     assert delays_s == [HOUR_S]
 
@@ -169,7 +170,7 @@ def test_command_finds_the_credential_provider_in_the_project(redis_server, pref
 
 @pytest.mark.skipif(not hasattr(socket, "TCP_KEEPIDLE"), reason="needs Linux")
 def test_idle_connection_sends_keepalives(redis_server):
-    with closing(connect.connector_for(redis_server.url, socket_timeout_s=30).link()) as link:
+    with closing(connect.connector_for(redis_server.url, socket_timeout_s=PATIENT_S).link()) as link:
         link.ask([("PING",)])
         with socket.fromfd(link.fileno(), socket.AF_INET, socket.SOCK_STREAM) as sock:
             assert sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE) == 30

@@ -49,7 +49,7 @@ def watched(flavour, starts_processes):
 
 
 def test_producer_recovers_when_primary_and_first_sentinel_hang(watched, producer):
-    app = producer(watched.url)
+    app = producer(watched.url, enqueue_timeout=1)
     until_direct(app)
     watched.detect_failures()
     with frozen(watched.primary), frozen(watched.sentinels[0]):
@@ -62,7 +62,7 @@ def test_producer_recovers_when_the_first_cluster_primary_hangs(flavour, produce
     request.addfinalizer(cluster.stop)
     first = cluster.nodes[0]
     queue = next(name for name in "abcdef" if cluster.owner(f"{prefix}:{{{name}}}") is first)
-    app = producer(cluster.url)
+    app = producer(cluster.url, enqueue_timeout=1)
     until_direct(app, queue)
     with frozen(first):
         assert app.enqueue("work", queue=queue).spooled
@@ -72,7 +72,7 @@ def test_producer_recovers_when_the_first_cluster_primary_hangs(flavour, produce
 def test_producer_recovers_when_connecting_takes_longer_than_the_first_probe(serve, producer):
     server = serve()
     with tls_in_front_of(server, delay_s=PROBE_WAIT_S) as port:
-        app = producer(f"rediss://127.0.0.1:{port}?ssl_ca_certs={CA_PEM}")
+        app = producer(f"rediss://127.0.0.1:{port}?ssl_ca_certs={CA_PEM}", enqueue_timeout=1)
         until_direct(app)
         with frozen(server):
             assert app.enqueue("work").spooled
@@ -84,7 +84,7 @@ def test_only_seed_node_may_use_the_whole_timeout(serve, producer):
     node.client.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
     with tls_in_front_of(node, delay_s=DISCOVERY_TIMEOUT_S) as port:
         node.client.config_set("cluster-announce-port", port)
-        app = producer(f"rediss+cluster://127.0.0.1:{port}?ssl_ca_certs={CA_PEM}", enqueue_timeout=10)
+        app = producer(f"rediss+cluster://127.0.0.1:{port}?ssl_ca_certs={CA_PEM}")
         assert app.store.now_ms()
 
 
@@ -107,7 +107,7 @@ def test_all_clients_follow_a_planned_failover(watched, producer, prefix, tmp_pa
     with opened(tmp_path, "redis", watched.url, prefix) as rig:
         rig.app(APP)
         pool = rig.start(n=1, BATCHQ_URL=url)
-        app = producer(url, enqueue_timeout=30)
+        app = producer(url)
         assert not has_left()
         until(fail_over, "the failover starts")
         watched.until_promoted()

@@ -86,7 +86,7 @@ def test_job_taken_by_a_late_claim_is_released_by_a_busy_worker(
     first = f"{rig.prefix}:{{default}}:pending".encode()
     with Proxy(server.port) as proxy:
         args = ("-q", "busy", "-q", "default", "--strict-order", "--lease", "1h")
-        pool = rig.start(*args, *flags, n=1, BATCHQ_URL=proxy.url, BATCHQ_ENQUEUE_TIMEOUT="30s")
+        pool = rig.start(*args, *flags, n=1, BATCHQ_URL=proxy.url)
         held = proxy.hold(lambda frame, number: claim in frame and first in frame, hang_up=True)
         # After this job the worker claims from both queues again, then waits.
         rig.enqueue("work", queue="busy")
@@ -138,7 +138,7 @@ def test_idle_pool_logs_the_outage_of_an_unresponsive_server(serve: Serve, rig_o
     server = serve()
     rig = rig_on(server)
     with Proxy(server.port) as proxy:
-        pool = rig.start(n=2, BATCHQ_URL=proxy.url)
+        pool = rig.start("--socket-timeout", "2s", n=2, BATCHQ_URL=proxy.url)
         proxy.silent = True
         rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
         proxy.silent = False

@@ -23,6 +23,7 @@ from tests.support.outages import APP
 from tests.support.rig import opened
 from tests.support.servers import Server
 from tests.support.snippets import NO_POLLING, NO_POLLING_FLAGS
+from tests.support.startup.sitecustomize import PATIENT_S
 from tests.support.tls_proxy import CA_PEM, tls_in_front_of
 
 
@@ -33,7 +34,7 @@ def tls_url(request: pytest.FixtureRequest, redis_server: Server) -> Iterator[st
 
 
 def test_every_store_operation_works_over_tls(tls_url: str, prefix: str) -> None:
-    store = open_store(tls_url, load({"prefix": prefix, "enqueue_timeout": "30s"}, environ={}))
+    store = open_store(tls_url, load({"prefix": prefix}, environ={}))
     drive(store)
     check(store, "TLS")
     store.close()
@@ -98,7 +99,7 @@ def test_unresponsive_address_leaves_time_to_try_the_next(
         look_up = socket.getaddrinfo
         monkeypatch.setattr(connection, "resolve", lambda *_: ["127.0.0.1"] * 2)
         monkeypatch.setattr(socket, "getaddrinfo", lambda host, _, *rest: look_up(host, next(ports), *rest))
-        store = RedisStore("redis://two.example", patience_s=0)
+        store = RedisStore("redis://two.example", patience_s=0, socket_timeout_s=2)
         assert store.now_ms() > 0
         store.close()
 
@@ -108,7 +109,7 @@ def test_every_store_operation_works_over_a_unix_socket(
 ) -> None:
     path = tmp_path / "s"
     serve("--unixsocket", str(path))
-    store = open_store(f"unix://{path}?db=2", load({"prefix": prefix, "enqueue_timeout": "30s"}, environ={}))
+    store = open_store(f"unix://{path}?db=2", load({"prefix": prefix}, environ={}))
     drive(store)
     check(store, "a Unix socket")
     assert isinstance(store, RedisStore)
@@ -147,7 +148,7 @@ def test_hung_dns_lookup_times_out_and_is_shared_by_later_calls(
         assert caught.value.maybe is False
     assert len(set(threading.enumerate()) - before) == 1
     resolver.set()
-    store._links.patience_s = 30
+    store._links.patience_s = PATIENT_S
     store.enqueue("mail", [NewJob(new_id(), pack_row("work"))])
     assert store.stats("mail").counts["pending"] == 1
     store.close()

@@ -1,0 +1,73 @@
+"""A pytest plugin that names each failure at once, and lets several runs share the tests between them.
+
+If BATCHQ__TEST_RESULTS names a file, the run leaves out the tests that it lists, and appends the tests that pass or
+fail. A skipped test is not listed, so a later run with more packages or programs gets it.
+"""
+
+import os
+import re
+from pathlib import Path
+
+import pytest
+
+from tests.support.servers import flavours
+
+_SETTLED = pytest.StashKey[list[str]]()
+
+
+def _key(nodeid):
+    """Return a test's id without the flavour of its server, if this run has only one."""
+    test, bracket, parameters = nodeid.partition("[")
+    if len(flavours()) == 1:
+        parameters = re.sub(rf"\b{flavours()[0]}\b", "SERVER", parameters)
+    return test + bracket + parameters
+
+
+class Reporter:
+    """Receives the reports of all test processes."""
+
+    def __init__(self, config, path):
+        self._config = config
+        self._path = path
+
+    def pytest_runtest_logreport(self, report):
+        if report.failed:
+            self._name_failure(report)
+        if report.failed or (report.passed and report.when == "call"):
+            self._record(report)
+
+    def pytest_collectreport(self, report):
+        if report.failed:
+            self._name_failure(report)
+            self._record(report)
+
+    def _name_failure(self, report):
+        if terminal := self._config.pluginmanager.get_plugin("terminalreporter"):
+            terminal.write(f"\nFAILED: {report.nodeid}\n", flush=True, red=True)
+
+    def _record(self, report):
+        if self._path:
+            with open(self._path, "a", encoding="utf-8") as file:
+                file.write(f"{report.outcome}\t{_key(report.nodeid)}\t{report.nodeid}\n")
+
+
+def pytest_configure(config):
+    if hasattr(config, "workerinput"):
+        config.stash[_SETTLED] = config.workerinput["settled"]
+        return
+    # The variable is removed, because some tests start a pytest of their own.
+    path = os.environ.pop("BATCHQ__TEST_RESULTS", None)
+    lines = Path(path).read_text("utf-8").splitlines() if path and os.path.exists(path) else []
+    config.stash[_SETTLED] = [line.split("\t")[1] for line in lines]
+    config.pluginmanager.register(Reporter(config, path and os.path.abspath(path)))
+
+
+@pytest.hookimpl(optionalhook=True)
+def pytest_configure_node(node):
+    node.workerinput["settled"] = node.config.stash[_SETTLED]
+
+
+def pytest_collection_modifyitems(config, items):
+    if settled := set(config.stash[_SETTLED]):
+        config.hook.pytest_deselected(items=[item for item in items if _key(item.nodeid) in settled])
+        items[:] = [item for item in items if _key(item.nodeid) not in settled]

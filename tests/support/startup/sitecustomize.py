@@ -1,0 +1,84 @@
+"""Raises batchq's default timeouts, so that a stalled machine does not look like an outage.
+
+`tests/conftest.py` imports this module, and puts its folder on PYTHONPATH for the programs that tests start. Each
+module of batchq is changed when the program imports it. A timeout that a test sets is left as it is.
+"""
+
+import os
+import sys
+from importlib.machinery import PathFinder, SourceFileLoader
+
+PATIENT_S = 30
+
+#: Timeouts that have no setting, by module.
+CONSTANTS = {
+    "batchq.celery.events": {"TIMEOUT_S": PATIENT_S},
+    "batchq.celery.forwarding": {"TIMEOUT_S": PATIENT_S, "BRIEF_TIMEOUT_S": PATIENT_S},
+    "batchq.cli.outbox": {"TIMEOUT_S": PATIENT_S},
+    "batchq.cli.params": {"BRIEF_TIMEOUT": f"{PATIENT_S}s"},
+    "batchq.features.outbox.location": {"TIMEOUT_S": PATIENT_S},
+    "batchq.features.outbox.queries": {"BRIEF_TIMEOUT_S": PATIENT_S},
+    "batchq.stores.fallback.producer": {"_FLUSH_TIMEOUT_S": PATIENT_S},
+    "batchq.stores.redis.transport.connect": {"SINGLE_ATTEMPT_S": PATIENT_S},
+    "batchq.webhooks.client": {"CONNECT_TIMEOUT_S": PATIENT_S, "BODY_TIMEOUT_S": PATIENT_S},
+}
+
+
+def set_constants(module):
+    vars(module).update(CONSTANTS[module.__name__])
+
+
+def set_store_defaults(module):
+    module.RedisBase.__init__.__kwdefaults__.update(patience_s=PATIENT_S, socket_timeout_s=PATIENT_S)
+
+
+def set_unset_settings(module):
+    """Change the settings only on their way to the store, so that commands still show the real defaults."""
+    from dataclasses import replace
+
+    open_store, defaults = module.open_store, module.Settings()
+
+    def open_patient_store(url, settings, **options):
+        for name in ("enqueue_timeout", "socket_timeout"):
+            field = f"{name}_ms"
+            if name not in settings.sources and getattr(settings, field) == getattr(defaults, field):
+                settings = replace(settings, **{field: PATIENT_S * 1000})
+        return open_store(url, settings, **options)
+
+    module.open_store = open_patient_store
+
+
+CHANGES = {
+    **dict.fromkeys(CONSTANTS, set_constants),
+    "batchq.stores.redis.base": set_store_defaults,
+    "batchq.stores.factory": set_unset_settings,
+}
+
+
+class ChangingLoader(SourceFileLoader):
+    def exec_module(self, module):
+        super().exec_module(module)
+        CHANGES[self.name](module)
+
+
+class ChangingFinder:
+    @staticmethod
+    def find_spec(name, path=None, target=None):
+        spec = PathFinder.find_spec(name, path) if name in CHANGES else None
+        if spec is not None:
+            spec.loader = ChangingLoader(name, spec.origin)
+        return spec
+
+
+def run_hidden_module():
+    """Run the `sitecustomize` module that this one hides, such as a test's or Homebrew's."""
+    here = os.path.dirname(__file__)
+    if spec := PathFinder.find_spec("sitecustomize", [folder for folder in sys.path if folder != here]):
+        module = type(sys)(spec.name)
+        module.__file__ = spec.origin
+        spec.loader.exec_module(module)
+
+
+sys.meta_path.insert(0, ChangingFinder)
+if __name__ == "sitecustomize":
+    run_hidden_module()
