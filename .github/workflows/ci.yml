@@ -5,17 +5,22 @@ on:
   push:
     branches: [main]
   pull_request:
+  schedule:
+    - cron: "17 3 * * 1"
+  workflow_dispatch:
 
 permissions:
   contents: read
 
 concurrency:
-  group: ${{ github.workflow }}-${{ github.ref }}
+  group: ${{ github.workflow }}-${{ github.event_name }}-${{ github.ref }}
   cancel-in-progress: ${{ github.event_name == 'pull_request' }}
 
 jobs:
   check:
     name: make check (${{ matrix.os }}, Python ${{ matrix.python }})
+    # This installs the newest releases, so it can fail without a change of ours.
+    if: github.event_name == 'schedule' || github.event_name == 'workflow_dispatch'
     runs-on: ${{ matrix.os }}
     timeout-minutes: 30
     strategy:
@@ -35,10 +40,14 @@ jobs:
       # With CI set, pytest runs every test and requires every optional program.
       - run: env -u CI make check
 
-  full:
-    name: .ci/run
+  script:
+    name: ${{ matrix.script }}
     runs-on: ubuntu-latest
-    timeout-minutes: 90
+    timeout-minutes: 240
+    strategy:
+      matrix:
+        script:
+          - ${{ (github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '.ci/matrix' || '.ci/run' }}
     container:
       image: python:3.11-bookworm
       # The tests of a pool as PID 1 create namespaces, and other tests need orphans to be reaped.
@@ -53,4 +62,9 @@ jobs:
           init-shell: none
           micromamba-binary-path: /usr/local/bin/micromamba
       - run: git config --global --add safe.directory '*'
-      - run: .ci/run
+      - run: ${{ matrix.script }}
+      - uses: actions/upload-artifact@v4
+        if: always()
+        with:
+          name: logs
+          path: build

@@ -1,0 +1,151 @@
+# The functions that .ci/run and .ci/matrix share. Source this file with the script's name as its argument.
+#
+# Every step runs in a copy of the working tree, as it was when the script started. The logs stay in build/NAME.
+set -uo pipefail
+cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
+export CI=true PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore NO_MKDOCS_2_WARNING=1
+unset "${!BATCHQ_@}" PYTEST_ADDOPTS
+
+root=$PWD
+logs=$root/build/$1
+scratch=$(mktemp -d) || exit
+trap 'rm -rf "$scratch"' EXIT
+rm -rf "$logs"
+mkdir -p "$logs" "$scratch/bin" || exit
+tree=$(export GIT_INDEX_FILE=$scratch/index && git read-tree HEAD && git add -A && git write-tree) || exit
+
+EVERYTHING='.[test,test-apps,dev,docs]'
+
+steps=()
+failed_steps=()
+declare -A verdicts
+
+# step NAME: run the function of that name until one of its commands fails. The script then continues.
+step() {
+  local began=$SECONDS verdict=passed
+  printf '\n== %s (at %s s)\n' "$1" "$SECONDS"
+  # Bash ignores `set -e` inside a condition, so the status is read afterwards.
+  (set -e; "$1") 2>&1 | tee "$logs/$1.log"
+  if [ "${PIPESTATUS[0]}" -ne 0 ]; then
+    verdict=FAILED
+    failed_steps+=("$1")
+    echo "== $1 FAILED"
+  fi
+  steps+=("$1")
+  verdicts[$1]=$(printf '%s %5d s' "$verdict" $((SECONDS - began)))
+}
+
+# report: list the steps and the failed tests, and exit. If all passed, the last line is pytest's summary.
+report() {
+  local name
+  printf '\n== summary (%s s, logs in %s)\n' "$SECONDS" "${logs#"$root"/}"
+  for name in "${steps[@]}"; do
+    echo "${verdicts[$name]}  $name"
+  done
+  for name in "${steps[@]}"; do
+    sed -n "s/^FAILED: /FAILED in $name: /p" "$logs/$name.log" | uniq
+  done
+  for name in "${steps[@]}"; do
+    grep -aE '^[0-9]+ (passed|failed|errors?)\b.* in [0-9.]+s' "$logs/$name.log"
+  done
+  [ ${#failed_steps[@]} -eq 0 ] && exit 0
+  echo "Failed steps: ${failed_steps[*]}"
+  exit 1
+}
+
+# checkout NAME: copy the working tree and its history to $scratch/NAME, and change to that folder.
+checkout() {
+  git clone -q --no-checkout "$root" "$scratch/$1"
+  git -C "$root" archive "$tree" | tar -x -C "$scratch/$1"
+  cd "$scratch/$1"
+}
+
+# readme PROGRAM [PREFIX]...: run the README's command that ends with that program. A pytest warning is a failure.
+readme() {
+  local command output
+  command=$(grep -x "python3 -m venv .* && .venv/bin/$1" README.md)
+  output=$(mktemp -p "$scratch")
+  "${@:2}" env -u CI PIP_QUIET=1 bash -c "$command" | tee "$output"
+  if tail -n 1 "$output" | grep -qE '[0-9]+ warnings?'; then
+    echo "The README's command printed a warning."
+    return 1
+  fi
+}
+
+# uv ARGUMENT...: run uv, which is installed on first use.
+uv() {
+  if [ ! -x "$scratch/uv/bin/uv" ]; then
+    python3 -m venv "$scratch/uv"
+    "$scratch/uv/bin/pip" install -q uv
+  fi
+  "$scratch/uv/bin/uv" "$@"
+}
+
+# environment PYTHON [INSTALL ARGUMENT]...: create .venv in the current folder. It has pip, which a test needs.
+environment() {
+  "$1" -m venv .venv
+  uv pip install -q --compile-bytecode --python .venv "${@:2}"
+}
+
+# pins: print the versions of uv and of the packages in .venv, in the form of constraints.txt.
+pins() {
+  { uv pip freeze -q --exclude-editable --python .venv; uv pip freeze -q --python "$scratch/uv"; } |
+    grep -vE '^(pip|setuptools)==' | LC_ALL=C sort
+}
+
+# conda NAME SPECIFICATION: install a conda-forge package into $scratch/conda/NAME, unless it is there.
+conda() { [ -d "$scratch/conda/$1" ] || micromamba create -y -q -p "$scratch/conda/$1" -c conda-forge "$2"; }
+
+# apt_install PACKAGE...: install those of these Debian packages that are missing.
+apt_install() {
+  local package missing=()
+  for package; do
+    dpkg-query -W -f '${Status}' "$package" 2>/dev/null | grep -q 'ok installed' || missing+=("$package")
+  done
+  [ ${#missing[@]} -gt 0 ] || return 0
+  apt-get update -qq
+  # RUNLEVEL keeps the services from starting. The tests start their own servers.
+  RUNLEVEL=1 DEBIAN_FRONTEND=noninteractive apt-get install -y -qq --no-install-recommends "${missing[@]}" >/dev/null
+}
+
+# programs: install the databases, the browser and promtool. Put $scratch/bin on PATH to use promtool.
+programs() {
+  apt_install postgresql mariadb-server-core pgbouncer chromium fonts-dejavu-core util-linux
+  [ ! -e "$scratch/bin/promtool" ] || return 0
+  # Installing the whole package would add a service and the libraries of its web pages.
+  apt-get update -qq
+  (cd "$scratch" && apt-get download -qq -o APT::Sandbox::User=root prometheus && dpkg-deb -x prometheus_*.deb prometheus)
+  ln -s "$scratch/prometheus/usr/bin/promtool" "$scratch/bin"
+}
+
+# use_server PROGRAM: make the tests of this step use that redis-server or valkey-server.
+use_server() {
+  local folder
+  folder=$(mktemp -d -p "$scratch")
+  "$1" --version
+  ln -s "$1" "$folder"
+  export PATH=$folder:$scratch/bin:$PATH
+  BATCHQ__TEST_SERVERS=$(basename "$1" -server)
+  export BATCHQ__TEST_SERVERS
+}
+
+# static_checks: run the linters, the type checks and the build of the manual at once, and print each one's result.
+static_checks() {
+  local number status=0 pids=() output=$scratch/static
+  local commands=('ruff check .' 'ruff format --check .' lint-imports mypy
+    'mypy --platform darwin --cache-dir .mypy_cache/darwin' 'mkdocs build --strict -q')
+  for number in "${!commands[@]}"; do
+    PATH=$PWD/.venv/bin:$PATH bash -c "${commands[number]}" >"$output-$number" 2>&1 &
+    pids+=($!)
+  done
+  for number in "${!commands[@]}"; do
+    if wait "${pids[number]}"; then
+      echo "passed: ${commands[number]}"
+    else
+      status=1
+      echo "FAILED: ${commands[number]}"
+      cat "$output-$number"
+    fi
+  done
+  return "$status"
+}
