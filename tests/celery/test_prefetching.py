@@ -8,6 +8,7 @@ import pytest
 from batchq.job import Lost, pack_error
 from batchq.system.identity import new_worker_id
 from tests.support.dependencies import require
+from tests.support.operations import promote_all
 from tests.support.proxy import Proxy
 from tests.support.snippets import override
 from tests.support.waiting import until
@@ -128,7 +129,7 @@ def test_lost_task_runs_if_its_worker_would_have_saved_its_start(site):
                 "WorkerLost", "lease expired", attempt=1, at_ms=store.now_ms(), delay_ms=0, worker=worker
             )
             store.acknowledge(f"q{number}", worker, [Lost(claim, 0, 9, error)])
-            store.promote(f"q{number}")
+            promote_all(store, f"q{number}")
     site.burst("-q", "q0,q1,q2")
     assert (site.notes("ran"), len(list(site.jobs.jobs(state="dead")))) == ([0], 2)
 

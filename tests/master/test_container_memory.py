@@ -6,7 +6,7 @@ import pytest
 
 from batchq.core.states import State
 from batchq.job import Lost
-from tests.support.operations import an_error
+from tests.support.operations import an_error, promote_all
 from tests.support.pools import on_redis, on_spool
 from tests.support.snippets import HELD, HOUR_MS, override
 
@@ -137,7 +137,7 @@ def test_batch_handler_gets_a_job_alone_once_it_was_lost_twice(rig):
         rig.store.register("default", worker, HOUR_MS)
         claims = rig.store.claim("default", worker, 3, 0).claims
         rig.store.acknowledge("default", worker, [Lost(claim, 0, 10, an_error()) for claim in claims])
-        rig.store.promote("default")
+        promote_all(rig.store, "default")
     rig.until_counts(lost=6)
     rig.run_burst()
     assert (rig.folder / "sizes").read_text() == "1 1 1 "

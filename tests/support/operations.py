@@ -30,7 +30,7 @@ from batchq.job import (
     pack_row,
     random_name,
 )
-from tests.support.waiting import DEADLINE_S
+from tests.support.waiting import DEADLINE_S, until
 
 #: The queue of most tests.
 Q = "mail"
@@ -240,3 +240,13 @@ def batch_stats(store: Store, id: str = "b") -> BatchStats:
 def save(store, claim, cursor, sequence=1, worker="w1"):
     data = pack_checkpoint(read(store, claim.id).enqueued_ms, b"%d" % cursor, Progress(cursor, 1000))
     return store.checkpoint(Q, worker, claim, sequence, data)
+
+
+def promote_all(store: Store, queue: str = Q) -> None:
+    """Promote a queue's delayed jobs on a real clock. A job without a delay may be due only in the next millisecond."""
+
+    def is_done() -> bool:
+        store.promote(queue)
+        return store.stats(queue).counts["delayed"] == 0
+
+    until(is_done, "no job is delayed")

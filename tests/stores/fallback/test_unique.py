@@ -12,6 +12,7 @@ from batchq.stores.fallback.migration import migrate
 from tests.contract.policies import offer, with_policy
 from tests.support.operations import Q, a_job, listed, read
 from tests.support.proxy import Proxy
+from tests.support.waiting import until
 
 HOUR_MS = 3_600_000
 
@@ -51,7 +52,7 @@ def test_migrated_jobs_keep_their_keys_and_deadlines(store, spool):
     assert sum(migrate(source, store)) == 2
     source.close()
     assert offer(store, with_policy(a_job("b"), unique="k")) == "a"
-    assert store.promote(Q).overdue == ("late",)
+    assert until(lambda: store.promote(Q).overdue, "the deadline has passed") == ("late",)
 
 
 def test_migrated_sequence_keeps_its_order_and_its_delays(store, spool):
