@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import importlib
 import re
+import subprocess
 import sys
 from pathlib import Path
 from typing import Any
@@ -47,6 +48,14 @@ def test_benchmark_states_its_question_and_is_listed_in_the_readme(name: str) ->
 
 
 @pytest.mark.process
+def test_benchmarks_can_be_imported() -> None:
+    """Most of their smoke runs are slow tests, so this finds the usual fault sooner."""
+    subprocess.run(
+        [sys.executable, "-c", f"import compare, celery_tasks, {', '.join(NAMES)}"], cwd=BENCHMARKS, check=True
+    )
+
+
+@pytest.mark.process
 @pytest.mark.parametrize("name", [NAMES[0], *(pytest.param(name, marks=pytest.mark.slow) for name in NAMES[1:])])
 def test_smoke_run_gives_figures_for_both_stores(name: str, tmp_path: Path) -> None:
     lines = smoke(name, tmp_path, *(("--jobs", "20") if name == "webhooks" else ()))
@@ -84,7 +93,7 @@ def test_cluster_benchmark_shows_that_six_queues_use_every_primary(tmp_path: Pat
     assert [25 < share < 42 for share in shares["sequences, 6 queues"]] == [True] * 3
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_comparison_reports_every_figure_for_batchq(tmp_path: Path) -> None:
     """The other queues are not installed in the test environment."""
     lines = smoke("compare", tmp_path, "--only", "batchq")
@@ -149,7 +158,7 @@ def test_every_peer_definition_is_valid_without_the_peer_installed() -> None:
         assert all("=" in package or "@" in package for package in system.packages[:1]), system.name
 
 
-@pytest.mark.process
+@pytest.mark.slow
 def test_celery_smoke_run_gives_both_ratios(tmp_path):
     require("celery")
     rows = [line for line in smoke("celery_tasks", tmp_path) if re.search(r"\dx by rate .*\dx by CPU$", line)]

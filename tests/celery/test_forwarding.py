@@ -137,7 +137,7 @@ def test_only_served_queues_of_celery_are_read(new_broker, options):
     assert broker.redis.llen(f"{broker.prefix}emails") == 1
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.slow) for seed in (1, 2))])
 def test_pools_that_are_killed_or_overtaken_store_each_message_once(new_broker, monkeypatch, seed):
     broker, rng = new_broker("spool" if seed else "redis"), random.Random(seed)
     monkeypatch.setattr(lists, "MAX_HELD", 7)

@@ -216,7 +216,15 @@ CASES["cancel by priority"] = ("cancel", changing_state("cancel", State.PENDING,
 CASES["requeue by priority"] = ("requeue", changing_state("requeue", State.DEAD, priority=3))
 
 
-@pytest.mark.parametrize("name", CASES)
+def is_slow(name: str) -> bool:
+    """Acknowledgements have the most keys, so only three outcomes run with each option by default."""
+    outcome, _, option = name.partition(" ")
+    return bool(option) and outcome in OUTCOMES.keys() - {"complete", "retry", "die"}
+
+
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=pytest.mark.slow if is_slow(name) else ()) for name in CASES]
+)
 def test_key_of_the_wrong_type_leaves_no_operation_half_done(redis_server: Server, prefix: str, name: str) -> None:
     script, case = CASES[name]
     client = redis_server.client
