@@ -115,7 +115,7 @@ def own_server() -> Iterator[Server]:
 def test_top_reports_an_outage_and_reconnects(own_server: Server, here: Path) -> None:
     store = open_store(own_server.url, Settings())
     JobFactory(store).pending("p")
-    with top(own_server.url, here) as terminal:
+    with top(own_server.url, here, BATCHQ_ENQUEUE_TIMEOUT="200ms") as terminal:
         terminal.until("pending 1 ")
         own_server.kill()
         terminal.until("DOWN for")

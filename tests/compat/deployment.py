@@ -14,6 +14,7 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.startup import python_path
 from tests.support.waiting import DEADLINE_S
 
 HERE = Path(__file__).parent
@@ -70,13 +71,10 @@ class Deployment:
         self.url = url or f"spool:{self.spool}"
         self.prefix = prefix
         self.env = {name: value for name, value in os.environ.items() if not name.startswith("BATCHQ_")} | {
-            "PYTHONPATH": str(self.site),
+            "PYTHONPATH": python_path(self.site),
             "BATCHQ_URL": self.url,
             "BATCHQ_PREFIX": prefix,
             "BATCHQ_SPOOL": str(self.spool),
-            # The tests' patient defaults are written for the current code's modules, so a release needs settings.
-            "BATCHQ_ENQUEUE_TIMEOUT": f"{DEADLINE_S:g}s",
-            "BATCHQ_SOCKET_TIMEOUT": f"{DEADLINE_S:g}s",
         }
         self.folder.mkdir(exist_ok=True)
         for module in APPS:
@@ -89,7 +87,13 @@ class Deployment:
 
     def install_commit(self, commit):
         self.install(_compiled_package(commit))
+        # The tests' patient defaults are written for the current code's modules, so a release gets settings instead.
+        self.env["PYTHONPATH"] = str(self.site)
+        self.env["BATCHQ_ENQUEUE_TIMEOUT"] = self.env["BATCHQ_SOCKET_TIMEOUT"] = f"{DEADLINE_S:g}s"
         assert self.python("-c", "import batchq; print(batchq.__file__)").startswith(str(self.site))
+
+    def use_current_code(self):
+        self.env["PYTHONPATH"] = python_path()
 
     def python(self, *args, codes=(0,), timeout=100):
         done = subprocess.run(

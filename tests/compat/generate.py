@@ -38,6 +38,8 @@ def generate(name):
             stack.callback(server.stop)
             deployment.env["BATCHQ_FALLBACK_EPHEMERAL"] = "true"
         deployment.install_commit(commit)
+        if kind == "redis":
+            deployment.env["BATCHQ_ENQUEUE_TIMEOUT"] = "1s"  # The scenario includes an outage.
         (deployment.site / "tests").symlink_to(HERE.parent)
         (deployment.site / "sitecustomize.py").write_text(HIDE_HOST)
         if kind == "surface":

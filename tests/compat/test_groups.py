@@ -27,7 +27,7 @@ def test_0_2_pool_stops_at_the_first_job_with_a_sequence(deployment, app):
     with pytest.raises(AssertionError, match=r"version|schema"):
         deployment.cli("start", "tasks:app", "--burst")
     assert deployment.runs() == ["plain"]
-    del deployment.env["PYTHONPATH"]
+    deployment.use_current_code()
     deployment.cli("start", "tasks:app", "--burst", "-n", "2")
     assert deployment.runs() == ["plain", "first", "second"]
 
@@ -49,6 +49,6 @@ def test_0_2_import_resumes_with_its_policy_and_its_envelope_keys(deployment, ap
 
     deployment.install_commit(V0_2)
     assert list(import_both()) == [(2, 0, 0), (1, 0, 1)]
-    del deployment.env["PYTHONPATH"]
+    deployment.use_current_code()
     assert list(import_both()) == [(0, 2, 0), (0, 1, 1)]
     assert [job.job for job in app.jobs(state=State.PENDING)] == ["load", "load", "b"]

@@ -70,7 +70,7 @@ def test_results_of_a_program_are_kept_unless_it_has_changed(tmp_path, release):
     (tmp_path / "hold").touch()
     assert deployment.python("program.py", "ann", "bo", "cy") == "ann=61 bo=41 failed\n"
 
-    del deployment.env["PYTHONPATH"]
+    deployment.use_current_code()
     for name in ("hold", "runs.log"):
         (tmp_path / name).unlink()
     original = prices.read_text()

@@ -45,5 +45,5 @@ def test_released_pickles_load(tmp_path, release):
     deployment = Deployment(tmp_path)
     deployment.install_commit(release)
     deployment.python("-c", VALUES + DUMP)
-    del deployment.env["PYTHONPATH"]
+    deployment.use_current_code()
     assert deployment.python("-c", VALUES + LOAD) == "loaded\n"

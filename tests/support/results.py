@@ -58,7 +58,7 @@ def pytest_configure(config):
     # The variable is removed, because some tests start a pytest of their own.
     path = os.environ.pop("BATCHQ__TEST_RESULTS", None)
     lines = Path(path).read_text("utf-8").splitlines() if path and os.path.exists(path) else []
-    config.stash[_SETTLED] = [line.split("\t")[1] for line in lines]
+    config.stash[_SETTLED] = [name for line in lines for name in line.split("\t")[1:]]
     config.pluginmanager.register(Reporter(config, path and os.path.abspath(path)))
 
 
@@ -69,5 +69,6 @@ def pytest_configure_node(node):
 
 def pytest_collection_modifyitems(config, items):
     if settled := set(config.stash[_SETTLED]):
-        config.hook.pytest_deselected(items=[item for item in items if _key(item.nodeid) in settled])
-        items[:] = [item for item in items if _key(item.nodeid) not in settled]
+        left_out = {item for item in items if settled & {item.nodeid, _key(item.nodeid)}}
+        config.hook.pytest_deselected(items=list(left_out))
+        items[:] = [item for item in items if item not in left_out]

@@ -13,6 +13,7 @@ import batchq
 from tests.support.pools import url_of
 from tests.support.rig import Rig, opened
 from tests.support.servers import Servers
+from tests.support.startup import python_path
 from tests.support.systemd import Systemd, systemd, why_not
 
 UNIT = Path(__file__).parents[2] / "deploy" / "batchq.service"
@@ -66,7 +67,7 @@ class Service:
         text = text.replace("/run/batchq/", f"/run/batchq-test-{rig.mark}/").replace("RestartSec=5", "RestartSec=100ms")
         text = re.sub(r"^StateDirectory=.*\n", "", text, flags=re.MULTILINE)
         mine = {key: value for key, value in rig.env().items() if key.startswith("BATCHQ_") or key == "LEDGER"}
-        mine["PYTHONPATH"] = str(Path(batchq.__file__).parents[1])
+        mine["PYTHONPATH"] = python_path(Path(batchq.__file__).parents[1])
         lines = [f"WorkingDirectory={rig.folder}", *(f'Environment="{key}={value}"' for key, value in mine.items())]
         (manager.units / self.name).write_text(text.replace("[Service]", "\n".join(["[Service]", *lines])))
         assert manager.ctl("daemon-reload").returncode == 0

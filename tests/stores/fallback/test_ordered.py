@@ -36,7 +36,6 @@ from tests.support.waiting import let_pass, until
 
 @pytest.fixture
 def app(redis_server: Server, prefix: str, spool: Path) -> Iterator[App]:
-    # On a busy machine, too, nothing is spooled for want of an answer.
     app = App(redis_server.url, prefix=prefix, spool=str(spool), fallback_ephemeral=True, ordered=True)
     yield app
     app.close()

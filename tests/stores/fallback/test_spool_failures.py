@@ -34,7 +34,6 @@ def work(*args):
     note("E")
 """
 
-#: Redis refuses connections, so jobs go to the fallback spool.
 CALLS = "openat,write,pwrite64,fsync,fdatasync,rename,renameat,renameat2,link,linkat,unlink"
 
 

@@ -55,14 +55,14 @@ def pool_on(cluster: Cluster, folder: Path, prefix: str) -> Iterator[Rig]:
 
 
 @contextmanager
-def producing(rig: Rig, url: str) -> Iterator[list[str]]:
+def producing(rig: Rig, url: str, **settings: object) -> Iterator[list[str]]:
     """Enqueue jobs in a thread while the block runs, and yield the list of their ids."""
     ids: list[str] = []
     done = threading.Event()
 
     def produce() -> None:
         spool = str(rig.folder / "fallback")
-        with App(url, prefix=rig.prefix, spool=spool, fallback_ephemeral=True) as app:
+        with App(url, prefix=rig.prefix, spool=spool, fallback_ephemeral=True, **settings) as app:
             while not done.is_set():
                 ids.append(app.enqueue("work").id)
                 time.sleep(0.02)
@@ -148,9 +148,10 @@ def test_pool_follows_a_cluster_failover_under_load(flavour: str, tmp_path: Path
     try:
         with pool_on(cluster, tmp_path, prefix) as rig:
             pool = rig.start("--lease", "5s", n=2)
-            with producing(rig, cluster.url) as ids:
+            with producing(rig, cluster.url, enqueue_timeout=0.2) as ids:
                 rig.until(lambda: len(rig.ledger.ends()) >= 50, "jobs ran")
                 cluster.owner(f"{prefix}:{{default}}:rows").kill()
+                rig.until(lambda: not inbox_is_empty(rig), "a job is spooled")
                 rig.until(lambda: pool.lines("store_unavailable"), "the outage is logged")
                 rig.until(lambda: pool.lines("store_back"), "the recovery is logged")
             rig.until(lambda: inbox_is_empty(rig), "the spool is empty")

@@ -1,0 +1,43 @@
+"""The tests' patient timeouts replace real ones, and reach the programs that tests start."""
+
+import json
+import subprocess
+import sys
+
+import pytest
+
+from tests.support import ROOT
+from tests.support.commands import environment
+from tests.support.dependencies import require
+from tests.support.startup.sitecustomize import CONSTANTS, PATIENT_S
+
+pytestmark = pytest.mark.process
+
+TIMEOUTS = f"""
+import importlib, json
+from batchq import App
+from batchq.stores.redis.store import RedisStore
+
+found = {{}}
+for module, names in {CONSTANTS!r}.items():
+    for name in names:
+        found[f"{{module}}.{{name}}"] = getattr(importlib.import_module(module), name)
+url = "redis://unused.invalid"
+stores = {{"direct": RedisStore(url), "app": App(url).store, "lowered": App(url, enqueue_timeout=1).store}}
+for name, store in stores.items():
+    found[f"{{name}} call"] = store._links.patience_s
+    found[f"{{name}} reply"] = store._links._connector.socket_timeout_s
+print(json.dumps(found))
+"""
+
+
+def timeouts(*flags):
+    return json.loads(subprocess.check_output([sys.executable, *flags, "-c", TIMEOUTS], env=environment(), cwd=ROOT))
+
+
+def test_programs_get_patient_timeouts_unless_they_set_their_own():
+    require("celery")
+    real, patient = timeouts("-E"), timeouts()
+    assert real.pop("lowered call") == patient.pop("lowered call") == 1
+    assert set(patient.values()) == {PATIENT_S, f"{PATIENT_S}s"}
+    assert [name for name in real if real[name] == patient[name]] == []
