@@ -6,10 +6,16 @@ cd "$(dirname "${BASH_SOURCE[0]}")/.." || exit
 export CI=true PIP_DISABLE_PIP_VERSION_CHECK=1 PIP_ROOT_USER_ACTION=ignore NO_MKDOCS_2_WARNING=1
 unset "${!BATCHQ_@}" PYTEST_ADDOPTS
 
+if [ "$(git rev-parse --is-shallow-repository)" != false ]; then
+  echo "The compatibility tests run released code from the git history. Run git fetch --unshallow." >&2
+  exit 2
+fi
+
 root=$PWD
 logs=$root/build/$1
 scratch=$(mktemp -d) || exit
 trap 'rm -rf "$scratch"' EXIT
+trap 'exit 130' INT
 rm -rf "$logs"
 mkdir -p "$logs" "$scratch/bin" || exit
 tree=$(export GIT_INDEX_FILE=$scratch/index && git read-tree HEAD && git add -A && git write-tree) || exit
