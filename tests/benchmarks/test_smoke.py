@@ -50,9 +50,7 @@ def test_benchmark_states_its_question_and_is_listed_in_the_readme(name: str) ->
 @pytest.mark.process
 def test_benchmarks_can_be_imported() -> None:
     """Most of their smoke runs are slow tests, so this finds the usual fault sooner."""
-    subprocess.run(
-        [sys.executable, "-c", f"import compare, celery_tasks, {', '.join(NAMES)}"], cwd=BENCHMARKS, check=True
-    )
+    subprocess.run([sys.executable, "-c", f"import compare, {', '.join(NAMES)}"], cwd=BENCHMARKS, check=True)
 
 
 @pytest.mark.process
@@ -158,7 +156,7 @@ def test_every_peer_definition_is_valid_without_the_peer_installed() -> None:
         assert all("=" in package or "@" in package for package in system.packages[:1]), system.name
 
 
-@pytest.mark.slow
+@pytest.mark.process
 def test_celery_smoke_run_gives_both_ratios(tmp_path):
     require("celery")
     rows = [line for line in smoke("celery_tasks", tmp_path) if re.search(r"\dx by rate .*\dx by CPU$", line)]
