@@ -11,6 +11,8 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
+from batchq.core.files import write_durably
+
 if TYPE_CHECKING:
     from batchq.core.config import Settings
 
@@ -48,17 +50,9 @@ class Blobs:
         """Return the name of a new file. The folder is never created, because that would hide a missing mount."""
         assert self._settings is not None
         name = f"{store_key(self._settings())}{os.urandom(12).hex()}.blob"
-        path = self._path(name)
         try:
-            with open(path, "xb") as file:
-                file.writelines(parts)
-                file.flush()
-                os.fsync(file.fileno())
-            folder = os.open(os.path.dirname(path), os.O_RDONLY)
-            try:
-                os.fsync(folder)
-            finally:
-                os.close(folder)
+            # Programs of several users may share the folder. Nothing refers to the file yet.
+            write_durably(self._path(name), parts, mode=0o666, atomic=False)
         except OSError as error:
             self.delete([name])
             raise BlobError(f"Cannot write to the blobs folder {self.folder()}: {error.strerror}") from None
