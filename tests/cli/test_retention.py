@@ -28,11 +28,13 @@ def test_only_dead_jobs_and_counters_remain_after_retention(rig: Rig, rounds: in
         assert rig.stats().counts["dead"] == dead
         over_ms = rig.store.now_ms() + 600
         rig.until(lambda: rig.store.now_ms() > over_ms, "results and ids have expired")  # noqa: B023
-        rig.run_burst(*options, n=1)
-        stats = rig.stats()
-        assert (stats.counts["completed"], stats.counts["dead"]) == (0, dead)
+        # A burst would exit before it has deleted this many results.
+        pool = rig.start(*options)
+        rig.until(lambda: rig.stats().counts["completed"] == 0, "the results are deleted")
+        assert pool.stop() == 0
+        assert rig.stats().counts["dead"] == dead
         if rig.kind != "spool":
-            # Shared tracebacks go in the sweep after the last result, which a burst does not wait for.
+            # Shared tracebacks go in the sweep after the last result, which a stop does not wait for.
             rig.store.promote("default")
             assert_only_dead_jobs_remain(rig, dead)
             used.append(int(server_of(rig).info("memory")["used_memory"]))

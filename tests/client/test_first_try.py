@@ -19,7 +19,7 @@ from tests.support.interrupts import Interrupted, interrupt_at
 from tests.support.operations import a_job
 from tests.support.proxy import Proxy
 from tests.support.timeouts import HOUR_S, retry_once, set_timeout
-from tests.support.tls_proxy import CA_PEM, tls_in_front_of
+from tests.support.tls_proxy import TRUST_CA, tls_in_front_of
 from tests.support.topology import Watched
 
 
@@ -78,7 +78,7 @@ def test_healthy_server_needs_one_request(open_app, proxy, enqueue, tries):
 
 def test_first_try_over_tls(open_app, redis_server, enqueue, tries):
     with tls_in_front_of(redis_server) as port:
-        app = open_app(f"rediss://localhost:{port}/0?ssl_ca_certs={CA_PEM}")
+        app = open_app(f"rediss://localhost:{port}/0?{TRUST_CA}")
         enqueue(app, 1)
         assert tries == {"sent": 1}
         assert pending(app) == [0, 1]

@@ -9,6 +9,7 @@ import subprocess
 import sys
 import textwrap
 import traceback
+import warnings
 from collections.abc import Callable
 from pathlib import Path
 
@@ -69,7 +70,9 @@ fs.passed = passed
 
 def fork(work: Callable[[], object]) -> int:
     """Run `work` in a forked child and return its pid. The child exits with 0, or with 1 after an exception."""
-    pid = os.fork()
+    # The other threads are those of pytest's plugins, which a child never uses.
+    with warnings.catch_warnings(action="ignore", category=DeprecationWarning):
+        pid = os.fork()
     if pid:
         return pid
     try:

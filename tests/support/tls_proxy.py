@@ -8,12 +8,15 @@ import time
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from urllib.parse import quote, urlencode
 
 from tests.support.servers import Server
 
 TLS = Path(__file__).parent / "tls"
 #: For `localhost` and 127.0.0.1, signed by ca.pem; good for a hundred years.
 SERVER_PEM, CA_PEM = TLS / "server.pem", TLS / "ca.pem"
+#: The path of a checkout may have characters that a URL cannot have.
+TRUST_CA = urlencode({"ssl_ca_certs": CA_PEM}, quote_via=quote)
 
 
 def _relay(raw: socket.socket, context: ssl.SSLContext, port: int, delay_s: float) -> None:

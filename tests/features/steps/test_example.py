@@ -60,8 +60,11 @@ def test_no_request_is_refused_and_no_document_is_lost(store, tmp_path):
         (tmp_path / "pipeline.py").write_text(files["pipeline.py"].replace(CHARGE, change + CHARGE))
         site.run("-m", "batchq", "check", "--replay", code=code)
 
+    def document(number):
+        return app.get(f"document-{number}", "documents")
+
     def awaits_approval(number):
-        return app.get(f"document-{number}", "documents").waits_for == ("approval",)
+        return document(number).waits_for == ("approval",)
 
     with log.open("w") as file, running(site, "api.py", str(port), stdout=file), App(url, prefix=prefix) as app:
         site.run("pipeline.py")
@@ -70,7 +73,7 @@ def test_no_request_is_refused_and_no_document_is_lost(store, tmp_path):
                 until(lambda count=count: len(requests()) >= count, "requests", 120)
                 workers = [one for one in psutil.Process(master.pid).children() if one.status() != psutil.STATUS_ZOMBIE]
                 max(workers, key=psutil.Process.create_time).kill()
-            until(lambda: sum(job.has_steps for job in app.jobs(queue="documents")) == 12, "the charges", 120)
+            until(lambda: all(document(number).has_steps for number in range(12)), "the charges", 120)
         deploy(f"    {SCAN}", code=1)
         deploy(f'    if await job.apatched("scan"):\n        {SCAN}', code=0)
         with running(site, *start):

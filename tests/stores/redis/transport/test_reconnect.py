@@ -12,7 +12,7 @@ from batchq.stores.redis.transport.connector import DISCOVERY_TIMEOUT_S
 from tests.support.outages import APP
 from tests.support.rig import freeze, opened
 from tests.support.servers import free_port
-from tests.support.tls_proxy import CA_PEM, tls_in_front_of
+from tests.support.tls_proxy import TRUST_CA, tls_in_front_of
 from tests.support.topology import Cluster, Watched
 from tests.support.waiting import until
 
@@ -72,7 +72,7 @@ def test_producer_recovers_when_the_first_cluster_primary_hangs(flavour, produce
 def test_producer_recovers_when_connecting_takes_longer_than_the_first_probe(serve, producer):
     server = serve()
     with tls_in_front_of(server, delay_s=PROBE_WAIT_S) as port:
-        app = producer(f"rediss://127.0.0.1:{port}?ssl_ca_certs={CA_PEM}", enqueue_timeout=1)
+        app = producer(f"rediss://127.0.0.1:{port}?{TRUST_CA}", enqueue_timeout=1)
         until_direct(app)
         with frozen(server):
             assert app.enqueue("work").spooled
@@ -84,7 +84,7 @@ def test_only_seed_node_may_use_the_whole_timeout(serve, producer):
     node.client.execute_command("CLUSTER", "ADDSLOTSRANGE", 0, 16383)
     with tls_in_front_of(node, delay_s=DISCOVERY_TIMEOUT_S) as port:
         node.client.config_set("cluster-announce-port", port)
-        app = producer(f"rediss+cluster://127.0.0.1:{port}?ssl_ca_certs={CA_PEM}")
+        app = producer(f"rediss+cluster://127.0.0.1:{port}?{TRUST_CA}")
         assert app.store.now_ms()
 
 

@@ -24,13 +24,13 @@ from tests.support.rig import opened
 from tests.support.servers import Server
 from tests.support.snippets import NO_POLLING, NO_POLLING_FLAGS
 from tests.support.startup.sitecustomize import PATIENT_S
-from tests.support.tls_proxy import CA_PEM, tls_in_front_of
+from tests.support.tls_proxy import TRUST_CA, tls_in_front_of
 
 
 @pytest.fixture(params=["127.0.0.1", "localhost"])
 def tls_url(request: pytest.FixtureRequest, redis_server: Server) -> Iterator[str]:
     with tls_in_front_of(redis_server) as port:
-        yield f"rediss://{request.param}:{port}/0?ssl_ca_certs={CA_PEM}"
+        yield f"rediss://{request.param}:{port}/0?{TRUST_CA}"
 
 
 def test_every_store_operation_works_over_tls(tls_url: str, prefix: str) -> None:
@@ -57,7 +57,7 @@ def test_untrusted_or_mismatched_certificate_is_refused(
 ) -> None:
     resolver.set()
     with tls_in_front_of(redis_server) as port:
-        for url in (f"rediss://127.0.0.1:{port}/0", f"rediss://db.example:{port}/0?ssl_ca_certs={CA_PEM}"):
+        for url in (f"rediss://127.0.0.1:{port}/0", f"rediss://db.example:{port}/0?{TRUST_CA}"):
             store = RedisStore(url, prefix=prefix, patience_s=0.2)
             with pytest.raises(StoreUnavailable) as caught:
                 store.enqueue("mail", [NewJob(new_id(), pack_row("work"))])
