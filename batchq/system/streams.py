@@ -42,10 +42,10 @@ class _LossyFile(io.FileIO):
         self._lost = 0
         self._why = ""
         self._recovered = False
-        #: Whether the last write ended in the middle of a line, and the `id()` of its job's scratch dict.
+        #: Whether the last write ended in the middle of a line, and the `id()` of its job's scratch.
         self._mid_line = False
         self._last_owner = 0
-        #: The lines that have not ended, by the `id()` of each job's scratch dict, so that jobs do not mix their text.
+        #: The lines that have not ended, by the `id()` of each job's scratch, so that jobs do not mix their text.
         self._unfinished: dict[int, bytes] = {}
 
     def close(self) -> None:
@@ -176,7 +176,7 @@ def _writer(fd: int, before: TextIO | None) -> TextIO:
 
 
 def end_lines(scratch: object) -> None:
-    """Write the lines that the job with this scratch dict has left unfinished."""
+    """Write the lines that the job with this scratch has left unfinished."""
     for raw in _files.values():
         raw.end_line(scratch)
 

@@ -104,7 +104,7 @@ def mismatch_of(snapshot: Snapshot, runner: Runner, call: Callable[[Prepared], O
         tracker._steps = _CheckedSteps(job, tracker)
         runner.tracker_of = lambda _: tracker
         tracker.close(outcome := call(job))
-        if isinstance(ended := job.scratch.get("ended"), Yielded) and not isinstance(ended, StepsMismatch):
+        if isinstance(ended := job.scratch.ended, Yielded) and not isinstance(ended, StepsMismatch):
             return ""
     if not (error := getattr(outcome, "error", b"")):
         how = "was snoozed" if isinstance(outcome, Snoozed) else "returned"

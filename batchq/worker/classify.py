@@ -5,8 +5,9 @@ from __future__ import annotations
 from traceback import walk_tb
 
 from batchq.core.arity import innermost
-from batchq.core.attempt import FailedStep, JobFailed, Prepared
+from batchq.core.attempt import JobFailed, Prepared
 from batchq.core.registry import HandlerSpec
+from batchq.core.scratch import FailedStep
 from batchq.errors import Continued, Dead, JobCancelled, JobTimeout, Retry, StepRetried
 
 
@@ -26,7 +27,7 @@ def is_retryable(spec: HandlerSpec, error: BaseException) -> bool:
 
 def ending_of(job: Prepared, error: BaseException) -> BaseException:
     """Return the exception that decides the outcome of an attempt whose handler has raised `error`."""
-    ended: BaseException = job.scratch.get("ended", error)
+    ended = error if job.scratch.ended is None else job.scratch.ended
     return (ended.__cause__ or ended) if type(ended) is StepRetried else ended
 
 
@@ -39,7 +40,7 @@ def ends_as_cancelled(error: BaseException) -> bool:
 
 def failed_step(job: Prepared, error: BaseException) -> FailedStep | None:
     """Return the durable step that has raised this error or a member of this group, if one has."""
-    found: list[FailedStep] = [step for step in job.scratch.get("failed_steps", {}).values() if step.error is error]
+    found = [step for step in job.scratch.failed_steps.values() if step.error is error]
     if not found and isinstance(error, BaseExceptionGroup):
         found = [step for inner in error.exceptions if (step := failed_step(job, inner))]
     return found[0] if found else None

@@ -32,12 +32,12 @@ class LiveLogs:
         return [
             self._checkpoints.tracker(job)
             for job, started_ns in running
-            if "output" in job.scratch
+            if job.scratch.output is not None
             and now_ns - started_ns >= interval_ns
             and (job.spec.history or self._level) == "full"
         ]
 
     def save(self, trackers: Sequence[AttemptTracker]) -> None:
-        by_age = sorted(trackers, key=lambda tracker: tracker.job.scratch.get("logs_saved_ns", 0))
+        by_age = sorted(trackers, key=lambda tracker: tracker.job.scratch.logs_saved_ns)
         for tracker in islice(filter(AttemptTracker.save_logs, by_age), MAX_WRITES):
-            tracker.job.scratch["logs_saved_ns"] = monotonic_ns()
+            tracker.job.scratch.logs_saved_ns = monotonic_ns()

@@ -7,8 +7,8 @@ from datetime import datetime
 from functools import partial
 from typing import Any, NoReturn
 
-from batchq.core.attempt import FailedStep
 from batchq.core.durations import Duration
+from batchq.core.scratch import FailedStep
 from batchq.core.steps import NEVER_MS, Suspension, child_of, child_signal, pack_entry
 from batchq.errors import Continued, JobCancelled, SignalTimeout, Suspended
 from batchq.features.steps.attempt import CANCELLED, RESTART, Steps
@@ -74,7 +74,7 @@ class WaitingSteps(Steps):
         if saved.state == "timed_out":
             raise SignalTimeout(saved.key.name)
         if saved.state == "cancelled":
-            self._job.scratch["is_cancelled"] = True
+            self._job.scratch.is_cancelled = True
             raise JobCancelled(CANCELLED)
         return saved if saved.key.name in self._writer.journal.children else saved.value
 
