@@ -13,6 +13,7 @@ from typing import Any, NoReturn
 
 from batchq import log
 from batchq.integrations import exits
+from batchq.system import inherited_files
 
 #: The time limits for all exit functions together, and for the flush that follows them.
 FUNCTIONS_S, FLUSH_S = 3.0, 2.0
@@ -65,6 +66,7 @@ class ChildExit:
 
 
 def _flush_streams() -> None:
+    inherited_files.flush()
     for stream in (sys.stdout, sys.stderr):
         with contextlib.suppress(Exception):
             stream.flush()

@@ -12,18 +12,42 @@ import socket
 import stat
 import sys
 import time
+import warnings
 from functools import cache
 
 from batchq import backoff, log
 from batchq.errors import ConfigError
 from batchq.integrations import django, exits, numeric, sqlalchemy
-from batchq.system import streams
-from batchq.system.threads import app_threads, native_threads
+from batchq.system import inherited_files, streams
+from batchq.system.threads import app_threads, describe_native, native_threads
 
 _REMEDY = "Create them in an @app.on_worker_start hook, or start with --no-preload."
 
 #: Kept alive, because closing a stream takes its lock and writes the program's buffered text again.
 _inherited_streams: list[object] = []
+
+
+def fork() -> int:
+    """Like `os.fork`, but the child can use the OpenMP and the files of its parent."""
+    sys.stdout.flush()
+    sys.stderr.flush()
+    numeric.release_openmp_threads()
+    threads, positions = native_threads(), inherited_files.before_fork()
+    with warnings.catch_warnings():
+        # Python warns about any thread, but batchq's own are prepared for a fork.
+        if not app_threads():
+            warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
+        pid = os.fork()
+    if pid == 0:
+        try:
+            # Some libraries, such as OpenBLAS, stop their threads during the fork. Any other may be OpenMP's.
+            if any(os.path.exists(f"/proc/{thread_id}") for thread_id in threads):
+                numeric.disable_inherited_openmp()
+            inherited_files.after_fork(positions)
+        except BaseException as error:  # noqa: BLE001 - the child must never return into its parent's error handling
+            log.event("error", "worker_failed", pid=os.getpid(), error=repr(error), exc=error)
+            os._exit(1)
+    return pid
 
 
 def close_connections() -> None:
@@ -56,9 +80,10 @@ def warn_about_threads() -> None:
     if native_threads():
         # The kernel lists a thread for a moment after it was joined.
         time.sleep(0.1)
-    if names := {*(thread.name for thread in app_threads()), *native_threads()}:
+    if names := {thread.name for thread in app_threads()}:
         why = f"These threads do not survive the fork, so jobs that need them may hang or lose data. {_REMEDY}"
         log.event("warning", "fork_unsafe", threads=",".join(sorted(names)), why=why)
+    _warn_about_native_threads("start with --no-preload")
 
 
 def refuse_sqlite_transactions() -> None:
@@ -114,10 +139,15 @@ def _is_plain_file(stream: object) -> bool:
 @cache
 def warn_about_native_threads() -> None:
     """Warn once about a running program's thread pools. Call after a fork, like `warn_about_threads`."""
+    _warn_about_native_threads("import and use that library only in the function that the workers run")
+
+
+def _warn_about_native_threads(remedy: str) -> None:
+    """A start hook is not the remedy, because some libraries start a thread when they are imported."""
     # Jupyter's messaging threads are not needed by jobs.
-    if names := {name for name in native_threads() if not name.startswith("ZMQbg")}:
-        why = "Workers do not have these threads, so a job that uses their library may hang. Use it after the block."
-        log.event("warning", "fork_unsafe", threads=",".join(sorted(names)), why=why)
+    if names := [name for name in native_threads().values() if not name.startswith("ZMQbg")]:
+        why = f"A library has started threads, which workers do not have. If jobs hang, {remedy}."
+        log.event("warning", "fork_unsafe", threads=describe_native(names), why=why)
 
 
 def _peers() -> dict[int, str]:

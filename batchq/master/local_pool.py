@@ -12,10 +12,8 @@ import os
 import shutil
 import signal
 import socket
-import sys
 import threading
 import time
-import warnings
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import ExitStack, suppress
 from dataclasses import replace
@@ -28,7 +26,7 @@ from batchq.core.clock import monotonic
 from batchq.core.definitions import is_importable
 from batchq.errors import BatchqError, ConfigError, PoolFailed, StoreError
 from batchq.features.tasks import FeatureDescription
-from batchq.integrations.numeric import ThreadLimit, disable_inherited_openmp, release_openmp_threads
+from batchq.integrations.numeric import ThreadLimit
 from batchq.master import fork_safety
 from batchq.master.application import prepare
 from batchq.master.caller import FINISH, READY, SUCCEEDED, Caller
@@ -41,7 +39,7 @@ from batchq.master.signals import blocked, unblock
 from batchq.master.temporary_spool import temporary_store
 from batchq.stores import failure_log
 from batchq.stores.maintenance import discard_batch
-from batchq.system.threads import app_threads
+from batchq.system import inherited_files
 from batchq.worker.app_interface import PoolApp
 
 POLL_S = 0.005
@@ -64,14 +62,6 @@ _REASONS = {
 def _reap(pid: int) -> None:
     with suppress(ChildProcessError):
         os.waitpid(pid, 0)
-
-
-def _fork() -> int:
-    with warnings.catch_warnings():
-        # Python warns about any thread, but batchq's own are prepared for a fork.
-        if not app_threads():
-            warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
-        return os.fork()
 
 
 def _context_for_jobs() -> contextvars.Context:
@@ -157,12 +147,10 @@ class LocalPool:
         self._channel, theirs = socket.socketpair()
         self._stack.enter_context(self._channel)
         self._stack.callback(self._stop)
-        sys.stdout.flush()
-        sys.stderr.flush()
-        release_openmp_threads()
+        inherited_files.find_outputs()
         self._map_prefix = map_id_prefix.get()
         with theirs, blocked():
-            self.pid = _fork()
+            self.pid = fork_safety.fork()
             if self.pid == 0:
                 self._run_child(Caller(self._caller_pid, theirs, self._exclusive_queues()))
         self._channel.setblocking(False)
@@ -294,7 +282,6 @@ class LocalPool:
         settings = producer.set_flags({**producer.flags, **own, **self._settings})
         config.pop_notify_variables(caller.pid)
         ThreadLimit(settings.process_bounds[1]).apply_to_loaded()
-        disable_inherited_openmp()
         application, settings = prepare(lambda: app, settings)
         # These belong to the project's `batchq start`, which may be running.
         if "pid_file" not in self._settings:

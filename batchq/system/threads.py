@@ -3,10 +3,13 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import sys
 import threading
 from collections.abc import Collection
 from pathlib import Path
+
+from batchq.core.text import plural
 
 #: These packages restart their threads after a fork, and run no job code in them.
 _SELF_MANAGED = ("sentry_sdk.", "opentelemetry.")
@@ -36,18 +39,29 @@ def working_threads(background: Collection[threading.Thread]) -> list[str]:
     return names
 
 
-def native_threads() -> list[str]:
-    """Name the threads that extension modules have started. Finds none outside Linux."""
+def native_threads() -> dict[str, str]:
+    """Name the threads that extension modules have started, by id. Finds none outside Linux."""
     # After a fork, the current thread's object may still have its parent's id.
     known = {str(threading.get_native_id()), *(str(thread.native_id) for thread in threading.enumerate())}
-    names = []
+    names = {}
     with contextlib.suppress(OSError):
         for task in Path("/proc/self/task").iterdir():
             if task.name not in known:
                 with contextlib.suppress(OSError):
-                    names.append((task / "comm").read_text(errors="replace").strip())
+                    names[task.name] = _name_of(task)
     # The allocator works without its background threads.
-    return [name for name in names if name != "jemalloc_bg_thd"]
+    return {thread_id: name for thread_id, name in names.items() if name != "jemalloc_bg_thd"}
+
+
+def describe_native(names: Collection[str]) -> str:
+    """Count the threads, and list their names. A thread without a name has that of the process at its start."""
+    programs = {os.path.basename(path)[:15] for path in (*sys.orig_argv[:1], *sys.argv[:1])}
+    own = sorted(set(names) - programs - {_name_of(Path("/proc/self"))})
+    return plural(len(names), "native thread") + (f" ({','.join(own)})" if own else "")
+
+
+def _name_of(task: Path) -> str:
+    return (task / "comm").read_text(errors="replace").strip()
 
 
 def _module_of(thread: threading.Thread) -> str:

@@ -1,6 +1,7 @@
 """Real libraries across the fork and at a worker's exit."""
 
 import os
+import re
 import signal
 import socket
 import subprocess
@@ -137,10 +138,13 @@ def test_threads_and_sockets_cause_warnings_that_no_preload_resolves(rig):
     rig.app(FULL_FLUSH + RECORD + THREADS)
     with socket.create_server(("127.0.0.1", 0)) as server:
         port = str(server.getsockname()[1])
-        sockets, threads = rig.run_burst(n=2, PORT=port).lines("fork_unsafe")
+        sockets, threads, *native = rig.run_burst(n=2, PORT=port).lines("fork_unsafe")
         assert f"sockets=127.0.0.1:{port} " in sockets
         assert "_monitor" in threads
-        assert "polars" in threads or sys.platform != "linux"
+        if sys.platform == "linux":
+            [line] = native
+            assert re.search(r"\d+ native threads \(.*polars.*--no-preload", line)
+            assert "on_worker_start" not in line
         assert all("--no-preload" in line and "on_worker_start" in line for line in (sockets, threads))
         rig.enqueue_many("compute", [()] * 3)
         assert not rig.run_burst("--no-preload", PORT=port).lines("fork_unsafe")
@@ -253,3 +257,72 @@ def test_worker_flushes_and_runs_only_its_own_exit_functions(rig):
     assert pool.stop(signal.SIGTERM) == 0
     assert Counter(records(rig)) == expected | {"master log": 1, "master exit": 1}
     assert not pool.lines("fork_unsafe") + pool.lines("worker_died")
+
+
+OPENMP = """
+import ctypes, glob, sklearn
+
+paths = [*glob.glob(f"{sklearn.__path__[0]}/../scikit_learn.libs/libgomp*"), "libgomp.so.1"]
+libraries = [ctypes.CDLL(path) for path in paths]
+
+
+@app.job(max_attempts=1)
+def compute():
+    for library in libraries:
+        library.GOMP_parallel(ctypes.CDLL(None).getpid, None, 2, 0)
+
+
+@app.job
+def count_threads():
+    record({library.omp_get_max_threads() for library in libraries})
+"""
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="GNU OpenMP is used on Linux")
+def test_openmp_that_was_used_at_import_does_not_hang_a_worker_even_after_a_reload(rig):
+    require("sklearn")
+    rig.app(OPENMP + "compute()")
+    pool = rig.start()
+    rig.enqueue("compute")
+    rig.until_counts(done=1)
+    pool.send(signal.SIGHUP)
+    rig.until(lambda: pool.lines("reloaded"), "the pool has reloaded")
+    rig.enqueue("compute")
+    rig.until_counts(done=2)
+
+
+@pytest.mark.slow
+@pytest.mark.skipif(sys.platform != "linux", reason="GNU OpenMP is used on Linux")
+def test_openmp_that_was_only_loaded_keeps_its_threads(rig):
+    require("sklearn")
+    rig.app(RECORD + OPENMP)
+    rig.enqueue("count_threads")
+    rig.run_burst(OMP_NUM_THREADS="3")
+    assert records(rig) == ["{3}"]
+
+
+FILES = """
+source, output = open("source", "rb", buffering=0), open("records", "w")
+source.read(2)
+output.write("header\\n")
+
+
+@app.job(max_attempts=1)
+def copy():
+    print(source.read(3).decode(), file=output)
+
+
+@app.on_worker_stop
+def sign():
+    print("end", file=output)
+"""
+
+
+def test_each_worker_reads_from_the_position_at_import_and_its_lines_are_written_once(rig):
+    (rig.folder / "source").write_text("0123456789")
+    rig.app(FILES)
+    rig.enqueue_many("copy", [()] * 2)
+    rig.run_burst("--max-jobs", "1")
+    lines = records(rig)
+    assert [line for line in lines if line != "end"] == ["header", "234", "234"]
+    assert lines.count("end") >= 2

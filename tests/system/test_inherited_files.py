@@ -1,0 +1,90 @@
+"""Files that a program has open while it forks workers."""
+
+import textwrap
+
+import pytest
+
+from batchq.system import threads
+from tests.support.program import Program
+
+pytestmark = pytest.mark.process
+
+IMPORTS = "import batchq, gzip, os, signal, tempfile\napp = batchq.App()\n"
+
+
+@pytest.fixture
+def script(tmp_path):
+    return lambda source: Program(tmp_path, {"script.py": IMPORTS + textwrap.dedent(source)}).run("script.py")
+
+
+def test_workers_and_the_program_do_not_move_each_others_position(script):
+    done = script("""
+    with open("data", "w") as file:
+        file.writelines(f"{n:07}\\n" for n in range(50_000))
+    lines = open("data")
+    next(lines)
+
+    def read_the_rest(n):
+        return [int(line) for line in lines] in ([], list(range(1, 50_000)))
+
+    print(all(batchq.map(read_the_rest, range(20), processes=2)), read_the_rest(0), lines.tell())
+    """)
+    assert (done.stdout, done.stderr) == ("True True 400000\n", "")
+
+
+def test_lines_of_finished_jobs_are_whole_and_survive_a_killed_worker(script, tmp_path):
+    done = script("""
+    text, binary = open("text", "w"), open("binary", "ab")
+    unused = gzip.open("unused.gz", "wt"), tempfile.TemporaryFile()
+
+    def write(line):
+        print(line, file=text)
+        binary.write(line.encode())
+        binary.write(b"\\n")
+
+    @app.job(max_attempts=1)
+    def work(n):
+        for line in range(3000):
+            write(f"{n}.{line}")
+        if n % 5 == 4:
+            os.kill(os.getpid(), signal.SIGKILL)
+
+    write("first")
+    with app.pool(2, isolated=True):
+        list(work.map(range(10), return_exceptions=True))
+    write("last")
+    text.close()
+    binary.close()
+    """)
+    assert "fork_unsafe" not in done.stderr
+    for name in ("text", "binary"):
+        first, *lines, last = (tmp_path / name).read_text().splitlines()
+        assert (first, last) == ("first", "last")
+        assert sorted(lines) == sorted(f"{n}.{line}" for n in range(10) if n % 5 != 4 for line in range(3000))
+
+
+def test_files_that_cannot_be_shared_are_named_when_a_worker_uses_them(script, tmp_path):
+    done = script("""
+    both, packed = open("both", "w+b"), gzip.open("packed.gz", "wt")
+
+    def use(n):
+        both.read(1)
+        print(n, file=packed)
+
+    list(batchq.map(use, range(5), processes=1))
+    packed.write("from the program")
+    packed.close()
+    print(gzip.open("packed.gz", "rt").read())
+    """)
+    [both, packed] = sorted(done.stderr.splitlines(), key=lambda line: "packed.gz" in line)
+    assert f"{tmp_path}/both" in both
+    assert "without + in its mode" in both
+    assert f"{tmp_path}/packed.gz" in packed
+    assert done.stdout == "from the program\n"
+
+
+def test_thread_without_a_name_is_not_named_after_the_program(monkeypatch):
+    monkeypatch.setattr(threads, "_name_of", lambda task: "renamed")
+    monkeypatch.setattr("sys.argv", ["/opt/venv/bin/batchq", "start"])
+    assert threads.describe_native(["batchq"]) == "1 native thread"
+    assert threads.describe_native(["renamed", "polars-0"]) == "2 native threads (polars-0)"
