@@ -64,7 +64,7 @@ class LimitWatch(Task):
         interrupted_at = child.interrupted_at.get(run.number)
         if interrupted_at is not None:
             if entry.heard != run.number:
-                child.wake()
+                child.signal_interrupt()
             is_late = monotonic() - interrupted_at > self._settings.grace_ms / 1000
             # A shutdown kills the workers itself, without counting an attempt.
             if is_late and child.killed_for is None and not self._shutdown.has_interrupted:

@@ -21,6 +21,7 @@ from batchq.system import scoreboard
 from batchq.system.memory import KillCount, hint
 from batchq.system.parent import Ended
 from batchq.system.scoreboard import HandlerCall, ScoreboardEntry, Slot
+from batchq.worker import wakeups
 from batchq.worker.base import DESCRIPTORS_CLOSED, DONE, ORDER_SIGNAL, UNSETTLED
 
 #: The pool exits after this many consecutive boot failures, unless a worker is running.
@@ -42,7 +43,7 @@ class Child:
     place: int
     slot: Slot
     forked_at: float
-    #: The file to which it writes its stacks, and the pipe through which the master requests them.
+    #: The file to which it writes its stacks, and the pipe through which the master requests them or wakes it.
     stacks_fd: int = -1
     requests_fd: int = -1
     #: Its number for the app. Unlike `place`, a replacement takes it over while this worker is still leaving.
@@ -92,18 +93,29 @@ class Child:
         return tuple(run for entry in self.slot.entries() or [self.slot] if (run := entry.run()) is not None)
 
     def wake(self) -> None:
-        """Make the worker read its scoreboard slot."""
+        """Make the worker read its scoreboard slot, without disturbing a handler."""
+        # The pipe is only full or closed if the worker is suspended or has exited.
+        with contextlib.suppress(OSError):
+            os.write(self.requests_fd, wakeups.REQUEST)
+
+    def signal_interrupt(self) -> None:
+        """Make the worker act on an interrupt request."""
         signal_one(self.pid, ORDER_SIGNAL)
 
     def interrupt(self, entry: ScoreboardEntry, run: HandlerCall, request: int) -> None:
         """Send TIMED_OUT, CANCEL or INTERRUPT to one run."""
         self.interrupted_at[run.number] = monotonic()
         entry.request_interrupt(run.number, request)
-        self.wake()
+        self.signal_interrupt()
 
     def retire(self) -> None:
+        """Ask the worker to exit after its current jobs."""
         self.retiring = True
-        signal_one(self.pid, signal.SIGTERM)
+        self.slot.request_stop()
+        self.wake()
+        if not self.slot.worker:
+            # It may still be importing the app. It has run no job, and will start none.
+            signal_one(self.pid, signal.SIGTERM)
 
     def kill(self, death: Death) -> None:
         """Kill the worker and the processes that its handlers started."""
@@ -302,10 +314,10 @@ class Shutdown:
         return self._interrupt_at < inf
 
     def begin(self, why: str) -> None:
-        log.event("info", "stopping", why=why, workers=len(self._pool))
         self._interrupt_at = monotonic() + self._timeout_s
         for child in self._pool:
-            signal_one(child.pid, signal.SIGTERM)
+            child.retire()
+        log.event("info", "stopping", why=why, workers=len(self._pool))
 
     def kill(self) -> None:
         self._has_killed = True

@@ -23,6 +23,7 @@ from batchq.core.clock import monotonic
 from batchq.master.pool import Child, Pool, is_stopped, run_keys, signal_one
 from batchq.master.tasks import Task
 from batchq.system.files import unnamed_file
+from batchq.worker import wakeups
 
 #: Handled by faulthandler, without the interpreter.
 STACKS_SIGNAL = signal.SIGUSR2
@@ -35,6 +36,7 @@ WAIT_S = 2.0
 CHECK_S = 0.05
 #: Follows a complete dump. The signal handler cannot write it, so its dump is complete when it stops growing.
 _END = b"\0"
+_REQUEST = b"?"
 
 _THREAD = re.compile(r"(?:Current thread|Thread) (0x[0-9a-f]+).*:")
 _CALL = re.compile(r'  File "(.*)", line (\d+) in (.*)')
@@ -57,9 +59,12 @@ def listen(fd: int, requests: int) -> None:
 
 
 def _answer(fd: int, requests: int) -> None:
-    while os.read(requests, 4096):
-        faulthandler.dump_traceback(file=fd, all_threads=True)
-        os.write(fd, _END)
+    while received := os.read(requests, 4096):
+        if wakeups.REQUEST in received:
+            wakeups.deliver()
+        if _REQUEST in received:
+            faulthandler.dump_traceback(file=fd, all_threads=True)
+            os.write(fd, _END)
 
 
 @dataclass(slots=True)
@@ -89,7 +94,7 @@ class Dumps(Task):
                 self._asked[child.pid] = _Asked()
             # A full pipe already holds a request. If nobody reads the pipe, the signal follows.
             with suppress(OSError):
-                os.write(child.requests_fd, b"?")
+                os.write(child.requests_fd, _REQUEST)
 
     def due_at(self) -> float:
         return self._check_at if self._asked else inf

@@ -5,9 +5,9 @@ that was killed. Without a pid file it is anonymous. Its descriptor can be inher
 the master, and is followed by one slot per worker.
 
 Every field has a single writer, so there are no locks. The worker writes its identity and current job, and the master
-writes one interrupt request. Before calling a handler, the worker writes a record that starts and ends with the same
-sequence number. If the two differ after a kill, the write was incomplete. A concurrent worker has one entry per job, in
-an area after the slots that only uses space if there is such a worker.
+writes its requests, such as to stop or to interrupt a job. Before calling a handler, the worker writes a record that
+starts and ends with the same sequence number. If the two differ after a kill, the write was incomplete. A concurrent
+worker has one entry per job, in an area after the slots that only uses space if there is such a worker.
 """
 
 from __future__ import annotations
@@ -55,6 +55,7 @@ _AT_WORKER_ID, _AT_COUNTS, _AT_PROCESS, _AT_RUN, _AT_INTERRUPT, _AT_ACKNOWLEDGED
     *(0, 128, 144, 160, 800, 832, 848),
     856,
 )
+_AT_STOP = 864
 
 #: Worker states.
 BOOTING, IDLE, BUSY, STOPPING, QUIET = range(5)
@@ -357,6 +358,10 @@ class Slot(ScoreboardEntry):
     def unlock_pool(self) -> None:
         fcntl.lockf(self._fd, fcntl.LOCK_UN)
 
+    def request_stop(self) -> None:
+        """Ask the worker to start no more jobs, and to exit after the running ones."""
+        self._memory[self._at + _AT_STOP] = 1
+
     def request_reconnect(self) -> None:
         """Ask the worker to reconnect to the store."""
         _write(self._memory, self._at + _AT_RECONNECTS, _RECONNECTS.pack(self.reconnects + 1))
@@ -375,8 +380,18 @@ class Slot(ScoreboardEntry):
 
     @property
     def pool_is_quiet(self) -> bool:
-        """Whether the master has told workers to stop claiming. Checked before each job."""
+        """Whether the master has told workers to stop claiming."""
         return self._memory[_AT_QUIET] != 0
+
+    @property
+    def must_stop(self) -> bool:
+        """Whether the master has asked this worker to stop."""
+        return self._memory[self._at + _AT_STOP] != 0
+
+    @property
+    def may_start_jobs(self) -> bool:
+        """Whether neither `pool_is_quiet` nor `must_stop` holds. Checked before each job."""
+        return not (self._memory[_AT_QUIET] or self._memory[self._at + _AT_STOP])
 
     def entries(self) -> list[ScoreboardEntry]:
         """Return the entries of a concurrent worker, or an empty list for other workers."""
