@@ -48,8 +48,10 @@ spec:
         - name: metrics
           image: registry.example.org/app:1
           # Name the queue of each trigger, so that it is reported even before its first job.
-          command: ["/opt/venv/bin/batchq", "metrics", "--host", "0.0.0.0", "--port", "9464", "-q", "default"]
+          command: ["/opt/venv/bin/batchq", "metrics", "--host", "$(POD_IP)", "--port", "9464", "-q", "default"]
           env:
+            # The kubelet probes this address, which may be IPv4 or IPv6.
+            - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: BATCHQ_URL, valueFrom: {secretKeyRef: {name: batchq, key: url}}}
             - {name: BATCHQ_FALLBACK, value: "false"}
             # The app may set the prefix, or have a transactional outbox. Add the variables that its import needs.

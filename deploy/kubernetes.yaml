@@ -35,9 +35,8 @@ spec:
             - {name: BATCHQ_LOG_FORMAT, value: json}
             # There is no persistent volume for a spool, so enqueues raise an error during an outage.
             - {name: BATCHQ_FALLBACK, value: "false"}
-            # Keep it below the memory limit, at which Kubernetes kills every job in the container.
-            - {name: BATCHQ_MAX_RSS_HARD, value: 768MiB}
-            - {name: BATCHQ_METRICS_HOST, value: 0.0.0.0}
+            # The kubelet probes this address, which may be IPv4 or IPv6.
+            - {name: BATCHQ_METRICS_HOST, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
             - {name: BATCHQ_METRICS_PORT, value: "9464"}
           ports:
             - {name: metrics, containerPort: 9464}
@@ -47,6 +46,7 @@ spec:
             readOnlyRootFilesystem: true
           resources:
             requests: {cpu: "2", memory: 512Mi}
+            # Near this limit, the master kills the largest worker, before Kubernetes kills every job in the container.
             limits: {memory: 1Gi}
           # Passes only while a worker is up and the store answers, so a broken image stops the rollout.
           readinessProbe:

@@ -11,8 +11,7 @@ from batchq.core.clock import monotonic
 from batchq.master.pool import Child, Pool, run_keys
 from batchq.master.tasks import Task
 from batchq.stores.recovery import Death
-from batchq.system.memory import ContainerMemory
-from batchq.worker.recycle import rss_bytes
+from batchq.system.memory import ContainerMemory, ProcessMemory
 
 #: The master acts when this share of the limit is left, or this many bytes if that is less.
 RESERVE_SHARE, MAX_RESERVE_BYTES = 0.05, 128 << 20
@@ -45,23 +44,26 @@ class MemoryWatch(Task):
         # A killed worker's memory is free only once it has exited.
         if used < limit - reserve or any(child.killed_for for child in self._pool):
             return (limit - reserve - used) / GROWTH_BYTES_PER_S
-        size, largest = max(((_size_of(child), child) for child in self._pool), key=lambda pair: pair[0])
-        if size < rss_bytes(os.getpid()) + reserve:
+        master = ProcessMemory.of(os.getpid())
+        size, largest = max(((_growth_of(child, master), child) for child in self._pool), key=lambda pair: pair[0])
+        if size < reserve:
             # Something else fills the container, and replacing a worker would only interrupt its jobs.
             return MAX_CHECK_S
         text = (
             f"killed: the container was running out of memory ({used >> 20} of {limit >> 20} MiB), "
-            f"and this worker was the largest ({size >> 20} MiB)"
+            f"and this worker was the largest ({size >> 20} MiB of its own)"
         )
         log.event("error", "killed", worker=largest.slot.worker, why=text, **run_keys(largest.runs()))
         largest.kill(Death("crashed", text))
         return MIN_CHECK_S
 
 
-def _size_of(child: Child) -> int:
-    """Return the resident memory of a worker and of the processes that its handlers started."""
+def _growth_of(child: Child, master: ProcessMemory) -> int:
+    """Return the memory that a worker and the processes that its handlers started have added to the container."""
     try:
         subprocesses = psutil.Process(child.pid).children(recursive=True)
     except psutil.Error:
         return 0
-    return rss_bytes(child.pid) + sum(rss_bytes(process.pid) for process in subprocesses)
+    sizes = [ProcessMemory.of(child.pid), *(ProcessMemory.of(process.pid) for process in subprocesses)]
+    # A worker's pages stop being private when a handler forks.
+    return max(sum(size.private for size in sizes), sum(size.share for size in sizes) - master.share)

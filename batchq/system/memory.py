@@ -18,6 +18,7 @@ HIGHEST = 1000
 CGROUP_ROOT, OWN_CGROUP = Path("/sys/fs/cgroup"), Path("/proc/self/cgroup")
 
 _CACHES = re.compile(r"^(?:active_file|inactive_file|slab_reclaimable) (\d+)$", re.MULTILINE)
+_SIZES = re.compile(r"^(\w+): +(\d+) kB$", re.MULTILINE)
 _KILLS = re.compile(r"^oom_kill (\d+)$", re.MULTILINE)
 
 
@@ -53,6 +54,26 @@ class ContainerMemory(NamedTuple):
         """Return the memory and swap space in use, without the caches that the kernel would free first."""
         charged = sum(int(_read(self.folder / name) or 0) for name in ("memory.current", "memory.swap.current"))
         return charged - sum(map(int, _CACHES.findall(_read(self.folder / "memory.stat"))))
+
+
+class ProcessMemory(NamedTuple):
+    """What a cgroup charges for a process, in bytes. The pages of mapped files are caches, and do not count."""
+
+    #: A page that several processes share is divided among them.
+    share: int
+    #: The pages that no other process has, which include those that it has copied since a fork.
+    private: int
+
+    @classmethod
+    def of(cls, pid: int) -> Self:
+        """Before Linux 5.3, only the resident size is known."""
+        kib = {name: int(size) for name, size in _SIZES.findall(_read(Path(f"/proc/{pid}/smaps_rollup")))}
+        if "Pss_Anon" in kib:
+            share = kib["Pss_Anon"] + kib["Pss_Shmem"] + kib["SwapPss"]
+            return cls(share << 10, min(share, kib["Private_Dirty"]) << 10)
+        with contextlib.suppress(psutil.Error):
+            return cls(psutil.Process(pid).memory_info().rss, 0)
+        return cls(0, 0)
 
 
 class KillCount:

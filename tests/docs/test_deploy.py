@@ -150,10 +150,19 @@ def test_pods_are_restricted_and_have_a_readiness_probe(name: str) -> None:
     assert spec["minReadySeconds"] > 0
 
 
-def test_pool_manifest_serves_its_probes_and_limits_workers_below_the_container() -> None:
+@pytest.mark.parametrize("name", ["kubernetes.yaml", "keda.yaml"])
+def test_manifests_listen_on_the_address_that_the_kubelet_probes(name: str) -> None:
+    [container] = deployment(name)["template"]["spec"]["containers"]
+    pod_ip = {"fieldRef": {"fieldPath": "status.podIP"}}
+    [variable] = [one["name"] for one in container["env"] if one.get("valueFrom") == pod_ip]
+    assert variable == "BATCHQ_METRICS_HOST" or f"--host $({variable})" in " ".join(container["command"])
+
+
+def test_pool_manifest_serves_its_probes_and_leaves_memory_to_the_containers_limit() -> None:
     [container] = deployment("kubernetes.yaml")["template"]["spec"]["containers"]
     settings = load({}, environ={one["name"]: one["value"] for one in container["env"] if "value" in one})
-    assert (settings.metrics_host, settings.metrics_port) == ("0.0.0.0", container["ports"][0]["containerPort"])
+    assert settings.metrics_port == container["ports"][0]["containerPort"]
     assert container["readinessProbe"]["httpGet"]["path"] == "/readyz"
     assert "prometheus_client" in re.findall(r"pip install .*", (DEPLOY / "Dockerfile").read_text())[0]
-    assert settings.max_rss_hard_bytes < int(container["resources"]["limits"]["memory"].removesuffix("Gi")) << 30
+    assert settings.max_rss_hard_bytes is None
+    assert container["resources"]["limits"]["memory"]

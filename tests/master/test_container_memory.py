@@ -1,6 +1,7 @@
 """One job that uses too much memory must not kill the jobs beside it. The tests play the kernel's part."""
 
 import signal
+import sys
 
 import pytest
 
@@ -63,6 +64,45 @@ def test_only_the_largest_worker_is_killed_near_the_limit(rig, in_subprocess):
     rig.release()
     rig.until_counts(done=1, crashed=1, lost=0)
     assert len(rig.ledger.starts(innocent)) == 1
+
+
+PRELOADED = """
+import mmap
+
+TABLE = bytearray(b"x" * (80 << 20))
+
+@app.job(max_attempts=1)
+def copy_pages():
+    TABLE[::4096] = bytes(len(TABLE) // 4096)
+    note("S")
+    hold("never")
+
+@app.job(max_attempts=1)
+def map_file():
+    with open("large", "w+b") as file:
+        file.truncate(150 << 20)
+        mapped = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
+    mapped[::4096]
+    note("S")
+    hold("never")
+"""
+
+
+@on_spool
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has containers")
+def test_copied_pages_count_and_mapped_files_do_not(rig):
+    for name, text in {"own": "0::/", "memory.oom.group": "1", "memory.max": str(1000 << 20), "checks": ""}.items():
+        (rig.folder / name).write_text(text)
+    rig.app(IN_CONTAINER + PRELOADED)
+    pool = rig.start(n=2)
+    innocent, culprit = rig.enqueue("map_file"), rig.enqueue("copy_pages")
+    rig.until_started(innocent)
+    rig.until_started(culprit)
+    use_memory(rig, 960)
+    rig.until_counts(dead=1)
+    use_memory(rig, 990)
+    assert rig.job(culprit).state == State.DEAD
+    assert len(pool.lines("killed")) == 1
 
 
 SUSPECTS = """
