@@ -8,14 +8,15 @@ from collections.abc import Callable, Iterator, Sequence
 from batchq.core.attempt import NO_RESULT, BatchJob, Prepared
 from batchq.core.clock import monotonic
 from batchq.core.policy import Expired
-from batchq.errors import Dead, JobCancelled, JobTimeout, Retry, Snooze
+from batchq.core.tagged import array_types
+from batchq.errors import BadResult, Dead, JobCancelled, JobTimeout, Retry, Snooze
 from batchq.job import Outcome
 from batchq.stores.recovery import SUSPECT_LOSSES
 
 #: How many times a worker polls for more jobs during `linger`.
 POLLS = 4
 #: These apply to the whole batch, so they are not bisected.
-_NOT_BISECTED = (JobTimeout, JobCancelled, Retry, Snooze, Dead)
+_NOT_BISECTED = (JobTimeout, JobCancelled, Retry, Snooze, Dead, BadResult)
 
 
 class BatchCall:
@@ -40,15 +41,16 @@ class BatchCall:
         return [view._job for view in self.started]
 
     def accept(self, results: object) -> None:
-        """Store the handler's return value: None, or one result per job. Raises TypeError or ValueError."""
+        """Store the handler's return value: None, or one result per job. Raises BadResult."""
         if results is None:
             return
+        if isinstance(results, array_types()) and results.ndim:
+            results = list(results)
         if not isinstance(results, list | tuple):
-            raise TypeError(
-                f"a batch handler must return None or a list with one result per job, not {type(results).__name__}"
-            )
+            expected = "None, or a list or NumPy array with one result per job"
+            raise BadResult from TypeError(f"a batch handler must return {expected}, not {type(results).__name__}")
         if len(results) != len(self.started):
-            raise ValueError(
+            raise BadResult from ValueError(
                 f"the handler was called with {len(self.started)} jobs and returned {len(results)} results"
             )
         for view, result in zip(self.started, results, strict=True):

@@ -18,6 +18,7 @@ from batchq.testing import Harness, Ran
 from batchq.worker.batched import gather
 from batchq.worker.concurrent import check_concurrency
 from batchq.worker.runner import Runner
+from tests.support.dependencies import require
 
 calls: list[list[int]] = []
 
@@ -151,10 +152,27 @@ def test_returned_list_sets_each_outcome_unless_one_was_already_set(run: Any) ->
     ("answer", "message"),
     [([1], "was called with 2 jobs and returned 1 results"), ("yes", "not str"), ({}, "not dict"), (True, "not bool")],
 )
-def test_return_value_that_does_not_match_the_batch_fails_every_job(run: Any, answer: Any, message: str) -> None:
-    _, ran, app = run(lambda jobs: answer, range(2))
-    assert set(kinds(ran).values()) == {"Retried"}
-    assert all(message in job.errors[0]["error"] for job in app.jobs(state=State.DELAYED))
+def test_return_value_that_does_not_match_the_batch_is_neither_retried_nor_bisected(
+    run: Any, answer: Any, message: str
+) -> None:
+    _, _, app = run(lambda jobs: answer, range(2), bisect=True)
+    dead = list(app.jobs(state=State.DEAD))
+    assert [job.reason for job in dead] == ["bad_result"] * 2
+    assert all(message in job.errors[0]["error"] for job in dead)
+    assert calls == [[0, 1]]
+
+
+def test_array_has_one_row_per_job(run: Any) -> None:
+    require("numpy")
+    import numpy as np
+
+    for answer, expected in [(np.eye(2), [[1, 0], [0, 1]]), (np.arange(2), [0, 1])]:
+        _, _, app = run(lambda jobs, answer=answer: answer, range(2), result=True)
+        jobs = sorted(app.jobs(state="completed"), key=lambda job: job.args)
+        assert [np.asarray(app.ref(job.id).result()).tolist() for job in jobs] == expected
+    for answer in (np.eye(3), np.array(2)):
+        _, _, app = run(lambda jobs, answer=answer: answer, range(2))
+        assert [job.reason for job in app.jobs(state="dead")] == ["bad_result"] * 2
 
 
 def test_result_that_cannot_be_stored_kills_only_its_job(run: Any) -> None:
