@@ -52,4 +52,4 @@ def clean_blobs(older_than: int, yes: bool, as_json: bool, url: str | None, pref
         return
     write(f"deleted {plural(len(unused), 'file')}, {sum(unused.values()):,} bytes\n")
     if others:
-        write(f"kept {plural(others, 'file')} written for another URL or prefix; run the command with those too\n")
+        write(f"kept {plural(others, 'file')} written for another URL or prefix, which jobs may still need\n")

@@ -1,4 +1,4 @@
-"""Keeps large bytes and arrays in the `blobs` folder, so that the store holds only the names of their files.
+"""Keeps large values in the `blobs` folder, so that the store holds only the names of their files.
 
 A file is written once, and synced before anything refers to it. Its name starts with the `store_key` of its writer.
 """
@@ -45,6 +45,11 @@ class Blobs:
 
     def folder(self) -> str | None:
         return None if self._settings is None else self._settings().blobs
+
+    def takes_result(self, size: int, max_bytes: int | None) -> bool:
+        """Whether a result is too large for the store, and can go here. The default limit is `result_max`."""
+        settings = self._settings and self._settings()
+        return bool(settings and settings.blobs and size > (max_bytes or settings.result_max_bytes))
 
     def write(self, parts: Iterable[bytes | memoryview]) -> str:
         """Return the name of a new file. The folder is never created, because that would hide a missing mount."""

@@ -3,6 +3,10 @@
     {"$batchq":"array","dtype":"<f8","shape":[2,3],"size":48,"data":"<Base64>"}
     {"$batchq":"bytes","size":5000000,"blob":"<name>","offset":0}
 
+A value that is too large for the store has a tag too. Its JSON is in a blob, and `inner` lists the blobs of its tags.
+
+    {"$batchq":"json","size":5000000,"blob":"<name>","offset":0,"tagged":true,"inner":["<name>"]}
+
 Tags are read only in an argument or a result that is marked as tagged, so other data may use the same key. Inside a
 marked value, such a dict is stored as a list of pairs. NumPy is never imported, and nothing is unpickled.
 """
@@ -45,7 +49,15 @@ def needs_tag(value: Any) -> bool:
         return not math.isfinite(value)
     if kind is int:
         return not -(2**63) <= value < 2**64
-    return kind is bytes or (kind in array_types() and _DTYPE.fullmatch(value.dtype.str) is not None)
+    return kind is bytes or (kind in array_types() and _is_standard(value.dtype))
+
+
+def _is_standard(dtype: Any) -> bool:
+    """The name of an extension type, such as float8_e5m2, may be invalid or may be that of another type."""
+    try:
+        return bool(_DTYPE.fullmatch(dtype.str) and sys.modules["numpy"].dtype(dtype.str) == dtype)
+    except TypeError:
+        return False
 
 
 def pack_tagged(value: Any, path: str, blobs: Blobs) -> tuple[bytes, bool]:
@@ -66,6 +78,14 @@ def pack_tagged(value: Any, path: str, blobs: Blobs) -> tuple[bytes, bool]:
         for tag, data in contents:
             tag["data"] = b2a_base64(data, newline=False).decode()
     return orjson.dumps(tagged), True
+
+
+def move_to_blob(data: bytes, blobs: Blobs, *, is_tagged: bool) -> bytes:
+    """Write JSON to a blob, and return the tag that replaces it. Raises BlobError."""
+    # `batchq clean-blobs` looks for names only in the store.
+    inner = sorted(blob_names(orjson.loads(data))) if is_tagged else []
+    tag = {TAG: "json", "size": len(data), "blob": blobs.write([data]), "offset": 0}
+    return orjson.dumps(tag | {"tagged": is_tagged, "inner": inner})
 
 
 def untag(tagged: Any, blobs: Blobs) -> Any:
@@ -91,7 +111,7 @@ def describe(value: Any) -> str:
 def blob_names(tagged: Any) -> set[str]:
     tags: list[Tag] = []
     _map_tags(tagged, tags.append)
-    return {str(tag["blob"]) for tag in tags if "blob" in tag}
+    return {str(name) for tag in tags if "blob" in tag for name in (tag["blob"], *tag.get("inner", ()))}
 
 
 def _replace(value: Any, found: list[tuple[Tag, Any]], path: str, depth: int) -> Any:
@@ -145,6 +165,9 @@ def _read(tag: Tag, blobs: Blobs) -> Any:
             return int(data, 16)
         case "bytes", _:
             return bytes(_contents(tag, blobs))
+        case "json", {"tagged": bool(is_tagged)}:
+            value = orjson.loads(_contents(tag, blobs))
+            return untag(value, blobs) if is_tagged else value
         case "array", {"dtype": str(dtype), "shape": list(shape)} if _DTYPE.fullmatch(dtype):
             if not array_types():
                 raise TypeError("the value is a NumPy array; add `import numpy` at the top of the app's module")
@@ -171,8 +194,8 @@ def _describe_tag(tag: Tag) -> str:
             return f"<{data}>"
         case "int", {"data": str(data)}:
             return f"<int, {_size(len(data.lstrip('-0x')) // 2)}>"
-        case "bytes", {"size": int(size)}:
-            return f"<bytes, {_size(size)}>"
+        case "bytes" | "json" as kind, {"size": int(size)}:
+            return f"<{kind}, {_size(size)}>"
         case "array", {"dtype": str(dtype), "shape": list(shape), "size": int(size)}:
             return f"<{_dtype_name(dtype)} {tuple(shape[:64])}, {_size(size)}>"
     return "<damaged value>"

@@ -16,6 +16,7 @@ from django.core.exceptions import ImproperlyConfigured
 from django.utils import timezone
 
 from batchq.backoff import BackoffLike
+from batchq.core.arguments import ArgumentTypes
 from batchq.core.payload import pack_arguments
 from batchq.core.registry import Duration
 from batchq.core.states import State
@@ -84,6 +85,8 @@ class BatchqBackend(BaseTaskBackend):
             if name not in _tasks:
                 own = {key: value for key in _DEFAULTS if (value := getattr(task, key, None)) is not None}
                 app.job(name=name, queue=task.queue_name, **self._defaults | own)(handler_for(task))
+                # Without blobs, because a TaskResult has the stored arguments.
+                app.registry.replace(name, types=ArgumentTypes())
                 _tasks[name] = task
             elif _tasks[name].func is not task.func:
                 # The module was reloaded.

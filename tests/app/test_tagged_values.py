@@ -16,6 +16,7 @@ from batchq.admin.blobs import old_blobs, unused_blobs
 from batchq.core.envelope import parse_envelope
 from batchq.core.masking import mask_job
 from batchq.core.options import JobOptions
+from batchq.core.tagged import _is_standard
 from batchq.dashboard.forms import why_not_copyable
 from batchq.job import NewJob
 from batchq.spool.inbox_format import parse_file
@@ -244,6 +245,59 @@ def test_map_deletes_its_files(app, harness, folder):
     assert list(folder.iterdir()) == []
 
 
+TEXT = "é" * (1 << 20)
+TOO_LARGE = [TEXT, {"text": TEXT, "not a tag": LOOKALIKE}, [TEXT, LARGE, math.inf, LOOKALIKE]]
+
+
+def test_any_value_that_is_too_large_goes_to_a_blob(app, jobs, folder):
+    work = echo(app)
+    for value in TOO_LARGE:
+        assert work.enqueue(value).result() == work.enqueue(value=value).result() == value
+    scan = Scan(date(2030, 1, 2), LARGE, {"text": TEXT})
+    assert echo(app, Scan, name="typed").enqueue(scan).result() == scan
+    assert unused_blobs(app.store, old_blobs(folder, -1000)) == {}
+
+
+def test_only_what_does_not_fit_goes_to_a_blob(app, harness, folder):
+    assert echo(app).enqueue("x" * 60_000).result() == "x" * 60_000
+    assert not os.listdir(folder)
+    lengths = app.job(name="lengths", result=True)(lambda *texts: list(map(len, texts)))
+    ref = lengths.enqueue("a" * 500_000, "b" * 900_000, "c")
+    assert mask_job(ref.get()).args[1:] == ["<json, 878.9 KiB>", "c"]
+    assert (ref.result(), len(os.listdir(folder))) == ([500_000, 900_000, 1], 1)
+    with pytest.raises(ConfigError, match="max_payload"):
+        lengths.enqueue(TEXT, *["x" * 200] * 6000)
+    assert len(os.listdir(folder)) == 1
+
+
+def test_large_text_keeps_the_policy_of_its_job(app, harness):
+    work = echo(app).options(unique=True, expires=60)
+    first = work.enqueue(TEXT)
+    assert first.id == work.enqueue(TEXT).id != work.enqueue(TEXT + "x").id
+    assert first.result() == TEXT
+
+
+def test_large_text_passes_through_steps_children_and_workflows(app, jobs):
+    work = echo(app)
+
+    @app.job(result=True, durable=True)
+    def parent():
+        job = current_job()
+        text = TEXT
+        return job.invoke("echo", work, text)
+
+    with app.workflow() as flow:
+        last = flow.add(work, [flow.add(parent), flow.add(work, LOOKALIKE), flow.add(work, TEXT)])
+    flow.wait()
+    assert last.result() == [TEXT, LOOKALIKE, TEXT]
+
+
+@pytest.mark.parametrize("name", ["<f1", "<f2"])
+def test_array_type_whose_name_does_not_identify_it_is_refused(np, name):
+    assert _is_standard(np.dtype("<f2"))
+    assert not _is_standard(type("Extension", (), {"str": name})())
+
+
 def test_unique_arguments_and_schedules_refuse_blobs(app, harness):
     work = echo(app)
     unique = work.options(unique=True)
@@ -252,6 +306,8 @@ def test_unique_arguments_and_schedules_refuse_blobs(app, harness):
         unique.enqueue(LARGE)
     with pytest.raises(ConfigError, match="at most 32 KiB"):
         app.schedule(work, every=60, args=[LARGE])
+    with pytest.raises(ConfigError, match="must fit max_payload"):
+        app.schedule(work, every=60, args=[TEXT])
 
 
 def test_edit_keeps_tags_in_their_argument(app, harness):

@@ -36,7 +36,8 @@ def test_keeps_the_files_of_another_store(run, url, tmp_path):
         app.close()
     out = run("clean-blobs", "--older-than", "0s", env={"BATCHQ_BLOBS": str(folder)}).ended(0).out
     assert len(os.listdir(folder)) == 2
-    assert "kept 1 file written for another URL or prefix" in out
+    # Running it with that URL would delete the files of jobs that have moved here.
+    assert out.endswith("kept 1 file written for another URL or prefix, which jobs may still need\n")
 
 
 @pytest.mark.parametrize(

@@ -183,6 +183,11 @@ class Eager(TestCase):
         call_command("batchq", "config")
         assert async_to_sync(tasks.add.aenqueue)(1, 2).return_value == 3
 
+    @override_settings(BATCHQ={"EAGER": True, "URL": "memory:", "BLOBS": "."})
+    def test_arguments_do_not_go_to_blobs(self):
+        with self.assertRaisesMessage(Exception, "max_payload"):
+            tasks.add.enqueue("x" * (2 << 20), "")
+
 
 class Checkpoints(TransactionTestCase):
     def setUp(self):
