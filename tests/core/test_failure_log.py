@@ -101,7 +101,7 @@ def test_a_broken_log_handler_does_not_raise(capsys):
 
 def test_alerts_do_not_add_up_totals_that_every_pool_reports():
     rules = (Path(__file__).parents[2] / "docs" / "alerts.yml").read_text()
-    assert set(re.findall(r"(\w+) by \(queue\) [\w(]*batchq_queue_", rules)) == {"max"}
+    assert set(re.findall(r"(\w+) by \(namespace, job, queue\) [\w(]*batchq_queue_", rules)) == {"max"}
 
 
 APP = """

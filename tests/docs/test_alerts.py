@@ -1,9 +1,9 @@
 """Prometheus evaluates the rules in docs/alerts.yml."""
 
+import json
 import re
 import shutil
 import subprocess
-from collections import defaultdict
 from pathlib import Path
 
 import pytest
@@ -72,7 +72,10 @@ CASES = {
     "BatchqReloadFailed": [({RELOADS: "0x195 1x4"}, True), ({RELOADS: "_x195 1x5"}, True), ({RELOADS: "1x200"}, False)],
     "BatchqSequenceHalted": gauge('batchq_queue_halted{queue="q"}'),
     "BatchqQueuePaused": gauge('batchq_queue_paused{queue="q"}'),
-    "BatchqNoPool": [*beside({"batchq_store_up": f"1x{NOW}"}, gauge("batchq_pools", 0, 1)), ({"up": "0x200"}, True)],
+    "BatchqNoPool": [
+        *beside({"batchq_store_up": f"1x{NOW}"}, gauge("batchq_pools", 0, 1)),
+        ({"batchq_store_up": "1x100", "batchq_pools": "1x100"}, True),
+    ],
     "BatchqQueueUnserved": beside(
         {'batchq_queue_backlog{queue="q"}': f"1x{NOW}"}, gauge('batchq_queue_pools{queue="q"}', 0, 1)
     ),
@@ -90,12 +93,20 @@ CASES = {
 }
 
 
-def labelled(series, case):
-    """Put the case's name in the series' queue label, or else in its instance label."""
-    if 'queue="q"' in series:
-        return series.replace('queue="q"', f'queue="{case}"')
-    name, _, labels = series.partition("{")
-    return f'{name}{{instance="{case}",{labels or "}"}'
+def labelled(series, labels):
+    name, _, own = series.partition("{")
+    return f"{name}{{{labels},{own or '}'}"
+
+
+def count_firing(alert, labels, count):
+    expr = f'count(ALERTS{{alertname="{alert}",alertstate="firing",{labels}}})'
+    return {"expr": expr, "eval_time": f"{NOW}m", "exp_samples": [{"labels": "{}", "value": count}] if count else []}
+
+
+def test_every_panel_selects_one_app():
+    panels = json.loads((DOCS / "grafana.json").read_text())["panels"]
+    queries = " ".join(target["expr"] for panel in panels for target in panel["targets"])
+    assert queries.count('{namespace="$namespace",job="$job"') == queries.count("batchq_") > 0
 
 
 def test_every_alert_has_a_case_that_fires_and_one_that_does_not():
@@ -111,22 +122,21 @@ def test_reference_names_the_alert_of_every_problem():
 
 
 @pytest.mark.process
-def test_alerts_fire_in_exactly_the_expected_cases(tmp_path):
+def test_alerts_fire_for_exactly_the_apps_that_have_the_problem(tmp_path):
     if shutil.which("promtool") is None:
         unavailable("Prometheus's promtool is not on PATH")
-    # Each group needs a database of its own, which is slow, so cases share one and differ in their labels.
-    groups = defaultdict(lambda: {"interval": "1m", "input_series": [], "promql_expr_test": []})
+    # Each case is an app, and all have the same queue and instance. Apps differ in only one of their labels.
+    inputs, checks = [], []
     for alert, cases in CASES.items():
         for number, (series, fires) in enumerate(cases):
-            case, is_global = f"{alert}-{number}", alert == "BatchqNoPool"
-            group = groups[case if is_global else ""]
-            group["input_series"] += [{"series": labelled(name, case), "values": series[name]} for name in series]
-            firing = f'ALERTS{{alertname="{alert}",alertstate="firing"'
-            expr = f"{firing}}}" if is_global else f'{firing},queue="{case}"}} or {firing},instance="{case}"}}'
-            expected = [{"labels": "{}", "value": 1}] if fires else []
-            check = {"expr": f"count({expr})", "eval_time": f"{NOW}m", "exp_samples": expected}
-            group["promql_expr_test"].append(check)
-    tests = list(groups.values())
+            app = f'namespace="{alert}",job="{number}"'
+            inputs += [{"series": labelled(name, app), "values": values} for name, values in series.items()]
+            checks.append(count_firing(alert, app, int(fires)))
+    nothing_scraped = [count_firing("BatchqNoPool", 'job=""', 1)]
+    tests = [
+        {"interval": "1m", "input_series": inputs, "promql_expr_test": checks},
+        {"interval": "1m", "input_series": [{"series": "up", "values": "0x200"}], "promql_expr_test": nothing_scraped},
+    ]
     suite = {"rule_files": [str(DOCS / "alerts.yml")], "evaluation_interval": "5m", "tests": tests}
     (tmp_path / "tests.yml").write_text(yaml.safe_dump(suite))
     done = subprocess.run(["promtool", "test", "rules", tmp_path / "tests.yml"], capture_output=True, text=True)
