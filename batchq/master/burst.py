@@ -8,14 +8,18 @@ from typing import Literal
 from batchq import log
 from batchq.client.jobs import PAGE, Listing
 from batchq.client.scan import Scan
-from batchq.core.clock import monotonic
+from batchq.core.clock import monotonic, monotonic_ns, wall_ms
 from batchq.core.config import Settings
+from batchq.core.selection import host_of
 from batchq.core.states import State
+from batchq.core.status import needs_deployment
+from batchq.job import Job
 from batchq.master.application import AppDescription
 from batchq.master.maintenance import Sweeper
 from batchq.master.pool import Pool
 from batchq.master.tasks import Access, Sliced, Task
 from batchq.system import scoreboard
+from batchq.system.identity import new_worker_id
 
 #: "ready" does not wait for delayed jobs, and "soon" only for those that are due within SOON_MS.
 BurstMode = Literal["all", "soon", "ready"]
@@ -26,7 +30,7 @@ _Check = Iterator[bool | None]
 CHECK_S = 0.05
 #: A shorter wait is not logged.
 LONG_WAIT_MS = 5_000
-#: With an `unknown_grace` up to this, the pool waits until jobs without a handler are dead.
+#: With an `unknown_grace` up to this, the pool waits until jobs that lack a handler or have unfit arguments are dead.
 SHORT_GRACE_MS = 60_000
 #: The pool waits for a suspended job, or in "soon" mode for any delayed job, only if it is due within this time.
 SOON_MS = 60_000
@@ -59,6 +63,7 @@ class Burst(Sliced):
         self._queues = queues
         self._app = app
         self._waits_for_unknown = settings.unknown_grace_ms <= SHORT_GRACE_MS
+        self._host, self._started_ms = host_of(new_worker_id()), wall_ms(monotonic_ns())
         self._sweeper = sweeper
         self._tasks = tasks
         self._on_drained = on_drained
@@ -121,7 +126,7 @@ class Burst(Sliced):
         yield self._mode != "ready" and delayed > 0 and (yield from self._awaits_delayed(queue, delayed, counts))
 
     def _awaits_delayed(self, queue: str, count: int, counts: dict[str, int]) -> Generator[None, None, bool]:
-        """Return False if each of the queue's `count` delayed jobs is due too late, or has no handler here."""
+        """Return False if each of the queue's `count` delayed jobs is due too late, or cannot run here."""
         if monotonic() < self._recheck_at.get(queue, 0):
             return True
         unknown: list[str] = []
@@ -140,7 +145,7 @@ class Burst(Sliced):
             if job.waits_for is not None and job.since_ms > soon_ms:
                 suspended += 1
                 continue
-            if self._waits_for_unknown or job.job in self._app.handlers:
+            if not self._cannot_run(job):
                 self._recheck_at[queue] = monotonic() + RECHECK_S
                 due_in_ms = job.since_ms - self._store.now_ms()
                 if due_in_ms >= LONG_WAIT_MS and self._logged.allows(("waiting", queue)):
@@ -154,10 +159,21 @@ class Burst(Sliced):
             why = "These jobs are due later or wait for a signal. They stay in the queue."
             log.event("info", "burst_suspended", queue=queue, jobs=suspended, why=why)
         if unknown and self._logged.allows(("skipped", queue)):
-            why = "This app has no handler for these jobs. They stay in the queue."
+            why = "This app has no handler for these jobs, or one that does not fit them. They stay in the queue."
             handlers = ",".join(sorted(set(unknown))[:10])
             log.event("warning", "burst_skipped", queue=queue, jobs=len(unknown), handlers=handlers, why=why)
         return False
+
+    def _cannot_run(self, job: Job) -> bool:
+        """Whether a delayed job needs other code, and will not die soon for the lack of it."""
+        cause = needs_deployment(job)
+        if self._waits_for_unknown and cause != "changed_steps":
+            return False
+        if job.job not in self._app.handlers:
+            return True
+        # A job that was parked earlier, or on another host, may fit this pool's code.
+        error = job.errors[0] if cause else {}
+        return host_of(error.get("worker", "")) == self._host and error.get("at_ms", 0) >= self._started_ms
 
     def _log_waiting(self, queue: str, jobs: int, next_in_ms: int) -> None:
         if self._mode == "soon":

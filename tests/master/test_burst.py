@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from batchq.core.states import State
+from batchq.core.steps import new_signal
 from tests.support.pools import on_spool
 from tests.support.rig import Rig
 from tests.support.snippets import HELD
@@ -126,3 +127,32 @@ def test_burst_waits_only_for_short_suspensions(rig: Rig) -> None:
     assert (rig.stats().totals["completed"], rig.stats().counts["delayed"]) == (1, 4)
     assert ["jobs=4" in line for line in pool.lines("burst_suspended")] == [True]
     assert not pool.lines("burst_skipped")
+
+
+DEPLOYED = """
+@app.job(durable=True)
+def order():
+    current_job().step({name!r}, int)
+    current_job().wait_for("approval")
+
+
+@app.job
+def send({parameters}):
+    pass
+"""
+
+
+@on_spool
+def test_burst_leaves_the_jobs_that_it_has_parked_and_tries_those_parked_earlier(rig: Rig) -> None:
+    old, new = DEPLOYED.format(name="charge", parameters="to"), DEPLOYED.format(name="pay", parameters="")
+    rig.app(old)
+    order = rig.enqueue("order")
+    rig.run_burst(n=1)
+    rig.app(new)
+    rig.store.append_steps("default", order, new_signal("approval", None, None))
+    rig.enqueue("send", "ann")
+    pool = rig.run_burst(n=1)
+    assert ["jobs=2" in line for line in pool.lines("burst_skipped")] == [True]
+    rig.app(old)
+    rig.run_burst(n=1)
+    assert rig.stats().totals["completed"] == 2
