@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+import re
 import sys
 import traceback
 from collections.abc import Callable
@@ -9,6 +11,7 @@ from collections.abc import Callable
 import orjson
 import pytest
 
+from batchq import App
 from batchq.errors import Retry
 from batchq.job import CarriedCounters, pack_error
 from batchq.stores.redis.notes import apart, pack_note, read_error, read_note, shorten
@@ -190,3 +193,15 @@ def test_empty_lines_in_migrated_errors_do_not_hide_the_job_data(errors: bytes) 
     row, metadata = apart(note + b'\n\n{"t":1}', None)
     assert row == b'{"t":1}'
     assert b"".join(read_note(metadata).errors) == errors.replace(b"\n", b"")
+
+
+def test_trace_of_an_async_handler_starts_in_the_handler() -> None:
+    async def handler() -> None:
+        await asyncio.sleep(0)
+        plain()
+
+    with App("memory:") as app, app.testing(raises=False, inline=False) as harness:
+        app.job(name="work", max_attempts=1)(handler).enqueue()
+        harness.run_pending()
+        [job] = app.jobs(state="dead")
+    assert re.findall(r", in (\w+)", job.errors[0]["trace"]) == ["handler", "plain"]
