@@ -5,9 +5,11 @@ from contextlib import closing
 
 import pytest
 
+from batchq import Breaker
 from batchq.admin import snapshot
 from batchq.admin.checks.inspection import Inspection
 from batchq.admin.checks.problems import list_problems, run_checks, shortlist
+from batchq.admin.checks.queues import open_circuits
 from batchq.admin.checks.server import check_server
 from batchq.cli.top.draw import View, screen
 from batchq.core.clock import ManualClock
@@ -193,3 +195,27 @@ def test_redis_is_a_problem_only_if_it_is_nearly_full_or_can_evict(tmp_path):
             assert (full.kind, "refuses enqueues" in full.text) == ("memory", True)
     finally:
         server.stop()
+
+
+def test_doctor_names_the_jobs_that_alone_keep_a_circuit_open(app):
+    @app.job(name="load", breaker=Breaker())
+    def load(row):
+        if row == "bad":
+            raise ValueError("invalid row")
+
+    def findings():
+        inspection = Inspection.read(app.store, app.settings)
+        inspection.is_thorough = True
+        return [one for one in open_circuits(inspection, "default") if "already failed" in one.text]
+
+    with app.testing(raises=False, inline=False) as harness:
+        bad = [load.enqueue("bad") for _ in range(2)]
+        harness.run_pending()
+        assert findings() == []
+        harness.run_for(6 * 3600)
+        [finding] = findings()
+        assert all(ref.id in finding.text and ref.id in finding.advice for ref in bad)
+        assert all(way in finding.advice for way in ("batchq cancel -q default", "`Dead`", "probes_use_attempts"))
+        load.enqueue("good")
+        harness.run_pending()
+        assert findings() == []

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Iterator
 from itertools import islice
@@ -10,15 +11,20 @@ from batchq.admin.checks.inspection import Inspection
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
 from batchq.core.finding import Finding
+from batchq.core.gates import GateState
 from batchq.core.selection import Selection, host_of
 from batchq.core.states import State
 from batchq.core.status import may_have_statuses, needs_deployment
-from batchq.core.store import Store
+from batchq.core.store import MAX_JOBS, Store
 from batchq.core.text import plural, span
 from batchq.job import Job, QueueStats
 
 #: `doctor` counts this many parked jobs of a queue. The other tools examine this many of its next delayed jobs.
 MAX_PARKED, MAX_DELAYED = 10_000, 500
+#: `doctor` looks for failing jobs behind this many circuits of a queue, if at most MAX_JOBS jobs wait for each.
+MAX_CIRCUITS = 20
+#: The most jobs that one finding names.
+MAX_NAMED = 10
 _PARKED = {
     "unknown_handler": "the workers do not know",
     "bad_arguments": "does not accept the arguments",
@@ -99,6 +105,30 @@ def open_circuits(inspection: Inspection, queue: str) -> Iterator[Finding]:
             text += f", with {plural(waiting, 'job')} waiting"
         advice = f"find the failing service with `batchq limits -q {queue}`"
         yield Finding("warn", "queues", text, advice, "open_circuits", queue)
+    if inspection.is_thorough:
+        probed = [one for one in circuits if one.failures and 0 < one.waiting <= MAX_JOBS]
+        for circuit in probed[:MAX_CIRCUITS]:
+            yield from _failing_jobs(inspection.store, queue, circuit)
+
+
+def _failing_jobs(store: Store, queue: str, circuit: GateState) -> Iterator[Finding]:
+    """Report a circuit that has only failed jobs to probe with. Whether they or the service are at fault is unknown."""
+    monitor = store.monitor()
+    jobs = monitor.read(queue, monitor.waiting(queue, circuit.name, MAX_JOBS))
+    if not jobs or not all(job.errors for job in jobs):
+        return
+    ids = shlex.join(job.id for job in jobs[:MAX_NAMED])
+    others = f" and {len(jobs) - MAX_NAMED:,} more" if len(jobs) > MAX_NAMED else ""
+    text = (
+        f"a circuit of queue {queue} is open after {plural(circuit.failures, 'failed probe')}, "
+        f"and only jobs that have already failed wait for it: {ids}{others}"
+    )
+    advice = (
+        "if the service works, these jobs keep the circuit open; read their errors with `batchq show ID`, "
+        f"then run `batchq cancel -q {queue} {ids}`, raise `Dead` for such errors, "
+        "or give the breaker `probes_use_attempts=True`; `batchq limits close` then closes the circuit at once"
+    )
+    yield Finding("warn", "queues", text, advice)
 
 
 def parked_jobs(inspection: Inspection, queue: str) -> Iterator[Finding]:
@@ -108,9 +138,11 @@ def parked_jobs(inspection: Inspection, queue: str) -> Iterator[Finding]:
         if cause:
             parked = f"{'at least ' * is_partial}{plural(count, 'job')}"
             text = f"queue {queue} has {parked} parked for the handler {handler}, which {_PARKED[cause]}"
-            # A durable job that is cancelled stays parked, because it has yet to compensate.
-            removal = "purge" if cause == "changed_steps" else "cancel"
-            advice = f"deploy code that can run them, or {removal} them; `batchq dead --retrying` shows the errors"
+            remedy = "deploy code that can run them, or cancel them"
+            if cause == "changed_steps":
+                # A cancelled durable job stays parked until it can compensate, and a purge would skip that.
+                remedy = "deploy the earlier code, or make the change depend on `job.patched(name)`"
+            advice = f"{remedy}; `batchq dead --retrying` shows the errors"
             yield Finding("bad", "handlers", text, advice, "parked_jobs", queue, handler)
 
 
