@@ -66,6 +66,9 @@ def _report(error: BaseException) -> int:
         case KeyboardInterrupt() | click.Abort():
             _abandon_stdout()
             return INTERRUPTED
+        case click.NoSuchOption(option_name="--app" | "-A", ctx=click.Context(command_path=command)):
+            print_error(f"{command} has no option {error.option_name}. Set BATCHQ_APP=module:app instead")
+            return USAGE
         case click.UsageError():
             where = f" (see {error.ctx.command_path} --help)" if error.ctx is not None else ""
             print_error(f"{' '.join(error.format_message().split()).rstrip('.')}{where}")

@@ -194,3 +194,8 @@ def test_invalid_options_are_refused(run: Run, args: tuple[str, ...], message: s
 @pytest.mark.parametrize("name", ["", " ", "a b", "x" * 201, "a\nb", "\x1b[31m"])
 def test_invalid_handler_name_is_refused(run: Run, name: str) -> None:
     run("enqueue", name).refused(2, "NAME")
+
+
+@pytest.mark.parametrize("command", ["enqueue", "jobs"])
+def test_missing_app_option_names_the_variable(run, command):
+    run(command, "--app", "tasks:app").refused(2, "has no option --app", "BATCHQ_APP")
