@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any, NamedTuple
 
-from batchq.core.masking import MASK, hidden_fields
+from batchq.core.masking import MASK, hidden_fields, mask_text
 from batchq.core.payload import is_tagged_result
 from batchq.core.states import State
 from batchq.core.steps import is_never
+from batchq.core.store import Store
+from batchq.core.text import plural
 from batchq.features.steps.journal import SavedStep, Signal
+from batchq.features.steps.queries import SavedCall, StepsView
 from batchq.job import Job
 
 UNREADABLE = "The saved value cannot be read."
@@ -31,6 +35,16 @@ class StepRow(NamedTuple):
     until_ms: int | None
     value: Any
     error: str
+
+
+class CallRow(NamedTuple):
+    """A row of the table of steps, in which an `invoke` is one row."""
+
+    #: Counts the rows from 1.
+    number: int
+    step: StepRow
+    #: The queue and the id of the child of an `invoke`.
+    child: tuple[str, str] | None = None
 
 
 class SignalRow(NamedTuple):
@@ -56,6 +70,31 @@ class Timeline(NamedTuple):
             value, error = None, UNREADABLE
         kind, state = step.key.kind, step.state
         return StepRow(position, step.label, kind, state, step.started_ms, ended_ms, until_ms, value, error)
+
+    def rows(self, store: Store, view: StepsView, start: int, stop: int) -> list[CallRow]:
+        """Return a slice of the job's calls, with masked names. The last slice also has the step that has failed."""
+        calls = enumerate(view.calls[start:stop], start + 1)
+        rows = [CallRow(number, self._call(store, call), call.child) for number, call in calls]
+        if stop >= len(view.calls) and (failed := self.failed_step(view.saved.steps)):
+            rows.append(CallRow(len(view.calls) + 1, failed))
+        return [row._replace(step=row.step._replace(name=mask_text(row.step.name))) for row in rows]
+
+    def _call(self, store: Store, call: SavedCall) -> StepRow:
+        """An `invoke` has its child's current state, which the parent may not know yet."""
+        step, end = call.step, call.child_end
+        if call.child is None:
+            return self.step(call.position, step)
+        if end and step.state in ("waiting", "cancelled"):
+            step = step._replace(state="failed" if end.is_failure else "completed", ended_ms=end.sent_ms, data=end.data)
+        row = self.step(call.position, step)._replace(kind="invoke")
+        if step.state == "completed":
+            return row
+        if child := store.get(*call.child):
+            state: str = child.state.value
+        else:
+            state = _state_at(end) if end else row.state
+        is_outdated = row.error and child and state != "dead"
+        return row._replace(state=state, error=f"Before its requeue: {row.error}" if is_outdated else row.error)
 
     def failed_step(self, steps: Sequence[SavedStep]) -> StepRow | None:
         """Return the step whose exception ended the last failed attempt, unless the job has got past it."""
@@ -91,3 +130,29 @@ class Timeline(NamedTuple):
     def _masked(self, error: dict[str, Any]) -> str:
         shown = self.mask(replace(self.job, errors=(error,))).errors
         return f"{shown[0].get('kind', 'Error')}: {shown[0].get('error', '')}" if shown else MASK
+
+
+def _state_at(end: Signal) -> str:
+    """Return the state in which a child has ended."""
+    if not end.is_failure:
+        return "completed"
+    with suppress(ValueError, LookupError, TypeError):
+        if (reason := end.value["reason"]) in ("cancelled", "missing"):
+            return str(reason)
+    return "dead"
+
+
+def describe_cancellation(job: Job, view: StepsView) -> str:
+    """Name the children that a cancelled job waits for. Returns "" if there are none."""
+    children = [
+        f"{mask_text(call.step.label)} ({call.child[1]})"
+        for call in view.calls
+        if call.child and call.step.state == "waiting" and call.child_end is None
+    ]
+    if not (children and view.is_cancelled and job.waits_for):
+        return ""
+    names = ", ".join(children[:3]) + (f" and {len(children) - 3:,} more" if len(children) > 3 else "")
+    return (
+        f"It was cancelled, and waits for the end of {plural(len(children), 'child job')}: {names}. "
+        "A purge ends it at once, but skips its compensation."
+    )

@@ -137,7 +137,7 @@ def _table(found: Sequence[Run]) -> None:
 
 def _row(run: Run) -> tuple[str, ...]:
     figures = str(run.attempt), precise_span(run.wait_ms), precise_span(run.duration_ms), run.host
-    details = first_line(_error(run)), run.removal or _pairs(run.details), _arguments(run)
+    details = first_line(_error(run)), run.status, run.removal or _pairs(run.details), _arguments(run)
     return (
         *(when(run.started_ms)[:19], run.job_id, run.handler, run.outcome),
         *(figures if run.is_attempt else ["-"] * len(figures)),
@@ -187,8 +187,9 @@ def write_runs(found: Sequence[Run]) -> None:
             write(f"\n{when(run.started_ms)}: {clean(run.removal)}\n")
             continue
         cpu = "" if run.cpu_ms is None else f" ({precise_span(run.cpu_ms)} of CPU)"
+        heading = f"run: {clean(run.status)}" if run.status else f"attempt {run.attempt}: {run.outcome}"
         write(
-            f"\nattempt {run.attempt}: {run.outcome}, started {when(run.started_ms)} on {clean(run.host)}, "
+            f"\n{heading}, started {when(run.started_ms)} on {clean(run.host)}, "
             f"waited {precise_span(run.wait_ms)}, took {precise_span(run.duration_ms)}{cpu}\n"
         )
         lines = {"error": _error(run), "result": "" if run.result is None else _json(run.result)}

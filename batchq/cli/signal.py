@@ -10,7 +10,7 @@ from batchq.cli.output import clean, json_line, write
 from batchq.cli.params import open_app, takes_json, takes_queue, takes_store
 from batchq.core.steps import MAX_SIGNAL_BYTES
 from batchq.errors import SignalRefused
-from batchq.features.steps.queries import has_timed_out
+from batchq.features.steps.queries import has_timed_out, renamed_wait_hint, saved_steps
 
 
 @click.command("signal")
@@ -48,6 +48,7 @@ def signal(
                 raise SignalRefused(f"The signal was not sent, because job {clean(job_id):.200} is not in any queue.")
             job = (ref := app.ref(job_id, queue)).get()
             is_late = job is not None and has_timed_out(app.store, job, name)
+            hint = renamed_wait_hint(job, saved_steps(app.store, job).steps) if job else ""
             is_sent = ref.signal(name, value, idempotency_key=idempotency_key)
         except SignalRefused as error:
             if as_json:
@@ -64,3 +65,5 @@ def signal(
     elif is_sent and job and job.waits_for and name not in job.waits_for:
         flush()
         say(f"batchq: the job waits for {' or '.join(map(repr, job.waits_for))}, so this signal is kept for later")
+        if hint:
+            say(f"batchq: {clean(hint)}")

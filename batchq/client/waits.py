@@ -132,12 +132,13 @@ class _Queue:
         if job.waits_for and all(map(child_of, job.waits_for)):
             queue, child_id = child_of(job.waits_for[0]) or ("", "")
             text = f"Waits for {plural(len(job.waits_for), 'child job')}"
-            return WaitReason("signal", text, shlex.join(["batchq", "show", child_id, "-q", queue]), due_ms)
+            # Its due time is only a check that the children still exist.
+            return WaitReason("signal", text, shlex.join(["batchq", "show", child_id, "-q", queue]))
         if job.waits_for:
-            names = [mask_text(name) for name in job.waits_for]
+            names = [mask_text(name) for name in job.waits_for if not child_of(name)]
             signal = f"the signal {' or '.join(map(repr, names[:3]))}"
             signal += f" or {len(names) - 3:,} more" if len(names) > 3 else ""
-            if due_ms and left_ms <= 0:
+            if due_ms and left_ms <= 0 and len(names) == len(job.waits_for):
                 return WaitReason("signal", f"Its wait for {signal} has timed out, so it resumes now", "", due_ms)
             text = f"Waits for {signal}"
             text += f", and resumes {when} at the latest" if due_ms else ", with no timeout"

@@ -56,6 +56,9 @@ class Run:
     details: dict[str, Any] = field(default_factory=dict)
     #: False if `args` and `kwargs` were not recorded, as with `history="minimal"`.
     has_arguments: bool = True
+    #: Why a run is "snoozed", unless the handler raised `Snooze`: "sleeping", "waiting for NAME", "continued as new" or
+    #: "parked".
+    status: str = ""
 
     @property
     def is_attempt(self) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any, Literal, get_args
 
 from batchq.core.masking import mask_text
@@ -47,8 +48,10 @@ def status_of(job: Job) -> Status | None:
 
 def describe_status(job: Job) -> str | None:
     """Return the job's status and the signals that it waits for, as in "waiting for approval"."""
-    if not job.waits_for:
-        return status_of(job)
+    return describe_waits(job.waits_for) if job.waits_for else status_of(job)
+
+
+def describe_waits(signals: Sequence[str]) -> str:
     # Each child has a signal of its own, so they share one name here.
-    first, *others = dict.fromkeys("children" if child_of(name) else name for name in job.waits_for)
+    first, *others = dict.fromkeys("children" if child_of(name) else name for name in signals)
     return mask_text(f"waiting for {first}" + (f" or {len(others):,} more" if others else ""))

@@ -7,7 +7,7 @@ import pytest
 
 from batchq.admin.snapshot import Poller
 from batchq.core.states import State
-from batchq.core.steps import NEVER_MS, NewSteps, Suspension, pack_entry
+from batchq.core.steps import CANCEL, NEVER_MS, NewSteps, Suspension, child_signal, pack_entry
 from batchq.features.steps.queries import saved_steps
 from batchq.job import Buried, Retried, Snoozed, pack_error
 from tests.support.operations import a_job
@@ -194,3 +194,50 @@ def test_exported_job_repeats_its_steps_only_on_request(run, scene, here):
     (here / "new.ndjson").write_text(run("export", "-s", "delayed", "--discard-steps").ended(0).out)
     run("import", "new.ndjson", "--envelope", "--new-ids").ended(0)
     assert scene.store.stats("default").counts["pending"] == 1
+
+
+CHILDREN = [f"{n}" * 8 + "-0000-4000-8000-000000000000" for n in range(4)]
+
+
+def invoking(scene, job_id, ends, *more):
+    """Create a parent with concurrent children. `ends` has the state and value of each one's signal, or None."""
+    names = [child_signal("default", child) for child in CHILDREN[: len(ends)]]
+    entries = [step(f"pay:{n}", json.dumps(name).encode()) for n, name in enumerate(names)]
+    entries += [step(name, b"", "wait", None) for name in names]
+    for name, end in zip(names, ends, strict=True):
+        if end:
+            entries.append(pack_entry("signal", json.dumps(end[1]).encode(), name=name, key="", state=end[0]))
+    stop(scene, job_id, [*entries, *more], Suspension(scene.store.now_ms() + 300_000, tuple(names)))
+
+
+def failure(reason):
+    return {"classes": [["batchq", "JobDead"]], "message": reason, "reason": reason, "errors": []}
+
+
+def test_show_has_one_row_per_invoke_even_before_the_parent_has_received_its_end(run, scene):
+    ends = [("completed", "receipt"), ("dead", failure("buried")), ("cancelled", failure("cancelled")), None]
+    invoking(scene, "p", ends)
+    scene.active(CHILDREN[3])
+    text = run("show", "p").ended(0).out
+    assert re.findall(r"^(\d) +(\S+) +invoke +(\w+) .* ([\w-]{36}) +(.*)$", text, re.M) == [
+        ("1", "pay:0", "completed", CHILDREN[0], '"receipt"'),
+        ("2", "pay:1", "dead", CHILDREN[1], "JobDead: buried"),
+        ("3", "pay:2", "cancelled", CHILDREN[2], "JobDead: cancelled"),
+        ("4", "pay:3", "active", CHILDREN[3], "-"),
+    ]
+    assert not re.search("job default/|was cancelled|not listed|\ndue", text)
+    assert [one["kind"] for one in run("show", "p", "--json").json["steps"]] == ["step"] * 4 + ["wait"] * 4
+
+
+def test_show_names_the_child_that_a_cancelled_parent_waits_for(run, scene):
+    invoking(scene, "p", [("completed", 1), None], CANCEL)
+    assert f"cancelled, and waits for the end of 1 child job: pay:1 ({CHILDREN[1]}). A purge" in run("show", "p").out
+
+
+def test_signal_that_the_job_does_not_wait_for_has_advice_for_a_renamed_wait(run, scene):
+    waiting(scene, "w")
+    command = "requeue w -q default --from-step go"
+    run("signal", "w", "approved").ended(0, "kept for later", command)
+    assert command in run("show", "w").out
+    run(*command.split()).ended(0)
+    assert [one.label for one in saved(scene, "w").steps] == ["charge"]

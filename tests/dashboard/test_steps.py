@@ -70,6 +70,73 @@ def test_parent_and_child_link_to_each_other(app, client, jobs):
     assert "JobDead: cancelled" in client.text(page)
 
 
+def test_invoke_is_one_row_with_the_state_and_result_of_its_child(app, client):
+    declined = [1]
+
+    @app.job(name="pay", max_attempts=1)
+    def pay(n):
+        if n in declined:
+            raise ValueError("declined")
+        return f"receipt {n}"
+
+    @app.job(name="parent", durable=True)
+    def parent():
+        for n in range(3):
+            current_job().invoke("pay", pay, n)
+
+    with app.testing(raises=False, inline=False) as harness:
+        ref, page = start(harness, parent)
+        [child] = app.jobs(state="dead", job="pay")
+        text, html = client.text(page), client.html(page)
+        assert '1 pay invoke completed "receipt 0"' in text
+        assert "2 pay#2 invoke dead JobDead: max_attempts: declined" in text
+        assert f'id={child.id}">pay#2</a>' in html
+        assert (html.count("Restart here"), "job default/" in text) == (2, False)
+        assert ("did not catch" in text, "retry_on" in text) == (True, False)
+        assert ("Suspended waiting for children" in text, "snoozed" in text) == (True, False)
+        restart = re.findall(r'data-action="\.(/actions/restart[^"]+)"', html)[1].replace("&amp;", "&")
+        assert "1 saved step from pay#2 on" in client.ask(restart)["detail"]
+        stored = client.get(page.replace("job?", "job.json?")).json()["steps"]
+        assert [one["kind"] for one in stored] == ["step", "wait"] * 2
+        app.requeue(child.id)
+        assert "2 pay#2 invoke pending Before its requeue: JobDead" in client.text(page)
+        assert ref.get().state == "dead"
+
+
+def test_pages_of_steps_count_each_invoke_once(app, client, jobs, monkeypatch):
+    monkeypatch.setattr("batchq.dashboard.pages.steps.PAGE_SIZE", 2)
+    child = app.job(name="child")(lambda: None)
+
+    @app.job(name="parent", durable=True)
+    def parent():
+        for name in "abc":
+            current_job().invoke(name, child)
+        current_job().wait_for("go")
+
+    _, page = start(jobs, parent)
+    assert re.search("Steps 3 to 4 of 4.* 3 c invoke completed.* 4 go wait waiting", client.text(page))
+    assert re.search("Steps 1 to 2 of 4.* 1 a invoke.* 2 b invoke", client.text(f"{page}&step=1"))
+    assert "Attempts 0" not in client.text(page)
+
+
+def test_renamed_wait_and_parked_job_have_advice_that_works(app, client, jobs):
+    names = ["old"]
+    review = app.job(name="review", durable=True)(lambda: current_job().wait_for(names[0]))
+    (ref, page), (parked, parked_page) = start(jobs, review), start(jobs, review)
+    names[0] = "new"
+    answer = client.submit(f"/actions/signal?queue=default&id={ref.id}", form="f", name="new")
+    assert "waiting for old, so the signal is kept for later" in answer.text
+    assert f"batchq requeue {ref.id} -q default --from-step old" in client.text(page)
+    app.restart(ref.id, "old")
+    parked.signal("old")
+    jobs.run_pending()
+    assert [job.id for job in app.jobs(state="delayed")] == [parked.id]
+    text = client.text(parked_page)
+    assert text.index("job.patched") < text.index("1 old wait")
+    assert not re.search("See the workers|Not started|snoozed", text)
+    assert "job.patched" in client.text("/")
+
+
 def test_overview_says_when_it_has_not_examined_every_delayed_job(app, client, jobs, monkeypatch):
     monkeypatch.setattr("batchq.admin.backlog.MAX_SUMMARIZED", 2)
     for _ in range(3):

@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import shlex
 from typing import NamedTuple
 
+from batchq.core.json import orjson
+from batchq.core.masking import mask_text
 from batchq.core.states import State
-from batchq.core.steps import pack_entry
+from batchq.core.steps import child_of, pack_entry
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.features.steps.journal import Journal, SavedStep, Signal
@@ -21,9 +24,34 @@ class SavedSteps(NamedTuple):
     is_damaged: bool = False
 
 
+class SavedCall(NamedTuple):
+    """One call of a handler. An `invoke` is saved as a step that enqueues the child, and a wait for its end."""
+
+    #: Of its first saved step, counted from 1.
+    position: int
+    #: For an `invoke`, this has the key and the start of the step, and the outcome of the wait.
+    step: SavedStep
+    #: The queue and the id of the child of an `invoke`.
+    child: tuple[str, str] | None = None
+    #: The child's end, whether or not the parent has received it.
+    child_end: Signal | None = None
+
+
+class StepsView(NamedTuple):
+    """A job's journal, as it is stored and as the handler's calls."""
+
+    saved: SavedSteps
+    calls: list[SavedCall]
+    is_cancelled: bool = False
+
+
 def saved_steps(store: Store, job: Job) -> SavedSteps:
+    return view_steps(store, job).saved
+
+
+def view_steps(store: Store, job: Job) -> StepsView:
     if not job.has_steps:
-        return SavedSteps([], [])
+        return StepsView(SavedSteps([], []), [])
     now_ms, entries = store.steps(job.queue, job.id)
     journal = Journal(entries)
     steps = [
@@ -32,7 +60,34 @@ def saved_steps(store: Store, job: Job) -> SavedSteps:
         else step
         for key, step in journal.steps.items()
     ]
-    return SavedSteps(steps, journal.signals(), bool(journal.damaged))
+    saved = SavedSteps(steps, journal.signals(), bool(journal.damaged))
+    is_cancelled = journal.is_cancelled or journal.cancellation is not None
+    return StepsView(saved, _calls(steps, journal.children), is_cancelled)
+
+
+def _calls(steps: list[SavedStep], child_ends: dict[str, Signal]) -> list[SavedCall]:
+    """Join each wait for a child to the step that has returned the name of its signal."""
+    waits = {orjson.dumps(one.key.name): one for one in steps if one.key.kind == "wait" and child_of(one.key.name)}
+    calls, joined = [], set()
+    for position, step in enumerate(steps, 1):
+        if step.key.kind == "step" and (wait := waits.pop(step.data, None)):
+            joined.add(wait.key)
+            invoke = wait._replace(key=step.key, started_ms=step.started_ms)
+            calls.append(SavedCall(position, invoke, child_of(wait.key.name), child_ends.get(wait.key.name)))
+        elif step.key not in joined:
+            calls.append(SavedCall(position, step))
+    return calls
+
+
+def renamed_wait_hint(job: Job, steps: list[SavedStep]) -> str:
+    """Return the advice for a job that waits for another signal than it was sent, or "" if it waits for none."""
+    names = [name for name in job.waits_for or () if not child_of(name)]
+    labels = [one.label for one in steps if one.key.kind == "wait" and one.state == "waiting" and one.key.name in names]
+    if not labels:
+        return ""
+    label = mask_text(labels[0]) if len(labels) == 1 else "OLD_NAME"
+    command = shlex.join(["batchq", "requeue", job.id, "-q", job.queue, "--from-step", label])
+    return f"If a deployment has renamed the wait, `{command}` makes the job use the new name."
 
 
 def has_timed_out(store: Store, job: Job, name: str) -> bool:
