@@ -199,6 +199,7 @@ def test_import_shows_its_failed_rows_and_can_be_cancelled(app, jobs, client, in
     jobs.run_pending()
     [found] = client.get("/imports.json").json()["rows"]
     assert (found["completed"], found["rejected"], found["dead"]) == (1, 1, 1)
+    assert re.search(r"invoices.csv finished .* import with 1 rejected row 1 / 3 ", client.text("/batches"))
     assert re.search(
         r"2 failed rows .* 3 Dead: no such customer -2 · =SUM\(A1\) 4 ", client.text(f"/imports?id={found['id']}")
     )

@@ -66,7 +66,7 @@ def print_summary(summary: InputSummary, *, dry_run: bool, as_json: bool, writes
         say(f"batchq: {shown}: {'nothing was changed' if dry_run else advice}")
     elif summary.end == "strict" and summary.can_resume and import_id:
         say("batchq: to import the remaining rows, leave the file unchanged and run again without --strict")
-    elif summary.end == "done" and counts.earlier and not (counts.enqueued or counts.duplicates):
+    elif summary.end == "done" and 0 < counts.earlier == counts.rows:
         say(f"batchq: {shown}: was imported before, so nothing was enqueued")
 
 

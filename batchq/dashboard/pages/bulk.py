@@ -13,7 +13,7 @@ from batchq.dashboard.graph import lay_out
 from batchq.dashboard.pages.jobs import waits_of
 from batchq.dashboard.rendering import mask_passwords
 from batchq.features.history import queries as runs
-from batchq.features.imports.reports.queries import ImportStats, find_import, list_imports
+from batchq.features.imports.reports.queries import ImportStats, find_import, list_imports, read_import
 from batchq.features.imports.reports.tables import csv_line, failed_table, from_cell, to_cell
 from batchq.features.workflows.queries import (
     WorkflowStats,
@@ -33,7 +33,10 @@ def batches(context: Context) -> Values:
     found = context.each_queue(partial(context.store.batches, limit=context.number("skip") + PAGE_SIZE + 1))
     # This is the order within each queue, so merging the first rows of each gives the first rows of all.
     merged = sorted(chain(*found.values()), key=lambda one: (one.ended_ms or 2**53, one.id), reverse=True)
-    return context.paged(merged)
+    values = context.paged(merged)
+    # A batch counts only jobs, so it would hide the rejected rows of its import.
+    imported = (read_import(context.store, one.queue, one.id) for one in values["rows"] if one.id.startswith("import-"))
+    return values | {"_imports": {(one.queue, one.id): one for one in imported if one}}
 
 
 def require_import(context: Context) -> ImportStats:

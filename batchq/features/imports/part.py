@@ -15,7 +15,7 @@ from batchq.core.text import abridge
 from batchq.errors import ConfigError, StoreError
 from batchq.features.imports.build import Build
 from batchq.features.imports.corrections.difference import Difference
-from batchq.features.imports.corrections.digests import DigestWriter, digest_of
+from batchq.features.imports.corrections.digests import ENQUEUED, REJECTED, DigestWriter, digest_of
 from batchq.features.imports.holds import Holds
 from batchq.features.imports.readers.columns import Converters
 from batchq.features.imports.readers.rows import REASON_MAX, Row, Unreadable, UnreadableRow
@@ -153,6 +153,7 @@ class InputRun:
                 self.locked.sending()
             # Until a row is sent, the state file describes the previous import, which keeps its digests.
             if self.locked.state.sent:
+                self.digests.mark_dropped()
                 self.digests.commit()
         return "done", ""
 
@@ -169,9 +170,14 @@ class InputRun:
             if self._unchanged % MAX_JOBS == 0:
                 self.moved()
 
-    def remember(self, row: Row | UnreadableRow, *, is_rejected: bool) -> None:
+    def remember(self, row: Row | UnreadableRow, *, is_rejected: bool) -> int:
+        if self.digests is None:
+            return 0
+        return self.digests.add(digest_of(row, self.arguments_of), row.line, REJECTED if is_rejected else ENQUEUED)
+
+    def dropped(self, indexes: list[int]) -> None:
         if self.digests is not None:
-            self.digests.add(digest_of(row, self.arguments_of), row.line, is_rejected=is_rejected)
+            self.digests.add_dropped(indexes)
 
     def cells_of(self, row: Row | UnreadableRow) -> list[str]:
         return cells_of(row, self.source, self.facts)

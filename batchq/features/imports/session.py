@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass, replace
+from functools import partial
 from itertools import chain, islice
 from typing import Any
 from urllib.parse import quote as quote_name
@@ -23,7 +24,7 @@ from batchq.features.imports.column_map import ColumnMap, find_column, find_name
 from batchq.features.imports.corrections.corrected_file import CorrectedFile
 from batchq.features.imports.corrections.correction import Correction, Entry
 from batchq.features.imports.corrections.difference import Difference
-from batchq.features.imports.corrections.digests import MAX_COUNTED, Digests, DigestWriter
+from batchq.features.imports.corrections.digests import DROPPED, MAX_COUNTED, Digests, DigestWriter
 from batchq.features.imports.corrections.edited_table import EditedTable
 from batchq.features.imports.corrections.original import ChangedFile, uncompared_warning
 from batchq.features.imports.corrections.values import CellReader
@@ -38,7 +39,7 @@ from batchq.features.imports.readers.opened import Opened
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable, UnreadableRow, listed
 from batchq.features.imports.readers.source import InputSource, failing, open_source
-from batchq.features.imports.reports.queries import ImportRecord
+from batchq.features.imports.reports.queries import ImportRecord, read_import
 from batchq.features.imports.reports.rejects import Rejects
 from batchq.features.imports.reports.tables import FAILED_COLUMNS
 from batchq.features.imports.reports.tracker import Cancelled, ImportTracker
@@ -140,10 +141,10 @@ class ImportSession:
             if isinstance(compared, CorrectedFile):
                 # The state file continues to describe the import that is corrected.
                 part.locked, sender.stream_id = None, random_stream_id()
-                compared.save_digests(has_run=False)
                 entries = compared.entries(opened.rows, part.cells_of)
                 self._correct(compared.correction, entries, input_, terms, sender, summary)
-                compared.save_digests(has_run=True)
+                compared.save_outcomes()
+                self._warn_dropped(source, list(compared.correction.outcomes.values()).count(DROPPED))
                 return
             if compared is not None and part.locked is not None:
                 part.difference, sender.stream_id = compared, part.locked.state.lane
@@ -159,6 +160,8 @@ class ImportSession:
                     self._warn_uncompared(source, record, terms, sender)
             if part.locked is not None and not part.locked.was_finished:
                 part.digests = stack.enter_context(closing(DigestWriter(part.locked.digests_path, sender.stream_id)))
+                if not has_begun:
+                    part.digests.clear_dropped()
             # This removes the previous run's file, so it comes after everything that can refuse the import.
             part.rejects = self._rejects_file(source, opened.section)
             if part.rejects is not None:
@@ -171,7 +174,18 @@ class ImportSession:
             part.run(opened.rows, build, sender, terms.queue, strict=options.strict)
             if part.locked is not None and recent and summary.counts.enqueued:
                 self._report_repeated(source, part.locked, recent)
+            if options.only_changed and summary.record:
+                # The store's count includes the earlier runs of an interrupted import.
+                found = sender.retry_store_call(partial(read_import, producer.store, *summary.record))
+                self._warn_dropped(source, found.skipped if found else 0)
         producer.run_inline()
+
+    def _warn_dropped(self, source: InputSource, count: int) -> None:
+        if count and self._options.only_changed:
+            self._watch.warn(
+                f"{source.shown}: {count} new or changed rows were NOT enqueued, because their id or unique key is "
+                "taken. The next import offers them again. To update rows whose id is taken, leave out --id."
+            )
 
     def _compare(
         self, input_: _Input, build: Build, locked: LockedState | None, resources: ExitStack

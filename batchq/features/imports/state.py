@@ -20,6 +20,7 @@ from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings
 from batchq.core.json import orjson
 from batchq.errors import ConfigError
+from batchq.features.imports.corrections.digests import Digests, has_dropped_rows
 from batchq.job import random_name
 
 #: State files are deleted after they have been unused for this long.
@@ -35,7 +36,7 @@ SLACK_MS = 3_600_000
 READER = 4
 RESTART_ADVICE = "--restart would enqueue every row, including those already imported."
 #: The files in the state folder.
-_SUFFIXES = (".json", ".json.lock", ".json.new", ".json.rows", ".json.rows.new", ".table")
+_SUFFIXES = (".json", ".json.lock", ".json.new", ".json.rows", ".json.rows.new", ".json.rows.dropped", ".table")
 
 
 @dataclass(slots=True)
@@ -48,7 +49,7 @@ class ImportState:
     content: dict[str, object]
     #: Every option that affects the jobs or the chunk boundaries.
     options: dict[str, object]
-    #: A random value that --restart replaces, so that the import gets new idempotency keys.
+    #: Gives each import of a file its own idempotency keys, even if an earlier one had the same content.
     nonce: str = ""
     began_ms: int = 0
     updated_ms: int = 0
@@ -68,7 +69,7 @@ class ImportState:
 
     @property
     def lane(self) -> str:
-        """The stream id of the idempotency keys. The same file and options always give the same id."""
+        """The stream id of the idempotency keys. The same file, options and nonce always give the same id."""
         options = {name: value for name, value in self.options.items() if name != "reader"}
         return "import-" + _hash([self.source, self.content, options, self.nonce])
 
@@ -140,15 +141,26 @@ class StateFile:
             if restart:
                 fresh.nonce = random_name(16)
             elif before is not None:
-                fresh.nonce = before.nonce
-                if before.sent and _should_resume(before, fresh, mark_ttl_ms, shown, only_changed=only_changed):
+                is_over = before.finished and self._needs_comparison(before, only_changed=only_changed)
+                if (
+                    before.sent
+                    and not is_over
+                    and _should_resume(before, fresh, mark_ttl_ms, shown, only_changed=only_changed)
+                ):
                     return LockedState(before, self._path, lock, was_finished=before.finished)
+                # It is not random, so that hosts that import the same series of files share their idempotency keys.
+                fresh.nonce = _hash(before.lane)
                 if before.sent:
                     return LockedState(fresh, self._path, lock, was_finished=False, previous=before)
             return LockedState(fresh, self._path, lock, was_finished=False)
         except BaseException:
             os.close(lock)
             raise
+
+    def _needs_comparison(self, before: ImportState, *, only_changed: bool) -> bool:
+        """Whether even the same file may have rows to run: it was corrected since, or the store dropped some."""
+        digests = Digests.open(path := self._path + ".rows", before.lane)
+        return bool(digests and digests.corrected_content.strip("\0")) or (only_changed and has_dropped_rows(path))
 
     def _acquire_lock(self, shown: str) -> int:
         """Lock the import, and return the descriptor of the lock file."""

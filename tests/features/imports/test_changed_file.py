@@ -251,3 +251,56 @@ def test_import_file_enqueues_only_changed_rows(spool):
     path.write_text(rows([2, 3]))
     found = app.import_file(path, "load", only_changed=True).summary.counts
     assert (found.enqueued, found.earlier) == (1, 1)
+
+
+def test_dropped_rows_are_offered_again_after_an_interruption(place):
+    numbers, flags = range(1000), ("--only-changed", "--id", "id")
+    load(place, rows([5, 700]), *flags).ended(0)
+    work(place)
+    with on("moved", interrupt):
+        load(place, text := rows(numbers, n5="2,ok", n700="2,ok"), *flags).ended(130)
+    for _ in range(2):
+        load(place, text, *flags).ended(0, "2 new or changed rows were NOT enqueued", "leave out --id")
+    assert len(work(place)) == 998
+    for expected in ([5, 700], []):
+        assert "warning" not in load(place, text, "--only-changed").ended(0).err
+        assert work(place) == expected
+
+
+def test_correction_offers_dropped_rows_again(spool):
+    load(spool, rows([1]), "--id", "id")
+    load(spool, rows([1, 2, 3], n1="2,ok", n2="1,bad"), "--id", "id", "--only-changed")
+    work(spool)
+    text = rows([1, 2, 3], n1="2,ok")
+    load(spool, text, "--id", "id", "--only-changed").ended(0, "corrects", "1 new or changed rows were NOT")
+    assert work(spool) == [2]
+    for expected in ([1], []):
+        load(spool, text, "--only-changed").ended(0)
+        assert work(spool) == expected
+
+
+def test_file_that_returns_after_its_correction_runs_again(spool):
+    for text, expected in ((rows([1, 2], n2="1,bad"), [1]), (rows([1, 2]), [2]), (rows([1, 2], n2="1,bad"), [1])):
+        load(spool, text).ended(0)
+        assert work(spool) == expected
+
+
+def test_only_changed_does_not_replace_a_retry_with_another_row_of_its_group(spool):
+    retry_later(spool, "--group", "all")
+    load(spool, rows([4, 2, 3]), "--group", "all", "--only-changed").ended(0)
+    assert (work(spool), len(spool.jobs(state=State.DELAYED))) == ([4], 1)
+
+
+@pytest.mark.parametrize("has_retry", [False, True])
+def test_correction_reads_only_the_failing_jobs(place, has_retry):
+    load(place, rows(range(1000), n900="x,ok")).ended(1)
+    if has_retry:
+        fail_once(place)
+    monitor = type(place.store.monitor())
+    with (
+        patch.object(monitor, "read", autospec=True, side_effect=monitor.read) as read,
+        patch.object(monitor, "outlines", autospec=True, side_effect=monitor.outlines) as outlines,
+    ):
+        load(place, rows(range(1000))).ended(0, "corrects")
+    assert len({job_id for call in read.call_args_list for job_id in call.args[2]}) == has_retry
+    assert outlines.called == has_retry

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections import defaultdict
 from collections.abc import Callable, Hashable, Iterable, Iterator, Mapping
 from contextlib import closing
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from batchq.features.imports.corrections.correction import Correction, Entry
 from batchq.features.imports.corrections.difference import Difference
-from batchq.features.imports.corrections.digests import DigestWriter
+from batchq.features.imports.corrections.digests import ENQUEUED, REJECTED, DigestWriter, set_outcomes
 from batchq.features.imports.corrections.edits import describe_doubt
 from batchq.features.imports.corrections.spreadsheet import is_reformatted, lost_digits
 from batchq.features.imports.readers.rows import Row, UnreadableRow
@@ -17,14 +17,17 @@ from batchq.features.imports.reports.queries import ImportRecord
 from batchq.features.imports.reports.tables import FailedRow, faults
 
 
-def pair_rows(changed: Mapping[int, Hashable], missing: Mapping[int, Hashable]) -> dict[int, int] | None:
+def pair_rows(
+    changed: Mapping[int, Hashable], missing: Mapping[int, Hashable], *, by_position: bool
+) -> dict[int, int] | None:
     """Return the old row that each new one replaces, or None if that is unknown.
 
     The arguments have the positions of the new and the old rows, in order, and what a requeued job would keep of each.
-    Rows are paired by that, then by their place among the unchanged rows, and the rest in order if they keep nothing.
+    Rows are paired by that. With `by_position`, they are then paired by their place among the unchanged rows, and the
+    rest in order if they keep nothing.
     """
     pairs: dict[int, int] = {}
-    for criterion in ("kept", "place", "rest"):
+    for criterion in ("kept", "place", "rest") if by_position else ("kept",):
         groups: dict[Hashable, tuple[list[int], list[int]]] = defaultdict(lambda: ([], []))
         for side, (rows, paired) in enumerate(((changed, set(pairs)), (missing, set(pairs.values())))):
             for number, (position, kept) in enumerate(rows.items()):
@@ -34,7 +37,7 @@ def pair_rows(changed: Mapping[int, Hashable], missing: Mapping[int, Hashable]) 
                 if key is not None and position not in paired:
                     groups[key][side].append(position)
         for new, old in groups.values():
-            if len(new) == len(old):
+            if len(new) == len(old) and (by_position or len(new) == 1):
                 pairs.update(zip(new, old, strict=True))
     return pairs if len(pairs) == len(changed) else None
 
@@ -47,25 +50,25 @@ class CorrectedFile:
     keys: dict[int, str]
     #: From `pair_rows`.
     pairs: dict[int, int]
-    open_digests: Callable[[], DigestWriter]
+    digests_path: str
+    #: By position, the keys of the rows that may have to run.
+    _due: dict[int, str] = field(default_factory=dict)
 
-    def _origin(self, position: int) -> tuple[int, bool]:
-        """Return a row's line in the last import, and whether its present content has yet to be enqueued."""
+    def _origin(self, position: int) -> tuple[int, int]:
+        """Return a row's line in the last import, and the outcome of its present content so far."""
         index = self.pairs.get(position, self.difference.origin(position))
         if index is None:
-            return 0, False
-        _, is_rejected, line = self.difference.old[index]
-        return line, is_rejected or position in self.pairs
+            return 0, ENQUEUED
+        _, outcome, line = self.difference.old[index]
+        return line, REJECTED if position in self.pairs else outcome
 
     def entries(
         self, rows: Iterable[Row | UnreadableRow], cells_of: Callable[[Row | UnreadableRow], list[str]]
     ) -> Iterator[tuple[Entry, Row | UnreadableRow]]:
         correction = self.correction
         for position, row in enumerate(rows):
-            line, is_due = self._origin(position)
-            key = self.keys.get(line, "")
-            # A rejected row is read again in any case, so that it is reported or released.
-            stored = correction.failed.get(key, or_retrying=True) if key and (is_due or key[0] == "#") else None
+            key = self._due.get(position)
+            stored = None if key is None else correction.failed.get(key, or_retrying=True)
             if stored is None:
                 correction.counts.earlier += 1
                 continue
@@ -75,19 +78,24 @@ class CorrectedFile:
             else:
                 yield Entry(row.line, stored, cells), row
 
-    def save_digests(self, *, has_run: bool) -> None:
-        """Make this file the basis of the next comparison. Saved before the rows run, it lets a killed run resume."""
-        with closing(self.open_digests()) as digests:
+    def save_digests(self, stream_id: str, content: str) -> None:
+        """Make this file the basis of the next comparison. This precedes `entries`, so that a killed run can resume."""
+        with closing(DigestWriter(self.digests_path, stream_id, content)) as digests:
             for position, digest in enumerate(self.difference.digests()):
-                line, is_due = self._origin(position)
-                if has_run and line in self.keys:
-                    is_due = self.keys[line] in self.correction.rejected
-                digests.add(digest, line, is_rejected=is_due)
+                line, outcome = self._origin(position)
+                # A rejected row is read again in any case, so that it is reported or released.
+                if (key := self.keys.get(line)) and (outcome != ENQUEUED or key[0] == "#"):
+                    self._due[position] = key
+                digests.add(digest, line, outcome)
             # A failed row that was deleted can be added again.
             for index in sorted(set(self.difference.missing_failed).difference(self.pairs.values())):
-                digest, is_rejected, line = self.difference.old[index]
-                digests.add(digest, line, is_rejected=is_rejected)
+                digest, outcome, line = self.difference.old[index]
+                digests.add(digest, line, outcome)
             digests.commit()
+
+    def save_outcomes(self) -> None:
+        outcomes = self.correction.outcomes
+        set_outcomes(self.digests_path, ((place, outcomes.get(key, ENQUEUED)) for place, key in self._due.items()))
 
 
 def _find_doubtful_cell(record: ImportRecord, stored: FailedRow, cells: list[str]) -> str:

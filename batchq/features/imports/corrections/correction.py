@@ -21,6 +21,7 @@ from batchq.core.store import Store
 from batchq.core.text import abridge
 from batchq.errors import ConfigError
 from batchq.features.imports.build import Build
+from batchq.features.imports.corrections.digests import DROPPED, REJECTED
 from batchq.features.imports.holds import Holds
 from batchq.features.imports.readers.rows import REASON_MAX, Row, UnreadableRow
 from batchq.features.imports.reports.notes import REPLACED, Note
@@ -57,8 +58,8 @@ class Correction:
         self.failed = FailedRows(store, found)
         #: The rows of the input that need not run.
         self.counts = RowCounts()
-        #: The keys of the rows that were rejected again.
-        self.rejected: set[str] = set()
+        #: The keys of the rows that were rejected again or dropped, with that outcome.
+        self.outcomes: dict[str, int] = {}
         #: False if the store has no room for the edits of those rows.
         self.has_kept_edits = True
         self._has_new_notes = False
@@ -161,7 +162,7 @@ class Correction:
         if (reason, entry.cells) != (row.shown_reason, row.shown):
             self.has_kept_edits &= self.failed.notes.put(Note(row.edit_key, row.line, reason, entry.cells))
             self._has_new_notes = True
-        self.rejected.add(row.key)
+        self.outcomes[row.key] = REJECTED
         sender.counts.rejected += 1
         sender.observer.rejected(UnreadableRow(entry.line, reason, ()))
 
@@ -173,7 +174,7 @@ class Correction:
                 self._store.begin(queue, NewBatch(sender.batch, sender.file))
                 record.batches.append((queue, sender.batch))
                 record.save(self._store)
-        sender.send([(len(job.row), entry.row.line, queue, job, ()) for entry, queue, job in chunk])
+        sender.send([(len(job.row), entry.row.line, queue, job, (), 0) for entry, queue, job in chunk])
         dropped, corrected = sender.finish(), int(record.corrected, 16)
         for position, (entry, _, _) in enumerate(chunk):
             row = entry.row
@@ -185,6 +186,7 @@ class Correction:
             # If the fixed id is known, the row has run before.
             skipped = dropped.skipped.get(position)
             if skipped is not None and repr(self._fixed_id(row)) not in skipped.reason:
+                self.outcomes[row.key] = DROPPED
                 notes.remove(row.edit_key)
                 self.has_kept_edits &= notes.put(Note(row.key, row.line, skipped.reason, entry.cells))
                 self._has_new_notes = True

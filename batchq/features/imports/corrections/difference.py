@@ -9,7 +9,7 @@ from collections.abc import Container, Iterable, Iterator
 from contextlib import ExitStack, closing
 
 from batchq.errors import ConfigError
-from batchq.features.imports.corrections.digests import Digests
+from batchq.features.imports.corrections.digests import ENQUEUED, REJECTED, Digests
 
 
 class Difference:
@@ -48,7 +48,7 @@ class Difference:
                 new = next(news, None)
             if new is not None and new[0] == key:
                 self._origins[new[1]] = index + 1
-                self.repeated += not self.old[index][1]
+                self.repeated += self.old[index][1] != REJECTED
                 new = next(news, None)
             elif is_failing:
                 self.missing_failed.append(index)
@@ -62,7 +62,7 @@ class Difference:
         return self._origins[position] - 1 if position < self.rows and self._origins[position] else None
 
     def was_enqueued(self, position: int) -> bool:
-        return (index := self.origin(position)) is not None and not self.old[index][1]
+        return (index := self.origin(position)) is not None and self.old[index][1] == ENQUEUED
 
     def digests(self) -> Iterator[bytes]:
         """Yield the digests of the new rows in order."""

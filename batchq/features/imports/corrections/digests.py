@@ -3,6 +3,9 @@
 The file has "2 " and the import's stream id, then the SHA-256 of the last corrected version of the input or zeros, each
 padded to 64 bytes. An `_ENTRY` follows for each row. 0.4.0 wrote the stream id alone, and for each row a 64-bit integer
 in the host's byte order: its line, and in the low half the CRC-32 of its job, or 0 if it has none.
+
+A second file lists the indexes of the rows that the store dropped. It outlasts an interrupted run, because the store
+does not repeat its reply to a chunk.
 """
 
 from __future__ import annotations
@@ -10,7 +13,7 @@ from __future__ import annotations
 import mmap
 import os
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
 from struct import Struct
@@ -22,8 +25,10 @@ from batchq.features.imports.readers.rows import Row, UnreadableRow
 
 #: Between two files of 100 million rows, two different rows have the same digest with a probability of 3e-11.
 _DIGEST_BYTES = 11
-#: A row's digest, whether the row was rejected, and the line by which the store's record knows it.
-_ENTRY = Struct(f"<{_DIGEST_BYTES}s?I")
+#: What became of a row. The store drops a row whose id or unique key is taken. 0.5.0 recorded that as ENQUEUED.
+ENQUEUED, REJECTED, DROPPED = range(3)
+#: A row's digest, its outcome, and the line by which the store's record knows it.
+_ENTRY = Struct(f"<{_DIGEST_BYTES}sBI")
 _VERSION = "2 "
 _FIELD = 64
 _HEADER = 2 * _FIELD
@@ -42,25 +47,65 @@ def digest_of(row: Row | UnreadableRow, arguments_of: Callable[[Any], Any]) -> b
     return blake2b(content or b"\0" + b"".join(row.raw).rstrip(b"\r\n"), digest_size=_DIGEST_BYTES).digest()
 
 
+def has_dropped_rows(path: str) -> bool:
+    return os.path.exists(path + ".dropped")
+
+
+def set_outcomes(path: str, outcomes: Iterable[tuple[int, int]]) -> None:
+    """Change the outcomes of rows in place, given their indexes."""
+    with _writing(path), open(path, "r+b") as file:
+        for index, outcome in outcomes:
+            os.pwrite(file.fileno(), bytes([outcome]), _HEADER + index * _ENTRY.size + _DIGEST_BYTES)
+        os.fsync(file.fileno())
+
+
+@contextmanager
+def _writing(path: str) -> Iterator[None]:
+    try:
+        yield
+    except OSError as error:
+        raise ConfigError(f"--state-dir: {path}: {error.strerror}. Free some space and run again.") from error
+
+
 class DigestWriter:
     """Writes under a temporary name, because only a file that was read to its end can be compared."""
 
     def __init__(self, path: str, stream_id: str, corrected_content: str = "") -> None:
         self._path = path
+        self._count = 0
         fields = (_VERSION + stream_id, corrected_content)
         self._buffer = bytearray().join(text.encode().ljust(_FIELD, b"\0") for text in fields)
-        with self._writing():
+        with _writing(self._path):
             descriptor = os.open(path + ".new", os.O_WRONLY | os.O_CREAT | os.O_TRUNC | os.O_NOFOLLOW, 0o600)
             self._file = os.fdopen(descriptor, "wb")
 
-    def add(self, digest: bytes, line: int, *, is_rejected: bool) -> None:
-        self._buffer += _ENTRY.pack(digest, is_rejected, line & 0xFFFFFFFF)
+    def add(self, digest: bytes, line: int, outcome: int) -> int:
+        """Return the row's index."""
+        self._buffer += _ENTRY.pack(digest, outcome, line & 0xFFFFFFFF)
         if len(self._buffer) >= _BUFFERED:
             self._flush()
+        self._count += 1
+        return self._count - 1
+
+    def add_dropped(self, indexes: Iterable[int]) -> None:
+        flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_NOFOLLOW
+        with _writing(self._path), open(os.open(self._path + ".dropped", flags, 0o600), "wb") as file:
+            file.write(b"".join(index.to_bytes(8) for index in indexes))
+
+    def clear_dropped(self) -> None:
+        with _writing(self._path), suppress(FileNotFoundError):
+            os.unlink(self._path + ".dropped")
+
+    def mark_dropped(self) -> None:
+        """Change the outcome of the rows that this run or an interrupted one has dropped."""
+        self._flush()
+        with _writing(self._path), suppress(FileNotFoundError), open(self._path + ".dropped", "rb") as file:
+            indexes = map(int.from_bytes, iter(lambda: file.read(8), b""))
+            set_outcomes(self._path + ".new", ((index, DROPPED) for index in indexes))
 
     def commit(self) -> None:
         self._flush()
-        with self._writing():
+        with _writing(self._path):
             os.fsync(self._file.fileno())
             os.rename(self._path + ".new", self._path)
 
@@ -69,17 +114,10 @@ class DigestWriter:
             os.unlink(self._path + ".new")
 
     def _flush(self) -> None:
-        with self._writing():
+        with _writing(self._path):
             self._file.write(self._buffer)
             self._file.flush()
         self._buffer.clear()
-
-    @contextmanager
-    def _writing(self) -> Iterator[None]:
-        try:
-            yield
-        except OSError as error:
-            raise ConfigError(f"--state-dir: {self._path}: {error.strerror}. Free some space and run again.") from error
 
 
 class Digests:
@@ -104,15 +142,15 @@ class Digests:
     def __len__(self) -> int:
         return len(self._words) if self.has_checksums else len(self._words) // 2
 
-    def __getitem__(self, index: int) -> tuple[bytes, bool, int]:
+    def __getitem__(self, index: int) -> tuple[bytes, int, int]:
         """Return the fields of an `_ENTRY`."""
         if not self.has_checksums:
             return _ENTRY.unpack_from(self._words, index * _ENTRY.size)
         line, checksum = divmod(self._words[index], 1 << 32)
-        return checksum.to_bytes(4), not checksum, line
+        return checksum.to_bytes(4), ENQUEUED if checksum else REJECTED, line
 
     def count_repeated(self, old: Digests) -> int:
         """Count the enqueued rows that `old` has too, by the first 64 bits of their digests."""
         step = len(self) // (MAX_COUNTED + 1) + 1
-        sample = Counter(self._words[2 * index] for index in range(0, len(self), step) if not self[index][1])
+        sample = Counter(self._words[2 * index] for index in range(0, len(self), step) if self[index][1] == ENQUEUED)
         return min(len(self), step * sum(sample[word] for word in set(sample).intersection(old._words[::2])))

@@ -7,7 +7,6 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterable
 from contextlib import ExitStack
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 from zlib import crc32
 
@@ -18,7 +17,7 @@ from batchq.features.imports.build import Build
 from batchq.features.imports.corrections.corrected_file import CorrectedFile, pair_rows
 from batchq.features.imports.corrections.correction import Correction
 from batchq.features.imports.corrections.difference import Difference
-from batchq.features.imports.corrections.digests import Digests, DigestWriter, digest_of
+from batchq.features.imports.corrections.digests import Digests, digest_of
 from batchq.features.imports.readers.rows import InputRefused, Row, UnreadableRow
 from batchq.features.imports.reports.queries import ImportRecord, ImportStats, find_generation, list_imports
 from batchq.features.imports.state import ImportState, LockedState
@@ -54,11 +53,14 @@ class ChangedFile:
         queues = None if before.options.get("envelope") else [str(before.options["queue"])]
         found = find_generation(self.store, before.lane, queues)
         correction = None if found is None else Correction(self.store, found)
-        keys = {} if correction is None else {row.line: row.key for row in correction.failed.failing()}
+        keys = {} if correction is None else {row.line: row.key for row in correction.failed.failing(before.baseline)}
         failing = max(len(keys), before.rejected if found is None else found.rejected)
         if not (failing or is_repeated or only_changed):
             return None
 
+        if only_changed and correction is not None and (keys or is_repeated):
+            # A correction also offers the duplicates again.
+            keys |= {row.line: row.key for row in correction.failed.skipped()}
         difference = None
         if digests is not None:
             # JSON rows can share a line, which then identifies none of them.
@@ -66,7 +68,9 @@ class ChangedFile:
             keys = {line: key for line, key in keys.items() if lines[line] == 1}
             difference = self._compare(digests, keys)
             if correction is not None and (is_repeated or self._is_correction(difference, correction, keys)):
-                if (file := self._corrected_file(before, difference, correction, keys)) is not None:
+                if (
+                    file := self._corrected_file(before, difference, correction, keys, only_changed=only_changed)
+                ) is not None:
                     return file
                 # Nothing shows which failed row each changed one replaces, so the changed rows get new jobs.
                 only_changed = True
@@ -114,28 +118,34 @@ class ChangedFile:
         return all((job := self._job(row)) is not None and job.id in ids for row in self.rows())
 
     def _corrected_file(
-        self, before: ImportState, difference: Difference, correction: Correction, keys: dict[int, str]
+        self,
+        before: ImportState,
+        difference: Difference,
+        correction: Correction,
+        keys: dict[int, str],
+        *,
+        only_changed: bool,
     ) -> CorrectedFile | None:
         has_ids = correction.found.record.id_prefix is not None
-        changed: dict[int, Hashable] = {}
-        for position, row in enumerate(self.rows() if difference.changed else ()):
-            if difference.origin(position) is None:
-                job = self._job(row)
-                policy = {} if job is None else orjson.loads(job.row).get("policy", {})
-                given_id = job.id if job is not None and has_ids else ""
-                changed[position] = _kept_identity(given_id, policy.get("sequence", ""), policy.get("group", ""))
         missing: dict[int, Hashable] = dict.fromkeys(difference.missing_failed)
         for index in missing:
             stored = correction.failed.get(keys[difference.old[index][2]], or_retrying=True)
             if stored is not None and (old := stored.job) is not None:
                 # The job of an earlier correction can have an id that is derived from the import's.
                 given_id = old.id if has_ids and not old.id.startswith(correction.found.id) else ""
-                missing[index] = _kept_identity(given_id, old.sequence, old.group)
-        if (pairs := pair_rows(changed, missing)) is None:
+                # A group alone does not show that a new row of an incremental export is the same row.
+                group = "" if only_changed and not old.sequence else old.group
+                missing[index] = _kept_identity(given_id, old.sequence, group)
+        changed: dict[int, Hashable] = dict.fromkeys(n for n in range(difference.rows) if difference.origin(n) is None)
+        for position, row in enumerate(self.rows() if changed and any(missing.values()) else ()):
+            if position in changed and (job := self._job(row)) is not None:
+                policy, given_id = orjson.loads(job.row).get("policy", {}), job.id if has_ids else ""
+                changed[position] = _kept_identity(given_id, policy.get("sequence", ""), policy.get("group", ""))
+        if (pairs := pair_rows(changed, missing, by_position=not only_changed)) is None:
             return None
-        content = str(self.locked.state.content["sha256"])
-        open_digests = partial(DigestWriter, self.locked.digests_path, before.lane, content)
-        return CorrectedFile(correction, difference, keys, pairs, open_digests)
+        file = CorrectedFile(correction, difference, keys, pairs, self.locked.digests_path)
+        file.save_digests(before.lane, str(self.locked.state.content["sha256"]))
+        return file
 
     def _may_repeat(self, before: ImportState, difference: Difference | None) -> bool:
         if difference is None or difference.repeated:

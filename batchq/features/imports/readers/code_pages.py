@@ -102,11 +102,11 @@ def check_western(cells: list[bytes], warn: Callable[[str], None], *, has_utf8: 
             f"these words read correctly, or with utf-8 to reject the invalid rows. {_readings(text, rival)}"
         )
     if rival:
-        readings = _readings(text, rival)
+        readings = _readings(text, rival, only_fitting=True)
         warn(f"encoding cp1252 is a guess. Specify --encoding if these words are right in another one. {readings}")
 
 
-def _readings(text: bytes, rival: _Rival | None) -> str:
+def _readings(text: bytes, rival: _Rival | None, *, only_fitting: bool = False) -> str:
     """Show a few words in each encoding in which the whole text is valid. Equal readings are shown once."""
     # In a multibyte encoding, the second byte of a character can be a digit or punctuation, but not a space.
     words = sorted(dict.fromkeys(text.split()), key=lambda word: rival is None or rival.example not in word)
@@ -128,8 +128,14 @@ def _readings(text: bytes, rival: _Rival | None) -> str:
         # A further word is shown only if it tells encodings apart.
         if shown < _MIN_SHOWN or (len(split) > len(groups) and shown < _MAX_SHOWN):
             groups, shown = split, shown + 1
+    if only_fitting and rival:
+        groups = {read: names for read, names in groups.items() if any(_fits(rival.example, name) for name in names)}
     shown_words = {" or ".join(names): " ".join(shorten(word, 20) for word in read) for read, names in groups.items()}
     return "; ".join(f"{names}: {read}" for names, read in shown_words.items())
+
+
+def _fits(word: bytes, encoding: str) -> bool:
+    return encoding == "cp1252" or any(_spelled([word], encoding, language) for language in _OTHERS.get(encoding, ()))
 
 
 def _find_rival(words: list[bytes]) -> _Rival | None:

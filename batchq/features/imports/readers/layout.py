@@ -37,7 +37,7 @@ def check_header(header: list[str], sample: Sequence[list[str]], options: Reader
     if any(len(names) > 2 and names == list(map(str, range(len(names)))) for names in (header, header[1:])):
         return
     rows = [row for row in sample[:RECORDS] if len(row) >= len(header) and row != header]
-    is_possible = False
+    is_possible = is_only_row = False
     # The shapes of the cells that are like the values below them, and the number of words above other values.
     values: list[str] = []
     words = 0
@@ -46,15 +46,14 @@ def check_header(header: list[str], sample: Sequence[list[str]], options: Reader
             continue
         shape, column = _shape(cell), [row[place] for row in rows if row[place].strip()]
         shapes = Counter(map(_shape, column))
-        # If the only row is data, the file would be read as empty.
         is_value = shape is not None or is_numeric(cell.strip(" €£$"))
-        is_possible |= not sample and is_value and not (place > 0 and _YEAR.fullmatch(cell))
+        if not sample and is_value and not (place > 0 and _YEAR.fullmatch(cell)):
+            # If the only row is data, the file would be read as empty. A code such as sha256 can also be a name.
+            is_possible, is_only_row = True, is_only_row or not cell.strip().isidentifier()
         if shape is None:
             words += not is_null(cell) and not re.search(r"[\d@]", cell) and shapes[None] < 0.2 * len(column)
             is_possible |= len(header) > 1 and cell in column
-        elif not column:
-            values += [shape] if not sample and shape in _NEVER_NAMES else []
-        elif shapes[shape] >= 0.8 * len(column):
+        elif column and shapes[shape] >= 0.8 * len(column):
             # Years, sizes and positions can name columns of numbers.
             is_year = place > 0 and bool(_YEAR.fullmatch(cell))
             is_possible |= not is_year
@@ -63,7 +62,7 @@ def check_header(header: list[str], sample: Sequence[list[str]], options: Reader
     advice = "Use --no-header or --columns A,B,... if the file has no header, or --header if it has."
     # A word above values is usually a name, but it can also stand for a missing value. A series of names, such as
     # dates or codes, has one shape.
-    if not options.is_resumed and (len(set(values)) > words or _NEVER_NAMES.intersection(values)):
+    if not options.is_resumed and (is_only_row or len(set(values)) > words or _NEVER_NAMES.intersection(values)):
         raise InputRefused(f"The first row ({listed(header, 80)}) looks like data, not like a header. {advice}")
     # With --args, no parameter names would show that a row of words was taken for the header.
     if values or (is_possible and 2 * words < len(header)) or (options.positional and rows and not words):

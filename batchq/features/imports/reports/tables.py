@@ -16,6 +16,8 @@ from typing import Any, NamedTuple
 
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
+from batchq.core.batch import BatchStats
+from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.selection import Outline, Selection
 from batchq.core.states import State
@@ -157,12 +159,16 @@ class FailedRows:
     def skipped(self) -> Iterator[FailedRow]:
         return (self._row(*note, is_skipped=True) for note in self.notes.skipped())
 
-    def failing(self) -> Iterator[FailedRow]:
-        """Yield the rejected and dead rows, and those that are being retried. A row can appear more than once."""
+    def failing(self, baseline: dict[str, dict[str, int]]) -> Iterator[FailedRow]:
+        """Yield the rejected and dead rows, and those that are being retried. A row can appear more than once.
+
+        `baseline` has the totals of each queue when the import began.
+        """
         yield from (row for row in self.skipped() if row.key.startswith(REPLACED))
-        # The scans follow the path of a job, so that one that changes its state meanwhile is found.
-        for state in (State.DELAYED, State.PENDING, State.ACTIVE, State.DELAYED):
-            yield from map(self._dead_row, filter(_is_retrying, _jobs(self._store, self._found, state)))
+        for batch in self._found.batches:
+            retried = self._store.stats(batch.queue).totals["retried"]
+            if batch.pending and retried != baseline.get(batch.queue, {}).get("retried"):
+                yield from map(self._dead_row, _retrying_jobs(self._store, batch))
         yield from self.rejected_and_dead()
 
     def get(self, key: str, *, or_retrying: bool = False) -> FailedRow | None:
@@ -266,6 +272,14 @@ def _jobs(store: Store, found: ImportStats, state: State) -> Iterator[Job]:
         # A batch counts all its unfinished jobs as pending.
         if getattr(batch, state.value, batch.pending):
             yield from Listing(Scan(store, [batch.queue], [state], Selection(batch=batch.id)))
+
+
+def _retrying_jobs(store: Store, batch: BatchStats) -> Iterator[Job]:
+    # The scans follow the path of a job, so that one that changes its state meanwhile is found.
+    for state in (State.DELAYED, State.PENDING, State.ACTIVE, State.DELAYED):
+        outlines = Scan(store, [batch.queue], [state], Selection(batch=batch.id)).outlines(batch.queue, state)
+        for ids in chunked((one.id for one in outlines if one.kind or one.is_suspended), len):
+            yield from filter(_is_retrying, store.monitor().read(batch.queue, ids))
 
 
 def _is_retrying(job: Job) -> bool:

@@ -155,6 +155,8 @@ def test_warning_about_a_row_of_units(read):
         "7,2026-01-31,unknown\n8,2026-02-11,41\n",
         "https://a.example/1\nhttps://a.example/2\n",
         "ann@example.org\n",
+        "03/15/2026,Window cleaning,EUR,-900.00,,INV0042\n",
+        "Rent;1250 €\n",
         "1,Ann\n2,Bo\n",
         "A-100;x;x\nA-101;y;z\n",
     ],

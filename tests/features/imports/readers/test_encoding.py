@@ -172,6 +172,13 @@ def test_one_word_of_another_code_page_gives_a_warning(read, encoding, words):
     assert ["cp1252 is a guess" in warning for warning in warnings] == [True]
 
 
+def test_warning_shows_only_the_encodings_in_which_the_word_fits_a_language(read):
+    warnings = []
+    read.values("f.csv", "id,Niño\n1,a\n".encode("cp1252"), warn=warnings.append)
+    [warning] = warnings
+    assert [reading.split()[-1] for reading in warning.split(";")] == ["Niño", "Nińo"]
+
+
 def test_resumed_import_keeps_an_encoding_that_detection_would_refuse(spool):
     args = (spool.write("f.csv", column("Plzeň Děčín Přerov", "cp1250")), "--job", "echo")
     spool.imported(*args, "--encoding", "cp1250")

@@ -277,9 +277,9 @@ def test_yaml_is_refused_unless_a_format_is_given(read, name, text):
 
 @pytest.mark.parametrize(
     ("text", "warns"),
-    [("2026-03-04,Rent,950.00\n", True), ("Rent;1250 €\n", True), ("Date,Amount,Balance 2026,2027\n", False)],
+    [("path,sha256\n", True), ("Date,Amount,Balance 2026,2027\n", False)],
 )
-def test_only_row_that_looks_like_data_causes_a_warning(read, text, warns):
+def test_header_alone_is_an_empty_export(read, text, warns):
     warnings = []
     assert read("f.csv", text.encode(), warn=warnings.append) == []
     assert any("--no-header" in message for message in warnings) is warns

@@ -1,0 +1,130 @@
+"""A seeded month of daily exports. After each one, the handler's table must equal the file, apart from reported rows.
+
+To try other seeds, set BATCHQ__TEST_SEEDS to a range such as 100-600, or to the one seed that failed.
+"""
+
+import json
+import os
+import random
+from functools import partial
+from itertools import count
+from unittest.mock import patch
+
+import pytest
+
+from batchq.core.chunks import chunked
+from batchq.core.states import State
+from batchq.features.imports.part import InputRun
+from batchq.features.imports.reports.queries import find_import
+from batchq.features.imports.reports.tables import failed_table
+from batchq.job import Buried, Completed, Retried, pack_error
+from tests.features.imports.helpers import OPTIONS
+
+FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0-5").partition("-")
+ERROR = pack_error("ValueError", "refused", attempt=1, at_ms=1)
+#: The quantities whose job dies, whose job waits for a retry, and whose row is rejected.
+DIES, RETRIES, INVALID = FAILING = ("-1", "-2", "many")
+EDITS = ("change", "change", "revert", "revert", "fail", "fail", "mend", "replace", "delete", "add", "nothing")
+
+
+class Month:
+    def __init__(self, place, seed):
+        self.place, self.random = place, random.Random(seed)
+        self.file = {f"c{n}": "7" for n in range(10)}
+        self.history = []
+        self.new_ids = (f"n{n}" for n in count())
+        self.table = {}
+        #: The quantity of each row whose last job has failed.
+        self.failed = {}
+
+    def edit(self):
+        choose, file = self.random.choice, self.file
+        failing = [key for key, qty in file.items() if qty in FAILING or key in self.failed]
+        match choose(EDITS):
+            case "change":
+                file[choose(list(file))] = choose("789")
+            case "revert" if self.history:
+                self.file = dict(choose(self.history[-3:]))
+            case "fail":
+                file[choose(list(file))] = choose(FAILING)
+            case "mend":
+                file.update(dict.fromkeys(failing, choose("56")))
+            case "replace" if failing:
+                del file[choose(failing)]
+                file[next(self.new_ids)] = "3"
+            case "delete" if len(file) > 8:
+                del file[choose(list(file))]
+            case "add":
+                file[next(self.new_ids)] = "1"
+        self.history.append(dict(self.file))
+        self.place.write("in.csv", "id,qty\n" + "".join(f"{key},{qty}\n" for key, qty in self.file.items()))
+
+    def run_import(self, flags):
+        """Import the file, and resume it if it is interrupted."""
+        steps, last, moved = count(), self.random.randrange(10), InputRun.moved
+
+        def interrupt(run):
+            moved(run)
+            if next(steps) == last:
+                raise KeyboardInterrupt
+
+        with patch.object(InputRun, "moved", interrupt):
+            done = self.place.run("import", "in.csv", *OPTIONS, "--json", *flags)
+        print(flags, done.out, done.err)
+        if done.code == 130:
+            self.work()
+            done = self.place.run("import", "in.csv", *OPTIONS, "--json", *flags)
+            print("resumed", done.out, done.err)
+        return done
+
+    def work(self):
+        store = self.place.store
+        store.register("default", "w", 60_000)
+        for claim in store.claim("default", "w", 100, 0).claims:
+            row = json.loads(claim.row)["kwargs"]
+            key, qty = row["id"], str(row["qty"])
+            self.failed[key] = qty
+            if qty == RETRIES:
+                outcome = Retried(claim, 3_600_000, 5, ERROR)
+            elif qty == DIES or self.random.random() < 0.03:
+                outcome = Buried(claim, "buried", ERROR)
+            else:
+                outcome, self.table[key] = Completed(claim), self.failed.pop(key)
+            store.acknowledge("default", "w", [outcome])
+
+    def retries(self):
+        return {job.id: job.kwargs["id"] for job in self.place.jobs(state=State.DELAYED)}
+
+    def day(self, flags):
+        self.edit()
+        print("\nfile", self.file)
+        retries, done = self.retries(), self.run_import(flags)
+        if done.code == 2:
+            assert "--restart" in done.err
+            done = self.run_import(flags := [*flags, self.random.choice(["--only-changed", "--restart"])])
+        assert done.code in (0, 1)
+        if "--only-changed" in flags:
+            replaced = {key for job_id, key in retries.items() if job_id not in self.retries()}
+            assert replaced <= set(self.file), "an unrelated row has replaced a retry"
+        self.work()
+
+        valid = {key: qty for key, qty in self.file.items() if qty not in FAILING}
+        stale = {key for key, qty in valid.items() if qty not in (self.table.get(key), self.failed.get(key))}
+        summary = done.lines[-1]
+        listed = failed_table(self.place.store, find_import(self.place.store, summary["import"])).rows
+        assert stale <= {row[3] for row in listed if row[1].startswith("skipped")}, "rows were left out silently"
+        if stale and "--only-changed" in flags:
+            assert "rows were NOT enqueued" in done.err
+        if summary["rejected"]:
+            assert "was imported before" not in done.err
+
+
+@pytest.mark.parametrize("seed", range(int(FIRST), int(LAST or FIRST) + 1))
+def test_table_equals_the_last_export(spool, seed):
+    month = Month(spool, seed)
+    only_changed, ids = month.random.choice([0.1, 0.5, 0.9]), month.random.choice([0, 0.5, 0.9])
+    with patch("batchq.features.imports.run.chunked", partial(chunked, max_items=3)):
+        for day in range(30):
+            flags = ["--only-changed"] if month.random.random() < only_changed else []
+            # A new prefix has the effect of ids that have expired.
+            month.day(flags + (["--id", "id", "--id-prefix", f"{day // 4}-"] if month.random.random() < ids else []))
