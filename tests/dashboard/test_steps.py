@@ -65,6 +65,7 @@ def test_parent_and_child_link_to_each_other(app, client, jobs):
     assert all(part in client.text(page) for part in ("waiting for children", "Waits for 1 child job"))
     assert f'job?queue=other&amp;id={stored.id}"' in client.html(page)
     assert f'job?queue=default&amp;id={ref.id}"' in client.html(f"/job?queue=other&id={stored.id}")
+    assert "job other/" not in client.html(page)
     app.cancel(stored.id)
     jobs.run_pending()
     assert "JobDead: cancelled" in client.text(page)

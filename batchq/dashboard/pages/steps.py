@@ -8,6 +8,7 @@ from secrets import token_hex
 from batchq.admin.timeline import Timeline, describe_cancellation
 from batchq.core.masking import mask_text
 from batchq.core.states import State
+from batchq.core.steps import child_of
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.features.steps.queries import renamed_wait_hint, view_steps
 from batchq.job import Job
@@ -31,6 +32,7 @@ def steps_of(context: Context, job: Job) -> Values:
         "signal_count": len(saved.signals),
         "steps_damaged": saved.is_damaged,
         "_calls": timeline.rows(context.raw_store, view, start_of_calls, start_of_calls + PAGE_SIZE),
+        "_awaited": [name for name in job.waits_for or () if not child_of(name)],
         "_call_count": len(view.calls),
         "_cancellation": describe_cancellation(job, view),
         "_signal_hint": renamed_wait_hint(job, saved.steps),
