@@ -75,6 +75,11 @@ class ImportRecord:
     #: By chunk number, a hexadecimal bit set with the positions of the rows whose id another handler had taken.
     conflicts: dict[str, str] = field(default_factory=dict)
 
+    def close_batches(self, store: Store) -> None:
+        """A batch counts only jobs, so this also gives `on_complete` the counts of the rows."""
+        for queue, batch_id in self.batches:
+            store.close_batch(queue, batch_id, b',"rows":%d,"rejected":%d' % (self.rows, self.rejected))
+
     def save(self, store: Store) -> None:
         queue, import_id = self.batches[0]
         self.updated_ms = store.estimate_now_ms(queue)
@@ -217,8 +222,8 @@ def cancel_import(store: Store, found: ImportStats) -> int:
     """Cancel the unfinished jobs and return their number. An importer stops when it sees that its batch is closed."""
     if found.state == "finished":
         return 0
-    for queue, batch_id in found.record.batches:
-        store.close_batch(queue, batch_id)
+    found.record.rows = found.rows
+    found.record.close_batches(store)
     states = (State.DELAYED, State.PENDING, State.ACTIVE)
     scans = (Scan(store, [queue], states, Selection(batch=batch_id)) for queue, batch_id in found.record.batches)
     cancelled = sum(changed(apply("cancel", scan)) for scan in scans)
