@@ -3,6 +3,7 @@
 import getpass
 from dataclasses import replace
 
+import orjson
 import pytest
 
 from batchq import App, Dead
@@ -18,7 +19,7 @@ from batchq.stores.maintenance import delete_old
 from batchq.worker.admission import admit
 from batchq.worker.runner import Runner
 from tests.support.dashboard import connect
-from tests.support.operations import DAY_MS, Q, active, chunk_of, put, register_worker
+from tests.support.operations import DAY_MS, Q, active, an_error, chunk_of, put, register_worker, retried, take
 
 
 @pytest.fixture
@@ -53,6 +54,15 @@ def test_only_jobs_that_were_changed_are_recorded(store):
     assert runs["erased"].removal.startswith(f"purged while pending by Python ({getpass.getuser()}@")
     assert b"secret" not in stored_text(store)
     assert find(store, RunFilter(removals=True)).gaps == []
+
+
+def test_cancel_of_a_job_that_waits_to_retry_a_step_is_recorded(store):
+    put(store, NewJob("failing", pack_row("bill", [], {})))
+    error = orjson.dumps(orjson.loads(an_error()) | {"step": "charge"})
+    store.acknowledge(Q, "w1", [retried(claim)._replace(error=error) for claim in take(store)])
+    assert store.get(Q, "failing").errors[0]["step"] == "charge"
+    removals.cancel(store, Q, ["failing"])
+    assert [run.outcome for run in find(store, RunFilter(removals=True))] == ["cancelled"]
 
 
 def test_removals_are_bounded_and_count_towards_the_size_limit(backend, store, clock, monkeypatch):
