@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from types import MappingProxyType
 from typing import Any, NamedTuple
 
@@ -34,6 +34,9 @@ class Scratch:
     failed_steps: Mapping[object, FailedStep] = MappingProxyType({})
     #: The exception that has ended the attempt, whatever the handler does next.
     ended: BaseException | None = None
+    #: For an async durable handler: why the worker has cancelled its task, and what must follow its return or error.
+    cancel_reason: Callable[[], BaseException | None] | None = None
+    end_compensation: Callable[[], Awaitable[None]] | None = None
 
     def end(self, error: BaseException) -> None:
         """Only the first call has an effect."""

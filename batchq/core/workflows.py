@@ -23,6 +23,8 @@ RESULT_UNUSED: Final = "result_unused"
 VERSION: Final = "v"
 #: The most workflow events, and the most due workflows, that one poll returns.
 POLL_LIMIT: Final = 480
+#: A workflow or a parent in which nothing changes looks for lost jobs after this time, which doubles up to the maximum.
+AUDIT_MS, MAX_AUDIT_MS = 300_000, 6 * 3_600_000
 
 
 def workflow_of(batch: str) -> tuple[str, str] | None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Mapping
 from typing import Any, NamedTuple, cast
 
 from batchq.core.attempt import Prepared
@@ -14,6 +14,7 @@ from batchq.core.steps import Appended, JournalPart, NewSteps, stamp_entry
 from batchq.core.store import Store
 from batchq.errors import StepsMismatch, Yielded
 from batchq.features.steps.calls import StepCall
+from batchq.features.steps.children import ChildCall
 from batchq.features.steps.concurrent import ConcurrentSteps
 from batchq.features.steps.journal import Journal, SavedStep, StepKey
 from batchq.job import Claim, Job, Outcome, Snoozed, error_fields
@@ -80,6 +81,9 @@ class _CheckedSteps(ConcurrentSteps):
         # Acting on a cancellation would cancel the job's children.
         self._writer.journal.cancellation = None
         super()._suspend(waiting)
+
+    def _audit(self, children: Mapping[str, ChildCall]) -> None:
+        """A snapshot does not have the job's children."""
 
     def _value_of_wait(self, saved: SavedStep) -> Any:
         self._stop_at_position()

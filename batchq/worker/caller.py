@@ -55,7 +55,7 @@ class Caller:
             result = self._chains[0](Invocation(spec, jobs, args, kwargs, self._cancel_reason))
         else:
             result = spec.function(*args, **kwargs)
-        return result if type(result) in _FINAL else self._finish(spec, result)
+        return result if type(result) in _FINAL else self._finish(jobs[0], result)
 
     async def acall(
         self,
@@ -68,13 +68,15 @@ class Caller:
         spec = jobs[0].spec
         if self._chains is not None:
             return await self._chains[1](Invocation(spec, jobs, args, kwargs, cancel_reason))
-        return await _resolve(spec, spec.function(*args, **kwargs))
+        return await _resolve(jobs[0], spec.function(*args, **kwargs), cancel_reason)
 
     def _call_handler(self, invocation: Invocation) -> Any:
-        return self._finish(invocation.spec, invocation.spec.function(*invocation.args, **invocation.kwargs))
+        return self._finish(invocation.jobs[0], invocation.spec.function(*invocation.args, **invocation.kwargs))
 
-    def _finish(self, spec: HandlerSpec, result: Any) -> Any:
-        return self.wait_for(_resolve(spec, result)) if inspect.isawaitable(result) else _check_ran(spec, result)
+    def _finish(self, job: Prepared, result: Any) -> Any:
+        if inspect.isawaitable(result):
+            return self.wait_for(_resolve(job, result, self._cancel_reason))
+        return _check_ran(job.spec, result)
 
     def _cancel_reason(self) -> BaseException | None:
         return self._cancelled_by
@@ -138,24 +140,36 @@ class Caller:
 
 
 def _acall_handler(invocation: Invocation) -> Coroutine[Any, Any, Any]:
-    return _resolve(invocation.spec, invocation.spec.function(*invocation.args, **invocation.kwargs))
+    result = invocation.spec.function(*invocation.args, **invocation.kwargs)
+    return _resolve(invocation.jobs[0], result, invocation.cancel_reason)
 
 
-async def _resolve(spec: HandlerSpec, result: Any) -> Any:
-    # A plain decorator may return a cached value, and an async one may return the handler's coroutine.
-    if spec.is_async or inspect.isawaitable(result):
-        result = await result
-    if type(result) in _FINAL:
-        return result
-    while isinstance(result, Coroutine):
-        result = await result
-    return _check_ran(spec, result)
+async def _resolve(job: Prepared, result: Any, cancel_reason: Callable[[], BaseException | None]) -> Any:
+    if (spec := job.spec).durable:
+        job.scratch.cancel_reason = cancel_reason
+    try:
+        # A plain decorator may return a cached value, and an async one may return the handler's coroutine.
+        if spec.is_async or inspect.isawaitable(result):
+            result = await result
+        if type(result) in _FINAL:
+            return result
+        while isinstance(result, Coroutine):
+            result = await result
+        return _check_ran(spec, result)
+    finally:
+        if job.scratch.end_compensation is not None:
+            await job.scratch.end_compensation()
 
 
 def _check_ran(spec: HandlerSpec, result: Any) -> Any:
     """A decorator can hide a generator function from the check at registration."""
-    if inspect.isgenerator(result) or inspect.isasyncgen(result):
-        function = innermost(spec.function)
-        if inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function):
-            raise Dead(f"Handler {spec.name!r} is a generator, so its body did not run. Use return instead of yield.")
+    if is_unstarted_generator(spec.function, result):
+        raise Dead(f"Handler {spec.name!r} is a generator, so its body did not run. Use return instead of yield.")
     return result
+
+
+def is_unstarted_generator(function: Callable[..., Any], result: object) -> bool:
+    if not (inspect.isgenerator(result) or inspect.isasyncgen(result)):
+        return False
+    function = innermost(function)
+    return inspect.isgeneratorfunction(function) or inspect.isasyncgenfunction(function)

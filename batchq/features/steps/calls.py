@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import inspect
 import sys
 import threading
 from collections.abc import Callable, Coroutine, Generator, Iterable
@@ -10,15 +11,19 @@ from contextvars import ContextVar
 from datetime import datetime
 from traceback import walk_stack, walk_tb
 from types import FrameType
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from batchq.core.attempt import Prepared
 from batchq.core.clock import SYSTEM
 from batchq.core.durations import Duration
 from batchq.core.options import fire_ms_of
 from batchq.core.steps import NEVER_MS
-from batchq.errors import milliseconds
+from batchq.errors import ConfigError, milliseconds
 from batchq.features.steps.journal import StepKey
+from batchq.features.steps.saving import Misuse
+from batchq.worker.caller import is_unstarted_generator
+
+T = TypeVar("T")
 
 #: The step whose function is running in this thread or task, and its job.
 running_step: ContextVar[tuple[StepKey, Prepared] | None] = ContextVar("batchq.running_step", default=None)
@@ -47,15 +52,32 @@ End = dict[str, Any]
 
 
 def end_of_wait(timeout: Duration | None) -> End:
-    return {"duration": None if timeout is None else min(milliseconds(timeout, "timeout"), NEVER_MS)}
+    return {"duration": None if timeout is None else min(checked(milliseconds, timeout, "timeout"), NEVER_MS)}
 
 
 def end_of_sleep(duration: Duration | datetime) -> End:
     if not isinstance(duration, datetime):
-        return {"duration": min(milliseconds(duration, "sleep"), NEVER_MS)}
-    until_ms = min(fire_ms_of(duration, "sleep"), NEVER_MS)
+        return {"duration": min(checked(milliseconds, duration, "sleep"), NEVER_MS)}
+    until_ms = min(checked(fire_ms_of, duration, "sleep"), NEVER_MS)
     # Release 0.4.0 reads only the duration.
     return {"duration": max(0, until_ms - SYSTEM.now_us() // 1000), "until": until_ms}
+
+
+def checked(convert: Callable[[Any, str], T], argument: object, name: str) -> T:
+    """Convert an argument of a call. A retry would pass the same one."""
+    try:
+        return convert(argument, name)
+    except ConfigError as error:
+        raise Misuse(str(error)) from None
+
+
+def check_ran(key: StepKey, function: Callable[..., Any], result: object) -> None:
+    """Raise if calling a step's function has not run its body."""
+    if inspect.iscoroutine(result):
+        result.close()
+        raise Misuse(f"Step {key.label!r}: the function is async. Use `await job.astep(...)`.")
+    if is_unstarted_generator(function, result):
+        raise Misuse(f"Step {key.label!r} is a generator, so its body did not run. Use return instead of yield.")
 
 
 def current_caller() -> object:

@@ -7,19 +7,20 @@ atomically, and the forwarder delivers that event to the parent.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Iterable
-from typing import TYPE_CHECKING, Any
+from collections.abc import Iterable, Mapping
+from typing import TYPE_CHECKING, Any, NamedTuple
 
 from batchq import log
 from batchq.client.failures import JobDead
 from batchq.core.attempt import Prepared
 from batchq.core.json import orjson
-from batchq.core.states import State
+from batchq.core.states import ResultCode, State
 from batchq.core.steps import NewSignal, child_of, child_signal, pack_entry
 from batchq.core.store import Store
 from batchq.core.workflows import child_batch
-from batchq.features.steps.journal import SavedStep
-from batchq.job import Job, NewJob
+from batchq.features.steps.journal import Journal, SavedStep
+from batchq.features.workflows.events import events_for
+from batchq.job import Job, NewJob, random_name
 from batchq.stores import removals
 
 if TYPE_CHECKING:
@@ -28,9 +29,16 @@ if TYPE_CHECKING:
 _warned: set[str] = set()
 
 
-def new_child(parent: Prepared, child_id: str, call: Call[Any, Any], args: tuple[Any, ...], kwargs: Any) -> NewJob:
-    job = call._step_job(args, kwargs, child_id)
-    return job._replace(batch=child_batch(parent.claim.queue, parent.claim.id))
+class ChildCall(NamedTuple):
+    handler: Call[Any, Any]
+    args: tuple[Any, ...]
+    kwargs: dict[str, Any]
+
+
+def new_child(parent: Prepared, child_id: str, call: ChildCall, *, is_replacement: bool = False) -> NewJob:
+    """A lost child keeps its step keys. One that replaces a removed child gets new keys, and reuses a remembered id."""
+    job = call.handler._step_job(call.args, call.kwargs, child_id, random_name() if is_replacement else "child")
+    return job._replace(batch=child_batch(parent.claim.queue, parent.claim.id), given=not is_replacement)
 
 
 def report_end(store: Store, parent: tuple[str, str], queue: str, child_id: str, state: str, result: bytes) -> None:
@@ -58,12 +66,56 @@ def error_of(wait: SavedStep, handler: str) -> JobDead:
     )
 
 
-def cancel_children(store: Store, waits: Iterable[SavedStep]) -> None:
+def cancel_children(store: Store, signals: Iterable[str]) -> list[str]:
+    """Return the signals of those that have not ended yet, because they are running or must compensate."""
+    unfinished = []
+    for queue, ids in _by_queue(signals).items():
+        codes = zip(ids, removals.cancel(store, queue, ids), strict=True)
+        unfinished += [child_signal(queue, child_id) for child_id, code in codes if code is ResultCode.MARKED]
+    return unfinished
+
+
+def audit_children(store: Store, parent: Prepared, journal: Journal, children: Mapping[str, ChildCall]) -> None:
+    """Act on the children, given by their signals, that are dead or missing although no end is on its way.
+
+    Those that a requeue of the parent retries run again. Otherwise the store has lost the child, which is enqueued
+    again, or its end, which becomes a failure.
+    """
+    address = parent.claim.queue, parent.claim.id
+    for queue, ids in _by_queue(children).items():
+        for child_id, is_dead in _silent_children(store, address, journal.length, queue, ids).items():
+            signal = child_signal(queue, child_id)
+            is_retried = signal in journal.retried_children
+            if is_dead and is_retried:
+                store.requeue(queue, [child_id])
+            elif is_dead:
+                report_end(store, address, queue, child_id, "dead", b"")
+            else:
+                with children[signal].handler._enqueueing():
+                    job = new_child(parent, child_id, children[signal], is_replacement=is_retried)
+                    [code] = store.enqueue(queue, [job], accepted=True).codes
+                # A resent call finds the id taken too.
+                if code is not ResultCode.OK and _silent_children(store, address, journal.length, queue, [child_id]):
+                    report_end(store, address, queue, child_id, "missing", b"")
+
+
+def _silent_children(store: Store, parent: tuple[str, str], length: int, queue: str, ids: list[str]) -> dict[str, bool]:
+    """Return whether each is dead. An end moves from the job to an event to the journal, so read in that order."""
+    states = zip(ids, store.workflows().are_dead(queue, ids), strict=True)
+    if not (ended := {child_id: bool(is_dead) for child_id, is_dead in states if is_dead is not False}):
+        return {}
+    for events in events_for(store.workflows(), queue, child_batch(*parent)):
+        for event in events:
+            ended.pop(event.job_id, None)
+    arrived = Journal(store.steps(*parent, length).entries).children
+    return {child_id: is_dead for child_id, is_dead in ended.items() if child_signal(queue, child_id) not in arrived}
+
+
+def _by_queue(signals: Iterable[str]) -> dict[str, list[str]]:
     by_queue = defaultdict(list)
-    for queue, child_id in filter(None, (child_of(wait.key.name) for wait in waits)):
+    for queue, child_id in filter(None, map(child_of, signals)):
         by_queue[queue].append(child_id)
-    for queue, ids in by_queue.items():
-        removals.cancel(store, queue, ids)
+    return by_queue
 
 
 def warn_of_limits(handler: Call[Any, Any]) -> None:

@@ -7,8 +7,8 @@ from typing import Any
 
 from batchq.core.arguments import TAGGED_START
 from batchq.core.attempt import Prepared
-from batchq.core.record import continued
-from batchq.core.steps import CANCEL, Continuation, pack_entry, stamp_entry
+from batchq.core.record import as_compensating, continued
+from batchq.core.steps import Continuation, pack_entry, stamp_entry
 from batchq.errors import JobTooLarge
 from batchq.features.steps.journal import Journal
 
@@ -20,14 +20,11 @@ def next_run(job: Prepared, journal: Journal, args: tuple[Any, ...], kwargs: dic
     arguments, limit = job.spec.types.pack(args, kwargs), job.spec.producer.settings.max_payload_bytes
     if len(arguments) > limit:
         raise JobTooLarge(f"continue_as_new: the arguments take {len(arguments)} bytes, but max_payload is {limit}.")
-    entries = [
-        stamp_entry(pack_entry("signal", one.data, name=one.name, key=one.key), one.sent_ms)
-        for one in journal.signals()
-    ]
-    if journal.cancellation is not None:
-        entries.append(stamp_entry(CANCEL, journal.cancellation.sent_ms))
+    # A cancellation is a signal too, and keeps its place among the others.
+    signals = sorted(filter(None, (*journal.signals(), journal.cancellation)), key=lambda one: one.position)
+    entries = [stamp_entry(pack_entry("signal", one.data, name=one.name, key=one.key), one.sent_ms) for one in signals]
     # Each run has its own step keys, which stay the same if the store loses this outcome.
     run = sha256(journal.run.encode()).hexdigest()[:16]
     entries.append(stamp_entry(pack_entry("restart", run=run, last_signal=journal.last_signal), 0))
     row = continued(job.claim.row, arguments, has_tags=arguments.startswith(TAGGED_START))
-    return Continuation(row, entries, journal.length)
+    return Continuation(as_compensating(row) if job.spec.durable else row, entries, journal.length)

@@ -35,6 +35,10 @@ def tasks_of(job: Prepared) -> set[Task]:
     return {task for task, context in contexts if job_in(context) is job and not context.get(running_step)}
 
 
+def describe_task(task: Task) -> str:
+    return f"The task {task.get_name()!r} ({getattr(task.get_coro(), '__qualname__', '')})"
+
+
 def _context_of(task: Any) -> Context:
     if hasattr(task, "get_context"):
         context: Context = task.get_context()

@@ -1,4 +1,4 @@
-"""Stores the results of steps. A step that has run always gets an entry, so its result never makes it run again."""
+"""Stores the results of steps. One that can never be saved gets a placeholder, so that its step does not run again."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ class StepValues:
         for pack in (self._pack_annotated, self._pack_with_classes):
             try:
                 return pack(function, result)
-            except (JobTimeout, JobCancelled):
+            except (JobTimeout, JobCancelled, BlobError):
                 raise
             except Exception as error:  # noqa: BLE001 - validators and properties may raise anything
                 problem = plain_message(error)

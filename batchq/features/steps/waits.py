@@ -2,21 +2,23 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from datetime import datetime
 from functools import partial
 from typing import Any, NoReturn
 
+from batchq.core.attempt import Prepared
 from batchq.core.durations import Duration
 from batchq.core.scratch import FailedStep
 from batchq.core.steps import NEVER_MS, Suspension, child_of, child_signal, pack_entry
+from batchq.core.workflows import AUDIT_MS, MAX_AUDIT_MS
 from batchq.errors import Continued, JobCancelled, SignalTimeout, Suspended
 from batchq.features.steps.attempt import CANCELLED, RESTART, Steps
 from batchq.features.steps.calls import End, StepCall, current_caller, end_of_sleep, end_of_wait, running_step
-from batchq.features.steps.children import cancel_children, error_of, new_child
+from batchq.features.steps.children import ChildCall, audit_children, cancel_children, error_of, new_child
 from batchq.features.steps.continuation import next_run
 from batchq.features.steps.journal import SavedStep, StepKey
-from batchq.features.steps.saving import Misuse
+from batchq.features.steps.saving import Misuse, Worker
 from batchq.handler import Call
 
 #: While more children than this are at work, their parent pauses between replays, for this long for each saved call.
@@ -24,6 +26,16 @@ MANY_CHILDREN, PAUSE_PER_CALL_MS = 20, 10
 
 
 class WaitingSteps(Steps):
+    def __init__(self, job: Prepared, worker: Worker) -> None:
+        super().__init__(job, worker)
+        #: By the name of its signal, the call of each child so far.
+        self._children: dict[str, ChildCall] = {}
+
+    def report_death(self) -> None:
+        """Call this just before the job is acknowledged as dead, so that a requeue retries its failed children."""
+        if self._failed_waits and self._unreached() is None:
+            self._writer.note_death(self._failed_waits)
+
     def sleep(self, name: str, duration: Duration | datetime) -> None:
         self._wait(self._number("sleep", name), end_of_sleep(duration))
 
@@ -31,9 +43,10 @@ class WaitingSteps(Steps):
         return self._wait(self._number("wait", name), end_of_wait(timeout))
 
     def invoke(self, name: str, handler: Any, args: tuple[Any, ...], kwargs: dict[str, Any]) -> Any:
-        self._check_child(name, handler)
-        signal = self.step(name, self._enqueue_child, (handler, args, kwargs), {})
-        return self._result_of_child(name, handler, self._wait(self._number("wait", signal), end_of_wait(None)))
+        child = self._child_call(name, handler, args, kwargs)
+        signal = self.step(name, self._enqueue_child, (child,), {})
+        key, self._children[signal] = StepKey("step", name, self._numbers["step", name][0]), child
+        return self._result_of_child(key, handler, self._wait(self._number("wait", signal), end_of_wait(None)))
 
     def continue_as_new(self, args: tuple[Any, ...], kwargs: dict[str, Any]) -> NoReturn:
         if running_step.get() is not None:
@@ -42,6 +55,8 @@ class WaitingSteps(Steps):
         with self._may_end():
             self._prepare([])
             self._check_may_leave("The handler called continue_as_new")
+            if self._writer.journal.has_outlasted_cancellation:
+                self._end_as_cancelled()
             raise Continued(next_run(self._job, self._writer.journal, args, kwargs))
 
     def _wait(self, call: StepCall, end: End) -> Any:
@@ -79,55 +94,78 @@ class WaitingSteps(Steps):
         return saved if saved.key.name in self._writer.journal.children else saved.value
 
     def _suspend(self, waiting: Collection[SavedStep]) -> None:
-        """If the job is cancelled, end these calls instead."""
+        """If the job is cancelled, end these calls instead, once their children have ended."""
         journal = self._writer.journal
+        awaited = {one.key for one in waiting}
+        children = [key.name for key in journal.steps if key in awaited and key.name in self._children]
         if journal.cancellation is not None:
-            self._writer.call(partial(cancel_children, waits=waiting))
+            if unfinished := self._writer.call(partial(cancel_children, signals=children)):
+                raise Suspended(self._suspension(self._audit_ms(unfinished), unfinished[-MANY_CHILDREN:]))
             self._writer.save([pack_entry("cancelled", calls=[[*one.key] for one in waiting])])
             return
         until_ms = min(NEVER_MS if one.ended_ms is None else one.ended_ms for one in waiting)
-        signals = sorted({one.key.name for one in waiting if one.key.kind == "wait"})
-        awaited = {one.key for one in waiting}
-        children = [key.name for key in journal.steps if key in awaited and child_of(key.name)]
+        signals = {one.key.name for one in waiting if one.key.kind == "wait"}
         if len(children) > MANY_CHILDREN and self._writer.has_saved:
             # A replay for each child would take quadratic time. The job resumes after a pause, or for the last one.
-            signals = sorted(set(signals).difference(children[:-1]))
+            signals.difference_update(children[:-1])
             until_ms = min(until_ms, self._writer.now_ms + PAUSE_PER_CALL_MS * len(journal.steps))
-        is_durable = self._job.spec.durable
+        suspension = self._suspension(min(until_ms, self._audit_ms(children)), signals)
+        if children:
+            self._audit({signal: self._children[signal] for signal in children})
+        raise Suspended(suspension)
+
+    def _suspension(self, until_ms: int, signals: Collection[str]) -> Suspension:
+        journal, is_durable = self._writer.journal, self._job.spec.durable
         # A cancellation and the end of a child have no key, so only the journal's length shows them.
         length = journal.length if is_durable or any(map(child_of, signals)) else 0
-        suspension = Suspension(
+        return Suspension(
             until_ms,
-            tuple(signals),
+            tuple(sorted(signals)),
             journal.last_signal,
             has_completed_step=self._writer.has_completed_step,
             length=length,
             may_expire=not is_durable,
         )
-        raise Suspended(suspension)
 
     # -- children
 
-    def _check_child(self, name: str, handler: object) -> None:
+    def _audit_ms(self, children: Collection[str]) -> int:
+        """Return when the job resumes to look for lost children. Eager mode would skip to that time again and again."""
+        if not children or self._job.spec.producer.settings.eager:
+            return NEVER_MS
+        now_ms, steps = self._writer.now_ms, self._writer.journal.steps
+        waited_ms = now_ms - max(steps[StepKey("wait", signal, 1)].started_ms for signal in children)
+        return now_ms + min(max(waited_ms, AUDIT_MS), MAX_AUDIT_MS)
+
+    def _audit(self, children: Mapping[str, ChildCall]) -> None:
+        self._writer.call(partial(audit_children, parent=self._job, journal=self._writer.journal, children=children))
+
+    def _child_call(self, name: str, handler: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ChildCall:
         self._check_no_transaction(name)
         if not isinstance(handler, Call):
             raise Misuse(
                 f"invoke {name!r}: expected a handler, found {type(handler).__name__}. Use step for a function."
             )
+        return ChildCall(handler, args, kwargs)
 
-    def _enqueue_child(self, handler: Call[Any, Any], args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+    def _enqueue_child(self, call: ChildCall) -> str:
         """Return the name of the child's signal. Its id is the step's key, so a repeated step enqueues nothing."""
+        handler = call.handler
         with handler._enqueueing():
-            child = new_child(self._job, self.idempotency_key(), handler, args, kwargs)
+            child = new_child(self._job, self.idempotency_key(), call)
             # Otherwise the wait for this child raises at once.
             if self._writer.journal.cancellation is None:
                 self._writer.call(lambda store: store.enqueue(handler.queue, [child], accepted=True))
         return child_signal(handler.queue, child.id)
 
-    def _result_of_child(self, name: str, handler: Call[Any, Any], wait: SavedStep) -> Any:
+    def _result_of_child(self, key: StepKey, handler: Call[Any, Any], wait: SavedStep) -> Any:
         if wait.state == "completed":
-            return self._values.unpack(wait.key, handler._producer.registry.types_of(handler.name), wait.data)
+            return self._values.unpack(key, handler._producer.registry.types_of(handler.name), wait.data)
         error = error_of(wait, handler.name)
-        error.add_note(f"To enqueue a new child, {RESTART.format(name)}")
-        self._failed[current_caller()] = FailedStep(error, wait.label, is_final=True)
+        error.add_note(
+            "A requeue of this job runs the child again, unless the handler has gone on to another call. In that "
+            f"case, {RESTART.format(key.label)}"
+        )
+        self._failed[current_caller()] = FailedStep(error, key.label, is_final=True)
+        self._failed_waits.append(wait.key)
         raise error

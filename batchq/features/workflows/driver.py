@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 
 from batchq.core.store import Store
-from batchq.core.workflows import STEP_BATCH
+from batchq.core.workflows import AUDIT_MS, MAX_AUDIT_MS, STEP_BATCH
 from batchq.errors import StoreError
 from batchq.features.workflows import keys
 from batchq.features.workflows.additions import FanOut
@@ -18,8 +18,6 @@ from batchq.stores import removals
 
 #: A submission that has made no progress for this long is deleted.
 ABANDONED_MS = 600_000
-#: A running workflow in which nothing changes is audited after this time, which then doubles up to the maximum.
-AUDIT_MS, MAX_AUDIT_MS = 300_000, 6 * 3_600_000
 
 
 def submit(

@@ -1,11 +1,13 @@
 """A durable job can compensate when it is cancelled."""
 
 import asyncio
+import contextvars
 
 import pytest
 
-from batchq import Dead, JobCancelled, ResultCode, State, current_job, fixed
-from tests.support.ordering import work_until_waited_for
+from batchq import Dead, JobCancelled, JobTimeout, ResultCode, State, current_job, fixed
+from tests.support.dependencies import require
+from tests.support.ordering import let_other_tasks_run, work_until_waited_for
 
 
 @pytest.fixture
@@ -158,7 +160,49 @@ async def race_coroutines(*coroutines):
     await race(*map(asyncio.create_task, coroutines))
 
 
-JOINS_OF_COROUTINES = [gather, asyncio.gather, group, as_completed, race_coroutines]
+async def nested_gather(first, *others):
+    await asyncio.gather(first, asyncio.gather(*others))
+
+
+async def gather_of_groups(*coroutines):
+    await asyncio.gather(*map(group, coroutines))
+
+
+async def group_of_gathers(first, *others):
+    await group(gather(first), nested_gather(*others))
+
+
+async def group_whose_body_waits(first, *others):
+    async with asyncio.TaskGroup() as group:
+        for coroutine in others:
+            group.create_task(coroutine)
+        await first
+
+
+async def one_by_one(*coroutines):
+    tasks = [*map(asyncio.create_task, coroutines)]
+    try:
+        for task in tasks:
+            await task
+    finally:
+        for task in tasks:
+            task.cancel()
+
+
+async def anyio_group(*coroutines):
+    require("anyio")
+    import anyio
+
+    async def run(coroutine):
+        await coroutine
+
+    async with anyio.create_task_group() as group:
+        for coroutine in coroutines:
+            group.start_soon(run, coroutine)
+
+
+JOINS_OF_COROUTINES = [gather, asyncio.gather, group, as_completed, race_coroutines, nested_gather, gather_of_groups]
+JOINS_OF_COROUTINES += [group_of_gathers, group_whose_body_waits, one_by_one, anyio_group]
 
 
 @pytest.mark.parametrize("join", JOINS_OF_COROUTINES)
@@ -218,6 +262,99 @@ def test_a_failed_compensation_is_not_taken_for_the_result_of_a_task(app, harnes
     app.cancel(ref.id)
     harness.run_pending()
     assert (ref.status(), calls) == (State.DEAD, [])
+
+
+async def book(name, *undo):
+    job = current_job()
+    try:
+        await job.await_for(name)
+    except JobCancelled:
+        for function in undo:
+            await job.astep(f"undo {name}", function)
+        raise
+
+
+def cancel_while_waiting(app, harness, handler):
+    ref = app.job(durable=True, max_attempts=1)(handler).enqueue()
+    harness.run_pending()
+    app.cancel(ref.id)
+    harness.run_pending()
+    return ref.get()
+
+
+@pytest.mark.parametrize("join", [asyncio.gather, group, nested_gather, group_whose_body_waits, race_coroutines])
+def test_the_handler_keeps_its_resources_until_its_tasks_have_compensated(app, harness, calls, join):
+    async def refund():
+        await let_other_tasks_run()
+        calls.append("refund")
+
+    async def trip():
+        try:
+            await join(book("taxi"), book("hotel", refund, refund))
+        finally:
+            calls.append("close")
+
+    assert (cancel_while_waiting(app, harness, trip), calls) == (None, ["close", "refund", "refund", "close"])
+
+
+def test_a_task_that_nothing_waits_for_finishes_its_compensation(app, harness, calls):
+    async def trip():
+        hotel = asyncio.create_task(book("hotel", let_other_tasks_run, lambda: calls.append("refund")))
+        await book("taxi")
+        return hotel
+
+    assert (cancel_while_waiting(app, harness, trip), calls) == (None, ["refund"])
+
+
+def test_a_compensation_can_time_out_inside_its_step(app, harness, calls):
+    async def refund():
+        try:
+            async with asyncio.timeout(0):
+                await asyncio.Event().wait()
+        except TimeoutError:
+            calls.append("timed out")
+
+    async def trip():
+        await group(book("taxi"), book("hotel", refund))
+
+    assert (cancel_while_waiting(app, harness, trip), calls) == (None, ["timed out"])
+
+
+@pytest.mark.parametrize("join", [asyncio.gather, gather, group])
+def test_a_compensation_that_the_worker_interrupts_is_not_taken_for_finished(app, harness, join):
+    async def refund():
+        await let_other_tasks_run()
+        harness._runners[0].caller._cancelled_by = JobTimeout("timed out")
+        tasks[-1].get_loop().call_soon(tasks[-1].cancel, context=contextvars.Context())
+        await asyncio.Event().wait()
+
+    async def trip():
+        tasks.append(asyncio.current_task())
+        await join(book("taxi"), book("hotel", refund))
+
+    tasks = []
+    assert cancel_while_waiting(app, harness, trip).errors[0]["kind"] == "JobTimeout"
+
+
+@pytest.mark.parametrize("how", ["cancelled", "abandoned"])
+def test_a_compensation_that_is_cut_short_leaves_the_job_dead(app, harness, monkeypatch, how):
+    monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", 0.01)
+
+    async def book_hotel():
+        try:
+            await book("hotel")
+        except JobCancelled:
+            if how == "cancelled":
+                asyncio.current_task().cancel()
+            await asyncio.Event().wait()
+
+    async def trip():
+        hotel = asyncio.create_task(book_hotel(), name="hotel")
+        await book("taxi")
+        return hotel
+
+    job = cancel_while_waiting(app, harness, trip)
+    assert (job.state, job.errors[0]["error"][:16]) == (State.DEAD, "The task 'hotel'")
 
 
 async def group_with_endless_task(*tasks):

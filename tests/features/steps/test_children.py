@@ -1,14 +1,15 @@
 """Jobs that invoke jobs."""
 
 import asyncio
+import json
 from dataclasses import dataclass
 from datetime import date
 
 import pytest
 
-from batchq import JobCancelled, JobDead, Retry, State, current_job, fixed
+from batchq import Dead, JobCancelled, JobDead, Retry, State, current_job, fixed
 from batchq.core import steps
-from batchq.core.workflows import parent_of
+from batchq.core.workflows import AUDIT_MS, parent_of
 from batchq.features.steps import waits
 from batchq.spool.engine import steps as engine
 
@@ -83,6 +84,7 @@ def test_a_child_that_does_not_complete_raises_a_final_error(app, harness, calls
             current_job().invoke("print", child)
         except JobDead as error:
             calls.append((error.reason, error.error))
+            current_job().step("refund", int)
             raise
 
     ref = parent.enqueue()
@@ -228,3 +230,156 @@ def test_advice_to_restart_names_the_steps_that_a_compensation_undid(app, kind):
         harness.run_for(60)
         advice = ref.get().errors[0]["trace"]
     assert "--from-step 'publish', or from the first step that the handler has undone" in advice
+
+
+@pytest.fixture
+def payments(app, calls):
+    """Returns a parent that pays five invoices. Those in its set `refused` die."""
+
+    @app.job(durable=True, queue="payments", result=True)
+    def pay(number):
+        current_job().step("reserve", calls.append, f"reserve {number}")
+        if number in refused:
+            raise Dead("refused")
+        calls.append(number)
+        return number
+
+    def in_order():
+        return [current_job().invoke("pay", pay, number) for number in range(5)]
+
+    async def together():
+        return await asyncio.gather(*(current_job().ainvoke("pay", pay, number) for number in range(5)))
+
+    def declare(*, is_async=False, **options):
+        return app.job(durable=True, result=True, **options)(together if is_async else in_order)
+
+    refused = declare.refused = {3}
+    return declare
+
+
+def paid(calls):
+    return sorted(one for one in calls if isinstance(one, int))
+
+
+@pytest.mark.parametrize("repair", ["parent", "both", "child first", "purged child"])
+@pytest.mark.parametrize(("is_async", "max_attempts"), [(False, 1), (True, 5)])
+def test_a_requeued_parent_runs_only_its_dead_child_again(
+    app, harness, payments, calls, is_async, max_attempts, repair
+):
+    ref = payments(is_async=is_async, max_attempts=max_attempts).enqueue()
+    harness.run_for(60)
+    [error], [child] = ref.get().errors, app.jobs(queue="payments", state="dead")
+    assert (error["step"], "--from-step 'pay#4'" in error["trace"]) == ("pay#4", True)
+    payments.refused.clear()
+    if repair in ("both", "child first"):
+        app.requeue(child.id)
+    if repair == "child first":
+        harness.run_pending()
+    if repair == "purged child":
+        app.purge(queue="payments", state="dead")
+    app.requeue(ref.id)
+    assert ref.result(timeout=10) == paid(calls) == [0, 1, 2, 3, 4]
+    assert calls.count("reserve 3") == 1 + (repair == "purged child")
+
+
+def test_each_requeue_retries_every_dead_child_once(app, harness, payments, calls):
+    payments.refused.update((1, 4))
+    ref = payments(is_async=True).enqueue()
+    harness.run_for(3600)
+    payments.refused.discard(1)
+    app.requeue(ref.id)
+    harness.run_for(3600)
+    assert (ref.status(), harness.store.stats("payments").totals["requeued"]) == (State.DEAD, 3)
+    payments.refused.clear()
+    app.requeue(ref.id)
+    assert ref.result(timeout=10) == paid(calls) == [0, 1, 2, 3, 4]
+
+
+def test_a_retry_of_the_parent_does_not_run_a_dead_child_again(app, harness, calls):
+    @app.job
+    def child():
+        calls.append("child")
+        raise Dead
+
+    @app.job(durable=True, max_attempts=3, backoff=fixed(1))
+    def parent():
+        try:
+            current_job().invoke("child", child)
+        except JobDead:
+            raise OSError from None
+
+    ref = parent.enqueue()
+    harness.run_for(60)
+    assert (ref.status(), calls) == (State.DEAD, ["child"])
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_cancelled_parent_compensates_after_its_child_has(app, harness, note, calls, is_async):
+    @app.job(durable=True)
+    def child():
+        job = current_job()
+        job.step("charge", note, "charge")
+        try:
+            job.wait_for("confirmation")
+        except JobCancelled:
+            job.sleep("settle", "1h")
+            job.step("refund", note, "refund")
+            raise
+
+    def parent():
+        try:
+            current_job().invoke("pay", child)
+        except JobCancelled:
+            current_job().step("close", note, "close")
+
+    async def aparent():
+        try:
+            await asyncio.gather(current_job().ainvoke("pay", child), current_job().await_for("approval"))
+        except JobCancelled:
+            await current_job().astep("close", note, "close")
+
+    ref = app.job(durable=True)(aparent if is_async else parent).enqueue()
+    harness.run_pending()
+    app.cancel(ref.id)
+    harness.run_for("59m")
+    [waiting] = app.jobs(job="child")
+    assert (ref.get().waits_for, calls) == ((f"job default/{waiting.id}",), ["charge"])
+    harness.run_for("2m")
+    assert (list(app.jobs()), calls) == ([], ["charge", "refund", "close"])
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+def test_a_child_whose_enqueue_is_lost_is_sent_again_at_once(app, harness, payments, calls, monkeypatch, is_async):
+    rows, enqueue = [], harness.store.enqueue
+
+    def lose_first(queue, jobs, **options):
+        rows.append((jobs[0].id, json.loads(jobs[0].row)["call_id"]))
+        return enqueue(queue, jobs, **options) if len(rows) > 1 else None
+
+    payments.refused.clear()
+    ref = payments(is_async=is_async).enqueue()
+    monkeypatch.setattr(harness.store, "enqueue", lose_first)
+    assert ref.result(timeout=10) == paid(calls) == [0, 1, 2, 3, 4]
+    assert (len(rows), rows.count(rows[0])) == (6, 2)
+
+
+@pytest.mark.parametrize(("fails", "reason"), [(False, "missing"), (True, "buried")])
+def test_a_parent_notices_that_the_end_of_its_child_is_lost(app, harness, calls, monkeypatch, fails, reason):
+    @app.job
+    def child():
+        calls.append("child")
+        if fails:
+            raise Dead
+
+    monkeypatch.setattr("batchq.features.workflows.forwarder.report_end", lambda *args: None)
+    ref = app.job(name="parent", durable=True)(lambda: current_job().invoke("child", child)).enqueue()
+    harness.run_for(AUDIT_MS / 1000)
+    assert (f"is dead ({reason})" in ref.get().errors[0]["error"], calls) == (True, ["child"])
+
+
+def test_a_parent_looks_for_its_child_less_and_less_often(app, harness, calls):
+    child = app.job(name="child", durable=True)(lambda: current_job().wait_for("go"))
+    app.job(name="parent", durable=True)(lambda: calls.append(1) or current_job().invoke("child", child)).enqueue()
+    harness.run_for("1d")
+    # After 0, 5, 10, 20, 40, 80, 160, 320, 640, 1,000 and 1,360 minutes.
+    assert len(calls) == 11

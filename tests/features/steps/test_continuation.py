@@ -4,7 +4,7 @@ from datetime import UTC, date, datetime
 
 import pytest
 
-from batchq import State, current_job
+from batchq import JobCancelled, State, current_job
 from batchq.features.steps import attempt
 
 
@@ -70,3 +70,40 @@ def test_a_signal_that_arrives_after_the_last_step_is_reported(app, harness, cap
     ref.signal("event")
     harness.run_pending()
     assert ("signals_unreceived" in caplog.text, "late" in caplog.text, "event" in caplog.text) == (True, True, False)
+
+
+@pytest.mark.parametrize("when", ["in the last step", "between the runs"])
+def test_a_job_that_has_continued_compensates(app, harness, note, calls, when):
+    def bill():
+        if when == "in the last step":
+            app.cancel(ref.id)
+            ref.signal("renewal")
+
+    @app.job(durable=True)
+    def subscription(month):
+        job = current_job()
+        try:
+            job.wait_for("renewal")
+        except JobCancelled:
+            job.step("close", note, f"closed in month {month}")
+            raise
+        job.step("bill", bill)
+        job.continue_as_new(month + 1)
+
+    ref = subscription.enqueue(0)
+    ref.signal("renewal")
+    harness.run_pending()
+    app.cancel(ref.id)
+    harness.run_for(1)
+    assert (ref.status(), calls) == (None, ["closed in month 1"])
+
+
+def test_a_job_that_continues_without_waiting_can_be_cancelled(app, harness, calls):
+    @app.job(durable=True)
+    def copy(page):
+        current_job().step("copy", lambda: calls.append(page) or (page == 2 and bool(app.cancel(ref.id))))
+        current_job().continue_as_new(page + 1)
+
+    ref = copy.enqueue(0)
+    harness.run_for(5)
+    assert (ref.status(), calls) == (None, [0, 1, 2, 3])

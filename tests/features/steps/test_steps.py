@@ -265,3 +265,32 @@ def test_a_dead_job_continues_or_restarts(app, harness, note, calls, requeue, ex
         app.restart(ref.id, "d")
     assert requeue(app, ref.id) is ResultCode.OK
     assert (len(harness.run_pending()), calls) == (1, expected)
+
+
+def generate():
+    yield
+
+
+async def agenerate():
+    yield
+
+
+@pytest.mark.parametrize(
+    ("misuse", "message"),
+    [
+        (lambda job: job.step("charge", generate), "is a generator"),
+        (lambda job: job.astep("charge", partial(agenerate)), "is a generator"),
+        (lambda job: job.sleep("7d"), "missing 1 required positional argument: 'duration'"),
+        (lambda job: job.asleep("7d"), "missing 1 required positional argument: 'duration'"),
+        (lambda job: job.step(int), "missing 1 required positional argument: 'function'"),
+        (lambda job: job.step(int, "7"), "expected a name"),
+        (lambda job: job.wait_for("approval", "7d"), "takes 2 positional arguments"),
+        (lambda job: job.wait_for("approval", timeout="soon"), "expected seconds"),
+        (lambda job: job.sleep("rest", None), "expected seconds"),
+        (lambda job: job.patched(""), "expected a name"),
+    ],
+)
+def test_a_misuse_ends_the_job_at_once(app, harness, misuse, message):
+    ref = app.job(name="work", durable=True)(lambda: misuse(current_job())).enqueue()
+    harness.run_pending()
+    assert (ref.status(), message in ref.get().errors[0]["error"]) == (State.DEAD, True)

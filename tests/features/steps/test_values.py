@@ -5,12 +5,14 @@ from contextlib import suppress
 from dataclasses import dataclass
 from datetime import UTC, date, datetime
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import NamedTuple
 
 import pytest
 
-from batchq import State, current_job
+from batchq import App, State, current_job
 from batchq.core.steps import MAX_STEP_BYTES
+from batchq.features.steps.attempt import BLOB_TRIES
 
 
 @dataclass
@@ -120,3 +122,31 @@ def test_a_job_is_parked_while_the_class_of_its_result_is_missing_or_has_changed
             harness.run_for(120)
             assert (ref.status(), message in ref.get().errors[0]["error"]) == (State.DELAYED, True)
     assert ref.result() == "2"
+
+
+@pytest.mark.parametrize("is_async", [False, True])
+@pytest.mark.parametrize(("pauses", "runs"), [(3, 1), (BLOB_TRIES + 1, 2)])
+def test_an_outage_of_the_blobs_folder_leaves_no_placeholder(tmp_path, monkeypatch, calls, is_async, pauses, runs):
+    app, slept = App("memory:", blobs=str(tmp_path / "blobs")), []
+
+    def sleep(seconds):
+        slept.append(seconds)
+        if len(slept) == pauses:
+            (tmp_path / "blobs").mkdir()
+
+    def render():
+        calls.append(current_job().step_key)
+        return bytes(100_000)
+
+    def report():
+        with suppress(OSError):
+            return len(current_job().step("render", render))
+
+    async def areport():
+        with suppress(OSError):
+            return len(await current_job().astep("render", render))
+
+    monkeypatch.setattr("batchq.features.steps.attempt.time", SimpleNamespace(sleep=sleep))
+    with app.testing():
+        assert app.job(durable=True, result=True)(areport if is_async else report).enqueue().result(600) == 100_000
+    assert (len(calls), len(set(calls))) == (runs, 1)
