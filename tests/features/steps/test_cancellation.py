@@ -381,3 +381,20 @@ def test_a_cancellation_is_raised_although_a_task_was_abandoned(app, harness, no
     harness.run_pending()
     app.cancel(ref.id)
     assert (harness.run_pending()[-1].word, calls) == (ResultCode.CANCELLED, ["refund"])
+
+
+@pytest.mark.parametrize("join", [gather, wait, race])
+def test_a_task_group_of_joins_is_suspended(app, harness, note, calls, join):
+    async def approvals():
+        await join(*(asyncio.create_task(current_job().asleep(name, 60)) for name in ("legal", "editor")))
+
+    @app.job(durable=True)
+    async def publish():
+        await group(approvals())
+        await current_job().astep("publish", note, "publish")
+
+    ref = publish.enqueue()
+    harness.run_for(59)
+    assert (ref.status(), calls) == (State.DELAYED, [])
+    harness.run_for(1)
+    assert (ref.status(), calls) == (None, ["publish"])
