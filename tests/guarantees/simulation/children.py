@@ -39,8 +39,8 @@ class Parent:
     step_keys: dict = field(default_factory=dict)
     sent: list = field(default_factory=list)
     received: int = 0
-    #: The lap in which it was cancelled, the first value after that, and whether it must compensate.
-    cancelled_in: int | None = None
+    #: Whether it was cancelled, the first value after that, and whether it must compensate.
+    is_cancelled: bool = False
     first_late_value: float = float("inf")
     has_charged: bool = False
     #: Redis has lost writes since its enqueue.
@@ -53,7 +53,7 @@ class Parent:
 class Children(Part):
     must_happen = (
         *("child's result", "child's JobDead", "parent stops after the enqueue", "parent or child crashes"),
-        *("parent compensates", "parent cancelled in a step", "signal outlasts its run"),
+        *("parent compensates", "parent cancelled in a step", "signal outlasts its run", "third run"),
     )
 
     def __init__(self, world):
@@ -89,14 +89,20 @@ class Children(Part):
 
     def _run_parent(self, parent, lap, handler):
         job = current_job()
+        self.world.seen["third run"] += lap == 2
         self._step(parent, lap, "charge")
         try:
             for position in range(len(parent.laps[lap])):
                 self._call_line(parent, lap, position, handler)
         except JobCancelled:
-            self.world.tell("on_removal", handler.queue)
             is_right = self._may_be_cancelled(parent) and (lap, position) not in parent.results
             self._check(parent, is_right, "only a cancellation raises JobCancelled", f"got it at line {position}")
+            child_id = getattr(parent.laps[lap][position], "job_id", None)
+            child = (
+                child_id and (lap, "refund") not in parent.results and self.world.operator.get(child_id, handler.queue)
+            )
+            is_early = child and child.state in UNFINISHED
+            self._check(parent, not is_early, "a compensation comes after the work that it undoes", f"in lap {lap}")
             self._step(parent, lap, "refund")
             job.sleep("settle", 0.5)
             raise
@@ -110,17 +116,17 @@ class Children(Part):
         def function():
             world.log("parent compensates" if name == "refund" else "parent charges", f"{parent} {lap}")
             self._check(parent, place not in parent.results, "a saved step runs once", f"repeats {place}")
-            is_late = parent.has_charged and lap > parent.cancelled_in
-            self._check(parent, not is_late, "a cancelled job starts no new run", f"began lap {lap}")
+            is_late = (lap - 1, "refund") in parent.results
+            self._check(parent, not is_late, "a job that has compensated starts no new run", f"began lap {lap}")
             is_own = parent.step_keys.setdefault(job.step_key, place) == place
             is_only = list(parent.step_keys.values()).count(place) == 1
             self._check(parent, is_own and is_only, "each step has its own key", f"has a wrong one at {place}")
-            if world.chance(0.1):
+            if world.chance(0.07):
                 world.log("parent cancelled in a step", parent)
                 self._cancel(parent)
 
         parent.results[place] = job.step(name, function)
-        parent.has_charged |= parent.cancelled_in == lap
+        parent.has_charged |= parent.is_cancelled
 
     def _call_line(self, parent, lap, position, handler):
         world, job, line = self.world, current_job(), parent.laps[lap][position]
@@ -186,7 +192,7 @@ class Children(Part):
     def enqueue(self):
         world, rng = self.world, self.rng
         if len(self._parents) < MAX_PARENTS:
-            laps = [[self._draw_line() for _ in range(rng.randint(1, 2))] for _ in range(rng.randint(1, 2))]
+            laps = [[self._draw_line() for _ in range(rng.randint(1, 2))] for _ in range(rng.randint(1, 4))]
             parent = Parent(len(self._parents), laps)
             with suppress(QueueFull):
                 parent.ref = world.operator.call("parent").options(when_full="raise").enqueue(parent.number, 0)
@@ -211,9 +217,9 @@ class Children(Part):
         operator, job = self.world.operator, parent.ref.get()
         if job is None or job.state not in UNFINISHED:
             return
-        if parent.cancelled_in is None:
-            parent.cancelled_in, parent.first_late_value = job.args[1], next(self._values)
-            parent.has_charged = bool(operator.steps(job.id, job.queue).steps)
+        if not parent.is_cancelled:
+            parent.is_cancelled, parent.first_late_value = True, next(self._values)
+            parent.has_charged = job.args[1] > 0 or bool(operator.steps(job.id, job.queue).steps)
         code = operator.cancel(job.id, queue=job.queue)
         self.world.log("parent cancelled", f"{parent} {code}")
         self.world.tell("on_removal", job.queue)
@@ -237,24 +243,20 @@ class Children(Part):
     # -- the end
 
     def recover(self):
-        """Only a parent that may have lost its child needs help. Any other that goes on waiting fails the run."""
+        """A parent that goes on waiting for a child fails the run, even if Redis has lost writes."""
         for parent in self._parents:
             if (job := parent.ref.get()) and job.waits_for == ("event",):
                 self._send(parent)
-            elif job and job.waits_for and parent.is_disturbed:
-                self._cancel(parent)
 
     def _may_be_cancelled(self, parent):
-        return parent.cancelled_in is not None or parent.ref.id in self.world.removed_ids
+        return parent.is_cancelled or parent.ref.id in self.world.removed_ids
 
     def check_end(self):
         for parent in self._parents:
-            lap, last = parent.cancelled_in, len(parent.laps) - 1
-            if parent.ref.id in self.world.removed_ids or not (lap is None or parent.has_charged):
+            if parent.ref.id in self.world.removed_ids or (parent.is_cancelled and not parent.has_charged):
                 continue
-            lap = last if lap is None else lap
-            has_no_wait_left = (lap, len(parent.laps[lap]) - 1) in parent.results
-            has_compensated, state = (lap, "refund") in parent.results, parent.ref.status()
-            self._check(parent, has_compensated != has_no_wait_left, "a cancelled job compensates", f"in lap {lap}")
-            expected = "completed" if has_no_wait_left and lap == last else None
+            has_no_wait_left = (len(parent.laps) - 1, len(parent.laps[-1]) - 1) in parent.results
+            refunds, state = sum(place[1] == "refund" for place in parent.results), parent.ref.status()
+            self._check(parent, refunds + has_no_wait_left == 1, "a cancelled job compensates", f"{refunds} times")
+            expected = "completed" if has_no_wait_left else None
             self._check(parent, state == expected, "a parent completes or is cancelled", f"is {state}")

@@ -105,7 +105,7 @@ class Operators(Part):
         changed = [job for job in before.values() if job.id not in after or after[job.id].cancel != job.cancel]
         for job in before.values():
             is_match, name = job.state in states and matches(job), self._call_of(job) or job.job
-            if is_match and action == "cancel" and job.job == "parent" and job not in changed:
+            if is_match and action == "cancel" and job.job in ("parent", "trip", "leg") and job not in changed:
                 # A durable job stays as it is until it has compensated.
                 changed.append(job)
             if job in changed:
