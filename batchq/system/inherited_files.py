@@ -10,7 +10,7 @@ import stat
 import sys
 from collections.abc import Iterator
 from contextlib import suppress
-from itertools import chain, compress, tee
+from itertools import chain, compress
 from operator import call
 from typing import Any, NamedTuple
 from weakref import WeakValueDictionary
@@ -42,9 +42,12 @@ class Position(NamedTuple):
 def find_outputs() -> None:
     """Search the heap for file objects. This writes to many pages, so it is not repeated for each fork."""
     kinds = set(map(id, (*_BUFFERS, io.TextIOWrapper, *_compressor_classes())))
-    # The search is one call of C code. Another thread would fail to finish a tuple while the heap's list refers to it.
-    objects, copy = tee(chain.from_iterable(map(call, [gc.get_objects])))
-    files = list(compress(objects, map(kinds.__contains__, map(id, map(type, copy)))))
+    # Python cannot finish a tuple while the heap's list refers to it. The list is therefore filled, searched and
+    # emptied in one call of C code, during which no other thread runs.
+    heap: list[object] = []
+    fill = map(heap.extend, map(call, [gc.get_objects]))
+    search = compress(heap, map(kinds.__contains__, map(id, map(type, heap))))
+    files = list(chain(fill, search, map(list.clear, [heap])))
     _found.update({id(file): file for file in files if _is_output(file)})
 
 

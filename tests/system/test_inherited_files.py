@@ -88,3 +88,23 @@ def test_thread_without_a_name_is_not_named_after_the_program(monkeypatch):
     monkeypatch.setattr("sys.argv", ["/opt/venv/bin/batchq", "start"])
     assert threads.describe_native(["batchq"]) == "1 native thread"
     assert threads.describe_native(["renamed", "polars-0"]) == "2 native threads (polars-0)"
+
+
+def test_search_for_files_keeps_no_reference_to_a_tuple_that_is_being_built(script):
+    """Python refuses to resize such a tuple, in this thread or in another."""
+    script("""
+    import gc, sys, threading
+    from batchq.system.inherited_files import find_outputs
+
+    def search():
+        for generation in (0, 1, 2) * 10:
+            gc.collect(generation)
+            assert tuple(find_outputs() for _ in "a") == (None,)
+
+    sys.setswitchinterval(1e-5)
+    search()
+    thread = threading.Thread(target=search)
+    thread.start()
+    while thread.is_alive():
+        tuple(n for n in range(100))
+    """)
