@@ -1,7 +1,8 @@
-"""How much CPU time does an item of batchq.map cost, compared with ProcessPoolExecutor and joblib?
+"""How much CPU time does batchq.map cost, compared with joblib and multiprocessing.Pool?
 
-Each run is a new program. The CPU time of all its processes is counted, less that of a run with one item per worker.
-The libraries take turns, so that other load affects them alike. Needs NumPy and joblib.
+Each run is a new program, and the CPU time of all its processes is counted, including their start. The libraries take
+turns, so that other load affects them alike. `Pool.imap` yields results as the others do, and `Pool.map` returns a list
+and chooses a size for its chunks. Needs NumPy and joblib.
 """
 
 from __future__ import annotations
@@ -12,21 +13,42 @@ import resource
 import statistics
 import subprocess
 import sys
+import tempfile
 import time
 from collections.abc import Callable, Iterable
-from typing import Any
+from typing import Any, NamedTuple
 
 import rig
 
-#: The milliseconds of work, the bytes of the array that is sent each way, and the number of items.
+
+class Case(NamedTuple):
+    items: int
+    work_ms: float = 0.0
+    #: The size of the array that is sent each way.
+    array_bytes: int = 0
+    #: Whether results are saved, with `resume` or `joblib.Memory`.
+    saves: bool = False
+    #: Whether every 50th item sleeps for 200 ms. The elapsed time is reported instead of the CPU time.
+    is_uneven: bool = False
+
+
 CASES = {
-    "0.1 ms of work": (0.1, 0, 20_000),
-    "1 ms of work": (1.0, 0, 5000),
-    "256 KiB array": (0.0, 256 << 10, 3000),
-    "4 MiB array": (0.0, 4 << 20, 200),
-    "47 MiB array": (0.0, 47 << 20, 16),
+    "1 empty": Case(1),
+    "100,000 empty": Case(100_000),
+    "1,000,000 empty": Case(1_000_000),
+    "10,000 of 0.1 ms": Case(10_000, work_ms=0.1),
+    "2,000 of 1 ms": Case(2000, work_ms=1.0),
+    "5,000 saved": Case(5000, saves=True),
+    "3,000 of 256 KiB": Case(3000, array_bytes=256 << 10),
+    "200 of 4 MiB": Case(200, array_bytes=4 << 20),
+    "16 of 47 MiB": Case(16, array_bytes=47 << 20),
+    "1,000 uneven, elapsed": Case(1000, is_uneven=True),
 }
-LIBRARIES = ("batchq.map", "ProcessPoolExecutor", "joblib")
+LIBRARIES = ("batchq.map", "joblib", "Pool.imap", "Pool.map")
+
+
+def echo(number: int) -> int:
+    return number
 
 
 def compute(cpu_ms: float) -> float:
@@ -36,72 +58,74 @@ def compute(cpu_ms: float) -> float:
     return cpu_ms
 
 
+def sometimes_sleep(number: int) -> int:
+    if number % 50 == 49:
+        time.sleep(0.2)
+    return number
+
+
 def negate(array: Any) -> Any:
     return -array
 
 
-def results_of(library: str, function: Callable[[Any], Any], items: Iterable[Any], workers: int) -> Iterable[Any]:
+def results_of(
+    library: str, function: Callable[[Any], Any], items: Iterable[Any], workers: int, folder: str | None = None
+) -> Iterable[Any]:
     if library == "batchq.map":
         import batchq
 
-        yield from batchq.map(function, items, processes=workers)
+        yield from batchq.map(function, items, processes=workers, resume=folder)
     elif library == "joblib":
-        from joblib import Parallel, delayed
+        from joblib import Memory, Parallel, delayed
         from joblib.externals.loky import get_reusable_executor
 
+        function = Memory(folder, verbose=0).cache(function) if folder else function
         yield from Parallel(workers, return_as="generator")(delayed(function)(item) for item in items)
         get_reusable_executor(reuse=True).shutdown()
     else:
-        from concurrent.futures import ProcessPoolExecutor
-
-        with ProcessPoolExecutor(workers, multiprocessing.get_context("fork")) as executor:
-            yield from executor.map(function, items)
+        with multiprocessing.get_context("fork").Pool(workers) as pool:
+            yield from (pool.imap if library == "Pool.imap" else pool.map)(function, items)
 
 
-def run_map(library: str, case: str, count: int, workers: int) -> None:
-    cpu_ms, size, _ = CASES[case]
-    if size:
+def run_map(library: str, case: Case, workers: int, folder: str) -> None:
+    numbers = range(case.items)
+    if case.array_bytes:
         import numpy as np
 
         # Each item is another array, because joblib sends the same one only once.
-        items = (np.full(size // 8, float(n)) for n in range(count))
-        found = [result[-1] for result in results_of(library, negate, items, workers)]
-        assert found == [-n for n in range(count)]
+        arrays = (np.full(case.array_bytes // 8, float(n)) for n in numbers)
+        assert [result[-1] for result in results_of(library, negate, arrays, workers)] == [-n for n in numbers]
+    elif case.work_ms:
+        items = [case.work_ms] * case.items
+        assert list(results_of(library, compute, items, workers)) == items
     else:
-        assert list(results_of(library, compute, [cpu_ms] * count, workers)) == [cpu_ms] * count
+        function = sometimes_sleep if case.is_uneven else echo
+        assert list(results_of(library, function, numbers, workers, folder if case.saves else None)) == [*numbers]
 
 
-def cpu_s(library: str, case: str, count: int, workers: int) -> float:
-    before = resource.getrusage(resource.RUSAGE_CHILDREN)
-    subprocess.run([sys.executable, __file__, "--run", library, case, str(count), str(workers)], check=True)
-    after = resource.getrusage(resource.RUSAGE_CHILDREN)
-    return after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
+def seconds_of(library: str, name: str, workers: int) -> float:
+    with tempfile.TemporaryDirectory() as folder:
+        before, started = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic()
+        subprocess.run([sys.executable, __file__, "--run", library, name, str(workers), folder], check=True)
+        after, elapsed = resource.getrusage(resource.RUSAGE_CHILDREN), time.monotonic() - started
+    return elapsed if CASES[name].is_uneven else after.ru_utime + after.ru_stime - before.ru_utime - before.ru_stime
 
 
 def measure(args: argparse.Namespace) -> None:
-    print(f"\n{f'CPU ms, {args.workers} workers':<22}", *(f"{name:>20}" for name in LIBRARIES), " batchq / executor")
-    for number, (case, (_, _, count)) in enumerate([*CASES.items()][: 1 if args.smoke else None]):
-        count = 10 if args.smoke else count
-        starts: dict[str, list[float]] = {library: [] for library in LIBRARIES}
-        items: dict[str, list[float]] = {library: [] for library in LIBRARIES}
+    print(f"\n{f'CPU s, {args.workers} workers':<22}", *(f"{name:>11}" for name in LIBRARIES), " batchq / joblib")
+    for name, case in [*CASES.items()][: 1 if args.smoke else None]:
+        runs: dict[str, list[float]] = {library: [] for library in LIBRARIES[: 2 if case.saves else None]}
         for _ in range(args.repeat):
-            for library in LIBRARIES:
-                starts[library].append(start := cpu_s(library, case, args.workers, args.workers))
-                items[library].append((cpu_s(library, case, count + args.workers, args.workers) - start) / count)
-        if number == 0:
-            show("start and end", starts)
-        show(case, items)
-
-
-def show(label: str, runs: dict[str, list[float]]) -> None:
-    medians = [1000 * statistics.median(runs[library]) for library in LIBRARIES]
-    ratios = [ours / theirs for ours, theirs in zip(runs[LIBRARIES[0]], runs[LIBRARIES[1]], strict=True)]
-    ratio = f" {statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
-    print(f"{label:<22}", *(f"{median:>20.2f}" for median in medians), ratio, flush=True)
+            for library, seconds in runs.items():
+                seconds.append(seconds_of(library, name, args.workers))
+        medians = [f"{statistics.median(runs[library]):.2f}" if library in runs else "-" for library in LIBRARIES]
+        ratios = [ours / theirs for ours, theirs in zip(runs["batchq.map"], runs["joblib"], strict=True)]
+        ratio = f" {statistics.median(ratios):.2f} ({min(ratios):.2f}-{max(ratios):.2f})"
+        print(f"{name:<22}", *(f"{median:>11}" for median in medians), ratio, flush=True)
 
 
 if __name__ == "__main__":
     if sys.argv[1:2] == ["--run"]:
-        run_map(sys.argv[2], sys.argv[3], int(sys.argv[4]), int(sys.argv[5]))
+        run_map(sys.argv[2], CASES[sys.argv[3]], int(sys.argv[4]), sys.argv[5])
     else:
         measure(rig.begin(__doc__, workers=rig.Option(rig.cores(), 2, "N", "processes in each pool")))

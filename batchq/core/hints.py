@@ -58,6 +58,9 @@ KEYWORDS = {
     **dict.fromkeys(("base", "headers"), "Use a batchq.Middleware."),
     "bind": "Remove it and the `self` parameter, and call batchq.current_job() in the handler.",
     "chunksize": "Remove it. A map sends its jobs in chunks. For very short jobs, pass a list of values as each item.",
+    **dict.fromkeys(
+        ("n_jobs", "max_workers", "num_workers", "workers"), "Pass processes to batchq.map, or to a handler's pool."
+    ),
     "autoretry_for": "Use retry_on.",
     "rate_limit": 'Use rate="100/s".',
     "ignore_result": "Remove it. Results are kept only with result=True.",

@@ -252,6 +252,10 @@ class ScoreboardEntry:
         )
         return n
 
+    def restart_clock(self, now_ns: int) -> None:
+        """Count the time limit of the current call from now. The start time follows the token in the record."""
+        _write(self._memory, self._at_run + _RUN_START.size + _RUN_END.size, _RUN_END.pack(now_ns))
+
     def end(self) -> None:
         """Record that the handler has ended. This writes a single byte, so it is atomic."""
         _STATUS.pack_into(self._memory, self._at_run + 8, _ENDED)
@@ -312,6 +316,9 @@ class ScoreboardEntry:
 
 class Slot(ScoreboardEntry):
     """One worker's part of the scoreboard. It is also the entry of a worker that runs one job at a time."""
+
+    #: In a worker, its own slot.
+    own: Slot
 
     def __init__(self, memory: mmap.mmap, at: int, index: int, fd: int) -> None:
         super().__init__(memory, at + _AT_RUN, at + _AT_INTERRUPT, at + _AT_ACKNOWLEDGED)

@@ -67,7 +67,7 @@ def test_smoke_run_gives_figures_for_both_stores(name: str, tmp_path: Path) -> N
 @pytest.mark.process
 def test_parallel_benchmark_has_a_figure_for_each_library(tmp_path: Path) -> None:
     require("joblib")
-    assert re.match(r"0\.1 ms of work( +-?\d+\.\d+){3}", smoke("parallel", tmp_path)[-1])
+    assert re.match(r"1 empty( +\d+\.\d+){4}", smoke("parallel", tmp_path)[-1])
 
 
 @pytest.mark.process

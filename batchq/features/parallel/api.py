@@ -2,22 +2,24 @@
 
 from __future__ import annotations
 
-import inspect
 import os
-from collections.abc import Callable, Generator, Iterable, Iterator, Sized
+import weakref
+from collections.abc import Callable, Generator, Iterable, Sized
 from contextlib import ExitStack, closing
 from typing import TYPE_CHECKING, Any, Literal, TypedDict, TypeVar, Unpack, overload
 
+from batchq import log
 from batchq.app import App
-from batchq.client.failures import JobDead
 from batchq.context import job_here
 from batchq.core import hints
 from batchq.core.durations import Duration
 from batchq.core.registry import NAME
-from batchq.errors import ConfigError, JobCancelled, JobTimeout
+from batchq.errors import ConfigError
 from batchq.features.batches.map_progress import progress_bar
-from batchq.features.parallel.pickles import Failure, discard, dump, load
-from batchq.worker.caller import Caller
+from batchq.features.parallel.groups import Groups
+from batchq.features.parallel.journal import GroupRunner
+from batchq.features.parallel.loop import Loop
+from batchq.system.pipes import pipe
 
 if TYPE_CHECKING:
     from batchq.features.parallel.saved_results import SavedResults
@@ -86,102 +88,38 @@ def map(
     inputs = zip(items, *more, strict=False)
 
     def results() -> Generator[Any, None, None]:
+        warning.detach()
         with ExitStack() as stack:
-            calls = _Calls(app, function, None if resume is None else _open_saved(stack, resume, function))
-            handler = app.job(name=name)(calls.run)
+            saved = None if resume is None else _open_saved(stack, resume, function)
+            for end in (ends := pipe()):
+                stack.callback(os.close, end)
+
+            # The temporary spool exists only inside the pool's block.
+            def runner() -> GroupRunner:
+                return GroupRunner(function, saved, str(app.settings.spool), app.settings.timeout_ms, ends[1])
+
+            app.job(name=name, batch_claim=False)(lambda group: runner().run(group))
             stack.enter_context(closing(app))
             stack.enter_context(pool)._discard_spool_at_end()
-            jobs = handler.map(calls.prepare(inputs), ordered=ordered, return_exceptions=True)
-            stack.enter_context(closing(jobs))
+            workers = processes if isinstance(processes, int) else app.settings.process_bounds[1]
+            groups = Groups(app.producer, name, runner(), workers, ends[0])
             show = stack.enter_context(progress_bar(name, items, is_shown=progress))
-            for count, outcome in enumerate(jobs, 1):
-                show(count, len(items) if isinstance(items, Sized) else None)
-                try:
-                    result = calls.result_of(outcome)
-                except Exception as error:
-                    if not return_exceptions:
-                        raise
-                    result = error
-                yield result
+            total = len(items) if progress and isinstance(items, Sized) else None
+            loop = Loop(groups, pool._check, ordered=ordered, return_exceptions=return_exceptions)
+            yield from loop.run(inputs, lambda count: show(count, total))
 
-    return results()
+    generator = results()
+    warning = weakref.finalize(generator, _warn_of_unused_map, name, os.getpid())
+    return generator
+
+
+def _warn_of_unused_map(name: str, pid: int) -> None:
+    if os.getpid() == pid:
+        why = "Nothing has run, because batchq.map starts only when its results are read. Loop over it, or use list()."
+        log.event("warning", "map_unused", handler=name, why=why)
 
 
 def _open_saved(stack: ExitStack, folder: str | os.PathLike[str], function: object) -> SavedResults:
     from batchq.features.parallel.saved_results import open_saved_results
 
     return stack.enter_context(open_saved_results(folder, function))
-
-
-class _Calls:
-    """The jobs of one map.
-
-    A job's arguments are its item's index, the name of its saved result or "", and the text from `dump`, which is None
-    if the result is already saved. It returns these names, the text of its result, and whether its item has a file.
-    """
-
-    def __init__(self, app: App, function: Callable[..., Any], saved: SavedResults | None) -> None:
-        self._app, self._function, self._saved = app, function, saved
-
-    def prepare(self, inputs: Iterable[tuple[Any, ...]]) -> Iterator[Any]:
-        for index, arguments in enumerate(inputs):
-            name = self._saved.name_of(arguments) if self._saved else ""
-            is_saved = self._saved is not None and self._saved.has(name)
-            yield index, name, None if is_saved else dump(arguments, self._path(index, "item"))
-
-    def run(self, index: int, name: str, text: str | None) -> list[Any]:
-        """The handler, which runs in a worker."""
-        if text is None:
-            return [index, name, "", False]
-        try:
-            result = self._call(load(text, self._path(index, "item")))
-            if self._saved is None:
-                return [index, "", dump(result, self._path(index, "result")), not text]
-            self._saved.save(name, result)
-            return [index, name, "", not text]
-        except (JobTimeout, JobCancelled):
-            raise
-        except Exception as error:
-            if (failure := Failure.of(error)) is None:
-                raise
-            return [index, "", dump(failure, self._path(index, "result")), not text]
-
-    def _call(self, arguments: tuple[Any, ...]) -> Any:
-        interrupts = Caller.interrupts
-        try:
-            result = self._function(*arguments)
-            if inspect.iscoroutine(result):
-                import asyncio
-
-                return asyncio.run(result)
-            return result
-        finally:
-            # A function that catches its timeout returns a fallback, which must not be saved as its result.
-            if Caller.interrupts != interrupts:
-                raise JobCancelled("the function was interrupted")
-
-    def result_of(self, outcome: Any) -> Any:
-        """Return an item's result or raise its error, and delete its temporary files."""
-        if isinstance(outcome, JobDead):
-            outcome._hides_arguments = True
-            outcome.add_note(f"batchq.map: item {outcome.job.args[0]} (from 0)")
-            discard(self._path(outcome.job.args[0], "item"))
-        if isinstance(outcome, Exception):
-            raise outcome
-        index, name, text, has_file = outcome
-        try:
-            result = self._saved.load(name) if self._saved and name else load(text, self._path(index, "result"))
-            if type(result) is Failure:
-                raise result.rebuild()
-            return result
-        except Exception as error:
-            error.add_note(f"batchq.map: item {index} (from 0)")
-            raise
-        finally:
-            if has_file:
-                discard(self._path(index, "item"))
-            if not text:
-                discard(self._path(index, "result"))
-
-    def _path(self, index: int, kind: str) -> str:
-        return f"{self._app.settings.spool}/{index}.{kind}"

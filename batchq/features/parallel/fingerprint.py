@@ -16,9 +16,10 @@ from hashlib import sha256
 from importlib.util import find_spec, resolve_name
 from pathlib import Path
 from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
-from typing import Any
+from typing import Any, NamedTuple
 
 from batchq.errors import ConfigError
+from batchq.features.parallel.arrays import contents_of, has_unstable_pickle
 
 #: These count only by their names.
 _BUILT_IN = sys.stdlib_module_names | {"batchq"}
@@ -26,6 +27,10 @@ _BUILT_IN = sys.stdlib_module_names | {"batchq"}
 _FIELDS = ("__pydantic_fields__", "__private_attributes__", "__struct_defaults__")
 #: Workers seed these generators again, so their state has no effect.
 _GLOBAL_GENERATORS = {"Random": ("random", "_inst"), "RandomState": ("numpy.random.mtrand", "_rand")}
+#: The objects of these modules have no pickle, and no hidden state that affects a result: locks, and caches of ABCs.
+_STATELESS = ("_thread", "_abc")
+#: Stands for the digest of a value that is nested too deeply.
+_TOO_DEEP = "too deep"
 
 
 class Fingerprints:
@@ -35,6 +40,8 @@ class Fingerprints:
     """
 
     def __init__(self) -> None:
+        #: The names of the values that could not be compared completely.
+        self.unknown: set[str] = set()
         self._packages: dict[str, str] = {}
         #: By id, the functions and classes that items refer to, with their digests.
         self._code_of_items: dict[int, tuple[object, str]] = {}
@@ -53,16 +60,22 @@ class Fingerprints:
                 parts.extend(self._parts(code, name))
             return f"{name} {others[id(code)][1]}"
 
-        digests: dict[int, str] = {}
+        digests: dict[int, _Digest] = {}
         found: dict[str, list[str]] = {}
         for name, value in parts:
             if id(value) not in digests:
-                digests[id(value)] = _digest_or_random(value, label)
-            found.setdefault(name, []).append(digests[id(value)])
+                digests[id(value)] = _digest_of(value, label)
+            found.setdefault(name, []).append(digests[id(value)].text)
+            if not digests[id(value)].is_complete:
+                self.unknown.add(name)
         return {name: sha256(" ".join(some).encode()).hexdigest()[:32] for name, some in found.items()}
 
     def of_item(self, item: object) -> str:
-        return _digest_or_random(item, self._digest_of_code)
+        """An item that cannot be compared gets a random digest, so that it never receives another item's result."""
+        if (digest := _digest_of(item, self._digest_of_code)).is_complete:
+            return digest.text
+        self.unknown.add("some items")
+        return os.urandom(16).hex()
 
     def _digest_of_code(self, code: Any) -> str:
         if id(code) not in self._code_of_items:
@@ -96,26 +109,35 @@ class Fingerprints:
             yield from ((f"{module}.{name}", value) for name, value in vars(code).items() if not name.startswith("__"))
 
 
-def _digest_or_random(value: object, name_code: Callable[[Any], str]) -> str:
-    """A value that is nested too deeply to compare counts as changed."""
+class _Digest(NamedTuple):
+    text: str
+    #: False if it leaves out some of the value's state.
+    is_complete: bool
+
+
+def _digest_of(value: object, name_code: Callable[[Any], str]) -> _Digest:
+    opaque: list[type] = []
     try:
-        return _digest(value, name_code)
+        return _Digest(_digest(value, name_code, opaque), is_complete=not opaque)
     except RecursionError:
-        return os.urandom(16).hex()
+        return _Digest(_TOO_DEEP, is_complete=False)
 
 
-def _digest(value: object, name_code: Callable[[Any], str]) -> str:
+def _digest(value: object, name_code: Callable[[Any], str], opaque: list[type]) -> str:
     digest = sha256()
-    _Pickler(digest.update, name_code).dump(value)
+    _Pickler(digest.update, name_code, opaque).dump(value)
     return digest.hexdigest()[:32]
 
 
 class _Pickler(pickle.Pickler):
-    """Writes a pickle that is never read. `name_code` stands in for modules, classes and functions."""
+    """Writes a pickle that is never read. `name_code` stands in for modules, classes and functions.
 
-    def __init__(self, write: Callable[[bytes], None], name_code: Callable[[Any], str]) -> None:
+    The class of each object whose state cannot be read is added to `opaque`.
+    """
+
+    def __init__(self, write: Callable[[bytes], None], name_code: Callable[[Any], str], opaque: list[type]) -> None:
         super().__init__(SimpleNamespace(write=write), 5)
-        self._name_code = name_code
+        self._name_code, self._opaque = name_code, opaque
 
     def persistent_id(self, value: Any) -> object:
         kind = type(value)
@@ -126,7 +148,8 @@ class _Pickler(pickle.Pickler):
             # scikit-learn's text models store a memory address.
             return value | {"_stop_words_id": None}
         if issubclass(kind, (set, frozenset)):
-            return [kind, getattr(value, "__dict__", None), sorted(_digest(one, self._name_code) for one in value)]
+            members = sorted(_digest(one, self._name_code, self._opaque) for one in value)
+            return [kind, getattr(value, "__dict__", None), members]
         if kind is CodeType:
             counts = value.co_argcount, value.co_posonlyargcount, value.co_kwonlyargcount
             return [value.co_code, value.co_exceptiontable, counts, value.co_consts, value.co_names, value.co_varnames]
@@ -138,10 +161,15 @@ class _Pickler(pickle.Pickler):
         if (state := _state_that_matters(value)) is not None:
             return type(value), (), state
         try:
+            if has_unstable_pickle(value):
+                return type(value), (), contents_of(value)
             reducer = copyreg.dispatch_table.get(type(value))
             reduced = reducer(value) if reducer else value.__reduce_ex__(5)
+        except RecursionError:
+            raise
         except Exception:  # noqa: BLE001 - a class may refuse with any error
-            # A lock, a file or a connection has no state that could be compared.
+            if not isinstance(value, Mapping) and type(value).__module__ not in _STATELESS:
+                self._opaque.append(type(value))
             return type(value), (dict(value) if isinstance(value, Mapping) else getattr(value, "__dict__", None),)
         if isinstance(reduced, str):
             module = str(getattr(value, "__module__", ""))

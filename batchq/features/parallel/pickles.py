@@ -5,14 +5,13 @@ from __future__ import annotations
 import os
 import pickle
 import traceback
-from binascii import a2b_base64, b2a_base64
 from contextlib import suppress
 from types import SimpleNamespace
 from typing import Any, NamedTuple
 
 from batchq.client.failures import RemoteTraceback
 
-#: A larger pickle is cheaper in a file than in its job.
+#: A larger pickle is cheaper in a file than in its group.
 INLINE_BYTES = 8 << 10
 
 
@@ -23,27 +22,31 @@ def pickle_parts(value: object) -> list[Any]:
     return parts
 
 
-def dump(value: object, path: str) -> str:
-    """Return a small pickle as text. Write any other to `path`, and return an empty string."""
-    parts = pickle_parts(value)
-    if len(parts) == 1 and len(parts[0]) <= INLINE_BYTES:
-        return b2a_base64(parts[0], newline=False).decode()
-    with open(path, "wb") as file:
+def inline_pickle(parts: list[Any]) -> bytes:
+    """Return a small pickle, or empty bytes for a large one."""
+    return parts[0] if len(parts) == 1 and len(parts[0]) <= INLINE_BYTES else b""
+
+
+def dump(value: object, folder: str, index: int, kind: str) -> tuple[bytes, int]:
+    """Return a small pickle and its size. Write a large one to a file, and return empty bytes and its size."""
+    if data := inline_pickle(parts := pickle_parts(value)):
+        return data, len(data)
+    with open(f"{folder}/{index}.{kind}", "wb") as file:
         file.writelines(parts)
-    return ""
+        return b"", file.tell()
 
 
-def load(text: str, path: str) -> Any:
+def load(data: bytes, folder: str, index: int, kind: str) -> Any:
     """The reverse of `dump`."""
-    if text:
-        return pickle.loads(a2b_base64(text))
-    with open(path, "rb") as file:
+    if data:
+        return pickle.loads(data)
+    with open(f"{folder}/{index}.{kind}", "rb") as file:
         return pickle.load(file)
 
 
-def discard(path: str) -> None:
+def discard(folder: str, index: int, kind: str) -> None:
     with suppress(FileNotFoundError):
-        os.unlink(path)
+        os.unlink(f"{folder}/{index}.{kind}")
 
 
 class Failure(NamedTuple):

@@ -1,4 +1,8 @@
-"""The folder of `batchq.map(resume=...)`: a file per finished item, and digests of the function that computed them."""
+"""The folder of `batchq.map(resume=...)`: a log of small results, a file per large one, and digests of the function.
+
+Each line of the log has a checksum, a result's name and its pickle in Base64. Workers append to it at the same time,
+and one may be killed in the middle of a line. So each entry begins a new line, and damaged lines are ignored.
+"""
 
 from __future__ import annotations
 
@@ -8,16 +12,21 @@ import os
 import pickle
 import sqlite3
 import time
-from collections.abc import Iterable, Iterator
+from binascii import a2b_base64, b2a_base64, crc32
+from collections.abc import Iterator
 from contextlib import ExitStack, closing, contextmanager, suppress
 from functools import partial
-from typing import Any, BinaryIO, cast
+from typing import Any, BinaryIO
 
+from batchq import log
+from batchq.core.files import sync_file, sync_folder, write_durably
 from batchq.errors import ConfigError
 from batchq.features.parallel.fingerprint import Fingerprints
-from batchq.features.parallel.pickles import pickle_parts
+from batchq.features.parallel.pickles import inline_pickle, pickle_parts
 
-RECORD = "function.json"
+RECORD, LOCK = "function.json", "lock"
+#: Its suffix tells 0.5.0, which has a file for every result, that the folder has results.
+LOG = "log.pickle"
 #: The workers of a killed map hold its lock until they have been stopped.
 LOCK_WAIT_S = 10.0
 
@@ -38,13 +47,22 @@ def open_saved_results(folder: str | os.PathLike[str], function: object) -> Iter
                 f"resume: another user can write to {folder}, and could make this program run any code. Use a folder "
                 "that you own, with the mode 700."
             )
-        _lock(descriptor, folder)
-        stack.callback(fcntl.flock, descriptor, fcntl.LOCK_UN)
-        # An empty name makes a temporary file, so the counts take no memory.
-        counts = stack.enter_context(closing(sqlite3.connect("", isolation_level=None, check_same_thread=False)))
-        saved = SavedResults(descriptor, counts)
-        saved.check_function(function, os.fspath(folder))
+        # NFS shares only the locks of files between hosts, and 0.5.0 locks only the folder.
+        for locked in (descriptor, _open_for_appending(stack, descriptor, LOCK)):
+            _lock(locked, folder)
+            stack.callback(fcntl.flock, locked, fcntl.LOCK_UN)
+        # An empty name makes a temporary file, so the index takes no memory.
+        index = stack.enter_context(closing(sqlite3.connect("", isolation_level=None, check_same_thread=False)))
+        saved = SavedResults(os.fspath(folder), descriptor, _open_for_appending(stack, descriptor, LOG), index)
+        saved.check_function(function)
+        saved.read_log()
         yield saved
+
+
+def _open_for_appending(stack: ExitStack, folder_fd: int, name: str) -> int:
+    descriptor = os.open(name, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o600, dir_fd=folder_fd)
+    stack.callback(os.close, descriptor)
+    return descriptor
 
 
 def _lock(descriptor: int, folder: object) -> None:
@@ -58,57 +76,96 @@ def _lock(descriptor: int, folder: object) -> None:
 
 
 class SavedResults:
-    def __init__(self, descriptor: int, counts: sqlite3.Connection) -> None:
-        self._descriptor = descriptor
-        self._counts = counts
-        counts.execute("CREATE TABLE item(digest TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID")
-        self._fingerprints = Fingerprints()
+    """Workers call only `save`."""
 
-    def check_function(self, function: object, folder: str) -> None:
+    def __init__(self, folder: str, descriptor: int, log_fd: int, index: sqlite3.Connection) -> None:
+        self._folder, self._descriptor, self._log_fd, self._index = folder, descriptor, log_fd, index
+        index.execute("BEGIN")
+        index.execute("CREATE TABLE item(digest TEXT PRIMARY KEY, count INTEGER) WITHOUT ROWID")
+        index.execute("CREATE TABLE logged(name TEXT PRIMARY KEY, data BLOB)")
+        self._fingerprints = Fingerprints()
+        with os.scandir(descriptor) as entries:
+            names = (entry.name for entry in entries if entry.name != LOG)
+            self._had_results = os.fstat(log_fd).st_size > 0 or any(name.endswith(".pickle") for name in names)
+        self._reported: set[str] = set()
+
+    def check_function(self, function: object) -> None:
         now = self._fingerprints.of_function(function)
-        with os.scandir(self._descriptor) as entries:
-            has_results = any(entry.name.endswith(".pickle") for entry in entries)
-        if not (has_results and self.has(RECORD)):
-            self._write(RECORD, [json.dumps(now, indent=1).encode()])
-            os.fsync(self._descriptor)
+        if not (self._had_results and self.has(RECORD)):
+            write_durably(RECORD, [json.dumps(now, indent=1).encode()], dir_fd=self._descriptor)
             return
         before = {}
-        with self._open(RECORD, "rb") as file, suppress(ValueError, TypeError):
+        with self._open(RECORD) as file, suppress(ValueError, TypeError):
             before = dict(json.load(file))
         if changed := sorted(name for name in now | before if now.get(name) != before.get(name)):
             raise ConfigError(
-                f"resume: the results in {folder} were computed before a change to {', '.join(changed[:10])}. Delete "
-                f"the folder to start again, or delete only its file {RECORD} to keep them."
+                f"resume: the results in {self._folder} were computed before a change to {', '.join(changed[:10])}. "
+                f"Delete the folder to start again, or delete only its file {RECORD} to keep them."
             )
+
+    def read_log(self) -> None:
+        # A killed map may have left results that are not on the disk yet.
+        self.sync()
+        sync_folder(".", dir_fd=self._descriptor)
+        with self._open(LOG) as file:
+            for line in file:
+                checksum, _, entry = line.rstrip().partition(b" ")
+                if checksum == b"%08x" % crc32(entry):
+                    name, _, text = entry.partition(b" ")
+                    self._index.execute("REPLACE INTO logged VALUES(?,?)", (name.decode(), a2b_base64(text)))
 
     def name_of(self, arguments: object) -> str:
         """Equal items are numbered, because a function such as a simulation gives each a result of its own."""
-        execute, digest = self._counts.execute, self._fingerprints.of_item(arguments)
+        execute, digest = self._index.execute, self._fingerprints.of_item(arguments)
+        if self._had_results and len(self._fingerprints.unknown) > len(self._reported):
+            self._warn_of_unknown_values()
         execute("INSERT INTO item VALUES(?,1) ON CONFLICT(digest) DO UPDATE SET count=count+1", (digest,))
         [(count,)] = execute("SELECT count FROM item WHERE digest=?", (digest,))
         return f"{digest}-{count}.pickle"
 
-    def has(self, name: str) -> bool:
-        return os.access(name, os.F_OK, dir_fd=self._descriptor)
+    def _warn_of_unknown_values(self) -> None:
+        names = sorted(self._fingerprints.unknown - self._reported)
+        self._reported.update(names)
+        why = (
+            "These values cannot be compared with those of the earlier run. If one that the function uses has "
+            "changed, the saved results are outdated, and you must delete the folder. Such items are computed again."
+        )
+        log.event("warning", "resume_cannot_compare", path=self._folder, values=", ".join(names), why=why)
 
-    def save(self, name: str, result: object) -> None:
-        """After a power failure, the file is either complete or missing."""
-        self._write(name, pickle_parts(result))
+    def has(self, name: str) -> bool:
+        if not self._had_results:
+            return False
+        return self._logged(name) is not None or os.access(name, os.F_OK, dir_fd=self._descriptor)
+
+    def save(self, name: str, result: object) -> bytes:
+        """Log and return a small pickle, which survives a power failure after `sync`. Give a large one its own file."""
+        if not (data := inline_pickle(parts := pickle_parts(result))):
+            write_durably(name, parts, dir_fd=self._descriptor)
+            return b""
+        entry = name.encode() + b" " + b2a_base64(data, newline=False)
+        if os.write(self._log_fd, line := b"\n%08x %s" % (crc32(entry), entry)) < len(line):
+            raise OSError(f"resume: there is no space left in {self._folder}.")
+        return data
+
+    def sync(self) -> None:
+        sync_file(self._log_fd)
 
     def load(self, name: str) -> Any:
+        """Return a large result, or one of an earlier run."""
+        data = self._logged(name)
         try:
-            with self._open(name, "rb") as file:
+            if data is not None:
+                return pickle.loads(data)
+            with self._open(name) as file:
                 return pickle.load(file)
         except Exception as error:
-            error.add_note(f"To compute this result again, delete {name} in the resume folder.")
+            what = name if data is None else f"the line with {name} from {LOG}"
+            error.add_note(f"To compute this result again, delete {what} in the resume folder.")
             raise
 
-    def _write(self, name: str, parts: Iterable[bytes]) -> None:
-        with self._open(f"{name}.tmp", "wb") as file:
-            file.writelines(parts)
-            file.flush()
-            os.fsync(file.fileno())
-        os.replace(f"{name}.tmp", name, src_dir_fd=self._descriptor, dst_dir_fd=self._descriptor)
+    def _logged(self, name: str) -> bytes | None:
+        row = self._index.execute("SELECT data FROM logged WHERE name=?", (name,)).fetchone()
+        return None if row is None else row[0]
 
-    def _open(self, name: str, mode: str) -> BinaryIO:
-        return cast("BinaryIO", open(name, mode, opener=partial(os.open, mode=0o600, dir_fd=self._descriptor)))
+    def _open(self, name: str) -> BinaryIO:
+        return open(name, "rb", opener=partial(os.open, dir_fd=self._descriptor))

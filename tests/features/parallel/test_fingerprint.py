@@ -6,7 +6,6 @@ import pytest
 
 from batchq import ConfigError
 from batchq.features.parallel.fingerprint import Fingerprints
-from batchq.features.parallel.saved_results import open_saved_results
 from tests.support.dependencies import require
 
 PRELUDE = "import dataclasses, enum, functools, math, threading, types, pydantic\n"
@@ -42,6 +41,10 @@ PROGRAMS = {
     "context variable": "import contextvars\nK = contextvars.ContextVar('k')\nK.set(1)\ndef f(x): return K.get()",
     "failed import": "def f(x):\n  try: from . import fast\n  except ImportError: return 1",
     "seeded generator": "import random\nf = random.Random(1).choice",
+    "abstract class": "import abc\nclass A(abc.ABC):\n  k = 1\nf = A",
+    "slots": "@dataclasses.dataclass(slots=True)\nclass f:\n  k: int = 1",
+    "named tuple": "import typing\nclass f(typing.NamedTuple):\n  k: int | None = 1",
+    "logger and pattern": "import logging, re\nK = logging.getLogger('a'), re.compile('1')\ndef f(x): return K",
     "module": "m = types.ModuleType('helpers')\nm.k = 1\ndef f(x): return getattr(m, 'k')",
 }
 
@@ -56,10 +59,17 @@ def fingerprint(source):
     return Fingerprints().of_function(define(source))
 
 
+def unknown(source):
+    fingerprints = Fingerprints()
+    fingerprints.of_function(define(source))
+    return fingerprints.unknown
+
+
 @pytest.mark.parametrize("source", PROGRAMS.values(), ids=PROGRAMS)
 def test_change_is_noticed_but_comments_and_other_names_are_not(source):
     assert fingerprint(source) != fingerprint(source.replace("1", "2"))
     assert fingerprint(source) == fingerprint(f"# A comment\n\nk = x = object\nunused = [1]\n{source}")
+    assert not unknown(source)
 
 
 @pytest.mark.parametrize("module", ["random", "numpy.random"])
@@ -83,12 +93,51 @@ def test_address_in_a_text_model_is_no_change():
     assert digest(first) == digest(second) != digest(changed)
 
 
-def test_value_that_is_nested_too_deeply_always_counts_as_changed():
+def test_value_that_is_nested_too_deeply_is_unknown():
     source = "class Node: ...\nnode = Node()\nnode.neighbors = {node}\ndef f(x): return node"
-    first, second = fingerprint(source), fingerprint(source)
-    assert [name for name in first if first[name] != second[name]] == ["node"]
+    assert fingerprint(source) == fingerprint(source)
+    assert unknown(source) == {"node"}
     node = define(source)(0)
     assert Fingerprints().of_item(node) != Fingerprints().of_item(node)
+
+
+@pytest.mark.parametrize(
+    "value", ["hashlib.blake2b(key=b'a')", "struct.Struct('i')", "(n for n in [1])", "{'a': [{hashlib.md5()}]}"]
+)
+def test_value_without_a_pickle_is_unknown(value):
+    assert unknown(f"import hashlib, struct\nK, L = {value}, 1\ndef f(x): return K, L") == {"K"}
+
+
+class Tensor:
+    """Like a tensor of PyTorch, it has an address in its pickle."""
+
+    __slots__ = ("data", "dtype", "shape")
+    __dlpack__ = None
+
+    def __init__(self, data, address=None):
+        self.data, self.dtype, self.shape = data, data.dtype, data.shape
+
+    def __reduce__(self):
+        return Tensor, (self.data, id(self))
+
+    def __iter__(self):
+        return iter(self.data)
+
+
+@pytest.mark.parametrize("fits_numpy", [True, False])
+def test_array_with_an_address_in_its_pickle_is_compared_by_its_contents(monkeypatch, fits_numpy):
+    require("numpy")
+    import numpy
+
+    values = numpy.arange(6).reshape(2, 3)
+    arrays = values, values.copy(order="F"), values + 1, values.reshape(3, 2), values.view("u8")
+    tensors, fingerprints = [*map(Tensor, arrays)], Fingerprints()
+    if not fits_numpy:
+        monkeypatch.delattr(numpy, "asarray")
+    first, equal, *others = map(fingerprints.of_item, tensors)
+    assert first == equal
+    assert len({first, *others}) == 4
+    assert not fingerprints.unknown
 
 
 def test_own_module_may_have_the_name_of_a_standard_one(tmp_path, monkeypatch):
@@ -150,36 +199,3 @@ def test_own_module_that_only_the_function_imports_is_refused(install):
     install("project", "def score(x): ...")
     with pytest.raises(ConfigError, match=r"imports scoring\. Import it before the map"):
         fingerprint("def f(x):\n  import scoring")
-
-
-def test_changed_function_is_refused_only_if_there_are_results(tmp_path):
-    source = "K = 1\ndef f(x): return x + K"
-    for one in (source.replace("1", "0"), source):
-        with open_saved_results(tmp_path / "run", define(one)) as saved:
-            name = saved.name_of((5,))
-    with open_saved_results(tmp_path / "run", define(source)) as saved:
-        saved.save(name, 6)
-    changed = define(source.replace("1", "2"))
-    with pytest.raises(ConfigError, match=r"before a change to K\."), open_saved_results(tmp_path / "run", changed):
-        pass
-    (tmp_path / "run/function.json").unlink()
-    with open_saved_results(tmp_path / "run", changed) as saved:
-        assert saved.load(saved.name_of((5,))) == 6
-        assert not saved.has(saved.name_of((5,)))
-
-
-@pytest.mark.parametrize("mode", [0o770, 0o707, 0o1777])
-def test_folder_that_others_can_write_is_refused(tmp_path, mode):
-    tmp_path.chmod(mode)
-    with pytest.raises(ConfigError, match="another user can write"), open_saved_results(tmp_path, abs):
-        pass
-
-
-def test_folder_serves_one_map_at_a_time(tmp_path, monkeypatch):
-    monkeypatch.setattr("batchq.features.parallel.saved_results.LOCK_WAIT_S", 0)
-    with (
-        open_saved_results(tmp_path / "run", abs),
-        pytest.raises(ConfigError, match="another map"),
-        open_saved_results(tmp_path / "run", abs),
-    ):
-        pass

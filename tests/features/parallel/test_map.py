@@ -100,6 +100,105 @@ def test_killed_map_resumes_and_refuses_a_changed_function(script):
     assert "before a change to FACTOR" in script(source.replace("= 2", "= 3"), "0", code=1).stderr
 
 
+def test_failures_among_grouped_items_cost_only_their_items_and_nothing_runs_twice(script):
+    source = """
+    runs, lines = os.open("runs", os.O_WRONLY | os.O_APPEND | os.O_CREAT), open("lines", "w")
+    def work(n):
+        class Local(Exception): ...
+        os.write(runs, b"%d " % n)
+        if n in (3000, 3001):
+            os.kill(os.getpid(), signal.SIGKILL)
+        if n in (4000, 5000):
+            raise (KeyError if n == 4000 else Local)(n)
+        if n == 5500 and (child := os.fork()):
+            os.waitpid(child, 0)
+        print(n, file=lines)
+        return n, batchq.current_job().id
+    found = list(batchq.map(work, range(6000), processes=2, return_exceptions=True))
+    failed = {n: one for n, one in enumerate(found) if isinstance(one, Exception)}
+    print([(n, one.job.args[0] if isinstance(one, batchq.JobDead) else one) for n, one in failed.items()])
+    print(all(n in failed or one[0] == n for n, one in enumerate(found)))
+    print(sorted(map(int, open("runs").read().split())) == [*range(6000)])
+    print(sorted(map(int, open("lines"))) == [n for n in range(6000) if n not in failed])
+    print("grouped:", len({one[1] for one in found if type(one) is tuple}) < 5900)
+    """
+    assert script(source).stdout.splitlines() == [
+        "[(3000, 3000), (3001, 3001), (4000, KeyError(4000)), (5000, 5000)]",
+        "True",
+        "True",
+        "True",
+        "grouped: True",
+    ]
+
+
+def test_items_behind_one_that_holds_the_gil_run_elsewhere(script):
+    source = """
+    import ctypes
+    def work(n):
+        if n == 2000:
+            ctypes.PyDLL(None).sleep(1000)
+        return n
+    results = batchq.map(work, range(3000), processes=2, ordered=False)
+    print({*range(3000)} - {*itertools.islice(results, 2999)})
+    """
+    assert script(source).stdout == "{2000}\n"
+
+
+def test_items_run_while_the_input_blocks_and_a_kill_loses_none_that_has_finished(script):
+    source = """
+    def work(n):
+        note(n)
+        return n
+    def items():
+        yield from range(3)
+        # The last item may be unsaved, but one worker has saved the others before it.
+        while sys.argv[1] == "kill":
+            if os.path.exists("notes.ndjson") and len(open("notes.ndjson").readlines()) == 3:
+                os.kill(os.getpid(), signal.SIGKILL)
+            time.sleep(0.01)
+    print(*batchq.map(work, items(), processes=1, resume="run"))
+    """
+    script(source, "kill", code=-signal.SIGKILL)
+    assert script(source, "finish").stdout == "0 1 2\n"
+    assert [n for [n] in script.program.notes()] in ([0, 1, 2], [0, 1, 2, 2])
+
+
+@pytest.mark.slow
+def test_timeout_applies_to_each_item_of_a_group(script):
+    source = """
+    from batchq.system.scoreboard import Slot
+    def work(n):
+        called_ns = time.monotonic_ns()
+        return called_ns, Slot.own.run().started_ns, Slot.own.run().timeout_ms
+    found = list(batchq.map(work, range(500), processes=1, timeout=100))
+    print(all(before[0] < now[1] < now[0] for before, now in itertools.pairwise(sorted(found))), found[-1][2])
+    """
+    assert script(source).stdout == "True 100000\n"
+
+
+@pytest.mark.slow
+def test_item_does_not_see_the_checkpoint_or_the_steps_of_another(script):
+    source = """
+    def work(n):
+        if n % 100:
+            return None
+        job = batchq.current_job()
+        if n == 1000:
+            job.sleep("pause", 0.01)
+        cursor = job.cursor
+        job.checkpoint(n)
+        return cursor
+    found = list(batchq.map(work, range(2000), processes=1))
+    print(len(found), {*found})
+    """
+    assert script(source).stdout == "2000 {None}\n"
+
+
+def test_map_that_is_never_read_warns(caplog):
+    batchq.map(abs, [1])
+    assert [record.batchq["event"] for record in caplog.records] == ["map_unused"]
+
+
 def test_result_of_an_interrupted_function_is_not_saved(script):
     source = """
     def work(n):
@@ -164,6 +263,8 @@ def test_openmp_that_the_caller_has_used_does_not_hang_a_worker(script):
 def test_mistakes_are_explained_at_the_call():
     with pytest.raises(TypeError, match=r"itertools\.repeat"):
         batchq.map(pow, [1], exp=2)
+    with pytest.raises(TypeError, match="Pass processes"):
+        batchq.map(abs, [1], n_jobs=2)
     with pytest.raises(TypeError, match="expected a function and then its items"):
         batchq.map([1], pow)
     with pytest.raises(batchq.ConfigError, match="timeout"):

@@ -1,0 +1,173 @@
+"""The worker's side of a map. One job runs a group of items.
+
+The caller writes a group's items to a file, and the worker appends a record for each outcome. So if the job dies, the
+first item without a record is the cause. A worker starts no further item after the group's deadline. A caller that
+reads the file after that time can therefore take back all later items, even while C code holds the worker's GIL.
+"""
+
+from __future__ import annotations
+
+import os
+import pickle
+import struct
+from collections.abc import Callable, Sequence
+from contextlib import suppress
+from contextvars import copy_context
+from dataclasses import dataclass, field
+from io import FileIO
+from time import monotonic_ns
+from types import CoroutineType
+from typing import TYPE_CHECKING, Any
+
+from batchq import context
+from batchq.errors import JobCancelled, JobTimeout
+from batchq.features.parallel.pickles import Failure, dump, load
+from batchq.system import inherited_files
+from batchq.system.scoreboard import Slot
+from batchq.worker.caller import Caller
+
+if TYPE_CHECKING:
+    from batchq.features.parallel.saved_results import SavedResults
+
+#: The time after which a worker starts no further item of its group.
+DEADLINE_MS = 200
+#: A record's kind and a number. That is a deadline for START, and otherwise the size of the pickle that follows.
+_HEAD = struct.Struct("<Bq")
+START, END, RESULT, FAILURE = range(4)
+_END = _HEAD.pack(END, 0)
+#: The number of a group, which a worker writes to the caller's pipe when it leaves the group.
+NOTICE = struct.Struct("<Q")
+
+#: An item's index, the name of its saved result or "", its pickle unless that is in a file, and the pickle's size.
+Item = tuple[int, str, bytes, int]
+
+
+@dataclass(slots=True)
+class Journal:
+    """Reads the records of one group."""
+
+    path: str
+    offset: int
+    #: None until a worker has started the group.
+    deadline_ns: int | None = None
+    has_ended: bool = False
+
+    def read(self) -> list[tuple[int, bytes]]:
+        """Return the kind and the pickle of each new outcome. The pickle is empty if it has a file of its own."""
+        with open(self.path, "rb", buffering=0) as file:
+            file.seek(self.offset)
+            data, position, outcomes = file.read(), 0, []
+        while not self.has_ended and (start := position + _HEAD.size) <= len(data):
+            kind, number = _HEAD.unpack_from(data, position)
+            if kind == START:
+                self.deadline_ns, position = number, start
+            elif kind == END:
+                self.has_ended = True
+            elif start + number <= len(data):
+                position = start + number
+                outcomes.append((kind, data[start:position]))
+            else:
+                break
+        self.offset += position
+        return outcomes
+
+
+@dataclass(eq=False)
+class GroupRunner:
+    function: Callable[..., Any]
+    saved: SavedResults | None
+    #: The temporary folder of the groups, and of large items and results.
+    folder: str
+    timeout_ms: int | None
+    notice_fd: int
+    #: When the running group must end.
+    _deadline_ns: int = field(default=0, init=False)
+
+    def run(self, number: int) -> None:
+        """The handler."""
+        try:
+            descriptor = os.open(path := f"{self.folder}/{number}.group", os.O_RDWR | os.O_APPEND)
+        except FileNotFoundError:
+            # A worker died after this group, and before it acknowledged the job.
+            return
+        try:
+            with FileIO(descriptor, "r+") as file:
+                with open(descriptor, "rb", closefd=False) as reader:
+                    items, journal = pickle.load(reader), Journal(path, reader.tell())
+                with suppress(FileNotFoundError):
+                    items = items[len(journal.read()) :]
+                if not journal.has_ended:
+                    self._run_items(items, file, journal.deadline_ns)
+        finally:
+            with suppress(BlockingIOError):
+                os.write(self.notice_fd, NOTICE.pack(number))
+
+    def _run_items(self, items: Sequence[Item], file: FileIO, earlier_deadline_ns: int | None) -> None:
+        now_ns, pid = monotonic_ns(), os.getpid()
+        if earlier_deadline_ns is None:
+            # An item that exceeds its timeout must be the last, because the interrupt may arrive after it returns.
+            self._deadline_ns = now_ns + min(DEADLINE_MS, self.timeout_ms or DEADLINE_MS) * 1_000_000
+            self._append(file, _HEAD.pack(START, self._deadline_ns))
+        else:
+            # The job runs again, and the caller may have taken back all but one item.
+            self._deadline_ns = 0
+        self._end_group_if_job_state_is_used()
+        for index, name, data, _ in items:
+            if self.timeout_ms:
+                Slot.own.restart_clock(now_ns)
+            kind, data = copy_context().run(self._outcome, index, name, data, pid)
+            record = _HEAD.pack(kind, len(data)) + data
+            if monotonic_ns() >= self._deadline_ns:
+                self._append(file, record + _END)
+                return
+            self._append(file, record)
+            if (now_ns := monotonic_ns()) >= self._deadline_ns:
+                break
+        self._append(file, _END)
+
+    def _append(self, file: FileIO, record: bytes) -> None:
+        if file.write(record) != len(record):
+            raise OSError(f"The temporary folder {self.folder} is full.")
+
+    def _end_group_if_job_state_is_used(self) -> None:
+        """Checkpoints and steps belong to the job, so the next item must not see those of this one."""
+        job = context.current_job()
+        assert job._ready is not None
+
+        def tracker_of(ready: context.Ready) -> context.ProgressTracker:
+            self._deadline_ns = 0
+            return job._tracker()
+
+        context.enter(job._ready, tracker_of)
+
+    def _outcome(self, index: int, name: str, data: bytes, pid: int) -> tuple[int, bytes]:
+        try:
+            result = self._call(load(data, self.folder, index, "item"), pid)
+            if self.saved is None:
+                return RESULT, dump(result, self.folder, index, "result")[0]
+            return RESULT, self.saved.save(name, result)
+        except (JobTimeout, JobCancelled):
+            raise
+        except Exception as error:
+            if (failure := Failure.of(error)) is None:
+                raise
+            return FAILURE, dump(failure, self.folder, index, "result")[0]
+
+    def _call(self, arguments: tuple[Any, ...], pid: int) -> Any:
+        interrupts = Caller.interrupts
+        try:
+            result = self.function(*arguments)
+            if type(result) is CoroutineType:
+                import asyncio
+
+                return asyncio.run(result)
+            return result
+        finally:
+            if os.getpid() != pid:
+                raise JobCancelled("the function has forked, and its child has returned")
+            # The item's lines must not be lost if a later item of the group crashes.
+            if inherited_files.outputs:
+                inherited_files.flush()
+            # A function that catches its timeout returns a fallback, which must not be saved as its result.
+            if Caller.interrupts != interrupts:
+                raise JobCancelled("the function was interrupted")

@@ -1,0 +1,162 @@
+"""The loop of a map, which alternates between reading items and yielding their results."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import threading
+from collections import deque
+from collections.abc import Callable, Generator, Iterator
+from contextlib import suppress
+from dataclasses import dataclass
+from time import monotonic
+from typing import Any
+
+from batchq.client.failures import JobDead
+from batchq.features.batches.mapping import MAX_IN_FLIGHT_BYTES, MAX_WAITING_RESULTS, POLL_S
+from batchq.features.parallel.groups import Groups, Outcome
+from batchq.features.parallel.journal import FAILURE, RESULT, Item
+from batchq.features.parallel.pickles import discard, dump, load
+from batchq.system.pipes import wait_for
+
+
+@dataclass(eq=False)
+class Loop:
+    """A thread keeps the workers busy while the input or the loop's body blocks. Each counter has one writer."""
+
+    groups: Groups
+    #: Raises PoolFailed if the pool has stopped.
+    check_pool: Callable[[], None]
+    ordered: bool
+    return_exceptions: bool
+
+    def __post_init__(self) -> None:
+        self._saved, self._folder = self.groups.runner.saved, self.groups.runner.folder
+        self._lock, self._closed, self._pid = threading.Lock(), threading.Event(), os.getpid()
+        self._ready: deque[Outcome] = deque()
+        #: In an ordered map, the outcomes that wait for an earlier one, and the index of that one.
+        self._waiting: dict[int, Outcome] = {}
+        self._next_index = 0
+        self._n_read = self._n_yielded = self._bytes_read = self._bytes_ended = 0
+        self._has_input = True
+        self._input_error: Exception | None = None
+        self._error: Exception | None = None
+
+    def run(self, inputs: Iterator[tuple[Any, ...]], show: Callable[[int], None]) -> Generator[Any, None, None]:
+        atexit.register(self._close)
+        threading.Thread(target=self._maintain, name="batchq-map", daemon=True).start()
+        try:
+            while self._has_input or self._n_yielded < self._n_read:
+                self._read(inputs)
+                with self._lock:
+                    self._exchange()
+                    if not self._ready and not self._room() and self._n_yielded < self._n_read:
+                        self.check_pool()
+                        wait_for(self.groups.notice_fd, seconds=max(0, self.groups.poll_at - monotonic()))
+                show(self._n_yielded + len(self._ready))
+                # A slow loop is interrupted to read more items, which keeps the workers busy.
+                read_at = monotonic() + POLL_S
+                while self._ready and monotonic() < read_at:
+                    self._n_yielded += 1
+                    yield self._result_of(*self._ready.popleft())
+            show(self._n_yielded)
+        finally:
+            self._close()
+        if self._input_error is not None:
+            raise self._input_error
+
+    def _close(self) -> None:
+        # A forked child inherits the generator, but not the thread, which may have held the lock.
+        if not self._closed.is_set() and os.getpid() == self._pid:
+            self._closed.set()
+            with self._lock:
+                atexit.unregister(self._close)
+
+    def _maintain(self) -> None:
+        while not self._closed.wait(POLL_S):
+            # The caller's next exchange raises the error.
+            with self._lock, suppress(Exception):
+                if not self._closed.is_set():
+                    self._exchange()
+
+    def _exchange(self) -> None:
+        """Collect outcomes, and send items. This needs the lock."""
+        if self._error is not None:
+            raise self._error
+        try:
+            outcomes = self.groups.collect()
+            self.groups.send()
+            if outcomes and self._saved is not None:
+                # A result that has been yielded must survive a power failure.
+                self._saved.sync()
+        except Exception as error:
+            self._error = error
+            raise
+        self._add(outcomes)
+
+    def _add(self, outcomes: list[Outcome]) -> None:
+        self._bytes_ended += sum(size for (_, _, _, size), _ in outcomes)
+        if not self.ordered:
+            self._ready.extend(outcomes)
+            return
+        self._waiting.update((outcome[0][0], outcome) for outcome in outcomes)
+        while outcome := self._waiting.pop(self._next_index, None):
+            self._ready.append(outcome)
+            self._next_index += 1
+
+    def _room(self) -> int:
+        """Return how many items may be read."""
+        if not self._has_input:
+            return 0
+        held = self._n_read - self._n_yielded
+        room = self.groups.window - held + (0 if self._ready else min(len(self._waiting), MAX_WAITING_RESULTS))
+        if self._bytes_read - self._bytes_ended >= MAX_IN_FLIGHT_BYTES:
+            unfinished = held - len(self._ready) - len(self._waiting)
+            room = min(room, 2 * self.groups.workers - unfinished)
+        return max(0, room)
+
+    def _read(self, inputs: Iterator[tuple[Any, ...]]) -> None:
+        """Read items while there is room. Slow input is interrupted, so that results are yielded meanwhile."""
+        saved, stop_at = self._saved, monotonic() + POLL_S
+        try:
+            for index in range(self._n_read, self._n_read + self._room()):
+                if (arguments := next(inputs, None)) is None:
+                    self._has_input = False
+                    return
+                name = "" if saved is None else saved.name_of(arguments)
+                if saved is not None and saved.has(name):
+                    with self._lock:
+                        self._add([((index, name, b"", 0), (RESULT, b""))])
+                else:
+                    data, size = dump(arguments, self._folder, index, "item")
+                    self._bytes_read += size
+                    self.groups.unsent.append((index, name, data, size))
+                self._n_read += 1
+                if self._bytes_read - self._bytes_ended >= MAX_IN_FLIGHT_BYTES or monotonic() > stop_at:
+                    return
+        except Exception as error:  # noqa: BLE001 - it is raised after the results of the earlier items
+            error.add_note(f"{self.groups.handler}.map: item {self._n_read} (from 0)")
+            self._input_error, self._has_input = error, False
+
+    def _result_of(self, item: Item, record: tuple[int, bytes] | JobDead) -> Any:
+        """Return an item's result, and raise or return its error."""
+        index, name, _, _ = item
+        try:
+            if isinstance(record, JobDead):
+                raise record
+            kind, data = record
+            if kind == RESULT and not data and self._saved is not None:
+                return self._saved.load(name)
+            try:
+                result = load(data, self._folder, index, "result")
+            finally:
+                if not data:
+                    discard(self._folder, index, "result")
+            if kind == FAILURE:
+                raise result.rebuild()
+            return result
+        except Exception as error:
+            error.add_note(f"batchq.map: item {index} (from 0)")
+            if not self.return_exceptions:
+                raise
+            return error
