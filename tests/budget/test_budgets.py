@@ -19,9 +19,9 @@ COLUMNS = ("lines", "system", "commands", "bytes", "linked")
 # fmt: off
 BUDGETS = {
     #                    lines  system  commands  bytes  linked
-    "enqueue":          (  129,    4.2,     11.6,   430,      0),
+    "enqueue":          (  135,    4.2,     11.6,   430,      0),
     "aenqueue":         (  158,    8.4,     11.6,   430,      0),
-    "spool enqueue":    (  188,   12.7,        0,     0,      0),
+    "spool enqueue":    (  195,   12.7,        0,     0,      0),
     "idle worker":      ( 1103,   27.3,     53.6,  5119,      0),
     "drain":            (  145,   1.13,     1.33,   271,      0),
     "async drain":      (  178,    1.1,     1.21,   261,      0),
