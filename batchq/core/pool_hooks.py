@@ -23,10 +23,10 @@ class PoolHooks:
     def on_ready(self) -> None:
         """Called when the store is open, before the first worker is forked."""
 
-    def on_tick(self, running: Callable[[], Mapping[str, int]]) -> None:
+    def on_tick(self, running: Callable[[], Mapping[str, int]], ended: Callable[[], int]) -> None:
         """Called in every turn of the master's loop, which is at least once a second.
 
-        `running` returns the worker's pid for the id of each running job.
+        `running` returns the worker's pid for the id of each running job, and `ended` the number of ended attempts.
         """
 
     def before_fork(self) -> None:

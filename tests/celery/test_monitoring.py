@@ -18,7 +18,7 @@ from celery import Celery, exceptions  # noqa: E402
 
 NODE = f"celery@{platform.node()}"
 SOURCE = """
-import signal, time
+import os, signal, time
 from unittest.mock import patch
 from celery import signals
 from batchq.system.scoreboard import Slot
@@ -40,6 +40,15 @@ def wait_for_signal(self, name):
     return received
 
 app.task(wait_for_signal, name="careful", bind=True, shared=False)
+
+def die(*_):
+    os._exit(1)
+
+@app.task(name="dies_afterwards", shared=False, on_success=die, on_failure=die)
+def dies_afterwards(end):
+    if end == "raise":
+        raise KeyError("sku")
+    return [1, 2]
 
 @app.task(name="signalled_twice", bind=True, shared=False)
 def signalled_twice(self, method):
@@ -109,6 +118,19 @@ def test_monitor_sees_the_pool_and_its_tasks_and_revokes_one(shop, has_app):
     assert (failed.state, failed.exception, blocked.state) == ("FAILURE", "KeyError('sku', 7)", "REVOKED")
     assert "in fail_until" in failed.traceback
     assert state.workers[NODE].sw_ident == "batchq"
+
+
+@pytest.mark.parametrize("end", ["return", "raise"])
+def test_events_of_a_task_whose_worker_died_have_the_fields_of_celery(shop, end):
+    with listening(shop.app) as events:
+        task_id = shop.app.send_task("dies_afterwards", [end]).id
+        kind = "task-succeeded" if end == "return" else "task-failed"
+        [event] = until(lambda: [one for one in events if (one["type"], one.get("uuid")) == (kind, task_id)], kind)
+        until(lambda: events[-1].get("processed"), "a heartbeat counts the task")
+    if end == "return":
+        assert (event["result"], event["runtime"]) == ("[1, 2]", 0.0)
+    else:
+        assert (event["exception"], "in dies_afterwards" in event["traceback"]) == ("KeyError('sku')", True)
 
 
 def test_producer_sends_its_event_and_workers_none_once_they_are_off(shop):
