@@ -13,10 +13,10 @@ import traceback
 from difflib import get_close_matches
 from pathlib import Path
 from types import ModuleType
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 from batchq.core.config import project_file
-from batchq.errors import AppError, ConfigError
+from batchq.errors import AppError, ConfigError, StoreError
 
 if TYPE_CHECKING:
     from batchq.app import App
@@ -35,6 +35,17 @@ def load_app(spec: str) -> App:
     module_name, path = split(spec)
     add_cwd_to_path()
     return find_app(import_module(module_name), path, spec)
+
+
+def running_pools(app: App) -> list[dict[str, Any]]:
+    """Return the reports of the configured app's pools, which can spare a command its import."""
+    if app.settings.app is None or app.settings.url is None:
+        # There is no app, or it had to be imported to find the store.
+        return []
+    try:
+        return [one for one in app.store.masters() if one.get("app") == app.settings.app]
+    except StoreError:
+        return []
 
 
 def split(spec: str) -> tuple[str, str]:

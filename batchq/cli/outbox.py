@@ -11,7 +11,7 @@ from functools import partial
 
 from batchq.app import App
 from batchq.cli.exits import say
-from batchq.cli.loading import load_app
+from batchq.cli.loading import load_app, running_pools
 from batchq.features import outbox
 
 #: How long a command waits for the app's import, which may itself wait for a database.
@@ -22,6 +22,12 @@ _MAIN_THREAD_ERRORS = ("only works in main thread", "no current event loop in th
 
 def _warn_of_other_store(imported: App) -> None:
     say("batchq: warning: the app's code sets another url or prefix than this command uses; pass --url and --prefix")
+
+
+def may_have_outbox(app: App) -> bool:
+    """Return False if the configured app's running pools all report that it has no outbox and no job sources."""
+    pools = running_pools(app)
+    return not pools or any(one.get("has_jobs_elsewhere", True) for one in pools)
 
 
 def attach_outbox(app: App, on_other_store: Callable[[App], None] = _warn_of_other_store) -> None:
