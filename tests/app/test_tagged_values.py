@@ -283,7 +283,7 @@ def test_large_text_passes_through_steps_children_and_workflows(app, jobs):
     @app.job(result=True, durable=True)
     def parent():
         job = current_job()
-        text = TEXT
+        text = job.step("load", lambda: TEXT)
         return job.invoke("echo", work, text)
 
     with app.workflow() as flow:

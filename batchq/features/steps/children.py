@@ -86,6 +86,9 @@ def audit_children(store: Store, parent: Prepared, journal: Journal, children: M
         for child_id, is_dead in _silent_children(store, address, journal.length, queue, ids).items():
             signal = child_signal(queue, child_id)
             is_retried = signal in journal.retried_children
+            if not is_retried:
+                why = "The store has lost this child or its end."
+                log.event("warning", "child_lost", queue=address[0], job=address[1], child=child_id, why=why)
             if is_dead and is_retried:
                 store.requeue(queue, [child_id])
             elif is_dead:

@@ -19,6 +19,8 @@ def next_run(job: Prepared, journal: Journal, args: tuple[Any, ...], kwargs: dic
         arity.check(args, kwargs)
     arguments, limit = job.spec.types.pack(args, kwargs), job.spec.producer.settings.max_payload_bytes
     if len(arguments) > limit:
+        arguments = job.spec.types.shrink(arguments, len(arguments) - limit)
+    if len(arguments) > limit:
         raise JobTooLarge(f"continue_as_new: the arguments take {len(arguments)} bytes, but max_payload is {limit}.")
     # A cancellation is a signal too, and keeps its place among the others.
     signals = sorted(filter(None, (*journal.signals(), journal.cancellation)), key=lambda one: one.position)

@@ -13,12 +13,16 @@ from batchq.core.attempt import Prepared
 from batchq.core.blobs import BlobError, Blobs
 from batchq.core.json import orjson
 from batchq.core.payload import is_tagged_result, is_typed_result, plain_message
+from batchq.core.steps import MAX_STEP_BYTES
 from batchq.core.text import utf8
 from batchq.errors import JobCancelled, JobTimeout, StepsMismatch
 from batchq.features.steps.classes import ClassMissing, decode, encode
 from batchq.features.steps.journal import WITH_CLASSES, StepKey
 from batchq.features.steps.saving import CannotContinue
 from batchq.worker.runner import safe_text
+
+#: A larger result goes to the blobs folder, if there is one.
+_MAX_BYTES = MAX_STEP_BYTES - len(WITH_CLASSES)
 
 
 class UnsavedResult:
@@ -85,10 +89,12 @@ class StepValues:
         return UnsavedResult(lambda: self._end_attempt(ending))
 
     def _pack_annotated(self, function: Callable[..., Any], result: object) -> bytes:
-        return _types_of(function, self._blobs).pack_result(result)
+        return _types_of(function, self._blobs).pack_result(result, _MAX_BYTES)
 
     def _pack_with_classes(self, function: object, result: object) -> bytes:
-        return WITH_CLASSES + ArgumentTypes(blobs=self._blobs).pack_result(encode(result, self._encode_other))
+        return WITH_CLASSES + ArgumentTypes(blobs=self._blobs).pack_result(
+            encode(result, self._encode_other), _MAX_BYTES
+        )
 
     def _encode_other(self, value: object) -> list[Any] | None:
         if type(value) is not JobRef or value._producer is not self._producer.reader:

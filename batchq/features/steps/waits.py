@@ -138,7 +138,11 @@ class WaitingSteps(Steps):
         return now_ms + min(max(waited_ms, AUDIT_MS), MAX_AUDIT_MS)
 
     def _audit(self, children: Mapping[str, ChildCall]) -> None:
-        self._writer.call(partial(audit_children, parent=self._job, journal=self._writer.journal, children=children))
+        audit = partial(audit_children, parent=self._job, journal=self._writer.journal, children=children)
+        try:
+            self._writer.call(audit)
+        except Exception as error:  # noqa: BLE001 - the handler must not take it for the failure of a child
+            self._end_attempt(error)
 
     def _child_call(self, name: str, handler: object, args: tuple[Any, ...], kwargs: dict[str, Any]) -> ChildCall:
         self._check_no_transaction(name)

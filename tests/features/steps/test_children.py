@@ -383,3 +383,26 @@ def test_a_parent_looks_for_its_child_less_and_less_often(app, harness, calls):
     harness.run_for("1d")
     # After 0, 5, 10, 20, 40, 80, 160, 320, 640, 1,000 and 1,360 minutes.
     assert len(calls) == 11
+
+
+def test_a_failure_to_send_a_lost_child_again_is_not_taken_for_its_failure(app, harness, note, calls, monkeypatch):
+    child, enqueue, faults = app.job(note), harness.store.enqueue, [OSError("no blobs"), None]
+
+    def enqueue_or_fail(*args, **options):
+        if not faults:
+            return enqueue(*args, **options)
+        if error := faults.pop():
+            raise error
+        return None
+
+    @app.job(durable=True, backoff=fixed(1))
+    def parent():
+        try:
+            current_job().invoke("ship", child, "ship")
+        except OSError:
+            current_job().step("refund", note, "refund")
+
+    ref = parent.enqueue()
+    monkeypatch.setattr(harness.store, "enqueue", enqueue_or_fail)
+    harness.run_for(5)
+    assert (ref.status(), calls) == (None, ["ship"])

@@ -16,3 +16,12 @@ def test_job_that_waits_without_a_timeout_continues_when_it_is_signalled(calls, 
         assert (ref.get().waits_for, calls) == (("approval",), [])
         ref.signal("approval", "yes")
         assert calls == ["yes"]
+
+
+def test_parent_of_a_child_that_waits_without_a_timeout_stays_suspended(calls, note):
+    with App("memory:", eager=True) as app:
+        child = app.job(name="child", durable=True)(lambda: current_job().wait_for("approval"))
+        app.job(name="parent", durable=True)(lambda: note(current_job().invoke("approve", child))).enqueue()
+        [waiting] = app.jobs(job="child")
+        app.ref(waiting.id).signal("approval", "yes")
+        assert calls == ["yes"]
