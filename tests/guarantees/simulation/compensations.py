@@ -55,6 +55,7 @@ class Trip:
     saved: set = field(default_factory=set)
     step_keys: dict = field(default_factory=dict)
     is_cancelled: bool = False
+    has_lost_child: bool = False
     #: Redis has lost writes since its enqueue, or an operator has removed a child.
     is_disturbed: bool = False
 
@@ -96,7 +97,7 @@ class Compensations(Part):
             parents = (trip for trip in self._trips if jobs[0].batch.rpartition("=")[2] in trip.job_ids)
             if (trip := next(parents, None)) is None or not trip.losses:
                 return enqueue(queue, jobs, *args, **options)
-            trip.losses -= 1
+            trip.losses, trip.has_lost_child = trip.losses - 1, True
             self.world.log("child lost", f"of trip {trip.number}")
             return Results([ResultCode.OK], {})
 
@@ -229,8 +230,10 @@ class Compensations(Part):
     # -- the end
 
     def recover(self):
-        if self.world.chance(0.1):
-            self.cancel()
+        """A cancellation would also free a parent that waits for a lost child."""
+        trips = [trip for trip in self._unfinished() if not (trip.has_lost_child or trip.is_disturbed)]
+        if trips and self.world.chance(0.1):
+            self._cancel(self.rng.choice(trips))
 
     def check_end(self):
         for trip in self._trips:
