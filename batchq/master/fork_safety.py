@@ -38,6 +38,9 @@ def fork() -> int:
         if not app_threads():
             warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
         pid = os.fork()
+        if pid == 0:
+            # The finalizers of the parent's garbage must run only in the parent.
+            gc.freeze()
     if pid == 0:
         try:
             # Some libraries, such as OpenBLAS, stop their threads during the fork. Any other may be OpenMP's.
@@ -77,9 +80,6 @@ def warn_about_sockets() -> None:
 @cache
 def warn_about_threads() -> None:
     """Warn once. Call after a fork, when fork-aware libraries such as OpenBLAS have stopped their threads."""
-    if native_threads():
-        # The kernel lists a thread for a moment after it was joined.
-        time.sleep(0.1)
     if names := {thread.name for thread in app_threads()}:
         why = f"These threads do not survive the fork, so jobs that need them may hang or lose data. {_REMEDY}"
         log.event("warning", "fork_unsafe", threads=",".join(sorted(names)), why=why)
@@ -144,10 +144,17 @@ def warn_about_native_threads() -> None:
 
 def _warn_about_native_threads(remedy: str) -> None:
     """A start hook is not the remedy, because some libraries start a thread when they are imported."""
-    # Jupyter's messaging threads are not needed by jobs.
-    if names := [name for name in native_threads().values() if not name.startswith("ZMQbg")]:
+    if _library_threads():
+        # The kernel lists a thread for a moment after it was joined.
+        time.sleep(0.1)
+    if names := _library_threads():
         why = f"A library has started threads, which workers do not have. If jobs hang, {remedy}."
         log.event("warning", "fork_unsafe", threads=describe_native(names), why=why)
+
+
+def _library_threads() -> list[str]:
+    """Jupyter's messaging threads are not needed by jobs."""
+    return [name for name in native_threads().values() if not name.startswith("ZMQbg")]
 
 
 def _peers() -> dict[int, str]:

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import atexit
 import contextvars
-import gc
 import os
 import shutil
 import signal
@@ -240,8 +239,6 @@ class LocalPool:
         code = FAILED
         end: Callable[[int], NoReturn] = os._exit
         try:
-            # The finalizers of the caller's garbage must run only in the caller.
-            gc.freeze()
             end = ChildExit().exit
             os.setsid()
             self._channel.close()
