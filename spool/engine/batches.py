@@ -24,9 +24,6 @@ _BEGIN = sql(
 )
 _READ = sql(f"SELECT {_COLUMNS} FROM batch WHERE queue=? AND id=?")
 _CALLBACKS = sql("SELECT on_complete,on_success FROM batch WHERE queue=? AND id=?")
-_ADD_DETAILS = sql(
-    "UPDATE batch SET on_complete=CAST(on_complete||? AS BLOB) WHERE queue=? AND id=? AND length(on_complete)"
-)
 _SAVE = sql(
     "UPDATE batch SET total=?,completed=?,dead=?,cancelled=?,closed=?,told_complete=?,told_success=?,began=?,ended=? "
     "WHERE queue=? AND id=?"
@@ -79,12 +76,10 @@ def abandoned(tx: QueueTransaction) -> tuple[str, ...]:
     return tuple(batch_id for (batch_id,) in tx.db.execute(_ABANDONED, (tx.queue, tx.now)))
 
 
-def close(tx: QueueTransaction, batch_id: str, details: bytes) -> list[NewJob] | None:
+def close(tx: QueueTransaction, batch_id: str) -> list[NewJob] | None:
     """Return the callbacks to insert, or None for an unknown batch."""
     if (tally := _read(tx, batch_id)) is None:
         return None
-    if details and not tally.closed:
-        tx.db.execute(_ADD_DETAILS, (details, tx.queue, batch_id))
     tally.closed = True
     return _save(tx, batch_id, tally)
 

@@ -7,7 +7,7 @@ from batchq.spool.engine.schema import sql
 
 _SAVE = sql("INSERT OR REPLACE INTO import_page(queue,id,page,at,data) VALUES(?,?,?,?,?)")
 _READ = sql("SELECT CAST(data AS BLOB) FROM import_page WHERE queue=? AND id=? AND page=?")
-_LIST = sql("SELECT id FROM import_page WHERE queue=? AND page=0 ORDER BY at DESC LIMIT ?")
+_LIST = sql("SELECT id FROM import_page WHERE queue=? AND page=0 ORDER BY at DESC,rowid DESC LIMIT ?")
 _DELETE = sql(
     "DELETE FROM import_page WHERE queue=?1 AND id IN (SELECT id FROM import_page AS record "
     "WHERE queue=?1 AND page=0 AND at<=?2 AND NOT EXISTS(SELECT 1 FROM batch WHERE queue=?1 AND id=record.id))"

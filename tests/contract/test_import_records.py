@@ -18,15 +18,3 @@ def test_record_is_kept_as_long_as_its_batch(store, clock):
     store.promote(Q)
     assert store.imports(Q, 5) == ["busy"]
     assert [store.import_page(Q, name, 2) for name in ("ended", "busy")] == [b"", b"page 2"]
-
-
-def test_first_close_adds_its_details_to_on_complete(store):
-    store.begin(Q, NewBatch("b", on_complete='"job":"send","args":[{"name":"é"'.encode()))
-    store.begin(Q, NewBatch("silent"))
-    store.enqueue(Q, [a_job("a")._replace(batch="b")])
-    for batch_id, details in (("b", b',"rows":2'), ("b", b',"rows":3'), ("silent", b',"rows":0')):
-        store.close_batch(Q, batch_id, details)
-    store.cancel(Q, ["a"])
-    counts = {"total": 1, "completed": 0, "dead": 0, "cancelled": 1}
-    assert list(store.get(Q, "b.complete").args) == [{"name": "é", "rows": 2, **counts}]
-    assert store.get(Q, "silent.complete") is None

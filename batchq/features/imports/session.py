@@ -39,7 +39,7 @@ from batchq.features.imports.readers.opened import Opened
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable, UnreadableRow, listed
 from batchq.features.imports.readers.source import InputSource, failing, open_source
-from batchq.features.imports.reports.queries import ImportRecord, read_import
+from batchq.features.imports.reports.queries import ImportRecord, is_superseded, read_import
 from batchq.features.imports.reports.rejects import Rejects
 from batchq.features.imports.reports.tables import FAILED_COLUMNS
 from batchq.features.imports.reports.tracker import Cancelled, ImportTracker
@@ -122,9 +122,10 @@ class ImportSession:
             sender.has_envelopes = options.envelope
             sender.has_unique_keys = options.envelope or bool(terms.policy and terms.policy.unique)
             if not options.dry_run and input_.table is None:
-                sender.stream_id, part.locked = self._identify(input_, terms)
+                state, part.locked = self._identify(input_, terms, stack)
+                if state is not None:
+                    sender.stream_id = sender.retry_store_call(partial(self._stream_id, state, terms))
                 if part.locked is not None:
-                    stack.callback(part.locked.close)
                     # Whether a delay can be stored must be decided alike in every run.
                     terms = self._terms(input_, part.locked.state.began_ms)
             build = self._builder(input_, terms)
@@ -175,16 +176,34 @@ class ImportSession:
             if part.locked is not None and recent and summary.counts.enqueued:
                 self._report_repeated(source, part.locked, recent)
             if options.only_changed and summary.record:
-                # The store's count includes the earlier runs of an interrupted import.
-                found = sender.retry_store_call(partial(read_import, producer.store, *summary.record))
-                self._warn_dropped(source, found.skipped if found else 0)
+                sender.retry_store_call(partial(self._report_dropped, part, *summary.record))
+            if options.on_complete and summary.counts.rejected and summary.end == "done":
+                self._watch.warn(
+                    f"{source.shown}: the counts for the on_complete handler leave out the {summary.counts.rejected} "
+                    'rejected rows. It can read them from app.get_import(batch["id"]).progress().'
+                )
         producer.run_inline()
 
+    def _report_dropped(self, part: InputRun, queue: str, import_id: str) -> None:
+        """The store's count includes earlier runs and lost replies, but only a reply shows which rows were dropped."""
+        if (found := read_import(self._producer.store, queue, import_id)) is None:
+            return
+        lost = 0
+        if part.locked and (digests := Digests.open(part.locked.digests_path, part.locked.state.lane)):
+            conflicts = sum(int(bits, 16).bit_count() for bits in found.record.conflicts.values())
+            lost = max(0, found.skipped + conflicts - digests.count_dropped())
+        self._warn_dropped(part.source, found.skipped - lost)
+        if lost:
+            self._watch.warn(
+                f"{part.source.shown}: {lost} duplicates cannot be identified, because the store's reply was not "
+                "recorded. --only-changed will NOT offer them again. Use --restart without --id to run every row."
+            )
+
     def _warn_dropped(self, source: InputSource, count: int) -> None:
-        if count and self._options.only_changed:
+        if count > 0 and self._options.only_changed:
             self._watch.warn(
                 f"{source.shown}: {count} new or changed rows were NOT enqueued, because their id or unique key is "
-                "taken. The next import offers them again. To update rows whose id is taken, leave out --id."
+                "taken. --only-changed will offer them again. To update rows whose id is taken, leave out --id."
             )
 
     def _compare(
@@ -324,6 +343,7 @@ class ImportSession:
         if may_resume:
             # A sheet or array has its own state, unless it is the one that is read by default.
             chosen = reader_options.sheet or reader_options.json_key or ""
+            reader_options = replace(reader_options, last_columns=self._state_file(source, chosen).last_columns())
             for section in dict.fromkeys((chosen, "")):
                 recorded = self._state_file(source, section).recorded(source.fingerprint())
                 if recorded is not None and chosen in ("", recorded.get("sheet"), recorded.get("json_key")):
@@ -443,19 +463,21 @@ class ImportSession:
     def _state_file(self, source: InputSource, section: str) -> StateFile:
         return state_file(self._producer.settings, self._options, source, section)
 
-    def _identify(self, input_: _Input, terms: JobTerms) -> tuple[str, LockedState | None]:
-        """Return the stream of idempotency keys, and the locked state. Raises ConfigError if it cannot be resumed."""
+    def _identify(
+        self, input_: _Input, terms: JobTerms, resources: ExitStack
+    ) -> tuple[ImportState | None, LockedState | None]:
+        """Return the import's state and its lock, if it has them. Raises ConfigError if it cannot be resumed."""
         source, section, options = input_.source, input_.opened.section, self._options
         if source.is_stream and options.only_changed:
             raise InputRefused("--only-changed reads the input twice. Save it to a file, and import that.")
         if source.is_stream:
             self._watch.say(f"{source.shown} is a stream, so this import cannot be resumed if it is interrupted")
-            return random_stream_id(), None
+            return None, None
         facts = input_.opened.facts | job_facts(options, terms, self._handler)
         if self._producer.harness is not None:
             # The store of a test is in memory, so no state may outlive it.
             nonce = random_name() if options.restart else ""
-            return ImportState(source_name(options, source, section), source.fingerprint(), facts, nonce).lane, None
+            return ImportState(source_name(options, source, section), source.fingerprint(), facts, nonce), None
         locked = self._state_file(source, section).begin(
             source.fingerprint(),
             facts,
@@ -464,7 +486,15 @@ class ImportSession:
             mark_ttl_ms=self._producer.settings.mark_ttl_ms,
             shown=source.shown,
         )
-        return locked.state.lane, locked
+        resources.callback(locked.close)
+        return locked.state, locked
+
+    def _stream_id(self, state: ImportState, terms: JobTerms) -> str:
+        """Without a state file, only the store shows that a file has returned to an earlier content."""
+        queues = None if self._options.envelope else [terms.queue]
+        while not state.sent and is_superseded(self._producer.store, state.lane, queues):
+            state.follow(state)
+        return state.lane
 
     def _record(self, input_: _Input, terms: JobTerms) -> ImportRecord:
         source, opened, options = input_.source, input_.opened, self._options

@@ -18,9 +18,10 @@ from typing import Any
 
 from batchq.core.clock import SYSTEM
 from batchq.core.config import Settings
+from batchq.core.files import sync_file
 from batchq.core.json import orjson
 from batchq.errors import ConfigError
-from batchq.features.imports.corrections.digests import Digests, has_dropped_rows
+from batchq.features.imports.corrections.digests import Digests
 from batchq.job import random_name
 
 #: State files are deleted after they have been unused for this long.
@@ -73,6 +74,10 @@ class ImportState:
         options = {name: value for name, value in self.options.items() if name != "reader"}
         return "import-" + _hash([self.source, self.content, options, self.nonce])
 
+    def follow(self, before: ImportState) -> None:
+        """Take new idempotency keys. They are not random, so hosts that import the same series of files share them."""
+        self.nonce = _hash(before.lane)
+
 
 def random_stream_id() -> str:
     """Return a random stream id for the idempotency keys of an input that cannot be read again."""
@@ -118,6 +123,13 @@ class StateFile:
         state = _read_state(self._path) if os.path.exists(self._path) else None
         return state.options if state is not None and state.sent and state.content == content else None
 
+    def last_columns(self) -> object:
+        """Return the recorded columns of the last import, whatever its content."""
+        with suppress(ConfigError):
+            if state := _read_state(self._path):
+                return state.options.get("columns")
+        return None
+
     def begin(
         self,
         content: dict[str, object],
@@ -148,8 +160,7 @@ class StateFile:
                     and _should_resume(before, fresh, mark_ttl_ms, shown, only_changed=only_changed)
                 ):
                     return LockedState(before, self._path, lock, was_finished=before.finished)
-                # It is not random, so that hosts that import the same series of files share their idempotency keys.
-                fresh.nonce = _hash(before.lane)
+                fresh.follow(before)
                 if before.sent:
                     return LockedState(fresh, self._path, lock, was_finished=False, previous=before)
             return LockedState(fresh, self._path, lock, was_finished=False)
@@ -159,8 +170,9 @@ class StateFile:
 
     def _needs_comparison(self, before: ImportState, *, only_changed: bool) -> bool:
         """Whether even the same file may have rows to run: it was corrected since, or the store dropped some."""
-        digests = Digests.open(path := self._path + ".rows", before.lane)
-        return bool(digests and digests.corrected_content.strip("\0")) or (only_changed and has_dropped_rows(path))
+        if (digests := Digests.open(self._path + ".rows", before.lane)) is None:
+            return False
+        return bool(digests.corrected_content.strip("\0") or (only_changed and digests.count_dropped()))
 
     def _acquire_lock(self, shown: str) -> int:
         """Lock the import, and return the descriptor of the lock file."""
@@ -291,7 +303,7 @@ class LockedState:
                 file.write(orjson.dumps(fields, option=orjson.OPT_INDENT_2))
                 file.flush()
                 if flush:
-                    os.fsync(file.fileno())
+                    sync_file(file.fileno())
             os.rename(self._path + ".new", self._path)
         except OSError as error:
             raise ConfigError(f"--state-dir: {self._path}: {error.strerror}. Free some space and run again.") from error

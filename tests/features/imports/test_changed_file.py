@@ -10,6 +10,7 @@ from batchq import App
 from batchq.core.states import State
 from batchq.core.steps import NewSteps, pack_step
 from batchq.features.imports.corrections.correction import Correction
+from batchq.features.imports.part import InputRun
 from batchq.job import Retried, pack_error
 from tests.features.imports.helpers import OPTIONS, load, work
 from tests.support.imports import interrupt, on
@@ -304,3 +305,58 @@ def test_correction_reads_only_the_failing_jobs(place, has_retry):
         load(place, rows(range(1000))).ended(0, "corrects")
     assert len({job_id for call in read.call_args_list for job_id in call.args[2]}) == has_retry
     assert outlines.called == has_retry
+
+
+def test_file_that_returns_runs_again_without_a_state_file(place):
+    for day, (qty, expected) in enumerate([(1, [1]), (2, [1]), (1, [1]), (1, []), (2, [1]), (1, [1]), (1, [])]):
+        load(place, rows([1], n1=f"{qty},ok"), "--state-dir", f"state{day}").ended(0)
+        assert work(place) == expected, day
+
+
+def test_file_that_returns_runs_again_in_a_test(tmp_path):
+    app, path, loaded = App(), tmp_path / "in.csv", []
+
+    @app.job
+    def store_row(qty, **_):
+        loaded.append(qty)
+
+    with app.testing() as jobs:
+        for qty in "1211211":
+            path.write_text(rows([1], n1=f"{qty},ok"))
+            app.import_file(path, store_row)
+            jobs.run_pending()
+    assert "".join(loaded) == "12121"
+
+
+def test_duplicates_whose_reply_was_lost_are_not_promised_to_the_next_import(place):
+    flags, text = ("--only-changed", "--id", "id"), rows(range(1000), n5="2,ok", n700="2,ok")
+    load(place, rows([5, 700]), *flags)
+    work(place)
+    with patch.object(InputRun, "dropped", side_effect=KeyboardInterrupt):
+        load(place, text, *flags).ended(130)
+    load(place, text, *flags).ended(0, "1 new or changed rows were NOT", "1 duplicates cannot be identified")
+    work(place)
+    load(place, text, "--only-changed").ended(0)
+    assert work(place) == [700]
+
+
+def test_dropped_rows_are_offered_again_after_an_import_that_sent_nothing(spool):
+    load(spool, rows([1]), "--id", "id")
+    load(spool, text := rows([1, 2], n1="2,ok"), "--id", "id", "--only-changed")
+    first = spool.run("imports", "--json").lines[0]["id"]
+    load(spool, rows([]), "--id", "id").ended(0)
+    assert f'"{first}"' not in load(spool, text, "--id", "id", "--only-changed", "--json").ended(0).out
+
+
+@pytest.mark.parametrize("flags", [("--only-changed",), ()])
+def test_new_data_warns_that_a_retry_keeps_its_old_values(spool, flags):
+    retry_later(spool)
+    load(spool, rows([1, 2, 3, 4], n1="2,ok"), *flags).ended(0, "1 of them are being retried", "overwrite newer")
+
+
+def test_empty_export_with_the_header_of_the_last_import_is_accepted(spool):
+    header = "id,qty,2026-01,sha-256\n"
+    load(spool, header).refused(2, "--header")
+    load(spool, header + "a,1,2,b\n").ended(0)
+    assert "warning" not in load(spool, header).ended(0).err
+    load(spool, "id,qty,2026-01,950.00\n").refused(2, "--header")

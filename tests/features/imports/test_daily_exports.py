@@ -115,6 +115,7 @@ class Month:
         assert stale <= {row[3] for row in listed if row[1].startswith("skipped")}, "rows were left out silently"
         if stale and "--only-changed" in flags:
             assert "rows were NOT enqueued" in done.err
+        assert "cannot be identified" not in done.err
         if summary["rejected"]:
             assert "was imported before" not in done.err
 

@@ -69,20 +69,11 @@ def counts(found):
 @pytest.mark.parametrize("ids", [{}, {"id_column": "id"}])
 def test_failed_rows_form_one_table_that_can_be_corrected_and_imported(app, ids):
     options = {"types": "handler", "drop": ["notes"], "encoding": "cp1252", "skip_lines": 1, **ids}
-    imported = app.import_file(write("c.csv", CUSTOMERS, "cp1252"), "load", on_complete="report", **options)
+    with pytest.warns(UserWarning, match=r"on_complete handler leave out the 2 rejected rows"):
+        imported = app.import_file(write("c.csv", CUSTOMERS, "cp1252"), "load", on_complete="report", **options)
     assert counts(imported.wait()) == ("finished", 5, 2, 2, 1)
-    assert app.reports == [
-        {
-            "id": imported.id,
-            "name": "c.csv",
-            "rows": 5,
-            "rejected": 2,
-            "total": 3,
-            "completed": 2,
-            "dead": 1,
-            "cancelled": 0,
-        }
-    ]
+    # A handler may unpack these keys, so none can be added.
+    assert app.reports == [{"id": imported.id, "name": "c.csv", "total": 3, "completed": 2, "dead": 1, "cancelled": 0}]
     text = as_text(imported.failed())
     header, *rows = csv.reader(io.StringIO(text), delimiter=";")
     assert header == ["batchq_line", "batchq_reason", "batchq_row", "ID", "Full Name", "Balance", "Joined", "Notes"]

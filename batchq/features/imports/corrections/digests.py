@@ -16,9 +16,11 @@ from collections import Counter
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from hashlib import blake2b
+from operator import countOf
 from struct import Struct
 from typing import Any
 
+from batchq.core.files import sync_file
 from batchq.core.json import orjson
 from batchq.errors import ConfigError
 from batchq.features.imports.readers.rows import Row, UnreadableRow
@@ -47,16 +49,12 @@ def digest_of(row: Row | UnreadableRow, arguments_of: Callable[[Any], Any]) -> b
     return blake2b(content or b"\0" + b"".join(row.raw).rstrip(b"\r\n"), digest_size=_DIGEST_BYTES).digest()
 
 
-def has_dropped_rows(path: str) -> bool:
-    return os.path.exists(path + ".dropped")
-
-
 def set_outcomes(path: str, outcomes: Iterable[tuple[int, int]]) -> None:
     """Change the outcomes of rows in place, given their indexes."""
     with _writing(path), open(path, "r+b") as file:
         for index, outcome in outcomes:
             os.pwrite(file.fileno(), bytes([outcome]), _HEADER + index * _ENTRY.size + _DIGEST_BYTES)
-        os.fsync(file.fileno())
+        sync_file(file.fileno())
 
 
 @contextmanager
@@ -106,7 +104,7 @@ class DigestWriter:
     def commit(self) -> None:
         self._flush()
         with _writing(self._path):
-            os.fsync(self._file.fileno())
+            sync_file(self._file.fileno())
             os.rename(self._path + ".new", self._path)
 
     def close(self) -> None:
@@ -148,6 +146,9 @@ class Digests:
             return _ENTRY.unpack_from(self._words, index * _ENTRY.size)
         line, checksum = divmod(self._words[index], 1 << 32)
         return checksum.to_bytes(4), ENQUEUED if checksum else REJECTED, line
+
+    def count_dropped(self) -> int:
+        return 0 if self.has_checksums else countOf(self._words.cast("B")[_DIGEST_BYTES :: _ENTRY.size], DROPPED)
 
     def count_repeated(self, old: Digests) -> int:
         """Count the enqueued rows that `old` has too, by the first 64 bits of their digests."""

@@ -11,6 +11,7 @@ from typing import Any
 from zlib import crc32
 
 from batchq.core.json import orjson
+from batchq.core.states import State
 from batchq.core.store import Store
 from batchq.errors import ConfigError
 from batchq.features.imports.build import Build
@@ -53,7 +54,13 @@ class ChangedFile:
         queues = None if before.options.get("envelope") else [str(before.options["queue"])]
         found = find_generation(self.store, before.lane, queues)
         correction = None if found is None else Correction(self.store, found)
-        keys = {} if correction is None else {row.line: row.key for row in correction.failed.failing(before.baseline)}
+        keys: dict[int, str] = {}
+        # A job in a sequence ends before the next one starts, so it cannot overwrite newer values.
+        retrying: set[str] = set()
+        for row in () if correction is None else correction.failed.failing(before.baseline):
+            keys[row.line] = row.key
+            if row.job is not None and row.job.state is not State.DEAD and not row.job.sequence:
+                retrying.add(row.key)
         failing = max(len(keys), before.rejected if found is None else found.rejected)
         if not (failing or is_repeated or only_changed):
             return None
@@ -68,9 +75,7 @@ class ChangedFile:
             keys = {line: key for line, key in keys.items() if lines[line] == 1}
             difference = self._compare(digests, keys)
             if correction is not None and (is_repeated or self._is_correction(difference, correction, keys)):
-                if (
-                    file := self._corrected_file(before, difference, correction, keys, only_changed=only_changed)
-                ) is not None:
+                if file := self._corrected_file(before, difference, correction, keys, only_changed=only_changed):
                     return file
                 # Nothing shows which failed row each changed one replaces, so the changed rows get new jobs.
                 only_changed = True
@@ -85,6 +90,11 @@ class ChangedFile:
         if failing:
             enqueued = "Only the changed rows are" if only_changed else "Every row is"
             self.warn(f"the file counts as new data, although its {problem}, which stay there. {enqueued} enqueued.")
+        if retrying and found is not None:
+            self.warn(
+                f"{len(retrying)} of them are being retried with their old values, which can overwrite newer ones. "
+                f"`batchq jobs --batch {found.id} --state delayed` lists them, and --sequence-column keeps the order."
+            )
         return difference if only_changed else None
 
     def resume(self) -> Difference:

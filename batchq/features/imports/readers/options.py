@@ -48,6 +48,8 @@ class ReaderOptions(FormatOptions):
     recorded: dict[str, Any] | None = None
     #: Whether a run has enqueued rows of this content, so that its header has been accepted.
     is_resumed: bool = False
+    #: The column names of the file's last import.
+    last_columns: object = None
 
     @property
     def is_current(self) -> bool:

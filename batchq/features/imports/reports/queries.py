@@ -75,11 +75,6 @@ class ImportRecord:
     #: By chunk number, a hexadecimal bit set with the positions of the rows whose id another handler had taken.
     conflicts: dict[str, str] = field(default_factory=dict)
 
-    def close_batches(self, store: Store) -> None:
-        """A batch counts only jobs, so this also gives `on_complete` the counts of the rows."""
-        for queue, batch_id in self.batches:
-            store.close_batch(queue, batch_id, b',"rows":%d,"rejected":%d' % (self.rows, self.rejected))
-
     def save(self, store: Store) -> None:
         queue, import_id = self.batches[0]
         self.updated_ms = store.estimate_now_ms(queue)
@@ -212,6 +207,15 @@ def find_generation(store: Store, stream_id: str, queues: Sequence[str] | None) 
     return latest
 
 
+def is_superseded(store: Store, stream_id: str, queues: Sequence[str] | None) -> bool:
+    """Whether this import was read to its end, and the handler has a later import of the same path or name."""
+    found = find_generation(store, stream_id, queues)
+    if found is None or found.record.end != "done":
+        return False
+    same = (one for one in list_imports(store, [found.queue]) if (one.source, one.job) == (found.source, found.job))
+    return next(same, found).id != found.id
+
+
 def rejected_lines(store: Store, found: ImportStats) -> Iterator[bytes]:
     """Yield each stored `RejectedRow` as JSON, in the order of their numbers, including the corrected ones."""
     for page in range(1, found.record.pages + 1):
@@ -222,8 +226,8 @@ def cancel_import(store: Store, found: ImportStats) -> int:
     """Cancel the unfinished jobs and return their number. An importer stops when it sees that its batch is closed."""
     if found.state == "finished":
         return 0
-    found.record.rows = found.rows
-    found.record.close_batches(store)
+    for queue, batch_id in found.record.batches:
+        store.close_batch(queue, batch_id)
     states = (State.DELAYED, State.PENDING, State.ACTIVE)
     scans = (Scan(store, [queue], states, Selection(batch=batch_id)) for queue, batch_id in found.record.batches)
     cancelled = sum(changed(apply("cancel", scan)) for scan in scans)

@@ -139,8 +139,8 @@ class ImportTracker:
             self.update([queue])
         self.record.end = end
         self._save(with_notes=True)
-        if end == "done":
-            self.record.close_batches(self._store)
+        for key in self.record.batches if end == "done" else ():
+            self._store.close_batch(*key)
 
     def check_cancelled(self) -> None:
         """Raise Cancelled if the batch has been closed, after cancelling the jobs that were sent meanwhile."""
