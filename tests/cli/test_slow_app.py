@@ -2,11 +2,14 @@
 
 import subprocess
 import sys
+from types import SimpleNamespace
 
 import pytest
 
 from batchq import App
 from batchq.cli.outbox import may_have_outbox
+from batchq.features import outbox
+from batchq.features.tasks import describe_features
 from tests.support.pools import on_spool
 
 SOURCE = """
@@ -57,3 +60,11 @@ def test_outbox_is_ruled_out_only_by_every_pool_of_the_same_app(reports, expecte
         for number, report in enumerate(reports):
             app.store.publish(f"master-{number}", report, 600_000)
         assert may_have_outbox(app) is expected
+
+
+def test_pool_reports_an_outbox_and_a_source_that_it_does_not_relay():
+    with App("memory:") as with_outbox, App("memory:") as with_source:
+        outbox.sources[with_outbox.producer] = lambda: [SimpleNamespace(database="default")]
+        with_source.registry.sources = [SimpleNamespace(name="lists", is_relayed=False)]
+        assert describe_features(with_outbox.producer).has_jobs_elsewhere
+        assert describe_features(with_source.producer).has_jobs_elsewhere

@@ -103,13 +103,13 @@ def deploy(rig, kind, *, reloads, every_s):
     for number in range(reloads):
         start_jobs(f"reload-{number}")
         pool.send(signal.SIGHUP)
-        rig.until(lambda done=number: len(pool.lines("reloaded")) > done, "the pool has reloaded")
+        rig.until(lambda done=number: pool.log().count(" reloaded ") > done, "the pool has reloaded")
         rig.release(f"reload-{number}")
         rig.until(lambda: not any(is_running(run.pid) for run in rig.ledger.starts()), "the old workers have exited")
 
     start_jobs("stop")
     pool.send(signal.SIGTERM)
-    rig.until(lambda: pool.lines("stopping"), "the pool is stopping")
+    rig.until(lambda: " stopping " in pool.log(), "the pool is stopping")
     late = [rig.enqueue(handler, "stop") for handler in handlers]
     enqueued = rig.stats().totals["enqueued"]
     rig.until(lambda: rig.stats().totals["enqueued"] >= enqueued + 2, "the stopping pool has enqueued two ticks")
