@@ -2,7 +2,7 @@
 
 from collections import Counter, defaultdict
 
-from tests.guarantees.simulation.limits import Limits, limiter_of
+from tests.guarantees.simulation.limits import Limits, limiter_of, own_options
 from tests.guarantees.simulation.master import Master
 from tests.guarantees.simulation.operators import Operators
 from tests.guarantees.simulation.world import Part
@@ -85,7 +85,8 @@ class Turns(Part):
             world.seen["groups take turns"] += 1
             promise, allowed = "groups take turns", WEIGHTS[group]
         elif waiting.is_suspended and not call.runs:
-            promise, allowed = "a resumed job goes first", 0
+            # A rate with a cost keeps the first job of its line in front, because it has saved room for that job.
+            promise, allowed = "a resumed job goes first", int("cost" in own_options(call))
         else:
             is_first_run = not (call.runs or waiting.runs or call.requeued_ms or waiting.option("delay"))
             if not (is_first_run and waiting.due_by_ms < call.called_ms):
