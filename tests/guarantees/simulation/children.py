@@ -107,6 +107,7 @@ class Children(Part):
             job.sleep("settle", 0.5)
             raise
         if lap + 1 < len(parent.laps):
+            self._step(parent, lap, "renew")
             self.world.seen["signal outlasts its run"] += len(parent.sent) > parent.received
             job.continue_as_new(parent.number, lap + 1)
 
@@ -121,7 +122,7 @@ class Children(Part):
             is_own = parent.step_keys.setdefault(job.step_key, place) == place
             is_only = list(parent.step_keys.values()).count(place) == 1
             self._check(parent, is_own and is_only, "each step has its own key", f"has a wrong one at {place}")
-            if world.chance(0.07):
+            if world.chance(0.3 if name == "renew" else 0.07):
                 world.log("parent cancelled in a step", parent)
                 self._cancel(parent)
 
