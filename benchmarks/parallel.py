@@ -35,13 +35,12 @@ class Case(NamedTuple):
 CASES = {
     "1 empty": Case(1),
     "100,000 empty": Case(100_000),
-    "1,000,000 empty": Case(1_000_000),
+    "500,000 empty": Case(500_000),
     "10,000 of 0.1 ms": Case(10_000, work_ms=0.1),
     "2,000 of 1 ms": Case(2000, work_ms=1.0),
     "5,000 saved": Case(5000, saves=True),
-    "3,000 of 256 KiB": Case(3000, array_bytes=256 << 10),
-    "200 of 4 MiB": Case(200, array_bytes=4 << 20),
-    "16 of 47 MiB": Case(16, array_bytes=47 << 20),
+    "1,000 of 256 KiB": Case(1000, array_bytes=256 << 10),
+    "100 of 4 MiB": Case(100, array_bytes=4 << 20),
     "1,000 uneven, elapsed": Case(1000, is_uneven=True),
 }
 LIBRARIES = ("batchq.map", "joblib", "Pool.imap", "Pool.map")
