@@ -2,7 +2,7 @@
 
 from collections import Counter
 
-from batchq import ResultCode, Selection
+from batchq import ResultCode, Selection, State
 from batchq.cli.filters import JobFilterOptions
 from tests.guarantees.simulation.calls import QUEUES
 from tests.guarantees.simulation.world import Part
@@ -180,5 +180,6 @@ class Operators(Part):
             if code is ResultCode.OK:
                 self.note_requeued([job])
             else:
-                operator.purge(state="dead", queue=job.queue, selection=Selection(search=job.id))
+                # A search ignores case, so it can match the id of another job too.
+                operator.store.purge(job.queue, State.DEAD, [job.id])
                 self.note_removed([job], "purged")
