@@ -8,8 +8,8 @@ import io
 import os
 import stat
 import sys
-from collections.abc import Iterator
 from contextlib import suppress
+from functools import partial
 from itertools import chain, compress
 from operator import call
 from typing import Any, NamedTuple
@@ -21,27 +21,33 @@ from batchq import log
 BUFFER_BYTES = 8 << 20
 
 _BUFFERS = (io.BufferedWriter, io.BufferedRandom)
-_COMPRESSORS = ("gzip", "bz2", "lzma", "compression.zstd._zstdfile")
+_COMPRESSORS = {"gzip": "GzipFile", "bz2": "BZ2File", "lzma": "LZMAFile", "compression.zstd": "ZstdFile"}
 
-_SHARED_POSITION = "Workers share one position in this file, and may mix up its data. Open it without + in its mode."
+_SHARED_POSITION = (
+    "Workers share one position in this file, and may mix up its data. "
+    "Open it in the job, or only for reading or only for appending."
+)
 _COMPRESSED = "What workers write to this compressed file is lost, and may damage it. Give each job its own file."
 
 _found: WeakValueDictionary[int, Any] = WeakValueDictionary()
-#: In a child, the buffered files that it can write. It is empty for most apps.
+#: In a child, the buffered binary files that it can write. It is empty for most apps.
 outputs: list[Any] = []
 #: By file, the warnings that the next flush logs. Logging at once could write to that same file.
 _warnings: dict[str, str] = {}
 
 
-class Position(NamedTuple):
+class OpenFile(NamedTuple):
     fd: int
     inode: int
     offset: int
+    is_writable: bool
 
 
 def find_outputs() -> None:
     """Search the heap for file objects. This writes to many pages, so it is not repeated for each fork."""
-    kinds = set(map(id, (*_BUFFERS, io.TextIOWrapper, *_compressor_classes())))
+    if not any(file.is_writable for file in _open_files()):
+        return
+    kinds = set(map(id, (*_BUFFERS, io.TextIOWrapper, *_compressors())))
     # Python cannot finish a tuple while the heap's list refers to it. The list is therefore filled, searched and
     # emptied in one call of C code, during which no other thread runs.
     heap: list[object] = []
@@ -51,34 +57,35 @@ def find_outputs() -> None:
     _found.update({id(file): file for file in files if _is_output(file)})
 
 
-def before_fork() -> list[Position]:
+def before_fork() -> list[OpenFile]:
     """Flush the outputs, and return the positions in the read-only files, which this process may go on reading."""
     for file in _still_open():
         with suppress(OSError, ValueError):
-            if _raw_of(file):
+            if type(_binary(file)) in _BUFFERS:
                 file.flush()
-    try:
-        descriptors = [fd for fd in map(int, os.listdir("/dev/fd")) if fd > 2]
-    except OSError:
-        return []
-    return [position for fd in descriptors if (position := _position_in(fd))]
+    return [file for file in _open_files() if not file.is_writable]
 
 
-def after_fork(positions: list[Position]) -> None:
-    """Call in the child."""
-    for position in positions:
-        # Another thread may have closed the file just before the fork.
-        if (now := _position_in(position.fd)) and now.inode == position.inode:
-            _reopen(position)
-    # A text file comes after its buffer, whose lock it needs.
-    outputs[:] = sorted(_still_open(), key=lambda file: type(file) is io.TextIOWrapper)
+def after_fork(inputs: list[OpenFile]) -> None:
+    """Call in the child. Another thread may have closed a file, written to it or held its lock at the fork."""
+    for one in inputs:
+        if (now := _describe(one.fd)) and now.inode == one.inode:
+            _reopen(one)
+    files = _still_open()
+    for file in files:
+        if type(file) is io.TextIOWrapper:
+            _write_through(file)
+    outputs[:] = [file for file in files if type(file) is not io.TextIOWrapper]
     for file in outputs:
-        if (raw := _raw_of(file)) is None:
+        if type(file) not in _BUFFERS:
             _warn_at_use(file, ["write"], _COMPRESSED)
             continue
-        _empty_buffer(file, raw)
-        if raw.readable():
-            _warn_at_use(raw, ["read", "readall", "readinto", "write"], _SHARED_POSITION)
+        # This replaces the buffer and its lock.
+        file.__init__(file.raw, io.DEFAULT_BUFFER_SIZE if file.readable() else BUFFER_BYTES)
+        if file.readable():
+            _warn_at_use(file.raw, ["read", "readall", "readinto", "write"], _SHARED_POSITION)
+        elif "a" not in file.mode:
+            _warn_at_use(file, ["seek"], _SHARED_POSITION)
 
 
 def flush() -> None:
@@ -86,81 +93,89 @@ def flush() -> None:
     for file in outputs:
         try:
             with suppress(ValueError):  # A job has closed it.
-                if _raw_of(file):
+                if type(file) in _BUFFERS:
                     file.flush()
         except OSError as error:
-            _warnings[_path_of(file.fileno())] = f"Could not write a job's output to this file: {error.strerror}."
+            # Failing this job would also fail those that only log. The large buffer must not hide the error, though.
+            if "write" not in vars(file):
+                file.write = partial(_flush_and_write, file)
+                why = f"Could not write a job's output to this file ({error.strerror}). It is lost if the worker exits."
+                _warnings[_path_of(file.fileno())] = why
     while _warnings:
         path, why = _warnings.popitem()
         log.event("warning", "fork_unsafe", file=path, why=why)
+
+
+def _flush_and_write(file: Any, data: bytes) -> object:
+    file.flush()
+    vars(file).pop("write", None)
+    return file.write(data)
 
 
 def _still_open() -> list[Any]:
     return [file for reference in _found.valuerefs() if _is_output(file := reference())]
 
 
-def _compressor_classes() -> Iterator[type]:
-    for name in _COMPRESSORS:
-        members = vars(sys.modules[name]).values() if name in sys.modules else ()
-        yield from (one for one in members if isinstance(one, type) and issubclass(one, io.BufferedIOBase))
+def _compressors() -> list[type]:
+    return [kind for module, name in _COMPRESSORS.items() if (kind := getattr(sys.modules.get(module), name, None))]
 
 
-def _raw_of(file: Any) -> io.FileIO | None:
-    """Return the unbuffered file below this one, or None if something other than a buffer is between them."""
-    buffer = file.buffer if type(file) is io.TextIOWrapper else file
-    return buffer.raw if type(buffer) in _BUFFERS and type(buffer.raw) is io.FileIO else None
+def _binary(file: Any) -> Any:
+    return file.buffer if type(file) is io.TextIOWrapper else file
 
 
 def _is_output(file: Any) -> bool:
     with suppress(OSError, ValueError, AttributeError):
-        if _raw_of(file) or type(getattr(file, "buffer", file)).__module__ in _COMPRESSORS:
-            return bool(file.writable()) and file.fileno() > 2 and stat.S_ISREG(os.fstat(file.fileno()).st_mode)
+        binary = _binary(file)
+        if type(binary) in _compressors() or (type(binary) in _BUFFERS and type(binary.raw) is io.FileIO):
+            return bool(file.writable() and _describe(file.fileno()))
     return False
 
 
-def _empty_buffer(file: Any, raw: Any) -> None:
-    """Drop what another thread has written since the parent's flush, and replace the lock that it may have held."""
-    if type(file) in _BUFFERS:
-        file.__init__(raw, io.DEFAULT_BUFFER_SIZE if raw.readable() else BUFFER_BYTES)
-    else:
-        raw.write = len
-        file.flush()
-        del raw.write
+def _write_through(text: Any) -> None:
+    """Drop the parent's pending text, and pass all further text straight to the binary file."""
+    text.buffer.write, text.buffer.flush = len, lambda: None
+    text.reconfigure(write_through=True)
+    del text.buffer.write, text.buffer.flush
 
 
 def _warn_at_use(file: Any, methods: list[str], why: str) -> None:
     """Warn only if this process uses the file, because it is often meant for the parent alone."""
 
-    def wrap(method: str) -> None:
-        def use(*args: object) -> object:
-            _warnings[_path_of(file.fileno())] = why
-            for name in methods:
-                vars(file).pop(name, None)
-            return getattr(file, method)(*args)
-
-        setattr(file, method, use)
+    def use(method: str, *args: object) -> object:
+        _warnings[_path_of(file.fileno())] = why
+        for name in methods:
+            vars(file).pop(name, None)
+        return getattr(file, method)(*args)
 
     for method in methods:
-        wrap(method)
+        setattr(file, method, partial(use, method))
 
 
-def _position_in(fd: int) -> Position | None:
-    """Return None unless this is a regular file that is open only for reading."""
+def _open_files() -> list[OpenFile]:
     with suppress(OSError):
-        if stat.S_ISREG((status := os.fstat(fd)).st_mode) and not fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE:
-            return Position(fd, status.st_ino, os.lseek(fd, 0, os.SEEK_CUR))
+        return [file for name in os.listdir("/dev/fd") if (file := _describe(int(name)))]
+    return []
+
+
+def _describe(fd: int) -> OpenFile | None:
+    """Return None for a standard stream, and for anything but a regular file."""
+    with suppress(OSError):
+        if fd > 2 and stat.S_ISREG((status := os.fstat(fd)).st_mode):
+            is_writable = bool(fcntl.fcntl(fd, fcntl.F_GETFL) & os.O_ACCMODE)
+            return OpenFile(fd, status.st_ino, os.lseek(fd, 0, os.SEEK_CUR), is_writable)
     return None
 
 
-def _reopen(position: Position) -> None:
-    fd = position.fd
+def _reopen(file: OpenFile) -> None:
+    fd = file.fd
     try:
         # On Linux, this also opens a file that was deleted or replaced.
         path = f"/proc/self/fd/{fd}" if sys.platform == "linux" else _path_of(fd)
         with open(os.open(path, fcntl.fcntl(fd, fcntl.F_GETFL) & ~os.O_NOFOLLOW), "rb", buffering=0) as own:
             if not os.path.sameopenfile(own.fileno(), fd):
                 raise FileNotFoundError(0, "it has been replaced")
-            own.seek(position.offset)
+            own.seek(file.offset)
             os.dup2(own.fileno(), fd, inheritable=os.get_inheritable(fd))
     except OSError as error:
         why = f"Workers share one position in this file, because they cannot open it again ({error.strerror})."

@@ -65,22 +65,65 @@ def test_lines_of_finished_jobs_are_whole_and_survive_a_killed_worker(script, tm
 
 def test_files_that_cannot_be_shared_are_named_when_a_worker_uses_them(script, tmp_path):
     done = script("""
-    both, packed = open("both", "w+b"), gzip.open("packed.gz", "wt")
+    import csv
+
+    both, moved, packed = open("both", "w+b"), open("moved", "wb"), gzip.open("packed.gz", "wt")
+    # This keeps the file's `write` method.
+    rows = csv.writer(packed)
+    packed.write("from ")
 
     def use(n):
         both.read(1)
-        print(n, file=packed)
+        moved.seek(n)
+        rows.writerow([n])
 
     list(batchq.map(use, range(5), processes=1))
-    packed.write("from the program")
+    packed.write("the program")
     packed.close()
     print(gzip.open("packed.gz", "rt").read())
     """)
-    [both, packed] = sorted(done.stderr.splitlines(), key=lambda line: "packed.gz" in line)
-    assert f"{tmp_path}/both" in both
-    assert "without + in its mode" in both
-    assert f"{tmp_path}/packed.gz" in packed
+    both, moved, packed = sorted(line.partition(" fork_unsafe ")[2] for line in done.stderr.splitlines())
+    assert both.startswith(f'file={tmp_path}/both why="Workers share one position')
+    assert moved.startswith(f'file={tmp_path}/moved why="Workers share one position')
+    assert packed.startswith(f'file={tmp_path}/packed.gz why="What workers write')
     assert done.stdout == "from the program\n"
+
+
+def test_full_disk_fails_only_the_jobs_that_write_until_there_is_space(script, tmp_path):
+    done = script("""
+    import resource
+
+    # The limit on a file's size must leave room for the spool.
+    START = 20 << 20
+    output = open("output", "w")
+    output.seek(START)
+
+    def work(space, line):
+        resource.setrlimit(resource.RLIMIT_FSIZE, (START + space, resource.RLIM_INFINITY))
+        if line:
+            print(line, file=output)
+
+    spaces, lines = [3, 3, 3, 100, 100], ["first", "second", "", "third", "fourth"]
+    print(*(type(one).__name__ for one in batchq.map(work, spaces, lines, processes=1, return_exceptions=True)))
+    """)
+    assert done.stdout.split() == ["NoneType", "OSError", "NoneType", "NoneType", "NoneType"]
+    assert (tmp_path / "output").read_text().lstrip("\0").split() == ["first", "third", "fourth"]
+    [warning] = done.stderr.splitlines()
+    assert f"{tmp_path}/output" in warning
+
+
+def test_heap_is_searched_only_if_a_file_is_open_for_writing(script):
+    done = script("""
+    import sys
+
+    searches = []
+    sys.addaudithook(lambda event, args: event == "gc.get_objects" and searches.append(event))
+    for mode in ("r", "a"):
+        with open("script.py", mode):
+            list(batchq.map(abs, [1], processes=1))
+        print(len(searches))
+    """)
+    assert done.stdout.split() == ["0", "1"]
 
 
 def test_thread_without_a_name_is_not_named_after_the_program(monkeypatch):
@@ -101,6 +144,7 @@ def test_search_for_files_keeps_no_reference_to_a_tuple_that_is_being_built(scri
             gc.collect(generation)
             assert tuple(find_outputs() for _ in "a") == (None,)
 
+    output = open("output", "w")
     sys.setswitchinterval(1e-5)
     search()
     thread = threading.Thread(target=search)
