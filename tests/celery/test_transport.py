@@ -49,6 +49,17 @@ def test_task_is_a_readable_job(site):
     assert job.since_ms == pytest.approx(eta.timestamp() * 1000, abs=1)
 
 
+def test_arguments_are_never_moved_to_a_blob(new_app, tmp_path, monkeypatch):
+    """The retry of a dead worker's task would send their tags as its arguments."""
+    (folder := tmp_path / "blobs").mkdir()
+    monkeypatch.setenv("BATCHQ_BLOBS", str(folder))
+    monkeypatch.setenv("BATCHQ_MAX_PAYLOAD", "4KiB")
+    monkeypatch.setenv("BATCHQ_URL", f"spool:{tmp_path}/jobs")
+    with pytest.raises(ConfigError, match="max_payload"):
+        new_app(None).send_task("add", ["x" * 5000])
+    assert list(folder.iterdir()) == []
+
+
 def test_other_serializers_show_their_arguments_as_text(site):
     result = site.task("describe").apply_async([{1}], serializer="pickle")
     assert site.jobs.get(result.id).kwargs == {"args": "[{1}]", "kwargs": "{}"}
