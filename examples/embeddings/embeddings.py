@@ -10,7 +10,8 @@ The master loads the model once, and its workers share that memory. In this fold
     batchq imports ID --failed failed.csv                # writes the failed rows, with their reasons
     python embeddings.py "My parcel has not arrived"     # prints the nearest texts
 
-The first command that imports this file downloads the model (90 MB). Two rows of texts.csv fail on purpose.
+The first command that imports this file downloads the model (90 MB). Two rows of texts.csv fail on purpose,
+so the import exits with 1. The pool warns about one native thread of ONNX Runtime, which the workers do not need.
 Jobs are stored in ./var/embeddings, unless BATCHQ_URL names a Redis server.
 """
 
