@@ -47,7 +47,7 @@ bench-peers: ## Install other job queues and compare batchq with them: make benc
 	$(PY) benchmarks/compare.py --report benchmarks/results/peers.json
 
 reference: ## Generate the API, command and settings pages in docs/reference
-	$(PY) -m docs_reference
+	$(PY) -m docs.tools.reference
 
 docs: ## Build the documentation in ./site and check its links
 	.venv/bin/pip install -q -e '.[docs]'

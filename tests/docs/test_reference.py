@@ -23,7 +23,7 @@ def page(name):
 def generator():
     if importlib.util.find_spec("griffe") is None:
         unavailable("griffe is not installed; run pip install -e '.[dev]'")
-    return importlib.import_module("docs_reference")
+    return importlib.import_module("docs.tools.reference")
 
 
 def test_generated_pages_are_current(generator):
@@ -37,7 +37,7 @@ def test_commands_and_settings_do_not_depend_on_the_machine(generator, tmp_path)
 import os
 os.cpu_count = os.process_cpu_count = lambda: 77
 os.sched_getaffinity = lambda pid: set(range(77))
-from docs_reference import commands_page, settings_page
+from docs.tools.reference import commands_page, settings_page
 print(commands_page() + settings_page(), end="")
 """
     env = environment(COLUMNS="40", HOME=str(tmp_path), BATCHQ_LEASE="1m", BATCHQ_SPOOL=str(tmp_path), TZ="Asia/Tokyo")
@@ -47,7 +47,7 @@ print(commands_page() + settings_page(), end="")
 
 def test_api_page_has_every_public_name():
     missing = set(batchq.__all__) - {"__version__", *re.findall(r"^### (\w+)$", page("api.md"), re.M)}
-    assert not missing, "Add these names to docs_reference/api_outline.py, and run `make reference`."
+    assert not missing, "Add these names to docs/tools/reference/api_outline.py, and run `make reference`."
 
 
 def test_api_page_shows_signatures_inherited_methods_and_field_comments():

@@ -8,8 +8,8 @@ from pathlib import Path
 import griffe
 
 import batchq
-from docs_reference.api_outline import INTRODUCTION, SECTIONS, Entry
-from docs_reference.markdown import escape
+from docs.tools.reference.api_outline import INTRODUCTION, SECTIONS, Entry
+from docs.tools.reference.markdown import escape
 
 WIDTH = 80
 #: The assigned value or the whole docstring of an async form that needs no entry of its own.
@@ -17,7 +17,7 @@ _ASYNC_FORM = re.compile(r"async_(?:form|iterator)\((\w+)\)|The async (?:form|ve
 
 
 def api_page() -> str:
-    package = griffe.load("batchq", search_paths=[Path(__file__).parents[1]], allow_inspection=False)
+    package = griffe.load("batchq", search_paths=[Path(__file__).parents[3]], allow_inspection=False)
     sections = SECTIONS | {"Errors": [*SECTIONS["Errors"], *_unlisted_errors()]}
     contents = "\n".join(f"- [{heading}](#{heading.lower().replace(' ', '-')})" for heading in sections)
     parts = [INTRODUCTION, contents]
@@ -83,7 +83,9 @@ def _describe_class(cls: griffe.Class, entry: Entry) -> Iterator[str]:
 def _members(cls: griffe.Class, entry: Entry) -> list[griffe.Object]:
     """Return the public members in source order, followed by the inherited ones."""
     if unknown := {*entry.hide, *(entry.only or ())} - set(cls.all_members):
-        raise ValueError(f"{cls.name} has no member {min(unknown)}. Remove it from docs_reference/api_outline.py.")
+        raise ValueError(
+            f"{cls.name} has no member {min(unknown)}. Remove it from api_outline.py."
+        )
     names = dict.fromkeys(name for owner in (cls, *cls.mro()) for name in owner.members if not name.startswith("_"))
     shown = [name for name in names if name not in entry.hide] if entry.only is None else entry.only
     return [_target(cls.all_members[name]) for name in shown]

@@ -8,7 +8,7 @@ from typing import Any
 
 from mkdocs.structure.files import File, Files
 
-ROOT = Path(__file__).parent
+ROOT = Path(__file__).parents[2]
 
 #: Links to files outside docs/, and their pages on the site.
 _ELSEWHERE = {

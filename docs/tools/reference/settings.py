@@ -4,7 +4,7 @@ import re
 from itertools import groupby
 
 from batchq.core.config import Rule, Settings, rules, standard_name
-from docs_reference.markdown import escape, table
+from docs.tools.reference.markdown import escape, table
 
 INTRODUCTION = """\
 # Settings

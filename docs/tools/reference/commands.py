@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import click
 
 from batchq.cli.group import cli
-from docs_reference.markdown import escape, table
+from docs.tools.reference.markdown import escape, table
 
 WIDTH = 100
 #: Earlier names of `batchq limits` and its subcommands.
