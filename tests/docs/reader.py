@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import html
+import io
 import json
 import os
 import re
@@ -53,6 +54,14 @@ class Page(NamedTuple):
     after_jobs: tuple[str, ...] = ()
 
 
+def check_output(shown: str, printed: str) -> None:
+    """Check that the lines of an `output` block were printed in this order. `...` stands for any text."""
+    lines = (" ".join(line.split()) for line in printed.splitlines())
+    for expected in filter(None, (" ".join(line.split()) for line in shown.splitlines())):
+        pattern = ".*".join(map(re.escape, expected.split("...")))
+        assert any(re.fullmatch(pattern, line) for line in lines), f"{expected!r} is not in this output:\n{printed}"
+
+
 class Reader:
     """Runs the blocks of one page, and kills the processes that it started on exit."""
 
@@ -62,6 +71,8 @@ class Reader:
         self.page = page
         self.replacements = replacements
         self.outputs: dict[str, str] = {}
+        #: What the last block of code or commands has printed.
+        self._printed = io.StringIO()
         # A saved step finds its class through the module.
         sys.modules["page"] = ModuleType("page")
         self.namespace: dict[str, Any] = vars(sys.modules["page"])
@@ -94,15 +105,20 @@ class Reader:
             process.wait()
 
     def read(self, block: Block) -> None:
-        """Save or run the block. Servers that a shell block starts are stopped at its end."""
+        """Save, run or check the block. Servers that a shell block starts are stopped at its end."""
         text = self._substitute(block.text)
-        if block.title:
+        printed, self._printed = self._printed.getvalue(), io.StringIO()
+        if block.kind == "output":
+            check_output(text, printed)
+        elif block.title:
             (self.folder / block.title).write_text(text)
             if block.title.endswith(".py"):
                 compile(text, block.title, "exec")
             self._start_pools()
         elif block.kind == "python":
-            exec(compile("\n" * block.line + text, f"line {block.line}", "exec", dont_inherit=True), self.namespace)
+            code = compile("\n" * block.line + text, f"line {block.line}", "exec", dont_inherit=True)
+            with contextlib.redirect_stdout(self._printed):
+                exec(code, self.namespace)
             for name in [name for name in self.namespace if name.startswith("test_")]:
                 self.namespace.pop(name)()
         elif block.kind == "sh":
@@ -113,13 +129,6 @@ class Reader:
                 self.type(line, f"line {block.line}")
             while len(self._serving) > already_serving:
                 self._end(*self._serving.pop())
-
-    @contextlib.contextmanager
-    def on(self, url: str) -> Iterator[None]:
-        """Use the store at `url` inside the block."""
-        before, self.env = self.env, self.env | {"BATCHQ_URL": url}
-        yield
-        self.env = before
 
     def finish(self) -> None:
         """Stop the background processes and check their exit codes."""
@@ -167,6 +176,7 @@ class Reader:
                 check=False,
             )
             self.outputs[line] = done.stdout
+            self._printed.write(done.stderr + done.stdout)
             codes = (0, 1) if MAY_EXIT_WITH_1.search(line) else (0,)
             assert done.returncode in codes, (where, line, done.stdout, done.stderr)
             assert done.stderr.count("Traceback") <= done.stderr.count(" error died "), (where, line, done.stderr)

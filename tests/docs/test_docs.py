@@ -131,14 +131,7 @@ def test_page_code_blocks_run_successfully(
     try:
         with Reader(tmp_path, SETUPS.get(name_of(page), Page()), replacements) as reader:
             for block in blocks(page):
-                if not block.run:
-                    continue
-                if "spool forward" not in block.text:
-                    reader.read(block)
-                    continue
-                # Forwarding needs Redis as its target, and no pool may take the jobs first.
-                reader.finish()
-                with reader.on(server):
+                if block.run:
                     reader.read(block)
             CHECKS.get(name_of(page), lambda reader, receiver: None)(reader, receiver)
             reader.finish()
