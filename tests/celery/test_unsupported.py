@@ -17,7 +17,7 @@ import batchq.celery  # noqa: E402
 from batchq.celery import control, unsupported  # noqa: E402
 from batchq.core.config import Settings  # noqa: E402
 
-MANUAL = (Path(__file__).parents[2] / "docs" / "celery.md").read_text()
+MANUAL = (Path(__file__).parents[2] / "docs" / "reference" / "celery.md").read_text()
 #: The modules of Celery that run under batchq.
 CELERY_MODULES = ("app/amqp.py", "app/log.py", "app/trace.py", "loaders/base.py", "worker/request.py")
 

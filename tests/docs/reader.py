@@ -12,7 +12,7 @@ import signal
 import subprocess
 import sys
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
 from types import ModuleType
 from typing import Any, NamedTuple, Self
@@ -52,6 +52,8 @@ class Page(NamedTuple):
     clicks: Sequence[str] = ()
     #: Prefixes of commands that must wait until the pools have run every ready job.
     after_jobs: tuple[str, ...] = ()
+    #: Prefixes of commands before which the reader edits a file, each mapped to a function of the folder that does so.
+    edits: Mapping[str, Callable[[Path], None]] = {}
 
 
 def check_output(shown: str, printed: str) -> None:
@@ -126,6 +128,9 @@ class Reader:
             for line in commands(block._replace(text=text)):
                 if line.startswith(self.page.after_jobs):
                     until(self._is_drained, "every ready job has run")
+                for prefix, edit in self.page.edits.items():
+                    if line.startswith(prefix):
+                        edit(self.folder)
                 self.type(line, f"line {block.line}")
             while len(self._serving) > already_serving:
                 self._end(*self._serving.pop())

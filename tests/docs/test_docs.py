@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import ast
 import contextlib
-import gzip
 import io
 import json
 import re
@@ -62,17 +61,25 @@ TEXT_SUFFIXES = {".py", ".lua", ".html", ".md", ".yaml", ".service"}
 
 ONE_JOB = "import batchq\nwith batchq.App() as app: app.enqueue('deliver')"
 
+
+def correct_rows(folder: Path) -> None:
+    """Edit the table of failed rows as import.md describes."""
+    with zipfile.ZipFile(folder / "failed.xlsx") as workbook:
+        parts = {name: workbook.read(name) for name in workbook.namelist()}
+    with zipfile.ZipFile(folder / "failed.xlsx", "w") as workbook:
+        for name, part in parts.items():
+            workbook.writestr(name, part.replace(b">maybe<", b">true<").replace(b">-12<", b">12<"))
+
+
 #: The setup of each page that needs any.
 SETUPS = {
     "jobs.md": Page(pools={"tasks:app": "tasks.py"}),
     "migrating.md": Page(clicks=("Failures", "FileNotFoundError", "Workflows", "sales")),
     "batches.md": Page(given="rows = [{'n': 1}, {'n': 2}]\nmore = [{'n': 3}]", pools={"tasks:app": "tasks.py"}),
-    "celery.md": Page(pools={"shop:app": "shop.py"}, after_jobs=("batchq show",)),
+    "celery.md": Page(pools={"shop:app": "shop.py"}, after_jobs=("batchq dead",)),
     "workflows.md": Page(pools={"tasks:app": "tasks.py"}),
     "import.md": Page(
-        files={"orders.csv.gz": gzip.compress(b"number,paid,note\n-1,true,x\n-2,false,\n")},
-        pools={"app:app": "app.py"},
-        after_jobs=("batchq export",),
+        pools={"app:app": "app.py"}, after_jobs=("batchq export",), edits={"batchq import failed.xlsx": correct_rows}
     ),
     "tutorial.md": Page(clicks=("Failures",)),
     "configuration.md": Page(files={"tasks.py": APP}),
@@ -197,28 +204,6 @@ def check_batches(reader: Reader, receiver: Receiver) -> None:
     assert set(until(workers, "the master has published its worker")[0]) == set(documented)
 
 
-def check_import(reader: Reader, receiver: Receiver) -> None:
-    """The rows complete, and the dead jobs are exported and imported again."""
-    assert "2 completed" in reader.outputs["batchq import orders.csv --job load --types handler --follow"]
-    assert "1 jobs enqueued + 2" in reader.outputs["batchq import orders.csv --job load --types handler --only-changed"]
-    assert "2 jobs enqueued" in reader.outputs["batchq import dead.ndjson --envelope --new-ids"]
-    check_corrections(reader)
-
-
-def check_corrections(reader: Reader) -> None:
-    """The edits that the page describes complete the import."""
-    command = "batchq import {} --job load --types handler --follow --failed failed.xlsx"
-    assert "1 completed, 1 dead, 1 rejected" in reader.outputs[command.format("march.csv")]
-    path = reader.folder / "failed.xlsx"
-    with zipfile.ZipFile(path) as workbook:
-        parts = {name: workbook.read(name) for name in workbook.namelist()}
-    with zipfile.ZipFile(path, "w") as workbook:
-        for name, part in parts.items():
-            workbook.writestr(name, part.replace(b">maybe<", b">true<").replace(b">-12<", b">12<"))
-    reader.type(command.format("failed.xlsx"))
-    assert "3 completed, 0 dead, 0 rejected" in reader.outputs[command.format("failed.xlsx")]
-
-
 def check_schedules(reader: Reader, receiver: Receiver) -> None:
     """The stored schedule runs, and is deleted."""
     assert "digest for user 42" in reader.outputs["batchq start --burst"]
@@ -275,7 +260,6 @@ CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
     "README.md": check_readme,
     "migrating.md": check_migration,
     "batches.md": check_batches,
-    "import.md": check_import,
 }
 
 
