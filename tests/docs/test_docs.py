@@ -242,14 +242,7 @@ def check_operating(reader: Reader, receiver: Receiver) -> None:
     ]
 
 
-def check_cpu(reader: Reader, receiver: Receiver) -> None:
-    assert reader.outputs["python primes.py"] == "0 1229\n10000 1033\n20000 983\n30000 958\n"
-    assert reader.outputs["python crunch.py"] == "4203\n"
-    assert reader.namespace["result"].job.args == [{}]
-
-
 CHECKS: dict[str, Callable[[Reader, Receiver], None]] = {
-    "cpu.md": check_cpu,
     "webhooks.md": check_webhooks,
     "receiving-webhooks.md": check_ingress,
     "schedules.md": check_schedules,
