@@ -1,7 +1,6 @@
 """Only a receiver's own failures open its circuits or disable it. All receivers and proxies are on loopback."""
 
 import errno
-import re
 from pathlib import Path
 
 import pytest
@@ -123,13 +122,12 @@ def test_each_probe_is_a_new_attempt_with_its_own_error(app, jobs, receiver):
 
 
 def run_recipe(monkeypatch, respond, *, is_database_down=False, ordered=False, hours_apart=12):
-    """Send five events with the manual's code. Return whether the endpoint is enabled."""
+    """Send five events with the example's code. Return whether the endpoint is enabled."""
 
     async def post(self, url, content, headers):
         return Response(respond(int(content)), "Reason", {}, "")
 
-    page = (Path(__file__).parents[2] / "docs/webhooks.md").read_text()
-    [code] = [block for block in re.findall(r"```python\n(.*?)```", page, re.DOTALL) if "def disable" in block]
+    code = (Path(__file__).parents[2] / "examples/disable_endpoints/app.py").read_text()
     monkeypatch.setattr(Client, "post", post)
     recipe = {"__name__": __name__}
     exec(code.replace("secrets=secrets_of", f"secrets=secrets_of, {ordered=}"), recipe)
