@@ -83,9 +83,7 @@ def _describe_class(cls: griffe.Class, entry: Entry) -> Iterator[str]:
 def _members(cls: griffe.Class, entry: Entry) -> list[griffe.Object]:
     """Return the public members in source order, followed by the inherited ones."""
     if unknown := {*entry.hide, *(entry.only or ())} - set(cls.all_members):
-        raise ValueError(
-            f"{cls.name} has no member {min(unknown)}. Remove it from api_outline.py."
-        )
+        raise ValueError(f"{cls.name} has no member {min(unknown)}. Remove it from api_outline.py.")
     names = dict.fromkeys(name for owner in (cls, *cls.mro()) for name in owner.members if not name.startswith("_"))
     shown = [name for name in names if name not in entry.hide] if entry.only is None else entry.only
     return [_target(cls.all_members[name]) for name in shown]
