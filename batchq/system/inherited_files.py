@@ -84,7 +84,7 @@ def after_fork(inputs: list[OpenFile]) -> None:
         file.__init__(file.raw, io.DEFAULT_BUFFER_SIZE if file.readable() else BUFFER_BYTES)
         if file.readable():
             _warn_at_use(file.raw, ["read", "readall", "readinto", "write"], _SHARED_POSITION)
-        elif "a" not in file.mode:
+        elif not fcntl.fcntl(file, fcntl.F_GETFL) & os.O_APPEND:
             _warn_at_use(file, ["seek"], _SHARED_POSITION)
 
 

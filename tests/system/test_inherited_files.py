@@ -65,8 +65,12 @@ def test_lines_of_finished_jobs_are_whole_and_survive_a_killed_worker(script, tm
 
 def test_files_that_cannot_be_shared_are_named_when_a_worker_uses_them(script, tmp_path):
     done = script("""
-    import csv
+    import csv, logging.handlers
 
+    # This handler seeks, but only appends.
+    logger = logging.getLogger("own")
+    logger.propagate = False
+    logger.addHandler(logging.handlers.RotatingFileHandler("log", maxBytes=10**6))
     both, moved, packed = open("both", "w+b"), open("moved", "wb"), gzip.open("packed.gz", "wt")
     # This keeps the file's `write` method.
     rows = csv.writer(packed)
@@ -76,6 +80,7 @@ def test_files_that_cannot_be_shared_are_named_when_a_worker_uses_them(script, t
         both.read(1)
         moved.seek(n)
         rows.writerow([n])
+        logger.warning("line")
 
     list(batchq.map(use, range(5), processes=1))
     packed.write("the program")
