@@ -13,22 +13,20 @@ MAX_EXAMINED = 2000
 
 _QUOTED = r"""(?:'[^']*'|"[^"]*")"""
 #: Each pattern's first group is kept. A pattern is tried only if the line contains one of the texts before it.
-_DATA = [
-    (texts, re.compile(pattern))
-    for texts, pattern in (
-        # URLs and email addresses.
-        (("://", "url: /"), r"""(?:\b[a-z]{2,12}://|(\burl: )/)[^\s'"<>]*"""),
-        (("@",), r"()(?<![\w.+%-])[\w.+%-]+@[\w-]+(?:\.[\w-]+)+"),
-        # Host names. Other dotted names are usually modules or attributes, which tell faults apart.
-        (("host",), r"""(\bhost(?:=['"]?| (?=[\w-]+\.\w)))[\w.-]+"""),
-        ((".com", ".org", ".net", ".internal"), r"()(?<![\w.'-])(?:[\w-]+\.)+(?:com|org|net|internal)\b(?!\.\w)"),
-        # The name of a file in an absolute path. Its directory is kept.
-        (("/",), r"((?<![\w/.-])/(?:[\w.-]+/)+)[\w.-]+\.\w+(?![\w/])"),
-        # The input in Python's own conversion errors. Other quoted text, as in a KeyError, usually names the fault.
-        (("'", '"'), rf"(with base \d+: |string to float: |isoformat string: |^time data ){_QUOTED}"),
-        ((" is not a valid ",), rf"()^{_QUOTED}(?= is not a valid )"),
-    )
-]
+#: The patterns are compiled at their first use, because producers import this module too.
+_DATA = (
+    # URLs and email addresses.
+    (("://", "url: /"), r"""(?:\b[a-z]{2,12}://|(\burl: )/)[^\s'"<>]*"""),
+    (("@",), r"()(?<![\w.+%-])[\w.+%-]+@[\w-]+(?:\.[\w-]+)+"),
+    # Host names. Other dotted names are usually modules or attributes, which tell faults apart.
+    (("host",), r"""(\bhost(?:=['"]?| (?=[\w-]+\.\w)))[\w.-]+"""),
+    ((".com", ".org", ".net", ".internal"), r"()(?<![\w.'-])(?:[\w-]+\.)+(?:com|org|net|internal)\b(?!\.\w)"),
+    # The name of a file in an absolute path. Its directory is kept.
+    (("/",), r"((?<![\w/.-])/(?:[\w.-]+/)+)[\w.-]+\.\w+(?![\w/])"),
+    # The input in Python's own conversion errors. Other quoted text, as in a KeyError, usually names the fault.
+    (("'", '"'), rf"(with base \d+: |string to float: |isoformat string: |^time data ){_QUOTED}"),
+    ((" is not a valid ",), rf"()^{_QUOTED}(?= is not a valid )"),
+)
 # Ids come before numbers, so that a mix of digits and letters is replaced as a whole.
 _NUMBERS = re.compile(
     r"0x[0-9a-fA-F]+|[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}|\b(?=\w*\d)\w{16,}\b|\d+(?:[.:,]\d+)*"
@@ -53,5 +51,5 @@ def _without_data(message: str) -> str:
     line = message.strip().partition("\n")[0][:MAX_EXAMINED]
     for texts, pattern in _DATA:
         if any(map(line.__contains__, texts)):
-            line = pattern.sub(r"\1#", line)
+            line = re.sub(pattern, r"\1#", line)
     return _NUMBERS.sub("#", line)[:MAX_LENGTH]

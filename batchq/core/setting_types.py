@@ -93,7 +93,8 @@ def show_size(size: int) -> str:
     return str(size)
 
 
-@dataclass(frozen=True, slots=True)
+# Every process creates these classes, and each generated method adds to the time of its first send.
+@dataclass(eq=False, repr=False)
 class Duration:
     low: int = 1
     high: int = 366 * DAY
@@ -117,7 +118,7 @@ class Duration:
         return "none" if value is None else show_duration(value)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, repr=False)
 class DurationOr:
     """A duration, or one of a set of keywords."""
 
@@ -132,7 +133,7 @@ class DurationOr:
         return value if isinstance(value, str) else show_duration(value)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, repr=False)
 class Size:
     low: int = 1
     high: int = 1 << 62
@@ -153,7 +154,7 @@ class Size:
         return "none" if value is None else show_size(value)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, repr=False)
 class Count:
     low: int = 1
     high: int = MAX_COUNT
@@ -204,7 +205,7 @@ class Attempts(Count):
         return UNLIMITED if value == MAX_COUNT else str(value)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, repr=False)
 class Flag:
     def read(self, value: object, text: bool) -> bool:
         if isinstance(value, bool):
@@ -219,7 +220,7 @@ class Flag:
         return "true" if value else "false"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, repr=False)
 class Choice:
     words: tuple[str, ...]
 
@@ -232,7 +233,7 @@ class Choice:
         return str(value)
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, repr=False)
 class Text:
     pattern: re.Pattern[str]
     what: str
@@ -285,7 +286,7 @@ def _sentinel_url(celery_url: str) -> str:
     return f"redis+sentinel://{userinfo}{','.join(hosts)}/NAME{db}"
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(eq=False, repr=False)
 class Queues:
     """Queues with weights: a string such as `critical:5,default`, a list of `name[:weight]`, or a table.
 
