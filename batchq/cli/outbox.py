@@ -16,6 +16,8 @@ from batchq.features import outbox
 
 #: How long a command waits for the app's import, which may itself wait for a database.
 TIMEOUT_S = 10.0
+#: An import is slow if it takes longer than this.
+SLOW_S = 1.0
 #: The errors of `signal.signal` and `asyncio.get_event_loop` outside the main thread.
 _MAIN_THREAD_ERRORS = ("only works in main thread", "no current event loop in thread")
 
@@ -30,11 +32,13 @@ def may_have_outbox(app: App) -> bool:
     return not pools or any(one.get("has_jobs_elsewhere", True) for one in pools)
 
 
-def attach_outbox(app: App, on_other_store: Callable[[App], None] = _warn_of_other_store) -> None:
+def attach_outbox(
+    app: App, on_other_store: Callable[[App], None] = _warn_of_other_store, *, if_slow: Callable[[], None] | None = None
+) -> None:
     """Give an app from `open_app` the outbox and job sources of the configured app, which it may not have imported.
 
     An import that is too slow continues in the background, so a server gets the outbox later. `on_other_store` gets
-    the imported app if its code selects another store.
+    the imported app if its code selects another store. `if_slow` is called while a slow import continues.
     """
     # Without a URL, `open_app` has already tried to import it.
     if (spec := app.settings.app) is None or app.settings.url is None:
@@ -42,8 +46,12 @@ def attach_outbox(app: App, on_other_store: Callable[[App], None] = _warn_of_oth
     result: Future[str | None] = Future()
     attach = partial(_attach, app, spec, on_other_store)
     thread = threading.Thread(target=lambda: result.set_result(attach()), name="batchq-import", daemon=True)
+    stdout = sys.stdout
     with redirect_stdout(sys.stderr):
         thread.start()
+        if if_slow is not None and not wait([result], SLOW_S).done:
+            with redirect_stdout(stdout):
+                if_slow()
         problem = result.result() if wait([result], TIMEOUT_S).done else f"{spec} takes over {TIMEOUT_S:g} s to import"
         if problem is not None and any(text in problem for text in _MAIN_THREAD_ERRORS):
             problem = attach()

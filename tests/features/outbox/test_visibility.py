@@ -26,6 +26,7 @@ def command(shop, monkeypatch, capsys):
     """Run a command with the store's URL in the environment, so that it needs the app only for its outbox."""
     monkeypatch.setitem(sys.modules, "outbox_shop", types.SimpleNamespace(app=shop.app))
     monkeypatch.setattr(sys, "path", list(sys.path))
+    monkeypatch.setattr("batchq.cli.outbox.SLOW_S", DEADLINE_S)
     for name, value in (
         ("APP", "outbox_shop:app"),
         ("URL", shop.app.settings.url),
@@ -113,6 +114,7 @@ def test_a_command_works_without_the_app(shop, command, monkeypatch, name, probl
     monkeypatch.setattr("batchq.cli.outbox.load_app", load_app)
     monkeypatch.setattr("batchq.cli.outbox.say", warnings.append)
     monkeypatch.setattr("batchq.cli.outbox.TIMEOUT_S", 0.01 if problem == "hangs" else 60)
+    monkeypatch.setattr("batchq.cli.outbox.SLOW_S", 0)
     assert "default" in command(name)
     release.set()
     assert ["is not read" in line for line in warnings] == [True]
@@ -126,6 +128,24 @@ def test_an_app_that_needs_the_main_thread_is_imported(shop, command, monkeypatc
     shop.commit_and_die(1)
     assert "1 waiting" in command("status")
     del sys.modules["outbox_signals"]
+
+
+def test_status_shows_the_queues_during_a_slow_import_and_the_outbox_after_it(shop, command, monkeypatch):
+    printed = threading.Event()
+
+    def load_app(spec):
+        assert printed.wait(DEADLINE_S)
+        return shop.app
+
+    shop.commit(1)
+    shop.commit_and_die(2, 3)
+    shop.execute(shop.table.update().values(created_ms=1))
+    monkeypatch.setattr("batchq.cli.outbox.load_app", load_app)
+    monkeypatch.setattr("batchq.cli.outbox.SLOW_S", 0)
+    monkeypatch.setattr("batchq.cli.status.flush", printed.set)
+    before, after = command("status").split("PENDING")
+    assert "outbox of" not in before
+    assert after.count("shop.db has 2 jobs waiting") == after.count("shop.db  2 waiting") == 1
 
 
 def test_the_overview_and_status_start_with_a_stuck_outbox(shop, command, monkeypatch):
