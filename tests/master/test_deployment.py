@@ -1,7 +1,6 @@
 """Tests that reloading, resizing and stopping a pool disturb neither its running jobs nor its schedules."""
 
 import signal
-from itertools import pairwise
 
 import pytest
 
@@ -32,12 +31,35 @@ def supervise(name):
     note("E")
 """
 
+#: Schedules see one tick for each byte of the file `clock`, so a stall cannot make them miss one. A master that
+#: replaces itself adds a byte, so a tick passes during each reload, while no master's loop runs.
+CLOCK = """
+from pathlib import Path
+from batchq.features.schedules.scheduler import Scheduler
+
+class FileClock:
+    def __init__(self, store):
+        self.store = store
+
+    def __getattr__(self, name):
+        return getattr(self.store, name)
+
+    def now_ms(self):
+        return START_MS + TICK_MS * os.path.getsize("clock")
+
+Scheduler._store = property(lambda self: self.clock, lambda self, store: setattr(self, "clock", FileClock(store)))
+if Path("master").read_text() == str(os.getpid()):
+    with open("clock", "a") as file:
+        file.write("x")
+"""
+START_MS, TICK_MS = 1_700_000_000_000, 100
+
 TICK = """
 @app.job(threads=True)
 def tick():
     note("T")
 
-app.schedule(tick, every=EVERY_S)
+app.schedule(tick, every=TICK_MS / 1000)
 """
 
 SYNC = """
@@ -68,7 +90,7 @@ from celery import Celery
 
 app = Celery(broker=os.environ["BATCHQ_URL"], broker_transport="batchq.celery:Transport")
 app.conf.task_default_queue = "default"
-app.conf.beat_schedule = {"tick": {"task": "tick", "schedule": EVERY_S}}
+app.conf.beat_schedule = {"tick": {"task": "tick", "schedule": TICK_MS / 1000}}
 
 @app.task(name="tick")
 def tick():
@@ -88,12 +110,21 @@ POOLS = {
 }
 
 
-def deploy(rig, kind, *, reloads, every_s):
-    """Reload and stop a pool while jobs run."""
+def deploy(rig, kind, *, reloads):
+    """Reload and stop a pool while jobs run, and return the times of the ticks that passed."""
     source, handlers, flags = POOLS[kind]
-    rig.app(f"EVERY_S = {every_s}\n{SUPERVISOR}{source}")
+    clock, master = rig.folder / "clock", rig.folder / "master"
+    clock.touch()
+    master.touch()
+    rig.app(f"START_MS, TICK_MS = {START_MS}, {TICK_MS}\n{CLOCK}{SUPERVISOR}{source}")
     pool = rig.start("--shutdown-timeout", "1h", *flags, n=2)
-    jobs = []
+    master.write_text(str(pool.pid))
+    rig.until(lambda: rig.store.schedules("default"), "the schedule is declared")
+    jobs, ticks = [], []
+
+    def until_ticked():
+        ticks.append(START_MS + TICK_MS * (len(ticks) + 1))
+        rig.until(lambda: rig.stats().totals["enqueued"] == len(jobs) + len(ticks), "the tick is enqueued")
 
     def start_jobs(name):
         for handler in handlers:
@@ -104,15 +135,18 @@ def deploy(rig, kind, *, reloads, every_s):
         start_jobs(f"reload-{number}")
         pool.send(signal.SIGHUP)
         rig.until(lambda done=number: pool.log().count(" reloaded ") > done, "the pool has reloaded")
+        until_ticked()
         rig.release(f"reload-{number}")
         rig.until(lambda: not any(is_running(run.pid) for run in rig.ledger.starts()), "the old workers have exited")
 
     start_jobs("stop")
     pool.send(signal.SIGTERM)
     rig.until(lambda: " stopping " in pool.log(), "the pool is stopping")
+    for _ in range(2):
+        with clock.open("a") as file:
+            file.write("x")
+        until_ticked()
     late = [rig.enqueue(handler, "stop") for handler in handlers]
-    enqueued = rig.stats().totals["enqueued"]
-    rig.until(lambda: rig.stats().totals["enqueued"] >= enqueued + 2, "the stopping pool has enqueued two ticks")
     rig.release("stop")
     assert pool.wait() == 0
     assert sorted(entry.job for entry in rig.ledger.starts()) == sorted(jobs)
@@ -120,23 +154,22 @@ def deploy(rig, kind, *, reloads, every_s):
     stats = rig.stats()
     assert (stats.counts["dead"], stats.counts["active"]) == (0, 0)
     assert stats.counts["pending"] >= len(late) + 2
+    return ticks
 
 
 @on_spool
 @pytest.mark.parametrize("kind", ["sync", "concurrent"])
 def test_reload_and_stop_let_jobs_finish_that_own_signals(rig, kind):
-    deploy(rig, kind, reloads=1, every_s=0.1)
+    deploy(rig, kind, reloads=1)
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("kind", POOLS)
 def test_ten_reloads_and_a_stop_fail_no_job_and_miss_no_tick(redis_rig, kind):
-    """A master that replaces itself enqueues no ticks, so the interval is longer than that takes."""
     require("celery")
-    deploy(redis_rig, kind, reloads=10, every_s=10)
+    ticks = deploy(redis_rig, kind, reloads=10)
     redis_rig.run_burst(*POOLS[kind][2])
-    ticks = sorted(int(entry.job.rpartition("@")[2]) for entry in redis_rig.ledger.entries("T"))
-    assert {later - earlier for earlier, later in pairwise(ticks)} == {10_000}
+    assert sorted(int(entry.job.rpartition("@")[2]) for entry in redis_rig.ledger.entries("T")) == ticks
 
 
 @on_spool
