@@ -22,6 +22,7 @@ def master(store, names=("s",), queue=Q, **options):
     def run():
         assert any(scheduler.run() for _ in range(50))
 
+    run.scheduler = scheduler
     run()
     return run
 

@@ -133,6 +133,19 @@ def test_conflicting_definitions_are_logged_once_per_master(store, clock, confli
     assert "secret" not in str(conflicts())
 
 
+@pytest.mark.parametrize("is_changed", [True, False])
+def test_stopping_master_gives_up_only_a_schedule_that_another_has_changed(store, clock, is_changed):
+    old = master(store, every=60)
+    new = master(store, every=90 if is_changed else 60)
+    old.scheduler.begin_stop()
+    for _ in range(18):
+        tick(clock, old, new, ms=10_000)
+    runs = 2 if is_changed else 3
+    assert counts(store) == (runs, 0, 0)
+    tick(clock, old, ms=60_000)
+    assert counts(store)[0] == runs + (not is_changed)
+
+
 def test_identical_or_successive_definitions_log_no_conflict(store, clock, conflicts):
     master(store, queue="other", every=5, args=[1])
     master(store, every=2, args=[2])
