@@ -30,5 +30,7 @@ def contents_of(array: Any) -> tuple[object, ...]:
         digest = sha256()
         for row in array if len(array.shape) > 1 else [array]:
             digest.update(pickle.dumps(row.tolist(), 5))
-    attributes = getattr(array, "requires_grad", None), getattr(array, "__dict__", None)
-    return str(array.dtype), tuple(array.shape), digest.digest(), attributes
+    attributes = [getattr(array, name, None) for name in ("device", "requires_grad", "__dict__")]
+    # An array that was computed from others warns if its gradient is read.
+    gradient = getattr(array, "grad", None) if getattr(array, "is_leaf", False) else None
+    return str(array.dtype), tuple(array.shape), digest.digest(), attributes, gradient

@@ -128,7 +128,8 @@ class SavedResults:
         self._reported.update(names)
         why = (
             "These values cannot be compared with those of the earlier run. If one that the function uses has "
-            "changed, the saved results are outdated, and you must delete the folder. Such items are computed again."
+            "changed, delete the folder, because its results are outdated. Items that cannot be compared are "
+            "computed again."
         )
         log.event("warning", "resume_cannot_compare", path=self._folder, values=", ".join(names), why=why)
 

@@ -111,8 +111,8 @@ def test_value_without_a_pickle_is_unknown(value):
 class Tensor:
     """Like a tensor of PyTorch, it has an address in its pickle."""
 
-    __slots__ = ("data", "dtype", "shape")
-    __dlpack__ = None
+    __slots__ = ("data", "device", "dtype", "grad", "requires_grad", "shape")
+    __dlpack__, is_leaf = None, True
 
     def __init__(self, data, address=None):
         self.data, self.dtype, self.shape = data, data.dtype, data.shape
@@ -138,6 +138,18 @@ def test_array_with_an_address_in_its_pickle_is_compared_by_its_contents(monkeyp
     assert first == equal
     assert len({first, *others}) == 4
     assert not fingerprints.unknown
+
+
+@pytest.mark.parametrize("name", ["device", "grad", "requires_grad"])
+def test_arrays_with_equal_elements_differ_by_their_device_and_gradient(name):
+    require("numpy")
+    import numpy
+
+    tensors = [Tensor(numpy.arange(3)) for _ in range(3)]
+    for tensor, value in zip(tensors, (1, 1, 2), strict=True):
+        setattr(tensor, name, value)
+    first, equal, other = map(Fingerprints().of_item, tensors)
+    assert first == equal != other
 
 
 def test_own_module_may_have_the_name_of_a_standard_one(tmp_path, monkeypatch):
