@@ -111,11 +111,11 @@ class GroupRunner:
         else:
             # The job runs again, and the caller may have taken back all but one item.
             self._deadline_ns = 0
-        self._end_group_if_job_state_is_used()
+        enter = self._entry_to_items()
         for index, name, data, _ in items:
             if self.timeout_ms:
                 Slot.own.restart_clock(now_ns)
-            kind, data = copy_context().run(self._outcome, index, name, data, pid)
+            kind, data = copy_context().run(self._outcome, enter, index, name, data, pid)
             record = _HEAD.pack(kind, len(data)) + data
             if monotonic_ns() >= self._deadline_ns:
                 self._append(file, record + _END)
@@ -129,18 +129,23 @@ class GroupRunner:
         if file.write(record) != len(record):
             raise OSError(f"The temporary folder {self.folder} is full.")
 
-    def _end_group_if_job_state_is_used(self) -> None:
-        """Checkpoints and steps belong to the job, so the next item must not see those of this one."""
+    def _entry_to_items(self) -> Callable[[int], object]:
+        """Return a function that gives an item its own `current_job()`, whose id may serve as an idempotency key."""
         job = context.current_job()
-        assert job._ready is not None
+        ready, map_id = job._ready, job.id.rpartition(".")[0]
+        assert ready is not None
 
-        def tracker_of(ready: context.Ready) -> context.ProgressTracker:
+        def tracker_of(_: context.Ready) -> context.ProgressTracker:
+            # Checkpoints and steps belong to the group's job, so no further item may run in it.
             self._deadline_ns = 0
             return job._tracker()
 
-        context.enter(job._ready, tracker_of)
+        return lambda index: context.enter(ready, tracker_of, f"{map_id}.{index}")
 
-    def _outcome(self, index: int, name: str, data: bytes, pid: int) -> tuple[int, bytes]:
+    def _outcome(
+        self, enter: Callable[[int], object], index: int, name: str, data: bytes, pid: int
+    ) -> tuple[int, bytes]:
+        enter(index)
         try:
             result = self._call(load(data, self.folder, index, "item"), pid)
             if self.saved is None:

@@ -9,11 +9,13 @@ from collections import deque
 from collections.abc import Callable, Generator, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from math import inf
 from time import monotonic
 from typing import Any
 
+from batchq import log
 from batchq.client.failures import JobDead
-from batchq.features.batches.mapping import MAX_IN_FLIGHT_BYTES, MAX_WAITING_RESULTS, POLL_S
+from batchq.features.batches.mapping import BLOCKED_INPUT_S, MAX_IN_FLIGHT_BYTES, MAX_WAITING_RESULTS, POLL_S
 from batchq.features.parallel.groups import Groups, Outcome
 from batchq.features.parallel.journal import FAILURE, RESULT, Item
 from batchq.features.parallel.pickles import discard, dump, load
@@ -39,6 +41,8 @@ class Loop:
         self._next_index = 0
         self._n_read = self._n_yielded = self._bytes_read = self._bytes_ended = 0
         self._has_input = True
+        #: Since when the caller has been reading the input. Infinite at other times.
+        self._reading_since = inf
         self._input_error: Exception | None = None
         self._error: Exception | None = None
 
@@ -47,7 +51,9 @@ class Loop:
         threading.Thread(target=self._maintain, name="batchq-map", daemon=True).start()
         try:
             while self._has_input or self._n_yielded < self._n_read:
+                self._reading_since = monotonic()
                 self._read(inputs)
+                self._reading_since = inf
                 with self._lock:
                     self._exchange()
                     if not self._ready and not self._room() and self._n_yielded < self._n_read:
@@ -73,11 +79,19 @@ class Loop:
                 atexit.unregister(self._close)
 
     def _maintain(self) -> None:
+        has_warned = False
         while not self._closed.wait(POLL_S):
             # The caller's next exchange raises the error.
             with self._lock, suppress(Exception):
                 if not self._closed.is_set():
                     self._exchange()
+            if not has_warned and self._ready and monotonic() >= self._reading_since + BLOCKED_INPUT_S:
+                has_warned = True
+                why = (
+                    "Items have finished, but batchq.map cannot yield their results while it waits for its next item. "
+                    "If the input waits for those results, call batchq.map once for each round of items."
+                )
+                log.event("warning", "map_input_blocks", handler=self.groups.handler, why=why)
 
     def _exchange(self) -> None:
         """Collect outcomes, and send items. This needs the lock."""
@@ -117,7 +131,7 @@ class Loop:
 
     def _read(self, inputs: Iterator[tuple[Any, ...]]) -> None:
         """Read items while there is room. Slow input is interrupted, so that results are yielded meanwhile."""
-        saved, stop_at = self._saved, monotonic() + POLL_S
+        saved, stop_at = self._saved, self._reading_since + POLL_S
         try:
             for index in range(self._n_read, self._n_read + self._room()):
                 if (arguments := next(inputs, None)) is None:

@@ -113,14 +113,16 @@ def test_failures_among_grouped_items_cost_only_their_items_and_nothing_runs_twi
         if n == 5500 and (child := os.fork()):
             os.waitpid(child, 0)
         print(n, file=lines)
-        return n, batchq.current_job().id
+        return n, (job := batchq.current_job()).id, job._ready.claim.id
     found = list(batchq.map(work, range(6000), processes=2, return_exceptions=True))
     failed = {n: one for n, one in enumerate(found) if isinstance(one, Exception)}
     print([(n, one.job.args[0] if isinstance(one, batchq.JobDead) else one) for n, one in failed.items()])
     print(all(n in failed or one[0] == n for n, one in enumerate(found)))
     print(sorted(map(int, open("runs").read().split())) == [*range(6000)])
     print(sorted(map(int, open("lines"))) == [n for n in range(6000) if n not in failed])
-    print("grouped:", len({one[1] for one in found if type(one) is tuple}) < 5900)
+    print("grouped:", len({one[2] for one in found if type(one) is tuple}) < 5900)
+    prefix = failed[3000].job.id.removesuffix("3000")
+    print("own ids:", all(n in failed or one[1] == f"{prefix}{n}" for n, one in enumerate(found)))
     """
     assert script(source).stdout.splitlines() == [
         "[(3000, 3000), (3001, 3001), (4000, KeyError(4000)), (5000, 5000)]",
@@ -128,6 +130,7 @@ def test_failures_among_grouped_items_cost_only_their_items_and_nothing_runs_twi
         "True",
         "True",
         "grouped: True",
+        "own ids: True",
     ]
 
 
@@ -161,6 +164,22 @@ def test_items_run_while_the_input_blocks_and_a_kill_loses_none_that_has_finishe
     script(source, "kill", code=-signal.SIGKILL)
     assert script(source, "finish").stdout == "0 1 2\n"
     assert [n for [n] in script.program.notes()] in ([0, 1, 2], [0, 1, 2, 2])
+
+
+def test_input_that_holds_back_results_is_reported_once(script):
+    source = """
+    import logging
+    from batchq.features.parallel import loop
+    loop.BLOCKED_INPUT_S, warned = 0, threading.Event()
+    logging.getLogger("batchq").addFilter(lambda record: warned.set() or True)
+    def items():
+        yield -1
+        warned.wait()
+        yield -2
+    print(*batchq.map(abs, items(), processes=1))
+    """
+    done = script(source)
+    assert (done.stdout, done.stderr.count("map_input_blocks")) == ("1 2\n", 1)
 
 
 @pytest.mark.slow
