@@ -78,7 +78,7 @@ def _act_on_import(
     elif not follow:
         shown = found.as_dict()
         fields((name, str(value)) for name, value in shown.items() if name != "part" and not name.endswith("_ms"))
-    write_tables(app.store, found, failed, results, state_dir or default_folder(app.settings))
+    write_tables(app.producer, found, failed, results, state_dir or default_folder(app.settings))
     return DONE if is_clean else FAILED
 
 

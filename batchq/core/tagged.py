@@ -98,9 +98,16 @@ def escape(plain: Any) -> Any:
     return _replace(plain, [], "result", MAX_DEPTH)
 
 
-def with_summaries(tagged: Any) -> Any:
-    """Replace each tag with a short description, for display. No blob is read."""
-    return _map_tags(tagged, _describe_tag)
+def with_summaries(tagged: Any, blobs: Blobs | None = None) -> Any:
+    """Replace each tag with a short description. With `blobs`, JSON is read instead, which raises like `untag`."""
+
+    def show(tag: Tag) -> Any:
+        if blobs is None or tag[TAG] != "json":
+            return _describe_tag(tag)
+        value = orjson.loads(_contents(tag, blobs))
+        return _map_tags(value, show) if tag.get("tagged") else value
+
+    return _map_tags(tagged, show)
 
 
 def describe(value: Any) -> str:

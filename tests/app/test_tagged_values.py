@@ -353,3 +353,17 @@ def test_only_old_files_that_nothing_refers_to_are_unused(app, jobs, folder):
     assert len(os.listdir(folder)) == 8
     assert unused_blobs(app.store, old_blobs(str(folder), 0)) == {unused: len(LARGE)}
     assert old_blobs(str(folder), 3_600_000) == {}
+
+
+def test_a_result_in_a_blob_is_whole_in_the_table_of_results(tmp_path):
+    (folder := tmp_path / "blobs").mkdir()
+    app = App(blobs=folder)
+    text = app.job(name="text", result=True)(lambda n: "x" * 100_000)
+    (file := tmp_path / "numbers.csv").write_text("n\n1\n")
+    with app.testing() as jobs:
+        imported = app.import_file(file, text)
+        jobs.run_pending()
+        assert [row[-1] for row in imported.results().rows] == ["x" * 100_000]
+        next(folder.iterdir()).unlink()
+        with pytest.raises(ConfigError, match="BATCHQ_BLOBS"):
+            list(imported.results().rows)

@@ -204,7 +204,7 @@ def import_(
                 say("batchq: all rows are enqueued. Run the same command to keep waiting.")
                 raise
         if has_table and records and (found := read_import(loaded.store, *records[0])):
-            write_tables(loaded.store, found, failed, results, state_dir)
+            write_tables(loaded.producer, found, failed, results, state_dir)
     return DONE if is_clean else FAILED
 
 

@@ -12,7 +12,7 @@ from itertools import count
 from batchq.cli.exits import print_error, say
 from batchq.cli.import_.progress import counts_as_dict, print_line
 from batchq.cli.output import clean, shorten
-from batchq.core.store import Store
+from batchq.client.producer import Producer
 from batchq.errors import ConfigError
 from batchq.features.imports.corrections.table_file import is_table
 from batchq.features.imports.part import InputSummary
@@ -85,9 +85,11 @@ def check_output(path: str | None, flag: str) -> None:
             raise ConfigError(f"{flag}: {path} exists and is not a table from batchq; move it, or use another path")
 
 
-def write_tables(store: Store, found: ImportStats, failed: str | None, results: str | None, state_dir: str) -> None:
+def write_tables(
+    producer: Producer, found: ImportStats, failed: str | None, results: str | None, state_dir: str
+) -> None:
     if failed is not None:
-        rows, skipped = _write(failed_table(store, found), failed, state_dir)
+        rows, skipped = _write(failed_table(producer.store, found), failed, state_dir)
         duplicates = f" and {skipped} duplicates" if skipped else ""
         advice = ". Correct them, and import that file with the same command." if rows > skipped else ""
         say(f"batchq: wrote {rows - skipped} failed rows{duplicates} to {clean(failed)}{advice}")
@@ -102,7 +104,7 @@ def write_tables(store: Store, found: ImportStats, failed: str | None, results: 
                 "limit, or were read by an earlier release or by a run that was killed."
             )
     if results is not None:
-        rows, _ = _write(results_table(store, found), results, state_dir)
+        rows, _ = _write(results_table(producer.store, found, producer.registry.blobs), results, state_dir)
         say(f"batchq: wrote {rows} results to {clean(results)}")
         if rows < found.completed:
             say(f"batchq: warning: {found.completed - rows} results have expired, or their handler has no result=")

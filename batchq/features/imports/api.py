@@ -81,7 +81,7 @@ class Import:
 
     def results(self) -> Table:
         """Return the completed rows whose results are still stored."""
-        return results_table(self._producer.store, self.progress())
+        return results_table(self._producer.store, self.progress(), self._producer.registry.blobs)
 
     aprogress = async_form(progress)
     acancel = async_form(cancel)

@@ -17,6 +17,7 @@ from typing import Any, NamedTuple
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
 from batchq.core.batch import BatchStats
+from batchq.core.blobs import BlobError, Blobs
 from batchq.core.chunks import chunked
 from batchq.core.json import orjson
 from batchq.core.selection import Outline, Selection
@@ -24,6 +25,7 @@ from batchq.core.states import State
 from batchq.core.store import Store
 from batchq.core.tagged import with_summaries
 from batchq.core.text import abridge
+from batchq.errors import ConfigError
 from batchq.features.imports.corrections.spreadsheet import ERROR_VALUE
 from batchq.features.imports.readers.rows import shorten
 from batchq.features.imports.reports.notes import EDIT, REPLACED, Notes
@@ -240,17 +242,20 @@ def failed_table(store: Store, found: ImportStats, *, rejected_cells: bool = Tru
     return _table(found.record, [*FAILED_COLUMNS, *found.record.columns], rows())
 
 
-def results_table(store: Store, found: ImportStats) -> Table:
+def results_table(store: Store, found: ImportStats, blobs: Blobs) -> Table:
     """Return the completed rows whose results are still stored."""
     rows = (
-        (_line(job), job.id, [str(_line(job) or ""), *_cells(found.record, job), _text(_shown_result(job))])
+        (_line(job), job.id, [str(_line(job) or ""), *_cells(found.record, job), _text(_shown_result(job, blobs))])
         for job in _jobs(store, found, State.COMPLETED)
     )
     return _table(found.record, ["batchq_line", *found.record.columns, "batchq_result"], rows)
 
 
-def _shown_result(job: Job) -> Any:
-    return with_summaries(job.result) if job.tagged_result else job.result
+def _shown_result(job: Job, blobs: Blobs) -> Any:
+    try:
+        return with_summaries(job.result, blobs) if job.tagged_result else job.result
+    except (TypeError, ValueError, BlobError) as error:
+        raise ConfigError(f"The result of job {job.id}: {error}. Set BATCHQ_BLOBS to the pool's folder.") from None
 
 
 def _table(record: ImportRecord, header: list[str], rows: Iterable[_KeyedRow]) -> Table:
