@@ -65,6 +65,13 @@ def test_dump_and_load_copy_a_spool_with_edits(run: Run, scene: JobFactory, tmp_
     )
 
 
+def test_dump_warns_of_the_jobs_that_it_leaves_in_the_inbox(run: Run, scene: JobFactory, path: Path) -> None:
+    scene.pending("p")
+    assert run("spool", "dump").ended(0).err == ""
+    drop(path, "order.json", '{"job":"send"}\n')
+    assert "leaves out 1 jobs in the inbox" in run("spool", "dump").ended(0).err
+
+
 def test_ls_and_cat_show_jobs_and_inbox_files(run: Run, scene: JobFactory, path: Path) -> None:
     scene.pending("p", queue="mail", job="send", n=1)
     scene.dead("d")

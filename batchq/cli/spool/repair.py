@@ -13,6 +13,8 @@ from batchq.cli.output import clean, json_line, write
 from batchq.cli.params import configured, takes_json, takes_spool
 from batchq.core.clock import SYSTEM
 from batchq.errors import StoreUnavailable
+from batchq.spool import inbox
+from batchq.spool.disk import fs
 from batchq.spool.disk.database import FileDatabase
 from batchq.spool.tools.check import check as check_spool
 from batchq.spool.tools.check import is_healthy
@@ -82,6 +84,8 @@ def dump(path: str | None) -> None:
     with open_database(path) as database:
         _out(lines(database))
     flush()
+    if jobs := inbox.census(fs.real_path(path or configured())).jobs:
+        say(f"batchq: warning: the dump leaves out {jobs} jobs in the inbox. Let a pool take them, and dump again.")
 
 
 def _out(lines: Iterable[bytes]) -> None:
