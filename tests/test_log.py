@@ -16,6 +16,7 @@ from hypothesis import strategies as st
 from batchq import context, log
 from batchq.core.attempt import Prepared
 from batchq.core.registry import HandlerSpec
+from batchq.core.scratch import Scratch
 from batchq.job import Claim
 from tests.support.logs import bare_root
 from tests.support.logs import restore_logging as restore_logging
@@ -129,7 +130,7 @@ def test_second_setup_replaces_the_first() -> None:
 @contextlib.contextmanager
 def running_job() -> Iterator[None]:
     spec = HandlerSpec("deliver", print, "mail")
-    token = context.enter(Prepared(Claim("mail", "01h", 3, b"", forgiven=1), spec, [], {}, 5, 0, 0, 0, {}))
+    token = context.enter(Prepared(Claim("mail", "01h", 3, b"", forgiven=1), spec, [], {}, 5, 0, 0, 0, Scratch()))
     yield
     context.leave(token)
 
