@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from traceback import walk_tb
 
-from batchq.context import CurrentJob
 from batchq.core.arity import innermost
 from batchq.core.attempt import JobFailed, Prepared
 from batchq.core.registry import HandlerSpec
@@ -45,11 +44,6 @@ def failed_step(job: Prepared, error: BaseException) -> FailedStep | None:
     if not found and isinstance(error, BaseExceptionGroup):
         found = [step for inner in error.exceptions if (step := failed_step(job, inner))]
     return found[0] if found else None
-
-
-def is_misused_method(message: str) -> bool:
-    """Whether a TypeError is about the arguments of a method such as `job.sleep`. Only Python's message shows that."""
-    return message.startswith(f"{CurrentJob.__qualname__}.")
 
 
 def is_signature_mismatch(job: Prepared, error: TypeError, message: str) -> bool:

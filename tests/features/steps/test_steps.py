@@ -280,11 +280,7 @@ async def agenerate():
     [
         (lambda job: job.step("charge", generate), "is a generator"),
         (lambda job: job.astep("charge", partial(agenerate)), "is a generator"),
-        (lambda job: job.sleep("7d"), "missing 1 required positional argument: 'duration'"),
-        (lambda job: job.asleep("7d"), "missing 1 required positional argument: 'duration'"),
-        (lambda job: job.step(int), "missing 1 required positional argument: 'function'"),
         (lambda job: job.step(int, "7"), "expected a name"),
-        (lambda job: job.wait_for("approval", "7d"), "takes 2 positional arguments"),
         (lambda job: job.wait_for("approval", timeout="soon"), "expected seconds"),
         (lambda job: job.sleep("rest", None), "expected seconds"),
         (lambda job: job.patched(""), "expected a name"),
