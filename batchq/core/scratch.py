@@ -34,7 +34,8 @@ class Scratch:
     failed_steps: Mapping[object, FailedStep] = MappingProxyType({})
     #: The exception that has ended the attempt, whatever the handler does next.
     ended: BaseException | None = None
-    #: For an async durable handler: why the worker has cancelled its task, and what must follow its return or error.
+    #: For an async durable handler: its task, why the worker has cancelled that, and what must follow its end.
+    handler_task: Any = None
     cancel_reason: Callable[[], BaseException | None] | None = None
     end_compensation: Callable[[], Awaitable[None]] | None = None
 

@@ -146,7 +146,9 @@ def _acall_handler(invocation: Invocation) -> Coroutine[Any, Any, Any]:
 
 async def _resolve(job: Prepared, result: Any, cancel_reason: Callable[[], BaseException | None]) -> Any:
     if (spec := job.spec).durable:
-        job.scratch.cancel_reason = cancel_reason
+        import asyncio
+
+        job.scratch.cancel_reason, job.scratch.handler_task = cancel_reason, asyncio.current_task()
     try:
         # A plain decorator may return a cached value, and an async one may return the handler's coroutine.
         if spec.is_async or inspect.isawaitable(result):

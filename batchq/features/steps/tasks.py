@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import gc
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from contextvars import Context
 from types import FrameType
 from typing import Any
@@ -31,7 +31,7 @@ _JOINS = (
 
 def tasks_of(job: Prepared) -> set[Task]:
     """Return the handler's task, and the tasks that it has started outside its steps."""
-    contexts = ((task, _context_of(task)) for task in asyncio.all_tasks())
+    contexts = ((task, context_of(task)) for task in asyncio.all_tasks())
     return {task for task, context in contexts if job_in(context) is job and not context.get(running_step)}
 
 
@@ -39,7 +39,7 @@ def describe_task(task: Task) -> str:
     return f"The task {task.get_name()!r} ({getattr(task.get_coro(), '__qualname__', '')})"
 
 
-def _context_of(task: Any) -> Context:
+def context_of(task: Any) -> Context:
     if hasattr(task, "get_context"):
         context: Context = task.get_context()
         return context
@@ -61,6 +61,18 @@ def awaited_by(task: Task) -> Collection[object]:
             if all(map(asyncio.isfuture, futures)):
                 return _unfinished(futures)
     return _unfinished([waiter])
+
+
+def joiners_of(some: Iterable[object], tasks: Iterable[Task]) -> list[Task]:
+    """Return the tasks that wait for some others, directly or not. A TaskGroup may, but does not show its tasks."""
+    awaited, reached = {task: awaited_by(task) for task in tasks}, {*some}
+    found: list[Task] = []
+    while joiners := [task for task, futures in awaited.items() if not futures or not reached.isdisjoint(futures)]:
+        for task in joiners:
+            del awaited[task]
+        reached.update(joiners)
+        found += joiners
+    return found
 
 
 def _unfinished(futures: Collection[Any]) -> list[object]:

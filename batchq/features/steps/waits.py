@@ -152,13 +152,13 @@ class WaitingSteps(Steps):
             )
         return ChildCall(handler, args, kwargs)
 
-    def _enqueue_child(self, call: ChildCall) -> str:
+    def _enqueue_child(self, call: ChildCall, *, is_cancelled: bool = False) -> str:
         """Return the name of the child's signal. Its id is the step's key, so a repeated step enqueues nothing."""
         handler = call.handler
         with handler._enqueueing():
             child = new_child(self._job, self.idempotency_key(), call)
             # Otherwise the wait for this child raises at once.
-            if self._writer.journal.cancellation is None:
+            if self._writer.journal.cancellation is None and not is_cancelled:
                 self._writer.call(lambda store: store.enqueue(handler.queue, [child], accepted=True))
         return child_signal(handler.queue, child.id)
 
