@@ -24,7 +24,7 @@ MOVED = {
     "batchq.refs": "batchq.client.refs",
     "batchq.runs": "batchq.core.run",
     "batchq.selection": "batchq.core.selection",
-    "batchq.steps": "batchq.features.workflows.steps",
+    "batchq.steps": "batchq.features.workflows.builder",
     "batchq.tally": "batchq.core.batch",
     "batchq.worker.grouped": "batchq.core.attempt",
     "batchq.workflow": "batchq.features.workflows.api",

@@ -62,8 +62,8 @@ class AddedSteps(Protocol):
     def pack_result(self, result: object, pack: Callable[[object], bytes]) -> bytes: ...
 
 
-class StepAttempt:
-    """Marks a job as a workflow step, and holds the steps that this attempt has added."""
+class WorkflowAttempt:
+    """Holds the jobs that this attempt has added to its workflow."""
 
     added: AddedSteps | None = None
 

@@ -101,7 +101,7 @@ def test_steps_schedules_envelopes_and_inbox_files_keep_the_options():
     [lines] = pack_files([("default", handler._new_job((), {}, None))], None, 5000, maybe=False)
     spooled, foreign = parse_file(lines[0] + json.dumps(envelope).encode(), "0" * 24, 5)
     rows = [
-        handler._step_job((), {}).row,
+        handler._reporting_job((), {}).row,
         app.registry.schedules["anything"].row,
         parse_envelope(envelope, JobOptions(), now_ms=0, max_payload=999)[1].row,
         foreign.job.row,

@@ -71,7 +71,7 @@ def stored_jobs():
     yield f"schedule {app.registry.schedules['typed'].row}"
     app.add_middleware(Metadata())
     yield line("typed", call.queue, call.options(unique=True)._new_job((LATER,), {"n": 1}, None))
-    yield line("step", call.queue, call._step_job((LATER,), {}))
+    yield line("step", call.queue, call._reporting_job((LATER,), {}))
     yield f"callback {app.call('done').options(max_attempts=2).callback_head('on_complete', 'id', 'name').decode()}"
 
 

@@ -12,6 +12,7 @@ from batchq.core.registry import DEFAULT_QUEUE, Duration, check_duration
 from batchq.errors import ConfigError, StoreUnavailable
 from batchq.features.schedules.records import track_workflow
 from batchq.features.workflows import driver
+from batchq.features.workflows.builder import Step, StepBuilder
 from batchq.features.workflows.queries import (
     StepInfo,
     WorkflowStats,
@@ -21,7 +22,6 @@ from batchq.features.workflows.queries import (
     resume_workflow,
 )
 from batchq.features.workflows.record import STEP_STATES
-from batchq.features.workflows.steps import Step, StepBuilder
 from batchq.features.workflows.submitted import Submitted, WorkflowFailed, WorkflowGone
 from batchq.job import new_id
 

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Any, Concatenate, Generic, ParamSpec, Self, Ty
 from batchq.client.failures import ResultGone
 from batchq.client.polling import ResultPoller
 from batchq.client.producer import Producer
-from batchq.context import current_job, running_step
+from batchq.context import current_job, workflow_attempt
 from batchq.core.attempt import NO_RESULT
 from batchq.core.json import orjson
 from batchq.core.record import with_fields
@@ -136,7 +136,7 @@ class StepBuilder:
             raise ConfigError(f"A workflow can have at most {MAX_STEPS:,} steps. Give each step more work.")
         arguments: list[tuple[int | str, Any]] = [*enumerate(args), *kwargs.items()]
         inputs = {key: self._shape_of(value) for key, value in arguments if _contains_step(value)}
-        job = call._step_job(
+        job = call._reporting_job(
             tuple(None if key in inputs else value for key, value in enumerate(args)),
             {key: None if key in inputs else value for key, value in kwargs.items()},
         )
@@ -202,8 +202,8 @@ class StepBuilder:
         return data
 
 
-def builder_of_running_step(producer: Producer) -> StepBuilder:
-    if (step := running_step()) is None or current_job()._field(IS_CHILD):
+def builder_of_running_job(producer: Producer) -> StepBuilder:
+    if (step := workflow_attempt()) is None or current_job()._field(IS_CHILD):
         raise ConfigError("current_workflow() works only in a handler that is running as a step of a workflow.")
     if not isinstance(step.added, StepBuilder):
         step.added = StepBuilder(producer, is_result_used=current_job()._field(RESULT_UNUSED) is not True)
