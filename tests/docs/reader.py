@@ -121,6 +121,7 @@ class Reader:
             code = compile("\n" * block.line + text, f"line {block.line}", "exec", dont_inherit=True)
             with contextlib.redirect_stdout(self._printed):
                 exec(code, self.namespace)
+            print(self._printed.getvalue(), end="")
             for name in [name for name in self.namespace if name.startswith("test_")]:
                 self.namespace.pop(name)()
         elif block.kind == "sh":
