@@ -7,7 +7,7 @@ import contextvars
 import pytest
 
 from batchq import JobCancelled, State, current_job
-from tests.features.steps.test_cancellation import anyio_group, gather, group, group_whose_body_waits, one_by_one
+from tests.features.steps.joins import anyio_group, gather, group, group_whose_body_waits, one_by_one
 
 
 @pytest.fixture(autouse=True)

@@ -6,8 +6,25 @@ import contextvars
 import pytest
 
 from batchq import Dead, JobCancelled, JobTimeout, ResultCode, State, current_job, fixed
-from tests.support.dependencies import require
-from tests.support.ordering import let_other_tasks_run, work_until_waited_for
+from tests.features.steps.joins import (
+    anyio_group,
+    as_completed,
+    gather,
+    gather_after_other_work,
+    gather_groups,
+    gather_nested,
+    gather_of_groups,
+    gather_with_timeout,
+    group,
+    group_of_gathers,
+    group_whose_body_waits,
+    nested_gather,
+    one_by_one,
+    race,
+    race_coroutines,
+    wait,
+)
+from tests.support.ordering import let_other_tasks_run
 
 
 @pytest.fixture
@@ -90,39 +107,6 @@ def test_a_job_that_starts_again_does_nothing_if_it_is_cancelled_first(app, harn
     assert (ref.status(), calls) == (None, ["charge", "ship"])
 
 
-async def gather(*tasks):
-    await asyncio.gather(*tasks, return_exceptions=True)
-
-
-async def gather_nested(first, second):
-    await asyncio.gather(gather(first), asyncio.gather(second, return_exceptions=True), return_exceptions=True)
-
-
-async def gather_with_timeout(*tasks):
-    await asyncio.wait_for(asyncio.gather(*tasks, return_exceptions=True), 600)
-
-
-async def gather_groups(*tasks):
-    async def group(task):
-        async with asyncio.TaskGroup() as group:
-            group.create_task(asyncio.wait([task]))
-
-    await gather(*map(group, tasks))
-
-
-async def wait(*tasks):
-    await asyncio.wait(tasks)
-
-
-async def race(*tasks):
-    await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
-
-
-async def gather_after_other_work(*tasks):
-    await work_until_waited_for()
-    await gather(*tasks)
-
-
 JOINS = [gather, gather_nested, gather_with_timeout, gather_groups, gather_after_other_work, wait, race]
 
 
@@ -143,62 +127,6 @@ def test_a_cancellation_is_not_taken_for_the_result_of_a_task(app, harness, note
     harness.run_pending()
     app.cancel(ref.id)
     assert (harness.run_for(120)[-1].word, calls) == (ResultCode.CANCELLED, ["refund", "mail"])
-
-
-async def group(*tasks):
-    async with asyncio.TaskGroup() as group:
-        for task in tasks:
-            group.create_task(task)
-
-
-async def as_completed(*tasks):
-    for task in asyncio.as_completed(tasks):
-        await task
-
-
-async def race_coroutines(*coroutines):
-    await race(*map(asyncio.create_task, coroutines))
-
-
-async def nested_gather(first, *others):
-    await asyncio.gather(first, asyncio.gather(*others))
-
-
-async def gather_of_groups(*coroutines):
-    await asyncio.gather(*map(group, coroutines))
-
-
-async def group_of_gathers(first, *others):
-    await group(gather(first), nested_gather(*others))
-
-
-async def group_whose_body_waits(first, *others):
-    async with asyncio.TaskGroup() as group:
-        for coroutine in others:
-            group.create_task(coroutine)
-        await first
-
-
-async def one_by_one(*coroutines):
-    tasks = [*map(asyncio.create_task, coroutines)]
-    try:
-        for task in tasks:
-            await task
-    finally:
-        for task in tasks:
-            task.cancel()
-
-
-async def anyio_group(*coroutines):
-    require("anyio")
-    import anyio
-
-    async def run(coroutine):
-        await coroutine
-
-    async with anyio.create_task_group() as group:
-        for coroutine in coroutines:
-            group.start_soon(run, coroutine)
 
 
 JOINS_OF_COROUTINES = [gather, asyncio.gather, group, as_completed, race_coroutines, nested_gather, gather_of_groups]

@@ -6,7 +6,7 @@ from datetime import date
 import pytest
 
 from batchq import ConfigError, WorkflowFailed, WorkflowGone, current_job, fixed
-from batchq.features.workflows import graph, inputs, steps
+from batchq.features.workflows import builder, graph, inputs
 from tests.support.harness import enqueued, states
 
 
@@ -187,8 +187,8 @@ def test_workflows_work_with_the_async_api_and_inline(app):
     ],
 )
 def test_invalid_workflow_enqueues_nothing(app, monkeypatch, build, error, message):
-    monkeypatch.setattr(steps, "MAX_STEPS", 5)
-    monkeypatch.setattr(steps, "MAX_EDGES", 3)
+    monkeypatch.setattr(builder, "MAX_STEPS", 5)
+    monkeypatch.setattr(builder, "MAX_EDGES", 3)
     with app.testing() as jobs:
         with pytest.raises(error, match=message), app.workflow() as flow:
             build(app, flow, flow.add("echo", 0))
