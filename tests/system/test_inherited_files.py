@@ -42,7 +42,8 @@ def test_lines_of_finished_jobs_are_whole_and_survive_a_killed_worker(script, tm
         binary.write(line.encode())
         binary.write(b"\\n")
 
-    @app.job(max_attempts=1)
+    # With prefetching, a kill can also repeat a job that has finished but is not acknowledged yet.
+    @app.job(max_attempts=1, batch_claim=False)
     def work(n):
         for line in range(3000):
             write(f"{n}.{line}")
