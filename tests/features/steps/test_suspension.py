@@ -8,6 +8,7 @@ import pytest
 
 from batchq import State, current_job
 from batchq.features.steps import concurrent
+from tests.features.steps.joins import as_completed, group
 from tests.support.ordering import work_until_waited_for
 from tests.support.waiting import DEADLINE_S
 
@@ -38,22 +39,11 @@ async def by_wait(*parts):
     await asyncio.wait(map(asyncio.create_task, parts))
 
 
-async def by_group(*parts):
-    async with asyncio.TaskGroup() as group:
-        for part in parts:
-            group.create_task(part)
-
-
-async def by_completion(*parts):
-    for one in asyncio.as_completed(parts):
-        await one
-
-
 async def by_timeout(*parts):
     await asyncio.wait_for(by_gather(*parts), 3600)
 
 
-@pytest.mark.parametrize("join", [by_gather, by_wait, by_group, by_completion, by_timeout])
+@pytest.mark.parametrize("join", [by_gather, by_wait, group, as_completed, by_timeout])
 def test_a_request_is_sent_before_the_job_waits_for_its_answer(run, note, calls, join, caplog):
     async def request():
         await work_until_waited_for()
