@@ -158,3 +158,24 @@ def test_handlers_of_running_pools_are_known_and_can_be_reset_after_they_are_gon
     assert app.limits("far")[0].override.code_limit == 9
     app.store.publish("pool", {}, 0)
     assert app.reset_limit("remote:v2", queue="far") is True
+
+
+@pytest.mark.parametrize(
+    ("name", "advice"),
+    [("many", "Open many/tenant:KEY"), ("plain", "Pause the"), ("queue default", "Pause the"), ("plian", "mean plain")],
+)
+def test_opening_a_circuit_that_no_job_passes_warns(app, caplog, name, advice):
+    app.open_circuit(name, "default")
+    assert run(app, "many", "a") + run(app, "plain", "b") == ["a0", "b0"]
+    [warning] = warnings(caplog)
+    assert advice in warning
+
+
+def test_circuit_holds_back_a_key_a_handler_with_a_breaker_and_one_with_an_override(app, caplog):
+    app.job(name="guarded", breaker=Breaker())(lambda tenant, number: app.ran.append(tenant))
+    app.open_circuit("guarded", "default")
+    app.open_circuit("api:a", "calls")
+    assert (run(app, "guarded", "a"), run(app, "api", *"ab"), warnings(caplog)) == ([], ["b1"], [])
+    app.set_limit("api", limit=9)
+    app.open_circuit("api", "calls")
+    assert run(app, "api", "c") == []

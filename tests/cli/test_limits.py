@@ -9,6 +9,7 @@ from batchq.core.gates import Admission, LimiterSpec
 from batchq.job import NewJob, pack_row
 from batchq.stores.factory import open_store
 from tests.support.commands import Run
+from tests.support.waiting import until
 
 
 def test_circuit_can_be_opened_listed_and_closed_manually(run: Run, url: str) -> None:
@@ -58,3 +59,20 @@ def test_limit_can_be_set_listed_and_reset(run: Run, url: str) -> None:
     assert again.code != 0
     assert "has no override" in again.err
     assert "Did you mean send?" in run("limits", "set", "mail", "sned", "--limit", "2").err
+
+
+def test_opening_a_handler_that_has_keys_warns(run, here):
+    (here / "keyed.py").write_text(
+        "from batchq import App\napp = App()\napp.job(name='send', limit=1, key=str)(lambda host: None)\n"
+    )
+    env = {"BATCHQ_APP": "keyed:app"}
+    done = run("limits", "open", "default", "send", env=env).ended(0, "holds back NO jobs", "Open send:KEY")
+    assert done.out == "default  send  open\n"
+    assert "circuit" not in run("limits", "open", "default", "send:2", env=env).ended(0).err
+
+
+def test_circuit_whose_time_has_passed_is_listed_as_ready_for_a_probe(run, scene):
+    scene.pending("a")
+    scene.store.trip("default", "send", 1)
+    until(lambda: scene.store.now_ms() > scene.store.gates("default")[0].until_ms, "the time to pass")
+    assert "open, next job probes" in run("limits").out

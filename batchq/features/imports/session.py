@@ -213,7 +213,12 @@ class ImportSession:
         source, only_changed = input_.source, self._options.only_changed
         warn = self._reader_options(source).warn
         if locked is None or not (locked.previous or locked.state.compared_with):
-            if only_changed and not (locked and locked.state.sent):
+            if only_changed and self._options.dry_run:
+                warn(
+                    "--only-changed: a dry run does not compare the file with its last import, so it counts every row. "
+                    "The real run leaves out the unchanged rows, and may enqueue fewer jobs."
+                )
+            elif only_changed and not (locked and locked.state.sent):
                 warn("--only-changed: the file is not compared with an earlier import, so every row counts as new")
             return None
 

@@ -360,3 +360,10 @@ def test_empty_export_with_the_header_of_the_last_import_is_accepted(spool):
     load(spool, header + "a,1,2,b\n").ended(0)
     assert "warning" not in load(spool, header).ended(0).err
     load(spool, "id,qty,2026-01,950.00\n").refused(2, "--header")
+
+
+def test_dry_run_says_that_it_counts_unchanged_rows(spool):
+    load(spool, rows(range(3))).ended(0)
+    load(spool, rows(range(6)), "--only-changed", "--dry-run").ended(0, "a dry run does not compare", "fewer jobs")
+    load(spool, rows(range(6)), "--only-changed").ended(0)
+    assert work(spool) == list(range(6))
