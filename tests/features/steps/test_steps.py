@@ -280,6 +280,10 @@ async def agenerate():
     [
         (lambda job: job.step("charge", generate), "is a generator"),
         (lambda job: job.astep("charge", partial(agenerate)), "is a generator"),
+        (lambda job: job.sleep("7d"), "job.sleep: missing a required argument: 'duration'"),
+        (lambda job: job.asleep("7d"), "job.asleep: missing a required argument: 'duration'"),
+        (lambda job: job.step(int), "job.step: missing a required argument: 'function'"),
+        (lambda job: job.wait_for("approval", "7d"), "job.wait_for: too many positional arguments"),
         (lambda job: job.step(int, "7"), "expected a name"),
         (lambda job: job.wait_for("approval", timeout="soon"), "expected seconds"),
         (lambda job: job.sleep("rest", None), "expected seconds"),
@@ -290,3 +294,9 @@ def test_a_misuse_ends_the_job_at_once(app, harness, misuse, message):
     ref = app.job(name="work", durable=True)(lambda: misuse(current_job())).enqueue()
     harness.run_pending()
     assert (ref.status(), message in ref.get().errors[0]["error"]) == (State.DEAD, True)
+
+
+def test_a_type_error_inside_a_step_is_retried(app, harness):
+    ref = app.job(name="work", durable=True)(lambda: current_job().step("add", len, name="x")).enqueue()
+    harness.run_pending()
+    assert ref.status() is State.DELAYED
