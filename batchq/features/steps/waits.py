@@ -167,8 +167,8 @@ class WaitingSteps(Steps):
             return self._values.unpack(key, handler._producer.registry.types_of(handler.name), wait.data)
         error = error_of(wait, handler.name)
         error.add_note(
-            "A requeue of this job runs the child again, unless the handler has gone on to another call. In that "
-            f"case, {RESTART.format(key.label)}"
+            "A requeue of this job runs only its dead children again, unless the handler has gone on to another call. "
+            f"In that case, either requeue the child {error.job.id} to run nothing else, or {RESTART.format(key.label)}"
         )
         self._failed[current_caller()] = FailedStep(error, key.label, is_final=True)
         self._failed_waits.append(wait.key)

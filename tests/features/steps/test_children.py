@@ -84,7 +84,8 @@ def test_a_child_that_does_not_complete_raises_a_final_error(app, harness, calls
             current_job().invoke("print", child)
         except JobDead as error:
             calls.append((error.reason, error.error))
-            current_job().step("refund", int)
+            if reason != "cancelled":
+                current_job().step("refund", int)
             raise
 
     ref = parent.enqueue()
@@ -230,6 +231,7 @@ def test_advice_to_restart_names_the_steps_that_a_compensation_undid(app, kind):
         harness.run_for(60)
         advice = ref.get().errors[0]["trace"]
     assert "--from-step 'publish', or from the first step that the handler has undone" in advice
+    assert "also repeats every step and child" in advice
 
 
 @pytest.fixture
