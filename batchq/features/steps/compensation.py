@@ -2,10 +2,12 @@
 
 The job ends only after its tasks, and is dead if one of them was cut short. To keep that from happening, the tasks
 ignore each other's `cancel`, and a `gather` or `asyncio.wait` of them raises when they have all ended. Both replace
-methods of single objects. This concerns only the tasks that make calls and those that wait for them, because a job may
-also have started a task that other jobs share.
+methods of single objects.
 
 A task that is *blocked* at the cancellation, for example by a semaphore, gets it at its next wait.
+
+A *bystander* has made no call, and waits for no task that has. It may be about to undo another task's step, or it may
+be a heartbeat that never ends. If it is cancelled with its group, that takes effect only when no task can go on.
 """
 
 from __future__ import annotations
@@ -17,11 +19,14 @@ from contextvars import Context, ContextVar, copy_context
 from functools import partial
 from typing import Any
 
+from batchq import log
 from batchq.context import job_in
 from batchq.core.attempt import Prepared
 from batchq.errors import Yielded
+from batchq.features.steps.calls import running_step
+from batchq.features.steps.cancel_scopes import is_scope_cancelled
 from batchq.features.steps.saving import CannotContinue
-from batchq.features.steps.tasks import Task, awaited_by, context_of, describe_task, joiners_of
+from batchq.features.steps.tasks import Task, awaited_by, context_of, describe_task, done_callbacks, joiners_of
 from batchq.worker.classify import ends_as_cancelled
 
 #: The compensation and the task that this code belongs to. The tasks and timers that it starts inherit them.
@@ -36,27 +41,39 @@ class Compensation:
         #: The tasks that take part, and those of them whose wait was cancelled.
         self.tasks: set[Task] = set()
         self.waiters: set[Task] = set()
-        #: By task, the futures that it was waiting for at the cancellation.
+        self._bystanders: set[Task] = set()
+        #: By task, the futures that it was waiting for at the cancellation, and the reverse.
         self._awaited: dict[Task, list[Any]] = {}
-        #: The blocked tasks in which no wait has raised the cancellation yet.
+        self._joiners: dict[object, list[Task]] = {}
+        #: The blocked tasks in which no wait has raised the cancellation yet, and those in which one is about to.
         self._blocked: set[Task] = set()
-        #: The tasks that another has tried to cancel, and for each delayed join, the function that ends it.
+        self._unblocked: set[Task] = set()
+        #: The tasks whose `cancel` was ignored, and the same by the task or task group that called it.
         self._ignored: set[Task] = set()
-        self._joins: list[Callable[[], None]] = []
+        self._ignored_by: dict[object, set[Task]] = {}
+        #: For each delayed join, the function that ends it.
+        self._joins: dict[object, Callable[[], None]] = {}
         self._watchdog: Task | None = None
         self._is_stuck = self._has_ended = False
 
-    def begin(self, tasks: set[Task], callers: set[object], abandoned: set[Task]) -> None:
-        self._awaited = {task: [one for one in awaited_by(task) if one is not None] for task in tasks}
-        self._blocked = (tasks & abandoned) - self.waiters
-        for task in {*self.waiters, *tasks.intersection(callers), *joiners_of(callers, tasks)}:
+    def begin(self, tasks: set[Task], callers: set[object], abandoned: set[Task]) -> set[Task]:
+        """Call this before cancelled waits raise, and again for those of unblocked tasks. Return the blocked ones."""
+        if self.tasks:
+            tasks = {task for task in tasks if context_of(task).get(_blocked_task) in self._unblocked}
+        blocked = (tasks & abandoned) - self.waiters
+        self._blocked = (self._blocked - self._unblocked) | blocked
+        self._unblocked.clear()
+        for task in tasks:
+            self._awaited[task] = [one for one in awaited_by(task) if one is not None]
+            for future in self._awaited[task]:
+                self._joiners.setdefault(future, []).append(task)
+            self._protect(task)
+            task.get_loop().call_soon(_blocked_task.set, task if task in blocked else None, context=context_of(task))
+        for task in {*self.waiters - self.tasks, *tasks.intersection(callers), *joiners_of(callers, tasks)}:
             self._add(task)
-        for task in self._blocked:
-            task.get_loop().call_soon(_blocked_task.set, task, context=context_of(task))
-        for task, futures in self._awaited.items():
-            join: Any = getattr(task, "_fut_waiter", None)
-            if futures and join not in futures and (task in self.tasks or task is self._job.scratch.handler_task):
-                self._delay_join(join, futures)
+        for task in tasks & {*self.tasks, self._job.scratch.handler_task}:
+            self._delay_join(task)
+        return blocked
 
     def note_handler_ended(self) -> None:
         """A TaskGroup also cancels the task that runs it, and that must not take effect later."""
@@ -66,8 +83,10 @@ class Compensation:
         self._has_ended = True
         if self._watchdog is not None:
             self._watchdog.cancel()
-        for task in self.tasks:
+        for task in self.tasks | self._bystanders:
             del task.cancel
+        for task in self._bystanders.intersection(self._ignored):
+            task.cancel()
         # An interrupted join may raise the JobCancelled of a task that had finished.
         if (reason := self._cancel_reason()) is not None:
             self._job.scratch.end(reason)
@@ -80,10 +99,9 @@ class Compensation:
     def add_waiter(self, task: Task) -> None:
         """Call this in a task whose wait is cancelled."""
         self.waiters.add(task)
-        self._blocked.discard(_blocked_task.get())
+        if (blocked := _blocked_task.get()) in self._blocked:
+            self._unblocked.add(blocked)
         self.enter()
-        if self.tasks:
-            self._add(task)
 
     def unblock(self) -> Task | None:
         """If a task that was blocked is making a call, return it. From here on, it takes part."""
@@ -92,7 +110,25 @@ class Compensation:
         if self._has_ended:
             raise asyncio.CancelledError
         self._add(task)
+        self._add_joiners(task)
         return task
+
+    def cancelled_by(self, canceller: object) -> set[Task]:
+        """Return the tasks that this one has tried to cancel, and that compensate instead."""
+        return self.tasks.intersection(self._ignored_by.get(canceller, ()))
+
+    def cancel_bystanders(self) -> bool:
+        """Call this when no task can go on. Return whether that may have changed."""
+        bystanders = self._bystanders & self._ignored
+        # A task that still compensates may wait for its own heartbeat, and then unblock the rest of its group.
+        compensating = {task for task in self.tasks if not task.done()}
+        unfinished_groups = [group for group in self._ignored_by.values() if group & compensating]
+        for task in bystanders.difference(*unfinished_groups) or bystanders:
+            self._bystanders.remove(task)
+            self._ignored.remove(task)
+            del task.cancel
+            task.cancel()
+        return bool(bystanders)
 
     @property
     def cancels_next_wait(self) -> bool:
@@ -111,10 +147,22 @@ class Compensation:
         """Whether the attempt has ended, or the worker is ending it."""
         return self._job.scratch.ended is not None or self._cancel_reason() is not None
 
+    def check_protected(self, task: Task) -> None:
+        if task not in self.tasks and is_scope_cancelled():
+            raise CannotContinue(
+                f"{describe_task(task)} was started inside an anyio task group that the job's cancellation has "
+                "reached. Start it with asyncio.TaskGroup, and then requeue the job."
+            )
+
     def check_finished(self, callers: set[object]) -> None:
         """Keep the JobCancelled of one task from hiding that another has not finished its compensation."""
         for task in sorted(self.tasks - {asyncio.current_task()}, key=asyncio.Task.get_name):
-            if (not task.done() or task.cancelled()) and (task in callers or self._was_reached(task)):
+            is_unfinished = not task.done() or task.cancelled()
+            if is_unfinished and task in self._blocked and not self._was_reached(task):
+                # It may be an idle reader of a queue.
+                why = f"{describe_task(task)} did not get JobCancelled, because it was blocked outside a wait."
+                log.event("warning", "task_abandoned", queue=self._job.claim.queue, job=self._job.claim.id, why=why)
+            elif is_unfinished and (task in callers or self._was_reached(task)):
                 raise CannotContinue(
                     f"{describe_task(task)} has not finished its compensation, because it was cancelled or abandoned. "
                     "Do its work in steps and let it return, and then requeue the job."
@@ -131,11 +179,23 @@ class Compensation:
         return None if (reason := self._job.scratch.cancel_reason) is None else reason()
 
     def _add(self, task: Task) -> None:
-        if task not in self.tasks:
-            self.tasks.add(task)
-            task.cancel = partial(self._cancel, task, task.cancel)  # type: ignore[method-assign]
+        self._protect(task)
+        self.tasks.add(task)
+        self._bystanders.discard(task)
         if task in self._blocked:
             self._start_watchdog()
+
+    def _add_joiners(self, task: Task) -> None:
+        for joiner in self._joiners.pop(task, ()):
+            if joiner in self._bystanders and task in awaited_by(joiner):
+                self._add(joiner)
+                self._delay_join(joiner)
+                self._add_joiners(joiner)
+
+    def _protect(self, task: Task) -> None:
+        if task not in self.tasks and task not in self._bystanders:
+            self._bystanders.add(task)
+            task.cancel = partial(self._cancel, task, task.cancel)  # type: ignore[method-assign]
 
     def _cancel(self, task: Task, cancel: Callable[[object], bool], msg: object = None) -> bool:
         """The job's other tasks cannot cancel it. Its own code can, such as a timeout in its step."""
@@ -143,13 +203,31 @@ class Compensation:
             # A TaskGroup cancels its tasks only once.
             self._ignored.discard(task)
             self._cancel_ignored()
-        elif job_in(copy_context()) is self._job and _owner.get() != (self, task) and not self._is_stuck:
+        elif self._must_ignore_cancel(task):
+            groups = (getattr(callback, "__self__", None) for callback in done_callbacks(task))
+            group = next((one for one in groups if isinstance(one, asyncio.TaskGroup)), None)
             self._ignored.add(task)
+            self._ignored_by.setdefault(group or asyncio.current_task(), set()).add(task)
             # A TaskGroup cancels from a callback, and gives its tasks any time to compensate.
-            if asyncio.current_task() is not None:
+            if asyncio.current_task() is not None or task in self._bystanders:
                 self._start_watchdog()
             return not task.done()
         return cancel(msg)
+
+    def _must_ignore_cancel(self, task: Task) -> bool:
+        if self._is_stuck or job_in(copy_context()) is not self._job:
+            return False
+        is_in_step, is_own = running_step.get() is not None, _blocked_task.get() is task
+        if task in self.tasks:
+            return _owner.get() != (self, task) and not (is_in_step and is_own)
+        if is_in_step or is_own:
+            return False
+        if (canceller := asyncio.current_task()) is None:
+            return bool(done_callbacks(task))
+        if canceller in self._bystanders or canceller.cancelling():
+            return False
+        # A loop that cancels all of a handler's tasks acts like a task group.
+        return bool(done_callbacks(task)) or canceller in self._ignored_by
 
     def _cancel_ignored(self) -> None:
         ignored, self._ignored = self._ignored, set()
@@ -165,12 +243,15 @@ class Compensation:
         with suppress(Exception, Yielded):
             await self._until_stuck()
             self._is_stuck = True
-            for end_if_ready in self._joins:
+            for end_if_ready in self._joins.values():
                 end_if_ready()
             self._cancel_ignored()
 
-    def _delay_join(self, join: Any, joined: list[Any]) -> None:
+    def _delay_join(self, joiner: Task) -> None:
         """The handler may close what the tasks share, or take an error for a result. A failure is raised first."""
+        join: Any = getattr(joiner, "_fut_waiter", None)
+        if not (joined := self._awaited[joiner]) or join in joined or join in self._joins:
+            return
         unfinished: set[Task] = set()
         outcomes: list[Callable[[], None]] = []
         set_exception = join.set_exception
@@ -199,7 +280,7 @@ class Compensation:
             end_if_ready()
 
         join.set_result, join.set_exception = partial(hold, join.set_result), partial(hold, set_exception)
-        self._joins.append(end_if_ready)
+        self._joins[join] = end_if_ready
         end_if_ready()
 
 

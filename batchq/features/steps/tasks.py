@@ -75,6 +75,11 @@ def joiners_of(some: Iterable[object], tasks: Iterable[Task]) -> list[Task]:
     return found
 
 
+def done_callbacks(task: Task) -> list[object]:
+    """A task has one for each task group, join or other task that waits for it."""
+    return [callback for callback, _ in getattr(task, "_callbacks", None) or ()]
+
+
 def _unfinished(futures: Collection[Any]) -> list[object]:
     """Replace each `gather` with its parts."""
     found: list[object] = []

@@ -1,13 +1,19 @@
-"""A task that is blocked outside a wait when its job is cancelled also compensates, or else the job is dead."""
+"""A task that is blocked outside a wait when its job is cancelled also compensates, once it can go on."""
 
 import asyncio
 import contextlib
 import contextvars
+import re
 
+import anyio
 import pytest
 
 from batchq import JobCancelled, State, current_job
 from tests.features.steps.joins import anyio_group, gather, group, group_whose_body_waits, one_by_one
+from tests.support.ordering import let_other_tasks_run, work_until_waited_for
+from tests.support.waiting import DEADLINE_S
+
+JOINS = [asyncio.gather, gather, group, group_whose_body_waits, anyio_group, one_by_one]
 
 
 @pytest.fixture(autouse=True)
@@ -65,9 +71,84 @@ def test_tasks_behind_a_semaphore_compensate(cancel, refund_if_cancelled, note, 
         await join(*(book(name, semaphore) for name in "abc"))
 
     assert cancel(trip) is None
-    # A task group cancels a task that has not begun.
-    names = "abc" if charges_first or "charge c" in calls else "ab"
-    assert sorted(calls) == [f"{action} {name}" for action in ("charge", "refund") for name in names]
+    assert sorted(calls) == [f"{action} {name}" for action in ("charge", "refund") for name in "abc"]
+
+
+@pytest.mark.parametrize("beside", [[], ["taxi"]])
+@pytest.mark.parametrize("is_subtask_blocked", [False, True])
+@pytest.mark.parametrize("join", JOINS)
+def test_a_blocked_task_undoes_a_step_of_another_task(
+    cancel, refund_if_cancelled, note, calls, join, is_subtask_blocked, beside
+):
+    async def charge(name):
+        await current_job().astep(f"charge {name}", note, f"charge {name}")
+
+    async def confirm(name, semaphore):
+        async with semaphore:
+            await directly(name)
+
+    async def book(name, semaphore):
+        await asyncio.create_task(charge(name))
+        confirmation = confirm(name, semaphore)
+        await refund_if_cancelled(name, gather(confirmation) if is_subtask_blocked else confirmation)
+
+    async def trip():
+        semaphore = asyncio.Semaphore(1)
+        await join(*map(directly, beside), *(book(name, semaphore) for name in "abcd"))
+
+    assert cancel(trip) is None
+    assert sorted(calls) == [f"{action} {name}" for action in ("charge", "refund") for name in "abcd"]
+
+
+@pytest.mark.parametrize("join", JOINS)
+def test_an_unblocked_task_gets_time_to_reach_its_wait(cancel, note, calls, join, monkeypatch):
+    async def book(name, semaphore):
+        async with semaphore:
+            if name != "a":
+                await work_until_waited_for()
+            try:
+                await directly(name)
+            except JobCancelled:
+                monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", DEADLINE_S)
+                await current_job().astep(f"refund {name}", note, name)
+                raise
+
+    async def trip():
+        semaphore = asyncio.Semaphore(1)
+        await join(*(book(name, semaphore) for name in "abc"))
+
+    assert (cancel(trip), calls) == (None, ["a", "b", "c"])
+
+
+async def beside_a_task(name):
+    heartbeat = asyncio.create_task(asyncio.Event().wait())
+    try:
+        await directly(name)
+    finally:
+        heartbeat.cancel()
+        await asyncio.wait([heartbeat])
+
+
+async def beside_a_task_of_a_group(name):
+    try:
+        await group_whose_body_waits(directly(name), asyncio.Event().wait())
+    except ExceptionGroup as errors:
+        raise errors.exceptions[0] from None
+
+
+@pytest.mark.parametrize("slots", [1, 3])
+@pytest.mark.parametrize("confirm", [beside_a_task, beside_a_task_of_a_group])
+@pytest.mark.parametrize("join", JOINS)
+def test_tasks_stop_their_background_tasks_and_compensate(cancel, refund_if_cancelled, calls, join, confirm, slots):
+    async def book(name, semaphore):
+        async with semaphore:
+            await refund_if_cancelled(name, confirm(name))
+
+    async def trip():
+        semaphore = asyncio.Semaphore(slots)
+        await join(directly("taxi"), *(book(name, semaphore) for name in "abc"))
+
+    assert (cancel(trip), sorted(calls)) == (None, ["refund a", "refund b", "refund c"])
 
 
 def test_a_task_behind_a_semaphore_starts_no_child(app, cancel, note, calls):
@@ -100,7 +181,7 @@ def test_a_task_compensates_for_a_shielded_wait(cancel, refund_if_cancelled, cal
 
 
 @pytest.mark.parametrize("join", [asyncio.gather, gather, group, anyio_group, one_by_one])
-def test_a_task_with_a_step_that_stays_blocked_leaves_the_job_dead(cancel, refund_if_cancelled, calls, join):
+def test_a_task_with_a_step_that_stays_blocked_is_logged(cancel, refund_if_cancelled, calls, join, caplog):
     async def book_hotel():
         asyncio.current_task().set_name("hotel")
         await current_job().astep("charge", int)
@@ -109,8 +190,47 @@ def test_a_task_with_a_step_that_stays_blocked_leaves_the_job_dead(cancel, refun
     async def trip():
         await join(refund_if_cancelled("taxi", directly("taxi")), book_hotel())
 
+    assert (cancel(trip), calls) == (None, ["refund taxi"])
+    assert re.search("The task 'hotel' .* did not get JobCancelled", caplog.text)
+
+
+def test_a_compensation_in_an_anyio_group_can_use_anyio(cancel, calls):
+    async def refund():
+        await let_other_tasks_run()
+        async with anyio.Lock():
+            calls.append("refund")
+
+    async def book_hotel():
+        try:
+            await directly("hotel")
+        except JobCancelled:
+            await current_job().astep("refund", refund)
+            raise
+
+    async def trip():
+        await anyio_group(directly("taxi"), book_hotel())
+
+    assert (cancel(trip), calls) == (None, ["refund"])
+
+
+@pytest.mark.parametrize("join", [anyio_group, group])
+def test_tasks_that_anyio_would_cancel_at_once_leave_the_job_dead(cancel, note, calls, join):
+    async def book_hotel():
+        try:
+            await directly("hotel")
+        except JobCancelled:
+            await current_job().asleep("settle", 1)
+            await join(current_job().astep("refund", note, "refund"))
+            raise
+
+    async def trip():
+        await anyio_group(directly("taxi"), book_hotel())
+
     job = cancel(trip)
-    assert (job.state, job.errors[0]["error"][:16], calls) == (State.DEAD, "The task 'hotel'", ["refund taxi"])
+    if join is group:
+        assert (job, calls) == (None, ["refund"])
+    else:
+        assert (job.state, "Start it with asyncio.TaskGroup" in job.errors[0]["error"]) == (State.DEAD, True)
 
 
 def test_a_handler_can_cancel_a_task_that_is_idle_after_its_compensation(cancel, note, calls):

@@ -5,7 +5,7 @@ parent ends. The handlers draw nothing, because their store calls run in threads
 """
 
 import asyncio
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import dataclass, field
 
 from batchq import JobCancelled, JobDead, ResultCode, SignalTimeout, current_job
@@ -31,6 +31,8 @@ class Booking:
     parts: list
     seconds: float
     undo: list[str]
+    #: Its parts run their steps in subtasks, and then wait one at a time.
+    has_lock: bool
     is_finished: bool = False
 
     def walk(self):
@@ -39,7 +41,7 @@ class Booking:
             yield from part.walk()
 
     def __repr__(self):
-        return f"{self.name}: {self.kind} {self.parts or self.seconds} {self.undo}"
+        return f"{self.name}: {self.kind}{' with a lock' * self.has_lock} {self.parts or self.seconds} {self.undo}"
 
 
 @dataclass(eq=False)
@@ -105,6 +107,8 @@ class Compensations(Part):
             self.world.tell("on_removal", queue)
             return cancel(queue, ids)
 
+        self.world.patch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", 0)
+        self.world.patch.setattr("batchq.features.steps.concurrent.POLL_S", 0)
         self.world.patch.setattr(store, "enqueue", enqueue_or_lose)
         self.world.patch.setattr(store, "cancel", cancel_and_tell)
 
@@ -114,10 +118,12 @@ class Compensations(Part):
 
     # -- the handler
 
-    async def _book(self, trip, booking, child):
-        await self._step(trip, f"book {booking.name}")
+    async def _book(self, trip, booking, child, lock=None):
+        step = self._step(trip, f"book {booking.name}")
+        await (step if lock is None else asyncio.create_task(step))
         try:
-            await self._wait(trip, booking, child)
+            async with lock or nullcontext():
+                await self._wait(trip, booking, child)
             booking.is_finished = True
         except* JobCancelled:
             for number, kind in enumerate(booking.undo):
@@ -141,7 +147,8 @@ class Compensations(Part):
                 trip.job_ids.add(error.job.id)
                 self._check(trip, False, "a parent gets its child's end", f"got {error.reason} at {name}")
         else:
-            await join(booking.kind, *(self._book(trip, part, child) for part in booking.parts))
+            lock = asyncio.Lock() if booking.has_lock else None
+            await join(booking.kind, *(self._book(trip, part, child, lock) for part in booking.parts))
 
     async def _step(self, trip, name, undone=None):
         world = self.world
@@ -180,7 +187,7 @@ class Compensations(Part):
         size = 0 if kind not in JOINS else 1 if kind == "child" else 2
         parts = [self._draw(f"{name}.{number}", depth + 1) for number in range(size)]
         undo = [*rng.choices(("step", "sleep"), k=rng.randint(0, 2)), "step"]
-        return Booking(name, kind, parts, rng.choice((1, 10, 30)), undo)
+        return Booking(name, kind, parts, rng.choice((1, 10, 30)), undo, has_lock=size > 1 and self.world.chance(0.3))
 
     def enqueue(self):
         world, rng = self.world, self.rng

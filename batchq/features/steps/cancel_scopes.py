@@ -1,0 +1,18 @@
+"""An anyio task group cancels its scope when its first task has compensated. That interrupts all later work in it."""
+
+from __future__ import annotations
+
+import math
+import sys
+from contextlib import AbstractContextManager, nullcontext
+
+
+def shield_from_scopes() -> AbstractContextManager[object]:
+    """Without this, a library that uses anyio, such as httpx, would wait for a cancellation that its task ignores."""
+    anyio = sys.modules.get("anyio")
+    return nullcontext() if anyio is None else anyio.CancelScope(shield=True)
+
+
+def is_scope_cancelled() -> bool:
+    anyio = sys.modules.get("anyio")
+    return anyio is not None and anyio.current_effective_deadline() == -math.inf
