@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import pickle
+import sys
 from hashlib import sha256
 from typing import Any
 
@@ -34,3 +35,17 @@ def contents_of(array: Any) -> tuple[object, ...]:
     # An array that was computed from others warns if its gradient is read.
     gradient = getattr(array, "grad", None) if getattr(array, "is_leaf", False) else None
     return str(array.dtype), tuple(array.shape), digest.digest(), attributes, gradient
+
+
+def with_zero_padding(value: Any) -> Any:
+    """The bytes between the fields of a NumPy record are arbitrary, but its pickle includes them."""
+    numpy = sys.modules.get("numpy")
+    if numpy is None or type(value) is not numpy.ndarray or not (names := value.dtype.names):
+        return value
+    if value.itemsize == sum(value.dtype[name].itemsize for name in names):
+        return value
+    copy = numpy.zeros(value.shape, value.dtype)
+    for name in names:
+        copy[name] = value[name]
+    copy.flags.writeable = value.flags.writeable
+    return copy

@@ -19,7 +19,7 @@ from types import CodeType, FunctionType, MethodType, ModuleType, SimpleNamespac
 from typing import Any, NamedTuple
 
 from batchq.errors import ConfigError
-from batchq.features.parallel.arrays import contents_of, has_unstable_pickle
+from batchq.features.parallel.arrays import contents_of, has_unstable_pickle, with_zero_padding
 
 #: These count only by their names.
 _BUILT_IN = sys.stdlib_module_names | {"batchq"}
@@ -164,7 +164,7 @@ class _Pickler(pickle.Pickler):
             if has_unstable_pickle(value):
                 return type(value), (), contents_of(value)
             reducer = copyreg.dispatch_table.get(type(value))
-            reduced = reducer(value) if reducer else value.__reduce_ex__(5)
+            reduced = reducer(value) if reducer else with_zero_padding(value).__reduce_ex__(5)
         except RecursionError:
             raise
         except Exception:  # noqa: BLE001 - a class may refuse with any error

@@ -93,6 +93,16 @@ def test_address_in_a_text_model_is_no_change():
     assert digest(first) == digest(second) != digest(changed)
 
 
+def test_padding_in_records_is_no_change():
+    """The nodes of scikit-learn's trees have such padding."""
+    import numpy as np
+
+    node = np.dtype([("is_leaf", "u1"), ("left", "<u2")], align=True)
+    first, second, changed = (np.frombuffer(data, node) for data in (b"\1a\2\0", b"\1b\2\0", b"\1a\3\0"))
+    digest = Fingerprints().of_item
+    assert digest(first) == digest(second) != digest(changed)
+
+
 def test_value_that_is_nested_too_deeply_is_unknown():
     source = "class Node: ...\nnode = Node()\nnode.neighbors = {node}\ndef f(x): return node"
     assert fingerprint(source) == fingerprint(source)
