@@ -167,8 +167,9 @@ class WaitingSteps(Steps):
             return self._values.unpack(key, handler._producer.registry.types_of(handler.name), wait.data)
         error = error_of(wait, handler.name)
         error.add_note(
-            "A requeue of this job runs only its dead children again, unless the handler has gone on to another call. "
-            f"In that case, either requeue the child {error.job.id} to run nothing else, or {RESTART.format(key.label)}"
+            "Fix the cause, and requeue this job. Only its dead children run again.\n"
+            "If the handler has caught this error and made another call, that has no effect. Either requeue only the "
+            f"child {error.job.id}, or {RESTART.format(key.label)}"
         )
         self._failed[current_caller()] = FailedStep(error, key.label, is_final=True)
         self._failed_waits.append(wait.key)
