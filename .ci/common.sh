@@ -22,6 +22,10 @@ tree=$(export GIT_INDEX_FILE=$scratch/index && git read-tree HEAD && git add -A 
 
 EVERYTHING='.[test,test-apps,dev,docs]'
 
+# This build is optimized. With one that is not, such as pyenv's, each process that a test starts takes a third longer.
+micromamba create -y -q -p "$scratch/python" -c conda-forge python==3.11.17 || exit
+PATH=$scratch/python/bin:$PATH
+
 steps=()
 failed_steps=()
 declare -A verdicts

@@ -10,7 +10,7 @@ from batchq import App, State, Word
 from batchq.features.schedules.queries import list_schedules, resume_schedule
 from tests.support.waiting import until
 
-from .deployment import V0_2, releases_since
+from .deployment import RELEASES, V0_2, releases_since
 from .report import describe
 from .scenario import IMPORT, ROWS, VALUE
 from .snapshot import restore
@@ -20,6 +20,8 @@ START = ("start", "tasks:app", "-n", "1", "--sweep", "50ms")
 #: A master waits for a third of its `lease` setting before it recovers the jobs of an expired lease.
 RECOVER = (*START, "--lease", "3s")
 
+#: The gate reads the data of every release, and finishes its jobs. The other tests use only the oldest there.
+since_0_1 = pytest.mark.parametrize("released", oldest_in_gate(RELEASES), indirect=True)
 since_0_2 = pytest.mark.parametrize("released", oldest_in_gate(releases_since(V0_2)), indirect=True)
 
 
@@ -62,6 +64,7 @@ def test_jobs_in_every_state_finish(released, app, deployment):
     assert_jobs_finish(app, deployment)
 
 
+@since_0_1
 def test_batches_finish_and_call_back_once(released, app, deployment):
     batches = {batch.name: app.get_batch(batch.id) for batch in app.batches()}
     with batches["open"]:
@@ -71,6 +74,7 @@ def test_batches_finish_and_call_back_once(released, app, deployment):
     assert dict(batches["partial"].results(timeout=30)) == {"partial-1": 1, "partial-2": 2}
 
 
+@since_0_1
 def test_waiting_jobs_run_only_when_allowed(released, app, deployment):
     with deployment.running(*RECOVER, "-q", "limits,later,paused"):
         until(
@@ -85,6 +89,7 @@ def test_waiting_jobs_run_only_when_allowed(released, app, deployment):
     assert not any(gate.busy or gate.waiting for gate in app.gates("limits"))
 
 
+@since_0_1
 def test_inbox_and_fallback_files_are_delivered_once(released, app, deployment):
     deployment.cli(*START, "-q", "files,late", "--burst")
     assert sorted(deployment.runs()) == ["file-1", "file-2", "file-3"]
@@ -93,6 +98,7 @@ def test_inbox_and_fallback_files_are_delivered_once(released, app, deployment):
     assert [path for path in deployment.spool.glob("inbox/*/*") if path.parent.name != "recent"] == []
 
 
+@since_0_1
 def test_interrupted_import_resumes(released, deployment):
     [state] = deployment.folder.glob("queue.imports/*.json")
     deployment.cli(*IMPORT)

@@ -8,10 +8,11 @@ from tests.support.waiting import until
 from .deployment import V0_4, releases_since
 from .scenario_0_4 import START, edit, finish_durable_jobs, import_stock
 from .snapshot import restore
+from .variants import oldest_in_gate
 
 VOTES = [{"by": "ann"}, {"by": "bo"}]
 
-since_0_4 = pytest.mark.parametrize("released", releases_since(V0_4), indirect=True)
+since_0_4 = pytest.mark.parametrize("released", oldest_in_gate(releases_since(V0_4)), indirect=True)
 
 
 @since_0_4

@@ -13,6 +13,7 @@ from batchq.spool.inbox import Census, census, drop
 from batchq.stores.fallback.forward import RedisDrain
 
 from .deployment import RELEASES, has_commit
+from .variants import oldest_in_gate
 
 #: Runs under a release, and exits after storing the jobs of a file but before deleting the file.
 CRASH = """
@@ -49,7 +50,7 @@ def finish_jobs(store, worker):
     return sorted(numbers)
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", oldest_in_gate(RELEASES))
 def test_partly_stored_files_are_finished_without_duplicates(deployment, app, release):
     if not has_commit(release):
         pytest.skip("needs git and the history of the releases")

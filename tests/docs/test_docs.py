@@ -124,10 +124,14 @@ def test_page_code_blocks_run_successfully(
     require(*{"celery.md": ["celery"], "outbox.md": ["sqlalchemy"]}.get(page.name, []))
     receiver = Receiver()
     (tmp_path / "run").mkdir()
+    outage_call = """batchq enqueue greet --args '["Alan"]'"""
     replacements = {
         "https://example.org": receiver.url,
         "webhooks.register(app,": "webhooks.register(app, allow=['127.0.0.1/32'],",
         "redis://127.0.0.1:6379/0": server,
+        "127.0.0.1:1": f"127.0.0.1:{free_port()}",
+        # This call is meant to fail, so it does not need the tests' patient timeout.
+        outage_call: f"BATCHQ_ENQUEUE_TIMEOUT=1s {outage_call}",
         "/run/batchq": str(tmp_path / "run"),
         **{port: str(free_port()) for port in ("8080", "9464")},
     }
