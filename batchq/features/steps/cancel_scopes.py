@@ -10,7 +10,11 @@ from contextlib import AbstractContextManager, nullcontext
 def shield_from_scopes() -> AbstractContextManager[object]:
     """Without this, a library that uses anyio, such as httpx, would wait for a cancellation that its task ignores."""
     anyio = sys.modules.get("anyio")
-    return nullcontext() if anyio is None else anyio.CancelScope(shield=True)
+    # A deadline comes from the handler, and still applies.
+    if anyio is None or math.isfinite(anyio.current_effective_deadline()):
+        return nullcontext()
+    shield: AbstractContextManager[object] = anyio.CancelScope(shield=True)
+    return shield
 
 
 def is_scope_cancelled() -> bool:

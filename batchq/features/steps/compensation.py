@@ -42,6 +42,8 @@ class Compensation:
         self.tasks: set[Task] = set()
         self.waiters: set[Task] = set()
         self._bystanders: set[Task] = set()
+        #: The blocked tasks for which nothing was waiting, such as the idle readers of a queue.
+        self._detached: set[Task] = set()
         #: By task, the futures that it was waiting for at the cancellation, and the reverse.
         self._awaited: dict[Task, list[Any]] = {}
         self._joiners: dict[object, list[Task]] = {}
@@ -51,8 +53,8 @@ class Compensation:
         #: The tasks whose `cancel` was ignored, and the same by the task or task group that called it.
         self._ignored: set[Task] = set()
         self._ignored_by: dict[object, set[Task]] = {}
-        #: For each delayed join, the function that ends it.
-        self._joins: dict[object, Callable[[], None]] = {}
+        #: For each delayed join, a function that ends it if only bystanders are left.
+        self._joins: dict[Any, Callable[[], None]] = {}
         self._watchdog: Task | None = None
         self._is_stuck = self._has_ended = False
 
@@ -63,6 +65,8 @@ class Compensation:
         blocked = (tasks & abandoned) - self.waiters
         self._blocked = (self._blocked - self._unblocked) | blocked
         self._unblocked.clear()
+        # Each caller has one callback of batchq's own.
+        self._detached.update(task for task in blocked if len(done_callbacks(task)) == (task in callers))
         for task in tasks:
             self._awaited[task] = [one for one in awaited_by(task) if one is not None]
             for future in self._awaited[task]:
@@ -117,8 +121,13 @@ class Compensation:
         """Return the tasks that this one has tried to cancel, and that compensate instead."""
         return self.tasks.intersection(self._ignored_by.get(canceller, ()))
 
-    def cancel_bystanders(self) -> bool:
+    def give_up_on_bystanders(self) -> bool:
         """Call this when no task can go on. Return whether that may have changed."""
+        joins = [join for join in self._joins if not join.done()]
+        for join in joins:
+            self._joins[join]()
+        if any(join.done() for join in joins):
+            return True
         bystanders = self._bystanders & self._ignored
         # A task that still compensates may wait for its own heartbeat, and then unblock the rest of its group.
         compensating = {task for task in self.tasks if not task.done()}
@@ -147,6 +156,9 @@ class Compensation:
         """Whether the attempt has ended, or the worker is ending it."""
         return self._job.scratch.ended is not None or self._cancel_reason() is not None
 
+    def has_failed(self, task: Any) -> bool:
+        return task in self.tasks and (error := _error_of(task)) is not None and not ends_as_cancelled(error)
+
     def check_protected(self, task: Task) -> None:
         if task not in self.tasks and is_scope_cancelled():
             raise CannotContinue(
@@ -158,8 +170,7 @@ class Compensation:
         """Keep the JobCancelled of one task from hiding that another has not finished its compensation."""
         for task in sorted(self.tasks - {asyncio.current_task()}, key=asyncio.Task.get_name):
             is_unfinished = not task.done() or task.cancelled()
-            if is_unfinished and task in self._blocked and not self._was_reached(task):
-                # It may be an idle reader of a queue.
+            if is_unfinished and task in self._blocked and task in self._detached and not self._was_reached(task):
                 why = f"{describe_task(task)} did not get JobCancelled, because it was blocked outside a wait."
                 log.event("warning", "task_abandoned", queue=self._job.claim.queue, job=self._job.claim.id, why=why)
             elif is_unfinished and (task in callers or self._was_reached(task)):
@@ -243,8 +254,8 @@ class Compensation:
         with suppress(Exception, Yielded):
             await self._until_stuck()
             self._is_stuck = True
-            for end_if_ready in self._joins.values():
-                end_if_ready()
+            for end_join in self._joins.values():
+                end_join()
             self._cancel_ignored()
 
     def _delay_join(self, joiner: Task) -> None:
@@ -252,24 +263,28 @@ class Compensation:
         join: Any = getattr(joiner, "_fut_waiter", None)
         if not (joined := self._awaited[joiner]) or join in joined or join in self._joins:
             return
-        unfinished: set[Task] = set()
+        unfinished = {task for task in joined if task in self.tasks or task in self._bystanders}
         outcomes: list[Callable[[], None]] = []
         set_exception = join.set_exception
 
         def end_if_ready() -> None:
-            if not unfinished:
-                # A blocked task may have been added since.
-                for task in self.tasks.intersection(joined):
-                    if not task.done():
-                        unfinished.add(task)
-                        task.add_done_callback(on_done)
-            if join.done() or (unfinished and not self.is_interrupted and not self._is_stuck):
+            if not unfinished or self.is_interrupted or self._is_stuck:
+                end()
+
+        def end_without_bystanders() -> None:
+            if unfinished.isdisjoint(self.tasks) or self._is_stuck:
+                end()
+
+        def end() -> None:
+            if join.done():
                 return
             failed = ((one, error) for one in joined if (error := _error_of(one)) is not None)
             if errors := [error for one, error in failed if one in self.tasks or ends_as_cancelled(error)]:
                 set_exception(min(errors, key=ends_as_cancelled))
             elif outcomes:
                 outcomes[0]()
+            for task in unfinished if join.done() else ():
+                task.remove_done_callback(on_done)
 
         def hold(method: Callable[[object], None], value: object) -> None:
             outcomes.append(partial(method, value))
@@ -280,8 +295,11 @@ class Compensation:
             end_if_ready()
 
         join.set_result, join.set_exception = partial(hold, join.set_result), partial(hold, set_exception)
-        self._joins[join] = end_if_ready
-        end_if_ready()
+        self._joins[join] = end_without_bystanders
+        for task in unfinished:
+            task.add_done_callback(on_done)
+        if unfinished & self._bystanders:
+            self._start_watchdog()
 
 
 def _error_of(task: Task) -> BaseException | None:

@@ -3,13 +3,14 @@
 import asyncio
 import contextlib
 import contextvars
+import math
 import re
 
 import anyio
 import pytest
 
 from batchq import JobCancelled, State, current_job
-from tests.features.steps.joins import anyio_group, gather, group, group_whose_body_waits, one_by_one
+from tests.features.steps.joins import anyio_group, gather, group, group_whose_body_waits, one_by_one, race
 from tests.support.ordering import let_other_tasks_run, work_until_waited_for
 from tests.support.waiting import DEADLINE_S
 
@@ -129,6 +130,14 @@ async def beside_a_task(name):
         await asyncio.wait([heartbeat])
 
 
+async def in_a_race(name):
+    heartbeat = asyncio.create_task(asyncio.Event().wait())
+    try:
+        await race(heartbeat, asyncio.create_task(directly(name)))
+    finally:
+        heartbeat.cancel()
+
+
 async def beside_a_task_of_a_group(name):
     try:
         await group_whose_body_waits(directly(name), asyncio.Event().wait())
@@ -137,7 +146,7 @@ async def beside_a_task_of_a_group(name):
 
 
 @pytest.mark.parametrize("slots", [1, 3])
-@pytest.mark.parametrize("confirm", [beside_a_task, beside_a_task_of_a_group])
+@pytest.mark.parametrize("confirm", [beside_a_task, in_a_race, beside_a_task_of_a_group])
 @pytest.mark.parametrize("join", JOINS)
 def test_tasks_stop_their_background_tasks_and_compensate(cancel, refund_if_cancelled, calls, join, confirm, slots):
     async def book(name, semaphore):
@@ -181,7 +190,7 @@ def test_a_task_compensates_for_a_shielded_wait(cancel, refund_if_cancelled, cal
 
 
 @pytest.mark.parametrize("join", [asyncio.gather, gather, group, anyio_group, one_by_one])
-def test_a_task_with_a_step_that_stays_blocked_is_logged(cancel, refund_if_cancelled, calls, join, caplog):
+def test_a_task_with_a_step_that_stays_blocked_is_reported(cancel, refund_if_cancelled, calls, join, caplog):
     async def book_hotel():
         asyncio.current_task().set_name("hotel")
         await current_job().astep("charge", int)
@@ -190,8 +199,14 @@ def test_a_task_with_a_step_that_stays_blocked_is_logged(cancel, refund_if_cance
     async def trip():
         await join(refund_if_cancelled("taxi", directly("taxi")), book_hotel())
 
-    assert (cancel(trip), calls) == (None, ["refund taxi"])
-    assert re.search("The task 'hotel' .* did not get JobCancelled", caplog.text)
+    job = cancel(trip)
+    assert calls == ["refund taxi"]
+    if join is one_by_one:
+        # Nothing waits for the task, so it may be an idle reader of a queue.
+        assert job is None
+        assert re.search("The task 'hotel' .* did not get JobCancelled", caplog.text)
+    else:
+        assert (job.state, job.errors[0]["error"][:16]) == (State.DEAD, "The task 'hotel'")
 
 
 def test_a_compensation_in_an_anyio_group_can_use_anyio(cancel, calls):
@@ -289,3 +304,105 @@ def test_a_task_that_waits_for_its_turn_to_compensate_is_not_cancelled(cancel, n
         await group_whose_body_waits(directly("taxi"), book_hotel())
 
     assert (cancel(trip), calls) == (None, ["refund"])
+
+
+def test_a_gather_raises_after_the_tasks_that_were_unblocked(cancel, note, calls, monkeypatch):
+    async def book(name, semaphore):
+        async with semaphore:
+            if name != "a":
+                monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", DEADLINE_S)
+                await let_other_tasks_run()
+            await current_job().astep(f"charge {name}", note, name)
+            await directly(name)
+
+    async def trip():
+        semaphore = asyncio.Semaphore(1)
+        try:
+            await asyncio.gather(*(book(name, semaphore) for name in "abc"))
+        except JobCancelled:
+            await current_job().astep("refund", note, "".join(calls))
+            raise
+
+    assert (cancel(trip), calls) == (None, ["a", "b", "c", "abc"])
+
+
+def test_the_background_tasks_of_unblocked_tasks_cause_no_delay(cancel, caplog):
+    async def book(name, semaphore):
+        async with semaphore:
+            if name == "b":
+                caplog.clear()
+            await beside_a_task(name)
+
+    async def trip():
+        semaphore = asyncio.Semaphore(1)
+        await asyncio.gather(*(book(name, semaphore) for name in "abc"))
+
+    assert (cancel(trip), "task_abandoned" in caplog.text) == (None, False)
+
+
+@pytest.mark.parametrize("slots", [1, 3])
+@pytest.mark.parametrize("join", [asyncio.gather, group])
+def test_a_requeue_retries_a_compensation_although_other_tasks_went_on(app, harness, cancel, note, calls, join, slots):
+    def refund(name):
+        if name in refused:
+            raise OSError
+        note(name)
+
+    async def book(name, semaphore):
+        async with semaphore:
+            try:
+                await directly(name)
+            except JobCancelled:
+                await current_job().asleep(f"settle {name}", 1 + "abc".index(name))
+                await current_job().astep(f"refund {name}", refund, name)
+                raise
+
+    async def trip():
+        semaphore = asyncio.Semaphore(slots)
+        await join(*(book(name, semaphore) for name in "abc"))
+
+    refused = {"a"}
+    job = cancel(trip)
+    assert (job.state, calls) == (State.DEAD, ["b", "c"])
+    refused.clear()
+    app.requeue(job.id)
+    harness.run_for(120)
+    assert (app.get(job.id), calls) == (None, ["b", "c", "a"])
+
+
+@pytest.mark.parametrize("join", [asyncio.gather, group])
+def test_a_requeue_retries_a_child_whose_death_unblocked_another_task(app, harness, note, calls, join):
+    @app.job(max_attempts=1)
+    def pay(name):
+        if name in refused:
+            raise OSError
+        note(name)
+
+    async def limited(name, semaphore):
+        async with semaphore:
+            await current_job().ainvoke(name, pay, name)
+
+    @app.job(durable=True)
+    async def parent():
+        semaphore = asyncio.Semaphore(1)
+        await join(*(limited(name, semaphore) for name in "abc"))
+
+    refused, ref = {"b"}, parent.enqueue()
+    harness.run_for(60)
+    refused.clear()
+    app.requeue(ref.id)
+    harness.run_for(60)
+    assert (ref.status(), sorted(calls)) == (None, ["a", "b", "c"])
+
+
+def test_a_compensation_keeps_its_own_anyio_deadline(cancel, calls):
+    async def notify():
+        calls.append(math.isfinite(anyio.current_effective_deadline()))
+
+    async def trip():
+        with contextlib.suppress(JobCancelled):
+            await directly("hotel")
+        with anyio.move_on_after(3600):
+            await current_job().astep("notify", notify)
+
+    assert (cancel(trip), calls) == (None, [True])
