@@ -58,11 +58,11 @@ class Compensation:
         self._watchdog: Task | None = None
         self._is_stuck = self._has_ended = False
 
-    def begin(self, tasks: set[Task], callers: set[object], abandoned: set[Task]) -> set[Task]:
+    def begin(self, tasks: set[Task], callers: set[object], at_work: set[Task]) -> set[Task]:
         """Call this before cancelled waits raise, and again for those of unblocked tasks. Return the blocked ones."""
         if self.tasks:
             tasks = {task for task in tasks if context_of(task).get(_blocked_task) in self._unblocked}
-        blocked = (tasks & abandoned) - self.waiters
+        blocked = (tasks & at_work) - self.waiters
         self._blocked = (self._blocked - self._unblocked) | blocked
         self._unblocked.clear()
         # Each caller has one callback of batchq's own.
