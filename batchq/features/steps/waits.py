@@ -168,8 +168,8 @@ class WaitingSteps(Steps):
         error = error_of(wait, handler.name)
         error.add_note(
             "Fix the cause, and requeue this job. Only its dead children run again.\n"
-            "If the handler has caught this error and made another call, that has no effect. Either requeue only the "
-            f"child {error.job.id}, or {RESTART.format(key.label)}"
+            "Only if the handler has caught this error and made another call, requeue the child "
+            f"{error.job.id} instead, or {RESTART.format(key.label)}"
         )
         self._failed[current_caller()] = FailedStep(error, key.label, is_final=True)
         self._failed_waits.append(wait.key)
