@@ -283,7 +283,9 @@ class Compensation:
                 set_exception(min(errors, key=ends_as_cancelled))
             elif outcomes:
                 outcomes[0]()
-            for task in unfinished if join.done() else ():
+            else:
+                return
+            for task in unfinished:
                 task.remove_done_callback(on_done)
 
         def hold(method: Callable[[object], None], value: object) -> None:
