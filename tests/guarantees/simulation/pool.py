@@ -256,6 +256,8 @@ class Pool(Part):
     def on_data_loss(self, since_ms):
         for worker in self.workers:
             worker.doubtful_id = worker.session.id
+        # Redis may have lost the recovery of a crash. The worker's lease then has to expire.
+        self._crashed = [worker for worker in self._crashed if worker.run.call.changed_ms < since_ms]
 
     # -- the master's duties
 
