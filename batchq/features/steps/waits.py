@@ -166,11 +166,14 @@ class WaitingSteps(Steps):
         if wait.state == "completed":
             return self._values.unpack(key, handler._producer.registry.types_of(handler.name), wait.data)
         error = error_of(wait, handler.name)
-        error.add_note(
-            "Fix the cause, and requeue this job. Only its dead children run again.\n"
-            "Only if the handler has caught this error and made another call, requeue the child "
-            f"{error.job.id} instead, or {RESTART.format(key.label)}"
-        )
+        if error.reason == "cancelled":
+            error.add_note(f"A plain requeue does not run a cancelled child. To run it, {RESTART.format(key.label)}")
+        else:
+            error.add_note(
+                "Fix the cause, and requeue this job. Only its dead children run again.\n"
+                "Only if the handler has caught this error and made another call, requeue the child "
+                f"{error.job.id} instead, or {RESTART.format(key.label)}"
+            )
         self._failed[current_caller()] = FailedStep(error, key.label, is_final=True)
         self._failed_waits.append(wait.key)
         raise error

@@ -96,6 +96,7 @@ def test_a_child_that_does_not_complete_raises_a_final_error(app, harness, calls
     app.requeue(ref.id)
     harness.run_for(600)
     assert (ref.status(), calls) == (State.DEAD, [(reason, "no paper" * (reason != "cancelled"))] * 2)
+    assert ("A plain requeue does not run" in str(ref.get().errors[-1])) == (reason == "cancelled")
     app.restart(ref.id, "print")
     harness.run_pending()
     assert (ref.status(), len(calls)) == (None, 2)
