@@ -4,7 +4,8 @@ The job ends only after its tasks, and is dead if one of them was cut short. To 
 ignore each other's `cancel`, and a `gather` or `asyncio.wait` of them raises when they have all ended. Both replace
 methods of single objects.
 
-A task that is *blocked* at the cancellation, for example by a semaphore, gets it at its next wait.
+A task that is *blocked* at the cancellation, for example by a semaphore, gets it at its next wait. If it is
+`unstarted`, it runs a step only if the job cannot end without that.
 
 A *bystander* has made no call, and waits for no task that has. It may be about to undo another task's step, or it may
 be a heartbeat that never ends. If it is cancelled with its group, that takes effect only when no task can go on.
@@ -26,7 +27,17 @@ from batchq.errors import Yielded
 from batchq.features.steps.calls import running_step
 from batchq.features.steps.cancel_scopes import is_scope_cancelled
 from batchq.features.steps.saving import CannotContinue
-from batchq.features.steps.tasks import Task, awaited_by, context_of, describe_task, done_callbacks, joiners_of
+from batchq.features.steps.tasks import (
+    Task,
+    add_with_parents,
+    awaited_by,
+    awaited_lock,
+    context_of,
+    describe_task,
+    done_callbacks,
+    joiners_of,
+)
+from batchq.features.steps.unstarted import UnstartedTasks
 from batchq.worker.classify import ends_as_cancelled
 
 #: The compensation and the task that this code belongs to. The tasks and timers that it starts inherit them.
@@ -42,11 +53,11 @@ class Compensation:
         self.tasks: set[Task] = set()
         self.waiters: set[Task] = set()
         self._bystanders: set[Task] = set()
+        self.unstarted = UnstartedTasks(job)
         #: The blocked tasks for which nothing was waiting, such as the idle readers of a queue.
         self._detached: set[Task] = set()
-        #: By task, the futures that it was waiting for at the cancellation, and the reverse.
+        #: By task, the futures that it was waiting for at the cancellation.
         self._awaited: dict[Task, list[Any]] = {}
-        self._joiners: dict[object, list[Task]] = {}
         #: The blocked tasks in which no wait has raised the cancellation yet, and those in which one is about to.
         self._blocked: set[Task] = set()
         self._unblocked: set[Task] = set()
@@ -69,11 +80,12 @@ class Compensation:
         self._detached.update(task for task in blocked if len(done_callbacks(task)) == (task in callers))
         for task in tasks:
             self._awaited[task] = [one for one in awaited_by(task) if one is not None]
-            for future in self._awaited[task]:
-                self._joiners.setdefault(future, []).append(task)
             self._protect(task)
             task.get_loop().call_soon(_blocked_task.set, task if task in blocked else None, context=context_of(task))
-        for task in {*self.waiters - self.tasks, *tasks.intersection(callers), *joiners_of(callers, tasks)}:
+        unstarted = self.unstarted.find(blocked)
+        started = callers.union(filter(awaited_lock, blocked - unstarted))
+        joiners = joiners_of(started, tasks - unstarted)
+        for task in {*self.waiters - self.tasks, *tasks.intersection(started), *joiners}:
             self._add(task)
         for task in tasks & {*self.tasks, self._job.scratch.handler_task}:
             self._delay_join(task)
@@ -85,6 +97,7 @@ class Compensation:
 
     def end(self) -> None:
         self._has_ended = True
+        self.unstarted.release_all()
         if self._watchdog is not None:
             self._watchdog.cancel()
         for task in self.tasks | self._bystanders:
@@ -107,12 +120,19 @@ class Compensation:
             self._unblocked.add(blocked)
         self.enter()
 
+    async def hold(self) -> None:
+        """Call this before a new step. In an unstarted task, it returns only if the job needs that task to go on."""
+        if (task := _blocked_task.get()) is not None and task in self.unstarted and not self._is_stuck:
+            self._start_watchdog()
+            await self.unstarted.hold(task)
+
     def unblock(self) -> Task | None:
         """If a task that was blocked is making a call, return it. From here on, it takes part."""
         if (task := _blocked_task.get()) is None or task not in self._awaited:
             return None
         if self._has_ended:
             raise asyncio.CancelledError
+        self.unstarted.release(task)
         self._add(task)
         self._add_joiners(task)
         return task
@@ -123,6 +143,8 @@ class Compensation:
 
     def give_up_on_bystanders(self) -> bool:
         """Call this when no task can go on. Return whether that may have changed."""
+        if self.unstarted.free_needed_locks():
+            return True
         joins = [join for join in self._joins if not join.done()]
         for join in joins:
             self._joins[join]()
@@ -137,7 +159,7 @@ class Compensation:
             self._ignored.remove(task)
             del task.cancel
             task.cancel()
-        return bool(bystanders)
+        return bool(bystanders) or self.unstarted.release_awaited()
 
     @property
     def cancels_next_wait(self) -> bool:
@@ -197,11 +219,12 @@ class Compensation:
             self._start_watchdog()
 
     def _add_joiners(self, task: Task) -> None:
-        for joiner in self._joiners.pop(task, ()):
-            if joiner in self._bystanders and task in awaited_by(joiner):
-                self._add(joiner)
+        parents: set[object] = set()
+        add_with_parents(parents, task)
+        for joiner in joiners_of([task], self._bystanders.intersection(parents)):
+            self._add(joiner)
+            if not parents.isdisjoint(self._awaited[joiner]):
                 self._delay_join(joiner)
-                self._add_joiners(joiner)
 
     def _protect(self, task: Task) -> None:
         if task not in self.tasks and task not in self._bystanders:

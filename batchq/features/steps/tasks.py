@@ -27,6 +27,8 @@ _JOINS = (
     "as_completed.<locals>._wait_for_one",
     "_AsCompletedIterator._wait_for_one",
 )
+#: These have the same names in asyncio and anyio.
+_LOCKS = ("Semaphore.acquire", "Lock.acquire", "CapacityLimiter.acquire")
 
 
 def tasks_of(job: Prepared) -> set[Task]:
@@ -75,7 +77,26 @@ def joiners_of(some: Iterable[object], tasks: Iterable[Task]) -> list[Task]:
     return found
 
 
-def done_callbacks(task: Task) -> list[object]:
+def awaited_lock(task: Task) -> object | None:
+    """Return the semaphore or lock that a task is queued at, also inside a step or a context manager."""
+    frames = _frames_of(task.get_coro(), unwrap=True)
+    return next((frame.f_locals.get("self") for frame in frames if frame.f_code.co_qualname in _LOCKS), None)
+
+
+def add_with_parents(found: set[object], future: object) -> None:
+    """Add a task, the joins that it is part of, and the tasks that wait for those, without looking at other tasks."""
+    if future in found:
+        return
+    found.add(future)
+    for callback in done_callbacks(future):
+        owner = getattr(callback, "__self__", None)
+        variables = gc.get_referents(*getattr(callback, "__closure__", None) or ())
+        for one in (getattr(owner, "_parent_task", owner), *getattr(callback, "args", ()), *variables):
+            if isinstance(one, asyncio.Future) and not one.done():
+                add_with_parents(found, one)
+
+
+def done_callbacks(task: object) -> list[object]:
     """A task has one for each task group, join or other task that waits for it."""
     return [callback for callback, _ in getattr(task, "_callbacks", None) or ()]
 
@@ -89,11 +110,17 @@ def _unfinished(futures: Collection[Any]) -> list[object]:
     return found
 
 
-def _frames_of(coroutine: Any) -> Iterator[FrameType]:
+def _frames_of(coroutine: Any, *, unwrap: bool = False) -> Iterator[FrameType]:
     """Yield the frames of a suspended coroutine and of those that it awaits, outermost first."""
-    while (frame := getattr(coroutine, "cr_frame", None) or getattr(coroutine, "gi_frame", None)) is not None:
+    while (frame := _first_attribute(coroutine, "cr_frame", "gi_frame", "ag_frame")) is not None:
         yield frame
         if frame.f_code is timed.__code__:
             coroutine = frame.f_locals["awaitable"]
         else:
-            coroutine = getattr(coroutine, "cr_await", None) or getattr(coroutine, "gi_yieldfrom", None)
+            coroutine = _first_attribute(coroutine, "cr_await", "gi_yieldfrom", "ag_await")
+        if unwrap and type(coroutine).__name__ in ("coroutine_wrapper", "async_generator_asend"):
+            coroutine = gc.get_referents(coroutine)[0]
+
+
+def _first_attribute(owner: object, *names: str) -> Any:
+    return next((getattr(owner, name) for name in names if hasattr(owner, name)), None)

@@ -17,23 +17,6 @@ from tests.support.waiting import DEADLINE_S
 JOINS = [asyncio.gather, gather, group, group_whose_body_waits, anyio_group, one_by_one]
 
 
-@pytest.fixture(autouse=True)
-def short_delay(monkeypatch):
-    monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", 0.01)
-
-
-@pytest.fixture
-def cancel(app, harness):
-    def cancel(handler):
-        ref = app.job(durable=True, max_attempts=1)(handler).enqueue()
-        harness.run_pending()
-        app.cancel(ref.id)
-        harness.run_for(120)
-        return ref.get()
-
-    return cancel
-
-
 @pytest.fixture
 def refund_if_cancelled(note):
     async def refund_if_cancelled(name, awaitable):
@@ -72,7 +55,8 @@ def test_tasks_behind_a_semaphore_compensate(cancel, refund_if_cancelled, note, 
         await join(*(book(name, semaphore) for name in "abc"))
 
     assert cancel(trip) is None
-    assert sorted(calls) == [f"{action} {name}" for action in ("charge", "refund") for name in "abc"]
+    started = "abc" if charges_first else "a"
+    assert sorted(calls) == [f"{action} {name}" for action in ("charge", "refund") for name in started]
 
 
 @pytest.mark.parametrize("beside", [[], ["taxi"]])
@@ -308,6 +292,7 @@ def test_a_task_that_waits_for_its_turn_to_compensate_is_not_cancelled(cancel, n
 
 def test_a_gather_raises_after_the_tasks_that_were_unblocked(cancel, note, calls, monkeypatch):
     async def book(name, semaphore):
+        await current_job().astep(f"begin {name}", int)
         async with semaphore:
             if name != "a":
                 monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", DEADLINE_S)
@@ -371,7 +356,9 @@ def test_a_requeue_retries_a_compensation_although_other_tasks_went_on(app, harn
 
 
 @pytest.mark.parametrize("join", [asyncio.gather, group])
-def test_a_requeue_retries_a_child_whose_death_unblocked_another_task(app, harness, note, calls, join):
+def test_a_requeue_retries_a_child_whose_death_unblocked_another_task(app, harness, note, calls, join, monkeypatch):
+    monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", 0.01)
+
     @app.job(max_attempts=1)
     def pay(name):
         if name in refused:

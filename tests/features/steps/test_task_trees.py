@@ -32,7 +32,8 @@ def test_each_charge_is_refunded_once_and_after_those_of_its_subtasks(app, harne
                 if not name or (has_parts and len(name) < 3):
                     slots = asyncio.Semaphore(rng.randint(1, 2)) if limits_parts else nullcontext()
                     joins[name] = rng.choice(JOINS)
-                    await joins[name](*(book(name + part, slots) for part in "abc"))
+                    run = book_in_turn if rng.random() < 0.3 else book
+                    await joins[name](*(run(name + part, slots) for part in "abc"))
                 else:
                     await job.await_for(name)
         except* JobCancelled:
@@ -40,6 +41,10 @@ def test_each_charge_is_refunded_once_and_after_those_of_its_subtasks(app, harne
                 await job.asleep(f"settle {name}", 1)
             await job.astep(f"refund {name}", note, ("refund", name))
             raise
+
+    async def book_in_turn(name, semaphore):
+        async with semaphore:
+            await book(name, nullcontext())
 
     @app.job(durable=True, max_attempts=1)
     async def trip():

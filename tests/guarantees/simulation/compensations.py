@@ -31,8 +31,8 @@ class Booking:
     parts: list
     seconds: float
     undo: list[str]
-    #: Its parts run their steps in subtasks, and then wait one at a time.
-    has_lock: bool
+    #: Its parts wait one at a time. They take a lock "before" their step, or "after" a subtask has run it.
+    lock: str
     is_finished: bool = False
 
     def walk(self):
@@ -41,7 +41,7 @@ class Booking:
             yield from part.walk()
 
     def __repr__(self):
-        return f"{self.name}: {self.kind}{' with a lock' * self.has_lock} {self.parts or self.seconds} {self.undo}"
+        return f"{self.name}: {self.kind} {self.lock and 'locks ' + self.lock} {self.parts or self.seconds} {self.undo}"
 
 
 @dataclass(eq=False)
@@ -133,6 +133,10 @@ class Compensations(Part):
                     await self._step(trip, f"undo {booking.name} {number}", booking)
             raise
 
+    async def _lock_and_book(self, trip, booking, child, lock):
+        async with lock:
+            await self._book(trip, booking, child)
+
     async def _wait(self, trip, booking, child):
         job, name = current_job(), booking.name
         if booking.kind == "sleep":
@@ -147,8 +151,9 @@ class Compensations(Part):
                 trip.job_ids.add(error.job.id)
                 self._check(trip, False, "a parent gets its child's end", f"got {error.reason} at {name}")
         else:
-            lock = asyncio.Lock() if booking.has_lock else None
-            await join(booking.kind, *(self._book(trip, part, child, lock) for part in booking.parts))
+            lock = asyncio.Lock() if booking.lock else None
+            book = self._lock_and_book if booking.lock == "before" else self._book
+            await join(booking.kind, *(book(trip, part, child, lock) for part in booking.parts))
 
     async def _step(self, trip, name, undone=None):
         world = self.world
@@ -187,7 +192,9 @@ class Compensations(Part):
         size = 0 if kind not in JOINS else 1 if kind == "child" else 2
         parts = [self._draw(f"{name}.{number}", depth + 1) for number in range(size)]
         undo = [*rng.choices(("step", "sleep"), k=rng.randint(0, 2)), "step"]
-        return Booking(name, kind, parts, rng.choice((1, 10, 30)), undo, has_lock=size > 1 and self.world.chance(0.3))
+        seconds = rng.choice((1, 10, 30))
+        lock = rng.choices(("after", "before", ""), (3, 2, 5))[0] if size > 1 else ""
+        return Booking(name, kind, parts, seconds, undo, lock)
 
     def enqueue(self):
         world, rng = self.world, self.rng
