@@ -4,6 +4,8 @@ import json
 
 import pytest
 
+from tests.support.dependencies import require
+
 from .deployment import V0_5, Deployment, has_commit, releases_since
 from .scenario_0_5 import COMMANDS
 from .snapshot import restore
@@ -81,3 +83,28 @@ def test_results_of_a_program_are_kept_unless_it_has_changed(tmp_path, release):
     prices.write_text(original)
     assert deployment.python("program.py", "cy", "bo", "di", "ann", "bo") == "cy=41 bo=41 di=41 ann=61 bo=41\n"
     assert sorted(deployment.runs()) == ["bo", "cy", "di"]
+
+
+WITH_PADDING = """
+import sys, batchq, numpy
+NODES = numpy.frombuffer(b"1x23", numpy.dtype([("is_leaf", "u1"), ("left", "<u2")], align=True))
+
+def predict(number):
+    with open("computed", "a") as file:
+        file.write(number)
+    return len(NODES)
+
+list(batchq.map(predict, sys.argv[1:], processes=1, resume="resume"))
+"""
+
+
+def test_folder_of_a_function_with_padded_records_is_accepted(tmp_path, release):
+    if not has_commit(release):
+        pytest.skip(f"needs git and a history that contains commit {release}")
+    require("numpy")
+    deployment = Deployment(tmp_path)
+    deployment.install_commit(release)
+    deployment.python("-c", WITH_PADDING, "1")
+    deployment.use_current_code()
+    deployment.python("-c", WITH_PADDING, "1", "2")
+    assert (deployment.folder / "computed").read_text() == "12"

@@ -46,7 +46,7 @@ class Fingerprints:
         #: By id, the functions and classes that items refer to, with their digests.
         self._code_of_items: dict[int, tuple[object, str]] = {}
 
-    def of_function(self, function: object) -> dict[str, str]:
+    def of_function(self, function: object, *, with_padding: bool = False) -> dict[str, str]:
         """Return digests of a callable, and of the code and the variables that it reaches, by their names."""
         # The list also keeps the objects alive, so that their ids stay unique.
         parts: list[tuple[str, object]] = [("the function", function)]
@@ -64,7 +64,7 @@ class Fingerprints:
         found: dict[str, list[str]] = {}
         for name, value in parts:
             if id(value) not in digests:
-                digests[id(value)] = _digest_of(value, label)
+                digests[id(value)] = _digest_of(value, label, with_padding=with_padding)
             found.setdefault(name, []).append(digests[id(value)].text)
             if not digests[id(value)].is_complete:
                 self.unknown.add(name)
@@ -115,17 +115,17 @@ class _Digest(NamedTuple):
     is_complete: bool
 
 
-def _digest_of(value: object, name_code: Callable[[Any], str]) -> _Digest:
+def _digest_of(value: object, name_code: Callable[[Any], str], *, with_padding: bool = False) -> _Digest:
     opaque: list[type] = []
     try:
-        return _Digest(_digest(value, name_code, opaque), is_complete=not opaque)
+        return _Digest(_digest(value, name_code, opaque, with_padding=with_padding), is_complete=not opaque)
     except RecursionError:
         return _Digest(_TOO_DEEP, is_complete=False)
 
 
-def _digest(value: object, name_code: Callable[[Any], str], opaque: list[type]) -> str:
+def _digest(value: object, name_code: Callable[[Any], str], opaque: list[type], *, with_padding: bool) -> str:
     digest = sha256()
-    _Pickler(digest.update, name_code, opaque).dump(value)
+    _Pickler(digest.update, name_code, opaque, with_padding=with_padding).dump(value)
     return digest.hexdigest()[:32]
 
 
@@ -135,9 +135,12 @@ class _Pickler(pickle.Pickler):
     The class of each object whose state cannot be read is added to `opaque`.
     """
 
-    def __init__(self, write: Callable[[bytes], None], name_code: Callable[[Any], str], opaque: list[type]) -> None:
+    def __init__(
+        self, write: Callable[[bytes], None], name_code: Callable[[Any], str], opaque: list[type], *, with_padding: bool
+    ) -> None:
         super().__init__(SimpleNamespace(write=write), 5)
         self._name_code, self._opaque = name_code, opaque
+        self._with_padding = with_padding
 
     def persistent_id(self, value: Any) -> object:
         kind = type(value)
@@ -148,7 +151,9 @@ class _Pickler(pickle.Pickler):
             # scikit-learn's text models store a memory address.
             return value | {"_stop_words_id": None}
         if issubclass(kind, (set, frozenset)):
-            members = sorted(_digest(one, self._name_code, self._opaque) for one in value)
+            members = sorted(
+                _digest(one, self._name_code, self._opaque, with_padding=self._with_padding) for one in value
+            )
             return [kind, getattr(value, "__dict__", None), members]
         if kind is CodeType:
             counts = value.co_argcount, value.co_posonlyargcount, value.co_kwonlyargcount
@@ -164,7 +169,8 @@ class _Pickler(pickle.Pickler):
             if has_unstable_pickle(value):
                 return type(value), (), contents_of(value)
             reducer = copyreg.dispatch_table.get(type(value))
-            reduced = reducer(value) if reducer else with_zero_padding(value).__reduce_ex__(5)
+            value = value if self._with_padding else with_zero_padding(value)
+            reduced = reducer(value) if reducer else value.__reduce_ex__(5)
         except RecursionError:
             raise
         except Exception:  # noqa: BLE001 - a class may refuse with any error

@@ -97,7 +97,9 @@ class SavedResults:
         before = {}
         with self._open(RECORD) as file, suppress(ValueError, TypeError):
             before = dict(json.load(file))
-        if changed := sorted(name for name in now | before if now.get(name) != before.get(name)):
+        changed = sorted(name for name in now | before if now.get(name) != before.get(name))
+        # The digests of 0.5.0 include the padding of NumPy records.
+        if changed and self._fingerprints.of_function(function, with_padding=True) != before:
             raise ConfigError(
                 f"resume: the results in {self._folder} were computed before a change to {', '.join(changed[:10])}. "
                 f"Delete the folder to start again, or delete only its file {RECORD} to keep them."
