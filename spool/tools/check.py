@@ -112,7 +112,7 @@ class Checker:
             self._report(
                 Level.NOTE,
                 f"SQLite {sqlite3.sqlite_version} can corrupt its WAL if writers bypass batchq's write lock; while "
-                "the spool is in use, write only with `batchq spool sql`",
+                "the spool is in use, write only with `batchq spool sql --write`",
             )
 
     def _files(self) -> None:

@@ -171,8 +171,8 @@ class WaitingSteps(Steps):
         else:
             error.add_note(
                 "Fix the cause, and requeue this job. Only its dead children run again.\n"
-                "Only if the handler has caught this error and made another call, requeue the child "
-                f"{error.job.id} instead, or {RESTART.format(key.label)}"
+                "That does not work if the handler has caught this error and made another call. "
+                f"In that case, requeue the child {error.job.id}, or {RESTART.format(key.label)}"
             )
         self._failed[current_caller()] = FailedStep(error, key.label, is_final=True)
         self._failed_waits.append(wait.key)
