@@ -291,8 +291,9 @@ def test_a_task_that_waits_for_its_turn_to_compensate_is_not_cancelled(cancel, n
 
 
 def test_a_gather_raises_after_the_tasks_that_were_unblocked(cancel, note, calls, monkeypatch):
-    async def book(name, semaphore):
-        await current_job().astep(f"begin {name}", int)
+    async def book(name, in_order, semaphore):
+        async with in_order:
+            await current_job().astep(f"begin {name}", int)
         async with semaphore:
             if name != "a":
                 monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", DEADLINE_S)
@@ -301,9 +302,9 @@ def test_a_gather_raises_after_the_tasks_that_were_unblocked(cancel, note, calls
             await directly(name)
 
     async def trip():
-        semaphore = asyncio.Semaphore(1)
+        in_order, semaphore = asyncio.Lock(), asyncio.Semaphore(1)
         try:
-            await asyncio.gather(*(book(name, semaphore) for name in "abc"))
+            await asyncio.gather(*(book(name, in_order, semaphore) for name in "abc"))
         except JobCancelled:
             await current_job().astep("refund", note, "".join(calls))
             raise

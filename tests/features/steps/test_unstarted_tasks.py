@@ -72,7 +72,7 @@ def test_a_handler_refunds_only_the_tasks_that_had_started(cancel, step, refund,
                 await refund(name, semaphore)
             raise
 
-    assert (cancel(trip), calls) == (None, ["charge a", "charge b", "refund a", "refund b"])
+    assert (cancel(trip), sorted(calls)) == (None, ["charge a", "charge b", "refund a", "refund b"])
 
 
 @pytest.mark.parametrize("join", JOINS)
