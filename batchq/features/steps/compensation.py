@@ -83,7 +83,7 @@ class Compensation:
             self._protect(task)
             task.get_loop().call_soon(_blocked_task.set, task if task in blocked else None, context=context_of(task))
         unstarted = self.unstarted.find(blocked)
-        started = callers.union(filter(awaited_lock, blocked - unstarted))
+        started = callers.union(filter(awaited_lock, blocked)) - unstarted
         joiners = joiners_of(started, tasks - unstarted)
         for task in {*self.waiters - self.tasks, *tasks.intersection(started), *joiners}:
             self._add(task)
@@ -97,7 +97,7 @@ class Compensation:
 
     def end(self) -> None:
         self._has_ended = True
-        self.unstarted.release_all()
+        self.unstarted.end()
         if self._watchdog is not None:
             self._watchdog.cancel()
         for task in self.tasks | self._bystanders:

@@ -10,9 +10,10 @@ import asyncio
 from collections.abc import Iterable
 from typing import Any
 
+from batchq import log
 from batchq.context import job_in
 from batchq.core.attempt import Prepared
-from batchq.features.steps.tasks import Task, add_with_parents, awaited_lock, context_of
+from batchq.features.steps.tasks import Task, add_with_parents, awaited_by, awaited_lock, context_of
 
 #: How often a held task checks whether a compensation needs its lock.
 CHECK_S = 0.1
@@ -35,6 +36,9 @@ class UnstartedTasks:
 
     def note_call(self, caller: object) -> None:
         add_with_parents(self._started, caller)
+
+    def forget_calls(self, tasks: Iterable[Task]) -> None:
+        self._started.difference_update(tasks)
 
     def find(self, blocked: Iterable[Task]) -> set[object]:
         """Note the unstarted ones among these tasks. Return them, and their parents that have not started either."""
@@ -82,16 +86,32 @@ class UnstartedTasks:
         if not self._is_holding:
             return False
         others = (task for task in asyncio.all_tasks() if task not in self and job_in(context_of(task)) is self._job)
-        if self._locks.isdisjoint(map(awaited_lock, others)):
+        locks = {*map(awaited_lock, others)} - {None}
+        # A held task may also own a lock that it was not queued at.
+        if not (locks & self._locks if self._is_in_first_join else locks):
             return False
-        if self.release_awaited():
-            return True
-        # Some joins, such as `as_completed`, do not show who waits for them.
-        if self._join is not None and not self._join.done():
-            return self.release_all()
+        return self.release_awaited() or (self.release_all() if self._is_in_first_join else self._stop_all())
+
+    def unblock_handler(self) -> bool:
+        """Call this when nothing else can go on. Some joins, such as `as_completed`, do not show their tasks."""
+        if not self._is_holding or (handler := self._job.scratch.handler_task) is None:
+            return False
+        return self.release_all() if self._is_in_first_join or not awaited_by(handler) else self._stop_all()
+
+    def end(self) -> None:
+        if self._permits and self._job.scratch.ended is None:
+            why = f"{len(self._permits)} tasks were still queued at a lock, and have ended without a compensation."
+            log.event("warning", "task_abandoned", queue=self._job.claim.queue, job=self._job.claim.id, why=why)
+        self.release_all()
+
+    def _stop_all(self) -> bool:
         for permit in self._permits.values():
             permit.cancel()
         return True
+
+    @property
+    def _is_in_first_join(self) -> bool:
+        return self._join is not None and not self._join.done()
 
     @property
     def _is_holding(self) -> bool:

@@ -17,7 +17,7 @@ from batchq.features.steps.attempt import CANCELLED, RESTART, Steps
 from batchq.features.steps.calls import End, StepCall, current_caller, end_of_sleep, end_of_wait, running_step
 from batchq.features.steps.children import ChildCall, audit_children, cancel_children, error_of, new_child
 from batchq.features.steps.continuation import next_run
-from batchq.features.steps.journal import SavedStep, StepKey
+from batchq.features.steps.journal import SavedStep, StepKey, cancelled_entry
 from batchq.features.steps.saving import Misuse, Worker
 from batchq.handler import Call
 
@@ -101,7 +101,7 @@ class WaitingSteps(Steps):
         if journal.cancellation is not None:
             if unfinished := self._writer.call(partial(cancel_children, signals=children)):
                 raise Suspended(self._suspension(self._audit_ms(unfinished), unfinished[-MANY_CHILDREN:]))
-            self._writer.save([pack_entry("cancelled", calls=[[*one.key] for one in waiting])])
+            self._writer.save([cancelled_entry(one.key for one in waiting)])
             return
         until_ms = min(NEVER_MS if one.ended_ms is None else one.ended_ms for one in waiting)
         signals = {one.key.name for one in waiting if one.key.kind == "wait"}

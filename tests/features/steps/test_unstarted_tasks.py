@@ -56,20 +56,22 @@ def refund(request, note, step):
 
 
 @pytest.mark.parametrize("join", JOINS)
-def test_a_handler_refunds_only_the_tasks_that_had_started(cancel, step, refund, calls, join):
+@pytest.mark.parametrize("needs_account", [False, True])
+def test_a_handler_refunds_only_the_tasks_that_had_started(cancel, step, refund, calls, join, needs_account):
     async def trip():
         async def book(name):
             async with semaphore:
-                await step(f"charge {name}")
+                async with account:
+                    await step(f"charge {name}")
                 charged.append(name)
                 await current_job().await_for(name)
 
-        semaphore, charged = asyncio.Semaphore(2), []
+        semaphore, account, charged = asyncio.Semaphore(2), asyncio.Lock(), []
         try:
             await join(*map(book, "abcde"))
         except* JobCancelled:
             for name in sorted(charged):
-                await refund(name, semaphore)
+                await refund(name, account if needs_account else semaphore)
             raise
 
     assert (cancel(trip), sorted(calls)) == (None, ["charge a", "charge b", "refund a", "refund b"])
@@ -99,7 +101,7 @@ def test_a_compensation_gets_the_semaphore(cancel, step, refund, calls, join):
 @pytest.mark.parametrize(
     "new_lock", [asyncio.Lock, asyncio.BoundedSemaphore, anyio.Lock, lambda: anyio.CapacityLimiter(1)]
 )
-def test_a_cancelled_mailing_stops(cancel, step, calls, new_lock):
+def test_a_cancelled_mailing_stops(cancel, step, calls, new_lock, caplog):
     @contextlib.asynccontextmanager
     async def slot(lock):
         async with lock:
@@ -115,6 +117,7 @@ def test_a_cancelled_mailing_stops(cancel, step, calls, new_lock):
         await asyncio.gather(*(send(name, lock) for name in "abc"))
 
     assert (cancel(mailing), calls) == (None, ["a"])
+    assert "2 tasks were still queued" in caplog.text
 
 
 @pytest.mark.parametrize(
@@ -160,3 +163,18 @@ def test_a_task_compensates_although_none_of_its_subtasks_had_started(cancel, st
         await outer_join(*(book(name, semaphore) for name in "ab"))
 
     assert (cancel(trip), sorted(calls)) == (None, ["charge a", "charge b", "refund a", "refund b"])
+
+
+@pytest.mark.parametrize("join", JOINS)
+def test_the_job_goes_on_if_its_tasks_do_not_raise_the_cancellation(cancel, step, calls, join):
+    async def send(name, semaphore):
+        with contextlib.suppress(JobCancelled):
+            async with semaphore:
+                await step(name)
+                await current_job().await_for(name)
+
+    async def mailing():
+        semaphore = asyncio.Semaphore(1)
+        await join(*(send(name, semaphore) for name in "abc"))
+
+    assert (cancel(mailing), calls) == (None, ["a", "b", "c"])
