@@ -215,7 +215,7 @@ def claimers(board: Scoreboard) -> int:
 
 @on_redis
 @pytest.mark.parametrize(
-    "reloads", [2, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=["short", "full"]
+    "reloads", [2, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.timeout(0)])], ids=["short", "full"]
 )
 def test_reloads_under_load_run_each_job_once_and_keep_capacity(rig: Rig, reloads: int) -> None:
     write(rig, "1")
@@ -225,14 +225,19 @@ def test_reloads_under_load_run_each_job_once_and_keep_capacity(rig: Rig, reload
     least = n
     board = Scoreboard.at(str(rig.folder / "pool.pid.board"))
     rig.until(lambda: claimers(board) == n, "all workers claim")
-    for number in range(reloads):
+
+    def has_reloaded() -> bool:
+        nonlocal least
+        if rig.stats().counts["pending"] < 20:
+            ids.extend(rig.enqueue_many("work", [()] * 40))
+        least = min(least, claimers(board))
+        assert pool.process.poll() is None, rig.logs()
+        return len(pool.lines("reloaded")) > before
+
+    # Each reload has its own deadline, so the whole test needs none.
+    while (before := len(pool.lines("reloaded"))) < reloads:
         pool.send(signal.SIGHUP)
-        while len(pool.lines("reloaded")) <= number:
-            if rig.stats().counts["pending"] < 20:
-                ids += rig.enqueue_many("work", [()] * 40)
-            least = min(least, claimers(board))
-            assert pool.process.poll() is None, rig.logs()
-            let_pass(0.05)
+        rig.until(has_reloaded, "the pool has reloaded")
     stats = rig.until_counts(done=len(ids))
     assert not any(stats.totals[name] for name in ("lost", "crashed", "fenced", "dead", "retried")), stats
     entries = rig.ledger.entries()
