@@ -37,9 +37,11 @@ def test_only_dead_jobs_and_counters_remain_after_retention(rig: Rig, rounds: in
             # Shared tracebacks go in the sweep after the last result, which a stop does not wait for.
             rig.store.promote("default")
             assert_only_dead_jobs_remain(rig, dead)
-            used.append(int(server_of(rig).info("memory")["used_memory"]))
+            # The history grows up to a limit of its own.
+            history = server_of(rig).memory_usage(key(rig, "runs"), samples=0) or 0
+            used.append(int(server_of(rig).info("memory")["used_memory"]) - history)
     # A dead job, its error and its traceback.
-    assert all(later - used[0] < (size // 100) * rounds * 4096 + (1 << 20) for later in used)
+    assert all(later - used[0] < (size // 100) * rounds * 4096 + (1 << 20) for later in used), used
 
 
 def assert_only_dead_jobs_remain(rig: Rig, dead: int) -> None:
