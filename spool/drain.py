@@ -200,7 +200,11 @@ class Drain(ABC):
     def _store_open_queues(self, run: DrainRun) -> None:
         while not run.is_full:
             limit, held = run.files_left, set(map(tag_of, self._blocked))
+            began = monotonic()
             names = self._inbox.take(limit, partial(self._may_store, held), held)
+            if not run.count:
+                # On a slow disk, the syncs would use up the time of each run, which would then store only one file.
+                run.deadline += monotonic() - began
             is_finished = self._store_files(names, run)
             # Files of blocked queues may have filled the limit, with others waiting behind them.
             if is_finished and len(names) < limit:

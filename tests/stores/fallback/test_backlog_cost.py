@@ -125,6 +125,15 @@ def test_step_ends_between_the_round_trips_of_a_sequence(store, spool, work, mon
     assert RedisDrain(store, spool, RetentionPeriods()).run(seconds=3).files == 4
 
 
+def test_slow_syncs_leave_a_step_its_time(store, spool, monkeypatch):
+    fill(spool, [("mail", a_job(f"job-{n}")) for n in range(100)])
+    # Each sync takes a second.
+    syncs = []
+    monkeypatch.setattr(fs, "flush_dir", syncs.append)
+    monkeypatch.setattr("batchq.spool.drain.monotonic", lambda: len(syncs))
+    assert RedisDrain(store, spool, RetentionPeriods()).run(seconds=0.5).files == 100
+
+
 def test_different_sequences_share_a_round_trip(store, spool, work):
     step = App("memory:").call("step")
     fill(spool, [("mail", step.options(sequence=n)._new_job((), {}, None)) for n in range(100)])
