@@ -54,6 +54,22 @@ async def order(form):
         for name in charged:
             await job.astep(f"refund {name}", record, f"refund-{form}-{name}")
         raise
+
+@app.job(durable=True)
+async def trip():
+    job, semaphore = current_job(), asyncio.Semaphore(1)
+
+    async def book(name):
+        await job.astep(f"charge {name}", record, f"charge-{name}")
+        try:
+            async with semaphore:
+                await job.await_for(name)
+        except JobCancelled:
+            async with semaphore:
+                await job.astep(f"refund {name}", record, f"refund-{name}")
+            raise
+
+    await asyncio.gather(*map(book, "ab"))
 """
 FORMS = ("plain", "started", "releases", "child", "group", "started-group")
 
@@ -75,3 +91,22 @@ def test_a_compensation_beside_such_tasks_finishes(tmp_path):
     run_after("app.ref(form).signal('settled', None)")
     assert [job["id"] for job in deployment.json("jobs")] == []
     assert sorted(deployment.runs()) == sorted([*charges, *(run.replace("charge", "refund") for run in charges)])
+
+
+def test_a_second_cancellation_frees_a_job_that_began_a_new_wait(tmp_path):
+    def run_after(call):
+        deployment.python("-c", f"from shop import *\n{call}")
+        deployment.cli("start", "shop:app", "-n", "1", "--burst=ready")
+
+    deployment = Deployment(tmp_path)
+    (tmp_path / "shop.py").write_text(SHOP)
+    deployment.install_commit(V0_5)
+    run_after("trip.options(job_id='trip').enqueue()")
+    run_after("app.cancel('trip')")
+    assert sorted(deployment.runs()) == ["charge-a", "charge-b"]
+
+    deployment.use_current_code()
+    assert [job["id"] for job in deployment.json("jobs", "--suspended")] == ["trip"]
+    run_after("app.cancel('trip')")
+    assert deployment.json("jobs") == []
+    assert sorted(deployment.runs()) == ["charge-a", "charge-b", "refund-a", "refund-b"]

@@ -178,3 +178,26 @@ def test_the_job_goes_on_if_its_tasks_do_not_raise_the_cancellation(cancel, step
         await join(*(send(name, semaphore) for name in "abc"))
 
     assert (cancel(mailing), calls) == (None, ["a", "b", "c"])
+
+
+@pytest.mark.parametrize("join", [asyncio.gather, group])
+def test_a_task_that_begins_with_an_invoke_compensates_without_a_child(app, cancel, step, note, calls, join):
+    @app.job
+    def request(name):
+        note(f"request {name}")
+
+    async def confirm(name, semaphore):
+        try:
+            async with semaphore:
+                await current_job().ainvoke(f"request {name}", request, name)
+                await current_job().await_for(name)
+        except JobCancelled:
+            await step(f"refund {name}")
+            raise
+
+    async def trip():
+        await step("charge all")
+        semaphore = asyncio.Semaphore(1)
+        await join(*(confirm(name, semaphore) for name in "abc"))
+
+    assert (cancel(trip), sorted(calls)) == (None, ["charge all", "refund a", "refund b", "refund c", "request a"])
