@@ -74,39 +74,38 @@ async def trip():
 FORMS = ("plain", "started", "releases", "child", "group", "started-group")
 
 
-def test_a_compensation_beside_such_tasks_finishes(tmp_path):
-    def run_after(call):
-        deployment.python("-c", f"from shop import *\nfor form in {FORMS}: {call}")
-        deployment.cli("start", "shop:app", "-n", "1", "--burst=ready")
-
+@pytest.fixture
+def deployment(tmp_path):
     deployment = Deployment(tmp_path)
     (tmp_path / "shop.py").write_text(SHOP)
     deployment.install_commit(V0_5)
-    run_after("order.options(job_id=form).enqueue(form)")
-    run_after("app.cancel(form)")
+    return deployment
+
+
+def run_pool_after(deployment, code):
+    deployment.python("-c", f"from shop import *\n{code}")
+    deployment.cli("start", "shop:app", "-n", "1", "--burst=ready")
+
+
+def test_a_compensation_beside_such_tasks_finishes(deployment):
+    run_pool_after(deployment, f"for form in {FORMS}: order.options(job_id=form).enqueue(form)")
+    run_pool_after(deployment, f"for form in {FORMS}: app.cancel(form)")
     charges = deployment.runs()
     assert "charge-plain-b" in charges
 
     deployment.use_current_code()
-    run_after("app.ref(form).signal('settled', None)")
+    run_pool_after(deployment, f"for form in {FORMS}: app.ref(form).signal('settled', None)")
     assert [job["id"] for job in deployment.json("jobs")] == []
     assert sorted(deployment.runs()) == sorted([*charges, *(run.replace("charge", "refund") for run in charges)])
 
 
-def test_a_second_cancellation_frees_a_job_that_began_a_new_wait(tmp_path):
-    def run_after(call):
-        deployment.python("-c", f"from shop import *\n{call}")
-        deployment.cli("start", "shop:app", "-n", "1", "--burst=ready")
-
-    deployment = Deployment(tmp_path)
-    (tmp_path / "shop.py").write_text(SHOP)
-    deployment.install_commit(V0_5)
-    run_after("trip.options(job_id='trip').enqueue()")
-    run_after("app.cancel('trip')")
+def test_a_second_cancellation_frees_a_job_that_began_a_new_wait(deployment):
+    run_pool_after(deployment, "trip.options(job_id='trip').enqueue()")
+    run_pool_after(deployment, "app.cancel('trip')")
     assert sorted(deployment.runs()) == ["charge-a", "charge-b"]
 
     deployment.use_current_code()
     assert [job["id"] for job in deployment.json("jobs", "--suspended")] == ["trip"]
-    run_after("app.cancel('trip')")
+    run_pool_after(deployment, "app.cancel('trip')")
     assert deployment.json("jobs") == []
     assert sorted(deployment.runs()) == ["charge-a", "charge-b", "refund-a", "refund-b"]
