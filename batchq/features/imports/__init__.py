@@ -5,10 +5,10 @@ readers/:  source → formats → csv_rows | json_rows | xlsx_rows | parquet_row
 then:      column_map → build → run → Producer
 ```
 
-`session` sets this up for the command and for `api`, the Python API, from the options in `request`. `part` reports the
-progress of one input to the local state file (`state`) and to `reports/`: the rejects file (`rejects`) and the store's
-record (`tracker`). There, `queries` reads that record, and `tables` writes the failed rows as a table. `holds` keeps
-the order of a sequence after a rejected row.
+`session` sets this up for the command and for `api`, the Python API, from the options in `request`. `opener` opens each
+input and checks its columns. `part` reports the progress of one input to the local state file (`state`) and to
+`reports/`: the rejects file (`rejects`) and the store's record (`tracker`). There, `queries` reads that record, and
+`tables` writes the failed rows as a table. `holds` keeps the order of a sequence after a rejected row.
 
 In `corrections/`, `correction` runs the edited rows of an import. They come in one of two forms:
 

@@ -96,7 +96,7 @@ def test_import_of_0_3_0_resumes_without_holding_back_rows(spool, monkeypatch):
     text = "id,qty\n1,x\n" + "".join(f"{n},1\n" for n in range(2, 602))
     flags = ("--sequence", "all", "--halt-on-dead")
     with monkeypatch.context() as patch, on("sending", interrupt):
-        patch.setattr("batchq.features.imports.session.READER", 3)
+        patch.setattr("batchq.features.imports.opener.READER", 3)
         patch.setattr("batchq.features.imports.session.ImportSession._holds", lambda *args: None)
         load(spool, text, *flags)
     assert "600 jobs enqueued" in load(spool, text, *flags).out

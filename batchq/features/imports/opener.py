@@ -1,0 +1,225 @@
+"""Opens an input, and checks its columns against the handler. An import that has begun keeps its reading rules."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from dataclasses import dataclass, replace
+from itertools import chain
+
+from batchq.client.producer import Producer
+from batchq.context import CurrentJob
+from batchq.core.registry import HandlerSpec, Registry
+from batchq.core.text import utf8
+from batchq.errors import ConfigError
+from batchq.features.imports.build import types_of
+from batchq.features.imports.column_map import ColumnMap, find_column, find_name
+from batchq.features.imports.corrections.edited_table import EditedTable
+from batchq.features.imports.directory import Directory
+from batchq.features.imports.identity import source_name, state_file
+from batchq.features.imports.parameters import Parameters
+from batchq.features.imports.part import MAX_REPORTED, ImportListener
+from batchq.features.imports.readers.columns import read_types
+from batchq.features.imports.readers.formats import open_rows
+from batchq.features.imports.readers.opened import Opened
+from batchq.features.imports.readers.options import ReaderOptions
+from batchq.features.imports.readers.rows import InputRefused, Unreadable, listed
+from batchq.features.imports.readers.source import InputSource, failing, open_source
+from batchq.features.imports.reports.messages import without_flags
+from batchq.features.imports.reports.tables import FAILED_COLUMNS
+from batchq.features.imports.request import Options
+from batchq.features.imports.sample import Sample
+from batchq.features.imports.state import READER, ImportState, StateFile
+
+#: The most warnings that are kept for the person who uploaded a file.
+_MAX_WARNINGS = 50
+
+
+class FileRefused(ConfigError):
+    """The fault is in a file's content, and not in the host or the call."""
+
+    def __init__(self, file: str, reason: str) -> None:
+        super().__init__(f"{file}: {reason}")
+        self.reason = reason
+
+
+@dataclass(frozen=True, slots=True)
+class Input:
+    """An open input whose columns have been checked."""
+
+    source: InputSource
+    opened: Opened
+    sample: Sample
+    column_map: ColumnMap
+    table: EditedTable | None
+
+
+class InputOpener:
+    """Opens the files of one session. Its attributes describe the file that was opened last."""
+
+    def __init__(
+        self,
+        producer: Producer,
+        options: Options,
+        listener: ImportListener,
+        directory: Directory,
+        job: CurrentJob | None,
+    ) -> None:
+        self._producer = producer
+        self._options = options
+        self._watch = listener
+        self._directory = directory
+        #: The job that is importing, and the source at which it was snoozed. Its file may have another path now.
+        self._job = job
+        self._snoozed_source: str | None = None
+        self.warnings: list[str] = []
+        self._use(producer.registry)
+
+    def _use(self, registry: Registry) -> None:
+        """Take the handlers for the next file from this registry."""
+        options, job = self._options, self._options.job
+        #: The handler, if it is registered. Envelopes may be for any.
+        self.handler: HandlerSpec | None = None
+        if job is not None and not options.envelope and (job in registry or options.types == "handler"):
+            self.handler = registry.get(job)
+        self.parameters = Parameters(self.handler)
+        self.envelope_handlers = registry if options.envelope and len(registry) else None
+
+    @contextmanager
+    def open(self, path: str) -> Iterator[Input]:
+        try:
+            source = open_source(path)
+        except InputRefused as error:
+            raise ConfigError(f"{utf8(path)} {error}") from error
+        with closing(source):
+            try:
+                yield self._examine(source)
+            except InputRefused as error:
+                raise FileRefused(source.shown, str(error)) from error
+
+    def _examine(self, source: InputSource) -> Input:
+        options, table = self._options, None
+        self._use(self._producer.registry)
+        try:
+            table = EditedTable.open(source, lambda: self._producer.store, options.owner)
+            opened = self._read(source) if table is None else table.read(self.reader_options(source))
+        except Unreadable as error:
+            # The damage is before the first row.
+            opened = Opened(failing(error), [], {})
+        record = None if table is None else table.correction.found.record
+        if record is not None and record.job != ("" if options.envelope else options.job):
+            flag = f"--job {record.job}" if record.job else "--envelope"
+            raise InputRefused(f"These rows were imported with {flag}. Use the same option to correct them.")
+        if opened.facts.get("reader") == READER and find_name(FAILED_COLUMNS[-1], opened.names):
+            raise InputRefused(
+                "This is a table of failed rows. It must be an xlsx or uncompressed CSV file whose first column is "
+                f"{FAILED_COLUMNS[0]}. To import its rows as new ones, delete the columns {listed(FAILED_COLUMNS)}."
+            )
+        sample = Sample(opened, is_stream=source.is_stream)
+        # An earlier release rejected the JSON rows that need matching. Accepting them would shift its chunks.
+        is_current = opened.facts.get("reader") != 2 and not opened.legacy and not options.envelope
+        recorded = None if record is None else record.parameters
+        handler = self.parameters if is_current else Parameters(None)
+        column_map = ColumnMap(options, handler, recorded, positional=opened.positional)
+        if (sample.rows or opened.names) and not options.envelope:
+            column_map.start(sample.columns, is_table=bool(opened.names))
+        return Input(source, replace(opened, rows=chain(sample.rows, sample.rest)), sample, column_map, table)
+
+    def _read(self, source: InputSource) -> Opened:
+        """Open the rows. An import that an earlier release started keeps its rules, so its chunks are the same."""
+        reader_options = self.reader_options(source)
+        if self._job is not None and not source.is_stream:
+            self._snoozed_source = self._directory.get("snoozed", self.call_key(source))
+        may_resume = not (source.is_stream or self.restarts) and self._producer.harness is None
+        if may_resume:
+            # A sheet or array has its own state, unless it is the one that is read by default.
+            chosen = reader_options.sheet or reader_options.json_key or ""
+            if last := self.state_file(source, chosen).last(source.fingerprint()):
+                reader_options = replace(reader_options, last_columns=last.options.get("columns"))
+            for section in dict.fromkeys((chosen, "")):
+                if (begun := self.begun(source, section)) is None:
+                    continue
+                if (
+                    chosen in ("", begun.options.get("sheet"), begun.options.get("json_key"))
+                    or self._options.ignore_extra
+                ):
+                    reader_options = reader_options.resuming(begun.options)
+                    if not (begun.finished and self._options.only_changed):
+                        self.parameters = Parameters(self.handler, begun.parameters)
+                    break
+        opened = open_rows(source, reader_options)
+        begun = self.begun(source, opened.section) if may_resume else None
+        recorded = None if begun is None else begun.options
+        # An import that began without the app must continue without it, or its chunks would hold other jobs.
+        if recorded is not None and not recorded.get("handler") and self._options.types != "handler":
+            self._use(Registry())
+        if reader_options.legacy:
+            return replace(opened, legacy=True, notes=[*opened.notes, "read as in 0.1.0, which started this import"])
+        return replace(opened, facts=opened.facts | {"reader": (recorded or {}).get("reader", READER)})
+
+    @property
+    def restarts(self) -> bool:
+        return self._options.restart and self._snoozed_source is None
+
+    def begun(self, source: InputSource, section: str) -> ImportState | None:
+        """Return the last import if it has enqueued rows of this content."""
+        last = self.state_file(source, section).last(content := source.fingerprint())
+        return last if last is not None and last.sent and last.content == content else None
+
+    def reader_options(self, source: InputSource) -> ReaderOptions:
+        # Counted by their first word, so that many warnings of one kind do not hide another kind.
+        warnings: Counter[str] = Counter()
+
+        def warn(message: str) -> None:
+            kind = message.partition(" ")[0]
+            warnings[kind] += 1
+            if warnings[kind] <= MAX_REPORTED:
+                last = " Further warnings like this are not shown." if warnings[kind] == MAX_REPORTED else ""
+                self.warn(source, message + last)
+
+        reader_options = self._options.for_readers(self._producer.settings.max_payload_bytes, warn)
+        column_map = ColumnMap(self._options, self.parameters, positional=False)
+        reader_options = replace(reader_options, fits_handler=column_map.fits)
+        return reader_options if reader_options.types is None else replace(reader_options, handler_types=self.types)
+
+    def types(self, names: Sequence[str], positional: bool) -> dict[str, str]:
+        """Return the type of each column. --types can name a column or its parameter."""
+        handler, given = self.handler, self._options.types or ""
+        try:
+            plan = ColumnMap(self._options, self.parameters, positional=positional).plan(tuple(names))
+        except ValueError as error:
+            raise InputRefused(f"{error}. Use --rename or --drop.") from None
+        if given != "handler":
+            types = {find_column(name, names, plan) or name: kind for name, kind in read_types(given).items()}
+            return {name: kind for name, kind in types.items() if name in names or not self._options.ignore_extra}
+        assert handler is not None
+        if handler.batch and handler.signature is None:
+            raise ConfigError(
+                f"--types handler: {handler.name} is a batch handler, so its annotations do not describe a row. "
+                "Give it a signature=, or use --types COL:TYPE,... instead."
+            )
+        function, parameters = handler.signature or handler.function, list(plan.values())
+        types = types_of(function, handler.name, parameters, positional=positional, validate=handler.validate)
+        types |= dict.fromkeys(self.parameters.added, "str")
+        return {column: types[parameter] for column, parameter in plan.items()}
+
+    def state_file(self, source: InputSource, section: str) -> StateFile:
+        options = self._options
+        directory = None if options.dry_run and not options.only_changed else self._directory
+        name = self._snoozed_source or source_name(options, source, section)
+        return state_file(self._producer.settings, options, name, directory)
+
+    def call_key(self, source: InputSource) -> list[object]:
+        """Identify this call among the runs of its job."""
+        job, options = self._job, self._options
+        assert job is not None
+        call = [options.job, ascii(options.name), options.sheet, options.json_key, source.fingerprint()]
+        return [job.queue, job.id, job.enqueued_ms, *call]
+
+    def warn(self, source: InputSource, message: str) -> None:
+        """Warn about the file's content, which also concerns the person who uploaded it."""
+        self._watch.warn(f"{source.shown}: {message}")
+        text = f"{self._options.label(source.path)}: {without_flags(message)}"
+        if text not in self.warnings and len(self.warnings) < _MAX_WARNINGS:
+            self.warnings.append(text)
