@@ -17,6 +17,8 @@ SEEDS = [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in ra
 def test_each_charge_is_refunded_once_and_after_those_of_its_subtasks(app, harness, note, calls, monkeypatch, seed):
     monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", 0)
     monkeypatch.setattr("batchq.features.steps.concurrent.POLL_S", 0)
+    # If this timer fires, a replay can start queued tasks in another order. The reference documents that limit.
+    monkeypatch.setattr("batchq.features.steps.unstarted.CHECK_S", None)
     joins = {}
 
     async def book(name, semaphore):

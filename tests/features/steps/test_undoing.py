@@ -3,6 +3,7 @@
 import asyncio
 import contextlib
 import itertools
+import random
 
 import pytest
 
@@ -61,6 +62,58 @@ def test_trip_is_booked_whole_or_refunded_whole(app, harness, monkeypatch, slots
         harness.run_for(100)
         assert ref.status() in (None, State.DEAD, State.COMPLETED)
         assert charged == (set() if fault or cancel_at else set(ITEMS)), (fault, cancel_at)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("seed", [6, 16, 34])
+def test_branches_behind_nested_semaphores_are_refunded_from_a_saved_list(app, harness, monkeypatch, seed):
+    """The order of `begun` differs between the replays of these trees."""
+    monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", 0)
+    monkeypatch.setattr("batchq.features.steps.concurrent.POLL_S", 0)
+    charged, failed = set(), set()
+
+    def refund(item):
+        if item not in failed:
+            failed.add(item)
+            raise ConnectionError
+        charged.discard(item)
+
+    async def book(item, semaphore, begun):
+        job, rng = current_job(), random.Random(f"{seed} {item}")
+        begun.append(item)
+        await job.astep(f"charge {item}", charged.add, item)
+        async with semaphore:
+            if item and (rng.random() >= 0.5 or len(item) == 3):
+                await job.await_for(item)
+                return
+            slots = asyncio.Semaphore(rng.randint(1, 2)) if rng.random() < 0.7 else contextlib.nullcontext()
+            run = rng.choice([book_in_turn, book])
+            parts = (run(item + part, slots, begun) for part in "abc")
+            for result in await asyncio.gather(*parts, return_exceptions=True):
+                if isinstance(result, Exception):
+                    raise result
+
+    async def book_in_turn(item, semaphore, begun):
+        async with semaphore:
+            await book(item, contextlib.nullcontext(), begun)
+
+    @app.job(durable=True, max_attempts=3, backoff=[1])
+    async def trip():
+        job, begun = current_job(), []
+        await job.astep("begin", lambda: None)
+        try:
+            await book("", contextlib.nullcontext(), begun)
+        except Exception:
+            for item in reversed(await job.astep("begun", begun.copy)):
+                await job.astep(f"refund {item}", refund, item)
+            raise
+
+    ref = trip.enqueue()
+    harness.run_pending()
+    assert charged
+    app.cancel(ref.id)
+    harness.run_for(120)
+    assert (ref.get(), charged) == (None, set())
 
 
 def test_no_step_starts_after_its_handler_has_ended_except_in_middleware(app, note, calls):
