@@ -22,14 +22,15 @@ def work():
 """
 
 
+# Each wait has its own deadline, so the long run needs none for all its rounds together.
 @on_redis
 @pytest.mark.parametrize(
-    "rounds", [3, pytest.param(80, marks=[pytest.mark.slow, pytest.mark.timeout(600)])], ids=["short", "full"]
+    "rounds", [3, pytest.param(80, marks=[pytest.mark.slow, pytest.mark.timeout(0)])], ids=["short", "full"]
 )
 def test_kill_during_a_reload_loses_no_job_and_uses_no_attempt(rig: Rig, rng: random.Random, rounds: int) -> None:
     rig.app(APP)
     # The lease outlasts the test, so only recovery from the scoreboard can release the jobs in time.
-    options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "10m", "--max-lost", "1000")
+    options = ("--pid-file", str(rig.folder / "pool.pid"), "--lease", "12h", "--max-lost", "1000")
     ids: list[str] = []
     killed = 0
     for _ in range(rounds):
