@@ -47,7 +47,12 @@ def append(descriptor: int, data: bytes, folder: str) -> None:
 def pickle_parts(value: object, pickler: type[pickle.Pickler] = pickle.Pickler) -> list[Any]:
     """Protocol 5 hands over large buffers as they are, so an array is copied only when it is written."""
     parts: list[Any] = []
-    pickler(SimpleNamespace(write=parts.append), 5).dump(value)
+    file = SimpleNamespace(write=parts.append)
+    if pickler is pickle.Pickler:
+        # For a small value, this is much cheaper than creating a Pickler.
+        pickle.dump(value, file, 5)
+    else:
+        pickler(file, 5).dump(value)
     return parts
 
 
