@@ -76,12 +76,14 @@ def test_database_benchmark_loads_both_files_on_both_stores() -> None:
 
 
 @pytest.mark.process
+@pytest.mark.slow
 def test_parallel_benchmark_has_a_figure_for_each_library(tmp_path: Path) -> None:
     require("joblib")
     assert re.match(r"4 empty( +\d+\.\d+){5}", smoke("parallel", tmp_path)[-1])
 
 
 @pytest.mark.process
+@pytest.mark.slow
 def test_outage_benchmark_loses_no_job(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("PYTHONPATH")  # The benchmark measures the real default timeouts.
     figures = {line[8:42].strip(): line[42:] for line in smoke("outage", tmp_path) if line.startswith("redis   ")}
@@ -92,6 +94,7 @@ def test_outage_benchmark_loses_no_job(tmp_path: Path, monkeypatch: pytest.Monke
 
 
 @pytest.mark.process
+@pytest.mark.slow
 def test_cluster_benchmark_shows_that_six_queues_use_every_primary(tmp_path: Path) -> None:
     shares = {
         line[8:42].strip(): sorted(map(int, re.findall(r"(\d+)%", line.partition("CPU")[0])))

@@ -139,7 +139,9 @@ def test_both_versions_run_the_same_schedules(deployment, previous, app, server)
 
 
 @pytest.mark.parametrize(
-    ("previous", "knows_keys"), [(V0_2, False), *((one, True) for one in releases_since(V0_3))], indirect=["previous"]
+    ("previous", "knows_keys"),
+    [(V0_2, False), (V0_3, True), *(pytest.param(one, True, marks=pytest.mark.slow) for one in releases_since(V0_4))],
+    indirect=["previous"],
 )
 def test_previous_pool_finishes_a_workflow_with_a_key_and_deletes_only_unknown_keys(previous, app, knows_keys):
     def submit():

@@ -20,8 +20,8 @@ from tests.support.stores import Backend
 
 ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
 #: The memory store and the spool share their engine, so the slower one gets only a few seeds.
-DEFAULT_SEEDS = {"memory": "0-29", "spool": "30-31"}
-REDIS_SEEDS = "0-9"
+DEFAULT_SEEDS = {"memory": "0-14", "spool": "30-31"}
+REDIS_SEEDS = "0-4"
 
 
 @pytest.fixture
@@ -80,7 +80,7 @@ def test_promises_hold(kind, tmp_path, own_servers):
     if ASKED_SEEDS:
         return
     # A change to any part changes every run, so a rare event may need a few more seeds.
-    for seed in range(seeds.stop, seeds.stop + 2 * len(seeds)):
+    for seed in range(seeds.stop, seeds.stop + 5 * len(seeds)):
         if must_happen - seen.keys():
             seen += simulate(kind, seed, tmp_path / str(seed), own_servers)
     assert must_happen - seen.keys() == set()

@@ -17,7 +17,7 @@ OPTIONS = {
 
 @pytest.mark.timeout(300)
 @pytest.mark.process
-@pytest.mark.parametrize("checker", OPTIONS)
+@pytest.mark.parametrize("checker", [pytest.param("mypy", marks=pytest.mark.slow), "pyright"])
 def test_type_checker_accepts_valid_calls_and_rejects_invalid_ones(tmp_path, checker):
     pytest.importorskip(checker, reason=f"{checker} is in the extra `dev`")
     command = [sys.executable, "-m", checker, *OPTIONS[checker], HERE / "good.py", HERE / "bad.py"]

@@ -26,7 +26,7 @@ from tests.features.imports.helpers import OPTIONS
 
 FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0-5").partition("-")
 SEEDS = [
-    pytest.param(seed, marks=[pytest.mark.slow] if seed > 2 and "BATCHQ__TEST_SEEDS" not in os.environ else [])
+    pytest.param(seed, marks=[pytest.mark.slow] if seed > 1 and "BATCHQ__TEST_SEEDS" not in os.environ else [])
     for seed in range(int(FIRST), int(LAST or FIRST) + 1)
 ]
 ERROR = pack_error("ValueError", "refused", attempt=1, at_ms=1)

@@ -292,7 +292,7 @@ def test_empty_files_and_rows_are_accepted(spool, data, rows, options):
 def test_dry_run_of_changed_rows_needs_no_store(tmp_path):
     (path := tmp_path / "a.csv").write_text(table(2))
     with (
-        App(f"redis://127.0.0.1:{free_port()}", spool=str(tmp_path / "spool")) as app,
+        App(f"redis://127.0.0.1:{free_port()}", spool=str(tmp_path / "spool"), enqueue_timeout="100ms") as app,
         pytest.warns(UserWarning, match="counts every row"),
     ):
         assert app.import_file(path, "load", dry_run=True, only_changed=True, retry_for=0).summary.counts.enqueued == 2
