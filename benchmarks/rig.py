@@ -87,6 +87,9 @@ def _begin(args: argparse.Namespace, doc: str | None) -> None:
         del os.environ[name]
     if args.smoke:
         args.repeat = 1
+    else:
+        # Otherwise each new process compiles the checkout again, while installed libraries have their bytecode.
+        os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
     print((doc or "").partition("\n")[0])
     busy = psutil.cpu_percent(0.05 if args.smoke else 1.0)
     if sys.argv[1:] and not args.smoke:
