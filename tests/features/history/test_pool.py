@@ -111,7 +111,10 @@ def long(name):
     print("https://ann:" + "hunter2" * 400 + "@example.org failed")
 """
     )
-    for handler, name in (("tail", "t"), ("dots", "a"), ("dots", "b"), ("long", "l"), ("bar", "p")):
+    # The bar runs alone, because another thread could print on its unfinished line in the pool's log.
+    rig.enqueue("bar", "p")
+    rig.run_burst("-n", "1", "-c", concurrency)
+    for handler, name in (("tail", "t"), ("dots", "a"), ("dots", "b"), ("long", "l")):
         rig.enqueue(handler, name)
     rig.run_burst("-n", "1", "-c", concurrency)
     found = {run.args[0]: run.logs for run in find(rig.store, RunFilter())}
