@@ -1,0 +1,31 @@
+"""The interface through which an import reports to the command or to the Python API."""
+
+from __future__ import annotations
+
+from batchq.features.imports.run import RowCounts
+
+#: The most rejected rows, and warnings of one kind, that are reported.
+MAX_REPORTED = 20
+
+
+class ImportListener:
+    """Receives an import's progress. Messages are not escaped for terminals."""
+
+    def begin(self, name: str, size: int | None) -> None:
+        """An input begins. The size of a stream is None."""
+
+    def progress(self, counts: RowCounts, read: int, *, waits: bool = False) -> None:
+        """Called often, with the bytes read so far. `waits` means that the queue is full."""
+
+    def say(self, message: str) -> None:
+        """Report a decision or a rejected row."""
+
+    def warn(self, message: str) -> None:
+        """Report something that may be wrong but does not stop the import."""
+        self.say(f"warning: {message}")
+
+    def waiting(self, error: Exception, patience_s: float) -> None:
+        """The store is unavailable or full, and will be tried again."""
+
+    def choose_rows(self, problem: str) -> str | None:
+        """Ask which rows of a changed file to enqueue. Return "changed", "all", "stop", or None if unattended."""
