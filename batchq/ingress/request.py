@@ -17,7 +17,7 @@ class Request:
     method: str
     #: The URL as the sender wrote it, with the query. A proxy must pass `Host` and `X-Forwarded-Proto`.
     url: str
-    #: The decoded query parameters.
+    #: The decoded query parameters. A name that has two different values is left out, but is still in `url`.
     query: Mapping[str, str]
     #: A header is found by its name in any case.
     headers: Mapping[str, str]
