@@ -2,6 +2,9 @@
 
 Graph signs nothing. It sends the secret in the body, so anyone who can read the jobs can read the secret.
 The source's `handshake` answers Graph's check of the URL.
+
+A batch can mix subscriptions, and one unknown clientState refuses all of it. Keep an old clientState among the secrets
+until its subscriptions have expired.
 """
 
 import hmac

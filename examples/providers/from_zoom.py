@@ -1,4 +1,7 @@
-"""Zoom, which checks the URL with a signed event that needs a computed answer. The secret is the secret token."""
+"""Zoom, which checks the URL with a signed event that needs a computed answer. The secret is the secret token.
+
+A request of any age is accepted, so that no late retry is lost. A replay is dropped only within job_id_ttl (24 hours).
+"""
 
 import hashlib
 import hmac
@@ -24,5 +27,6 @@ def receive(request: Request, secrets: tuple[str, ...]) -> Accept | Response | N
     if event["event"] == "endpoint.url_validation":
         token = event["payload"]["plainToken"]
         return JSONResponse({"plainToken": token, "encryptedToken": sign(secret, token.encode())})
-    # The body has no id, but it includes the event's time.
-    return Accept(hashlib.sha256(request.body).hexdigest(), Response())
+    # The body has no id, so only the event's time tells a repeat from a second event of the same kind.
+    event_id = hashlib.sha256(request.body).hexdigest() if "event_ts" in event else None
+    return Accept(event_id, Response())

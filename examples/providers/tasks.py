@@ -2,7 +2,7 @@
 
 Remove the sources that you do not need from sources.toml, and set the variables that the others name. Then:
 
-    pip install starlette uvicorn twilio paddle-python-sdk sendgrid
+    pip install starlette uvicorn "twilio>=9.14" paddle-python-sdk sendgrid
     export BATCHQ_APP=tasks:app
     batchq ingress --sources sources.toml    # terminal 1
     batchq start -n 1                        # terminal 2
@@ -12,7 +12,7 @@ Add nginx.conf to your server, and give each provider its URL, such as https://e
 
 from batchq import App, current_job, exponential
 
-app = App(max_payload="2MiB")  # Twice the largest max_body.
+app = App(max_payload="6MiB")  # Twice the largest max_body.
 
 
 def handle(body: str, headers: dict[str, str]) -> None:

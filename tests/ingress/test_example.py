@@ -91,7 +91,8 @@ def signed_event(provider, url, event_id, secret):
     now = str(int(time.time()))
     if provider == "twilio":
         form = {"MessageSid": event_id, "From": "+15005550006", "Body": "Grüße & more", "FromCity": ""}
-        return urlencode(form), {"X-Twilio-Signature": RequestValidator(secret).compute_signature(url, form)}
+        signature = RequestValidator(secret).compute_signature(url, form)
+        return urlencode(form), {"X-Twilio-Signature": signature, "I-Twilio-Idempotency-Token": event_id}
     if provider == "paddle":
         body = json.dumps({"event_id": event_id, "event_type": "transaction.paid"})
         return body, {"Paddle-Signature": f"ts={now};h1={mac(secret, f'{now}:{body}')}"}
@@ -101,7 +102,9 @@ def signed_event(provider, url, event_id, secret):
     if provider == "graph":
         return json.dumps({"value": [{"resource": event_id, "clientState": state} for state in (SECRET, secret)]}), {}
     if provider == "meta":
-        body = json.dumps({"object": "whatsapp_business_account", "entry": [{"id": event_id}]})
+        # About 3 MB, the size of the largest batch.
+        change = {"field": "messages", "value": {"messages": [{"id": event_id, "text": {"body": '"' * 1500}}]}}
+        body = json.dumps({"object": "whatsapp_business_account", "entry": [{"changes": [change] * 1000}]})
         return body, {"X-Hub-Signature-256": f"sha256={mac(secret, body)}"}
     # About 768 KB, the size of the largest batch.
     body = json.dumps([{"sg_event_id": f"{event_id}-{n}", "event": "open"} for n in range(17_000)]) + "\r\n"
@@ -194,6 +197,40 @@ def test_each_provider_gets_its_answers_and_only_valid_events_run(site, capfd):
     assert site.run(sys.executable, "-m", "batchq", "start", "-n", "1", "--burst").wait(DEADLINE_S) == 0
     # Graph's events have no id, so its repeat runs too.
     assert capfd.readouterr().out.count("received ") == len(ACCEPTED) + 1
+
+
+def test_distinct_events_that_look_alike_all_run(site, capfd):
+    from twilio.request_validator import RequestValidator
+
+    site.serve()
+    validator, requests = RequestValidator(SECRET), []
+
+    def add_twilio(token, form, body="", algorithm="HMAC_SHA1"):
+        path = f"/twilio?bodySHA256={validator.compute_hash(body)}" if body else "/twilio"
+        url = f"https://hooks.example/q/webhooks{path}"
+        headers = {
+            "X-Twilio-Signature": validator.compute_signature(url, form, algorithm),
+            "X-Twilio-Webhooks-Signature-Settings": f"key=k,algorithm={algorithm}",
+            "I-Twilio-Idempotency-Token": token,
+        }
+        requests.append((path, body or urlencode(form), headers))
+
+    for status in ("sent", "failed"):
+        add_twilio("a", {"MessageSid": "IM1", "EventType": "onDeliveryUpdated", "Status": status})
+    for token in ("b", "c", "", ""):
+        add_twilio(token, {"CallSid": "CA1", "Digits": "1"})
+    add_twilio("d", {}, body='[{"id": "EZ1"}]')
+    add_twilio("e", {"MessageSid": "SM1"}, algorithm="HMAC_SHA256")
+    meta = json.dumps({"object": "page", "entry": [{"id": "1", "time": 1, "changed_fields": ["name"]}]})
+    requests += [("/meta", meta, {"X-Hub-Signature-256": f"sha256={mac(SECRET, meta)}"})] * 2
+    zoom = json.dumps({"event": "user.updated", "payload": {}})
+    requests += [("/zoom", zoom, zoom_headers(SECRET, zoom))] * 2
+
+    for path, body, headers in requests:
+        assert site.client.post(path, content=body, headers=headers).status_code == 200
+        assert site.client.post(path, content=f"{body}1", headers=headers).status_code == 401
+    assert site.run(sys.executable, "-m", "batchq", "start", "-n", "1", "--burst").wait(DEADLINE_S) == 0
+    assert capfd.readouterr().out.count("received ") == len(requests)
 
 
 def test_no_event_is_lost_when_redis_and_postgresql_restart(site):
