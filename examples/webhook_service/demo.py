@@ -3,7 +3,7 @@
     pip install flask sqlalchemy aiohttp certifi
     python demo.py
 
-The data is in ./webhooks.db and ./var/webhooks. Delete both to start afresh, or before you choose another PORT.
+The data is in the folder var, beside this file. Delete it to start afresh, or before you choose another PORT.
 
 In production, import `service` and create the tables of `Base.metadata`, which then include the outbox. Run
 `batchq start --concurrency 200 service:app`, serve `portal:web`, and call `service.publish`. On several hosts, set
