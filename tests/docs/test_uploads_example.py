@@ -73,6 +73,9 @@ class Visitor:
             row[5].value = str(quantity)
         book.save(path)
 
+    def stored_files(self):
+        return list(self.folder.glob("var/media/uploads/*"))
+
     def products(self, customer):
         query = "SELECT sku,name,quantity FROM stock_product JOIN auth_user u ON u.id=customer_id WHERE username=?"
         with closing(sqlite3.connect(self.folder / "var/stock.db")) as db:
@@ -115,6 +118,66 @@ def test_one_command_serves_an_upload_and_its_correction(rig, page):
         visitor.upload("failed.xlsx")
         visitor.sees("Finished: 5 saved, 0 failed")
         assert [row[2] for row in visitor.products("acme")] == [12, 9, 9, 250, 3]
+        rig.until(lambda: not visitor.stored_files(), "the files are deleted")
+
+
+DOUBLE_CLICK = """form => {
+    const send = async () => (await fetch(form.action, {method: "POST", body: new FormData(form)})).url;
+    return Promise.all([send(), send()]);
+}"""
+
+ABANDON = """
+from stock.tasks import Upload, end_abandoned_uploads, timedelta, timezone
+Upload.objects.filter(pk=3).update(created_at=timezone.now() - timedelta(days=2))
+end_abandoned_uploads()
+"""
+
+
+@on_spool
+def test_page_explains_a_large_file_a_double_click_a_cancel_and_a_dead_job(rig, page):
+    def manage(*args):
+        command = [sys.executable, "manage.py", *args]
+        subprocess.run(command, cwd=rig.folder, env=rig.env(), check=True, timeout=DEADLINE_S)
+
+    def read_files():
+        manage("batchq", "start", "-n", "1", "-q", "uploads", "--burst", "--max-attempts", "1")
+
+    with site(rig, page, rig.env(), "--workers", "0") as visitor:
+        visitor.sign_in("acme")
+        (rig.folder / "large.csv").write_bytes(bytes(21 * 2**20))
+        page.get_by_label("File").set_input_files(rig.folder / "large.csv")
+        visitor.press("Upload")
+        visitor.sees("larger than 20 MB")
+
+        page.get_by_label("File").set_input_files(rig.folder / "products.csv")
+        first, second = page.locator("main form").evaluate(DOUBLE_CLICK)
+        assert first == second == f"{visitor.url}/uploads/1"
+        assert len(visitor.stored_files()) == 1
+
+        page.goto(first)
+        page.evaluate("window.isSamePage = true")
+        page.context.set_offline(True)
+        visitor.sees("cannot be updated")
+        page.context.set_offline(False)
+        read_files()
+        visitor.sees("Importing: 0 saved, 1 failed, 4 waiting")
+        assert page.evaluate("window.isSamePage")
+        visitor.press("Cancel")
+        visitor.sees("Cancelled: 0 saved, 1 failed, 4 cancelled")
+        assert int(page.locator("progress").get_attribute("value")) <= 20
+
+        visitor.upload("products.csv")
+        [stored] = visitor.stored_files()
+        stored.unlink()
+        read_files()
+        visitor.sees("We could not finish reading")
+
+        for _ in range(2):
+            visitor.upload("products.csv")
+        page.goto(f"{visitor.url}/uploads/3")
+        manage("shell", "-c", ABANDON)
+        visitor.sees("We could not finish reading")
+        assert len(visitor.stored_files()) == 1
 
 
 @on_redis
