@@ -25,10 +25,13 @@ import psutil
 import rig
 
 sys.path.insert(0, str(rig.HERE.parent))
+from tests.docs.pages import DOCS, blocks
 from tests.support import postgres
 
 TABLE = "CREATE TABLE orders (number bigint PRIMARY KEY, customer text, total numeric CHECK (total >= 0))"
 BAD_EVERY = 1000
+#: The flags of each way to run batchq.
+MODES = {"--pack": ["--pack"], "typed": ["--pack", "--types", "number:int,total:decimal?"], "unpacked": []}
 #: A child inherits its parent's peak memory, so a small process starts the command and reports its usage.
 METER = """
 import os, sys
@@ -64,7 +67,9 @@ def usages(folder: Path) -> list[Usage]:
 
 def with_batchq(folder: Path, path: Path, url: str, *flags: str) -> list[Usage]:
     """Return the usage of the importer, the pool and Redis."""
-    env = {"BATCHQ_URL": url, "BATCHQ_APP": "database_work:app", "PYTHONPATH": str(rig.HERE)}
+    [recipe] = [block for block in blocks(DOCS / "import-database.md") if block.title == "warehouse.py"]
+    (folder / recipe.title).write_text(recipe.text)
+    env = {"BATCHQ_URL": url, "BATCHQ_APP": "warehouse:app"}
     if is_redis := url.startswith("redis:"):
         env["BATCHQ_SPOOL"] = str(folder / "fallback")
     served_s, batchq = rig.redis_cpu_s(url) if is_redis else 0, (sys.executable, "-m", "batchq")
@@ -103,15 +108,15 @@ def compare(
 ) -> None:
     """Run the loaders in turn, so that they meet the same load."""
     good = write_file(path, args.rows, has_bad_rows=path.stem == "bad")
-    peers = [name for name in args.peers if name != "unpacked" and (path.stem == "clean" or name == "pgloader")]
-    modes = ["--pack", "unpacked"] if "unpacked" in args.peers else ["--pack"]
+    peers = [name for name in args.peers if name not in MODES and (path.stem == "clean" or name == "pgloader")]
+    modes = ["--pack", *(name for name in args.peers if name in MODES)]
     runs: dict[tuple[str, str], list[list[Usage]]] = defaultdict(list)
     loaders = [(store, mode) for mode in modes for store in stores] + [("", name) for name in peers]
     for store, name in loaders * args.repeat:
         database.execute(f"DROP SCHEMA public CASCADE; CREATE SCHEMA public; {TABLE}")
         folder = Path(tempfile.mkdtemp(dir=path.parent))
         if store:
-            used = with_batchq(folder, path, stores[store](), *([name] if name == "--pack" else []))
+            used = with_batchq(folder, path, stores[store](), *MODES[name])
         else:
             used = with_peer(folder, path, name, args.python)
         if (loaded := database.execute("SELECT count(*) FROM orders")[0][0]) != good:
@@ -138,12 +143,12 @@ def report(runs: dict[tuple[str, str], list[list[Usage]]]) -> None:
 
 
 def main() -> None:
-    peers = ["script", "pgloader", "pandas", "dlt", "unpacked"]
+    peers = ["script", "pgloader", "pandas", "dlt", "typed", "unpacked"]
     args = rig.begin(
         __doc__,
         rows=rig.Option(500_000, 2000, "N", "rows in the file"),
         files=rig.Option(["clean", "bad"], ["clean", "bad"], "KIND", "clean, or with one bad row in 1,000"),
-        peers=rig.Option(peers, ["script"], "NAME", "the other loaders; unpacked is batchq without --pack"),
+        peers=rig.Option(peers, ["script"], "NAME", "other loaders; typed adds --types, and unpacked omits --pack"),
         python=rig.Option(sys.executable, sys.executable, "PATH", "the interpreter that has pandas and dlt"),
     )
     args.python = os.path.abspath(args.python)

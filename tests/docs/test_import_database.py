@@ -1,15 +1,18 @@
 """The recipes for loading a database run against PostgreSQL and an HTTP server."""
 
 import gzip
+import subprocess
 import threading
 from functools import partial
 from http.server import HTTPServer, SimpleHTTPRequestHandler
+from types import SimpleNamespace
 
 import openpyxl
 import pytest
 
 from tests.docs.pages import DOCS, blocks
 from tests.docs.reader import Page, Reader
+from tests.support.waiting import DEADLINE_S
 
 
 @pytest.fixture
@@ -35,3 +38,74 @@ def test_bad_row_fails_alone_and_a_download_is_loaded(tmp_path, postgres, downlo
     [_, failed] = openpyxl.load_workbook(tmp_path / "failed.xlsx").active.values
     assert "CheckViolation" in failed[1]
     assert failed[3:] == ("2", "Bo Chen", "-4.10")
+
+
+@pytest.fixture
+def recipe(postgres, monkeypatch):
+    """The globals of the page's module."""
+    for name, value in postgres.env.items():
+        monkeypatch.setenv(name, value)
+    postgres.execute("CREATE TABLE orders (number bigint PRIMARY KEY, customer text, total numeric)")
+    [code] = [block.text for block in blocks(DOCS / "import-database.md") if block.title == "warehouse.py"]
+    exec(code, names := {"__name__": "warehouse"})
+    yield names
+    names["connect"]().close()
+
+
+@pytest.fixture
+def load(recipe, tmp_path):
+    """Import rows with one attempt each, and return the numbers of completed and dead ones."""
+
+    def load(rows, **options):
+        (path := tmp_path / "orders.csv").write_text(f"Number,CUSTOMER,Total\n{rows}")
+        with recipe["app"].testing() as jobs:
+            imported = recipe["app"].import_file(path, "copy_orders", pack=True, max_attempts=1, **options)
+            jobs.run_pending()
+            stats = imported.progress()
+        return stats.completed, stats.dead
+
+    return load
+
+
+def test_table_equals_the_one_that_psql_loads(load, postgres, tmp_path):
+    assert load('0,Ann,\n1,,0\n2,"a,""b""\nc",NaN\n3,\\N,1e3\n4,NULL, 1.200\n5, é\t,.5\n') == (6, 0)
+    query = "SELECT orders::text FROM orders ORDER BY number"
+    ours = postgres.execute(query)
+    command = ["psql", "-c", "TRUNCATE orders", "-c", r"\copy orders FROM orders.csv CSV HEADER"]
+    subprocess.run(command, cwd=tmp_path, check=True, timeout=DEADLINE_S)
+    assert ours == postgres.execute(query)
+
+
+def test_types_read_regional_numbers(load, postgres):
+    assert load('0,Ann,"1.234,50"\n1,Bo,\n', types="number:int,total:decimal?") == (2, 0)
+    assert postgres.execute("SELECT number, total FROM orders ORDER BY 1") == [(0, 1234.5), (1, None)]
+
+
+def test_rows_that_a_trigger_or_an_index_refuses_die_alone(load, postgres):
+    postgres.execute("""
+        CREATE INDEX ON orders (customer);
+        CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN RAISE 'refused'; END $$;
+        CREATE TRIGGER refuse BEFORE INSERT ON orders FOR EACH ROW WHEN (NEW.number = 2) EXECUTE FUNCTION refuse()
+    """)
+    assert load(f"1,Ann,1\n2,Bo,1\n3,{7**5000},1\n4,Cy,1\n5,Di,many\n") == (2, 3)
+
+
+def test_missing_column_is_not_bisected(recipe, load, postgres):
+    postgres.execute("ALTER TABLE orders DROP customer")
+    sizes, save = [], recipe["save"]
+    recipe["save"] = lambda database, rows: sizes.append(len(rows)) or save(database, rows)
+    assert load("1,Ann,1\n2,Bo,1\n") == (0, 2)
+    assert sizes == [2]
+
+
+@pytest.mark.filterwarnings("ignore::ResourceWarning")
+def test_outage_uses_no_attempt(recipe, load, postgres, postgres_server):
+    def alter(change):
+        postgres_server.execute(f"ALTER DATABASE {postgres.name} {change}")
+
+    postgres_server.execute("SELECT pg_terminate_backend(%s, 60000)", [recipe["connect"]().info.backend_pid])
+    alter("SET default_transaction_read_only = on")
+    changes = ["ALLOW_CONNECTIONS false", "ALLOW_CONNECTIONS true", "RESET ALL"]
+    recipe["time"] = SimpleNamespace(sleep=lambda seconds: alter(changes.pop(0)))
+    assert load("1,Ann,1\n2,Bo,1\n") == (2, 0)
+    assert changes == []
