@@ -26,7 +26,8 @@ spec:
       containers:
         - name: worker
           image: registry.example.org/app:1
-          command: ["/opt/venv/bin/batchq", "start", "app.tasks:app"]
+          # `command` would replace the image's entry point, which raises the limit of open files.
+          args: ["/opt/venv/bin/batchq", "start", "app.tasks:app"]
           env:
             - {name: BATCHQ_URL, valueFrom: {secretKeyRef: {name: batchq, key: url}}}
             # Without a CPU limit, the default would be the host's CPU count.

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import re
 import shutil
 import subprocess
@@ -25,11 +26,11 @@ UNIT = DEPLOY / "batchq.service"
 STOP_S = Settings().shutdown_timeout_ms / 1000 + LAST_GRACE_S
 
 
-def unit() -> dict[str, list[str]]:
+def unit(path: Path = UNIT) -> dict[str, list[str]]:
     """Parse the unit file into a mapping from `section.key` to its values."""
     out: dict[str, list[str]] = {}
     section = ""
-    for line in UNIT.read_text().splitlines():
+    for line in path.read_text().splitlines():
         if match := re.fullmatch(r"\[(\w+)\]", line):
             section = match[1]
         elif line and not line.startswith("#"):
@@ -83,14 +84,35 @@ def test_systemd_analyze_accepts_the_unit(tmp_path: Path) -> None:
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.parametrize("name", ["Dockerfile", "kubernetes.yaml", "keda.yaml", "batchq.service"])
+@pytest.mark.parametrize(
+    "name", ["Dockerfile", "kubernetes.yaml", "keda.yaml", "batchq.service", "batchq-clean-blobs.service"]
+)
 def test_deployment_files_use_only_existing_settings_and_commands(name: str) -> None:
     text = (DEPLOY / name).read_text()
     known = {f"BATCHQ_{key.upper()}" for key in rules()}
     assert variables(text) <= known
-    called = re.findall(r'/batchq"?,? "?(\w+)', text)
+    called = re.findall(r'/batchq"?,? "?([\w-]+)', text)
     assert called
     assert set(called) <= set(COMMANDS)
+
+
+def test_blobs_are_cleaned_in_the_environment_of_the_pool() -> None:
+    pool, cleaner = unit(), unit(DEPLOY / "batchq-clean-blobs.service")
+    for key in ("User", "WorkingDirectory", "StateDirectory", "EnvironmentFile"):
+        assert cleaner[f"Service.{key}"] == pool[f"Service.{key}"]
+    assert f"BATCHQ_APP={pool['Service.ExecStart'][0].split()[-1]}" in cleaner["Service.Environment"]
+
+
+@pytest.mark.process
+def test_entry_point_raises_the_limit_of_open_files_and_keeps_its_pid() -> None:
+    [entry_point] = re.findall(r"^ENTRYPOINT (.*)", (DEPLOY / "Dockerfile").read_text(), re.MULTILINE)
+    runtime = ["sh", "-c", 'ulimit -Sn 100; exec "$@"', "runtime"]
+    command = [*runtime, *json.loads(entry_point), "sh", "-c", "echo $$; ulimit -Sn"]
+    with subprocess.Popen(command, stdout=subprocess.PIPE) as process:
+        pid, limit = map(int, process.stdout)
+    assert pid == process.pid
+    assert limit > 100
+    assert "command" not in deployment("kubernetes.yaml")["template"]["spec"]["containers"][0]
 
 
 def test_containers_stop_with_sigterm_and_allow_enough_time() -> None:
