@@ -11,7 +11,7 @@ The import uses constant memory, resumes if interrupted, and adds nothing if rep
 orders.csv.rejects.ndjson with their number and the reason (exit code 1). Rows that the handler rejects become dead jobs
 (`batchq dead`). Every other row is inserted once.
 
-Jobs are stored in ./var/bulk_import. With BATCHQ_URL=redis://127.0.0.1:6379/0 all of these commands use Redis instead.
+Jobs are stored in var/bulk_import beside this file, unless BATCHQ_URL names a Redis server.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from pathlib import Path
 
 from batchq import App, BatchJob, State
 
-app = App(spool="./var/bulk_import")
+app = App(spool=Path(__file__).parent / "var/bulk_import")
 
 TABLE = "orders.db"
 

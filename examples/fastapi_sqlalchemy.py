@@ -5,12 +5,13 @@
     uvicorn fastapi_sqlalchemy:web --port 8000                     # terminal 2
     curl --json '{"email": "ada@example.org"}' http://127.0.0.1:8000/orders
 
-Jobs are stored in ./var/fastapi, unless BATCHQ_URL names a Redis server.
+Jobs are stored in var/fastapi beside this file, unless BATCHQ_URL names a Redis server.
 """
 
 import os
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 from fastapi import FastAPI
 from pydantic import BaseModel
@@ -20,7 +21,7 @@ from sqlalchemy.orm import DeclarativeBase, Mapped, mapped_column
 from batchq import App
 from batchq.sqlalchemy import enqueue_on_commit, use_outbox
 
-app = App(spool="./var/fastapi")
+app = App(spool=Path(__file__).parent / "var/fastapi")
 # An engine connects on first use, so importing this module opens nothing.
 engine = create_async_engine(os.environ.get("SHOP_DATABASE_URL", "sqlite+aiosqlite:///shop.db"))
 Session = async_sessionmaker(engine, expire_on_commit=False)

@@ -7,19 +7,20 @@ In this folder, with batchq and its `webhooks` extra installed:
     BATCHQ_APP=webhooks:app batchq jobs --state dead      # deliveries whose endpoint is gone
     BATCHQ_APP=webhooks:app batchq runs --search evt-42   # the attempts of one delivery
 
-Jobs are stored in ./var/webhooks. With BATCHQ_URL=redis://127.0.0.1:6379/0 all of these commands use Redis instead.
+Jobs are stored in var/webhooks beside this file, unless BATCHQ_URL names a Redis server.
 """
 
 import json
 import os
 import sys
 from http.server import BaseHTTPRequestHandler, HTTPServer
+from pathlib import Path
 
 from batchq import App, exponential, webhooks
 
 PORT = int(os.environ.get("RECEIVER_PORT", "8765"))
 
-app = App(spool="./var/webhooks")
+app = App(spool=Path(__file__).parent / "var/webhooks")
 deliver = webhooks.register(
     app,
     secrets=["whsec_MfKQ9r8GKYqrTwjUPD8ILPZIo2LaLaSw"],

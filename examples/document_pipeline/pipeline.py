@@ -10,13 +10,14 @@ A document that is rejected, cancelled or cannot be summarized is refunded. In t
     batchq signal document-0 approval true
     batchq cancel document-1
 
-Jobs are stored in ./var/pipeline, unless BATCHQ_URL names a Redis server.
+Jobs are stored in var/pipeline beside this file, unless BATCHQ_URL names a Redis server.
 """
 
 import asyncio
 import json
 import os
 import urllib.request
+from pathlib import Path
 
 from batchq import App, current_job
 
@@ -24,7 +25,7 @@ API_URL = os.environ.get("PIPELINE_API_URL", "http://127.0.0.1:8766")
 #: Less than the API's quota, because requests do not arrive at exactly the times when their jobs start.
 RATE = os.environ.get("PIPELINE_RATE", "400/s")
 
-app = App(spool="./var/pipeline")
+app = App(spool=Path(__file__).parent / "var/pipeline")
 app.limit_queue("pages", rate=RATE, cost=lambda text: len(text) // 4)
 
 

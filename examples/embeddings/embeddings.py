@@ -11,18 +11,24 @@ The master loads the model once, and its workers share that memory. In this fold
     python embeddings.py "My parcel has not arrived"     # prints the nearest texts
 
 The first command that imports this file downloads the model (90 MB). Two rows of texts.csv fail on purpose,
-so the import exits with 1. The pool warns about one native thread of ONNX Runtime, which the workers do not need.
-Jobs are stored in ./var/embeddings, unless BATCHQ_URL names a Redis server.
+so the import exits with 1.
+Jobs are stored in var/embeddings beside this file, unless BATCHQ_URL names a Redis server.
 """
 
+import os
 import sqlite3
 import sys
 from contextlib import closing
+from pathlib import Path
+
+# Telemetry starts a thread, which would not survive the fork.
+os.environ["ORT_DISABLE_TELEMETRY"] = "1"
 
 import numpy as np
 import onnxruntime
 from huggingface_hub import close_session, hf_hub_download
 from tokenizers import Tokenizer
+from tqdm import tqdm
 
 from batchq import App, BatchJob
 
@@ -30,8 +36,9 @@ MODEL = "Xenova/all-MiniLM-L6-v2"
 #: The model was made for texts of up to this length.
 MAX_TOKENS = 256
 
-app = App(spool="./var/embeddings")
+app = App(spool=Path(__file__).parent / "var/embeddings")
 
+tqdm.monitor_interval = 0  # The download's progress bar would also leave a thread behind.
 definition = Tokenizer.from_pretrained(MODEL)
 definition.truncation = definition.padding = None
 tokenizer = definition.compile()
@@ -58,7 +65,7 @@ def vectors_of(texts: list[list[int]]) -> np.ndarray:
 
 
 def connect() -> sqlite3.Connection:
-    database = sqlite3.connect("vectors.sqlite3", timeout=30)
+    database = sqlite3.connect(Path(__file__).parent / "vectors.sqlite3", timeout=30)
     database.execute("CREATE TABLE IF NOT EXISTS vectors (id TEXT PRIMARY KEY, text TEXT, vector BLOB)")
     return database
 

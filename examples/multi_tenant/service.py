@@ -13,7 +13,8 @@ In this folder, with batchq installed and an empty database named `shop`:
     curl --json '{"item": "anvil"}' http://127.0.0.1:8000/tenants/acme/orders
     BATCHQ_APP=service:app batchq status
 
-Jobs are stored in ./var/shop, unless BATCHQ_URL names a Redis server. A real service must authenticate callers.
+Jobs are stored in var/shop beside this file, unless BATCHQ_URL names a Redis server.
+A real service must authenticate callers.
 """
 
 import base64
@@ -21,6 +22,7 @@ import os
 import secrets
 from collections.abc import Iterator
 from contextlib import contextmanager
+from pathlib import Path
 
 from fastapi import FastAPI, HTTPException
 from pydantic import BaseModel, Field, HttpUrl
@@ -31,7 +33,7 @@ from sqlalchemy.schema import CreateSchema
 from batchq import App, Dead, current_job, webhooks
 from batchq.sqlalchemy import enqueue_on_commit, use_outbox
 
-app = App(spool="./var/shop")
+app = App(spool=Path(__file__).parent / "var/shop")
 engine = create_engine(os.environ["SHOP_DATABASE_URL"])
 
 

@@ -32,6 +32,17 @@ for text, vector in connect().execute("SELECT text, vector FROM vectors"):
 
 
 @pytest.mark.timeout(600)
+def test_first_start_downloads_the_model_without_a_warning(tmp_path):
+    require("onnxruntime", "tokenizers", "huggingface_hub")
+    site = Program(
+        tmp_path, {"embeddings.py": (EXAMPLE / "embeddings.py").read_text()}, HF_HUB_CACHE=str(tmp_path / "hub")
+    )
+    log = site.run("-m", "batchq", "start", "-n", "1", "--burst", "embeddings:app").stderr
+    assert " started " in log
+    assert " warning " not in log
+
+
+@pytest.mark.timeout(600)
 def test_every_text_is_embedded_or_reported(tmp_path):
     require("onnxruntime", "tokenizers", "huggingface_hub")
     files = {name: (EXAMPLE / name).read_text() for name in ("embeddings.py", "texts.csv")}

@@ -9,7 +9,6 @@ import pytest
 from batchq import App, QueueFull
 from tests.support.dependencies import require
 from tests.support.program import Program
-from tests.support.startup import python_path
 
 
 @pytest.fixture
@@ -134,7 +133,8 @@ with TestClient(web) as client:
 @pytest.mark.process
 def test_fastapi_example_enqueues_and_runs_its_job(tmp_path):
     require("fastapi", "sqlalchemy", "aiosqlite")
-    program = Program(tmp_path, {}, PYTHONPATH=python_path(Path(__file__).parents[2] / "examples"))
+    example = Path(__file__).parents[2] / "examples/fastapi_sqlalchemy.py"
+    program = Program(tmp_path, {example.name: example.read_text()})
     program.run("-c", REQUEST)
     assert program.burst("-c", "10", app="fastapi_sqlalchemy:app").stdout == "receipt to ada@example.org\n"
 
