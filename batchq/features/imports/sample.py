@@ -71,7 +71,8 @@ class Sample:
             raise InputRefused(
                 f"{len(rejected)} of the first {len(self.rows)} rows would be rejected, starting with line {line}: "
                 f"{shorten(reason, 300)}. The file was read as {listed(notes)}. Check the header and the options, or "
-                "use --allow-rejects to import the other rows."
+                "use --allow-rejects to import the other rows. "
+                "If the rows are wrong, correct them in the file."
             )
 
     def check_arguments(self, build: Build, handler: HandlerSpec, warn: Callable[[str], None]) -> None:

@@ -5,6 +5,9 @@ from __future__ import annotations
 import json
 from typing import Any
 
+import redis
+
+from batchq.core.states import State
 from batchq.job import Buried, Completed, pack_error
 
 APP = """
@@ -48,3 +51,13 @@ def work(place):
 
 def load(place, text, *flags):
     return place.run("import", place.write("in.csv", text), *OPTIONS, *flags)
+
+
+def purge(place, count=None):
+    place.store.purge("default", State.PENDING, [job.id for job in place.jobs()][:count])
+
+
+def lose_data(place):
+    """Delete this test's keys from Redis."""
+    with redis.Redis.from_url(place.url) as client:
+        client.delete(*client.keys(f"*{place.prefix}*"))

@@ -1,6 +1,10 @@
 """Imports wait for a full queue, and leave the store free between chunks."""
 
-from batchq.job import Completed, NewJob, new_id, pack_row
+import pytest
+
+from batchq.context import CurrentJob
+from batchq.core.gates import Admission, LimiterSpec
+from batchq.job import Completed, NewJob, Retried, new_id, pack_error, pack_row
 from tests.support.imports import interrupt, on
 
 ROWS = "n\n" + "".join(f"{n}\n" for n in range(1500))
@@ -47,3 +51,48 @@ def test_other_jobs_run_between_chunks(place):
     with on("moved", probe, once=False):
         place.imported(place.write("rows.csv", ROWS), "--job", "load")
     assert seen == [(1, 480), (1, 960), (1, 1440), (1, 1500)]
+
+
+def claim_all(store):
+    worker = new_id()
+    store.register("default", worker, 600_000)
+    return worker, store.claim("default", worker, 480, 0).claims
+
+
+def park(store):
+    """Make the pending jobs wait for a rate limit."""
+    rate = LimiterSpec("api", rate=1, period_ms=3_600_000)
+    worker, claims = claim_all(store)
+    store.admit("default", worker, [Admission(claim, (rate,)) for claim in claims])
+
+
+def send(place, name, after_chunk):
+    """Import 1,000 rows, or as many as fit before the import has to wait."""
+    text = "".join(ROWS.splitlines(True)[:1001])
+    with pytest.MonkeyPatch.context() as patch, on("moved", lambda: after_chunk(place.store), once=False):
+        patch.setattr("batchq.client.producer.Producer.sleep", lambda *_: interrupt())
+        return place.imported(place.write(name, text), "--job", "load", "--max-pending", "400")
+
+
+def test_only_the_imports_own_rows_behind_a_limit_hold_it_back(place, monkeypatch):
+    monkeypatch.setattr("batchq.features.imports.backpressure.STANDSTILL_S", 0)
+    assert send(place, "a.csv", park)["enqueued"] == 480
+    resumed = send(place, "a.csv", lambda store: None)
+    assert (resumed["earlier"], resumed["enqueued"]) == (480, 0)
+    assert send(place, "b.csv", lambda store: complete_chunk(store, "default"))["enqueued"] == 1000
+
+    def retry(store):
+        error = pack_error("ValueError", "refused", attempt=1, at_ms=1)
+        worker, claims = claim_all(store)
+        store.acknowledge("default", worker, [Retried(claim, 3_600_000, 5, error) for claim in claims])
+
+    assert send(place, "c.csv", retry)["enqueued"] == 1000
+
+
+def test_job_does_not_wait_for_ever_for_rows_that_may_need_its_permit(spool, monkeypatch):
+    job = CurrentJob("reader", "default", "read", 1, 1, 1, 0, 0)
+    monkeypatch.setattr("batchq.features.imports.session.job_here", lambda: job)
+    monkeypatch.setattr("batchq.features.imports.backpressure.STANDSTILL_S", 0)
+    done = send(spool, "a.csv", park)
+    assert done["enqueued"] == 1000
+    assert done["err"].count("continues beyond --max-pending") == 1

@@ -22,7 +22,8 @@ from batchq.features.imports.part import InputRun
 from batchq.features.imports.reports.queries import find_import
 from batchq.features.imports.reports.tables import failed_table
 from batchq.job import Buried, Completed, Retried, pack_error
-from tests.features.imports.helpers import OPTIONS
+from tests.features.imports.helpers import OPTIONS, lose_data, purge
+from tests.support.servers import flavours
 
 FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0-5").partition("-")
 SEEDS = [
@@ -137,6 +138,40 @@ def test_table_equals_the_last_export(spool, seed):
             flags = ["--only-changed"] if month.random.random() < only_changed else []
             # A new prefix has the effect of ids that have expired.
             month.day(flags + (["--id", "id", "--id-prefix", f"{day // 4}-"] if month.random.random() < ids else []))
+
+
+class TroubledMonth(Month):
+    """Rows can wait for days, and can meanwhile be cancelled, purged or lost."""
+
+    def day(self, flags):
+        self.edit()
+        done = self.run_import(flags)
+        if done.code == 2:
+            assert "This import was cancelled" in done.err
+            return
+        event = self.random.choice(["work", "work", "work", "wait", "wait", "cancel", "purge", "lose"])
+        print(event, self.file)
+        waiting = self.place.jobs()
+        if event == "cancel" and waiting:
+            self.place.run("imports", waiting[0].batch.partition(".")[0], "--cancel").ended(0)
+        elif event == "purge":
+            purge(self.place, 1)
+        elif event == "lose":
+            lose_data(self.place)
+        elif event == "work":
+            while self.place.jobs():
+                self.work()
+            for key, qty in self.file.items():
+                assert qty in (*FAILING, self.table.get(key), self.failed.get(key)), f"{key} was left out"
+
+
+@pytest.mark.parametrize("place", flavours()[:1], indirect=True)
+@pytest.mark.parametrize("seed", SEEDS)
+def test_table_equals_the_last_export_after_cancels_purges_and_losses(place, seed):
+    month = TroubledMonth(place, seed)
+    with patch("batchq.features.imports.run.chunked", partial(chunked, max_items=3)):
+        for _ in range(30):
+            month.day(["--only-changed", *(["--name", "stock"] if seed % 2 else [])])
 
 
 class Customer(Month):

@@ -2,10 +2,14 @@
 
 import io
 import json
+import os
 import pickle
 import warnings
 
+import openpyxl
 import pytest
+from arro3.core import Array, DataType, Table
+from arro3.io import write_parquet
 
 from batchq import App, ConfigError, ImportRefused, ImportStopped, Middleware, Snooze, current_metadata
 from batchq.context import CurrentJob
@@ -13,6 +17,7 @@ from tests.features.imports.helpers import load, ndjson, work
 from tests.support.imports import interrupt, on
 from tests.support.pools import rig  # noqa: F401
 from tests.support.servers import flavours, free_port
+from tests.support.waiting import until
 from tests.support.workbooks import xlsx
 
 pytestmark = pytest.mark.filterwarnings("ignore::UserWarning")
@@ -180,18 +185,32 @@ def test_import_gives_the_only_worker_to_its_rows(rig, handler):  # noqa: F811
     assert rig.until_counts(pending=0, active=0, delayed=0, dead=0).totals["completed"] == 501
 
 
+@pytest.mark.slow
+def test_import_waits_for_its_pool_to_grow(rig):  # noqa: F811
+    rig.app(IN_A_JOB + "starvation.MIN_SNOOZE_S = starvation.MAX_SNOOZE_S = 3600")
+    rig.start("-n", "1:2")
+    until(rig.store.masters)
+    rig.enqueue("read", table(500))
+    assert rig.until_counts(pending=0, active=0, delayed=0, dead=0).totals["completed"] == 501
+
+
 @pytest.mark.parametrize(
-    ("serving", "importing", "is_paused", "snoozes"),
+    ("serving", "importing", "is_paused", "pool", "snoozes"),
     [
-        ("", "a", False, False),
-        ("b", "a", False, False),
-        ("ab", "a", False, False),
-        ("a", "a", True, False),
-        ("ab", "ab", False, True),
+        ("", "a", False, {}, False),
+        ("b", "a", False, {}, False),
+        ("ab", "a", False, {}, False),
+        ("a", "a", True, {}, False),
+        ("a", "a", False, {"processes": 2}, False),
+        ("a", "a", False, {"processes": 1, "max_processes": 2}, False),
+        ("ab", "ab", False, {"processes": 2, "max_processes": 2}, True),
     ],
-    ids=["no workers", "other pool", "free worker", "paused", "deadlock"],
+    ids=["no workers", "other pool", "free worker", "paused", "starting", "growing", "deadlock"],
 )
-def test_import_snoozes_only_if_imports_hold_every_worker(place, monkeypatch, serving, importing, is_paused, snoozes):
+def test_import_snoozes_only_if_imports_hold_every_worker(
+    place, monkeypatch, serving, importing, is_paused, pool, snoozes
+):
+    place.store.publish("master", {"id": "master", "queues": ["rows"], **pool}, 600_000)
     monkeypatch.setattr("batchq.features.imports.starvation.IDLE_S", 0)
     monkeypatch.setattr("batchq.features.imports.starvation.HELD_MS", 600_000)
     site = Site(place, queue="rows")
@@ -249,17 +268,118 @@ def test_progress_follows_the_rows_and_does_not_fall_when_resumed(spool, monkeyp
 @pytest.mark.parametrize(
     ("data", "text"),
     [
-        ("id,size\na,1\n", "the columns do not match. Unknown columns: size. Missing columns: qty, state."),
+        (
+            "id,size\na,1\n",
+            (
+                "the columns do not match. Unknown columns: size. Missing columns: qty, state. "
+                "To change the file, rename or delete the unknown columns, and add the missing ones."
+            ),
+        ),
         ("<html><body></body></html>", "The file is HTML or XML. Save it as CSV or xlsx."),
-        (xlsx(A=[["id"]], B=[["id"]]), "The workbook has several sheets: A, B."),
+        (
+            xlsx(A=[["id"]], B=[["id"]]),
+            "The workbook has several sheets: A, B. To change the file, delete or hide all sheets but one.",
+        ),
+        (
+            "a@b.de,1\nc@d.de,2\n",
+            "The first row (a@b.de, 1) looks like data, not like a header. Put the column names in the first row.",
+        ),
+        (
+            "id;qty\na;1,200\n",
+            (
+                "Cannot detect the decimal mark of column 'qty': '1,200' can be read in more than one way. "
+                "Write numbers like 1200 or 1200.5."
+            ),
+        ),
+        (
+            "qty,id\n1,Привет мир\n".encode("cp1251"),
+            "The text is not UTF-8 and does not look like Windows-1252. Saving the file as UTF-8 or xlsx avoids this.",
+        ),
+        (
+            "id,qty,qty\na,1,2\n",
+            (
+                "Invalid header: 'qty' (column 2), 'qty' (column 3) have the same name. "
+                "Give each column a name of its own."
+            ),
+        ),
     ],
-    ids=["columns", "html", "sheets"],
+    ids=["columns", "html", "sheets", "no header", "decimal mark", "encoding", "repeated name"],
 )
 def test_refusal_is_text_for_the_customer(spool, data, text):
     with pytest.raises(ImportRefused) as refusal:
         Site(spool).upload(data)
     assert str(pickle.loads(pickle.dumps(refusal.value))) == f"1/stock.csv: {text}"
     assert " --" in refusal.value.__notes__[0]
+
+
+def workbook(*rows):
+    """Unlike `xlsx`, this stores #DIV/0! as an error."""
+    book, file = openpyxl.Workbook(), io.BytesIO()
+    for row in rows:
+        book.active.append(row)
+    book.save(file)
+    return file.getvalue()
+
+
+def parquet_with_nan():
+    columns = {"id": Array(["1", "2"], DataType.string()), "qty": Array(["1", "many"], DataType.string())}
+    columns["margin"] = Array([float("nan")] * 2, DataType.float64())
+    write_parquet(Table.from_pydict(columns), file := io.BytesIO())
+    return file.getvalue()
+
+
+IGNORED = {
+    "unnamed": "id,qty,\n1,1,check\n2,many,this\n,,too\n",
+    "repeated": "note,id,Note,qty,note\na,1,b,1,c\nd,2,e,many,f\n",
+    "named like data": "id,qty,a@b.de\n1,1,c@d.de\n2,many,e@f.de\n",
+    "errors": workbook(["id", "x", "qty"], [1, "#DIV/0!", 1], [2, "=A1", "many"], [None, "#N/A"]),
+    "beside the table": workbook(["id", "qty"], [1, 1, None, "check"], [2, "many", "#N/A"], [None, None, "a"]),
+    "parquet": parquet_with_nan(),
+}
+
+
+@pytest.mark.parametrize("kind", IGNORED)
+def test_ignored_columns_refuse_and_reject_nothing(spool, kind):
+    site = Site(spool)
+    imported = site.upload(IGNORED[kind], ignore_extra=True)
+    assert (imported.summary.counts.enqueued, imported.summary.counts.rejected) == (1, 1)
+    assert "are ignored" in " ".join(imported.warnings)
+    assert site.upload(IGNORED[kind], ignore_extra=True).summary.counts.earlier == 1
+    site.upload(corrected(imported), "2.csv", ignore_extra=True)
+    assert [job.kwargs for job in spool.jobs()] == [{"id": "1", "qty": 1}, {"id": "2", "qty": 2}]
+
+
+def test_ignore_extra_still_checks_the_handlers_columns(spool):
+    site = Site(spool)
+    with pytest.raises(ImportRefused, match="differ only in"):
+        site.upload("id,qty,Qty\n1,1,2\n", ignore_extra=True)
+    for name, data in enumerate([workbook(["id", "qty"], [1, 1], ["#N/A", 1]), "id,qty\n1,1\n2,1,5\n"]):
+        assert site.upload(data, name, ignore_extra=True).summary.counts.rejected == 1
+
+
+def test_import_that_began_by_checking_ignored_columns_resumes_so(spool, monkeypatch):
+    site = Site(spool)
+    data = workbook(["id", "qty", "x"], [0, 1, "#N/A"], *([n, 1] for n in range(1, 500)))
+    with monkeypatch.context() as patch, on("moved", lambda: spool.jobs() and interrupt(), once=False):
+        patch.setattr("batchq.features.imports.opener.InputOpener._left_out", lambda *_: set())
+        with pytest.raises(KeyboardInterrupt):
+            site.upload(data, ignore_extra=True)
+    assert site.upload(data, ignore_extra=True).summary.counts.rejected == 1
+    assert [int(job.kwargs["id"]) for job in spool.jobs()] == list(range(1, 500))
+
+
+def test_state_folder_is_listed_once_a_day(spool, monkeypatch):
+    site, folder = Site(spool), spool.folder / "a"
+    site.upload(table(1), "first")
+    [old] = folder.glob("*.rows")
+    listed, scandir = [], os.scandir
+    monkeypatch.setattr(os, "scandir", lambda path: listed.append(path) or scandir(path))
+    site.upload(table(2), None)
+    assert str(folder) not in listed
+    for path in folder.iterdir():
+        os.utime(path, (0, 0))
+    site.upload(table(3), "third")
+    assert not old.exists()
 
 
 def test_fixed_options_accept_varied_files(spool):

@@ -37,7 +37,9 @@ def open_archive(file: BinaryIO, size: int) -> zipfile.ZipFile:
     try:
         archive = zipfile.ZipFile(_BoundedFile(file.fileno(), closefd=False))
     except _ERRORS as error:
-        raise InputRefused(f"The zip or xlsx file is damaged or incomplete ({shorten(str(error))}).") from error
+        raise InputRefused(
+            f"The zip or xlsx file is damaged or incomplete ({shorten(str(error))}). Save it again."
+        ) from error
     members = archive.infolist()
     # zipfile never returns more than the declared size.
     unpacked = sum(member.file_size for member in members)

@@ -98,7 +98,8 @@ def check_western(cells: list[bytes], warn: Callable[[str], None], *, has_utf8: 
     rival = _find_rival(words[:_MAX_WORDS])
     if has_utf8 or (rival and rival.is_likely) or _NOT_WESTERN.search(text):
         raise InputRefused(
-            "The text is not UTF-8 and does not look like Windows-1252. Specify --encoding, with the name under which "
+            "The text is not UTF-8 and does not look like Windows-1252. Saving the file as UTF-8 or xlsx avoids "
+            "this. Specify --encoding, with the name under which "
             f"these words read correctly, or with utf-8 to reject the invalid rows. {_readings(text, rival)}"
         )
     if rival:

@@ -136,7 +136,8 @@ def find_key(first: Objects) -> str:
         return path
     raise InputRefused(
         f"The file is one object with an array at {listed(candidates)}. Use --json-key KEY to import the elements of "
-        f"an array, or --json-key {WHOLE} to import the object as one job."
+        f"an array, or --json-key {WHOLE} to import the object as one job. "
+        "To change the file, keep only the array of rows."
     )
 
 

@@ -1,0 +1,71 @@
+"""--only-changed after the rows of an earlier import were cancelled, purged or lost, or have merely expired."""
+
+import pytest
+
+from batchq.core.clock import SYSTEM
+from tests.features.imports.helpers import OPTIONS, load, lose_data, purge, work
+from tests.support.servers import flavours
+
+
+def export(place, rows, *flags):
+    text = "id,qty\n" + "".join(f"{n},1\n" for n in range(rows))
+    return place.imported(place.write("in.csv", text), *OPTIONS, "--only-changed", *flags)
+
+
+def cancel(place):
+    place.run("imports", place.jobs()[0].batch, "--cancel").ended(0)
+
+
+def expire(spool, monkeypatch):
+    now_us = SYSTEM.now_us
+    monkeypatch.setattr(type(SYSTEM), "now_us", lambda _: now_us() + 31 * 86_400_000_000)
+    spool.store.promote("default")
+    assert spool.store.batches("default") == []
+
+
+@pytest.mark.parametrize("remove", [cancel, lambda place: purge(place, 1)], ids=["cancel", "purge"])
+def test_rows_that_are_removed_days_later_run_again(place, remove):
+    first = export(place, 3)
+    assert [export(place, rows)["enqueued"] for rows in (4, 5)] == [1, 1]
+    remove(place)
+    for flags in ["--dry-run"], []:
+        done = export(place, 6, *flags)
+        assert done["enqueued"] == 6
+        assert f"jobs of the import {first['import']} were cancelled or purged" in done["err"]
+    assert export(place, 7)["enqueued"] == 1
+
+
+@pytest.mark.parametrize("place", flavours()[:1], indirect=True)
+def test_same_file_runs_again_after_a_loss(place):
+    export(place, 3)
+    export(place, 4)
+    lose_data(place)
+    assert "the store no longer knows the last import" in export(place, 4)["err"]
+    assert work(place) == [0, 1, 2, 3]
+
+
+def test_repeated_import_mentions_its_purged_rows(spool):
+    load(spool, "id,qty\n1,1\n")
+    purge(spool)
+    load(spool, "id,qty\n1,1\n").ended(0, "cancelled or purged, and are not enqueued again")
+
+
+@pytest.mark.parametrize(
+    ("end", "enqueued", "warning"), [(work, 1, ""), (cancel, 4, "every row"), (purge, 1, "If they were its rows")]
+)
+def test_monthly_export(spool, monkeypatch, end, enqueued, warning):
+    export(spool, 3)
+    end(spool)
+    expire(spool, monkeypatch)
+    done = export(spool, 4)
+    assert done["enqueued"] == enqueued
+    assert warning in done["err"]
+    assert ("warning" in done["err"]) == bool(warning)
+
+
+@pytest.mark.parametrize("flags", [(), ("--name", "stock", "--group", "acme")])
+def test_correction_warns_once_a_later_file_was_imported(spool, flags):
+    load(spool, "id,qty\n0,1\n1,x\n", "--failed", "failed.csv", *flags)
+    assert "no longer the last" not in spool.run("import", "failed.csv", *OPTIONS).err
+    export(spool, 3, *flags)
+    assert "no longer the last" in spool.run("import", "failed.csv", *OPTIONS).err
