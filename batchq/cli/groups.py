@@ -10,6 +10,7 @@ from batchq.cli.output import Column, OutputTable, json_line, span, write
 from batchq.cli.params import note_unknown_queue, open_app, takes_json, takes_queue, takes_store, whole
 from batchq.client.jobs import queues_of
 from batchq.core.store import MAX_JOBS
+from batchq.core.text import plural
 
 
 @click.command("groups")
@@ -44,6 +45,7 @@ def groups(
     with open_app(url, prefix, only_look=True) as app:
         note_unknown_queue(app, queue)
         found = {name: read_backlogs(app.store, name, limit, scan) for name in queues_of(app.store, queue)}
+        limited = sum(app.store.stats(name).limited for name in found)
         found = {name: backlogs for name, backlogs in found.items() if not backlogs.is_empty}
         now_ms = app.store.now_ms()
     if as_json:
@@ -54,7 +56,9 @@ def groups(
         _print_backlogs("SEQUENCE", "JOBS", {name: one.sequences for name, one in found.items()}, order, now_ms)
         _print_halted(found, now_ms)
     flush()
-    if not found:
+    if limited:
+        say(f"batchq: the groups leave out {plural(limited, 'job')} behind a limit; see `batchq jobs --by group`")
+    elif not found:
         say("batchq: no group or sequence has a backlog")
 
 

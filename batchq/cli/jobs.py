@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 import shlex
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
@@ -14,12 +15,13 @@ from batchq.admin.search import exact_first, find_named
 from batchq.app import App
 from batchq.cli.exits import flush, say
 from batchq.cli.filters import JobFilterOptions, note_unexamined, takes_filter
-from batchq.cli.output import Column, OutputTable, clean, first_line, json_line, shorten, span
+from batchq.cli.output import Column, OutputTable, clean, first_line, json_line, on_terminal, shorten, span
 from batchq.cli.params import STATES, open_app, takes_json, takes_limit, takes_store
 from batchq.client.jobs import Listing
 from batchq.client.scan import Scan
 from batchq.client.waits import WaitReason, explain_waits
-from batchq.core.masking import hide_arguments, mask_text
+from batchq.core.excerpts import excerpt
+from batchq.core.masking import hide_arguments, mask_job, mask_text
 from batchq.core.selection import Outline
 from batchq.core.status import describe_status
 from batchq.job import Job
@@ -144,22 +146,26 @@ def _print_jobs(scan: Scan, limit: int | None, *, newest: bool, as_json: bool) -
     search = scan.selection.search
     found = exact_first(read, search, _note_partly_ranked) if search and not (as_json or newest) else read()
     now_ms, count = scan.store.now_ms(), 0
+    # Scripts may depend on the columns that a pipe gets.
+    is_terminal = on_terminal()
     table = OutputTable(
         Column("ID", fixed=True),
         Column("QUEUE"),
-        Column("JOB"),
+        Column("HANDLER" if is_terminal else "JOB"),
         Column("STATE", fixed=True),
         Column("ATTEMPT", right=True, optional=3),
         Column("PRI", right=True, optional=1),
         Column("AGE", right=True, optional=2),
         Column("STATUS"),
+        *([Column("ARGUMENTS")] if is_terminal else []),
     )
     for page in _pages(islice(found, limit)):
         if as_json:
             for job in page:
                 json_line(hide_arguments(job).as_dict(), indent=False)
         else:
-            table.page(_row(*pair, now_ms) for pair in zip(page, explain_waits(scan.store, page), strict=True))
+            pairs = zip(page, explain_waits(scan.store, page), strict=True)
+            table.page(_row(job, wait, now_ms, with_arguments=is_terminal) for job, wait in pairs)
         count += len(page)
     return count, next(found, None) is not None
 
@@ -173,10 +179,17 @@ def _pages(found: Iterator[Job]) -> Iterator[list[Job]]:
         yield page
 
 
-def _row(job: Job, wait: WaitReason | None, now_ms: int) -> tuple[str, ...]:
+def _row(job: Job, wait: WaitReason | None, now_ms: int, *, with_arguments: bool) -> tuple[str, ...]:
     age, status = span(now_ms - job.enqueued_ms), _status(job, wait, now_ms)
     state = shorten(describe_status(job) or job.state, 30)
-    return (job.id, job.queue, job.job, state, str(job.attempt), str(job.priority), age, status)
+    cells = (job.id, job.queue, job.job, state, str(job.attempt), str(job.priority), age, status)
+    return (*cells, _arguments(mask_job(job))) if with_arguments else cells
+
+
+def _arguments(job: Job) -> str:
+    values = [json.dumps(value, ensure_ascii=False) for value in excerpt(job.args)]
+    values += [f"{name}={json.dumps(value, ensure_ascii=False)}" for name, value in excerpt(job.kwargs).items()]
+    return shorten(" ".join(values), 40)
 
 
 def _status(job: Job, wait: WaitReason | None, now_ms: int) -> str:

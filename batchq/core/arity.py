@@ -33,6 +33,13 @@ def innermost(function: Callable[..., Any]) -> Callable[..., Any]:
     return function if inspect.isroutine(function) else inspect.unwrap(type(function).__call__)
 
 
+def is_decorated(function: Callable[..., Any]) -> bool:
+    """Whether the function's signature is that of another, which it wraps."""
+    if isinstance(function, partial) and is_decorated(function.func):
+        return True
+    return hasattr(function, "__wrapped__") or hasattr(type(function).__call__, "__wrapped__")
+
+
 def positional_names(function: Callable[..., Any], args: Sequence[Any], kwargs: Mapping[str, Any]) -> list[str] | None:
     """Return the names of a function's positional parameters, or None if it has none that describe this call."""
     # Callable objects need not be hashable.

@@ -35,6 +35,13 @@ def needs_deployment(job: Job) -> Literal["unknown_handler", "bad_arguments", "c
     return "unknown_handler" if error.get("kind") == UnknownHandler.__name__ else "bad_arguments"
 
 
+def intended_handler(job: Job) -> str | None:
+    """Return "add" for a parked job named "tasks.add", if the worker's stored error suggests that handler."""
+    name = job.job.rpartition(".")[2]
+    is_unknown = needs_deployment(job) == "unknown_handler"
+    return name if is_unknown and str(job.errors[0].get("error")).endswith(f"did you mean {name}?") else None
+
+
 def may_have_statuses(stats: QueueStats) -> bool:
     """A job that sleeps, waits or is parked was snoozed, and is delayed without being blocked or limited."""
     return bool(stats.totals["snoozed"]) and stats.counts["delayed"] > stats.blocked + stats.limited

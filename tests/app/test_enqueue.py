@@ -200,7 +200,14 @@ def test_enqueue_by_name_does_not_need_the_handler(app: App, deliver: Any, recor
     ref = app.enqueue("elsewhere", [1], {"k": 2}, priority=3, max_attempts=2, delay=5, job_id="x")
     queue, [job] = recorder.calls[-1]
     assert (queue, job.id, job.priority, job.delay_ms) == ("default", "x", 3, 5_000)
-    assert last_row(recorder) == {"job": "elsewhere", "call_id": ANY, "args": [1], "kwargs": {"k": 2}, "max": 2}
+    assert last_row(recorder) == {
+        "by_name": "priority",
+        "job": "elsewhere",
+        "call_id": ANY,
+        "args": [1],
+        "kwargs": {"k": 2},
+        "max": 2,
+    }
     assert ref.queue == "default"
     assert app.enqueue("deliver", ["u"]).queue == "webhooks"
     assert app.enqueue("deliver", ["u"], queue="mail").queue == "mail"

@@ -8,9 +8,11 @@ from pathlib import Path
 
 import pytest
 
+from batchq.cli import jobs as command
 from batchq.core.batch import NewBatch
 from batchq.job import NewJob, pack_row
 from tests.support.commands import BATCHQ, JobFactory, Run, environment
+from tests.support.logs import restore_logging as restore_logging
 from tests.support.waiting import DEADLINE_S
 
 
@@ -141,3 +143,23 @@ def test_invalid_filters_are_refused(run: Run, args: tuple[str, ...], message: s
 def test_unknown_queue_prints_the_known_queues(run: Run, scene: JobFactory) -> None:
     scene.pending("p")
     run("jobs", "-q", "defualt").ended(0, "nothing was ever enqueued to queue defualt; known queues: default")
+
+
+def test_only_a_terminal_gets_the_arguments(scene, url, monkeypatch, capsys):
+    scene.pending("a", to="https://ann:secret@host/")
+    command.jobs.main(["--url", url], standalone_mode=False)
+    assert capsys.readouterr().out.split()[:9] == [
+        "ID",
+        "QUEUE",
+        "JOB",
+        "STATE",
+        "ATTEMPT",
+        "PRI",
+        "AGE",
+        "STATUS",
+        "a",
+    ]
+    monkeypatch.setattr(command, "on_terminal", lambda: True)
+    command.jobs.main(["--url", url], standalone_mode=False)
+    shown = capsys.readouterr().out
+    assert ("HANDLER" in shown, '"x" to="https://' in shown, "secret" in shown) == (True, True, False)

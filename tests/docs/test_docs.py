@@ -341,6 +341,8 @@ def logged_events() -> dict[str, set[str]]:
                         found[name].add(level)
                 case ast.Call(func=ast.Attribute(ast.Name("log"), "event"), args=[_, ast.Constant("stack")]):
                     found["stack"] |= {"info", "warning"}
+                case ast.Call(func=ast.Name("Mistake"), args=[ast.Constant(str(name)), *_]):
+                    found[name].add("warning")
                 case ast.Call(func=ast.Name("Outage"), args=[_, ast.Tuple() as pair]):
                     _add_pair(found, pair)
                 case ast.arguments(defaults=[*_, ast.Tuple() as pair]) if path.name == "outage.py":

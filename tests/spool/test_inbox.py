@@ -116,7 +116,9 @@ def test_lines_valid_in_the_first_release_are_kept_and_ignored_keys_reported(sto
     put_file(path, "job.json", json.dumps({"job": "send", "queue": Q} | extra))
     assert ingest(store) == Ingested(1, 1, 0)
     [claim] = claim_all(store, "w1")
-    assert json.loads(claim.row) == {"t": store.now_ms(), "job": "send"} | extra
+    row = json.loads(claim.row)
+    row.pop("by_name", None)
+    assert row == {"t": store.now_ms(), "job": "send"} | extra
     assert events == ([("inbox_keys_ignored", warning)] if warning else [])
 
 

@@ -31,6 +31,14 @@ class Client(TestClient):
     def submit(self, url, **fields):
         return self.post(url, data=fields, headers=OWN_PAGE)
 
+    def run_again(self, job_id):
+        """Submit this form of a job's page without editing it."""
+        page = self.html(f"/job?id={job_id}")
+        url, form = re.search(r'Run again</summary>.*?data-action="\.(.*?)"(.*?)</form>', page, re.S).groups()
+        fields = re.findall(r'<textarea name="(\w+)".*?>(.*?)</textarea>', form, re.S)
+        fields += re.findall(r'name="(\w+)" value="(.*?)"', form)
+        return self.submit(html.unescape(url), **{name: html.unescape(text) for name, text in fields})
+
     def press(self, page, label):
         """Press the first button with this label, confirm, and return the message."""
         url = html.unescape(re.search(rf'data-action="\.([^"]*)">{label}<', self.html(page))[1])

@@ -27,3 +27,9 @@ def bare_root() -> Iterator[logging.Logger]:
     root.handlers[:] = []
     yield root
     root.handlers[:], root.level = before[0], before[1]
+
+
+def reasons(caplog, event):
+    """Return the `why` of each captured event with this name."""
+    events = [getattr(record, "batchq", {}) for record in caplog.records]
+    return [keys.get("why") for keys in events if keys.get("event") == event]

@@ -63,6 +63,9 @@ class Sample:
             except (ValueError, TypeError, ConfigError) as error:
                 yield row.line, str(error)
 
+    def decoded_jobs(self, build: Build) -> Iterator[dict[str, Any]]:
+        return (orjson.loads(placed[1].row) for _, placed in self._built(build) if not isinstance(placed, str))
+
     def check(self, build: Build, notes: list[str]) -> None:
         """Raise InputRefused if most rows are rejected, because the file is then probably being misread."""
         rejected = [(line, reason) for line, reason in self._built(build) if isinstance(reason, str)]
