@@ -53,6 +53,57 @@ class OnCommit(TransactionTestCase):
         assert tasks.native.enqueue_on_commit("no transaction").created
 
 
+class TasksInTransactions(TransactionTestCase):
+    def setUp(self):
+        app.registry.reported.clear()
+        self.seen = []
+        for signal in tasks.signals.task_enqueued, tasks.signals.task_started:
+            signal.connect(self.receive)
+            self.addCleanup(signal.disconnect, self.receive)
+
+    def receive(self, task_result, **kwargs):
+        self.seen.append((task_result.status, app.get(task_result.id).args))
+
+    def backend(self, value):
+        return BatchqBackend("default", {"OPTIONS": {"ENQUEUE_ON_COMMIT": value}})
+
+    def test_tasks_and_their_signals_wait_for_the_commit(self):
+        backend = self.backend(True)
+        for enqueue in backend.enqueue, async_to_sync(backend.aenqueue):
+            self.seen.clear()
+            with transaction.atomic():
+                result = enqueue(tasks.add, [1, 2], {})
+                with transaction.atomic():
+                    enqueue(tasks.add, [3, 4], {})
+                    transaction.set_rollback(True)
+                assert list(app.jobs()) == self.seen == []
+            assert self.seen == [("READY", [1, 2])]
+            assert backend.get_result(result.id).args == [1, 2]
+            enqueue(tasks.add, [5, 6], {})
+            assert app.purge(state="pending") == 2
+
+    def test_an_inline_task_starts_after_the_commit_and_its_signal(self):
+        with app.testing(inline=True), transaction.atomic():
+            self.backend(True).enqueue(tasks.add, [1, 2], {})
+            assert self.seen == []
+        assert self.seen == [("READY", [1, 2]), ("RUNNING", [1, 2])]
+
+    def test_only_an_unset_option_gives_a_warning(self):
+        self.enterContext(app.testing())
+        with self.assertNoLogs("batchq", "WARNING"):
+            tasks.add.enqueue(1, 2)
+            with transaction.atomic():
+                assert app.get(self.backend(False).enqueue(tasks.add, [1, 2], {}).id)
+        with self.assertLogs("batchq", "WARNING") as logs, transaction.atomic():
+            assert all(app.get(tasks.add.enqueue(1, n).id) for n in range(2))
+        [line] = logs.output
+        assert "ENQUEUE_ON_COMMIT" in line
+
+    def test_the_option_must_be_a_boolean(self):
+        with pytest.raises(ImproperlyConfigured, match="True or False"):
+            self.backend("false")
+
+
 class Backend(TestCase):
     def setUp(self):
         self.jobs = self.enterContext(app.testing())
