@@ -5,7 +5,7 @@ from contextlib import closing
 
 import pytest
 
-from batchq import Breaker
+from batchq import Breaker, current_job
 from batchq.admin import snapshot
 from batchq.admin.checks.inspection import Inspection
 from batchq.admin.checks.problems import list_problems, run_checks, shortlist
@@ -108,8 +108,10 @@ def test_long_lists_are_cut(app):
     with app.testing():
         for number in range(30):
             app.echo.options(queue=f"q{number}").enqueue()
-        assert "And 23 more problems." in connect(app).text("/")
         lines = top(app, 80, 24)
+        assert "No pool serves" not in connect(app).text("/")
+        serve(app.store, "default")
+        assert "And 22 more problems." in connect(app).text("/")
     assert ("and 22 more problems" in lines[10], lines[13].split()[0]) == (True, "QUEUE")
 
 
@@ -146,7 +148,7 @@ def test_polling_views_do_not_repeat_the_reads(app, monkeypatch):
         calls.clear()
         client = connect(app)
         for _ in range(3):
-            assert "No pool serves" in client.get("/", headers={"X-Batchq-Poll": "1"}).text
+            assert "No pool is running" in client.get("/", headers={"X-Batchq-Poll": "1"}).text
         assert calls == {"leases": 1, "warnings": 1}
 
 
@@ -219,3 +221,33 @@ def test_doctor_names_the_jobs_that_alone_keep_a_circuit_open(app):
         load.enqueue("good")
         harness.run_pending()
         assert findings() == []
+
+
+def test_limited_jobs_are_counted_once_and_named_on_each_page(app):
+    call = app.job(name="call", rate="1/m", group="acme")(lambda: None)
+    with app.testing() as jobs:
+        call.enqueue_many([()] * 4)
+        jobs.run_pending()
+        serve(app.store, "other")
+        client = connect(app)
+        assert "leave out 3 jobs behind a limit" in client.text("/groups")
+        assert client.html("/jobs?state=delayed").count(">limited<") == 3
+        jobs.clock.advance(3_600_000)
+        serve(app.store, "other")
+        assert app.store.stats("default").due == 3
+        assert "has 3 jobs waiting" in client.text("/")
+
+
+def test_workers_page_shows_the_progress_of_a_running_job(app):
+    @app.job(result=True)
+    def convert():
+        job = current_job()
+        job.progress(3, 4, "third page")
+        job.checkpoint(3)
+        worker = {"id": "w", "pid": 1, "state": "busy", "running": 1, "rss": 1, "cpu_ms": 1, "running_ms": 1}
+        worker |= {"job": job.id, "queue": job.queue, "handler": job.name}
+        serve(app.store, "default", workers=[worker], state="running", pid=1, since_ms=1)
+        return connect(app).text("/workers")
+
+    with app.testing(raises=True):
+        assert "third page" in convert.enqueue().result()
