@@ -140,7 +140,7 @@ def test_status_watch_draws_complete_frames_that_fit_the_screen(scene: JobFactor
         shown.until("default        2")
         frames = shown.raw.split(b"\x1b[H\x1b[2J")[1:-1]
         assert all(frame.startswith(b"FAIL  No pool is running") for frame in frames)
-        assert all(b"QUEUE" in frame and b"... and 25 more queues" in frame for frame in frames)
+        assert all(b"QUEUE" in frame and b"... and 15 more queues" in frame for frame in frames)
         assert all(frame.count(b"\n") <= 23 for frame in frames)
         shown.process.send_signal(signal.SIGINT)
         assert shown.wait() == 130
