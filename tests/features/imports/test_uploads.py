@@ -189,7 +189,7 @@ def test_import_gives_the_only_worker_to_its_rows(rig, handler):  # noqa: F811
 def test_import_waits_for_its_pool_to_grow(rig):  # noqa: F811
     rig.app(IN_A_JOB + "starvation.MIN_SNOOZE_S = starvation.MAX_SNOOZE_S = 3600")
     rig.start("-n", "1:2")
-    until(rig.store.masters)
+    until(rig.store.masters, "the report of the pool")
     rig.enqueue("read", table(500))
     assert rig.until_counts(pending=0, active=0, delayed=0, dead=0).totals["completed"] == 501
 
