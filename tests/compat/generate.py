@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.support.servers import Server
 
 from . import scenario_0_4, snapshot
-from .deployment import HERE, RELEASES, V0_4, V0_5, V0_6, Deployment, releases_since
+from .deployment import HERE, RELEASES, V0_4, V0_5, V0_6, V0_7, Deployment, releases_since
 from .surface import LIBRARIES
 
 SNAPSHOTS = (
@@ -25,6 +25,7 @@ SNAPSHOTS = (
     ),
     *(f"{commit}-{store}-0_5" for commit in releases_since(V0_5) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_6" for commit in releases_since(V0_6) for store in ("spool", "redis")),
+    *(f"{commit}-{store}-0_7" for commit in releases_since(V0_7) for store in ("spool", "redis")),
 )
 #: Worker ids, imports and Celery messages contain the host name.
 HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"

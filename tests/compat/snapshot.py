@@ -37,8 +37,8 @@ def store_hashes(deployment):
     blob_store = store.removeprefix("redis://")
     address = f"localhost:{urlsplit(url).port}/0 {deployment.prefix}"
 
-    def import_hash(name, handler):
-        key = json.dumps([f"name:{name}", handler, store], separators=(",", ":"), ensure_ascii=False)
+    def import_hash(name, handler, *owner):
+        key = json.dumps([f"name:{name}", handler, store, *owner], separators=(",", ":"), ensure_ascii=False)
         return hashlib.sha256(key.encode()).hexdigest()[:32]
 
     return {
@@ -47,6 +47,8 @@ def store_hashes(deployment):
         "<by-file>": import_hash("by-file", "load"),
         "<by-day>": import_hash("by-day", "stock"),
         "<by-hour>": import_hash("by-hour", "stock"),
+        "<north>": import_hash("by-owner", "load_rows", "north", {"tenant": "north"}),
+        "<south>": import_hash("by-owner", "load_rows", "south", {"tenant": "south"}),
         "<blobs>": hashlib.sha256(blob_store.encode()).hexdigest()[:8],
         "<address>": hashlib.sha256(address.encode()).hexdigest()[:12],
     }
