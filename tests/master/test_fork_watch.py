@@ -7,6 +7,7 @@ import pytest
 from tests.support.pools import on_spool
 
 APP = """
+import multiprocessing
 from concurrent.futures import ThreadPoolExecutor
 from batchq.master import fork_watch
 
@@ -15,10 +16,15 @@ executor = ThreadPoolExecutor(1)
 executor.submit(int).result()
 
 
-@app.job
-def healthy():
+@app.job(batch_claim=False)
+def healthy(wait):
     note("S")
-    os.read(os.pipe()[0], 1)
+    if wait == "pipe":
+        os.read(os.pipe()[0], 1)
+    elif wait == "process":
+        multiprocessing.Semaphore(0).acquire()
+    else:
+        ThreadPoolExecutor().submit(threading.Event().wait, 3600).result()
 
 
 @app.job
@@ -31,10 +37,11 @@ def stuck():
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_only_the_job_that_waits_for_a_lost_thread_is_reported(rig):
     rig.app(APP)
-    pool = rig.start("--log-level", "warning", n=2)
-    rig.until_started(healthy := rig.enqueue("healthy"))
+    pool = rig.start("--log-level", "warning", n=4)
+    for wait in ("pipe", "process", "timed thread"):
+        rig.until_started(rig.enqueue("healthy", wait))
     stuck = rig.enqueue("stuck")
     rig.until(lambda: any("stuck /" in line for line in pool.lines("stack")), "the stack is logged")
-    [report] = [line for line in pool.lines("fork_hang") if stuck in line or healthy in line]
+    [report] = [line for line in pool.lines("fork_hang") if stuck in line or "handler=healthy" in line]
     assert "handler=stuck" in report
     assert "--no-preload" in report
