@@ -220,3 +220,21 @@ def test_import_fails_until_its_rows_are_confirmed(serve, tmp_path):
     replica = replicate(primary, serve())
     assert run_import("30s").returncode == 0
     assert len(pending(replica)) == 1000
+
+
+def test_closing_a_batch_is_confirmed(serve, app_on):
+    primary = serve(*AT_ONCE)
+    batch = app_on(primary, enqueue_confirm="reply", enqueue_timeout=PATIENT_S).batch(on_complete="report")
+    batch.close()
+    with pytest.raises(StoreUnavailable):
+        app_on(primary).get_batch(batch.id).close()
+    replica = replicate(primary, serve())
+    app_on(primary, enqueue_timeout=PATIENT_S).batch(on_complete="report").close()
+    assert len(pending(replica)) == 2
+
+
+def test_import_can_be_cancelled_without_a_replica(serve, app_on, short_wait, tmp_path):
+    primary, path = serve(), tmp_path / "rows.csv"
+    path.write_text("name\nann\nbo\n")
+    imported = app_on(primary, enqueue_confirm="reply", enqueue_timeout=PATIENT_S).import_file(path, "load")
+    assert app_on(primary, enqueue_timeout=PATIENT_S).get_import(imported.id).cancel() == 2
