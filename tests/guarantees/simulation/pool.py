@@ -124,7 +124,7 @@ class Pool(Part):
             session.outcomes.extend(outcomes)
             for job in session.admit(queue, jobs):
                 self._starting, worker.claim = worker, job.claim
-                worker.outcome = session.runner.call(job, partial(self._enter, worker, job))
+                worker.outcome = self._call(worker, job)
             if worker.run is None:
                 # A queue's limit also applies to callbacks, which are no calls.
                 is_call = jobs and any(jobs[0].handler == handler.name for handler in self.world.handlers)
@@ -134,6 +134,12 @@ class Pool(Part):
                 return True
             session.record()
         return False
+
+    def _call(self, worker, job):
+        session, enter = worker.session, partial(self._enter, worker, job)
+        if job.pack is None:
+            return session.runner.call(job, enter)
+        return session.packs.run(job, lambda batch: session.runner.call_batch(batch, enter))
 
     def _enter(self, worker, job):
         worker.child.slot.say(scoreboard.BUSY, worker.session.claimed)
