@@ -175,6 +175,12 @@ def test_handler_runs_once_if_its_result_cannot_be_stored(app, kind, result):
     assert (job.state, job.reason, job.attempts) == (State.DEAD, "bad_result", 1)
 
 
+@every_kind
+def test_unannotated_tuples_in_a_result_become_lists(app, kind):
+    handler = register(app, kind, lambda: (1, {"rows": [(2, b"scan")]}))
+    assert handler.enqueue().result(0) == [1, {"rows": [[2, b"scan"]]}]
+
+
 def test_exported_job_keeps_its_types_and_waits_for_an_annotated_handler(app):
     work, seen = echo(app, date)
     app.job(name="old")(lambda value: seen.append(value))

@@ -47,6 +47,8 @@ def test_dead_and_retry_are_kept_and_a_result_needs_the_option(rig, kind, concur
     dead, retried, late, soft = map(rig.job, ids)
     assert (dead.reason, dead.attempt) == ("buried", 1)
     assert (retried.errors[0]["delay_ms"], late.errors[0]["kind"]) == (7_200_000, "JobTimeout")
+    # A handler that ends its job keeps its worker, and so does one whose task was cancelled.
+    assert len(pool.lines("recycled")) == (2 if kind == "plain" else 0)
     assert soft.result == "partial"
     assert rig.stats().totals["timed_out"] == 2
     assert "catches_timeout=True" in "".join(pool.lines("result_late"))

@@ -61,7 +61,7 @@ def test_halves_of_a_bisected_batch(order, options):
     with app.testing() as jobs:
         for number in range(20):
             load.enqueue(number=number, order=order)
-        jobs.drain()
+        jobs.run_for(60)
     assert saved == expected(1200)
 
 
@@ -72,7 +72,7 @@ def test_middleware_changes_the_copy_of_each_call():
     with app.testing() as jobs:
         for number in range(20):
             load.enqueue(number=number, order={"totals": [12]})
-        jobs.drain()
+        jobs.run_for(60)
     assert saved == expected(2400)
 
 
@@ -84,6 +84,6 @@ def test_halves_of_a_pack_and_the_rows_that_leave_it(tmp_path, options):
     path.write_text("\n".join(json.dumps({"number": number, "order": {"totals": [12]}}) for number in range(20)))
     with app.testing() as jobs:
         app.import_file(path, load, pack=True, state_dir=str(tmp_path))
-        jobs.drain()
+        jobs.run_for(60)
         assert [job.kwargs for job in app.jobs(state="dead")] == [{"number": 7, "order": {"totals": [12]}}]
     assert saved == expected(1200)

@@ -60,8 +60,31 @@ def write():
     assert (rig.stats().totals["completed"], len((rig.folder / "output").read_text().split())) == (1, 10_000)
 
 
+def test_only_a_file_that_workers_may_share_is_reported(rig):
+    rig.app("""
+import gzip, tempfile
+
+@app.on_worker_start
+def start():
+    own = [open(f"{os.getpid()}.txt", "w"), gzip.open(f"{os.getpid()}.gz", "wt")]
+    app.files = [*own, tempfile.NamedTemporaryFile("w", dir="."), gzip.open("shared.gz", "at")]
+
+@app.job
+def write():
+    for file in app.files:
+        print("row", file=file, flush=True)
+""")
+    rig.enqueue("write")
+    [warning] = rig.run_burst().lines("fork_unsafe")
+    assert "shared.gz" in warning
+    assert gzip.decompress((rig.folder / "shared.gz").read_bytes()) == b"row\n"
+
+
 SUBPROCESSES = """
 import asyncio
+from batchq.worker import leftovers
+
+leftovers.MAX_TERM_DELAY_S = 0
 
 
 @app.on_worker_start
@@ -77,7 +100,7 @@ def stay():
 @app.job(timeout=0.1, max_attempts=1)
 async def convert(command):
     subprocess.run(command, shell=True)
-    note("R")
+    asyncio.get_running_loop().call_soon(note, "R")
     await asyncio.sleep(1000)
 
 

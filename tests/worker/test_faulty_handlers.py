@@ -325,7 +325,7 @@ VALUES = {
     "mixed keys": lambda: {1: "a", "1": "b"},
     "circle": circle,
     "lazy": Lazy,
-    "tuple": lambda: (1, 2),
+    "set in a tuple": lambda: (1, {2}),
     "set": lambda: {1},
     "surrogate": lambda: "\\udcff",
 }

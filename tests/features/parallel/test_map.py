@@ -247,6 +247,24 @@ def test_result_of_an_interrupted_function_is_not_saved(script):
     assert "catches_timeout" not in done.stderr
 
 
+def test_item_is_affected_neither_by_a_timeout_nor_by_changes_to_other_items(script):
+    source = """
+    from batchq.master.health import LimitWatch
+    enforce, unanswered = LimitWatch._enforce_time, []
+    LimitWatch._enforce_time = lambda self, child, *run: os.path.exists(str(child.pid)) and enforce(self, child, *run)
+    def work(row):
+        if not row:
+            unanswered.append(1)
+            open(str(os.getpid()), "w").close()
+            time.sleep(1000)
+        row[0] *= 100
+        return row[0] + len(unanswered)
+    first, *others = batchq.map(work, [[], *[[12]] * 200], processes=1, timeout=0.1, return_exceptions=True)
+    print(first.reason, *set(others))
+    """
+    assert script(source).stdout.split() == ["timed_out", "1200"]
+
+
 @both_kinds
 def test_program_may_exit_with_an_open_map(script):
     source = """
