@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import gc
-from collections.abc import Iterable
 from itertools import chain, compress
 from operator import call
 from typing import Any
 
 
-def instances_of(classes: Iterable[type]) -> list[Any]:
+def instances_of(*classes: object) -> list[Any]:
     """Return the objects of exactly these classes. A child finds only its own, because its parent's are frozen."""
     kinds = set(map(id, classes))
     # Python cannot finish a tuple while the heap's list refers to it. The list is therefore filled, searched and

@@ -1,0 +1,111 @@
+"""Mistakes in a project's setup, and what its first pool says."""
+
+import json
+import runpy
+
+import pytest
+
+from batchq import App
+from batchq.admin.checks.spool import check_spool
+from batchq.client.waits import explain_waits
+from batchq.stores.factory import open_drain
+from batchq.stores.fallback.migration import migrate
+from tests.support.dependencies import require
+from tests.support.logs import reasons
+from tests.support.program import Program
+
+TASKS = """
+from pathlib import Path
+from batchq import App, JobTimeout
+app = App(prefix="shop", fallback=False)
+@app.job(concurrency=1)
+def add(): ...
+@app.job(validate=True)
+def make(target: str | Path): ...
+@app.job(max_attempts=1)
+def hang():
+    raise JobTimeout
+"""
+
+
+@pytest.mark.parametrize("preload", ["--preload", pytest.param("--no-preload", marks=pytest.mark.slow)])
+def test_check_and_start_explain_the_app(run, here, redis_server, prefix, preload):
+    (here / "tasks.py").write_text(TASKS.replace("shop", prefix))
+    env = {"BATCHQ_URL": redis_server.url, "BATCHQ_APP": "tasks:app"}
+    with App(redis_server.url, prefix=prefix, fallback=False) as app:
+        added, hung = app.enqueue("add"), app.enqueue("hang")
+        pool = run("start", "-n", "2", "--burst", preload, "--log-format", "json", "--log-level", "debug", env=env)
+        lines = [json.loads(line) for line in pool.err.splitlines()]
+        events = {line["event"]: line for line in lines}
+        assert events["died"]["why"] == hung.get().reason == "timed_out"
+    assert "handlers add, hang and make of tasks:app with 2 workers" in events["serving"]["text"]
+    assert f"the queue default in {redis_server.url}" in events["serving"]["text"]
+    assert [(one["job"], one["handler"]) for one in lines if one["event"] == "completed"] == [(added.id, "add")]
+    assert lines[-1].items() >= {"event": "stopped", "code": 0, "completed": 1, "failed_attempts": 1}.items()
+    warnings = [events[name]["why"] for name in ("concurrency_ignored", "unusable_annotation", "other_store")]
+    assert run("check", "--json", env=env).json["warnings"] == warnings
+    assert run("check", "--json", env=env | {"BATCHQ_PREFIX": prefix}).json["warnings"] == warnings[:2]
+
+
+@pytest.mark.parametrize("module", ["tasks.py", "src/shop/__init__.py"])
+def test_a_relative_path_to_a_second_spool_is_reported(tmp_path, here, module, monkeypatch, caplog):
+    path = here / module
+    path.parent.mkdir(parents=True, exist_ok=True)
+    path.write_text('from batchq import App\nwith App(spool="var/spool") as app:\n    app.enqueue("send")')
+    for folder, warnings in (here, 0), (here, 0), (tmp_path, 1), (tmp_path, 1), (here, 0):
+        caplog.clear()
+        monkeypatch.chdir(folder)
+        runpy.run_path(str(path))
+        assert len(reasons(caplog, "second_spool")) == warnings
+
+
+@pytest.mark.parametrize("has_moved", [False, True])
+def test_inbox_files_are_reported_after_a_move_to_redis(tmp_path, redis_server, prefix, has_moved, caplog):
+    spool = tmp_path / "spool"
+    with (
+        App(spool=str(spool)) as old,
+        App(redis_server.url, prefix=prefix, spool=str(spool), fallback_ephemeral=True) as new,
+    ):
+        old.enqueue("greet")
+        if has_moved:
+            assert sum(migrate(old.store, new.store)) == 1
+        (spool / "inbox/new/late.ndjson").write_text('{"job": "greet"}\n')
+        drain = open_drain(new.store, new.settings)
+        drain.run()
+        drain.run()
+        assert len(reasons(caplog, "inbox_left_behind")) == has_moved
+        assert any("forward --all" in one.advice for one in check_spool(new.settings, "redis")) == has_moved
+
+
+def test_a_name_with_its_module_gets_the_right_name_as_advice(caplog):
+    app = App()
+    app.job(name="add")(lambda: None)
+    with app.testing(inline=True):
+        parked = [app.enqueue(name).get() for name in (f"{__name__}.add", "elsewhere.add")]
+        own, other = explain_waits(app.store, parked, served=["default"])
+    assert "only as add" in own.text
+    assert "needs a deployment" in other.text
+    assert ["enqueue add" in why for why in reasons(caplog, "parked")] == [True, False]
+
+
+DRAWS = """
+import numpy as np
+from batchq import App
+from notes import note
+app = App()
+generators = np.random.default_rng().spawn(3)
+@app.job
+def draw(n):
+    note(generators[{index}].random())
+with app.pool(1, max_jobs=1):
+    draw.enqueue_many(zip(range(3)))
+"""
+
+
+@pytest.mark.process
+@pytest.mark.parametrize(("index", "distinct", "warnings"), [("0", 1, 1), ("n", 3, 0)])
+def test_only_a_generator_that_several_workers_use_is_reported(tmp_path, index, distinct, warnings):
+    require("numpy")
+    program = Program(tmp_path, {"draws.py": DRAWS.format(index=index)})
+    assert program.run("draws.py").stderr.count("same random numbers") == warnings
+    assert len({number for [number] in program.notes()}) == distinct
