@@ -193,3 +193,23 @@ def test_cancellation_during_the_first_step_warns_that_nothing_was_undone(rig):
         rig.store.cancel("default", [job])
         rig.until_counts(cancelled=count)
         assert [f"job={job} step=charge" in line for line in pool.lines("step_not_undone")][count - 1 :] == [True]
+
+
+def test_job_that_was_cancelled_before_its_first_step_continues_under_a_new_claim(app, harness):
+    """The master may still interrupt the first claim, and would do so in the middle of the charge."""
+    effects = []
+
+    @app.job(durable=True, max_attempts=1)
+    def book():
+        job = current_job()
+        job.step("begin", lambda: app.cancel(job.id).value)
+        try:
+            job.step("charge", effects.append, f"charge {job.token}")
+            job.wait_for("confirm")
+        except Exception:
+            job.step("refund", effects.append, "refund")
+            raise
+
+    ref = book.enqueue()
+    harness.run_pending()
+    assert (effects, ref.status()) == (["charge 2", "refund"], None)
