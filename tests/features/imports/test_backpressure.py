@@ -96,3 +96,11 @@ def test_job_does_not_wait_for_ever_for_rows_that_may_need_its_permit(spool, mon
     done = send(spool, "a.csv", park)
     assert done["enqueued"] == 1000
     assert done["err"].count("continues beyond --max-pending") == 1
+
+
+def test_the_setting_does_not_count_rows_behind_a_limit(place, monkeypatch):
+    monkeypatch.setattr("batchq.client.producer.Producer.sleep", lambda *_: interrupt())
+    with on("moved", lambda: park(place.store), once=False):
+        done = place.run("import", place.write("rows.csv", ROWS), "--job", "load", BATCHQ_MAX_PENDING="500")
+    assert "1500 jobs enqueued" in done.out
+    assert place.store.stats("default").limited == 1499
