@@ -6,7 +6,7 @@ Open http://127.0.0.1:8000, sign in as acme or initech with the password demo, a
 The import is in stock/tasks.py, and the pages are in stock/views.py.
 
 With several hosts, set BATCHQ_URL to a Redis, and run `python manage.py batchq start` on each. They must share the
-database and Django's file storage, and nothing else.
+database, Django's file storage and the variable SECRET_KEY.
 """
 
 import os

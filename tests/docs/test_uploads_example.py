@@ -13,6 +13,7 @@ import pytest
 
 from tests.support import ROOT
 from tests.support.browser import browser, page
+from tests.support.commands import environment
 from tests.support.dependencies import require
 from tests.support.pools import on_redis, on_spool, rig
 from tests.support.rig import kill
@@ -242,3 +243,47 @@ def test_tables_equal_the_files_after_a_killed_worker_and_a_deployment(rig, page
             visitor.press("Cancel")
         (folder / "hold").unlink()
         visitor.sees("Cancelled: 480 saved")
+
+
+SIGN_IN = """
+from django.contrib.auth.models import User
+from django.core.management import call_command
+from django.test import Client
+from batchq.django import app
+
+call_command("migrate", verbosity=0)
+call_command("migrate", run_syncdb=True, verbosity=0)
+client = Client(SERVER_NAME="localhost", raise_request_exception=False)
+client.force_login(User.objects.create_user("acme"))
+upload_url = client.post("/", {"file": open("products.csv", "rb"), "token": "a"}).url
+"""
+
+
+@pytest.fixture
+def shell(tmp_path, starts_processes):
+    """Run code in a new process of the site, and return what it prints."""
+    require("django")
+    shutil.copytree(ROOT / "examples/uploads", tmp_path, dirs_exist_ok=True, ignore=shutil.ignore_patterns("var"))
+
+    def shell(code, **variables):
+        command = [sys.executable, "manage.py", "shell", "-v", "0", "-c", code]
+        env = environment(BATCHQ_SPOOL=str(tmp_path / "spool"), **variables)
+        return subprocess.check_output(command, cwd=tmp_path, env=env, text=True, timeout=DEADLINE_S).strip()
+
+    return shell
+
+
+def test_restart_keeps_the_key_that_signs_sessions(shell):
+    code = "from settings import SECRET_KEY; print(SECRET_KEY)"
+    assert shell(code) == shell(code) != ""
+
+
+def test_upload_waits_for_a_worker(shell):
+    assert "Waiting to start" in shell(SIGN_IN + "print(client.get(upload_url).content)")
+
+
+def test_upload_during_an_outage_is_explained(shell):
+    code = SIGN_IN + "page = client.get(upload_url); print(page.status_code, page.content)"
+    output = shell(code, BATCHQ_URL=f"redis://127.0.0.1:{free_port()}", BATCHQ_ENQUEUE_TIMEOUT="100ms")
+    assert output.startswith("503")
+    assert "We have your file" in output
