@@ -55,3 +55,10 @@ def test_dry_run_needs_no_store_and_creates_none(tmp_path):
     assert summary.counts.enqueued == 3
     assert "the store is unavailable" in summary.prediction
     assert list(tmp_path.iterdir()) == [path]
+
+
+def test_predicted_refusal_is_not_contradicted(spool):
+    load(spool, CORRECTED, "--only-changed")
+    spool.run("imports", spool.jobs()[0].batch, "--cancel").ended(0)
+    dry = load(spool, CORRECTED, "--only-changed", "--dry-run").ended(0, "would refuse")
+    assert "was imported before" not in dry.err

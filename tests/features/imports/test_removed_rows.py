@@ -32,6 +32,7 @@ def test_rows_that_are_removed_days_later_run_again(place, remove):
         done = export(place, 6, *flags)
         assert done["enqueued"] == 6
         assert f"jobs of the import {first['import']} were cancelled or purged" in done["err"]
+        assert "--only-changed leaves" not in done["err"]
     assert export(place, 7)["enqueued"] == 1
 
 
