@@ -2,9 +2,11 @@
 
 import pytest
 
+from batchq import App
 from batchq.context import CurrentJob
 from batchq.core.gates import Admission, LimiterSpec
 from batchq.job import Completed, NewJob, Retried, new_id, pack_error, pack_row
+from batchq.worker.runner import Runner
 from tests.support.imports import interrupt, on
 
 ROWS = "n\n" + "".join(f"{n}\n" for n in range(1500))
@@ -104,3 +106,13 @@ def test_the_setting_does_not_count_rows_behind_a_limit(place, monkeypatch):
         done = place.run("import", place.write("rows.csv", ROWS), "--job", "load", BATCHQ_MAX_PENDING="500")
     assert "1500 jobs enqueued" in done.out
     assert place.store.stats("default").limited == 1499
+
+
+def test_job_with_a_timeout_does_not_wait_for_rows_behind_a_limit(spool):
+    app, imports = App(), []
+    app.job(name="read", timeout=60)(lambda: imports.append(send(spool, "a.csv", park)))
+    spool.store.enqueue("default", [NewJob(new_id(), pack_row("read"))])
+    _, [claim] = claim_all(spool.store)
+    runner = Runner(app.registry, app.settings)
+    runner.call(runner.prepare(claim))
+    assert imports[0]["enqueued"] == 1000
