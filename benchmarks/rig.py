@@ -83,6 +83,9 @@ def _parse(doc: str | None, options: dict[str, Option]) -> argparse.Namespace:
 
 def _begin(args: argparse.Namespace, doc: str | None) -> None:
     """Says what is asked, on what machine. Settings of the environment must not reach into what is measured."""
+    # A process that measures another library must not pay for this import.
+    from batchq import __version__
+
     for name in [name for name in os.environ if name.startswith("BATCHQ_")]:
         del os.environ[name]
     if args.smoke:
@@ -96,7 +99,8 @@ def _begin(args: argparse.Namespace, doc: str | None) -> None:
         print("Options:", *sys.argv[1:])
     print(
         f"{time.strftime('%F', time.gmtime())}, {platform.system()} {platform.machine()}, {cores()} CPUs, "
-        f"Python {platform.python_version()}; others used {busy:.0f} % of the machine before"
+        f"batchq {__version__}, Python {platform.python_version()}; "
+        f"others used {busy:.0f} % of the machine before"
     )
     if args.smoke:
         print("smoke: these figures mean nothing")
