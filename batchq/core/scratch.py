@@ -27,6 +27,8 @@ class Scratch:
     details: dict[str, Any] | None = None
     #: When the output was last saved with the job's progress.
     logs_saved_ns = 0
+    #: Gets the arguments that middleware passes to the handler, if the stored ones are not of their annotated types.
+    confirm_types: Callable[[Any, Mapping[str, Any]], None] | None = None
 
     #: Whether the attempt has used durable steps, has saved one, and has acted on a cancellation.
     has_steps = has_progress = is_cancelled = False

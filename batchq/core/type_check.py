@@ -55,11 +55,12 @@ class Mismatch(NamedTuple):
 class TypeCheck:
     """Checks the calls of one handler. It finds nothing if validation, a decorator or middleware may convert them."""
 
-    def __init__(self, spec: HandlerSpec, registry: Registry) -> None:
+    def __init__(self, spec: HandlerSpec, registry: Registry, *, sees_call: bool = False) -> None:
+        """`sees_call` means that the caller confirms each mismatch after the middleware has run."""
         self._spec = spec
         #: By position and by keyword, the parameter's name and its rule.
         self._rules: dict[int | str, tuple[str, _Rule]] = {}
-        if spec.validate or registry.may_change_arguments:
+        if spec.validate or (registry.may_change_arguments and not sees_call):
             return
         for position, parameter in enumerate(spec.types.own_parameters()):
             try:

@@ -74,6 +74,8 @@ class Caller:
         return await _resolve(jobs[0], spec.function(*args, **kwargs), cancel_reason)
 
     def _call_handler(self, invocation: Invocation) -> Any:
+        if confirm := invocation.jobs[0].scratch.confirm_types:
+            confirm(invocation.args, invocation.kwargs)
         return self._finish(invocation.jobs[0], invocation.spec.function(*invocation.args, **invocation.kwargs))
 
     def _finish(self, job: Prepared, result: Any) -> Any:
@@ -143,6 +145,8 @@ class Caller:
 
 
 def _acall_handler(invocation: Invocation) -> Coroutine[Any, Any, Any]:
+    if confirm := invocation.jobs[0].scratch.confirm_types:
+        confirm(invocation.args, invocation.kwargs)
     result = invocation.spec.function(*invocation.args, **invocation.kwargs)
     return _resolve(invocation.jobs[0], result, invocation.cancel_reason)
 

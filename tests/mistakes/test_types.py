@@ -100,13 +100,36 @@ def test_correct_calls_are_not_reported(annotation, value, caplog):
     assert not reasons(caplog, "wrong_type")
 
 
-def test_decorators_and_middleware_may_convert_arguments(caplog):
+@pytest.mark.parametrize("is_async", [False, True])
+def test_arguments_that_middleware_leaves_unconverted_are_reported(is_async, caplog):
+    def order(boxes: int, refund: bool): ...
+    async def aorder(boxes: int, refund: bool): ...
+
+    class Parse(Middleware):
+        def call(self, call_next, invocation):
+            return call_next(invocation._replace(args=[int(invocation.args[0])]))
+
+        async def acall(self, call_next, invocation):
+            return await self.call(call_next, invocation)
+
+    app = App()
+    app.add_middleware(Parse())
+    handler = app.job(name="order")(aorder if is_async else order)
+    with app.testing(inline=True):
+        for refund in False, "false", "true":
+            handler.enqueue("12", refund=refund)
+    [why] = reasons(caplog, "wrong_type")
+    assert "order receives refund as str instead of bool." in why
+
+
+@pytest.mark.parametrize("container", [list, iter])
+def test_decorators_and_middleware_may_convert_arguments(container, caplog):
     def double(n: int):
         return 2 * n
 
     class Parse(Middleware):
         def call(self, call_next, invocation):
-            return call_next(invocation._replace(args=[int(invocation.args[0])]))
+            return call_next(invocation._replace(args=container([int(invocation.args[0])])))
 
     decorated, wrapped = App(), App()
     decorated.job(functools.wraps(double)(lambda text: double(int(text))))
