@@ -1,5 +1,6 @@
 """An import tells the programmer of mistakes, and not the person who uploaded the file."""
 
+import re
 from datetime import date
 
 import pytest
@@ -65,3 +66,72 @@ def test_a_skipped_enqueue_hook_is_reported(tmp_path, caplog, applies, metadata,
     with app.testing():
         assert app.import_file(path, "load", metadata=metadata).warnings == []
     assert len(reasons(caplog, "metadata_missing")) == warnings
+
+
+@pytest.fixture
+def command(spool, monkeypatch):
+    """Run commands in this process, each with a new app that has a handler and an enqueue hook."""
+
+    class Tenants(Middleware):
+        def before_enqueue(self, job):
+            raise LookupError("there is no request")
+
+    def load_app(spec):
+        app = App()
+        app.add_middleware(Tenants())
+
+        @app.job
+        def order(number: str, refund: bool): ...
+
+        return app
+
+    monkeypatch.setattr("batchq.cli.params.load_app", load_app)
+    spool.write("orders.csv", "number,refund\na,false\n")
+    return lambda *args: spool.run("import", *args, "--job", "order", BATCHQ_APP="tasks:app")
+
+
+@pytest.mark.parametrize("is_cancelled", [False, True])
+@pytest.mark.parametrize("flags", [[], ["--only-changed"], ["--id", "number"]])
+def test_the_remedy_can_be_followed_after_a_real_import(command, spool, flags, is_cancelled):
+    same = ("orders.csv", "--metadata", "{}", "--json")
+    assert "--restart" not in command(*same, *flags, "--dry-run").err
+    summary = command(*same, *flags).ended(0).lines[-1]
+    [why] = summary["warnings"]
+    if is_cancelled:
+        spool.run("imports", summary["import"], "--cancel").ended(0)
+    kept = [flag for flag in flags if f"instead of {flag}" not in why]
+    added = " ".join(re.findall(r"--types \w+|--restart|--id-prefix", why)).replace("-prefix", "-prefix new-")
+    assert command(*same, *kept, *added.split()).ended(0).lines[-1]["enqueued"] == 1
+    assert [job.kwargs["refund"] for job in spool.jobs()] == ([False] if is_cancelled else ["false", False])
+    assert "a second time" in why
+
+
+@pytest.mark.parametrize(
+    ("flags", "warns"),
+    [([], True), (["--dry-run"], True), (["--metadata", "{}"], False), (["--no-check"], False)],
+)
+def test_the_command_reports_a_skipped_enqueue_hook(command, flags, warns):
+    said = command("orders.csv", *flags).ended(0).err
+    assert ("Tenants.before_enqueue" in said, "--metadata" in said) == (warns, warns)
+
+
+def test_a_table_of_failed_rows_keeps_its_metadata_without_a_warning(command, spool):
+    spool.write("orders.csv", "number,refund\na,false\nb,perhaps\n")
+    command("orders.csv", "--types", "handler", "--metadata", '{"tenant": "acme"}', "--failed", "failed.csv")
+    spool.write("failed.csv", (spool.folder / "failed.csv").read_bytes().replace(b"perhaps", b"true"))
+    assert "warning" not in command("failed.csv", "--types", "handler").ended(0).err
+    assert [job.metadata["tenant"] for job in spool.jobs()] == ["acme", "acme"]
+
+
+def test_unnamed_columns_are_refused_with_a_remedy(command, spool):
+    spool.write("orders.csv", "number,refund,\n1,false,check\n")
+    command("orders.csv").ended(2, "column 3 has no name", "--ignore-extra")
+    command("orders.csv", "--ignore-extra").ended(0)
+
+
+def test_a_correction_prints_each_warning_once(command, spool):
+    for refund in "perhaps", "true":
+        spool.write("orders.csv", f"number,refund,\n1,false,check\n2,{refund},\n")
+        said = command("orders.csv", "--types", "handler", "--ignore-extra").err
+        assert said.count("without a name are ignored") == 1
+    assert "corrects the failed rows" in said

@@ -1,0 +1,5 @@
+"""Fixtures for the warnings of imports."""
+
+from tests.support.imports import spool
+
+__all__ = ["spool"]
