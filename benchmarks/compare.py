@@ -81,7 +81,7 @@ def measure(args: argparse.Namespace, system: System, child: list[str], question
         found = {"error": str(error)}
     cells = [f"{name} {value:,.4g}" for name, value in found.items() if isinstance(value, int | float)]
     told = found.get("error") or "  ".join(cells)
-    print(f"{system.name:<13} {question:<6} {time.monotonic() - began:5.1f} s  {told}", flush=True)
+    print(f"{system.name:<13} {question:<12} {time.monotonic() - began:5.1f} s  {told}", flush=True)
     return found
 
 
@@ -126,7 +126,7 @@ def main() -> None:
     print((__doc__ or "").partition("\n")[0])
     result = run(args)
     print(report.table(result))
-    print(f"\n{report.ratios(result)}\n")
+    print(f"\n{report.ratios(result)}\n\n{report.by_size(result)}\n")
     print(report.used_by_others(result))
 
 

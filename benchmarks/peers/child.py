@@ -23,6 +23,8 @@ from itertools import islice
 from pathlib import Path
 from typing import Any
 
+from payloads import PAYLOADS
+
 from peers.job import payload
 
 #: Jobs handed over at a time in bulk.
@@ -41,6 +43,8 @@ async def enqueue(producer: Any, args: argparse.Namespace) -> dict[str, Any]:
     is_async = inspect.iscoroutinefunction(producer.one)
     rng = random.Random(1)
     rows = rows_of(args.file) if args.mode == "csv" else iter(())
+    # Generating an event takes longer than enqueueing it, so each step uses the same ones.
+    events = list(map(PAYLOADS[args.payload], range(STEP))) if args.payload else []
     sent = 0
 
     async def one(delay_s: float | None = None, at_ns: int = 0) -> None:
@@ -56,6 +60,8 @@ async def enqueue(producer: Any, args: argparse.Namespace) -> dict[str, Any]:
         match args.mode:
             case "many":
                 step = [payload(number, args.kind) for number in range(sent, min(sent + STEP, args.jobs))]
+                for job, event in zip(step, events, strict=False):
+                    job["event"] = event
                 answer = producer.many(step)
                 if is_async:
                     await answer
@@ -130,6 +136,7 @@ def main() -> None:
     parser.add_argument("--mode", choices=("one", "many", "paced", "delayed", "csv", "tasks"), default="one")
     parser.add_argument("--file", type=Path)
     parser.add_argument("--kind", choices=("noop", "wait", "fail", "heavy", "uneven", "deliver"), default="noop")
+    parser.add_argument("--payload", choices=list(PAYLOADS), help="what each job of --mode many also carries")
     parser.add_argument("--jobs", type=int, default=1)
     parser.add_argument("--tasks", type=int, default=1)
     parser.add_argument("--seconds", type=float, default=60.0)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import argparse
 import contextlib
+import json
 import time
 from collections.abc import Callable
 from functools import partial
@@ -11,6 +12,7 @@ from typing import Any
 
 import psutil
 import rig
+from payloads import PAYLOADS
 
 from peers import job
 from peers.trial import Failed, Note, Trial
@@ -18,6 +20,8 @@ from peers.trial import Failed, Note, Trial
 Figures = dict[str, float]
 
 WORKERS = 2
+#: The most JSON in a backlog of large jobs.
+MAX_BACKLOG_BYTES = 200_000_000
 
 
 def one(trial: Trial, args: argparse.Namespace) -> Figures:
@@ -45,16 +49,29 @@ def drain(trial: Trial, args: argparse.Namespace) -> Figures:
     figures = {"many_per_s": sent["jobs"] / sent["seconds"]}
     if not trial.system.has_spool:
         figures["bytes_a_job"] = (trial.memory() - empty) / sent["jobs"]
+    return figures | _run_backlog(trial, jobs, args)
+
+
+def drain_large(payload: str, trial: Trial, args: argparse.Namespace) -> Figures:
+    """Two workers run no-op jobs that each carry one of PAYLOADS, from the first job to the last."""
+    most = min(args.most, MAX_BACKLOG_BYTES // len(json.dumps(PAYLOADS[payload](0))))
+    jobs = trial.enqueue("many", seconds=4 * args.seconds, jobs=most, payload=payload)["jobs"]
+    return {f"{payload}_{name}": value for name, value in _run_backlog(trial, jobs, args).items()}
+
+
+def _run_backlog(trial: Trial, jobs: int, args: argparse.Namespace) -> Figures:
     trial.start(WORKERS)
     trial.expect(lambda: trial.count() > 0, "the first job began")
     before, first = trial.spent(), trial.count()
     _wait_for_jobs(trial, jobs, args)
     after, last = trial.spent(), trial.count()
-    figures["drain_per_s"] = _rate(trial)
+    figures = {"drain_per_s": _rate(trial)}
     if last > first:
         figures["workers_us"] = 1e6 * (after.workers - before.workers) / (last - first)
         if not trial.system.has_spool:
             figures["redis_us"] = 1e6 * (after.redis - before.redis) / (last - first)
+        if cpu_s := sum(after) - sum(before):
+            figures["jobs_per_cpu_s"] = (last - first) / cpu_s
     return figures
 
 
@@ -158,6 +175,7 @@ QUESTIONS: dict[str, Callable[[Trial, argparse.Namespace], Figures]] = {
     "one": one,
     "aone": aone,
     "drain": drain,
+    **{payload: partial(drain_large, payload) for payload in PAYLOADS},
     "async": partial(drain_async, "async_per_s", "noop"),
     "wait": partial(drain_async, "wait_per_s", "wait"),
     "times": times,

@@ -29,6 +29,7 @@ class Figure:
 
 FIGURES = (
     Figure("drain_per_s", "drain", "No-op jobs/s", more_is_better=True),
+    Figure("push_drain_per_s", "push", "No-op jobs/s with 7 KB", more_is_better=True),
     Figure("async_per_s", "async", "Async no-op jobs/s", more_is_better=True),
     Figure("wait_per_s", "wait", "Async 10 ms jobs/s", more_is_better=True),
     Figure("one_per_s", "one", "Single enqueues/s", more_is_better=True),
@@ -47,7 +48,13 @@ FIGURES = (
     Figure("aone_per_s", "aone", "Async enqueues/s, one at a time", more_is_better=True),
     Figure("aone_100_per_s", "aone", "Async enqueues/s, 100 at once", more_is_better=True),
 )
-
+#: The rows of `by_size`.
+SIZES = (
+    Figure("jobs_per_cpu_s", "drain", "100 bytes"),
+    Figure("order_jobs_per_cpu_s", "order", "An order, 1.5 KB"),
+    Figure("push_jobs_per_cpu_s", "push", "A push event, 7 KB"),
+    Figure("pull_request_jobs_per_cpu_s", "pull_request", "A pull request event, 21 KB"),
+)
 
 #: A run is discarded if other processes used more than this share of a core.
 QUIET_PCT = 30.0
@@ -130,6 +137,22 @@ def ratios(result: dict[str, Any]) -> str:
     return "\n".join(lines)
 
 
+def by_size(result: dict[str, Any]) -> str:
+    """Return a Markdown table that compares batchq on Redis with the best other system, for each size of job."""
+    lines = ["| Jobs per CPU-second of the workers and Redis | batchq | Best other | Ratio |", "|---|---|---|---|"]
+    for figure in SIZES:
+        found = column(result, figure)
+        others = [name for name in found if name not in OURS + IN_FILES]
+        if "batchq" not in found or not others:
+            continue
+        best = max(others, key=found.__getitem__)
+        ratio = f"{found['batchq'] / found[best]:.2f}"
+        if not (is_sure(result, "batchq", figure) and is_sure(result, best, figure)):
+            ratio = f"({ratio})"
+        lines.append(f"| {figure.head} | {found['batchq']:,.0f} | {found[best]:,.0f} ({label(best)}) | {ratio} |")
+    return "\n".join(lines)
+
+
 def origin(result: dict[str, Any]) -> str:
     """Where and when."""
     most = max(rounds(result, name) for name in result["runs"])
@@ -172,8 +195,8 @@ def publish(result: dict[str, Any]) -> None:
     """Write the results table and the plot."""
     TABLE.parent.mkdir(exist_ok=True)
     head = f"# batchq compared with other job queues\n\n{origin(result)}. {used_by_others(result)} {DISQUIET}.\n"
-    note = "There are two workers, each job carries about 100 bytes of JSON, and Redis has no persistence.\n"
-    TABLE.write_text(f"{head}{note}\n{table(result)}\n\n{ratios(result)}\n\n{details(result)}\n")
+    note = "There are two workers, and Redis has no persistence. Unless stated, a job has about 100 bytes of JSON.\n"
+    TABLE.write_text(f"{head}{note}\n{table(result)}\n\n{ratios(result)}\n\n{by_size(result)}\n\n{details(result)}\n")
     PLOT.write_text(plot.panels(_panels(result), origin(result)))
 
 

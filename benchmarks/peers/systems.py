@@ -8,6 +8,8 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
+from payloads import PAYLOADS
+
 from peers import environments
 
 ADAPTERS = Path(__file__).resolve().parent / "adapters"
@@ -39,11 +41,15 @@ class System:
     def answers(self, question: str) -> bool:
         if question in ("async", "wait", "aone"):
             return "async" in self.best
+        if question in PAYLOADS and self.is_node:
+            return False
         return not self.asked or question in self.asked
 
     def configuration(self, question: str) -> str:
         # Most of the uneven jobs do nothing.
-        return self.best.get("drain" if question == "uneven" else question, next(iter(self.about)))
+        if question == "uneven" or question in PAYLOADS:
+            question = "drain"
+        return self.best.get(question, next(iter(self.about)))
 
     def install(self) -> list[str]:
         """Makes the environment where it is not there yet; answers how its child is started. Raises NotInstallable."""

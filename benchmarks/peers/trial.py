@@ -121,9 +121,13 @@ class Trial:
             raise Failed(f"{self.system.name} {' '.join(args)}: exit {done.returncode}: {done.stderr[-600:]}")
         return json.loads(done.stdout.splitlines()[-1])
 
-    def enqueue(self, mode: str, *, jobs: int = 1_000_000, seconds: float = 60.0, kind: str = "noop") -> Any:
+    def enqueue(
+        self, mode: str, *, jobs: int = 1_000_000, seconds: float = 60.0, kind: str = "noop", payload: str | None = None
+    ) -> Any:
         """`jobs` and `seconds` that it took; ends when either is reached."""
-        how = ("--mode", mode, "--kind", kind, "--jobs", str(jobs), "--seconds", str(seconds))
+        how = ["--mode", mode, "--kind", kind, "--jobs", str(jobs), "--seconds", str(seconds)]
+        if payload:
+            how += ["--payload", payload]
         return self.ask("enqueue", *how)
 
     def enqueue_rows(self, path: Path, *, seconds: float) -> Any:

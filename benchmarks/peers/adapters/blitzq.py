@@ -4,6 +4,8 @@ import os
 import sys
 from pathlib import Path
 
+from payloads import PAYLOADS
+
 from peers.job import arun, run
 
 PACKAGES = ("blitzq==1.1.0", "hiredis", "uvloop")
@@ -14,7 +16,10 @@ ABOUT = {
     "narrow": "blitzq worker -w N -c 1",
 }
 BEST = {"async": "wide", "wait": "wide", "times": "default", "heavy": "narrow", "idle": "default"}
-NOTE = "Reliable mode (at-least-once), uvloop, results off. Only `drain` uses a plain function. Retries have no delay."
+NOTE = (
+    "Reliable mode (at-least-once), uvloop, results off. Only `drain` and its variants use a plain function. "
+    "Retries have no delay."
+)
 
 import uvloop  # noqa: E402
 from blitzq import Queue, RetryPolicy  # noqa: E402
@@ -23,7 +28,7 @@ FLAGS = {"wide": ["-c", "1000", "--batch-size", "500"], "default": [], "narrow":
 
 uvloop.install()
 app = Queue(redis_url=os.environ["PEERS_URL"], mode="reliable", store_results=False)
-handler = run if os.environ["PEERS_QUESTION"] == "drain" else arun
+handler = run if os.environ["PEERS_QUESTION"] in ("drain", *PAYLOADS) else arun
 work = app.task(name="work", retries=1, retry_policy=RetryPolicy(initial_delay=0, jitter=False))(handler)
 
 
