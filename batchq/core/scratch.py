@@ -25,6 +25,8 @@ class Scratch:
     result: Any = None
     output: Transcript | None = None
     details: dict[str, Any] | None = None
+    #: A large job's row, as the history stores it.
+    short_row: bytes | None = None
     #: When the output was last saved with the job's progress.
     logs_saved_ns = 0
     #: Gets the arguments that middleware passes to the handler, if the stored ones are not of their annotated types.
