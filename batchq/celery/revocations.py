@@ -98,13 +98,12 @@ class Reader:
         # During an outage, tasks run with the revocations that are known.
         self._read_ms = enqueued_ms + 1
         with suppress(StoreError):
-            self._read_ms = self._app.store.now_ms()
             self._read()
         self._due = time.monotonic() + REFRESH_S
 
     def _read(self) -> None:
-        stats = self._app.store.stats(QUEUE)
-        total = stats.totals["enqueued"]
+        # This must stay one cheap call. It counts as the task's run time, which decides whether tasks are prefetched.
+        total, self._read_ms = self._app.store.enqueued_total(QUEUE)
         if total == self._seen:
             return
         if total < self._seen:

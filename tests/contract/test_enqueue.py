@@ -87,6 +87,16 @@ def test_job_takes_its_spare_id_only_if_its_id_is_stored(store: Store) -> None:
     assert (listed(store, State.PENDING), read(store, "c").args) == (["a", "c"], [1])
 
 
+def test_enqueued_total_counts_removed_jobs_and_comes_with_the_time(store: Store) -> None:
+    assert store.enqueued_total(Q)[0] == 0
+    put(store, "a", "b")
+    store.cancel(Q, ["a"])
+    before_ms = store.now_ms()
+    total, at_ms = store.enqueued_total(Q)
+    assert total == 2
+    assert before_ms <= at_ms <= store.now_ms()
+
+
 def test_same_id_on_another_queue_is_another_job(store: Store) -> None:
     put(store, "a", queue="mail")
     put(store, "a", queue="images")
