@@ -10,6 +10,7 @@ from collections.abc import Mapping
 from typing import Any
 
 from celery import Celery
+from celery.app.defaults import DEFAULTS
 from celery.utils.saferepr import saferepr
 from kombu.utils import json as kombu_json
 
@@ -40,16 +41,24 @@ def _hides(celery: Celery, message: Mapping[str, Any], record: Record) -> bool:
     return (
         # The body also has the signatures of later steps, with their options.
         'argsrepr"' in message["body"]
-        or not _describes(headers.get("argsrepr"), tuple(record["args"]), amqp.argsrepr_maxsize)
-        or not _describes(headers.get("kwargsrepr"), record["kwargs"], amqp.kwargsrepr_maxsize)
+        or not _describes(celery, headers.get("argsrepr"), tuple(record["args"]), amqp.argsrepr_maxsize)
+        or not _describes(celery, headers.get("kwargsrepr"), record["kwargs"], amqp.kwargsrepr_maxsize)
     )
 
 
-def _describes(text: object, value: object, max_length: int) -> bool:
-    if text is None or text == repr(value):
+def _describes(celery: Celery, text: object, value: object, max_length: int) -> bool:
+    if text is None:
+        return True
+    is_shortened = "..." in str(text)
+    if not is_shortened and text == repr(value):
+        return True
+    # Celery ignores this setting before 5.7.
+    levels = celery.conf.task_repr_maxlevels if "task_repr_maxlevels" in DEFAULTS else 3
+    if text == saferepr(value, max_length, levels) or text == repr(value):
         return True
     try:
-        expected: str = saferepr(kombu_json.loads(json.dumps(value)), max_length)
+        # This restores values such as dates, which the job has as JSON objects.
+        expected: str = saferepr(kombu_json.loads(json.dumps(value)), max_length, levels)
     except Exception:  # noqa: BLE001 - an application can register its own decoders
         return False
     return str(text).translate(_PUNCTUATION) == expected.translate(_PUNCTUATION)

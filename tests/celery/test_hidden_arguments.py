@@ -7,7 +7,7 @@ from uuid import UUID
 
 import pytest
 
-from batchq.core.masking import mask_job
+from batchq.core.masking import HIDDEN_KEY, mask_job
 from tests.support.dependencies import require
 
 require("starlette", "jinja2")
@@ -28,6 +28,17 @@ def shown(site, result):
 def test_ordinary_arguments_are_shown(site, value):
     job = site.jobs.get(site.task("describe").delay(value).id)
     assert mask_job(job).args == list(job.args)
+
+
+@pytest.mark.parametrize("levels", [None, 1, 2, 3, 4])
+def test_only_hidden_arguments_are_hidden_at_any_repr_depth(site, levels):
+    site.app.conf.task_repr_maxlevels = levels
+    task, nested = site.task("describe"), {"secret": SECRET, "a": [{"b": [[1]]}]}
+    for value in (nested, [UUID(int=7), nested], [nested, "x" * 5000]):
+        for result in (task.delay(value), task.apply_async([value]), site.task("add").delay(1, y=value)):
+            job = site.jobs.get(result.id)
+            assert HIDDEN_KEY not in job.metadata
+        assert SECRET not in shown(site, task.apply_async([value], argsrepr="(hidden, ...)"))
 
 
 def test_hidden_arguments_of_later_steps_and_other_serializers_are_not_shown(site):
