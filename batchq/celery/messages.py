@@ -16,6 +16,7 @@ from typing import Any
 from kombu import Message
 from kombu.utils import json as kombu_json
 
+from batchq.core.json import orjson
 from batchq.core.payload import try_pack
 
 #: The entry of a job's metadata that holds the message.
@@ -87,13 +88,14 @@ def printable(value: object) -> str:
 def _parse_body(body: str | bytes) -> list[Any] | None:
     """Return [args, kwargs, embed], unless the exact body could not be rebuilt from a job."""
     try:
-        parts = json.loads(body)
-    except ValueError:
+        parts = orjson.loads(body)
+        # This checks the depth. The extra lists leave room for the levels that a job adds around these values.
+        orjson.dumps([[[parts]]])
+    except (ValueError, TypeError):
         return None
     if type(parts) is not list or list(map(type, parts)) != [list, dict, dict]:
         return None
-    # The extra lists leave room for the levels that a job adds around these values.
-    return parts if json.dumps(parts) == body and try_pack([[[parts]]]) is not None else None
+    return parts if json.dumps(parts, check_circular=False) == body else None
 
 
 def record_of(args: Sequence[Any], kwargs: Mapping[str, Any], metadata: Mapping[str, Any]) -> Record:

@@ -1,20 +1,26 @@
 """What the transport stores, and which store it chooses."""
 
+import json
 from contextlib import nullcontext
 from datetime import UTC, datetime, timedelta
+from unittest import mock
 
 import pytest
 
 from batchq import App, ConfigError, log
+from batchq.stores.redis.transport.link import Link
 from tests.support.dependencies import require
 from tests.support.servers import free_port
 
 require("celery")
 
 from celery import Celery  # noqa: E402
+from kombu import Queue  # noqa: E402
 from kombu.common import Broadcast  # noqa: E402
 from kombu.exceptions import OperationalError  # noqa: E402
 
+from batchq.celery import revocations  # noqa: E402
+from batchq.celery.messages import record_of, to_message  # noqa: E402
 from batchq.celery.options import priority_of  # noqa: E402
 from batchq.celery.settings import app_for, priority_warnings  # noqa: E402
 
@@ -66,10 +72,39 @@ def test_other_serializers_show_their_arguments_as_text(site):
 
 
 @pytest.mark.parametrize("task_id", ["order-1", "not a job id"])
-def test_reused_task_id_is_enqueued_twice(site, task_id):
-    for number in range(2):
+def test_reused_task_id_is_enqueued_again(site, task_id):
+    for number in range(3):
         site.task("add").apply_async([number, 0], task_id=task_id)
-    assert [job.args[0] for job in site.jobs.jobs(state="pending")] == [0, 1]
+    assert [job.args[0] for job in site.jobs.jobs(state="pending")] == [0, 1, 2]
+
+
+def test_queue_is_declared_once_and_the_callers_list_is_unchanged(site):
+    queue = Queue("reports")
+    declare = [queue]
+    with site.app.producer_or_acquire() as producer:
+        with mock.patch.object(producer, "maybe_declare", wraps=producer.maybe_declare) as maybe_declare:
+            for number in range(3):
+                site.task("add").apply_async([number, 0], queue=queue, declare=declare, producer=producer)
+        assert maybe_declare.call_count == 1
+    assert declare == [queue]
+    assert site.jobs.store.stats("reports").counts["pending"] == 3
+
+
+@pytest.mark.parametrize(
+    "text", ["1e+22", "-0.0", "NaN", str(2**64), str(-(2**63) - 1), '"\\ud800"', "[" * 252 + "]" * 252], ids=range(7)
+)
+def test_unusual_json_is_delivered_exactly(site, text):
+    job = site.jobs.get(site.task("describe").delay(json.loads(text)).id)
+    message = to_message(record_of(job.args, job.kwargs, job.metadata), accept=None)
+    assert json.dumps(message.payload[0]) == f"[{text}]"
+
+
+def test_looking_for_revocations_takes_one_round_trip(site):
+    reader = revocations.Reader(site.jobs)
+    reader.refresh(0, force=True)
+    with mock.patch.object(Link, "ask", autospec=True, side_effect=Link.ask) as ask:
+        reader.refresh(0, force=True)
+    assert ask.call_count == 1
 
 
 def test_unsupported_task_and_queue_names_are_sanitized(site):
