@@ -40,7 +40,9 @@ NAMES = (
 pytestmark = pytest.mark.timeout(DEADLINE_S + 30)
 
 
-@pytest.mark.parametrize("name", [*NAMES, "celery_tasks", "cluster", "database", "outage", "parallel", "compare"])
+@pytest.mark.parametrize(
+    "name", [*NAMES, "celery_tasks", "cluster", "database", "defaults", "outage", "parallel", "compare"]
+)
 def test_benchmark_states_its_question_and_is_listed_in_the_readme(name: str) -> None:
     doc = ast.get_docstring(ast.parse((BENCHMARKS / f"{name}.py").read_text()))
     assert doc is not None
@@ -176,3 +178,11 @@ def test_celery_smoke_run_gives_both_ratios(tmp_path):
     require("celery")
     rows = [line for line in smoke("celery_tasks", tmp_path) if re.search(r"\dx by rate .*\dx by CPU$", line)]
     assert [row.split()[1] for row in rows] == ["drain,", "delay,"]
+
+
+@pytest.mark.process
+@pytest.mark.slow
+def test_defaults_smoke_run_gives_five_figures_for_three_systems(tmp_path):
+    require("celery")
+    rows = [line for line in smoke("defaults", tmp_path) if re.search(r"\d  \([\d,.]+-[\d,.]+\)", line)]
+    assert len(rows) == 15

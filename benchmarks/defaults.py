@@ -1,0 +1,178 @@
+"""What does `batchq start -n 8` cost beside `celery worker -c 8`, with default settings and logging?
+
+The jobs store no result, and only append a byte to a file, by which they are counted. Each pool starts on a backlog,
+which is timed from its first fifth to its end. It then gets 50 jobs a second, and is then left idle. The CPU time is
+that of the pool and Redis. Memory is measured last, as the pool's PSS on Linux and its RSS elsewhere.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+import tempfile
+import time
+from collections import defaultdict
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager
+from importlib.metadata import version
+from pathlib import Path
+from typing import NamedTuple
+
+import defaults_work
+import psutil
+import rig
+
+COMMANDS = {
+    "celery": "celery -A defaults_work:app worker -c",
+    "batchq": "batchq start defaults_work:app -n",
+    "celery on batchq": "batchq start defaults_work:app -n",
+}
+STEADY_PER_SECOND = 50
+#: The backlog of native jobs is this many times larger, so that it lasts about as long.
+NATIVE_FACTOR = 20
+
+
+class Run(NamedTuple):
+    backlog_per_second: float
+    backlog_per_cpu_second: float
+    steady_per_cpu_second: float
+    idle_percent: float
+    memory_mib: float
+
+
+#: The label and the number format of each field of a run.
+ROWS = (
+    ("backlog, jobs per second", ",.0f"),
+    ("backlog, jobs per CPU-second", ",.0f"),
+    (f"{STEADY_PER_SECOND} a second, jobs per CPU-second", ",.0f"),
+    ("idle, % of a core", ".2f"),
+    ("memory, MiB", ".0f"),
+)
+
+
+class Usage(NamedTuple):
+    jobs: float
+    seconds: float
+    cpu_s: float
+
+
+class Pool:
+    def __init__(self, pid: int, url: str, ledger: Path) -> None:
+        self._master = psutil.Process(pid)
+        self._url = url
+        self._ledger = ledger
+
+    def processes(self) -> list[psutil.Process]:
+        return [self._master, *self._master.children(recursive=True)]
+
+    def wait_for(self, jobs: int) -> None:
+        rig.wait_until(lambda: self._ledger.stat().st_size >= jobs, f"{jobs} jobs have run", look_s=0.02)
+
+    def usage(self) -> Usage:
+        redis_s = rig.redis_cpu_s(self._url)
+        pool_s = sum(map(process_cpu_s, self.processes()))
+        return Usage(self._ledger.stat().st_size, time.perf_counter(), redis_s + pool_s)
+
+    def usage_during(self, action: Callable[[], None]) -> Usage:
+        before = self.usage()
+        action()
+        return Usage(*(end - start for start, end in zip(before, self.usage(), strict=True)))
+
+    def memory_mib(self) -> float:
+        if psutil.LINUX:
+            return sum(process.memory_full_info().pss for process in self.processes()) / 2**20
+        return sum(process.memory_info().rss for process in self.processes()) / 2**20
+
+
+def process_cpu_s(process: psutil.Process) -> float:
+    """Unlike `rig.cpu_s`, this includes the threads that have ended."""
+    if psutil.LINUX:
+        # This is the id that clock_getcpuclockid returns. Python does not have that function.
+        return time.clock_gettime(~process.pid << 3 | 2)
+    return rig.cpu_s(process)
+
+
+@contextmanager
+def started(system: str, url: str, workers: int) -> Iterator[Pool]:
+    with tempfile.TemporaryDirectory() as folder, Path(folder, "log").open("w") as log:
+        ledger = Path(folder, "ledger")
+        ledger.touch()
+        environment = os.environ | {"BENCHMARK_URL": url, "BENCHMARK_SYSTEM": system, "BENCHMARK_LEDGER": str(ledger)}
+        command = [sys.executable, "-m", *COMMANDS[system].split(), str(workers)]
+        with subprocess.Popen(command, cwd=rig.HERE, env=environment, stdout=log, stderr=log) as process:
+            try:
+                yield Pool(process.pid, url, ledger)
+            except Exception:
+                print(Path(log.name).read_text(), file=sys.stderr)
+                raise
+            finally:
+                process.terminate()
+
+
+def run(args: argparse.Namespace, system: str, url: str) -> Run:
+    app, handler = defaults_work.create(system, url)
+    if system == "batchq":
+        send = handler.enqueue
+        backlog_jobs = args.tasks * NATIVE_FACTOR
+        handler.enqueue_many((number, rig.PAD) for number in range(backlog_jobs))
+    else:
+        send = handler.delay
+        backlog_jobs = args.tasks
+        for number in range(backlog_jobs):
+            send(number, rig.PAD)
+
+    def send_steadily() -> None:
+        jobs = round(args.steady * STEADY_PER_SECOND)
+        began = time.monotonic()
+        for number in range(jobs):
+            time.sleep(max(0, began + number / STEADY_PER_SECOND - time.monotonic()))
+            send(number, rig.PAD)
+        pool.wait_for(backlog_jobs + jobs)
+
+    with started(system, url, args.workers) as pool:
+        pool.wait_for(backlog_jobs // 5)
+        backlog = pool.usage_during(lambda: pool.wait_for(backlog_jobs))
+        # The last acknowledgements belong to neither of the next measurements.
+        time.sleep(args.idle / 10)
+        steady = pool.usage_during(send_steadily)
+        time.sleep(args.idle / 10)
+        idle = pool.usage_during(lambda: time.sleep(args.idle))
+        memory_mib = pool.memory_mib()
+    app.close()
+    return Run(
+        backlog.jobs / backlog.seconds,
+        backlog.jobs / backlog.cpu_s,
+        steady.jobs / steady.cpu_s,
+        100 * idle.cpu_s / idle.seconds,
+        memory_mib,
+    )
+
+
+def measure(args: argparse.Namespace, store: str, new_url: Callable[[], str]) -> None:
+    if store != "redis":
+        return
+    print(f"Celery {version('celery')}")
+    runs: dict[str, list[Run]] = defaultdict(list)
+    for _ in range(args.repeat):
+        for system in COMMANDS:
+            runs[system].append(run(args, system, new_url()))
+    for field, (label, spec) in enumerate(ROWS):
+        celery = rig.middle(one[field] for one in runs["celery"])
+        for system in COMMANDS:
+            values = [one[field] for one in runs[system]]
+            median = rig.middle(values)
+            figure = f"{median:{spec}}  ({min(values):{spec}}-{max(values):{spec}})"
+            rig.row(store, label, system, figure, f"{median / celery:.2f}x Celery's" if celery else "")
+
+
+if __name__ == "__main__":
+    rig.main(
+        __doc__,
+        measure,
+        tasks=rig.Option(5000, 200, "N", "Celery tasks in the backlog"),
+        workers=rig.Option(8, 1, "N", "worker processes"),
+        steady=rig.Option(5.0, 0.1, "SECONDS", f"how long {STEADY_PER_SECOND} jobs a second arrive"),
+        idle=rig.Option(10.0, 0.1, "SECONDS", "how long the pool is idle"),
+    )
