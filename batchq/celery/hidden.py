@@ -49,6 +49,7 @@ def _hides(celery: Celery, message: Mapping[str, Any], record: Record) -> bool:
 def _describes(celery: Celery, text: object, value: object, max_length: int) -> bool:
     if text is None:
         return True
+    # `repr` is much faster than `saferepr`, but rarely matches a text with an ellipsis.
     is_shortened = "..." in str(text)
     if not is_shortened and text == repr(value):
         return True
