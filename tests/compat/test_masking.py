@@ -1,10 +1,10 @@
-"""The history masks and keeps exactly the values that release 0.7.0 did."""
+"""The history masks the same values as release 0.7.0, and keeps every value that it kept."""
 
 import subprocess
 from types import ModuleType
 
 import pytest
-from hypothesis import example, given
+from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
 from batchq.core import history, masking
@@ -90,9 +90,19 @@ def test_texts_are_masked_as_in_the_release(old_masking, urls):
 @example(args=[], kwargs={"headers": {"Cookie": "hunter2"}, "query": "key=hunter2"}, options={})
 def test_rows_are_recorded_as_in_the_release(old_history, args, kwargs, options):
     fields = {"t": 1, "job": "work", "args": args, "kwargs": kwargs, **options}
-    rows = [orjson.dumps(fields), orjson.dumps(fields | {"padding": "x" * history.MAX_ROW_BYTES})]
+    rows = [orjson.dumps(fields), orjson.dumps(fields | {"padding": "x" * 2048})]
+    assume(not history.is_dense(rows[0]))
     expected = old_history.stored_rows(rows, with_arguments=True)
     assert list(map(released_fields, history.stored_rows(rows, with_arguments=True))) == list(
         map(orjson.loads, expected)
     )
     assert released_fields(history.short_row(1, call_fields(parse_row(rows[1])))) == orjson.loads(expected[1])
+
+
+@given(value=texts | st.fixed_dictionaries({"headers": st.dictionaries(keys, texts, max_size=3), "query": texts}))
+def test_dense_rows_are_kept_whole_and_masked_as_in_the_release(old_masking, value):
+    args = [{f"field_number_{n}": n for n in range(60)}, value]
+    row = orjson.dumps({"t": 1, "job": "work", "args": args, "metadata": {"private": 1}})
+    assume(len(row) <= 2048)
+    [stored] = history.stored_rows([row], with_arguments=True)
+    assert orjson.loads(stored) == {"t": 1, "args": old_masking.mask(args)}

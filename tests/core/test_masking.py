@@ -1,7 +1,5 @@
 """Masking of credentials in displayed URLs and job arguments."""
 
-import re
-
 import pytest
 from hypothesis import given, settings, strategies
 
@@ -64,5 +62,5 @@ def test_check_for_plain_urls_never_changes_what_is_masked(target, text):
 
     with_check = masked()
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(masking, "_MAY_BE_SECRET", re.compile(""))
+        patch.setattr(masking, "_may_be_secret", lambda text: True)
         assert masked() == with_check

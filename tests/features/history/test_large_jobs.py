@@ -52,3 +52,16 @@ def test_large_job_is_found_by_an_id_that_follows_long_values():
         harness.run_pending()
         assert [run.job_id for run in app.runs("user-42")] == [refs[1].id]
         assert [run.job_id for run in app.runs(argument="event.sender.id=user-41")] == [refs[0].id]
+
+
+@pytest.mark.parametrize(("fields", "kept"), [(90, 90), (200, 50)])
+def test_job_with_many_short_fields_is_kept_whole_up_to_2_kib(fields, kept):
+    data = record([pack_row("work", [{f"field_{n}": n for n in range(fields)}])])
+    [run] = history.unpack("default", "work", data)
+    assert len(run.args[0].keys() - {"…"}) == kept
+
+
+def test_dense_job_that_is_too_deep_to_serialize_is_shortened():
+    row = b'{"job":"work","args":[[%b%b]]}' % (b"[" * 600 + b"]" * 600, b',"a"' * 60)
+    [run] = history.unpack("default", "work", record([row]))
+    assert run.args[0][-2:] == ["a", "…"]
