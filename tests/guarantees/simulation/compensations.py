@@ -230,6 +230,9 @@ class Compensations(Part):
 
     def lose_writes(self):
         faults = self.world.part(StoreFaults)
+        # Without this, few seeds have an unfinished trip at this moment.
+        if not self._unfinished():
+            self.enqueue()
         if self._unfinished():
             faults.save()
             for _ in range(self.rng.randint(1, 6)):
