@@ -180,7 +180,7 @@ def check_jobs(reader: Reader, receiver: Receiver) -> None:
 
 def check_readme(reader: Reader, receiver: Receiver) -> None:
     printed = reader.outputs["batchq start -n 8 --burst"].splitlines()
-    assert sorted(printed) == ["welcomed ada@example.org", "welcomed grace@example.org"]
+    assert sorted(printed) == ["welcomed ada@example.org as a customer", "welcomed grace@example.org as a guest"]
 
 
 def check_migration(reader: Reader, receiver: Receiver) -> None:
