@@ -7,7 +7,7 @@ import pytest
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
-from batchq.core import history, masking
+from batchq.core import excerpts, history, masking
 from batchq.core.json import orjson
 from batchq.core.record import call_fields, parse_row
 
@@ -69,7 +69,10 @@ def old_masking():
 @pytest.fixture(scope="module")
 def old_history(old_masking):
     module = released_module("history")
-    module.excerpt = released_module("excerpts").excerpt
+    old_excerpts = released_module("excerpts")
+    # The release's version could keep the start of a password.
+    old_excerpts.shorten_text = excerpts.shorten_text
+    module.excerpt = old_excerpts.excerpt
     for name in ("mask", "mask_text", "hidden_fields"):
         setattr(module, name, getattr(old_masking, name))
     return module

@@ -5,6 +5,7 @@ from hypothesis import given, settings, strategies
 
 from batchq import App
 from batchq.core import masking
+from batchq.core.excerpts import shorten_text
 from batchq.core.masking import mask, mask_job, mask_response, mask_text
 
 
@@ -64,3 +65,11 @@ def test_check_for_plain_urls_never_changes_what_is_masked(target, text):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(masking, "_may_be_secret", lambda text: True)
         assert masked() == with_check
+
+
+@pytest.mark.parametrize(
+    "url", ["https://user:ZZZZZZ@example.org/", "redis://:ZZ@ZZZ@cache", "https://ZZZZ@example.org"]
+)
+def test_text_that_is_cut_inside_a_password_keeps_no_part_of_it(url):
+    for room in range(len(url) + 1):
+        assert "Z" not in mask_text(shorten_text(url, room))
