@@ -113,6 +113,7 @@ class Reader:
         if block.kind == "output":
             check_output(text, printed)
         elif block.title:
+            (self.folder / block.title).parent.mkdir(exist_ok=True)
             (self.folder / block.title).write_text(text)
             if block.title.endswith(".py"):
                 compile(text, block.title, "exec")

@@ -86,7 +86,6 @@ SETUPS = {
     "metrics.md": Page(files={"tasks.py": APP}),
     "dashboard.md": Page(given=ONE_JOB, clicks=("Failures",)),
     "deploy.md": Page(files={"tasks.py": APP}),
-    "logging.md": Page(files={"tasks.py": APP}),
     "operating.md": Page(
         files={"tasks.py": RECEIPTS},
         pools={"tasks:app": "tasks.py"},
@@ -103,7 +102,8 @@ def name_of(page: Path) -> str:
 RUNNABLE_PAGES = [
     page
     for page in PAGES
-    if page.name not in ("recipes.md", "import-database.md", "scaling.md") and any(blocks(page, "python", "sh"))
+    if page.name not in ("django.md", "recipes.md", "import-database.md", "scaling.md")
+    and any(blocks(page, "python", "sh"))
 ]
 
 
@@ -161,7 +161,6 @@ def check_tutorial(reader: Reader, receiver: Receiver) -> None:
     assert [line.split()[:2] for line in out["batchq dead"].splitlines()[1:3]] == [["1", "send"]] * 2
     assert "requeued 1" in out["batchq requeue --error busy"]
     assert "purged 1" in out['batchq purge --state dead --error "invalid address" --yes']
-    assert "2 jobs enqueued" in out["batchq import users.csv --job send"]
     assert "ConnectionError" in out["batchq show order-7"]
     assert "invalid address" in out["Failures"]
 

@@ -7,6 +7,7 @@ from textwrap import indent
 import pytest
 
 from tests.docs.pages import DOCS, blocks
+from tests.docs.reader import check_output
 from tests.support.commands import environment
 from tests.support.dependencies import require
 from tests.support.waiting import DEADLINE_S
@@ -19,6 +20,13 @@ BASE_DIR = Path(__file__).parent
 SECRET_KEY = "test"
 ROOT_URLCONF = "shop.views"
 DATABASES = {"default": {"ENGINE": "django.db.backends.sqlite3", "NAME": ":memory:"}}
+"""
+
+DJANGO_MANAGE = """
+import os
+from django.core.management import execute_from_command_line
+os.environ["DJANGO_SETTINGS_MODULE"] = "settings"
+execute_from_command_line()
 """
 
 DJANGO_MODELS = """
@@ -39,10 +47,7 @@ from django.forms import modelform_factory
 from django.http import HttpResponse
 from django.urls import path
 from .models import Order
-from .tasks import app, send_receipt
-
-@app.job
-def send_reminder(order_id): ...
+from .tasks import send_receipt
 
 def create(request):
     form = modelform_factory(Order, fields=["email"])(request.POST)
@@ -54,7 +59,7 @@ urlpatterns = [path("orders", create)]
 
 DJANGO_TESTS = """
 import django
-from django.test import TestCase
+from django.test import TestCase, TransactionTestCase
 from .models import Order
 if django.VERSION >= (6,):
     from django.tasks import task
@@ -64,6 +69,11 @@ else:
 @task(queue_name="reports")
 def report():
     return 42
+
+class CommitTests(TransactionTestCase):
+    def test_commit(self):
+        with app.testing():
+            self.assertEqual(self.client.post("/orders", {"email": "ada@example.org"}).status_code, 200)
 
 class TaskTests(TestCase):
     def test_backend(self):
@@ -150,7 +160,12 @@ def test_django_examples_form_a_working_project(tmp_path):
         "shop/views.py": DJANGO_VIEWS.format(example=indent(example("django.md", "views.py"), "    ")),
         "shop/tests.py": DJANGO_TESTS + example("django.md", "tests.py"),
     }
-    assert "Ran 2 tests" in run_python(tmp_path, files, "-m", "django", "test", "--settings=settings").stderr
+    handlers, states = blocks(DOCS / "django.md", "output")
+    tests = run_python(tmp_path, files, "-m", "django", "test", "--settings=settings")
+    assert "Ran 3 tests" in tests.stderr
+    check_output(states.text, tests.stdout)
+    check = run_python(tmp_path, {"manage.py": DJANGO_MANAGE}, "manage.py", "batchq", "check")
+    check_output(handlers.text, check.stdout)
 
 
 def test_fastapi_examples_form_a_working_application(tmp_path):
