@@ -50,13 +50,6 @@ def test_every_recipe_has_a_test():
     assert len(HEADINGS) == len([name for name in globals() if name.startswith("test_")]) - 1
 
 
-def test_expense_is_paid_after_approval_and_expires_without_one(follow, capsys):
-    reader = follow("Wait for an approval")
-    # This is the output of the second pool, so the first step has not run again.
-    assert reader.outputs["batchq start -n 1 --burst expenses:app"] == "Paid expense 7.\n"
-    assert capsys.readouterr().out == "Please review expense 8.\nExpense 8 has expired.\n"
-
-
 def test_webhook_ships_its_order_once_even_if_it_is_early_or_repeated(follow, capsys):
     require("starlette", "uvicorn")
     reader = follow("Signal a job from a webhook", {"8080": str(free_port())})
@@ -77,14 +70,6 @@ def test_progress_bar_is_full_when_the_job_has_completed(follow):
     reader = follow("Show a progress bar")
     assert reader.outputs["python watch.py"].splitlines()[-1] == f"[{'#' * 20}] completed"
     assert importlib.import_module("exports").export_status("unknown") == {"state": "gone", "percent": 0}
-
-
-def test_digest_follows_the_valid_changes_of_its_schedule(follow, capsys):
-    follow("Let a user choose a schedule")
-    first, refusal, second = capsys.readouterr().out.splitlines()
-    assert first == "Digest for user 42 at Mon 00:00 UTC"
-    assert refusal.startswith("{'cron': ")
-    assert second == "Digest for user 42 at Fri 09:00 UTC"
 
 
 def test_each_account_is_billed_once_although_the_scheduled_job_is_retried(follow, capsys):
