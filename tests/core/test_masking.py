@@ -68,8 +68,14 @@ def test_check_for_plain_urls_never_changes_what_is_masked(target, text):
 
 
 @pytest.mark.parametrize(
-    "url", ["https://user:ZZZZZZ@example.org/", "redis://:ZZ@ZZZ@cache", "https://ZZZZ@example.org"]
+    "url",
+    [
+        "https://user:ZZZZZZ@example.org/",
+        "redis://:ZZ@ZZZ@cache",
+        "https://ZZ&ZZ@example.org",
+        f"https://example.org/ZZ-{'Z' * 20}/a?n=1&x={'Z' * 20}",
+    ],
 )
-def test_text_that_is_cut_inside_a_password_keeps_no_part_of_it(url):
+def test_text_that_is_cut_inside_a_credential_keeps_no_part_of_it(url):
     for room in range(len(url) + 1):
         assert "Z" not in mask_text(shorten_text(url, room))
