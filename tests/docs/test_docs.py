@@ -267,7 +267,7 @@ def test_readme_figures_match_the_benchmark_results() -> None:
 
     measured, shown = rows(ROOT / "benchmarks" / "results" / "peers.md"), rows(ROOT / "README.md")
     shown["batchq"], shown["batchq, spool"] = shown.pop("batchq on redis"), shown.pop("batchq on a spool")
-    assert shown == {name: [measured[name][column] for column in (0, 1, 3, 4, 8)] for name in shown}
+    assert shown == {name: [measured[name][column] for column in (0, 1, 4, 5, 9)] for name in shown}
 
 
 def test_entry_pages_link_to_existing_files() -> None:
