@@ -174,7 +174,7 @@ def check_jobs(reader: Reader, receiver: Receiver) -> None:
     with contextlib.redirect_stdout(io.StringIO()) as out, app.testing(inline=True):
         reader.namespace["add"].options(max_attempts=1).enqueue(1, None)
         assert reader.namespace["db"].execute("SELECT 1").fetchone() == (1,)
-    assert "add[1, None] is dead: max_attempts" in out.getvalue()
+    assert "of add is dead: max_attempts" in out.getvalue()
 
 
 def check_readme(reader: Reader, receiver: Receiver) -> None:
