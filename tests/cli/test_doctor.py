@@ -41,7 +41,9 @@ def test_healthy_spool_only_warns_of_handlers_without_a_timeout(run: Run, app: s
     [limit] = [finding for finding in findings_about(done.lines, "app") if finding["level"] == "warn"]
     assert "deliver, plain" in limit["text"]
     table = run("doctor", app).ended(0).out
-    assert table.splitlines()[-1].startswith("0 failed, 1 warned")
+    # Another project on this machine may have left jobs there.
+    warned = 1 + table.count("in the default spool")
+    assert table.splitlines()[-1].startswith(f"0 failed, {warned} warned")
 
 
 def test_missing_spool_is_reported_and_not_created(run: Run, here: Path) -> None:

@@ -116,7 +116,9 @@ def test_timeout_applies_to_the_whole_batch(rig: Rig) -> None:
     assert {rig.job(id).reason for id in ids} == {"timed_out"}
     assert {rig.job(id).errors[0]["kind"] for id in ids} == {"JobTimeout"}
     assert rig.stats().totals["crashed"] == 0
-    assert len(pool.workers()) == 1
+    assert not pool.lines("killed")
+    rig.enqueue("single", 1)
+    rig.until_counts(done=1)
 
 
 @on_spool
