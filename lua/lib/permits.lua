@@ -98,13 +98,6 @@ function permits.keep_first(line, position)
   redis.call('HSET', K.passes, first.id, permits.format(permit.state, permit.token, permit.number, permit.names, permit.probes))
 end
 
--- Returns the position of a woken job, which was the first of its line. It stays in front, as in `keep_first`.
-function permits.woken_position(line, position)
-  local first = permits.next_waiter(line)
-  if first and first.position < RESUMED_END then return position % RESUMED_END end
-  return position
-end
-
 -- Returns how long the oldest of the first waiters of up to `count` lines has waited, in ms. This does not write.
 function permits.longest_wait_ms(count)
   local low, oldest_id, oldest_position = '-', nil, math.huge

@@ -153,14 +153,6 @@ def keep_first(tx: QueueTransaction, line: str, position: int) -> None:
         add_waiter(tx, line, first.id, first.token, first.position - RESUMED_LEAD_US, permit.probes, permit.cost)
 
 
-def woken_position(tx: QueueTransaction, line: str, position: int) -> int:
-    """Return the position of a woken job, which was the first of its line. It stays in front, as in `keep_first`."""
-    first = next_waiter(tx, line)
-    if first and position - first.position > RESUMED_LEAD_US // 2:
-        return position - RESUMED_LEAD_US
-    return position
-
-
 def is_in_line(tx: QueueTransaction, job_id: str, permit: Permit) -> bool:
     return permit.state == WAITING and tx.exists(_IS_WAITER, permit.awaited, permit.number, job_id)
 

@@ -172,23 +172,29 @@ def test_a_cheap_job_that_keeps_resuming_does_not_starve_a_costly_one(store, clo
     assert started == ["poll", "costly", "poll", "backlog"]
 
 
-@pytest.mark.parametrize("has_backlog", [False, True])
-def test_a_woken_costly_job_keeps_its_place_when_a_resumed_job_asks_first(store, clock, has_backlog):
-    def ask(claims):
-        limiter = LimiterSpec("tokens", rate=100, period_ms=1000, cost=1 if claims[0].id == "poll" else 100)
-        return request_admission(store, claims, limiter)
+def ask_for_tokens(store, claims, cost):
+    [code] = request_admission(store, claims, LimiterSpec("tokens", rate=100, period_ms=1000, cost=cost))
+    return code
 
-    put(store, "poll", "costly", *["backlog"] * has_backlog)
-    assert ask(poll := take(store)) == [ResultCode.OK]
-    suspend(store, poll[0], "go")
+
+@pytest.mark.parametrize("interrupted", ["resumed", "y"])
+def test_a_woken_costly_job_keeps_its_place_when_a_resumed_job_asks_first(store, clock, interrupted):
+    put(store, "poll", "resumed", "running", "x", "y", "z")
+    for _ in range(2):
+        suspend(store, take(store)[0], "go")
     while claims := take(store):
-        assert ask(claims) == [ResultCode.PARKED]
-    clock.advance(1100)
-    store.promote(Q)
-    assert ids(woken := take(store)) == ["costly"]
-    send(store, "poll")
-    assert ask(take(store)) == [ResultCode.PARKED]
-    assert ask(woken) == [ResultCode.OK]
+        ask_for_tokens(store, claims, 100)
+    send(store, "resumed")
+    assert ask_for_tokens(store, take(store), 100) == ResultCode.PARKED
+    for name in ("x", "resumed", "y"):
+        clock.advance(1100)
+        store.promote(Q)
+        woken = take(store)
+        assert ids(woken) == [name]
+        if name == interrupted:
+            send(store, "poll")
+            assert ask_for_tokens(store, take(store), 1) == ResultCode.PARKED
+        assert ask_for_tokens(store, woken, 100) == ResultCode.OK
 
 
 def test_job_that_is_woken_in_vain_keeps_the_age_of_its_wait(store, clock):
