@@ -13,6 +13,7 @@ from batchq import App, Dead, JobTimeout, Retry, Snooze, StoreError
 from batchq.errors import QueueFull
 from tests.guarantees.simulation.calls import QUEUES, Behavior, Call, Handler, Run
 from tests.guarantees.simulation.clock import manual_time
+from tests.guarantees.simulation.randomness import seed_randomness
 
 STEPS = 120
 #: After the last fault, every job must end within this time.
@@ -126,6 +127,7 @@ class World:
         self.removed_ids = set()
         self.exits = ExitStack()
         self.patch = self.exits.enter_context(pytest.MonkeyPatch.context())
+        seed_randomness(self.patch, seed)
         self._is_waiting = False
         self._began_ms = self.now_ms
         self.parts = [part(self) for part in parts]
