@@ -57,7 +57,9 @@ def enqueued_numbers(place):
 
 
 @pytest.mark.process
-@pytest.mark.parametrize("points", [(1, 2, 3, 6), pytest.param(range(40), marks=pytest.mark.slow)])
+@pytest.mark.parametrize(
+    "points", [(1, 2, 3, 6), *(pytest.param(range(first, 40, 5), marks=pytest.mark.slow) for first in range(5))]
+)
 def test_killed_import_enqueues_each_row_once(place, points):
     """The jobs are removed after each kill, so only the idempotency keys can prevent duplicates."""
     count = 240 * (points[-1] + 4)
