@@ -197,6 +197,37 @@ def test_a_woken_costly_job_keeps_its_place_when_a_resumed_job_asks_first(store,
         assert ask_for_tokens(store, woken, 100) == ResultCode.OK
 
 
+def test_room_stays_saved_for_a_woken_costly_job_while_the_workers_are_busy(store, clock):
+    put(store, "poll", "running", "costly")
+    suspend(store, take(store)[0], "go")
+    while claims := take(store):
+        ask_for_tokens(store, claims, 100)
+    for _ in range(8):
+        clock.advance(1000)
+        store.promote(Q)
+    send(store, "poll")
+    codes = {}
+    while claims := take(store):
+        codes[claims[0].id] = ask_for_tokens(store, claims, 1 if claims[0].id == "poll" else 100)
+    assert codes == {"poll": ResultCode.PARKED, "costly": ResultCode.OK}
+
+
+def test_a_woken_costly_job_that_never_asks_does_not_block_its_rate(store, clock):
+    put(store, "running", "silent")
+    while claims := take(store):
+        ask_for_tokens(store, claims, 100)
+    clock.advance(1100)
+    store.promote(Q)
+    assert ids(take(store)) == ["silent"]
+    clock.advance(6000)
+    store.promote(Q)
+    put(store, "new")
+    codes = []
+    while claims := take(store):
+        codes.append(ask_for_tokens(store, claims, 1))
+    assert codes[-1] == ResultCode.OK
+
+
 def test_job_that_is_woken_in_vain_keeps_the_age_of_its_wait(store, clock):
     breaker = LimiterSpec("send", threshold=1, reset_ms=1000)
     put(store, "a")
