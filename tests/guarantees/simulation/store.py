@@ -5,7 +5,7 @@ from itertools import cycle
 
 import tenacity
 
-from batchq.core import config
+from batchq.core import config, forks
 from batchq.spool.disk import fs
 from batchq.spool.engine import store as sql_store
 from batchq.stores.redis import base, executor, scripts
@@ -199,7 +199,10 @@ class StoreFaults(Part):
         self._server.kill()
         self._proxy.cut_all()
         client.connection_pool.disconnect()
-        self._server.start()
+        with world.patch.context() as patch:
+            # This step may run inside a producer's sleep, while it holds a lock that its fork hook would wait for.
+            patch.setattr(forks, "_registered", {stage: {} for stage in forks.Stage})
+            self._server.start()
         client.set(clock_key, offset or 0)
         self._begin("restart")
         since_ms, self._saved_ms = self._saved_ms, None
