@@ -19,6 +19,7 @@ from tests.compat.deployment import has_commit
 from tests.stores.fallback.backlog import fill
 from tests.stores.redis.keys import pending
 from tests.support.startup import python_path
+from tests.support.waiting import until
 
 FILES = int(os.environ.get("BATCHQ__TEST_FILES", "200000"))
 #: The cost per file of 0.2.0 grows with the number of files, so this size favors it.
@@ -59,6 +60,9 @@ class Outage:
     def forwarded(self):
         return 2 * self.server.client.llen(f"{self.prefix}:{{plain}}:pending")
 
+    def ran(self):
+        return [n for n in map(int, (self.folder / "ran").read_text().split()) if n >= 0]
+
     @contextmanager
     def pool(self, source):
         env = os.environ | {
@@ -77,15 +81,15 @@ class Outage:
 
     def watch(self, master, meanwhile=lambda: None):
         """Return the master's CPU microseconds per file, and the growth of its memory in MB."""
-        while not master.children():
-            time.sleep(0.01)
+        until(master.children, "the pool has a worker")
         began, first = sum(master.cpu_times()[:2]), self.forwarded()
         memory = [master.memory_info().rss]
-        while self.forwarded() < self.files:
+        while (forwarded := self.forwarded()) < self.files:
             assert master.status() != psutil.STATUS_ZOMBIE
             memory.append(master.memory_info().rss)
             meanwhile()
             time.sleep(0.05)
+            until(lambda: self.forwarded() > forwarded, "more files are forwarded")
         return (sum(master.cpu_times()[:2]) - began) / (self.files - first) * 1e6, (max(memory) - memory[0]) / 1e6
 
 
@@ -117,7 +121,7 @@ class Calls:
 
 @pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.timeout(1800)
+@pytest.mark.timeout(0)  # It fails when the pool stops making progress.
 def test_pool_forwards_a_large_spool(redis_server, prefix, tmp_path):
     if not has_commit(BASELINE):
         pytest.skip("needs git and the history of the releases")
@@ -139,8 +143,9 @@ def test_pool_forwards_a_large_spool(redis_server, prefix, tmp_path):
     with new.app, new.pool(ROOT) as master:
         new_us, grown_mb = new.watch(master, calls.make)
         calls.report("Meanwhile")
-        while len(ran := [n for n in map(int, (new.folder / "ran").read_text().split()) if n >= 0]) < FILES // 2:
+        while len(ran := new.ran()) < FILES // 2:
             time.sleep(1)
+            until(lambda: len(new.ran()) > len(ran), "more jobs run")
     print(f"Master: {new_us:.0f} us per file of {FILES}, {grown_mb:.0f} MB more. 0.2.0: {old_us:.0f} us per file")
 
     assert pending(redis_server, "plain", prefix) == new.plain_ids
