@@ -95,17 +95,18 @@ def test_killed_map_resumes_and_refuses_a_changed_function(script):
     def work(n):
         note(n)
         return n * FACTOR
-    for count, result in enumerate(batchq.map(work, [*range(30), 0], processes=2, resume="run"), 1):
+    for count, result in enumerate(batchq.map(work, [0, *range(30)], processes=2, resume="run"), 1):
         print(result, end=" ")
         if count == int(sys.argv[1]):
             os.kill(os.getpid(), signal.SIGKILL)
     """
     script(source, "20", code=-signal.SIGKILL)
     before = len(script.program.notes())
-    assert script(source, "0").stdout.split() == [str(2 * n) for n in (*range(30), 0)]
+    assert script(source, "0").stdout.split() == [str(2 * n) for n in (0, *range(30))]
     calls = [n for [n] in script.program.notes()]
+    # Both equal items ended before the kill. An item that was still running may run again.
     assert calls.count(0) == 2
-    assert not set(calls[before:]) & set(range(1, 20))
+    assert not set(calls[before:]) & set(range(19))
     assert "before a change to FACTOR" in script(source.replace("= 2", "= 3"), "0", code=1).stderr
 
 
