@@ -53,6 +53,9 @@ class Monitor(Protocol):
     def limiters_of(self, queue: str, ids: Sequence[str]) -> dict[str, str]:
         """Map those of the jobs that wait for a limiter or circuit breaker to its name."""
 
+    def overridden(self, queue: str) -> list[str]:
+        """Return the sorted names of the limiters that have an override. Unlike `Store.gates`, this reads no others."""
+
     def backlogs(
         self, queue: str, kind: Literal["group", "sequence"], cursor: str, limit: int
     ) -> tuple[list[Backlog], str]:
