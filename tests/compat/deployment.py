@@ -20,8 +20,8 @@ from tests.support.waiting import DEADLINE_S
 HERE = Path(__file__).parent
 ROOT = HERE.parents[1]
 #: The commits of the releases, oldest first.
-RELEASES = "1680c62", "304bdf9", "8499bda", "6c74185", "e239c0e", "adcb45b", "83f77bb"
-V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7 = RELEASES
+RELEASES = "1680c62", "304bdf9", "8499bda", "6c74185", "e239c0e", "adcb45b", "83f77bb", "5bdb2da"
+V0_1, V0_2, V0_3, V0_4, V0_5, V0_6, V0_7, V0_8 = RELEASES
 #: The application modules that each deployment gets.
 APPS = (
     "tasks.py",
@@ -31,6 +31,7 @@ APPS = (
     "tasks_0_5.py",
     "tasks_0_6.py",
     "tasks_0_7.py",
+    "tasks_0_8.py",
     "tagged_tasks.py",
     "value_tasks.py",
     "outbox_tasks.py",
@@ -73,7 +74,7 @@ class Deployment:
         self.spool = self.folder / "queue"
         self.url = url or f"spool:{self.spool}"
         self.prefix = prefix
-        self.env = {name: value for name, value in os.environ.items() if not name.startswith("BATCHQ_")} | {
+        self.env = os.environ | {
             "PYTHONPATH": python_path(self.site),
             "BATCHQ_URL": self.url,
             "BATCHQ_PREFIX": prefix,

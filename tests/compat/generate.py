@@ -10,9 +10,10 @@ import tempfile
 from pathlib import Path
 
 from tests.support.servers import Server
+from tests.support.shell import clear_settings
 
 from . import scenario_0_4, snapshot
-from .deployment import HERE, RELEASES, V0_4, V0_5, V0_6, V0_7, Deployment, releases_since
+from .deployment import HERE, RELEASES, V0_4, V0_5, V0_6, V0_7, V0_8, Deployment, releases_since
 from .surface import LIBRARIES
 
 SNAPSHOTS = (
@@ -26,6 +27,7 @@ SNAPSHOTS = (
     *(f"{commit}-{store}-0_5" for commit in releases_since(V0_5) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_6" for commit in releases_since(V0_6) for store in ("spool", "redis")),
     *(f"{commit}-{store}-0_7" for commit in releases_since(V0_7) for store in ("spool", "redis")),
+    *(f"{commit}-{store}-0_8" for commit in releases_since(V0_8) for store in ("spool", "redis")),
 )
 #: Worker ids, imports and Celery messages contain the host name.
 HIDE_HOST = "import platform, socket\nplatform.node = socket.gethostname = lambda: 'example'\n"
@@ -61,5 +63,6 @@ def generate(name):
 
 
 if __name__ == "__main__":
+    clear_settings()
     for name in sys.argv[1:] or [name for name in SNAPSHOTS if not any(snapshot.DATA.glob(f"{name}.*"))]:
         generate(name)
