@@ -8,6 +8,7 @@ import sys
 from batchq.errors import StoreCorrupt, StoreError, StoreFull, StoreUnavailable, StoreVersion
 from batchq.spool.disk import fs, reserve
 from batchq.spool.disk.layout import Layout
+from batchq.spool.engine.placeholders import CONNECTION_CLASS
 from batchq.spool.engine.schema import (
     APPLICATION_ID,
     MIGRATIONS,
@@ -53,7 +54,12 @@ def _connect(layout: Layout) -> sqlite3.Connection:
     db = None
     try:
         db = sqlite3.connect(
-            layout.db, timeout=BUSY_S, isolation_level=None, check_same_thread=False, cached_statements=256
+            layout.db,
+            timeout=BUSY_S,
+            isolation_level=None,
+            check_same_thread=False,
+            cached_statements=256,
+            factory=CONNECTION_CLASS,
         )
         _check_identity(db, layout)
         [[mode]] = db.execute("PRAGMA journal_mode=WAL")

@@ -21,7 +21,7 @@ def _empty_database():
 
 
 def _copy_empty_database():
-    db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False)
+    db = sqlite3.connect(":memory:", isolation_level=None, check_same_thread=False, factory=type(_empty_database()))
     _empty_database().backup(db)
     return db
 
