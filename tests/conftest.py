@@ -10,8 +10,10 @@ import itertools
 import os
 import re
 import resource
+import shutil
 import signal
 import sys
+import tempfile
 from collections.abc import Generator, Iterator
 from pathlib import Path
 
@@ -19,11 +21,12 @@ import pytest
 from hypothesis import HealthCheck, settings
 
 # This must come before the modules that it changes.
-import tests.support.startup.sitecustomize  # noqa: F401
+from tests.support.startup import sitecustomize
 
 # isort: split
-import batchq
-from tests.support import caches
+import batchq.core.config
+from batchq.core.cpus import cpus
+from tests.support import caches, shell
 from tests.support.servers import Server, Servers, flavours
 from tests.support.startup import python_path
 
@@ -31,6 +34,7 @@ pytest_plugins = [
     f"tests.support.{name}" for name in ("pools", "outages", "commands", "stores", "harness", "databases", "results")
 ]
 
+shell.clear_settings()
 os.environ["PYTHONPATH"] = python_path(*filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep)))
 
 # Python misses a change to a file that keeps its size and is made within a second, so children write no bytecode.
@@ -58,6 +62,7 @@ def pytest_configure(config: pytest.Config) -> None:
             signal.signal(number, handler)
     _allow_open_files(1024)
     _select_default_tests(config)
+    _replace_default_spool(config)
     caches.install()
     if not hasattr(config, "workerinput"):
         _compile_package()
@@ -69,6 +74,14 @@ def _allow_open_files(count: int) -> None:
     if 0 <= soft < count:
         with contextlib.suppress(ValueError):
             resource.setrlimit(resource.RLIMIT_NOFILE, (count, hard))
+
+
+def _replace_default_spool(config: pytest.Config) -> None:
+    """Give this process and the programs that it starts a default spool of their own."""
+    folder = tempfile.mkdtemp(prefix="batchq-default-")
+    config.add_cleanup(lambda: shutil.rmtree(folder, ignore_errors=True))
+    os.environ["BATCHQ__TEST_DEFAULT_SPOOL"] = os.path.join(folder, "spool")
+    sitecustomize.set_default_spool(batchq.core.config)
 
 
 def _select_default_tests(config: pytest.Config) -> None:
@@ -108,8 +121,8 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 
 
 def pytest_xdist_auto_num_workers() -> int:
-    """Use two test processes per CPU, because many tests wait for other processes."""
-    return 2 * (os.cpu_count() or 1)
+    """Use two test processes per CPU, because many tests wait for other processes. Each needs memory and ports."""
+    return min(2 * cpus(), 8)
 
 
 @pytest.fixture(scope="session")

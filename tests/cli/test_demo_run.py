@@ -23,9 +23,10 @@ from tests.support.waiting import DEADLINE_S, until
 
 
 def _environment(tmp: Path) -> dict[str, str]:
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("BATCHQ_")}
-    # The user's own settings must not reach the demo's workers.
-    return kept | {"TMPDIR": str(tmp), "BATCHQ_MAX_ATTEMPTS": "1"}
+    # The user's own settings and proxy must reach neither the demo nor its workers.
+    settings = {"BATCHQ_MAX_ATTEMPTS": "1", "BATCHQ_MAX_PENDING": "10"}
+    proxy = {"http_proxy": f"http://127.0.0.1:{free_port()}", "no_proxy": ""}
+    return os.environ | settings | proxy | {"TMPDIR": str(tmp)}
 
 
 def _batchq(tmp: Path, *args: str, cwd: Path | None = None) -> subprocess.CompletedProcess[str]:

@@ -31,8 +31,7 @@ class Shell:
         self.port = free_port()
         # As in an activated venv.
         path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
-        kept = {name: value for name, value in os.environ.items() if not name.startswith("BATCHQ_")}
-        self._environment = kept | {"PATH": path, "RECEIVER_PORT": str(self.port)}
+        self._environment = os.environ | {"PATH": path, "RECEIVER_PORT": str(self.port)}
         if url is not None:
             self._environment["BATCHQ_URL"] = url
         self._background: list[subprocess.Popen[bytes]] = []

@@ -38,8 +38,7 @@ answers = asyncio.run(ask())
 @pytest.mark.parametrize("name", list(REQUESTS))
 def test_request_returns_202_and_its_job_runs(name: str, tmp_path: Path) -> None:
     program = f"import {name} as module\n{REQUESTS[name]}\nprint([answer.status_code for answer in answers])"
-    kept = {key: value for key, value in os.environ.items() if not key.startswith("BATCHQ_")}
-    env = kept | {"BATCHQ_URL": f"spool:{tmp_path / 'spool'}", "PYTHONPATH": python_path(EXAMPLES)}
+    env = os.environ | {"BATCHQ_URL": f"spool:{tmp_path / 'spool'}", "PYTHONPATH": python_path(EXAMPLES)}
     done = subprocess.run(
         [sys.executable, "-W", "error::RuntimeWarning", "-c", program],
         cwd=tmp_path,

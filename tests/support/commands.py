@@ -61,8 +61,8 @@ class CommandResult:
 
 
 def environment(**more: str) -> dict[str, str]:
-    """Return this process's environment without batchq settings."""
-    kept = {name: value for name, value in os.environ.items() if not name.startswith(("BATCHQ_", "PYTHON", "NO_COLOR"))}
+    """Return this process's environment without Python's settings."""
+    kept = {name: value for name, value in os.environ.items() if not name.startswith("PYTHON")}
     return kept | {"LC_ALL": "C.UTF-8", "PYTHONPATH": python_path()} | more
 
 

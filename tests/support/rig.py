@@ -218,9 +218,8 @@ class Rig:
 
     def env(self, **more: str) -> dict[str, str]:
         """Return a pool's environment, in which the rig's batchq settings replace this process's."""
-        kept = {key: value for key, value in os.environ.items() if not key.startswith("BATCHQ_")}
         return {
-            **kept,
+            **os.environ,
             "BATCHQ_URL": self.url,
             "BATCHQ_PREFIX": self.prefix,
             "BATCHQ_SPOOL": str(self.folder / "fallback"),

@@ -76,11 +76,8 @@ class DemoPool:
 
 
 def _environment() -> dict[str, str]:
-    """Return the workers' environment, in which they import this copy of batchq.
-
-    BATCHQ_* variables are removed, because the settings come from the demo's folder.
-    """
-    kept = {name: value for name, value in os.environ.items() if not name.startswith("BATCHQ_")}
+    """Return the workers' environment, in which they import this copy of batchq and use no proxy."""
     package = str(Path(__file__).resolve().parents[3])
-    path = [package, *filter(None, [kept.get("PYTHONPATH")])]
-    return kept | {"PYTHONPATH": os.pathsep.join(path)}
+    path = [package, *filter(None, [os.environ.get("PYTHONPATH")])]
+    # no_proxy also prevents the look-up of the system's proxies on macOS, which is unsafe after a fork.
+    return os.environ | {"PYTHONPATH": os.pathsep.join(path), "no_proxy": "*"}

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Iterator
 from typing import Any
 
@@ -92,9 +91,8 @@ def _next_steps(place: Workspace) -> Iterator[str]:
         return
     yield "The store was kept. To explore it:"
     yield f"  cd {place.kept}"
-    settings = sorted(name for name in os.environ if name.startswith("BATCHQ_") and not name.startswith("BATCHQ__"))
-    if settings:
-        yield f"  unset {' '.join(settings)}"
+    if place.shell_settings:
+        yield f"  unset {' '.join(sorted(place.shell_settings))}"
     yield "  batchq status"
     yield "  batchq jobs --state dead"
     yield "  batchq show ID"

@@ -6,6 +6,7 @@ The folder has a pyproject.toml, so that any `batchq` command run in it uses the
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import tempfile
 from pathlib import Path
@@ -21,13 +22,17 @@ APP = "batchq.cli.demo.work:app"
 
 
 class Workspace:
-    """A context manager for the demo's folder and store. Raises ConfigError for an unusable URL."""
+    """A context manager for the demo's folder and store. Raises ConfigError for an unusable URL.
+
+    Inside it, the environment has no BATCHQ_* settings, so that they reach neither the demo nor its workers.
+    """
 
     def __init__(self, url: str | None, *, keep: bool = False, app: str = APP) -> None:
         self._app = app
         self._keep = keep
         #: Whether anything has been written to the store.
         self.used = False
+        self.shell_settings = {name: value for name, value in os.environ.items() if _is_setting(name)}
         self._own_spool: Path | None = None
         if url is not None and url.startswith("spool:") and len(url) > 6:
             self._own_spool = _unused(Path(url[6:]).absolute())
@@ -43,7 +48,7 @@ class Workspace:
 
     @property
     def flags(self) -> dict[str, object]:
-        """Settings that override all others, so that the environment cannot point the demo at another store."""
+        """Settings that override all others, so that a pyproject.toml cannot point the demo at another store."""
         return {"url": self.url, "prefix": self.prefix}
 
     @property
@@ -63,9 +68,12 @@ class Workspace:
         pyproject = self.folder / "pyproject.toml"
         pyproject.touch(0o600)
         pyproject.write_text("[tool.batchq]\n" + "\n".join(lines) + "\n", encoding="utf-8")
+        for name in self.shell_settings:
+            del os.environ[name]
         return self
 
     def __exit__(self, *exc: object) -> None:
+        os.environ.update(self.shell_settings)
         if self._keep:
             return
         if self.on_redis and self.used:
@@ -73,6 +81,10 @@ class Workspace:
         if self._own_spool is not None:
             shutil.rmtree(self._own_spool, ignore_errors=True)
         shutil.rmtree(self.folder, ignore_errors=True)
+
+
+def _is_setting(variable: str) -> bool:
+    return variable.upper().startswith("BATCHQ_") and not variable.startswith("BATCHQ__")
 
 
 def _unused(path: Path) -> Path:

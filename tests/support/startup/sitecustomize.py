@@ -1,4 +1,4 @@
-"""Raises batchq's default timeouts, so that a stalled machine does not look like an outage.
+"""Moves the default spool, and raises the default timeouts so that a stalled machine does not look like an outage.
 
 `tests/conftest.py` imports this module, and puts its folder on PYTHONPATH for the programs that tests start. Each
 module of batchq is changed when the program imports it. A timeout that a test sets is left as it is.
@@ -28,6 +28,11 @@ def set_constants(module):
     vars(module).update(CONSTANTS[module.__name__])
 
 
+def set_default_spool(module):
+    if path := os.environ.get("BATCHQ__TEST_DEFAULT_SPOOL"):
+        module.SYSTEM_SPOOL = module.Path(path)
+
+
 def set_store_defaults(module):
     module.RedisBase.__init__.__kwdefaults__.update(patience_s=PATIENT_S, socket_timeout_s=PATIENT_S)
 
@@ -50,6 +55,7 @@ def set_unset_settings(module):
 
 CHANGES = {
     **dict.fromkeys(CONSTANTS, set_constants),
+    "batchq.core.config": set_default_spool,
     "batchq.stores.redis.base": set_store_defaults,
     "batchq.stores.factory": set_unset_settings,
 }

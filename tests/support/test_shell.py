@@ -1,0 +1,34 @@
+"""The tests depend neither on the developer's shell nor on the size of the machine."""
+
+import os
+import subprocess
+import sys
+
+import pytest
+
+from batchq.core.config import default_spool
+from tests.support import shell
+from tests.support.commands import environment
+
+
+def test_settings_and_proxies_are_removed(monkeypatch):
+    kept = {"PATH": "/bin", "BATCHQ__TEST_SEEDS": "7"}
+    removed = dict.fromkeys(["BATCHQ_URL", "http_proxy", "ALL_PROXY", "CELERY_BROKER_URL", "PGHOST"], "x")
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "environ", kept | removed)
+        shell.clear_settings()
+        assert os.environ == kept | {"no_proxy": "*"}
+
+
+@pytest.mark.process
+def test_default_spool_is_temporary_also_in_programs():
+    program = "from batchq.core.config import default_spool; print(default_spool(), end='')"
+    found = subprocess.check_output([sys.executable, "-c", program], env=environment(), text=True)
+    assert found == str(default_spool())
+    assert default_spool().parent.name.startswith("batchq-default-")
+
+
+@pytest.mark.parametrize(("usable", "expected"), [(1, 2), (2, 4), (64, 8)])
+def test_number_of_processes_follows_the_usable_cpus_up_to_a_limit(monkeypatch, pytestconfig, usable, expected):
+    monkeypatch.setattr("tests.conftest.cpus", lambda: usable)
+    assert pytestconfig.hook.pytest_xdist_auto_num_workers(config=pytestconfig) == expected
