@@ -17,7 +17,7 @@ from batchq.cli.group import COMMANDS
 from batchq.core.config import Settings, load, rules
 from batchq.core.timing import zone_of
 from batchq.master.lifecycle import CANT_START, GAVE_UP, NO_STORE
-from batchq.worker.base import LAST_GRACE_S
+from batchq.worker.departure import LAST_GRACE_S
 from tests.support.waiting import DEADLINE_S
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
