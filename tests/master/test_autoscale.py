@@ -116,3 +116,36 @@ def test_a_pool_grows_for_runnable_jobs_keeps_its_size_in_a_reload_and_retires_i
     rig.release("shrink")
     rig.until(lambda: len(pool.workers()) == 1, "the pool has shrunk again")
     assert len(rig.ledger.starts(last)) == 1
+
+
+SLOW_REPLACEMENT = """
+@app.on_worker_start
+def connect():
+    if os.path.exists("crashed"):
+        hold()
+
+
+@app.job
+def crash():
+    open("crashed", "w").close()
+    os._exit(1)
+
+
+from batchq.master import autoscale
+
+decide = autoscale.decide
+autoscale.decide = lambda *args: open("checked", "w").close() or decide(*args)
+"""
+
+
+@on_spool
+def test_pool_grows_while_a_replacement_boots(rig):
+    rig.app(SLOW_REPLACEMENT)
+    pool = rig.start("-n", "1:2")
+    rig.until(lambda: [one for one in rig.store.masters() if one["workers"]], "the first worker is up")
+    (rig.folder / "checked").unlink(missing_ok=True)
+    rig.until((rig.folder / "checked").exists, "the autoscaler has seen it")
+    rig.enqueue("crash")
+    rig.until_counts(crashed=1)
+    rig.enqueue_many("crash", [()] * 5)
+    assert rig.until(lambda: pool.lines("resized"), "the pool grows") == ["resized processes=2"]
