@@ -45,10 +45,18 @@ class Reason(NamedTuple):
     phase: Phase = Phase.LEAVING
     #: If false, the application's state cannot be trusted, so another worker calls `on_dead`.
     allows_dead_hooks: bool = True
+    #: If true, the pool keeps trying to replace the worker even if new ones cannot start.
+    follows_interrupt: bool = False
 
 
-_CUT_SHORT = Reason("a timeout or a cancellation stopped a handler in the middle of its work", allows_dead_hooks=False)
-_LEFT_PROGRAMS = Reason("subprocesses are still running after an interrupt", Phase.UNTIL_REPLACED)
+_CUT_SHORT = Reason(
+    "a timeout or a cancellation stopped a handler in the middle of its work",
+    allows_dead_hooks=False,
+    follows_interrupt=True,
+)
+_LEFT_PROGRAMS = Reason(
+    "subprocesses are still running after an interrupt", Phase.UNTIL_REPLACED, follows_interrupt=True
+)
 
 
 class Departure:
@@ -118,6 +126,8 @@ class Departure:
             self.allows_dead_hooks = False
         if self.is_stopping():
             return
+        if reason.follows_interrupt:
+            self._slot.set_left_after_interrupt()
         was_leaving = self.is_leaving
         self._phase = max(self._phase, reason.phase)
         if not was_leaving:
@@ -136,7 +146,8 @@ class Departure:
         """Call after every interrupted attempt."""
         if request == scoreboard.TIMED_OUT and (names := working_threads(self._background_threads)):
             self.has_leftover_threads = True
-            self.leave(Reason(f"threads are still running after a timeout: {', '.join(names)}", Phase.UNTIL_REPLACED))
+            text = f"threads are still running after a timeout: {', '.join(names)}"
+            self.leave(Reason(text, Phase.UNTIL_REPLACED, follows_interrupt=True))
 
     def check_programs(self, request: int, started_ns: int) -> bool:
         """Call if an interrupted handler did not end its job. Returns whether its outcome must go to `withhold`."""

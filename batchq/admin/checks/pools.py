@@ -15,6 +15,15 @@ from batchq.features.outbox.checks import problems_of
 from batchq.stores.factory import spool_stats
 
 
+def pools_without_workers(inspection: Inspection) -> Iterator[Finding]:
+    for master in inspection.masters:
+        if problem := master.get("boot_problem"):
+            host = str(master.get("host"))
+            text = f"the pool with pid {master.get('pid')} on {host} has no worker, because none can start: {problem}"
+            advice = "read its log, and restore what its start hooks need; if it does not recover, run `batchq reload`"
+            yield Finding("bad", "workers", text, advice, "workers_cant_start", subject=host)
+
+
 def stopped_workers(inspection: Inspection) -> Iterator[Finding]:
     workers = workers_of(inspection.masters)
     if stopped := [worker for worker in workers if worker.get("state") == "stopped"]:
