@@ -27,6 +27,11 @@ _KEPT_FOR_FILE = (
     "The worker was not replaced after an interrupt, because a new one could overwrite this file. Later jobs inherit "
     "what the interrupted handler left. Open the file for appending, or put os.getpid() in its name."
 )
+_CHOICE = (
+    "The worker is replaced, so its memory and threads are lost, and the start hooks run again. "
+    "With keep_worker=True (--keep-worker) it stays, but later jobs inherit what the handler left, such as an open "
+    "transaction or another job's reply. keep_worker=False accepts the cost of a new worker, and ends this warning."
+)
 
 
 class Phase(IntEnum):
@@ -131,10 +136,21 @@ class Departure:
         was_leaving = self.is_leaving
         self._phase = max(self._phase, reason.phase)
         if not was_leaving:
-            log.event("info", "recycled", worker=self._slot.worker, pid=os.getpid(), why=reason.text)
+            self._log(reason)
+
+    def _log(self, reason: Reason) -> None:
+        level: log.Level = "info"
+        why = reason.text
+        has_chosen = "keep_worker" in self._settings.sources
+        if reason is _CUT_SHORT and not has_chosen and self._slot.take_replacement_warning():
+            level = "warning"
+            why = f"{why}. {_CHOICE}"
+        log.event(level, "recycled", worker=self._slot.worker, pid=os.getpid(), why=why)
 
     def after_stopped_code(self) -> None:
         """Call if an interrupt was raised in running code, and the handler did not end its job."""
+        if self._settings.keep_worker:
+            return
         # Several workers would have overwritten each other's output already, so their files have different names.
         is_only_worker = self._settings.process_bounds[1] == 1
         if is_only_worker and inherited_files.overwritable_paths:

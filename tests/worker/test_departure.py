@@ -14,7 +14,7 @@ LOOPS = ("plain", "await", "thread", "task")
 REQUESTS = ("timeout", "cancel", "shutdown")
 ENDINGS = ("raises", "returns", "dead")
 LEAVES = ("nothing", "program", "thread", "both")
-KEEPS = ("no", "file")
+KEEPS = ("no", "file", "setting")
 
 #: The first row that matches applies. The events are the logged reason, how the outcome reached the store, the call of
 #: `on_dead`, and the start of another job. `kept` is the warning about a file that a new worker would overwrite.
@@ -56,6 +56,10 @@ def check(cases, folder):
     command = [sys.executable, Path(__file__).with_name("interrupted_worker.py"), *map(" ".join, cases)]
     lines = subprocess.check_output(command, cwd=folder, text=True).splitlines()
     assert dict(zip(cases, lines, strict=True)) == {case: row_of(case)[-1] for case in cases}
+
+
+def test_keep_worker_keeps_only_a_worker_without_leftovers(tmp_path):
+    check([("plain", "timeout", "raises", leaves, "setting") for leaves in LEAVES], tmp_path)
 
 
 def test_one_case_of_each_row(tmp_path):

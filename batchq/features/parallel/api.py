@@ -34,6 +34,7 @@ class _Options(TypedDict, total=False):
     ordered: bool
     progress: bool
     preload: bool
+    keep_worker: bool | None
 
 
 @overload
@@ -68,6 +69,7 @@ def map(
     return_exceptions: bool = False,
     progress: bool = False,
     preload: bool = True,
+    keep_worker: bool | None = None,
 ) -> Generator[Any, None, None]:
     """Like the built-in `map`, in worker processes that are forked when the loop starts.
 
@@ -80,6 +82,9 @@ def map(
 
     With `preload=False`, the workers start from a new interpreter, and receive the function as a pickle. Use it if this
     program has used a library that does not survive a fork, such as polars or JAX.
+
+    A timeout replaces the item's worker, whose memory is lost. With `keep_worker=True`, the worker stays, and later
+    items inherit what the interrupted call left. If it is None, the first replacement logs a warning.
     """
     if not callable(function):
         raise TypeError(f"batchq.map: expected a function and then its items, found {type(function).__name__}.")
@@ -91,7 +96,7 @@ def map(
             "while it is imported. Move the call into a function."
         )
     name = given if NAME.fullmatch(given := str(getattr(function, "__name__", ""))) else "function"
-    pool = _pool_class(preload=preload)(PoolOptions(name, processes, timeout, max_rss_hard))
+    pool = _pool_class(preload=preload)(PoolOptions(name, processes, timeout, max_rss_hard, keep_worker))
     app = pool.app
     inputs = zip(items, *more, strict=False)
 

@@ -22,6 +22,7 @@ class PoolOptions(NamedTuple):
     processes: int | None
     timeout: Duration | None
     max_rss_hard: int | str | None
+    keep_worker: bool | None
 
 
 class MapPool(LocalPool):
@@ -40,7 +41,8 @@ class MapPool(LocalPool):
         self.item_pickler = pickle.Pickler
         # A function often opens its output at its first call, and a map that fails kills its workers.
         self._adopt_outputs_once = cache(inherited_files.adopt_outputs)
-        settings = {} if options.processes is None else {"processes": options.processes}
+        given = {"processes": options.processes, "keep_worker": options.keep_worker}
+        settings = {name: value for name, value in given.items() if value is not None}
         super().__init__(self.app, settings, isolated=True, wait=False)
 
     def define(self, writer: ResultWriter | None, notice_fd: int) -> None:
