@@ -200,7 +200,16 @@ class Reaper(Sliced):
             if self._pool.has_resumed(dead.worker):
                 dead.reaped_on.update(self._queues)
                 break
-            call = partial(reap, access.store, queue, dead.worker, dead.death, self._policy, runs=dead.runs)
+            call = partial(
+                reap,
+                access.store,
+                queue,
+                dead.worker,
+                dead.death,
+                self._policy,
+                runs=dead.runs,
+                timed_out=dead.timed_out,
+            )
             if access.attempt(call, queue) is not None:
                 dead.reaped_on.add(queue)
             elif queue in self._queues:
