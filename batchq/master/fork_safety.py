@@ -85,7 +85,10 @@ def reset_in_child() -> None:
 def warn_about_sockets() -> None:
     """Call before the master opens connections of its own."""
     if peers := sorted(set(_peers().values())):
-        why = f"All workers inherit these connections, and may read each other's replies. {_REMEDY}"
+        why = (
+            f"All workers inherit these connections, and may read each other's replies. {_REMEDY} "
+            "Ignore this for a library that handles forks, such as redis-py."
+        )
         log.event("warning", "fork_unsafe", sockets=",".join(peers), why=why)
 
 
