@@ -36,8 +36,12 @@ class Session(Protocol):
     runner: Runner
     strict: bool
     suspended: dict[str, float]
-    is_stopping: Callable[[], bool]
-    can_run_hooks: Callable[[], bool]
+
+    @property
+    def is_stopping(self) -> Callable[[], bool]: ...
+
+    @property
+    def can_run_hooks(self) -> Callable[[], bool]: ...
 
     def suspend(self, queue: str, error: Exception) -> None: ...
 

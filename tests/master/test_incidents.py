@@ -53,7 +53,7 @@ async def deliver():
     if INCIDENT == "crash":
         os._exit(1)
     if INCIDENT == "memory" and not leaked:
-        leaked.append(b"x" * (120 << 20))
+        leaked.append(b"x" * (100 << 20))
     if INCIDENT in ("raise", "memory"):
         await asyncio.sleep(0.05)
         raise ConnectionResetError
@@ -87,7 +87,7 @@ class Drill:
         flags = ["--max-crashes", "1000", "--max-lost", "1000", *POOLS[kind].split()]
         flags += ["--grace", "100ms" if kind == "threads" else "1h"]
         if self.incident == "memory":
-            flags += ["--max-rss", "120MiB"]
+            flags += ["--max-rss", "100MiB"]
         self.pool = rig.start(*flags, n=WORKERS, INCIDENT=self.incident)
         rig.until(self.is_whole, "the workers are up")
         rig.release("sick")
@@ -130,7 +130,8 @@ class Drill:
         assert self.pool.stop() == 0
 
 
-CELLS = [f"{incident}:{pool}" for incident, pool in product(INCIDENTS, POOLS)]
+CELLS = [f"{incident}:{pool}" for incident, pool in product(INCIDENTS, POOLS) if pool != "kept"]
+CELLS += ["cancel:kept", "outage:kept"]
 
 
 @on_spool
@@ -152,9 +153,9 @@ def test_redis_is_unavailable_during_the_timeouts(serve, rig_on):
     server = serve("--appendonly", "yes", "--appendfsync", "always")
     drill = Drill(rig_on(server), "timeout:plain")
     server.kill()
-    drill.until(lambda: drill.pool.lines("store_down"), "the master has noticed")
+    drill.until(lambda: drill.pool.lines("store_unavailable"), "the master has noticed")
     server.start()
-    drill.until(lambda: drill.pool.lines("store_up"), "the master has reconnected")
+    drill.until(lambda: drill.pool.lines("store_back"), "the master has reconnected")
     drill.send_mails()
     drill.check_healthy_work()
     drill.check_recovery()

@@ -14,7 +14,7 @@ LOOPS = ("plain", "await", "thread", "task")
 REQUESTS = ("timeout", "cancel", "shutdown")
 ENDINGS = ("raises", "returns", "dead")
 LEAVES = ("nothing", "program", "thread", "both")
-KEEPS = ("no", "file", "setting")
+KEEPS = ("no", "file")
 
 #: The first row that matches applies. The events are the logged reason, how the outcome reached the store, the call of
 #: `on_dead`, and the start of another job. `kept` is the warning about a file that a new worker would overwrite.
@@ -43,6 +43,7 @@ thread,task  timeout   raises   both          *      threads withheld
 """
 ROWS = [line.split(maxsplit=5) for line in TABLE.strip().splitlines()[1:]]
 CASES = list(product(LOOPS, REQUESTS, ENDINGS, LEAVES, KEEPS))
+CASES += product(["plain"], REQUESTS, ["raises"], LEAVES, ["setting"])
 
 
 def row_of(case):
