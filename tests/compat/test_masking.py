@@ -1,5 +1,6 @@
-"""The history masks the same values as release 0.7.0, and keeps every value that it kept."""
+"""The history masks and keeps the same values as release 0.7.0, apart from two added rules."""
 
+import re
 import subprocess
 from types import ModuleType
 
@@ -59,6 +60,16 @@ def released_fields(row):
     fields = orjson.loads(row)
     fields.pop(history.PLAIN_FIELD, None)
     return fields
+
+
+@pytest.fixture(scope="module", autouse=True)
+def without_added_rules():
+    """tests/core/test_masking.py covers the queries of other schemes, and `query` without `headers`."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(masking, "_mask_other_query", lambda url: url[0])
+        patch.setattr(masking, "_QUERY_STRING", re.compile("(?!)"))
+        patch.setattr(masking, "_QUERY_IN_JSON", re.compile(b"(?!)"))
+        yield
 
 
 @pytest.fixture(scope="module")

@@ -6,6 +6,8 @@ from hypothesis import given, settings, strategies
 from batchq import App
 from batchq.core import masking
 from batchq.core.excerpts import shorten_text
+from batchq.core.history import stored_rows
+from batchq.core.json import orjson
 from batchq.core.masking import mask, mask_job, mask_response, mask_text
 
 
@@ -21,6 +23,8 @@ from batchq.core.masking import mask, mask_job, mask_response, mask_text
         ),
         ("https://example.org/services/T01/B02/a1B2c3D4e5F6g7H8i9J0k1L2", "https://example.org/services/T01/B02/***"),
         ("postgresql+psycopg://ann:p@ss@db:5432/shop", "postgresql+psycopg://ann:***@db:5432/shop"),
+        ("postgresql://db/shop?password=abc&sslmode=require", "postgresql://db/shop?password=***&sslmode=require"),
+        ("wss://example.org/?token=abc", "wss://example.org/?token=***"),
         ("redis://:pass@cache/0", "redis://:***@cache/0"),
         ("s3://bucket/a1B2c3D4e5F6g7H8i9J0k1L2", None),
         ("ssh://git@example.org:22/shop@main", None),
@@ -43,6 +47,15 @@ def test_job_is_shown_without_credentials_and_stored_with_them():
     assert shown.args == ["https://example.org/?token=***", {"key": 1}]
     assert shown.kwargs == {"headers": headers | {"Authorization": "***", "X-Api-Key": "***"}, "query": "a=1&sig=***"}
     assert ref.get().kwargs["headers"] == headers
+
+
+@pytest.mark.parametrize("others", [{}, {"text": "a" * 2000}, {f"field{n}": n for n in range(90)}])
+@pytest.mark.parametrize("name", ["query", "url"])
+def test_history_masks_queries_without_headers(name, others):
+    start = "wss://example.org/?" if name == "url" else ""
+    row = orjson.dumps({"v": 1, "job": "fetch", "t": 1, "kwargs": {name: f"{start}a=1&token=abc", **others}})
+    [stored] = stored_rows([row], with_arguments=True)
+    assert orjson.loads(stored)["kwargs"][name] == f"{start}a=1&token=***"
 
 
 def test_other_arguments_are_unchanged():

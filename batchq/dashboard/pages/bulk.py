@@ -7,7 +7,7 @@ from itertools import chain, islice, repeat
 
 from starlette.exceptions import HTTPException
 
-from batchq.core.masking import mask
+from batchq.core.masking import has_masked_keys, mask
 from batchq.dashboard.context import PAGE_SIZE, Context, Values
 from batchq.dashboard.graph import lay_out
 from batchq.dashboard.pages.jobs import waits_of
@@ -64,7 +64,8 @@ def imports(context: Context) -> Values:
 
 def _masked(header: list[str], row: list[str]) -> list[str]:
     def mask_cell(column: str, cell: str) -> str:
-        value = from_cell(cell) if column == "headers" or '"headers"' in cell else cell
+        is_json = column == "headers" or has_masked_keys(cell.encode(errors="replace"))
+        value = from_cell(cell) if is_json else cell
         shown = mask({column: value})[column]
         return mask_passwords(cell if shown == value else to_cell(shown))
 
