@@ -90,6 +90,51 @@ def test_rows_that_a_trigger_or_an_index_refuses_die_alone(load, postgres):
     assert load(f"1,Ann,1\n2,Bo,1\n3,{7**5000},1\n4,Cy,1\n5,Di,many\n") == (2, 3)
 
 
+@pytest.mark.parametrize("moment", ["BEFORE", "AFTER"])
+def test_any_error_of_a_trigger_fails_only_its_row(load, postgres, moment):
+    postgres.execute(f"""
+        CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ DECLARE n int; BEGIN
+            IF NEW.number = 3 THEN SELECT 1 INTO STRICT n WHERE false; END IF;
+            IF NEW.number = 5 THEN RAISE 'refused' USING ERRCODE = 'insufficient_privilege'; END IF;
+            IF NEW.number = 8 THEN RAISE 'refused' USING ERRCODE = 'configuration_limit_exceeded'; END IF;
+            IF NEW.number = 13 THEN EXECUTE 'SELECT 1 / 0 -- COPY orders, line 1'; END IF;
+            RETURN NEW;
+        END $$;
+        CREATE TRIGGER refuse {moment} INSERT ON orders FOR EACH ROW EXECUTE FUNCTION refuse()
+    """)
+    assert load("".join(f"{n},Ann,1\n" for n in range(20))) == (16, 4)
+    loaded = {number for (number,) in postgres.execute("SELECT number FROM orders")}
+    assert set(range(20)) - loaded == {3, 5, 8, 13}
+
+
+def test_row_that_copy_names_takes_few_statements(recipe, load):
+    sizes, save = [], recipe["save"]
+    recipe["save"] = lambda database, rows: sizes.append(len(rows)) or save(database, rows)
+    assert load("".join(f"{n},Ann,{'many' if n == 10 else 1}\n" for n in range(100))) == (99, 1)
+    assert sizes == [100, 10, 1, 39, 50]
+
+
+def test_upsert_accepts_an_identity_key(load, postgres):
+    postgres.execute("ALTER TABLE orders ALTER number ADD GENERATED ALWAYS AS IDENTITY")
+    assert load("1,Ann,1\n1,Bo,1\n") == (2, 0)
+    assert postgres.execute("SELECT number, customer FROM orders") == [(1, "Bo")]
+
+
+def test_upsert_does_not_round_a_number(recipe, postgres):
+    postgres.execute("ALTER TABLE orders ALTER total TYPE int; INSERT INTO orders VALUES (1)")
+    # COPY finds the known key before it reads the second row, because the first fills its buffer.
+    with pytest.raises(recipe["errors"].InvalidTextRepresentation):
+        recipe["save"](recipe["connect"](), [[1, "a" * 70_000, 1], [2, "Bo", 2.5]])
+
+
+def test_value_that_psycopg_cannot_send_fails_alone(recipe, postgres):
+    with recipe["app"].testing() as jobs:
+        refs = [recipe["copy_orders"].enqueue(number=n, customer=one, total=1) for n, one in enumerate(("Ann", {}))]
+        jobs.run_pending()
+        assert refs[1].status() == "dead"
+    assert postgres.execute("SELECT customer FROM orders") == [("Ann",)]
+
+
 def test_missing_column_is_not_bisected(recipe, load, postgres):
     postgres.execute("ALTER TABLE orders DROP customer")
     sizes, save = [], recipe["save"]
