@@ -88,6 +88,7 @@ _DATA_TYPES = {
     "numpy.complexfloating": "send [value.real, value.imag]",
     "numpy.longdouble": "send str(value), or float(value) to round it",
     "numpy.bytes_": "send value.decode() or base64 text",
+    "stripe.StripeObject": "send value.to_dict() for a parameter of type dict",
 }
 
 
@@ -150,11 +151,21 @@ def misplaced_option(handler: str, keywords: Iterable[str]) -> str:
     return ""
 
 
+def form_remedy(kind: type) -> str:
+    """Say how to send a mapping with several values for each key: that of Werkzeug, Django or another library."""
+    for method in ("to_dict", "dict"):
+        if hasattr(kind, method):
+            return f"send value.{method}()"
+    return "send dict(value)"
+
+
 def unsendable_hint(kind: type) -> str:
     """Return the remedy for a class that no annotation makes sendable, such as an ORM object or an array."""
     for base in kind.__mro__:
         if remedy := _DATA_TYPES.get(f"{base.__module__.partition('.')[0]}.{base.__name__}"):
             return f"{kind.__name__} is not a JSON type; {remedy}"
+    if hasattr(kind, "getlist"):
+        return f"{kind.__name__} is not a JSON type; {form_remedy(kind)}, which has one value for each key"
     if hasattr(kind, "_sa_class_manager") or (hasattr(kind, "_meta") and hasattr(kind, "pk")):
         return f"{kind.__name__} is a database object; pass its primary key, and load it in the handler"
     if any(base.__name__ in ("QuerySet", "Query") for base in kind.__mro__):

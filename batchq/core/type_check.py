@@ -44,11 +44,11 @@ class Mismatch(NamedTuple):
 
     @property
     def expects_structure(self) -> bool:
-        return any(map(_is_structure, self.expected))
+        return any(map(is_structure, self.expected))
 
     @property
     def is_convertible(self) -> bool:
-        """Validation turns no other value into a string, and does not parse JSON text."""
+        """Validation turns no other value into a string, and most strings are not the JSON of a structure."""
         return str not in self.expected and self.expects_structure == (self.received in (list, dict))
 
 
@@ -128,7 +128,7 @@ def wrong_types(registry: Registry, name: str, args: Sequence[Any], kwargs: Mapp
 
 
 def _rule_of(annotation: Any, depth: int = 0) -> _Rule:
-    members = [one for one in _members(annotation, depth) if one not in (None, NoneType)]
+    members = [one for one in members_of(annotation, depth) if one not in (None, NoneType)]
     rule = _Rule(list(dict.fromkeys(get_origin(one) or one for one in members)), {})
     for kind in _JSON_TYPES if members else ():
         fitting = [one for one in members if _may_fit(kind, get_origin(one) or one)]
@@ -141,20 +141,20 @@ def _rule_of(annotation: Any, depth: int = 0) -> _Rule:
     return rule
 
 
-def _members(annotation: Any, depth: int) -> list[Any]:
+def members_of(annotation: Any, depth: int = 0) -> list[Any]:
     """Return the alternatives of an annotation, without aliases."""
     origin, arguments = get_origin(annotation), get_args(annotation)
     if depth > _MAX_DEPTH:
         return [Any]
     if origin in (Union, UnionType):
-        return [member for one in arguments for member in _members(one, depth + 1)]
+        return [member for one in arguments for member in members_of(one, depth + 1)]
     if origin is Literal:
         return list(map(type, arguments))
     if origin is Annotated:
-        return _members(arguments[0], depth)
+        return members_of(arguments[0], depth)
     for target in ("__value__", "__supertype__"):
         if hasattr(annotation, target):
-            return _members(getattr(annotation, target), depth + 1)
+            return members_of(getattr(annotation, target), depth + 1)
     return [annotation]
 
 
@@ -164,7 +164,7 @@ def _may_fit(kind: type, expected: Any) -> bool:
     if hasattr(expected, "__required_keys__"):
         # A TypedDict, from typing or from typing_extensions.
         return kind is dict
-    if hasattr(expected, "__get_pydantic_core_schema__") and not _is_structure(expected):
+    if hasattr(expected, "__get_pydantic_core_schema__") and not is_structure(expected):
         # Classes such as EmailStr stand for values of another type.
         return True
     if expected in (float, complex):
@@ -183,7 +183,7 @@ def _item_annotation(kind: type, annotation: Any) -> Any:
     return arguments[-1] if arguments and (is_list or is_dict) else Any
 
 
-def _is_structure(expected: type) -> bool:
+def is_structure(expected: type) -> bool:
     """Whether its values are stored as JSON arrays or objects."""
     if issubclass(expected, str | bytes | bytearray | Enum):
         return False

@@ -244,3 +244,15 @@ def test_proxy_is_used_and_the_target_is_still_checked(receiver):
     [error] = attempt("https://127.0.0.2/hook", allow=["127.0.0.2/32"], **options).errors
     assert "501" in error["error"]
     assert "secret" not in error["error"]
+
+
+def test_traceback_names_the_host_and_the_job_with_the_endpoint(receiver):
+    app, url = App("memory:"), f"{receiver.url}/status/410"
+    deliver = register(app, private=True)
+    with app.testing() as jobs:
+        ref = deliver.enqueue(url, {})
+        jobs.run_pending()
+        [error] = ref.get().errors
+        text, _, job_id = error["traceback"].rpartition("batchq show ")
+        assert "from 127.0.0.1" in text
+        assert app.get(job_id.strip()).args[0] == url
