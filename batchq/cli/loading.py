@@ -157,6 +157,8 @@ def _own_frames(error: BaseException) -> list[traceback.FrameSummary]:
 
 
 def _not_found(name: str) -> str:
+    if Path("src", name).is_dir() or Path("src", f"{name}.py").is_file():
+        return f"{name}: no such module; it is in src, so install the project or set PYTHONPATH=src"
     parent, _, last = name.rpartition(".")
     folder = Path(os.getcwd(), *parent.split(".")) if parent else Path.cwd()
     try:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
-from datetime import date, datetime
-from decimal import Decimal
 from functools import lru_cache
 from typing import Any
 
@@ -15,7 +13,7 @@ from batchq.core.options import JobOptions, call_options
 from batchq.core.payload import pack_parsed_arguments
 from batchq.core.policy import Ambient, Policy
 from batchq.core.registry import Registry
-from batchq.errors import ConfigError, UnknownHandler
+from batchq.errors import UnknownHandler
 from batchq.features.imports.readers.rows import shorten
 from batchq.job import NewJob, check_id, id_generator
 
@@ -138,55 +136,3 @@ def envelope_builder(terms: JobTerms) -> Build:
         return queue, job
 
     return build
-
-
-# -- types from a handler --------------------------------------------------------------------------------------------
-
-
-def types_of(
-    function: Callable[..., Any], name: str, names: Sequence[str], *, positional: bool, validate: bool
-) -> dict[str, str]:
-    """Return the column types from a handler's annotations. Raises ConfigError if those cannot be read."""
-    import inspect
-    import typing
-
-    try:
-        hints = typing.get_type_hints(function)
-    except Exception as error:
-        raise ConfigError(
-            f"--types handler: the annotations of {name} can't be read ({error}); list the types with --types"
-        ) from error
-    parameters = [
-        one.name
-        for one in inspect.signature(function).parameters.values()
-        if one.kind in (inspect.Parameter.POSITIONAL_ONLY, inspect.Parameter.POSITIONAL_OR_KEYWORD)
-    ]
-    out = {}
-    for place, column in enumerate(names):
-        hint = hints.get(parameters[place] if positional and place < len(parameters) else column)
-        out[column] = _kind_of(hint, validate=validate)
-    return out
-
-
-def _kind_of(hint: Any, *, validate: bool) -> str:
-    import types
-    import typing
-
-    options = [hint]
-    if typing.get_origin(hint) in (typing.Union, types.UnionType):
-        options = list(typing.get_args(hint))
-    optional = "?" if type(None) in options else ""
-    options = [one for one in options if one is not type(None)]
-    if str in options or len(options) != 1:
-        # A value that may be a string is not converted.
-        return "str"
-    base = typing.get_origin(options[0]) or options[0]
-    for kind, word in ((bool, "bool"), (int, "int"), (float, "float")):
-        if base is kind:
-            return word + optional
-    if base in (list, dict) or typing.is_typeddict(base):
-        return "json" + optional
-    if validate:
-        # The worker converts these strings, but accepts only their standard spellings.
-        return {Decimal: "decimal", date: "day", datetime: "datetime"}.get(base, "str") + optional
-    return "str"

@@ -6,10 +6,13 @@ or columns than before, which would shift its chunks.
 
 from __future__ import annotations
 
+from collections.abc import Container
 from inspect import Parameter, Signature
+from typing import Any
 
 from batchq.core.arity import Arity, signature_of
 from batchq.core.registry import HandlerSpec
+from batchq.features.imports.annotations import allowed_classes, may_be_structure
 
 _NAMED = (Parameter.POSITIONAL_OR_KEYWORD, Parameter.KEYWORD_ONLY)
 
@@ -36,7 +39,29 @@ class Parameters:
                 found = [one for one in found if one.name not in self.added]
                 outer = signature_of(function, follow_wrapped=False).parameters.values()
                 self.arity = arity_of(Signature([one for one in outer if one.name not in self.added]), handler.name)
+        self._handler = handler
+        self._required = [one.name for one in found if one.kind in _NAMED and one.default is one.empty]
         self.names = [one.name for one in found if one.kind in _NAMED]
         self.takes_any_name = self.arity is None or any(one.kind is one.VAR_KEYWORD for one in found)
         #: All that decides which rows fit: each parameter's kind, with "?" if it is optional.
         self.shape = {one.name: one.kind.name + ("" if one.default is one.empty else "?") for one in found}
+
+    def classes(self, name: str) -> set[Any]:
+        """Return the classes that a parameter's annotation allows."""
+        assert self._handler is not None
+        try:
+            return allowed_classes(self._handler.types.annotation(name))
+        except Exception:  # noqa: BLE001 - an annotation can be any expression
+            return {Any}
+
+    def whole_row_advice(self, given: Container[str]) -> str:
+        """Return advice if the only required parameter is not among the `given` ones, and could hold a row."""
+        if len(self._required) != 1:
+            return ""
+        [name] = self._required
+        if name in given or not any(map(may_be_structure, self.classes(name))):
+            return ""
+        return (
+            f"Each column is one keyword argument. To receive the whole row as a dict, replace the parameter {name} "
+            f"and its annotation with **{name}. The handler can then build a model with Model(**{name})."
+        )

@@ -8,7 +8,6 @@ from typing import Any
 
 from batchq.core.json import orjson
 from batchq.core.record import handler_name
-from batchq.core.registry import HandlerSpec
 from batchq.core.store import MAX_JOBS
 from batchq.errors import ConfigError
 from batchq.features.imports.build import Build, Placed
@@ -66,7 +65,7 @@ class Sample:
     def decoded_jobs(self, build: Build) -> Iterator[dict[str, Any]]:
         return (orjson.loads(placed[1].row) for _, placed in self._built(build) if not isinstance(placed, str))
 
-    def check(self, build: Build, notes: list[str]) -> None:
+    def check(self, build: Build, notes: list[str], advice: str) -> None:
         """Raise InputRefused if most rows are rejected, because the file is then probably being misread."""
         rejected = [(line, reason) for line, reason in self._built(build) if isinstance(reason, str)]
         if len(rejected) >= MIN_REJECTED and 2 * len(rejected) > len(self.rows):
@@ -75,23 +74,7 @@ class Sample:
                 f"{len(rejected)} of the first {len(self.rows)} rows would be rejected, starting with line {line}: "
                 f"{shorten(reason, 300)}. The file was read as {listed(notes)}. Check the header and the options, or "
                 "use --allow-rejects to import the other rows. "
-                "If the rows are wrong, correct them in the file."
-            )
-
-    def check_arguments(self, build: Build, handler: HandlerSpec, warn: Callable[[str], None]) -> None:
-        """Warn about the rows that a worker would refuse because of `validate=True`."""
-        refused = []
-        for line, placed in self._built(build):
-            if not isinstance(placed, str):
-                row = orjson.loads(placed[1].row)
-                try:
-                    handler.types.convert(row.get("args", []), row.get("kwargs", {}), (), validate=True)
-                except (ValueError, TypeError) as error:
-                    refused.append(f"line {line}: {shorten(str(error), 300)}")
-        if refused:
-            warn(
-                f"{len(refused)} of the first {len(self.rows)} rows would fail validation in the worker, starting with "
-                f"{refused[0]}. --types handler converts whole columns, and rejects invalid rows during the import."
+                f"{advice or 'If the rows are wrong, correct them in the file.'}"
             )
 
     def first_jobs(

@@ -314,8 +314,9 @@ def test_numbers_in_a_corrected_workbook_do_not_need_the_decimal_comma(app):
 
 def test_dry_run_warns_about_rows_that_the_worker_would_refuse(app):
     write("c.csv", "id;full_name;balance;joined\n1;A;1;31.01.2026\n2;B;2;01.02.2026\n")
-    with pytest.warns(UserWarning, match=r"1 of the first 2 rows .* line 3: kwargs.joined.*--types handler"):
+    with pytest.warns(UserWarning, match=r"line 3 .* kwargs.joined|1 rows .*--types handler") as warnings:
         app.import_file("c.csv", "load", dry_run=True)
+    assert len(warnings) == 2
 
 
 def test_mostly_rejected_file_is_refused(spool):

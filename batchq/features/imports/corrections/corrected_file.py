@@ -12,6 +12,7 @@ from batchq.features.imports.corrections.difference import Difference
 from batchq.features.imports.corrections.digests import ENQUEUED, REJECTED, DigestWriter, set_outcomes
 from batchq.features.imports.corrections.edits import describe_doubt
 from batchq.features.imports.corrections.spreadsheet import is_reformatted, lost_digits
+from batchq.features.imports.readers.kinds import Kind
 from batchq.features.imports.readers.rows import Row, UnreadableRow
 from batchq.features.imports.reports.queries import ImportRecord
 from batchq.features.imports.reports.tables import FailedRow, faults
@@ -102,7 +103,7 @@ def _find_doubtful_cell(record: ImportRecord, stored: FailedRow, cells: list[str
     """Describe a cell that a spreadsheet may have changed while the user corrected another one."""
     at_fault = faults(record, stored.reason, stored.cells)
     for place, (column, old, new) in enumerate(zip(record.columns, stored.cells, cells, strict=False)):
-        kind = record.types.get(column, "str").removesuffix("?")
+        kind = Kind.parse(record.types.get(column, "str")).name
         if record.kind != "text" or old == new or kind == "float":
             continue
         is_form_only = place not in at_fault and is_reformatted(old, new)

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from batchq.core.cells import StoredNumber
+from batchq.core.cells import NUMBER_KINDS, StoredNumber
 from batchq.features.imports.corrections.spreadsheet import (
     ERROR_VALUE,
     ISO_DATE,
@@ -19,6 +19,7 @@ from batchq.features.imports.corrections.spreadsheet import (
     is_same_text,
     lost_digits,
 )
+from batchq.features.imports.readers.kinds import Kind
 from batchq.features.imports.readers.rows import InvalidCell, StoredText, shorten
 from batchq.features.imports.reports.queries import ImportRecord
 from batchq.features.imports.reports.tables import FailedRow, faults, from_cell, to_cell, unprotect
@@ -142,7 +143,7 @@ class Comparison:
 
     def _edited_text(self, column: str, old: str, new: str) -> str:
         """Return the text of a cell that the user has changed. Raises ValueError if it is probably not as typed."""
-        is_text, kind = type(new) is StoredText, self.types.get(column, "str").removesuffix("?")
+        is_text, kind = type(new) is StoredText, Kind.parse(self.types.get(column, "str")).name
         holds_floats = kind == "float" or (self.record.kind == "parquet" and type(from_cell(old)) is float)
         if type(new) is InvalidCell or (not is_text and ERROR_VALUE.fullmatch(new)):
             raise ValueError("is a spreadsheet's error")
@@ -166,7 +167,7 @@ class Comparison:
             is_day_first = date is not None and date[2] == "." and self.styles.get(column) == "dmy"
             if date and not is_day_first and int(date[1]) != int(date[3]) and max(int(date[1]), int(date[3])) <= 12:
                 raise ValueError("may have the day or the month first, depending on the spreadsheet")
-        elif kind in ("int", "float", "decimal"):
+        elif kind in NUMBER_KINDS:
             grouped = _GROUPED.get(self.styles.get(column) or "")
             if grouped and type(new) is not StoredNumber and grouped.fullmatch(new):
                 raise ValueError("may have a decimal mark or a thousands separator, depending on the spreadsheet")
@@ -189,7 +190,7 @@ class Comparison:
         # 0.3.0 did not record a column's currency.
         for place in faults(self.record, row.reason, row.cells) if _OTHER_CURRENCY.match(row.reason) else ():
             column = self.record.columns[place]
-            is_same_type = self.types.get(column) == self.record.types.get(column)
+            is_same_type = self.types.get(column, "").rstrip("?") == self.record.types.get(column, "").rstrip("?")
             if is_same_type and cells[place : place + 1] == row.cells[place : place + 1]:
                 return row.reason
         return ""

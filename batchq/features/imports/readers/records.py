@@ -13,6 +13,7 @@ from typing import Any
 from batchq.core.cells import Cell, StoredNumber
 from batchq.core.json import orjson
 from batchq.features.imports.readers.columns import Converters, read_types
+from batchq.features.imports.readers.kinds import without_text
 from batchq.features.imports.readers.opened import Opened
 from batchq.features.imports.readers.options import ReaderOptions
 from batchq.features.imports.readers.rows import InputRefused, Row, Unreadable, UnreadableRow, shorten
@@ -34,8 +35,7 @@ def convert_records(opened: Opened, options: ReaderOptions, *, is_json: bool) ->
     names = opened.names or list(numbers if is_positional else {key: None for row in sample for key in row.value})
     types = read_types(options.types) if options.handler_types is None else options.handler_types(names, is_positional)
     if options.types == "handler":
-        # Here, str means only that the annotation needs no conversion.
-        types = {name: kind for name, kind in types.items() if kind != "str"}
+        types = without_text(types)
     texts = [[value if type(value) is str else "" for value in _values(row, names)] for row in sample]
     converters = Converters(types, names if sample else list(types), texts, options, ",", converts_str=True)
     facts = opened.facts | {"types": types} | ({"spellings": converters.facts} if converters.facts else {})
@@ -107,6 +107,8 @@ def convert_values(
         if key not in (values if type(values) is dict else range(len(values))):
             continue
         value = values[key]
+        if type(value) is not str and name in converters.only_text:
+            continue
         if is_optional and value in (None, ""):
             values[key] = None
             continue

@@ -1,0 +1,127 @@
+"""Chooses the type of each column for `--types handler`. docs/reference/import-formats.md has the same table."""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Sequence
+from datetime import date, datetime
+from decimal import Decimal
+from types import NoneType, UnionType
+from typing import Any, NamedTuple, Union, get_args, get_origin, get_type_hints, is_typeddict
+
+from batchq.core.registry import HandlerSpec
+from batchq.core.type_check import is_structure, members_of
+from batchq.errors import ConfigError
+
+#: The fact of an import in which a column's type differs from its `direct` one. Releases up to 0.8.0 knew only those,
+#: so an import that began without this fact must keep them.
+RESOLVED = "resolved_annotations"
+
+#: The classes that an annotation allows besides None, and the column's type without and with `validate=True`. The
+#: cells of any other annotation stay text, which a worker that validates converts.
+_TABLE: list[tuple[set[type], str, str]] = [
+    ({bool}, "bool", "bool"),
+    ({int}, "int", "int"),
+    ({float}, "float", "float"),
+    ({int, float}, "number", "decimal"),
+    ({Decimal}, "str", "decimal"),
+    ({Decimal, int}, "str", "decimal"),
+    ({Decimal, float}, "str", "decimal"),
+    ({Decimal, int, float}, "str", "decimal"),
+    ({date}, "str", "day"),
+    ({datetime}, "str", "datetime"),
+    ({list}, "json", "json"),
+    ({dict}, "json", "json"),
+]
+
+
+class ColumnType(NamedTuple):
+    """See `readers.kinds` for the notation."""
+
+    #: From an annotation that names one class, with or without None.
+    direct: str
+    #: Also from a union, an alias, a NewType or a Literal.
+    resolved: str
+
+
+def column_types(handler: HandlerSpec, names: Sequence[str], *, positional: bool) -> list[ColumnType]:
+    """Return the type for each of these arguments. Raises ConfigError if the annotations cannot be read."""
+    if handler.batch and handler.signature is None:
+        raise ConfigError(
+            f"--types handler: {handler.name} is a batch handler, so its annotations do not describe a row. "
+            "Give it a signature=, or use --types COL:TYPE,... instead."
+        )
+    function = handler.signature or handler.function
+    try:
+        hints = get_type_hints(function)
+        full_hints = get_type_hints(function, include_extras=True)
+    except Exception as error:
+        raise ConfigError(
+            f"--types handler: the annotations of {handler.name} can't be read ({error}); list the types with --types"
+        ) from error
+    if positional:
+        parameters = inspect.signature(function).parameters.values()
+        leading = [one.name for one in parameters if one.kind in (one.POSITIONAL_ONLY, one.POSITIONAL_OR_KEYWORD)]
+        names = [*leading[: len(names)], *names[len(leading) :]]
+    types = []
+    for name in names:
+        direct = _direct_type(hints.get(name), validate=handler.validate)
+        types.append(ColumnType(direct, _resolved_type(full_hints.get(name), direct, validate=handler.validate)))
+    return types
+
+
+def allowed_classes(annotation: Any) -> set[Any]:
+    try:
+        return set(map(_class_of, members_of(annotation)))
+    except NameError:
+        # The target of a `type` statement may be imported only for type checkers.
+        return {Any}
+
+
+def may_be_structure(kind: Any) -> bool:
+    return kind in (Any, object) or (isinstance(kind, type) and is_structure(kind))
+
+
+def _class_of(member: Any) -> Any:
+    kind = get_origin(member) or member
+    if is_typeddict(kind):
+        return dict
+    # An annotation can be any expression, even one that cannot be hashed.
+    return kind if isinstance(kind, type) else None
+
+
+def _look_up(classes: set[Any], *, validate: bool) -> str:
+    for allowed, plain, validated in _TABLE:
+        if allowed == classes:
+            return validated if validate else plain
+    return "str"
+
+
+def _direct_type(hint: Any, *, validate: bool) -> str:
+    members = get_args(hint) if get_origin(hint) in (Union, UnionType) else (hint,)
+    classes = [_class_of(one) for one in members if one is not NoneType]
+    if str in classes or len(classes) != 1:
+        return "str"
+    kind = _look_up(set(classes), validate=validate)
+    if NoneType in members and (validate or kind != "str"):
+        return f"{kind}?"
+    return kind
+
+
+def _resolved_type(hint: Any, direct: str, *, validate: bool) -> str:
+    if direct not in ("str", "str?"):
+        return direct
+    classes = allowed_classes(hint)
+    optional = "?" if NoneType in classes else ""
+    classes.discard(NoneType)
+    kind = _look_up(classes, validate=validate)
+    if not validate:
+        return direct if kind == "str" else f"{kind}{optional} as value"
+    if all(map(may_be_structure, classes)):
+        return "str? as value" if optional else direct
+    # This loads msgspec, which a handler without validation does not need.
+    from batchq.core.conversion import mentions_pydantic
+
+    if kind == "str" or mentions_pydantic(hint):
+        return direct
+    return f"{kind}{optional} as {direct}"
