@@ -186,3 +186,22 @@ def test_replay_lists_the_jobs_that_new_code_does_not_fit(run: Run, here: Path) 
     assert (run("jobs", "--json").out, (here / "reserved").exists()) == (before, False)
     (here / "hooked.py").write_text(ORDERS.format(change="pass") + "app.on_worker_start(lambda: 1 / 0)")
     run("check", "hooked:app", "--replay").ended(3, "ZeroDivisionError")
+
+
+def test_doctor_prints_the_warnings_of_check(run: Run, here: Path) -> None:
+    code = "import batchq, uuid\napp = batchq.App()\n@app.job(validate=True)\ndef load(key: {}): ...\n"
+    (here / "wrong.py").write_text(code.format("str | uuid.UUID"))
+    (here / "right.py").write_text(code.format("uuid.UUID"))
+    [warning] = run("check", "wrong:app", "--json").ended(0).json["warnings"]
+    assert warning in [one["text"] for one in run("doctor", "wrong:app", "--json").lines]
+    assert "annotation" not in run("doctor", "right:app").out
+
+
+def test_src_layout_is_reported_once_with_a_remedy(run: Run, here: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    (here / "src").mkdir()
+    (here / "src/stock.py").write_text("import batchq\napp = batchq.App()\n@app.job\ndef load(count: int): ...\n")
+    (here / "rows.csv").write_text("count\n1\n")
+    command, env = ("import", "rows.csv", "--job", "load", "--types", "handler"), {"BATCHQ_APP": "stock:app"}
+    assert run(*command, env=env).ended(3).err.count("PYTHONPATH=src") == 1
+    monkeypatch.syspath_prepend(here / "src")
+    assert "1 jobs enqueued" in run(*command, env=env).ended(0).out

@@ -7,6 +7,8 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Protocol
 
+from batchq.client.overrides import declared_limiters, unused_overrides
+from batchq.core.app_checks import handler_mistakes, second_spool
 from batchq.core.config import Settings, masked
 from batchq.core.finding import Finding
 from batchq.core.mistakes import Mistake
@@ -16,6 +18,7 @@ from batchq.core.text import plural
 from batchq.errors import (
     AppError,
     BatchqError,
+    StoreError,
 )
 from batchq.stores.factory import open_store
 
@@ -59,9 +62,22 @@ def check_app(load: Callable[[], CheckedApp | None], settings: Settings) -> Iter
         )
         yield Finding("bad", "app", text, "set the store in one place; `batchq start --url` overrides both")
     unlimited = [name for name in names if not app.registry.get(name).timeout_ms]
+    # Celery's built-in tasks must not hide the user's own.
+    unlimited.sort(key=lambda name: name.startswith("celery."))
     if unlimited and settings.timeout_ms is None:
         shown = ", ".join(unlimited[:5]) + (" ..." if len(unlimited) > 5 else "")
         yield Finding("warn", "app", f"no time limit: {shown}", "set timeout, or a hung handler will block its worker")
+
+
+def app_warnings(app: CheckedApp, app_file: str | None, store: Store, queues: list[str]) -> list[str]:
+    """Return the warnings about an app and the overrides of these queues, which both `check` and `doctor` print."""
+    mistakes = [*handler_mistakes(app.registry, app.settings, is_pool=False), *second_spool(app.settings, app_file)]
+    declared = declared_limiters(app.registry)
+    for queue in sorted(set(queues)):
+        # One queue that cannot be read does not fail the check.
+        with suppress(StoreError):
+            mistakes += unused_overrides(store, queue, declared)
+    return app.registry.warnings + [mistake.why for mistake in mistakes]
 
 
 def other_store(outside: Settings, in_app: Settings) -> Iterator[Mistake]:
