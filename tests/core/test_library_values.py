@@ -11,6 +11,7 @@ from pydantic import BaseModel
 
 from batchq.core.arguments import ArgumentTypes
 from batchq.core.json import orjson
+from batchq.features.steps import classes
 from tests.support.dependencies import require
 from tests.support.logs import reasons
 
@@ -133,3 +134,8 @@ def test_unsendable_value_is_named_by_its_row_and_column():
         send(list[dict[str, date | list]], rows)
     rows[1]["paid"] = [0, 1, 2]
     assert send(list[dict[str, date | list]], rows) == rows
+
+
+def test_step_without_an_annotation_does_not_drop_a_default_factory():
+    with pytest.raises(TypeError, match="needs a return annotation"):
+        classes.encode(defaultdict(int), lambda value: None)

@@ -246,13 +246,12 @@ def test_proxy_is_used_and_the_target_is_still_checked(receiver):
     assert "secret" not in error["error"]
 
 
-def test_traceback_names_the_host_and_the_job_with_the_endpoint(receiver):
+def test_traceback_names_the_host_and_the_job_with_the_endpoint(receiver, caplog):
     app, url = App("memory:"), f"{receiver.url}/status/410"
     deliver = register(app, private=True)
     with app.testing() as jobs:
-        ref = deliver.enqueue(url, {})
+        deliver.enqueue(url, {})
         jobs.run_pending()
-        [error] = ref.get().errors
-        text, _, job_id = error["traceback"].rpartition("batchq show ")
+        text, _, job_id = caplog.text.rpartition("batchq show ")
         assert "from 127.0.0.1" in text
-        assert app.get(job_id.strip()).args[0] == url
+        assert app.get(job_id.split()[0]).args[0] == url

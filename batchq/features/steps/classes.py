@@ -6,6 +6,7 @@ An encoded value is a scalar, or a list that starts with its kind. Nothing is im
 from __future__ import annotations
 
 import sys
+from collections import defaultdict
 from collections.abc import Callable
 from typing import Any
 
@@ -41,6 +42,8 @@ def encode(value: Any, extension: Extension) -> Any:
         return [kind.__name__, *(encode(item, extension) for item in (value.items() if kind is dict else value))]
     if (encoded := extension(value)) is not None:
         return encoded
+    if kind is defaultdict:
+        raise TypeError("a defaultdict needs a return annotation, such as defaultdict[str, int], for its factory")
     from batchq.core.conversion import Converter
 
     plain = Converter(kind).encode(value, "result")
