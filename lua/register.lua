@@ -26,9 +26,10 @@ end
 
 require('meta').allow_writes()
 redis.call('ZADD', K.leases, numbers.format(clock.after(lease_ms)), worker)
-local longest, registered, upgraded = unpack(redis.call('HMGET', K.meta, 'lease', 'registered', 'upgraded'))
+local longest, registered, upgraded, reviewed =
+  unpack(redis.call('HMGET', K.meta, 'lease', 'registered', 'upgraded', 'reviewed'))
 local longest_ms, now = math.max(lease_ms, numbers.parse(longest) or 0), numbers.format(clock.ms)
-redis.call('HSET', K.meta, 'lease', numbers.format(longest_ms), 'registered', now)
+redis.call('HSET', K.meta, 'lease', numbers.format(longest_ms), 'registered', now, 'reviewed', reviewed or now)
 -- See lib/older_workers.lua.
 if registered == upgraded then redis.call('HSET', K.meta, 'upgraded', now) end
 return {'ok'}

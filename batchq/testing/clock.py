@@ -11,9 +11,12 @@ from typing import Any, Literal
 from batchq.core.clock import SYSTEM, ManualClock
 from batchq.core.options import fire_ms_of
 from batchq.core.record import PolicyRow
+from batchq.core.states import ResultCode
 from batchq.core.store import RetentionPeriods
 from batchq.errors import ConfigError
-from batchq.job import NewJob
+from batchq.job import NewJob, check_queue
+from batchq.spool.engine import lease, limiter
+from batchq.spool.engine.database import Flush
 from batchq.stores.memory import MemoryStore
 
 Start = datetime | Literal["now"] | None
@@ -89,6 +92,18 @@ class HarnessStore(MemoryStore):
             if (row := PolicyRow.parse(job.row)) is not None and row.deadline_ms is not None:
                 self._harness_clock.see(row.deadline_ms)
         return super().enqueue(queue, jobs, *args, **kwargs)
+
+    def register(self, queue: str, worker: str, lease_ms: int) -> ResultCode:
+        """The harness registers before each job, which is no reason to wake jobs. It calls `review_limits` instead."""
+        check_queue(queue)
+        return self._run(
+            Flush.STRICT, lambda tx: lease.register(tx.queue(queue), worker, lease_ms, may_have_new_code=False)
+        )
+
+    def review_limits(self, queue: str) -> None:
+        """Let changed limits reach a queue's waiting jobs."""
+        names = [state.name for state in self.gates(queue)]
+        self._run(Flush.STRICT, lambda tx: limiter.look_for_changes(tx.queue(queue), names))
 
 
 def _system_ms() -> int:

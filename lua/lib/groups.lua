@@ -41,12 +41,12 @@ local function first_turns(priority, count)
   return redis.call('ZRANGEBYSCORE', K.turns, low, high, 'WITHSCORES', 'LIMIT', '0', count)
 end
 
--- Reserves `count` positions at the back (direction 1), at the front (-1), or before that for resumed jobs (0).
--- Returns a function from 1..count to them.
-local function positions(count, direction)
+-- Reserves `count` positions that count up (direction 1) or down (-1) from `origin`. Without an origin, these are the
+-- back and the front. Returns a function from 1..count to them.
+local function positions(count, direction, origin)
   local last = meta.next(direction == -1 and 'headway' or 'arrival', count)
-  if direction == 0 then return function(n) return (last - count + n) % MIDDLE end end
-  return function(n) return MIDDLE + direction * ((last - count + n) % MIDDLE) end
+  origin = origin or MIDDLE
+  return function(n) return origin + direction * ((last - count + n) % MIDDLE) end
 end
 
 local function turn_score(line, position, taken)
@@ -77,12 +77,12 @@ function groups.forget(ids)
   redis.call('HDEL', K.group_of, unpack(ids))
 end
 
--- Adds the jobs that have a group to their lines, in a direction of `positions`, and returns the others.
--- With `takes_next_turn`, those lines get the next turns. Otherwise a line keeps its turn, and a new one gets the last.
-function groups.push(ids, direction, takes_next_turn)
+-- Adds the jobs that have a group to their lines, at new `positions`, and returns the others.
+-- In direction -1, those lines get the next turns. Otherwise a line keeps its turn, and a new one gets the last.
+function groups.push(ids, direction, origin)
   if redis.call('EXISTS', K.group_of) == 0 then return ids end
-  local position = positions(#ids, direction)
-  local turn_position = direction ~= 1 and not takes_next_turn and positions(#ids, 1) or position
+  local position, takes_next_turn = positions(#ids, direction, origin), direction == -1
+  local turn_position = origin and positions(#ids, direction) or position
   local others, entries, members, turns, has_turn = {}, {}, {}, {}, {}
   for i, stored in ipairs(redis.call('HMGET', K.group_of, unpack(ids))) do
     local id, line, weight = ids[i], string.match(stored or '', ENTRY)
@@ -208,6 +208,12 @@ end
 function groups.contains(id)
   local member, line = locate(id)
   return member and redis.call('ZSCORE', K.grouped, member) and redis.call('ZSCORE', K.turns, line)
+end
+
+-- Returns a job's position in its line, or nil if workers cannot reach it there.
+function groups.position(id)
+  if not groups.contains(id) then return nil end
+  return tonumber(string.sub(redis.call('HGET', K.group_of, id), -16, -4))
 end
 
 -- Returns the first job of each of the next `count` lines to have a turn.

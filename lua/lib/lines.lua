@@ -57,9 +57,9 @@ local function delete_turn(line)
 end
 
 -- Gives a line the last turn of its priority (direction 1) or the next (-1).
-local function move_turn(line, direction)
+local function move_turn(line, direction, taken)
   delete_turn(line)
-  write_turn(line, MIDDLE + direction * meta.next('turns'), 0)
+  write_turn(line, MIDDLE + direction * meta.next('turns'), taken or 0)
 end
 
 local function next_member(name, previous)
@@ -67,15 +67,19 @@ local function next_member(name, previous)
   return has_turns and redis.call('ZRANGEBYLEX', K.line_order, low, '(' .. name .. '\1', 'LIMIT', '0', '1')[1]
 end
 
--- Makes sure that a line with jobs has a turn, if it needs one. With `takes_next_turn`, it gets the next.
-function lines.join(line, takes_next_turn)
+-- Makes sure that a line with jobs has a turn, if it needs one. `returned_id` is a job that was taken from it in vain.
+-- The line then gets the next turn, in which that job no longer counts.
+function lines.join(line, returned_id)
   local name = lines.parse(line)
   if not next_member(name) then
     if line == name then return end
     if permits.next_waiter(name) then move_turn(name, 1) end
   end
-  local turn = not takes_next_turn and read_turn(line)
-  if turn then write_turn(line, turn.position, turn.taken) else move_turn(line, takes_next_turn and -1 or 1) end
+  local turn = read_turn(line)
+  if not turn then return move_turn(line, returned_id and -1 or 1) end
+  if not returned_id then return write_turn(line, turn.position, turn.taken) end
+  local _, weight = require('groups').line_of(returned_id)
+  move_turn(line, -1, (turn.taken - 1) % math.max(1, weight or 1))
 end
 
 -- Call this after removing a job from a line.

@@ -29,29 +29,43 @@ local function first_entry(name, start)
   end
 end
 
--- The limiters of a call share one scan of `pending`. Woken jobs are near its front.
-local SLICE, listed, scanned = 500, {}, 0
+-- The limiters of a call scan about this many entries of `pending` together.
+local SCAN_BUDGET = 1000000
+local remove_ready
 
-local function is_ready(id)
-  if has_ordering and require('groups').contains(id) or redis.call('ZSCORE', K.prioritized, id) then return true end
-  while not listed[id] do
-    local slice = redis.call('LRANGE', K.pending, scanned, scanned + SLICE - 1)
-    if #slice == 0 then return false end
-    for _, other in ipairs(slice) do listed[other] = true end
-    scanned = scanned + #slice
+-- Releases up to 0.8.0 put woken jobs elsewhere, even behind the whole queue, where they would stop their limiter.
+local function move_ahead(name)
+  local ready, ids, positions = require('ready'), {}, {}
+  remove_ready = remove_ready or ready.bounded_remove(SCAN_BUDGET)
+  local low, high = '[' .. name .. UNCLAIMED, '(' .. name .. CLAIMED
+  for _, member in ipairs(redis.call('ZRANGEBYLEX', K.woken, low, high, 'LIMIT', 0, 400)) do
+    local id = string.sub(member, #name + 5)
+    local permit = permits.read(id)
+    if permit and permit.token == redis.call('HGET', K.attempts, id) and permit.state == 'woken' and remove_ready(id) then
+      ids[#ids + 1], positions[id] = id, permit.number
+    end
   end
-  return true
+  table.sort(ids, function(a, b) return positions[a] < positions[b] end)
+  ready.push_woken(ids)
+end
+
+-- Makes sure that workers reach an unclaimed job soon. That fails if damage has removed it from the queue.
+local function keep_ahead(name, id)
+  if require('ready').is_ahead(id) then return true end
+  move_ahead(name)
+  return require('ready').is_ahead(id)
 end
 
 -- Returns the rank (100 - priority, as text) of the limiter's unclaimed job with the highest priority, or nil.
--- A job that damage has removed from the queue is never claimed. The search for it is slow, so it waits until the
--- limiter no longer counts the job.
+-- The job's place in the queue is checked once the limiter no longer counts it.
 function woken.first_rank(state)
   local name = state.name
   while true do
     local rank, id, permit, is_claimed = first_entry(name, UNCLAIMED)
     if not rank or is_claimed then return nil end
-    if permit.token == redis.call('HGET', K.attempts, id) and (state.woken > 0 or is_ready(id)) then return rank end
+    if permit.token == redis.call('HGET', K.attempts, id) and (state.woken > 0 or keep_ahead(name, id)) then
+      return rank
+    end
     redis.call('ZREM', K.woken, name .. UNCLAIMED .. rank .. id)
     redis.call('ZADD', K.woken, 0, name .. CLAIMED .. rank .. id)
   end

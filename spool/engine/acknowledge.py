@@ -9,7 +9,7 @@ from batchq.core.gates import Admission
 from batchq.core.record import MAX_INTEGER
 from batchq.core.states import ResultCode
 from batchq.core.store import RetentionPeriods
-from batchq.job import Claim, Completed, Outcome, Retried
+from batchq.job import Claim, Completed, Outcome, Released, Retried
 from batchq.spool.engine import damage, finish, limiter, outcomes, permits, records, sequences, unique
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.outcomes import Parked, Superseded, Unsuccessful
@@ -41,6 +41,7 @@ def acknowledge(
     with_details: dict[str, Completed] = {}
     unsuccessful: dict[int, tuple[JobRecord, Unsuccessful]] = {}
     behind_circuit: set[int] = set()
+    limited: set[int] = set()
     for position, job in enumerate(_verify(held, [outcome.claim for outcome in reported])):
         outcome = reported[position]
         if job is None:
@@ -55,6 +56,8 @@ def acknowledge(
                 with_details[job.id] = outcome
         else:
             assert isinstance(job, JobRecord)
+            if has_permits and isinstance(outcome, Released) and permits.read(tx, job.id):
+                limited.add(job.seq)
             if has_permits and (probe := limiter.release(tx, outcome, is_cancelled=bool(job.cancel))):
                 behind_circuit.add(position)
                 if not probe.uses_attempt and not sequences.holds_back(tx, job.seq):
@@ -64,7 +67,7 @@ def acknowledge(
 
     tx.counters["n_active"] -= len(completed) + len(unsuccessful)
     if unsuccessful:
-        applied = outcomes.apply(tx, unsuccessful.values(), retention, on_dead=on_dead)
+        applied = outcomes.apply(tx, unsuccessful.values(), retention, on_dead=on_dead, limited=limited)
         for position, code in zip(unsuccessful, applied, strict=True):
             is_behind_circuit = code is ResultCode.DEAD and position in behind_circuit
             codes[position] = ResultCode.DEAD_BEHIND_CIRCUIT if is_behind_circuit else code

@@ -57,7 +57,7 @@ def promote(tx: QueueTransaction, seqs: Sequence[int], *, are_woken: bool = Fals
     tx.counters["n_delayed"] -= len(seqs)
     tx.counters["promoted"] += len(seqs)
     if are_woken:
-        ready.push_front(tx, seqs, are_woken=True)
+        ready.push_woken(tx, seqs)
     elif seqs and tx.exists(_ANY_JOURNAL):
         suspended = {seq for (seq,) in _suspended(tx, seqs)}
         ready.push_resumed(tx, [seq for seq in seqs if seq in suspended])

@@ -81,23 +81,24 @@ def assign(tx: QueueTransaction, groups: Mapping[str, tuple[str, int]]) -> None:
             _link(tx, seq, place, (rank, name))
 
 
-def push(tx: QueueTransaction, seqs: Sequence[int], first_place: int, *, to_front: bool, next_turn: bool) -> None:
-    """Take jobs that have just become pending. Without `next_turn`, a group keeps its turn or gets the last."""
-    places = list(enumerate(seqs, first_place))
-    for place, seq in reversed(places) if to_front else places:
+def push(tx: QueueTransaction, seqs: Sequence[int], first_place: int, first_turn: int | None) -> None:
+    """Take jobs that have just become pending. Without `first_turn`, a group keeps its turn or gets the last."""
+    numbered = list(enumerate(seqs))
+    for n, seq in numbered if first_turn is None else reversed(numbered):
+        turn = None if first_turn is None else first_turn + n
         if line := tx.db.execute(_MEMBER, (tx.queue, seq)).fetchone():
-            _link(tx, seq, place, line, next_turn=next_turn)
-        elif next_turn and place == first_place:
+            _link(tx, seq, first_place + n, line, turn)
+        elif turn is not None and n == 0:
             [[rank]] = tx.db.execute(_RANK, (seq,))
             if tx.exists(_ANY_GROUP, rank):
-                tx.db.execute(_SET_TURN, (tx.queue, rank, "", place, 0))
+                tx.db.execute(_SET_TURN, (tx.queue, rank, "", turn, 0))
 
 
-def _link(tx: QueueTransaction, seq: int, place: int, line: tuple[int, str], *, next_turn: bool = False) -> None:
+def _link(tx: QueueTransaction, seq: int, place: int, line: tuple[int, str], turn: int | None = None) -> None:
     tx.db.execute(_SET_JOB_PLACE, (place, seq))
     tx.db.execute(_SET_MEMBER_PLACE, (place, tx.queue, seq))
-    if next_turn:
-        tx.db.execute(_SET_TURN, (tx.queue, *line, place, 0))
+    if turn is not None:
+        tx.db.execute(_SET_TURN, (tx.queue, *line, turn, 0))
     else:
         tx.db.execute(_JOIN_TURNS, (tx.queue, *line, tx.next_position()))
 

@@ -6,14 +6,13 @@ from collections.abc import Sequence
 
 from batchq.core.states import ResultCode
 from batchq.job import Claim, DeadCall, Leases, Renewal, Sealed
-from batchq.spool.engine import damage, dead_calls, records
+from batchq.spool.engine import damage, dead_calls, records, review
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
 
 #: Finds the end of the lease of worker `?2` in queue `?1`.
 LEASE_END = sql("SELECT until FROM lease WHERE queue=?1 AND worker=?2")
 _START = sql("INSERT OR REPLACE INTO lease(queue,worker,until,lease_ms) VALUES(?,?,?,?)")
-_REGISTERED = sql("INSERT OR REPLACE INTO registration(queue,at) VALUES(?,?)")
 _RENEW = sql("UPDATE lease SET until=?,lease_ms=? WHERE queue=? AND worker=? AND until>0")
 _LONGEST = sql("SELECT max(lease_ms) FROM lease WHERE queue=? AND until>0")
 _SHORTEN = sql("UPDATE lease SET until=?2 WHERE queue=?1 AND until>?2")
@@ -29,11 +28,12 @@ def _end_ms(tx: QueueTransaction, worker: str) -> int | None:
     return None if row is None else int(row[0])
 
 
-def register(tx: QueueTransaction, worker: str, lease_ms: int) -> ResultCode:
+def register(tx: QueueTransaction, worker: str, lease_ms: int, *, may_have_new_code: bool = True) -> ResultCode:
     if _end_ms(tx, worker) == 0:
         return ResultCode.SEALED
     tx.db.execute(_START, (tx.queue, worker, tx.now + lease_ms, lease_ms))
-    tx.db.execute(_REGISTERED, (tx.queue, tx.now))
+    if may_have_new_code:
+        review.record_worker_start(tx)
     return ResultCode.OK
 
 

@@ -23,7 +23,7 @@ _NEXT_TURN = sql(
     "ORDER BY rank,position LIMIT 1"
 )
 _TURN = sql("SELECT rank,position,taken FROM line_turn WHERE queue=? AND line=?")
-_SET_TURN = sql("INSERT OR REPLACE INTO line_turn(queue,line,gate,rank,position,taken) VALUES(?,?,?,?,?,0)")
+_SET_TURN = sql("INSERT OR REPLACE INTO line_turn(queue,line,gate,rank,position,taken) VALUES(?,?,?,?,?,?)")
 _COUNT_TAKEN = sql("UPDATE line_turn SET taken=taken+1 WHERE queue=? AND line=?")
 _DELETE_TURN = sql("DELETE FROM line_turn WHERE queue=? AND line=?")
 
@@ -51,20 +51,27 @@ def _read_turn(tx: QueueTransaction, line: str) -> _Turn | None:
     return None if row is None else _Turn._make(row)
 
 
-def _move_turn(tx: QueueTransaction, line: Line, *, to_front: bool = False) -> None:
+def _move_turn(tx: QueueTransaction, line: Line, *, to_front: bool = False, taken: int = 0) -> None:
     position = -tx.next_position() if to_front else tx.next_position()
-    tx.db.execute(_SET_TURN, (tx.queue, line.name, line.limiter, -line.priority, position))
+    tx.db.execute(_SET_TURN, (tx.queue, line.name, line.limiter, -line.priority, position, taken))
 
 
-def join(tx: QueueTransaction, line: Line, *, takes_next_turn: bool = False) -> None:
-    """Make sure that a line with jobs has a turn, if it needs one."""
+def join(tx: QueueTransaction, line: Line, returned_id: str | None = None) -> None:
+    """Make sure that a line with jobs has a turn, if it needs one.
+
+    `returned_id` is a job that was taken from it in vain. The line gets the next turn, where that job no longer counts.
+    """
     if not tx.exists(_NEXT_TURN, line.limiter, *_START):
         if line.name == line.limiter:
             return
         if permits.next_waiter(tx, line.limiter):
             _move_turn(tx, Line(line.limiter))
-    if takes_next_turn or not _read_turn(tx, line.name):
-        _move_turn(tx, line, to_front=takes_next_turn)
+    turn = _read_turn(tx, line.name)
+    if turn is None:
+        _move_turn(tx, line, to_front=returned_id is not None)
+    elif returned_id is not None:
+        [[_, _, weight]] = tx.db.execute(_JOB, (tx.queue, returned_id))
+        _move_turn(tx, line, to_front=True, taken=(turn.taken - 1) % max(1, weight))
 
 
 def leave_if_empty(tx: QueueTransaction, line: str) -> None:

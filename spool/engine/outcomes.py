@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from typing import NamedTuple
 
 from batchq.core.clock import MAX_FIRE_MS, fire_ms
+from batchq.core.gates import RECHECK_MS
 from batchq.core.states import ResultCode
 from batchq.core.steps import Suspension
 from batchq.core.store import RetentionPeriods
 from batchq.job import SNOOZE_MIN_MS, Buried, Lost, Released, Retried, Snoozed
-from batchq.spool.engine import delayed, finish, limiter, ready, records, steps, unique
+from batchq.spool.engine import delayed, finish, ready, records, steps, unique
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.records import JobRecord
 
@@ -42,8 +43,12 @@ def apply(
     retention: RetentionPeriods,
     *,
     on_dead: bool = False,
+    limited: Container[int] = (),
 ) -> list[ResultCode]:
-    """Move jobs that are no longer counted as active to their next states, and return their result codes."""
+    """Move jobs that are no longer counted as active to their next states, and return their result codes.
+
+    `limited` has the row ids of the released jobs that had a record at the limiters.
+    """
     codes, kept, later, released, cancelled, dead = [], [], [], [], [], []
     for job, outcome in outcomes:
         is_cancelled = job.cancel or (isinstance(outcome, Snoozed) and outcome.is_cancelled)
@@ -71,7 +76,7 @@ def apply(
             later.append((job.seq, due_ms))
     records.save_attempts(tx, kept)
     delayed.add(tx, later)
-    ready.push_front(tx, released)
+    ready.push_front(tx, released, before_woken=any(seq in limited for seq in released))
     finish.discard(tx, cancelled, "cancelled", retention)
     finish.dead(tx, dead, on_dead=on_dead)
     return codes
@@ -104,7 +109,7 @@ def _count(tx: QueueTransaction, job: JobRecord, outcome: Unsuccessful) -> _Effe
             job.lost += 1
             return _Effect(error, "poison" if job.lost >= max_lost else None, due_ms=_due_after(tx, delay_ms))
         case _:
-            return _Effect(due_ms=tx.now + limiter.RECHECK_MS)
+            return _Effect(due_ms=tx.now + RECHECK_MS)
 
 
 def _due_after(tx: QueueTransaction, delay_ms: int) -> int:

@@ -4,7 +4,19 @@ from __future__ import annotations
 
 from batchq.core.store import RetentionPeriods
 from batchq.job import Promoted
-from batchq.spool.engine import batches, damage, deadlines, delayed, finish, imports, limiter, permits, records, unique
+from batchq.spool.engine import (
+    batches,
+    damage,
+    deadlines,
+    delayed,
+    finish,
+    imports,
+    limiter,
+    permits,
+    records,
+    review,
+    unique,
+)
 from batchq.spool.engine.database import Database, QueueTransaction
 from batchq.spool.engine.schema import sql
 
@@ -42,19 +54,23 @@ def promote_due(tx: QueueTransaction, limit: int) -> int:
     return len(due)
 
 
-def probe(database: Database, queue: str, retention: RetentionPeriods) -> Promoted | None:
+def probe(database: Database, queue: str, retention: RetentionPeriods, last_review: review.Review) -> Promoted | None:
     """Without the write lock, do a `promote` that would change nothing. Otherwise return None."""
     now_us = database.clock.now_us()
     rows = database.query(_PROBE, (queue, now_us // 1000, retention.batch_keep_ms, retention.remember_ms))
     is_ready, due_ms, has_work = rows[0] if rows else (False, None, False)
     if has_work or (due_ms is not None and due_ms <= now_us // 1000):
         return None
+    if due_ms is not None and review.has_work(database, queue, last_review, now_us // 1000):
+        return None
     if is_ready:
         database.notify("wake", queue)
     return Promoted(0, None if due_ms is None else due_ms - now_us / 1000)
 
 
-def promote(tx: QueueTransaction, limit: int, retention: RetentionPeriods) -> Promoted:
+def promote(
+    tx: QueueTransaction, limit: int, retention: RetentionPeriods, last_review: review.Review
+) -> tuple[Promoted, review.Review]:
     damage.bury_never_due(tx)
     tx.db.execute(_FORGET_IDS, (tx.queue, tx.now, _DELETE_LIMIT))
     unique.forget_starts(tx, tx.now - retention.remember_ms, _DELETE_LIMIT)
@@ -65,9 +81,12 @@ def promote(tx: QueueTransaction, limit: int, retention: RetentionPeriods) -> Pr
     finish.delete(tx, retained, retention)
     limiter.end_overrides(tx, _CHECK_LIMIT)
     limiter.sweep(tx, _CHECK_LIMIT)
-    moved = promote_due(tx, limit) + tx.woken
+    moved = promote_due(tx, limit)
+    names, last_review = review.next_limiters(tx, last_review, _CHECK_LIMIT)
+    limiter.look_for_changes(tx, names)
+    moved += tx.woken
     # This also replaces a notification that was lost with the worker that took it.
     tx.notify_if_ready = True
     due_ms = delayed.earliest_ms(tx)
     next_in_ms = None if due_ms is None else due_ms - tx.now_us / 1000
-    return Promoted(moved, next_in_ms, deadlines.overdue(tx), batches.abandoned(tx))
+    return Promoted(moved, next_in_ms, deadlines.overdue(tx), batches.abandoned(tx)), last_review

@@ -14,8 +14,10 @@ from batchq.spool.engine.schema import sql
 #: damaged.
 Candidate = tuple[str, int, bytes, int, int, int, int, int | None]
 
-#: The places of resumed jobs count up from twice this, and those of all other jobs are above it.
+#: The places of resumed jobs count up from twice this, and those of woken jobs from _WOKEN. Jobs that return in
+#: front of the woken ones count down from there. The places of all other jobs are above the boundary.
 RESUMED_BOUNDARY = -(2**49)
+_WOKEN = 3 * RESUMED_BOUNDARY // 2
 
 _MOVE = sql("UPDATE job SET state=0,place=?,at=min(at,?),owner=NULL WHERE seq=?")
 _COLUMNS = (
@@ -53,23 +55,41 @@ def push_resumed(tx: QueueTransaction, seqs: Sequence[int]) -> None:
     _move(tx, seqs, 2 * RESUMED_BOUNDARY + tx.counters["tail"] - len(seqs) + 1)
 
 
-def push_front(tx: QueueTransaction, seqs: Sequence[int], *, are_woken: bool = False) -> None:
-    """Put stored jobs at the front of their priorities or groups, in the given order.
+def push_woken(tx: QueueTransaction, seqs: Sequence[int]) -> None:
+    """Put jobs that a limiter has woken behind the other woken jobs of their priorities or groups."""
+    tx.counters["tail"] += len(seqs)
+    _move(tx, seqs, _WOKEN + tx.counters["tail"] - len(seqs) + 1)
 
-    Released jobs get their turn back. Woken ones do not, or a group with many of them would take every turn.
+
+def is_ahead(place: int) -> bool:
+    """Return whether a ready job with this place is among the resumed and woken ones."""
+    if place > groups.PLACE_BOUNDARY:
+        place -= groups.PLACE_OFFSET
+    return place < RESUMED_BOUNDARY
+
+
+def move_ahead(tx: QueueTransaction, seqs: Sequence[int]) -> None:
+    """Like `push_woken`, for jobs that are already ready."""
+    tx.counters["n_pending"] -= len(seqs)
+    push_woken(tx, seqs)
+
+
+def push_front(tx: QueueTransaction, seqs: Sequence[int], *, before_woken: bool = False) -> None:
+    """Return claimed jobs to the front of their priorities or groups, in order, and give them their turns back.
+
+    They go behind the woken jobs, except with `before_woken`.
     """
     tx.counters["head"] -= len(seqs)
-    _move(tx, seqs, tx.counters["head"], to_front=True, next_turn=not are_woken)
+    origin = _WOKEN if before_woken else 0
+    _move(tx, seqs, origin + tx.counters["head"], first_turn=tx.counters["head"])
 
 
-def _move(
-    tx: QueueTransaction, seqs: Sequence[int], first: int, *, to_front: bool = False, next_turn: bool = False
-) -> None:
+def _move(tx: QueueTransaction, seqs: Sequence[int], first: int, *, first_turn: int | None = None) -> None:
     if seqs:
         tx.db.executemany(_MOVE, [(position, tx.now, seq) for position, seq in enumerate(seqs, first)])
         _added(tx, len(seqs))
         if tx.has_groups:
-            groups.push(tx, seqs, first, to_front=to_front, next_turn=next_turn)
+            groups.push(tx, seqs, first, first_turn)
 
 
 def _added(tx: QueueTransaction, number: int) -> None:

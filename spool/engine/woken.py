@@ -6,7 +6,7 @@ import math
 from typing import NamedTuple
 
 from batchq.core.gates import Line
-from batchq.spool.engine import lines, permits
+from batchq.spool.engine import lines, permits, ready
 from batchq.spool.engine.database import QueueTransaction
 from batchq.spool.engine.schema import sql
 
@@ -22,6 +22,10 @@ _FIRST = sql(
     "WHERE w.queue=? AND gate=? AND w.rank>=? ORDER BY w.rank,w.id LIMIT 1"
 )
 _ALL = sql("SELECT rank,id FROM woken WHERE queue=? AND gate=?")
+_READY = sql(
+    "SELECT w.id,attempts,seq,place FROM woken w CROSS JOIN job ON job.queue=w.queue AND job.id=w.id "
+    f"WHERE w.queue=? AND gate=? AND w.rank<{_CLAIMED + _LOWEST_RANK} AND +state=0"
+)
 
 
 class _Entry(NamedTuple):
@@ -61,6 +65,19 @@ def top_priority(tx: QueueTransaction, name: str) -> int | None:
         tx.db.execute(_REMOVE, (tx.queue, name, -entry.priority, entry.id))
         tx.db.execute(_ADD, (tx.queue, name, _CLAIMED - entry.priority, entry.id))
     return None
+
+
+def keep_ahead(tx: QueueTransaction, name: str) -> None:
+    """Make sure that workers reach a limiter's unclaimed jobs soon.
+
+    Releases up to 0.8.0 put woken jobs elsewhere, even behind the whole queue, where they would stop their limiter.
+    """
+    misplaced = []
+    for job_id, token, seq, place in tx.db.execute(_READY, (tx.queue, name)).fetchall():
+        permit = None if ready.is_ahead(place) else permits.read(tx, job_id)
+        if permit and permit.token == token:
+            misplaced.append((permit.number, seq))
+    ready.move_ahead(tx, [seq for _, seq in sorted(misplaced)])
 
 
 def has_peer(tx: QueueTransaction, name: str, job_id: str) -> bool:

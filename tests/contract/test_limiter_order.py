@@ -173,6 +173,7 @@ def test_new_limits_reach_groups_that_have_one_waiting_job_each(store, clock):
     make_wait(store, [job for group in "abc" for job in grouped(group, 1)], ONE)
     register_worker(store, "deployed")
     clock.advance(RECHECK_MS)
+    store.promote(Q)
     raised = ONE._replace(limit=9)
     assert sorted(ids(claim_and_admit(store, raised) + claim_and_admit(store, raised))) == ["a0", "b0", "c0"]
 

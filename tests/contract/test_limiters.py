@@ -52,8 +52,9 @@ def test_every_outcome_frees_the_slot(store: Store, outcome_name: str) -> None:
     assert acknowledge(store, outcomes[outcome_name]) is ResultCode.OK
     claims = store.claim(Q, "w1", 1, 1).claims
     if outcome_name == "release":
-        # The woken job goes in front of the released one.
-        assert ids(claims) == ["c"]
+        # The released job is claimed first, and leaves the slot to the woken one.
+        assert (ids(claims), request_admission(store, claims, LIMIT_TWO)) == (["a"], [ResultCode.PARKED])
+        claims = store.claim(Q, "w1", 1, 1).claims
     assert request_admission(store, claims, LIMIT_TWO) == [ResultCode.OK]
     assert ids(claims) == ["c"]
 

@@ -148,6 +148,15 @@ def test_job_that_starts_late_after_rate_admission_is_admitted_again(rig: Rig) -
 
 
 @on_spool
+def test_job_that_is_released_before_its_start_uses_none_of_the_rate(rig: Rig) -> None:
+    rig.app(APP + BLOCKS)
+    rig.enqueue("blocks")
+    rig.enqueue_many("rated", [()] * 20)
+    rig.start("-c", "10", "--threads")
+    assert rig.until_counts(done=21).totals["released"] >= 1
+
+
+@on_spool
 def test_limits_hold_in_sync_workers_and_handler_concurrency_holds_per_worker(rig: Rig) -> None:
     rig.app(APP)
     plain = set(rig.enqueue_many("plain", [()] * 30))

@@ -55,7 +55,13 @@ DRAWN_LIMITERS = {
     "rate": (0.2, [LimiterSpec("rate", rate=2, period_ms=20_000)]),
     "breaker": (0.25, [LimiterSpec("breaker", threshold=2, reset_ms=20_000, give_up_ms=1)]),
     "concurrency": (0.05, [LimiterSpec("worker", limit=3)]),
-    "limits": (0.2, [LimiterSpec("all", limit=2, rate=3, period_ms=5000, threshold=1, reset_ms=3000, give_up_ms=1000)]),
+    "limits": (
+        0.35,
+        [
+            *[LimiterSpec("all", limit=2, rate=3, period_ms=5000, threshold=1, reset_ms=3000, give_up_ms=1000)] * 4,
+            *(LimiterSpec("queue costs", rate=6, period_ms=20_000, cost=cost) for cost in (0, 1, 2, 4, 6)),
+        ],
+    ),
 }
 
 #: Options that only choose a queue, a worker's way of running jobs, or one of the outcomes that the simulation draws.

@@ -74,7 +74,8 @@ class Guarantees:
         for limiter in limiters:
             running = sum(limiter in other for _, other in self._running.values())
             assert not limiter.limit or running < limiter.limit, f"{limiter} is exceeded"
-            times = self._admitted_ms[limiter.name] = sorted([*self._admitted_ms[limiter.name], admitted_ms])
+            units = [admitted_ms] * (1 if limiter.cost is None else limiter.cost)
+            times = self._admitted_ms[limiter.name] = sorted(self._admitted_ms[limiter.name] + units)
             pairs = zip(times, times[limiter.rate :], strict=False)
             assert all(last - first >= limiter.period_ms for first, last in pairs), f"{limiter} is exceeded"
         if call.key == DEBOUNCED_KEY and not work.is_forced:

@@ -6,7 +6,7 @@ from dataclasses import dataclass, field
 from batchq.core.json import orjson
 from batchq.job import Buried, Completed, Lost, Released, Retried, Snoozed
 from tests.contract.machine.calls import Call
-from tests.contract.machine.limiters import Limiters
+from tests.contract.machine.limiters import RECHECK_MS, Limiters
 from tests.contract.machine.turns import Turns, lines_of
 
 ERRORS_KEPT = 5
@@ -56,6 +56,10 @@ class Job:
     permits: list = field(default_factory=list)
     position: int | None = None
     parked_token: int | None = None
+    #: Its cost at the limiter where it waits.
+    cost: int = 0
+    #: It is pending among the woken jobs, or in front of them.
+    is_ahead: bool = False
 
     def __repr__(self):
         return self.id
@@ -91,6 +95,7 @@ class Batch:
 class Model:
     def __init__(self, now_ms, workers, remember_ms):
         self.now_ms, self.remember_ms = now_ms, remember_ms
+        self.registered_ms = now_ms
         self.jobs = {}
         #: In the order in which they were added.
         self.pending, self.delayed = [], []
@@ -279,11 +284,13 @@ class Model:
         return self.limiters.admit(job, limiters, self.now_ms)
 
     def acknowledge(self, worker, outcomes, again, on_dead):
-        codes, current, behind_circuit = [], [], set()
+        codes, current, behind_circuit, limited = [], [], set(), set()
         for outcome in outcomes:
             job = self.current(worker, outcome.claim)
             codes.append("ok" if job else "settled" if again else "stale")
             if job:
+                if job.permits or job.position or job.failed_at:
+                    limited.add(job)
                 if circuit := self.limiters.release(job, _result_for_limiters(job, outcome), self.now_ms, outcome):
                     behind_circuit.add(len(codes) - 1)
                     if not job.probes_use_attempts and len(self.sequences.get(job.sequence, ())) < 2:
@@ -291,12 +298,12 @@ class Model:
                         job.forgiven, outcome = job.forgiven + 1, outcome._replace(max_attempts=2**53)
                 current.append((len(codes) - 1, job, outcome))
         self.totals["fenced"] += codes.count("stale")
-        self._apply(current, codes, on_dead)
+        self._apply(current, codes, on_dead, limited)
         return [
             "dead_behind_circuit" if code == "dead" and n in behind_circuit else code for n, code in enumerate(codes)
         ]
 
-    def _apply(self, outcomes, codes, on_dead):
+    def _apply(self, outcomes, codes, on_dead, limited=frozenset()):
         """Take the position, job and outcome of each job that leaves its worker, and update `codes`."""
         released, cancelled, dead, completed = [], [], [], []
         for n, job, outcome in outcomes:
@@ -323,7 +330,10 @@ class Model:
                 if is_unfit and job.has_taken_key and not job.call.holds_key_until_start:
                     self.takers = {key: taker for key, taker in self.takers.items() if taker is not job}
         for job in reversed(released):
-            self._move(job, "pending", to_front=True)
+            if limited.isdisjoint(released):
+                self._move(job, "pending", index=self._count_ahead())
+            else:
+                self._move(job, "pending", index=0, is_ahead=True)
             self.turns.released(job)
         self.totals["released"] += len(released)
         self._discard(cancelled, "cancelled")
@@ -397,6 +407,8 @@ class Model:
 
     def promote(self):
         """Return the ids of overdue jobs."""
+        if self.now_ms - self.registered_ms <= 2 * RECHECK_MS:
+            self.limiters.allow_review()
         self._promote_due()
         self.started_ms = {key: ms for key, ms in self.started_ms.items() if self.now_ms - ms < self.remember_ms}
         return {job.id for job in self.jobs.values() if job.report_ms and job.report_ms <= self.now_ms}
@@ -406,8 +418,8 @@ class Model:
         order = [self.jobs[job_id] for job_id in order]
         woken = [job for job in order if self.limiters.is_waiting(job)]
         self.limiters.wake(woken, self.now_ms)
-        for job in reversed(woken):
-            self._move(job, "pending", to_front=True)
+        for job in woken:
+            self._move(job, "pending", index=self._count_ahead(), is_ahead=True)
         assert lines_of(order) == lines_of(self.pending)
         self.totals["promoted"] += len(woken)
 
@@ -591,7 +603,11 @@ class Model:
 
     # -- state changes
 
-    def _move(self, job, state, due_ms=0, *, to_front=False):
+    def _count_ahead(self):
+        return sum(job.is_ahead for job in self.pending)
+
+    def _move(self, job, state, due_ms=0, *, index=None, is_ahead=False):
+        job.is_ahead = is_ahead
         for jobs in (self.pending, self.delayed):
             if job in jobs:
                 jobs.remove(job)
@@ -601,12 +617,12 @@ class Model:
         if state == "delayed":
             self.delayed.append(job)
         elif state == "pending":
-            self.pending.insert(0 if to_front else len(self.pending), job)
+            self.pending.insert(len(self.pending) if index is None else index, job)
 
     def _end(self, jobs, state):
         for job in jobs:
             self._move(job, state)
-            self.limiters.leave_line(job)
+            self.limiters.remove(job)
             job.report_ms, job.has_taken_key = None, False
             self.takers = {key: taker for key, taker in self.takers.items() if taker is not job}
         self._report(jobs, state, {state: 1})
@@ -634,6 +650,8 @@ def _result_for_limiters(job, outcome):
     match outcome:
         case Buried(reason="expired"):
             return "expired"
+        case Released(refund=refund) if refund:
+            return "unstarted"
         case Completed() | Buried():
             return "answered"
         case Retried(cause="failed" | "timed_out") if not job.is_cancelled:

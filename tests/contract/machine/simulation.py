@@ -38,7 +38,7 @@ PERMANENT = {"meta", "version", "wake", "timer", "tally", "turn", "registration"
 #: The methods of `Simulation` that make one step, and their weights.
 OPERATIONS = {
     "call": 16, "forward": 3, "add_step": 2, "tick": 1, "change_batch": 2, "renew_batch": 1, "abandon": 1,
-    "exchange": 22, "admit": 14, "start": 14, "checkpoint": 2, "run_hooks": 5,
+    "exchange": 22, "admit": 14, "start": 14, "checkpoint": 2, "run_hooks": 5, "register": 1,
     "pass_time": 7, "promote": 6, "renew": 1, "crash": 1, "recover": 3, "deliver_late": 4, "toggle_full": 1,
     "cancel": 3, "requeue": 3, "purge": 1, "expedite": 1, "toggle_pause": 1, "switch_circuit": 1,
 }  # fmt: skip
@@ -65,8 +65,6 @@ class Simulation:
         self.store = backend.open(RETENTION)
         for worker in WORKERS:
             self.store.register(Q, worker, LEASE_MS)
-        # For ten minutes after a registration, limiters let a waiting job through to learn new limits.
-        backend.advance(600_001)
         self.model = Model(self.store.now_ms(), WORKERS, REMEMBER_MS)
         self.guarantees = Guarantees(REMEMBER_MS)
         # Each run has its own mix of operations and options, so that rare sequences are common in some runs.
@@ -145,9 +143,10 @@ class Simulation:
     def check_wake_ups(self, claimed=()):
         """Check the jobs that a call has woken. `claimed` are those that it took from the front of the queue."""
         if not any(limiter.waiting for limiter in self.model.limiters.by_name.values()):
+            self.model.limiters.wake([], self.now_ms)
             return
         self.model.wake([claim.id for claim in claimed] + listed(self.store, State.PENDING))
-        self.model.limiters.check_no_job_waits_needlessly(self.promoted_ms, self.now_ms)
+        self.model.limiters.check_no_job_waits_needlessly(self.promoted_ms, self.now_ms, self.model.pending)
 
     # -- producers
 
@@ -288,6 +287,11 @@ class Simulation:
 
     # -- workers
 
+    def register(self):
+        self.store.register(Q, self.live_workers()[0], LEASE_MS)
+        self.model.registered_ms = self.now_ms
+        self.record("register", "")
+
     def exchange(self):
         worker = self.rng.choice(self.live_workers()[:2] if self.chance(0.95) else WORKERS)
         attempts = self.attempts_of(worker)
@@ -302,7 +306,8 @@ class Simulation:
     def draw_outcome(self, attempt):
         claim, delay_ms = attempt.claim, self.rng.choice(DELAYS_MS)
         if not attempt.has_started:
-            outcome = self.rng.choice([Released(claim), Released(claim), Snoozed(claim, delay_ms, self.error())])
+            refunded = Released(claim, refund=tuple(one.cost or 0 for one in attempt.limiters))
+            outcome = self.rng.choice([Released(claim), refunded, Snoozed(claim, delay_ms, self.error())])
             if isinstance(outcome, Snoozed):
                 self.guarantees.parked(claim.id)
             return outcome

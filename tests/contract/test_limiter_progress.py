@@ -1,0 +1,138 @@
+"""Nothing keeps a limiter from using its room: no backlog, other limiter, cancellation or earlier limit."""
+
+import pytest
+
+from batchq.core.gates import LimiterSpec
+from batchq.core.overrides import Override
+from batchq.core.record import pack_row, with_policy
+from batchq.core.states import State
+from batchq.job import Completed, Released
+from batchq.spool.engine.database import Flush
+from batchq.spool.engine.store import SqlStore
+from tests.contract.admissions import acknowledge, claim_and_admit, failed, ids, request_admission
+from tests.support.operations import DAY_MS, Q, a_job, listed, put, register_worker, take
+
+LOCK = LimiterSpec("lock", limit=1)
+DAILY = LimiterSpec("daily", rate=1, period_ms=DAY_MS)
+RECHECK_MS, WOKEN_MS = 300_000, 5_000
+
+
+@pytest.fixture(autouse=True)
+def worker(store):
+    register_worker(store)
+
+
+def sweep_after(store, clock, ms):
+    clock.advance(ms)
+    store.promote(Q)
+    return listed(store, State.PENDING)
+
+
+def in_group(job_id, group, weight=1):
+    return a_job(job_id, row=with_policy(pack_row("send"), {"group": group, "weight": weight})) if group else job_id
+
+
+@pytest.mark.parametrize("group", ["", "red"])
+def test_woken_jobs_keep_their_order_across_keys_and_through_a_release(store, group):
+    running = []
+    for key in "yzx":
+        put(store, in_group(f"{key}1", group), in_group(f"{key}2", group))
+        running += claim_and_admit(store, LOCK._replace(name=key))
+    put(store, in_group("backlog", group))
+    for claim in running:
+        acknowledge(store, Completed(claim))
+    acknowledge(store, Released(*take(store)))
+    assert ids(take(store, want=9)) == ["y2", "z2", "x2", "backlog"]
+
+
+def test_job_that_an_older_release_has_put_behind_the_backlog_moves_ahead(backend, store, clock):
+    put(store, *"abc")
+    acknowledge(store, Completed(*claim_and_admit(store, LOCK)))
+    put(store, "backlog")
+    if isinstance(store, SqlStore):
+        store._run(Flush.ACCEPTED, lambda tx: tx.db.execute("UPDATE job SET place=999 WHERE id='b'"))
+    else:
+        client, prefix = backend._servers.get(backend.kind).client, f"{backend.opened[store]}:{{{Q}}}"
+        assert client.zrem(f"{prefix}:prioritized", "b")
+        client.rpush(f"{prefix}:pending", "b")
+    assert sweep_after(store, clock, WOKEN_MS + 1) == ["b", "backlog"]
+
+
+def test_only_waiting_job_looks_for_new_limits_twice_and_keeps_its_true_time(store, clock):
+    put(store, *"ab")
+    claim_and_admit(store, DAILY)
+    due_ms = store.now_ms() + DAY_MS + 100
+    for expected in (["b"], ["b"], []):
+        assert sweep_after(store, clock, RECHECK_MS - 1) == []
+        assert sweep_after(store, clock, 1) == expected
+        assert claim_and_admit(store, DAILY) == []
+        assert store.get(Q, "b").since_ms == due_ms
+
+
+@pytest.mark.slow
+def test_review_of_many_limiters_continues_in_the_next_call(store, clock):
+    for n in range(510):
+        put(store, f"a{n}", f"b{n}")
+        acknowledge(store, Completed(*claim_and_admit(store, DAILY._replace(name=f"key:{n}"))))
+    clock.advance(RECHECK_MS)
+    assert [store.promote(Q).moved for _ in range(3)] == [500, 10, 0]
+
+
+def test_reviews_do_not_change_the_turns_of_groups(store, clock):
+    put(store, "first")
+    [running] = claim_and_admit(store, LOCK)
+    put(store, *(in_group(f"a{n}", "a", 2) for n in range(4)), in_group("b0", "b"), in_group("b1", "b"))
+    claim_and_admit(store, LOCK)
+    for expected in ("a0", "a1", "b0", "a2", "a3", "b1"):
+        register_worker(store)
+        assert sweep_after(store, clock, RECHECK_MS) == [expected]
+        claim_and_admit(store, LOCK)
+        acknowledge(store, Completed(running))
+        [running] = claim_and_admit(store, LOCK)
+        assert running.id == expected
+
+
+@pytest.mark.parametrize("limiters", [(), (LimiterSpec("new", limit=9),)])
+def test_jobs_leave_a_removed_limiter_despite_its_override_and_a_cancellation(store, clock, limiters):
+    store.override(Q, "daily", Override(rate=1, period_ms=DAY_MS), "send", 0)
+    put(store, *"abcdefgh")
+    claim_and_admit(store, DAILY)
+    store.cancel(Q, sweep_after(store, clock, RECHECK_MS))
+    assert ["".join(ids(claim_and_admit(store, *limiters))) for _ in range(3)] == ["c", "de", "fgh"]
+
+
+def test_limiter_of_another_worker_is_not_taken_for_a_removed_one(store):
+    own, other = (LimiterSpec(f"send@{worker}", limit=1, per_worker_prefix="send@") for worker in ("w1", "w2"))
+    put(store, *"abcd")
+    acknowledge(store, Completed(*claim_and_admit(store, own)))
+    request_admission(store, take(store), other)
+    assert listed(store, State.PENDING) == ["c"]
+
+
+def test_turn_that_a_cancelled_job_has_kept_returns_while_other_jobs_start(store, clock):
+    own, shared = LimiterSpec("own", limit=2), LimiterSpec(f"queue {Q}", limit=1)
+    put(store, *"abcdefgh")
+    first, running = claim_and_admit(store, own)
+    put(store, "other")
+    claim_and_admit(store, shared)
+    acknowledge(store, Completed(first))
+    assert claim_and_admit(store, own, shared) == []
+    store.cancel(Q, ["c"])
+    clock.advance(WOKEN_MS - 1)
+    acknowledge(store, Completed(running))
+    assert ids(claim_and_admit(store, own)) == ["d"]
+    assert sweep_after(store, clock, 2) == ["e"]
+
+
+def test_probe_behind_a_backlog_holds_back_a_higher_priority_for_only_a_minute(store, clock):
+    circuit = LimiterSpec("circuit", threshold=1, reset_ms=1000)
+    store.trip(Q, "circuit", 1000)
+    for job in ("low", "later", a_job("probe", priority=5), a_job("high", priority=5)):
+        put(store, job)
+        claim_and_admit(store, circuit)
+    clock.advance(1000)
+    acknowledge(store, failed(*claim_and_admit(store, circuit), max_attempts=1))
+    put(store, a_job("backlog", priority=1))
+    assert sweep_after(store, clock, 2000) == ["backlog", "low"]
+    assert sweep_after(store, clock, 50_000) == ["backlog", "low"]
+    assert sweep_after(store, clock, 10_001) == ["high", "probe", "backlog", "low"]
