@@ -64,6 +64,7 @@ class Limits(Part):
         super().__init__(world)
         #: Each run, with the names of the limiters that admitted it.
         self._runs = []
+        self._admitted_ms = {}
         #: The last override of each limiter, and the most jobs that any of them let through at once.
         self._overrides, self._widest = {}, {}
         #: Until when an operator has opened each circuit.
@@ -103,6 +104,23 @@ class Limits(Part):
 
     def may_have_shared_limiter(self, call):
         return not self._overrides.keys().isdisjoint(shared_limiters(call))
+
+    def has_room(self, call):
+        """Return whether all the call's limiters would admit a job now, apart from their rates."""
+        names = {limiter_of(call), *shared_limiters(call)}
+        for state in self.world.operator.limits(call.queue):
+            if state.name not in names:
+                continue
+            if state.phase == "probing" or state.until_ms > self.world.now_ms or state.busy >= (state.limit or inf):
+                return False
+        return True
+
+    def on_admission(self, limiters):
+        self._admitted_ms |= {limiter.name: self.world.now_ms for limiter in limiters}
+
+    def last_admission_ms(self, call):
+        """Return when one of the call's limiters last admitted a job."""
+        return max(self._admitted_ms.get(name, -inf) for name in (limiter_of(call), *shared_limiters(call)))
 
     def actions(self):
         return {self.open_circuit: 1, self.close_circuit: 0.5, self.set_limit: 1.5, self.reset_limit: 0.7}

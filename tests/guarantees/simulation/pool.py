@@ -123,6 +123,7 @@ class Pool(Part):
             jobs, outcomes = session.runner.prepare_all(claims)
             session.outcomes.extend(outcomes)
             for job in session.admit(queue, jobs):
+                self.world.tell("on_admission", jobs[0].limiters)
                 self._starting, worker.claim = worker, job.claim
                 worker.outcome = self._call(worker, job)
             if worker.run is None:

@@ -8,6 +8,8 @@ from tests.guarantees.simulation.operators import Operators
 from tests.guarantees.simulation.world import Part
 
 WEIGHTS = {"g": 1, "h": 2, None: 1}
+#: The longest period of a rate, and then the time for which a limiter counts on a job that it has woken.
+MAX_UNUSED_MS = 5100 + 5001
 
 
 class Turns(Part):
@@ -20,6 +22,8 @@ class Turns(Part):
         self._passed = defaultdict(Counter)
         #: The jobs that a limiter has refused since their last run.
         self._in_line = set()
+        #: Since when idle workers have found each limited job waiting, although its limiters had room.
+        self._has_room_ms = {}
 
     def draw_call(self, call):
         if self.world.chance(self._priority_rate):
@@ -108,10 +112,21 @@ class Turns(Part):
         if world.part(Operators).may_be_paused(queue):
             return
         for call in world.calls:
-            if call.ended or call.queue != queue or limiter_of(call) or not self._is_ready(call):
+            if call.ended or call.queue != queue or not self._is_ready(call):
                 continue
-            if not world.part(Limits).may_have_shared_limiter(call):
+            if not self._may_wait_for_limiter(call):
                 world.check(self._is_claimed(call), "a ready job is claimed", f"a worker is idle while {call} waits")
+
+    def _may_wait_for_limiter(self, call):
+        world, limits = self.world, self.world.part(Limits)
+        if not (limiter_of(call) or limits.may_have_shared_limiter(call)):
+            return False
+        if not limits.has_room(call):
+            self._has_room_ms.pop(call, None)
+            return True
+        since_ms = max(self._has_room_ms.setdefault(call, world.now_ms), limits.last_admission_ms(call))
+        return world.part(Master).swept_ms <= since_ms + MAX_UNUSED_MS
 
     def on_fault(self):
         self._passed.clear()
+        self._has_room_ms.clear()

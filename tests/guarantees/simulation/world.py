@@ -56,6 +56,9 @@ class Part:
     def on_answer(self, call):
         """The caller has its answer."""
 
+    def on_admission(self, limiters):
+        """These limiters have admitted a job, which need not be a call."""
+
     def on_unstarted_claim(self, queue, call):
         """A worker has claimed a job that starts no run: a callback, or a job that expires or must wait.
 

@@ -1,0 +1,74 @@
+"""A job that its limits allow does start. See `progress/__init__.py`.
+
+To try other seeds, set BATCHQ__TEST_SEEDS to a range such as 100-600, or to the one seed that failed.
+"""
+
+import os
+import random
+
+import pytest
+
+from batchq import Limit
+from tests.guarantees.progress.schedulers import MAX_WAIT_AFTER_CHANGE_MS, Naive, OnStore
+from tests.guarantees.progress.workloads import HOUR, MINUTE, SECOND, Job, Workload, draw_workload, key_of
+from tests.support.servers import flavours
+from tests.support.stores import Backend
+
+ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
+
+
+def seeded_runs():
+    """The memory store has the spool's engine. By default, only its first seed is not `slow`."""
+    first, _, last = (ASKED_SEEDS or "0-11").partition("-")
+    for kind in ("memory", *flavours()):
+        for seed in range(int(first), int(last or first) + 1):
+            is_slow = not ASKED_SEEDS and (kind, seed) != ("memory", 0)
+            yield pytest.param(kind, seed, marks=[pytest.mark.slow] if is_slow else [])
+
+
+@pytest.fixture
+def engine(kind, tmp_path, prefix, servers):
+    backend = Backend(kind, tmp_path, prefix, servers)
+    yield backend
+    backend.close()
+
+
+def count_before(times_ms, end_ms):
+    return sum(at_ms < end_ms for at_ms in times_ms)
+
+
+def compare(load, engine):
+    """Run a workload on both schedulers, and compare each handler's starts after each hour and at the end."""
+    naive, real = Naive(load).run(), OnStore(load, engine).run()
+    for end_ms in [*range(HOUR, load.length_ms, HOUR), load.length_ms]:
+        for handler, starts_ms in naive.starts_ms.items():
+            expected = count_before(starts_ms.values(), end_ms)
+            started = count_before(real.starts_ms[handler].values(), end_ms + MAX_WAIT_AFTER_CHANGE_MS)
+            assert started >= 0.9 * expected, f"{handler} has started {started} of {expected} jobs at {end_ms}"
+    return real
+
+
+@pytest.mark.parametrize(("kind", "seed"), list(seeded_runs()))
+def test_allowed_jobs_start(engine, seed):
+    compare(draw_workload(seed), engine)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["memory", *flavours()])
+def test_keys_take_turns_when_their_rates_allow_more_than_the_workers_can_do(engine):
+    load = Workload(HOUR, 1, {"send": [Limit("1/30s", key=key_of)]})
+    load.jobs = [Job(str(n), "send", 11 * MINUTE, 5 * SECOND if n >= 12 else 1, key=n % 12) for n in range(240)]
+    compare(load, engine)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["memory", *flavours()])
+@pytest.mark.parametrize(("own", "shared"), [(Limit("30/m"), Limit(limit=2)), (Limit(limit=2), Limit("30/m"))])
+def test_backlog_does_not_travel_between_the_limits_of_a_handler_and_its_queue(engine, own, shared):
+    rng, load = random.Random(0), Workload(12 * MINUTE, 4, {"send": [own], "queue": [shared]})
+    load.jobs = [Job(str(n), "send", 0, rng.choice([SECOND] * 9 + [10 * SECOND])) for n in range(500)]
+    real = compare(load, engine)
+    settled_ms = 3 * MINUTE
+    claims = sum(at_ms >= settled_ms for at_ms in real.repeated_claims_ms)
+    starts = sum(at_ms >= settled_ms for at_ms in real.starts_ms["send"].values())
+    assert claims <= 3 * starts
