@@ -18,11 +18,11 @@ ASKED_SEEDS = os.environ.get("BATCHQ__TEST_SEEDS")
 
 
 def seeded_runs():
-    """The memory store has the spool's engine. By default, only its first seed is not `slow`."""
+    """The memory store has the spool's engine. By default, only one of its seeds is not `slow`."""
     first, _, last = (ASKED_SEEDS or "0-11").partition("-")
     for kind in ("memory", *flavours()):
         for seed in range(int(first), int(last or first) + 1):
-            is_slow = not ASKED_SEEDS and (kind, seed) != ("memory", 0)
+            is_slow = not ASKED_SEEDS and (kind, seed) != ("memory", 1)
             yield pytest.param(kind, seed, marks=[pytest.mark.slow] if is_slow else [])
 
 
