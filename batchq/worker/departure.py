@@ -139,13 +139,11 @@ class Departure:
             self._log(reason)
 
     def _log(self, reason: Reason) -> None:
-        level: log.Level = "info"
-        why = reason.text
         has_chosen = "keep_worker" in self._settings.sources
         if reason is _CUT_SHORT and not has_chosen and self._slot.take_replacement_warning():
-            level = "warning"
-            why = f"{why}. {_CHOICE}"
-        log.event(level, "recycled", worker=self._slot.worker, pid=os.getpid(), why=why)
+            log.event("warning", "recycled", worker=self._slot.worker, pid=os.getpid(), why=f"{reason.text}. {_CHOICE}")
+        else:
+            log.event("info", "recycled", worker=self._slot.worker, pid=os.getpid(), why=reason.text)
 
     def after_stopped_code(self) -> None:
         """Call if an interrupt was raised in running code, and the handler did not end its job."""
