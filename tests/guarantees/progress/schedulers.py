@@ -22,11 +22,6 @@ SWEEP_MS = 15 * SECOND
 MAX_WAIT_MS, MAX_WAIT_AFTER_CHANGE_MS = 2 * MINUTE, 6 * MINUTE
 
 
-def flow_of(job):
-    """The jobs of a flow have the same limiters."""
-    return job.handler, 0 if job.handler == "other" else job.key
-
-
 class Scheduler:
     def __init__(self, load):
         self.load, self.rules = load, Rules(load)
@@ -73,8 +68,13 @@ class Scheduler:
     def start_worker(self):
         pass
 
+    def flow_of(self, job):
+        """The jobs of a flow have the same limiters, before and after a deployment."""
+        limits = [*self.load.limits.get(job.handler, ()), *self.load.deployed_limits.get(job.handler, ())]
+        return job.handler, job.key if any(limit.key for limit in limits) else None
+
     def line_of(self, job):
-        return self.waiting[flow_of(job)][job.priority, job.group]
+        return self.waiting[self.flow_of(job)][job.priority, job.group]
 
     def heads(self, flow):
         """Return the first job of each of a flow's lines, with the number of its arrival."""
@@ -201,7 +201,7 @@ class OnStore(Scheduler):
         limiters += tuple(limiter_with_cost(limit, f"queue {Q}", [job], {}) for limit in limits.get("queue", ()))
         if self.store.admit(Q, worker, [Admission(claim, limiters)]) == [ResultCode.OK]:
             self._check_waits(job)
-            self._passed_over_ms.pop(flow_of(job), None)
+            self._passed_over_ms.pop(self.flow_of(job), None)
             self.start(worker, job)
         else:
             self.idle.append(worker)
