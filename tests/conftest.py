@@ -31,7 +31,8 @@ from tests.support.servers import Server, Servers, flavours
 from tests.support.startup import python_path
 
 pytest_plugins = [
-    f"tests.support.{name}" for name in ("pools", "outages", "commands", "stores", "harness", "databases", "results")
+    f"tests.support.{name}"
+    for name in ("pools", "outages", "commands", "stores", "harness", "databases", "results", "variants")
 ]
 
 shell.clear_settings()
@@ -45,9 +46,6 @@ os.environ["SPT_NOENV"] = "1"
 if sys.platform == "darwin":
     # The default temporary folder leaves too few of the 104 bytes that the path of a socket may have.
     os.environ.setdefault("PYTEST_DEBUG_TEMPROOT", "/tmp")
-
-# With the default threshold, the garbage collector keeps scanning the collected tests and the imported modules.
-gc.set_threshold(50_000)
 
 # Examples have no time limit. Every run tries the same ones, unless it has --hypothesis-profile=random.
 settings.register_profile("random", deadline=None, suppress_health_check=[HealthCheck.too_slow], derandomize=False)
@@ -85,17 +83,18 @@ def _replace_default_spool(config: pytest.Config) -> None:
 
 
 def _select_default_tests(config: pytest.Config) -> None:
-    """Leave out the tests that start processes, unless this is CI or the command line selects tests."""
+    """Leave out the `gate` and `process` tests, unless this is CI or the command line selects tests."""
     names_paths = config.args_source is not pytest.Config.ArgsSource.TESTPATHS
     is_filtered = config.option.keyword or config.option.markexpr != "not slow"
     if not (names_paths or is_filtered or os.environ.get("CI") == "true"):
-        config.option.markexpr = "not slow and (smoke or not process)"
+        config.option.markexpr = "not slow and not gate and (smoke or not process)"
 
 
 def _compile_package() -> None:
     """Compile batchq once, because the processes that tests start write no bytecode."""
     package = Path(batchq.__file__).parent
-    for folder in (package, package / "spool"):  # compileall does not follow the link
+    # compileall does not follow the link to the spool.
+    for folder in (package, package / "spool", Path(sitecustomize.__file__).parent):
         compileall.compile_dir(folder, quiet=2)
 
 

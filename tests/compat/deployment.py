@@ -14,6 +14,7 @@ from pathlib import Path
 
 import psutil
 
+from tests.support.forked import run_forked
 from tests.support.startup import python_path
 from tests.support.waiting import DEADLINE_S
 
@@ -107,7 +108,12 @@ class Deployment:
         return done.stdout
 
     def cli(self, *args, codes=(0,)):
-        return self.python("-m", "batchq", *args, codes=codes)
+        runs_current_code = self.env["PYTHONPATH"] == python_path() or not self.site.exists()
+        if not runs_current_code or "start" in args:
+            return self.python("-m", "batchq", *args, codes=codes)
+        code, out, err = run_forked(args, b"", self.folder, self.env, DEADLINE_S)
+        assert code in codes, (out + err).decode()
+        return out.decode()
 
     def json(self, *args):
         return [json.loads(line) for line in self.cli(*args, "--json").splitlines()]

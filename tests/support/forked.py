@@ -11,12 +11,11 @@ import tempfile
 from pathlib import Path
 
 CONTEXT = multiprocessing.get_context("forkserver")
-PRELOAD = ["batchq.app", "batchq.cli.params", "batchq.spool.store", "batchq.stores.redis.store", "rich.table", "pytest"]
 
 
 def run_forked(args, stdin, cwd, env, timeout):
     """Return the exit code, stdout and stderr of `batchq ARGS`."""
-    CONTEXT.set_forkserver_preload([*PRELOAD, __name__])
+    CONTEXT.set_forkserver_preload(["tests.support.preloaded", __name__])
     with tempfile.TemporaryDirectory() as folder:
         streams = [Path(folder, name) for name in ("in", "out", "err")]
         streams[0].write_bytes(stdin)

@@ -29,6 +29,7 @@ from batchq.job import Job
 from batchq.stores.factory import open_store
 from tests.support import ROOT
 from tests.support.commands import CommandResult, environment
+from tests.support.forked import run_forked
 from tests.support.pools import STORES, url_of
 from tests.support.servers import Servers
 from tests.support.waiting import DEADLINE_S
@@ -60,6 +61,9 @@ class ImportFolder:
             with environ, chdir(self.folder), redirect_stdout(out), redirect_stderr(err):
                 code = main(args)
             return CommandResult(code, out.buffer.getvalue().decode(), err.buffer.getvalue().decode())
+        if {"-", "/dev/stdin", "start"}.isdisjoint(args) and all(name.startswith("BATCHQ_") for name in env):
+            code, stdout, stderr = run_forked(args, stdin, self.folder, self.env(**env), DEADLINE_S)
+            return CommandResult(code, stdout.decode(), stderr.decode())
         done = subprocess.run(
             self.command(*args),
             input=stdin,

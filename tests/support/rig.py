@@ -23,6 +23,7 @@ from typing import Any, TypeVar
 
 import psutil
 
+import batchq
 from batchq.core.config import Settings, load
 from batchq.core.states import unaccounted
 from batchq.core.store import Store
@@ -204,9 +205,10 @@ class Rig:
 
     def app(self, source: str) -> None:
         """Writes the app's module. The source can use `app`, the exports of `batchq`, `note` and `hold`."""
-        head = (
-            "import signal, subprocess, sys, threading\nfrom batchq import *\n" + WRITER + _HOLD + "\napp = App()\n\n\n"
-        )
+        # Importing every export would load every feature into every pool.
+        exports = ", ".join(name for name in batchq.__all__ if name in f"App {WRITER} {source}")
+        imports = f"import signal, subprocess, sys, threading\nfrom batchq import {exports}\n"
+        head = imports + WRITER + _HOLD + "\napp = App()\n\n\n"
         # A reload may import the module at any moment.
         draft = self.folder / "app.tmp"
         draft.write_text(head + source)
@@ -338,12 +340,12 @@ class Rig:
         """
         masters = {str(pool.pid) for pool in self.pools}
         found = []
-        for process in psutil.process_iter():
-            with contextlib.suppress(psutil.Error):
-                words = process.cmdline()
+        for pid in psutil.pids():
+            with contextlib.suppress(psutil.Error, OSError):
+                words = _command_line(pid)
                 is_ours = orphans.NAME in words and masters & set(words[-2:])
-                if is_ours and str(process.ppid()) not in masters and is_running(process.pid):
-                    found.append(process.pid)
+                if is_ours and str(psutil.Process(pid).ppid()) not in masters and is_running(pid):
+                    found.append(pid)
         return found
 
     def guardian(self, before: int = 0) -> int:
@@ -401,10 +403,22 @@ def check_spool(path: str) -> None:
         assert not found, found
 
 
+def _read_proc(pid: int, name: str) -> bytes:
+    """Every test reads such files of every process, for which psutil is slow."""
+    with open(f"/proc/{pid}/{name}", "rb", buffering=0) as file:
+        return file.read()
+
+
+def _command_line(pid: int) -> list[str]:
+    if sys.platform == "linux":
+        return os.fsdecode(_read_proc(pid, "cmdline")).rstrip("\0").split("\0")
+    return psutil.Process(pid).cmdline()
+
+
 def _has_variable(pid: int, needle: bytes) -> bool:
     """Return whether the process was started with this environment variable."""
     if sys.platform == "linux":
-        return needle in Path(f"/proc/{pid}/environ").read_bytes()
+        return needle in _read_proc(pid, "environ")
     name, _, value = needle.decode().partition("=")
     return bool(psutil.Process(pid).environ().get(name) == value)
 

@@ -4,6 +4,7 @@
 module of batchq is changed when the program imports it. A timeout that a test sets is left as it is.
 """
 
+import gc
 import os
 import sys
 from importlib.machinery import PathFinder, SourceFileLoader
@@ -85,6 +86,14 @@ def run_hidden_module():
         spec.loader.exec_module(module)
 
 
+def collect_garbage_rarely():
+    """Collections take a large part of a short program's time, which is mostly imports. Workers collect as usual."""
+    usual = gc.get_threshold()
+    gc.set_threshold(100_000)
+    os.register_at_fork(after_in_child=lambda: gc.set_threshold(*usual))
+
+
+collect_garbage_rarely()
 sys.meta_path.insert(0, ChangingFinder)
 if __name__ == "sitecustomize":
     run_hidden_module()

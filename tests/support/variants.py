@@ -1,0 +1,47 @@
+"""A pytest plugin that divides a test's stores between the default set, the gate and the matrix.
+
+It marks only variants that come from the shared fixtures, and only if another variant of the test stands for them.
+"""
+
+from collections import defaultdict
+
+import pytest
+
+from tests.support.servers import FLAVOURS
+
+STORE_FIXTURES = ("backend", "place", "rig", "any_url")
+
+
+def _store_of(item):
+    parameters = item.callspec.params if hasattr(item, "callspec") else {}
+    store = next((parameters[name] for name in STORE_FIXTURES if name in parameters), None)
+    return "redis" if store in FLAVOURS else store
+
+
+def _case_of(item):
+    """Return what the variants that differ only in their store have in common."""
+    others = [(name, id(value)) for name, value in item.callspec.params.items() if name not in STORE_FIXTURES]
+    return item.function, *others
+
+
+def _marker_for(item, store, stores):
+    if store == "memory":
+        return "slow" if "spool" in stores else None  # They share their engine.
+    if not stores >= {"spool", "redis"} or item.path.parent.name in ("contract", "chaos"):
+        return None
+    if item.get_closest_marker("process") and not item.get_closest_marker("smoke"):
+        return "slow" if store == "spool" else None
+    return "gate" if store == "redis" else None
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_collection_modifyitems(items):
+    cases = defaultdict(dict)
+    for item in items:
+        store = _store_of(item)
+        if store and not item.get_closest_marker("slow"):
+            cases[_case_of(item)][item] = store
+    for variants in cases.values():
+        for item, store in variants.items():
+            if marker := _marker_for(item, store, set(variants.values())):
+                item.add_marker(marker)
