@@ -36,7 +36,7 @@ test-all: ## Run every test, including those that start processes and the slow o
 
 chaos: ## Run a long simulation, and tests that kill processes: make chaos SEEDS=0-199 SECONDS=60 SEED=7 STORE=spool
 	BATCHQ__TEST_SEEDS=$(or $(SEED),$(SEEDS)) .venv/bin/pytest tests/guarantees $(if $(STORE),-k $(STORE))
-	CHAOS_SECONDS=$(SECONDS) CHAOS_SEED=$(SEED) .venv/bin/pytest -n 0 --timeout 1200 -m "slow or not slow" tests/chaos -s $(if $(STORE),-k $(STORE))
+	CHAOS_SECONDS=$(SECONDS) CHAOS_SEED=$(SEED) .venv/bin/pytest -n 0 --timeout 1200 -m "slow or not slow" -k "chaos$(if $(STORE), and $(STORE))" -s
 
 bench: ## Run the benchmarks and write benchmarks/results: make bench BENCHMARKS="bulk idle"
 	mkdir -p benchmarks/results

@@ -26,6 +26,12 @@ EVERYTHING='.[test,test-apps,dev,docs]'
 micromamba create -y -q -p "$scratch/python" -c conda-forge python==3.11.17 || exit
 PATH=$scratch/python/bin:$PATH
 
+# Each test has a time limit. This one also ends a pytest that hangs outside a test.
+LIMITED='timeout --foreground --verbose --kill-after 1m 90m'
+# Variables that a developer's shell may have. Nothing listens on port 1.
+DEVELOPERS_SHELL='BATCHQ_URL=redis://127.0.0.1:1/0 BATCHQ_APP=missing:app BATCHQ_MAX_PENDING=1'
+DEVELOPERS_SHELL+=' http_proxy=http://127.0.0.1:1 https_proxy=http://127.0.0.1:1 no_proxy= NO_PROXY='
+
 steps=()
 failed_steps=()
 declare -A verdicts
@@ -74,6 +80,8 @@ checkout() {
 readme() {
   local command output
   command=$(grep -x "python3 -m venv .* && .venv/bin/$1" README.md)
+  # Only the program gets the variables, because pip must reach its index.
+  command="${command% && *} && $DEVELOPERS_SHELL $LIMITED .venv/bin/$1"
   output=$(mktemp -p "$scratch")
   "${@:2}" env -u CI PIP_QUIET=1 bash -c "$command" | tee "$output"
   if tail -n 1 "$output" | grep -qE '[0-9]+ warnings?'; then
@@ -81,6 +89,9 @@ readme() {
     return 1
   fi
 }
+
+# pytest ARGUMENT...: run the pytest of .venv.
+pytest() { $LIMITED .venv/bin/pytest "$@"; }
 
 # uv ARGUMENT...: run uv, which is installed on first use.
 uv() {
@@ -94,7 +105,9 @@ uv() {
 # environment PYTHON [INSTALL ARGUMENT]...: create .venv in the current folder. It has pip, which a test needs.
 environment() {
   "$1" -m venv .venv
-  uv pip install -q --compile-bytecode --python .venv "${@:2}"
+  uv pip install -q --python .venv "${@:2}"
+  # The programs that tests start write no bytecode. Some packages include files that do not compile.
+  .venv/bin/python -W ignore -m compileall -qq -j 0 -x '/(tests|stripe|svix|mypyc?|fontTools)/' .venv/lib || true
 }
 
 # pins: print the versions of uv and of the packages in .venv, in the form of constraints.txt.
