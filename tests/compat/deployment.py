@@ -111,7 +111,7 @@ class Deployment:
         runs_current_code = self.env["PYTHONPATH"] == python_path() or not self.site.exists()
         if not runs_current_code or "start" in args:
             return self.python("-m", "batchq", *args, codes=codes)
-        code, out, err = run_forked(args, b"", self.folder, self.env, DEADLINE_S)
+        code, out, err = run_forked([str(arg) for arg in args], b"", self.folder, self.env, DEADLINE_S)
         assert code in codes, (out + err).decode()
         return out.decode()
 
