@@ -285,7 +285,7 @@ def check_spread(times: list[int], low: int, high: int) -> None:
     assert mean == pytest.approx((low + high) / 2, rel=0.01)
 
 
-@pytest.mark.process
+@pytest.mark.gate
 def test_retries_of_simultaneous_failures_are_spread_evenly(monkeypatch) -> None:
     monkeypatch.setattr("batchq.backoff._shared", random.Random(1))
     app = App("memory:")

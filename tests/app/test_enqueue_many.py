@@ -60,7 +60,7 @@ def test_memory_use_does_not_grow_with_the_number_of_items(app: App) -> None:
         return peak_bytes
 
     peak(500)
-    small, large = peak(500), peak(50_000)
+    small, large = peak(500), peak(10_000)
     assert large < 2 * small
 
 

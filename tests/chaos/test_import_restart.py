@@ -36,7 +36,7 @@ def load(number, note):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "rows", [pytest.param(10_000, marks=pytest.mark.process), pytest.param(1_000_000, marks=pytest.mark.slow)]
+    "rows", [pytest.param(10_000, marks=pytest.mark.process), pytest.param(1_000_000, marks=pytest.mark.chaos)]
 )
 def test_every_row_is_accounted_for(rows, tmp_path):
     (tmp_path / "tasks.py").write_text(TASKS)

@@ -25,7 +25,7 @@ def work():
 # Each wait has its own deadline, so the long run needs none for all its rounds together.
 @on_redis
 @pytest.mark.parametrize(
-    "rounds", [3, pytest.param(80, marks=[pytest.mark.slow, pytest.mark.timeout(0)])], ids=["short", "full"]
+    "rounds", [3, pytest.param(80, marks=[pytest.mark.chaos, pytest.mark.timeout(3600)])], ids=["short", "full"]
 )
 def test_kill_during_a_reload_loses_no_job_and_uses_no_attempt(rig: Rig, rng: random.Random, rounds: int) -> None:
     rig.app(APP)

@@ -69,8 +69,9 @@ def disturb(rig: Rig, pools: list[Pool], stopped: set[int], rng: random.Random) 
     return f"{action}-{'master' if pid == pool.pid else 'worker'}"
 
 
+@pytest.mark.slow_variants("spool")
 @pytest.mark.parametrize(
-    "seconds", [3.0, pytest.param(60.0, marks=[pytest.mark.slow, pytest.mark.timeout(400)])], ids=["short", "full"]
+    "seconds", [3.0, pytest.param(60.0, marks=[pytest.mark.chaos, pytest.mark.timeout(400)])], ids=["short", "full"]
 )
 def test_each_job_completes_once_despite_random_signals(rig: Rig, rng: random.Random, seconds: float) -> None:
     seconds = float(os.environ.get("CHAOS_SECONDS") or seconds) if seconds < 60 else seconds

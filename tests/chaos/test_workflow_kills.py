@@ -57,8 +57,9 @@ def submit_random(app, queues, rng):
     return flow, dict(zip(steps, values, strict=True)), jobs
 
 
+@pytest.mark.slow_variants("spool|cluster")
 @pytest.mark.parametrize(
-    ("rounds", "graphs"), [(2, 15), pytest.param(20, 50, marks=[pytest.mark.slow, pytest.mark.timeout(1800)])]
+    ("rounds", "graphs"), [(2, 15), pytest.param(20, 50, marks=[pytest.mark.chaos, pytest.mark.timeout(1800)])]
 )
 def test_random_workflows_complete_each_step_once_despite_kills(deployment, rng, rounds, graphs):
     rig, app, queues = deployment

@@ -45,6 +45,7 @@ def test_herd_option_compares_retries_with_and_without_jitter(run: Run) -> None:
     assert all(len(line) <= 80 for line in out.splitlines())
 
 
+@pytest.mark.slow_variants("png")
 @pytest.mark.parametrize("kind", ["svg", "png"])
 def test_image_is_written_in_the_requested_format(run: Run, here: Path, kind: str) -> None:
     require("matplotlib")

@@ -112,6 +112,7 @@ BROKEN = {
 }
 
 
+@pytest.mark.slow_variants("command1-(?!raises)")
 @pytest.mark.parametrize("fault", BROKEN)
 @pytest.mark.parametrize("command", [("check",), ("start", "-n", "1")])
 def test_import_failure_shows_only_the_users_frames(run: Run, here: Path, fault: str, command: tuple[str, ...]) -> None:

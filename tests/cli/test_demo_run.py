@@ -74,6 +74,7 @@ def _check(found: dict[str, Any]) -> None:
     assert found["late_ms"]["median"] >= 0
 
 
+@pytest.mark.slow  # The gate runs this command as a step of its own.
 @pytest.mark.process
 def test_demo_on_a_temporary_spool_succeeds_and_leaves_no_files(tmp_path: Path) -> None:
     done = _batchq(tmp_path, "demo")

@@ -96,6 +96,7 @@ def test_commands_keep_ids_errors_and_reasons(scene: JobFactory, url: str, print
         assert not columns or max(map(len, text.splitlines())) <= columns, text
 
 
+@pytest.mark.slow_variants("160")
 @pytest.mark.parametrize("columns", [80, 160])
 @pytest.mark.process
 def test_tables_fit_the_terminal_and_ids_stay_whole(scene: JobFactory, url: str, here: Path, columns: int) -> None:

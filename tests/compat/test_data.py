@@ -60,6 +60,7 @@ def test_data_reads_as_it_did_in_the_release(released, app, deployment):
     assert_unchanged(app, deployment, released)
 
 
+@pytest.mark.slow_variants("304bdf9|6c74185|e239c0e|adcb45b|83f77bb")
 def test_jobs_in_every_state_finish(released, app, deployment):
     assert_jobs_finish(app, deployment)
 

@@ -37,6 +37,7 @@ print("loaded")
 """
 
 
+@pytest.mark.slow_variants("304bdf9|8499bda|6c74185|e239c0e|adcb45b|83f77bb")
 @pytest.mark.parametrize("release", RELEASES)
 @pytest.mark.process
 def test_released_pickles_load(tmp_path, release):

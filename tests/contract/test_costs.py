@@ -11,6 +11,7 @@ from batchq.core.states import ResultCode, State
 from batchq.job import Buried, Completed
 from tests.contract.admissions import acknowledge, claim_and_admit, failed, limiter_state
 from tests.support.operations import Q, a_job, an_error, listed, put, read, register_worker, take
+from tests.support.variants import seeds
 
 TOKENS = LimiterSpec("tokens", rate=100, period_ms=60_000, cost=0)
 WINDOW_MS = 60_100
@@ -185,7 +186,7 @@ def test_idle_limiter_leaves_nothing_behind(store, backend, clock):
     assert backend.limiter_entries(store, Q) == 0
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", seeds(4, in_gate=1))
 def test_two_quotas_and_a_concurrency_limit_hold_and_every_job_runs(store, clock, seed):
     rng, names = random.Random(seed), (chr(0x100 + n) for n in range(1000))
     limiters = rng.sample(

@@ -141,6 +141,7 @@ def crash():
 """
 
 
+@pytest.mark.slow_variants("threads")
 @pytest.mark.process
 @pytest.mark.parametrize(("from_logs", "flags"), [("", ()), ("1", ("-c", "4", "--threads"))], ids=["sync", "threads"])
 def test_a_pool_reports_each_death_once_to_sentry_and_to_dictconfig_handlers(tmp_path, from_logs, flags):

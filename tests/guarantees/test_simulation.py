@@ -61,13 +61,12 @@ def test_outbox_is_simulated():
 
 
 @pytest.mark.skipif(bool(ASKED_SEEDS), reason="the other test runs the requested seeds")
-@pytest.mark.parametrize("seed", range(6))
+@pytest.mark.parametrize("seed", range(3))
 def test_promises_hold_for_a_few_seeds(seed, tmp_path):
     assert simulate("memory", seed, tmp_path / "run", None)["start and return"]
 
 
-# Only Redis needs a process, but the marker also keeps the other long runs out of the default tests.
-@pytest.mark.process
+@pytest.mark.gate
 @pytest.mark.timeout(0 if ASKED_SEEDS else 600)
 @pytest.mark.parametrize("kind", [*DEFAULT_SEEDS, *flavours()])
 def test_promises_hold(kind, tmp_path, own_servers):

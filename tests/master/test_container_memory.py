@@ -123,6 +123,7 @@ def short(): ...
 """ + override("batchq.worker.suspects", SNOOZE_S=0.1)
 
 
+@pytest.mark.slow_variants("threads")
 @on_redis
 @pytest.mark.parametrize("workers", [("-n", "3"), ("--concurrency", "3", "--threads")], ids=["processes", "threads"])
 def test_jobs_that_were_lost_together_twice_run_apart_even_in_different_queues(rig, workers):

@@ -35,6 +35,7 @@ def claims_of(rig: Rig, pool: Pool) -> int:
     return sum(entry.pid in pids for entry in rig.ledger.starts())
 
 
+@pytest.mark.slow_variants("refused")
 @pytest.mark.parametrize("how", ["dropped", "refused"])
 def test_disconnected_host_loses_its_jobs_to_another_and_resumes_after_reconnecting(
     serve: Serve, rig_on: RigOn, how: str

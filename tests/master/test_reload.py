@@ -182,6 +182,7 @@ def test_reload_keeps_the_pool_size_quiet_mode_and_running_time_limits(rig: Rig)
     assert pool.stop() == 0
 
 
+@pytest.mark.slow_variants("reloading|took_over")
 @on_spool
 @pytest.mark.parametrize("phase", ["reloading", "importing", "took_over"])
 def test_stop_during_a_reload_is_not_lost(rig: Rig, phase: str) -> None:
@@ -215,7 +216,7 @@ def claimers(board: Scoreboard) -> int:
 
 @on_redis
 @pytest.mark.parametrize(
-    "reloads", [2, pytest.param(60, marks=[pytest.mark.slow, pytest.mark.timeout(0)])], ids=["short", "full"]
+    "reloads", [2, pytest.param(60, marks=[pytest.mark.chaos, pytest.mark.timeout(3600)])], ids=["short", "full"]
 )
 def test_reloads_under_load_run_each_job_once_and_keep_capacity(rig: Rig, reloads: int) -> None:
     write(rig, "1")

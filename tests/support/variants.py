@@ -1,8 +1,9 @@
-"""A pytest plugin that divides a test's stores between the default set, the gate and the matrix.
+"""A pytest plugin that divides a test's variants between the default set, the gate and the matrix.
 
-It marks only variants that come from the shared fixtures, and only if another variant of the test stands for them.
+A variant is marked for its store only if that comes from a shared fixture, and another variant stands for it.
 """
 
+import re
 from collections import defaultdict
 
 import pytest
@@ -10,6 +11,11 @@ import pytest
 from tests.support.servers import FLAVOURS
 
 STORE_FIXTURES = ("backend", "place", "rig", "any_url")
+
+
+def seeds(count, *, in_gate):
+    """Return seeds for `parametrize`, of which all but the first few are slow."""
+    return [*range(in_gate), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(in_gate, count))]
 
 
 def _store_of(item):
@@ -32,6 +38,14 @@ def _marker_for(item, store, stores):
     if item.get_closest_marker("process") and not item.get_closest_marker("smoke"):
         return "slow" if store == "spool" else None
     return "gate" if store == "redis" else None
+
+
+def pytest_itemcollected(item):
+    if item.get_closest_marker("chaos"):
+        item.add_marker("slow")
+    marker = item.get_closest_marker("slow_variants")
+    if marker and re.search(marker.args[0], item.callspec.id):
+        item.add_marker("slow")
 
 
 @pytest.hookimpl(tryfirst=True)

@@ -16,6 +16,7 @@ def test_idle_pool_stops_without_waiting_for_a_broken_queue(redis_server, rig_on
     assert not pool.lines("not_given_back")
 
 
+@pytest.mark.slow_variants("attempts|leases")
 @pytest.mark.parametrize("name", ["delayed", "attempts", "leases"])
 def test_a_burst_runs_all_healthy_jobs_and_then_fails(redis_server, rig_on, name):
     rig = rig_on(redis_server)

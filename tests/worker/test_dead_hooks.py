@@ -161,6 +161,7 @@ def test_killed_hook_is_retried_a_limited_number_of_times_and_survives_a_restart
     assert not list(rig.folder.glob("pool.pid*"))
 
 
+@pytest.mark.slow_variants("-4$")
 @pytest.mark.parametrize("concurrency", ["1", "4"])
 def test_hook_survives_the_loss_of_its_host(redis_rig: Rig, concurrency: str) -> None:
     """There is no scoreboard file, so only the store knows of the call."""

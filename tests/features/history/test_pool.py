@@ -30,6 +30,7 @@ def crashes(name):
 """
 
 
+@pytest.mark.slow_variants("-1$")
 @pytest.mark.parametrize("concurrency", ["1", "8"])
 def test_pool_records_logs_per_run_and_counts_per_handler(rig, concurrency):
     rig.app(APP)

@@ -128,7 +128,8 @@ class Loader:
                 self.reap(session.id, *killed.args)
 
     def reap(self, worker, how="idle"):
-        policy = RecoverySettings(lambda claim: describe(self.app).retry_options(claim, 4), 99, self.max_crashes, True)
+        description = describe(self.app)
+        policy = RecoverySettings(lambda claim: description.retry_options(claim, 4), 99, self.max_crashes, True)
         runs = [SimpleNamespace(started_ms=1, in_progress=True, is_of=lambda claim: True)] if how == "running" else []
         reap(
             self.store,

@@ -17,6 +17,7 @@ from arro3.io import write_parquet
 
 from batchq import App, ConfigError, Dead
 from batchq.features.imports.corrections.spreadsheet import is_reformatted, is_same_text
+from tests.support.variants import seeds
 
 pytestmark = pytest.mark.filterwarnings("ignore:.*keep their original value")
 
@@ -113,7 +114,7 @@ def random_cell(rng, kind, locale):
     return amount if locale == "us" else amount.replace(".", ","), amount if kind == "decimal" else float(amount)
 
 
-@pytest.mark.parametrize("seed", range(48))
+@pytest.mark.parametrize("seed", seeds(48, in_gate=8))
 @pytest.mark.filterwarnings("ignore:.*rows no longer fail")  # It imports a table twice.
 def test_each_row_arrives_once_with_the_right_values_or_stays_failed(app, seed):
     rng = random.Random(seed)

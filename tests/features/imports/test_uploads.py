@@ -124,6 +124,7 @@ def test_unique_keys_of_owners_do_not_collide(spool):
     assert [one.summary.counts.enqueued for one in uploads] == [1, 1, 0]
 
 
+@pytest.mark.slow_variants("csv-a|json-b|extra-a")
 @pytest.mark.parametrize("host", "ab")
 @pytest.mark.parametrize("kind", ["csv", "json", "extra"])
 def test_import_survives_a_new_parameter(spool, host, kind):

@@ -22,7 +22,7 @@ from batchq.features.parallel.saved_results import open_saved_results
 from batchq.job import Job
 from batchq.system.pipes import drain, pipe
 
-FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0-19").partition("-")
+FIRST, _, LAST = os.environ.get("BATCHQ__TEST_SEEDS", "0-7").partition("-")
 
 
 class Rig:

@@ -20,6 +20,7 @@ def cluster(starts_processes):
     cluster.stop()
 
 
+@pytest.mark.slow_variants("killed")
 @pytest.mark.parametrize("failure", [killed, hanging])
 def test_other_queues_keep_their_jobs_and_leases(cluster, tmp_path, prefix, failure):
     down, moving, good = queues = queues_apart(cluster, prefix)

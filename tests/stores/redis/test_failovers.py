@@ -126,7 +126,7 @@ def test_replica_that_is_down_is_not_waited_for(flavour, request):
 
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize(
-    "failovers", [pytest.param(2, marks=pytest.mark.process), pytest.param(20, marks=pytest.mark.slow)]
+    "failovers", [pytest.param(2, marks=pytest.mark.process), pytest.param(20, marks=pytest.mark.chaos)]
 )
 def test_no_accepted_job_is_lost(topology, failovers, spool):
     refs, stop = [], threading.Event()

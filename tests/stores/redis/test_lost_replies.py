@@ -74,6 +74,7 @@ def test_disconnect_around_any_reply_loses_and_duplicates_no_job(
     assert _run_each(redis_server, prefix, side, range(1, reply_count + 1), fault) == reply_count
 
 
+@pytest.mark.slow_variants("soon|last")
 @pytest.mark.parametrize("after", [1, 4, None], ids=["soon", "later", "last"])
 @pytest.mark.process
 def test_request_that_arrives_after_its_retry_loses_and_duplicates_no_job(
