@@ -97,6 +97,7 @@ def test_delay_is_whole_never_negative_and_within_its_range(policy: Curve, attem
     assert policy.base_ms(attempt) <= policy.cap_ms
 
 
+@pytest.mark.gate
 @given(curves(), ATTEMPTS)
 def test_cap_is_applied_before_jitter(policy: Curve, attempt: int) -> None:
     _, high = policy.range_ms(attempt)

@@ -42,6 +42,7 @@ def test_generated_id_has_22_alphanumeric_characters_and_is_a_valid_job_id() -> 
     assert check_id(made) == made
 
 
+@pytest.mark.gate
 def test_ids_sort_in_creation_order() -> None:
     made = [new_id() for _ in range(100_000)]
     assert made == sorted(made)
@@ -58,6 +59,7 @@ def test_id_starts_with_its_creation_time_in_base_62() -> None:
     assert before <= number <= after
 
 
+@pytest.mark.gate
 def test_ids_stay_ordered_when_the_clock_goes_back(monkeypatch: pytest.MonkeyPatch) -> None:
     """200,000 ids overflow the counter into the next millisecond."""
     now = 1_800_000_000_000_000_000
@@ -169,6 +171,7 @@ def test_serialized_job_contains_only_the_given_fields() -> None:
     }
 
 
+@pytest.mark.gate
 @given(st.text(max_size=20), st.lists(st.integers(-(2**63), 2**64 - 1), max_size=4), st.integers(0, 2**41))
 def test_stamp_row_prepends_the_timestamps(job: str, args: list[int], now: int) -> None:
     row = pack_row(job, args)

@@ -32,6 +32,7 @@ def test_type_checkers_see_the_same_public_names_as_the_interpreter():
     assert {name for name in for_types if not name.startswith("batchq._")} == at_run_time
 
 
+@pytest.mark.gate
 def test_no_test_module_or_conftest_is_imported():
     imports = [(path.name, name) for path in (ROOT / "tests").rglob("*.py") for name in imported_names(path)]
     parts = [(file, part) for file, name in imports if name.startswith("tests.") for part in name.split(".")]

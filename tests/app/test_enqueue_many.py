@@ -41,6 +41,7 @@ def test_empty_iterable_makes_no_store_call(deliver: Any, recorder: RecordingSto
     assert recorder.calls == []
 
 
+@pytest.mark.gate
 def test_memory_use_does_not_grow_with_the_number_of_items(app: App) -> None:
 
     class DiscardingStore(RecordingStore):

@@ -249,6 +249,7 @@ TEXT = "é" * (1 << 20)
 TOO_LARGE = [TEXT, {"text": TEXT, "not a tag": LOOKALIKE}, [TEXT, LARGE, math.inf, LOOKALIKE]]
 
 
+@pytest.mark.gate
 def test_any_value_that_is_too_large_goes_to_a_blob(app, jobs, folder):
     work = echo(app)
     for value in TOO_LARGE:

@@ -10,7 +10,7 @@ from tests.support import ROOT
 from tests.support.dependencies import require
 from tests.support.servers import Server, flavours
 
-pytestmark = [pytest.mark.process, pytest.mark.smoke]
+pytestmark = pytest.mark.process
 
 # Per job or step: executed lines of batchq, system calls and SQL statements, Redis commands including those in scripts,
 # and bytes sent to Redis. Last, the total of scripts that a worker links after the fork. Each budget is about 5% above

@@ -69,6 +69,7 @@ def printed(monkeypatch, capsys):
     return call
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("columns", [40, 60, 80, 120])
 def test_no_required_cell_is_lost_in_any_table(printed, columns) -> None:
     random = Random(columns)

@@ -247,6 +247,7 @@ def test_forked_child_uses_its_own_connection_and_keys(open_app, proxy):
     assert (pending(app), proxy.connections) == ([0, 1, 2, 3, 4], 2)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("receive_bytes", [256, 3], ids=["success", "resumed"])
 def test_exception_at_any_line_leaves_no_unread_reply(open_app, redis_server, monkeypatch, receive_bytes):
     app = open_app(redis_server.url)

@@ -134,6 +134,7 @@ def test_fork_without_hooks_resets_ids_locks_and_threads(server, state):
     assert len(stored_ids()) == 4 * 4
 
 
+@pytest.mark.slow_variants("-up")
 @pytest.mark.process
 @pytest.mark.parametrize("state", ["up", "down"])
 @pytest.mark.parametrize("program", COMMANDS)

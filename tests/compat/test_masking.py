@@ -89,6 +89,7 @@ def old_history(old_masking):
     return module
 
 
+@pytest.mark.gate
 @given(urls=st.lists(texts, min_size=3))
 @example(urls=[f"https://example.com/{'a' * length}/\ud800" for length in (19, 20)])
 def test_texts_are_masked_as_in_the_release(old_masking, urls):
@@ -99,6 +100,7 @@ def test_texts_are_masked_as_in_the_release(old_masking, urls):
         assert masking.mask_response(text, url, {}) == old_masking.mask_response(text, url, {})
 
 
+@pytest.mark.gate
 @given(args=st.lists(values, max_size=3), kwargs=st.dictionaries(keys, values, max_size=3), options=options)
 @example(args=[{"$batchq": "float", "value": "nan"}], kwargs={}, options={"typed": ["+args[0]"]})
 @example(args=[], kwargs={"headers": {"Cookie": "hunter2"}, "query": "key=hunter2"}, options={})

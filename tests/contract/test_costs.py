@@ -66,6 +66,7 @@ def test_waiting_job_is_woken_when_enough_of_the_window_has_passed(store, clock)
     assert read(store, "f1").attempts == 1
 
 
+@pytest.mark.gate
 def test_costly_job_waits_for_more_admissions_than_one_call_reads(store, clock):
     wide = TOKENS._replace(rate=150)
     for n in range(150):
@@ -186,6 +187,7 @@ def test_idle_limiter_leaves_nothing_behind(store, backend, clock):
     assert backend.limiter_entries(store, Q) == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", seeds(4, in_gate=1))
 def test_two_quotas_and_a_concurrency_limit_hold_and_every_job_runs(store, clock, seed):
     rng, names = random.Random(seed), (chr(0x100 + n) for n in range(1000))

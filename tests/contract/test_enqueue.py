@@ -172,6 +172,7 @@ def test_jobs_due_in_the_same_millisecond_keep_their_arrival_order(store: Store,
     assert listed(store, State.PENDING) == ["before", *ids, "after"]
 
 
+@pytest.mark.gate
 def test_more_than_4096_jobs_due_in_the_same_millisecond_keep_their_order(store: Store) -> None:
     """Once the sequence counter is exhausted, the order comes from the time-ordered generated ids."""
     due_ms = store.now_ms() + 50_000

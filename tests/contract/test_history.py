@@ -85,6 +85,7 @@ def test_acknowledgement_too_large_for_one_call_keeps_every_run(backend):
     assert outcomes_by_id(store) == {claim.id: "retried" for claim in claims} | {last.id: "dead"}
 
 
+@pytest.mark.gate
 def test_many_runs_stay_within_the_size_limit_without_evicting_rare_ones(store, clock):
     [rare] = run_jobs(store, 1, "rare")
     acknowledge(store, [Buried(active(store, "failed"), "buried", an_error())], "flood")
@@ -109,6 +110,7 @@ def test_old_runs_are_deleted_and_only_their_gap_is_left(backend, store, clock):
     assert [(gap.handler, gap.kind) for gap in find(store, RunFilter()).gaps] == [("send", "completed")]
 
 
+@pytest.mark.gate
 def test_search_reports_the_gaps_that_could_have_had_a_match(store, clock):
     run_jobs(store, 1, "rare")
     assert find(store, RunFilter()).gaps == []

@@ -204,6 +204,7 @@ def count_work(backend, store, servers, action):
     return len(steps)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "backlog",
     [

@@ -312,6 +312,7 @@ def test_removing_a_limiter_wakes_its_waiting_jobs_a_hundred_at_a_time(store: St
     assert store.gates(Q) == []
 
 
+@pytest.mark.gate
 def test_one_promote_wakes_at_most_a_thousand_jobs(store: Store, clock: Backend) -> None:
     register_worker(store)
     limiters = [LimiterSpec(f"g{n:02d}", rate=100, period_ms=60_000) for n in range(12)]

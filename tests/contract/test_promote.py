@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from batchq.core.states import State
 from batchq.core.store import RetentionPeriods, Store
 from batchq.job import Completed, Promoted
@@ -78,6 +80,7 @@ def test_promoted_jobs_go_to_the_tail_of_their_priority(store: Store, clock: Bac
     assert listed(store, State.PENDING) == ["r5", "d1", "d3", "d7", "r0", "d0", "d4", "d6", "m5", "d2", "d5"]
 
 
+@pytest.mark.gate
 def test_default_limit_is_a_thousand(store: Store, clock: Backend) -> None:
     ids = [f"a{n}" for n in range(1300)]
     for start in range(0, 1300, 480):

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Completed, Released
@@ -62,6 +64,7 @@ def test_released_job_goes_to_the_front_of_its_own_priority(store: Store) -> Non
     assert [claim.id for claim in take(store, want=20)] == ["p5", "p5b", "p5c", "p0", "p0b", "p0c", "m5", "m5b", "m5c"]
 
 
+@pytest.mark.gate
 def test_release_larger_than_one_store_call_keeps_its_order(store: Store) -> None:
     register_worker(store)
     ids = [f"a{n}" for n in range(1150)]

@@ -126,6 +126,7 @@ def test_job_whose_result_expired_cannot_be_requeued(store: Store, clock: Backen
     assert store.requeue(Q, ["a"]).codes == [ResultCode.UNKNOWN]
 
 
+@pytest.mark.gate
 def test_requeue_accepts_more_ids_than_fit_one_store_call(store: Store) -> None:
     register_worker(store)
     ids = [f"a{n}" for n in range(1000)]

@@ -47,6 +47,7 @@ def test_a_change_waits_for_an_unfinished_job(store):
     assert set(store.schedules(Q)) == {"dead", "completed"}
 
 
+@pytest.mark.gate
 def test_masters_that_restart_in_turn_enqueue_each_tick_once(store, clock):
     masters = [master(store, every=1) for _ in range(3)]
     for n in range(1, 31):
@@ -153,6 +154,7 @@ def test_clock_set_back_neither_repeats_ticks_nor_stalls_the_schedule(store, clo
         assert counts(store) == (runs, 0, 0)
 
 
+@pytest.mark.gate
 def test_all_schedules_run_when_they_exceed_one_store_call(store, clock):
     tick(clock, master(store, [f"s{n}" for n in range(260)], every=1))
     assert [one.runs for one in list_schedules(store)] == [1] * 260

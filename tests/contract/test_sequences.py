@@ -136,6 +136,7 @@ def test_sequence_continues_after_a_death_and_a_requeue_goes_last(store):
     assert drain(store) == [["a1"], ["a2"], ["a0"]]
 
 
+@pytest.mark.gate
 def test_jobs_that_are_requeued_together_keep_their_order(store, clock):
     ids = [f"a{n}" for n in range(MAX_JOBS + 20)]
     store.enqueue(Q, [step(job_id, {"deadline": store.now_ms() + 1000}) for job_id in ids])

@@ -49,6 +49,7 @@ def test_large_acknowledgement_returns_a_code_for_every_outcome(store: Store, ou
     assert listed(store, State.ACTIVE) == []
 
 
+@pytest.mark.gate
 def test_call_with_an_idempotency_key_is_limited_to_max_jobs(store: Store) -> None:
     assert (
         store.enqueue(Q, [a_job(f"j{n}") for n in range(MAX_JOBS)], IdempotencyKey("stream", 1)).codes

@@ -35,6 +35,7 @@ def test_every_option_that_reaches_the_store_is_drawn():
     assert of_calls - DRAWN.keys() == {"queue"}
 
 
+@pytest.mark.gate
 @pytest.mark.timeout(0 if ASKED_SEEDS else 300)
 def test_store_agrees_with_the_model_and_keeps_its_guarantees(backend, host_clock, tmp_path):
     seen = Counter()

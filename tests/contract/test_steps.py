@@ -193,6 +193,7 @@ def test_only_an_id_from_a_caller_is_remembered_with_or_without_signals(store):
     assert store.enqueue(Q, [a_job("c", given=True)]).codes == [ResultCode.OK]
 
 
+@pytest.mark.gate
 def test_the_number_and_size_of_signals_are_limited(store):
     put(store, "a", "b")
     large = "x" * (steps.MAX_SIGNAL_BYTES - 100)

@@ -6,6 +6,8 @@ import random
 import threading
 from collections import Counter
 
+import pytest
+
 from batchq.core.states import ResultCode, State
 from batchq.core.store import Store
 from batchq.job import Claim, Completed, Outcome
@@ -75,6 +77,7 @@ def test_each_operation_increments_its_total(store: Store, clock: Backend) -> No
     assert store.stats(Q).counts == {"pending": 6, "delayed": 0, "active": 0, "completed": 0, "dead": 2}
 
 
+@pytest.mark.gate
 def test_totals_account_for_every_job_during_random_operations(store: Store, clock: Backend) -> None:
     rng = random.Random(20260101)
     workers = [register_worker(store, f"w{n}") for n in range(3)]

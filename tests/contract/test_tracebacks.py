@@ -41,6 +41,7 @@ def test_each_job_shows_its_own_traceback(store: Store, clock: Backend) -> None:
         assert list(read(store, id).errors) == list(map(orjson.loads, errors))
 
 
+@pytest.mark.gate
 def test_many_distinct_tracebacks_are_all_kept(store: Store) -> None:
     register_worker(store)
     ids = [id for _ in range(3) for id in put(store, *(a_job() for _ in range(400)))]
@@ -124,6 +125,7 @@ def test_shared_tracebacks_are_deleted_with_age_and_with_the_last_job(backend: B
     assert not client.exists(f"{backend.opened[store]}:{{{Q}}}:traced")
 
 
+@pytest.mark.gate
 def test_old_tracebacks_seen_only_once_make_room_for_new_ones(backend: Backend) -> None:
     store = backend.open()
     assert redis_hash(backend, store, "traces") == {}

@@ -67,6 +67,7 @@ PARTS = ("https://", "HTTP://", "redis://", "a1B2c3D4e5", "a1B2c3D4e5" * 2, "tok
 texts = strategies.lists(strategies.sampled_from(PARTS), max_size=10).map("".join)
 
 
+@pytest.mark.gate
 @settings(max_examples=300)
 @given(texts, texts)
 def test_check_for_plain_urls_never_changes_what_is_masked(target, text):

@@ -171,6 +171,7 @@ def test_middleware_scopes_unique_and_debounce_keys():
             handlers[0].enqueue(7)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("where", ["setting", "handler", "call"])
 def test_unlimited_attempts_retry_until_the_job_succeeds(where):
     given = {place: {"max_attempts": "unlimited"} if place == where else {} for place in ("setting", "handler", "call")}

@@ -62,11 +62,13 @@ def same(one: Any, two: Any) -> bool:
     return bool(one == two)
 
 
+@pytest.mark.gate
 @given(JSON)
 def test_json_values_arrive_unchanged(value: Any) -> None:
     assert same(orjson.loads(pack(value)), value)
 
 
+@pytest.mark.gate
 @given(JSON)
 def test_parse_reads_what_pack_wrote(value: Any) -> None:
     assert same(parse(pack(value)), value)
@@ -228,6 +230,7 @@ def test_parse_of_arbitrary_bytes_raises_only_value_error(data: bytes) -> None:
     assert same(orjson.loads(pack(value)), value)
 
 
+@pytest.mark.gate
 @given(JSON)
 def test_parse_agrees_with_the_standard_library(value: Any) -> None:
     assert same(parse(json.dumps(value)), value)

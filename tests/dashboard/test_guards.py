@@ -40,6 +40,7 @@ def test_refusal_explains_a_proxy_that_replaces_the_host(client):
     assert "at http://jobs.test, but the request was addressed to localhost. If a proxy" in response.text
 
 
+@pytest.mark.gate
 def test_read_only_mode_refuses_and_hides_actions(app):
     app.echo.enqueue()
     client = connect(app, read_only=True)

@@ -26,6 +26,7 @@ def test_empty_pages_show_a_message(client):
         assert f"No {page}" in client.text(f"/{page}")
 
 
+@pytest.mark.gate
 def test_user_text_is_escaped_and_passwords_are_masked(app, jobs, client):
     text = f"{HTML} pg://me:hunter2@db"
     done, retrying = app.echo.enqueue(text), app.fail.enqueue(text)

@@ -66,6 +66,7 @@ def crawl(client):
     return found
 
 
+@pytest.mark.gate
 def test_no_page_shows_what_the_hook_removes(app, secrets):
     leaks = {re.match(r"\./([\w-]*)", url)[1] for url, text in crawl(connect(app)).items() if SECRET in text}
     assert leaks >= {
@@ -82,6 +83,7 @@ def test_no_page_shows_what_the_hook_removes(app, secrets):
     assert client.press("/limits", "Open circuit") == "Opened limited:(hidden) for an hour."
 
 
+@pytest.mark.gate
 def test_documented_hook_clears_every_field_with_user_data(app, logs_arguments):
     [example] = [block.text for block in blocks(DOCS / "dashboard.md", "python") if "def redact" in block.text]
     exec(example, namespace := {})
@@ -113,6 +115,7 @@ def test_documented_hook_clears_every_field_with_user_data(app, logs_arguments):
     assert [url for url, text in pages.items() if SECRET in text] == []
 
 
+@pytest.mark.gate
 def test_filters_cannot_confirm_a_guess_of_a_hidden_value(app, secrets):
     def answers(client, text):
         filters = [f"{name}={text}" for name in ("search", "error", "job_group", "sequence")] + [f"argument=0={text}"]

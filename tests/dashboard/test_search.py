@@ -25,6 +25,7 @@ def all_pages(client, page, **params):
         params |= reply["next_page"]
 
 
+@pytest.mark.gate
 @pytest.mark.slow_variants("spool|memory")
 @pytest.mark.parametrize("exact_count", [1, 60])
 def test_exact_matches_come_first_and_paging_loses_nothing(app, jobs, client, exact_count):

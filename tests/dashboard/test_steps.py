@@ -204,6 +204,7 @@ def test_restart_and_edit_choose_which_steps_run_again(app, client, jobs, calls)
     assert "".join(calls) == "abc" + "bc" + "d" + "ad"
 
 
+@pytest.mark.gate
 def test_long_timeline_is_paged(app, client, jobs):
     _, page = start(jobs, app.doomed, ["page"] * 5000)
     assert "4,951 to 5,000 of 5,000" in client.text(page)
@@ -234,6 +235,7 @@ def test_redact_hook_must_ask_for_step_values(app, jobs, hook, shown):
     assert [found["steps"][0]["value"], found["steps"][1]["error"], found["signals"][0]["value"]] == shown
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("hook", [None, lambda job: job])
 def test_suspended_job_is_neither_a_failure_nor_backlog(app, jobs, calls, hook):
     client = connect(app, redact=hook)

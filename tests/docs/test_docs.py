@@ -277,6 +277,7 @@ def test_entry_pages_link_to_existing_files() -> None:
             assert (page.parent / target).exists(), (page.name, target)
 
 
+@pytest.mark.gate
 def test_messages_and_comments_name_existing_pages() -> None:
     folders = ("batchq", "lua", "spool", "deploy", "examples", "benchmarks")
     files = [path for folder in folders for path in (ROOT / folder).rglob("*") if path.suffix in TEXT_SUFFIXES]
@@ -367,6 +368,7 @@ def _add_pair(found: dict[str, set[str]], pair: ast.Tuple) -> None:
     found[ended].add("warning")
 
 
+@pytest.mark.gate
 def test_log_reference_matches_the_logged_events_and_levels() -> None:
     rows = re.findall(r"^\| (`[\w`, ]+) \| ([\w, ]+) \|", (DOCS / "reference" / "logs.md").read_text("utf-8"), re.M)
     documented = {name: set(levels.split(", ")) for names, levels in rows for name in re.findall(r"\w+", names)}

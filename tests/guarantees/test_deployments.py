@@ -166,6 +166,7 @@ def simulate(seed, changes, is_patched):
     return simulation
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seeds", SEEDS)
 def test_after_one_change_a_job_does_what_the_old_or_the_new_code_means_or_is_parked(seeds):
     seen = Counter()
@@ -178,6 +179,7 @@ def test_after_one_change_a_job_does_what_the_old_or_the_new_code_means_or_is_pa
     assert len(seen) == 10, seen
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seeds", SEEDS)
 @pytest.mark.parametrize("is_patched", [False, True])
 def test_after_many_changes_a_job_goes_on_from_its_last_call_or_is_parked(seeds, is_patched):

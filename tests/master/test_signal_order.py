@@ -88,6 +88,7 @@ def test_signals_keep_their_order_while_the_master_blocks_them_to_fork() -> None
         forking.communicate()
 
 
+@pytest.mark.gate
 def test_signal_is_not_lost_after_a_flood_fills_the_pipe(signals: Signals) -> None:
     for _ in range(70_000):
         os.kill(os.getpid(), signal.SIGUSR1)

@@ -227,6 +227,7 @@ def longest_gap(positions):
     return max(after - before for before, after in pairwise(positions))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("scenario", SCENARIOS, ids=lambda scenario: scenario.__name__)
 def test_work_between_renewals_and_per_job_does_not_grow_with_the_backlog(measure, scenario):
     small, large = measure(scenario, SMALL), measure(scenario, 30 * SMALL)

@@ -194,6 +194,7 @@ def test_concurrent_producers_and_drains_ingest_each_job_once(path: Path) -> Non
     check_counters(path)
 
 
+@pytest.mark.gate
 def test_one_ingest_takes_a_bounded_number_of_jobs(store: SpoolStore, path: Path) -> None:
     """The master must get back to renewing leases."""
     for _ in range(8):
@@ -202,6 +203,7 @@ def test_one_ingest_takes_a_bounded_number_of_jobs(store: SpoolStore, path: Path
     assert [found.jobs for found in taken] == [5000, 3000, 0]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(("limit", "files"), [({"files": 2}, 2), ({"size": 1}, 1), ({"seconds": 0}, 1)])
 def test_every_limit_of_a_run_leaves_the_rest_for_later(store, path, clock, limit, files):
     for _ in range(3):

@@ -160,6 +160,7 @@ def test_every_job_option_survives_drop_and_ingest(store: SpoolStore, path: Path
     ]
 
 
+@pytest.mark.gate
 def test_large_drop_is_split_into_files_and_keeps_its_order(store: SpoolStore, path: Path) -> None:
     ids = [f"j{n:05d}" for n in range(2500)]
     assert len(drop(path, [(Q, a_job(id)) for id in ids])) == 3
@@ -230,6 +231,7 @@ BAD_LINES = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", BAD_LINES)
 def test_file_with_an_invalid_line_is_rejected_whole_with_a_reason(store: SpoolStore, path: Path, name: str) -> None:
     data, why = BAD_LINES[name]

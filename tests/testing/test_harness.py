@@ -173,6 +173,7 @@ def test_inline_mode_runs_ready_jobs_before_enqueue_returns(app: App) -> None:
         assert_all_jobs_accounted_for(jobs)
 
 
+@pytest.mark.gate
 def test_waiting_for_a_result_advances_the_clock(app: App, jobs: Harness) -> None:
     @app.job(result=True)
     def slow(n: int) -> int:

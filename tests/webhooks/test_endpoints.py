@@ -86,6 +86,7 @@ def test_name_of_an_endpoint_has_no_credentials():
     assert len(endpoint_of("https://example.org/" + "a/" * 500)) == 200
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("is_listening", [True, False])
 def test_deliveries_to_an_endpoint_that_is_gone_die_after_the_retry_period(app, jobs, receiver, is_listening):
     deliver = register(app, private=True)

@@ -67,6 +67,7 @@ def test_short_jobs_share_round_trips_if_their_limiter_has_room(monkeypatch, opt
     assert calls / len(starts) <= most
 
 
+@pytest.mark.gate
 def test_jobs_that_were_admitted_with_a_slow_one_do_not_exceed_the_rate(monkeypatch):
     """They miss their window. The release of a prefetch that overruns would hide that, so it is turned off."""
     monkeypatch.setattr("batchq.worker.sync.OVERRUN_MS", 10_000.0)

@@ -57,6 +57,7 @@ def jobs() -> Iterator[Harness]:
         yield harness
 
 
+@pytest.mark.gate
 def test_batch_contains_only_the_jobs_enqueued_inside_its_block(jobs: Harness) -> None:
     square.enqueue(1)
     with app.batch("squares", on_complete=done, on_success=succeeded) as batch:

@@ -42,6 +42,7 @@ def count_leftovers(app):
     return sum(app.store.stats("default").counts.values()) + len(app.store.batches("default"))
 
 
+@pytest.mark.gate
 def test_results_are_in_order_and_no_jobs_are_left_behind(app, double):
     assert list(double.map(range(300))) == list(range(0, 600, 2))
     assert list(double.map([])) == []
@@ -154,6 +155,7 @@ def test_expired_lease_is_an_error_even_with_return_exceptions(app, double):
         list(results)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("operation", ["enqueue", "batch", "purge"])
 def test_lost_replies_lose_and_repeat_nothing(app, double, monkeypatch, operation):
     real, calls = getattr(app.store, operation), itertools.count()

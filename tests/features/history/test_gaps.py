@@ -2,6 +2,8 @@
 
 import json
 
+import pytest
+
 from batchq import App, Retry
 from batchq.job import Completed
 from tests.support.dashboard import connect
@@ -23,6 +25,7 @@ def test_commands_mention_limits_only_if_runs_were_dropped(run, scene):
     assert gap == {"queue": "default", "handler": "send", "kind": "completed", "until_ms": at_ms}
 
 
+@pytest.mark.gate
 def test_pages_mention_limits_only_if_runs_were_dropped():
     app = App("memory:")
 

@@ -68,6 +68,7 @@ def test_runs_without_recorded_arguments_are_counted(app, group, argument):
     assert app.runs(argument=argument, handler="bill").unexamined == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("search", ["4711", "EVT_8"])
 def test_old_exact_match_comes_first_without_decoding_every_partial_one(app, monkeypatch, search):
     exact = app.bill.enqueue(4711, "evt_8").id

@@ -76,6 +76,7 @@ def send(place, name, after_chunk):
         return place.imported(place.write(name, text), "--job", "load", "--max-pending", "400")
 
 
+@pytest.mark.gate
 def test_only_the_imports_own_rows_behind_a_limit_hold_it_back(place, monkeypatch):
     monkeypatch.setattr("batchq.features.imports.backpressure.STANDSTILL_S", 0)
     assert send(place, "a.csv", park)["enqueued"] == 480
@@ -100,6 +101,7 @@ def test_job_does_not_wait_for_ever_for_rows_that_may_need_its_permit(spool, mon
     assert done["err"].count("continues beyond --max-pending") == 1
 
 
+@pytest.mark.gate
 def test_the_setting_does_not_count_rows_behind_a_limit(place, monkeypatch):
     monkeypatch.setattr("batchq.client.producer.Producer.sleep", lambda *_: interrupt())
     with on("moved", lambda: park(place.store), once=False):

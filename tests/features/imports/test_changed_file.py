@@ -29,6 +29,7 @@ def counts(place):
     }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("flags", [(), ("--id", "id"), ("--group-column", "id")])
 def test_sorted_correction_runs_only_the_corrected_rows(place, flags):
     numbers = list(range(30))
@@ -229,6 +230,7 @@ def test_only_changed_runs_the_rows_that_were_held_back(spool):
     assert work(spool) == [2, 3, 4]
 
 
+@pytest.mark.gate
 def test_interrupted_import_of_changed_rows_resumes_without_the_option(spool):
     load(spool, rows(range(600, 700)))
     with on("moved", interrupt):
@@ -255,6 +257,7 @@ def test_import_file_enqueues_only_changed_rows(spool):
     assert (found.enqueued, found.earlier) == (1, 1)
 
 
+@pytest.mark.gate
 def test_dropped_rows_are_offered_again_after_an_interruption(place):
     numbers, flags = range(1000), ("--only-changed", "--id", "id")
     load(place, rows([5, 700]), *flags).ended(0)
@@ -293,6 +296,7 @@ def test_only_changed_does_not_replace_a_retry_with_another_row_of_its_group(spo
     assert (work(spool), len(spool.jobs(state=State.DELAYED))) == ([4], 1)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("has_retry", [False, True])
 def test_correction_reads_only_the_failing_jobs(place, has_retry):
     load(place, rows(range(1000), n900="x,ok")).ended(1)
@@ -329,6 +333,7 @@ def test_file_that_returns_runs_again_in_a_test(tmp_path):
     assert "".join(loaded) == "12121"
 
 
+@pytest.mark.gate
 def test_duplicates_whose_reply_was_lost_are_not_promised_to_the_next_import(place):
     flags, text = ("--only-changed", "--id", "id"), rows(range(1000), n5="2,ok", n700="2,ok")
     load(place, rows([5, 700]), *flags)

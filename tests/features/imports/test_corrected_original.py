@@ -102,6 +102,7 @@ def test_import_of_0_3_0_resumes_without_holding_back_rows(spool, monkeypatch):
     assert "600 jobs enqueued" in load(spool, text, *flags).out
 
 
+@pytest.mark.gate
 def test_rejected_rows_take_little_memory(spool):
     text = "id,qty\n" + "1,x\n" * 1000
     load(spool, "id,qty\n1,x\n")

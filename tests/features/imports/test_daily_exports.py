@@ -129,6 +129,7 @@ class Month:
             assert "was imported before" not in done.err
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", SEEDS)
 def test_table_equals_the_last_export(spool, seed):
     month = Month(spool, seed)
@@ -165,6 +166,7 @@ class TroubledMonth(Month):
                 assert qty in (*FAILING, self.table.get(key), self.failed.get(key)), f"{key} was left out"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("place", flavours()[:1], indirect=True)
 @pytest.mark.parametrize("seed", SEEDS)
 def test_table_equals_the_last_export_after_cancels_purges_and_losses(place, seed):
@@ -214,6 +216,7 @@ class Customer(Month):
         return self.owner.get("group") or self.owner["metadata"]["tenant"]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_owners_table_equals_its_export_on_any_host_and_version(spool, seed):
     with App(spool.url) as old, App(spool.url) as new:

@@ -33,6 +33,7 @@ ARCHIVES: dict[str, tuple[str, Callable[[bytes], bytes], int, int, int]] = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ARCHIVES)
 def test_gzip_file_is_read_completely_or_reported_as_damaged(spool: ImportFolder, kind: str) -> None:
     name, make, minimum, maximum, code = ARCHIVES[kind]

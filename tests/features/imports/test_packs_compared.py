@@ -76,6 +76,7 @@ def story(place, queue, seed, faults):
     return [*seen, digests.read_bytes()[128:]]
 
 
+@pytest.mark.gate
 @pytest.mark.slow_variants("spool")
 @pytest.mark.parametrize("seed", SEEDS)
 @pytest.mark.parametrize("faults", [pytest.param("none", marks=pytest.mark.slow), "outages", "kills"])

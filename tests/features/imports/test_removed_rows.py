@@ -23,6 +23,7 @@ def expire(spool, monkeypatch):
     assert spool.store.batches("default") == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("remove", [cancel, lambda place: purge(place, 1)], ids=["cancel", "purge"])
 def test_rows_that_are_removed_days_later_run_again(place, remove):
     first = export(place, 3)

@@ -75,6 +75,7 @@ def test_killed_import_enqueues_each_row_once(place, points):
     assert seen + enqueued_numbers(place) == list(range(count))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_signal_reports_accurate_counts_and_how_to_resume(place, number):
     args = write_numbered_rows(place, 1000)
@@ -165,6 +166,7 @@ def stop_after_first_chunk(place: ImportFolder, name: str = "rows.csv", *more: s
     assert (done["end"], done["enqueued"], done["code"]) == ("strict", 480, 1)
 
 
+@pytest.mark.gate
 def test_file_changed_after_an_interruption_is_refused_without_restart(place: ImportFolder) -> None:
     stop_after_first_chunk(place)
     path = place.folder / "rows.csv"
@@ -192,6 +194,7 @@ def test_following_the_advice_for_a_truncated_file_imports_each_row_once(spool: 
     assert sorted(job.kwargs["n"] for job in spool.jobs()) == list(range(1000))
 
 
+@pytest.mark.gate
 def test_change_in_the_middle_of_a_large_file_is_detected(spool: ImportFolder) -> None:
     """The size and both ends of the file stay the same."""
     header, rows = "n\n", [f"{n:<300}\n" for n in range(2000)]

@@ -227,6 +227,7 @@ def test_another_host_follows_and_corrects_an_import(place):
     place.run("imports", import_id, "--failed", "a.csv").refused(2, "is not a table from batchq")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("save_s", [0, 1000])
 def test_cancel_stops_a_running_importer(place, monkeypatch, save_s):
     monkeypatch.setattr("batchq.features.imports.reports.tracker.SAVE_S", save_s)

@@ -124,6 +124,7 @@ def test_unique_keys_of_owners_do_not_collide(spool):
     assert [one.summary.counts.enqueued for one in uploads] == [1, 1, 0]
 
 
+@pytest.mark.gate
 @pytest.mark.slow_variants("csv-a|json-b|extra-a")
 @pytest.mark.parametrize("host", "ab")
 @pytest.mark.parametrize("kind", ["csv", "json", "extra"])
@@ -246,6 +247,7 @@ def test_page_can_cancel_before_any_row_is_enqueued(place):
     assert place.jobs() == []
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["csv", "xlsx"])
 def test_progress_follows_the_rows_and_does_not_fall_when_resumed(spool, monkeypatch, kind):
     monkeypatch.setattr("batchq.features.imports.reports.tracker.SAVE_S", 0)

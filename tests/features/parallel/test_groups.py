@@ -87,6 +87,7 @@ def rig(tmp_path, monkeypatch):
         os.close(end)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("item_s", "count", "least", "most"), [(0, 40_000, 8000, 8000), (0.001, 5000, 300, 700), (1, 50, 8, 10)]
 )
@@ -218,6 +219,7 @@ class Simulation:
         return item
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", range(int(FIRST), int(LAST or FIRST) + 1))
 def test_each_item_runs_once_and_gets_its_own_outcome_despite_random_faults(rig, tmp_path, monkeypatch, seed):
     monkeypatch.setattr("batchq.features.parallel.saved_results.sync_file", lambda _: None)

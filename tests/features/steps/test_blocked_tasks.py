@@ -38,6 +38,7 @@ async def in_subtasks(name):
     await asyncio.gather(directly(name), current_job().asleep(name, "7d"))
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("confirm", [directly, in_subtasks])
 @pytest.mark.parametrize("charges_first", [False, True])
 @pytest.mark.parametrize("join", [asyncio.gather, gather, group, anyio_group, one_by_one])
@@ -59,6 +60,7 @@ def test_tasks_behind_a_semaphore_compensate(cancel, refund_if_cancelled, note, 
     assert sorted(calls) == [f"{action} {name}" for action in ("charge", "refund") for name in started]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("beside", [[], ["taxi"]])
 @pytest.mark.parametrize("is_subtask_blocked", [False, True])
 @pytest.mark.parametrize("join", JOINS)
@@ -129,6 +131,7 @@ async def beside_a_task_of_a_group(name):
         raise errors.exceptions[0] from None
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("slots", [1, 3])
 @pytest.mark.parametrize("confirm", [beside_a_task, in_a_race, beside_a_task_of_a_group])
 @pytest.mark.parametrize("join", JOINS)

@@ -166,6 +166,7 @@ def test_joined_tasks_finish_their_compensations_before_the_cancellation_is_rais
     assert (harness.run_for(120)[-1].word, calls) == (ResultCode.CANCELLED, ["hotel", "flight", "mail", "close"])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("failing", [["hotel"], ["flight"], ["hotel", "flight"]])
 @pytest.mark.parametrize("join", JOINS_OF_COROUTINES)
 def test_a_failed_compensation_is_not_taken_for_the_result_of_a_task(app, harness, note, calls, join, failing):

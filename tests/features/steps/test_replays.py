@@ -22,6 +22,7 @@ def state(ref):
     return "completed" if job.state is State.COMPLETED else f"{needs_deployment(job) or job.state}: {why}"
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("uses_patched", [False, True])
 def test_wait_added_in_one_branch_does_not_refund_a_shipped_order(app, harness, calls, uses_patched):
     new = []

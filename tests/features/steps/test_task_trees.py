@@ -13,6 +13,7 @@ JOINS = [asyncio.gather, gather, nested_gather, group, group_whose_body_waits, o
 SEEDS = [*range(12), *(pytest.param(seed, marks=pytest.mark.slow) for seed in range(12, 300))]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", SEEDS)
 def test_each_charge_is_refunded_once_and_after_those_of_its_subtasks(app, harness, note, calls, monkeypatch, seed):
     monkeypatch.setattr("batchq.features.steps.concurrent.MAX_DELAY_S", 0)

@@ -14,6 +14,7 @@ from tests.support.pools import on_spool
 ITEMS = ("flight", "hotel", "car")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("slots", [1, 3])
 @pytest.mark.parametrize("replays", [False, True])
 def test_trip_is_booked_whole_or_refunded_whole(app, harness, monkeypatch, slots, replays):

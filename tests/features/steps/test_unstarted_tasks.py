@@ -55,6 +55,7 @@ def refund(request, note, step):
     return refund
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("join", JOINS)
 @pytest.mark.parametrize("needs_account", [False, True])
 def test_a_handler_refunds_only_the_tasks_that_had_started(cancel, step, refund, calls, join, needs_account):
@@ -77,6 +78,7 @@ def test_a_handler_refunds_only_the_tasks_that_had_started(cancel, step, refund,
     assert (cancel(trip), sorted(calls)) == (None, ["charge a", "charge b", "refund a", "refund b"])
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("join", JOINS)
 @pytest.mark.parametrize("refund", ["no slot", "slot around the step"], indirect=True)
 def test_a_compensation_gets_the_semaphore(cancel, step, refund, calls, join):

@@ -99,6 +99,7 @@ def test_large_fan_out_and_its_deletion_take_several_calls(app, jobs, calls):
     assert max(before - after for before, after in pairwise(sizes)) < 2500
 
 
+@pytest.mark.gate
 def test_interrupted_deletion_hides_the_workflow_and_is_finished_later(app, jobs):
     with app.workflow(keep=60) as flow:
         first = flow.add("fails")

@@ -87,6 +87,7 @@ def test_completed_jobs_leave_no_error_or_limiter_rows(store: SpoolStore, path: 
     assert left == {"job": 0, "note": 0, "guest": 0}
 
 
+@pytest.mark.gate
 def test_promote_deletes_expired_idempotency_keys_and_remembered_ids(path: Path) -> None:
     from batchq.core.clock import ManualClock
     from batchq.core.store import RetentionPeriods

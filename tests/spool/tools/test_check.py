@@ -61,6 +61,7 @@ BROKEN: dict[str, tuple[tuple[str, ...], str]] = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", BROKEN)
 def test_inconsistent_database_is_reported_and_repaired(path: Path, name: str) -> None:
     statements, text = BROKEN[name]

@@ -42,6 +42,7 @@ def test_accept_refuses_a_name_that_is_not_a_rejected_file(path: Path, name: str
         maintenance.accept(SpoolStore(path)._database.layout, name)
 
 
+@pytest.mark.gate
 def test_vacuum_shrinks_a_database_that_is_in_use(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     create_large_spool(tmp_path / "s", 6000)
     store = SpoolStore(tmp_path / "s")

@@ -20,6 +20,7 @@ from tests.support.spools import Q, check_counters, claim_all, ingest
 from tests.support.variants import seeds
 
 
+@pytest.mark.gate
 def test_salvage_loses_only_the_jobs_on_damaged_pages_and_lists_them(tmp_path: Path) -> None:
     ids = create_large_spool(tmp_path / "s", 8000)
     db = tmp_path / "s" / "queue.db"
@@ -53,6 +54,7 @@ def test_salvage_loses_only_the_jobs_on_damaged_pages_and_lists_them(tmp_path: P
 
 
 # The interior pages of the job table are at about 90% of this file. Without them no row can be reached.
+@pytest.mark.gate
 @pytest.mark.slow_variants("0.25")
 @pytest.mark.parametrize("part", [0.25, 0.97])
 def test_salvage_recovers_the_start_of_a_truncated_database(tmp_path: Path, part: float) -> None:
@@ -80,6 +82,7 @@ def test_salvage_recovers_the_start_of_a_truncated_database(tmp_path: Path, part
     check_counters(tmp_path / "new")
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("seed", seeds(6, in_gate=2))
 def test_salvage_after_random_damage_raises_store_corrupt_or_gives_a_consistent_spool(
     tmp_path: Path, seed: int

@@ -51,6 +51,7 @@ def assert_flat(small, large):
         assert large[kind] / SIZES[1] <= 1.5 * small[kind] / SIZES[0], (kind, small, large)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("kind", ["redis", "untagged", "database", "grace"])
 def test_drain_has_small_steps_and_a_constant_cost_per_file(store, tmp_path, work, kind):
     totals = []
@@ -74,6 +75,7 @@ def test_drain_has_small_steps_and_a_constant_cost_per_file(store, tmp_path, wor
     assert_flat(*totals)
 
 
+@pytest.mark.gate
 def test_forward_command_has_a_constant_cost_per_file(store, tmp_path, work):
     totals = []
     for size in SIZES:
@@ -84,6 +86,7 @@ def test_forward_command_has_a_constant_cost_per_file(store, tmp_path, work):
     assert_flat(*totals)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("tagged", [True, False])
 def test_listing_keeps_few_names_and_the_order(redis_server, prefix, store, spool, work, monkeypatch, tagged):
     monkeypatch.setattr(inbox_backlog, "MAX_NAMES", 40)
@@ -97,6 +100,7 @@ def test_listing_keeps_few_names_and_the_order(redis_server, prefix, store, spoo
         assert pending(redis_server, name, prefix) == [job.id for queue, job in calls if queue == name]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("tagged", [True, False])
 def test_files_of_a_full_queue_cost_other_queues_nothing(redis_server, prefix, store, spool, work, tagged):
     store.enqueue("full", [a_job()])
@@ -150,6 +154,7 @@ def test_producer_leaves_a_backlog_to_the_master(redis_server, prefix, store, sp
         assert work.of(app.call("step").enqueue)["read"] == 0
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("backlog", ["default", "other"])
 @pytest.mark.parametrize("tagged", [True, False])
 @pytest.mark.parametrize("ordered", [True, False])
@@ -166,6 +171,7 @@ def test_ordered_call_does_not_list_the_inbox(redis_server, prefix, spool, work,
             assert one["read"] == 0
 
 
+@pytest.mark.gate
 def test_producer_forwards_a_large_inbox_in_small_steps(redis_server, prefix, tmp_path, work, monkeypatch):
     monkeypatch.setattr(producer, "_FORWARD_ENTRIES", 200)
     totals = []
@@ -181,6 +187,7 @@ def test_producer_forwards_a_large_inbox_in_small_steps(redis_server, prefix, tm
     assert_flat(*totals)
 
 
+@pytest.mark.gate
 def test_unconfirmed_and_lost_files_are_handled_in_small_steps(redis_server, prefix, store, spool, work, monkeypatch):
     monkeypatch.setattr(confirm, "_SLICE_FILES", 100)
     monkeypatch.setattr(inbox_module, "_LARGE_WORK", 100)
@@ -217,6 +224,7 @@ def test_master_counts_a_large_inbox_in_steps(store, spool, work, monkeypatch):
     assert drain.jobs_waiting() == drain.census.read().files == SIZES[1]
 
 
+@pytest.mark.gate
 def test_offline_jobs_are_found_behind_many_others(store, spool, work, monkeypatch):
     monkeypatch.setattr(offline, "_FILL_ENTRIES", 300)
     monkeypatch.setattr(offline, "_MAX_INELIGIBLE", 500)

@@ -65,6 +65,7 @@ def test_ordered_enqueue_does_not_overtake_spooled_jobs(app: App, store: RedisSt
     assert set(found[1005:]) == {-1}
 
 
+@pytest.mark.gate
 def test_ordered_jobs_reach_redis_in_order_across_queues(app, store, spool, monkeypatch):
     monkeypatch.setattr("batchq.spool.inbox_backlog.MAX_NAMES", 8)
     drop(spool, [("orders", a_job("first"))])

@@ -307,6 +307,7 @@ def test_enqueue_with_an_unknown_outcome_runs_once(
         assert stats.counts["pending"] == 1 - finished
 
 
+@pytest.mark.gate
 def test_flapping_server_gets_each_job_once(
     redis_server: Server, app_on: Callable[..., App], direct: RedisStore, spool: Path
 ) -> None:

@@ -111,6 +111,7 @@ def test_next_process_continues_the_order_after_the_clock_goes_back(store, spool
     assert run_order(store, spool) == list(range(6))
 
 
+@pytest.mark.gate
 def test_sequence_that_an_earlier_release_spooled_is_continued(app, store, spool, step, monkeypatch):
     monkeypatch.setattr("batchq.spool.inbox_backlog.MAX_NAMES", 50)
     monkeypatch.setattr(producer, "_FORWARD_PAUSE_S", 0)

@@ -159,6 +159,7 @@ def test_restoring_a_job_fences_its_previous_worker(store, client, key):
     assert listed(store, State.PENDING) == ["a"]
 
 
+@pytest.mark.gate
 def test_one_orphan_is_found_in_a_large_queue(store, client, key):
     put(store, *map(str, range(10_500)))
     assert store.orphans(Q) == []

@@ -116,6 +116,7 @@ def gc_disabled() -> Iterator[None]:
     gc.enable()
 
 
+@pytest.mark.gate
 @pytest.mark.usefixtures("gc_disabled")
 @pytest.mark.parametrize("opened", [True, False], ids=["open", "opened by the call"])
 def test_exception_at_any_line_of_a_call_leaves_no_unread_reply(redis_server: Server, opened: bool) -> None:

@@ -63,6 +63,7 @@ def reply_count(redis_server: Server, prefix: str) -> int:
     return proxy.replies
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("side", ["cut_before", "cut_after"])
 def test_disconnect_around_any_reply_loses_and_duplicates_no_job(
     redis_server: Server, prefix: str, reply_count: int, side: str

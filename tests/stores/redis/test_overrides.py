@@ -39,6 +39,7 @@ def test_delayed_duplicate_of_quiet_does_not_undo_unquiet(proxied):
     assert store.quiet_request("m1").quiet is False
 
 
+@pytest.mark.gate
 def test_job_takes_the_same_commands_with_one_override_and_with_many(proxied, redis_server, prefix):
     _, store = proxied
     register_worker(store)

@@ -15,6 +15,7 @@ from tests.support.operations import DAY_MS, Q, a_job, active, listed, nonzero, 
 from tests.support.servers import Server
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("denied", [[], ["-lpos"], ["-lset"]])
 def test_cancel_and_purge_scan_a_long_queue_in_several_calls(redis_server, store, prefix, monkeypatch, denied):
     monkeypatch.setattr("batchq.stores.redis.store.MAX_PENDING_SCAN", 5000)
@@ -42,6 +43,7 @@ def test_cancel_and_purge_scan_a_long_queue_in_several_calls(redis_server, store
     assert nonzero(store) == {"enqueued": 6001, "cancelled": 5, "purged": 4}
 
 
+@pytest.mark.gate
 def test_neighbouring_jobs_behind_a_long_queue_share_one_scan(redis_server, store, prefix):
     pending = f"{prefix}:{{{Q}}}:pending"
     redis_server.client.rpush(pending, *(f"other{n}" for n in range(130_000)))

@@ -222,6 +222,7 @@ def is_slow(name: str) -> bool:
     return bool(option) and outcome in OUTCOMES.keys() - {"complete", "retry", "die"}
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=pytest.mark.slow if is_slow(name) else ()) for name in CASES]
 )

@@ -188,6 +188,7 @@ def test_invalid_types_option_is_refused(read: Reader, types: str) -> None:
 _cells = st.text(st.characters(exclude_characters="\0", exclude_categories=["Cs"]), max_size=12)
 
 
+@pytest.mark.gate
 @given(st.lists(st.lists(_cells, min_size=2, max_size=2), max_size=12), st.integers(1, 40), st.sampled_from(",;\t|"))
 def test_output_of_the_csv_module_is_read_back_at_any_block_size(
     table: list[list[str]], block: int, delimiter: str

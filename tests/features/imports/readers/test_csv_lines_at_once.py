@@ -13,6 +13,7 @@ ODD = (
 OPTIONS = [{}, {"types": "a:int"}, {"positional": True}, {"short_rows": True}, {"escape": "backslash"}, {"quote": ""}]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("options", [*OPTIONS, {"skip_lines": 2, "header": False}])
 def test_random_files_are_read_alike(read, monkeypatch, options):
     for seed in range(5):

@@ -88,6 +88,7 @@ def test_repeated_header_and_unnamed_value_are_rejected(read):
     assert bad == [(3, "the header is repeated"), (6, "column 3 has a value but no name")]
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize(
     ("name", "data", "option", "first"),
     [
@@ -320,6 +321,7 @@ def test_damaged_json_objects_are_rejected_or_reported(read):
 _text = st.text('a"\\[]{},:\né', max_size=5)
 
 
+@pytest.mark.gate
 @given(st.lists(st.dictionaries(_text, _text | st.lists(_text, max_size=2), max_size=2), max_size=3), st.integers(1, 9))
 def test_objects_are_split_at_any_block_size(rows, size):
     wrapped = json.dumps({"x": "data", "y": rows, "data": rows, "z": {"data": rows}})
@@ -339,6 +341,7 @@ def test_detection_only_fails_with_a_message(text, header):
         assert lines == sorted(lines)
 
 
+@pytest.mark.gate
 @given(st.lists(st.lists(st.text('a1",;| \n#', max_size=4), min_size=2, max_size=2).filter(any), max_size=6))
 @example([[",1,", ""], ["||1", ""], ["1,1|", ""], ["|", ","], ["|1", "1|"]])
 def test_standard_csv_is_never_misread(rows):

@@ -53,6 +53,7 @@ WRITERS = {
 }
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("name", WRITERS)
 def test_format_supports_resuming_progress_and_rejects(spool, name):
     ids = [f"r{n}" for n in range(600)]

@@ -105,6 +105,7 @@ _json = st.recursive(
 )
 
 
+@pytest.mark.gate
 @given(_json, st.booleans(), st.sampled_from([None, (",", ":"), (" , ", " : ")]))
 def test_fast_parser_agrees_with_the_strict_parser(value: Any, ascii_only: bool, separators: Any) -> None:
     text = json.dumps(value, ensure_ascii=ascii_only, separators=separators).encode()
@@ -112,6 +113,7 @@ def test_fast_parser_agrees_with_the_strict_parser(value: Any, ascii_only: bool,
     assert repr(fast) == repr(strict)
 
 
+@pytest.mark.gate
 @given(st.lists(_json, max_size=6), st.integers(1, 30), st.sampled_from([None, 1]))
 def test_array_is_split_into_its_elements_at_any_block_size(values: list[Any], block: int, indent: int | None) -> None:
     text = json.dumps(values, indent=indent, ensure_ascii=False).encode()

@@ -95,6 +95,7 @@ def test_stdin_fifo_and_device_can_be_imported(spool: ImportFolder) -> None:
     assert (done["code"], done["rows"]) == (0, 0)
 
 
+@pytest.mark.gate
 @pytest.mark.parametrize("grows", [True, False])
 def test_file_that_changes_during_the_import_is_reported(spool: ImportFolder, grows: bool) -> None:
     name = spool.write("log.csv", b"a\n" + b"1\n" * 1000)

@@ -110,6 +110,7 @@ def test_single_endpoint_in_cluster_mode(serve, prefix):
         RedisStore(node.url.removesuffix("0") + "1").ping()
 
 
+@pytest.mark.gate
 def test_reads_of_many_jobs_stay_below_the_argument_limit(proxy, prefix):
     proxy.refuse = lambda request: int(request[1 : request.index(b"\r")]) > 3999 and "ERR too many arguments"
     ids = [f"job{number}" for number in range(4100)]
