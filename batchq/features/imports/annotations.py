@@ -23,7 +23,7 @@ _TABLE: list[tuple[set[type], str, str]] = [
     ({bool}, "bool", "bool"),
     ({int}, "int", "int"),
     ({float}, "float", "float"),
-    ({int, float}, "number", "decimal"),
+    ({int, float}, "str", "decimal"),
     ({Decimal}, "str", "decimal"),
     ({Decimal, int}, "str", "decimal"),
     ({Decimal, float}, "str", "decimal"),
@@ -109,14 +109,13 @@ def _direct_type(hint: Any, *, validate: bool) -> str:
 
 
 def _resolved_type(hint: Any, direct: str, *, validate: bool) -> str:
-    if direct not in ("str", "str?"):
+    """Without validation, only the job could hold the converted value, and that would change every row's digest."""
+    if not validate or direct not in ("str", "str?"):
         return direct
     classes = allowed_classes(hint)
     optional = "?" if NoneType in classes else ""
     classes.discard(NoneType)
     kind = _look_up(classes, validate=validate)
-    if not validate:
-        return direct if kind == "str" else f"{kind}{optional} as value"
     if all(map(may_be_structure, classes)):
         return "str? as value" if optional else direct
     # This loads msgspec, which a handler without validation does not need.

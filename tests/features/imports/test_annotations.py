@@ -42,6 +42,11 @@ WITHOUT_VALIDATION = [
     (bool, "yes", True),
     (int | None, "", None),
     (float, "1,5", 1.5),
+    (list[int], "[1]", [1]),
+    (dict, OSLO, OSLO),
+]
+WITH_VALIDATION = [
+    *WITHOUT_VALIDATION,
     (Count, "1.200", 1200),
     (Count | None, "NA", None),
     (Literal[1, 2], "2", 2),
@@ -49,15 +54,11 @@ WITHOUT_VALIDATION = [
     (int | float, "2,5", 2.5),
     (int | float, 2.125, 2.125),
     (int | float | None, "", None),
-    (list[int], "[1]", [1]),
-    (dict, OSLO, OSLO),
-]
-WITH_VALIDATION = [
-    *WITHOUT_VALIDATION,
     (Decimal, "1,50", Decimal("1.50")),
     (Money, "-3.000", Decimal(-3000)),
     (Money | None, 2.125, Decimal("2.125")),
     (Decimal | int, "1,50", Decimal("1.50")),
+    (Decimal | float, "+12345678901234567", Decimal(12345678901234567)),
     (Count, str(10**30), 10**30),
     (date, "31.01.2026", date(2026, 1, 31)),
     (Day, "01.02.2026", date(2026, 2, 1)),
@@ -119,11 +120,11 @@ def test_each_annotation_reads_its_cell(tmp_path, suffix, validate):
 
 @pytest.fixture
 def command(spool, monkeypatch):
-    """Import a file in this process, for a validating handler with these parameters."""
+    """Import a file in this process, for a handler with these parameters."""
 
-    def command(parameters, *args, types=("--types", "handler")):
+    def command(parameters, *args, types=("--types", "handler"), validate=True):
         app = App()
-        app.job(validate=True)(define(parameters, Any=Any))
+        app.job(validate=validate)(define(parameters, Any=Any))
         monkeypatch.setattr("batchq.cli.params.load_app", lambda spec: app)
         return spool.run("import", *args, "--job", "load", *types, BATCHQ_APP="tasks:app")
 
@@ -136,6 +137,7 @@ def values(spool):
 
 def read_as_0_8_0(patch):
     patch.setattr(annotations, "_resolved_type", lambda hint, direct, validate: direct)
+    patch.setattr("batchq.features.imports.opener.READER", 5)
 
 
 def test_only_misread_rows_count_as_changed_after_an_upgrade(command, spool, monkeypatch):
@@ -160,6 +162,42 @@ def test_import_that_has_begun_keeps_its_types(command, spool, monkeypatch, flag
         command(*call).ended(130)
     command(*call)
     assert [cell for [cell] in values(spool)] == (cells if is_old else cells[1:])
+
+
+def test_no_row_of_a_handler_without_validation_runs_again_after_an_upgrade(command, spool, monkeypatch):
+    call = "size: int | float, stock: Count", spool.write("in.csv", "size,stock\n2.5,7\n"), "--only-changed"
+    with monkeypatch.context() as patch:
+        read_as_0_8_0(patch)
+        command(*call, validate=False).ended(0)
+    spool.write("in.csv", "size,stock\n2.5,7\n3,8\n")
+    command(*call, validate=False).ended(0, "validate=True")
+    command(*call).ended(0)
+    assert values(spool) == [["2.5", "7"], ["3", "8"]]
+
+
+def test_0_8_0_refuses_to_repeat_an_import_on_another_host(command, spool, monkeypatch):
+    call = "stock: Count", spool.write("in.csv", "stock\n7\n")
+    command(*call).ended(0)
+    read_as_0_8_0(monkeypatch)
+    monkeypatch.setattr("batchq.features.imports.decision.READER", 5)
+    command(*call, "--state-dir", "other").ended(2, "A later release")
+
+
+def test_fraction_of_an_hour_or_minute_is_refused(command, spool):
+    times = ["14.05", "14:05.30", "14.00", "14:05:30.5", "140530.5"]
+    call = "at: datetime", spool.write("in.csv", "at\n" + "".join(f"2026-01-31 {one}\n" for one in times))
+    command(*call, "--dry-run", types=()).ended(0, "2 rows would fail", "such as 14:05")
+    command(*call).ended(1, "such as 14:05")
+    assert [at.partition("T")[2] for [at] in values(spool)] == ["14:00:00", "14:05:30.500000", "14:05:30.500000"]
+
+
+def test_import_that_0_8_0_began_still_accepts_a_fraction_of_an_hour(command, spool, monkeypatch):
+    call = "at: datetime", spool.write("in.csv", "at\n" + "2026-01-31\n" * 500 + "2026-01-31 14.05\n")
+    with monkeypatch.context() as patch, on("sending", lambda: spool.jobs() and interrupt(), once=False):
+        read_as_0_8_0(patch)
+        command(*call).ended(130)
+    command(*call).ended(0)
+    assert len(values(spool)) == 501
 
 
 def test_optional_any_keeps_json_values(command, spool):

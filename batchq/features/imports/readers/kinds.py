@@ -2,7 +2,7 @@
 
 Users write `int`, or `int?` if the column is optional. `--types handler` can add how the job stores the value:
 
-- `int as value`: a text cell is converted, and any other value of JSON or Parquet stays as it is.
+- `str? as value`: an empty cell becomes null, and any other value, also of JSON or Parquet, stays as it is.
 - `int as str`, `int? as str?`: the job gets what it would get from a `str` or `str?` column, unless the worker would
   then read another value. Releases up to 0.8.0 left these columns to the worker, and their digests must stay valid.
 """
