@@ -97,6 +97,8 @@ def test_jobs_behind_a_limit_have_their_own_count_and_age(app, jobs, backend):
         jobs.run_pending()
         backend.advance(180_000)
         app.store.promote("default")
+    # A job that a review of the limiters has woken is pending until a worker claims it.
+    jobs.run_pending()
     health = queue_health(app.store, "default", [], [], app.store.now_ms())
     stats = health.stats
     assert (stats.limited, stats.oldest_limited_age_ms, stats.lag_ms, health.open_circuits) == (3, 480_000, 480_000, 1)
