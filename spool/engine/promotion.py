@@ -82,7 +82,7 @@ def promote(
     limiter.end_overrides(tx, _CHECK_LIMIT)
     limiter.sweep(tx, _CHECK_LIMIT)
     moved = promote_due(tx, limit)
-    names, last_review = review.next_limiters(tx, last_review, _CHECK_LIMIT)
+    names, last_review = review.next_limiters(tx, last_review)
     limiter.look_for_changes(tx, names)
     moved += tx.woken
     # This also replaces a notification that was lost with the worker that took it.

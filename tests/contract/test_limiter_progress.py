@@ -2,7 +2,7 @@
 
 import pytest
 
-from batchq.core.gates import LimiterSpec
+from batchq.core.gates import Admission, LimiterSpec
 from batchq.core.overrides import Override
 from batchq.core.record import pack_row, with_policy
 from batchq.core.states import State
@@ -69,13 +69,14 @@ def test_only_waiting_job_looks_for_new_limits_twice_and_keeps_its_true_time(sto
         assert store.get(Q, "b").since_ms == due_ms
 
 
-@pytest.mark.slow
-def test_review_of_many_limiters_continues_in_the_next_call(store, clock):
-    for n in range(510):
-        put(store, f"a{n}", f"b{n}")
-        acknowledge(store, Completed(*claim_and_admit(store, DAILY._replace(name=f"key:{n}"))))
+def test_review_wakes_only_a_hundred_jobs_in_a_second_however_often_masters_sweep(store, clock):
+    put(store, *map(str, range(220)))
+    claims = take(store, want=220)
+    store.admit(Q, "w1", [Admission(one, (DAILY._replace(name=f"key:{n // 2}"),)) for n, one in enumerate(claims)])
     clock.advance(RECHECK_MS)
-    assert [store.promote(Q).moved for _ in range(3)] == [500, 10, 0]
+    for expected in (100, 10, 0):
+        assert [store.promote(Q).moved for _ in range(2)] == [expected, 0]
+        clock.advance(1000)
 
 
 def test_reviews_do_not_change_the_turns_of_groups(store, clock):
