@@ -126,3 +126,32 @@ def test_pool_of_a_program_ends_after_boot_timeout(rig):
         check=False,
     )
     assert b"its workers cannot start" in ran.stderr
+
+
+MAP = """
+import os, time, batchq
+from batchq.master import pool
+from batchq.master.local_pool import LocalPool
+
+def connect():
+    if os.path.exists("started"):
+        raise ConnectionError
+    open("started", "w").close()
+
+def create(self, app, settings, **options):
+    app.on_worker_start(connect)
+    original(self, app, settings | {"boot_timeout": 1}, **options)
+
+original, LocalPool.__init__ = LocalPool.__init__, create
+pool.MAX_BOOT_WAIT_S = 0.01
+list(batchq.map(time.sleep, [3600] * 3, processes=1, timeout=0.05, return_exceptions=True))
+"""
+
+
+@pytest.mark.slow
+def test_map_ends_after_boot_timeout(rig):
+    ran = subprocess.run(
+        [sys.executable, "-c", MAP], cwd=rig.folder, capture_output=True, timeout=DEADLINE_S, check=False
+    )
+    assert ran.returncode == 1
+    assert b"its workers cannot start" in ran.stderr
