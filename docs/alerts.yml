@@ -199,7 +199,7 @@ groups:
       - alert: BatchqProblem
         expr: >
           max by (namespace, job, kind, queue) (
-            batchq_problems{kind=~"memory|full|parked_jobs|blobs|check_failed"}
+            batchq_problems{kind=~"workers_cant_start|memory|full|parked_jobs|blobs|check_failed"}
             or batchq_problems{kind="failing_schedule", queue=""}
           ) > 0
         for: 5m
