@@ -47,6 +47,7 @@ print(*(task_backends["default"].get_result(one).return_value for one in sys.arg
 """
 
 
+@pytest.mark.slow_variants("spool")
 @pytest.mark.parametrize("store", ["spool", "redis"])
 def test_a_pool_runs_tasks_and_follows_djangos_settings(site, store, servers):
     if store == "redis":
@@ -122,6 +123,7 @@ assert not list(app.schedules())
 """
 
 
+@pytest.mark.slow_variants("spool")
 @pytest.mark.process
 @pytest.mark.parametrize("kind", ["spool", *flavours()[:1]])
 def test_example_form_creates_a_schedule_that_a_running_pool_follows(kind, tmp_path, servers, prefix):
