@@ -27,6 +27,8 @@ class PlainPlaceholders(sqlite3.Connection):
     """Replaces numbered placeholders. A statement that has them must contain no other question mark."""
 
     def execute(self, statement: str, values: Any = (), /) -> sqlite3.Cursor:
+        if not values:  # This includes the statements that users type.
+            return super().execute(statement)
         plain, indexes = _without_numbers(statement)
         if indexes:
             values = [values[index] for index in indexes]

@@ -23,6 +23,11 @@ def test_repeated_reordered_and_skipped_numbers_get_their_values():
         assert db.execute("SELECT * FROM t").fetchall() == [(1, 2, 3), (11, 1, 11), ("c", "a", "a"), ("f", "d", "d")]
 
 
+def test_statement_without_values_is_left_alone():
+    with closing(sqlite3.connect(":memory:", factory=PlainPlaceholders)) as db:
+        assert db.execute("SELECT 'what?1'").fetchall() == [("what?1",)]
+
+
 def test_no_statement_mixes_numbered_and_plain_placeholders():
     numbered = [statement for statement in STATEMENTS if re.search(r"\?\d", statement)]
     assert len(numbered) > 30
