@@ -86,7 +86,7 @@ def _begin(args: argparse.Namespace, doc: str | None) -> None:
     # A process that measures another library must not pay for this import.
     from batchq import __version__
 
-    for name in [name for name in os.environ if name.startswith("BATCHQ_")]:
+    for name in [name for name in os.environ if name.startswith("BATCHQ_") and not name.startswith("BATCHQ__")]:
         del os.environ[name]
     if args.smoke:
         args.repeat = 1

@@ -83,6 +83,7 @@ class Trial:
                 self._redis = rig.client(url)
             settings = {name: value for name, value in os.environ.items() if not name.startswith("BATCHQ_")}
             self._environment = settings | {
+                "BATCHQ_SPOOL": str(disk / "fallback"),
                 "PYTHONPATH": str(rig.HERE),
                 "PYTHONUNBUFFERED": "1",
                 "PEERS_URL": url,

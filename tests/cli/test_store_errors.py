@@ -66,7 +66,8 @@ def test_server_that_never_replies_counts_as_unavailable(run: Run, command: str)
     """With -E, Python ignores PYTHONPATH, so the command has its real default timeouts."""
     with socket.create_server(("127.0.0.1", 0)) as silent:
         port = silent.getsockname()[1]
-        run(command, env={"BATCHQ_URL": f"redis://127.0.0.1:{port}/0"}, python=("-E",)).refused(4, str(port))
+        env = {"BATCHQ_URL": f"redis://127.0.0.1:{port}/0", "BATCHQ_SPOOL": "fallback"}
+        run(command, env=env, python=("-E",)).refused(4, str(port))
 
 
 @pytest.mark.parametrize("other", ["http://x", "redis", "spool:", "nonsense://x", "redis://"])

@@ -16,6 +16,7 @@ from batchq.job import Buried, Completed, NewJob
 from batchq.spool.engine.store import SqlStore
 from batchq.stores import maintenance
 from tests.support.operations import Q, acknowledge_one, an_error, listed, register_worker, retried, take
+from tests.support.servers import flavours
 
 UNFINISHED = [State.PENDING, State.DELAYED, State.ACTIVE]
 
@@ -149,9 +150,8 @@ def retention_behind_halted_sequences(store, clock, size):
     "prepare",
     [cancel_behind_a_backlog, purge_sequences, run_delayed, requeue_a_sequence, retention_behind_halted_sequences],
 )
+@pytest.mark.parametrize("backend", ["memory", *flavours()], indirect=True)
 def test_cost_per_job_is_the_same_for_30_times_as_many(backend, monkeypatch, prepare):
-    if backend.kind == "spool":
-        pytest.skip("the memory store runs the same statements")
     monkeypatch.setattr(maintenance, "DELETE_LIMIT", 20)
     monkeypatch.setattr("batchq.stores.redis.store.MAX_PENDING_SCAN", 25_000)
     costs = []

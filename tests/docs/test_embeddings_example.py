@@ -15,6 +15,7 @@ from tests.support import ROOT
 from tests.support.dependencies import require
 from tests.support.program import Program
 from tests.support.servers import die_with_parent
+from tests.support.shell import for_downloads
 from tests.support.waiting import until
 
 pytestmark = [pytest.mark.process, pytest.mark.slow]
@@ -35,7 +36,10 @@ for text, vector in connect().execute("SELECT text, vector FROM vectors"):
 def test_first_start_downloads_the_model_without_a_warning(tmp_path):
     require("onnxruntime", "tokenizers", "huggingface_hub")
     site = Program(
-        tmp_path, {"embeddings.py": (EXAMPLE / "embeddings.py").read_text()}, HF_HUB_CACHE=str(tmp_path / "hub")
+        tmp_path,
+        {"embeddings.py": (EXAMPLE / "embeddings.py").read_text()},
+        HF_HUB_CACHE=str(tmp_path / "hub"),
+        **for_downloads(),
     )
     log = site.run("-m", "batchq", "start", "-n", "1", "--burst", "embeddings:app").stderr
     assert " started " in log
@@ -49,7 +53,7 @@ def test_every_text_is_embedded_or_reported(tmp_path):
     files["texts.csv"] += "".join(
         f"more-{n},Item {n} of the catalog is {'very ' * (n % 9)}blue.\n" for n in range(MORE_ROWS)
     )
-    site = Program(tmp_path, files, BATCHQ_APP="embeddings:app")
+    site = Program(tmp_path, files, **for_downloads(), BATCHQ_APP="embeddings:app")
     site.run("-m", "batchq", "import", "texts.csv", "--job", "embed")
     site.run("embeddings.py", "This creates the table.")
     log = tmp_path / "pool.log"

@@ -13,10 +13,12 @@ from tests.support.commands import environment
 
 def test_settings_and_proxies_are_removed(monkeypatch):
     kept = {"PATH": "/bin", "BATCHQ__TEST_SEEDS": "7"}
-    removed = dict.fromkeys(["BATCHQ_URL", "http_proxy", "ALL_PROXY", "CELERY_BROKER_URL", "PGHOST"], "x")
+    removed = dict.fromkeys(["BATCHQ_URL", "https_proxy", "ALL_PROXY", "CELERY_BROKER_URL", "PGHOST"], "x")
     with monkeypatch.context() as patch:
         patch.setattr(os, "environ", kept | removed)
         shell.clear_settings()
+        assert shell.for_downloads() == {"https_proxy": "x", "no_proxy": ""}
+        del os.environ[shell.DOWNLOAD_PROXY]
         assert os.environ == kept | {"no_proxy": "*"}
 
 

@@ -11,6 +11,8 @@ import pytest
 from tests.support.servers import FLAVOURS
 
 STORE_FIXTURES = ("backend", "place", "rig", "any_url")
+#: In these folders, the store itself is the subject.
+ON_BOTH_STORES = ("tests/chaos/", "tests/contract/", "tests/stores/")
 
 
 def seeds(count, *, in_gate):
@@ -33,7 +35,7 @@ def _case_of(item):
 def _marker_for(item, store, stores):
     if store == "memory":
         return "slow" if "spool" in stores else None  # They share their engine.
-    if not stores >= {"spool", "redis"} or item.path.parent.name in ("contract", "chaos"):
+    if not stores >= {"spool", "redis"} or item.nodeid.startswith(ON_BOTH_STORES):
         return None
     if item.get_closest_marker("process") and not item.get_closest_marker("smoke"):
         return "slow" if store == "spool" else None

@@ -121,7 +121,7 @@ class Calls:
 
 @pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.timeout(3600)  # It fails sooner if the pool stops making progress.
+@pytest.mark.timeout(1800)  # It fails sooner if the pool stops making progress.
 def test_pool_forwards_a_large_spool(redis_server, prefix, tmp_path):
     if not has_commit(BASELINE):
         pytest.skip("needs git and the history of the releases")
